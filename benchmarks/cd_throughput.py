@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from anabranch.training.roofline import contrastive_divergence
+from anabranch.training.roofline import contrastive_divergence_matmuls
 from harness import environments, report
 from harness.candidate import PRECISIONS, Candidate, Entry, pick_cores, run_rounds, start_candidates
 from harness.data import Files, write_data
@@ -89,7 +89,7 @@ def collect_results(candidates: Sequence[Candidate], files: Files, epochs: int, 
             {} if candidate in baselines.values() else evaluate_rbm(candidate, files.test, epochs, parameters_file)
         )
         visible, hidden = settings.sizes
-        flop = contrastive_divergence(visible, hidden, k=1).flop
+        flop = contrastive_divergence_matmuls(visible, hidden, k=1).flop
         rows.append(report.rates(candidate, baselines["float32"], baselines[settings.precision], flop) | quality)
     return rows
 

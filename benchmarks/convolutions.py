@@ -22,9 +22,9 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 import anabranch
-from anabranch.models.convolutional import Convolutional, network
+from anabranch.models.convolutional import Convolutional, build_cnn
 from anabranch.objectives import Precision
-from anabranch.training.roofline import of_layers, step_seconds
+from anabranch.training.roofline import trace_matmuls, time_matmuls
 from harness.candidate import PRECISIONS
 
 NETWORK = "1x28x28-conv32@5-max2-conv64@5-max2-512-256-10"
@@ -52,12 +52,12 @@ def main() -> int:
         partial(train_with_loop, torch.contiguous_format),
         partial(train_with_loop, torch.channels_last),
     ]
-    products = of_layers(network(architecture), x[0].numel())
+    products = trace_matmuls(build_cnn(architecture), x[0].numel())
     for precision in PRECISIONS:
         rounds = []
         for number in range(options.rounds + 1):  # The first round is a warm-up.
             rates = [measure_throughput(train, options.network, precision, x, y) for train in candidates]
-            limit = BATCH / step_seconds(products, BATCH, precision)
+            limit = BATCH / time_matmuls(products, BATCH, precision)
             rounds += [(rates[0], max(rates[1:]), rates[0] / max(rates[1:]), rates[0] / limit)] * (number > 0)
         fit_rate, loop, ratio, fraction = (median(column) for column in zip(*rounds, strict=True))
         print(f"| {precision} | {fit_rate:,.0f} | {loop:,.0f} | {ratio:.2f} | {fraction:.2f} |", flush=True)
@@ -93,7 +93,7 @@ def train_with_loop(
     layout: torch.memory_format, spec: str, precision: Precision, x: Tensor, y: Tensor
 ) -> Sequence[float]:
     """Train the same layers with a plain PyTorch loop, using the memory format `layout`."""
-    module = nn.Sequential(*network(Convolutional.parse(spec))[1:]).to(memory_format=layout)
+    module = nn.Sequential(*build_cnn(Convolutional.parse(spec))[1:]).to(memory_format=layout)
     optimizer, ends = torch.optim.SGD(module.parameters(), lr=RATE, momentum=MOMENTUM, fused=True), list[float]()
     x = x.contiguous(memory_format=layout)
     for _ in range(EPOCHS):

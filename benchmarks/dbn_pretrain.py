@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from anabranch.training.roofline import back_propagation, contrastive_divergence
+from anabranch.training.roofline import mlp_matmuls, contrastive_divergence_matmuls
 from harness import report
 from harness.candidate import PRECISIONS, Candidate, Entry, pick_cores, run_rounds, start_candidates
 from harness.data import write_data
@@ -112,7 +112,7 @@ def collect_timings(summary: Mapping[str, Any], baselines: Sequence[Candidate]) 
     for task, limit in zip(summary["tasks"], baselines, strict=True):
         seen = task["examples"]
         visible, hidden = limit.entry.settings.sizes
-        flop = contrastive_divergence(visible, hidden, k=1).flop * seen
+        flop = contrastive_divergence_matmuls(visible, hidden, k=1).flop * seen
         by_task[task["task"]] = Timing(task["seconds"], seen / limit.rates[-1], seen, flop)
     parts = list(by_task.values())
     total = Timing(
@@ -169,7 +169,7 @@ def time_finetuning(options: argparse.Namespace, folder: Path) -> list[dict[str,
     with start_candidates(entries, pick_cores(1), folder) as candidates:
         run_rounds(candidates, options.finetuning_rounds, seconds=0.0)
     baselines = dict(zip(PRECISIONS, candidates, strict=False))
-    flop = back_propagation(sizes).flop
+    flop = mlp_matmuls(sizes).flop
     return [report.rates(c, baselines["float32"], baselines[c.entry.settings.precision], flop) for c in candidates]
 
 

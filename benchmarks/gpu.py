@@ -91,8 +91,8 @@ def build_job(name: str, examples: int) -> Job:
 
 
 def time_matmul(numerics: Numerics, side: int) -> str:
-    x = torch.rand(side, side, dtype=numerics.patterns, device=numerics.device)
-    with numerics.in_force():
+    x = torch.rand(side, side, dtype=numerics.matmul_dtype, device=numerics.device)
+    with numerics.activate():
         return f"{2 * side**3 / Timer('x @ x', globals={'x': x}).blocked_autorange().median / 1e9:,.0f} GFLOP/s"
 
 
@@ -118,7 +118,7 @@ def train_with_loop(work: Job, numerics: Numerics, *, compiled: bool = False) ->
     (module, x, y), loss, ends = (item.to(numerics.device) for item in work[:3]), work[3], []
     optimizer = torch.optim.SGD(module.parameters(), RATE, MOMENTUM, fused=True)
     forward = torch.compile(module) if compiled else module
-    with numerics.in_force():
+    with numerics.activate():
         for _ in range(EPOCHS):
             for rows in torch.randperm(len(x), device=numerics.device).split(BATCH):
                 optimizer.zero_grad()

@@ -22,9 +22,9 @@ from sklearn.model_selection import train_test_split
 import anabranch
 from anabranch.errors import UsageError
 from anabranch.models import DBN, RBM
-from anabranch.objectives.evaluation.partition import likelihood
+from anabranch.objectives.evaluation.partition import summarize_likelihood
 from anabranch.strategies import CATALOGUE
-from anabranch.utils.formatting import likelihood_lines
+from anabranch.utils.formatting import format_likelihood_lines
 
 RECIPE = {"persistent": True, "centred": True, "bias_start": "data", "finetune_epochs": 0, "progress": False}
 
@@ -33,7 +33,7 @@ def coverage(_):
     x, counts = (load_digits().data > 8).astype(np.float32), Counter()
     for seed in range(100):
         trained = anabranch.BernoulliRBM(16, n_iter=20, algorithm=("pcd", "cd")[seed % 2], random_state=seed).fit(x)
-        rbm = RBM.of(*map(torch.tensor, (trained.components_, trained.intercept_visible_, trained.intercept_hidden_)))
+        rbm = RBM.from_parameters(*map(torch.tensor, (trained.components_, trained.intercept_visible_, trained.intercept_hidden_)))
         sampled = anabranch.log_partition(rbm, torch.tensor(x), steps=2000, seed=seed, most_exact=0)
         covered = sampled.interval[0] <= trained.log_partition().value <= sampled.interval[1]
         counts["covered" if covered else "not covered", sampled.doubt or "bounds agree"] += 1
@@ -103,11 +103,11 @@ def rbms(options):
             chains, _ = fit_batch_pcd((x[torch.randint(len(x), [batch])], torch.ones(batch)), chains, model, steps, 1.0)
             optimizer.step()
             updates += 1
-        rbm = RBM.of(model.weight_matrix.T.contiguous(), model.vbias, model.hbias)
-        result = likelihood(DBN.of([rbm]), {"test": data.test})
+        rbm = RBM.from_parameters(model.weight_matrix.T.contiguous(), model.vbias, model.hbias)
+        result = summarize_likelihood(DBN.from_rbms([rbm]), {"test": data.test})
         print(
             f"batch {batch}, {steps} Gibbs steps, rate {rate}: {updates} updates,",
-            *likelihood_lines(result),
+            *format_likelihood_lines(result),
             flush=True,
         )
 

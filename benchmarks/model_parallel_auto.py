@@ -19,9 +19,9 @@ import torch
 from anabranch import Epoch
 from anabranch.data import Dataset, Examples
 from anabranch.simulation.cluster import load_cluster
-from anabranch.simulation.planner import Job, Way, candidates, choose
-from anabranch.simulation.replica import outline
-from anabranch.simulation.stage import ClusterBackend, make_stage
+from anabranch.simulation.planner import PlanningProblem, ParallelPlan, generate_plan_candidates, choose_plan
+from anabranch.simulation.replica import build_meta_network
+from anabranch.simulation.stage import ClusterBackend, make_simulation_context
 from anabranch.simulation.timing import TimingTrainer
 from anabranch.training.callbacks.progress import Display
 from anabranch.training.config.parallel import ParallelOptions
@@ -66,16 +66,16 @@ def main() -> int:
 
 def build_row(network: str, cluster: str, options: argparse.Namespace) -> dict[str, Any]:
     """Return a table row that compares the planner's choice with all plans."""
-    meta_model, width = outline(ModelOptions(model=network))
+    meta_model, width = build_meta_network(ModelOptions(model=network))
     cluster_spec = load_cluster(cluster)
     per_node = max(options.tasks_per_node, -(-options.processes // cluster_spec.nodes.count))
-    job = Job(meta_model, width, options.batch_size, options.processes, cluster_spec, per_node)
+    job = PlanningProblem(meta_model, width, options.batch_size, options.processes, cluster_spec, per_node)
     began = time.perf_counter()
-    choice = choose(job)
+    choice = choose_plan(job)
     planning_seconds = time.perf_counter() - began
-    times = {each.way: update_seconds(network, job, each.way) for each in candidates(job)}
+    times = {each.plan: update_seconds(network, job, each.plan) for each in generate_plan_candidates(job)}
     best = min(times, key=lambda plan: times[plan])
-    chosen, data_parallel = choice.best.way, next(plan for plan in times if plan.sharing.ranks == 1)
+    chosen, data_parallel = choice.best.plan, next(plan for plan in times if plan.layout.ranks == 1)
     return {
         "network": network,
         "cluster": cluster,
@@ -92,9 +92,9 @@ def build_row(network: str, cluster: str, options: argparse.Namespace) -> dict[s
     }
 
 
-def update_seconds(network: str, job: Job, plan: Way) -> float:
+def update_seconds(network: str, job: PlanningProblem, plan: ParallelPlan) -> float:
     """Simulate a full run and return the virtual seconds per update."""
-    sharing = plan.sharing
+    sharing = plan.layout
     config = Config(
         model=ModelOptions(model=network),
         parallel=ParallelOptions(
@@ -105,11 +105,11 @@ def update_seconds(network: str, job: Job, plan: Way) -> float:
             cut=sharing.cut,
             microbatches=sharing.microbatches,
         ),
-        training=TrainingOptions(epochs=2, batch_size=job.examples(plan.replicas)),
+        training=TrainingOptions(epochs=2, batch_size=job.get_replica_batch_size(plan.replicas)),
     )
     outputs = int(network.rpartition("-")[2])
     run = resolve(config, make_dataset(job.width, outputs, STEPS * job.batch), 1)
-    stage = make_stage(run, job.cluster, job.per_node)
+    stage = make_simulation_context(run, job.cluster, job.per_node)
     clock = Clock()
     TimingTrainer(run, backend=ClusterBackend(stage), display=clock).train()
     first, second = clock.ends

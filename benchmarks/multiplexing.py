@@ -16,7 +16,7 @@ from unittest.mock import patch
 import anabranch
 from anabranch.training.journal import RunJournal
 from anabranch.utils.launch import find_mpirun, mpirun_command
-from anabranch.utils.launch_info import own_rank, started_ranks
+from anabranch.utils.launch_info import get_launcher_rank, count_mpi_ranks
 from harness.networks import build, digits
 
 FIT_OPTIONS = {"threads": 1, "progress": False}
@@ -40,9 +40,9 @@ def time_checkpoints(out: str) -> None:
     print(f"{len(seconds)} checkpoints: {sum(seconds):.2f} of {run.seconds:.1f} s")
 
 
-if __name__ == "__main__" and started_ranks():
+if __name__ == "__main__" and count_mpi_ranks():
     rounds = [(two := measure_throughput(2), four := measure_throughput(4), four / two) for _ in range(6)][1:]
-    if own_rank() == 0:
+    if get_launcher_rank() == 0:
         print("samples/s: 2 workers {:,.0f}, 4 workers {:,.0f}: {:.2f}".format(*map(median, zip(*rounds, strict=True))))
 elif __name__ == "__main__":
     with tempfile.TemporaryDirectory() as folder:

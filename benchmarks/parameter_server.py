@@ -51,8 +51,8 @@ from torch import Tensor
 from anabranch.comm.base import Communicator, Feature, Request
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies.parameter_server.client import Client
-from anabranch.strategies.parameter_server.messages import Final
-from anabranch.strategies.parameter_server.onesided import OneSided, opened
+from anabranch.strategies.parameter_server.messages import FinalHeader
+from anabranch.strategies.parameter_server.onesided import OneSided, open_windows
 from anabranch.strategies.parameter_server.partition import Partition, partition
 from anabranch.strategies.parameter_server.shard_server import ShardServer, TaskTracker, Worker
 from anabranch.strategies.parameter_server.transport import PushInfo, Transport, WorkerTotals
@@ -341,7 +341,7 @@ def time_transports(job: Job, comm: Communicator) -> dict[str, Any]:
             for name in SERVED:
                 client = Client(comm, build_partition(job))
                 results |= time_transfers(name, client, ring, job)
-                client.farewell(WorkerTotals(), ring.next())
+                client.finish_task(WorkerTotals(), ring.next())
             rounds.append(results)
     return {"rounds": rounds} if comm.rank == 1 else {}
 
@@ -368,7 +368,7 @@ def time_hosts(job: Job, comm: Communicator) -> dict[str, Any]:
         client = Client(comm, build_partition(job))
         results |= time_transfers("served", client, ring, job)
         results |= time_overlap(client, ring, job, compute)
-        client.farewell(WorkerTotals(), ring.next())
+        client.finish_task(WorkerTotals(), ring.next())
         rounds.append(results)
     if comm.rank == 1:
         return {"rounds": rounds}
@@ -386,7 +386,7 @@ def time_transfers(name: str, channel: Transport, ring: "Ring", job: Job) -> Rou
         channel.start_push(x, [0], PushInfo(1)).wait()
         pushes.append(time.perf_counter() - began)
         if isinstance(channel, Client):
-            channel.roster(1)
+            channel.get_failed_workers(1)
             applied.append(time.perf_counter() - began)
     results[f"{name}: {PUSH}"] = statistics.median(pushes)
     if applied:
@@ -406,7 +406,7 @@ def time_overlap(client: Client, ring: "Ring", job: Job, compute: Callable[[], N
         pending = client.start_push(ring.next(), [0], PushInfo(1))
         compute()
         pending.wait()
-        client.roster(1)
+        client.get_failed_workers(1)
 
     return {
         COMPUTING: time_median(job, compute),
@@ -417,10 +417,10 @@ def time_overlap(client: Client, ring: "Ring", job: Job, compute: Callable[[], N
 
 def time_raw_messages(job: Job, rank: int, ring: "Ring") -> Round:
     """Time plain MPI messages that mimic a fetch and a push: one float one way, and all parameters the other."""
-    from anabranch.comm.mpi.buffers import buffer
+    from anabranch.comm.mpi.buffers import as_mpi_buffer
     from anabranch.comm.mpi.library import MPI
 
-    world, other, scalar = MPI.COMM_WORLD, 1 - rank, buffer(torch.zeros(1))
+    world, other, scalar = MPI.COMM_WORLD, 1 - rank, as_mpi_buffer(torch.zeros(1))
 
     def exchange(outgoing: Any, incoming: Any) -> None:
         if rank == 1:
@@ -430,11 +430,11 @@ def time_raw_messages(job: Job, rank: int, ring: "Ring") -> Round:
             world.Send(outgoing, other)
 
     def fetch() -> None:
-        large = buffer(ring.next())
+        large = as_mpi_buffer(ring.next())
         exchange(*((scalar, large) if rank == 1 else (large, scalar)))
 
     def push() -> None:
-        large = buffer(ring.next())
+        large = as_mpi_buffer(ring.next())
         exchange(*((large, scalar) if rank == 1 else (scalar, large)))
 
     return {f"raw: {FETCH}": time_median(job, fetch), f"raw: {PUSH}": time_median(job, push)}
@@ -464,14 +464,14 @@ def build_partition(job: Job) -> Partition:
 def open_window(job: Job, comm: Communicator) -> Iterator[OneSided]:
     """Open an MPI window on rank 0 that holds all parameters."""
     weights = torch.zeros(job.parameters)
-    with opened(comm, build_partition(job), Add(), weights, None, total=1, limit=1, used=(0, 0.0)) as channel:
+    with open_windows(comm, build_partition(job), Add(), weights, None, total=1, limit=1, used=(0, 0.0)) as channel:
         yield channel
 
 
 def build_store(job: Job, update: Update) -> ShardStore:
     """Build a server-side store that holds all parameters."""
     weights = torch.zeros(job.parameters)
-    return ShardStore(build_partition(job).of(0), weights, update, build_optimizer)
+    return ShardStore(build_partition(job).owned_by(0), weights, update, build_optimizer)
 
 
 def build_optimizer(update: Descend, part: Tensor) -> FlatOptimizer:
@@ -485,7 +485,7 @@ def serve(comm: Communicator, shard_store: ShardStore, layout: Partition) -> Non
     server = ShardServer(comm, layout, shard_store, workers, 1, TaskTracker(), lambda _: None, lambda _: None)
     for _ in server.serve():
         pass
-    server.dismiss(Final(stop=0, epochs=0), [])
+    server.send_final_results(FinalHeader(stop=0, epochs=0), [])
 
 
 def make_matmul() -> Callable[[], object]:

@@ -23,8 +23,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 import anabranch
-from anabranch.kernels.products import using
-from anabranch.training.roofline import back_propagation, step_seconds
+from anabranch.kernels.products import using_matmul_backend
+from anabranch.training.roofline import mlp_matmuls, time_matmuls
 
 RATE = 0.05
 TrainFunction = Callable[[nn.Module, Tensor, Tensor, argparse.Namespace, float], list[float]]
@@ -63,8 +63,8 @@ def main() -> int:
                 measure_throughput(train, build_network(sizes, activation), x, y, options, momentum)
                 for train in candidates
             )
-            with using("torch"):  # Any backend except "plain" picks the fastest kernel for each matmul.
-                limit = options.batch_size / step_seconds(back_propagation(sizes), options.batch_size, "float32")
+            with using_matmul_backend("torch"):  # Any backend except "plain" picks the fastest kernel for each matmul.
+                limit = options.batch_size / time_matmuls(mlp_matmuls(sizes), options.batch_size, "float32")
             rounds.append((fit_rate, max(loops), fit_rate / max(loops), fit_rate / limit))
         fit_rate, loop, ratio, fraction = (median(column) for column in zip(*rounds[1:], strict=True))
         print(

@@ -29,7 +29,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from anabranch.training.device import measured_rates
+from anabranch.training.device import measure_matmul_rates
 from harness import report
 
 NETWORKS = ("dbn:784-128-64", "dbn:784-500-250", "dbn:784-1000-500")
@@ -182,7 +182,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument(
         "--examples", type=int, default=EXAMPLES, help=f"Number of noise examples. Default: {EXAMPLES}."
     )
-    parser.add_argument("--dtype", default=measured_rates().choice)
+    parser.add_argument("--dtype", default=measure_matmul_rates().choice)
     parser.add_argument("--epochs", type=int, default=3, help="Epochs per task, at least 2. Default: 3.")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--out", type=Path, help="Directory for the results.")

@@ -30,7 +30,7 @@ from anabranch.objectives import back_propagation
 from anabranch.optim import Rule
 from anabranch.strategies.parameter_server.client import Client
 from anabranch.strategies.parameter_server.encoder import Encoder
-from anabranch.strategies.parameter_server.messages import Final
+from anabranch.strategies.parameter_server.messages import FinalHeader
 from anabranch.strategies.parameter_server.partition import partition
 from anabranch.strategies.parameter_server.shard_server import ShardServer, TaskTracker, Worker
 from anabranch.strategies.parameter_server.transport import PushInfo, WorkerTotals
@@ -105,19 +105,19 @@ def run_rank(result_file: Path, sizes: list[int], batches: list[int], rounds: in
         durations: dict[Push, list[float]] = {push: [] for push in PUSH_FORMATS}
         for push in PUSH_FORMATS * rounds:
             if comm.rank == 0:
-                store = ShardStore(shards.of(0), w, Descend(Rule("sgd", 0.1)), lambda d, part: d.rule.build(part))
+                store = ShardStore(shards.owned_by(0), w, Descend(Rule("sgd", 0.1)), lambda d, part: d.rule.build(part))
                 server = ShardServer(comm, shards, store, {1: Worker(0)}, 1, TaskTracker(), lambda _: None, print)
                 for _ in server.serve():
                     pass
-                server.dismiss(Final(stop=0, epochs=0), [])
+                server.send_final_results(FinalHeader(stop=0, epochs=0), [])
                 continue
             client = Client(comm, shards, encoder=Encoder(push=push))
-            client.roster(1)  # Wait until the server is ready.
+            client.get_failed_workers(1)  # Wait until the server is ready.
             began = time.perf_counter()
             client.start_push(gradient, [0], PushInfo(batch), factors).wait()
-            client.roster(1)
+            client.get_failed_workers(1)
             durations[push].append(time.perf_counter() - began)
-            client.farewell(WorkerTotals(), torch.empty_like(w))
+            client.finish_task(WorkerTotals(), torch.empty_like(w))
             if len(durations[push]) == rounds:
                 ms = 1e3 * statistics.median(durations[push])
                 row = {

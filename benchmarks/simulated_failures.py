@@ -28,10 +28,10 @@ def main() -> int:
     options = parser.parse_args()
     began, passing, failures = time.monotonic(), 0, Counter[str]()
     for seed in range(options.seed, options.seed + options.times):
-        schedule = Schedule.drawn(seed)
+        schedule = Schedule.from_seed(seed)
         failures.update("servers" if rank < schedule.hosting.servers else "workers" for rank in schedule.deaths)
         try:
-            complaints = list(schedule.run().complaints())
+            complaints = list(schedule.run().find_problems())
         except AnabranchError as error:
             complaints = [str(error)]
         passing += not complaints

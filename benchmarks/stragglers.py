@@ -53,7 +53,7 @@ from anabranch.strategies import (
     Hosting,
     Sandblaster,
     Shard,
-    Silent,
+    NullJournal,
     Strategy,
     Task,
 )
@@ -123,7 +123,7 @@ CANDIDATES = (
 
 @dataclass(frozen=True)
 class RankJob:
-    """Settings for the ranks of one MPI run. `slow` is the rank of the slow worker, or -1 for none."""
+    """Settings for the ranks of one MPI run. `max_slowdown` is the rank of the slow worker, or -1 for none."""
 
     strategy: str
     server: str
@@ -165,7 +165,7 @@ class SlowObjective(Objective):
         return self._objective.state()
 
 
-class ExampleCounter(Silent):
+class ExampleCounter(NullJournal):
     """Monitor that counts the applied examples, from the traffic statistics if available and else from the epochs."""
 
     def __init__(self) -> None:
@@ -267,7 +267,7 @@ def run_on_mpi(job: RankJob, workers: int, folder: Path) -> float:
     servers, result = job.candidate.servers, folder / "result.json"
     result.unlink(missing_ok=True)
     with tempfile.TemporaryDirectory(prefix="stragglers-") as private:
-        command = mpirun_command(find_mpirun(), servers + workers, private, surviving=servers > 0)
+        command = mpirun_command(find_mpirun(), servers + workers, private, fault_tolerant=servers > 0)
         command += [sys.executable, __file__, AS_RANK, json.dumps(asdict(job)), str(result)]
         as_root = {"PRTE_ALLOW_RUN_AS_ROOT": "1", "PRTE_ALLOW_RUN_AS_ROOT_CONFIRM": "1"}
         done = subprocess.run(
@@ -295,7 +295,7 @@ def time_epoch(job: RankJob, comm: Communicator) -> dict[str, Any]:
     servers = job.candidate.servers
     rng, count = generator(0), job.steps * BATCH * (comm.size - servers)
     source = Examples(torch.rand(count, SIZES[0], generator=rng), torch.randint(SIZES[-1], (count,)))
-    shard = Shard.at(source, comm, servers, BATCH, seed=0)
+    shard = Shard.with_servers(source, comm, servers, BATCH, seed=0)
     factor = job.factor if comm.rank == job.slow else 1.0
     objective = SlowObjective(BackPropagation(mlp(SIZES, generator=generator(1))), job.pause, factor)
     objective.gradient(source.take(torch.arange(BATCH), torch.float32))  # warm-up

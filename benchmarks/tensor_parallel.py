@@ -119,11 +119,11 @@ def make_parallel_step(name: str, network: nn.Sequential, batch: Batch) -> tuple
     if name == "model-parallel 2":
         from anabranch.comm.mpi import MpiCommunicator  # Imported late because it initializes MPI.
         from anabranch.models.parallel.network import SplitNetwork
-        from anabranch.models.parallel.plan import plan
+        from anabranch.models.parallel.plan import build_split_plan
         from anabranch.objectives.split import SplitBackPropagation
 
         comm = MpiCommunicator.world()
-        shard = SplitNetwork(plan(network, (batch.x.shape[1],), comm.size), comm)
+        shard = SplitNetwork(build_split_plan(network, (batch.x.shape[1],), comm.size), comm)
         return make_step(SplitBackPropagation(shard), batch), comm.rank
     import torch.distributed as dist
     from torch.distributed.device_mesh import init_device_mesh

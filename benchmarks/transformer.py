@@ -34,12 +34,12 @@ import torch
 from torch import Tensor
 
 import anabranch
-from anabranch.comm.base import VirtualTime, virtual_time
-from anabranch.experiments.papers.douillard.trials import Decoder, Windows, cross_entropy, sources, spread
+from anabranch.comm.base import VirtualTime, get_virtual_time
+from anabranch.experiments.papers.douillard.trials import Decoder, Windows, cross_entropy, load_stdlib_corpus, make_even_windows
 from anabranch.simulation.cluster import Cluster, Link, load_cluster
 from anabranch.strategies import Hosting
 from anabranch.strategies.catalogue import find, strategy
-from anabranch.utils.cores import cores
+from anabranch.utils.cores import count_usable_cores
 from harness import report
 
 CLUSTER, PAYLOAD = "ethernet-1g", 0.936  # PAYLOAD is the fraction of the link speed left after TCP overhead.
@@ -152,7 +152,7 @@ class TimedStrategy:
 
     def run(self, task: anabranch.Task, comm: anabranch.Communicator) -> Iterator[anabranch.Step]:
         """Store the virtual time in `history` and run the wrapped strategy."""
-        self.history.time = virtual_time(comm)
+        self.history.time = get_virtual_time(comm)
         return self.inner.run(task, comm)
 
 
@@ -210,8 +210,8 @@ def train(candidate: Candidate, rate: float, part: str, options: argparse.Namesp
     history = History()
     anabranch.fit(
         build_network(size),
-        Windows(sources("learnt"), options.workers * size.batch * size.steps, size.length),
-        test=spread(sources(part), size.test_windows, size.length),
+        Windows(load_stdlib_corpus("learnt"), options.workers * size.batch * size.steps, size.length),
+        test=make_even_windows(load_stdlib_corpus(part), size.test_windows, size.length),
         loss=cross_entropy,
         strategy=TimedStrategy(strategy(candidate.strategy, rule, candidate.options), history),
         workers=options.workers,
@@ -285,7 +285,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument(
         "--target", type=float, help="Target bits per byte. Default: the lowest that all strategies reach."
     )
-    parser.add_argument("--threads", type=int, default=cores(), help="Threads on this machine. Default: one per core.")
+    parser.add_argument("--threads", type=int, default=count_usable_cores(), help="Threads on this machine. Default: one per core.")
     parser.add_argument("--out", type=Path, help="Directory for transformer.json and .md. Default: no files.")
     options = parser.parse_args()
     requested = [name.strip() for name in options.strategies.split(",")]

@@ -17,9 +17,9 @@ from pathlib import Path
 import torch
 
 import anabranch
-from anabranch.experiments.papers.douillard.trials import Decoder, Windows, cross_entropy, sources, spread
+from anabranch.experiments.papers.douillard.trials import Decoder, Windows, cross_entropy, load_stdlib_corpus, make_even_windows
 from anabranch.strategies import strategy
-from anabranch.utils.launch_info import started_ranks
+from anabranch.utils.launch_info import count_mpi_ranks
 from harness.rig import Rig
 
 EPOCHS, STEPS, BATCH, LENGTH = 5, 32, 2, 64
@@ -47,8 +47,8 @@ def train(name: str, options: dict) -> None:
     rule, marks = anabranch.Rule("adamw", 1.2e-3, schedule="cosine", epochs=EPOCHS, warm_up=1), []
     trained = anabranch.fit(
         Decoder(128, 2, 4, LENGTH),
-        Windows(sources("learnt"), 2 * BATCH * STEPS, LENGTH),
-        test=spread(sources("judging"), 128, LENGTH),
+        Windows(load_stdlib_corpus("learnt"), 2 * BATCH * STEPS, LENGTH),
+        test=make_even_windows(load_stdlib_corpus("judging"), 128, LENGTH),
         loss=cross_entropy,
         strategy=strategy(name.split()[0], rule, options),
         epochs=EPOCHS,
@@ -68,7 +68,7 @@ def read_bytes_sent() -> int:
 
 
 if __name__ == "__main__":
-    if not started_ranks():
+    if not count_mpi_ranks():
         sys.exit(main())
     for method in METHODS.items():
         train(*method)

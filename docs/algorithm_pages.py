@@ -47,7 +47,7 @@ def options_section(name: str) -> str:
             named = f"`{one.metavar.replace('|', '`, `')}`" if types[one.name] is str and one.metavar else ""
             values = choices or named or str(one.range) or "yes or no"
             flag = "Python only" if one.flag is None else f"`--{one.flag.replace('_', '-')}`"
-            default = {"True": "yes", "False": "no"}.get(one.usual, one.usual)
+            default = {"True": "yes", "False": "no"}.get(one.default_text, one.default_text)
             rows.append(f"| {flag} | `{one.name}` | {one.paper} | {one.help} | {values} | {default} |")
     heads = "| option | in Python | in the paper | meaning | values | default |\n|---|---|---|---|---|---|"
     return "\n".join([f"## Options of {name}", "", heads, *rows, ""]) if rows else ""

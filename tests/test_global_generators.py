@@ -18,7 +18,7 @@ def draw() -> tuple[float, float, float, float]:
 
 
 def draw_from(noise: ModuleNoise) -> tuple[float, ...]:
-    with noise.in_force():
+    with noise.activate():
         return draw()
 
 

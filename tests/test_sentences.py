@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from anabranch.errors import DataError, UsageError, flag
-from anabranch.utils.formatting import quoted
+from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import Notice, notice
 
 
@@ -30,7 +30,7 @@ def test_a_value_belongs_to_its_option() -> None:
 @pytest.mark.parametrize("name", ["my run $(date)", "Bob's", "-x", "two\nlines\\'", "\x1b7 é\udce9", "~", "plain"])
 def test_a_quoted_path_names_the_same_in_a_shell(name: str, tmp_path: Path) -> None:
     (tmp_path / name).touch()
-    word = quoted(Path(name))
+    word = shell_quote(Path(name))
     assert word.isprintable()
     assert subprocess.run(["bash", "-c", f"test -f {word}"], cwd=tmp_path, check=False).returncode == 0
 

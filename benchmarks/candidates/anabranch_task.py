@@ -16,13 +16,13 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data import Examples
-from anabranch.kernels.products import using
-from anabranch.kernels.products.backends import remembered
+from anabranch.kernels.products import using_matmul_backend
+from anabranch.kernels.products.backends import select_backends
 from anabranch.models import DBN, RBM
 from anabranch.objectives import ContrastiveDivergence, Objective, Precision, back_propagation
-from anabranch.objectives.base import pattern_dtype
+from anabranch.objectives.base import matmul_dtype
 from anabranch.optim import Rule
-from anabranch.strategies import Averaging, FixedEpochs, Shard, Silent, Task, carry_out
+from anabranch.strategies import Averaging, FixedEpochs, Shard, NullJournal, Task, run_task
 from harness.data import BYTES
 from harness.worker import Float32, Settings, Train, Trained, serve
 
@@ -40,19 +40,19 @@ def prepare(settings: Settings) -> Train:
     torch.set_num_threads(settings.threads)
     labels = torch.from_numpy(np.load(settings.labels)) if settings.labels else None
     examples = read_examples(Path(settings.data), labels)
-    dtype = torch.float32 if settings.labels else pattern_dtype(get_precision(settings))
+    dtype = torch.float32 if settings.labels else matmul_dtype(get_precision(settings))
     strategy = Averaging(Rule(learning_rate=settings.learning_rate, momentum=settings.momentum))
     inputs, outputs = max(pairwise(settings.sizes), key=prod)
-    products = remembered(settings.batch_size, inputs, outputs, pattern_dtype(get_precision(settings)))
+    products = select_backends(settings.batch_size, inputs, outputs, matmul_dtype(get_precision(settings)))
 
     def train(epochs: int) -> Trained:
-        with using(products):
+        with using_matmul_backend(products):
             objective, parameters = build_classifier(settings) if settings.labels else build_rbm(settings)
 
         def run_rank(comm: Communicator) -> None:
-            shard = Shard.of(examples, comm, settings.batch_size, settings.seed, dtype)
+            shard = Shard.for_rank(examples, comm, settings.batch_size, settings.seed, dtype)
             task = Task(objective, shard, FixedEpochs(epochs), seed=settings.seed)
-            carry_out(strategy, task, comm, Silent())
+            run_task(strategy, task, comm, NullJournal())
 
         SimulatedWorld(1).run(run_rank)
         return Trained(epochs * len(examples), parameters)

@@ -2,19 +2,19 @@
 
 import torch
 
-from anabranch.kernels.products import using
+from anabranch.kernels.products import using_matmul_backend
 from anabranch.objectives import Precision
-from anabranch.training.roofline import back_propagation, contrastive_divergence, step
+from anabranch.training.roofline import mlp_matmuls, contrastive_divergence_matmuls, make_matmul_step
 from harness.worker import Settings, Train, Trained, serve
 
 
 def prepare(settings: Settings) -> Train:
     torch.set_num_threads(settings.threads)
     sizes, batch = settings.sizes, settings.batch_size
-    products = contrastive_divergence(sizes[0], sizes[1], k=1) if len(sizes) == 2 else back_propagation(sizes)
+    products = contrastive_divergence_matmuls(sizes[0], sizes[1], k=1) if len(sizes) == 2 else mlp_matmuls(sizes)
     precision: Precision = "bf16-mixed" if settings.precision == "bf16-mixed" else "float32"
-    with using("torch"):  # Any backend except "plain" picks the fastest kernel for each matmul.
-        run, steps = step(products, batch, precision), settings.examples // batch
+    with using_matmul_backend("torch"):  # Any backend except "plain" picks the fastest kernel for each matmul.
+        run, steps = make_matmul_step(products, batch, precision), settings.examples // batch
 
     def train(epochs: int) -> Trained:
         for _ in range(epochs * steps):

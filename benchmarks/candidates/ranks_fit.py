@@ -9,7 +9,7 @@ import sys
 import anabranch
 from anabranch.optim import Rule
 from anabranch.strategies.catalogue import strategy
-from anabranch.utils.launch_info import own_rank
+from anabranch.utils.launch_info import get_launcher_rank
 from harness.networks import BATCH, MOMENTUM, RATE, build, digits
 from harness.rank import Clock, Work, take_turns
 
@@ -35,7 +35,7 @@ def main() -> None:
             progress=False,
             on_epoch=lambda epoch: clock.epoch_ended(epoch.loss),
         )
-        return clock.measurements(examples) if alone or own_rank() == 0 else {}
+        return clock.measurements(examples) if alone or get_launcher_rank() == 0 else {}
 
     take_turns(address, train)
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from anabranch.utils.cores import LoadWatch, disturbance
+from anabranch.utils.cores import LoadMonitor, format_load_warning
 from harness.worker import Settings
 
 PRECISIONS = ("float32", "bf16-mixed") if torch.ops.mkldnn._is_mkldnn_bf16_supported() else ("float32",)
@@ -124,9 +124,9 @@ def start_candidates(entries: Sequence[Entry], cores: Sequence[int], folder: Pat
 @contextmanager
 def report_background_load() -> Iterator[None]:
     """Print a note on exit if other programs used the CPU in the meantime."""
-    watch = LoadWatch()
+    watch = LoadMonitor()
     yield
-    if disturbed := disturbance(watch.share()):
+    if disturbed := format_load_warning(watch.measure_other_load()):
         print(f"note: {disturbed}", flush=True)
 
 

@@ -8,7 +8,7 @@ from torch import nn
 
 from anabranch.data import Dataset, load
 from anabranch.models import mlp
-from anabranch.models.convolutional import Convolutional, network
+from anabranch.models.convolutional import Convolutional, build_cnn
 
 DATA = "mnist"
 BATCH = 100  # per process
@@ -23,7 +23,7 @@ def build(name: str) -> nn.Sequential:
     rng = torch.Generator().manual_seed(0)
     if name == "mlp":
         return mlp(SIZES, activation="sigmoid", generator=rng)
-    return network(Convolutional.parse("1x28x28").fitting(10), generator=rng)
+    return build_cnn(Convolutional.parse("1x28x28").with_default_layers(10), generator=rng)
 
 
 def digits(examples: int, part: int = 0, parts: int = 1) -> Dataset:

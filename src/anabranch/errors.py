@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from anabranch.utils.formatting import quoted, visible
+from anabranch.utils.formatting import shell_quote, escape_unprintable
 from anabranch.utils.option_names import to_standard_name, to_standard_value
 
 _OPTION = re.compile("\0([a-z_]+)(?:=([^\0]*))?\0")  # written by `flag`; paths and arguments cannot contain NUL
@@ -35,7 +35,7 @@ class AnabranchError(Exception):
 
     def __str__(self) -> str:
         """Return the message with options spelled as command-line flags, such as `--batch-size`."""
-        return visible(_OPTION.sub(_as_flag, self.marked))
+        return escape_unprintable(_OPTION.sub(_as_flag, self.marked))
 
     @property
     def marked(self) -> str:
@@ -44,14 +44,14 @@ class AnabranchError(Exception):
 
     def in_python(self) -> str:
         """Return the message with options spelled as Python arguments, such as `batch_size` or `resume=True`."""
-        return visible(_OPTION.sub(_as_argument, self.marked))
+        return escape_unprintable(_OPTION.sub(_as_argument, self.marked))
 
 
 def _as_flag(match: re.Match[str]) -> str:
     name, value = f"--{match[1].replace('_', '-')}", match[2]
     if not value:
         return name
-    return f"{name} {quoted(Path(value) if match[1] == _RESUME else value)}"
+    return f"{name} {shell_quote(Path(value) if match[1] == _RESUME else value)}"
 
 
 def _as_argument(match: re.Match[str]) -> str:

@@ -87,7 +87,7 @@ def a_divergence_and_a_full_folder_keep_their_class():
 def a_folder_must_be_shared():
     Path(f"disk{RANK}").mkdir()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("anabranch.training.world._VISIBLE_SECONDS", 0)
+        patch.setattr("anabranch.training.world._FILE_VISIBILITY_TIMEOUT", 0)
         patch.chdir(f"disk{RANK}")
         with pytest.raises(UsageError, match="that all machines share"):
             fit(network(), out="run")

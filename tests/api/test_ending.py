@@ -21,7 +21,7 @@ from launching import find_mpirun, run_mpi
 
 import anabranch
 from anabranch import Epoch, Rule
-from anabranch.data import load, watched
+from anabranch.data import load, with_validation_split
 from anabranch.errors import UsageError
 from anabranch.strategies import Downpour, Hosting
 
@@ -43,7 +43,7 @@ def network(*, normalised: bool = False) -> nn.Module:
 
 def validation_loss(module: nn.Module, weights: dict[str, Tensor], data: str) -> float:
     """By torch alone."""
-    found = watched(load(data), 0.25, 0).validation
+    found = with_validation_split(load(data), 0.25, 0).validation
     assert found is not None
     batch = found.take(torch.arange(len(found)), torch.float32)
     module.load_state_dict(weights)

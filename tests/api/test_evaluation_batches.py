@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import anabranch
 from anabranch.objectives.evaluation import measures
-from anabranch.objectives.evaluation.measures import mean_loss, measured
+from anabranch.objectives.evaluation.measures import mean_loss, compute_metric
 from anabranch.types import Batch
 
 X = torch.randn(61, 4, generator=torch.Generator().manual_seed(0))
@@ -98,14 +98,14 @@ WEIGHTS = torch.arange(1.0, 6.0)
 def test_the_loss_is_exact_and_keeps_outputs_only_if_it_must(
     loss: Any, logits: Tensor, targets: Tensor, streamed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sizes, value = list[int](), measures.RunningLoss._value
+    sizes, value = list[int](), measures.RunningLoss._compute_loss
 
     def record(self: Any, output: Tensor, y: Tensor) -> float:
         sizes.append(len(y))
         return value(self, output, y)
 
     monkeypatch.setattr(measures, "GROUP_BYTES", logits[:3].nbytes)
-    monkeypatch.setattr(measures.RunningLoss, "_value", record)
+    monkeypatch.setattr(measures.RunningLoss, "_compute_loss", record)
     batches = Batch(logits, targets).split(20)
     assert mean_loss(nn.Identity(), loss, batches) == pytest.approx(loss(logits, targets).item())
     assert max(sizes) == (4 if streamed else 40)
@@ -123,5 +123,5 @@ def test_outputs_with_a_cache_are_weighted_by_their_tokens() -> None:
 
 def test_a_metric_gets_recurrent_states_joined_on_their_batch_axis() -> None:
     module = nn.GRU(5, 3, batch_first=True)
-    value = measured(module, lambda output, _: output[1][0, 39, 0], Batch(LOGITS, TOKENS).split(8))
+    value = compute_metric(module, lambda output, _: output[1][0, 39, 0], Batch(LOGITS, TOKENS).split(8))
     assert value == pytest.approx(module(LOGITS)[1][0, 39, 0].item(), abs=1e-6)

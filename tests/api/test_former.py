@@ -71,7 +71,7 @@ def test_targets_that_met_every_output_do_so_still(
         return anabranch.fit(nn.Linear(6, 1), data, loss=squared, learning_rate=0.01, **OPTIONS | more)
 
     with monkeypatch.context() as former:
-        former.setattr(inputs, "aligned", lambda dataset, *_: dataset)
+        former.setattr(inputs, "align_targets", lambda dataset, *_: dataset)
         with pytest.raises(KeyboardInterrupt):
             fitted(out=tmp_path / "run", **stopping)
     with pytest.warns(Notice, match="this run began under release 0.1.0"):

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 import anabranch
 from anabranch.errors import UsageError
-from anabranch.models.parallel.network import Again
+from anabranch.models.parallel.network import ActivationCheckpoint
 from anabranch.strategies import CATALOGUE
 from anabranch.strategies.catalogue import find
 
@@ -200,9 +200,9 @@ def test_user_code_in_threads_draws_what_it_draws_alone_and_leaves_the_generator
 
 def test_recomputation_repeats_numpy_and_python_noise() -> None:
     module, x = Noisy(), torch.from_numpy(X)
-    again = Again(module, x)
+    again = ActivationCheckpoint(module, x)
     first = module(x)
-    with again.outputs() as second:
+    with again.recompute() as second:
         assert torch.equal(first, second)
 
 

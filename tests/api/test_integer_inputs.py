@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 import anabranch
 from anabranch.api import inputs
 from anabranch.errors import DataError, Interrupted, UsageError
-from anabranch.training.model_checks import output_of
+from anabranch.training.model_checks import run_trial_forward
 from anabranch.types import Batch
 from anabranch.utils.notices import Notice
 
@@ -221,7 +221,7 @@ def test_a_trial_pass_leaves_reassigned_buffers_and_extra_state_unchanged() -> N
 
     module, x = Stateful(1, 1), torch.ones(2)
     module.register_buffer("last", last := torch.zeros(2))
-    output_of(module, Batch(x))
+    run_trial_forward(module, Batch(x))
     assert (module.calls, module.last is last, last.tolist(), x.tolist()) == (0, True, [0, 0], [1, 1])
 
 
@@ -303,7 +303,7 @@ def test_a_run_on_ids_resumes_exactly(tmp_path: Path) -> None:
 def test_a_run_that_began_with_scaled_ids_keeps_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data, module = (IDS.astype(np.uint8), Y), Lookup(LOOKUPS["long"])
     with monkeypatch.context() as patch:
-        patch.setattr(inputs, "id_finder", lambda *_: None)
+        patch.setattr(inputs, "make_id_finder", lambda *_: None)
         train_one_epoch(Lookup(LOOKUPS["long"]), data, tmp_path)
     anabranch.fit(module, data, out=tmp_path, resume=True, **OPTIONS)
     module.check_inputs(torch.tensor(IDS) * torch.tensor(1 / 255), torch.float32)

@@ -92,8 +92,8 @@ def test_the_course_is_told() -> None:
         seen.append(len(steps))
         return steps
 
-    sample(dbn(), 1, 2, steps=3, generator=generator(1), course=course)
-    learn_label_weights(dbn().layers[0], CLASSES, generator(1), steps=4, course=course)
+    sample(dbn(), 1, 2, steps=3, generator=generator(1), progress=course)
+    learn_label_weights(dbn().layers[0], CLASSES, generator(1), steps=4, progress=course)
     assert seen == [3, 4]
 
 

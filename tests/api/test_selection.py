@@ -10,12 +10,12 @@ import pytest
 import scipy.io
 import torch
 
-from anabranch.api.selection import Part, Selection, other_part, own_part
-from anabranch.data import TODAY, Examples, Note, Rules, Scale, load, load_unscaled, sketch, watched
+from anabranch.api.selection import SplitName, Selection, load_other_split, load_run_split
+from anabranch.data import CURRENT_RULES, Examples, DataRecord, Rules, Scale, load, load_unscaled, compute_fingerprint, with_validation_split
 from anabranch.data.legacy.arrays import fit_legacy_scaling
 from anabranch.errors import DataError, UsageError
 from anabranch.training.config.schema import Config
-from anabranch.training.config.tables import updated
+from anabranch.training.config.tables import apply_tables
 from anabranch.utils.notices import Notice
 
 X = np.arange(40, dtype=np.float32).reshape(20, 2)
@@ -27,9 +27,9 @@ def written(folder: Path, name: str, x: Any = X, **more: Any) -> str:
     return str(folder / name)
 
 
-def config(data: str, scale: Scale = "auto", validation: float = 0.0, rules: Rules = TODAY) -> Config:
+def config(data: str, scale: Scale = "auto", validation: float = 0.0, rules: Rules = CURRENT_RULES) -> Config:
     options = {"data": data, "scale": scale, "validation_fraction": validation}
-    return updated(Config(), {"data": options, "training": {"seed": 3}, "run": {"rules": rules}}, "test")
+    return apply_tables(Config(), {"data": options, "training": {"seed": 3}, "run": {"rules": rules}}, "test")
 
 
 def values(selection: Selection) -> torch.Tensor:
@@ -39,59 +39,59 @@ def values(selection: Selection) -> torch.Tensor:
 def test_the_runs_own_parts_are_those_that_training_had(tmp_path: Path) -> None:
     run = config(written(tmp_path, "a.npz"), "standard")
     dataset = load(run.data.data, seed=3, scale="standard")
-    parts: dict[Part, Examples] = {"test": dataset.test, "train": dataset.train}
+    parts: dict[SplitName, Examples] = {"test": dataset.test, "train": dataset.train}
     for part, examples in parts.items():
-        found = own_part(run, part)
+        found = load_run_split(run, part)
         assert torch.equal(values(found), examples.take(torch.arange(len(examples))).x)
         assert found.name.endswith(f"a.npz, {part} part")
         assert found.classes == 2
-    assert torch.equal(values(own_part(run)), values(own_part(run, "test")))
+    assert torch.equal(values(load_run_split(run)), values(load_run_split(run, "test")))
 
 
 def test_a_run_with_a_validation_part_is_measured_on_that(tmp_path: Path) -> None:
     run = config(written(tmp_path, "a.npz"), validation=0.25)
     dataset = load(run.data.data, seed=3, validation_fraction=0.25)
-    assert torch.equal(values(own_part(run)), dataset.test.features)
-    assert "validation part" in own_part(run).name
-    assert len(own_part(run, "test").examples) == 4
-    assert len(own_part(run, "train").examples) == 12
+    assert torch.equal(values(load_run_split(run)), dataset.test.features)
+    assert "validation part" in load_run_split(run).name
+    assert len(load_run_split(run, "test").examples) == 4
+    assert len(load_run_split(run, "train").examples) == 12
 
 
 def test_a_run_that_looked_at_its_validation_part_is_measured_on_the_test_part(tmp_path: Path) -> None:
-    run = updated(config(written(tmp_path, "a.npz"), validation=0.25), {"training": {"keep": "best"}}, "test")
-    dataset = watched(load(run.data.data, seed=3), 0.25, seed=3)
+    run = apply_tables(config(written(tmp_path, "a.npz"), validation=0.25), {"training": {"keep": "best"}}, "test")
+    dataset = with_validation_split(load(run.data.data, seed=3), 0.25, seed=3)
     assert dataset.validation is not None
-    note = Note(sketch(dataset.train, dataset.test, 2), dataset.preparation)
-    assert torch.equal(values(own_part(run, noted=note)), dataset.test.features)
-    assert torch.equal(values(own_part(run, "validation", noted=note)), dataset.validation.features)
+    note = DataRecord(compute_fingerprint(dataset.train, dataset.test, 2), dataset.preparation)
+    assert torch.equal(values(load_run_split(run, data_note=note)), dataset.test.features)
+    assert torch.equal(values(load_run_split(run, "validation", data_note=note)), dataset.validation.features)
 
 
 def test_other_data_are_taken_whole_unless_a_part_is_wanted(tmp_path: Path) -> None:
     run, other = config(written(tmp_path, "a.npz"), "none"), written(tmp_path, "b.npz")
-    everything = other_part(run, other)
+    everything = load_other_split(run, other)
     assert everything.name.endswith("b.npz, all examples")
     assert torch.equal(values(everything), torch.from_numpy(X))
-    held_out = other_part(run, other, test_fraction=0.2)
-    assert torch.equal(values(held_out), values(own_part(run, "test")))  # the same data, seed and fraction
+    held_out = load_other_split(run, other, test_fraction=0.2)
+    assert torch.equal(values(held_out), values(load_run_split(run, "test")))  # the same data, seed and fraction
     with_test = written(tmp_path, "c.npz", x_test=X[:5], y_test=Y[:5])
-    assert len(other_part(run, with_test).examples) == 5
-    assert len(other_part(run, with_test, "train").examples) == 20
-    missing: tuple[Part, ...] = ("train", "test", "validation")
+    assert len(load_other_split(run, with_test).examples) == 5
+    assert len(load_other_split(run, with_test, "train").examples) == 20
+    missing: tuple[SplitName, ...] = ("train", "test", "validation")
     for part in missing:
         with pytest.raises(UsageError, match=f"has no {part} part: leave --part out"):
-            other_part(run, other, part)
+            load_other_split(run, other, part)
     with pytest.raises(UsageError, match="has no validation part: leave --part out"):
-        own_part(run, "validation")
+        load_run_split(run, "validation")
 
 
 @pytest.mark.parametrize("scale", ["minmax", "standard"])
 def test_other_data_are_scaled_as_the_runs_own(scale: Scale, tmp_path: Path) -> None:
     run = config(written(tmp_path, "a.npz", x_test=X, y_test=Y), scale)
     other = written(tmp_path, "b.npz", X[:4] + 100)
-    own = values(own_part(run, "train"))
+    own = values(load_run_split(run, "train"))
     slope = (own[1] - own[0]) / torch.from_numpy(X[1] - X[0])
-    assert torch.allclose(values(other_part(run, other)), own[:4] + 100 * slope, atol=1e-5)
-    assert float(values(other_part(run, other, scale="minmax")).min()) == 0
+    assert torch.allclose(values(load_other_split(run, other)), own[:4] + 100 * slope, atol=1e-5)
+    assert float(values(load_other_split(run, other, scale="minmax")).min()) == 0
 
 
 @pytest.mark.parametrize("rules", [1, 2])
@@ -105,51 +105,51 @@ def test_pictures_are_scaled_alike_however_they_are_stored(tmp_path: Path, rules
             other = written(tmp_path, "c.npz", pixels[:3].astype(dtype))
             with warnings.catch_warnings(record=True) as told:
                 warnings.simplefilter("always")
-                assert torch.allclose(values(other_part(run, other)), expected)
+                assert torch.allclose(values(load_other_split(run, other)), expected)
             assert [str(one.message).partition(": ")[2] for one in told] == (
                 ["0 to 255 scaled to [0, 1], for the run has learnt from values of [0, 1]."] if run is scaled else []
             )
     with pytest.warns(Notice, match=r"c\.npz is taken as it is: its values lie in \[0, 1\], to which the run's own"):
-        found = values(other_part(stored, written(tmp_path, "c.npz", pixels[:3] / 255)))
+        found = values(load_other_split(stored, written(tmp_path, "c.npz", pixels[:3] / 255)))
     assert torch.allclose(found, expected)
 
 
 def test_a_table_of_another_range_is_refused(tmp_path: Path) -> None:
     run, other = config(written(tmp_path, "a.npz", X / 39)), written(tmp_path, "b.npz")
     with pytest.raises(UsageError, match=r"runs from 0 to 39, but the run has learnt from values of \[0, 1\]"):
-        other_part(run, other)
-    assert values(other_part(run, other, scale="none")).max() == 39
+        load_other_split(run, other)
+    assert values(load_other_split(run, other, scale="none")).max() == 39
 
 
 def test_data_that_do_not_fit(tmp_path: Path) -> None:
     run = config(written(tmp_path, "a.npz"), "standard")
     narrow = written(tmp_path, "b.npz", X[:, :1])
     with pytest.raises(UsageError, match=r"the model has 2 inputs, but .*b\.npz has 1 features: give it data like"):
-        other_part(run, narrow, width=2)
+        load_other_split(run, narrow, width=2)
     with pytest.raises(UsageError, match=r"has 2 features, but .*b\.npz has 1: give data of the same width"):
-        other_part(run, narrow)  # a module does not tell its inputs
+        load_other_split(run, narrow)  # a module does not tell its inputs
     Path(run.data.data).unlink()
     with pytest.raises(
         UsageError, match=r"which cannot be done \(the run's data are no longer .*\): choose a rule .* --scale"
     ):
-        other_part(run, narrow)
-    assert len(other_part(run, narrow, scale="none").examples) == 20
+        load_other_split(run, narrow)
+    assert len(load_other_split(run, narrow, scale="none").examples) == 20
 
 
 def test_data_that_were_changed_since_are_not_taken_for_the_runs_own(tmp_path: Path) -> None:
     """A row more, and the split is another: what the run has learnt from would be in its test part."""
     run = config(written(tmp_path, "a.npz"), "minmax", validation=0.25, rules=1)
     dataset = load(run.data.data, seed=3, scale="minmax", validation_fraction=0.25, rules=1)
-    noted = Note(sketch(dataset.train, dataset.test, dataset.classes))
+    noted = DataRecord(compute_fingerprint(dataset.train, dataset.test, dataset.classes))
     bytes_ = written(tmp_path, "bytes.npz", X[:3].astype(np.uint8))
-    assert len(own_part(run, "train", noted=noted).examples) == 12
-    assert len(other_part(run, bytes_, noted=noted).examples) == 3
+    assert len(load_run_split(run, "train", data_note=noted).examples) == 12
+    assert len(load_other_split(run, bytes_, data_note=noted).examples) == 3
     np.savez(tmp_path / "a.npz", x=np.vstack([X, X[:1]]), y=np.append(Y, 0))
     with pytest.raises(UsageError, match=r"a\.npz is no longer what the run has learnt from \(13 examples in place of"):
-        own_part(run, "train", noted=noted)
+        load_run_split(run, "train", data_note=noted)
     with pytest.raises(UsageError, match=r"no longer what the run has learnt from.*choose a rule for it with --scale"):
-        other_part(run, bytes_, noted=noted)
-    assert len(other_part(run, str(tmp_path / "a.npz"), scale="none", noted=noted).examples) == 21
+        load_other_split(run, bytes_, data_note=noted)
+    assert len(load_other_split(run, str(tmp_path / "a.npz"), scale="none", data_note=noted).examples) == 21
 
 
 def test_a_run_keeps_the_scaling_of_release_0_1_0(tmp_path: Path) -> None:
@@ -159,11 +159,11 @@ def test_a_run_keeps_the_scaling_of_release_0_1_0(tmp_path: Path) -> None:
     division = load_unscaled(run.data.data, seed=3, test_fraction=0.2, rules=1)
     assert division.test is not None
     then = fit_legacy_scaling(whole)
-    noted = Note(sketch(then.apply(division.train), then.apply(division.test), division.classes))
-    assert values(own_part(run, "train")).max() == 1
-    assert values(own_part(run, "train", noted=noted)).max() == np.float32(1 / 255)
+    noted = DataRecord(compute_fingerprint(then.apply(division.train), then.apply(division.test), division.classes))
+    assert values(load_run_split(run, "train")).max() == 1
+    assert values(load_run_split(run, "train", data_note=noted)).max() == np.float32(1 / 255)
     other = written(tmp_path, "b.npz", bits[:4])
-    assert torch.allclose(values(other_part(run, other, noted=noted)), torch.from_numpy(bits[:4] / np.float32(255)))
+    assert torch.allclose(values(load_other_split(run, other, data_note=noted)), torch.from_numpy(bits[:4] / np.float32(255)))
 
 
 @pytest.mark.parametrize(
@@ -188,7 +188,7 @@ def test_classes_of_other_data_are_numbered_as_the_runs(
     run = config(str(tmp_path / "own.mat"), rules=rules)
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("always")
-        labels = other_part(run, str(tmp_path / "other.mat")).examples.labels
+        labels = load_other_split(run, str(tmp_path / "other.mat")).examples.labels
     assert labels is not None
     assert labels.tolist() == expected
     otherwise = expected != [sorted(set(own_labels)).index(label) for label in other_labels if label in own_labels]
@@ -199,7 +199,7 @@ def test_a_class_that_was_not_learnt_is_refused(tmp_path: Path) -> None:
     run = config(written(tmp_path, "a.npz"))
     np.savez(tmp_path / "b.npz", x=X[:2], y=[1, 7])
     with pytest.raises(DataError, match=r"has the label '7', which is no class that was learnt: 0, 1\."):
-        other_part(run, str(tmp_path / "b.npz"))
+        load_other_split(run, str(tmp_path / "b.npz"))
 
 
 def test_columns_are_known_by_their_names(tmp_path: Path) -> None:
@@ -207,12 +207,12 @@ def test_columns_are_known_by_their_names(tmp_path: Path) -> None:
     run, other = config(str(tmp_path / "a.csv"), "none"), tmp_path / "b.csv"
     other.write_text("more,class,b,a\n7,y,10,1\n7,x,20,2\n")
     with pytest.warns(Notice, match=r"column 'more' of .*b\.csv is left out, for the run has not learnt from it\."):
-        found = other_part(run, str(other))
+        found = load_other_split(run, str(other))
     assert values(found).tolist() == [[1, 10], [2, 20]]
     assert found.class_names == ("x", "y")
     other.write_text("class,c,a\ny,10,1\nx,20,2\n")
     with pytest.raises(DataError, match=r"b\.csv has no column 'b', from which the run has learnt: add it"):
-        other_part(run, str(other))
+        load_other_split(run, str(other))
 
 
 @pytest.mark.parametrize(
@@ -230,10 +230,10 @@ def test_labels_are_known_by_the_name_of_their_column(
     header: str, rows: tuple[str, ...], labels: list[int] | None, said: str, options: dict[str, Any], tmp_path: Path
 ) -> None:
     (tmp_path / "a.csv").write_text("a,b,class\n1,10,x\n2,30,y\n3,20,x\n4,10,y\n")
-    run = updated(config(str(tmp_path / "a.csv"), "none"), {"data": options}, "test")
+    run = apply_tables(config(str(tmp_path / "a.csv"), "none"), {"data": options}, "test")
     (tmp_path / "b.csv").write_text("\n".join((header, *rows)) + "\n")
     with pytest.warns(Notice, match=said):
-        found = other_part(run, str(tmp_path / "b.csv"))
+        found = load_other_split(run, str(tmp_path / "b.csv"))
     assert values(found).tolist() == [[1, 10], [2, 20]]
     assert (found.examples.labels if labels is None else found.examples.labels.tolist()) == labels
 
@@ -243,20 +243,20 @@ def test_a_run_that_has_not_noted_its_column_of_labels(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("a,b,class\n1,10,x\n2,30,y\n3,20,x\n4,10,y\n")
     run = config(str(tmp_path / "a.csv"), "none")
     dataset = load(run.data.data, seed=3, scale="none")
-    content = json.loads(Note(sketch(dataset.train, dataset.test, 2), dataset.preparation).as_json())
+    content = json.loads(DataRecord(compute_fingerprint(dataset.train, dataset.test, 2), dataset.preparation).as_json())
     assert content.pop("label_column") == "class"
-    noted = Note.from_json(json.dumps(content))
+    noted = DataRecord.from_json(json.dumps(content))
     for header, labels in (("kind", [1, 0]), ("class", [1, 0])):
         (tmp_path / "b.csv").write_text(f"{header},b,a\ny,10,1\nx,20,2\n")
         with warnings.catch_warnings(record=True) as told:
             warnings.simplefilter("always")
-            found = other_part(run, str(tmp_path / "b.csv"), noted=noted)
+            found = load_other_split(run, str(tmp_path / "b.csv"), data_note=noted)
         assert ["is taken for the labels" in str(one.message) for one in told] == [True] * (header == "kind")
         assert found.examples.labels is not None
         assert found.examples.labels.tolist() == labels
     (tmp_path / "b.csv").write_text("price,b,a\n7,10,1\n8,20,2\n")
     with pytest.warns(Notice, match="column 'price' of .* is left out"):
-        assert other_part(run, str(tmp_path / "b.csv"), noted=noted).examples.labels is None
+        assert load_other_split(run, str(tmp_path / "b.csv"), data_note=noted).examples.labels is None
 
 
 def test_what_is_missing_is_named_first(tmp_path: Path) -> None:
@@ -269,7 +269,7 @@ def test_what_is_missing_is_named_first(tmp_path: Path) -> None:
     ):
         other.write_text(text)
         with pytest.raises(DataError, match=sentence):
-            other_part(run, str(other))
+            load_other_split(run, str(other))
 
 
 def test_columns_are_known_in_capitals_too(tmp_path: Path) -> None:
@@ -278,7 +278,7 @@ def test_columns_are_known_in_capitals_too(tmp_path: Path) -> None:
     run, other = config(str(tmp_path / "a.csv"), "none"), tmp_path / "b.csv"
     for header in ("class,AGE,BLOOD PRESSURE", "class,age,Blood_Pressure"):
         other.write_text(f"{header}\ny,10,1\nx,20,2\n")
-        assert values(other_part(run, str(other))).tolist() == [[1, 10], [2, 20]]
+        assert values(load_other_split(run, str(other))).tolist() == [[1, 10], [2, 20]]
 
 
 def test_columns_under_other_names_are_taken_in_their_order(tmp_path: Path) -> None:
@@ -286,17 +286,17 @@ def test_columns_under_other_names_are_taken_in_their_order(tmp_path: Path) -> N
     run, other = config(str(tmp_path / "a.csv"), "none"), tmp_path / "b.csv"
     other.write_text("f1,f2,class\n1,10,y\n2,20,x\n")
     with pytest.warns(Notice, match=r"they are taken in their order, 'f1' for 'a', and so on\."):
-        assert values(other_part(run, str(other))).tolist() == [[1, 10], [2, 20]]
+        assert values(load_other_split(run, str(other))).tolist() == [[1, 10], [2, 20]]
 
 
 def test_what_a_run_has_noted_is_enough(tmp_path: Path) -> None:
     """Its own data may be gone."""
     run = config(written(tmp_path, "a.npz"))
     dataset = load(run.data.data, seed=3)
-    noted = Note.from_json(Note(sketch(dataset.train, dataset.test, dataset.classes), dataset.preparation).as_json())
+    noted = DataRecord.from_json(DataRecord(compute_fingerprint(dataset.train, dataset.test, dataset.classes), dataset.preparation).as_json())
     other = written(tmp_path, "b.npz", X[::-1])
-    expected = values(other_part(run, other))
+    expected = values(load_other_split(run, other))
     Path(run.data.data).unlink()
-    assert torch.equal(values(other_part(run, other, noted=noted)), expected)
+    assert torch.equal(values(load_other_split(run, other, data_note=noted)), expected)
     with pytest.raises(UsageError, match="which cannot be done"):
-        other_part(run, other)
+        load_other_split(run, other)

@@ -122,8 +122,8 @@ def test_a_run_goes_on_in_the_stream(tmp_path: Path) -> None:
 
 def test_the_items_of_a_dead_worker_are_shared_in_their_order() -> None:
     stream, _ = as_dataset(Counting(), TEST, own_module=True, length=24)
-    shards = simulated(3).run(lambda comm: Shard.of(stream.train, comm, 2, 0))
-    left = [shards[rank].adopting(frozenset({1})) for rank in (0, 2)]
+    shards = simulated(3).run(lambda comm: Shard.for_rank(stream.train, comm, 2, 0))
+    left = [shards[rank].redistribute(frozenset({1})) for rank in (0, 2)]
     batches = [[round(float(x) * 1000) for batch in shard.batches(1) for x in batch.x[:, 0]] for shard in left]
     assert batches == [
         [24, 25, 27, 30, 31, 33, 36, 37, 39, 42, 43, 45],

@@ -11,8 +11,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 import anabranch
-from anabranch.api.inputs import are_quantities
-from anabranch.api.targets import aligned
+from anabranch.api.inputs import needs_integer_scaling
+from anabranch.api.targets import align_targets
 from anabranch.data import Dataset, Rules, as_dataset
 from anabranch.errors import DataError, UsageError
 from anabranch.objectives.numerics import FLOAT32
@@ -48,7 +48,7 @@ def data_of(targets: Any) -> Dataset:
     ],
 )
 def test_one_output_an_example(targets: Any, loss: Callable[[Tensor, Tensor], Tensor], shape: list[int]) -> None:
-    found = aligned(data_of(targets), nn.Linear(4, 1), loss, FLOAT32)
+    found = align_targets(data_of(targets), nn.Linear(4, 1), loss, FLOAT32)
     assert found.train.labels is not None
     assert list(found.train.labels.shape[1:]) == shape
     assert found.train.labels.flatten().tolist() == data_of(targets).train.labels.flatten().tolist()  # type: ignore
@@ -73,8 +73,8 @@ def test_outputs_may_be_views_of_parameters() -> None:
 
 def test_classes_stay_classes() -> None:
     classes = data_of(AGES % 3)
-    assert aligned(classes, nn.Linear(4, 3), F.cross_entropy, FLOAT32) is classes
-    assert aligned(classes, nn.Linear(4, 1), None, FLOAT32) is classes
+    assert align_targets(classes, nn.Linear(4, 3), F.cross_entropy, FLOAT32) is classes
+    assert align_targets(classes, nn.Linear(4, 1), None, FLOAT32) is classes
 
 
 @pytest.mark.parametrize("kind", [np.str_, object])
@@ -138,7 +138,7 @@ class Counting(nn.Module):
 def test_whole_numbers_are_scaled_where_a_network_would_hardly_learn(x: Any, module: nn.Module, largest: int) -> None:
     scaled = pytest.warns(Notice, match=r"scaled to \[0, 1\], and so must be what you give to the trained module")
     with scaled if largest == 1 else nullcontext():
-        quantities = are_quantities(module, x)
+        quantities = needs_integer_scaling(module, x)
     data = as_dataset((x, x[:, 0] % 2), own_module=True, as_pictures=lambda _: quantities)[0]
     assert max(float(part.features.max()) for part in (data.train, data.test)) == pytest.approx(largest, rel=0.05)
 
@@ -192,7 +192,7 @@ def test_a_loss_that_would_spread_targets_gets_them_in_shape_or_is_refused() -> 
     flat = nn.Sequential(nn.Linear(4, 1), nn.Flatten(0))
     upright = AGES.astype("f4")[:, None]
     with pytest.warns(Notice, match=r"the targets \[n, 1\] are taken as \[n\], the shape of the outputs: give them so"):
-        found = aligned(data_of(upright), flat, by_hand, FLOAT32)
+        found = align_targets(data_of(upright), flat, by_hand, FLOAT32)
     assert found.test.labels is not None
     assert found.test.labels.dim() == 1
     with pytest.raises(

@@ -42,7 +42,7 @@ def weights(module: nn.Module) -> list[Tensor]:
 def batches(data: str, epoch: int, size: int = BATCH) -> list[tuple[Tensor, Tensor]]:
     """Those of a single worker."""
     train = load(data).train
-    (shard,) = anabranch.simulated(1).run(lambda comm: Shard.of(train, comm, size, seed=0))
+    (shard,) = anabranch.simulated(1).run(lambda comm: Shard.for_rank(train, comm, size, seed=0))
     return [(batch.x, batch.y) for batch in shard.batches(epoch) if batch.y is not None]
 
 
@@ -91,7 +91,7 @@ def test_gradients_are_clipped(data: str, strategy: str) -> None:
 
 def test_in_lockstep_the_mean_gradient_is_clipped(data: str) -> None:
     train = load(data).train
-    shards = anabranch.simulated(2).run(lambda comm: Shard.of(train, comm, BATCH, seed=0))
+    shards = anabranch.simulated(2).run(lambda comm: Shard.for_rank(train, comm, BATCH, seed=0))
     module = network()
     optimizer = sgd(module)
     for epoch in range(EPOCHS):

@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 import anabranch
-from anabranch.comm.multiplexed import CarriedWorld
-from anabranch.comm.processes import joined
+from anabranch.comm.multiplexed import MultiplexedWorld
+from anabranch.comm.processes import open_session
 from anabranch.optim import Rule
 from anabranch.strategies.catalogue import SELF_CONTAINED
 
@@ -43,6 +43,6 @@ if __name__ == "__main__":
 
     warnings.simplefilter("ignore")
     world, workers, out = sys.argv[1:]
-    with joined(world) as processes:
-        CarriedWorld(processes, 5).run(lambda comm: [check(comm) for check in checks_of(comm.provides).values()])
+    with open_session(world) as processes:
+        MultiplexedWorld(processes, 5).run(lambda comm: [check(comm) for check in checks_of(comm.provides).values()])
     Path(out, f"{processes.rank}.json").write_text(json.dumps(results(world, int(workers))))

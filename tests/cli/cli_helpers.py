@@ -36,7 +36,7 @@ def write_pictures(folder: Path) -> str:
 
 
 def write_slow_cluster(folder: Path) -> None:
-    """`slow.toml`: machines with one core each, on gigabit Ethernet."""
+    """`max_slowdown.toml`: machines with one core each, on gigabit Ethernet."""
     (folder / "slow.toml").write_text(
         'based_on = "ethernet-1g"\nname = "slow"\n[nodes]\ncores = 1\nprocesses = []\nslowdown = []\n'
     )
@@ -93,7 +93,7 @@ def broken_off(monkeypatch: pytest.MonkeyPatch, *, steps: int = 0, saves: int = 
 
         def replaced(self: RunJournal, *arguments: Any) -> None:
             original(self, *arguments)
-            if self._leads:
+            if self._is_leader:
                 left[name] -= 1
                 if left[name] == 0:
                     raise KeyboardInterrupt

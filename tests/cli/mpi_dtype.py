@@ -4,9 +4,9 @@ import sys
 
 from anabranch.cli.main import main
 from anabranch.training import device
-from anabranch.utils.launch_info import own_rank
+from anabranch.utils.launch_info import get_launcher_rank
 
-FAST, SLOW = device.Rates(float32=100.0, bfloat16=200.0), device.Rates(float32=100.0, bfloat16=50.0)
+FAST, SLOW = device.MatmulRates(float32=100.0, bfloat16=200.0), device.MatmulRates(float32=100.0, bfloat16=50.0)
 
-device.measured_rates = lambda: SLOW if own_rank() else FAST
+device.measure_matmul_rates = lambda: SLOW if get_launcher_rank() else FAST
 sys.exit(main(sys.argv[1:]))

@@ -14,18 +14,18 @@ from torch import nn
 from anabranch.data import Examples, as_dataset
 from anabranch.models import RBM, mlp
 from anabranch.objectives import back_propagation
-from anabranch.objectives.layerwise import contrastive_divergence, denoising
+from anabranch.objectives.layerwise import build_contrastive_divergence, build_denoising_autoencoder
 from anabranch.optim import Rule
 from anabranch.training.config.schema import Config, Device
-from anabranch.training.config.tables import updated
+from anabranch.training.config.tables import apply_tables
 from anabranch.training.data import load_data
-from anabranch.training.input_types import id_finder
-from anabranch.training.placed import placed
+from anabranch.training.input_types import make_id_finder
+from anabranch.training.placed import place_on_device
 from anabranch.training.resolve import resolve
 from anabranch.training.run import UserObjects
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.trainer import Trainer
-from anabranch.training.world import with_world
+from anabranch.training.world import resolve_backend
 
 NETWORK: dict[str, Any] = {"model": {"model": "mlp:16-8-3"}}
 PICTURES: dict[str, Any] = {"model": {"model": "cnn:4x4-conv3@3-max2-3"}}
@@ -55,7 +55,7 @@ def trained(options: dict[str, Any], device: str, data: str, folder: RunDirector
     """The errors of all tasks, and the test error."""
     sizes = {"epochs": 3, "batch_size": 8} | options.get("training", {})
     read = {"data": data} | options.get("data", {})  # pictures of 4 x 4, for the others rows of 16
-    config = with_world(updated(Config(), options | {"training": sizes, "data": read}, "a test"))
+    config = resolve_backend(apply_tables(Config(), options | {"training": sizes, "data": read}, "a test"))
     config = replace(config, training=replace(config.training, device=cast(Device, device)))
     run = resolve(config, load_data(config), 1)
     folder.create(run.config)
@@ -66,11 +66,11 @@ def trained(options: dict[str, Any], device: str, data: str, folder: RunDirector
 def waits(waited: Callable[[], int]) -> dict[str, int]:
     """How often each objective waits for the device in an epoch of 20 steps."""
     device, found = torch.device(second_device.NAME), {}
-    rows = placed(Examples(torch.rand(100, 16), torch.arange(100) % 3), device)
+    rows = place_on_device(Examples(torch.rand(100, 16), torch.arange(100) % 3), device)
     objectives = {
-        "contrastive divergence": contrastive_divergence(RBM(16, 8).to(device), k=2, precision="bf16-mixed"),
-        "persistent chains": contrastive_divergence(RBM(16, 8).to(device), chains=5, sampled=True),
-        "denoising": denoising(RBM(16, 8).to(device), corruption=0.3, weight_cost=0.1, precision="float32"),
+        "contrastive divergence": build_contrastive_divergence(RBM(16, 8).to(device), k=2, precision="bf16-mixed"),
+        "persistent chains": build_contrastive_divergence(RBM(16, 8).to(device), chains=5, sampled=True),
+        "denoising": build_denoising_autoencoder(RBM(16, 8).to(device), corruption=0.3, weight_cost=0.1, precision="float32"),
         "back-propagation": back_propagation(mlp([16, 8, 3], dropout=0.5).to(device), penalty=0.1),
     }
     for name, objective in objectives.items():
@@ -99,8 +99,8 @@ def fit_tokens(device: str) -> dict[str, float | None]:
     """Train with all arrays on `device`, and return the metrics."""
     module, y = Tokens(device).to(device), torch.arange(40) % 2
     data, weights = (y[:, None].byte().to(device), y.to(device)), torch.ones(40).to(device)
-    dataset, _ = as_dataset(data, own_module=True, weights=weights, find_ids=id_finder(lambda: module, None))
-    config = with_world(updated(Config(), {"model": {"model": "python:Tokens"}, "training": {"epochs": 1}}, "a test"))
+    dataset, _ = as_dataset(data, own_module=True, weights=weights, find_ids=make_id_finder(lambda: module, None))
+    config = resolve_backend(apply_tables(Config(), {"model": {"model": "python:Tokens"}, "training": {"epochs": 1}}, "a test"))
     config = replace(config, training=replace(config.training, device=cast(Device, device)))
     objects = UserObjects(lambda *_: module, metrics={"accuracy": lambda x, y: (x.argmax(1) == y).double().mean()})
     return dict(Trainer(resolve(config, dataset, 1, objects)).train()["metrics"])

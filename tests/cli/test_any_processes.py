@@ -38,14 +38,14 @@ def stopped_after(steps):
 
     def counting(journal, step):
         on_step(journal, step)
-        if journal._leads:
+        if journal._is_leader:
             made.append(step)
             if len(made) == steps:
                 os.kill(os.getpid(), signal.SIGTERM)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(journal, "SHORT", 0.0)
-        patch.setattr(journal, "PERIOD", 1e-9)
+        patch.setattr(journal, "MIN_INTERRUPT_SECONDS", 0.0)
+        patch.setattr(journal, "POLL_SECONDS", 1e-9)
         patch.setattr(RunJournal, "on_step", counting)
         yield
 

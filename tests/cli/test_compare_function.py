@@ -14,7 +14,7 @@ import pytest
 import anabranch
 from anabranch.cli.main import main
 from anabranch.errors import DataError, Interrupted, UsageError
-from anabranch.experiments.runner import Course, Pace
+from anabranch.experiments.runner import ExperimentProgress, DurationEstimator
 
 Captured = pytest.CaptureFixture[str]
 X = np.random.default_rng(0).random((200, 3))
@@ -38,7 +38,7 @@ def test_a_script_is_stopped_and_goes_on(monkeypatch: pytest.MonkeyPatch, capsys
     script.__file__ = "must-not-be-run-again.py"
     monkeypatch.setitem(sys.modules, "__main__", script)
     with monkeypatch.context() as patch:
-        patch.setattr(Course, "ended", stop)
+        patch.setattr(ExperimentProgress, "on_cell_finished", stop)
         with pytest.raises(Interrupted, match="the same call with out='out'"):
             anabranch.compare((X, Y), out="out", **TINY)
     assert re.search(r"So far.*one process +1 .* of 4 runs finished", capsys.readouterr().out, re.DOTALL)
@@ -94,6 +94,6 @@ def test_timing_is_that_of_simulate(capsys: Captured) -> None:
 
 
 def test_a_stopped_sweep_shows_its_rows(monkeypatch: pytest.MonkeyPatch, capsys: Captured) -> None:
-    monkeypatch.setattr(Pace, "ended", stop)
+    monkeypatch.setattr(DurationEstimator, "record_run", stop)
     assert main(["simulate", "--model", "mlp", "--epochs", "1", "--timing-only"]) == 130
     assert "So far: 1 of 4 runs" in capsys.readouterr().out

@@ -12,11 +12,11 @@ from torch.nn import functional as F
 from anabranch.cli.main import main
 from anabranch.data import load
 from anabranch.data.sharding import epoch_batches
-from anabranch.models.convolutional import Convolutional, network
+from anabranch.models.convolutional import Convolutional, build_cnn
 from anabranch.optim import Rule
 from anabranch.seeding import generator
 from anabranch.training.run_directory import RunDirectory
-from anabranch.utils.tensorfile import tensors_from
+from anabranch.utils.tensorfile import deserialize_tensors
 
 SHORT = ["--epochs", "2", "--batch-size", "8", "--threads", "1"]
 
@@ -46,7 +46,7 @@ def test_named_networks(tmp_path: Path) -> None:
     assert run(grey, tmp_path / "b", "--model", "lenet5-softmax") == "lenet5-softmax:1x28x28-10"
     assert run(colour, tmp_path / "c", "--model", "cifar-quick") == "cifar-quick:3x32x32-10"
     assert (summary(tmp_path / "c")["tasks"][0]["samples_per_second"]) > 0
-    weights = tensors_from(RunDirectory(tmp_path / "c").model.read_bytes(), Path("model"))
+    weights = deserialize_tensors(RunDirectory(tmp_path / "c").model.read_bytes(), Path("model"))
     assert sum(tensor.numel() for tensor in weights.values()) == 145_578  # as its authors count them
 
 
@@ -54,7 +54,7 @@ def test_one_worker_is_a_loop_of_torch(data: str, tmp_path: Path) -> None:
     """The same batches, network and rule: within rounding, for the products are others."""
     text = "1x4x4-conv4@3-max2-8-3"
     run(data, tmp_path / "run", "--model", f"cnn:{text}", "--learning-rate", "0.05", "--schedule", "constant")
-    plain = network(Convolutional.parse(text), generator=generator(int.from_bytes(b"model"), 0))
+    plain = build_cnn(Convolutional.parse(text), generator=generator(int.from_bytes(b"model"), 0))
     rule, examples = Rule(learning_rate=0.05, momentum=0.9), load(data, seed=0).train
     optimizer = torch.optim.SGD(plain.parameters(), lr=rule.learning_rate, momentum=0.5)  # early: five epochs long
     members = torch.arange(len(examples))
@@ -64,7 +64,7 @@ def test_one_worker_is_a_loop_of_torch(data: str, tmp_path: Path) -> None:
             optimizer.zero_grad()
             F.cross_entropy(plain(batch.x), batch.y).backward()
             optimizer.step()
-    found = tensors_from(RunDirectory(tmp_path / "run").model.read_bytes(), Path("model"))
+    found = deserialize_tensors(RunDirectory(tmp_path / "run").model.read_bytes(), Path("model"))
     for name, tensor in plain.state_dict().items():
         torch.testing.assert_close(found[f"network.{name}"], tensor, rtol=1e-4, atol=1e-5)
 

@@ -55,7 +55,7 @@ def test_a_broken_torch_does_not_keep_it_from_looking(tmp_path: Path) -> None:
 
 
 def test_under_mpirun_it_refuses(capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("anabranch.cli.doctor.started_ranks", lambda: 1)
+    monkeypatch.setattr("anabranch.cli.doctor.count_mpi_ranks", lambda: 1)
     assert "start it without mpirun or srun" in sentence(capsys, 2, "doctor")
 
 

@@ -8,10 +8,10 @@ from cli_helpers import TINY, assert_same_result, broken_off, resume, sentence, 
 
 from anabranch.cli.main import main
 from anabranch.training import device
-from anabranch.training.device import Rates
+from anabranch.training.device import MatmulRates
 
 Captured = pytest.CaptureFixture[str]
-FAST, SLOW = Rates(float32=100.0, bfloat16=200.0), Rates(float32=100.0, bfloat16=50.0)
+FAST, SLOW = MatmulRates(float32=100.0, bfloat16=200.0), MatmulRates(float32=100.0, bfloat16=50.0)
 SAID = "dtype auto: bf16-mixed (matrix products: bfloat16 200, float32 100 GFLOP/s)"
 
 
@@ -20,8 +20,8 @@ def data(tmp_path: Path) -> str:
     return write_data(tmp_path / "data")
 
 
-def rates(monkeypatch: pytest.MonkeyPatch, found: Rates) -> None:
-    monkeypatch.setattr(device, "measured_rates", lambda: found)
+def rates(monkeypatch: pytest.MonkeyPatch, found: MatmulRates) -> None:
+    monkeypatch.setattr(device, "measure_matmul_rates", lambda: found)
 
 
 def written(folder: Path) -> str:
@@ -41,7 +41,7 @@ def test_auto_becomes_one_of_the_two(tmp_path: Path, data: str, capsys: Captured
 
 @pytest.mark.parametrize(("found", "name"), [(FAST, "bf16-mixed"), (SLOW, "float32")])
 def test_auto_gives_the_bits_of_what_it_stands_for(
-    found: Rates, name: str, tmp_path: Path, data: str, monkeypatch: pytest.MonkeyPatch
+    found: MatmulRates, name: str, tmp_path: Path, data: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rates(monkeypatch, found)
     assert train(data, tmp_path / "auto", "--dtype", "auto") == 0
@@ -112,7 +112,7 @@ def simulate(data: str, out: Path, workers: str) -> int:
 def test_a_sweep_decides_once(tmp_path: Path, data: str, monkeypatch: pytest.MonkeyPatch, capsys: Captured) -> None:
     """For all its runs, and for those that are added later."""
     found = [FAST, SLOW, SLOW, SLOW]
-    monkeypatch.setattr(device, "measured_rates", lambda: found.pop(0))
+    monkeypatch.setattr(device, "measure_matmul_rates", lambda: found.pop(0))
     assert simulate(data, tmp_path / "sweep", "1,2") == 0
     assert capsys.readouterr().out.count("dtype auto") == 1
     assert simulate(data, tmp_path / "sweep", "1,2,3") == 0

@@ -12,11 +12,11 @@ import torch
 from cli_helpers import CLASSES, sentence, summary, train, write_data
 from PIL import Image
 
-from anabranch.cli.evaluate import judgement_data, judgement_lines
+from anabranch.cli.evaluate import classification_metrics_json, format_classification_table
 from anabranch.cli.main import main
 from anabranch.data import load
-from anabranch.data.labels import numbers
-from anabranch.objectives.evaluation.classification import Judgement
+from anabranch.data.labels import integer_class_names
+from anabranch.objectives.evaluation.classification import ClassificationResult
 from anabranch.training.run_directory import RunDirectory
 
 Captured = pytest.CaptureFixture[str]
@@ -171,7 +171,7 @@ def test_a_folder_is_no_file_to_write(command: str, folder: Path, tmp_path: Path
 
 @pytest.mark.processes
 def test_under_mpirun_it_refuses(folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("anabranch.cli.finished.started_ranks", lambda: 2)
+    monkeypatch.setattr("anabranch.cli.finished.count_mpi_ranks", lambda: 2)
     for command in ("evaluate", "sample", "export"):
         assert "start it without mpirun or srun" in sentence(capsys, 2, command, str(folder / "dbn"))
 
@@ -182,25 +182,25 @@ def test_stopped_by_ctrl_c_it_does_not_speak_of_checkpoints(
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("anabranch.cli.evaluate.judge", interrupted)
+    monkeypatch.setattr("anabranch.cli.evaluate.evaluate_classifier", interrupted)
     assert sentence(capsys, 130, "evaluate", str(folder / "dbn")) == "stopped at once; nothing was written."
 
 
 def test_many_classes_are_listed_by_their_confusions() -> None:
-    lines = judgement_lines(Judgement(torch.full((40,), 1234), Counter({(3, 5): 7, (20, 0): 9}), 0.5), numbers(0, 40))
+    lines = format_classification_table(ClassificationResult(torch.full((40,), 1234), Counter({(3, 5): 7, (20, 0): 9}), 0.5), integer_class_names(0, 40))
     assert max(map(len, lines)) <= 80
     assert lines[-3:] == [
         "the most frequent confusions (--json writes all):",
         "  20 taken for 0: 9 times",
         "  3 taken for 5: 7 times",
     ]
-    wide = judgement_lines(Judgement(torch.full((10,), 1_000), Counter(), 0.5), numbers(0, 10))
+    wide = format_classification_table(ClassificationResult(torch.full((10,), 1_000), Counter(), 0.5), integer_class_names(0, 10))
     assert max(map(len, wide)) <= 80
     assert wide[3].split() == ["0", "1,000", "0.00", "%", "1000", *"·" * 9]
 
 
 def test_names_of_classes_keep_the_table_in_its_lines() -> None:
-    lines = judgement_lines(Judgement(torch.tensor([8, 9]), Counter({(0, 1): 1}), 0.5), ["two\nlines", "\x1b[1m"])
+    lines = format_classification_table(ClassificationResult(torch.tensor([8, 9]), Counter({(0, 1): 1}), 0.5), ["two\nlines", "\x1b[1m"])
     assert [line.split()[0] for line in lines[3:]] == [r"two\nlines", r"\x1b[1m"]
     assert len({len(line) for line in lines[2:]}) == 1
 
@@ -229,18 +229,18 @@ def test_predictions_speak_the_classes_names(folder: Path, tmp_path: Path, capsy
 
 def test_heads_that_begin_alike_have_their_ends() -> None:
     names = ("Iris-setosa", "Iris-versicolor", "Iris-virginica")
-    lines = judgement_lines(Judgement(torch.tensor([1, 1, 1]), Counter(), 0.5), names)
+    lines = format_classification_table(ClassificationResult(torch.tensor([1, 1, 1]), Counter(), 0.5), names)
     assert lines[2].split()[-3:] == ["…setosa", "…icolor", "…ginica"]
 
 
 def test_classes_have_their_names() -> None:
-    found = Judgement(torch.tensor([3, 2]), Counter({(0, 1): 1}), 0.5)
-    lines = judgement_lines(found, ("setosa", "an iris of a very long name"))
+    found = ClassificationResult(torch.tensor([3, 2]), Counter({(0, 1): 1}), 0.5)
+    lines = format_classification_table(found, ("setosa", "an iris of a very long name"))
     assert [line.split() for line in lines[2:4]] == [
         ["class", "examples", "error", "setosa", "an", "iri…"],
         ["setosa", "3", "33.33", "%", "2", "1"],
     ]
-    assert judgement_data(found, ("a", "b"))["class_names"] == ["a", "b"]
+    assert classification_metrics_json(found, ("a", "b"))["class_names"] == ["a", "b"]
 
 
 def test_help_teaches(capsys: Captured) -> None:

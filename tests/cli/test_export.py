@@ -12,7 +12,7 @@ from onnx.reference import ReferenceEvaluator
 from safetensors.torch import load_file
 from torch import Tensor
 
-from anabranch.api.loading import read_trained
+from anabranch.api.loading import load_trained_run
 from anabranch.cli.main import main
 
 Captured = pytest.CaptureFixture[str]
@@ -46,7 +46,7 @@ def run_recipe(said: list[str]) -> dict[str, Any]:
 
 
 def outputs(run: Path, x: Tensor) -> Tensor:
-    trained = read_trained(run)
+    trained = load_trained_run(run)
     model = trained.dbn if trained.network is None else trained.network
     assert model is not None
     with torch.no_grad():

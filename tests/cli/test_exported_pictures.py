@@ -13,7 +13,7 @@ from onnx.reference import ReferenceEvaluator
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
-from anabranch.api.loading import read_trained
+from anabranch.api.loading import load_trained_run
 from anabranch.cli.main import main
 
 LOCAL = "local4@3p1s2-norm3a0.01-avg3s2-conv4@2-6-dropout0.5"
@@ -46,7 +46,7 @@ def pictures(name: str, count: int) -> Tensor:
 
 
 def logits(run: Path, x: Tensor) -> Tensor:
-    network = read_trained(run).network
+    network = load_trained_run(run).network
     assert network is not None
     with torch.no_grad():
         found: Tensor = network(x.flatten(1))

@@ -57,7 +57,7 @@ def test_train_evaluate_and_predict_pass_exact_ids(more: list[str]) -> None:
 def test_a_run_that_began_with_scaled_ids_resumes_with_them(monkeypatch: pytest.MonkeyPatch) -> None:
     Path("id_model.py").write_text(MODEL.replace("ids % 10", "ids.long() % 10"))
     with monkeypatch.context() as patch:
-        patch.setattr("anabranch.training.data.id_finder", lambda *_: None)
+        patch.setattr("anabranch.training.data.make_id_finder", lambda *_: None)
         assert train.main(TRAIN) == 0
     before = json.loads(Path("run/summary.json").read_text())["weights_sha256"]
     Path("run/summary.json").unlink()

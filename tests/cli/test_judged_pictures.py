@@ -10,9 +10,9 @@ from cli_helpers import EXAMPLES, sentence, summary, train, write_data
 from PIL import Image
 
 from anabranch.cli.main import main
-from anabranch.experiments.report.page import Tags
+from anabranch.experiments.report.page import Gallery
 from anabranch.experiments.report.records import read_run
-from anabranch.experiments.report.run import mistakes_section
+from anabranch.experiments.report.run import build_evaluation_section
 
 Captured = pytest.CaptureFixture[str]
 
@@ -64,7 +64,7 @@ def test_each_picture_is_named_by_its_file(tmp_path: Path, monkeypatch: pytest.M
     mistakes = json.loads(Path("run/evaluation.json").read_text())["mistakes"]
     assert mistakes
     assert all(one["file"] == rows[one["row"]]["file"] for one in mistakes)
-    (worst,) = [part for part in mistakes_section(read_run(Path("run"))).parts if isinstance(part, Tags)]
+    (worst,) = [part for part in build_evaluation_section(read_run(Path("run"))).parts if isinstance(part, Gallery)]
     assert [row[1] for row in worst.numbers.rows] == [one["file"] for one in mistakes]
     assert worst.tags[0].words[-1] == Path(mistakes[0]["file"]).name
 

@@ -30,7 +30,7 @@ from safetensors.torch import load_file
 
 from anabranch import Epoch, TaskInfo, __version__
 from anabranch.cli.main import main
-from anabranch.training.callbacks.progress import Bars, Plain
+from anabranch.training.callbacks.progress import BarDisplay, PlainDisplay
 from anabranch.training.summary import weights_sha256
 from anabranch.types import Step
 
@@ -74,8 +74,8 @@ def test_the_summary_holds_the_speed_of_every_task(run: Path) -> None:
 def test_tasks_that_are_worth_it_are_held_against_the_limit(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("anabranch.training.roofline.WORTH_SECONDS", 0.0)
-    monkeypatch.setattr("anabranch.training.roofline.SECONDS", 0.001)
+    monkeypatch.setattr("anabranch.training.roofline.MIN_TASK_SECONDS", 0.0)
+    monkeypatch.setattr("anabranch.training.roofline.STEP_TIMING_SECONDS", 0.001)
     assert train(write_data(tmp_path), tmp_path / "run", "--workers", "2") == 0
     tasks = summary(tmp_path / "run")["tasks"]
     assert all(
@@ -92,7 +92,7 @@ def test_tasks_that_are_worth_it_are_held_against_the_limit(
 def test_a_module_of_the_users_own_has_samples_alone(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("anabranch.training.roofline.WORTH_SECONDS", 0.0)
+    monkeypatch.setattr("anabranch.training.roofline.MIN_TASK_SECONDS", 0.0)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "own_linear.py").write_text("from torch import nn\n\n\ndef net():\n    return nn.Linear(16, 3)\n")
     assert train(write_data(tmp_path), tmp_path / "run", "--model", "own_linear:net") == 0
@@ -216,7 +216,7 @@ def test_resumed_tasks_say_what_was_done_before(
 def test_lines_of_long_runs_come_now_and_then(capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
     monkeypatch.setattr("anabranch.training.callbacks.progress.time.monotonic", lambda: now)
-    plain = Plain(Console())
+    plain = PlainDisplay(Console())
     plain.on_task_begin(TaskInfo("layer 1", 20, 5))
     for epoch in range(20):
         now += 1.0
@@ -233,7 +233,7 @@ def _report(epoch: int, *, last: bool = False, task: str = "layer 1") -> Epoch:
 
 @pytest.mark.parametrize("width", [60, 80, 120])
 def test_bars_fit_the_terminal(width: int, capsys: Captured) -> None:
-    bars = Bars(Console(force_terminal=True, width=width))
+    bars = BarDisplay(Console(force_terminal=True, width=width))
     for name in ("layer 1 (784-2000)", "fine-tuning"):
         bars.on_task_begin(TaskInfo(name, 50, 5))
         for epoch in range(12):
@@ -242,7 +242,7 @@ def test_bars_fit_the_terminal(width: int, capsys: Captured) -> None:
             bars.on_epoch(
                 Epoch(name, epoch + 1, "loss", 123.456, 0.5, 60000, 0.1, 0.0, steps=5 * epoch + 5, last=epoch == 11)
             )
-        bars.say("a line between")
+        bars.print_status("a line between")
     bars.close()
     lines = _lines(capsys.readouterr().out)
     assert max(len(line) for line in lines) <= width

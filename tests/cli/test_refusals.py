@@ -25,7 +25,7 @@ from cli_helpers import (
     write_data,
 )
 
-from anabranch.cli.main import refusal
+from anabranch.cli.main import translate_system_error
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.training.run_directory import list_checkpoints
 from anabranch.utils.files import write_text
@@ -50,16 +50,16 @@ def run(data: str, tmp_path: Path) -> Path:
 @pytest.mark.parametrize("number", [errno.EACCES, errno.EROFS, errno.ENAMETOOLONG])
 def test_a_place_that_must_not_be_looked_at(number: int) -> None:
     """Root may enter everything, so that this cannot be tried in earnest everywhere."""
-    said = refusal(OSError(number, os.strerror(number), "/there/x.npz"))
+    said = translate_system_error(OSError(number, os.strerror(number), "/there/x.npz"))
     assert isinstance(said, UsageError)
     assert str(said) == f"/there/x.npz: {os.strerror(number)}; name another place, or change its permissions."
 
 
 def test_what_is_no_refusal() -> None:
-    assert refusal(ValueError("a bug")) is None
-    assert refusal(OSError(errno.EIO, "Input/output error")) is None
-    assert isinstance(refusal(MemoryError()), AnabranchError)
-    assert isinstance(refusal(RuntimeError("DefaultCPUAllocator: not enough memory: you tried")), AnabranchError)
+    assert translate_system_error(ValueError("a bug")) is None
+    assert translate_system_error(OSError(errno.EIO, "Input/output error")) is None
+    assert isinstance(translate_system_error(MemoryError()), AnabranchError)
+    assert isinstance(translate_system_error(RuntimeError("DefaultCPUAllocator: not enough memory: you tried")), AnabranchError)
 
 
 @pytest.mark.parametrize("option", ["--out", "--data", "--resume"])

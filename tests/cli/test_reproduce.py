@@ -65,7 +65,7 @@ def test_tables_pictures_and_results(folder: Path, capsys: Captured, monkeypatch
 def test_without_measurements(
     world: str, reason: str, folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(decisions, "cores", lambda: 1)
+    monkeypatch.setattr(decisions, "count_usable_cores", lambda: 1)
     assert main(["reproduce", "tiny", "--quick", "--world", world, "--out", str(folder)]) == 0
     said = capsys.readouterr().out
     assert f"nothing is measured on MPI ({reason})\n" in said
@@ -89,7 +89,7 @@ def test_an_interruption_says_how_to_go_on(folder: Path, capsys: Captured, monke
         raise Interrupted(signal.SIGTERM, "stopped")
 
     monkeypatch.setattr(Runner, "run", interrupted)
-    monkeypatch.setattr(decisions, "cores", lambda: 1)
+    monkeypatch.setattr(decisions, "count_usable_cores", lambda: 1)
     quick = ("reproduce", "tiny", "--quick")
     said = sentence(capsys, 143, *quick, "--jobs", "1", "--out", str(folder))
     assert said.endswith(f"go on with  anabranch reproduce tiny --quick --out {folder}")
@@ -229,7 +229,7 @@ def test_wrong_usage(tmp_path: Path, capsys: Captured, monkeypatch: pytest.Monke
     (tmp_path / "file").write_text("")
     simulated = ("--world", "simulated", "--out", str(tmp_path / "file"))
     assert "file" in sentence(capsys, 2, "reproduce", "tiny", *simulated)
-    monkeypatch.setattr("anabranch.cli.reproduce.started_ranks", lambda: 2)
+    monkeypatch.setattr("anabranch.cli.reproduce.count_mpi_ranks", lambda: 2)
     assert "start it without mpirun" in sentence(capsys, 2, "reproduce", "tiny", "--out", str(tmp_path))
 
 

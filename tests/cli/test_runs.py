@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from anabranch.cli.main import main
-from anabranch.training.listing import delete, describe_run, files_in, find_waste
+from anabranch.training.listing import delete_run_files, describe_run, list_files, find_deletable_files
 from anabranch.training.run_directory import RunDirectory
 
 Captured = pytest.CaptureFixture[str]
@@ -33,7 +33,7 @@ def runs(trained: Path, tmp_path: Path) -> Path:
                 result.unlink(missing_ok=True)
             if name != "stopped":
                 shutil.rmtree(run / "checkpoints")
-        for path in files_in(run):
+        for path in list_files(run):
             os.utime(path, None if name == "starting" else (0, 0))
     (tmp_path / "damaged/summary.json").write_text("[1]")
     return tmp_path
@@ -58,16 +58,16 @@ def test_no_torch(runs: Path) -> None:
 
 
 def test_what_is_cleaned(runs: Path) -> None:
-    going = {*files_in(runs / "dead"), *files_in(runs / "finished/checkpoints")}
+    going = {*list_files(runs / "dead"), *list_files(runs / "finished/checkpoints")}
     (next(runs.glob("finished/checkpoints/0*")) / "notes.txt").touch()
     linked = shutil.copytree(runs / "finished", runs / "linked", ignore=shutil.ignore_patterns("checkpoints"))
     (linked / "checkpoints").symlink_to(runs / "stopped/checkpoints")
     program = shutil.copytree(runs / "finished", runs / "program") / "config.toml"
     program.write_text(program.read_text().replace("mlp:64-10", "python:Net"))
-    before = set(files_in(runs))
+    before = set(list_files(runs))
     with RunDirectory(runs / "running").lock():
         assert main(["runs", str(runs), "--clean", "--yes"]) == 0
-    assert before - set(files_in(runs)) == going
+    assert before - set(list_files(runs)) == going
     assert not (runs / "dead").exists()
     assert main(["evaluate", str(runs / "finished")]) == main(["train", "--resume", str(runs / "finished")]) == 0
 
@@ -80,6 +80,6 @@ def test_it_asks(runs: Path, monkeypatch: pytest.MonkeyPatch, typed: str, code: 
 
 
 def test_a_run_that_was_resumed_during_the_question_is_kept(runs: Path) -> None:
-    (waste,) = find_waste(describe_run(RunDirectory(runs / "dead")))
+    (waste,) = find_deletable_files(describe_run(RunDirectory(runs / "dead")))
     with RunDirectory(runs / "dead").lock():
-        assert not delete(waste)
+        assert not delete_run_files(waste)

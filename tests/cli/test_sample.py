@@ -12,9 +12,9 @@ from matplotlib import image
 from safetensors import safe_open
 from safetensors.torch import load_file
 
-from anabranch.api.loading import read_trained
+from anabranch.api.loading import load_trained_run
 from anabranch.cli.main import main
-from anabranch.cli.sample import picture_shape
+from anabranch.cli.sample import choose_image_shape
 
 Captured = pytest.CaptureFixture[str]
 SHORT = ["--steps", "50"]
@@ -62,7 +62,7 @@ def test_a_seed_repeats_its_pictures(folder: Path, tmp_path: Path) -> None:
 
 def test_pictures_of_a_class_are_taken_for_that_class(folder: Path, tmp_path: Path, capsys: Captured) -> None:
     found = sampled(folder / "dbn", tmp_path, "--class", "all", "--count", "40")
-    network = read_trained(folder / "dbn").network
+    network = load_trained_run(folder / "dbn").network
     assert network is not None
     assert found["labels"].tolist() == [0] * 40 + [1] * 40 + [2] * 40
     right = network(found["samples"]).argmax(dim=1) == found["labels"]
@@ -117,7 +117,7 @@ def test_without_its_data_a_run_still_gives_squares(folder: Path, tmp_path: Path
     ],
 )
 def test_the_shape_of_a_picture(inputs: int, known: tuple[int, ...] | None, shape: tuple[int, ...]) -> None:
-    assert picture_shape(inputs, known) == shape
+    assert choose_image_shape(inputs, known) == shape
 
 
 def test_pictures_in_colour(tmp_path: Path) -> None:

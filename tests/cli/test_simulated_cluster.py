@@ -11,7 +11,7 @@ import pytest
 from cli_helpers import TINY, broken_off, record, sentence, summary, write_data
 
 from anabranch.cli.main import main
-from anabranch.simulation.trace import sums
+from anabranch.simulation.trace import sum_seconds_by_rank
 
 SCHEMA = Path(__file__).parent.parent / "simulation" / "trace_schema.json"
 Captured = pytest.CaptureFixture[str]
@@ -139,7 +139,7 @@ def test_the_sums_of_the_trace_are_those_of_the_table(tmp_path: Path, timing: li
     assert simulate(data, out, "--cluster", cluster_file(tmp_path), "--workers", "2,4", *timing) == 0
     row, trace = rows_of(out)[1], json.loads((out / "trace.json").read_text())
     jsonschema.validate(trace, json.loads(SCHEMA.read_text()))
-    by_rank = sums(trace)
+    by_rank = sum_seconds_by_rank(trace)
     assert sorted(by_rank) == [0, 1, 2, 3]
     whole = sum(sum(kinds.values()) for kinds in by_rank.values())
     for kind in ("computing", "waiting", "communicating"):

@@ -7,7 +7,7 @@ import pytest
 from cli_helpers import write_slow_cluster
 
 from anabranch.cli.main import main
-from anabranch.experiments.report.wanted import PAGES
+from anabranch.experiments.report.wanted import REPORTS_ENV_VAR
 
 MODEL = "mlp:16-1500-3"
 SLOW = ["--cluster", "slow.toml"]
@@ -35,7 +35,7 @@ def test_the_table_fits_a_terminal_and_the_answer_follows(
 
 
 def test_the_folder_has_figures_pictures_and_a_page(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv(PAGES, raising=False)
+    monkeypatch.delenv(REPORTS_ENV_VAR, raising=False)
     assert main(["split", "--model", "mlp:64-2000-2000-10", *SLOW, "--ranks", "2,4", "--out", "shared"]) == 0
     content = json.loads((folder / "shared" / "shares.json").read_text())
     assert [row["ranks"] for row in content["ranks"]] == [2, 4]

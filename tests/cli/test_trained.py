@@ -8,8 +8,8 @@ import torch
 from cli_helpers import summary, train, write_data
 from torch import nn
 
-from anabranch.api.loading import read_trained
-from anabranch.api.selection import own_part
+from anabranch.api.loading import load_trained_run
+from anabranch.api.selection import load_run_split
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.objectives.evaluation.measures import classification_error
 from anabranch.training.config.schema import Config
@@ -27,7 +27,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_a_fine_tuned_dbn(folder: Path) -> None:
-    trained = read_trained(folder / "dbn")
+    trained = load_trained_run(folder / "dbn")
     assert trained.dbn is not None
     assert trained.dbn.sizes == [16, 8, 6]
     assert trained.inputs == 16
@@ -39,20 +39,20 @@ def test_a_fine_tuned_dbn(folder: Path) -> None:
     assert weights[0].dtype == torch.float64
     assert not torch.equal(weights[0], trained.dbn.layers[0].weight)  # it was fine-tuned since
     assert not weights[0].requires_grad
-    test = own_part(trained.config).examples
+    test = load_run_split(trained.config).examples
     error = classification_error(trained.network, test.chunks(dtype=torch.float64))
     assert error == summary(folder / "dbn")["test_error"]
 
 
 def test_a_stack_without_a_classifier(folder: Path) -> None:
-    trained = read_trained(folder / "stack")
+    trained = load_trained_run(folder / "stack")
     assert trained.network is None
     assert trained.dbn is not None
     assert trained.dbn.layers[0].units == "gaussian"
 
 
 def test_an_mlp(folder: Path) -> None:
-    trained = read_trained(folder / "mlp")
+    trained = load_trained_run(folder / "mlp")
     assert trained.dbn is None
     assert isinstance(trained.network, nn.Sequential)
     assert [type(layer).__name__ for layer in trained.network] == ["Linear", "Tanh", "Linear"]
@@ -61,16 +61,16 @@ def test_an_mlp(folder: Path) -> None:
 
 def test_what_is_no_finished_run(folder: Path, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"no run in .*nowhere \(no config.toml\): give the folder that anabranch"):
-        read_trained(tmp_path / "nowhere")
+        load_trained_run(tmp_path / "nowhere")
     (tmp_path / "config.toml").write_bytes((folder / "dbn" / "config.toml").read_bytes())
     with pytest.raises(UsageError, match=r"has not ended \(no model.safetensors\).*--resume"):
-        read_trained(tmp_path)
+        load_trained_run(tmp_path)
     (tmp_path / "model.safetensors").write_bytes((folder / "mlp" / "model.safetensors").read_bytes())
     with pytest.raises(CheckpointError, match=r"does not hold the model that config.toml describes"):
-        read_trained(tmp_path)
+        load_trained_run(tmp_path)
     (tmp_path / "model.safetensors").write_bytes(b"nothing")
     with pytest.raises(CheckpointError, match="is damaged"):
-        read_trained(tmp_path)
+        load_trained_run(tmp_path)
 
 
 def test_what_a_python_program_gave_is_not_looked_for(folder: Path, tmp_path: Path) -> None:
@@ -78,6 +78,6 @@ def test_what_a_python_program_gave_is_not_looked_for(folder: Path, tmp_path: Pa
     (tmp_path / "config.toml").write_text(re.sub(r'^(data|model) = ".*"', r'\1 = "python:Thing"', text, flags=re.M))
     (tmp_path / "model.safetensors").write_bytes(b"")
     with pytest.raises(UsageError, match=r"is a module that a Python program gave \(Thing\)"):
-        read_trained(tmp_path)
+        load_trained_run(tmp_path)
     with pytest.raises(UsageError, match=r"data were given by a Python program.*name others with  --data"):
-        own_part(read_toml(tmp_path / "config.toml", Config()))
+        load_run_split(read_toml(tmp_path / "config.toml", Config()))

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm import Communicator, Feature, Op
-from anabranch.comm.base import of_node
+from anabranch.comm.base import split_by_node
 from anabranch.errors import AnabranchError, CommunicationError, ReceiveTimeout, Unsupported, UsageError
 
 FLOATS = (torch.float32, torch.float64, torch.bfloat16, torch.float16)
@@ -386,7 +386,7 @@ def check_split_leaves_out_who_gives_none(comm: Communicator) -> None:
 
 def check_of_node(comm: Communicator) -> None:
     """All, if all share memory."""
-    node = of_node(comm)
+    node = split_by_node(comm)
     assert node.size == (comm.size if Feature.SHARED in comm.provides else 1)
     assert node.size == 1 or node.rank == comm.rank
     node.barrier()

@@ -10,7 +10,7 @@ from outcomes import outcome
 
 from anabranch.comm import Communicator
 from anabranch.comm.mpi import MpiCommunicator
-from anabranch.comm.staging import Staging
+from anabranch.comm.staging import StagingCommunicator
 
 
 def unordered(_comm: Communicator) -> None:
@@ -25,7 +25,7 @@ def staged(comm: Communicator) -> None:
     """Tensors that MPI is not to read itself, with the CPU as their device."""
     names = ("sum_has_the_bits_of_the_rank_order", "broadcast_from_every_root", "isend_and_irecv_in_a_ring")
     for name in (*names, "send_and_recv_in_a_ring", "window_keeps_all_additions"):
-        CHECKS[name](Staging(comm, torch.device("cpu")))
+        CHECKS[name](StagingCommunicator(comm, torch.device("cpu")))
 
 
 def main(path: Path) -> None:

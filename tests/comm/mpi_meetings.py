@@ -11,7 +11,7 @@ import torch
 
 import anabranch
 from anabranch.comm.base import Communicator
-from anabranch.strategies.parameter_server.meeting import together
+from anabranch.strategies.parameter_server.meeting import run_on_survivors
 
 SECONDS = 1.0
 
@@ -29,7 +29,7 @@ def main() -> None:
         return bool(more), alive.size
 
     while going:
-        going, size = together(comm, meet)
+        going, size = run_on_survivors(comm, meet)
         meetings += 1
     (Path(sys.argv[1]) / f"{comm.rank}.txt").write_text(f"{size} {meetings}")
     time.sleep(0.2)  # for the others to write theirs: who leaves first may end them

@@ -21,9 +21,9 @@ from anabranch.comm import Communicator
 from anabranch.comm.mpi import MpiCommunicator
 from anabranch.comm.mpi import messages as mpi_request
 from anabranch.comm.mpi.buffers import PROGRESS, ProgressEngine
-from anabranch.comm.mpi.failures import Failures
+from anabranch.comm.mpi.failures import FailureTracker
 from anabranch.comm.mpi.library import MPI
-from anabranch.comm.mpi.messages import landing
+from anabranch.comm.mpi.messages import get_receive_buffer
 from anabranch.comm.mpi.window import MpiWindow
 from anabranch.errors import CommunicationError, ReceiveTimeout, Unsupported, UsageError
 
@@ -118,19 +118,19 @@ def check_the_thread_stands_still_when_nothing_is_under_way(comm: Communicator) 
             return True
 
     progress, operation = ProgressEngine(threaded=True), Counted()
-    progress.watch(operation)
+    progress.register(operation)
     assert await_without_mpi(lambda: len(calls) >= 3)
     assert threading.get_ident() not in calls
-    progress.forget(operation)
+    progress.unregister(operation)
     time.sleep(0.02)
     before = len(calls)
     time.sleep(0.05)
     assert len(calls) == before
-    progress.watch(operation)
+    progress.register(operation)
     assert await_without_mpi(lambda: len(calls) > before)
-    progress.end()
+    progress.stop()
     before = len(calls)
-    progress.watch(operation)
+    progress.register(operation)
     time.sleep(0.02)
     assert len(calls) == before
 
@@ -187,10 +187,10 @@ def check_messages_of_two_gib_and_more_have_a_size(comm: Communicator) -> None:
     for elements in (2**29 - 1, 2**29, 2**29 + 5):
         status.Set_elements(MPI.BYTE, 4 * elements)
         out = torch.empty(elements)
-        memory, error = landing(status, 3, out)
+        memory, error = get_receive_buffer(status, 3, out)
         assert memory is not None
         assert (memory.ctypes.data, memory.nbytes, error) == (out.data_ptr(), out.nbytes, None)
-        memory, error = landing(status, 3, torch.empty(7))
+        memory, error = get_receive_buffer(status, 3, torch.empty(7))
         assert memory is not None
         assert memory.nbytes in range(4 * elements, 4 * elements + 8)
         assert f"rank 3 sent {4 * elements} bytes" in str(error)
@@ -198,7 +198,7 @@ def check_messages_of_two_gib_and_more_have_a_size(comm: Communicator) -> None:
 
 def check_a_message_without_a_size_is_refused(comm: Communicator) -> None:
     untold = SimpleNamespace(Get_elements=lambda _: MPI.UNDEFINED)
-    memory, error = landing(cast(MPI.Status, untold), 3, torch.empty(7))
+    memory, error = get_receive_buffer(cast(MPI.Status, untold), 3, torch.empty(7))
     assert memory is None
     assert "rank 3 sent more than MPI can count" in str(error)
 
@@ -220,7 +220,7 @@ def check_what_is_added_lives_until_it_is_flushed(comm: Communicator) -> None:
         Fetch_and_op=lambda origin, *_: given.append(weakref.ref(origin)),
         Flush=lambda _: alive.append(given[0]() is not None),
     )
-    MpiWindow(cast(MPI.Win, lazy), torch.zeros(1, dtype=torch.int64), [1], Failures(MPI.COMM_SELF, False)).fetch_add(
+    MpiWindow(cast(MPI.Win, lazy), torch.zeros(1, dtype=torch.int64), [1], FailureTracker(MPI.COMM_SELF, False)).fetch_add(
         0, 0, 5
     )
     assert alive == [True]

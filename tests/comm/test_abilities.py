@@ -3,7 +3,7 @@
 from typing import Any
 
 from anabranch.comm import Account, Communicator, Counting, SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.base import of_node, offstage, time_spent, virtual_time
+from anabranch.comm.base import split_by_node, get_untimed, get_time_spent_fn, get_virtual_time
 from anabranch.comm.costs import ZeroCosts
 
 
@@ -22,11 +22,11 @@ class Protocolled:
 def test_a_wrapper_hands_on_what_its_communicator_can_do() -> None:
     def program(bare: SimulatedCommunicator) -> tuple[Account, float, int]:
         comm = Counting(bare)
-        time, spent = virtual_time(comm), time_spent(comm)
+        time, spent = get_virtual_time(comm), get_time_spent_fn(comm)
         assert time is not None
         assert spent is not None
         time.elapse(2.0)
-        offstage(comm).barrier()
+        get_untimed(comm).barrier()
         assert (time.world_rank, time.members) == (comm.rank, (0, 1))
         return time.accounts()[comm.rank], comm.clock(), comm.calls["barrier"]
 
@@ -38,10 +38,10 @@ def test_a_communicator_with_the_protocol_alone_will_do() -> None:
         own: Any = Protocolled(bare)
         for comm in (own, Counting(own)):
             assert isinstance(comm, Communicator)
-            assert time_spent(comm) is None
-            assert virtual_time(comm) is None
-        assert offstage(own) is own
-        offstage(Counting(own)).barrier()
+            assert get_time_spent_fn(comm) is None
+            assert get_virtual_time(comm) is None
+        assert get_untimed(own) is own
+        get_untimed(Counting(own)).barrier()
 
     SimulatedWorld(2).run(program)
 
@@ -56,7 +56,7 @@ def test_the_ranks_of_a_node_find_each_other() -> None:
     def program(comm: SimulatedCommunicator) -> list[tuple[int, ...]]:
         backwards = comm.split(0, key=-comm.rank)
         assert backwards is not None
-        found = [of_node(comm), of_node(backwards), of_node(Counting(comm))._comm]  # type: ignore[attr-defined]
+        found = [split_by_node(comm), split_by_node(backwards), split_by_node(Counting(comm))._comm]  # type: ignore[attr-defined]
         return [node.members for node in found if isinstance(node, SimulatedCommunicator)]
 
     first, second = [(0, 1, 2), (2, 1, 0), (0, 1, 2)], [(3, 4), (4, 3), (3, 4)]

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.simulated.scheduler import deadlock_sentence, name_ranks
+from anabranch.comm.simulated.scheduler import format_deadlock, format_ranks
 from anabranch.errors import CommunicationError, DeadlockError
 
 Program = Callable[[SimulatedCommunicator], None]
@@ -84,10 +84,10 @@ def test_the_sentence_of_many_ranks_is_short() -> None:
 
 
 def test_the_names_of_many_ranks_are_short() -> None:
-    assert name_ranks([3]) == "rank 3"
-    assert name_ranks([4, 0, 1, 2]) == "ranks 0-2 and 4"
-    assert name_ranks(range(0, 80, 2)) == "ranks 0, 2, 4, 6, 8, 10 and 34 more"
-    assert deadlock_sentence({0: "is dead", 1: "waits for a"}) == "deadlock: rank 1 waits for a; rank 0 is dead"
+    assert format_ranks([3]) == "rank 3"
+    assert format_ranks([4, 0, 1, 2]) == "ranks 0-2 and 4"
+    assert format_ranks(range(0, 80, 2)) == "ranks 0, 2, 4, 6, 8, 10 and 34 more"
+    assert format_deadlock({0: "is dead", 1: "waits for a"}) == "deadlock: rank 1 waits for a; rank 0 is dead"
 
 
 MISMATCHES: dict[str, tuple[Program, str]] = {

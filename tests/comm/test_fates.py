@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 import torch
 
-from anabranch.comm import Fate, SimulatedCommunicator, SimulatedWorld
+from anabranch.comm import ScheduledFailure, SimulatedCommunicator, SimulatedWorld
 from anabranch.errors import DeadlockError, PeerLost
 
 OPERATIONS: dict[str, Callable[[SimulatedCommunicator], object]] = {
@@ -19,7 +19,7 @@ OPERATIONS: dict[str, Callable[[SimulatedCommunicator], object]] = {
 
 
 def world(size: int, stops: float, noticed: float, rank: int = 1) -> SimulatedWorld:
-    return SimulatedWorld(size, fates={rank: Fate(stops, noticed)})
+    return SimulatedWorld(size, failures={rank: ScheduledFailure(stops, noticed)})
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
@@ -111,7 +111,7 @@ def test_without_a_fate_nothing_changes() -> None:
         comm.barrier()
         return comm.clock()
 
-    assert SimulatedWorld(3, fates={7: Fate(0.5, 0.5)}).run(program) == [2.0, 2.0, 2.0]
+    assert SimulatedWorld(3, failures={7: ScheduledFailure(0.5, 0.5)}).run(program) == [2.0, 2.0, 2.0]
 
 
 def test_two_stop_and_each_is_noticed_at_its_time() -> None:
@@ -124,7 +124,7 @@ def test_two_stop_and_each_is_noticed_at_its_time() -> None:
                 heard.append(sorted(lost.ranks))
         return heard
 
-    both = SimulatedWorld(4, fates={1: Fate(1.0, 8.0), 2: Fate(2.0, 3.0)})
+    both = SimulatedWorld(4, failures={1: ScheduledFailure(1.0, 8.0), 2: ScheduledFailure(2.0, 3.0)})
 
     def only_the_first_listens(comm: SimulatedCommunicator) -> list[list[int]] | None:
         if comm.rank == 0:

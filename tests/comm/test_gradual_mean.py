@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.compression import GradualMean, codec
+from anabranch.comm.compression import BucketedMean, make_codec
 from anabranch.comm.compression.mean import BUCKET
 
 LENGTHS = [2, 1000, 2 * BUCKET + 7]
@@ -21,13 +21,13 @@ def numbers(rank: int, step: int, length: int) -> Tensor:
 @pytest.mark.parametrize("ranks", [1, 2, 3, 5])
 def test_without_a_codec_it_is_allreduce_to_the_bit(ranks: int, length: int) -> None:
     def program(comm: SimulatedCommunicator) -> bool:
-        mean, same = GradualMean(comm, torch.empty(length)), []
+        mean, same = BucketedMean(comm, torch.empty(length)), []
         for step in range(2):
             x = numbers(comm.rank, step, length)
             expected = x.clone()
             comm.allreduce(expected, op="mean")
             for start, stop in reversed(list(pairwise([0, 1, length // 3, length]))):
-                mean.ready(x, start, stop)
+                mean.mark_ready(x, start, stop)
             mean.finish()
             same.append(torch.equal(x, expected))
         return all(same)
@@ -42,7 +42,7 @@ def test_what_was_not_sent_is_kept(name: str) -> None:
     ranks, length, steps = 3, BUCKET + 100, 4
 
     def program(comm: SimulatedCommunicator) -> tuple[Tensor, Tensor, list[bool]]:
-        mean, total = GradualMean(comm, torch.empty(length), codec(name)), torch.zeros(length)
+        mean, total = BucketedMean(comm, torch.empty(length), make_codec(name)), torch.zeros(length)
         agreed = []
         for step in range(steps):
             mean(x := numbers(comm.rank, step, length))

@@ -8,7 +8,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from anabranch.comm import Account, Ledger, Price, SimulatedCommunicator, SimulatedWorld, Span, Transfer
+from anabranch.comm import Account, Ledger, CollectiveCost, SimulatedCommunicator, SimulatedWorld, Span, Transfer
 from anabranch.errors import PeerLost, ReceiveTimeout, Unsupported
 
 
@@ -18,8 +18,8 @@ class TwoSeconds:
     def links(self) -> "TwoSeconds":
         return self
 
-    def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> Price:
-        return Price(2.0, sent=10.0)
+    def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> CollectiveCost:
+        return CollectiveCost(2.0, sent=10.0)
 
     def transfer(self, operation: str, size: int, source: int, to: int, now: float) -> Transfer:
         return Transfer(now + 1, now + 3)
@@ -136,8 +136,8 @@ def test_the_largest_record_has_the_price() -> None:
         def links(self) -> "Bytes":
             return self
 
-        def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> Price:
-            return Price(float(size))
+        def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> CollectiveCost:
+            return CollectiveCost(float(size))
 
     def spent(late: int) -> float:
         """Where the rank `late` comes last."""
@@ -207,8 +207,8 @@ def test_without_spans_only_sums_are_kept() -> None:
 def test_what_is_offstage_is_free() -> None:
     def program(comm: SimulatedCommunicator) -> float:
         comm.elapse(1)
-        comm.offstage.barrier()
-        comm.offstage.gather({"rank": comm.rank})
+        comm.untimed.barrier()
+        comm.untimed.gather({"rank": comm.rank})
         comm.barrier()
         return comm.clock()
 

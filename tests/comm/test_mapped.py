@@ -14,7 +14,7 @@ from anabranch.errors import CommunicationError
 
 def test_nothing_is_left_in_the_folder_while_it_is_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The first folder has no room."""
-    monkeypatch.setattr(mapped, "_folders", lambda: [tmp_path / "none", tmp_path])
+    monkeypatch.setattr(mapped, "_list_directories", lambda: [tmp_path / "none", tmp_path])
     with TorchCommunicator.single().shared(torch.arange(5.0)) as memory:
         assert list(tmp_path.iterdir()) == []
         memory[0] = 7
@@ -26,7 +26,7 @@ def test_no_room_is_told_with_the_folder(tmp_path: Path, monkeypatch: pytest.Mon
     def full(*_: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(mapped, "_folders", lambda: [tmp_path])
+    monkeypatch.setattr(mapped, "_list_directories", lambda: [tmp_path])
     monkeypatch.setattr(os, "posix_fallocate", full)
     with pytest.raises(CommunicationError) as caught, TorchCommunicator.single().shared(torch.zeros(5)):
         pass

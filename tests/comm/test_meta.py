@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.mpi.buffers import buffer
+from anabranch.comm.mpi.buffers import as_mpi_buffer
 from anabranch.errors import UsageError
 
 
@@ -32,4 +32,4 @@ def test_a_simulated_world_counts_their_bytes_and_touches_nothing() -> None:
 
 def test_mpi_has_nothing_to_send() -> None:
     with pytest.raises(UsageError, match="a meta tensor has no memory"):
-        buffer(torch.empty(3, device="meta"))
+        as_mpi_buffer(torch.empty(3, device="meta"))

@@ -11,7 +11,7 @@ from launching import find_mpirun, run_mpi
 
 from anabranch.comm import mapped, reduce
 from anabranch.utils import files, launch_info
-from anabranch.utils.launch import Report
+from anabranch.utils.launch import ExitReport
 
 needs_mpi = pytest.mark.skipif(find_mpirun() is None, reason="no mpirun")
 
@@ -61,9 +61,9 @@ def test_shared_tensor_leaves_room_for_mpi(tmp_path, monkeypatch):
     free = {tmp_path / "small": 1 << 20, tmp_path / "large": 1 << 30}
     for folder in free:
         folder.mkdir()
-    monkeypatch.setattr(mapped, "_folders", lambda: list(free))
+    monkeypatch.setattr(mapped, "_list_directories", lambda: list(free))
     monkeypatch.setattr(mapped, "get_free_bytes", free.get)
-    assert Path(mapped._make(100, 2)).parent.name == "large"
+    assert Path(mapped._create_file(100, 2)).parent.name == "large"
 
 
 def test_space_is_reserved_without_posix_fallocate(tmp_path, monkeypatch):
@@ -75,7 +75,7 @@ def test_space_is_reserved_without_posix_fallocate(tmp_path, monkeypatch):
 
 def test_report_that_did_not_fit_is_ignored(tmp_path):
     (tmp_path / "report").touch()
-    assert Report.read(tmp_path / "report") is None
+    assert ExitReport.read(tmp_path / "report") is None
 
 
 def test_barriers_are_fenced_on_weakly_ordered_processors(monkeypatch):
@@ -110,8 +110,8 @@ def test_progress_thread_sets_the_device_before_it_calls_mpi(monkeypatch):
             events.append("advance")
             advanced.set()
 
-    buffers.buffer(MagicMock(device=torch.device("cuda:1"), dtype=torch.float32))
-    engine.watch(Transfer())
+    buffers.as_mpi_buffer(MagicMock(device=torch.device("cuda:1"), dtype=torch.float32))
+    engine.register(Transfer())
     assert advanced.wait(60)
-    engine.end()
+    engine.stop()
     assert events[:2] == [("anabranch-mpi", torch.device("cuda:1")), "advance"]

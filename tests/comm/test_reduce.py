@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from anabranch.comm.reduce import chunks, reduce_in_order
+from anabranch.comm.reduce import compute_chunks, reduce_in_order
 
 
 def test_the_order_is_the_ranks() -> None:
@@ -32,4 +32,4 @@ def test_the_result_may_overwrite_the_first_row() -> None:
     [(10, 4, [3, 3, 2, 2], [0, 3, 6, 8]), (2, 3, [1, 1, 0], [0, 1, 2]), (0, 2, [0, 0], [0, 0])],
 )
 def test_chunks(length: int, size: int, counts: list[int], starts: list[int]) -> None:
-    assert chunks(length, size) == (counts, starts)
+    assert compute_chunks(length, size) == (counts, starts)

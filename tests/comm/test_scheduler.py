@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import pytest
 import torch
 
-from anabranch.comm import Price, SimulatedCommunicator, SimulatedWorld, Transfer
+from anabranch.comm import CollectiveCost, SimulatedCommunicator, SimulatedWorld, Transfer
 from anabranch.errors import UsageError
 
 Trace = list[tuple[float, int]]
@@ -91,8 +91,8 @@ class SlowLink:
     def links(self) -> "SlowLink":
         return self
 
-    def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> Price:
-        return Price(0.0 if operation == "barrier" else 1.0 + size)
+    def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> CollectiveCost:
+        return CollectiveCost(0.0 if operation == "barrier" else 1.0 + size)
 
     def transfer(self, operation: str, size: int, source: int, to: int, now: float) -> Transfer:
         return Transfer(now, now + 1.0 + size)

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from anabranch.comm import RankDied, SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.costs import Fate
+from anabranch.comm.costs import ScheduledFailure
 from anabranch.errors import PeerLost
 
 
@@ -119,7 +119,7 @@ def test_shrink_is_not_over_before_the_death_that_ends_its_wait() -> None:
         assert comm.shrink().size == 2
         return comm.clock()
 
-    world = SimulatedWorld(3, fates={1: Fate(1.0, 5.0)})
+    world = SimulatedWorld(3, failures={1: ScheduledFailure(1.0, 5.0)})
     assert world.run(program) == [5.0, None, 5.0]
     assert [account.waiting for account in world.ledger.accounts()] == [4.5, 0.0, 4.5]
 

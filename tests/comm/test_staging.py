@@ -5,7 +5,7 @@ import torch
 from conformance import CHECKS, checks_of
 
 from anabranch.comm import Communicator, Feature, SimulatedWorld
-from anabranch.comm.staging import Staging, reaching
+from anabranch.comm.staging import StagingCommunicator, wrap_for_device
 from anabranch.errors import Unsupported
 
 CPU = torch.device("cpu")
@@ -15,12 +15,12 @@ STAGED = checks_of(frozenset(Feature) - {Feature.SHARED})
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("name", STAGED)
 def test_it_is_a_communicator_like_others(name: str, size: int) -> None:
-    SimulatedWorld(size).run(lambda comm: CHECKS[name](Staging(comm, CPU)))
+    SimulatedWorld(size).run(lambda comm: CHECKS[name](StagingCommunicator(comm, CPU)))
 
 
 def test_processes_share_no_memory_of_a_device() -> None:
     def program(comm: Communicator) -> None:
-        staging = Staging(comm, CPU)
+        staging = StagingCommunicator(comm, CPU)
         assert Feature.SHARED not in staging.provides
         with pytest.raises(Unsupported, match="processes share no memory on cpu: use --world simulated, whose workers"):
             staging.shared(torch.zeros(3))
@@ -30,6 +30,6 @@ def test_processes_share_no_memory_of_a_device() -> None:
 
 def test_who_needs_none_has_none() -> None:
     def program(comm: Communicator) -> bool:
-        return reaching(comm, CPU) is comm and reaching(comm, torch.device("cuda")) is comm
+        return wrap_for_device(comm, CPU) is comm and wrap_for_device(comm, torch.device("cuda")) is comm
 
     assert SimulatedWorld(1).run(program) == [True]

@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from anabranch.data.labels import as_learnt, named, number, numbers, plain
+from anabranch.data.labels import to_class_indices, describe_classes, encode_labels, integer_class_names, parse_labels
 from anabranch.errors import DataError
 from anabranch.utils.notices import Notice
 
@@ -31,13 +31,13 @@ from anabranch.utils.notices import Notice
     ],
 )
 def test_classes_by_hand(stored: Any, classes: list[int], names: str | tuple[str, ...]) -> None:
-    found = number([plain(np.array(stored), "the labels")], ["the labels"], "a.npz")
+    found = encode_labels([parse_labels(np.array(stored), "the labels")], ["the labels"], "a.npz")
     assert found.parts[0].tolist() == classes
     assert found.names == tuple(names)
 
 
 def test_both_parts_have_the_same_classes() -> None:
-    found = number([np.array(["b", "c"]), np.array(["a"])], ["the labels", "the test labels"], "a.csv")
+    found = encode_labels([np.array(["b", "c"]), np.array(["a"])], ["the labels", "the test labels"], "a.csv")
     assert [part.tolist() for part in found.parts] == [[1, 2], [0]]
     assert found.names == ("a", "b", "c")
 
@@ -45,9 +45,9 @@ def test_both_parts_have_the_same_classes() -> None:
 def test_numbers_that_are_the_outputs_own() -> None:
     """Those below a number of classes that is given, and all that a program's own module learns."""
     labels = np.array([2, 3])
-    assert number([labels], ["the labels"], "a", classes=5).parts[0].tolist() == [2, 3]
-    assert number([labels], ["the labels"], "a", own_numbers=True).names == ("0", "1", "2", "3")
-    assert number([labels], ["the labels"], "a").parts[0].tolist() == [0, 1]
+    assert encode_labels([labels], ["the labels"], "a", classes=5).parts[0].tolist() == [2, 3]
+    assert encode_labels([labels], ["the labels"], "a", own_numbers=True).names == ("0", "1", "2", "3")
+    assert encode_labels([labels], ["the labels"], "a").parts[0].tolist() == [0, 1]
 
 
 @pytest.mark.parametrize(
@@ -67,34 +67,34 @@ def test_numbers_that_are_the_outputs_own() -> None:
 )
 def test_what_are_no_labels(stored: Any, sentence: str) -> None:
     with pytest.raises(DataError, match=sentence):
-        plain(np.array(stored), "the labels")
+        parse_labels(np.array(stored), "the labels")
 
 
 def test_keys_are_no_classes() -> None:
     with pytest.raises(DataError, match="has 1,001 examples with 1,001 different labels: these are no classes; say"):
-        number([np.arange(1001) * 7 + 5], ["the labels"], "a.csv")
+        encode_labels([np.arange(1001) * 7 + 5], ["the labels"], "a.csv")
 
 
 def test_later_labels_are_known_by_their_names() -> None:
-    assert as_learnt(np.array(["b", "a"]), ("a", "b"), "x").tolist() == [1, 0]
-    assert as_learnt(np.array([4, 2]), ("2", "4"), "x").tolist() == [1, 0]
+    assert to_class_indices(np.array(["b", "a"]), ("a", "b"), "x").tolist() == [1, 0]
+    assert to_class_indices(np.array([4, 2]), ("2", "4"), "x").tolist() == [1, 0]
     with pytest.raises(DataError, match="x has the label 'c', which is no class that was learnt: a, b"):
-        as_learnt(np.array(["b", "c"]), ("a", "b"), "x")
+        to_class_indices(np.array(["b", "c"]), ("a", "b"), "x")
     with pytest.raises(DataError, match="x has the label '3', which is no class that was learnt: 0 to 12"):
-        as_learnt(np.array([3]), ("0", *map(str, range(20, 31)), "12"), "x")
+        to_class_indices(np.array([3]), ("0", *map(str, range(20, 31)), "12"), "x")
 
 
 def test_files_that_count_otherwise_are_told() -> None:
     with pytest.warns(Notice, match="x counts its classes from 1, but they were learnt from 0 on: 1 is taken for 0"):
-        assert as_learnt(np.array([1, 3]), ("0", "1", "2"), "x").tolist() == [0, 2]
+        assert to_class_indices(np.array([1, 3]), ("0", "1", "2"), "x").tolist() == [0, 2]
     with pytest.warns(Notice, match="x counts its classes from 0, but they were learnt from 1 on: 0 is taken for 1"):
-        assert as_learnt(np.array([0, 1]), ("1", "2", "3"), "x").tolist() == [0, 1]
+        assert to_class_indices(np.array([0, 1]), ("1", "2", "3"), "x").tolist() == [0, 1]
 
 
 @pytest.mark.parametrize(
     ("names", "line"),
     [
-        (numbers(1, 10), "10 classes, labels 1 to 10"),
+        (integer_class_names(1, 10), "10 classes, labels 1 to 10"),
         (("a", "b"), "2 classes: a, b"),
         (("-1", "1"), "2 classes: -1, 1"),
         (tuple("abcdefghijklmnopq"), "17 classes, a to q"),
@@ -102,16 +102,16 @@ def test_files_that_count_otherwise_are_told() -> None:
     ],
 )
 def test_classes_in_a_line(names: tuple[str, ...], line: str) -> None:
-    assert named(names) == line
+    assert describe_classes(names) == line
 
 
 def test_classes_that_may_be_one_are_told() -> None:
     with pytest.warns(Notice, match="a.csv has the classes 'SETOSA' and 'setosa': write them alike, if they are one"):
-        number([np.array(["setosa", "SETOSA", "rose"])], ["the labels"], "a.csv")
-    number([np.array([">50K", "<=50K", "-", "+"])], ["the labels"], "a.csv")
+        encode_labels([np.array(["setosa", "SETOSA", "rose"])], ["the labels"], "a.csv")
+    encode_labels([np.array([">50K", "<=50K", "-", "+"])], ["the labels"], "a.csv")
 
 
 def test_a_label_that_is_written_otherwise_later() -> None:
     """The test part of UCI's adult ends its labels with a full stop."""
     with pytest.warns(Notice, match=r"b: the label '>50K\.' is taken for '>50K'"):
-        assert as_learnt(np.array([">50K.", "<=50K"]), ("<=50K", ">50K"), "b").tolist() == [1, 0]
+        assert to_class_indices(np.array([">50K.", "<=50K"]), ("<=50K", ">50K"), "b").tolist() == [1, 0]

@@ -89,6 +89,6 @@ def test_load_uses_the_cache(origin: Path, tmp_path: Path, monkeypatch: pytest.M
 @pytest.mark.parametrize("place", ["mnist", "MNIST/raw", "mnist/MNIST/raw", "."])
 def test_the_folder_of_the_files(place: str, tmp_path: Path) -> None:
     write_idx_folder(tmp_path / "FashionMNIST" / "raw")
-    assert downloads.mnist_in(tmp_path) is None
+    assert downloads.find_mnist(tmp_path) is None
     write_idx_folder(tmp_path / place)
-    assert downloads.mnist_in(tmp_path) == tmp_path / place
+    assert downloads.find_mnist(tmp_path) == tmp_path / place

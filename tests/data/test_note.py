@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from anabranch.data import Note, load, sketch
+from anabranch.data import DataRecord, load, compute_fingerprint
 
 FORMER = '{"examples": 3, "test_examples": 1, "features": 2, "classes": 2, "values": [[0.5, 1.0, 2.0], [0.0]]}'
 
@@ -17,13 +17,13 @@ def test_what_is_noted_comes_back(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=np.random.default_rng(0).normal(size=(30, 3)) * [1, 100, 1e-5], y=list("abc") * 10)
     dataset = load(str(tmp_path / "a.npz"))
     assert dataset.preparation is not None
-    text = Note(sketch(dataset.train, dataset.test, dataset.classes), dataset.preparation).as_json()
+    text = DataRecord(compute_fingerprint(dataset.train, dataset.test, dataset.classes), dataset.preparation).as_json()
     noted = json.loads(text)
     assert noted["format"] == 2
     assert [noted[name] for name in ("examples", "test_examples", "features", "classes")] == [24, 6, 3, 3]
-    note = Note.from_json(text)
+    note = DataRecord.from_json(text)
     assert note.preparation is not None
-    assert note.sketch == sketch(dataset.train, dataset.test, dataset.classes)
+    assert note.sketch == compute_fingerprint(dataset.train, dataset.test, dataset.classes)
     assert note.preparation.class_names == ("a", "b", "c")
     assert note.preparation.says == dataset.preparation.says
     mine, its = dataset.preparation.scaling, note.preparation.scaling
@@ -33,16 +33,16 @@ def test_what_is_noted_comes_back(tmp_path: Path) -> None:
 
 
 def test_format_1_is_a_sketch_alone() -> None:
-    note = Note.from_json(FORMER)
+    note = DataRecord.from_json(FORMER)
     assert note.preparation is None
     assert (note.sketch.examples, note.sketch.values) == (3, ((0.5, 1.0, 2.0), (0.0,)))
-    assert Note.from_json(Note(note.sketch).as_json()).sketch == note.sketch
+    assert DataRecord.from_json(DataRecord(note.sketch).as_json()).sketch == note.sketch
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"format": 2}', '{"format": 3}', '{"format": 2, "sketch": {}}'])
 def test_what_is_no_note(text: str) -> None:
     with pytest.raises(ValueError, match=r".+"):
-        Note.from_json(text)
+        DataRecord.from_json(text)
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_what_is_no_note(text: str) -> None:
 def test_a_note_has_the_oldest_format_that_holds_it(number: int, options: dict[str, Any], tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=np.arange(120).reshape(30, 2, 2), y=np.arange(30) % 2)
     dataset = load(str(tmp_path / "a.npz"), **options)
-    text = Note(sketch(dataset.train, dataset.test, dataset.classes), dataset.preparation).as_json()
+    text = DataRecord(compute_fingerprint(dataset.train, dataset.test, dataset.classes), dataset.preparation).as_json()
     assert json.loads(text)["format"] == number
     assert ('"ids"' in text) == ('"shape"' in text) == (number == 4)
-    assert Note.from_json(text).as_json() == text
+    assert DataRecord.from_json(text).as_json() == text

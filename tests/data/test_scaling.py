@@ -5,7 +5,7 @@ import torch
 from torch import Tensor
 
 from anabranch.data.examples import Examples
-from anabranch.data.ranges import kind_of
+from anabranch.data.ranges import infer_data_kind
 from anabranch.data.scaling import Scale, fit
 from anabranch.errors import UsageError
 
@@ -52,7 +52,7 @@ PIXELS = torch.arange(64 * 3).view(3, 64)
 def test_auto_goes_by_the_numbers_and_not_by_their_type(dtype: torch.dtype, mapped: bool) -> None:
     def scaled(stored: Tensor, *, pictures: bool = False) -> Tensor:
         train = Examples(stored.to(dtype), mapped=mapped)
-        scaling = fit("auto", train, kind_of(train, pictures=pictures))
+        scaling = fit("auto", train, infer_data_kind(train, pictures=pictures))
         return next(scaling.apply(train).chunks()).x
 
     if dtype != torch.uint8:
@@ -66,11 +66,11 @@ def test_auto_goes_by_the_numbers_and_not_by_their_type(dtype: torch.dtype, mapp
 
 
 def test_what_is_a_picture() -> None:
-    assert kind_of(Examples(PIXELS), pictures=False) == "pictures"
-    assert kind_of(Examples(PIXELS / 255), pictures=False) == "pictures"
+    assert infer_data_kind(Examples(PIXELS), pictures=False) == "pictures"
+    assert infer_data_kind(Examples(PIXELS / 255), pictures=False) == "pictures"
     for table in (PIXELS[:, :63], PIXELS + 200, PIXELS + 0.5, PIXELS - 1, PIXELS[:, :49]):
-        assert kind_of(Examples(table), pictures=False) == "table"
-        assert kind_of(Examples(table), pictures=True) == "pictures"
+        assert infer_data_kind(Examples(table), pictures=False) == "table"
+        assert infer_data_kind(Examples(table), pictures=True) == "pictures"
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_what_is_a_picture() -> None:
 )
 def test_names_tell_pictures_from_spectra(word: str, first: float, kind: str) -> None:
     names = [f"{word}{first + at}" for at in range(64)]
-    assert kind_of(Examples(PIXELS), pictures=False, names=names) == kind
+    assert infer_data_kind(Examples(PIXELS), pictures=False, names=names) == kind
 
 
 def test_minmax_of_a_table_is_by_column() -> None:

@@ -7,8 +7,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from anabranch.data import Dataset, Examples, Sketch
-from anabranch.data import sketch as sketch_of
+from anabranch.data import Dataset, Examples, Fingerprint
+from anabranch.data import compute_fingerprint as sketch_of
 from anabranch.data.sketch import ROWS
 from anabranch.errors import DataError
 
@@ -25,7 +25,7 @@ def dataset(seed: int = 0, n: int = 20, width: int = 6, labelled: bool = True) -
     return Dataset("drawn", parts[0], parts[1], 3 if labelled else 0)
 
 
-def sketch(data: Dataset) -> Sketch:
+def sketch(data: Dataset) -> Fingerprint:
     return sketch_of(data.train, data.test, data.classes)
 
 
@@ -100,7 +100,7 @@ def test_of_a_mapped_file_some_rows_alone_are_read() -> None:
 
 
 def test_it_outlives_a_file() -> None:
-    assert Sketch.from_json(sketch(dataset()).as_json()) == sketch(dataset())
+    assert Fingerprint.from_json(sketch(dataset()).as_json()) == sketch(dataset())
 
 
 @pytest.mark.parametrize(
@@ -108,4 +108,4 @@ def test_it_outlives_a_file() -> None:
 )
 def test_what_is_no_sketch(text: str) -> None:
     with pytest.raises(ValueError, match=r"."):
-        Sketch.from_json(text)
+        Fingerprint.from_json(text)

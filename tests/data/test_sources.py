@@ -15,7 +15,7 @@ from data_helpers import write_idx_folder
 from sklearn.datasets import load_digits
 
 from anabranch.data import SOURCES, Rules, check_unit_interval, load
-from anabranch.data.sources import in_memory, load_unscaled
+from anabranch.data.sources import report_out_of_memory, load_unscaled
 from anabranch.errors import DataError, UsageError
 from anabranch.utils.notices import Notice
 
@@ -317,5 +317,5 @@ def test_real_coursera_digits() -> None:
 @pytest.mark.parametrize("take", [torch.empty, np.empty])
 def test_data_that_are_too_large_are_said_to_be(take: Callable[[int], object]) -> None:
     said = "^there is not enough memory to read pictures: use a machine"
-    with pytest.raises(UsageError, match=said), in_memory("pictures"):
+    with pytest.raises(UsageError, match=said), report_out_of_memory("pictures"):
         take(10**15)

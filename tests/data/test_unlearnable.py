@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from anabranch.data import Dataset, Examples, load
-from anabranch.data.magnitude import tell_absent_classes, tell_large_targets, tell_regression
+from anabranch.data.magnitude import warn_unseen_classes, warn_large_targets, warn_if_regression
 from anabranch.utils.notices import Notice
 
 
@@ -20,16 +20,16 @@ def dataset(train: list[int], test: list[int]) -> Dataset:
 
 def test_a_class_without_training_examples_is_named() -> None:
     with pytest.warns(Notice, match="^the flowers has '2' in its test part alone, which nothing can learn: add "):
-        tell_absent_classes(dataset([0, 1, 3, 0], [0, 2, 1]))
+        warn_unseen_classes(dataset([0, 1, 3, 0], [0, 2, 1]))
     with pytest.warns(Notice, match="has '2', '3', '4', '5', '6' and 2 more in its test part alone"):
-        tell_absent_classes(dataset([0, 1], list(range(9))))
+        warn_unseen_classes(dataset([0, 1], list(range(9))))
 
 
 def test_a_class_that_is_not_asked_for_is_not() -> None:
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("always")
-        tell_absent_classes(dataset([0, 1, 3, 0], [0, 1]))
-        tell_absent_classes(Dataset("pictures", Examples(torch.zeros(3, 2)), Examples(torch.zeros(2, 2))))
+        warn_unseen_classes(dataset([0, 1, 3, 0], [0, 1]))
+        warn_unseen_classes(Dataset("pictures", Examples(torch.zeros(3, 2)), Examples(torch.zeros(2, 2))))
     assert not told
 
 
@@ -57,14 +57,14 @@ def test_amounts_are_no_classes(name: str, labels: list[int | str], told: str, t
         np.savez(tmp_path / name, x=np.zeros((len(labels), 8, 8), np.uint8), y=labels)
     data = load(str(tmp_path / name))
     with pytest.warns(Notice, match=told) if told else nullcontext():
-        assert tell_regression(data) == bool(told)
+        assert warn_if_regression(data) == bool(told)
 
 
 def test_targets_far_from_where_a_network_begins_are_told() -> None:
     with pytest.warns(Notice, match="^the targets of the flats run from 90000 to 500000, which a network hardly "):
-        tell_large_targets(torch.tensor([[9e4], [5e5]]), "the flats")
+        warn_large_targets(torch.tensor([[9e4], [5e5]]), "the flats")
     with warnings.catch_warnings(record=True) as told:
         warnings.simplefilter("always")
-        tell_large_targets(torch.tensor([[-20.0], [90.0]]), "the flats")
-        tell_large_targets(torch.tensor([-100, 40_000]), "masks")
+        warn_large_targets(torch.tensor([[-20.0], [90.0]]), "the flats")
+        warn_large_targets(torch.tensor([-100, 40_000]), "masks")
     assert not told

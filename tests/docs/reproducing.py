@@ -30,8 +30,8 @@ class WithoutCells:
         return self.whole.title
 
     @property
-    def cuts(self) -> tuple[str, ...]:
-        return self.whole.cuts
+    def quick_differences(self) -> tuple[str, ...]:
+        return self.whole.quick_differences
 
     @property
     def repeats(self) -> Repeats | None:

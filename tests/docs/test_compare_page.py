@@ -7,7 +7,7 @@ from running import Ran
 from understood import understood
 
 from anabranch.experiments.comparison.options import CompareArguments
-from anabranch.experiments.comparison.terms import contenders
+from anabranch.experiments.comparison.terms import parse_candidates
 from anabranch.training.config.arguments import parse
 
 PAGE = "docs/compare.md"
@@ -19,7 +19,7 @@ def test_its_commands_compare_strategies(ran: Ran) -> None:
     for each in done:
         options = understood(each.command[1:])
         assert isinstance(options, CompareArguments), shlex.join(each.command)
-        assert len(contenders(options.strategies, 4)) >= 3
+        assert len(parse_candidates(options.strategies, 4)) >= 3
     assert len(list(ran.folder.rglob("comparison.json"))) == 4
 
 

@@ -3,11 +3,11 @@
 from markdown_pages import read
 from running import Ran
 
-from anabranch.experiments.report.draw import packed_library
-from anabranch.experiments.report.layers import MOST_FIELDS
-from anabranch.experiments.report.wanted import PAGES
-from anabranch.objectives.evaluation.classification import MOST_CLASSES, MOST_MISTAKES
-from anabranch.training.gallery import GIBBS_STEPS, MOST_LAYERS, MOST_MAPS, MOST_PIXELS, SHOWN
+from anabranch.experiments.report.draw import compress_plotly_js
+from anabranch.experiments.report.layers import MAX_FIELDS
+from anabranch.experiments.report.wanted import REPORTS_ENV_VAR
+from anabranch.objectives.evaluation.classification import MAX_CLASSES, MAX_MISTAKES
+from anabranch.training.gallery import GIBBS_STEPS, MAX_LAYERS, MAX_MAPS, MAX_PIXELS, SHOWN_EXAMPLES
 
 PAGE = "docs/report.md"
 
@@ -22,13 +22,13 @@ def test_its_pages_are_made(ran: Ran) -> None:
 
 def test_its_numbers_are_the_code_s() -> None:
     page = read(PAGE)
-    assert f"up to {MOST_CLASSES} classes" in page
-    assert f"the {MOST_MISTAKES} misclassified test examples" in page
-    assert f"the first {SHOWN} test examples" in page
+    assert f"up to {MAX_CLASSES} classes" in page
+    assert f"the {MAX_MISTAKES} misclassified test examples" in page
+    assert f"the first {SHOWN_EXAMPLES} test examples" in page
     assert f"what {GIBBS_STEPS} steps of Gibbs sampling" in page
-    assert f"up to {MOST_FIELDS} units" in page
-    assert f"the {MOST_MAPS} most active feature maps" in page
-    assert f"at most {MOST_LAYERS} layers" in page
-    assert f"more than {MOST_PIXELS} pixels a side" in page
-    assert f"`{PAGES}=none`" in page
-    assert 1.8e6 < len(packed_library()) < 2.2e6  # "about 2 MB"
+    assert f"up to {MAX_FIELDS} units" in page
+    assert f"the {MAX_MAPS} most active feature maps" in page
+    assert f"at most {MAX_LAYERS} layers" in page
+    assert f"more than {MAX_PIXELS} pixels a side" in page
+    assert f"`{REPORTS_ENV_VAR}=none`" in page
+    assert 1.8e6 < len(compress_plotly_js()) < 2.2e6  # "about 2 MB"

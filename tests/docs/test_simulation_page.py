@@ -7,7 +7,7 @@ from running import Ran
 from understood import understood
 
 from anabranch.simulation.cluster import load_cluster
-from anabranch.simulation.cluster.toml import shipped
+from anabranch.simulation.cluster.toml import list_builtin_clusters
 from anabranch.training.config.arguments import SimulateArguments
 
 PAGE = "docs/simulation.md"
@@ -19,7 +19,7 @@ def test_its_commands_write_their_tables(ran: Ran) -> None:
     for each in done:
         options = understood(each.command[1:])
         assert isinstance(options, SimulateArguments)
-        assert options.cluster in (*shipped(), "cluster.toml")
+        assert options.cluster in (*list_builtin_clusters(), "cluster.toml")
     assert len(list(ran.folder.rglob("sweep.json"))) == len(done)
 
 
@@ -32,5 +32,5 @@ def test_its_cluster_file_is_one(tmp_path: Path) -> None:
 
 
 def test_it_names_every_shipped_cluster() -> None:
-    for name in shipped():
+    for name in list_builtin_clusters():
         assert f"`{name}`" in read(PAGE)

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import tyro
 
 from anabranch.experiments.comparison.options import CompareArguments
-from anabranch.experiments.comparison.terms import contenders
+from anabranch.experiments.comparison.terms import parse_candidates
 from anabranch.experiments.split_study import SplitArguments
 from anabranch.training.config.arguments import Arguments, SimulateArguments, parse
 
@@ -28,5 +28,5 @@ def understood(words: Sequence[str]) -> Arguments | SplitArguments | None:
         del options[at : at + 2]
     found = parse(options, f"anabranch {command}", "", KINDS[command])
     if isinstance(found, CompareArguments):
-        contenders(found.strategies, found.parallel.workers)
+        parse_candidates(found.strategies, found.parallel.workers)
     return found

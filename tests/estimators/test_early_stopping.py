@@ -11,7 +11,7 @@ from sklearn.base import clone
 from sklearn.model_selection import train_test_split
 
 from anabranch import DBNClassifier, MLPClassifier
-from anabranch.estimators.holdout import divided
+from anabranch.estimators.holdout import split_validation_indices
 from anabranch.strategies import Averaging
 
 MLP = MLPClassifier((8,), max_iter=60, batch_size=5, random_state=5, early_stopping=True, validation_fraction=0.25)
@@ -71,14 +71,14 @@ def test_what_is_held_out_is_not_trained_on() -> None:
 
 def test_every_class_is_held_out_in_its_share() -> None:
     labels = torch.tensor([0] * 80 + [1] * 20)
-    trained, held = divided(labels, 0.1, 0)
+    trained, held = split_validation_indices(labels, 0.1, 0)
     assert np.bincount(labels[held]).tolist() == [8, 2]
     assert sorted([*trained, *held]) == list(range(100))
 
 
 @pytest.mark.parametrize("labels", [[0] * 30 + [1], list(range(10)) * 3], ids=["one of a kind", "many classes"])
 def test_few_examples_are_held_out_by_chance(labels: list[int]) -> None:
-    trained, held = divided(torch.tensor(labels), 0.1, 0)
+    trained, held = split_validation_indices(torch.tensor(labels), 0.1, 0)
     assert len(held) == (4 if len(labels) == 31 else 3)
     assert len(trained) + len(held) == len(labels)
 

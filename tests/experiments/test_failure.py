@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from anabranch.errors import AnabranchError, DivergedError
-from anabranch.experiments.cell import Cell, conclude, start
+from anabranch.experiments.cell import Cell, finalize_cell, start_cell
 
 DIVERGING = ("train", "--model", "mlp:64-16-10", "--epochs", "2", "--learning-rate", "1e38")
 
@@ -14,11 +14,11 @@ DIVERGING = ("train", "--model", "mlp:64-16-10", "--epochs", "2", "--learning-ra
 @pytest.mark.parametrize("world", [("--world", "single"), ("--world", "mpi", "--workers", "2")], ids=["single", "mpi"])
 def test_divergence_is_an_outcome_whatever_the_message(world: tuple[str, ...], tmp_path: Path) -> None:
     cell = Cell("steep", (*DIVERGING, *world), may_diverge=True)
-    code = start(cell, tmp_path).wait()
-    assert conclude(cell, tmp_path, code, "", 1.0).diverged
+    code = start_cell(cell, tmp_path).wait()
+    assert finalize_cell(cell, tmp_path, code, "", 1.0).diverged
 
 
 def test_a_message_that_mentions_the_learning_rate_is_not_divergence(tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     with pytest.raises(AnabranchError, match="other failed with exit code 1"):
-        conclude(Cell("other", ("train",), may_diverge=True), tmp_path, 1, DivergedError.remedy, 1.0)
+        finalize_cell(Cell("other", ("train",), may_diverge=True), tmp_path, 1, DivergedError.remedy, 1.0)

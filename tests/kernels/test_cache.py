@@ -4,7 +4,7 @@ import numba
 import pytest
 
 from anabranch.kernels import cache
-from anabranch.kernels.machine import callback, machine, memory_fence
+from anabranch.kernels.machine import compile_callback, make_dispatcher, memory_fence
 
 
 def double(x):
@@ -17,7 +17,7 @@ def _private_cache(tmp_path, monkeypatch):
 
 
 def is_cached(argument=21) -> bool:
-    kernel = machine(double, [])
+    kernel = make_dispatcher(double, [])
     assert kernel(argument) == 2 * argument
     return bool(kernel.stats.cache_hits)
 
@@ -40,10 +40,10 @@ def test_damaged_file_is_rebuilt(suffix, damage, tmp_path):
 
 
 def test_damaged_callback_is_rebuilt(tmp_path):
-    assert callback(double, "int64(int64)")(4) == 8
+    assert compile_callback(double, "int64(int64)")(4) == 8
     (file,) = tmp_path.rglob("*.nbc")
     file.write_bytes(b"")
-    assert callback(double, "int64(int64)")(4) == 8
+    assert compile_callback(double, "int64(int64)")(4) == 8
     assert file.stat().st_size
 
 

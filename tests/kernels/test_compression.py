@@ -6,14 +6,14 @@ import torch
 from kernel_types import normal
 from torch import Tensor
 
-from anabranch.comm.compression import codec
+from anabranch.comm.compression import make_codec
 
 NAMES = ["bf16", "int8", "topk:0.01", "topk:1"]
 
 
 def sent(name: str, x: Tensor, error: Tensor) -> Tensor:
     """What the receiver has of `x` + `error`; `error` becomes what it has not."""
-    way, out = codec(name), torch.full_like(x, 99)
+    way, out = make_codec(name), torch.full_like(x, 99)
     assert way is not None
     message = torch.empty(way.size(len(x), x.dtype), dtype=torch.uint8)
     way.encode(x, error, message)
@@ -74,6 +74,6 @@ def test_what_is_not_finite_is_not_hidden(name: str, bad: float) -> None:
 
 @pytest.mark.parametrize(("name", "size"), [("bf16", 200_000), ("int8", 100_392), ("topk:0.01", 4008)])
 def test_sizes(name: str, size: int) -> None:
-    way = codec(name)
+    way = make_codec(name)
     assert way is not None
     assert way.size(100_000, torch.float32) == size

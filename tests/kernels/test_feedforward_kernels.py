@@ -7,7 +7,7 @@ from kernel_types import ROUNDING, TYPES, array, assert_near, normal, number, we
 from torch import Tensor
 from torch.nn import functional as F
 
-from anabranch.kernels import Noise, activate, delta, softmax_delta
+from anabranch.kernels import Noise, sigmoid_forward, sigmoid_backward, softmax_delta
 
 ROWS, UNITS = 29, 19
 
@@ -27,7 +27,7 @@ def kept_units(noise: Noise, rows: int, units: int, keep: float) -> Tensor:
 def test_activities_are_scaled_sigmoids_of_the_units_that_are_kept(dtype: torch.dtype, keep: float) -> None:
     x, bias = inputs(dtype)
     sigmoids = torch.sigmoid(x.to(bias.dtype) + bias)
-    activate(array(x), array(bias), Noise(3).state, number(keep, dtype))
+    sigmoid_forward(array(x), array(bias), Noise(3).state, number(keep, dtype))
     assert_near(x, kept_units(Noise(3), ROWS, UNITS, keep) * sigmoids / keep, dtype)
 
 
@@ -35,7 +35,7 @@ def test_activities_are_scaled_sigmoids_of_the_units_that_are_kept(dtype: torch.
 def test_where_all_are_kept_no_noise_is_drawn(dtype: torch.dtype) -> None:
     x, bias = inputs(dtype)
     expected, noise = torch.sigmoid(x.to(bias.dtype) + bias), Noise(3)
-    activate(array(x), array(bias), noise.state, number(1, dtype))
+    sigmoid_forward(array(x), array(bias), noise.state, number(1, dtype))
     assert_near(x, expected, dtype)
     assert np.array_equal(noise.state, Noise(3).state)
 
@@ -44,7 +44,7 @@ def test_where_all_are_kept_no_noise_is_drawn(dtype: torch.dtype) -> None:
 def test_dropout_leaves_the_right_share_out_and_the_mean_as_it_was(keep: float) -> None:
     n = 1000 * 1000
     x, bias = torch.full((1000, 1000), 0.3), torch.zeros(1000)
-    activate(array(x), array(bias), Noise(5).state, number(keep, torch.float32))
+    sigmoid_forward(array(x), array(bias), Noise(5).state, number(keep, torch.float32))
     deviation = math.sqrt(keep * (1 - keep) / n)  # of the share of the kept
     assert abs(float((x > 0).double().mean()) - keep) < 5 * deviation
     sigmoid = 1 / (1 + math.exp(-0.3))
@@ -58,7 +58,7 @@ def test_of_all_words_as_many_keep_a_unit_as_its_probability_says(keep: float) -
     for word in words:
         state[:] = word, 0, 0, 0  # the next word of the stream is the sum of the first, the second and the last
         x.fill(0)
-        activate(x, bias, state, np.float64(keep))
+        sigmoid_forward(x, bias, state, np.float64(keep))
         kept += int(np.count_nonzero(x))
     assert kept == math.ceil(65536 * keep - 0.5)
 
@@ -72,7 +72,7 @@ def test_delta_is_the_derivative_of_the_activity(dtype: torch.dtype, keep: float
     torch.autograd.backward(o, g.double())
     assert x.grad is not None
     total = torch.ones(UNITS, dtype=weight_type(dtype))
-    delta(array(g), array(o.detach().to(dtype)), number(keep, dtype), array(total))
+    sigmoid_backward(array(g), array(o.detach().to(dtype)), number(keep, dtype), array(total))
     if dtype == torch.bfloat16:  # 1 - o is less exact than o
         torch.testing.assert_close(g.double(), x.grad, rtol=0.02, atol=0.005)
     else:
@@ -124,7 +124,7 @@ def test_logits_that_are_not_finite_give_no_finite_loss(bad: float) -> None:
 @pytest.mark.parametrize("keep", [0.5, 1.0])
 def test_a_nan_stays_one_whether_the_unit_is_kept_or_not(keep: float) -> None:
     x = torch.full((8, 8), math.nan)
-    activate(array(x), np.zeros(8, np.float32), Noise(0).state, number(keep, torch.float32))
+    sigmoid_forward(array(x), np.zeros(8, np.float32), Noise(0).state, number(keep, torch.float32))
     assert bool(x.isnan().all())
 
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from scipy import stats
 
-from anabranch.kernels import Array, Noise, threshold_states
+from anabranch.kernels import Array, Noise, sample_binary_states
 
 SEEDS = [0, 1, 2**40 + 3]
 N = 2**20
@@ -68,15 +68,15 @@ def test_streams_of_neighbouring_seeds_are_independent() -> None:
 @pytest.mark.parametrize("p", [1e-3, 0.1, 0.5, 0.9])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 def test_states_are_as_frequent_as_their_probability(p: float, dtype: torch.dtype) -> None:
-    states = threshold_states(torch.full((1024, 1024), p, dtype=dtype), Noise(3))
+    states = sample_binary_states(torch.full((1024, 1024), p, dtype=dtype), Noise(3))
     assert states.dtype == dtype
     assert bool(((states == 0) | (states == 1)).all())
     assert abs(float(states.double().mean()) - p) < 5 * math.sqrt(p * (1 - p) / N)
 
 
 def test_certain_states_are_certain() -> None:
-    assert float(threshold_states(torch.zeros(1024, 1024), Noise(0)).sum()) == 0
-    assert float(threshold_states(torch.ones(1024, 1024), Noise(0)).sum()) == N
+    assert float(sample_binary_states(torch.zeros(1024, 1024), Noise(0)).sum()) == 0
+    assert float(sample_binary_states(torch.ones(1024, 1024), Noise(0)).sum()) == N
 
 
 class EveryWord(Noise):
@@ -88,7 +88,7 @@ class EveryWord(Noise):
 
 def on_for(p: float, dtype: torch.dtype = torch.float64) -> int:
     """Of all 65536 words, how many switch a unit of probability `p` on."""
-    return int(threshold_states(torch.full((256, 256), p, dtype=dtype), EveryWord(0)).double().sum())
+    return int(sample_binary_states(torch.full((256, 256), p, dtype=dtype), EveryWord(0)).double().sum())
 
 
 @given(st.floats(0, 1))

@@ -5,13 +5,13 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.kernels import machine
-from anabranch.kernels.products import Ways, backends
-from anabranch.kernels.products.backends import available
+from anabranch.kernels.products import MatmulBackends, backends
+from anabranch.kernels.products.backends import get_available_backends
 from anabranch.utils.cores import using_threads
 
-WAYS = [(dtype, name) for dtype in (torch.float32, torch.float64, torch.bfloat16) for name in available(dtype)]
+WAYS = [(dtype, name) for dtype in (torch.float32, torch.float64, torch.bfloat16) for name in get_available_backends(dtype)]
 SHAPES = [(1, 1, 1), (1, 9, 70), (70, 1, 5), (5, 7, 1), (37, 129, 67), (66, 250, 131), (1030, 9, 35), (35, 64, 1100)]
-TILED = available(torch.float32)["tiled"]
+TILED = get_available_backends(torch.float32)["tiled"]
 
 
 def whole_numbers(rows, columns, share, turned, dtype):
@@ -28,7 +28,7 @@ def test_whole_numbers_are_exact_in_every_layout_and_nothing_beside_is_written(d
         a, b = whole_numbers(m, k, left, turned[0], dtype), whole_numbers(k, n, right, turned[1], dtype)
         memory, old = torch.full((m * n + 140,), 7, dtype=dtype), 2 * whole_numbers(m, n, 1, 0, dtype)
         out = memory[70:-70].view(m, n).copy_(old if beta else old * torch.nan)
-        available(dtype)[name](a, b, out, beta)
+        get_available_backends(dtype)[name](a, b, out, beta)
         assert torch.equal(out.double(), a.double() @ b.double() + beta * old)
         assert (memory[:70] == 7).all() & (memory[-70:] == 7).all()
 
@@ -71,13 +71,13 @@ def test_tiled_keeps_nan_and_refuses_what_does_not_fit():
 @pytest.mark.parametrize("name", ["tiled", "torch,torch", "", "plain,torch,torch"])
 def test_a_wrong_name_lists_the_right_ones(name):
     with pytest.raises(UsageError, match=r"float64 here.*torch, openblas"):
-        Ways.named(name, torch.float64)
+        MatmulBackends.named(name, torch.float64)
 
 
 @pytest.mark.slow
 def test_the_trial_is_remembered_and_made_again_if_its_file_is_damaged(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    ask, shape = backends.remembered.__wrapped__, (8, 8, 8, torch.float64)
+    ask, shape = backends.select_backends.__wrapped__, (8, 8, 8, torch.float64)
     first = ask(*shape)
     (file,) = (tmp_path / "anabranch" / "products").iterdir()
     assert file.read_text() == first
@@ -90,7 +90,7 @@ def test_the_trial_is_remembered_and_made_again_if_its_file_is_damaged(tmp_path,
 @pytest.mark.parametrize(("seconds", "winner"), [(0.95, "preferred"), (0.8, "other")])
 def test_a_later_way_must_win_by_a_margin(seconds, winner, monkeypatch):
     monkeypatch.setattr(backends, "_seconds", lambda way, _: way)
-    assert backends.fastest({"preferred": 1.0, "other": seconds}, []) == winner
+    assert backends.find_fastest_backend({"preferred": 1.0, "other": seconds}, []) == winner
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_fma_is_detected(triple, features, expected, monkeypatch):
 
 def test_choice_is_per_target_and_never_tiled_without_fma(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.setattr(backends, "fastest", lambda ways, cases: next(iter(ways)))
+    monkeypatch.setattr(backends, "find_fastest_backend", lambda ways, cases: next(iter(ways)))
     for features, expected in (("+avx,+fma", "tiled"), ("", "torch")):
         monkeypatch.setattr(machine, "get_target", lambda features=features: ("x86_64-linux", "generic", features))
-        assert backends.remembered.__wrapped__(8, 8, 8, torch.float32) == expected
+        assert backends.select_backends.__wrapped__(8, 8, 8, torch.float32) == expected

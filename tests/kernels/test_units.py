@@ -12,7 +12,7 @@ from anabranch.kernels import (
     mean_difference,
     reconstruct,
     sample_hidden,
-    threshold_states,
+    sample_binary_states,
     visible_mean,
 )
 
@@ -35,7 +35,7 @@ def test_hidden_units_are_drawn_and_their_means_scaled_and_summed(dtype: torch.d
     p = mean(x, bias)
     states, total = torch.full_like(x, 9), torch.ones_like(bias)
     sample_hidden(array(x), array(bias), Noise(4).state, number(-0.25, dtype), array(states), array(total))
-    assert torch.equal(states.to(p.dtype), threshold_states(p, Noise(4)))
+    assert torch.equal(states.to(p.dtype), sample_binary_states(p, Noise(4)))
     assert_near(x, -0.25 * p, dtype)
     assert_near(total, 1 + x.to(bias.dtype).sum(0), bias.dtype)  # of what was stored, on top of what was there
 
@@ -46,7 +46,7 @@ def test_the_stream_goes_on_from_call_to_call() -> None:
     for _ in range(2):
         states = torch.empty_like(x)
         sample_hidden(array(x.clone()), array(bias), noise.state, np.float64(1), array(states), array(bias.clone()))
-        assert torch.equal(states, threshold_states(p, other))
+        assert torch.equal(states, sample_binary_states(p, other))
 
 
 @pytest.mark.parametrize("x", [-3.0, 0.0, 0.7])

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from kernel_types import TYPES, array, assert_near, normal, number, weight_type
 from torch import Tensor
 
-from anabranch.kernels import momentum_step, momentum_step_after
+from anabranch.kernels import momentum_step, finish_momentum_step
 
 STEPS = 4
 
@@ -39,7 +39,7 @@ def test_it_is_torchs_sgd(first: int, rest: int, rate: float, momentum: float, c
     for g in gradients:
         if after:
             v[:first].mul_(momentum).add_(g[:first])
-            momentum_step_after(array(w), array(v), first, array(g[first:]), rate, momentum, cost)
+            finish_momentum_step(array(w), array(v), first, array(g[first:]), rate, momentum, cost)
         else:
             copy = torch.full((first,), 9.0, dtype=torch.float64)
             doubled, rest_g = array(g[:first] * 2), array(g[first:])

@@ -5,7 +5,7 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.errors import UsageError
-from anabranch.models.convolutional import Convolutional, lenet5, network
+from anabranch.models.convolutional import Convolutional, lenet5, build_cnn
 from anabranch.models.convolutional.modules import Codes, LocallyConnected, PartialConvolution, Subsampling
 
 ALL_KINDS = "3x12x10-conv4@3p1-max3s2-norm3a0.01-local5@3s2-avg2-dropout0.25-8-10"
@@ -27,7 +27,7 @@ def test_layers_follow_each_other_in_shape() -> None:
     described = Convolutional.parse(ALL_KINDS)
     shapes = [(3, 12, 10), (4, 12, 10), (4, 6, 5), (4, 6, 5), (5, 2, 2), (5, 1, 1), (5, 1, 1), (8, 1, 1), (10, 1, 1)]
     assert described.shapes() == shapes
-    made, x, found = network(described, generator=generator()), torch.rand(2, 360), []
+    made, x, found = build_cnn(described, generator=generator()), torch.rand(2, 360), []
     for layer in made:
         x = layer(x)
         found += [tuple(x.shape[1:])] if not isinstance(layer, nn.ReLU | nn.Flatten) else []
@@ -46,7 +46,7 @@ def test_layers_follow_each_other_in_shape() -> None:
     ],
 )
 def test_layers_that_nobody_names_fit_the_pictures(shape: str, layers: str) -> None:
-    described = Convolutional.parse(shape).fitting(10)
+    described = Convolutional.parse(shape).with_default_layers(10)
     assert "-".join(map(str, described.layers)) == layers
     assert described.shapes()[-1] == (10, 1, 1)
 
@@ -86,12 +86,12 @@ def test_what_is_no_layer_is_shown(text: str, said: str) -> None:
 )
 def test_layers_that_do_not_fit_are_named_with_their_sizes(text: str, said: str) -> None:
     with pytest.raises(UsageError) as error:
-        network(Convolutional.parse(text))
+        build_cnn(Convolutional.parse(text))
     assert said in str(error.value)
 
 
 def test_a_convolution_and_a_pool_by_hand() -> None:
-    made = network(Convolutional.parse("3x3-conv1@2-max2-1"), activation="identity", generator=generator())
+    made = build_cnn(Convolutional.parse("3x3-conv1@2-max2-1"), activation="identity", generator=generator())
     convolution = made[1]
     with torch.no_grad():
         convolution.weight.copy_(torch.tensor([[[[1.0, 2], [3, 4]]]]))
@@ -103,14 +103,14 @@ def test_a_convolution_and_a_pool_by_hand() -> None:
 
 
 def test_pools_lose_no_pixel_at_the_edge() -> None:
-    made = network(Convolutional.parse("1x3-max1s2-avg1-2"))
+    made = build_cnn(Convolutional.parse("1x3-max1s2-avg1-2"))
     assert made[1](torch.tensor([[[[1.0, 2, 3]]]])).tolist() == [[[[1, 3]]]]
     mean = nn.AvgPool2d(2, 2, ceil_mode=True)(torch.tensor([[[[1.0, 2, 3], [3, 4, 5]]]]))
     assert mean.tolist() == [[[[2.5, 4]]]]  # of the two pixels that there are
 
 
 def test_response_normalisation_is_that_of_its_paper() -> None:
-    made = network(Convolutional.parse("3x1x1-norm3a0.5-1"))
+    made = build_cnn(Convolutional.parse("3x1x1-norm3a0.5-1"))
     a = torch.tensor([[[[1.0]], [[2.0]], [[3.0]]]])
     sums = torch.tensor([1 + 4, 1 + 4 + 9, 4 + 9])
     torch.testing.assert_close(made[1](a).flatten(), a.flatten() / (2 + 0.5 * sums) ** 0.75)
@@ -183,7 +183,7 @@ def test_lenet5_refuses_what_it_was_not_made_for(shape: tuple[int, int, int], cl
 
 def test_making_a_network_draws_nothing_from_torch() -> None:
     before = torch.get_rng_state()
-    made = [network(Convolutional.parse(ALL_KINDS), generator=generator()) for _ in range(2)]
+    made = [build_cnn(Convolutional.parse(ALL_KINDS), generator=generator()) for _ in range(2)]
     lenet5((1, 28, 28), 10, generator=generator())
     assert torch.equal(before, torch.get_rng_state())
     assert all(torch.equal(one, other) for one, other in zip(made[0].parameters(), made[1].parameters(), strict=True))

@@ -7,7 +7,7 @@ from exact import tiny_rbm
 from torch import Tensor
 
 from anabranch.errors import UsageError
-from anabranch.kernels import Noise, threshold_states
+from anabranch.kernels import Noise, sample_binary_states
 from anabranch.models import RBM, flat_parameters
 from anabranch.objectives import ContrastiveDivergence
 from anabranch.types import Batch
@@ -73,7 +73,7 @@ def negative_phase(rbm: RBM, v: Tensor, k: int, seed: int) -> Tensor:
     """The visible end of the chain, written with the RBM's own conditionals."""
     noise = Noise(seed)
     for _ in range(k):
-        v = rbm.visible_mean(threshold_states(rbm(v), noise))
+        v = rbm.visible_mean(sample_binary_states(rbm(v), noise))
     return v
 
 

@@ -7,10 +7,10 @@ import torch
 from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from anabranch.models.convolutional import Convolutional, ConvolutionalNetwork, network
+from anabranch.models.convolutional import Convolutional, ConvolutionalNetwork, build_cnn
 from anabranch.objectives import BackPropagation, Precision, back_propagation
 from anabranch.objectives.base import weight_dtype
-from anabranch.objectives.convolutional import faster
+from anabranch.objectives.convolutional import build_fast_forward
 from anabranch.types import Batch
 
 NEAR = {"float32": 1e-5, "bf16-mixed": 3e-2, "float64": 1e-12}  # in units of the largest number
@@ -19,7 +19,7 @@ NEAR = {"float32": 1e-5, "bf16-mixed": 3e-2, "float64": 1e-12}  # in units of th
 def made(text: str, precision: Precision) -> tuple[ConvolutionalNetwork, Batch]:
     described, chance = Convolutional.parse(text), torch.Generator().manual_seed(0)
     channels, height, width = described.shape or (0, 0, 0)
-    built = network(described, generator=chance, dtype=weight_dtype(precision))
+    built = build_cnn(described, generator=chance, dtype=weight_dtype(precision))
     with torch.no_grad():
         for parameter in built.parameters():
             if parameter.ndim == 1:
@@ -70,7 +70,7 @@ class Strides(TorchDispatchMode):
 def test_filters_that_skip_pixels_have_torch_s_own_layout(text: str) -> None:
     """With channels side by side their gradient may end the process."""
     built, batch = made(text, "float32")
-    through = faster(built, "float32")
+    through = build_fast_forward(built, "float32")
     assert through is not None
     with Strides() as strides, torch.no_grad():
         through(batch.x)
@@ -79,10 +79,10 @@ def test_filters_that_skip_pixels_have_torch_s_own_layout(text: str) -> None:
 
 def test_a_user_s_own_network_is_computed_as_it_is() -> None:
     built, _ = made("6x6-conv3@3-max2-3", "float32")
-    assert faster(built, "float32") is not None
-    assert faster(nn.Sequential(*built), "float32") is None
+    assert build_fast_forward(built, "float32") is not None
+    assert build_fast_forward(nn.Sequential(*built), "float32") is None
     built[1].register_forward_hook(lambda *_: None)
-    assert faster(built, "float32") is None
+    assert build_fast_forward(built, "float32") is None
 
 
 def test_a_loss_that_is_no_number_stays_one() -> None:

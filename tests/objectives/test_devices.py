@@ -17,8 +17,8 @@ from anabranch.objectives import (
     back_propagation,
 )
 from anabranch.objectives.base import weight_dtype
-from anabranch.objectives.layerwise import contrastive_divergence, denoising
-from anabranch.objectives.numerics import ModuleNoise, Numerics, OwnStates, TorchStates
+from anabranch.objectives.layerwise import build_contrastive_divergence, build_denoising_autoencoder
+from anabranch.objectives.numerics import ModuleNoise, Numerics, KernelSampler, TorchSampler
 from anabranch.objectives.plain import PlainDenoisingAutoencoder
 from anabranch.optim import Rule
 from anabranch.types import Batch
@@ -42,7 +42,7 @@ def batch(precision: Precision = "float32", device: str = "cpu", seed: int = 1) 
 def test_plain_autoencoders_find_what_the_fast_ones_find(precision: Precision, units: VisibleUnits) -> None:
     settings = {"corruption": 0.3, "weight_cost": 0.01}
     fast = DenoisingAutoencoder(rbm(units, precision), precision=precision, seed=4, **settings)
-    plain = PlainDenoisingAutoencoder(rbm(units, precision), OwnStates(4), precision=precision, **settings)
+    plain = PlainDenoisingAutoencoder(rbm(units, precision), KernelSampler(4), precision=precision, **settings)
     for step in range(3):  # the noise goes on
         loss, g = fast.gradient(batch(precision, seed=step))
         expected_loss, expected = plain.gradient(batch(precision, seed=step))
@@ -53,19 +53,19 @@ def test_plain_autoencoders_find_what_the_fast_ones_find(precision: Precision, u
 @pytest.mark.parametrize("device", DEVICES)
 def test_states_have_the_frequency_of_their_probability(device: str) -> None:
     probability = torch.tensor([0.0, 0.1, 0.5, 0.9, 1.0], device=device).expand(100_000, 5)
-    states = TorchStates(torch.device(device), seed=3)
-    first, second = states.drawn(probability), states.drawn(probability)
+    states = TorchSampler(torch.device(device), seed=3)
+    first, second = states.sample(probability), states.sample(probability)
     assert set(first.unique().tolist()) == {0.0, 1.0}
     torch.testing.assert_close(first.mean(0).cpu(), probability[0].cpu(), rtol=0, atol=0.01)
     assert not torch.equal(first, second)
     states.seed(3)
-    assert torch.equal(states.drawn(probability), first)
+    assert torch.equal(states.sample(probability), first)
 
 
 @pytest.mark.parametrize("device", ["meta", *DEVICES])
 @pytest.mark.parametrize("kind", ["contrastive", "persistent", "denoising", "network"])
 def test_what_is_computed_stays_on_the_device(kind: str, device: str) -> None:
-    noise = OwnStates(0) if device == "meta" else TorchStates(torch.device(device))
+    noise = KernelSampler(0) if device == "meta" else TorchSampler(torch.device(device))
     machine, objective = rbm().to(device), None
     if kind == "network":
         objective = BackPropagation(mlp([VISIBLE, 7, 3], dropout=0.5, activation="sigmoid").to(device))
@@ -85,8 +85,8 @@ def test_what_is_computed_stays_on_the_device(kind: str, device: str) -> None:
 
 
 def test_the_cpu_has_the_fast_ones_and_others_the_plain_ones() -> None:
-    assert type(contrastive_divergence(rbm())) is ContrastiveDivergence
-    assert type(denoising(rbm(), corruption=0.3, weight_cost=0, precision="float32")) is DenoisingAutoencoder
+    assert type(build_contrastive_divergence(rbm())) is ContrastiveDivergence
+    assert type(build_denoising_autoencoder(rbm(), corruption=0.3, weight_cost=0, precision="float32")) is DenoisingAutoencoder
     network = mlp([4, 5, 3], activation="sigmoid")
     assert type(back_propagation(network)) is not BackPropagation
     assert type(back_propagation(network.to("meta"))) is BackPropagation
@@ -103,12 +103,12 @@ def test_a_gpu_finds_what_the_cpu_finds(device: str, precision: Precision) -> No
         certain.hidden_bias.fill_(40)
         network = mlp([VISIBLE, 7, 3], generator=torch.Generator().manual_seed(1)).to(where)
         objectives: list[Objective] = [
-            PlainContrastiveDivergence(certain, precision=precision, noise=TorchStates(torch.device(where))),
+            PlainContrastiveDivergence(certain, precision=precision, noise=TorchSampler(torch.device(where))),
             Accumulated(BackPropagation(network, precision=precision), 2),
         ]
         return [one.gradient(batch(device=where))[1].cpu() for one in objectives]
 
-    with Numerics(precision, torch.device(device)).in_force():
+    with Numerics(precision, torch.device(device)).activate():
         for mine, expected in zip(found(device), found("cpu"), strict=True):
             assert float((mine - expected).abs().max()) <= near * float(expected.abs().max())
 
@@ -119,12 +119,12 @@ def test_a_module_draws_from_a_stream_of_its_own(device: str) -> None:
     dropout, x = nn.Dropout(0.5), torch.ones(100, device=place)
     own, other = ModuleNoise(place, 5), ModuleNoise(place, 5)
     before = torch.random.get_rng_state()
-    with own.in_force():
+    with own.activate():
         first = dropout(x)
     torch.rand(7, device=place)  # by somebody else, in between
-    with own.in_force():
+    with own.activate():
         second = dropout(x)
-    with other.in_force():
+    with other.activate():
         again = dropout(x), dropout(x)
     assert torch.equal(first, again[0])
     assert torch.equal(second, again[1])
@@ -137,8 +137,8 @@ def test_float32_means_float32_unless_tf32_is_asked_for() -> None:
     matrices, convolutions = torch.backends.cuda.matmul, torch.backends.cudnn
     before = matrices.allow_tf32, convolutions.allow_tf32
     for precision, rounded in (("tf32", True), ("float32", False), ("bf16-mixed", False)):
-        with Numerics(precision, torch.device("cuda")).in_force():
+        with Numerics(precision, torch.device("cuda")).activate():
             assert (matrices.allow_tf32, convolutions.allow_tf32) == (rounded, rounded)
         assert (matrices.allow_tf32, convolutions.allow_tf32) == before
-    with Numerics("float32").in_force():
+    with Numerics("float32").activate():
         assert (matrices.allow_tf32, convolutions.allow_tf32) == before

@@ -15,7 +15,7 @@ from anabranch.kernels import Noise
 from anabranch.models import mlp
 from anabranch.objectives import BackPropagation, Objective, Precision, SigmoidBackPropagation, back_propagation
 from anabranch.objectives.base import weight_dtype
-from anabranch.objectives.feedforward import fits
+from anabranch.objectives.feedforward import is_sigmoid_mlp
 from anabranch.optim import Rule, RuleName
 from anabranch.types import Batch
 
@@ -359,13 +359,13 @@ DECEPTIVE = [
 
 @pytest.mark.parametrize("kind", FITTING)
 def test_stacks_of_linear_layers_with_sigmoids_are_trained_fast(kind: str) -> None:
-    assert fits(FITTING[kind])
+    assert is_sigmoid_mlp(FITTING[kind])
     assert type(back_propagation(FITTING[kind])) is SigmoidBackPropagation
 
 
 @pytest.mark.parametrize("kind", UNFIT)
 def test_other_networks_are_left_to_torch(kind: str) -> None:
-    assert not fits(UNFIT[kind])
+    assert not is_sigmoid_mlp(UNFIT[kind])
     with pytest.raises(UsageError, match="use BackPropagation"):
         SigmoidBackPropagation(UNFIT[kind])
     if kind != "nothing":
@@ -374,19 +374,19 @@ def test_other_networks_are_left_to_torch(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", DECEPTIVE)
 def test_networks_that_only_look_like_such_stacks_are_left_to_torch(kind: str) -> None:
-    assert not fits(deceptive(kind))
+    assert not is_sigmoid_mlp(deceptive(kind))
 
 
 def test_a_hook_of_the_whole_is_respected() -> None:
     built = network(sizes=[12, 12, 4])
-    assert fits(built)
+    assert is_sigmoid_mlp(built)
     hook = built.register_forward_hook(lambda _module, _inputs, output: 2 * output)
     batch = batch_of()
     assert batch.y is not None
     loss, _ = back_propagation(built, precision="float64").gradient(batch)
     assert loss == pytest.approx(float(F.cross_entropy(built(batch.x), batch.y).detach()))
     hook.remove()
-    assert fits(built)
+    assert is_sigmoid_mlp(built)
 
 
 def test_a_shared_matrix_is_trained_once() -> None:

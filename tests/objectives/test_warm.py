@@ -8,10 +8,10 @@ import torch
 from anabranch import kernels
 from anabranch.data import Examples
 from anabranch.data.augmentation.description import Augmentation
-from anabranch.data.augmentation.rows import Augmented
+from anabranch.data.augmentation.rows import AugmentedExamples
 from anabranch.models import RBM, VisibleUnits, mlp
 from anabranch.objectives import ContrastiveDivergence, DenoisingAutoencoder, Precision, SigmoidBackPropagation, warm_up
-from anabranch.objectives.base import pattern_dtype, weight_dtype
+from anabranch.objectives.base import matmul_dtype, weight_dtype
 from anabranch.optim import Rule
 from anabranch.types import Batch
 
@@ -37,11 +37,11 @@ def train_machines(precision: Precision, n: int) -> None:
         for units in UNITS:
             rbm = RBM(6, 5, units=units, dtype=x.dtype)
             machine = ContrastiveDivergence(rbm, k=k, chains=chains, weight_cost=0.1, precision=precision)
-            machine.descend(Batch(x.to(pattern_dtype(precision))), Rule(momentum=0.9).build(machine.weights))
+            machine.descend(Batch(x.to(matmul_dtype(precision))), Rule(momentum=0.9).build(machine.weights))
             machine.gradient(Batch(x))
     for chains in (0, 7):
         rbm = RBM(6, 5, dtype=x.dtype)
-        drawn = ContrastiveDivergence(rbm, chains=chains, sampled=True, watched=False, precision=precision)
+        drawn = ContrastiveDivergence(rbm, chains=chains, sampled=True, track_reconstruction=False, precision=precision)
         drawn.gradient(Batch(x))
     for units in UNITS:
         autoencoder = DenoisingAutoencoder(RBM(6, 5, units=units, dtype=x.dtype), precision=precision)
@@ -68,10 +68,10 @@ def compiled_later(precision: Precision) -> tuple[list[str], list[str]]:
         train_machines(precision, n)
         train_networks(precision, n)
     trained = versions()
-    BYTES.take(torch.arange(3), pattern_dtype(precision))  # for contrastive divergence
+    BYTES.take(torch.arange(3), matmul_dtype(precision))  # for contrastive divergence
     BYTES.take(torch.arange(3), weight_dtype(precision))  # for back-propagation
-    changed = Augmented(BYTES, Augmentation.parse("shift=0.1,elastic=1"), (1, 2, 3), seed=0).in_epoch(1)
-    for dtype in (pattern_dtype(precision), weight_dtype(precision)):
+    changed = AugmentedExamples(BYTES, Augmentation.parse("shift=0.1,elastic=1"), (1, 2, 3), seed=0).in_epoch(1)
+    for dtype in (matmul_dtype(precision), weight_dtype(precision)):
         changed.take(torch.arange(3), dtype)
     return more(trained, ready), more(versions(), trained)
 

@@ -12,9 +12,9 @@ from anabranch.optim.batch import (
     Backtracking,
     ConjugateGradients,
     Direction,
-    LimitedMemory,
-    Minimiser,
-    OneTensor,
+    LBFGS,
+    Minimizer,
+    LocalVectors,
     Search,
     StrongWolfe,
 )
@@ -23,16 +23,16 @@ START = [-1.2, 1.0, 1.0, 1.2]
 Cost = Callable[[Tensor], tuple[float, Tensor]]
 
 
-def minimiser(cost: Cost, start: list[float], direction: Direction, search: Search) -> tuple[Minimiser, OneTensor]:
+def minimiser(cost: Cost, start: list[float], direction: Direction, search: Search) -> tuple[Minimizer, LocalVectors]:
     w = torch.tensor(start, dtype=torch.float64)
-    vectors = OneTensor({"w": w, "g": torch.zeros_like(w)})
+    vectors = LocalVectors({"w": w, "g": torch.zeros_like(w)})
 
     def evaluate() -> float:
         value, gradient = cost(w)
         vectors["g"].copy_(gradient)
         return value
 
-    return Minimiser(vectors, evaluate, direction, search), vectors
+    return Minimizer(vectors, evaluate, direction, search), vectors
 
 
 def rosenbrock(x: Tensor) -> tuple[float, Tensor]:
@@ -46,7 +46,7 @@ def quadratic(x: Tensor) -> tuple[float, Tensor]:
 
 def test_the_direction_is_that_of_the_matrix() -> None:
     """H from the definition (Nocedal & Wright, equation 7.16), with γ of the last pair at its start."""
-    lbfgs = LimitedMemory(history=2)
+    lbfgs = LBFGS(history=2)
     found, vectors = minimiser(quadratic, [1.0, 1, 1, 1], lbfgs, StrongWolfe())
     points, gradients = [vectors["w"].clone()], [quadratic(vectors["w"])[1]]
     for _ in range(4):
@@ -68,7 +68,7 @@ def test_the_direction_is_that_of_the_matrix() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("search", [StrongWolfe(), Backtracking()])
-@pytest.mark.parametrize("direction", [LimitedMemory, lambda: LimitedMemory(3, damped=True), ConjugateGradients])
+@pytest.mark.parametrize("direction", [LBFGS, lambda: LBFGS(3, damped=True), ConjugateGradients])
 def test_it_finds_the_bottom_of_rosenbrocks_valley(direction: Callable[[], Direction], search: Search) -> None:
     found, vectors = minimiser(rosenbrock, START, direction(), search)
     for _ in range(500):
@@ -86,7 +86,7 @@ def test_it_asks_for_about_as_many_costs_as_scipy() -> None:
         return rosenbrock(x)
 
     start = [-1.2, 1.0]
-    found, _ = minimiser(counted, start, LimitedMemory(), StrongWolfe())
+    found, _ = minimiser(counted, start, LBFGS(), StrongWolfe())
     known = optimize.minimize(optimize.rosen, start, jac=optimize.rosen_der, method="L-BFGS-B")
     for _ in range(2 * known.nit):
         found.step()
@@ -98,7 +98,7 @@ def test_it_asks_for_about_as_many_costs_as_scipy() -> None:
 
 
 def test_at_the_bottom_it_does_not_move() -> None:
-    found, vectors = minimiser(quadratic, [0.0] * 4, LimitedMemory(), StrongWolfe())
+    found, vectors = minimiser(quadratic, [0.0] * 4, LBFGS(), StrongWolfe())
     assert not found.step()
     assert found.is_steepest
     assert vectors["w"].tolist() == [0.0] * 4
@@ -111,7 +111,7 @@ def test_a_cost_that_leads_nowhere_leaves_the_point() -> None:
         value, gradient = quadratic(x)
         return value, -gradient
 
-    found, vectors = minimiser(wrong, [1.0, 2.0, 3.0, 4.0], LimitedMemory(), Backtracking())
+    found, vectors = minimiser(wrong, [1.0, 2.0, 3.0, 4.0], LBFGS(), Backtracking())
     assert not found.step()
     assert vectors["w"].tolist() == [1.0, 2.0, 3.0, 4.0]
 
@@ -120,7 +120,7 @@ def test_pairs_without_curvature_are_left_out() -> None:
     def concave(x: Tensor) -> tuple[float, Tensor]:
         return float(-(x * x).sum()), -2 * x
 
-    lbfgs = LimitedMemory()
+    lbfgs = LBFGS()
     found, _ = minimiser(concave, [1.0], lbfgs, Backtracking())
     for _ in range(3):
         assert found.step()

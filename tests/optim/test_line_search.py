@@ -3,7 +3,7 @@ import torch
 from torch import Tensor
 
 from anabranch.errors import UsageError
-from anabranch.optim import Directions, minimise
+from anabranch.optim import Directions, minimize
 
 A = torch.tensor([[3.0, 1.0], [1.0, 2.0]], dtype=torch.float64)
 B = torch.tensor([1.0, -1.0], dtype=torch.float64)
@@ -27,7 +27,7 @@ class Bowl:
 @pytest.mark.parametrize("directions", DIRECTIONS)
 def test_it_finds_the_lowest_point_of_a_bowl(directions: Directions, dtype: torch.dtype) -> None:
     w = torch.tensor([4.0, -7.0], dtype=dtype)
-    costs = minimise(Bowl(w), w, 60, directions)
+    costs = minimize(Bowl(w), w, 60, directions)
     torch.testing.assert_close(w, torch.linalg.solve(A, B).to(dtype), rtol=1e-4, atol=1e-4)
     assert costs == sorted(costs, reverse=True)
 
@@ -37,7 +37,7 @@ def test_the_costs_are_those_before_each_step() -> None:
         w = torch.tensor([4.0, -7.0], dtype=torch.float64)
         bowl = Bowl(w)
         first = bowl()[0]
-        costs = minimise(bowl, w, 2, directions)
+        costs = minimize(bowl, w, 2, directions)
         assert len(costs) == 2
         assert costs[0] == first
         assert bowl()[0] < costs[1] < costs[0]
@@ -50,7 +50,7 @@ def test_a_step_along_the_gradient_meets_the_strong_wolfe_conditions() -> None:
     cost, gradient = bowl()
     start, slope = w.clone(), -float(gradient.square().sum())
     direction = -gradient.clone()
-    minimise(bowl, w, 1, "gradient")
+    minimize(bowl, w, 1, "gradient")
     length = float((w - start) @ direction / direction.square().sum())
     torch.testing.assert_close(w, start + length * direction)
     after, gradient = bowl()
@@ -62,7 +62,7 @@ def test_conjugate_directions_need_as_many_steps_as_a_bowl_has_dimensions_where_
     ends = {}
     for directions in DIRECTIONS:
         w = torch.tensor([4.0, -7.0], dtype=torch.float64)
-        minimise(Bowl(w), w, 4, directions)
+        minimize(Bowl(w), w, 4, directions)
         ends[directions] = float((w - torch.linalg.solve(A, B)).norm())
     assert ends["conjugate-gradient"] < ends["gradient"] / 10
 
@@ -70,7 +70,7 @@ def test_conjugate_directions_need_as_many_steps_as_a_bowl_has_dimensions_where_
 def test_it_ends_where_nothing_is_lower() -> None:
     for directions in DIRECTIONS:
         w = torch.zeros(2, dtype=torch.float64)
-        costs = minimise(lambda: (1.0, torch.zeros(2, dtype=torch.float64)), w, 5, directions)
+        costs = minimize(lambda: (1.0, torch.zeros(2, dtype=torch.float64)), w, 5, directions)
         assert set(costs) == {1.0}
         assert torch.equal(w, torch.zeros(2, dtype=torch.float64))
 
@@ -83,13 +83,13 @@ def test_cost_and_gradient_of_one_place_are_asked_for_once() -> None:
         places.add(tuple(w.tolist()))
         return bowl()
 
-    minimise(cost, w, 5, "gradient")
+    minimize(cost, w, 5, "gradient")
     assert bowl.asked == len(places)
 
 
 def test_what_cannot_be_searched_is_refused() -> None:
     w = torch.zeros(2)
     with pytest.raises(UsageError, match="leave out --timing-only"):
-        minimise(Bowl(w), torch.empty(2, device="meta"), 1, "gradient")
+        minimize(Bowl(w), torch.empty(2, device="meta"), 1, "gradient")
     with pytest.raises(UsageError, match="gradient or conjugate-gradient, not uphill"):
-        minimise(Bowl(w), w, 1, "uphill")  # type: ignore[arg-type]
+        minimize(Bowl(w), w, 1, "uphill")  # type: ignore[arg-type]

@@ -13,9 +13,9 @@ from anabranch.comm import SimulatedCommunicator
 from anabranch.errors import AnabranchError, PeerLost
 from anabranch.optim import Rule
 from anabranch.simulation.cluster import Cluster, Failure, Link, Load, Network, Nodes, Speed
-from anabranch.simulation.stage import Stage
-from anabranch.strategies import Downpour, Elastic, EpochReport, FetchAdd, FixedEpochs, Hosting, Silent, Strategy, Task
-from anabranch.strategies.shard import SERVES
+from anabranch.simulation.stage import SimulationContext
+from anabranch.strategies import Downpour, Elastic, EpochReport, FetchAdd, FixedEpochs, Hosting, NullJournal, Strategy, Task
+from anabranch.strategies.shard import SERVER_RANK
 from anabranch.testing.tasks import make_shard, rbm
 
 EXAMPLES, EPOCHS, NAME = 60, 3, "layer"
@@ -32,7 +32,7 @@ ALL_DEAD = "no worker of training lives any more"
 START = 2e-3  # the survivors have met by then, if nothing delays them: a death may end the run (docs/decisions.md)
 
 
-class TrafficJournal(Silent):
+class TrafficJournal(NullJournal):
     """The examples of every epoch, and the traffic at the end."""
 
     def __init__(self) -> None:
@@ -69,13 +69,13 @@ def cluster(failures: tuple[Failure, ...]) -> Cluster:
 
 def run(method: Strategy, workers: int, servers: int, failures: tuple[Failure, ...]) -> Ending:
     load = Load("contrastive", parameters=41, flop=300, activities=16)
-    stage = Stage(cluster(failures), workers, None, {NAME: load}, "float32", servers)
-    ending, world = Ending(), stage.world()
+    stage = SimulationContext(cluster(failures), workers, None, {NAME: load}, "float32", servers)
+    ending, world = Ending(), stage.make_world()
 
     def program(comm: SimulatedCommunicator) -> None:
         worker = comm.rank - servers
-        objective, monitor = stage.staged(rbm(), NAME, comm), ending.journal if comm.rank == 0 else None
-        part = make_shard(max(worker, SERVES), workers, 5, EXAMPLES)
+        objective, monitor = stage.wrap_objective(rbm(), NAME, comm), ending.journal if comm.rank == 0 else None
+        part = make_shard(max(worker, SERVER_RANK), workers, 5, EXAMPLES)
         task = Task(objective, part, FixedEpochs(EPOCHS), seed=max(worker, 0), monitor=monitor)
         for _ in method.run(task, comm):
             ending.worked[comm.rank] = comm.clock()

@@ -11,18 +11,18 @@ from anabranch.objectives import ContrastiveDivergence
 from anabranch.optim import Rule
 from anabranch.seeding import generator
 from anabranch.simulation.cluster import Cluster, Link, Load, Network, Nodes, Speed, Straggling
-from anabranch.simulation.cost_wrappers import Charged, Uncomputed
-from anabranch.simulation.stage import Stage
+from anabranch.simulation.cost_wrappers import ChargedObjective, TimingOnlyObjective
+from anabranch.simulation.stage import SimulationContext
 from anabranch.types import Batch
 
 LOAD = Load("contrastive", parameters=38, flop=300, activities=16)
 SPEED = Speed(flop_per_second=100.0, activities_per_second=16.0, parameters_per_second=38.0, updates_per_second=19.0)
 
 
-def stage(workers: int = 2, stragglers: tuple[Straggling, ...] = (), **kinds: float) -> Stage:
+def stage(workers: int = 2, stragglers: tuple[Straggling, ...] = (), **kinds: float) -> SimulationContext:
     nodes, network = Nodes(1, 8), Network(Link(0.0, math.inf))
     cluster = Cluster("test", nodes, network, (SPEED,), stragglers=stragglers)
-    return Stage(cluster, workers, None, {"layer": LOAD}, "float32")
+    return SimulationContext(cluster, workers, None, {"layer": LOAD}, "float32")
 
 
 def rbm() -> ContrastiveDivergence:
@@ -38,7 +38,7 @@ def test_a_step_costs_what_the_cluster_says() -> None:
     played = stage()
 
     def program(comm: SimulatedCommunicator) -> list[float]:
-        objective = played.staged(rbm(), "layer", comm)
+        objective = played.wrap_objective(rbm(), "layer", comm)
         objective.start_epoch(0)
         objective.gradient(patterns(5))
         clocks = [comm.clock()]
@@ -47,7 +47,7 @@ def test_a_step_costs_what_the_cluster_says() -> None:
         objective.descend(patterns(2), Rule("adagrad").build(objective.weights))  # which no objective fuses
         return [*clocks, comm.clock()]
 
-    world = played.world()
+    world = played.make_world()
     assert world.run(program) == [[23, 32, 43]] * 2
     assert world.ledger.accounts()[1].computing == 43
 
@@ -56,7 +56,7 @@ def test_the_mathematics_is_the_objectives() -> None:
     played, alone = stage(1), rbm()
 
     def program(comm: SimulatedCommunicator) -> None:
-        objective = played.staged(rbm(), "layer", comm)
+        objective = played.wrap_objective(rbm(), "layer", comm)
         optimizer, own = Rule(momentum=0.9).build(objective.weights), Rule(momentum=0.9).build(alone.weights)
         for epoch in range(2):
             objective.start_epoch(epoch)
@@ -72,14 +72,14 @@ def test_the_mathematics_is_the_objectives() -> None:
         objective.weights[0] = math.nan
         assert not objective.is_finite()
 
-    played.world().run(program)
+    played.make_world().run(program)
 
 
 def test_an_epochs_disturbances_depend_on_its_seed_alone() -> None:
     played = stage(1, (Straggling("log-normal", sigma=0.5),))
 
     def program(comm: SimulatedCommunicator) -> list[float]:
-        objective, times = played.staged(rbm(), "layer", comm), []
+        objective, times = played.wrap_objective(rbm(), "layer", comm), []
         for seed in (3, 4, 3):
             objective.start_epoch(seed)
             began = comm.clock()
@@ -88,7 +88,7 @@ def test_an_epochs_disturbances_depend_on_its_seed_alone() -> None:
             times.append(comm.clock() - began)
         return times
 
-    (first, other, again) = played.world().run(program)[0]
+    (first, other, again) = played.make_world().run(program)[0]
     assert first == pytest.approx(again)
     assert abs(first - other) > 1e-3
 
@@ -97,8 +97,8 @@ def test_what_is_not_computed_costs_the_same() -> None:
     played = stage(1)
 
     def program(comm: SimulatedCommunicator) -> float:
-        objective = played.staged(Uncomputed(38, torch.float32), "layer", comm)
-        assert isinstance(objective, Charged)
+        objective = played.wrap_objective(TimingOnlyObjective(38, torch.float32), "layer", comm)
+        assert isinstance(objective, ChargedObjective)
         objective.start_epoch(0)
         loss, gradient = objective.gradient(patterns(5))
         optimizer = Rule(momentum=0.9).build(objective.weights)
@@ -108,4 +108,4 @@ def test_what_is_not_computed_costs_the_same() -> None:
         assert objective.state() == {}
         return comm.clock()
 
-    assert played.world().run(program) == [32]
+    assert played.make_world().run(program) == [32]

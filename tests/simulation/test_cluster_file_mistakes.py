@@ -8,7 +8,7 @@ import pytest
 from anabranch.cli.main import main
 from anabranch.errors import UsageError
 from anabranch.simulation.cluster import Link, load_cluster
-from anabranch.simulation.cluster.toml import shipped
+from anabranch.simulation.cluster.toml import list_builtin_clusters
 from anabranch.simulation.cluster.units import describe_implausible_values, describe_links, format_bandwidth
 
 
@@ -86,7 +86,7 @@ def test_sweep_shows_the_links_that_it_uses(
     assert "unusually" not in output
 
 
-@pytest.mark.parametrize("name", shipped())
+@pytest.mark.parametrize("name", list_builtin_clusters())
 def test_builtin_links_are_plausible_and_fit_on_one_line(name: str) -> None:
     network = load_cluster(name).network
     links = {key: link for key, link in (("between", network.between), ("inside", network.inside)) if link}

@@ -11,8 +11,8 @@ from anabranch.comm import SimulatedCommunicator
 from anabranch.errors import PeerLost
 from anabranch.optim import Rule
 from anabranch.simulation.cluster import Cluster, Failure, Link, Load, Network, Nodes, Speed
-from anabranch.simulation.stage import Stage
-from anabranch.strategies import EpochReport, FixedEpochs, Silent, Strategy, Task, strategy
+from anabranch.simulation.stage import SimulationContext
+from anabranch.strategies import EpochReport, FixedEpochs, NullJournal, Strategy, Task, strategy
 from anabranch.strategies.catalogue import Options
 from anabranch.testing.tasks import make_shard, rbm
 
@@ -22,7 +22,7 @@ NAME = "layer"
 STRATEGIES: list[tuple[str, int | None]] = [("allreduce", None), ("averaging", None), ("averaging", 2)]
 
 
-class Counter(Silent):
+class Counter(NullJournal):
     """The examples that the ranks agree on, epoch by epoch."""
 
     def __init__(self) -> None:
@@ -50,11 +50,11 @@ def cluster(failures: tuple[Failure, ...]) -> Cluster:
 
 def run(method: Strategy, workers: int, failures: tuple[Failure, ...]) -> Ending:
     load = Load("contrastive", parameters=41, flop=300, activities=16)
-    stage = Stage(cluster(failures), workers, None, {NAME: load}, "float32")
-    counter, world = Counter(), stage.world()
+    stage = SimulationContext(cluster(failures), workers, None, {NAME: load}, "float32")
+    counter, world = Counter(), stage.make_world()
 
     def program(comm: SimulatedCommunicator) -> Tensor:
-        objective, monitor = stage.staged(rbm(), NAME, comm), counter if comm.rank == 0 else None
+        objective, monitor = stage.wrap_objective(rbm(), NAME, comm), counter if comm.rank == 0 else None
         shard = make_shard(comm.rank, comm.size, 5, EXAMPLES)
         task = Task(objective, shard, FixedEpochs(EPOCHS), seed=comm.rank, monitor=monitor)
         for _ in method.run(task, comm):

@@ -5,15 +5,15 @@ from pathlib import Path
 import pytest
 
 from anabranch.errors import UsageError
-from anabranch.simulation.auto_split import machine_memory
-from anabranch.simulation.replica import copies, parse_memory
-from anabranch.utils.formatting import memory_text
+from anabranch.simulation.auto_split import get_machine_memory
+from anabranch.simulation.replica import count_values_per_weight, parse_memory
+from anabranch.utils.formatting import format_memory_size
 
 
 def test_sizes() -> None:
     assert parse_memory("8GB") == parse_memory("8 gb") == 8e9
     assert parse_memory("1.5GiB") == 1.5 * 2**30
-    assert [memory_text(size) for size in (8e9, 1.25e12, 3e6)] == ["8 GB", "1.25 TB", "3 MB"]
+    assert [format_memory_size(size) for size in (8e9, 1.25e12, 3e6)] == ["8 GB", "1.25 TB", "3 MB"]
 
 
 @pytest.mark.parametrize("text", ["8", "GB", "-1GB", "0GB", "eight GB"])
@@ -23,12 +23,12 @@ def test_what_is_no_size_is_refused(text: str) -> None:
 
 
 def test_what_is_kept_of_a_weight() -> None:
-    assert (copies("sgd", 0.0), copies("sgd", 0.9), copies("sgd"), copies("adam")) == (2, 3, 3, 4)
+    assert (count_values_per_weight("sgd", 0.0), count_values_per_weight("sgd", 0.9), count_values_per_weight("sgd"), count_values_per_weight("adam")) == (2, 3, 3, 4)
 
 
 def test_a_container_may_have_less_than_the_machine(tmp_path: Path) -> None:
-    whole = machine_memory(tmp_path)
+    whole = get_machine_memory(tmp_path)
     (tmp_path / "memory.max").write_text("max\n")
-    assert machine_memory(tmp_path) == whole > 1e8
+    assert get_machine_memory(tmp_path) == whole > 1e8
     (tmp_path / "memory.max").write_text("1000000\n")
-    assert machine_memory(tmp_path) == 1_000_000
+    assert get_machine_memory(tmp_path) == 1_000_000

@@ -8,10 +8,10 @@ import torch
 
 from anabranch.data import Dataset, Examples
 from anabranch.simulation.cluster import load_cluster
-from anabranch.simulation.stage import ClusterBackend, make_stage
+from anabranch.simulation.stage import ClusterBackend, make_simulation_context
 from anabranch.simulation.timing import TimingTrainer
 from anabranch.training.config.schema import Config
-from anabranch.training.config.tables import PRESETS, updated
+from anabranch.training.config.tables import PRESETS, apply_tables
 from anabranch.training.resolve import resolve
 
 EPOCHS = 50
@@ -31,8 +31,8 @@ def seconds_of_the_paper(workers: int, images: Dataset) -> float:
         "finetuning": {"finetune_epochs": 0},
         "parallel": {"workers": workers, "world": "simulated", "threads": 1},
     }
-    run = resolve(updated(updated(Config(), PRESETS["degrazia"], ""), tables, ""), images, 1)
-    stage = make_stage(run, load_cluster("padova-2012"), None)
+    run = resolve(apply_tables(apply_tables(Config(), PRESETS["degrazia"], ""), tables, ""), images, 1)
+    stage = make_simulation_context(run, load_cluster("padova-2012"), None)
     done = TimingTrainer(run, backend=ClusterBackend(stage)).train()["tasks"]
     return EPOCHS * float(sum(task["virtual_seconds"] for task in done))
 

@@ -13,7 +13,7 @@ from PIL import Image
 
 from anabranch.comm.costs import KINDS, Span
 from anabranch.simulation.pictures import describe_truncation, draw_sweep, draw_timeline, merge_spans, truncate_spans
-from anabranch.simulation.sweep import relative
+from anabranch.simulation.sweep import add_speed_ups
 
 
 def made(counts: Sequence[int], error: float | None = 0.02, broken: Sequence[int] = ()) -> list[dict[str, Any]]:
@@ -30,7 +30,7 @@ def made(counts: Sequence[int], error: float | None = 0.02, broken: Sequence[int
         }
         for n in counts
     ]
-    return relative(rows)
+    return add_speed_ups(rows)
 
 
 SPANS = [

@@ -10,10 +10,10 @@ from anabranch.comm.costs import Account
 from anabranch.data import Dataset, Examples
 from anabranch.seeding import generator
 from anabranch.simulation.cluster import AugmentationSpeed, Cluster, Link, Network, Nodes, Speed
-from anabranch.simulation.rows import timing_row
-from anabranch.simulation.stage import ClusterBackend, make_stage, unpriced
+from anabranch.simulation.rows import make_timing_row
+from anabranch.simulation.stage import ClusterBackend, make_simulation_context, describe_unmodeled_costs
 from anabranch.training.config.schema import Config
-from anabranch.training.config.tables import updated
+from anabranch.training.config.tables import apply_tables
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
@@ -46,12 +46,12 @@ def resolved(augment: str | None = "shift=1", data_servers: int = 0, workers: in
         "training": {"epochs": EPOCHS, "batch_size": BATCH},
     }
     dataset = Dataset("random", part, part, classes=3, image_shape=(4, 4))
-    return resolve(updated(Config(), options, "a test"), dataset, 1)
+    return resolve(apply_tables(Config(), options, "a test"), dataset, 1)
 
 
 def learnt(run: ResolvedRun, folder: Path, cluster: Cluster = CLUSTER) -> tuple[str, list[Account]]:
     """Its weights, and the ranks' time."""
-    stage, place = make_stage(run, cluster, None), RunDirectory(folder)
+    stage, place = make_simulation_context(run, cluster, None), RunDirectory(folder)
     place.create(run.config)
     backend = ClusterBackend(stage)
     summary = Trainer(run, backend, place).train()
@@ -76,7 +76,7 @@ def test_with_a_data_server_it_waits_for_the_first_minibatch_of_an_epoch(tmp_pat
     assert data_server.computing == EPOCHS * STEPS
     assert worker.clock == data_server.clock == EPOCHS * (one + 1 + STEPS)
     assert weights == learnt(resolved(), tmp_path / "alone")[0]
-    row = timing_row(make_stage(run, CLUSTER, None), [worker, data_server], [], "finished")
+    row = make_timing_row(make_simulation_context(run, CLUSTER, None), [worker, data_server], [], "finished")
     assert row["waiting"] == worker.waiting / worker.clock  # the data server's is none of the workers'
 
 
@@ -108,4 +108,4 @@ def test_a_data_server_for_two_workers_keeps_them_waiting(tmp_path: Path) -> Non
     ids=["priced", "as they are", "free", "free and served", "served as they are"],
 )
 def test_what_takes_no_time_is_said(run: ResolvedRun, cluster: Cluster, said: str | None) -> None:
-    assert unpriced(run, replace(cluster, name="free")) == said
+    assert describe_unmodeled_costs(run, replace(cluster, name="free")) == said

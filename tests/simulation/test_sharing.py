@@ -8,16 +8,16 @@ from torch import Tensor, nn
 
 from anabranch.errors import UsageError
 from anabranch.simulation.cluster import Straggling, load_cluster
-from anabranch.simulation.planner import MARGIN, Job, candidates, choose, describe_choice, priced
-from anabranch.simulation.replica import outline
+from anabranch.simulation.planner import MARGIN, PlanningProblem, generate_plan_candidates, choose_plan, describe_choice, estimate_plan_cost
+from anabranch.simulation.replica import build_meta_network
 from anabranch.training.config.schema import ModelOptions
 
 SMALL_CNN = "cnn:1x12x12-conv4@3-max2-conv8@3-200-10"
 
 
-def job(model: str, cluster: str, processes: int = 4, batch: int = 40) -> Job:
-    network, width = outline(ModelOptions(model=model))
-    return Job(network, width, batch, processes, load_cluster(cluster), processes if cluster == "laptop" else 1)
+def job(model: str, cluster: str, processes: int = 4, batch: int = 40) -> PlanningProblem:
+    network, width = build_meta_network(ModelOptions(model=model))
+    return PlanningProblem(network, width, batch, processes, load_cluster(cluster), processes if cluster == "laptop" else 1)
 
 
 @pytest.mark.slow
@@ -25,37 +25,37 @@ def job(model: str, cluster: str, processes: int = 4, batch: int = 40) -> Job:
 @pytest.mark.parametrize("model", ["mlp:64-30-10", "mlp:64-1000-1000-10", SMALL_CNN])
 def test_no_way_is_much_cheaper_than_the_chosen_one(model: str, cluster: str) -> None:
     task = job(model, cluster, processes=2 if model == SMALL_CNN else 4)
-    every = {each.way: priced(task, each).seconds for each in candidates(task)}
-    found = choose(task).best
-    assert found.seconds == every[found.way]
+    every = {each.plan: estimate_plan_cost(task, each).seconds for each in generate_plan_candidates(task)}
+    found = choose_plan(task).best
+    assert found.seconds == every[found.plan]
     assert found.seconds <= (1 + MARGIN) * min(every.values())
 
 
 @pytest.mark.slow
 def test_a_way_takes_no_less_than_its_lower_bound() -> None:
     task = job(SMALL_CNN, "ethernet-1g")
-    found = list(candidates(task))
-    assert {each.way.sharing.cut for each in found} == {"units", "layers", "examples"}
+    found = list(generate_plan_candidates(task))
+    assert {each.plan.layout.cut for each in found} == {"units", "layers", "examples"}
     for each in found:
-        assert priced(task, each).seconds >= each.least * (1 - 1e-9), each.way
+        assert estimate_plan_cost(task, each).seconds >= each.min_seconds * (1 - 1e-9), each.plan
 
 
 def test_a_slow_network_is_worth_a_shared_replica_and_a_fast_one_with_few_weights_is_not() -> None:
-    assert choose(job("mlp:64-2000-2000-10", "ethernet-1g")).best.way.sharing.ranks > 1
-    assert choose(job("cnn:1x28x28-conv16@5-max2-10", "infiniband-hdr")).best.way.sharing.ranks == 1
+    assert choose_plan(job("mlp:64-2000-2000-10", "ethernet-1g")).best.plan.layout.ranks > 1
+    assert choose_plan(job("cnn:1x28x28-conv16@5-max2-10", "infiniband-hdr")).best.plan.layout.ranks == 1
 
 
 def test_all_processes_take_part_in_every_way() -> None:
     for processes in (1, 6, 7):
-        ways = [each.way for each in candidates(job("mlp:64-30-30-10", "laptop", processes))]
+        ways = [each.plan for each in generate_plan_candidates(job("mlp:64-30-30-10", "laptop", processes))]
         assert ways
-        assert all(way.replicas * way.sharing.ranks == processes for way in ways)
+        assert all(way.replicas * way.layout.ranks == processes for way in ways)
 
 
 def test_everybody_waits_for_the_slowest() -> None:
     task = job("mlp:64-30-10", "ethernet-1g")
     slow = replace(task.cluster, stragglers=(Straggling("slow-node", factor=3.0, nodes=(2,)),))
-    usual, slowed = (next(iter(candidates(each))) for each in (task, replace(task, cluster=slow)))
+    usual, slowed = (next(iter(generate_plan_candidates(each))) for each in (task, replace(task, cluster=slow)))
     assert slowed.step == pytest.approx(3 * usual.step)
     assert slowed.exchange == usual.exchange
 
@@ -63,9 +63,9 @@ def test_everybody_waits_for_the_slowest() -> None:
 def test_averages_of_different_parts_share_the_card_of_their_node() -> None:
     """Two replicas on two nodes: all weights pass through each card, whether in one average or in four."""
     task = replace(job("mlp:64-2000-2000-10", "ethernet-1g", 8), per_node=4)
-    found = {each.way.sharing.ranks: each for each in candidates(task) if each.way.sharing.cut == "units"}
+    found = {each.plan.layout.ranks: each for each in generate_plan_candidates(task) if each.plan.layout.cut == "units"}
     alone = replace(task, per_node=1)
-    apart = {each.way.sharing.ranks: each for each in candidates(alone) if each.way.sharing.cut == "units"}
+    apart = {each.plan.layout.ranks: each for each in generate_plan_candidates(alone) if each.plan.layout.cut == "units"}
     assert found[4].exchange == pytest.approx(4 * apart[4].exchange, rel=0.02)
 
 
@@ -75,26 +75,26 @@ def test_replicas_that_meet_on_a_node_share_its_card() -> None:
     between = task.cluster.network.between
     assert between is not None
     for ranks, sharing, per_node in ((2, 1, 4), (4, 1, 4), (3, 2, 2), (6, 2, 3), (12, 1, 4)):
-        seen, found = task.around(ranks)
+        seen, found = task.get_replica_cluster(ranks)
         assert seen.network.between == replace(between, bandwidth=between.bandwidth / sharing)
         assert found == per_node
 
 
 def test_ways_without_memory_are_left_out() -> None:
     task = job("mlp:64-2000-2000-10", "infiniband-hdr")
-    whole = next(each for each in candidates(task) if each.cut is None)
-    tight = replace(task, memory=task.needed(whole) - 1)
-    found = choose(tight)
-    assert found.best.way.sharing.ranks > 1
+    whole = next(each for each in generate_plan_candidates(task) if each.cut is None)
+    tight = replace(task, memory=task.estimate_memory(whole) - 1)
+    found = choose_plan(tight)
+    assert found.best.plan.layout.ranks > 1
     assert "all of the network would take 49.8 MB in a process" in describe_choice(found)
     with pytest.raises(UsageError, match=r"no way fits into 1 MB a process: 1 replica of 4 ranks .* give each process"):
-        choose(replace(task, memory=1e6))
+        choose_plan(replace(task, memory=1e6))
 
 
 def test_memory_by_hand() -> None:
     """Weights, gradient and momentum: of all, or of half of each layer."""
     task = job("mlp:64-30-10", "laptop", 2)
-    needed = {each.way.sharing.cut if each.cut else "": task.needed(each) for each in candidates(task)}
+    needed = {each.plan.layout.cut if each.cut else "": task.estimate_memory(each) for each in generate_plan_candidates(task)}
     assert needed[""] == 4 * 3 * (64 * 30 + 30 + 30 * 10 + 10)
     assert needed["units"] == 4 * 3 * (64 * 15 + 15 + 30 * 5 + 5)
 
@@ -112,17 +112,17 @@ class Own(nn.Module):
 
 def test_what_cannot_be_cut_stays_whole_and_says_why() -> None:
     with torch.device("meta"):
-        task = Job(Own(), 8, 10, 2, load_cluster("laptop"))
-    found = choose(task)
-    assert found.best.way.sharing.ranks == 1
+        task = PlanningProblem(Own(), 8, 10, 2, load_cluster("laptop"))
+    found = choose_plan(task)
+    assert found.best.plan.layout.ranks == 1
     assert "it cannot be shared out: Own is no sequence of layers" in describe_choice(found)
     with pytest.raises(UsageError, match=r"2 processes are too many for 1 examples an update, .* Own is no sequence"):
-        choose(replace(task, batch=1))
+        choose_plan(replace(task, batch=1))
 
 
 def test_the_sentence_has_the_figures_of_both_sides() -> None:
-    found = choose(job("mlp:64-2000-2000-10", "ethernet-1g"))
-    whole = next(cost for cost in found.costs if cost.way.sharing.ranks == 1)
-    assert str(found.best.way) in describe_choice(found)
+    found = choose_plan(job("mlp:64-2000-2000-10", "ethernet-1g"))
+    whole = next(cost for cost in found.costs if cost.plan.layout.ranks == 1)
+    assert str(found.best.plan) in describe_choice(found)
     assert f"4 replicas of 1 rank: {1e3 * whole.seconds:.0f} ms a step" in describe_choice(found)
     assert "to average 4.15 million weights" in describe_choice(found)

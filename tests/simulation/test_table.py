@@ -8,8 +8,8 @@ import pytest
 from rich.console import Console
 
 from anabranch.cli.simulate import timing_table
-from anabranch.simulation.sweep import OVERSUBSCRIBED, captions, exponent, place, relative
-from anabranch.utils.formatting import digits, seconds_text
+from anabranch.simulation.sweep import OVERSUBSCRIBED, make_sweep_captions, fit_scaling_exponent, describe_nodes, add_speed_ups
+from anabranch.utils.formatting import format_three_digits, format_duration
 
 
 def made(workers: int, seconds: float | None, **changes: Any) -> dict[str, Any]:
@@ -42,16 +42,16 @@ def squeezed(line: str) -> str:
 
 
 def test_speed_up_is_against_one_worker() -> None:
-    rows = relative([made(4, 3.0), made(1, 6.0)])
+    rows = add_speed_ups([made(4, 3.0), made(1, 6.0)])
     assert [(row["speed_up"], row["efficiency"]) for row in rows] == [(2.0, 0.5), (1.0, 1.0)]
-    assert captions(rows) == ["speed-up against 1 worker"]
+    assert make_sweep_captions(rows) == ["speed-up against 1 worker"]
 
 
 def test_or_against_the_smallest_number_that_has_a_time() -> None:
-    rows = relative([made(4, None, outcome="rank 3 was lost at 12.3 s"), made(8, 6.0), made(32, 2.0)])
+    rows = add_speed_ups([made(4, None, outcome="rank 3 was lost at 12.3 s"), made(8, 6.0), made(32, 2.0)])
     assert [row["speed_up"] for row in rows] == [None, 1.0, 3.0]
     assert [row["efficiency"] for row in rows] == [None] * 3  # nothing is known of one worker
-    assert captions(rows) == [
+    assert make_sweep_captions(rows) == [
         "speed-up against 8 workers; for the efficiency add 1 to --workers",
         "4 workers: rank 3 was lost at 12.3 s",
     ]
@@ -59,14 +59,14 @@ def test_or_against_the_smallest_number_that_has_a_time() -> None:
 
 @pytest.mark.parametrize("seconds", [None, 0.0])
 def test_without_times_there_is_no_speed_up(seconds: float | None) -> None:
-    rows = relative([made(1, seconds), made(2, seconds)])
+    rows = add_speed_ups([made(1, seconds), made(2, seconds)])
     assert [(row["speed_up"], row["efficiency"]) for row in rows] == [(None, None)] * 2
-    assert captions(rows) == []
+    assert make_sweep_captions(rows) == []
 
 
 def test_relative_leaves_its_argument_alone() -> None:
     row = made(1, 6.0)
-    assert relative([row])[0] is not row
+    assert add_speed_ups([row])[0] is not row
     assert "speed_up" not in row
 
 
@@ -84,7 +84,7 @@ def test_relative_leaves_its_argument_alone() -> None:
     ],
 )
 def test_times_have_a_fitting_unit(seconds: float, text: str) -> None:
-    assert seconds_text(seconds) == text
+    assert format_duration(seconds) == text
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_times_have_a_fitting_unit(seconds: float, text: str) -> None:
     [(0.0, "0"), (1e-4, "<0.001"), (0.25, "0.250"), (1.0, "1.00"), (9.996, "10.0"), (99.96, "100"), (12345.6, "12346")],
 )
 def test_numbers_have_three_digits(value: float, text: str) -> None:
-    assert digits(value) == text
+    assert format_three_digits(value) == text
 
 
 def test_all_columns_have_room_in_80_letters() -> None:
@@ -104,7 +104,7 @@ def test_all_columns_have_room_in_80_letters() -> None:
         "nodes": 1024,
     }
     whole = {"waiting": 1.0, "communicating": 1.0, "seconds_to_target": 9999.0}
-    table = lines(relative([made(1, 9999.0, **wide, **whole), made(16384, 0.61, **wide, **whole)]), target=0.1)
+    table = lines(add_speed_ups([made(1, 9999.0, **wide, **whole), made(16384, 0.61, **wide, **whole)]), target=0.1)
     assert max(map(len, table)) <= 80
     assert "…" not in "".join(table)
     assert squeezed(table[1]) == "work- time/ speed effi- MB/ com- wait- commun- test time to"
@@ -113,7 +113,7 @@ def test_all_columns_have_room_in_80_letters() -> None:
 
 
 def test_a_row_shows_its_figures_and_dashes() -> None:
-    rows = relative([made(1, 6.0), made(4, 3.0), made(8, None, computing=None, outcome="rank 3 was lost at 12.3 s")])
+    rows = add_speed_ups([made(1, 6.0), made(4, 3.0), made(8, None, computing=None, outcome="rank 3 was lost at 12.3 s")])
     table = lines(rows)
     assert table[0].strip() == "title [of a table]"
     assert "target" not in table[2]
@@ -124,7 +124,7 @@ def test_a_row_shows_its_figures_and_dashes() -> None:
 
 
 def test_columns_come_when_they_are_asked_for() -> None:
-    table = lines(relative([made(1, 6.0, test_error=0.0123), made(2, 3.0, oversubscribed=True)]), target=0.02)
+    table = lines(add_speed_ups([made(1, 6.0, test_error=0.0123), made(2, 3.0, oversubscribed=True)]), target=0.02)
     assert table[4].split()[-3:] == ["1.23", "%", "-"]
     assert table[5].split()[0] == "2*"
     assert table[5].split()[-2:] == ["-", "-"]
@@ -134,16 +134,16 @@ def test_columns_come_when_they_are_asked_for() -> None:
 
 def test_where_the_workers_were() -> None:
     rows = [made(1, 6.0, nodes=1), made(4, 3.0, nodes=1), made(8, 3.0, nodes=2)]
-    assert place(rows[:2], "ours") == "1 node of ours"
-    assert place(rows, "ours") == "1 to 2 nodes of ours"
-    assert place(rows[2:], "ours") == "2 nodes of ours"
-    assert place([{"workers": 1}], "ours") == "ours"  # as a page of an earlier version's rows may need it
+    assert describe_nodes(rows[:2], "ours") == "1 node of ours"
+    assert describe_nodes(rows, "ours") == "1 to 2 nodes of ours"
+    assert describe_nodes(rows[2:], "ours") == "2 nodes of ours"
+    assert describe_nodes([{"workers": 1}], "ours") == "ours"  # as a page of an earlier version's rows may need it
 
 
 def test_the_exponent_of_a_power_law() -> None:
     rows = [{"workers": n, "seconds_per_epoch": 12.0 * n**-0.86} for n in (1, 2, 4, 8)]
-    found = exponent(rows)
+    found = fit_scaling_exponent(rows)
     assert found is not None
     assert math.isclose(found, -0.86)
-    assert exponent(rows[:2]) is None
-    assert exponent([*rows[:2], rows[2] | {"seconds_per_epoch": None}]) is None
+    assert fit_scaling_exponent(rows[:2]) is None
+    assert fit_scaling_exponent([*rows[:2], rows[2] | {"seconds_per_epoch": None}]) is None

@@ -12,10 +12,10 @@ from anabranch.data import Dataset, Examples
 from anabranch.errors import PeerLost, UsageError
 from anabranch.seeding import generator
 from anabranch.simulation.cluster import AugmentationSpeed, Cluster, Failure, Link, Network, Nodes, Speed, Straggling
-from anabranch.simulation.stage import ClusterBackend, Stage, make_stage
-from anabranch.simulation.timing import Lengths, TimingTrainer, check_timing_only
+from anabranch.simulation.stage import ClusterBackend, SimulationContext, make_simulation_context
+from anabranch.simulation.timing import PlaceholderRows, TimingTrainer, check_timing_only
 from anabranch.training.config.schema import Config
-from anabranch.training.config.tables import updated
+from anabranch.training.config.tables import apply_tables
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
@@ -61,16 +61,16 @@ def resolved(
         "finetuning": {"finetune_epochs": 2, "finetune_batch_size": 4, "finetune_workers": finetune_workers}
         | ({"finetune_strategy": finetune_strategy} if finetune_strategy else {}),
     }
-    return resolve(updated(Config(), tables, "a test"), dataset(examples), 1)
+    return resolve(apply_tables(Config(), tables, "a test"), dataset(examples), 1)
 
 
 def timed(run: ResolvedRun, cluster: Cluster = CLUSTER) -> tuple[list[dict[str, Any]], list[Account]]:
-    backend = ClusterBackend(make_stage(run, cluster, None))
+    backend = ClusterBackend(make_simulation_context(run, cluster, None))
     return TimingTrainer(run, backend=backend).train()["tasks"], backend.ledger.accounts()
 
 
 def learnt(run: ResolvedRun, folder: Path, cluster: Cluster = CLUSTER) -> tuple[list[dict[str, Any]], list[Account]]:
-    stage = make_stage(run, cluster, None)
+    stage = make_simulation_context(run, cluster, None)
     place, backend = RunDirectory(folder), ClusterBackend(stage)
     place.create(run.config)
     summary = Trainer(run, backend, place).train()
@@ -78,9 +78,9 @@ def learnt(run: ResolvedRun, folder: Path, cluster: Cluster = CLUSTER) -> tuple[
 
 
 def test_what_needs_one_memory_needs_one_node() -> None:
-    make_stage(resolved(2, strategy="hogwild"), CLUSTER, None)
+    make_simulation_context(resolved(2, strategy="hogwild"), CLUSTER, None)
     with pytest.raises(UsageError, match="share one memory, but lie on 3 nodes of disturbed: take fewer"):
-        make_stage(resolved(5, strategy="hogwild"), CLUSTER, None)
+        make_simulation_context(resolved(5, strategy="hogwild"), CLUSTER, None)
 
 
 @pytest.mark.slow
@@ -247,7 +247,7 @@ def test_two_runs_agree_and_another_seed_does_not() -> None:
 
 def test_convergence_needs_the_mathematics() -> None:
     run = resolved(2, stop="convergence")
-    stage: Stage = make_stage(run, CLUSTER, None)
+    stage: SimulationContext = make_simulation_context(run, CLUSTER, None)
     with pytest.raises(UsageError, match="timing alone cannot know when training converges: use --stop epochs"):
         TimingTrainer(run, backend=ClusterBackend(stage))
 
@@ -267,7 +267,7 @@ def test_patience_needs_the_mathematics() -> None:
 
 
 def test_examples_without_content() -> None:
-    rows = Lengths(7)
+    rows = PlaceholderRows(7)
     assert len(rows) == 7
     assert len(rows.take(torch.tensor([1, 5]), torch.float32)) == 2
     assert [len(batch) for batch in rows.chunks(3, torch.float32)] == [3, 3, 1]
@@ -275,6 +275,6 @@ def test_examples_without_content() -> None:
 
 def test_examples_without_content_have_the_size_of_others() -> None:
     like = Batch(torch.zeros(1, 2, 4, 4), torch.zeros(1, dtype=torch.int64))
-    batch = Lengths(7, like).take(torch.arange(3), torch.float64)
+    batch = PlaceholderRows(7, like).take(torch.arange(3), torch.float64)
     assert batch.y is not None
     assert (batch.x.nbytes, batch.y.nbytes, batch.x.is_meta, batch.y.is_meta) == (3 * 32 * 8, 3 * 8, True, True)

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from anabranch.comm.costs import KINDS, Ledger, Span
-from anabranch.simulation.trace import sums, trace_bytes, trace_events, write_trace
+from anabranch.simulation.trace import sum_seconds_by_rank, serialize_trace, make_trace, write_trace
 
 SCHEMA = json.loads(Path(__file__).with_name("trace_schema.json").read_text())
 SPANS = [
@@ -23,7 +23,7 @@ SPANS = [
 
 
 def made(cut: float = math.inf) -> dict[str, Any]:
-    return trace_events(SPANS, 4, lambda rank: rank // 2, "Zürich", cut)
+    return make_trace(SPANS, 4, lambda rank: rank // 2, "Zürich", cut)
 
 
 def events(trace: dict[str, Any], ph: str) -> list[dict[str, Any]]:
@@ -102,7 +102,7 @@ def test_a_trace_says_where_it_is_cut() -> None:
 
 
 def test_the_sums_of_the_events() -> None:
-    result = sums(made())
+    result = sum_seconds_by_rank(made())
     assert result[0] == pytest.approx({"computing": 0.5, "waiting": 0.0, "communicating": 1.5e-6})
     assert result[1] == {"computing": 0.0, "waiting": 0.25, "communicating": 0.0}
     assert result[3] == dict.fromkeys(KINDS, 0.0)
@@ -120,8 +120,8 @@ def test_the_sums_are_those_of_the_ledger(row: list[tuple[Any, float]]) -> None:
     ledger.close()
     account = ledger.accounts()[0]
     expected = {kind: getattr(account, kind) for kind in KINDS}
-    read = json.loads(trace_bytes(trace_events(ledger.spans, 1, lambda rank: 0, "c")))
-    assert sums(read)[0] == pytest.approx(expected, rel=1e-9, abs=1e-11)
+    read = json.loads(serialize_trace(make_trace(ledger.spans, 1, lambda rank: 0, "c")))
+    assert sum_seconds_by_rank(read)[0] == pytest.approx(expected, rel=1e-9, abs=1e-11)
 
 
 @given(durations)
@@ -129,7 +129,7 @@ def test_no_span_overlaps_the_next_in_nanoseconds_as_perfetto_reads_them(row: li
     spans, now = [], 0.0
     for kind, seconds in row:
         spans.append(Span(0, kind, "work", now, now := round(now + seconds, 9)))
-    found = events(trace_events(spans, 1, lambda rank: 0, "c"), "X")
+    found = events(make_trace(spans, 1, lambda rank: 0, "c"), "X")
     for this, following in itertools.pairwise(found):
         assert int(this["ts"] * 1000) + int(this["dur"] * 1000) <= int(following["ts"] * 1000)
 

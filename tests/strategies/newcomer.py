@@ -31,7 +31,7 @@ class Tethered:
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
         task.keep("weights", w)
-        task.judged_by(mean_of(w))
+        task.evaluate_with(mean_of(w))
 
         def pull(strength: float = self.strength) -> None:
             comm.allreduce(mean := w.clone(), op="mean")

@@ -11,7 +11,7 @@ import anabranch
 from anabranch.errors import UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import ADMM, Allreduce
-from anabranch.strategies.admm_parts import DISTANCE, Course, Tie, memory, proximal, visit
+from anabranch.strategies.admm_parts import DISTANCE, PenaltySchedule, Tie, estimate_copy_bytes, proximal_step, get_visit
 from anabranch.training.summary import weights_sha256
 
 BETA, STRIDE = 0.7, 0.3
@@ -32,20 +32,20 @@ def test_a_copys_update_is_where_a_minimiser_ends() -> None:
 
     found = minimize(cost, np.zeros(12), tol=1e-12).x
     torch.testing.assert_close(
-        proximal(x, g, y, dual, BETA, STRIDE), torch.from_numpy(found).view(3, 4), atol=1e-5, rtol=0
+        proximal_step(x, g, y, dual, BETA, STRIDE), torch.from_numpy(found).view(3, 4), atol=1e-5, rtol=0
     )
 
 
 def test_without_a_tie_a_copy_goes_by_its_stride() -> None:
     x, g = drawn(3, 4), drawn(3, 4, seed=1)
-    moved = proximal(x, g, x, torch.zeros_like(x), 1e-12, STRIDE) - x
+    moved = proximal_step(x, g, x, torch.zeros_like(x), 1e-12, STRIDE) - x
     torch.testing.assert_close(moved.norm() / x.norm(), torch.tensor(STRIDE, dtype=torch.float64))
     assert F.cosine_similarity(moved.flatten(), -g.flatten(), dim=0) > 0.999999
 
 
 def test_copies_that_are_all_zero_can_move() -> None:
     x, g = torch.zeros(3, 4, dtype=torch.float64), drawn(3, 4)
-    assert 0 < proximal(x, g, x, x, 1e-12, STRIDE).norm() < 1e-3
+    assert 0 < proximal_step(x, g, x, x, 1e-12, STRIDE).norm() < 1e-3
 
 
 def test_what_the_part_below_is_to_give_is_where_a_minimiser_ends() -> None:
@@ -68,26 +68,26 @@ def test_what_the_part_below_is_to_give_is_where_a_minimiser_ends() -> None:
 def test_the_turns_are_those_of_the_table() -> None:
     table = ["0 1 2 3 0 1 2 3", ". 0 1 2 3 0 1 2", ". . 0 1 2 3 0 1"]
     for part, row in zip((2, 1, 0), table, strict=True):
-        found = [visit(turn, part, groups=4, parts=3) for turn in range(8)]
+        found = [get_visit(turn, part, groups=4, parts=3) for turn in range(8)]
         assert " ".join("." if one is None else str(one.group) for one in found) == row
-    assert [one.round for turn in range(8) if (one := visit(turn, 0, 4, 3))] == [0, 0, 0, 0, 1, 1]
+    assert [one.round for turn in range(8) if (one := get_visit(turn, 0, 4, 3))] == [0, 0, 0, 0, 1, 1]
 
 
 def test_one_group_has_the_parts_take_turns() -> None:
-    busy = [[part for part in range(3) if visit(turn, part, groups=1, parts=3)] for turn in range(6)]
+    busy = [[part for part in range(3) if get_visit(turn, part, groups=1, parts=3)] for turn in range(6)]
     assert busy == [[2], [1], [0], [2], [1], [0]]
 
 
 def test_the_penalty_grows_up_to_its_cap() -> None:
-    assert [Course(0.01, 10, 0.5)(round) for round in range(4)] == pytest.approx([0.01, 0.1, 0.5, 0.5])
-    assert Course(0.01, 1e300, 1e6)(1000) == 1e6
+    assert [PenaltySchedule(0.01, 10, 0.5)(round) for round in range(4)] == pytest.approx([0.01, 0.1, 0.5, 0.5])
+    assert PenaltySchedule(0.01, 1e300, 1e6)(1000) == 1e6
 
 
 def test_the_memory_is_that_of_the_tensors() -> None:
     like, examples = torch.zeros(1), 7
     middle = [Tie(examples, (5,), like, upper=True), Tie(examples, (3,), like, upper=False)]
     kept = sum(tensor.nbytes for tie in middle for tensor in tie.tensors().values())
-    assert memory([5, 3], examples, 4) == kept
+    assert estimate_copy_bytes([5, 3], examples, 4) == kept
 
 
 def squares(outputs: Tensor, targets: Tensor) -> Tensor:

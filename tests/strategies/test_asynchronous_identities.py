@@ -28,7 +28,7 @@ from anabranch.strategies import (
     Strategy,
     Task,
 )
-from anabranch.strategies.elastic import stretch
+from anabranch.strategies.elastic import apply_elastic_force
 from anabranch.strategies.parameter_server.plan import Plan
 from anabranch.strategies.parameter_server.replica import Replica
 from anabranch.strategies.parameter_server.run import asynchronous
@@ -302,9 +302,9 @@ def test_elastic_averaging_by_hand() -> None:
     """Two workers, α = 0.45: from w₁ = 3, w₂ = 7, c = 1 in turn: e₁ = 0.9, c = 1.9; e₂ = 2.295, c = 4.195."""
     first, second, centre = (torch.tensor([value], dtype=torch.float64) for value in (3.0, 7.0, 1.0))
     e = torch.empty(1, dtype=torch.float64)
-    centre += stretch(first, first, centre, 0.45, out=e)
+    centre += apply_elastic_force(first, first, centre, 0.45, out=e)
     assert (float(e), float(first), float(centre)) == pytest.approx((0.9, 2.1, 1.9))
-    centre += stretch(second, second, centre, 0.45, out=e)
+    centre += apply_elastic_force(second, second, centre, 0.45, out=e)
     assert (float(e), float(second), float(centre)) == pytest.approx((2.295, 4.705, 4.195))
 
 

@@ -9,7 +9,7 @@ from anabranch.comm import SimulatedCommunicator, SimulatedWorld
 from anabranch.errors import UsageError
 from anabranch.objectives import Objective
 from anabranch.strategies import Allreduce, Averaging, FixedEpochs, Strategy
-from anabranch.strategies.balance import shares
+from anabranch.strategies.balance import split_proportionally
 from anabranch.testing import synchronous
 from anabranch.testing.tasks import RankResult, classifier, make_shard, train_on
 from anabranch.types import Batch
@@ -62,8 +62,8 @@ def test_all_need_as_long(kind: type) -> None:
 
 
 def test_shares_by_hand() -> None:
-    assert shares([4 / 13, 4 / 13, 4 / 13, 1 / 13], 80) == [25, 25, 24, 6]
-    assert shares([0.997, 0.001, 0.001, 0.001], 10) == [7, 1, 1, 1]
+    assert split_proportionally([4 / 13, 4 / 13, 4 / 13, 1 / 13], 80) == [25, 25, 24, 6]
+    assert split_proportionally([0.997, 0.001, 0.001, 0.001], 10) == [7, 1, 1, 1]
 
 
 @pytest.mark.slow

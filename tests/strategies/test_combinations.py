@@ -20,7 +20,7 @@ from anabranch.objectives import BackPropagation
 from anabranch.optim import Rule
 from anabranch.seeding import derive_seed, generator
 from anabranch.strategies import CATALOGUE, FixedEpochs, Hosting, Shard, Strategy, TaskState, strategy
-from anabranch.testing.asynchronous import is_own_pace, servers
+from anabranch.testing.asynchronous import is_asynchronous, count_servers
 from anabranch.testing.tasks import CLASSES, FEATURES, RankResult, StoppingJournal, make_shard, train_on
 
 DRAWS, GROUPS, EPOCHS = int(os.environ.get("ANABRANCH_COMBINATIONS", "24")), 4, 4
@@ -81,7 +81,7 @@ def part(rank: int, workers: int) -> Shard:
 
 def run(made: Strategy, workers: int, stop: int = 0, restored: list[TaskState] | None = None) -> tuple[Any, ...]:
     """What each rank ends with, if it does, and what it has saved; the first is asked to `stop`."""
-    serving = servers(made) if is_own_pace(made) else 0
+    serving = count_servers(made) if is_asynchronous(made) else 0
     journals = [StoppingJournal(stop if rank == 0 else 0) for rank in range(serving + workers)]
 
     def program(comm: Communicator) -> RankResult:
@@ -123,12 +123,12 @@ def check(drawn: Combination) -> bool:
     found = ends[0].weights
     assert all(torch.equal(end.weights, found) and len(end.errors) == EPOCHS for end in ends)
     whole = drawn.options.get("compress", "none") == "none"
-    exact = drawn.workers == 1 and drawn.name in SERIAL and (whole or not is_own_pace(made))
+    exact = drawn.workers == 1 and drawn.name in SERIAL and (whole or not is_asynchronous(made))
     if exact or (drawn.name in TOGETHER and whole and not drawn.options.get("balance")):
         torch.testing.assert_close(found, in_lockstep(drawn.rule, drawn.workers), rtol=1e-7, atol=1e-9)
     _, saved = run(made, drawn.workers, stop=2)
     again, _ = run(made, drawn.workers, restored=saved)
-    if is_own_pace(made):
+    if is_asynchronous(made):
         assert all(len(end.errors) == EPOCHS and end.weights.isfinite().all() for end in again)
     else:
         assert all(torch.equal(end.weights, found) for end in again)

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from anabranch.comm.costs import Fate
+from anabranch.comm.costs import ScheduledFailure
 from anabranch.comm.simulated import SimulatedCommunicator, SimulatedWorld
 from anabranch.errors import PeerLost, UsageError
 from anabranch.optim import Rule
@@ -28,8 +28,8 @@ TWO = Hosting("ranks", 3, "hashed", copies=2)
 def test_whoever_dies_every_example_counts_once() -> None:
     deaths = Counter[str]()
     for seed in range(SCHEDULES):
-        schedule = Schedule.drawn(seed)
-        assert not list(schedule.run().complaints()), (seed, schedule)
+        schedule = Schedule.from_seed(seed)
+        assert not list(schedule.run().find_problems()), (seed, schedule)
         servers = schedule.hosting.servers
         deaths.update("first" if not rank else "server" if rank < servers else "worker" for rank in schedule.deaths)
     assert min(deaths[kind] for kind in ("first", "server", "worker")) > 10, deaths
@@ -51,14 +51,14 @@ def test_when_all_copies_of_a_shard_die_at_once_the_run_says_so() -> None:
 
 def learn(strategy: Strategy, deaths: dict[int, float]) -> tuple[Tensor, float]:
     """What one worker learns behind its servers, and the seconds that it takes."""
-    servers = asynchronous.servers(strategy)
+    servers = asynchronous.count_servers(strategy)
 
     def program(comm: SimulatedCommunicator) -> tuple[Tensor, float]:
         found = train_on(comm, strategy, classifier, part=make_shard(comm.rank - servers, 1))
         return found.weights, comm.clock()
 
-    fates = {rank: Fate(at, at + 0.01) for rank, at in deaths.items()}
-    return SimulatedWorld(servers + 1, Links(), fates=fates).run(program)[-1]
+    fates = {rank: ScheduledFailure(at, at + 0.01) for rank, at in deaths.items()}
+    return SimulatedWorld(servers + 1, Links(), failures=fates).run(program)[-1]
 
 
 @pytest.mark.slow

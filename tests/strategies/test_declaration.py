@@ -133,7 +133,7 @@ def test_options_can_be_left_open(monkeypatch: pytest.MonkeyPatch) -> None:
     assert made["eager"] == (bool, False)
     assert made["tidy"] == (bool | None, None)
     assert made["every"] == (int | float | None, None)  # with those who count batches
-    assert ParallelOptions().of_strategy() == {}
+    assert ParallelOptions().explicit_strategy_options() == {}
 
 
 def test_a_class_derived_from_ours_takes_the_same_flags() -> None:

@@ -9,7 +9,7 @@ import anabranch
 from anabranch.comm.compression.mean import LowRankMean
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data import Examples
-from anabranch.data.sharding import arranged, shard
+from anabranch.data.sharding import order_for_partition, shard
 from anabranch.errors import UsageError
 from anabranch.models import mlp
 from anabranch.objectives import BackPropagation
@@ -102,7 +102,7 @@ def test_powersgd_finds_a_block_whose_gradient_starts_late():
 
 @pytest.mark.parametrize(("every", "count", "delay"), [(1, None, 0), (2, 1, 1), (3, 1, 2), (2, None, 1), (24, None, 2)])
 def test_default_delay_is_shorter_than_a_round(every, count, delay):
-    assert Fragments.of(every, count, None).delay == delay
+    assert Fragments.create(every, count, None).delay == delay
 
 
 @pytest.mark.parametrize("kind", [StreamingDiLoCo, DecoupledDiLoCo])
@@ -150,7 +150,7 @@ def test_decoupled_diloco_exceeds_the_epochs_by_at_most_its_delay(every, fragmen
 def test_large_dirichlet_concentration_gives_every_worker_the_class_frequencies():
     frequencies = torch.tensor([0.7, 0.0, 0.25, 0.05])
     labels = torch.repeat_interleave((20_000 * frequencies).round().long())
-    order = arranged(labels, "dirichlet:10000", 5, 0)
+    order = order_for_partition(labels, "dirichlet:10000", 5, 0)
     assert sorted(order.tolist()) == list(range(20_000))
     for rank in range(5):
         shares = labels[order][shard(20_000, rank, 5, 0)].bincount(minlength=4) / 4000
@@ -159,13 +159,13 @@ def test_large_dirichlet_concentration_gives_every_worker_the_class_frequencies(
 
 def test_dirichlet_prior_makes_no_difference_for_equal_classes():
     labels = torch.arange(600) % 6
-    assert torch.equal(*(arranged(labels, "dirichlet:0.3", 4, 1, uniform_prior=one) for one in (False, True)))
+    assert torch.equal(*(order_for_partition(labels, "dirichlet:0.3", 4, 1, uniform_prior=one) for one in (False, True)))
 
 
 class Shifted:
     """Examples that are shifted by the epoch number, as a stand-in for augmentation."""
 
-    in_turn = False
+    is_stream = False
 
     def __init__(self, examples: Examples, shift, epoch=0):
         self._examples, self._shift, self._epoch = examples, shift, epoch

@@ -8,9 +8,9 @@ import torch
 from scipy.fft import dctn, idctn
 
 import anabranch
-from anabranch.comm.compression import codec, room
+from anabranch.comm.compression import make_codec, allocate_message
 from anabranch.comm.simulated import SimulatedWorld
-from anabranch.data.sharding import arranged, shard
+from anabranch.data.sharding import order_for_partition, shard
 from anabranch.errors import UsageError
 from anabranch.models import mlp
 from anabranch.objectives import BackPropagation
@@ -29,7 +29,7 @@ from anabranch.strategies import (
     SlowMo,
     StreamingDiLoCo,
 )
-from anabranch.strategies.decoupled_diloco import merged
+from anabranch.strategies.decoupled_diloco import merge_updates
 from anabranch.strategies.demo import Spectrum
 from anabranch.strategies.signsgd import majority
 from anabranch.testing import check_strategy
@@ -145,14 +145,14 @@ def test_a_round_is_the_mean_of_the_drawn_workers_with_their_pull():
 
 def test_the_vote_and_the_radial_mean():
     assert SimulatedWorld(4).run(lambda c: majority(torch.arange(5) > c.rank, c))[0].tolist() == [-1, -1, 0, 1, 1]
-    found = merged(torch.tensor([[7.0, 0], [0, 14]]), torch.tensor([3.0, 4]), "radial")
+    found = merge_updates(torch.tensor([[7.0, 0], [0, 14]]), torch.tensor([3.0, 4]), "radial")
     assert found.tolist() == pytest.approx([11 * 0.6, 11 * 0.8])
 
 
 def test_demo_sends_the_largest_coefficients_of_each_chunk_and_keeps_the_rest():
     m = torch.randn(8, 12, generator=generator(0))
     before, spectrum = m.clone(), Spectrum(m, 4, 3)
-    sent = spectrum.merged(spectrum.extracted().expand(2, -1)).view(8, 12)
+    sent = spectrum.merge_messages(spectrum.extract_message().expand(2, -1)).view(8, 12)
     c = dctn(before[4:, 4:8].numpy(), norm="ortho")
     assert sent[4:, 4:8].numpy() == pytest.approx(
         idctn(c * (abs(c) >= np.sort(abs(c), None)[-3]), norm="ortho"), abs=1e-5
@@ -173,8 +173,8 @@ def test_powersgd_is_exact_where_its_rank_is_that_of_the_gradient():
 
 @pytest.mark.parametrize(("name", "heard"), [("fp4", [8, -2, 0.125, 0, -4]), ("1bit", [3, -3, 3, 3, -3])])
 def test_few_bits_by_hand(name, heard):
-    x, (error, out), chosen = torch.tensor([8, -2.5, 0.1, 0.05, -4.35]), torch.zeros(2, 5), codec(name)
-    chosen.encode(x, error, message := room(chosen, x))
+    x, (error, out), chosen = torch.tensor([8, -2.5, 0.1, 0.05, -4.35]), torch.zeros(2, 5), make_codec(name)
+    chosen.encode(x, error, message := allocate_message(chosen, x))
     chosen.decode(message, out)
     assert out.tolist() == pytest.approx(heard)
     torch.testing.assert_close(out + error, x)
@@ -183,7 +183,7 @@ def test_few_bits_by_hand(name, heard):
 @pytest.mark.parametrize(("deal", "least", "most"), [("sorted", 1, 1), ("sorted:2", 1.5, 2), ("dirichlet:0.1", 2, 5)])
 def test_a_deal_gives_every_example_once_and_each_worker_few_classes(deal, least, most):
     labels = torch.arange(2000) % 10
-    order = arranged(labels, deal, 20, 3)
+    order = order_for_partition(labels, deal, 20, 3)
     assert sorted(order.tolist()) == list(range(2000))
     assert least <= np.mean([len(labels[order][shard(2000, rank, 20, 3)].unique()) for rank in range(20)]) <= most
 

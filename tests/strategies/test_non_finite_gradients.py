@@ -5,11 +5,11 @@ import math
 import pytest
 import torch
 
-from anabranch.comm.compression import codec, room
+from anabranch.comm.compression import make_codec, allocate_message
 from anabranch.errors import DivergedError, UsageError
 from anabranch.models import mlp
 from anabranch.objectives import BackPropagation
-from anabranch.optim import Rule, minimise
+from anabranch.optim import Rule, minimize
 from anabranch.seeding import generator
 from anabranch.strategies import FixedEpochs, Hosting, Sandblaster
 from anabranch.strategies.catalogue import CATALOGUE
@@ -98,15 +98,15 @@ def test_line_search_backs_off_from_a_trial_point_whose_loss_overflows(direction
     def cost():
         return (float(50 * w @ w), 100 * w) if w.abs() < 0.5 else (math.inf, torch.full_like(w, math.nan))
 
-    minimise(cost, w, 3, directions)
+    minimize(cost, w, 3, directions)
     assert w.abs() < 0.2
 
 
 @pytest.mark.parametrize("name", CODECS)
 @pytest.mark.parametrize("bits", [0x7F800000, 0x7FC00000, 0x7FFFFFFF, -1])
 def test_codec_transmits_infinity_and_every_nan(name, bits):
-    x, out, chosen = torch.ones(300), torch.zeros(300), codec(name)
+    x, out, chosen = torch.ones(300), torch.zeros(300), make_codec(name)
     x.view(torch.int32)[270] = bits
-    chosen.encode(x, torch.zeros(300), message := room(chosen, x))
+    chosen.encode(x, torch.zeros(300), message := allocate_message(chosen, x))
     chosen.decode(message, out)
     assert not out[270].isfinite()

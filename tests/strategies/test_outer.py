@@ -20,7 +20,7 @@ from anabranch.strategies import (
     EpochReport,
     FixedEpochs,
     Shard,
-    Silent,
+    NullJournal,
     Strategy,
     Task,
     strategy,
@@ -60,7 +60,7 @@ def one_weight(method: Strategy, epochs: int) -> list[float]:
 
     def program(comm: Communicator) -> float:
         both = Examples(torch.tensor([[0.0], [2.0]]), None)
-        task = Task(OneWeight(), Shard.of(both, comm, batch_size=1, seed=0), FixedEpochs(epochs))
+        task = Task(OneWeight(), Shard.for_rank(both, comm, batch_size=1, seed=0), FixedEpochs(epochs))
         for _ in method.run(task, comm):
             pass
         return float(task.objective.weights)
@@ -102,7 +102,7 @@ def test_without_momentum_it_is_averaging(every: int | None, objective: Callable
     torch.testing.assert_close(nearly, averaged, rtol=1e-5, atol=1e-6)
 
 
-class Judging(Silent):
+class Judging(NullJournal):
     """Keeps what each epoch was judged by."""
 
     def __init__(self, *, judges: bool) -> None:
@@ -110,7 +110,7 @@ class Judging(Silent):
         self.weights = torch.empty(0)
         self._judges = judges
 
-    def judges(self) -> bool:
+    def is_evaluating(self) -> bool:
         return self._judges
 
     def on_epoch(self, report: EpochReport) -> None:

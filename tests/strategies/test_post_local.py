@@ -15,7 +15,7 @@ from anabranch.strategies import (
     Convergence,
     FixedEpochs,
     PostLocal,
-    Silent,
+    NullJournal,
     Strategy,
     TaskState,
     strategy,
@@ -52,7 +52,7 @@ def test_a_switch_at_the_start_is_averaging(objective: Callable[[], Objective], 
     assert_same_run(PostLocal(RULE, every, 0), Averaging(RULE, every), workers, objective)
 
 
-class SavingJournal(Silent):
+class SavingJournal(NullJournal):
     """Keeps the checkpoint of the end."""
 
     def save(self, state: TaskState, comm: Communicator) -> None:

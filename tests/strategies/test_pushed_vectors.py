@@ -56,7 +56,7 @@ class Watched(Downpour):
 
     def _work(self, task, replica):
         yield from super()._work(task, replica)
-        self.pushed.append(replica._way.pushed_bytes / replica.labour.pushes)
+        self.pushed.append(replica._transport.pushed_bytes / replica.labour.pushes)
 
 
 def test_a_push_has_the_bytes_of_the_papers_formula():

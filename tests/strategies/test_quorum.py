@@ -10,7 +10,7 @@ from torch import Tensor
 
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
 from anabranch.comm.base import Communicator
-from anabranch.comm.costs import Fate
+from anabranch.comm.costs import ScheduledFailure
 from anabranch.errors import Interrupted, UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import (
@@ -28,9 +28,9 @@ from anabranch.strategies import (
 )
 from anabranch.strategies.monitor import Throughput
 from anabranch.strategies.parameter_server import Add, Plan, Replica, asynchronous
-from anabranch.strategies.parameter_server.quorum import Quorum, pass_lengths
+from anabranch.strategies.parameter_server.quorum import Quorum, compute_pass_lengths
 from anabranch.strategies.parameter_server.shard_server import Worker
-from anabranch.strategies.shard import SERVES
+from anabranch.strategies.shard import SERVER_RANK
 from anabranch.testing.asynchronous import CHECKS
 from anabranch.testing.tasks import Quadratic, TrafficJournal, make_shard, train
 from anabranch.types import Batch, Step
@@ -54,9 +54,9 @@ def test_how_many_are_needed(part: float, living: int, needed: int) -> None:
     """Rounded up, but not for the sake of binary fractions: 0.55 times 100 is 55.00000000000001."""
     one, workers = quorum(part, living)
     for worker in workers[: needed - 1]:
-        one.finished(worker.number)
+        one.record_pass_end(worker.number)
     assert not one.reached
-    one.finished(workers[needed - 1].number)
+    one.record_pass_end(workers[needed - 1].number)
     assert one.reached
 
 
@@ -66,38 +66,38 @@ def test_what_is_left_out_by_hand() -> None:
     for pushed, left in ((5, 15), (15, 5), (0, 20)):
         for number in (0, 1):
             workers[number].applied += 20
-            one.finished(number)
+            one.record_pass_end(number)
         workers[2].applied += pushed
         assert one.reached
-        assert one.end() == left
+        assert one.end_epoch() == left
         assert not one.reached
 
 
 def test_the_dead_are_not_waited_for_and_leave_nothing_out() -> None:
     """Three of four are needed, and two have finished; one dies: two of three are not enough, then two of two are."""
     one, _ = quorum(0.75, 4)
-    one.finished(0)
-    one.finished(1)
-    one.died(2)
+    one.record_pass_end(0)
+    one.record_pass_end(1)
+    one.record_failure(2)
     assert (one.needed, one.reached) == (3, False)
-    one.died(3)
+    one.record_failure(3)
     assert (one.needed, one.reached) == (2, True)
-    assert one.end() == 0
-    one.finished(0)
-    one.died(0)
+    assert one.end_epoch() == 0
+    one.record_pass_end(0)
+    one.record_failure(0)
     assert not one.reached  # who has finished, and died, does not count either
-    one.died(1)
+    one.record_failure(1)
     assert not one.reached
 
 
 def test_the_living_share_out_the_examples_of_the_dead() -> None:
-    """As `Shard.adopting` does: 11 examples in shards of 3, 3, 3 and 2."""
-    assert pass_lengths(11, 4, range(4), reassign=True) == {0: 3, 1: 3, 2: 3, 3: 2}
-    assert pass_lengths(11, 4, [0, 3], reassign=False) == {0: 3, 3: 2}
+    """As `Shard.redistribute` does: 11 examples in shards of 3, 3, 3 and 2."""
+    assert compute_pass_lengths(11, 4, range(4), reassign=True) == {0: 3, 1: 3, 2: 3, 3: 2}
+    assert compute_pass_lengths(11, 4, [0, 3], reassign=False) == {0: 3, 3: 2}
     for alive in ([0, 3], [1, 2, 3], [2]):
         dead = frozenset(range(4)) - set(alive)
-        expected = {number: len(make_shard(number, 4, 1, 11).adopting(dead)) for number in alive}
-        assert pass_lengths(11, 4, alive, reassign=True) == expected
+        expected = {number: len(make_shard(number, 4, 1, 11).redistribute(dead)) for number in alive}
+        assert compute_pass_lengths(11, 4, alive, reassign=True) == expected
 
 
 class Clocked(Quadratic):
@@ -167,7 +167,7 @@ class Run:
             self.journals[comm.rank].clock = comm.clock
             task = Task(
                 objective,
-                make_shard(max(number, SERVES), len(seconds), n=n),
+                make_shard(max(number, SERVER_RANK), len(seconds), n=n),
                 FixedEpochs(epochs),
                 monitor=self.journals[comm.rank],
                 restored=restored[comm.rank] if restored else None,
@@ -176,8 +176,8 @@ class Run:
                 pass
             return objective, task.errors, objective.weights.clone(), comm.clock()
 
-        fates = {rank: Fate(at, at + 0.01) for rank, at in (stops or {}).items()}
-        self.results = [*SimulatedWorld(servers + len(seconds), fates=fates).run(program)]
+        fates = {rank: ScheduledFailure(at, at + 0.01) for rank, at in (stops or {}).items()}
+        self.results = [*SimulatedWorld(servers + len(seconds), failures=fates).run(program)]
 
     @property
     def examples(self) -> dict[str, int]:

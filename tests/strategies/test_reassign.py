@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.costs import Fate
+from anabranch.comm.costs import ScheduledFailure
 from anabranch.data import Examples, shard
 from anabranch.data.examples import Rows
 from anabranch.models import RBM
@@ -47,7 +47,7 @@ def crews(draw: st.DrawFn) -> tuple[int, int, frozenset[int]]:
 def test_the_living_have_every_example_once(crew: tuple[int, int, frozenset[int]]) -> None:
     n, size, dead = crew
     alive = [rank for rank in range(size) if rank not in dead]
-    shards = [numbered(n, rank, size).adopting(dead) for rank in alive]
+    shards = [numbered(n, rank, size).redistribute(dead) for rank in alive]
     assert sorted(torch.cat([one.members for one in shards]).tolist()) == list(range(n))
     for rank, one in zip(alive, shards, strict=True):
         own = shard(n, rank, size, SEED)
@@ -61,7 +61,7 @@ def test_the_living_have_every_example_once(crew: tuple[int, int, frozenset[int]
 def test_a_pass_takes_each_member_once(crew: tuple[int, int, frozenset[int]], batch_size: int, epoch: int) -> None:
     n, size, dead = crew
     rank = min(set(range(size)) - dead)
-    one = numbered(n, rank, size, min(batch_size, n // size)).adopting(dead)
+    one = numbered(n, rank, size, min(batch_size, n // size)).redistribute(dead)
     if not one.adopted and n % size and one.batch_size == 1:
         return  # shards that differ in length cannot be cut into batches of one
     batches = [batch.x.view(-1) for batch in one.batches(epoch)]
@@ -73,15 +73,15 @@ def test_by_hand() -> None:
     """Of 9 examples in three shards of three; rank 1 is dead, then rank 0 too."""
     zero, one, two = (shard(9, rank, 3, SEED).tolist() for rank in range(3))
     first, last = numbered(9, 0, 3), numbered(9, 2, 3)
-    assert first.adopting(frozenset({1})).members.tolist() == [*zero, one[0], one[2]]
-    assert last.adopting(frozenset({1})).members.tolist() == [*two, one[1]]
-    both = last.adopting(frozenset({1})).adopting(frozenset({0, 1}))
+    assert first.redistribute(frozenset({1})).members.tolist() == [*zero, one[0], one[2]]
+    assert last.redistribute(frozenset({1})).members.tolist() == [*two, one[1]]
+    both = last.redistribute(frozenset({1})).redistribute(frozenset({0, 1}))
     assert both.members.tolist() == [*two, *zero, *one]
     assert both.adopted == 6
 
 
 def test_passes_differ_and_repeat() -> None:
-    one = numbered(60, 0, 3, 5).adopting(frozenset({2}))
+    one = numbered(60, 0, 3, 5).redistribute(frozenset({2}))
     first, again, second = (torch.cat([batch.x for batch in one.batches(epoch)]) for epoch in (0, 0, 1))
     assert torch.equal(first, again)
     assert not torch.equal(first, second)
@@ -89,7 +89,7 @@ def test_passes_differ_and_repeat() -> None:
 
 def test_without_deaths_nothing_changes() -> None:
     one = numbered(60, 1, 3, 5)
-    same = one.adopting(frozenset())
+    same = one.redistribute(frozenset())
     assert same.adopted == 0
     for batch, other in zip(one.batches(2), same.batches(2), strict=True):
         assert torch.equal(batch.x, other.x)
@@ -104,8 +104,8 @@ def test_after_a_layer_the_adopted_rows_are_hidden_activities(mapped: bool) -> N
     once, dead = propagate(part, first), frozenset({1})
     hidden = first(data.features)
     for above, expected in ((once, hidden), (propagate(once, second), second(hidden))):
-        adopting = above.adopting(dead)
-        assert adopting.members.tolist() == part.adopting(dead).members.tolist()
+        adopting = above.redistribute(dead)
+        assert adopting.members.tolist() == part.redistribute(dead).members.tolist()
         assert len(adopting) == 30
         rows = torch.cat([batch.x for batch in adopting.in_order(7)])
         torch.testing.assert_close(rows, expected[adopting.members])
@@ -114,11 +114,11 @@ def test_after_a_layer_the_adopted_rows_are_hidden_activities(mapped: bool) -> N
 def test_an_adopted_shard_goes_up_too() -> None:
     data = examples()
     first, second = (RBM(v, h, std=0.5, generator=generator(v)) for v, h in ((6, 5), (5, 3)))
-    adopting = propagate(make_shard(0, 3), first).adopting(frozenset({2}))
+    adopting = propagate(make_shard(0, 3), first).redistribute(frozenset({2}))
     above = propagate(adopting, second)
     rows = torch.cat([batch.x for batch in above.in_order(7)])
     torch.testing.assert_close(rows, second(first(data.features[adopting.members])))
-    again = above.adopting(frozenset({1, 2}))
+    again = above.redistribute(frozenset({1, 2}))
     assert sorted(again.members.tolist()) == list(range(60))
     rows = torch.cat([batch.x for batch in again.in_order(7)])
     torch.testing.assert_close(rows, second(first(data.features[again.members])))
@@ -171,7 +171,7 @@ def watch(
         for _ in strategy.run(task, comm):
             pass
 
-    SimulatedWorld(4, fates={rank: Fate(at, at + 0.01) for rank, at in stops.items()}).run(program)
+    SimulatedWorld(4, failures={rank: ScheduledFailure(at, at + 0.01) for rank, at in stops.items()}).run(program)
     return journal, watched[1:]
 
 

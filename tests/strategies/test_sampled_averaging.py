@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from anabranch.errors import UsageError
-from anabranch.optim import Rule, minimise
+from anabranch.optim import Rule, minimize
 from anabranch.strategies import SampledAveraging, strategy
 from anabranch.strategies.catalogue import Options
 from anabranch.testing.tasks import Quadratic, classifier, examples, make_shard, quadratic, rbm, train
@@ -22,7 +22,7 @@ def test_one_worker_is_their_sequential_program(objective, directions) -> None: 
     serial, losses = objective(), []
     for number in range(3):
         batch = make_shard(0, 1).draw(number, 0.9, "own")
-        losses += minimise(partial(serial.gradient, batch), serial.weights, 5, directions)
+        losses += minimize(partial(serial.gradient, batch), serial.weights, 5, directions)
     assert torch.equal(outcome.weights, serial.weights)
     assert outcome.losses == losses
 

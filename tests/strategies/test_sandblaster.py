@@ -9,7 +9,7 @@ from torch import nn
 
 from anabranch.api.fit import fit
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.costs import Fate
+from anabranch.comm.costs import ScheduledFailure
 from anabranch.errors import PeerLost, UsageError
 from anabranch.models import mlp
 from anabranch.objectives import Objective, back_propagation
@@ -60,7 +60,7 @@ def test_who_computes_what_changes_no_bit(workers: int, servers: int, expected: 
 
 
 class Timed(Objective):
-    """A classifier whose examples take a second each, `slow` times as long on one rank."""
+    """A classifier whose examples take a second each, `max_slowdown` times as long on one rank."""
 
     def __init__(self, comm: SimulatedCommunicator, slow: float = 1.0) -> None:
         self._objective, self._comm, self._slow = classifier(), comm, slow
@@ -78,7 +78,7 @@ class Timed(Objective):
 
 
 def timed(
-    slow: dict[int, float], fates: dict[int, Fate] | None = None, backups: int = 1, workers: int = 3
+    slow: dict[int, float], fates: dict[int, ScheduledFailure] | None = None, backups: int = 1, workers: int = 3
 ) -> tuple[torch.Tensor, float, TrafficJournal]:
     """The weights, the time that it took, and what was told of the work."""
     journal = TrafficJournal()
@@ -90,7 +90,7 @@ def timed(
             comm, made(backups=backups), objective, stopping=EPOCHS, part=part, journal=None if comm.rank else journal
         )
 
-    world = SimulatedWorld(workers + 1, fates=fates or {})
+    world = SimulatedWorld(workers + 1, failures=fates or {})
     found = [one for one in world.run(program) if one is not None]
     return weights(found), max(account.clock for account in world.ledger.accounts()), journal
 
@@ -105,14 +105,14 @@ def test_a_slow_worker_holds_nobody_up(expected: torch.Tensor) -> None:
 
 @pytest.mark.parametrize("at", [3.0, 45.0, 46.5, 80.0, 130.0])
 def test_a_worker_may_die_in_the_middle(at: float, expected: torch.Tensor) -> None:
-    found, _, journal = timed({}, {2: Fate(at, at + 0.1)})
+    found, _, journal = timed({}, {2: ScheduledFailure(at, at + 0.1)})
     assert torch.equal(found, expected)
     assert journal.traffic["dead_workers"] == [1]
 
 
 def test_without_a_worker_it_ends() -> None:
     with pytest.raises(PeerLost):
-        timed({}, {1: Fate(70.0, 70.1), 2: Fate(75.0, 75.1), 3: Fate(80.0, 80.1)})
+        timed({}, {1: ScheduledFailure(70.0, 70.1), 2: ScheduledFailure(75.0, 75.1), 3: ScheduledFailure(80.0, 80.1)})
 
 
 def test_at_the_minimum_it_ends() -> None:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.costs import Costs, Fate, Transfer, ZeroCosts
+from anabranch.comm.costs import Costs, ScheduledFailure, Transfer, ZeroCosts
 from anabranch.errors import Unsupported, UsageError
 from anabranch.objectives import Objective
 from anabranch.optim import Rule
@@ -78,8 +78,8 @@ def timed(
                 pass
         return objective
 
-    fates = {worker + 1: Fate(at, at + 0.01) for worker, at in (dies or {}).items()}
-    objectives = SimulatedWorld(1 + len(seconds), costs, fates=fates).run(program)
+    fates = {worker + 1: ScheduledFailure(at, at + 0.01) for worker, at in (dies or {}).items()}
+    objectives = SimulatedWorld(1 + len(seconds), costs, failures=fates).run(program)
     return [journal.traffic for journal in journals], objectives
 
 

@@ -81,12 +81,12 @@ def test_no_epochs_are_refused() -> None:
 def test_epochs_that_one_push_has_ended_are_one_observation() -> None:
     """Workers at their own pace: each of these pushes ends five epochs of 60 examples, which have its mean loss."""
     task = Task(Quadratic(), make_shard(0, 1), Convergence(0.1, limit=99))
-    task.at_own_pace()
+    task.mark_asynchronous()
     tracker = EpochTracker(task, lambda conclude, _epochs, _save: conclude())
     seen = []
     for loss in (8.0, 4.0, 3.9, 3.8, 3.7):
         examples, losses = tracker.totals
-        tracker.count(examples + 300, losses + 300 * loss)
+        tracker.update_totals(examples + 300, losses + 300 * loss)
         seen.append((len(task.errors), task.is_done))
     assert seen == [(5, False), (10, False), (15, False), (20, False), (21, True)]
     assert tracker.stop == FINISHED
@@ -94,9 +94,9 @@ def test_epochs_that_one_push_has_ended_are_one_observation() -> None:
 
 def test_their_limit_is_one_of_epochs_all_the_same() -> None:
     task = Task(Quadratic(), make_shard(0, 1), FixedEpochs(7))
-    task.at_own_pace()
+    task.mark_asynchronous()
     tracker = EpochTracker(task, lambda conclude, _epochs, _save: conclude())
-    tracker.count(300, 300.0)
+    tracker.update_totals(300, 300.0)
     assert not task.is_done
-    tracker.count(600, 600.0)
+    tracker.update_totals(600, 600.0)
     assert (len(task.errors), task.is_done) == (7, True)

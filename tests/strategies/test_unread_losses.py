@@ -8,7 +8,7 @@ from torch import Tensor
 
 from anabranch.comm import SimulatedWorld
 from anabranch.errors import DivergedError
-from anabranch.strategies import Allreduce, FixedEpochs, Silent, Task, task_state
+from anabranch.strategies import Allreduce, FixedEpochs, NullJournal, Task, task_state
 from anabranch.testing.tasks import Quadratic, make_shard
 from anabranch.types import Batch, Step
 
@@ -26,7 +26,7 @@ class Distant(Quadratic):
         return cast(float, torch.tensor(float("nan") if self.taken == self._bad else loss, dtype=torch.float64)), g
 
 
-class Heard(Silent):
+class Heard(NullJournal):
     def __init__(self, objective: Quadratic) -> None:
         self.steps: list[Step] = []
         self.when: list[int] = []

@@ -1,9 +1,9 @@
 """Measurements for `anabranch calibrate` that take no time, and mean nothing."""
 
 from anabranch.simulation.calibration.compute import Grid, Shape
-from anabranch.simulation.calibration.measurements import Thoroughness
+from anabranch.simulation.calibration.measurements import CalibrationSettings
 
-TINY = Thoroughness(
+TINY = CalibrationSettings(
     Grid(
         (Shape("contrastive", (12, 8)), Shape("backprop", (12, 8, 10)), Shape("autograd", (12, 8, 10))),
         (4, 8),

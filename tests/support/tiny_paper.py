@@ -10,9 +10,9 @@ from rich.console import Console
 
 from anabranch.experiments import catalogue
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Picture, whole
+from anabranch.experiments.findings import Comparison, Entry, Findings, ResultFigure, collect_available
 from anabranch.experiments.paper import Repeats, Scope
-from anabranch.experiments.runner import Course, Runner
+from anabranch.experiments.runner import ExperimentProgress, Runner
 from anabranch.objectives import Precision
 from anabranch.utils.charts import Axis, ChartSpec, Series
 from anabranch.utils.signals import StopFlag
@@ -29,14 +29,14 @@ def cells(*, long: bool = False, dtype: Precision = "float32", measured: bool = 
     found = [Cell("short", (*alone, *SHORT), 1), Cell("other", (*alone, *(LONG if long else SHORT)), 5)]
     if measured:  # none is, but this one runs alone as if it were
         many = ("simulate", "--workers", "1,2", "--trace", "0", *OPTIONS, *SHORT)
-        found.append(Cell("many", many, 3, alone=True))
+        found.append(Cell("many", many, 3, exclusive=True))
     return found
 
 
 @dataclass(frozen=True)
 class Tiny:
     title: str = "Nobody 1999, A tiny paper"
-    cuts: tuple[str, ...] = ("nearly everything",)
+    quick_differences: tuple[str, ...] = ("nearly everything",)
     repeats: Repeats | None = TRIES
     fixed_dtype: Precision | None = None
 
@@ -45,14 +45,14 @@ class Tiny:
         return [cell for cell in found if scope.repeats != 1 or cell.name != "other"]
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
-        errors = whole(lambda: [100 * line["test_error"] for line in outcomes["short"].epochs["1"]])
+        errors = collect_available(lambda: [100 * line["test_error"] for line in outcomes["short"].epochs["1"]])
         if not errors:
             return Findings((), ())
         table = Comparison("Table 1", "Errors", "%", (Entry("all", "ours", 9.0, tuple(errors), "measured"),))
         line = Series("ours", (1.0, 2.0), tuple(errors))
         return Findings(
             (table,),
-            (Picture("figure-1", "Errors", (ChartSpec((line,), Axis("epoch"), Axis("error, %", from_zero=True)),)),),
+            (ResultFigure("figure-1", "Errors", (ChartSpec((line,), Axis("epoch"), Axis("error, %", from_zero=True)),)),),
             ("A note.",),
         )
 
@@ -73,7 +73,7 @@ def run_quick(folder: Path) -> Finished:
 
 def runner(folder: Path, flag: StopFlag | None = None) -> tuple[Runner, io.StringIO]:
     said = io.StringIO()
-    return Runner(folder, 2, Course(Console(file=said, width=200)), flag or StopFlag()), said
+    return Runner(folder, 2, ExperimentProgress(Console(file=said, width=200)), flag or StopFlag()), said
 
 
 catalogue.PAPERS["tiny"] = Tiny()

@@ -14,7 +14,7 @@ from anabranch.strategies import Hosting, Strategy, Task
 from anabranch.strategies.parameter_server import WINDOW, Plan, Replica, asynchronous
 from anabranch.strategies.parameter_server.update import Add
 from anabranch.testing import BrokenContract, check_strategy
-from anabranch.testing.asynchronous import RULE, hosted
+from anabranch.testing.asynchronous import RULE, make_hosting_variants
 from anabranch.types import Step
 
 pytestmark = pytest.mark.slow
@@ -95,7 +95,7 @@ def test_a_breach_is_a_sentence(how: str, breach: type[Exception], sentence: str
 
 def test_it_is_tried_wherever_it_can_be() -> None:
     def places(strategy: Strategy) -> list[str]:
-        return [str(each.hosting) for each in hosted(strategy)]  # type: ignore[attr-defined]
+        return [str(each.hosting) for each in make_hosting_variants(strategy)]  # type: ignore[attr-defined]
 
     assert places(Local()) == ["window", "ranks:1", "ranks:2"]
     assert places(Local("no windows", hosting=Hosting("ranks", 3))) == ["ranks:1", "ranks:2"]

@@ -12,7 +12,7 @@ from anabranch.data import Dataset, Examples
 from anabranch.data.legacy.rules import translate_rules
 from anabranch.models import flat_parameters
 from anabranch.objectives.numerics import FLOAT32, Numerics
-from anabranch.training.build import build_model, fitting_model, outlined
+from anabranch.training.build import build_model, resolve_model, build_for_shapes
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import ModelOptions
 
@@ -37,17 +37,17 @@ def dataset(width: int) -> Dataset:
 )
 def test_sizes_that_nobody_gave(width: int, image_shape: tuple[int, int] | None, dbn: str, mlp: str) -> None:
     data = replace(dataset(width), image_shape=image_shape)
-    assert [str(fitting_model(ModelDescription.parse(kind), data)) for kind in ("dbn", "mlp")] == [dbn, mlp]
+    assert [str(resolve_model(ModelDescription.parse(kind), data)) for kind in ("dbn", "mlp")] == [dbn, mlp]
 
 
 def test_sizes_of_release_0_1_0() -> None:
-    assert str(fitting_model(ModelDescription.parse("dbn"), dataset(13), translate_rules(1))) == "dbn:13-200-200-500"
+    assert str(resolve_model(ModelDescription.parse("dbn"), dataset(13), translate_rules(1))) == "dbn:13-200-200-500"
 
 
 @pytest.mark.parametrize("model", ["dbn:6-5-4", "mlp:6-5-3"])
 def test_an_outline_has_the_shapes_of_the_model(model: str) -> None:
     outline, whole = (
-        outlined(build_model, ModelOptions(model), dataset(6)),
+        build_for_shapes(build_model, ModelOptions(model), dataset(6)),
         build_model(ModelOptions(model), dataset(6), 0, FLOAT32),
     )
     assert type(outline) is type(whole)
@@ -58,7 +58,7 @@ def test_an_outline_has_the_shapes_of_the_model(model: str) -> None:
 
 
 def test_an_outline_takes_no_memory() -> None:
-    outline = outlined(build_model, ModelOptions("dbn:6-1000000-1000000"), dataset(6))
+    outline = build_for_shapes(build_model, ModelOptions("dbn:6-1000000-1000000"), dataset(6))
     assert sum(p.numel() for p in outline.parameters()) > 10**12
 
 
@@ -66,9 +66,9 @@ def test_what_a_user_builds_is_built() -> None:
     """It may compute with its weights."""
 
     def build(_options: ModelOptions, _dataset: Dataset, _seed: int, numerics: Numerics) -> nn.Module:
-        return nn.Linear(6, 3, dtype=numerics.weights)
+        return nn.Linear(6, 3, dtype=numerics.weight_dtype)
 
-    outline = outlined(build, ModelOptions("mine:network"), dataset(6), numerics=Numerics("float64"))
+    outline = build_for_shapes(build, ModelOptions("mine:network"), dataset(6), numerics=Numerics("float64"))
     assert outline(torch.ones(2, 6, dtype=torch.float64)).isfinite().all()
 
 

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import anabranch
-from anabranch.kernels.products import using
+from anabranch.kernels.products import using_matmul_backend
 from anabranch.models import mlp
 from anabranch.objectives import BackPropagation, back_propagation
 from anabranch.objectives.feedforward import FusedBackPropagation
@@ -28,7 +28,7 @@ def weights(model, **options):
 @pytest.mark.parametrize("units", ["relu", "tanh", "sigmoid"])
 def test_fused_passes_give_the_gradient_of_autograd(units):
     network, batch = nn.Sequential(nn.Flatten(), *mlp([300, 70, 9, 3], activation=units)), Batch(X.view(-1, 10, 30), Y)
-    with using("tiled"):
+    with using_matmul_backend("tiled"):
         fused = back_propagation(copy.deepcopy(network))
     assert isinstance(fused, FusedBackPropagation)
     torch.testing.assert_close(fused.gradient(batch), BackPropagation(network).gradient(batch), atol=1e-6, rtol=1e-5)
@@ -47,7 +47,7 @@ def test_what_the_passes_cannot_follow_stays_with_autograd():
     switched_off, mixed = mlp([4, 4, 2], dropout=0.5), mlp([4, 4, 4, 2])
     switched_off[2].eval()
     mixed[1] = nn.Tanh()
-    with using("tiled"):
+    with using_matmul_backend("tiled"):
         for network in (switched_off, mixed, mlp([4, 4, 2], activation="tanh", dropout=0.5)):
             assert isinstance(back_propagation(network), BackPropagation)
 
@@ -62,9 +62,9 @@ def test_an_rbm_differs_by_rounding_alone(options):
 def test_a_run_records_its_trial_and_keeps_it_when_it_is_resumed(tmp_path, monkeypatch):
     small = weights("mlp:300-8-3", workers=2)
     assert torch.equal(small, weights("mlp:300-8-3", workers=2, products="plain"))
-    monkeypatch.setattr(device, "WORTH_A_TRIAL", 0)
+    monkeypatch.setattr(device, "MIN_WORK_TO_TUNE", 0)
     for found in ("tiled", "torch"):
-        monkeypatch.setattr(device, "remembered", lambda *_, found=found: found)
+        monkeypatch.setattr(device, "select_backends", lambda *_, found=found: found)
         large = weights("mlp:300-8-3", workers=2, out=tmp_path, resume=True)
         assert stored_config(tmp_path / "config.toml")["products"] == "tiled"
     assert torch.equal(large, weights("mlp:300-8-3", workers=2, products="tiled"))

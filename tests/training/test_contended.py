@@ -13,7 +13,7 @@ from anabranch.utils.status import printing_status
 def test_who_shares_the_cores_is_told(threads: int, share: float, heard: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     looked, display = threading.Event(), Mock()
     monkeypatch.setattr(backend, "_CONTENTION_SECONDS", 0.0)
-    monkeypatch.setattr(backend.LoadWatch, "share", lambda _: looked.set() or share)
+    monkeypatch.setattr(backend.LoadMonitor, "measure_other_load", lambda _: looked.set() or share)
     monkeypatch.delenv("GOMP_SPINCOUNT")
     with printing_status(display.say), backend.warn_of_contention(threads):
         assert threads == 1 or looked.wait(10)
@@ -27,6 +27,6 @@ def test_who_shares_the_cores_is_told(threads: int, share: float, heard: bool, m
 
 def test_short_waits_need_no_word(monkeypatch: pytest.MonkeyPatch) -> None:
     watch = Mock()
-    monkeypatch.setattr(backend, "LoadWatch", watch)
+    monkeypatch.setattr(backend, "LoadMonitor", watch)
     with backend.warn_of_contention(2):
         assert not watch.called

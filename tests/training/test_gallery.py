@@ -11,11 +11,11 @@ from safetensors.torch import load_file, save
 from torch import nn
 
 from anabranch.data import Dataset, load
-from anabranch.experiments.report.layers import weights
+from anabranch.experiments.report.layers import read_layer_weights
 from anabranch.experiments.report.records import Run
 from anabranch.models import DBN
-from anabranch.objectives.evaluation.classification import judge
-from anabranch.training.gallery import SHOWN, as_bytes, layer_images, limits, write_gallery
+from anabranch.objectives.evaluation.classification import evaluate_classifier
+from anabranch.training.gallery import SHOWN_EXAMPLES, to_uint8_images, make_layer_images, get_display_range, write_report_assets
 from anabranch.training.run_directory import RunDirectory
 
 
@@ -30,14 +30,14 @@ def dbn() -> DBN:
 
 
 def test_the_files_of_a_dbn_with_a_classifier(dataset: Dataset, dbn: DBN, tmp_path: Path) -> None:
-    found = judge(dbn.classifier(10), dataset.test.chunks(100))
-    write_gallery(RunDirectory(tmp_path), dataset, dbn, found, torch.float32, 0)
+    found = evaluate_classifier(dbn.classifier(10), dataset.test.chunks(100))
+    write_report_assets(RunDirectory(tmp_path), dataset, dbn, found, torch.float32, 0)
     images = load_file(tmp_path / "pictures.safetensors")
     assert set(images) == {
         "mistakes", "originals", "reconstructions.1", "reconstructions.2", "samples.1", "samples.2"
     }  # fmt: skip
     assert all(image.dtype == torch.uint8 and image.shape[1:] == (8, 8) for image in images.values())
-    assert {len(image) for name, image in images.items() if name != "mistakes"} == {SHOWN}
+    assert {len(image) for name, image in images.items() if name != "mistakes"} == {SHOWN_EXAMPLES}
     content = json.loads((tmp_path / "evaluation.json").read_text())
     assert (content["image_shape"], content["gibbs_steps"]) == ([8, 8], 100)
     assert sum(map(sum, content["confusion"])) == content["examples"] == len(dataset.test)
@@ -49,14 +49,14 @@ def test_the_files_of_a_dbn_with_a_classifier(dataset: Dataset, dbn: DBN, tmp_pa
 def test_the_same_seed_gives_the_same_bytes(dataset: Dataset, dbn: DBN, tmp_path: Path) -> None:
     for name, seed in (("a", 0), ("b", 0), ("c", 1)):
         (tmp_path / name).mkdir()
-        write_gallery(RunDirectory(tmp_path / name), dataset, dbn, None, torch.float32, seed)
+        write_report_assets(RunDirectory(tmp_path / name), dataset, dbn, None, torch.float32, seed)
     a, b, c = ((tmp_path / name / "pictures.safetensors").read_bytes() for name in "abc")
     assert a == b != c
 
 
 def test_reconstructions_are_the_network_s_own(dataset: Dataset, dbn: DBN) -> None:
     x = dataset.test.take(torch.arange(5)).x
-    images = layer_images(dbn, x, 0)
+    images = make_layer_images(dbn, x, 0)
     assert torch.equal(images["reconstructions.2"], dbn.reconstruct(x))
     assert torch.equal(images["reconstructions.1"], dbn.layers[0].visible_mean(dbn.layers[0](x)))
     assert all(float(image.min()) >= 0 and float(image.max()) <= 1 for image in images.values())
@@ -65,22 +65,22 @@ def test_reconstructions_are_the_network_s_own(dataset: Dataset, dbn: DBN) -> No
 def test_samples_of_a_layer_that_is_sure_are_what_it_is_sure_of() -> None:
     dbn = DBN([4, 3], std=0.0)
     dbn.layers[0].visible_bias.copy_(torch.tensor([50.0, -50.0, 50.0, -50.0]))
-    sampled = layer_images(dbn, torch.rand(2, 4, generator=torch.Generator().manual_seed(0)), 0)["samples.1"]
+    sampled = make_layer_images(dbn, torch.rand(2, 4, generator=torch.Generator().manual_seed(0)), 0)["samples.1"]
     assert sampled.round().tolist() == [[1.0, 0.0, 1.0, 0.0]] * 2
 
 
 def test_autoencoders_are_not_sampled_from() -> None:
     dbn = DBN([4, 3, 2], std=0.1)
     x = torch.rand(2, 4, generator=torch.Generator().manual_seed(0))
-    found, whole = layer_images(dbn, x, 0, sampled=False), layer_images(dbn, x, 0)
+    found, whole = make_layer_images(dbn, x, 0, sampled=False), make_layer_images(dbn, x, 0)
     assert sorted(found) == ["reconstructions.1", "reconstructions.2"]
     assert all(torch.equal(found[name], whole[name]) for name in found)
 
 
 def test_bytes_of_probabilities_and_of_other_values() -> None:
-    assert limits(torch.tensor([0.2, 0.7])) == (0.0, 1.0)
-    assert limits(torch.tensor([-2.0, 6.0])) == (-2.0, 6.0)
-    scaled = as_bytes({"x": torch.tensor([[-2.0, 2.0, 6.0, 99.0]])}, (2, 2), (-2.0, 6.0))["x"]
+    assert get_display_range(torch.tensor([0.2, 0.7])) == (0.0, 1.0)
+    assert get_display_range(torch.tensor([-2.0, 6.0])) == (-2.0, 6.0)
+    scaled = to_uint8_images({"x": torch.tensor([[-2.0, 2.0, 6.0, 99.0]])}, (2, 2), (-2.0, 6.0))["x"]
     assert scaled.tolist() == [[[0, 128], [255, 255]]]
 
 
@@ -90,7 +90,7 @@ def test_pictures_in_colour(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=x, y=np.arange(10) % 2)
     dataset = load(str(tmp_path / "a.npz"))
     assert (dataset.image_shape, dataset.shape) == (None, (3, 4, 5))
-    write_gallery(RunDirectory(tmp_path), dataset, DBN([60, 2]), None, torch.float32, 0)
+    write_report_assets(RunDirectory(tmp_path), dataset, DBN([60, 2]), None, torch.float32, 0)
     originals = load_file(tmp_path / "pictures.safetensors")["originals"]
     assert originals.shape == (2, 4, 5, 3)
     assert originals[1, 3, 4].tolist() == [0, 200, 0]
@@ -99,7 +99,7 @@ def test_pictures_in_colour(tmp_path: Path) -> None:
 def test_pixels_with_a_scale_of_their_own_are_shown_as_they_were_stored(dataset: Dataset, tmp_path: Path) -> None:
     for scale in ("auto", "standard"):
         (tmp_path / scale).mkdir()
-        write_gallery(RunDirectory(tmp_path / scale), load("digits", scale=scale), DBN([64, 2]), None, torch.float32, 0)
+        write_report_assets(RunDirectory(tmp_path / scale), load("digits", scale=scale), DBN([64, 2]), None, torch.float32, 0)
     plain, standard = (
         load_file(tmp_path / scale / "pictures.safetensors")["originals"] for scale in ("auto", "standard")
     )
@@ -118,18 +118,18 @@ def test_the_first_layer_of_a_network_is_its_own_first(dataset: Dataset, tmp_pat
             return cast(torch.Tensor, self.head(self.act(self.lower(x))))
 
     network = Named()
-    found = judge(network, dataset.test.chunks(100))
-    write_gallery(RunDirectory(tmp_path), dataset, network, found, torch.float32, 0)
+    found = evaluate_classifier(network, dataset.test.chunks(100))
+    write_report_assets(RunDirectory(tmp_path), dataset, network, found, torch.float32, 0)
     tensors = {f"network.{name}": tensor for name, tensor in network.state_dict().items()}
     (tmp_path / "model.safetensors").write_bytes(save(tensors))
     evaluation = json.loads((tmp_path / "evaluation.json").read_text())
-    (first,) = weights(Run(tmp_path, "a run", {}, evaluation=evaluation))
+    (first,) = read_layer_weights(Run(tmp_path, "a run", {}, evaluation=evaluation))
     assert np.array_equal(first, network.lower.weight.detach().numpy())
 
 
 def test_examples_that_are_no_images_leave_their_counts_alone(dataset: Dataset, tmp_path: Path) -> None:
     shapeless = Dataset("table", dataset.train, dataset.test, dataset.classes)
-    found = judge(nn.Linear(64, 10), shapeless.test.chunks(100))
-    write_gallery(RunDirectory(tmp_path), shapeless, nn.Linear(64, 10), found, torch.float32, 0)
+    found = evaluate_classifier(nn.Linear(64, 10), shapeless.test.chunks(100))
+    write_report_assets(RunDirectory(tmp_path), shapeless, nn.Linear(64, 10), found, torch.float32, 0)
     assert [path.name for path in tmp_path.iterdir()] == ["evaluation.json"]
     assert json.loads((tmp_path / "evaluation.json").read_text())["image_shape"] is None

@@ -11,13 +11,13 @@ from anabranch.models import RBM
 from anabranch.objectives import ContrastiveDivergence, DenoisingAutoencoder, Objective, Precision
 from anabranch.training import roofline
 from anabranch.training.roofline import (
-    Products,
-    back_propagation,
-    contrastive_divergence,
-    denoising,
+    Matmuls,
+    mlp_matmuls,
+    contrastive_divergence_matmuls,
+    denoising_matmuls,
     median_seconds,
-    step,
-    step_seconds,
+    make_matmul_step,
+    time_matmuls,
 )
 from anabranch.types import Batch
 
@@ -32,18 +32,18 @@ from anabranch.types import Batch
     ],
 )
 def test_contrastive_divergence_counts_its_products(k: int, persistent: bool, flop: int) -> None:
-    assert contrastive_divergence(784, 500, k, persistent=persistent).flop == flop
+    assert contrastive_divergence_matmuls(784, 500, k, persistent=persistent).flop == flop
 
 
 @pytest.mark.parametrize("chains", [0, 4])
 @pytest.mark.parametrize("k", [1, 2])
 def test_as_many_products_are_made_as_are_counted(k: int, chains: int) -> None:
     objective = ContrastiveDivergence(RBM(7, 5), k=k, chains=chains)
-    assert made(objective) == 4 * contrastive_divergence(7, 5, k, persistent=chains > 0).flop
+    assert made(objective) == 4 * contrastive_divergence_matmuls(7, 5, k, persistent=chains > 0).flop
 
 
 def test_a_denoising_step_has_the_products_that_are_counted() -> None:
-    assert made(DenoisingAutoencoder(RBM(7, 5))) == 4 * denoising(7, 5).flop == 4 * 5 * 2 * 7 * 5
+    assert made(DenoisingAutoencoder(RBM(7, 5))) == 4 * denoising_matmuls(7, 5).flop == 4 * 5 * 2 * 7 * 5
 
 
 def made(objective: Objective) -> int:
@@ -64,11 +64,11 @@ def made(objective: Objective) -> int:
     ],
 )
 def test_back_propagation_counts_its_products(sizes: list[int], flop: int) -> None:
-    assert back_propagation(sizes).flop == flop
+    assert mlp_matmuls(sizes).flop == flop
 
 
 def test_back_propagation_goes_up_and_comes_back() -> None:
-    calls = back_propagation([5, 4, 3]).calls
+    calls = mlp_matmuls([5, 4, 3]).calls
     assert calls == ((0, "up"), (1, "up"), (1, "across"), (1, "down"), (0, "across"))
 
 
@@ -90,7 +90,7 @@ def shapes(monkeypatch: pytest.MonkeyPatch) -> list[tuple[list[int], list[int], 
 def test_a_step_computes_its_products_and_nothing_else(
     precision: Precision, shapes: list[tuple[list[int], list[int], list[int]]]
 ) -> None:
-    step(contrastive_divergence(7, 5, 1), 3, precision)()
+    make_matmul_step(contrastive_divergence_matmuls(7, 5, 1), 3, precision)()
     up, down, across = ([3, 7], [7, 5], [3, 5]), ([3, 5], [5, 7], [3, 7]), ([5, 3], [3, 7], [5, 7])
     assert shapes == [up, down, up, across, across]
 
@@ -98,8 +98,8 @@ def test_a_step_computes_its_products_and_nothing_else(
 def test_every_product_has_the_flop_that_it_counts_for(
     shapes: list[tuple[list[int], list[int], list[int]]],
 ) -> None:
-    products = back_propagation([6, 5, 4])
-    step(products, 3, "float32")()
+    products = mlp_matmuls([6, 5, 4])
+    make_matmul_step(products, 3, "float32")()
     assert sum(2 * left[0] * left[1] * right[1] for left, right, _ in shapes) == 3 * products.flop
 
 
@@ -141,13 +141,13 @@ def test_timing_goes_on_until_its_time_is_over(clock: Clock) -> None:
 
 
 def test_a_step_is_timed_as_a_whole(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
-    made: list[tuple[Products, int, Precision]] = []
+    made: list[tuple[Matmuls, int, Precision]] = []
 
-    def false_step(*arguments: tuple[Products, int, Precision]) -> Callable[[], None]:
+    def false_step(*arguments: tuple[Matmuls, int, Precision]) -> Callable[[], None]:
         made.append(arguments)  # type: ignore[arg-type]
         return clock.passing(0.025)
 
-    monkeypatch.setattr(roofline, "step", false_step)
-    products = contrastive_divergence(4, 3, 1)
-    assert step_seconds(products, 10, "float32") == pytest.approx(0.025)
+    monkeypatch.setattr(roofline, "make_matmul_step", false_step)
+    products = contrastive_divergence_matmuls(4, 3, 1)
+    assert time_matmuls(products, 10, "float32") == pytest.approx(0.025)
     assert made == [(products, 10, "float32")]

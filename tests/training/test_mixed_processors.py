@@ -6,7 +6,7 @@ from anabranch.comm.simulated import SimulatedWorld
 from anabranch.kernels import machine
 from anabranch.training import setup
 from anabranch.training.config.schema import Config
-from anabranch.training.device import Rates
+from anabranch.training.device import MatmulRates
 
 
 @pytest.mark.parametrize(
@@ -19,14 +19,14 @@ from anabranch.training.device import Rates
 )
 def test_tiled_needs_fma_on_every_rank(fma, chosen, expected, monkeypatch):
     monkeypatch.setattr(machine, "has_fma", iter(fma).__next__)
-    products = SimulatedWorld(2).run(lambda comm: setup.share_products(comm, "" if comm.rank else chosen))
+    products = SimulatedWorld(2).run(lambda comm: setup.broadcast_matmul_choice(comm, "" if comm.rank else chosen))
     assert products == [expected] * 2
 
 
 @pytest.mark.parametrize(("slowest", "expected"), [(1.0, "float32"), (1000.0, "auto")])
 def test_bfloat16_must_be_fast_on_every_processor(slowest, expected, monkeypatch):
-    monkeypatch.setattr(setup, "processor", iter(["new", "old"]).__next__)
-    monkeypatch.setattr(setup, "measured_rates", iter([Rates(100, 1000), Rates(100, slowest)]).__next__)
-    config = Config().changed(dtype="auto", device="cpu")
+    monkeypatch.setattr(setup, "get_processor_name", iter(["new", "old"]).__next__)
+    monkeypatch.setattr(setup, "measure_matmul_rates", iter([MatmulRates(100, 1000), MatmulRates(100, slowest)]).__next__)
+    config = Config().with_options(dtype="auto", device="cpu")
     configs = SimulatedWorld(2).run(lambda comm: setup._with_common_dtype(config, comm))
     assert [config.training.dtype for config in configs] == [expected] * 2

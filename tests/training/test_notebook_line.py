@@ -7,7 +7,7 @@ from rich.console import Console
 
 from anabranch import Epoch, TaskInfo
 from anabranch.training.callbacks import progress
-from anabranch.training.callbacks.progress import Rewritten, make_display
+from anabranch.training.callbacks.progress import NotebookDisplay, make_display
 
 
 def as_seen(text: str) -> list[str]:
@@ -24,11 +24,11 @@ def as_seen(text: str) -> list[str]:
 def test_epochs_share_a_line() -> None:
     stream, clock = io.StringIO(), Mock(side_effect=range(1000))
     with patch.object(progress.time, "monotonic", clock):
-        display = Rewritten(Console(file=stream, force_jupyter=False, width=200))
+        display = NotebookDisplay(Console(file=stream, force_jupyter=False, width=200))
         display.on_task_begin(TaskInfo("training", 12, 5))
         for epoch in range(12):
             display.on_epoch(Epoch("training", epoch + 1, "loss", 0.5, 0.5, 10, 0.1, 0.0, steps=5, last=epoch == 11))
-        display.say("done")
+        display.print_status("done")
         display.close()
     first, second, *rest = as_seen(stream.getvalue())
     assert first == "training: up to 12 epochs of 5 steps"
@@ -40,5 +40,5 @@ def test_epochs_share_a_line() -> None:
 
 def test_where_rich_finds_a_notebook_it_is_used() -> None:
     with patch("rich.console._is_jupyter", return_value=True):
-        assert isinstance(make_display(), Rewritten)
-    assert not isinstance(make_display(), Rewritten)
+        assert isinstance(make_display(), NotebookDisplay)
+    assert not isinstance(make_display(), NotebookDisplay)

@@ -9,12 +9,12 @@ from anabranch.comm import SimulatedCommunicator, SimulatedWorld
 from anabranch.data import Dataset, Examples
 from anabranch.errors import DataError, UsageError
 from anabranch.training.config.schema import Config
-from anabranch.training.config.tables import updated
+from anabranch.training.config.tables import apply_tables
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.setup import set_up
-from anabranch.training.world import agreed
+from anabranch.training.world import run_and_sync_errors
 
 
 def test_all_fail_by_the_sentence_of_the_first() -> None:
@@ -24,7 +24,7 @@ def test_all_fail_by_the_sentence_of_the_first() -> None:
                 raise DataError(f"rank {comm.rank} has no data.")
 
         try:
-            agreed(comm, work)
+            run_and_sync_errors(comm, work)
         except Exception as error:
             return type(error), str(error), getattr(error, "exit_code", 0)
         pytest.fail("nothing was raised")
@@ -37,15 +37,15 @@ def test_all_fail_by_the_sentence_of_the_first() -> None:
 
 
 def test_without_a_failure_each_has_its_own_result() -> None:
-    assert SimulatedWorld(3).run(lambda comm: agreed(comm, lambda: comm.rank)) == [0, 1, 2]
+    assert SimulatedWorld(3).run(lambda comm: run_and_sync_errors(comm, lambda: comm.rank)) == [0, 1, 2]
 
 
 def test_the_first_rank_decides_and_the_others_follow(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
     Path("by-0").mkdir()
     part = Examples(torch.rand(90, 6), torch.arange(90) % 3)
-    config = updated(Config(), {"training": {"dtype": "auto"}, "parallel": {"workers": 3, "threads": 1}}, "a test")
-    monkeypatch.setattr("anabranch.training.resolve.decided", lambda asked: "float64" if asked == "auto" else asked)
+    config = apply_tables(Config(), {"training": {"dtype": "auto"}, "parallel": {"workers": 3, "threads": 1}}, "a test")
+    monkeypatch.setattr("anabranch.training.resolve.resolve_cpu_precision", lambda asked: "float64" if asked == "auto" else asked)
     loaded: list[tuple[int, str]] = []
 
     def program(comm: SimulatedCommunicator) -> tuple[str, Path]:

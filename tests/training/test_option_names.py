@@ -12,7 +12,7 @@ from sklearn.base import clone
 import anabranch
 from anabranch.cli.main import main
 from anabranch.errors import UsageError
-from anabranch.experiments.comparison.terms import check_own, contenders
+from anabranch.experiments.comparison.terms import check_candidate_options, parse_candidates
 from anabranch.optim import DEFAULT_RULE
 from anabranch.strategies import Allreduce, Averaging, strategy
 from anabranch.training.config.arguments import TrainArguments, as_config, parse
@@ -67,7 +67,7 @@ def test_help_lists_the_standard_name_and_mentions_the_alias(stored, standard, c
 def test_config_file_accepts_standard_names(tmp_path):
     path = tmp_path / "options.toml"
     path.write_text('[parallel]\nbackend = "mpi"\nstrategy = "fedavg"\nclient_fraction = 0.5\n')
-    assert read_toml(path, Config()) == Config().changed(world="mpi", strategy="averaging", take_part=0.5)
+    assert read_toml(path, Config()) == Config().with_options(world="mpi", strategy="averaging", take_part=0.5)
 
 
 def test_fit_stores_standard_names_under_the_older_keys(tmp_path):
@@ -121,10 +121,10 @@ def test_estimators_train_the_same_under_both_names():
 
 
 def test_compare_accepts_strategy_aliases_and_keeps_their_labels():
-    _, ddp, fedavg = contenders("ddp,fedavg --client-fraction 0.5", 4)
+    _, ddp, fedavg = parse_candidates("ddp,fedavg --client-fraction 0.5", 4)
     assert (ddp.name, ddp.strategy, fedavg.strategy) == ("ddp", "allreduce", "averaging")
     with pytest.raises(UsageError, match="--backend"):
-        check_own(["--backend", "mpi"], "ddp")
+        check_candidate_options(["--backend", "mpi"], "ddp")
 
 
 def test_error_messages_use_the_standard_name():

@@ -10,7 +10,7 @@ from anabranch.data import Examples
 from anabranch.strategies.shard import Shard
 from anabranch.testing import tasks
 from anabranch.training import placed as module
-from anabranch.training.placed import Carried, Resident, placed
+from anabranch.training.placed import TransferredRows, DeviceExamples, place_on_device
 from anabranch.types import Batch
 
 N, WIDTH = 60, 6
@@ -49,7 +49,7 @@ def assert_same(found: Batch, expected: Batch, device: str, near: float = 0.0) -
 def test_batches_are_those_of_the_cpu(kind: str, dtype: torch.dtype, device: str) -> None:
     rows = examples(kind)
     rounded = {torch.float32: 1e-6, torch.float64: 1e-14, torch.bfloat16: 8e-3}[dtype] if kind == "bytes" else 0.0
-    for there in (Resident.of(rows, torch.device(device)), Carried(rows, torch.device(device))):
+    for there in (DeviceExamples.from_examples(rows, torch.device(device)), TransferredRows(rows, torch.device(device))):
         shard = Shard(rows, torch.randperm(N), N, 0, 1, 7, seed=3, dtype=dtype)
         other = replace(shard, source=there)
         for epoch in range(2):
@@ -62,10 +62,10 @@ def test_batches_are_those_of_the_cpu(kind: str, dtype: torch.dtype, device: str
 
 def test_workers_of_a_process_share_what_is_on_the_device(monkeypatch: pytest.MonkeyPatch) -> None:
     rows, meta = tasks.examples(), torch.device("meta")  # which has no memory, but is another device
-    first, second = placed(rows, meta), placed(rows, meta)
-    assert isinstance(first, Resident)
+    first, second = place_on_device(rows, meta), place_on_device(rows, meta)
+    assert isinstance(first, DeviceExamples)
     assert first is second
-    assert placed(rows, torch.device("cpu")) is rows
-    assert isinstance(placed(replace(rows, mapped=True), meta), Carried)
-    monkeypatch.setattr(module, "_has_room", lambda *_: False)
-    assert isinstance(placed(rows, meta), Carried)
+    assert place_on_device(rows, torch.device("cpu")) is rows
+    assert isinstance(place_on_device(replace(rows, mapped=True), meta), TransferredRows)
+    monkeypatch.setattr(module, "_fits_in_memory", lambda *_: False)
+    assert isinstance(place_on_device(rows, meta), TransferredRows)

@@ -8,11 +8,11 @@ import torch
 from torch import Tensor
 
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.base import virtual_time
-from anabranch.comm.costs import Fate
+from anabranch.comm.base import get_virtual_time
+from anabranch.comm.costs import ScheduledFailure
 from anabranch.errors import Interrupted, ReceiveTimeout
 from anabranch.strategies.shard import Shard
-from anabranch.training.data_servers import AHEAD, DataServer, Prefetched, Prefetcher
+from anabranch.training.data_servers import PREFETCH_DEPTH, DataServer, PrefetchedRows, Prefetcher
 from anabranch.types import Batch
 
 N, BATCH, EPOCHS = 40, 5, 2
@@ -26,7 +26,7 @@ class Changing:
     labelled: bool = True
     epoch: int = 0
     made: list[int] = field(default_factory=list)
-    in_turn: bool = False
+    is_stream: bool = False
 
     def __len__(self) -> int:
         return N
@@ -35,7 +35,7 @@ class Changing:
         return replace(self, epoch=epoch)
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        time = virtual_time(self.comm)
+        time = get_virtual_time(self.comm)
         assert time is not None
         time.elapse(1.0)
         self.made.append(self.comm.rank)
@@ -56,7 +56,7 @@ def assert_same(found: Sequence[Batch], expected: Sequence[Batch]) -> None:
 
 
 def fed(
-    workers: int, data_servers: int, *, labelled: bool = True, left: int = N, fates: Mapping[int, Fate] | None = None
+    workers: int, data_servers: int, *, labelled: bool = True, left: int = N, fates: Mapping[int, ScheduledFailure] | None = None
 ) -> list[int]:
     """Have workers take `left` minibatches of each epoch, as they would be without data servers; who made them."""
     made: list[int] = []
@@ -68,7 +68,7 @@ def fed(
             return
         prefetcher = Prefetcher(comm, workers)
         shard = Shard(
-            Prefetched(rows, prefetcher), torch.arange(comm.rank, N, workers), N, comm.rank, workers, BATCH, 0
+            PrefetchedRows(rows, prefetcher), torch.arange(comm.rank, N, workers), N, comm.rank, workers, BATCH, 0
         )
         shard = replace(shard, dtype=torch.float64)
         for epoch in range(EPOCHS):
@@ -76,7 +76,7 @@ def fed(
             assert_same(found, list(replace(shard, source=replace(rows, made=[])).batches(epoch))[:left])
         prefetcher.end()
 
-    SimulatedWorld(workers + data_servers, fates=fates or {}).run(program)
+    SimulatedWorld(workers + data_servers, failures=fates or {}).run(program)
     return made
 
 
@@ -105,13 +105,13 @@ def test_no_more_are_on_the_way_than_were_asked_for() -> None:
             DataServer(comm, 1, rows, torch.float32).serve()
             return
         prefetcher = Prefetcher(comm, 1)
-        source = Prefetched(rows, prefetcher)
+        source = PrefetchedRows(rows, prefetcher)
         taken = 0
         for _ in source.take_each(torch.split(torch.arange(N), 2), torch.float32):
             taken += 1
             with pytest.raises(ReceiveTimeout):  # while this worker trains for long
                 comm.recv(torch.zeros(1), timeout=100.0)
-            assert made.count(1) + made.count(2) == min(taken + AHEAD * servers, N // 2)
+            assert made.count(1) + made.count(2) == min(taken + PREFETCH_DEPTH * servers, N // 2)
         assert taken == N // 2
         prefetcher.end()
 
@@ -123,14 +123,14 @@ def test_no_more_are_on_the_way_than_were_asked_for() -> None:
 @pytest.mark.parametrize("dying", [(2,), (2, 3)])
 def test_without_the_dead_the_others_make_the_same(dying: tuple[int, ...], stops: float) -> None:
     """Which are compared in `fed`."""
-    made = fed(2, 2, fates={rank: Fate(stops, stops + 0.5) for rank in dying})
+    made = fed(2, 2, fates={rank: ScheduledFailure(stops, stops + 0.5) for rank in dying})
     assert made.count(2) < EPOCHS * N // BATCH // 2
     assert (sum(rank < 2 for rank in made) > EPOCHS * 2) == (stops == 1.5 or len(dying) == 2)
 
 
 def test_a_worker_that_dies_holds_up_no_other() -> None:
     """The two others get all that is theirs from the data server."""
-    made = fed(3, 1, fates={1: Fate(3.5, 4.0)})
+    made = fed(3, 1, fates={1: ScheduledFailure(3.5, 4.0)})
     assert made.count(3) >= 2 * EPOCHS * (N // 3 // BATCH + 1)
 
 

@@ -12,7 +12,7 @@ from anabranch.models import DBN
 from anabranch.objectives import DenoisingAutoencoder
 from anabranch.optim import Rule
 from anabranch.seeding import derive_seed, generator
-from anabranch.strategies import Averaging, Convergence, EpochReport, FixedEpochs, Silent, Stopping
+from anabranch.strategies import Averaging, Convergence, EpochReport, FixedEpochs, NullJournal, Stopping
 from anabranch.testing.tasks import FEATURES, examples, make_shard
 from anabranch.training.config.phase import Draw
 from anabranch.training.pretrain import Pretraining, layer_name, layer_seed, pretrain, propagate
@@ -28,7 +28,7 @@ def plan(stopping: Stopping, **options: Any) -> Pretraining:
     return Pretraining(Averaging(Rule("sgd", 0.1, 0.5)), stopping, seed=2, **options)
 
 
-class Reports(Silent):
+class Reports(NullJournal):
     def __init__(self) -> None:
         self.reports: list[EpochReport] = []
 

@@ -13,7 +13,7 @@ from anabranch.models import DBN
 from anabranch.seeding import generator
 from anabranch.strategies import Averaging, Hosting, Sandblaster, Task
 from anabranch.training.config.schema import Config
-from anabranch.training.config.tables import updated
+from anabranch.training.config.tables import apply_tables
 from anabranch.training.pretrain import Pretraining
 from anabranch.training.resolve import resolve
 from anabranch.training.run import ResolvedRun
@@ -25,7 +25,7 @@ from anabranch.types import Step
 def resolved(classes: int = 3, **tables: dict[str, object]) -> ResolvedRun:
     part = Examples(torch.rand(90, 6, generator=generator(1)), torch.arange(90) % 3 if classes else None)
     tables = {"parallel": {"threads": 1, "world": "simulated"} | tables.pop("parallel", {}), **tables}
-    return resolve(updated(Config(), tables, "a test"), Dataset("random", part, part, classes), 1)
+    return resolve(apply_tables(Config(), tables, "a test"), Dataset("random", part, part, classes), 1)
 
 
 def test_a_dbn_with_labels_has_two_phases() -> None:
@@ -39,7 +39,7 @@ def test_a_dbn_with_labels_has_two_phases() -> None:
     assert (run.training.workers, run.training.batch) == (3, 3)
     assert run.finetuning is not None
     assert (run.finetuning.workers, run.finetuning.batch) == (1, 5)
-    assert run.classifier(DBN([6, 4]))[-1].out_features == 3
+    assert run.build_classifier(DBN([6, 4]))[-1].out_features == 3
 
 
 def test_fine_tuning_may_have_a_strategy_of_its_own() -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from anabranch.errors import CheckpointError, UsageError
-from anabranch.experiments.report.draw import page_of
+from anabranch.experiments.report.draw import build_page
 from anabranch.training.config.schema import Config
 from anabranch.training.listing import find_entries
 from anabranch.training.resume import find_changed_settings, inherit_settings
@@ -16,7 +16,7 @@ def test_neither_listing_nor_report_takes_a_foreign_config_for_a_run(tmp_path: P
     (tmp_path / "config.toml").write_text("[server]\nport = 80\n")
     assert not list(find_entries(tmp_path))
     with pytest.raises(UsageError, match="there is no run"):
-        page_of(tmp_path)
+        build_page(tmp_path)
 
 
 def test_a_run_that_has_lost_its_config_is_damaged(tmp_path: Path) -> None:
@@ -25,13 +25,13 @@ def test_a_run_that_has_lost_its_config_is_damaged(tmp_path: Path) -> None:
     run.steps.touch()
     assert [entry.state for entry in find_entries(tmp_path)] == ["damaged"]
     with pytest.raises(CheckpointError, match=r"config\.toml cannot be read"):
-        page_of(tmp_path)
+        build_page(tmp_path)
 
 
 @pytest.mark.parametrize(("requested", "expected"), [("auto", "float64"), ("float32", "float32")])
 def test_only_open_settings_are_inherited(requested: str, expected: str) -> None:
-    stored = Config().changed(dtype="float64")
-    assert inherit_settings(Config().changed(dtype=requested), stored, ["dtype"]).training.dtype == expected
+    stored = Config().with_options(dtype="float64")
+    assert inherit_settings(Config().with_options(dtype=requested), stored, ["dtype"]).training.dtype == expected
 
 
 def test_a_setting_that_was_not_stored_equals_none() -> None:

@@ -8,7 +8,7 @@ import anabranch
 from anabranch.comm import Communicator
 from anabranch.errors import UsageError
 from anabranch.training.config.schema import Config
-from anabranch.training.config.tables import updated
+from anabranch.training.config.tables import apply_tables
 from anabranch.training.world import check_same_options
 
 
@@ -16,7 +16,7 @@ def check(first: dict[str, Any], others: dict[str, Any]) -> None:
     """On three ranks, of which the first has options of its own."""
 
     def program(comm: Communicator) -> None:
-        check_same_options(updated(Config(), others if comm.rank else first, "a test"), comm)
+        check_same_options(apply_tables(Config(), others if comm.rank else first, "a test"), comm)
 
     anabranch.simulated(3).run(program)
 

@@ -10,7 +10,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data import Dataset, Examples
 from anabranch.errors import CheckpointError, DataError
-from anabranch.training.data import same_data
+from anabranch.training.data import check_same_data
 from anabranch.training.run_directory import RunDirectory
 
 
@@ -20,7 +20,7 @@ def drawn(seed: int) -> Dataset:
 
 
 def check_here(data: Dataset, folder: RunDirectory | None) -> None:
-    SimulatedWorld(1).run(lambda comm: same_data(data, comm, folder))
+    SimulatedWorld(1).run(lambda comm: check_same_data(data, comm, folder))
 
 
 def test_a_folder_keeps_to_the_data_with_which_it_began(tmp_path: Path) -> None:
@@ -45,7 +45,7 @@ def test_data_are_scaled_as_when_the_run_began(tmp_path: Path) -> None:
         folder = RunDirectory(tmp_path / str(stored.dtype))
         folder.path.mkdir()
         check_here(began, folder)
-        for found in SimulatedWorld(2).run(lambda comm, now=now, folder=folder: same_data(now, comm, folder)):
+        for found in SimulatedWorld(2).run(lambda comm, now=now, folder=folder: check_same_data(now, comm, folder)):
             assert torch.allclose(found.train.take(torch.arange(9)).x, began.train.features)
             assert torch.allclose(found.test.take(torch.arange(3)).x, began.test.features)
 
@@ -62,7 +62,7 @@ def test_a_damaged_note(content: str, tmp_path: Path) -> None:
 
 def test_ranks_with_other_data_are_named_and_take_no_virtual_time() -> None:
     def check(comm: Communicator) -> float:
-        same_data(drawn(int(comm.rank == 2 and odd)), comm, None)
+        check_same_data(drawn(int(comm.rank == 2 and odd)), comm, None)
         return comm.clock()
 
     odd = False

@@ -6,7 +6,7 @@ from anabranch.comm import SimulatedCommunicator, SimulatedWorld
 from anabranch.strategies.parameter_server.onesided import ProbeResult
 from anabranch.training import world
 from anabranch.training.config.schema import Config, ParallelOptions
-from anabranch.training.world import with_server
+from anabranch.training.world import resolve_server
 from anabranch.utils.status import printing_status
 
 
@@ -31,7 +31,7 @@ def test_the_trial_decides(
     config = Config(parallel=ParallelOptions(strategy="downpour", workers=3))
 
     def program(comm: SimulatedCommunicator) -> tuple[str, int]:
-        made = with_server(config, comm).parallel
+        made = resolve_server(config, comm).parallel
         return made.server, made.workers
 
     assert SimulatedWorld(3).run(program) == [(server, workers)] * 3
@@ -42,16 +42,16 @@ def test_the_trial_decides(
 def test_what_is_named_or_needs_none_is_not_tried(strategy: str, server: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(world, "probe", lambda _: pytest.fail("it was tried"))
     config = Config(parallel=ParallelOptions(strategy=strategy, workers=2, server=server))
-    assert SimulatedWorld(2).run(lambda comm: with_server(config, comm)) == [config] * 2
+    assert SimulatedWorld(2).run(lambda comm: resolve_server(config, comm)) == [config] * 2
 
 
 def test_it_says_why_no_trial_was_needed(lines) -> None:
     config = Config(parallel=ParallelOptions(strategy="project-adam", workers=3))
-    SimulatedWorld(3).run(lambda comm: with_server(config, comm))
+    SimulatedWorld(3).run(lambda comm: resolve_server(config, comm))
     assert lines[0] == "parameters in the care of rank 0: the strategy, or one of its options, needs a server"
 
 
 def test_a_split_network_has_a_server_of_as_many_ranks() -> None:
-    config = Config().changed(strategy="downpour", workers=2, split=2)
-    made = SimulatedWorld(6).run(lambda comm: with_server(config, comm))[0]
+    config = Config().with_options(strategy="downpour", workers=2, split=2)
+    made = SimulatedWorld(6).run(lambda comm: resolve_server(config, comm))[0]
     assert (made["server"], made["workers"], made.layout.ranks) == ("ranks:1", 2, 6)

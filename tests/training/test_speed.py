@@ -13,57 +13,57 @@ from anabranch.training import roofline
 from anabranch.training.config.schema import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
 from anabranch.training.resolve import resolve
 from anabranch.training.roofline import (
-    Products,
-    Work,
-    back_propagation,
-    contrastive_divergence,
-    denoising,
+    Matmuls,
+    StepWork,
+    mlp_matmuls,
+    contrastive_divergence_matmuls,
+    denoising_matmuls,
     with_speeds,
-    works,
+    get_work_by_task,
 )
 from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
 
-WORK = Work(contrastive_divergence(784, 500, 1), batch=125, processes=1)
+WORK = StepWork(contrastive_divergence_matmuls(784, 500, 1), batch=125, processes=1)
 
 
 @pytest.fixture(autouse=True)
-def measured(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Products, int, Precision]]:
+def measured(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Matmuls, int, Precision]]:
     """What was measured; every step takes 5 ms."""
     asked = []
 
-    def step_seconds(products: Products, batch: int, precision: Precision) -> float:
+    def step_seconds(products: Matmuls, batch: int, precision: Precision) -> float:
         asked.append((products, batch, precision))
         return 0.005
 
-    monkeypatch.setattr(roofline, "step_seconds", step_seconds)
+    monkeypatch.setattr(roofline, "time_matmuls", step_seconds)
     return asked
 
 
 def test_the_fraction_is_of_what_the_products_alone_would_allow(
-    measured: list[tuple[Products, int, Precision]],
+    measured: list[tuple[Matmuls, int, Precision]],
 ) -> None:
-    assert roofline.speed(100_000, 5.0, WORK, "bf16-mixed") == {
+    assert roofline.compute_speed_metrics(100_000, 5.0, WORK, "bf16-mixed") == {
         "samples_per_second": 20_000.0,
         "gflop_per_second": 78.4,  # 20,000 times five products of 2 · 784 · 500
         "limit_samples_per_second": 25_000.0,  # 125 in 5 ms
         "fraction_of_limit": 0.8,
     }
-    assert measured == [(WORK.products, 125, "bf16-mixed")]
+    assert measured == [(WORK.matmuls, 125, "bf16-mixed")]
 
 
 def test_processes_have_a_limit_together() -> None:
-    found = roofline.speed(100_000, 2.5, replace(WORK, processes=4), "float32")
+    found = roofline.compute_speed_metrics(100_000, 2.5, replace(WORK, processes=4), "float32")
     assert (found["limit_samples_per_second"], found["fraction_of_limit"]) == (100_000.0, 0.4)
 
 
-def test_short_tasks_are_not_held_up(measured: list[tuple[Products, int, Precision]]) -> None:
-    found = roofline.speed(5000, 0.5, WORK, "float32")
+def test_short_tasks_are_not_held_up(measured: list[tuple[Matmuls, int, Precision]]) -> None:
+    found = roofline.compute_speed_metrics(5000, 0.5, WORK, "float32")
     assert (found["samples_per_second"], found["gflop_per_second"]) == (10_000.0, 39.2)
     assert found["limit_samples_per_second"] is found["fraction_of_limit"] is None
     assert measured == []
 
 
-def test_tasks_without_known_work_have_samples_alone(measured: list[tuple[Products, int, Precision]]) -> None:
+def test_tasks_without_known_work_have_samples_alone(measured: list[tuple[Matmuls, int, Precision]]) -> None:
     tasks = with_speeds([{"task": "training", "examples": 300, "seconds": 3.0}], {}, "float32")
     assert tasks == [
         {
@@ -80,7 +80,7 @@ def test_tasks_without_known_work_have_samples_alone(measured: list[tuple[Produc
 
 
 def test_a_task_that_took_no_time_has_no_speed() -> None:
-    assert set(roofline.speed(0, 0.0, WORK, "float32").values()) == {None}
+    assert set(roofline.compute_speed_metrics(0, 0.0, WORK, "float32").values()) == {None}
 
 
 def run(
@@ -105,30 +105,30 @@ def run(
 
 def test_the_work_of_a_dbn() -> None:
     dbn = DBN([8, 6, 5])
-    assert works(run("dbn:8-6-5", gibbs_steps=2), dbn, dbn.classifier(3, dropout=0.5)) == {
-        "layer 1 (8-6)": Work(contrastive_divergence(8, 6, 2), 125, 1),
-        "layer 2 (6-5)": Work(contrastive_divergence(6, 5, 2), 125, 1),
-        "fine-tuning": Work(back_propagation([8, 6, 5, 3]), 50, 1),
+    assert get_work_by_task(run("dbn:8-6-5", gibbs_steps=2), dbn, dbn.classifier(3, dropout=0.5)) == {
+        "layer 1 (8-6)": StepWork(contrastive_divergence_matmuls(8, 6, 2), 125, 1),
+        "layer 2 (6-5)": StepWork(contrastive_divergence_matmuls(6, 5, 2), 125, 1),
+        "fine-tuning": StepWork(mlp_matmuls([8, 6, 5, 3]), 50, 1),
     }
-    assert list(works(run("dbn:8-6-5"), dbn, None)) == ["layer 1 (8-6)", "layer 2 (6-5)"]
-    autoencoders = works(run("dbn:8-6-5", pretraining="denoising"), dbn, None)
-    assert [work.products for work in autoencoders.values()] == [denoising(8, 6), denoising(6, 5)]
+    assert list(get_work_by_task(run("dbn:8-6-5"), dbn, None)) == ["layer 1 (8-6)", "layer 2 (6-5)"]
+    autoencoders = get_work_by_task(run("dbn:8-6-5", pretraining="denoising"), dbn, None)
+    assert [work.matmuls for work in autoencoders.values()] == [denoising_matmuls(8, 6), denoising_matmuls(6, 5)]
 
 
 def test_ranks_of_mpi_compute_at_the_same_time() -> None:
     dbn = DBN([8, 6])
     network = dbn.classifier(3)
-    found = works(run("dbn:8-6", world="mpi"), dbn, network)
+    found = get_work_by_task(run("dbn:8-6", world="mpi"), dbn, network)
     assert {name: work.processes for name, work in found.items()} == {"layer 1 (8-6)": 4, "fine-tuning": 4}
-    found = works(run("dbn:8-6", world="mpi", finetune_workers="one"), dbn, network)
+    found = get_work_by_task(run("dbn:8-6", world="mpi", finetune_workers="one"), dbn, network)
     assert {name: work.processes for name, work in found.items()} == {"layer 1 (8-6)": 4, "fine-tuning": 1}
 
 
 def test_the_work_of_an_mlp_is_of_the_batches_that_it_really_sees() -> None:
-    found = works(run("mlp:8-6-3", examples=1200), mlp([8, 6, 3]), None)
-    assert found == {"training": Work(back_propagation([8, 6, 3]), 100, 1)}  # 300 on each worker, in 3 steps
+    found = get_work_by_task(run("mlp:8-6-3", examples=1200), mlp([8, 6, 3]), None)
+    assert found == {"training": StepWork(mlp_matmuls([8, 6, 3]), 100, 1)}  # 300 on each worker, in 3 steps
 
 
 def test_a_module_of_the_users_own_has_no_known_work() -> None:
     network = nn.Sequential(nn.Linear(8, 3))
-    assert works(run("mine:net", parts=UserObjects(lambda *_: network)), network, network) == {}
+    assert get_work_by_task(run("mine:net", parts=UserObjects(lambda *_: network)), network, network) == {}

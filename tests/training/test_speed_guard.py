@@ -15,27 +15,27 @@ from anabranch.objectives import ContrastiveDivergence, Objective, back_propagat
 from anabranch.optim import Rule
 from anabranch.seeding import generator
 from anabranch.strategies import Averaging, FixedEpochs, Shard, Task
-from anabranch.training.roofline import Products, contrastive_divergence, median_seconds, step
-from anabranch.training.roofline import back_propagation as its_products
+from anabranch.training.roofline import Matmuls, contrastive_divergence_matmuls, median_seconds, make_matmul_step
+from anabranch.training.roofline import mlp_matmuls as its_products
 
 BATCH, EXAMPLES, CLASSES = 125, 1250, 10
 SECONDS, TRIES = 0.5, 3
 
 
-def fraction_of_limit(objective: Objective, products: Products, width: int) -> float:
+def fraction_of_limit(objective: Objective, products: Matmuls, width: int) -> float:
     """The time of `products` alone over that of a step of training: 1 if the step were nothing else."""
     chance = generator(0)
     labels = torch.randint(CLASSES, (EXAMPLES,), generator=chance)
     examples = Examples(torch.rand(EXAMPLES, width, generator=chance), labels)
 
     def program(comm: SimulatedCommunicator) -> float:
-        task = Task(objective, Shard.of(examples, comm, BATCH, seed=0), FixedEpochs(1_000_000))
+        task = Task(objective, Shard.for_rank(examples, comm, BATCH, seed=0), FixedEpochs(1_000_000))
         steps = Averaging(Rule(learning_rate=0.01, momentum=0.9)).run(task, comm)
 
         def train() -> None:
             next(steps)
 
-        alone, whole = median_seconds([step(products, BATCH, "float32"), train], SECONDS)
+        alone, whole = median_seconds([make_matmul_step(products, BATCH, "float32"), train], SECONDS)
         return alone / whole
 
     return SimulatedWorld(1).run(program)[0]
@@ -50,7 +50,7 @@ def assert_at_least(least: float, measure: Callable[[], float]) -> None:
 
 def test_contrastive_divergence_is_near_its_limit() -> None:
     objective = ContrastiveDivergence(RBM(784, 500, generator=generator(1)), weight_cost=0.0002)
-    products = contrastive_divergence(784, 500, k=1)
+    products = contrastive_divergence_matmuls(784, 500, k=1)
     assert_at_least(0.65, lambda: fraction_of_limit(objective, products, 784))
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from anabranch.training.summary import _losses
+from anabranch.training.summary import _format_failures
 
 
 @pytest.mark.parametrize(
@@ -16,4 +16,4 @@ from anabranch.training.summary import _losses
     ],
 )
 def test_what_became_of_the_work_of_the_dead(dead: list[int], lost: int, copied: int, said: str) -> None:
-    assert _losses({"dead_workers": dead, "examples": {"lost": lost}, "copied_portions": copied}) == said
+    assert _format_failures({"dead_workers": dead, "examples": {"lost": lost}, "copied_portions": copied}) == said

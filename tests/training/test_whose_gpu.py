@@ -12,8 +12,8 @@ import torch
 import anabranch
 from anabranch.errors import UsageError
 from anabranch.training.config.schema import Config, Device
-from anabranch.training.device import with_device
-from anabranch.training.world import with_world
+from anabranch.training.device import resolve_device
+from anabranch.training.world import resolve_backend
 from anabranch.utils import gpus
 from anabranch.utils.launch_info import local_rank
 from anabranch.utils.notices import Notice
@@ -30,7 +30,7 @@ def test_processes_of_a_machine_take_its_gpus_in_turn(device: Device, monkeypatc
     monkeypatch.setattr(torch.cuda, "set_device", taken.append)
     for rank in range(6):
         monkeypatch.setattr("anabranch.training.device.local_rank", lambda rank=rank: rank)
-        assert with_device(config(device)).training.device == "cuda"
+        assert resolve_device(config(device)).training.device == "cuda"
     assert taken == [0, 1, 2, 3, 0, 1]
 
 
@@ -39,7 +39,7 @@ def test_without_a_gpu_the_build_of_torch_is_told_apart(monkeypatch: pytest.Monk
     for cuda, why in ((None, r"this torch is a build for CPUs \("), ("13.0", "torch sees no GPU here: use")):
         monkeypatch.setattr(torch.version, "cuda", cuda)
         with pytest.raises(UsageError, match=f"--device cuda needs a GPU, but {why}"):
-            with_device(config("cuda"))
+            resolve_device(config("cuda"))
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def module_on(device: str) -> Any:
 def test_chosen_gpu_is_kept_and_restored(cuda: SimpleNamespace, current: int, module: str, expected: int) -> None:
     cuda.current = current
     with gpus.using(1, module_on(module)):
-        with_device(with_world(config("cuda")))
+        resolve_device(resolve_backend(config("cuda")))
         assert cuda.current == expected
     assert cuda.current == current
 
@@ -101,12 +101,12 @@ def test_fit_selects_the_gpu_before_mpi_starts(cuda: SimpleNamespace, monkeypatc
     def join(_world: str) -> None:
         raise ConnectionError(f"joining on GPU {cuda.current}")
 
-    monkeypatch.setattr("anabranch.api.session.joined", join)
+    monkeypatch.setattr("anabranch.api.session.open_session", join)
     with pytest.raises(ConnectionError, match="on GPU 1"):
         anabranch.fit("mlp:64-10", "digits", device="cuda")
     assert cuda.current == 0
 
 
 def test_command_selects_the_gpu_when_it_decides_the_world(cuda: SimpleNamespace) -> None:
-    with_world(config("auto"))
+    resolve_backend(config("auto"))
     assert cuda.current == 1

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from anabranch.data.augmentation.rows import made_ahead
+from anabranch.data.augmentation.rows import prefetch_map
 
 
 def threads() -> list[str]:
@@ -12,16 +12,16 @@ def threads() -> list[str]:
 
 
 def test_results_come_in_their_order_from_another_thread() -> None:
-    found = list(made_ahead(lambda x: (x * x, threading.current_thread().name), range(20)))
+    found = list(prefetch_map(lambda x: (x * x, threading.current_thread().name), range(20)))
     assert [square for square, _ in found] == [x * x for x in range(20)]
     assert {name for _, name in found} == {"anabranch-ahead_0"}
     assert threads() == []
-    assert list(made_ahead(str, [])) == []
+    assert list(prefetch_map(str, [])) == []
 
 
 def test_no_more_is_made_than_is_allowed() -> None:
     begun = list[int]()
-    results = made_ahead(begun.append, range(100), depth=3)
+    results = prefetch_map(begun.append, range(100), depth=3)
     next(results)
     next(results)
     del results
@@ -29,7 +29,7 @@ def test_no_more_is_made_than_is_allowed() -> None:
 
 
 def test_an_exception_is_raised_in_its_turn() -> None:
-    results = made_ahead(lambda x: 1 / x, [2, 1, 0, 1])
+    results = prefetch_map(lambda x: 1 / x, [2, 1, 0, 1])
     assert [next(results), next(results)] == [0.5, 1]
     with pytest.raises(ZeroDivisionError):
         next(results)
@@ -37,7 +37,7 @@ def test_an_exception_is_raised_in_its_turn() -> None:
 
 
 def test_an_iterator_that_is_left_leaves_no_thread() -> None:
-    results = made_ahead(str, range(100))
+    results = prefetch_map(str, range(100))
     assert next(results) == "0"
     assert len(threads()) == 1
     del results

@@ -9,16 +9,16 @@ import pytest
 import torch
 
 import anabranch
-from anabranch.data.augmentation.rows import made_ahead
+from anabranch.data.augmentation.rows import prefetch_map
 from anabranch.utils.cores import (
     get_affinity,
     read_cpu_quotas,
     read_memory_limit,
     set_threads,
-    useful_threads,
+    choose_thread_count,
     using_threads,
 )
-from anabranch.utils.environment import processor
+from anabranch.utils.environment import get_processor_name
 
 
 def write(path: Path, text: str) -> None:
@@ -34,8 +34,8 @@ def threads_of_new_thread() -> int:
 @pytest.mark.parametrize(("value", "expected"), [("1", 1), ("3,2", 3), ("64", 8), ("0", 8), ("", 8), ("many", 8)])
 def test_omp_num_threads_caps_the_default(value, expected, monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", value)
-    assert useful_threads(parameters=10**7, batch=100, cores=8) == expected
-    assert useful_threads(parameters=10, batch=100, cores=8) == 1
+    assert choose_thread_count(parameters=10**7, batch=100, cores=8) == expected
+    assert choose_thread_count(parameters=10, batch=100, cores=8) == 1
 
 
 def test_overlapping_scopes_keep_their_counts_and_restore_the_default():
@@ -105,7 +105,7 @@ def test_memory_limit_of_a_nested_group_is_found(own, mount, name, unlimited, tm
 )
 def test_processor_name(cpuinfo, expected, tmp_path):
     write(tmp_path / "cpuinfo", cpuinfo)
-    assert processor(tmp_path / "cpuinfo") == expected
+    assert get_processor_name(tmp_path / "cpuinfo") == expected
 
 
 def test_fit_does_not_change_the_default_of_other_threads():
@@ -113,7 +113,7 @@ def test_fit_does_not_change_the_default_of_other_threads():
     seen = []
 
     def on_epoch(*_):
-        (helper,) = made_ahead(lambda _: torch.get_num_threads(), [0])
+        (helper,) = prefetch_map(lambda _: torch.get_num_threads(), [0])
         seen.append((torch.get_num_threads(), helper, threads_of_new_thread()))
 
     anabranch.fit(torch.nn.Linear(64, 10), "digits", epochs=1, threads=1, progress=False, on_epoch=on_epoch)

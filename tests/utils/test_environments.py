@@ -16,11 +16,11 @@ from numba.core.caching import Cache
 from anabranch.cli.diagnostics import checks, inspection
 from anabranch.cli.main import main
 from anabranch.errors import UsageError
-from anabranch.kernels.machine import machine
+from anabranch.kernels.machine import make_dispatcher
 from anabranch.training import run_directory
 from anabranch.training.config.schema import Config
 from anabranch.utils import cores, launch_info
-from anabranch.utils.cores import Allotment, least_share
+from anabranch.utils.cores import CpuLimits, compute_cores_per_rank
 
 TRAIN = ["train", "--model", "mlp:64-10", "--epochs", "4", "--checkpoint-seconds", "0", "--out", "run"]
 
@@ -43,14 +43,14 @@ def raising(number):
 
 def test_cores_are_the_least_of_affinity_quota_and_neighbours(monkeypatch):
     high = list(range(500, 516))  # beyond what lxcfs says that there are
-    assert least_share([Allotment("a", high, {})] * 2) == 8
-    assert least_share([Allotment("a", high, {"job": 6.5})] * 2) == 3
-    assert least_share([Allotment(host, high, {"job": 6.5}) for host in "ab"]) == 6
-    assert least_share([Allotment("a", high[:4], {}), Allotment("a", high[4:], {})]) == 4
-    assert least_share([Allotment("a", high, {container: 6.5}) for container in "xy"]) == 6
-    assert least_share([Allotment("a", high, {container: 6.5, "pod": 8}) for container in "xy"]) == 4
+    assert compute_cores_per_rank([CpuLimits("a", high, {})] * 2) == 8
+    assert compute_cores_per_rank([CpuLimits("a", high, {"job": 6.5})] * 2) == 3
+    assert compute_cores_per_rank([CpuLimits(host, high, {"job": 6.5}) for host in "ab"]) == 6
+    assert compute_cores_per_rank([CpuLimits("a", high[:4], {}), CpuLimits("a", high[4:], {})]) == 4
+    assert compute_cores_per_rank([CpuLimits("a", high, {container: 6.5}) for container in "xy"]) == 6
+    assert compute_cores_per_rank([CpuLimits("a", high, {container: 6.5, "pod": 8}) for container in "xy"]) == 4
     monkeypatch.setattr(cores, "_own_quotas", lambda: {"job": 0.5})
-    assert cores.cores() == 1
+    assert cores.count_usable_cores() == 1
 
 
 @pytest.mark.parametrize(
@@ -63,7 +63,7 @@ def test_cores_are_the_least_of_affinity_quota_and_neighbours(monkeypatch):
     ],
 )
 def test_variables_of_cray_and_of_old_slurm(variables, ranks, rank):
-    assert (launch_info.started_ranks(variables), launch_info.own_rank(variables)) == (ranks, rank)
+    assert (launch_info.count_mpi_ranks(variables), launch_info.get_launcher_rank(variables)) == (ranks, rank)
 
 
 def test_a_job_of_several_tasks_is_told_how_to_use_them(monkeypatch, capsys):
@@ -127,17 +127,17 @@ def test_folders_that_cannot_be_synced_or_deleted(monkeypatch):
 
 def test_kernels_run_where_their_cache_is_full(monkeypatch):
     monkeypatch.setattr(Cache, "_save_overload", raising(errno.EDQUOT))
-    assert machine(lambda x: x + 1, [])(1) == 2
+    assert make_dispatcher(lambda x: x + 1, [])(1) == 2
 
 
 def test_the_doctor_knows_old_slurm_and_debian(monkeypatch):
     said = SimpleNamespace(output="", complaints="srun: MPI types are...\nsrun: none\nsrun: pmix\n")
-    monkeypatch.setattr(inspection, "run_bounded", lambda *_: said)
-    assert inspection._srun_plugins() == ("none", "pmix")
+    monkeypatch.setattr(inspection, "run_with_timeout", lambda *_: said)
+    assert inspection._list_srun_plugins() == ("none", "pmix")
     library = Path("usr/lib/x86_64-linux-gnu/libmpi.so.40")
     library.parent.mkdir(parents=True)
     library.touch()
-    assert checks._beside(SimpleNamespace(path="usr/bin/mpirun")) == str(library)
+    assert checks._guess_library_path(SimpleNamespace(path="usr/bin/mpirun")) == str(library)
 
 
 @pytest.mark.processes

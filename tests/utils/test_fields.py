@@ -11,7 +11,7 @@ from anabranch.utils.fields import Range, check_ranges, option, options_of
 @dataclass(frozen=True)
 class Kettle:
     litres: float = option(1.5, "how much it holds", above=0, most=3)
-    cups: int | None = option(None, "how many it fills", flag="servings", usual="as many as there are", least=1)
+    cups: int | None = option(None, "how many it fills", flag="servings", default_text="as many as there are", least=1)
     whistles: bool = option(True, "whether one hears it", flag=None)
     colours: list[str] = field(default_factory=list)
 
@@ -26,14 +26,14 @@ class Samovar(Kettle):
 
 def test_a_field_says_all_by_itself() -> None:
     litres, cups, whistles = options_of(Kettle)
-    assert (litres.name, litres.flag, litres.default, litres.usual) == ("litres", "litres", 1.5, "1.5")
-    assert (cups.name, cups.flag, cups.default, cups.usual) == ("cups", "servings", None, "as many as there are")
-    assert (whistles.flag, whistles.usual) == (None, "True")
+    assert (litres.name, litres.flag, litres.default, litres.default_text) == ("litres", "litres", 1.5, "1.5")
+    assert (cups.name, cups.flag, cups.default, cups.default_text) == ("cups", "servings", None, "as many as there are")
+    assert (whistles.flag, whistles.default_text) == (None, "True")
 
 
 def test_another_default_keeps_the_rest_of_a_declaration() -> None:
     litres = options_of(Samovar)[0]
-    assert (litres.default, litres.usual, litres.help) == (2.5, "2.5", "how much it holds")
+    assert (litres.default, litres.default_text, litres.help) == (2.5, "2.5", "how much it holds")
     with pytest.raises(UsageError, match=r"--litres must be .* up to 3, not 4\.0; it is 2\.5 unless given"):
         Samovar(4.0)
 

@@ -11,16 +11,16 @@ from pathlib import Path
 import pytest
 
 from anabranch.comm.simulated import SimulatedWorld
-from anabranch.comm.tensors import share_text
+from anabranch.comm.tensors import broadcast_text
 from anabranch.errors import RunLost
-from anabranch.utils.cores import share_of_cores, useful_threads
-from anabranch.utils.launch import Ending, Report, mpirun_command, run_local, supervise, tell_folder
+from anabranch.utils.cores import compute_core_share, choose_thread_count
+from anabranch.utils.launch import MpirunResult, ExitReport, mpirun_command, run_local, supervise, report_run_directory
 
 
 def test_short_steps_get_one_thread_and_long_ones_all_cores(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    assert useful_threads(parameters=150_000, batch=22, cores=8) == 1
-    assert useful_threads(parameters=1_600_000, batch=125, cores=8) == 8
+    assert choose_thread_count(parameters=150_000, batch=22, cores=8) == 1
+    assert choose_thread_count(parameters=1_600_000, batch=125, cores=8) == 8
 
 
 @pytest.mark.parametrize(
@@ -35,12 +35,12 @@ def test_short_steps_get_one_thread_and_long_ones_all_cores(monkeypatch: pytest.
     ],
 )
 def test_cores_are_shared_out_among_those_that_may_use_them(users: list[int], share: int) -> None:
-    assert share_of_cores(users) == share
+    assert compute_core_share(users) == share
 
 
 @pytest.mark.parametrize("text", ["", "runs/digits", "Größe/日本"])
 def test_a_text_reaches_all_ranks(text: str) -> None:
-    assert SimulatedWorld(3).run(lambda comm: share_text(comm, text if comm.rank == 0 else "")) == [text] * 3
+    assert SimulatedWorld(3).run(lambda comm: broadcast_text(comm, text if comm.rank == 0 else "")) == [text] * 3
 
 
 @pytest.mark.processes
@@ -60,7 +60,7 @@ def test_an_mpirun_beside_python_gets_what_its_version_knows(
     beside.write_text(f"#!/bin/sh\necho '{version}'\n")
     beside.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
-    command = mpirun_command(str(beside), 2, str(tmp_path), surviving=True)
+    command = mpirun_command(str(beside), 2, str(tmp_path), fault_tolerant=True)
     assert command[:3] == [str(beside), "-n", "2"]
     assert ("--with-ft" in command, "self,sm,tcp" in command) == (tolerant, named)
 
@@ -112,10 +112,10 @@ def test_a_rank_on_another_machine_than_the_launcher_speaks_for_itself(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("ANABRANCH_REPORT", str(tmp_path / "not here" / "report"))
-    tell_folder(tmp_path)
-    Report(0).tell()
+    report_run_directory(tmp_path)
+    ExitReport(0).send()
     assert capfd.readouterr().err == ""
-    Report(1, "anabranch: the disk is full").tell()
+    ExitReport(1, "anabranch: the disk is full").send()
     assert capfd.readouterr().err == "anabranch: the disk is full\n"
 
 
@@ -127,7 +127,7 @@ def test_what_mpirun_says_is_kept_apart_from_what_the_ranks_say(
     said = f"of a rank\\n{frame}\\nof mpirun\\n{frame}\\n"
     ending = supervise(["sh", "-c", f"printf '{said}' >&2; exit 3"], os.environ, tmp_path / "report")
     assert (ending.code, ending.signals) == (3, 0)
-    assert ending.remarks == f"{frame}\nof mpirun\n{frame}\n"
+    assert ending.diagnostics == f"{frame}\nof mpirun\n{frame}\n"
     assert capfd.readouterr().err == "of a rank\n"
 
 
@@ -136,9 +136,9 @@ def test_a_rank_that_dies_after_a_ctrl_c_leaves_nothing_to_restart(
 ) -> None:
     signals = 0
 
-    def ended(_command: object, _environment: object, report: Path, **_: object) -> Ending:
+    def ended(_command: object, _environment: object, report: Path, **_: object) -> MpirunResult:
         report.write_text("1 rank 1\nanabranch: rank 1 is lost")
-        return Ending(1, "", signals)
+        return MpirunResult(1, "", signals)
 
     monkeypatch.setattr("anabranch.utils.launch.supervise", ended)
     with pytest.raises(RunLost, match="rank 1 is lost"):

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from anabranch.utils.signals import IN_A_HURRY, IN_A_JOB, SAVING, announcement, how_to_stop
+from anabranch.utils.signals import LAUNCHER_KILL_MESSAGE, SLURM_STOP_MESSAGE, SAVING_MESSAGE, format_stop_message, format_stop_advice
 
 MPIRUN = {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_RANK": "0"}
 OURS = MPIRUN | {"ANABRANCH_REPORT": "/dev/shm/anabranch-1/report"}
@@ -16,26 +16,26 @@ SRUN = BATCH | {"SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "2", "SLURM_TASK_P
 @pytest.mark.parametrize(
     ("number", "environment", "said"),
     [
-        (signal.SIGINT, {}, SAVING),
-        (signal.SIGTERM, {}, SAVING),
-        (signal.SIGINT, MPIRUN, IN_A_HURRY.format(launcher="mpirun")),
-        (signal.SIGTERM, BATCH | MPIRUN, IN_A_HURRY.format(launcher="mpirun")),
-        (signal.SIGUSR1, MPIRUN, SAVING),
-        (signal.SIGUSR1, OURS, SAVING),
-        (signal.SIGTERM, BATCH, IN_A_JOB),
-        (signal.SIGUSR1, BATCH, SAVING),
-        (signal.SIGINT, SRUN, IN_A_HURRY.format(launcher="srun")),
-        (signal.SIGTERM, SRUN, IN_A_JOB),
-        (signal.SIGUSR1, SRUN, SAVING),
+        (signal.SIGINT, {}, SAVING_MESSAGE),
+        (signal.SIGTERM, {}, SAVING_MESSAGE),
+        (signal.SIGINT, MPIRUN, LAUNCHER_KILL_MESSAGE.format(launcher="mpirun")),
+        (signal.SIGTERM, BATCH | MPIRUN, LAUNCHER_KILL_MESSAGE.format(launcher="mpirun")),
+        (signal.SIGUSR1, MPIRUN, SAVING_MESSAGE),
+        (signal.SIGUSR1, OURS, SAVING_MESSAGE),
+        (signal.SIGTERM, BATCH, SLURM_STOP_MESSAGE),
+        (signal.SIGUSR1, BATCH, SAVING_MESSAGE),
+        (signal.SIGINT, SRUN, LAUNCHER_KILL_MESSAGE.format(launcher="srun")),
+        (signal.SIGTERM, SRUN, SLURM_STOP_MESSAGE),
+        (signal.SIGUSR1, SRUN, SAVING_MESSAGE),
     ],
 )
 def test_a_checkpoint_is_promised_where_there_is_time(
     number: signal.Signals, environment: dict[str, str], said: str
 ) -> None:
-    assert announcement(number, environment) == said
+    assert format_stop_message(number, environment) == said
 
 
 def test_a_run_says_how_to_stop_it_where_ctrl_c_would_not_save() -> None:
-    assert how_to_stop({}) == how_to_stop(OURS) == how_to_stop(BATCH) == ""
-    assert "kill -USR1" in how_to_stop(MPIRUN)
-    assert how_to_stop(SRUN).endswith("to stop with a checkpoint:  scancel --signal=USR1 7.0")
+    assert format_stop_advice({}) == format_stop_advice(OURS) == format_stop_advice(BATCH) == ""
+    assert "kill -USR1" in format_stop_advice(MPIRUN)
+    assert format_stop_advice(SRUN).endswith("to stop with a checkpoint:  scancel --signal=USR1 7.0")

@@ -5,12 +5,12 @@ import io
 import pytest
 from rich.console import Console
 
-from anabranch.training.callbacks.progress import Bars, Plain
-from anabranch.utils.output import say
+from anabranch.training.callbacks.progress import BarDisplay, PlainDisplay
+from anabranch.utils.output import print_plain
 
 
 @pytest.mark.parametrize(
-    "saying", [say, lambda console, text: Plain(console).say(text), lambda c, text: Bars(c).say(text)]
+    "saying", [print_plain, lambda console, text: PlainDisplay(console).print_status(text), lambda c, text: BarDisplay(c).print_status(text)]
 )
 def test_nothing_in_a_line_acts(saying) -> None:
     shown = io.StringIO()

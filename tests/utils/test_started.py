@@ -11,12 +11,12 @@ import pytest
 import anabranch
 from anabranch.errors import UsageError
 from anabranch.utils.launch_info import (
-    joinable_ranks,
-    leave_step,
-    own_rank,
-    refuse_torchrun,
-    started_ranks,
-    torch_ranks,
+    count_joinable_ranks,
+    detach_from_slurm_step,
+    get_launcher_rank,
+    reject_torchrun,
+    count_mpi_ranks,
+    count_torchrun_ranks,
 )
 
 THE_TASK = str(os.getpgrp())  # as if this process were what srun started, or ran in its script
@@ -60,23 +60,23 @@ MPIRUN = {"OMPI_COMM_WORLD_SIZE": "4", "OMPI_COMM_WORLD_RANK": "3", "PMIX_RANK":
     ],
 )
 def test_ranks_are_told_by_the_environment(environment: dict[str, str], ranks: int, rank: int, joinable: int) -> None:
-    assert started_ranks(environment) == ranks
-    assert own_rank(environment) == rank
-    assert joinable_ranks(environment) == joinable
+    assert count_mpi_ranks(environment) == ranks
+    assert get_launcher_rank(environment) == rank
+    assert count_joinable_ranks(environment) == joinable
 
 
 @pytest.mark.parametrize("plugin", [PMIX, PMI2])
 def test_a_process_alone_in_a_step_forgets_the_plugin(plugin: dict[str, str]) -> None:
     """Else an mpirun that it starts is told to use Slurm's."""
     environment = STEP | plugin | {"PMIX_MCA_psec": "native"}
-    leave_step(environment)
+    detach_from_slurm_step(environment)
     assert environment == STEP | {"PMIX_MCA_psec": "native"}
 
 
 @pytest.mark.parametrize("environment", [STEP | PMIX | OF_TWO, STEP | MPIRUN | {"OMPI_COMM_WORLD_SIZE": "1"}, PMIX])
 def test_ranks_keep_what_they_find_each_other_by(environment: dict[str, str]) -> None:
     left = dict(environment)
-    leave_step(left)
+    detach_from_slurm_step(left)
     assert left == environment
 
 
@@ -133,10 +133,10 @@ def test_a_command_and_a_loop_for_mpi_are_refused_under_torchrun(
     ],
 )
 def test_processes_of_torchrun_are_ranks_but_not_of_mpi(environment: dict[str, str], ranks: int) -> None:
-    assert torch_ranks(environment) == ranks
+    assert count_torchrun_ranks(environment) == ranks
     if ranks:
-        assert (started_ranks(environment), own_rank(environment)) == (0, 1)
+        assert (count_mpi_ranks(environment), get_launcher_rank(environment)) == (0, 1)
         with pytest.raises(UsageError, match="mpirun -n 4 "):
-            refuse_torchrun("python script.py", environment)
+            reject_torchrun("python script.py", environment)
     else:
-        refuse_torchrun("python script.py", environment)
+        reject_torchrun("python script.py", environment)

@@ -11,17 +11,17 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from anabranch.api.loading import read_trained
+from anabranch.api.loading import load_trained_run
 from anabranch.api.predictor import Predictor
 from anabranch.data import Examples
 from anabranch.data.encoding import Column, Encoder
 from anabranch.data.formats.content import Content
 from anabranch.data.program.frames import is_frame
 from anabranch.data.tensors import Array
-from anabranch.errors import UsageError, speaking_python, unknown_name
+from anabranch.errors import UsageError, using_python_option_names, unknown_name
 from anabranch.models import DBN
-from anabranch.models.gibbs import Gibbs, imputed, tempered_states
-from anabranch.objectives.evaluation.partition import RUNS, STEPS, LogPartition, possible, scores, top_partition
+from anabranch.models.gibbs import Gibbs, impute_by_gibbs_sampling, sample_tempered_states
+from anabranch.objectives.evaluation.partition import RUNS, STEPS, LogPartition, is_valid_one_hot, score_examples, compute_top_log_partition
 from anabranch.training.config.schema import Config
 from anabranch.utils.global_state import exclusive
 from anabranch.utils.notices import Notice
@@ -29,7 +29,7 @@ from anabranch.utils.status import with_progress
 from anabranch.utils.torch_modes import with_default_modes
 
 
-def generative_model(model: object, config: Config) -> DBN:
+def require_generative_model(model: object, config: Config) -> DBN:
     """Return `model` if it is a DBN trained by contrastive divergence, and raise a `UsageError` otherwise."""
     if not isinstance(model, DBN) or config.training.pretraining != "contrastive":
         raise UsageError(
@@ -55,7 +55,7 @@ class Density:
 
     @with_default_modes
     def __init__(self, predictor: Predictor) -> None:
-        self._predictor, self._dbn = predictor, generative_model(predictor.model, predictor.config)
+        self._predictor, self._dbn = predictor, require_generative_model(predictor.model, predictor.config)
         self._rbm, self._known = self._dbn.layers[0], predictor.preparation
         self._columns = self._known.encoding or tuple(map(Column, self._known.columns or [""] * self._rbm.visible))
         self._source = Encoder(self._columns).source  # the column index of each visible unit
@@ -64,8 +64,8 @@ class Density:
     @with_default_modes
     def load(cls, folder: str | os.PathLike[str]) -> Self:
         """Load the RBMs of the finished run in the run directory `folder`, as they were before any fine-tuning."""
-        trained = read_trained(Path(folder))
-        return cls(replace(Predictor.from_trained(trained), model=generative_model(trained.dbn, trained.config)))
+        trained = load_trained_run(Path(folder))
+        return cls(replace(Predictor.from_trained(trained), model=require_generative_model(trained.dbn, trained.config)))
 
     @with_default_modes
     def log_partition(self, rows: Any = None, *, runs: int = RUNS, steps: int = STEPS, seed: int = 0) -> LogPartition:
@@ -80,7 +80,7 @@ class Density:
             seed: Seed of the sampler.
         """
         examples = None if rows is None else Examples(self._read_inputs(rows))
-        return top_partition(self._dbn, examples, runs=runs, steps=steps, seed=seed)
+        return compute_top_log_partition(self._dbn, examples, runs=runs, steps=steps, seed=seed)
 
     @with_default_modes
     def score_samples(self, rows: Any, log_partition: LogPartition | None = None) -> Array:
@@ -90,7 +90,7 @@ class Density:
             rows: Examples to score.
             log_partition: Result of the method `log_partition`, to reuse across calls. Default: computed in this call.
         """
-        return scores(self._dbn, Examples(self._read_inputs(rows)), log_partition).numpy()
+        return score_examples(self._dbn, Examples(self._read_inputs(rows)), log_partition).numpy()
 
     @with_default_modes
     def free_energy(self, rows: Any) -> Array:
@@ -99,7 +99,7 @@ class Density:
         Less likely rows have a higher free energy, so it serves as an outlier score that needs no partition function.
         """
         v = self._read_inputs(rows)
-        return self._rbm.free_energy(v).where(possible(self._rbm.groups, v), torch.inf).numpy()
+        return self._rbm.free_energy(v).where(is_valid_one_hot(self._rbm.groups, v), torch.inf).numpy()
 
     @with_default_modes
     def impute(self, rows: Any, *, steps: int = 500, seed: int = 0) -> Any:
@@ -113,7 +113,7 @@ class Density:
             seed: Seed of the sampler.
         """
         gibbs, chunks = Gibbs(self._rbm, seed), []
-        with speaking_python():
+        with using_python_option_names():
             for content in self._predictor.read_chunks(rows, allow_missing=True):
                 values = content.x.astype(object)
                 for index, categories in (content.words or {}).items():
@@ -123,7 +123,7 @@ class Density:
                 missing = values != values
                 v = self._preprocess(replace(content, x=np.nan_to_num(content.x)), quiet=True)
                 v[torch.from_numpy(missing)[:, self._source]] = torch.nan
-                chunks.append(np.where(missing, self._decode(imputed(gibbs, v, steps)), values))
+                chunks.append(np.where(missing, self._decode(impute_by_gibbs_sampling(gibbs, v, steps)), values))
         return self._to_table(np.concatenate(chunks), rows.index if is_frame(rows) else None)
 
     @with_default_modes
@@ -165,13 +165,13 @@ class Density:
             seed: Seed of the sampler.
         """
         gibbs = Gibbs(self._dbn.layers[-1], seed)
-        states = tempered_states(gibbs, count, temperatures, with_progress(range(steps), steps, "sampling"))
+        states = sample_tempered_states(gibbs, count, temperatures, with_progress(range(steps), steps, "sampling"))
         for rbm in reversed(self._dbn.layers):
             states = rbm.sample_visible(states, gibbs.generator)
         return self._to_table(self._decode(states, allow_missing=True), None)
 
     def _read_inputs(self, rows: Any) -> Tensor:
-        with speaking_python():
+        with using_python_option_names():
             return torch.cat([self._preprocess(content) for content in self._predictor.read_chunks(rows)])
 
     def _preprocess(self, content: Content, *, quiet: bool = False) -> Tensor:
@@ -186,7 +186,7 @@ class Density:
 
         With `allow_missing`, a value is NaN where the units encode a missing value.
         """
-        values = self._known.scaling.undone(1 - v if self._known.scaling.binary == "inverted" else v)
+        values = self._known.scaling.inverse_transform(1 - v if self._known.scaling.binary == "inverted" else v)
         decoded = np.empty((len(v), len(self._columns)), object)
         for index, column in enumerate(self._columns):
             column_values = values[:, self._source == index].numpy()

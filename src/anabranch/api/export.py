@@ -13,24 +13,24 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from anabranch.api.loading import Trained
-from anabranch.data import Examples, Note, Preparation
+from anabranch.api.loading import TrainedRun
+from anabranch.data import Examples, DataRecord, Preparation
 from anabranch.data.encoding import Encoder
 from anabranch.errors import AnabranchError, UsageError, flag
 from anabranch.models.convolutional import modules
 from anabranch.models.convolutional.modules import Codes, LocallyConnected, PartialConvolution, Subsampling
-from anabranch.models.flat import without_values
+from anabranch.models.flat import build_uninitialized
 from anabranch.models.state import state_tensors
-from anabranch.training.build import untried_model
-from anabranch.training.model_checks import shape_taken
+from anabranch.training.build import build_unchecked_model
+from anabranch.training.model_checks import find_input_shape
 from anabranch.utils.global_state import exclusive
 
-INSTALL = "pip install 'anabranch[onnx]'"
-METADATA = "data.json"  # the metadata key under which an exported file describes the preprocessing
+ONNX_INSTALL_COMMAND = "pip install 'anabranch[onnx]'"
+METADATA_KEY = "data.json"  # the metadata key under which an exported file describes the preprocessing
 INPUT, BATCH = "x", "batch"  # names in the ONNX graph
 
 
-def plain_network(trained: Trained) -> nn.Module:
+def get_exportable_network(trained: TrainedRun) -> nn.Module:
     """Return the module to export: the run's trained network, or the encoder of its stack of RBMs.
 
     The module maps [batch, inputs] to logits [batch, classes], or to the top layer's activations [batch, units]. A
@@ -38,12 +38,12 @@ def plain_network(trained: Trained) -> nn.Module:
     """
     if trained.network is None:
         return _build_encoder(trained)
-    if isinstance(trained.network, nn.Sequential) and trained.config.model.description.layered:
+    if isinstance(trained.network, nn.Sequential) and trained.config.model.description.is_built_in:
         return nn.Sequential(*(layer for layer in trained.network if not isinstance(layer, nn.Dropout)))
     return trained.network
 
 
-class Prepared(nn.Module):
+class WithPreprocessing(nn.Module):
     """A wrapper that adds the fitted preprocessing to `network`, so that it takes unscaled inputs.
 
     The inputs are in the format that `Encoder` takes. Regression outputs are converted back to the targets' units.
@@ -67,13 +67,13 @@ class Prepared(nn.Module):
         return (outputs - targets.shift.to(outputs.dtype)) / targets.scale.to(outputs.dtype) if targets else outputs
 
 
-def onnx_bytes(trained: Trained, network: nn.Module, preparation: Preparation | None = None) -> bytes:
+def export_onnx(trained: TrainedRun, network: nn.Module, preparation: Preparation | None = None) -> bytes:
     """Export `network` with torch's ONNX exporter, and return the serialized model.
 
     The model has one input, "x" [batch, inputs], with a dynamic batch size. It is an integer tensor if the module takes
     integer ids. If `preparation` is passed, that preprocessing becomes part of the graph and is stored in the metadata.
     """
-    data_note, dtype = trained.folder.read_data_note(), trained.config.training.numerics.weights
+    data_note, dtype = trained.folder.read_data_record(), trained.config.training.numerics.weight_dtype
     example = _make_example_ids(network, data_note, dtype) if data_note else None
     if example is None and trained.inputs is None:
         raise UsageError(
@@ -86,14 +86,14 @@ def onnx_bytes(trained: Trained, network: nn.Module, preparation: Preparation | 
         example = torch.zeros(2, len(preparation.encoding), dtype=dtype)
     elif example is None:
         example = torch.zeros(2, trained.inputs or 0, dtype=dtype)
-    network = Prepared(network, preparation).to(dtype).eval() if preparation else network
+    network = WithPreprocessing(network, preparation).to(dtype).eval() if preparation else network
     try:
         with _suppress_exporter_warnings():
             program = torch.onnx.export(
                 network,
                 (example,),
                 input_names=[INPUT],
-                output_names=[trained.outputs],
+                output_names=[trained.output_name],
                 dynamic_shapes=({0: torch.export.Dim(BATCH)},),
                 dynamo=True,
                 verbose=False,
@@ -107,18 +107,18 @@ def onnx_bytes(trained: Trained, network: nn.Module, preparation: Preparation | 
     if program is None:
         raise AnabranchError(f"PyTorch's ONNX exporter returned no model. Use {flag('format')} safetensors instead.")
     if preparation:
-        program.model.metadata_props[METADATA] = json.dumps(preparation.as_json())
+        program.model.metadata_props[METADATA_KEY] = json.dumps(preparation.as_json())
     content: bytes = program.model_proto.SerializeToString()
     return content
 
 
-def _make_example_ids(network: nn.Module, data_note: Note, dtype: torch.dtype) -> Tensor | None:
+def _make_example_ids(network: nn.Module, data_note: DataRecord, dtype: torch.dtype) -> Tensor | None:
     """Return a trial batch of integer ids in the dtype and shape that `network` takes, or None if it takes no ids."""
     if data_note.preparation is None or not data_note.preparation.scaling.ids:
         return None
     # The ids are ones, because zero is often the padding id.
     examples = data_note.preparation.scaling.apply(Examples(torch.ones(2, data_note.sketch.features)))
-    examples = replace(examples, shape=shape_taken(network, examples, data_note.preparation.shape, dtype))
+    examples = replace(examples, shape=find_input_shape(network, examples, data_note.preparation.shape, dtype))
     return examples.take(torch.arange(2), dtype).x
 
 
@@ -128,15 +128,15 @@ def _check_packages() -> None:
         import onnx  # noqa: F401
         import onnxscript  # noqa: F401
     except ImportError as error:
-        raise UsageError(f"ONNX export requires the package {error.name}. Install it with: {INSTALL}") from error
+        raise UsageError(f"ONNX export requires the package {error.name}. Install it with: {ONNX_INSTALL_COMMAND}") from error
 
 
-def _build_encoder(trained: Trained) -> nn.Sequential:
+def _build_encoder(trained: TrainedRun) -> nn.Sequential:
     if trained.dbn is None:
         raise ValueError("The run has neither a trained network nor RBMs to export.")
     layers: list[nn.Module] = []
     for rbm in trained.dbn.layers:
-        linear = without_values(partial(nn.Linear, rbm.visible, rbm.hidden, dtype=rbm.weight.dtype))
+        linear = build_uninitialized(partial(nn.Linear, rbm.visible, rbm.hidden, dtype=rbm.weight.dtype))
         linear.load_state_dict({"weight": rbm.weight, "bias": rbm.hidden_bias})
         layers += [linear, nn.Sigmoid()]
     return nn.Sequential(*layers).eval().requires_grad_(False)
@@ -156,7 +156,7 @@ def _suppress_exporter_warnings() -> Iterator[None]:
         logger.setLevel(level)
 
 
-def recipe(trained: Trained, network: nn.Module, file: Path) -> str:
+def generate_loading_code(trained: TrainedRun, network: nn.Module, file: Path) -> str:
     """Return Python source code that rebuilds `network`, loads its state dict from `file` and runs it.
 
     Layers are written as constructor calls. The code includes the class definitions of layers that torch lacks.
@@ -164,7 +164,7 @@ def recipe(trained: Trained, network: nn.Module, file: Path) -> str:
     is_double = trained.config.training.precision == "float64"
     width = trained.inputs
     lines = ["import torch", "from safetensors.torch import load_file"]
-    if trained.config.model.description.layered:
+    if trained.config.model.description.is_built_in:
         lines += [*_get_layer_sources(network), ""]
         lines += [
             "model = torch.nn.Sequential(",
@@ -176,7 +176,7 @@ def recipe(trained: Trained, network: nn.Module, file: Path) -> str:
         lines += ["", f"from {module} import {function}", "", f"model = {function}()"]
     lines += ["model = model.double()"] * is_double
     tensors = f"load_file({json.dumps(str(file), ensure_ascii=False)})"
-    if trained.config.model.description.layered or _loads_with_torch(trained, network):
+    if trained.config.model.description.is_built_in or _loads_with_torch(trained, network):
         lines += [f"model.load_state_dict({tensors}, strict=True)", "model.eval()"]
     else:
         lines.insert(2, "from anabranch.models import load_state_tensors")
@@ -184,13 +184,13 @@ def recipe(trained: Trained, network: nn.Module, file: Path) -> str:
     dtype_argument = ", dtype=torch.float64" if is_double else ""
     shape = f"1, {width}" if width else "1, ..."
     comment = "" if width else "# "
-    return "\n".join([*lines, f"{comment}{trained.outputs} = model(torch.zeros({shape}{dtype_argument}))"]) + "\n"
+    return "\n".join([*lines, f"{comment}{trained.output_name} = model(torch.zeros({shape}{dtype_argument}))"]) + "\n"
 
 
-def _loads_with_torch(trained: Trained, network: nn.Module) -> bool:
+def _loads_with_torch(trained: TrainedRun, network: nn.Module) -> bool:
     """Return whether `load_state_dict` can load the exported tensors into a newly built module."""
     config = trained.config
-    fresh_state = untried_model(config.model, config.training.seed, config.training.numerics).state_dict()
+    fresh_state = build_unchecked_model(config.model, config.training.seed, config.training.numerics).state_dict()
     exported = {name: tensor.shape for name, tensor in state_tensors(network).items()}
     return exported == {name: getattr(value, "shape", None) for name, value in fresh_state.items()}
 

@@ -7,16 +7,16 @@ from typing import Any, Literal
 from numpy.typing import ArrayLike
 from torch import nn
 
-from anabranch.api.inputs import FitInputs, StrategyLike, as_cluster, as_config, describe_strategy
+from anabranch.api.inputs import FitInputs, StrategyLike, as_cluster, build_fit_config, describe_strategy
 from anabranch.api.interruption import InterruptedFlag
 from anabranch.api.result import Fit
-from anabranch.api.session import fitted
+from anabranch.api.session import execute_fit
 from anabranch.data import Scale, Source
 from anabranch.data.formats.content import Header
 from anabranch.data.labels import Problem
 from anabranch.data.program.loader import batch_size_of
 from anabranch.data.scaling import Binary
-from anabranch.errors import speaking_python
+from anabranch.errors import using_python_option_names
 from anabranch.models import VisibleUnits
 from anabranch.models.parallel.plan import Cut
 from anabranch.objectives import Loss
@@ -24,10 +24,10 @@ from anabranch.objectives.evaluation.measures import Metric
 from anabranch.optim import Decay, RuleName, Schedule
 from anabranch.simulation.cluster import Cluster
 from anabranch.training.callbacks.base import Callback, Epoch, collect_callbacks
-from anabranch.training.config.model import PROGRAM
-from anabranch.training.config.schema import GROUP_OF, Arithmetic, BiasStart, Device, Kept, Steps, World
+from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
+from anabranch.training.config.schema import GROUP_OF, DtypeOption, BiasStart, Device, KeepPolicy, DefaultsMode, World
 from anabranch.utils.fields import to_stored_options
-from anabranch.utils.formatting import cell
+from anabranch.utils.formatting import quote_csv_field
 from anabranch.utils.option_names import to_stored_name
 from anabranch.utils.torch_modes import default_modes
 
@@ -53,7 +53,7 @@ def fit(
     schedule: Schedule | None = None,
     warm_up: int | None = None,
     clip_norm: float | None = None,
-    defaults: Steps | None = None,
+    defaults: DefaultsMode | None = None,
     accumulate: int = 1,
     decay: Decay | None = None,
     weight_decay: float | None = None,
@@ -69,7 +69,7 @@ def fit(
     finetune_epochs: int | None = None,
     binarise: Binary | None = None,
     seed: int = 0,
-    dtype: Arithmetic = "float32",
+    dtype: DtypeOption = "float32",
     matmul: str | None = None,
     device: Device = "cpu",
     threads: int | None = None,
@@ -78,7 +78,7 @@ def fit(
     microbatches: int = 1,
     recompute: bool = False,
     patience: int | None = None,
-    keep: Kept = "last",
+    keep: KeepPolicy = "last",
     validation_fraction: float | None = None,
     test_fraction: float = 0.2,
     scale: Scale = "auto",
@@ -104,7 +104,7 @@ def fit(
     callbacks: Callback | Sequence[Callback] | None = None,
     world: World = "auto",
     deal: str = "shuffled",
-    steps: Steps = "auto",
+    steps: DefaultsMode = "auto",
     products: str = "auto",
     split: int = 1,
     cut: Cut = "units",
@@ -289,7 +289,7 @@ def fit(
     """
     options = {name: value for name, value in locals().items() if to_stored_name(name) in GROUP_OF}
     options = to_stored_options(options, fit.__kwdefaults__)
-    InterruptedFlag.insist()
+    InterruptedFlag.raise_if_pending()
     inputs = FitInputs(
         model,
         data,
@@ -305,9 +305,9 @@ def fit(
     )
     options = _storable_options(options, inputs)
     observers = collect_callbacks(callbacks, on_epoch)
-    with speaking_python(), default_modes(device):
-        config = as_config(inputs, options | describe_strategy(strategy, options))
-        return fitted(config, inputs, as_cluster(cluster), observers, resume=resume, progress=progress)
+    with using_python_option_names(), default_modes(device):
+        config = build_fit_config(inputs, options | describe_strategy(strategy, options))
+        return execute_fit(config, inputs, as_cluster(cluster), observers, resume=resume, progress=progress)
 
 
 def _storable_options(arguments: dict[str, Any], inputs: FitInputs) -> dict[str, Any]:
@@ -320,10 +320,10 @@ def _storable_options(arguments: dict[str, Any], inputs: FitInputs) -> dict[str,
     if options["scale"] == "auto":
         options["scale"] = None
     if not isinstance(options["ignore"], str | None):
-        options["ignore"] = ",".join(cell(str(name)) for name in options["ignore"])
+        options["ignore"] = ",".join(quote_csv_field(str(name)) for name in options["ignore"])
     # These two options are only recorded. Training reads the weights from `inputs`.
     if inputs.class_weight is not None:
-        options["class_weight"] = ",".join(cell(f"{name}={weight}") for name, weight in inputs.class_weight.items())
+        options["class_weight"] = ",".join(quote_csv_field(f"{name}={weight}") for name, weight in inputs.class_weight.items())
     if inputs.weights is not None:
-        options["sample_weight"] = f"{PROGRAM}weights"
+        options["sample_weight"] = f"{PYTHON_OBJECT_PREFIX}weights"
     return options

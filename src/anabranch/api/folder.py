@@ -9,28 +9,28 @@ from torch import nn
 from anabranch.errors import UsageError, flag
 from anabranch.models.state import state_tensors
 from anabranch.simulation.cluster import Cluster, to_toml
-from anabranch.simulation.cluster.toml import is_kept
+from anabranch.simulation.cluster.toml import matches_saved_cluster
 from anabranch.training.config.schema import (
     GROUP_OF,
-    TERMS,
+    OPTION_DECLARATIONS,
     Config,
 )
-from anabranch.training.device import tell_moved
+from anabranch.training.device import warn_if_device_changed
 from anabranch.training.resume import check_same_settings, inherit_settings, recover_checkpoints
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.files import write_text
 from anabranch.utils.notices import notice
 
 
-def as_decided(config: Config) -> Config:
+def inherit_stored_settings(config: Config) -> Config:
     """Return `config` with the automatically chosen settings of the stored run that it resumes, if there is one."""
     if config.run.out is None or not (directory := RunDirectory(Path(config.run.out))).config.is_file():
         return config
-    names = [name for name in TERMS if GROUP_OF[name] != "data" and name not in ("processes", "max_seconds")]
-    return inherit_settings(config, directory.read_config(), names).changed(steps="plain")
+    names = [name for name in OPTION_DECLARATIONS if GROUP_OF[name] != "data" and name not in ("processes", "max_seconds")]
+    return inherit_settings(config, directory.read_config(), names).with_options(steps="plain")
 
 
-def run_folder(config: Config, cluster: Cluster | None = None, *, resume: bool) -> RunDirectory | None:
+def open_fit_directory(config: Config, cluster: Cluster | None = None, *, resume: bool) -> RunDirectory | None:
     """Create or reopen the run directory. Return None if the run writes no files.
 
     Args:
@@ -45,7 +45,7 @@ def run_folder(config: Config, cluster: Cluster | None = None, *, resume: bool) 
     folder = RunDirectory(Path(config.run.out))
     if resume and folder.config.is_file():
         check_same_settings(folder, config)
-        tell_moved(folder, config)
+        warn_if_device_changed(folder, config)
         _check_cluster(folder, cluster, augmented=config.data.augment is not None)
         recover_checkpoints(folder)
     else:
@@ -57,7 +57,7 @@ def run_folder(config: Config, cluster: Cluster | None = None, *, resume: bool) 
 
 def _check_cluster(folder: RunDirectory, cluster: Cluster | None, *, augmented: bool) -> None:
     stored = folder.cluster.exists()
-    same = is_kept(cluster, folder.cluster, augmented=augmented) if cluster and stored else not (cluster or stored)
+    same = matches_saved_cluster(cluster, folder.cluster, augmented=augmented) if cluster and stored else not (cluster or stored)
     if not same:
         origin = f"on a different simulated cluster (see {folder.cluster})" if stored else "without a simulated cluster"
         raise UsageError(
@@ -67,7 +67,7 @@ def _check_cluster(folder: RunDirectory, cluster: Cluster | None, *, augmented: 
 
 
 @dataclass(frozen=True)
-class Begun:
+class LegacyBehavior:
     """Behavior of an earlier release that a resumed run must keep.
 
     Attributes:
@@ -75,14 +75,14 @@ class Begun:
         class_targets: Whether integer targets [n] are class indices, regardless of the shape of the network's output.
     """
 
-    alone: bool = False
-    counted: bool = False
+    frozen_loss: bool = False
+    class_targets: bool = False
 
 
-def as_begun(folder: RunDirectory, module: nn.Module) -> Begun:
+def infer_legacy_behavior(folder: RunDirectory, module: nn.Module) -> LegacyBehavior:
     """Infer from the stored run in `folder`, if there is one, which legacy behavior it used to train `module`."""
-    note = folder.read_data_note()
-    return Begun(_read_tensor_names(folder) == set(state_tensors(module)), note is not None and note.sketch.classes > 0)
+    note = folder.read_data_record()
+    return LegacyBehavior(_read_tensor_names(folder) == set(state_tensors(module)), note is not None and note.sketch.classes > 0)
 
 
 def _read_tensor_names(folder: RunDirectory) -> set[str]:
@@ -96,7 +96,7 @@ def _read_tensor_names(folder: RunDirectory) -> set[str]:
         return set()  # the corrupt file is reported when the model is loaded
 
 
-def tell_spread_targets() -> None:
+def warn_broadcast_targets() -> None:
     """Warn that a run from release 0.1.0 broadcasts its targets against its outputs."""
     notice(
         "This run was started with release 0.1.0, which broadcasts the targets against the outputs, so the network "

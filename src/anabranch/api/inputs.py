@@ -14,16 +14,16 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
-from anabranch.api.folder import Begun, as_begun, tell_spread_targets
-from anabranch.api.module import in_place, learner, replicas
-from anabranch.api.targets import aligned
+from anabranch.api.folder import LegacyBehavior, infer_legacy_behavior, warn_broadcast_targets
+from anabranch.api.module import converted_in_place, bundle_with_loss, make_replicas
+from anabranch.api.targets import align_targets
 from anabranch.comm.base import Communicator
-from anabranch.comm.processes import PROCESSES
-from anabranch.comm.tensors import gather_all
-from anabranch.data import Dataset, Note, Source, as_dataset
+from anabranch.comm.processes import PROCESS_BACKENDS
+from anabranch.comm.tensors import all_gather_object
+from anabranch.data import Dataset, DataRecord, Source, as_dataset
 from anabranch.data.division import FindIds
-from anabranch.data.lazy.lazy_dataset import Columns, Unread
-from anabranch.data.magnitude import LEARNABLE
+from anabranch.data.lazy.lazy_dataset import ArraySource, LazyArray
+from anabranch.data.magnitude import MAX_INPUT_RMS
 from anabranch.data.program.loader import batch_size_of
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, flag
@@ -37,17 +37,17 @@ from anabranch.simulation.cluster import Cluster, load_cluster
 from anabranch.strategies import Strategy
 from anabranch.strategies.catalogue import UserStrategy, check_is_strategy, inspect_strategy
 from anabranch.strategies.declaration import capabilities_of, rule_of
-from anabranch.training.config.model import PROGRAM, ModelDescription
+from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.config.phase import PhaseOptions
-from anabranch.training.config.schema import Config, grouped
-from anabranch.training.config.settled import with_scale
-from anabranch.training.config.tables import updated, with_usual
-from anabranch.training.data import named_id_finder, tell_data, with_validation
-from anabranch.training.input_types import InputTrace, id_finder
-from anabranch.training.model_checks import as_taken, for_trials, try_out
-from anabranch.training.partitions import as_partition, check_partitioned, check_uncarried, pooled
+from anabranch.training.config.schema import Config, group_options
+from anabranch.training.config.settled import with_default_scale
+from anabranch.training.config.tables import apply_tables, with_model_defaults
+from anabranch.training.data import make_config_id_finder, log_dataset, with_validation
+from anabranch.training.input_types import InputTrace, make_id_finder
+from anabranch.training.model_checks import reshape_for_module, limit_trial_batch, check_user_module
+from anabranch.training.partitions import with_partition_info, check_partitioned, check_one_worker_per_process, pool_partitions
 from anabranch.training.plans import strategy_factory
-from anabranch.training.resolve import TAKING_ANY_SIZE, resolve
+from anabranch.training.resolve import SCALE_INSENSITIVE_MODULES, resolve
 from anabranch.training.run import ResolvedRun, UserObjects
 from anabranch.training.run_directory import RunDirectory
 from anabranch.types import Batch
@@ -56,19 +56,19 @@ from anabranch.utils.notices import notice
 _SAMPLE_ROWS = 100  # rows that are inspected to decide whether integer features need scaling
 
 
-def are_quantities(module: nn.Module, x: Array, batch_size: int | None = None) -> bool:
+def needs_integer_scaling(module: nn.Module, x: Array, batch_size: int | None = None) -> bool:
     """Return whether the integer features `x` [n, ...] are too large for `module` and must be scaled to [0, 1].
 
     They are left unscaled if the module uses them as ids, as an embedding does, or if it can learn from inputs of any
     magnitude. A notice tells the user when they are scaled.
     """
-    if any(isinstance(submodule, TAKING_ANY_SIZE) for submodule in module.modules()):
+    if any(isinstance(submodule, SCALE_INSENSITIVE_MODULES) for submodule in module.modules()):
         return False
     rows = np.linspace(0, len(x) - 1, min(_SAMPLE_ROWS, len(x))).astype(np.int64)
-    if isinstance(x, Unread) and not isinstance(x.source, Columns):
+    if isinstance(x, LazyArray) and not isinstance(x.source, ArraySource):
         return False  # these examples are read again in every epoch and may then have any values
-    sample = x.source.read(rows, 0).places[0] if isinstance(x, Unread) else x[rows]
-    if not sample.size or sample.min() < 0 or float(np.square(sample, dtype=np.float64).mean()) <= LEARNABLE**2:
+    sample = x.source.read(rows, 0).args[0] if isinstance(x, LazyArray) else x[rows]
+    if not sample.size or sample.min() < 0 or float(np.square(sample, dtype=np.float64).mean()) <= MAX_INPUT_RMS**2:
         return False
     parameter = next(module.parameters(), torch.empty(0))
     batch = torch.from_numpy(sample[:2].astype(np.float64)).to(parameter)
@@ -108,11 +108,11 @@ class FitInputs:
     loss: Loss | None = None
     cache: bool = False
     steps_per_epoch: int | None = None
-    begun: Begun = field(default_factory=Begun)
+    legacy: LegacyBehavior = field(default_factory=LegacyBehavior)
     metrics: Mapping[str, Metric] = field(default_factory=dict)
     partitioned: bool = False
     weights: object = None
-    noted: Note | None = None
+    data_note: DataRecord | None = None
     strategy: UserStrategy | None = None
     class_weight: Mapping[Any, float] | None = None
 
@@ -137,9 +137,9 @@ class FitInputs:
                 "'mlp:784-500-10'."
             )
 
-    def options(self) -> dict[str, Any]:
+    def to_options(self) -> dict[str, Any]:
         """Return the configuration options that record which model and data were passed."""
-        data = self.data if isinstance(self.data, str) else f"{PROGRAM}{type(self.data).__name__}"
+        data = self.data if isinstance(self.data, str) else f"{PYTHON_OBJECT_PREFIX}{type(self.data).__name__}"
         model: dict[str, Any] = {"model": self.model}
         if isinstance(self.model, DBN):
             description = ModelDescription("dbn", tuple(self.model.sizes))
@@ -159,58 +159,58 @@ class FitInputs:
             self.data,
             self.test,
             regression=self.loss is not None,
-            **config.reading,
+            **config.load_arguments,
             binarise=config.data.binarise,
             weights=self.weights,
             scale=config.data.scale,
             own_module=self.module is not None and not isinstance(self.model, DBN),
-            anew=not self.cache,
+            reload_each_epoch=not self.cache,
             length=self._compute_epoch_length(config, 1 if comm else config.parallel.workers),
-            pool=None if comm is None else partial(pooled, comm),
-            dtype=config.training.kept,
+            pool=None if comm is None else partial(pool_partitions, comm),
+            dtype=config.training.feature_dtype,
             as_pictures=partial(self._needs_scaling, batch_size),
             find_ids=self._make_id_finder(config, comm),
         )
-        if not config.model.description.layered:
+        if not config.model.description.is_built_in:
             if test_batch_size := batch_size_of(self.test):
                 test = dataclasses.replace(dataset.test, max_batch=test_batch_size)
                 dataset = dataclasses.replace(dataset, test=test)
-            dataset = for_trials(dataset, batch_size)
+            dataset = limit_trial_batch(dataset, batch_size)
         if self.module is None:
             return dataset, UserObjects()
         module, name, has_copies = self.module, type(self.model).__name__, _count_local_replicas(config) > 1
         if isinstance(self.model, DBN):
             return dataset, UserObjects(lambda *_: module)
-        trial_module, loss = replicas(module, self.loss, 1 + has_copies)[-1]
-        dataset = as_taken(trial_module, dataset, _get_numerics(config)) if shape is None else dataset.in_shape(shape)
+        trial_module, loss = make_replicas(module, self.loss, 1 + has_copies)[-1]
+        dataset = reshape_for_module(trial_module, dataset, _get_numerics(config)) if shape is None else dataset.with_shape(shape)
         if (
-            aligned_dataset := aligned(dataset, trial_module, loss, _get_numerics(config))
-        ) is not dataset and self.begun.counted:
-            tell_spread_targets()
+            aligned_dataset := align_targets(dataset, trial_module, loss, _get_numerics(config))
+        ) is not dataset and self.legacy.class_targets:
+            warn_broadcast_targets()
         else:
             dataset = aligned_dataset
         sharing = None if config.layout.span == 1 else "split" if config.layout.parts is None else "parts"
-        classifies = try_out(
+        classifies = check_user_module(
             name, trial_module, dataset, _get_numerics(config), loss, module if has_copies else None, sharing
         )
         return dataset, UserObjects(lambda *_: module, self.loss, classifies)
 
     def _needs_scaling(self, batch_size: int | None, x: Array) -> bool:
-        if self.noted and self.noted.preparation:
-            return not self.noted.preparation.scaling.changes_nothing
-        return self.module is not None and are_quantities(self.module, x, batch_size)
+        if self.data_note and self.data_note.preparation:
+            return not self.data_note.preparation.scaling.changes_nothing
+        return self.module is not None and needs_integer_scaling(self.module, x, batch_size)
 
     def _make_id_finder(self, config: Config, comm: Communicator | None) -> FindIds | None:
         if isinstance(self.model, DBN):
             return None
         if (module := self.module) is None:
-            find = named_id_finder(config, self.noted)
+            find = make_config_id_finder(config, self.data_note)
         else:
-            find = id_finder(lambda: module, config.training.batch_size, self.noted, config.data.scale)
+            find = make_id_finder(lambda: module, config.training.batch_size, self.data_note, config.data.scale)
         if comm is None or find is None:
             return find
         # The ranks' partitions may be stored in different dtypes, but all ranks must prepare them alike.
-        return lambda *part: max(gather_all(comm, find(*part)), key=lambda ids: (ids is not None, ids == "int64"))
+        return lambda *part: max(all_gather_object(comm, find(*part)), key=lambda ids: (ids is not None, ids == "int64"))
 
     def _compute_epoch_length(self, config: Config, workers: int) -> int | None:
         """Return the number of examples that all `workers` read from an `IterableDataset` in an epoch, or None."""
@@ -240,20 +240,20 @@ class FitInputs:
         """The module to train, bundled with the loss if that has trainable parameters. None for a named model."""
         if isinstance(self.model, str):
             return None
-        return self.model if self.begun.alone else learner(self.model, self.loss)
+        return self.model if self.legacy.frozen_loss else bundle_with_loss(self.model, self.loss)
 
-    def as_in(self, folder: RunDirectory) -> "FitInputs":
+    def for_resuming(self, folder: RunDirectory) -> "FitInputs":
         """Return a copy with the preprocessing and legacy behavior of the run in `folder`, for resuming that run."""
-        begun = self.begun if isinstance(self.model, str) else as_begun(folder, self.model)
-        return dataclasses.replace(self, begun=begun, noted=folder.read_data_note())
+        begun = self.legacy if isinstance(self.model, str) else infer_legacy_behavior(folder, self.model)
+        return dataclasses.replace(self, legacy=begun, data_note=folder.read_data_record())
 
     @contextmanager
-    def in_training(self, config: Config) -> Iterator[None]:
+    def converted_for_training(self, config: Config) -> Iterator[None]:
         """Convert the user's module to the run's dtype and device within the context, and back afterwards."""
         if self.module is None:
             yield
             return
-        with in_place(self.module, self.loss, _get_numerics(config)):
+        with converted_in_place(self.module, self.loss, _get_numerics(config)):
             yield
 
 
@@ -263,18 +263,18 @@ def _get_numerics(config: Config) -> Numerics:
     "auto" is treated as float32, because the weights are float32 whichever precision it selects later.
     """
     training = config.training
-    return dataclasses.replace(FLOAT32, device=training.place) if training.dtype == "auto" else training.numerics
+    return dataclasses.replace(FLOAT32, device=training.torch_device) if training.dtype == "auto" else training.numerics
 
 
-def as_config(inputs: FitInputs, options: dict[str, Any]) -> Config:
+def build_fit_config(inputs: FitInputs, options: dict[str, Any]) -> Config:
     """Build and validate the `Config` for the arguments of `fit`. Options that are None keep their defaults."""
-    tables = grouped({name: value for name, value in (options | inputs.options()).items() if value is not None})
-    config = updated(with_usual(Config(), inputs.name, options["target"]), tables, "fit")
+    tables = group_options({name: value for name, value in (options | inputs.to_options()).items() if value is not None})
+    config = apply_tables(with_model_defaults(Config(), inputs.name, options["target"]), tables, "fit")
     if inputs.strategy is not None:
         config = dataclasses.replace(config, user_strategy=inspect_strategy(inputs.strategy))
-    config = with_scale(config) if inputs.name else config
-    PhaseOptions.of(config.training).check_momenta()
-    if config.data.validation_fraction and not config.watched_fraction:
+    config = with_default_scale(config) if inputs.name else config
+    PhaseOptions.of(config.training).check_momentum()
+    if config.data.validation_fraction and not config.monitored_fraction:
         raise UsageError(
             f"{flag('validation_fraction')} requires {flag('patience')} or {flag('keep', 'best')}. Add one of them, or "
             "pass the held-out examples as the test argument."
@@ -289,23 +289,23 @@ def _make_trial_strategy(config: Config, inputs: FitInputs) -> Strategy:
     return strategy_factory(config, config.parallel.strategy, DEFAULT_RULE, inputs.strategy)()
 
 
-def loaded(config: Config, inputs: FitInputs, comm: Communicator | None = None) -> tuple[Dataset, UserObjects]:
+def load_fit_data(config: Config, inputs: FitInputs, comm: Communicator | None = None) -> tuple[Dataset, UserObjects]:
     """Load the data passed to `fit`, and hold out a validation set if the run needs one.
 
     Pass `comm` only if each of its ranks has its own shard of the data. The call is then collective.
     """
     if comm:
-        check_uncarried(config.layout.ranks, comm)
+        check_one_worker_per_process(config.layout.ranks, comm)
         check_partitioned(_make_trial_strategy(config, inputs), config.layout.span)
     # Loading calls the loss on a trial batch, which must not change the state of a loss module.
     with preserving(inputs.loss) if isinstance(inputs.loss, nn.Module) else nullcontext():
         dataset, user_objects = inputs.load(config, comm)
-    tell_data(dataset)
+    log_dataset(dataset)
     dataset = with_validation(dataset, config)
-    return (as_partition(dataset, comm) if comm else dataset), user_objects
+    return (with_partition_info(dataset, comm) if comm else dataset), user_objects
 
 
-def resolved(config: Config, inputs: FitInputs, dataset: Dataset, parts: UserObjects, cores: int) -> ResolvedRun:
+def resolve_fit_run(config: Config, inputs: FitInputs, dataset: Dataset, parts: UserObjects, cores: int) -> ResolvedRun:
     """Resolve the run's remaining settings, and copy the user's module for the other workers in this process."""
     parts = dataclasses.replace(
         parts, metrics=inputs.metrics, strategy=inputs.strategy, class_weight=inputs.class_weight
@@ -314,13 +314,13 @@ def resolved(config: Config, inputs: FitInputs, dataset: Dataset, parts: UserObj
     if inputs.module is None or (count := _count_local_replicas(run.config)) == 1:
         return run
     return dataclasses.replace(
-        run, parts=dataclasses.replace(parts, replicas=replicas(inputs.module, inputs.loss, count))
+        run, user_objects=dataclasses.replace(parts, replicas=make_replicas(inputs.module, inputs.loss, count))
     )
 
 
 def _count_local_replicas(config: Config) -> int:
     """Return the maximum number of logical ranks per process, each of which needs its own copy of the module."""
-    return -(-config.layout.ranks // (config.layout.processes if config.parallel.world in PROCESSES else 1))
+    return -(-config.layout.ranks // (config.layout.processes if config.parallel.world in PROCESS_BACKENDS else 1))
 
 
 def as_cluster(cluster: object) -> Cluster | None:
@@ -350,7 +350,7 @@ def describe_strategy(strategy: StrategyLike, options: Mapping[str, Any]) -> dic
     if isinstance(strategy, str):
         return {"strategy": strategy}
     if isinstance(strategy, type):
-        return {"strategy": f"{PROGRAM}{strategy.__name__}"}
+        return {"strategy": f"{PYTHON_OBJECT_PREFIX}{strategy.__name__}"}
     if ignored := [name for name in _RULE_OPTIONS if options[name] is not None]:
         raise UsageError(
             f"{' and '.join(ignored)} cannot be combined with a strategy object, which has its own optimizer settings. "
@@ -358,7 +358,7 @@ def describe_strategy(strategy: StrategyLike, options: Mapping[str, Any]) -> dic
         )
     check_is_strategy(strategy, type(strategy).__name__)
     rule, capabilities = rule_of(strategy), capabilities_of(strategy)
-    recorded: dict[str, Any] = {"strategy": f"{PROGRAM}{_format_strategy(strategy, rule)}"}
+    recorded: dict[str, Any] = {"strategy": f"{PYTHON_OBJECT_PREFIX}{_format_strategy(strategy, rule)}"}
     if capabilities.hosted and (hosting := capabilities.hosting):
         recorded |= {"server": str(hosting), "copies": hosting.copies}
     return recorded | _rule_options(rule) if rule else recorded

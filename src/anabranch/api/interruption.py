@@ -57,7 +57,7 @@ class InterruptedFlag:
             InterruptedFlag._pending = _InterruptOnCollect(last, interrupt_main)  # type: ignore[arg-type]
 
     @staticmethod
-    def insist() -> None:
+    def raise_if_pending() -> None:
         """Raise `KeyboardInterrupt` if the previous result was interrupted and its flag was never read."""
         if threading.current_thread() is not threading.main_thread():
             return  # only the main thread catches Ctrl-C
@@ -100,7 +100,7 @@ def catching_ctrl_c() -> Iterator[StopFlag]:
         yield flag
 
 
-def until_interrupted(run: ResolvedRun, flag: StopFlag) -> ResolvedRun:
+def make_interruptible(run: ResolvedRun, flag: StopFlag) -> ResolvedRun:
     """Return a copy of `run` that stops training after the epoch in which a signal sets `flag`.
 
     Any later phases, such as the remaining layers of a DBN, train for one epoch each.

@@ -9,21 +9,21 @@ from typing import TypeVar
 import torch
 from torch import Tensor, nn
 
-from anabranch.data import Division, Note, Preparation, Scale, Scaling, fit, load_unscaled, sketch
+from anabranch.data import DataSplits, DataRecord, Preparation, Scale, Scaling, fit, load_unscaled, compute_fingerprint
 from anabranch.data.legacy.arrays import fit_legacy_scaling
-from anabranch.data.ranges import ranges
+from anabranch.data.ranges import compute_ranges
 from anabranch.data.scaling import affine
 from anabranch.errors import CheckpointError, UsageError, flag
 from anabranch.models import DBN
 from anabranch.models.state import load_state_tensors
-from anabranch.training.build import untried_model
-from anabranch.training.config.model import PROGRAM
+from anabranch.training.build import build_unchecked_model
+from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.schema import Config
 from anabranch.training.resume import check_data_exists, load_run_config
 from anabranch.training.run_directory import RunDirectory
-from anabranch.utils.formatting import quoted
+from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice
-from anabranch.utils.tensorfile import tensors_from
+from anabranch.utils.tensorfile import deserialize_tensors
 
 M = TypeVar("M", bound=nn.Module)
 
@@ -31,7 +31,7 @@ DBN_PREFIX, NETWORK_PREFIX = "dbn.", "network."  # prefixes of the tensor names 
 
 
 @dataclass(frozen=True, eq=False)
-class Trained:
+class TrainedRun:
     """The settings and models of a finished run.
 
     Attributes:
@@ -52,20 +52,20 @@ class Trained:
         """Number of input features, or None if it cannot be determined for a custom module."""
         if self.dbn is not None:
             return self.dbn.sizes[0]
-        if self.pictures is not None:
-            return math.prod(self.pictures)
+        if self.image_shape is not None:
+            return math.prod(self.image_shape)
         first = self._first_layer
         return first.in_features if isinstance(first, nn.Linear) else None
 
     @property
-    def outputs(self) -> str:
+    def output_name(self) -> str:
         """The name of the model's outputs in messages and exports: "codes", "predictions" or "logits"."""
         return "codes" if self.network is None else "predictions" if self.config.model.outputs == "linear" else "logits"
 
     @property
-    def pictures(self) -> tuple[int, ...] | None:
+    def image_shape(self) -> tuple[int, ...] | None:
         """The (channels, height, width) into which the network reshapes its input rows, or None."""
-        return pictures_of(self.network)
+        return get_input_image_shape(self.network)
 
     @property
     def _first_layer(self) -> nn.Module | None:
@@ -73,7 +73,7 @@ class Trained:
         return self.network[0] if isinstance(self.network, nn.Sequential) and len(self.network) else self.network
 
 
-def pictures_of(network: nn.Module | None) -> tuple[int, ...] | None:
+def get_input_image_shape(network: nn.Module | None) -> tuple[int, ...] | None:
     """Return the (channels, height, width) into which `network` reshapes its input rows, or None."""
     first = network[0] if isinstance(network, nn.Sequential) and len(network) else network
     if not isinstance(first, nn.Unflatten) or first.dim != 1 or min(first.unflattened_size) < 1:
@@ -81,7 +81,7 @@ def pictures_of(network: nn.Module | None) -> tuple[int, ...] | None:
     return tuple(first.unflattened_size)
 
 
-def read_trained(path: Path) -> Trained:
+def load_trained_run(path: Path) -> TrainedRun:
     """Load the finished run in the directory `path`."""
     folder = RunDirectory(path)
     if not folder.config.is_file():
@@ -91,7 +91,7 @@ def read_trained(path: Path) -> Trained:
     if not folder.model.is_file():
         raise UsageError(
             f"The run in {path} has not finished: model.safetensors is missing. Resume it with: "
-            f"anabranch train --resume {quoted(path)}"
+            f"anabranch train --resume {shell_quote(path)}"
         )
     config = load_run_config(folder)
     if config.model.description.kind == "object":
@@ -99,18 +99,18 @@ def read_trained(path: Path) -> Trained:
             f"Cannot rebuild the model of {path}, because it was passed to fit as a Python object "
             f"({config.model.description.name}). Create the module in Python and load model.safetensors into it."
         )
-    tensors = tensors_from(folder.read_model(), folder.model)
-    data_note = folder.read_data_note() if config.model.units == "potts" else None
+    tensors = deserialize_tensors(folder.read_model(), folder.model)
+    data_note = folder.read_data_record() if config.model.units == "potts" else None
     encoding = data_note.preparation.encoding if data_note and data_note.preparation else ()
-    model = untried_model(config.model, config.training.seed, config.training.numerics, encoding)
+    model = build_unchecked_model(config.model, config.training.seed, config.training.numerics, encoding)
     if not isinstance(model, DBN):
-        return Trained(folder, config, None, _load_weights(model, NETWORK_PREFIX, tensors, folder))
+        return TrainedRun(folder, config, None, _load_weights(model, NETWORK_PREFIX, tensors, folder))
     dbn = _load_weights(model, DBN_PREFIX, tensors, folder)
     classes = _count_classes(tensors)
     if not classes:
-        return Trained(folder, config, dbn, None)
+        return TrainedRun(folder, config, dbn, None)
     network = dbn.classifier(classes, dropout=config.finetuning.finetune_dropout, generator=torch.Generator())
-    return Trained(folder, config, dbn, _load_weights(network, NETWORK_PREFIX, tensors, folder))
+    return TrainedRun(folder, config, dbn, _load_weights(network, NETWORK_PREFIX, tensors, folder))
 
 
 def _count_classes(tensors: dict[str, Tensor]) -> int:
@@ -135,10 +135,10 @@ def _load_weights(module: M, prefix: str, tensors: dict[str, Tensor], folder: Ru
 _UNIT_RANGE_LIMIT = 2.0  # data with values up to this limit still counts as scaled to [0, 1]
 
 
-def own_data(config: Config, data_note: Note | None = None) -> Division:
+def load_run_data(config: Config, data_note: DataRecord | None = None) -> DataSplits:
     """Load the data that a run was trained on, unscaled but with the categorical encoding stored in `data_note`."""
     options = config.data
-    if options.data.startswith(PROGRAM):
+    if options.data.startswith(PYTHON_OBJECT_PREFIX):
         raise UsageError(
             "Cannot reload the run's data, because it was passed to fit as a Python object. Specify a dataset with "
             f"{flag('data')}."
@@ -146,14 +146,14 @@ def own_data(config: Config, data_note: Note | None = None) -> Division:
     check_data_exists(config)
     return load_unscaled(
         options.data,
-        **config.reading,
+        **config.load_arguments,
         classes=options.classes,
         validation_fraction=options.validation_fraction,
         known=data_note.preparation if data_note else None,
     )
 
 
-def learnt(config: Config, data_note: Note | None, run_data: Division | None = None) -> Preparation:
+def load_preprocessing(config: Config, data_note: DataRecord | None, run_data: DataSplits | None = None) -> Preparation:
     """Return the preprocessing that a run fitted to its training data.
 
     If the run did not store its preprocessing, it is fitted again. Data that has changed since training is rejected.
@@ -165,7 +165,7 @@ def learnt(config: Config, data_note: Note | None, run_data: Division | None = N
     """
     if data_note is not None and data_note.preparation is not None and run_data is None:
         return data_note.preparation
-    run_data = run_data or own_data(config)
+    run_data = run_data or load_run_data(config)
     if data_note is not None and data_note.preparation is not None:
         _check_data_unchanged(run_data, data_note.preparation.scaling, data_note)
         return data_note.preparation
@@ -180,11 +180,11 @@ def learnt(config: Config, data_note: Note | None, run_data: Division | None = N
         )
         _check_data_unchanged(run_data, scaling, data_note)
     if scaling.span is None:
-        scaling = Scaling(scaling.scale, scaling.shift, ranges(run_data.train).span, scaling.says)
+        scaling = Scaling(scaling.scale, scaling.shift, compute_ranges(run_data.train).span, scaling.says)
     return Preparation(scaling, run_data.class_names, columns=run_data.columns, label_column=run_data.label_column)
 
 
-def class_names(data_note: Note | None, fallback_names: Sequence[str], outputs: int) -> Sequence[str]:
+def get_output_class_names(data_note: DataRecord | None, fallback_names: Sequence[str], outputs: int) -> Sequence[str]:
     """Return a class name for each of a network's `outputs`.
 
     The names come from `data_note` or else from `fallback_names`. If neither has the right length, they are indices.
@@ -194,7 +194,7 @@ def class_names(data_note: Note | None, fallback_names: Sequence[str], outputs: 
     return matching or [str(number) for number in range(outputs)]
 
 
-def _check_data_unchanged(run_data: Division, scaling: Scaling, data_note: Note) -> None:
+def _check_data_unchanged(run_data: DataSplits, scaling: Scaling, data_note: DataRecord) -> None:
     if difference := _describe_data_change(run_data, scaling, data_note):
         raise UsageError(
             f"{run_data.name} has changed since the run was trained on it ({difference}). Restore the original data, "
@@ -202,7 +202,7 @@ def _check_data_unchanged(run_data: Division, scaling: Scaling, data_note: Note)
         )
 
 
-def _describe_data_change(run_data: Division, scaling: Scaling, data_note: Note) -> str | None:
+def _describe_data_change(run_data: DataSplits, scaling: Scaling, data_note: DataRecord) -> str | None:
     held_out = [
         part for part in (run_data.validation, run_data.test) if part is not None
     ]  # the run was evaluated on either one
@@ -212,12 +212,12 @@ def _describe_data_change(run_data: Division, scaling: Scaling, data_note: Note)
         return f"{run_data.train.width:,} features instead of {len(scaling.scale):,}"
     train = scaling.apply(run_data.train)
     differences = [
-        data_note.sketch.difference(sketch(train, scaling.apply(part), run_data.classes)) for part in held_out
+        data_note.sketch.difference(compute_fingerprint(train, scaling.apply(part), run_data.classes)) for part in held_out
     ]
     return None if None in differences else differences[0]
 
 
-def scaling_for(new_data: Division, run_scaling: Scaling, method: Scale) -> Scaling:
+def choose_scaling(new_data: DataSplits, run_scaling: Scaling, method: Scale) -> Scaling:
     """Choose the scaling for `new_data`, which is normally the scaling of the run's training data.
 
     With the method "auto", one dataset may hold images in [0, 1] and the other raw pixel values up to 16 or 255. The
@@ -225,11 +225,11 @@ def scaling_for(new_data: Division, run_scaling: Scaling, method: Scale) -> Scal
     """
     if method != "auto" or run_scaling.span is None:
         return run_scaling
-    value_range, trained_on_unit_range = ranges(new_data.train), run_scaling.span[0] >= 0 and run_scaling.span[1] <= 1
-    if trained_on_unit_range and value_range.largest > _UNIT_RANGE_LIMIT:
-        if new_data.kind == "table" or value_range.least < 0:
+    value_range, trained_on_unit_range = compute_ranges(new_data.train), run_scaling.span[0] >= 0 and run_scaling.span[1] <= 1
+    if trained_on_unit_range and value_range.maximum > _UNIT_RANGE_LIMIT:
+        if new_data.kind == "table" or value_range.minimum < 0:
             raise UsageError(
-                f"{new_data.name} has values from {value_range.least:g} to {value_range.largest:g}, but the model "
+                f"{new_data.name} has values from {value_range.minimum:g} to {value_range.maximum:g}, but the model "
                 "was trained on values in [0, 1]. Scale the data in the same way, or choose a scaling with "
                 f"{flag('scale')}."
             )
@@ -238,8 +238,8 @@ def scaling_for(new_data: Division, run_scaling: Scaling, method: Scale) -> Scal
         return fitted
     if (
         run_scaling.span[1] > _UNIT_RANGE_LIMIT
-        and value_range.scaled
-        and not value_range.whole
+        and value_range.in_unit_interval
+        and not value_range.all_integers
         and not run_scaling.changes_nothing
     ):
         notice(f"{new_data.name} is left unscaled, because it is already in [0, 1], like the scaled training data.")

@@ -17,8 +17,8 @@ from functools import cache
 import torch
 from torch import nn
 
-from anabranch.api.module import learner
-from anabranch.api.targets import aligned
+from anabranch.api.module import bundle_with_loss
+from anabranch.api.targets import align_targets
 from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data import Source, as_dataset
@@ -26,15 +26,15 @@ from anabranch.data.program.loader import batch_size_of
 from anabranch.errors import UsageError
 from anabranch.models import RBM
 from anabranch.objectives import Loss, Objective, Precision, back_propagation
-from anabranch.objectives.layerwise import contrastive_divergence
+from anabranch.objectives.layerwise import build_contrastive_divergence
 from anabranch.objectives.numerics import Numerics
 from anabranch.strategies import FixedEpochs, Monitor, Shard, Stopping, Task
-from anabranch.training.config.defaults import fitting_batch
-from anabranch.training.input_types import id_finder
-from anabranch.training.model_checks import try_out
+from anabranch.training.config.defaults import default_batch_size
+from anabranch.training.input_types import make_id_finder
+from anabranch.training.model_checks import check_user_module
 from anabranch.training.plans import TRAINING
 from anabranch.training.supervise import supervised_seed
-from anabranch.utils.launch_info import joinable_ranks, refuse_torchrun
+from anabranch.utils.launch_info import count_joinable_ranks, reject_torchrun
 
 
 def task(
@@ -90,24 +90,24 @@ def task(
             "`with torch.device('cpu'):`, or use fit."
         )
     is_custom = not isinstance(model, RBM)
-    find_ids = id_finder(lambda: model, batch_size) if is_custom else None
+    find_ids = make_id_finder(lambda: model, batch_size) if is_custom else None
     dataset, _ = as_dataset(
-        data, regression=loss is not None, seed=seed, own_module=is_custom, anew=True, find_ids=find_ids
+        data, regression=loss is not None, seed=seed, own_module=is_custom, reload_each_epoch=True, find_ids=find_ids
     )
     is_rbm, numerics = isinstance(model, RBM), Numerics(precision)
     objective: Objective
     if isinstance(model, RBM):
-        objective = contrastive_divergence(model, precision=precision)
+        objective = build_contrastive_divergence(model, precision=precision)
     else:
-        trained = learner(model, loss)
-        dataset = aligned(dataset, trained, loss, numerics)
-        try_out(type(model).__name__, trained, dataset, numerics, loss)
+        trained = bundle_with_loss(model, loss)
+        dataset = align_targets(dataset, trained, loss, numerics)
+        check_user_module(type(model).__name__, trained, dataset, numerics, loss)
         objective = back_propagation(trained, loss=loss, precision=precision)
-    batch = batch_size or batch_size_of(data) or fitting_batch(len(dataset.train), comm.size)
-    dtype = numerics.patterns if is_rbm else numerics.weights
+    batch = batch_size or batch_size_of(data) or default_batch_size(len(dataset.train), comm.size)
+    dtype = numerics.matmul_dtype if is_rbm else numerics.weight_dtype
     return Task(
         objective,
-        Shard.of(dataset.train, comm, batch, seed, dtype),
+        Shard.for_rank(dataset.train, comm, batch, seed, dtype),
         stopping or FixedEpochs(epochs),
         seed=supervised_seed(seed, comm.rank),
         name=TRAINING,
@@ -155,8 +155,8 @@ def mpi() -> Communicator:
         UsageError: The script was not started by mpirun or srun, it was started by torchrun, or the MPI library does
             not match the mpirun.
     """
-    refuse_torchrun("python script.py")
-    rank_count = joinable_ranks()
+    reject_torchrun("python script.py")
+    rank_count = count_joinable_ranks()
     if not rank_count:
         raise UsageError(
             "anabranch.mpi() found no MPI ranks and cannot launch them itself. Start the script with: "

@@ -14,11 +14,11 @@ from torch.nn.parameter import is_lazy
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.tensors import share_text
+from anabranch.comm.tensors import broadcast_text
 from anabranch.errors import DivergedError, UsageError
 from anabranch.models import DBN
 from anabranch.models.flat import find_aliases, restore_aliases
-from anabranch.models.state import Structure, is_dense
+from anabranch.models.state import StructureSnapshot, is_dense
 from anabranch.objectives import Loss
 from anabranch.objectives.numerics import Numerics
 from anabranch.objectives.sharing import share_module_tensors
@@ -42,7 +42,7 @@ class _Choice:
         return self
 
 
-def own_dtype_fallback(module: nn.Module) -> AbstractContextManager[None]:
+def original_dtype_fallback(module: nn.Module) -> AbstractContextManager[None]:
     """Return a context in which `module` falls back to its current dtypes if `forward` fails with float32 weights.
 
     A half-precision or mixed-dtype module may have casts like `x.bfloat16()` in its code, which clash with the float32
@@ -148,12 +148,12 @@ class WithLoss(nn.Module):
         return self.module(*args, **kwargs)
 
 
-def name_of(module: nn.Module) -> str:
+def get_module_name(module: nn.Module) -> str:
     """Return the class name of the user's `module` for use in messages."""
-    return f"{name_of(module.module)} with its loss" if isinstance(module, WithLoss) else type(module).__name__
+    return f"{get_module_name(module.module)} with its loss" if isinstance(module, WithLoss) else type(module).__name__
 
 
-def learner(module: nn.Module, loss: Loss | None) -> nn.Module:
+def bundle_with_loss(module: nn.Module, loss: Loss | None) -> nn.Module:
     """Return `module`, wrapped together with `loss` if the loss has trainable parameters of its own."""
     if not isinstance(loss, nn.Module):
         return module
@@ -165,7 +165,7 @@ def learner(module: nn.Module, loss: Loss | None) -> nn.Module:
 
 
 @contextmanager
-def in_place(module: nn.Module, loss: Loss | None, numerics: Numerics) -> Iterator[None]:
+def converted_in_place(module: nn.Module, loss: Loss | None, numerics: Numerics) -> Iterator[None]:
     """Convert `module` and its loss to the dtype and device of `numerics` for training, and back afterwards.
 
     Parameters stay the same objects, because hooks and the user's optimizers refer to them. Afterwards they hold the
@@ -177,10 +177,10 @@ def in_place(module: nn.Module, loss: Loss | None, numerics: Numerics) -> Iterat
     named = _get_named_tensors(modules, numerics.device)
     originals = {name: (tensor.data, tensor.grad if tensor.is_leaf else None) for name, tensor in named}
     tensors = [tensor for _, tensor in named]
-    aliases, structure, fallback = find_aliases(tensors), Structure(modules), own_dtype_fallback(module)
+    aliases, structure, fallback = find_aliases(tensors), StructureSnapshot(modules), original_dtype_fallback(module)
     for tensor in tensors:
         tensor.grad = None
-        dtype = numerics.weights if tensor.is_floating_point() else tensor.dtype
+        dtype = numerics.weight_dtype if tensor.is_floating_point() else tensor.dtype
         tensor.data = tensor.data.to(numerics.device, dtype, copy=True)
     restore_aliases(tensors, aliases)
     diverged = False
@@ -222,24 +222,24 @@ def _get_named_tensors(module: nn.Module, device: torch.device) -> list[tuple[st
     return [(name, tensor) for name, tensor in tensors if not is_lazy(tensor) and tensor.device.type in device_types]
 
 
-def share_module(comm: Communicator, module: nn.Module) -> None:
+def broadcast_module(comm: Communicator, module: nn.Module) -> None:
     """Broadcast the parameters, buffers and extra state of `module` from rank 0. Collective."""
     if any(map(is_lazy, module.parameters())):
         raise UsageError(
-            f"{name_of(module)} has uninitialized lazy layers. Run one forward pass before training to initialize them."
+            f"{get_module_name(module)} has uninitialized lazy layers. Run one forward pass before training to initialize them."
         )
     entries = [[name, str(x.dtype), list(x.shape)] for name, x in module.named_parameters()]
     layout = json.dumps([entries, list(module.state_dict())])
-    if share_text(comm, layout) != layout:
+    if broadcast_text(comm, layout) != layout:
         raise UsageError(
-            f"The tensors of {name_of(module)} differ from those on rank 0 in name, shape or dtype. Create the same "
+            f"The tensors of {get_module_name(module)} differ from those on rank 0 in name, shape or dtype. Create the same "
             "model on all ranks."
         )
     comm.barrier()  # no tensor is sent until every rank has passed the check
     share_module_tensors(comm, module)
 
 
-def replicas(module: nn.Module, loss: Loss | None, count: int) -> list[tuple[nn.Module, Loss | None]]:
+def make_replicas(module: nn.Module, loss: Loss | None, count: int) -> list[tuple[nn.Module, Loss | None]]:
     """Return `count` pairs (module, loss) for the workers of this process: the originals first, then deep copies."""
     workers, aliases = [(module, loss)], find_aliases(list(module.parameters()))
     for _ in range(count - 1):
@@ -270,12 +270,12 @@ def _copy_with_loss(module: nn.Module, loss: Loss | None) -> tuple[nn.Module, Lo
             return copy.deepcopy(module, memo()), loss
     except Exception as error:  # a user's code may raise anything
         raise UsageError(
-            f"Cannot copy {name_of(module)} for the other workers in this process ({error}). Make it support "
+            f"Cannot copy {get_module_name(module)} for the other workers in this process ({error}). Make it support "
             "copy.deepcopy, or use mpirun to run each worker in its own process."
         ) from error
 
 
-def trained_model(model_argument: nn.Module | str, model: nn.Module, network: nn.Module | None) -> nn.Module:
+def select_result_model(model_argument: nn.Module | str, model: nn.Module, network: nn.Module | None) -> nn.Module:
     """Return the module for `Fit.model`: the user's module, the model built from a name, or a DBN's classifier."""
     if isinstance(model_argument, nn.Module) and not isinstance(model_argument, DBN):
         return model_argument

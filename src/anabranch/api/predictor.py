@@ -13,24 +13,24 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from anabranch.api.loading import Trained, learnt, pictures_of, read_trained
+from anabranch.api.loading import TrainedRun, load_preprocessing, get_input_image_shape, load_trained_run
 from anabranch.data import Examples, Preparation
-from anabranch.data.dataset import check_taken
-from anabranch.data.encoding import Column, encoded
+from anabranch.data.dataset import warn_if_reshaped
+from anabranch.data.encoding import Column, encode_examples
 from anabranch.data.examples import check_finite
 from anabranch.data.formats.content import Content, Schema
-from anabranch.data.sources import in_parts
-from anabranch.data.tensors import Array, Origin, feature_tensor, image_of
-from anabranch.errors import UsageError, speaking_python
+from anabranch.data.sources import iter_prediction_chunks
+from anabranch.data.tensors import Array, Origin, feature_tensor, example_shape_of
+from anabranch.errors import UsageError, using_python_option_names
 from anabranch.models import DBN
 from anabranch.models.modes import eval_mode, evaluating
 from anabranch.objectives import Outputs
 from anabranch.objectives.evaluation.measures import evaluation_batches
 from anabranch.training.config.schema import Config
-from anabranch.training.model_checks import shape_taken
+from anabranch.training.model_checks import find_input_shape
 from anabranch.training.plans import evaluation_batch_size
 from anabranch.types import Batch
-from anabranch.utils.formatting import cell
+from anabranch.utils.formatting import quote_csv_field
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
@@ -90,15 +90,15 @@ class Predictor:
             UsageError: `folder` holds no finished run, or its model was passed to `fit` as a module, which cannot be
                 rebuilt from the directory. Use `Fit.predictor` in that case.
         """
-        return cls.from_trained(read_trained(Path(folder)))
+        return cls.from_trained(load_trained_run(Path(folder)))
 
     @classmethod
-    def from_trained(cls, trained: Trained) -> Self:
+    def from_trained(cls, trained: TrainedRun) -> Self:
         """Create a predictor from a finished run that has already been loaded."""
-        data_note, model = trained.folder.read_data_note(), trained.dbn if trained.network is None else trained.network
+        data_note, model = trained.folder.read_data_record(), trained.dbn if trained.network is None else trained.network
         assert model is not None
         try:
-            preparation = learnt(trained.config, data_note)
+            preparation = load_preprocessing(trained.config, data_note)
         except UsageError as error:
             raise UsageError(
                 f"The run in {trained.folder.path} did not store its feature scaling, and its training data "
@@ -139,7 +139,7 @@ class Predictor:
             )
         if self.classifies:
             # The argmax is taken per batch, because the probabilities of all rows may not fit in memory.
-            with speaking_python(), default_modes(self._weight.device.type):
+            with using_python_option_names(), default_modes(self._weight.device.type):
                 best = [
                     (out.argmax(1), out.shape[1]) for part in self.read_chunks(rows) for out in self._iter_outputs(part)
                 ]
@@ -182,13 +182,13 @@ class Predictor:
             rows: Data in any format that `predict` accepts.
             allow_missing: Whether any column may have missing values, even if it had none in training.
         """
-        preparation, reading = self.preparation, self.config.reading
+        preparation, reading = self.preparation, self.config.load_arguments
         encoding = preparation.encoding or ((Column(""),) if allow_missing else ())
         schema = Schema(
             preparation.columns, preparation.label_column, encoding, tuple(reading["ignore"]), width=self._width
         )
         reported = set[str]()
-        for content in in_parts(rows, reading["labels"], schema, reading["header"]):
+        for content in iter_prediction_chunks(rows, reading["labels"], schema, reading["header"]):
             for message in (note for note in content.notes if note not in reported):
                 reported.add(message)
                 notice(message)
@@ -199,7 +199,7 @@ class Predictor:
         return self.read_chunks(rows, allow_missing=gaps)
 
     def _compute_outputs(self, rows: Any) -> Array:
-        with speaking_python(), default_modes(self._weight.device.type):
+        with using_python_option_names(), default_modes(self._weight.device.type):
             return np.concatenate([outputs for _, outputs in self.predict_chunks(rows)])
 
     def preprocess(self, content: Content, *, sample_binary: bool = False) -> Examples:
@@ -212,15 +212,15 @@ class Predictor:
         """
         x = content.x[:, None] if self.shape == () and content.x.ndim == 1 else content.x
         preparation, width, examples = self.preparation, self._width, Examples(feature_tensor(x, "the rows")[0])
-        if pictures := pictures_of(self.model):
-            check_taken(image_of(content.x), pictures, "the new data")
+        if pictures := get_input_image_shape(self.model):
+            warn_if_reshaped(example_shape_of(content.x), pictures, "the new data")
         if width not in (None, examples.width):
             raise UsageError(
                 f"The data has {examples.width} features, but the model was trained on {width}. Pass the same features "
                 "as in training."
             )
         if preparation.encoding:
-            examples = encoded(examples, content.words or {}, preparation.encoding)
+            examples = encode_examples(examples, content.words or {}, preparation.encoding)
         check_finite(examples.features, None, "the new data")
         if span := preparation.scaling.span:
             largest, training_max = float(examples.features.float().abs().max()), max(map(abs, span))
@@ -233,11 +233,11 @@ class Predictor:
                 )
         keep_binary = sample_binary or preparation.scaling.binary != "sampled"
         scaling = preparation.scaling if keep_binary else replace(preparation.scaling, binary=None)
-        examples = scaling.apply(examples, self.config.training.kept)
+        examples = scaling.apply(examples, self.config.training.feature_dtype)
         examples = replace(examples, max_batch=evaluation_batch_size(self.config))
-        if self.shape is not None or self.config.model.description.layered:
+        if self.shape is not None or self.config.model.description.is_built_in:
             return replace(examples, shape=self.shape)
-        return replace(examples, shape=shape_taken(self.model, examples, image_of(content.x), self._weight.dtype))
+        return replace(examples, shape=find_input_shape(self.model, examples, example_shape_of(content.x), self._weight.dtype))
 
     def examples(self, content: Content, *, drawn: bool = False) -> Examples:  # deprecated
         """Encode and scale a chunk of rows. This is the deprecated name of `preprocess`."""
@@ -254,7 +254,7 @@ class Predictor:
         if self.classifies:
             return outputs.double().softmax(1) if self.config.model.outputs == "softmax" else outputs.double().sigmoid()
         return (
-            self.preparation.targets.undone(outputs)
+            self.preparation.targets.inverse_transform(outputs)
             if self.preparation.targets and not isinstance(self.model, DBN)
             else outputs
         )
@@ -290,7 +290,7 @@ def write_predictions(predictor: Predictor, data: str, file: TextIO) -> int:
             columns["label"] = _make_text_column(np.full(len(outputs), "") if content.y is None else content.y)
         if predictor.classifies:
             names = predictor.class_names(outputs.shape[1])
-            columns["class"] = "%s", np.array(list(map(cell, names)), object)[outputs.argmax(1)].tolist()
+            columns["class"] = "%s", np.array(list(map(quote_csv_field, names)), object)[outputs.argmax(1)].tolist()
             columns["probability"] = "%.6f", outputs.max(1).tolist()
             for name, probs in zip(names, outputs.T, strict=True) if len(names) <= MAX_PROBABILITY_COLUMNS else ():
                 columns[f"probability of {name}" if name in columns else name] = "%.6f", probs.tolist()
@@ -299,7 +299,7 @@ def write_predictions(predictor: Predictor, data: str, file: TextIO) -> int:
             for number, values in enumerate(outputs.T, 1):
                 columns[f"{kind} {number}" if outputs.shape[1] > 1 else kind] = field_format, values.tolist()
         if not count:
-            file.write(",".join(map(cell, columns)) + "\n")
+            file.write(",".join(map(quote_csv_field, columns)) + "\n")
         formats, fields = zip(*columns.values(), strict=True)
         line = ",".join(formats) + "\n"  # several times faster than csv.writer, which inspects every field
         file.write("".join([line % row for row in zip(*fields, strict=True)]))
@@ -308,11 +308,11 @@ def write_predictions(predictor: Predictor, data: str, file: TextIO) -> int:
 
 
 def _make_text_column(values: Array) -> tuple[str, list[Any]]:
-    return "%s", values.tolist() if values.dtype.kind in "biuf" else list(map(cache(cell), map(str, values.tolist())))
+    return "%s", values.tolist() if values.dtype.kind in "biuf" else list(map(cache(quote_csv_field), map(str, values.tolist())))
 
 
 @torch.no_grad()
-def predictions(
+def format_predictions_csv(
     network: nn.Module,
     batches: Iterable[Batch],
     names: Sequence[str],

@@ -15,8 +15,8 @@ from anabranch.data.tensors import Array
 from anabranch.errors import UsageError
 from anabranch.strategies import Throughput
 from anabranch.training.callbacks.base import Callback, Epoch
-from anabranch.training.summary import answer
-from anabranch.utils.formatting import counted
+from anabranch.training.summary import format_main_result
+from anabranch.utils.formatting import format_count
 
 _WIDTH, _HEIGHT, _MARGIN = 360, 120, 6
 _SVG = (
@@ -167,7 +167,7 @@ class History(Callback):
         }
 
 
-def fit_of(
+def build_fit(
     model: nn.Module,
     history: dict[str, Any],
     summary: dict[str, Any],
@@ -195,10 +195,10 @@ def _add_throughput(total: Throughput | None, increment: Throughput) -> Throughp
 
 def format_text(fit: Fit) -> str:
     """Summarize `fit` in one line: test results, training time, workers and data."""
-    epochs = counted(len(fit.epochs), "epoch")
+    epochs = format_count(len(fit.epochs), "epoch")
     stopped = ", stopped by Ctrl-C" if fit.interrupted else ""
     worker_count, strategy = fit.summary["workers"], fit.summary["strategy"]
-    workers = counted(worker_count, "worker") + (f" ({strategy})" if worker_count > 1 else "")
+    workers = format_count(worker_count, "worker") + (f" ({strategy})" if worker_count > 1 else "")
     virtual = "" if fit.virtual_seconds is None else f", {fit.virtual_seconds:.4g} s of simulated time"
     description = f"; {fit.data_description}" if fit.data_description else ""
     metrics = "".join(f", {name} {'n/a' if value is None else f'{value:.4g}'}" for name, value in fit.metrics.items())
@@ -217,8 +217,8 @@ def format_html(fit: Fit) -> str:
 
 
 def _format_quality(fit: Fit) -> str:
-    if fit.test_error is None and answer(fit.summary):
-        return answer(fit.summary)
+    if fit.test_error is None and format_main_result(fit.summary):
+        return format_main_result(fit.summary)
     if fit.test_error is not None:
         return f"{fit.summary['measured_on']} error {fit.test_error:.2%}"
     if fit.test_loss is not None:

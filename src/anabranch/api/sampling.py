@@ -27,20 +27,20 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from anabranch.api.loading import Trained
+from anabranch.api.loading import TrainedRun
 from anabranch.api.selection import Selection
 from anabranch.data import Examples
 from anabranch.errors import UsageError
 from anabranch.models import DBN, RBM
-from anabranch.models.gibbs import Gibbs, tempered_states
+from anabranch.models.gibbs import Gibbs, sample_tempered_states
 from anabranch.models.rbm import bernoulli
 from anabranch.seeding import generator
-from anabranch.training.callbacks.progress import with_progress
+from anabranch.training.callbacks.progress import log_progress
 from anabranch.utils.files import make_folder, write_bytes
 from anabranch.utils.status import logger
-from anabranch.utils.tensorfile import tensor_bytes
+from anabranch.utils.tensorfile import serialize_tensors
 
-Course = Callable[[range], Iterable[int]]
+ProgressWrapper = Callable[[range], Iterable[int]]
 """A wrapper around a range of steps that may report progress, like tqdm."""
 
 LEARNING_STEPS = 1000
@@ -49,7 +49,7 @@ LEARNING_RATE = 1.0  # initial learning rate, which decays linearly to 0
 REFRESH_INTERVAL = 10  # steps between two recomputations of E[h | v, y]
 
 TILE_SPACING = 1  # pixels between tiles, before the image is enlarged
-GREY = 0.5  # brightness of the space between tiles
+SPACING_BRIGHTNESS = 0.5  # brightness of the space between tiles
 TARGET_SIDE = 900  # target length in pixels of the longer side of a mosaic
 
 
@@ -60,7 +60,7 @@ def learn_label_weights(
     generator: torch.Generator,
     *,
     steps: int = LEARNING_STEPS,
-    course: Course = iter,
+    progress: ProgressWrapper = iter,
 ) -> Tensor:
     """Learn the weights U [classes, hidden] between new label units and the hidden units of the frozen `rbm`.
 
@@ -79,7 +79,7 @@ def learn_label_weights(
     v = torch.cat([examples[torch.arange(CHAINS_PER_CLASS) % len(examples)] for examples in patterns])
     u = torch.zeros(classes, rbm.hidden, dtype=rbm.weight.dtype)
     data_means = torch.zeros_like(u)
-    for step in course(range(steps)):
+    for step in progress(range(steps)):
         if step % REFRESH_INTERVAL == 0:
             data_means = torch.zeros_like(u).index_add_(
                 0, example_labels, torch.sigmoid(activation + u[example_labels])
@@ -100,7 +100,7 @@ def sample(
     steps: int,
     generator: torch.Generator,
     shift: Tensor | None = None,
-    course: Course = iter,
+    progress: ProgressWrapper = iter,
     temperatures: int = 1,
 ) -> Tensor:
     """Sample `count` inputs from `dbn` with independent Gibbs chains, and return their mean activations [count, input].
@@ -118,15 +118,15 @@ def sample(
     rbm = dbn.layers[layer - 1]
     if temperatures > 1:
         gibbs = Gibbs(rbm, generator.initial_seed())
-        return dbn.down_from(tempered_states(gibbs, count, temperatures, course(range(steps))), layer)
+        return dbn.propagate_down(sample_tempered_states(gibbs, count, temperatures, progress(range(steps))), layer)
     v = rbm.random_visible(count, generator)
-    for step in course(range(steps)):
+    for step in progress(range(steps)):
         h = rbm.sample_hidden(v, generator, shift)
         v = rbm.sample_visible(h, generator) if step + 1 < steps else rbm.visible_mean(h)
-    return dbn.down_from(v, layer - 1)
+    return dbn.propagate_down(v, layer - 1)
 
 
-def mosaic(tiles: Tensor, columns: int) -> Tensor:
+def make_mosaic(tiles: Tensor, columns: int) -> Tensor:
     """Arrange `tiles` [n, height, width] with values in [0, 1] in a grid, row by row, with gray lines between them.
 
     Color tiles have a last dimension of size 3, which the result keeps.
@@ -134,14 +134,14 @@ def mosaic(tiles: Tensor, columns: int) -> Tensor:
     n, height, width, *channels = tiles.shape
     rows = math.ceil(n / columns)
     size = rows * (height + TILE_SPACING) - TILE_SPACING, columns * (width + TILE_SPACING) - TILE_SPACING, *channels
-    grid = torch.full(size, GREY, dtype=tiles.dtype)
+    grid = torch.full(size, SPACING_BRIGHTNESS, dtype=tiles.dtype)
     for index, tile in enumerate(tiles):
         top, left = index // columns * (height + TILE_SPACING), index % columns * (width + TILE_SPACING)
         grid[top : top + height, left : left + width] = tile
     return grid
 
 
-def png(picture: Tensor) -> bytes:
+def encode_png(picture: Tensor) -> bytes:
     """Encode `picture`, [height, width] or [height, width, 3] with values from 0 (black) to 1, as a PNG.
 
     Small images are enlarged.
@@ -199,12 +199,12 @@ def learn_clamping(
 ) -> Clamping:
     """Learn label units for `classes` on RBM number `layer` (from 1), and assign `count` Gibbs chains to each class."""
     rng = generator(_LABEL_STREAM, seed)
-    patterns = [dbn.up_to(_draw_examples(data.examples, label, rng, dbn), layer - 1) for label in classes]
+    patterns = [dbn.propagate_up(_draw_examples(data.examples, label, rng, dbn), layer - 1) for label in classes]
     noun = "classes" if len(classes) > 1 else "class"
     names = ", ".join(data.class_names[label] for label in classes)
     logger.info(f"Learning the label units of {noun} {names} from {sum(map(len, patterns)):,} examples")
-    progress = show_progress("learning steps")
-    weights = learn_label_weights(dbn.layers[layer - 1], patterns, rng, steps=steps, course=progress)
+    progress = make_progress_wrapper("learning steps")
+    weights = learn_label_weights(dbn.layers[layer - 1], patterns, rng, steps=steps, progress=progress)
     return Clamping(torch.tensor(classes).repeat_interleave(count), weights.repeat_interleave(count, dim=0))
 
 
@@ -215,14 +215,14 @@ def _draw_examples(examples: Examples, label: int, rng: torch.Generator, dbn: DB
     return examples.take(chosen, dbn.layers[0].weight.dtype).x
 
 
-def show_progress(unit: str) -> Course:
+def make_progress_wrapper(unit: str) -> ProgressWrapper:
     """Return a wrapper for a range of steps that logs its progress."""
-    return lambda steps: with_progress(steps, len(steps), unit)
+    return lambda steps: log_progress(steps, len(steps), unit)
 
 
 def write_samples(
     out: Path,
-    trained: Trained,
+    trained: TrainedRun,
     samples: Tensor,
     clamping: Clamping | None,
     *,
@@ -236,14 +236,14 @@ def write_samples(
     if clamping is not None and row_per_class:
         columns = len(samples) // len(set(clamping.labels.tolist()))
     make_folder(out.parent)
-    write_bytes(out, png(mosaic(tiles.movedim(1, -1) if len(shape) == 3 else tiles, columns)))
+    write_bytes(out, encode_png(make_mosaic(tiles.movedim(1, -1) if len(shape) == 3 else tiles, columns)))
     tensors = {"samples": samples} | ({"labels": clamping.labels} if clamping else {})
-    write_bytes(out.with_suffix(".safetensors"), tensor_bytes(tensors, {"anabranch": json.dumps(metadata)}))
+    write_bytes(out.with_suffix(".safetensors"), serialize_tensors(tensors, {"anabranch": json.dumps(metadata)}))
 
 
-def _to_brightness(images: Tensor, trained: Trained) -> Tensor:
+def _to_brightness(images: Tensor, trained: TrainedRun) -> Tensor:
     """Map samples to brightness values from 0 (black) to 1, undoing any per-pixel scaling of the data."""
-    note = trained.folder.read_data_note()
+    note = trained.folder.read_data_record()
     stored = note.preparation.scaling.brightness(images) if note and note.preparation else None
     if stored is not None:
         return stored
@@ -251,7 +251,7 @@ def _to_brightness(images: Tensor, trained: Trained) -> Tensor:
     return (images - low) / ((high - low) or 1.0)
 
 
-def picture_shape(inputs: int, data_shape: tuple[int, ...] | None) -> tuple[int, ...]:
+def choose_image_shape(inputs: int, data_shape: tuple[int, ...] | None) -> tuple[int, ...]:
     """Return the shape, (height, width) or (3, height, width), in which to draw a sample with `inputs` values.
 
     This is `data_shape` if that is a grayscale or color image, or else a square or a single row.

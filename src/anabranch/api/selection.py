@@ -10,27 +10,27 @@ from typing import Any, Literal
 import torch
 from torch import nn
 
-from anabranch.api.density import generative_model
-from anabranch.api.loading import Trained, class_names, learnt, own_data, scaling_for
-from anabranch.api.predictor import predictions
-from anabranch.data import Division, Examples, Note, Preparation, Scale, Scaling, fit, load_unscaled
-from anabranch.data.formats.catalogue import ending
+from anabranch.api.density import require_generative_model
+from anabranch.api.loading import TrainedRun, get_output_class_names, load_preprocessing, load_run_data, choose_scaling
+from anabranch.api.predictor import format_predictions_csv
+from anabranch.data import DataSplits, Examples, DataRecord, Preparation, Scale, Scaling, fit, load_unscaled
+from anabranch.data.formats.catalogue import format_suffix
 from anabranch.data.scaling import check_unscaled
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.objectives.base import weight_dtype
-from anabranch.objectives.evaluation.measures import CHUNK, count_batches, evaluation_batches
-from anabranch.objectives.evaluation.partition import likelihood
-from anabranch.training.callbacks.progress import with_progress
+from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE, count_batches, evaluation_batches
+from anabranch.objectives.evaluation.partition import summarize_likelihood
+from anabranch.training.callbacks.progress import log_progress
 from anabranch.training.config.schema import Config
-from anabranch.training.model_checks import output_of, shape_taken, trial_rows
+from anabranch.training.model_checks import run_trial_forward, find_input_shape, trial_rows
 from anabranch.training.plans import evaluation_batch_size
 from anabranch.training.resume import is_data_missing
 from anabranch.types import Batch
-from anabranch.utils.cores import cores, useful_threads
+from anabranch.utils.cores import count_usable_cores, choose_thread_count
 from anabranch.utils.files import make_folder, write_text
 from anabranch.utils.status import logger
 
-Part = Literal["train", "validation", "test"]
+SplitName = Literal["train", "validation", "test"]
 
 
 @dataclass(frozen=True, eq=False)
@@ -56,8 +56,8 @@ class Selection:
     scaling: Scaling | None = None
 
 
-def own_part(
-    config: Config, part: Part | None = None, *, width: int | None = None, noted: Note | None = None
+def load_run_split(
+    config: Config, part: SplitName | None = None, *, width: int | None = None, data_note: DataRecord | None = None
 ) -> Selection:
     """Load one split of the dataset that a run was trained on, scaled as in training.
 
@@ -67,26 +67,26 @@ def own_part(
         width: Number of input features of the model, if known.
         data_note: Dataset fingerprint and preprocessing stored in the run directory.
     """
-    split: Part = part or config.measured_on
-    division = own_data(config, noted)
+    split: SplitName = part or config.evaluation_split
+    division = load_run_data(config, data_note)
     if width is not None and division.train.width != width:
         raise UsageError(
             f"The model has {width} inputs, but {division.name} has {division.train.width} features, so the data has "
             "changed since training. Restore the original data."
         )
-    return _select_and_scale(division, split, learnt(config, noted, division).scaling, config)
+    return _select_and_scale(division, split, load_preprocessing(config, data_note, division).scaling, config)
 
 
-def other_part(
+def load_other_split(
     config: Config,
     data: str,
-    part: Part | None = None,
+    part: SplitName | None = None,
     *,
     labels: str | None = None,
     test_fraction: float | None = None,
     scale: Scale | None = None,
     width: int | None = None,
-    noted: Note | None = None,
+    data_note: DataRecord | None = None,
 ) -> Selection:
     """Load one split of a dataset other than the run's training data, preprocessed for the run's model.
 
@@ -102,13 +102,13 @@ def other_part(
         width: Number of input features of the model, if known.
         data_note: Dataset fingerprint and preprocessing stored in the run directory.
     """
-    if noted and is_data_missing(config) and (labels, test_fraction, scale) == (None, None, None):
-        moved = config.changed(data=data)
+    if data_note and is_data_missing(config) and (labels, test_fraction, scale) == (None, None, None):
+        moved = config.with_options(data=data)
         with suppress(UsageError, DataError):
-            return own_part(moved, part, width=width, noted=noted)
+            return load_run_split(moved, part, width=width, data_note=data_note)
     preparation, reason = None, ""
     try:
-        preparation = learnt(config, noted)
+        preparation = load_preprocessing(config, data_note)
     except (UsageError, DataError) as error:
         reason = error.marked.rstrip(".")
     read = partial(
@@ -116,13 +116,13 @@ def other_part(
         data,
         seed=config.training.seed,
         test_fraction=test_fraction,
-        header=config.data.header if ending(Path(data)) == ending(Path(config.data.data)) else None,
+        header=config.data.header if format_suffix(Path(data)) == format_suffix(Path(config.data.data)) else None,
         names=preparation.class_names if preparation and preparation.class_names else None,
         columns=preparation.columns if preparation else (),
         label_column=preparation.label_column if preparation else None,
         known=preparation,
         problem="regression" if preparation and preparation.targets else "classification",
-        ignore=() if preparation and preparation.columns else config.reading["ignore"],
+        ignore=() if preparation and preparation.columns else config.load_arguments["ignore"],
     )
     division = read(labels=labels) if labels else _read_with_labels(read, _get_run_labels(config, preparation))
     feature_count = division.train.width
@@ -139,7 +139,7 @@ def other_part(
         scaling = fit(scale, division.train, division.kind)
     elif preparation is not None:
         _check_width(division, preparation.scaling, config)
-        scaling = scaling_for(division, preparation.scaling, config.data.scale)
+        scaling = choose_scaling(division, preparation.scaling, config.data.scale)
     elif config.run.behavior.scaling_by_dtype and _is_unscaled_in_legacy_run(config.data.scale, division):
         scaling = fit(config.data.scale, division.train)
     else:
@@ -162,7 +162,7 @@ def _get_run_labels(config: Config, preparation: Preparation | None) -> str | No
     return column_name if column_name and configured else configured
 
 
-def _read_with_labels(read: Callable[..., Division], labels: str | None) -> Division:
+def _read_with_labels(read: Callable[..., DataSplits], labels: str | None) -> DataSplits:
     """Read a dataset with its labels in `labels`. If that fails, detect the labels or read the data without any."""
     if labels is not None:
         with suppress(UsageError):
@@ -170,13 +170,13 @@ def _read_with_labels(read: Callable[..., Division], labels: str | None) -> Divi
     return read()
 
 
-def _is_unscaled_in_legacy_run(method: Scale, division: Division) -> bool:
+def _is_unscaled_in_legacy_run(method: Scale, division: DataSplits) -> bool:
     """Return whether release 0.1.0 left this data unscaled, regardless of the run's training data."""
     dtype = division.train.features.dtype
     return method == "none" or (method == "auto" and (dtype.is_floating_point or dtype == torch.bool))
 
 
-def _check_width(new_data: Division, run_scaling: Scaling, config: Config) -> None:
+def _check_width(new_data: DataSplits, run_scaling: Scaling, config: Config) -> None:
     """Raise a `UsageError` if the run's per-column scaling has a different number of features than `new_data`.
 
     This check also covers custom modules, whose input size is unknown.
@@ -189,7 +189,7 @@ def _check_width(new_data: Division, run_scaling: Scaling, config: Config) -> No
 
 
 def _select_and_scale(
-    division: Division, part: Part, scaling: Scaling, config: Config, *, allow_unsplit: bool = False
+    division: DataSplits, part: SplitName, scaling: Scaling, config: Config, *, allow_unsplit: bool = False
 ) -> Selection:
     examples = {"train": division.train, "test": division.test, "validation": division.validation}[part]
     undivided = part == "train" and division.test is None
@@ -200,7 +200,7 @@ def _select_and_scale(
     description = "all examples" if undivided else f"{split_name} set"
     return Selection(
         f"{division.name}, {description}",
-        replace(scaling.apply(examples, config.training.kept), max_batch=evaluation_batch_size(config)),
+        replace(scaling.apply(examples, config.training.feature_dtype), max_batch=evaluation_batch_size(config)),
         division.classes,
         division.image_shape,
         division.class_names,
@@ -209,24 +209,24 @@ def _select_and_scale(
     )
 
 
-def fit_to_network(trained: Trained, selection: Selection) -> Selection:
+def reshape_for_network(trained: TrainedRun, selection: Selection) -> Selection:
     """Return `selection` with its examples in the shape that a custom or convolutional network takes."""
-    if trained.network is None or trained.config.model.description.layered:
+    if trained.network is None or trained.config.model.description.is_built_in:
         return selection
     dtype = weight_dtype(trained.config.training.precision)
-    shape = shape_taken(trained.network, selection.examples, selection.shape, dtype)
+    shape = find_input_shape(trained.network, selection.examples, selection.shape, dtype)
     return replace(selection, examples=replace(selection.examples, shape=shape))
 
 
-def iterate_batches(trained: Trained, selection: Selection) -> Iterator[Batch]:
+def iterate_batches(trained: TrainedRun, selection: Selection) -> Iterator[Batch]:
     """Iterate over the selected examples in batches of the run's dtype, and log the progress."""
     examples = selection.examples
     batches = evaluation_batches(examples, weight_dtype(trained.config.training.precision))
-    return with_progress(batches, count_batches(examples), f"chunks of {examples.max_batch or CHUNK:,} examples")
+    return log_progress(batches, count_batches(examples), f"chunks of {examples.max_batch or EVAL_BATCH_SIZE:,} examples")
 
 
 def estimate_likelihood(
-    trained: Trained, examples: Examples, name: str, *, with_training: bool, runs: int, steps: int
+    trained: TrainedRun, examples: Examples, name: str, *, with_training: bool, runs: int, steps: int
 ) -> dict[str, Any]:
     """Estimate the log-likelihood of `examples` under the run's DBN.
 
@@ -238,14 +238,14 @@ def estimate_likelihood(
         runs: Number of runs of annealed importance sampling.
         steps: Number of annealing steps in each run.
     """
-    dbn, parts = generative_model(trained.dbn, trained.config), {name: examples}
+    dbn, parts = require_generative_model(trained.dbn, trained.config), {name: examples}
     if with_training:
-        parts = {"training": own_part(trained.config, "train", noted=trained.folder.read_data_note()).examples} | parts
-    torch.set_num_threads(useful_threads(dbn.layers[-1].weight.numel(), runs, cores()))
-    return likelihood(dbn, parts, runs=runs, steps=steps)
+        parts = {"training": load_run_split(trained.config, "train", data_note=trained.folder.read_data_record()).examples} | parts
+    torch.set_num_threads(choose_thread_count(dbn.layers[-1].weight.numel(), runs, count_usable_cores()))
+    return summarize_likelihood(dbn, parts, runs=runs, steps=steps)
 
 
-def write_predictions(trained: Trained, selection: Selection, path: Path) -> None:
+def write_predictions(trained: TrainedRun, selection: Selection, path: Path) -> None:
     """Write the predicted class of each example to a CSV file."""
     if trained.network is None:
         raise UsageError(
@@ -257,9 +257,9 @@ def write_predictions(trained: Trained, selection: Selection, path: Path) -> Non
             "--predictions requires a classifier, but this run is a regression. Use: anabranch predict RUN DATA"
         )
     outputs = count_outputs(trained.network, selection, trained.config)
-    names = class_names(trained.folder.read_data_note(), selection.class_names, outputs)
+    names = get_output_class_names(trained.folder.read_data_record(), selection.class_names, outputs)
     batches = iterate_batches(trained, selection)
-    text = predictions(trained.network, batches, names, trained.config.model.outputs, selection.examples.origin)
+    text = format_predictions_csv(trained.network, batches, names, trained.config.model.outputs, selection.examples.origin)
     make_folder(path.parent)
     write_text(path, text)
     logger.info(f"Predictions written to {path}")
@@ -269,7 +269,7 @@ def count_outputs(network: nn.Module, selection: Selection, config: Config) -> i
     """Return the number of classes that `network` distinguishes, after checking that it can take these examples."""
     first = selection.examples.take(trial_rows(selection.examples), weight_dtype(config.training.precision))
     try:
-        outputs = int(output_of(network, first, selection.examples.max_batch).shape[1])
+        outputs = int(run_trial_forward(network, first, selection.examples.max_batch).shape[1])
     except Exception as error:  # a custom module may raise anything
         reason = (str(error).strip().splitlines() or [type(error).__name__])[0]
         raise UsageError(

@@ -11,49 +11,49 @@ from typing import Any
 import torch
 from torch import nn
 
-from anabranch.api.folder import as_decided, run_folder
-from anabranch.api.inputs import FitInputs, loaded, resolved
-from anabranch.api.interruption import catching_ctrl_c, until_interrupted
-from anabranch.api.module import share_module, trained_model
+from anabranch.api.folder import inherit_stored_settings, open_fit_directory
+from anabranch.api.inputs import FitInputs, load_fit_data, resolve_fit_run
+from anabranch.api.interruption import catching_ctrl_c, make_interruptible
+from anabranch.api.module import broadcast_module, select_result_model
 from anabranch.api.predictor import Predictor
-from anabranch.api.result import Fit, History, fit_of
+from anabranch.api.result import Fit, History, build_fit
 from anabranch.comm.base import Communicator
-from anabranch.comm.multiplexed import carried_by
-from anabranch.comm.processes import PROCESSES, joined
-from anabranch.comm.tensors import gather_all, share_text
+from anabranch.comm.multiplexed import get_process_ranks
+from anabranch.comm.processes import PROCESS_BACKENDS, open_session
+from anabranch.comm.tensors import all_gather_object, broadcast_text
 from anabranch.data import Preparation, Scaling
-from anabranch.data.lazy.lazy_dataset import Asked
+from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.errors import UsageError
 from anabranch.models import DBN
 from anabranch.objectives.sharing import share_module_tensors
 from anabranch.simulation.cluster import Cluster
-from anabranch.simulation.stage import ClusterBackend, Stage, make_stage, unpriced
+from anabranch.simulation.stage import ClusterBackend, SimulationContext, make_simulation_context, describe_unmodeled_costs
 from anabranch.training.backend import make_backend
 from anabranch.training.callbacks.base import Callback
 from anabranch.training.callbacks.progress import Display, make_display
-from anabranch.training.checkpoint import load_world
+from anabranch.training.checkpoint import load_virtual_times
 from anabranch.training.config.schema import Config
-from anabranch.training.device import using_device, with_device
+from anabranch.training.device import using_device, resolve_device
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.setup import set_up
 from anabranch.training.trainer import Trainer
-from anabranch.training.world import check_same_options, check_started, joins_nobody, own_cores, with_world
+from anabranch.training.world import check_same_options, check_ranks_launched, is_standalone, count_process_cores, resolve_backend
 from anabranch.utils import gpus
 from anabranch.utils.cores import using_threads
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import format_count
 from anabranch.utils.launch_info import (
-    group_ranks,
+    count_process_group_ranks,
     may_be_restarted,
-    on_its_own,
-    started_ranks,
-    torch_ranks,
+    ignoring_launcher,
+    count_mpi_ranks,
+    count_torchrun_ranks,
 )
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger, printing_status
 
 
-def fitted(
+def execute_fit(
     config: Config,
     inputs: FitInputs,
     cluster: Cluster | None,
@@ -64,29 +64,29 @@ def fitted(
 ) -> Fit:
     """Train the model and return the `Fit`. In a multi-process run every rank calls this and gets the same result."""
     backend = config.parallel.world
-    check_started(backend, config.layout.ranks)
+    check_ranks_launched(backend, config.layout.ranks)
     device, module = config.training.device, None if isinstance(inputs.model, str) else inputs.model
     if cluster is not None and module is not None and device != "cpu" and gpus.count():
         raise UsageError(
             "cluster cannot be combined with training your own module on a GPU, because the module is timed on the "
             "CPU. Remove device or cluster."
         )
-    with using_device(device, module), on_its_own(joins_nobody(backend) or _simulates_despite_group(config, cluster)):
+    with using_device(device, module), ignoring_launcher(is_standalone(backend) or _simulates_despite_group(config, cluster)):
         resume = resume or (config.run.out is not None and may_be_restarted())
         if resume and config.run.out is not None:
-            inputs, config = inputs.as_in(RunDirectory(Path(config.run.out))), as_decided(config)
-        config = with_world(config)
+            inputs, config = inputs.for_resuming(RunDirectory(Path(config.run.out))), inherit_stored_settings(config)
+        config = resolve_backend(config)
         backend = config.parallel.world
-        if cluster is not None and backend in PROCESSES:
+        if cluster is not None and backend in PROCESS_BACKENDS:
             raise UsageError(
                 f"cluster requires simulated workers, but the backend is '{backend}'. Remove cluster, or pass "
                 "backend='simulated'."
             )
-        with joined(backend) if backend in PROCESSES else nullcontext() as comm:
+        with open_session(backend) if backend in PROCESS_BACKENDS else nullcontext() as comm:
             is_leader = comm is None or comm.rank == 0
             display = make_display() if progress and is_leader else Display()
             # With progress=False, the leader's status lines go to the user's logging handlers.
-            with printing_status(None if is_leader and not progress else display.say):
+            with printing_status(None if is_leader and not progress else display.print_status):
                 return _set_up_and_train(comm, config, inputs, cluster, callbacks, display, resume=resume)
 
 
@@ -95,12 +95,12 @@ def _simulates_despite_group(config: Config, cluster: Cluster | None) -> bool:
 
     This is the case if `workers` does not match the size of the group or `cluster` is set. A notice tells the user.
     """
-    if config.parallel.world != "auto" or not (size := group_ranks()) or torch_ranks() or started_ranks():
+    if config.parallel.world != "auto" or not (size := count_process_group_ranks()) or count_torchrun_ranks() or count_mpi_ranks():
         return False
     if cluster is None and (config.parallel.workers == 1 or config.layout.ranks == size):
         return False
     notice(
-        f"Each of the {size} processes in the process group simulates {counted(config.parallel.workers, 'worker')} "
+        f"Each of the {size} processes in the process group simulates {format_count(config.parallel.workers, 'worker')} "
         'independently. Remove workers and cluster to train together, or pass backend="simulated" to confirm.'
     )
     return True
@@ -118,27 +118,27 @@ def _set_up_and_train(
 ) -> Fit:
     if not resume and config.run.out is not None and not (comm and comm.rank):
         RunDirectory(Path(config.run.out)).check_free()
-    config, cores = with_device(config), own_cores(comm)
+    config, cores = resolve_device(config), count_process_cores(comm)
     if (module := inputs.module) is not None:
         _check_no_inference_tensors(module)
         if comm:
-            share_module(comm, module)
-    get_stage = cache(lambda run: make_stage(run, cluster, None) if cluster else None)
+            broadcast_module(comm, module)
+    get_stage = cache(lambda run: make_simulation_context(run, cluster, None) if cluster else None)
 
     def open_folder(run: ResolvedRun) -> RunDirectory | None:
         get_stage(run)  # runs first, so that a run that the cluster rejects leaves no directory behind
-        if cluster and (warning := unpriced(run, cluster)):
+        if cluster and (warning := describe_unmodeled_costs(run, cluster)):
             logger.info(warning)
-        return run_folder(run.config, cluster, resume=resume)
+        return open_fit_directory(run.config, cluster, resume=resume)
 
-    with using_threads(), inputs.in_training(config):  # resolving the run changes the thread count
+    with using_threads(), inputs.converted_for_training(config):  # resolving the run changes the thread count
         partitioned_data = None
-        if comm and any(gather_all(comm, inputs.partitioned)):
+        if comm and any(all_gather_object(comm, inputs.partitioned)):
             check_same_options(config, comm)
-            partitioned_data = loaded(config, inputs, comm)
+            partitioned_data = load_fit_data(config, inputs, comm)
 
         def resolve(final_config: Config) -> ResolvedRun:
-            return resolved(final_config, inputs, *(partitioned_data or loaded(final_config, inputs)), cores)
+            return resolve_fit_run(final_config, inputs, *(partitioned_data or load_fit_data(final_config, inputs)), cores)
 
         run, folder = set_up(config, comm, resolve, open_folder)
         return _train(run, folder, display, comm, get_stage(run), inputs, callbacks)
@@ -158,41 +158,41 @@ def _train(
     folder: RunDirectory | None,
     display: Display,
     comm: Communicator | None,
-    stage: Stage | None,
+    stage: SimulationContext | None,
     inputs: FitInputs,
     callbacks: Sequence[Callback],
 ) -> Fit:
     results: list[tuple[nn.Module, Any, Any]] = []
-    first_local_rank = carried_by(comm.rank, comm.size, run.ranks).start if comm else 0
+    first_local_rank = get_process_ranks(comm.rank, comm.size, run.ranks).start if comm else 0
 
     def finished(survivors: Communicator, model: nn.Module, network: nn.Module | None, summary: object) -> None:
         epochs = history.as_json()
         if comm:
             for unique_module in {id(module): module for module in (model, network) if module is not None}.values():
                 share_module_tensors(survivors, unique_module)
-            epochs, summary = json.loads(share_text(survivors, json.dumps([epochs, summary])))
+            epochs, summary = json.loads(broadcast_text(survivors, json.dumps([epochs, summary])))
         if (comm and comm.size == run.ranks) or survivors.rank == first_local_rank:
-            results.append((trained_model(inputs.model, model, network), epochs, summary))
+            results.append((select_result_model(inputs.model, model, network), epochs, summary))
 
     history = History()
-    run = replace(run, parts=replace(run.parts, finished=finished, first_rank=first_local_rank))
-    cluster = stage and ClusterBackend(stage, start=load_world(folder.checkpoints) if folder else [])
+    run = replace(run, user_objects=replace(run.user_objects, finished=finished, first_rank=first_local_rank))
+    cluster = stage and ClusterBackend(stage, start=load_virtual_times(folder.checkpoints) if folder else [])
     with nullcontext() if folder or comm else catching_ctrl_c() as stop:
-        run = until_interrupted(run, stop) if stop else run
+        run = make_interruptible(run, stop) if stop else run
         summary = Trainer(run, cluster or make_backend(comm), folder, display, [history, *callbacks]).train()
     if comm:
-        return fit_of(*results[0], _build_predictor(results[0][0], run))
+        return build_fit(*results[0], _build_predictor(results[0][0], run))
     virtual_seconds = max(account.clock for account in cluster.ledger.accounts()) if cluster else None
-    trained = fit_of(*results[0][:2], summary, _build_predictor(results[0][0], run), virtual_seconds)
+    trained = build_fit(*results[0][:2], summary, _build_predictor(results[0][0], run), virtual_seconds)
     return replace(trained, interrupted=bool(stop and stop.signal_number))
 
 
 def _build_predictor(model: nn.Module, run: ResolvedRun) -> Predictor | None:
     dataset = run.dataset
-    if isinstance(dataset.test, Asked) and dataset.test.take(torch.arange(1)).inputs:
+    if isinstance(dataset.test, LazyExamples) and dataset.test.take(torch.arange(1)).inputs:
         return None
     preparation = dataset.preparation or Preparation(
         Scaling(dataset.train.scale, dataset.train.shift), dataset.class_names
     )
-    classifies = dataset.classes > 0 and run.parts.classifies and not isinstance(model, DBN)
+    classifies = dataset.classes > 0 and run.user_objects.classifies and not isinstance(model, DBN)
     return Predictor(model, preparation, run.config, dataset.train.width, classifies, dataset.train.shape)

@@ -10,12 +10,12 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from anabranch.data import Dataset, Examples
-from anabranch.data.lazy.lazy_dataset import Asked
-from anabranch.data.tensors import moved
+from anabranch.data.lazy.lazy_dataset import LazyExamples
+from anabranch.data.tensors import batch_to_device
 from anabranch.errors import UsageError
 from anabranch.objectives import Loss
 from anabranch.objectives.numerics import Numerics
-from anabranch.training.model_checks import output_of, untouched
+from anabranch.training.model_checks import run_trial_forward, preserving_module_and_rng
 from anabranch.types import Batch
 from anabranch.utils.global_state import exclusive
 from anabranch.utils.notices import notice
@@ -24,7 +24,7 @@ _BROADCAST_WARNING = "Using a target size"
 """The start of the warning that torch emits when a loss broadcasts the targets against the outputs."""
 
 
-def aligned(dataset: Dataset, module: nn.Module, loss: Loss | None, numerics: Numerics) -> Dataset:
+def align_targets(dataset: Dataset, module: nn.Module, loss: Loss | None, numerics: Numerics) -> Dataset:
     """Return `dataset` with its targets in the shape and dtype that `loss` needs for the outputs of `module`.
 
     Most losses would broadcast targets [n] against outputs [batch, 1] to [batch, batch], and the network would learn
@@ -33,9 +33,9 @@ def aligned(dataset: Dataset, module: nn.Module, loss: Loss | None, numerics: Nu
     """
     if loss is None or dataset.train.labels is None or len(dataset.train) < 2:
         return dataset
-    if isinstance(dataset.train, Asked) and dataset.train.loose:  # the user's collate_fn builds the batches
+    if isinstance(dataset.train, LazyExamples) and dataset.train.variable_targets:  # the user's collate_fn builds the batches
         return dataset
-    batch = moved(dataset.train.take(_pick_trial_rows(dataset.train.labels), numerics.weights), numerics.device)
+    batch = batch_to_device(dataset.train.take(_pick_trial_rows(dataset.train.labels), numerics.weight_dtype), numerics.device)
     if batch.y is None or (output := _try_forward(module, batch, dataset.train.max_batch)) is None:
         return dataset
     if isinstance(output, Tensor) and _needs_reshape(output, batch.y, loss):
@@ -62,7 +62,7 @@ def _pick_trial_rows(labels: Tensor) -> Tensor:
 
 def _try_forward(module: nn.Module, batch: Batch, max_batch: int | None) -> Any:
     try:
-        return output_of(module, batch, max_batch)
+        return run_trial_forward(module, batch, max_batch)
     except Exception:  # the model checks report this error later
         return None
 
@@ -84,7 +84,7 @@ def _is_per_example_loss(loss: Loss, shape: torch.Size, targets: Tensor) -> bool
     low, high = float(targets.min()), float(targets.max())
     fractions = torch.linspace(0.3, 0.7, shape.numel(), dtype=torch.float64, device=targets.device)
     outputs = low + (high - low) * fractions.reshape(shape)
-    with untouched(_as_module(loss)), torch.no_grad(), exclusive(warnings.catch_warnings()):
+    with preserving_module_and_rng(_as_module(loss)), torch.no_grad(), exclusive(warnings.catch_warnings()):
         warnings.simplefilter("ignore")
         warnings.filterwarnings("error", _BROADCAST_WARNING)
         try:
@@ -108,7 +108,7 @@ def _iter_target_formats(targets: Tensor) -> Iterator[tuple[torch.Size, torch.dt
 def _accepts_targets(module: nn.Module, loss: Loss, output: Any, targets: Tensor) -> bool:
     """Return whether `loss` and its backward pass run on `output` and `targets` without an error."""
     leaves = tree_map_only(Tensor, lambda x: x.detach().requires_grad_(x.is_floating_point()), output)
-    with untouched(module), untouched(_as_module(loss)), torch.enable_grad(), exclusive(warnings.catch_warnings()):
+    with preserving_module_and_rng(module), preserving_module_and_rng(_as_module(loss)), torch.enable_grad(), exclusive(warnings.catch_warnings()):
         warnings.simplefilter("ignore")
         try:
             value: object = loss(leaves, targets)
@@ -125,8 +125,8 @@ def _check_no_broadcast(module: nn.Module, loss: Loss, output: Any, targets: Ten
     if not isinstance(output, Tensor) or output.numel() == targets.numel():
         return
     with (
-        untouched(module),
-        untouched(_as_module(loss)),
+        preserving_module_and_rng(module),
+        preserving_module_and_rng(_as_module(loss)),
         torch.no_grad(),
         exclusive(warnings.catch_warnings(record=True)) as caught,
     ):

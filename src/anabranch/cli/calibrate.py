@@ -10,24 +10,24 @@ from typing import Annotated
 import torch
 import tyro
 
-from anabranch.cli.finished import check_named
+from anabranch.cli.finished import check_file_name
 from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.errors import UsageError
-from anabranch.simulation.calibration.communication import while_others_rest
+from anabranch.simulation.calibration.communication import run_while_others_sleep
 from anabranch.simulation.calibration.measurements import (
     COARSE,
     THOROUGH,
     Measurements,
-    Thoroughness,
+    CalibrationSettings,
 )
 from anabranch.simulation.calibration.procedure import measure_communication, measure_computation, write_cluster_file
-from anabranch.simulation.calibration.report import Computing
-from anabranch.utils.cores import LoadWatch, cores
+from anabranch.simulation.calibration.report import ComputeCalibration
+from anabranch.utils.cores import LoadMonitor, count_usable_cores
 from anabranch.utils.files import make_writable_folder
-from anabranch.utils.formatting import quoted
-from anabranch.utils.launch import NOTHING_KEPT, find_mpirun, run_mpirun
-from anabranch.utils.launch_info import own_rank, started_ranks
+from anabranch.utils.formatting import shell_quote
+from anabranch.utils.launch import ABORTED_WITHOUT_OUTPUT, find_mpirun, run_mpirun
+from anabranch.utils.launch_info import get_launcher_rank, count_mpi_ranks
 from anabranch.utils.output import print_line
 
 DESCRIPTION = """\
@@ -74,26 +74,26 @@ def main(arguments: Sequence[str]) -> int:
         args=arguments,
         prog="anabranch calibrate",
         description=DESCRIPTION,
-        console_outputs=own_rank() == 0,
+        console_outputs=get_launcher_rank() == 0,
     )
     counts = _check_options(options)
     torch.set_num_threads(1)
     thoroughness = COARSE if options.quick else THOROUGH
-    if started_ranks():
+    if count_mpi_ranks():
         from anabranch.comm.mpi import world as mpi_world  # Imported late, because the import initializes MPI.
 
-        return _calibrate_as_rank(options, thoroughness, mpi_world.join(started_ranks()))
+        return _calibrate_as_rank(options, thoroughness, mpi_world.join(count_mpi_ranks()))
     return _calibrate_standalone(options, thoroughness, counts)
 
 
 def _check_options(options: CalibrateArguments) -> list[int]:
     """Validate the options, create the output directory, and return the rank counts to measure."""
-    path, started = Path(options.out), started_ranks()
-    check_named("--out", path)
+    path, started = Path(options.out), count_mpi_ranks()
+    check_file_name("--out", path)
     if options.findings is not None and not started:
         raise UsageError("--findings only works under mpirun or srun. Remove it, or use one of these launchers.")
     if path.suffix.lower() != ".toml":
-        raise UsageError(f"The cluster file {path} must end in .toml. Use --out {quoted(path.with_suffix('.toml'))}.")
+        raise UsageError(f"The cluster file {path} must end in .toml. Use --out {shell_quote(path.with_suffix('.toml'))}.")
     if started and options.ranks is not None:
         raise UsageError(
             f"--ranks cannot be used under a launcher, whose {started} ranks are measured. Remove --ranks."
@@ -107,14 +107,14 @@ def _check_options(options: CalibrateArguments) -> list[int]:
 
 def _parse_rank_counts(options: CalibrateArguments) -> list[int]:
     if options.ranks is None:
-        return [2] if options.quick or cores() < 2 else [2, 2 * cores()]
+        return [2] if options.quick or count_usable_cores() < 2 else [2, 2 * count_usable_cores()]
     parts = [part.strip() for part in options.ranks.split(",")]
     if not all(part.isascii() and part.isdigit() and int(part) > 1 for part in parts):
         raise UsageError(f"Invalid --ranks '{options.ranks}'. Pass comma-separated integers of 2 or more, as in 2,4.")
     return sorted({int(part) for part in parts})
 
 
-def _calibrate_standalone(options: CalibrateArguments, thoroughness: Thoroughness, counts: Sequence[int]) -> int:
+def _calibrate_standalone(options: CalibrateArguments, thoroughness: CalibrationSettings, counts: Sequence[int]) -> int:
     """Measure compute speed in this process, then launch mpirun for each rank count to measure communication."""
     if (load := os.getloadavg()[0]) > IDLE_LOAD:
         print_line(f"load average is {load:.1f}: other processes will distort the measurements")
@@ -122,7 +122,7 @@ def _calibrate_standalone(options: CalibrateArguments, thoroughness: Thoroughnes
         find_mpirun()  # Fail now rather than after the compute measurements.
     elif not _has_mpi():
         counts = []
-    watch = LoadWatch()
+    watch = LoadMonitor()
     computed = SimulatedWorld(1).run(lambda comm: measure_computation(thoroughness, comm))[0]
     measurements = []
     with tempfile.TemporaryDirectory(prefix="anabranch-") as folder:
@@ -130,21 +130,21 @@ def _calibrate_standalone(options: CalibrateArguments, thoroughness: Thoroughnes
             path = Path(folder) / f"{ranks}.json"
             print_line(f"starting {ranks} ranks …")
             quick = ["--quick"] * options.quick
-            code = run_mpirun(ranks, ["calibrate", "--findings", str(path), *quick], at_once=NOTHING_KEPT)
+            code = run_mpirun(ranks, ["calibrate", "--findings", str(path), *quick], abort_message=ABORTED_WITHOUT_OUTPUT)
             if code:
                 return code
             measurements.append(Measurements.read(path))
-    _write_results(options, computed, measurements, watch.share())
+    _write_results(options, computed, measurements, watch.measure_other_load())
     return 0
 
 
-def _calibrate_as_rank(options: CalibrateArguments, thoroughness: Thoroughness, comm: Communicator) -> int:
+def _calibrate_as_rank(options: CalibrateArguments, thoroughness: CalibrationSettings, comm: Communicator) -> int:
     """Run the measurements as one of the ranks that mpirun or srun started."""
-    computed, watch, background_load = None, LoadWatch(), 0.0
+    computed, watch, background_load = None, LoadMonitor(), 0.0
     if options.findings is None:
-        computed = while_others_rest(comm, [0], lambda: measure_computation(thoroughness, comm))
+        computed = run_while_others_sleep(comm, [0], lambda: measure_computation(thoroughness, comm))
         background_load = (
-            watch.share()
+            watch.measure_other_load()
         )  # Read this before the other ranks compute, or they would count as background load.
     measurements = measure_communication(thoroughness, comm)
     if measurements and options.findings is not None:
@@ -163,7 +163,7 @@ def _has_mpi() -> bool:
 
 
 def _write_results(
-    options: CalibrateArguments, computed: Computing, measurements: Sequence[Measurements], background_load: float
+    options: CalibrateArguments, computed: ComputeCalibration, measurements: Sequence[Measurements], background_load: float
 ) -> None:
     for line in write_cluster_file(Path(options.out), options.name, computed, measurements, background_load):
         print_line(line)

@@ -6,14 +6,14 @@ from pathlib import Path
 from rich.console import Console
 
 from anabranch.experiments.comparison.options import CompareArguments, default_config
-from anabranch.experiments.comparison.ranking import answer
+from anabranch.experiments.comparison.ranking import format_recommendation
 from anabranch.experiments.comparison.runner import run_comparison, time_comparison, to_terminal_table
 from anabranch.experiments.comparison.study import Study
-from anabranch.experiments.comparison.tables import all_sheets
-from anabranch.experiments.comparison.writing import notes
-from anabranch.experiments.output import write_page
+from anabranch.experiments.comparison.tables import make_result_tables
+from anabranch.experiments.comparison.writing import make_comparison_notes
+from anabranch.experiments.output import write_html_report
 from anabranch.training.config.arguments import parse
-from anabranch.utils.output import print_line, say
+from anabranch.utils.output import print_line, print_plain
 
 DESCRIPTION = """\
 Find the best strategy for a model, dataset and cluster.
@@ -52,11 +52,11 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _print_results(study: Study, folder: Path, console: Console) -> None:
-    for sheet in all_sheets(study):
+    for sheet in make_result_tables(study):
         console.print(to_terminal_table(sheet))
-    for note in notes(study):
-        say(console, note)
-    say(console, f"results in {folder}:")
-    say(console, "  comparison.md, comparison.json, curves.png, cells/")
-    write_page(folder)
-    say(console, answer(study.places, study.target, study.equal_seconds))
+    for note in make_comparison_notes(study):
+        print_plain(console, note)
+    print_plain(console, f"results in {folder}:")
+    print_plain(console, "  comparison.md, comparison.json, curves.png, cells/")
+    write_html_report(folder)
+    print_plain(console, format_recommendation(study.places, study.target, study.equal_seconds))

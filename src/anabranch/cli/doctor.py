@@ -10,23 +10,23 @@ from rich.console import Console
 from rich.text import Text
 
 from anabranch import __version__
-from anabranch.cli.diagnostics.checks import STATES, conclusion, findings, lines, self_test_findings
-from anabranch.cli.diagnostics.facts import Finding, SelfTest, Sight
+from anabranch.cli.diagnostics.checks import STATE_WIDTH, summarize_findings, run_checks, format_finding, run_self_test_checks
+from anabranch.cli.diagnostics.facts import Finding, SelfTest, MachineFacts
 from anabranch.cli.diagnostics.inspection import (
-    look_around,
-    look_at_compiled,
-    look_at_cores,
-    look_at_installation,
-    look_at_mpi,
-    look_at_storage,
-    look_at_torch,
+    inspect_environment,
+    inspect_numba,
+    inspect_cores,
+    inspect_installation,
+    inspect_mpi,
+    inspect_storage,
+    inspect_torch,
 )
-from anabranch.cli.diagnostics.selftest import self_test
+from anabranch.cli.diagnostics.selftest import run_self_test
 from anabranch.errors import UsageError
 from anabranch.utils.files import make_folder, write_json
-from anabranch.utils.formatting import visible
-from anabranch.utils.launch_info import started_ranks
-from anabranch.utils.output import say
+from anabranch.utils.formatting import escape_unprintable
+from anabranch.utils.launch_info import count_mpi_ranks
+from anabranch.utils.output import print_plain
 
 DESCRIPTION = """\
 Check the installation and suggest a fix for each problem.
@@ -59,59 +59,59 @@ class Arguments:
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch doctor` and return the exit code, which is 1 if a check finds a problem."""
-    if started_ranks():
+    if count_mpi_ranks():
         raise UsageError("`anabranch doctor` starts its own ranks. Run it without mpirun or srun.")
     options = tyro.cli(Arguments, args=arguments, prog="anabranch doctor", description=DESCRIPTION)
     console = Console(highlight=False)
     console.print(f"anabranch {__version__}: checking this machine …")
-    diagnostics = look()
-    results = findings(diagnostics)
+    diagnostics = collect_diagnostics()
+    results = run_checks(diagnostics)
     _print_findings(results, console)
     test = _run_self_test(diagnostics, console, wanted=options.self_test)
-    test_results = self_test_findings(test)
+    test_results = run_self_test_checks(test)
     _print_findings(test_results, console)
     results += test_results
-    console.print(conclusion(results))
+    console.print(summarize_findings(results))
     if options.json is not None:
         _write_report(Path(options.json), results, diagnostics, test)
-        say(console, f"written to {options.json}")
+        print_plain(console, f"written to {options.json}")
     return int(any(finding.state == "problem" for finding in results))
 
 
-def look() -> Sight:
+def collect_diagnostics() -> MachineFacts:
     """Collect all diagnostics that do not require starting ranks."""
-    return Sight(
-        look_at_installation(),
-        look_at_torch(),
-        look_at_compiled(),
-        look_at_cores(),
-        look_around(),
-        look_at_storage(),
-        look_at_mpi(),
+    return MachineFacts(
+        inspect_installation(),
+        inspect_torch(),
+        inspect_numba(),
+        inspect_cores(),
+        inspect_environment(),
+        inspect_storage(),
+        inspect_mpi(),
     )
 
 
-def _run_self_test(diagnostics: Sight, console: Console, *, wanted: bool) -> SelfTest:
+def _run_self_test(diagnostics: MachineFacts, console: Console, *, wanted: bool) -> SelfTest:
     """Run the two-rank self-test, or return a skipped result if it is disabled or torch cannot be imported."""
     if not wanted:
         return SelfTest(skipped="--no-self-test")
     if diagnostics.torch.error:
         return SelfTest(skipped="torch cannot be imported")
     console.print("         running a self-test on two ranks (up to 30 s) …", style="dim")
-    return self_test(diagnostics.mpi)
+    return run_self_test(diagnostics.mpi)
 
 
 def _print_findings(results: Sequence[Finding], console: Console) -> None:
     for finding in results:
-        first, *others = lines(finding)
-        text = Text(visible(first))
-        text.stylize(STYLES[finding.state], 0, STATES)
+        first, *others = format_finding(finding)
+        text = Text(escape_unprintable(first))
+        text.stylize(STYLES[finding.state], 0, STATE_WIDTH)
         console.print(text, soft_wrap=True)
         for line in others:
-            say(console, line)
+            print_plain(console, line)
 
 
-def _write_report(path: Path, results: Sequence[Finding], diagnostics: Sight, test: SelfTest) -> None:
+def _write_report(path: Path, results: Sequence[Finding], diagnostics: MachineFacts, test: SelfTest) -> None:
     make_folder(path.parent)
     content = {
         "anabranch": __version__,

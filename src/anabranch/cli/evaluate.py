@@ -8,39 +8,39 @@ from typing import Annotated, Any, Literal
 
 import tyro
 
-from anabranch.api.loading import Trained, class_names, read_trained
+from anabranch.api.loading import TrainedRun, get_output_class_names, load_trained_run
 from anabranch.api.selection import (
-    Part,
+    SplitName,
     Selection,
     count_outputs,
     estimate_likelihood,
-    fit_to_network,
+    reshape_for_network,
     iterate_batches,
-    other_part,
-    own_part,
+    load_other_split,
+    load_run_split,
     write_predictions,
 )
-from anabranch.cli.finished import alone, check_spared, use_threads
+from anabranch.cli.finished import check_single_process, check_not_overwriting, use_threads
 from anabranch.data import Scale, check_unit_interval
-from anabranch.data.dataset import check_taken
+from anabranch.data.dataset import warn_if_reshaped
 from anabranch.errors import UsageError
 from anabranch.models import DBN
-from anabranch.objectives.evaluation.classification import Judgement, judge
-from anabranch.objectives.evaluation.measures import LayerFit, layer_fits
+from anabranch.objectives.evaluation.classification import ClassificationResult, evaluate_classifier
+from anabranch.objectives.evaluation.measures import LayerFit, evaluate_layers
 from anabranch.objectives.evaluation.partition import RUNS, STEPS
-from anabranch.objectives.evaluation.regression import regress
+from anabranch.objectives.evaluation.regression import evaluate_regressor
 from anabranch.seeding import generator
-from anabranch.training.gallery import locate
+from anabranch.training.gallery import annotate_mistakes
 from anabranch.training.pretrain import layer_name
 from anabranch.utils.files import make_folder, write_json
-from anabranch.utils.formatting import COLUMNS, amount, counted, likelihood_lines, regression_text, visible, wrapped
+from anabranch.utils.formatting import COLUMNS, format_amount, format_count, format_likelihood_lines, format_regression_metrics, escape_unprintable, wrap_lines
 from anabranch.utils.output import print_line
 
 _MAX_NAME_WIDTH, _MAX_HEADER_WIDTH = 20, 7  # Characters of a class name in row labels and in column headers.
 MAX_CONFUSIONS = 10  # Number of confusions to list when the confusion matrix is too wide to print.
 
 
-def judgement_data(result: Judgement, names: Sequence[str]) -> dict[str, Any]:
+def classification_metrics_json(result: ClassificationResult, names: Sequence[str]) -> dict[str, Any]:
     """Return classification metrics as a JSON-serializable dict. `names` are the class names."""
     return {
         "examples": result.examples,
@@ -56,9 +56,9 @@ def judgement_data(result: Judgement, names: Sequence[str]) -> dict[str, Any]:
     }
 
 
-def judgement_lines(result: Judgement, names: Sequence[str]) -> list[str]:
+def format_classification_table(result: ClassificationResult, names: Sequence[str]) -> list[str]:
     """Format the overall error and a per-class error table, with the confusion matrix if it fits in 80 columns."""
-    names = [visible(name) for name in names]
+    names = [escape_unprintable(name) for name in names]
     headers = _shorten_headers(names)
     names = [_truncate(name, _MAX_NAME_WIDTH) for name in names]
     name_width = max(6, *map(len, names))
@@ -81,10 +81,10 @@ def judgement_lines(result: Judgement, names: Sequence[str]) -> list[str]:
     ]
 
 
-def score_lines(result: Judgement, names: Sequence[str]) -> list[str]:
+def format_class_scores(result: ClassificationResult, names: Sequence[str]) -> list[str]:
     """Format the precision, recall and F1 score of each class, and the area under the ROC curve."""
     columns = [["-" if value is None else f"{value:.3f}" for value in scores] for scores in result.scores.values()]
-    short = [_truncate(visible(name), _MAX_NAME_WIDTH) for name in names]
+    short = [_truncate(escape_unprintable(name), _MAX_NAME_WIDTH) for name in names]
     rows, name_width = (
         [("class", "precision", "recall", "F1"), *zip(short, *columns, strict=True)],
         max(6, *map(len, short)),
@@ -93,14 +93,14 @@ def score_lines(result: Judgement, names: Sequence[str]) -> list[str]:
     return ["", *lines, *([] if result.auc is None else [f"AUC {result.auc:.3f}"])]
 
 
-def mistake_lines(mistakes: Sequence[dict[str, Any]], names: Sequence[str]) -> list[str]:
+def format_mistakes(mistakes: Sequence[dict[str, Any]], names: Sequence[str]) -> list[str]:
     """Format the worst predictions with their location, true value and features. `names` is empty for regression."""
     lines = []
     for mistake in mistakes:
         location = next(f"{kind} {mistake[kind]}" for kind in ("file", "line", "index", "row") if kind in mistake)
-        actual, predicted = (names[mistake[key]] if names else amount(mistake[key]) for key in ("label", "predicted"))
+        actual, predicted = (names[mistake[key]] if names else format_amount(mistake[key]) for key in ("label", "predicted"))
         confidence = f" ({100 * mistake['probability']:.1f}%)" if names else ""
-        cells = visible(", ".join(f"{name}={text}" for name, text in mistake.get("cells", {}).items()))
+        cells = escape_unprintable(", ".join(f"{name}={text}" for name, text in mistake.get("cells", {}).items()))
         lines.append(f"  {location}: true {actual}, predicted {predicted}{confidence}")
         lines += [f"    {part}" for part in wrap(cells, COLUMNS - 4)]
     return ["", "worst predictions:", *lines, ""] if lines else []
@@ -118,8 +118,8 @@ def _truncate(name: str, width: int) -> str:
     return name if len(name) <= width else f"{name[: width - 1]}…"
 
 
-def _format_confusions(result: Judgement, names: Sequence[str]) -> list[str]:
-    most_frequent = sorted(result.taken.items(), key=lambda pair: (-pair[1], pair[0]))[:MAX_CONFUSIONS]
+def _format_confusions(result: ClassificationResult, names: Sequence[str]) -> list[str]:
+    most_frequent = sorted(result.misclassified.items(), key=lambda pair: (-pair[1], pair[0]))[:MAX_CONFUSIONS]
     lines = [
         f"  {names[actual]} predicted as {names[predicted]}: {times:,} times"
         for (actual, predicted), times in most_frequent
@@ -127,7 +127,7 @@ def _format_confusions(result: Judgement, names: Sequence[str]) -> list[str]:
     return ["most frequent confusions (--json writes all):", *lines] if lines else []
 
 
-def fit_data(dbn: DBN, fits: Sequence[LayerFit], stack_error: float) -> dict[str, Any]:
+def layer_fits_json(dbn: DBN, fits: Sequence[LayerFit], stack_error: float) -> dict[str, Any]:
     """Return the fit of each DBN layer and the reconstruction error of the full stack as a JSON-serializable dict."""
     layers = [
         {"layer": layer_name(number, rbm)} | asdict(fit)
@@ -136,7 +136,7 @@ def fit_data(dbn: DBN, fits: Sequence[LayerFit], stack_error: float) -> dict[str
     return {"layers": layers, "reconstruction_error": stack_error}
 
 
-def fit_lines(dbn: DBN, fits: Sequence[LayerFit], stack_error: float) -> list[str]:
+def format_layer_fits(dbn: DBN, fits: Sequence[LayerFit], stack_error: float) -> list[str]:
     """Format the fit of each DBN layer and the reconstruction error of the full stack for the terminal."""
     lines = []
     for number, (rbm, fit) in enumerate(zip(dbn.layers, fits, strict=True)):
@@ -177,7 +177,7 @@ class Arguments:
     """Dataset to evaluate on, as a name or a path. Default: the run's own dataset."""
     labels: Annotated[str | None, tyro.conf.arg(metavar="COLUMN")] = None
     """Column or array that holds the labels of --data. Default: the same as in training."""
-    part: Annotated[Part | None, tyro.conf.arg(metavar="train|validation|test")] = None
+    part: Annotated[SplitName | None, tyro.conf.arg(metavar="train|validation|test")] = None
     """Split to evaluate on. Default: the split that the run reported its result on.
     For --data, its test set, or all examples if it has none."""
     test_fraction: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = None
@@ -200,17 +200,17 @@ class Arguments:
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch evaluate` with the command-line `arguments` and return the exit code."""
-    alone("evaluate")
+    check_single_process("evaluate")
     options = tyro.cli(Arguments, args=arguments, prog="anabranch evaluate", description=DESCRIPTION)
-    trained = read_trained(Path(options.run))
+    trained = load_trained_run(Path(options.run))
     _check_output_paths(options, trained)
     use_threads(trained.config)
     selection = _select_examples(options, trained)
-    if trained.pictures is not None:
-        check_taken(selection.shape, trained.pictures, selection.name)
+    if trained.image_shape is not None:
+        warn_if_reshaped(selection.shape, trained.image_shape, selection.name)
     print_line(f"{trained.config.model.model} from {options.run}")
-    print_line(f"{selection.name}: {counted(len(selection.examples), 'example')}")
-    selection = fit_to_network(trained, selection)
+    print_line(f"{selection.name}: {format_count(len(selection.examples), 'example')}")
+    selection = reshape_for_network(trained, selection)
     if options.predictions is not None:
         write_predictions(trained, selection, Path(options.predictions))
         if not selection.classes:
@@ -218,7 +218,7 @@ def main(arguments: Sequence[str]) -> int:
     lines, metrics = _evaluate(trained, selection, options)
     generative = trained.config.training.pretraining == "contrastive"
     if options.likelihood == "yes" or (options.likelihood == "auto" and trained.network is None and generative):
-        name = options.part or ("their" if options.data else trained.config.measured_on)
+        name = options.part or ("their" if options.data else trained.config.evaluation_split)
         with_training = options.data is None and options.part is None
         metrics["likelihood"] = estimate = estimate_likelihood(
             trained,
@@ -228,7 +228,7 @@ def main(arguments: Sequence[str]) -> int:
             runs=options.ais_runs,
             steps=options.ais_steps,
         )
-        lines += [*wrapped(estimate["says"], COLUMNS), *likelihood_lines(estimate)]
+        lines += [*wrap_lines(estimate["says"], COLUMNS), *format_likelihood_lines(estimate)]
     if options.json is not None:
         path = Path(options.json)
         make_folder(path.parent)
@@ -239,42 +239,42 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
-def _check_output_paths(options: Arguments, trained: Trained) -> None:
+def _check_output_paths(options: Arguments, trained: TrainedRun) -> None:
     """Reject --json and --predictions paths that would overwrite an input file or each other."""
     named = (("--json", options.json), ("--predictions", options.predictions))
     files = {option: Path(file) for option, file in named if file is not None}
     for option, path in files.items():
-        check_spared(trained, option, path, data=options.data)
+        check_not_overwriting(trained, option, path, data=options.data)
     # Pipes and devices may be shared by both outputs.
     regular_files = [path.resolve() for path in files.values() if path.is_file() or not path.exists()]
     if len(regular_files) > len(set(regular_files)):
         raise UsageError(f"--json and --predictions both write to {options.json}. Use two different files.")
 
 
-def _evaluate(trained: Trained, selection: Selection, options: Arguments) -> tuple[list[str], dict[str, Any]]:
+def _evaluate(trained: TrainedRun, selection: Selection, options: Arguments) -> tuple[list[str], dict[str, Any]]:
     """Evaluate the supervised model, or the RBMs if that is not possible, and return text lines and JSON metrics."""
     config, batches = trained.config, iterate_batches(trained, selection)
-    data_note = trained.folder.read_data_note()
+    data_note = trained.folder.read_data_record()
     preparation = data_note.preparation if data_note else None
 
     def format_worst(mistakes: list[dict[str, Any]], names: Sequence[str] = ()) -> list[str]:
-        locate(
+        annotate_mistakes(
             mistakes,
             selection.examples,
             preparation and replace(preparation, scaling=selection.scaling or preparation.scaling),
         )
-        return mistake_lines(mistakes[: max(0, options.mistakes)], names)
+        return format_mistakes(mistakes[: max(0, options.mistakes)], names)
 
     if trained.network is not None and preparation and preparation.targets:
-        metrics = regress(trained.network, batches, preparation.targets).as_json()
+        metrics = evaluate_regressor(trained.network, batches, preparation.targets).as_json()
         del metrics["pairs"]
-        return [*format_worst(metrics["mistakes"]), regression_text(metrics["regression"])], metrics
+        return [*format_worst(metrics["mistakes"]), format_regression_metrics(metrics["regression"])], metrics
     if trained.network is not None and selection.classes:
         count_outputs(trained.network, selection, config)
-        result = judge(trained.network, batches, config.model.outputs)
-        names = class_names(data_note, selection.class_names, len(result.counts))
-        metrics, (error, *table) = judgement_data(result, names), judgement_lines(result, names)
-        return [*table, *score_lines(result, names), *format_worst(metrics["mistakes"], names), error], metrics
+        result = evaluate_classifier(trained.network, batches, config.model.outputs)
+        names = get_output_class_names(data_note, selection.class_names, len(result.counts))
+        metrics, (error, *table) = classification_metrics_json(result, names), format_classification_table(result, names)
+        return [*table, *format_class_scores(result, names), *format_worst(metrics["mistakes"], names), error], metrics
     if trained.dbn is None:
         raise UsageError(
             f"Cannot evaluate the classifier on {selection.name}, which has no labels. Pass labeled data, or write "
@@ -284,13 +284,13 @@ def _evaluate(trained: Trained, selection: Selection, options: Arguments) -> tup
     if config.model.units == "bernoulli" and options.data is not None:
         check_unit_interval(selection.examples, selection.name)
     rng = generator(_STREAM) if config.training.pretraining == "contrastive" else None
-    fits, stack_error = layer_fits(trained.dbn, batches, rng)
-    return fit_lines(trained.dbn, fits, stack_error), fit_data(trained.dbn, fits, stack_error)
+    fits, stack_error = evaluate_layers(trained.dbn, batches, rng)
+    return format_layer_fits(trained.dbn, fits, stack_error), layer_fits_json(trained.dbn, fits, stack_error)
 
 
-def _select_examples(options: Arguments, trained: Trained) -> Selection:
+def _select_examples(options: Arguments, trained: TrainedRun) -> Selection:
     if options.data is not None:
-        return other_part(
+        return load_other_split(
             trained.config,
             options.data,
             options.part,
@@ -298,7 +298,7 @@ def _select_examples(options: Arguments, trained: Trained) -> Selection:
             test_fraction=options.test_fraction,
             scale=options.scale,
             width=trained.inputs,
-            noted=trained.folder.read_data_note(),
+            data_note=trained.folder.read_data_record(),
         )
     for name, value in (
         ("--test-fraction", options.test_fraction),
@@ -310,4 +310,4 @@ def _select_examples(options: Arguments, trained: Trained) -> Selection:
                 f"{name} {value} requires --data, because the run's own dataset is always split and scaled as in "
                 f"training. Add --data, or remove {name}."
             )
-    return own_part(trained.config, options.part, width=trained.inputs, noted=trained.folder.read_data_note())
+    return load_run_split(trained.config, options.part, width=trained.inputs, data_note=trained.folder.read_data_record())

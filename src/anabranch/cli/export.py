@@ -8,16 +8,16 @@ from typing import Annotated, Literal
 
 import tyro
 
-from anabranch.api.export import INSTALL, METADATA, onnx_bytes, plain_network, recipe
-from anabranch.api.loading import Trained, learnt, read_trained
-from anabranch.cli.finished import alone, checked_out
+from anabranch.api.export import ONNX_INSTALL_COMMAND, METADATA_KEY, export_onnx, get_exportable_network, generate_loading_code
+from anabranch.api.loading import TrainedRun, load_preprocessing, load_trained_run
+from anabranch.cli.finished import check_single_process, resolve_output_path
 from anabranch.data import Preparation, Scale
 from anabranch.errors import UsageError
 from anabranch.models.state import state_tensors
 from anabranch.utils.files import make_folder, write_bytes
-from anabranch.utils.formatting import listed
+from anabranch.utils.formatting import format_name_list
 from anabranch.utils.output import print_line
-from anabranch.utils.tensorfile import tensor_bytes
+from anabranch.utils.tensorfile import serialize_tensors
 
 DESCRIPTION = f"""\
 Export a trained model so that it runs without Anabranch.
@@ -28,7 +28,7 @@ Export a trained model so that it runs without Anabranch.
 Write a state dict and print the PyTorch code that loads it:
   anabranch export RUN
 
-Write an ONNX model ({INSTALL}):
+Write an ONNX model ({ONNX_INSTALL_COMMAND}):
   anabranch export RUN --format onnx
 """
 
@@ -60,13 +60,13 @@ class Arguments:
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch export` with the command-line `arguments` and return the exit code."""
-    alone("export")
+    check_single_process("export")
     options = tyro.cli(Arguments, args=arguments, prog="anabranch export", description=DESCRIPTION)
-    trained = read_trained(Path(options.run))
-    path = checked_out(options.out, trained, f"exported.{options.format}")
+    trained = load_trained_run(Path(options.run))
+    path = resolve_output_path(options.out, trained, f"exported.{options.format}")
     say = print_line
-    network = plain_network(trained)
-    data_note = trained.folder.read_data_note()
+    network = get_exportable_network(trained)
+    data_note = trained.folder.read_data_record()
     preparation = data_note.preparation if data_note else None
     raw_by_default = (
         options.format == "onnx"
@@ -74,7 +74,7 @@ def main(arguments: Sequence[str]) -> int:
         and (preparation.encoding or preparation.targets or trained.config.data.target)
     )
     raw = (
-        learnt(trained.config, data_note)
+        load_preprocessing(trained.config, data_note)
         if options.inputs == "raw" or (raw_by_default and not options.inputs)
         else None
     )
@@ -82,35 +82,35 @@ def main(arguments: Sequence[str]) -> int:
         raise UsageError("--inputs raw is only supported for ONNX. Add --format onnx.")
     if options.format == "onnx":
         say("converting to ONNX (a few seconds) …")
-        content = onnx_bytes(trained, network, replace(raw, targets=None) if raw and trained.network is None else raw)
+        content = export_onnx(trained, network, replace(raw, targets=None) if raw and trained.network is None else raw)
     else:
-        content = tensor_bytes(
-            state_tensors(network), {METADATA: json.dumps(preparation.as_json())} if preparation else None
+        content = serialize_tensors(
+            state_tensors(network), {METADATA_KEY: json.dumps(preparation.as_json())} if preparation else None
         )
     make_folder(path.parent)
     write_bytes(path, content)
     for line in _describe_export(trained, path, options.format, raw):
         say(line)
     if options.format == "safetensors":
-        for line in ("load it in plain PyTorch with:", "", *recipe(trained, network, path).split("\n")):
+        for line in ("load it in plain PyTorch with:", "", *generate_loading_code(trained, network, path).split("\n")):
             say(line)
     return 0
 
 
-def _describe_export(trained: Trained, path: Path, file_format: Format, raw: Preparation | None) -> list[str]:
+def _describe_export(trained: TrainedRun, path: Path, file_format: Format, raw: Preparation | None) -> list[str]:
     inputs = f"x [batch, {(raw and len(raw.encoding)) or trained.inputs or 'inputs'}]"
     outputs = "logits [batch, classes]" if trained.network is not None else "top-layer activations [batch, units]"
-    data_note = trained.folder.read_data_note()
+    data_note = trained.folder.read_data_record()
     preparation = data_note.preparation if data_note else None
     values = (
         f"{preparation.scaling.says}; see scale and shift in data.json"
         if preparation
         else SCALES[trained.config.data.scale]
     )
-    if trained.outputs == "predictions":
+    if trained.output_name == "predictions":
         outputs = "predictions [batch, outputs]" + ("" if raw else ", scaled like the targets in data.json")
     if raw:
-        values = f"raw values{': ' if raw.columns else ''}{listed(raw.columns)}"
+        values = f"raw values{': ' if raw.columns else ''}{format_name_list(raw.columns)}"
         values += "; NaN for missing values; categories as 0-based indices (see data.json)" if raw.encoding else ""
     elif file_format == "onnx":
         values += "; --inputs raw builds the scaling into the model"

@@ -4,20 +4,20 @@ from pathlib import Path
 
 import torch
 
-from anabranch.api.loading import Trained
+from anabranch.api.loading import TrainedRun
 from anabranch.errors import UsageError
 from anabranch.training.config.schema import Config
 from anabranch.training.resume import is_data_path
-from anabranch.utils.cores import cores
-from anabranch.utils.formatting import quoted
-from anabranch.utils.launch_info import started_ranks
+from anabranch.utils.cores import count_usable_cores
+from anabranch.utils.formatting import shell_quote
+from anabranch.utils.launch_info import count_mpi_ranks
 
 _NON_DATASET_SUFFIXES = {".csv", ".json", ".safetensors", ".onnx"}  # Never read from a dataset directory.
 
 
-def alone(command: str) -> None:
+def check_single_process(command: str) -> None:
     """Raise an error if a launcher has started the single-process `command` on several ranks."""
-    if (ranks := started_ranks()) > 1:
+    if (ranks := count_mpi_ranks()) > 1:
         raise UsageError(
             f"`anabranch {command}` runs in one process, but {ranks} ranks were started. Run it without mpirun or srun."
         )
@@ -25,46 +25,46 @@ def alone(command: str) -> None:
 
 def use_threads(config: Config) -> None:
     """Set torch's thread count to the one used in training, which affects rounding, but at most the available cores."""
-    torch.set_num_threads(min(config.parallel.threads or 1, cores()))
+    torch.set_num_threads(min(config.parallel.threads or 1, count_usable_cores()))
 
 
-def checked_out(asked: str | None, trained: Trained, default: str, *beside: str, data: str | None = None) -> Path:
+def resolve_output_path(out: str | None, trained: TrainedRun, default: str, *extra_suffixes: str, data: str | None = None) -> Path:
     """Validate and return the output path: the value of --out, or the file `default` in the run directory.
 
     Args:
-        asked: Value of --out, or None.
+        out: Value of --out, or None.
         trained: Loaded run.
         default: Default file name. The output path must have the same suffix.
-        beside: Suffixes of other files that are written next to the output file.
+        extra_suffixes: Suffixes of other files that are written next to the output file.
         data: Value of --data, if set. The output must not overwrite that dataset.
     """
-    path, suffix = Path(asked) if asked is not None else trained.folder.path / default, Path(default).suffix
-    check_named("--out", path)
+    path, suffix = Path(out) if out is not None else trained.folder.path / default, Path(default).suffix
+    check_file_name("--out", path)
     if path.suffix != suffix:
-        raise UsageError(f"The output file {path} must end in {suffix}. Use --out {quoted(path.with_suffix(suffix))}.")
-    check_spared(trained, "--out", path, *beside, data=data)
+        raise UsageError(f"The output file {path} must end in {suffix}. Use --out {shell_quote(path.with_suffix(suffix))}.")
+    check_not_overwriting(trained, "--out", path, *extra_suffixes, data=data)
     return path
 
 
-def check_named(option: str, path: Path) -> None:
+def check_file_name(option: str, path: Path) -> None:
     """Reject an output `path` that is empty or a directory. The message names the command-line `option`."""
     if not path.name or path.is_dir():
         raise UsageError(f"{option} '{path}' is not a file name. Pass the path of a file to write.")
 
 
-def check_spared(trained: Trained, option: str, path: Path, *beside: str, data: str | None = None) -> None:
+def check_not_overwriting(trained: TrainedRun, option: str, path: Path, *extra_suffixes: str, data: str | None = None) -> None:
     """Reject an output `path` that would overwrite a file of the run, its training data or the current input data.
 
     Args:
         trained: Loaded run.
         option: Command-line option that set `path`, for the error message.
         path: Output file.
-        beside: Suffixes of other files that are written next to the output file.
+        extra_suffixes: Suffixes of other files that are written next to the output file.
         data: Value of --data, if set.
     """
-    check_named(option, path)
+    check_file_name(option, path)
     run_files = {file.resolve() for file in trained.folder.own_paths}
-    for written in (path, *map(path.with_suffix, beside)):
+    for written in (path, *map(path.with_suffix, extra_suffixes)):
         resolved, conflict = written.resolve(), ""
         if run_files & {resolved, *resolved.parents}:
             conflict = "part of the run"

@@ -20,11 +20,11 @@ from typing import TextIO
 from anabranch import __version__
 from anabranch.errors import AnabranchError, Interrupted, PeerLost, RunLost, UsageError, flag, unknown_name
 from anabranch.experiments.failure import record_failure
-from anabranch.utils.launch import AT_ONCE, NOTHING_KEPT, Report
-from anabranch.utils.launch_info import IN_ONE_PROCESS, leave_step, on_its_own, own_rank, started_ranks, torch_ranks
+from anabranch.utils.launch import ABORTED_RESUMABLE, ABORTED_WITHOUT_OUTPUT, ExitReport
+from anabranch.utils.launch_info import SINGLE_PROCESS_BACKENDS, detach_from_slurm_step, ignoring_launcher, get_launcher_rank, count_mpi_ranks, count_torchrun_ranks
 from anabranch.utils.notices import Notice
 from anabranch.utils.option_names import standardize_arguments
-from anabranch.utils.output import print_line, silence_stdout, spell_strange_letters
+from anabranch.utils.output import print_line, silence_stdout, escape_unencodable_output
 
 REPEAT_SECONDS = 0.5
 COMMANDS = (
@@ -101,11 +101,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     ):  # This is a standalone process. Garbage-collecting torch's and Numba's objects would take a second.
         gc.set_threshold(50_000)
         atexit.register(gc.freeze)
-    leave_step()
-    spell_strange_letters()
+    detach_from_slurm_step()
+    escape_unencodable_output()
     if os.environ.get("MPLBACKEND", "").startswith("module://"):  # A notebook's backend may not be installed here.
         del os.environ["MPLBACKEND"]
-    with on_its_own(_last_value_of("--backend", standardize_arguments(arguments)) in IN_ONE_PROCESS):
+    with ignoring_launcher(_last_value_of("--backend", standardize_arguments(arguments)) in SINGLE_PROCESS_BACKENDS):
         return _run_and_handle_errors(arguments)
 
 
@@ -125,7 +125,7 @@ def _run_and_handle_errors(arguments: list[str]) -> int:
     except Exception as error:  # A bug in Anabranch or in a user's module must not leave the other ranks hanging.
         if isinstance(error, OSError) and error.filename is None:
             silence_stdout()  # If stdout is on a full disk, flushing it at exit would fail again.
-        return _fail(refusal(error) or _wrap_unexpected_error(error))
+        return _fail(translate_system_error(error) or _wrap_unexpected_error(error))
 
 
 def _name_target_option(error: AnabranchError, arguments: Sequence[str]) -> AnabranchError:
@@ -144,8 +144,8 @@ def _interrupt_message(command: str) -> str:
     if command == "runs":
         return "Stopped."
     if command in STATELESS_COMMANDS:
-        return NOTHING_KEPT
-    return RERUN_HINT if command in SELF_RESUMING_COMMANDS else AT_ONCE
+        return ABORTED_WITHOUT_OUTPUT
+    return RERUN_HINT if command in SELF_RESUMING_COMMANDS else ABORTED_RESUMABLE
 
 
 def _run_command(arguments: list[str]) -> int:
@@ -165,7 +165,7 @@ def _run_command(arguments: list[str]) -> int:
     main: Callable[[list[str]], int] = importlib.import_module(f"anabranch.cli.{name}").main
     from anabranch.utils.status import hiding_status, printing_status
 
-    with hiding_status() if own_rank() else printing_status(print_line):
+    with hiding_status() if get_launcher_rank() else printing_status(print_line):
         return main([re.sub("^--lr(?==|$)", "--learning-rate", word) for word in rest])
 
 
@@ -187,16 +187,16 @@ def _wrap_unexpected_error(error: Exception) -> AnabranchError:
 def _fail(error: AnabranchError, *, agreed: bool = True) -> int:
     """Report `error` once and return its exit code. Abort the other ranks unless all of them are already stopping."""
     record_failure(error)
-    rank = own_rank()
+    rank = get_launcher_rank()
     agreed = agreed and isinstance(error, Interrupted) and error.agreed
     if rank > 0 and agreed:
         return error.exit_code  # Rank 0 prints the message.
-    if torch_ranks() and not agreed:
+    if count_torchrun_ranks() and not agreed:
         return _abort_torch_ranks(error)
     if rank > 0:
         _wait_for_rank_0()
     _report(error, rank)
-    if started_ranks() and not agreed:
+    if count_mpi_ranks() and not agreed:
         _abort_mpi_ranks(error.exit_code)
     return error.exit_code
 
@@ -205,14 +205,14 @@ def _report(error: AnabranchError, rank: int) -> None:
     """Report the error of `rank`, adding the rank number unless it is 0 or the message already names a rank."""
     message = f"anabranch: {error}" + ("" if rank == 0 or error.of_rank is not None else f" (rank {rank})")
     lost = error.lost if isinstance(error, RunLost) else error.who if isinstance(error, PeerLost) else ""
-    Report(error.exit_code, message, lost).tell()
+    ExitReport(error.exit_code, message, lost).send()
 
 
 def _abort_torch_ranks(error: AnabranchError) -> int:
     """Abort a torch.distributed rank. The first rank to fail reports its error, and the launcher stops the others."""
-    from anabranch.comm.processes import processes
+    from anabranch.comm.processes import load_backend
 
-    ranks, rank = processes("torch"), own_rank()
+    ranks, rank = load_backend("torch"), get_launcher_rank()
     if ranks.speaks():
         _report(error, rank)
     ranks.end_all(error.exit_code)
@@ -231,7 +231,7 @@ def _handle_system_exit(system_exit: SystemExit) -> int:
     if isinstance(system_exit.code, str):
         print(system_exit.code, file=sys.stderr)
     code = system_exit.code if isinstance(system_exit.code, int) else int(system_exit.code is not None)
-    if code and started_ranks():
+    if code and count_mpi_ranks():
         _abort_mpi_ranks(code)
     return code
 
@@ -252,7 +252,7 @@ _OUT_OF_MEMORY_TEXTS = (
 )  # From torch's error messages.
 
 
-def refusal(error: Exception) -> AnabranchError | None:
+def translate_system_error(error: Exception) -> AnabranchError | None:
     """Return a user-facing error if `error` is a path, disk space or out-of-memory error, otherwise None.
 
     These errors are translated centrally because almost any file access or allocation can raise them.
@@ -283,7 +283,7 @@ def notices_as_lines() -> Iterator[None]:
         ) -> None:
             if not issubclass(category, Notice):
                 default_showwarning(message, category, filename, lineno, file, line)
-            elif str(message) not in printed and own_rank() == 0:
+            elif str(message) not in printed and get_launcher_rank() == 0:
                 printed.add(str(message))
                 print(f"anabranch: note: {message}", file=sys.stderr, flush=True)
 

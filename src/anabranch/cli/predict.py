@@ -10,9 +10,9 @@ from typing import Annotated
 
 import tyro
 
-from anabranch.api.loading import read_trained
+from anabranch.api.loading import load_trained_run
 from anabranch.api.predictor import Predictor, write_predictions
-from anabranch.cli.finished import alone, check_spared, use_threads
+from anabranch.cli.finished import check_single_process, check_not_overwriting, use_threads
 from anabranch.utils.files import make_folder, replacing
 from anabranch.utils.formatting import COLUMNS
 from anabranch.utils.output import print_line
@@ -48,13 +48,13 @@ class Arguments:
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch predict` with the command-line `arguments` and return the exit code."""
-    alone("predict")
+    check_single_process("predict")
     options = tyro.cli(Arguments, args=arguments, prog="anabranch predict", description=DESCRIPTION)
-    trained = read_trained(Path(options.run))
+    trained = load_trained_run(Path(options.run))
     path = trained.folder.path / "predictions.csv" if options.out is None else Path(options.out)
-    check_spared(trained, "--out", path, data=options.data)
+    check_not_overwriting(trained, "--out", path, data=options.data)
     use_threads(trained.config)
-    predictor = Predictor.of(trained)
+    predictor = Predictor.from_trained(trained)
     if options.out == "-" or (path.exists() and not path.is_file()):  # A pipe cannot be replaced or read back.
         with nullcontext(sys.stdout) if options.out == "-" else path.open("w", encoding="utf-8") as stream:
             write_predictions(predictor, options.data, stream)

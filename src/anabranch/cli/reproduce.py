@@ -13,18 +13,18 @@ from rich.table import Table
 
 from anabranch.errors import AnabranchError, Interrupted, UsageError, unknown_name
 from anabranch.experiments.catalogue import PAPERS
-from anabranch.experiments.findings import TEXTS, Comparison, Findings, answer
-from anabranch.experiments.output import text_table, write_page
-from anabranch.experiments.paper import Paper, Scope, World, why_unmeasured, with_dtype
+from anabranch.experiments.findings import TEXT_COLUMNS, Comparison, Findings, summarize_differences
+from anabranch.experiments.output import make_text_table, write_html_report
+from anabranch.experiments.paper import Paper, Scope, BackendChoice, get_mpi_skip_reason, resolve_scope_dtype
 from anabranch.experiments.reproduction import Reproduction
-from anabranch.experiments.results import has_whole_results, left_out
-from anabranch.training.config.schema import Arithmetic
+from anabranch.experiments.results import has_complete_results, list_omissions
+from anabranch.training.config.schema import DtypeOption
 from anabranch.training.run_directory import RunDirectory
-from anabranch.utils.cores import cores
+from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.files import make_folder
-from anabranch.utils.launch_info import started_ranks
+from anabranch.utils.launch_info import count_mpi_ranks
 from anabranch.utils.option_names import standardize_arguments
-from anabranch.utils.output import say
+from anabranch.utils.output import print_plain
 
 DESCRIPTION = """\
 Rerun a paper's experiment and compare the results with the published ones.
@@ -64,12 +64,12 @@ class Arguments:
     ] = None
     """Number of networks (degrazia2012) or data splits (alowaisheq2015) behind each result.
     Rerunning with a larger number and the same --out adds only the missing runs."""
-    world: Annotated[World, tyro.conf.arg(name="backend")] = "auto"
+    world: Annotated[BackendChoice, tyro.conf.arg(name="backend")] = "auto"
     """Whether to measure real MPI runs. Runs with more workers than cores are always simulated.
     mpi: also time one and two workers on this machine's MPI, and fail if MPI is unavailable.
     simulated: start nothing on MPI, and omit those rows from the tables.
     auto: mpi if MPI is available and there are at least two cores, otherwise simulated. Alias: --world."""
-    dtype: Annotated[Arithmetic | None, tyro.conf.arg(help_behavior_hint="(default: float32)")] = None
+    dtype: Annotated[DtypeOption | None, tyro.conf.arg(help_behavior_hint="(default: float32)")] = None
     """Training precision for degrazia2012. The other papers use a fixed precision.
     bf16-mixed: bfloat16 matmuls with float32 weights.
     auto: choose by the speed of this machine, once for all runs, and keep the choice on resume."""
@@ -83,21 +83,21 @@ class Arguments:
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch reproduce` with the command-line `arguments` and return the exit code."""
-    if started_ranks():
+    if count_mpi_ranks():
         raise UsageError("`anabranch reproduce` starts its own MPI ranks. Run it without mpirun or srun.")
     options = parse(arguments)
     paper = _get_checked_paper(options)
-    unmeasured = why_unmeasured(options.world)
+    unmeasured = get_mpi_skip_reason(options.world)
     folder = Path(options.out or f"reproductions/{options.paper}{'-quick' if options.quick else ''}")
     console = Console()
     RunDirectory(folder).check_no_run()
     make_folder(folder)
     scope = Scope(options.quick, options.repeats, measured=not unmeasured)
     _print_header(paper, scope, unmeasured, console)
-    scope = with_dtype(scope, options.dtype or scope.dtype, paper, folder / "cells")
+    scope = resolve_scope_dtype(scope, options.dtype or scope.dtype, paper, folder / "cells")
     reproduction = Reproduction(paper, scope, folder, unmeasured)
     try:
-        outcomes = reproduction.run(options.jobs or cores(), console)
+        outcomes = reproduction.run(options.jobs or count_usable_cores(), console)
     except AnabranchError as error:
         _print_partial_results(reproduction, console)
         if isinstance(error, Interrupted):
@@ -143,7 +143,7 @@ def _check_repeats(options: Arguments, paper: Paper) -> None:
     if paper.repeats is None:
         raise UsageError(f"{options.paper} has no repeated runs. Remove --repeats.")
     if not 1 <= options.repeats <= paper.repeats.count:
-        valid_range = f"from 1 to {paper.repeats.count} {paper.repeats.what}"
+        valid_range = f"from 1 to {paper.repeats.count} {paper.repeats.noun}"
         raise UsageError(f"--repeats for {options.paper} must be {valid_range}, not {options.repeats}.")
 
 
@@ -153,20 +153,20 @@ def _print_partial_results(reproduction: Reproduction, console: Console) -> None
     findings = reproduction.make_findings(outcomes)
     for table in findings.tables:
         console.print(_to_terminal_table(table))
-    if findings.tables and not has_whole_results(folder):
+    if findings.tables and not has_complete_results(folder):
         reproduction.write(outcomes, findings)
-        say(console, f"{len(outcomes)} of {total} runs finished; partial results in {folder}:")
+        print_plain(console, f"{len(outcomes)} of {total} runs finished; partial results in {folder}:")
         _finish_output_files(findings, folder, console)
     else:
-        say(console, f"{len(outcomes)} of {total} runs finished")
+        print_plain(console, f"{len(outcomes)} of {total} runs finished")
 
 
 def _print_header(paper: Paper, scope: Scope, unmeasured: str, console: Console) -> None:
-    say(console, paper.title)
-    if omissions := left_out(paper, scope):
-        say(console, f"{'quick version' if scope.quick else 'partial version'}: {'; '.join(omissions)}")
+    print_plain(console, paper.title)
+    if omissions := list_omissions(paper, scope):
+        print_plain(console, f"{'quick version' if scope.quick else 'partial version'}: {'; '.join(omissions)}")
     if unmeasured:
-        say(console, f"skipping MPI measurements ({unmeasured})")
+        print_plain(console, f"skipping MPI measurements ({unmeasured})")
 
 
 def _format_resume_hint(options: Arguments, folder: Path) -> str:
@@ -181,25 +181,25 @@ def _print_results(findings: Findings, folder: Path, console: Console) -> None:
     for table in findings.tables:
         console.print(_to_terminal_table(table))
     for note in findings.notes:
-        say(console, note)
-    say(console, f"results in {folder}:")
+        print_plain(console, note)
+    print_plain(console, f"results in {folder}:")
     _finish_output_files(findings, folder, console)
-    for line in answer(findings):
-        say(console, line)
+    for line in summarize_differences(findings):
+        print_plain(console, line)
 
 
 def _finish_output_files(findings: Findings, folder: Path, console: Console) -> None:
-    pictures = ", ".join(f"{picture.name}.png" for picture in findings.pictures)
-    say(console, f"  results.md, results.json, {pictures}".rstrip(", "))
-    write_page(folder)
+    pictures = ", ".join(f"{picture.name}.png" for picture in findings.figures)
+    print_plain(console, f"  results.md, results.json, {pictures}".rstrip(", "))
+    write_html_report(folder)
 
 
 def _to_terminal_table(table: Comparison) -> Table:
     """Return a terminal table without the empty or trivial columns, so that it fits in 80 characters."""
-    heads, rows = table.cells()
+    heads, rows = table.format_rows()
     informative = [
         any(cells) and not (head == "runs" and set(cells) <= {"", "1"})
         for head, *cells in zip(heads, *rows, strict=True)
     ]
     title, shown = f"{table.name}. {table.title}", [compress(row, informative) for row in rows]
-    return text_table(compress(heads, informative), shown, TEXTS, title=title)
+    return make_text_table(compress(heads, informative), shown, TEXT_COLUMNS, title=title)

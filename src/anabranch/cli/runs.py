@@ -12,18 +12,18 @@ from rich.cells import cell_len, set_cell_size
 from anabranch.errors import UsageError
 from anabranch.training.listing import (
     LIKELIHOOD_PREFIX,
-    QUIET_MINUTES,
+    INACTIVE_MINUTES,
     Entry,
-    Waste,
-    delete,
-    files_in,
+    DeletableFiles,
+    delete_run_files,
+    list_files,
     find_entries,
-    find_waste,
+    find_deletable_files,
     get_start_time,
     stat_existing,
 )
-from anabranch.training.measure import DOUBT
-from anabranch.utils.formatting import COLUMNS, counted, digits, seconds_text, visible
+from anabranch.training.measure import UNRELIABLE_MARK
+from anabranch.utils.formatting import COLUMNS, format_count, format_three_digits, format_duration, escape_unprintable
 
 DESCRIPTION_WIDTH = 42
 DESCRIPTION = """\
@@ -58,7 +58,7 @@ def main(arguments: Sequence[str]) -> int:
         raise UsageError(f"{folder} is not a directory. Pass a directory that contains runs.")
     entries = sorted(find_entries(folder), key=lambda entry: get_start_time(entry.path))
     if not entries:
-        print(visible(f"No runs in {folder}. Pass another directory, or start with `anabranch train`."))
+        print(escape_unprintable(f"No runs in {folder}. Pass another directory, or start with `anabranch train`."))
     elif options.clean:
         _clean(entries, asking=not options.yes)
     else:
@@ -70,15 +70,15 @@ def _print_runs(entries: Sequence[Entry], folder: Path) -> None:
     print(f"{'started':18}directory")
     print(_format_row(("data", "model", "strategy x workers"), "result", "time", "size", "state"))
     print("-" * COLUMNS)
-    sizes = [_total_bytes(files_in(entry.path)) for entry in entries]
+    sizes = [_total_bytes(list_files(entry.path)) for entry in entries]
     for entry, size in zip(entries, sizes, strict=True):
         when = time.strftime("%Y-%m-%d %H:%M", time.localtime(get_start_time(entry.path)))
         print(f"{when}  {_shorten(str(entry.path.relative_to(folder)), COLUMNS - 18)}")
-        duration = "-" if entry.seconds is None else seconds_text(entry.seconds)
+        duration = "-" if entry.seconds is None else format_duration(entry.seconds)
         print(_format_row(entry.description, entry.result or "-", duration, _format_size(size), entry.state))
     if any(entry.result.startswith(LIKELIHOOD_PREFIX) for entry in entries):
-        print(f"{LIKELIHOOD_PREFIX}: log-likelihood in nats, higher is better; ≥ lower bound; {DOUBT} unreliable")
-    print(f"{counted(len(entries), 'run')}, {_format_size(sum(sizes))}")
+        print(f"{LIKELIHOOD_PREFIX}: log-likelihood in nats, higher is better; ≥ lower bound; {UNRELIABLE_MARK} unreliable")
+    print(f"{format_count(len(entries), 'run')}, {_format_size(sum(sizes))}")
 
 
 def _format_row(description: Sequence[str], error: str, duration: str, size: str, state: str) -> str:
@@ -94,7 +94,7 @@ def _fit_description(parts: Sequence[str], width: int) -> str:
 
 def _shorten(text: str, width: int) -> str:
     """Shorten `text` to `width` columns by removing its middle, because names tend to differ at their ends."""
-    text, half = visible(text), (width - 1) // 2
+    text, half = escape_unprintable(text), (width - 1) // 2
     if cell_len(text) <= width:
         return text
     return f"{set_cell_size(text, width - 1 - half)}…{set_cell_size(text[::-1], half)[::-1]}"
@@ -106,26 +106,26 @@ def _total_bytes(files: Iterable[Path]) -> int:
 
 def _format_size(count: int) -> str:
     units = (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3))
-    return next((f"{digits(count / unit)} {name}" for name, unit in units if count >= 0.9995 * unit), f"{count} B")
+    return next((f"{format_three_digits(count / unit)} {name}" for name, unit in units if count >= 0.9995 * unit), f"{count} B")
 
 
 def _clean(entries: Sequence[Entry], *, asking: bool) -> None:
-    sizes: dict[Waste, int] = {}
+    sizes: dict[DeletableFiles, int] = {}
     for entry in entries:
-        if deletable := {waste: _total_bytes(waste.files) for waste in find_waste(entry)}:
+        if deletable := {waste: _total_bytes(waste.files) for waste in find_deletable_files(entry)}:
             label = "failed, no checkpoint" if any(waste.dead for waste in deletable) else "unneeded checkpoints "
             print(f"{_format_size(sum(deletable.values())):>7}  {label}  {_shorten(str(entry.path), COLUMNS - 32)}")
             sizes |= deletable
     if any(entry.state == "stopped" for entry in entries):
-        print(f"keeping stopped runs that have a checkpoint or were active in the last {QUIET_MINUTES} min")
+        print(f"keeping stopped runs that have a checkpoint or were active in the last {INACTIVE_MINUTES} min")
     if not sizes:
         print("nothing to delete")
     elif asking and not _confirm(f"Delete {_format_size(sum(sizes.values()))}? [y/N] "):
         print("nothing was deleted")
     else:
         for waste in list(sizes):
-            if not delete(waste):
-                print(visible(f"keeping {waste.run}, which changed after it was listed"))
+            if not delete_run_files(waste):
+                print(escape_unprintable(f"keeping {waste.run}, which changed after it was listed"))
                 del sizes[waste]
         print(f"deleted {_format_size(sum(sizes.values()))}")
 

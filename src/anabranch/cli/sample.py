@@ -9,24 +9,24 @@ import torch
 import tyro
 from torch import Tensor
 
-from anabranch.api.loading import Trained, read_trained
+from anabranch.api.loading import TrainedRun, load_trained_run
 from anabranch.api.sampling import (
     LEARNING_STEPS,
     Clamping,
     find_classes,
     learn_clamping,
-    picture_shape,
+    choose_image_shape,
     sample,
-    show_progress,
+    make_progress_wrapper,
     write_samples,
 )
-from anabranch.api.selection import Selection, own_part
-from anabranch.cli.finished import alone, checked_out, use_threads
+from anabranch.api.selection import Selection, load_run_split
+from anabranch.cli.finished import check_single_process, resolve_output_path, use_threads
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.models import DBN
 from anabranch.seeding import generator
 from anabranch.training.pretrain import layer_name
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import format_count
 from anabranch.utils.output import print_line
 
 DESCRIPTION = """\
@@ -80,11 +80,11 @@ class Arguments:
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch sample` with the command-line `arguments` and return the exit code."""
-    alone("sample")
+    check_single_process("sample")
     options = tyro.cli(Arguments, args=arguments, prog="anabranch sample", description=DESCRIPTION)
-    trained = read_trained(Path(options.run))
+    trained = load_trained_run(Path(options.run))
     dbn, layer = _check_options(options, trained)
-    out = checked_out(options.out, trained, "samples.png", ".safetensors", data=options.data)
+    out = resolve_output_path(options.out, trained, "samples.png", ".safetensors", data=options.data)
     use_threads(trained.config)
     data = _load_training_set(options, trained)
     clamping = None
@@ -94,7 +94,7 @@ def main(arguments: Sequence[str]) -> int:
         clamping = learn_clamping(dbn, layer, data, classes, per_class, steps=LEARNING_STEPS, seed=options.seed)
     count = len(clamping.labels) if clamping else options.count or COUNT
     name = layer_name(layer - 1, dbn.layers[layer - 1])
-    print_line(f"{counted(count, 'chain')} of {counted(options.steps, 'Gibbs step')} in {name}")
+    print_line(f"{format_count(count, 'chain')} of {format_count(options.steps, 'Gibbs step')} in {name}")
     images = sample(
         dbn,
         layer,
@@ -102,17 +102,17 @@ def main(arguments: Sequence[str]) -> int:
         steps=options.steps,
         generator=generator(_CHAINS, options.seed),
         shift=clamping.shift if clamping else None,
-        course=show_progress("Gibbs steps"),
+        progress=make_progress_wrapper("Gibbs steps"),
         temperatures=options.temperatures,
     )
-    shape = picture_shape(images.shape[1], (data.image_shape or data.shape) if data else None)
+    shape = choose_image_shape(images.shape[1], (data.image_shape or data.shape) if data else None)
     metadata = {"run": options.run, "steps": options.steps, "seed": options.seed, "layer": options.layer}
     write_samples(out, trained, images, clamping, shape=shape, row_per_class=options.label == "all", metadata=metadata)
     _print_summary(out, trained, images, clamping)
     return 0
 
 
-def _check_options(options: Arguments, trained: Trained) -> tuple[DBN, int]:
+def _check_options(options: Arguments, trained: TrainedRun) -> tuple[DBN, int]:
     """Validate the options, and return the run's DBN and the 1-based number of the layer to sample in."""
     dbn = trained.dbn
     if dbn is None:
@@ -140,13 +140,13 @@ def _check_options(options: Arguments, trained: Trained) -> tuple[DBN, int]:
     return dbn, layer
 
 
-def _load_training_set(options: Arguments, trained: Trained) -> Selection | None:
+def _load_training_set(options: Arguments, trained: TrainedRun) -> Selection | None:
     """Load the run's training set. Return None if it is unreadable and neither --class nor --data requires it."""
     config = trained.config
     if options.data is not None:
-        config = config.changed(data=options.data)
+        config = config.with_options(data=options.data)
     try:
-        return own_part(config, "train", width=trained.inputs, noted=trained.folder.read_data_note())
+        return load_run_split(config, "train", width=trained.inputs, data_note=trained.folder.read_data_record())
     except AnabranchError as error:
         if options.label is not None or options.data is not None:
             raise
@@ -154,9 +154,9 @@ def _load_training_set(options: Arguments, trained: Trained) -> Selection | None
         return None
 
 
-def _print_summary(out: Path, trained: Trained, images: Tensor, clamping: Clamping | None) -> None:
+def _print_summary(out: Path, trained: TrainedRun, images: Tensor, clamping: Clamping | None) -> None:
     if clamping is not None and trained.network is not None:
         with torch.no_grad():
             correct = int((trained.network(images).argmax(dim=1) == clamping.labels).sum())
         print_line(f"the run's classifier assigns {correct} of {len(images)} images to the requested class")
-    print_line(f"{counted(len(images), 'image')} in {out}, pixel values in {out.with_suffix('.safetensors').name}")
+    print_line(f"{format_count(len(images), 'image')} in {out}, pixel values in {out.with_suffix('.safetensors').name}")

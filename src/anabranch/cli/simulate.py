@@ -11,34 +11,34 @@ from rich.table import Table
 from rich.text import Text
 
 from anabranch.errors import Interrupted, UsageError
-from anabranch.experiments.output import write_page
-from anabranch.experiments.report.wanted import wanted
-from anabranch.experiments.runner import Pace
-from anabranch.simulation.auto_split import is_open, simulated
+from anabranch.experiments.output import write_html_report
+from anabranch.experiments.report.wanted import are_reports_enabled
+from anabranch.experiments.runner import DurationEstimator
+from anabranch.simulation.auto_split import is_auto_parallel, resolve_auto_for_simulation
 from anabranch.simulation.cluster import Cluster, load_cluster
 from anabranch.simulation.pictures import draw_sweep
 from anabranch.simulation.runner import Sweep
-from anabranch.simulation.stage import Stage, undisturbing, unpriced
+from anabranch.simulation.stage import SimulationContext, describe_unused_faults, describe_unmodeled_costs
 from anabranch.simulation.sweep import (
     Row,
-    answer,
-    captions,
-    held_out,
+    summarize_sweep,
+    make_sweep_captions,
+    get_evaluation_split,
     parse_counts,
-    place,
-    relative,
-    traced_count,
-    unused_network,
+    describe_nodes,
+    add_speed_ups,
+    choose_traced_count,
+    describe_unused_network,
 )
-from anabranch.training.config.arguments import SimulateArguments, as_config, check_unread, parse
+from anabranch.training.config.arguments import SimulateArguments, as_config, check_inputs_not_overwritten, parse
 from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.schema import Config
 from anabranch.training.listing import format_result
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, SweepDirectory, default_run_path
-from anabranch.utils.formatting import counted, digits, seconds_text, visible
-from anabranch.utils.launch_info import started_ranks
-from anabranch.utils.output import say
+from anabranch.utils.formatting import format_count, format_three_digits, format_duration, escape_unprintable
+from anabranch.utils.launch_info import count_mpi_ranks
+from anabranch.utils.output import print_plain
 from anabranch.utils.status import logger
 
 COUNTS = "1,2,4,8"
@@ -66,20 +66,20 @@ Examples:
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch simulate` with the command-line `arguments` and return the exit code."""
-    if started_ranks():
+    if count_mpi_ranks():
         raise UsageError("`anabranch simulate` runs in one process. Run it without mpirun or srun.")
-    counts, rest = take_counts(arguments)
+    counts, rest = extract_worker_counts(arguments)
     options = parse(rest, "anabranch simulate", DESCRIPTION, SimulateArguments)
     config, cluster = _make_checked_config(options), load_cluster(options.cluster)
-    if is_open(config):
-        config, counts = simulated(config, counts, cluster, options.tasks_per_node)
+    if is_auto_parallel(config):
+        config, counts = resolve_auto_for_simulation(config, counts, cluster, options.tasks_per_node)
     check_before_launch(config)
     folder = Path(config.run.out or default_run_path(config))
     RunDirectory(folder).check_no_run()
     files = SweepDirectory(folder)
     results = ("--cluster", options.cluster, files.cluster.name), ("--config", options.config, files.options.name)
-    check_unread(folder, files.conditions.name, *results)
-    traced = traced_count(counts, options.trace)
+    check_inputs_not_overwritten(folder, files.conditions.name, *results)
+    traced = choose_traced_count(counts, options.trace)
     sweep = Sweep(folder, cluster, options.tasks_per_node, options.target_error, options.timing_only)
     stages = sweep.prepare(config, counts)
     _print_notes(*max(stages, key=lambda each: each[0].workers), options)
@@ -87,23 +87,23 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
-def _run_with_progress(sweep: Sweep, stages: Sequence[tuple[ResolvedRun, Stage]], traced: int) -> list[Row]:
+def _run_with_progress(sweep: Sweep, stages: Sequence[tuple[ResolvedRun, SimulationContext]], traced: int) -> list[Row]:
     """Run the sweep and print the estimated remaining time. If it is interrupted, print the finished runs."""
     rows: list[Row] = []
     started = {run.workers for run, _ in stages if sweep.directory.get_run(run.workers).path.exists()}
     finished = {workers for workers in started if sweep.directory.get_run(workers).simulation.exists()}
-    pace = Pace(len(stages) - len(finished), logger.info)
+    pace = DurationEstimator(len(stages) - len(finished), logger.info)
     try:
         for row, (run, _) in zip(sweep.run(stages, traced), stages, strict=True):
             rows.append(row)
             if run.workers not in finished:
-                pace.ended(whole=run.workers not in started)
+                pace.record_run(timed=run.workers not in started)
     except (Interrupted, KeyboardInterrupt):
         if rows:
-            title = f"So far: {len(rows)} of {counted(len(stages), 'run')}"
-            Console().print(timing_table(relative(rows), title, sweep.target_error))
+            title = f"So far: {len(rows)} of {format_count(len(stages), 'run')}"
+            Console().print(timing_table(add_speed_ups(rows), title, sweep.target_error))
         raise
-    return relative(rows)
+    return add_speed_ups(rows)
 
 
 def _make_checked_config(options: SimulateArguments) -> Config:
@@ -121,22 +121,22 @@ def _make_checked_config(options: SimulateArguments) -> Config:
     return config
 
 
-def _print_notes(run: ResolvedRun, stage: Stage, options: SimulateArguments) -> None:
+def _print_notes(run: ResolvedRun, stage: SimulationContext, options: SimulateArguments) -> None:
     """Print a note if even the largest run uses no network, has unmodeled costs or is unaffected by disturbances."""
-    needs_no_network = run.workers == 1 or stage.cluster.nodes.count == 1 or bool(run.one_node)
+    needs_no_network = run.workers == 1 or stage.cluster.nodes.count == 1 or bool(run.shared_memory_strategy)
     if options.tasks_per_node is None and stage.placement.nodes_used == 1 and not needs_no_network:
-        for line in unused_network(run.workers, stage.cluster.name):
+        for line in describe_unused_network(run.workers, stage.cluster.name):
             logger.info(line)
-    if missing := unpriced(run, stage.cluster):
+    if missing := describe_unmodeled_costs(run, stage.cluster):
         logger.info(missing)
-    if idle := undisturbing(stage):
+    if idle := describe_unused_faults(stage):
         logger.info(idle)
 
 
 def _print_results(rows: Sequence[Row], options: SimulateArguments, cluster: Cluster, folder: Path) -> None:
     strategy = options.parallel.strategy
-    title = f"{strategy} on {place(rows, cluster.name)}"
-    if wanted():
+    title = f"{strategy} on {describe_nodes(rows, cluster.name)}"
+    if are_reports_enabled():
         draw_sweep(rows, title, folder / "sweep")
     console = Console()
     console.print(timing_table(rows, title, options.target_error))
@@ -145,19 +145,19 @@ def _print_results(rows: Sequence[Row], options: SimulateArguments, cluster: Clu
         console.print(learning_table(trained))
     for row in trained:
         if remark := row.get("remark"):
-            say(console, f"{counted(row['workers'], 'worker')}: {remark}")
-    say(console, f"results in {folder}:")
-    say(console, f"  sweep.json, {'sweep.png, ' * wanted()}cluster.toml")
+            print_plain(console, f"{format_count(row['workers'], 'worker')}: {remark}")
+    print_plain(console, f"results in {folder}:")
+    print_plain(console, f"  sweep.json, {'sweep.png, ' * are_reports_enabled()}cluster.toml")
     if SweepDirectory(folder).trace.exists():
-        say(console, "  timeline.png, trace.json (open it in ui.perfetto.dev)")
+        print_plain(console, "  timeline.png, trace.json (open it in ui.perfetto.dev)")
     if not options.timing_only:
-        say(console, "  and one run directory per worker count")
-    write_page(folder)
-    for line in answer(rows, options.target_error):
-        say(console, line)
+        print_plain(console, "  and one run directory per worker count")
+    write_html_report(folder)
+    for line in summarize_sweep(rows, options.target_error):
+        print_plain(console, line)
 
 
-def take_counts(arguments: Sequence[str]) -> tuple[list[int], list[str]]:
+def extract_worker_counts(arguments: Sequence[str]) -> tuple[list[int], list[str]]:
     """Split `arguments` into the requested worker counts and the remaining arguments."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     parser.add_argument("--workers", default=COUNTS)
@@ -171,7 +171,7 @@ def take_counts(arguments: Sequence[str]) -> tuple[list[int], list[str]]:
 def learning_table(rows: Sequence[Row]) -> Table:
     """Return a table of the errors and losses of the runs."""
     result = Table(title="error by number of workers")
-    error = f"{held_out(rows)} {'result' if any(row['test_error'] is None for row in rows) else 'error'}"
+    error = f"{get_evaluation_split(rows)} {'result' if any(row['test_error'] is None for row in rows) else 'error'}"
     for name in ("workers", error, "loss per layer", "epochs", "wall-clock seconds"):
         result.add_column(name, justify="right")
     for r in rows:
@@ -190,8 +190,8 @@ def timing_table(rows: Sequence[Row], title: str, target: float | None = None) -
         target: Target test error, as a fraction. If set, a column shows the time to reach it.
     """
     # Eleven columns only fit in 80 characters without padding.
-    result = Table(title=Text(visible(title)), box=SIMPLE_HEAD, show_edge=False, padding=0)
-    result.caption = Text("\n".join(captions(rows, target)))
+    result = Table(title=Text(escape_unprintable(title)), box=SIMPLE_HEAD, show_edge=False, padding=0)
+    result.caption = Text("\n".join(make_sweep_captions(rows, target)))
     result.title_justify = result.caption_justify = "left"
     columns = _timing_columns(rows, target)
     for header, _ in columns:
@@ -205,21 +205,21 @@ def _timing_columns(rows: Sequence[Row], target: float | None) -> list[tuple[str
     columns: list[tuple[str, Callable[[Row], str]]] = [
         ("work-\ners", lambda row: f"{row['workers']}{'*' if row['oversubscribed'] else ''}"),
         ("nodes", lambda row: str(row["nodes"])),
-        ("time/\nepoch", lambda row: _format_optional(row["seconds_per_epoch"], seconds_text)),
-        ("speed\n-up", lambda row: _format_optional(row["speed_up"], digits)),
+        ("time/\nepoch", lambda row: _format_optional(row["seconds_per_epoch"], format_duration)),
+        ("speed\n-up", lambda row: _format_optional(row["speed_up"], format_three_digits)),
         ("effi-\nciency", lambda row: _format_optional(row["efficiency"], lambda x: f"{100 * x:.1f}%")),
-        ("MB/\nworker", lambda row: _format_optional(row["bytes_per_worker"], lambda x: digits(x / 1e6))),
+        ("MB/\nworker", lambda row: _format_optional(row["bytes_per_worker"], lambda x: format_three_digits(x / 1e6))),
         ("com-\nputing", lambda row: _format_optional(row["computing"], _format_share)),
         ("wait-\ning", lambda row: _format_optional(row["waiting"], _format_share)),
         ("commun-\nicating", lambda row: _format_optional(row["communicating"], _format_share)),
     ]
     if any(row.get("test_error") is not None for row in rows):
-        part = "test" if held_out(rows) == "test" else "valid."
+        part = "test" if get_evaluation_split(rows) == "test" else "valid."
         columns.append(
             (f"{part}\nerror", lambda row: _format_optional(row.get("test_error"), lambda x: f"{100 * x:.2f}%"))
         )
     if target is not None:
-        columns.append(("time to\ntarget", lambda row: _format_optional(row.get("seconds_to_target"), seconds_text)))
+        columns.append(("time to\ntarget", lambda row: _format_optional(row.get("seconds_to_target"), format_duration)))
     return columns
 
 

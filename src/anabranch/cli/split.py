@@ -6,25 +6,25 @@ from pathlib import Path
 import tyro
 from rich.console import Console
 
-from anabranch.experiments.output import write_page
-from anabranch.experiments.report.sharing import SHARES
-from anabranch.experiments.report.wanted import wanted
+from anabranch.experiments.output import write_html_report
+from anabranch.experiments.report.sharing import PLANS_FILE
+from anabranch.experiments.report.wanted import are_reports_enabled
 from anabranch.experiments.split_study import (
     SplitArguments,
-    check_cut,
+    check_partitionable,
     make_job,
-    rank_row,
-    table,
+    make_rank_row,
+    make_step_time_table,
     time_step,
     write_results,
 )
-from anabranch.simulation.planner import choose, describe_choice
+from anabranch.simulation.planner import choose_plan, describe_choice
 from anabranch.simulation.sweep import parse_counts
-from anabranch.training.config.arguments import check_choices, check_unread
+from anabranch.training.config.arguments import check_choices, check_inputs_not_overwritten
 from anabranch.training.run_directory import RunDirectory
-from anabranch.utils.formatting import COLUMNS, counted, wrapped
+from anabranch.utils.formatting import COLUMNS, format_count, wrap_lines
 from anabranch.utils.option_names import standardize_arguments
-from anabranch.utils.output import say
+from anabranch.utils.output import print_plain
 
 DESCRIPTION = """\
 Estimate the step time of a network that is sharded across simulated ranks.
@@ -50,22 +50,22 @@ def main(arguments: Sequence[str]) -> int:
     check_choices(arguments)
     options = tyro.cli(SplitArguments, args=arguments, prog="anabranch split", description=DESCRIPTION)
     if options.out is not None:
-        check_unread(Path(options.out), SHARES, ("--cluster", options.cluster, "cluster.toml"))
+        check_inputs_not_overwritten(Path(options.out), PLANS_FILE, ("--cluster", options.cluster, "cluster.toml"))
     counts = parse_counts(options.ranks)
     job = make_job(options, max(counts))
     for ranks in counts:
-        check_cut(options, job, ranks)
+        check_partitionable(options, job, ranks)
     if options.out is not None:
         RunDirectory(Path(options.out)).check_no_run()
     timings = [time_step(options, job, ranks) for ranks in counts]
-    choice, console = choose(job), Console()
-    console.print(table([rank_row(timing, timings[0]) for timing in timings]))
-    heading = f"best plan for {counted(job.processes, 'rank')} and a global batch size of {job.batch:,}"
-    for line in wrapped(f"{heading}: {describe_choice(choice)}", COLUMNS):
-        say(console, line)
+    choice, console = choose_plan(job), Console()
+    console.print(make_step_time_table([make_rank_row(timing, timings[0]) for timing in timings]))
+    heading = f"best plan for {format_count(job.processes, 'rank')} and a global batch size of {job.batch:,}"
+    for line in wrap_lines(f"{heading}: {describe_choice(choice)}", COLUMNS):
+        print_plain(console, line)
     if options.out is not None:
         write_results(Path(options.out), options, job, timings, choice)
-        say(console, f"results in {options.out}:")
-        say(console, f"  {SHARES}, {'parts.png, timeline.png, ' * wanted()}trace.json")
-        write_page(Path(options.out))
+        print_plain(console, f"results in {options.out}:")
+        print_plain(console, f"  {PLANS_FILE}, {'parts.png, timeline.png, ' * are_reports_enabled()}trace.json")
+        write_html_report(Path(options.out))
     return 0

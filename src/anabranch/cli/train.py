@@ -6,12 +6,12 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
-from anabranch.comm.processes import PROCESSES
+from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.errors import UsageError
-from anabranch.experiments.output import write_page
-from anabranch.experiments.report.wanted import wanted
-from anabranch.simulation.auto_split import for_ranks, is_open, shared_out
-from anabranch.simulation.planner import agreed, decisions
+from anabranch.experiments.output import write_html_report
+from anabranch.experiments.report.wanted import are_reports_enabled
+from anabranch.simulation.auto_split import make_planned_arguments, is_auto_parallel, resolve_auto_for_training
+from anabranch.simulation.planner import broadcast_plan, get_plan_options
 from anabranch.strategies.catalogue import find
 from anabranch.training.config.arguments import TrainArguments, as_config, parse
 from anabranch.training.launch import (
@@ -25,15 +25,15 @@ from anabranch.training.launch import (
 )
 from anabranch.training.resume import load_run_config, resume_config
 from anabranch.training.run_directory import RunDirectory
-from anabranch.training.summary import answer, sentences
-from anabranch.training.world import with_world
+from anabranch.training.summary import format_main_result, format_summary_lines
+from anabranch.training.world import resolve_backend
 from anabranch.utils.launch_info import (
-    own_rank,
-    refuse_torchrun,
+    get_launcher_rank,
+    reject_torchrun,
 )
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
-from anabranch.utils.watchdog import watched
+from anabranch.utils.watchdog import running_watchdog
 
 SURVIVING_RESTARTS = 3  # For failures that --survive cannot handle: during startup, or with an unsupported MPI.
 DESCRIPTION = "Train a model and evaluate it. All options are listed below."
@@ -73,7 +73,7 @@ Next steps:  anabranch evaluate RUN,  anabranch predict RUN new.csv
 
 def main(arguments: Sequence[str]) -> int:
     """Run `anabranch train` with the command-line `arguments` and return the exit code."""
-    if {"-h", "--help"} & set(arguments) and own_rank() == 0:
+    if {"-h", "--help"} & set(arguments) and get_launcher_rank() == 0:
         print(SHORT_HELP, flush=True)
     if "-h" in arguments:
         return 0
@@ -83,52 +83,52 @@ def main(arguments: Sequence[str]) -> int:
         options = parse(arguments, "anabranch train", DESCRIPTION, TrainArguments)
     config = as_config(options)
     if config["sample"] is not None and not any("sample" in find(name).takes for name in config.strategy_names):
-        config = config.changed(sample=None, subsample=config["sample"])
-    auto_parallel = is_open(config)
+        config = config.with_options(sample=None, subsample=config["sample"])
+    auto_parallel = is_auto_parallel(config)
     if options.cluster is not None and not auto_parallel:
         raise UsageError(
             f"`anabranch train` only uses --cluster to plan --model-parallel auto. To train on a simulated cluster, "
             f"run `anabranch simulate --cluster {shlex.quote(options.cluster)}`."
         )
     # Only rank 0 checks, because it creates the directory and the other ranks could find it already in use.
-    if options.resume is None and not options.overwrite and config.run.out and own_rank() == 0:
+    if options.resume is None and not options.overwrite and config.run.out and get_launcher_rank() == 0:
         RunDirectory(Path(config.run.out)).check_free()
     if options.resume is not None:
         folder = RunDirectory(Path(options.resume))
         saved = load_run_config(folder)
-        config = resume_config(folder, saved, config.changed(**decisions(saved)) if auto_parallel else config)
+        config = resume_config(folder, saved, config.with_options(**get_plan_options(saved)) if auto_parallel else config)
         config = use_current_processes(config, arguments)
     elif auto_parallel:
-        config = shared_out(config, options.cluster)
+        config = resolve_auto_for_training(config, options.cluster)
     if config.parallel.world == "mpi":
-        refuse_torchrun(shlex.join(["anabranch", "train", *arguments]))
-    is_backend_set, config = config.parallel.world != "auto", with_world(config)
-    if not is_backend_set and config.parallel.world not in PROCESSES:
+        reject_torchrun(shlex.join(["anabranch", "train", *arguments]))
+    is_backend_set, config = config.parallel.world != "auto", resolve_backend(config)
+    if not is_backend_set and config.parallel.world not in PROCESS_BACKENDS:
         warn_of_unused_processes()
-    rank_arguments = for_ranks(arguments, config) if auto_parallel else arguments
+    rank_arguments = make_planned_arguments(arguments, config) if auto_parallel else arguments
     command = ["train", *rank_arguments, "--backend", config.parallel.world]
     if launcher := make_launcher(config):
         check_restarts(options.max_restarts, starting=True)
         max_restarts = options.max_restarts or SURVIVING_RESTARTS * config.parallel.survive
         return run_with_restarts(launcher, command, max_restarts, options.resume)
     check_restarts(options.max_restarts, starting=False)
-    if config.parallel.survive and config.parallel.world not in PROCESSES:
+    if config.parallel.survive and config.parallel.world not in PROCESS_BACKENDS:
         notice("--survive has no effect in a single process.")
-    with watched() if config.parallel.survive and config.parallel.world in PROCESSES else nullcontext():
+    with running_watchdog() if config.parallel.survive and config.parallel.world in PROCESS_BACKENDS else nullcontext():
         train_in_this_process(
             config,
             _print_results,
             resume=options.resume is not None,
             overwrite=options.overwrite,
-            test_each_epoch=wanted(),
-            agree=agreed if auto_parallel else None,
+            test_each_epoch=are_reports_enabled(),
+            agree=broadcast_plan if auto_parallel else None,
         )
     return 0
 
 
 def _print_results(folder: RunDirectory, summary: dict[str, Any]) -> None:
-    for line in sentences(summary, folder):
+    for line in format_summary_lines(summary, folder):
         logger.info(line)
-    write_page(folder.path)
-    if headline := answer(summary):
+    write_html_report(folder.path)
+    if headline := format_main_result(summary):
         logger.info(headline)

@@ -204,7 +204,7 @@ class Communicator(Protocol):
         ...
 
 
-class Spent(NamedTuple):
+class TimeSpent(NamedTuple):
     """The seconds that one rank has spent working and waiting since the backend started, by the backend's clock."""
 
     working: float
@@ -257,16 +257,16 @@ def _get_optional_member(comm: Communicator, name: str, deprecated_name: str) ->
         return getattr(comm, name, None)
 
 
-def time_spent(comm: Communicator) -> Callable[[], Spent] | None:
+def get_time_spent_fn(comm: Communicator) -> Callable[[], TimeSpent] | None:
     """Return a function that reports this rank's working and waiting time, or None if `comm` does not measure it.
 
     The totals include all communicators that are related to `comm`, for example through `split`.
     """
     member = _get_optional_member(comm, "time_spent", deprecated_name="spent")
-    return cast(Callable[[], Spent] | None, member)
+    return cast(Callable[[], TimeSpent] | None, member)
 
 
-def offstage(comm: Communicator) -> Communicator:
+def get_untimed(comm: Communicator) -> Communicator:
     """Return a communicator of the same ranks whose messages take no virtual time.
 
     Use it for traffic that is not part of the algorithm, such as checkpoints, metrics and reports.
@@ -275,19 +275,19 @@ def offstage(comm: Communicator) -> Communicator:
     return cast(Communicator | None, member) or comm
 
 
-def virtual_time(comm: Communicator) -> VirtualTime | None:
+def get_virtual_time(comm: Communicator) -> VirtualTime | None:
     """Return this rank's virtual clock, or None if `comm` runs in real time."""
     return cast(VirtualTime | None, getattr(comm, "virtual_time", None))
 
 
-def die(comm: Communicator) -> NoReturn:
+def kill_this_rank(comm: Communicator) -> NoReturn:
     """Kill this rank, with SIGKILL or its simulated equivalent. The other ranks get `PeerLost`."""
-    if virtual_time(comm) is None:
+    if get_virtual_time(comm) is None:
         os.kill(os.getpid(), signal.SIGKILL)
     raise RankDied
 
 
-def over_parts(comm: Communicator, sums: Tensor) -> Tensor:
+def sum_over_shards(comm: Communicator, sums: Tensor) -> Tensor:
     """Add up this rank's partial `sums` over all model shards of its replica.
 
     Without model parallelism, `sums` is returned unchanged.
@@ -296,12 +296,12 @@ def over_parts(comm: Communicator, sums: Tensor) -> Tensor:
     return sums if add is None else add(sums)
 
 
-def reads_gpus(comm: Communicator) -> bool:
+def supports_gpu_tensors(comm: Communicator) -> bool:
     """Return whether `comm` accepts GPU tensors in messages and collectives, as a CUDA-aware MPI does."""
     return bool(getattr(comm, "reads_gpus", False))
 
 
-def of_node(comm: Communicator) -> Communicator:
+def split_by_node(comm: Communicator) -> Communicator:
     """Return a communicator of the ranks that can share memory with this rank, in rank order. Collective."""
     member = _get_optional_member(comm, "split_by_node", deprecated_name="of_node")
     if member is not None:
@@ -309,7 +309,7 @@ def of_node(comm: Communicator) -> Communicator:
     return comm if Feature.SHARED in comm.provides else comm.alone()
 
 
-class Done:
+class CompletedRequest:
     """A request for an operation that completed immediately."""
 
     def done(self) -> bool:
@@ -320,7 +320,7 @@ class Done:
         """Return immediately."""
 
 
-class Every:
+class RequestGroup:
     """A request that completes when all of the given requests have completed."""
 
     def __init__(self, requests: Iterable[Request]) -> None:

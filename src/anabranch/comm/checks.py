@@ -23,7 +23,7 @@ def dtype_name(x: Tensor) -> str:
     return str(x.dtype).removeprefix("torch.")
 
 
-def describe(x: Tensor) -> str:
+def describe_tensor(x: Tensor) -> str:
     """Return the dtype and shape of `x` for error messages, such as `float32 [4, 2]`."""
     return f"{dtype_name(x)} {list(x.shape)}"
 
@@ -32,11 +32,11 @@ def check_tensor(x: Tensor, operation: str) -> None:
     """Raise UsageError unless `x` is contiguous and does not require grad. Meta tensors are accepted."""
     if not x.is_contiguous():
         raise UsageError(
-            f"{operation}() requires a contiguous tensor, but got {describe(x)} with strides {list(x.stride())}. "
+            f"{operation}() requires a contiguous tensor, but got {describe_tensor(x)} with strides {list(x.stride())}. "
             "Pass x.contiguous()."
         )
     if x.requires_grad:
-        raise UsageError(f"{operation}() got a tensor that requires grad ({describe(x)}). Pass x.detach().")
+        raise UsageError(f"{operation}() got a tensor that requires grad ({describe_tensor(x)}). Pass x.detach().")
 
 
 def check_memory(x: Tensor) -> None:
@@ -64,8 +64,8 @@ def check_allgather(x: Tensor, out: Tensor, size: int) -> None:
     check_tensor(out, "allgather")
     if out.dtype != x.dtype or out.numel() != size * x.numel():
         raise UsageError(
-            f"allgather() of {describe(x)} over {size} ranks requires `out` to have {size * x.numel()} "
-            f"{dtype_name(x)} elements, but got {describe(out)}."
+            f"allgather() of {describe_tensor(x)} over {size} ranks requires `out` to have {size * x.numel()} "
+            f"{dtype_name(x)} elements, but got {describe_tensor(out)}."
         )
 
 
@@ -118,16 +118,16 @@ def check_seconds(seconds: float) -> None:
         raise UsageError(f"elapse() requires a finite, non-negative duration, but got {seconds} seconds.")
 
 
-def timed_out(source: int | None, tag: int, timeout: float | None) -> ReceiveTimeout:
+def make_timeout_error(source: int | None, tag: int, timeout: float | None) -> ReceiveTimeout:
     """Return the error for a receive that timed out."""
     peer = "any rank" if source is None else f"rank {source}"
     return ReceiveTimeout(f"Received no message from {peer} (tag {tag}) within {timeout} s.")
 
 
-def misfit(source: int, received: str, out: Tensor) -> CommunicationError:
+def make_mismatch_error(source: int, received: str, out: Tensor) -> CommunicationError:
     """Return the error for a message whose size or dtype, described by `received`, does not match `out`."""
     return CommunicationError(
-        f"recv() expected {describe(out)}, but rank {source} sent {received}. "
+        f"recv() expected {describe_tensor(out)}, but rank {source} sent {received}. "
         "Use the same size and dtype on both ranks."
     )
 
@@ -136,7 +136,7 @@ def check_window(local: Tensor) -> None:
     """Raise UsageError unless `local` is a 1-D tensor with a dtype that MPI windows support."""
     check_tensor(local, "window")
     if local.dim() != 1:
-        raise UsageError(f"window() requires a 1-D tensor, but got {describe(local)}. Pass x.view(-1).")
+        raise UsageError(f"window() requires a 1-D tensor, but got {describe_tensor(local)}. Pass x.view(-1).")
     if local.dtype not in WINDOW_DTYPES:
         raise UsageError(
             f"window() does not support {dtype_name(local)}, which MPI cannot add. "
@@ -144,7 +144,7 @@ def check_window(local: Tensor) -> None:
         )
 
 
-def not_on_one_node(size: int) -> Unsupported:
+def make_multi_node_error(size: int) -> Unsupported:
     """Return the error for requesting shared memory when the `size` ranks are on several nodes."""
     return Unsupported(
         f"Shared memory requires all {size} ranks to be on one node. "
@@ -156,7 +156,7 @@ def check_shared(local: Tensor) -> None:
     """Raise UsageError unless `local` is a contiguous 1-D tensor that can initialize shared memory."""
     check_tensor(local, "shared")
     if local.dim() != 1:
-        raise UsageError(f"shared() requires a 1-D tensor, but got {describe(local)}. Pass x.view(-1).")
+        raise UsageError(f"shared() requires a 1-D tensor, but got {describe_tensor(local)}. Pass x.view(-1).")
 
 
 def check_slice(x: Tensor, start: int, local: Tensor, owner: int, length: int, operation: str) -> None:
@@ -164,7 +164,7 @@ def check_slice(x: Tensor, start: int, local: Tensor, owner: int, length: int, o
     check_tensor(x, operation)
     if x.dtype != local.dtype:
         raise UsageError(
-            f"{operation}() got {describe(x)}, but the window holds {dtype_name(local)}. "
+            f"{operation}() got {describe_tensor(x)}, but the window holds {dtype_name(local)}. "
             "Convert the tensor to the window's dtype."
         )
     if not 0 <= start <= length - x.numel():
@@ -174,17 +174,17 @@ def check_slice(x: Tensor, start: int, local: Tensor, owner: int, length: int, o
         )
 
 
-def check_exchange(x: Tensor, out: Tensor) -> None:
+def check_get_accumulate(x: Tensor, out: Tensor) -> None:
     """Raise UsageError unless `out` has the same element count and dtype as `x`."""
     check_tensor(out, "get_accumulate")
     if out.numel() != x.numel() or out.dtype != x.dtype:
         raise UsageError(
-            f"get_accumulate() of {describe(x)} requires `out` to have the same size and dtype, "
-            f"but got {describe(out)}."
+            f"get_accumulate() of {describe_tensor(x)} requires `out` to have the same size and dtype, "
+            f"but got {describe_tensor(out)}."
         )
 
 
-def check_counter(local: Tensor, owner: int, index: int, length: int) -> None:
+def check_fetch_add(local: Tensor, owner: int, index: int, length: int) -> None:
     """Raise UsageError unless the window is int64 and `index` is within `owner`'s `length` elements."""
     if local.dtype != torch.int64:
         raise UsageError(
@@ -194,7 +194,7 @@ def check_counter(local: Tensor, owner: int, index: int, length: int) -> None:
         raise UsageError(f"fetch_add() index {index} is out of range for rank {owner}'s window of {length} elements.")
 
 
-def encode(record: Json) -> bytes:
+def encode_record(record: Json) -> bytes:
     """Serialize `record` as UTF-8 JSON."""
     try:
         return json.dumps(record).encode()
@@ -204,7 +204,7 @@ def encode(record: Json) -> bytes:
         ) from None
 
 
-def decode(data: bytes | bytearray | memoryview) -> Json:
+def decode_record(data: bytes | bytearray | memoryview) -> Json:
     """Deserialize a record from UTF-8 JSON. Tuples in the original record come back as lists."""
     record: Json = json.loads(bytes(data))
     return record

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.checks import describe
+from anabranch.comm.checks import describe_tensor
 from anabranch.errors import CommunicationError
 from anabranch.utils.files import DEV_SHM, MPI_BYTES_PER_RANK, get_free_bytes, reserve_space
 
@@ -23,17 +23,17 @@ _BOOT = Path("/proc/sys/kernel/random/boot_id")
 _TEXT_BYTES = 256  # Fixed message size for a path or a tensor description.
 
 
-class NoRoom(CommunicationError):
+class SharedMemoryUnavailable(CommunicationError):
     """The error that all ranks raise when shared memory cannot be allocated."""
 
 
-def machine() -> str:
+def get_machine_id() -> str:
     """Return an ID that is equal for processes that can share memory.
 
     It identifies the running kernel and the file system of the shared-memory directory.
     """
     boot = _BOOT.read_text().strip() if _BOOT.exists() else os.uname().nodename
-    return f"{boot} {_folders()[0].stat().st_dev}"
+    return f"{boot} {_list_directories()[0].stat().st_dev}"
 
 
 @contextmanager
@@ -43,19 +43,19 @@ def open_shared(comm: Communicator, local: Tensor) -> Iterator[Tensor]:
     This implements `Communicator.shared` for ranks on one machine.
     """
     _check_same_layout(comm, local)
-    memory = share(comm, local) if local.nbytes else local.clone()
+    memory = allocate_shared(comm, local) if local.nbytes else local.clone()
     yield memory
     # The barrier is skipped if the body raises, because the other ranks may never reach it.
     comm.barrier()
 
 
-def share(comm: Communicator, local: Tensor) -> Tensor:
+def allocate_shared(comm: Communicator, local: Tensor) -> Tensor:
     """Return a tensor that all ranks share, initialized from rank 0's `local`. Collective.
 
     The memory stays mapped for the lifetime of the tensor.
     """
     is_leader = comm.rank == 0
-    encoded_path = _encode_text(_make(local.nbytes, comm.size) if is_leader else "")
+    encoded_path = _encode_text(_create_file(local.nbytes, comm.size) if is_leader else "")
     comm.broadcast(encoded_path, 0)
     path = _decode_text(encoded_path)
     try:
@@ -68,23 +68,23 @@ def share(comm: Communicator, local: Tensor) -> Tensor:
         if is_leader and path:
             Path(path).unlink()
     if memory is None or not int(all_mapped):
-        folders = " or ".join(map(str, _folders()))
-        raise NoRoom(
+        folders = " or ".join(map(str, _list_directories()))
+        raise SharedMemoryUnavailable(
             f"Could not allocate {local.nbytes:,} bytes of shared memory for {comm.size} ranks. Check that {folders} "
             "has enough free space and is the same directory for all ranks on the machine."
         )
     return memory
 
 
-def _folders() -> list[Path]:
+def _list_directories() -> list[Path]:
     """Return the candidate directories for the shared-memory file, in order of preference."""
     return [folder for folder in (DEV_SHM, Path(tempfile.gettempdir())) if folder.is_dir()]
 
 
-def _make(size: int, ranks: int) -> str:
+def _create_file(size: int, ranks: int) -> str:
     """Create a file with `size` allocated bytes and return its path, or "" if no folder has room."""
     # Prefer a folder that keeps room for MPI, whose sparse files would otherwise end the ranks with SIGBUS.
-    for folder in sorted(_folders(), key=lambda folder: get_free_bytes(folder) < size + ranks * MPI_BYTES_PER_RANK):
+    for folder in sorted(_list_directories(), key=lambda folder: get_free_bytes(folder) < size + ranks * MPI_BYTES_PER_RANK):
         with suppress(OSError):
             handle, path = tempfile.mkstemp(prefix="anabranch-", dir=folder)
             try:
@@ -110,11 +110,11 @@ def _map_file(path: str, like: Tensor) -> Tensor | None:
 def _check_same_layout(comm: Communicator, local: Tensor) -> None:
     """Raise CommunicationError unless `local` has the same shape and dtype on all ranks. Collective."""
     descriptions = torch.empty(comm.size, _TEXT_BYTES, dtype=torch.uint8)
-    comm.allgather(_encode_text(describe(local)), descriptions)
+    comm.allgather(_encode_text(describe_tensor(local)), descriptions)
     for rank, row in enumerate(descriptions):
-        if (other := _decode_text(row)) != describe(local):
+        if (other := _decode_text(row)) != describe_tensor(local):
             raise CommunicationError(
-                f"shared() got {describe(local)} on rank {comm.rank}, but {other} on rank {rank}. "
+                f"shared() got {describe_tensor(local)} on rank {comm.rank}, but {other} on rank {rank}. "
                 "Pass the same size and dtype on all ranks."
             )
 

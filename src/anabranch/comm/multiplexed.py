@@ -13,11 +13,11 @@ from torch import Tensor
 
 from anabranch.comm import checks
 from anabranch.comm import checks as records
-from anabranch.comm.base import Communicator, Done, Feature, Json, Op, Request, Spent
+from anabranch.comm.base import Communicator, CompletedRequest, Feature, Json, Op, Request, TimeSpent
 from anabranch.comm.reduce import HALF, Workspace, divide, reduce_in_order
-from anabranch.comm.simulated.group import by_color
+from anabranch.comm.simulated.group import group_by_color
 from anabranch.comm.simulated.scheduler import Scheduler
-from anabranch.comm.tensors import gather_all
+from anabranch.comm.tensors import all_gather_object
 from anabranch.errors import Interrupted, ReceiveTimeout, Unsupported, flag
 from anabranch.seeding import derive_seed
 
@@ -25,7 +25,7 @@ _HEADER, _CONTENT, _SUM = range(3)  # Message tags between processes.
 _CHUNK = 1 << 16  # Elements per chunk of a pipelined sum: one chunk is forwarded while the next is added.
 
 
-def carried_by(process: int, processes: int, ranks: int) -> range:
+def get_process_ranks(process: int, processes: int, ranks: int) -> range:
     """Return the contiguous logical ranks that run on `process`. The counts per process differ by at most one."""
     return range(ranks * process // processes, ranks * (process + 1) // processes)
 
@@ -39,7 +39,7 @@ class Address(NamedTuple):
 
 
 @dataclass(eq=False)
-class Letter:
+class Envelope:
     """A message's source rank and bytes, or a posted receive that is waiting for them.
 
     A posted receive has no `content` yet, and its `source` is None if it accepts any sender.
@@ -49,7 +49,7 @@ class Letter:
     content: Tensor | None = None
 
 
-class Carrier:
+class Multiplexer:
     """The scheduler and message router for this process's share of `size` logical ranks.
 
     It needs exclusive use of the communicator `processes`. Sends copy their data and return immediately, so only
@@ -58,46 +58,46 @@ class Carrier:
 
     def __init__(self, processes: Communicator, size: int) -> None:
         self.processes, self.size = processes, size
-        self.ranks = carried_by(processes.rank, processes.size, size)
-        self.home = [process for process in range(processes.size) for _ in carried_by(process, processes.size, size)]
+        self.ranks = get_process_ranks(processes.rank, processes.size, size)
+        self.process_of = [process for process in range(processes.size) for _ in get_process_ranks(process, processes.size, size)]
         self.scheduler = Scheduler(len(self.ranks))
         if processes.size > 1:
             self.scheduler.on_idle = self._receive_remote
-        self._arrived: dict[Address, list[Letter]] = {}
-        self._posted: dict[Address, list[Letter]] = {}
+        self._arrived: dict[Address, list[Envelope]] = {}
+        self._posted: dict[Address, list[Envelope]] = {}
         self._pending_sends: deque[Request] = deque()
         self._terms: dict[int, Tensor] = {}
         self._total = Workspace()
 
     def post(self, x: Tensor, source: int, to: Address) -> None:
         """Send a copy of `x` from rank `source` to the address `to`, without blocking."""
-        content, process = torch.empty(x.nbytes, dtype=torch.uint8), self.home[to.rank]
+        content, process = torch.empty(x.nbytes, dtype=torch.uint8), self.process_of[to.rank]
         content.view(x.dtype).copy_(x.view(-1))
         if process == self.processes.rank:
-            self._deliver(Letter(source, content), to)
+            self._deliver(Envelope(source, content), to)
             return
         while self._pending_sends and self._pending_sends[0].done():
             self._pending_sends.popleft()
         self._pending_sends.append(self.processes.isend(torch.tensor([source, len(content), *to]), process, _HEADER))
         self._pending_sends.append(self.processes.isend(content, process, _CONTENT))
 
-    def expect(self, source: int | None, address: Address) -> Letter:
+    def post_receive(self, source: int | None, address: Address) -> Envelope:
         """Return the next unclaimed message from `source`, or an empty envelope that is filled when one arrives."""
         arrived = self._arrived.get(address, [])
         if envelope := next((message for message in arrived if source in (None, message.source)), None):
             arrived.remove(envelope)
             return envelope
-        self._posted.setdefault(address, []).append(envelope := Letter(source))
+        self._posted.setdefault(address, []).append(envelope := Envelope(source))
         return envelope
 
-    def withdraw(self, receive: Letter, address: Address) -> None:
+    def cancel_receive(self, receive: Envelope, address: Address) -> None:
         """Cancel a posted receive that has not been matched to a message."""
         self._posted[address].remove(receive)
 
-    def until(self, rank: int, ready: Callable[[], bool]) -> None:
+    def wait_until(self, rank: int, ready: Callable[[], bool]) -> None:
         """Suspend `rank` and run the other local ranks until `ready()` returns True."""
         while not ready():
-            self.scheduler.wait(self.scheduler.strands[rank - self.ranks.start], None)
+            self.scheduler.wait(self.scheduler.coroutines[rank - self.ranks.start], None)
 
     def poll(self, rank: int) -> None:
         """Deliver the messages that have arrived from other processes, and yield to the other local ranks."""
@@ -105,7 +105,7 @@ class Carrier:
             while self.processes.size > 1:
                 self._receive_remote(0.0)
         if torch._C._current_graph_task_id() < 0:  # A backward pass must end before another rank begins one.
-            self.scheduler.elapse(self.scheduler.strands[rank - self.ranks.start], 0.0)
+            self.scheduler.elapse(self.scheduler.coroutines[rank - self.ranks.start], 0.0)
 
     def flush(self) -> None:
         """Block until all pending sends have completed."""
@@ -124,7 +124,7 @@ class Carrier:
                 self._terms.pop(member).copy_(total)
                 if member != rank:
                     self._wake(member)
-        self.until(rank, lambda: rank not in self._terms)
+        self.wait_until(rank, lambda: rank not in self._terms)
 
     def _reduce_along_processes(self, rows: list[Tensor], op: Op) -> Tensor:
         """Reduce the local `rows` with those of all other processes, by passing a running total along the processes.
@@ -150,9 +150,9 @@ class Carrier:
         process = self.processes.recv(header, None, _HEADER, timeout)
         source, size, *to = header.tolist()
         self.processes.recv(content := torch.empty(size, dtype=torch.uint8), process, _CONTENT)
-        self._deliver(Letter(source, content), Address(*to))
+        self._deliver(Envelope(source, content), Address(*to))
 
-    def _deliver(self, envelope: Letter, to: Address) -> None:
+    def _deliver(self, envelope: Envelope, to: Address) -> None:
         receives = self._posted.get(to, [])
         if receive := next((posted for posted in receives if posted.source in (None, envelope.source)), None):
             receives.remove(receive)
@@ -162,7 +162,7 @@ class Carrier:
             self._arrived.setdefault(to, []).append(envelope)
 
     def _wake(self, rank: int) -> None:
-        coroutine = self.scheduler.strands[rank - self.ranks.start]
+        coroutine = self.scheduler.coroutines[rank - self.ranks.start]
         if coroutine.greenlet is not getcurrent() and not coroutine.finished:
             self.scheduler.wake(coroutine, 0.0)
 
@@ -172,7 +172,7 @@ _COLLECTIVE = -1  # A tag reserved for collectives. Point-to-point tags are non-
 
 
 @dataclass(frozen=True)
-class CarriedWorld:
+class MultiplexedWorld:
     """A group of `size` logical ranks that are multiplexed on `processes`, with at least one rank per process."""
 
     processes: Communicator
@@ -183,11 +183,11 @@ class CarriedWorld:
 
         If a rank raises an exception, the first one is re-raised.
         """
-        multiplexer, results, interruptions = Carrier(self.processes, self.size), dict[int, T](), list[Interrupted]()
+        multiplexer, results, interruptions = Multiplexer(self.processes, self.size), dict[int, T](), list[Interrupted]()
 
         def run_rank(rank: int) -> None:
             try:
-                results[rank] = program(CarriedCommunicator(multiplexer, range(self.size), rank, 0))
+                results[rank] = program(MultiplexedCommunicator(multiplexer, range(self.size), rank, 0))
             except Interrupted as error:  # All ranks stop, but some may still have to forward messages.
                 interruptions.append(error)
 
@@ -198,12 +198,12 @@ class CarriedWorld:
         return [results[rank] for rank in multiplexer.ranks]
 
 
-class CarriedCommunicator:
+class MultiplexedCommunicator:
     """A `Communicator` for logical ranks that are multiplexed on processes. `members` are global logical ranks."""
 
     provides = frozenset({Feature.ANY_SOURCE})
 
-    def __init__(self, multiplexer: Carrier, members: Sequence[int], rank: int, context: int) -> None:
+    def __init__(self, multiplexer: Multiplexer, members: Sequence[int], rank: int, context: int) -> None:
         self.rank, self.size = rank, len(members)
         self._multiplexer, self._members, self._context = multiplexer, members, context
         self._has_all_ranks, self._global_rank = list(members) == list(range(multiplexer.size)), members[rank]
@@ -230,7 +230,7 @@ class CarriedCommunicator:
         """Overwrite `x` on every rank with the value on `root`. One rank per process receives it and relays it."""
         checks.check_tensor(x, "broadcast")
         checks.check_rank(root, self.size, "broadcast's root")
-        processes = [self._multiplexer.home[member] for member in self._members]
+        processes = [self._multiplexer.process_of[member] for member in self._members]
         relays = {process: rank for rank, process in enumerate(processes)} | {processes[root]: root}
         sources = [root if relays[process] == rank else relays[process] for rank, process in enumerate(processes)]
         if self.rank != root:
@@ -246,8 +246,8 @@ class CarriedCommunicator:
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
         """Return every rank's `record` in rank order on `root`, and None on the other ranks."""
         checks.check_rank(root, self.size, "gather's root")
-        rows = self._gather_bytes(torch.frombuffer(bytearray(records.encode(record)), dtype=torch.uint8), root)
-        return [records.decode(row.numpy().tobytes()) for row in rows] or None
+        rows = self._gather_bytes(torch.frombuffer(bytearray(records.encode_record(record)), dtype=torch.uint8), root)
+        return [records.decode_record(row.numpy().tobytes()) for row in rows] or None
 
     def send(self, x: Tensor, to: int, tag: int = 0) -> None:
         """Send a copy of `x` to rank `to`, without blocking."""
@@ -256,7 +256,7 @@ class CarriedCommunicator:
 
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
         self.send(x, to, tag)
-        return Done()
+        return CompletedRequest()
 
     def recv(self, out: Tensor, source: int | None = None, tag: int = 0, timeout: float | None = None) -> int:
         """Receive a message from `source` (None: any rank) into `out`, and return the sender's rank."""
@@ -269,27 +269,27 @@ class CarriedCommunicator:
         request = self._start_receive(out, source, tag)
         while timeout is not None and not request.done():
             if self.clock() - start >= timeout:
-                self._multiplexer.withdraw(request.letter, self._address(self.rank, tag))
-                raise checks.timed_out(source, tag, timeout)
+                self._multiplexer.cancel_receive(request.envelope, self._address(self.rank, tag))
+                raise checks.make_timeout_error(source, tag, timeout)
         request.wait()
-        return request.letter.source or 0
+        return request.envelope.source or 0
 
     def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
         """Start a non-blocking receive from `source` into `out`."""
         checks.check_recv(out, self.rank, self.size, source, tag, None)
         return self._start_receive(out, source, tag)
 
-    def split(self, color: int | None, key: int = 0) -> "CarriedCommunicator | None":
+    def split(self, color: int | None, key: int = 0) -> "MultiplexedCommunicator | None":
         """Return a communicator of the ranks with the same `color`, ordered by (`key`, rank), or None for no color."""
         checks.check_color(color)
         self._splits += 1
-        for subgroup in by_color(gather_all(self, [color, key])):
+        for subgroup in group_by_color(all_gather_object(self, [color, key])):
             if self.rank in subgroup:
                 members, context = (
                     [self._members[rank] for rank in subgroup],
                     derive_seed(self._context, self._splits) >> 1,
                 )
-                return CarriedCommunicator(self._multiplexer, members, subgroup.index(self.rank), context)
+                return MultiplexedCommunicator(self._multiplexer, members, subgroup.index(self.rank), context)
         return None
 
     def alone(self) -> Communicator:
@@ -300,10 +300,10 @@ class CarriedCommunicator:
         """Return the wall-clock seconds since the backend started."""
         return self._multiplexer.processes.clock()
 
-    def time_spent(self) -> Spent:
+    def time_spent(self) -> TimeSpent:
         """Return the real seconds for which this rank has been running. The waiting time is unknown."""
         scheduler = self._multiplexer.scheduler
-        return Spent(scheduler.turn_seconds(scheduler.strands[self._global_rank - self._multiplexer.ranks.start]), None)
+        return TimeSpent(scheduler.turn_seconds(scheduler.coroutines[self._global_rank - self._multiplexer.ranks.start]), None)
 
     def failed(self) -> frozenset[int]:
         """Return an empty set, because a process failure ends the whole group. The survivors may start a new one."""
@@ -326,7 +326,7 @@ class CarriedCommunicator:
 
     def _start_receive(self, out: Tensor | None, source: int | None, tag: int) -> "_Receiving":
         return _Receiving(
-            self._multiplexer, self._global_rank, self._multiplexer.expect(source, self._address(self.rank, tag)), out
+            self._multiplexer, self._global_rank, self._multiplexer.post_receive(source, self._address(self.rank, tag)), out
         )
 
     def _gather_bytes(self, x: Tensor, root: int) -> list[Tensor]:
@@ -341,15 +341,15 @@ class CarriedCommunicator:
 class _Receiving:
     """A pending receive of the global logical rank `rank`. `out` is set to None once the message is copied into it."""
 
-    carrier: Carrier
+    multiplexer: Multiplexer
     rank: int
-    letter: Letter
+    envelope: Envelope
     out: Tensor | None
 
     def done(self) -> bool:
-        if self.letter.content is None:
-            self.carrier.poll(self.rank)
-        if self.letter.content is not None:
+        if self.envelope.content is None:
+            self.multiplexer.poll(self.rank)
+        if self.envelope.content is not None:
             self.wait()
         return self.out is None
 
@@ -357,14 +357,14 @@ class _Receiving:
         content = self.content()
         if self.out is not None:
             if len(content) != self.out.nbytes:
-                raise checks.misfit(self.letter.source or 0, f"{len(content)} bytes", self.out)
+                raise checks.make_mismatch_error(self.envelope.source or 0, f"{len(content)} bytes", self.out)
             self.out.view(-1).copy_(content.view(self.out.dtype))
             self.out = None
 
     def content(self) -> Tensor:
-        self.carrier.until(self.rank, lambda: self.letter.content is not None)
-        assert self.letter.content is not None
-        return self.letter.content
+        self.multiplexer.wait_until(self.rank, lambda: self.envelope.content is not None)
+        assert self.envelope.content is not None
+        return self.envelope.content
 
 
 def _make_unsupported_error(feature: str) -> Unsupported:

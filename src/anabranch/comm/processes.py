@@ -24,7 +24,7 @@ from anabranch.errors import (
     flag,
 )
 
-PROCESSES = ("mpi", "torch")
+PROCESS_BACKENDS = ("mpi", "torch")
 
 
 JOIN_SECONDS = "ANABRANCH_JOIN_SECONDS"
@@ -56,7 +56,7 @@ class Session(Protocol):
         ...
 
 
-class Processes(Protocol):
+class BackendModule(Protocol):
     """The functions that a process-based backend implements, in `comm/mpi/world.py` and `comm/torch/world.py`."""
 
     def join(self, expected: int) -> Communicator:
@@ -83,18 +83,18 @@ class Processes(Protocol):
         ...
 
 
-def processes(backend: str) -> Processes:
+def load_backend(backend: str) -> BackendModule:
     """Import and return the backend "mpi" or "torch". Importing "mpi" initializes MPI."""
-    return cast(Processes, importlib.import_module(f"anabranch.comm.{backend}.world"))
+    return cast(BackendModule, importlib.import_module(f"anabranch.comm.{backend}.world"))
 
 
 @contextmanager
-def joined(backend: str) -> Iterator[Communicator]:
+def open_session(backend: str) -> Iterator[Communicator]:
     """Yield the communicator of all ranks, and propagate an exception on any rank to all of them. Collective.
 
     The other ranks raise the same error class if it is in `_SHARED_ERRORS`, and RankFailed otherwise.
     """
-    implementation = processes(backend)
+    implementation = load_backend(backend)
     session = implementation.session()
     try:
         yield session.comm

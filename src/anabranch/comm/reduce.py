@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator, Feature, Op
-from anabranch.comm.mapped import NoRoom, share
+from anabranch.comm.mapped import SharedMemoryUnavailable, allocate_shared
 
 HALF = frozenset({torch.bfloat16, torch.float16})
 SMALL = 256 * 1024  # Bytes over all ranks. Below this, one allgather is faster than two exchanges of chunks.
@@ -76,7 +76,7 @@ def _fold(rows: Sequence[Tensor] | Tensor, op: BinaryOp, out: Tensor) -> None:
     out.copy_(total)
 
 
-def chunks(length: int, size: int) -> tuple[list[int], list[int]]:
+def compute_chunks(length: int, size: int) -> tuple[list[int], list[int]]:
     """Return the lengths and starts of `size` chunks of `length` elements. The lengths differ by at most one."""
     base, extra = divmod(length, size)
     counts = [base + (rank < extra) for rank in range(size)]
@@ -136,7 +136,7 @@ class OrderedReducer(ABC):
 
     def _count_chunks(self, length: int) -> list[int]:
         """Return the number of elements that each rank reduces."""
-        return chunks(length, self._size)[0]
+        return compute_chunks(length, self._size)[0]
 
     def _get_chunk_buffer(self, x: Tensor, counts: Sequence[int]) -> Tensor:
         """Return the buffer for this rank's reduced chunk of `x`. It may be padded at the end."""
@@ -171,7 +171,7 @@ class SharedReducer:
     def __init__(self, comm: Communicator) -> None:
         self._comm: Communicator = weakref.proxy(comm)  # Avoid a cycle, so the memory is freed with the communicator.
 
-    def takes(self, x: Tensor) -> bool:
+    def can_reduce(self, x: Tensor) -> bool:
         """Return whether `x` should be reduced through shared memory. Collective, with the same result on all ranks."""
         return x.nbytes >= _MIN_SHARED_BYTES and x.is_cpu and self._memory is not None
 
@@ -219,6 +219,6 @@ class SharedReducer:
             return None
         row = min(_MAX_ROW_BYTES, _MAX_TOTAL_BYTES // comm.size) // mmap.PAGESIZE * mmap.PAGESIZE
         try:
-            return share(comm, torch.zeros((comm.size + 1) * row, dtype=torch.uint8)).view(-1, row)
-        except NoRoom:
+            return allocate_shared(comm, torch.zeros((comm.size + 1) * row, dtype=torch.uint8)).view(-1, row)
+        except SharedMemoryUnavailable:
             return None

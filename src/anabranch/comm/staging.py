@@ -12,25 +12,25 @@ from torch import Tensor
 
 from anabranch.comm import base, checks
 from anabranch.comm.base import Communicator, Feature, Op, Request, Window
-from anabranch.comm.wrappers import Around
+from anabranch.comm.wrappers import CommunicatorWrapper
 from anabranch.errors import Unsupported, flag
 
 
-def reaching(comm: Communicator, device: torch.device) -> Communicator:
+def wrap_for_device(comm: Communicator, device: torch.device) -> Communicator:
     """Return `comm`, wrapped if necessary so that it accepts tensors on `device` as well as on the CPU."""
-    if device.type == "cpu" or base.virtual_time(comm) is not None:  # Simulated ranks are all in this process.
+    if device.type == "cpu" or base.get_virtual_time(comm) is not None:  # Simulated ranks are all in this process.
         return comm
-    return Staging(comm, device)
+    return StagingCommunicator(comm, device)
 
 
-class Staging(Around):
+class StagingCommunicator(CommunicatorWrapper):
     """A communicator wrapper that copies tensors on `device` through CPU memory. CPU tensors are passed unchanged."""
 
     def __init__(self, comm: Communicator, device: torch.device) -> None:
         super().__init__(comm)
         self.provides = comm.provides - {Feature.SHARED}
         self._device = device
-        self._direct = device.type == "cuda" and base.reads_gpus(comm)
+        self._direct = device.type == "cuda" and base.supports_gpu_tensors(comm)
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         with self._stage(x, "allreduce") as staged:
@@ -145,7 +145,7 @@ class _StagedReceive:
 class _StagedWindow:
     """A window in CPU memory whose operations accept tensors on a device."""
 
-    def __init__(self, window: Window, staging: Staging) -> None:
+    def __init__(self, window: Window, staging: StagingCommunicator) -> None:
         self._window, self._staging = window, staging
 
     @property

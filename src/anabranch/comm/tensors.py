@@ -11,7 +11,7 @@ from anabranch.comm.base import Communicator
 
 
 @torch.no_grad()
-def share_tensors(comm: Communicator, tensors: Iterable[Tensor], root: int = 0) -> None:
+def broadcast_tensors(comm: Communicator, tensors: Iterable[Tensor], root: int = 0) -> None:
     """Overwrite `tensors` on every rank with their values on `root`, for any dtype and layout. Collective."""
     for tensor in tensors:
         content = tensor.detach().contiguous()  # A mask may be a transposed view.
@@ -19,11 +19,11 @@ def share_tensors(comm: Communicator, tensors: Iterable[Tensor], root: int = 0) 
         tensor.copy_(content)
 
 
-def share_named_tensors(comm: Communicator, tensors: Mapping[str, Tensor], root: int = 0) -> dict[str, Tensor]:
+def broadcast_named_tensors(comm: Communicator, tensors: Mapping[str, Tensor], root: int = 0) -> dict[str, Tensor]:
     """Return `root`'s `tensors` as CPU tensors on every rank. Only `root` needs their names and shapes. Collective."""
     layout = [[name, str(x.dtype).removeprefix("torch."), list(x.shape)] for name, x in tensors.items()]
     shared = {}
-    for name, dtype, shape in json.loads(share_text(comm, json.dumps(layout), root)):
+    for name, dtype, shape in json.loads(broadcast_text(comm, json.dumps(layout), root)):
         if comm.rank == root:
             shared[name] = tensors[name].detach().cpu().contiguous()
         else:
@@ -33,23 +33,23 @@ def share_named_tensors(comm: Communicator, tensors: Mapping[str, Tensor], root:
     return shared
 
 
-def gather_all(comm: Communicator, record: Any) -> list[Any]:
+def all_gather_object(comm: Communicator, record: Any) -> list[Any]:
     """Return the list of all ranks' `record` on every rank, after a round trip through JSON. Collective."""
-    records: list[Any] = json.loads(share_text(comm, json.dumps(comm.gather(record))))
+    records: list[Any] = json.loads(broadcast_text(comm, json.dumps(comm.gather(record))))
     return records
 
 
-def concatenated(comm: Communicator, rows: Tensor) -> Tensor:
+def all_gather_rows(comm: Communicator, rows: Tensor) -> Tensor:
     """Return the concatenation of all ranks' `rows` [n, …] on every rank. n and dtype may differ. Collective."""
-    layouts = gather_all(comm, [len(rows), str(rows.dtype).removeprefix("torch.")])
+    layouts = all_gather_object(comm, [len(rows), str(rows.dtype).removeprefix("torch.")])
     parts = [torch.empty(count, *rows.shape[1:], dtype=getattr(torch, dtype)) for count, dtype in layouts]
     parts[comm.rank].copy_(rows)
     for rank, part in enumerate(parts):
-        share_tensors(comm, [part], rank)
+        broadcast_tensors(comm, [part], rank)
     return torch.cat(parts)
 
 
-def share_text(comm: Communicator, text: str, root: int = 0) -> str:
+def broadcast_text(comm: Communicator, text: str, root: int = 0) -> str:
     """Return `root`'s `text` on every rank. The other ranks' `text` is ignored. Collective."""
     content = text.encode()
     length = torch.tensor([len(content)])

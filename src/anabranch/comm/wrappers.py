@@ -9,10 +9,10 @@ from typing import Self
 from torch import Tensor
 
 from anabranch.comm import base, checks
-from anabranch.comm.base import Communicator, Feature, Json, Op, Request, Spent, VirtualTime, Window
+from anabranch.comm.base import Communicator, Feature, Json, Op, Request, TimeSpent, VirtualTime, Window
 
 
-class Around(ABC):
+class CommunicatorWrapper(ABC):
     """A base class for communicator wrappers that forwards every operation that takes no tensor."""
 
     rank: int
@@ -50,7 +50,7 @@ class Around(ABC):
 
     def split_by_node(self) -> Self:
         """Return a wrapped communicator of the ranks that can share memory with this rank. Collective."""
-        return self._wrap(base.of_node(self._comm))
+        return self._wrap(base.split_by_node(self._comm))
 
     def of_node(self) -> Self:  # deprecated
         """Call `split_by_node`, of which this is a deprecated alias."""
@@ -65,21 +65,21 @@ class Around(ABC):
         return self._comm.clock()
 
     @property
-    def time_spent(self) -> Callable[[], Spent] | None:
+    def time_spent(self) -> Callable[[], TimeSpent] | None:
         """A function that reports this rank's working and waiting time, or None if the backend does not measure it."""
-        return base.time_spent(self._comm)
+        return base.get_time_spent_fn(self._comm)
 
     @property
     def spent(  # deprecated
         self,
-    ) -> Callable[[], Spent] | None:
+    ) -> Callable[[], TimeSpent] | None:
         """Deprecated alias of `time_spent`."""
         return self.time_spent
 
     @property
     def untimed(self) -> Self:
         """A wrapped communicator of the same ranks whose messages take no virtual time."""
-        return self._wrap(base.offstage(self._comm))
+        return self._wrap(base.get_untimed(self._comm))
 
     @property
     def offstage(self) -> Self:  # deprecated
@@ -89,10 +89,10 @@ class Around(ABC):
     @property
     def virtual_time(self) -> VirtualTime | None:
         """The virtual clock of this rank, or None if the backend runs in real time."""
-        return base.virtual_time(self._comm)
+        return base.get_virtual_time(self._comm)
 
 
-class Counting(Around):
+class Counting(CommunicatorWrapper):
     """A communicator wrapper that counts this rank's operations and their bytes.
 
     The counts describe the algorithm rather than the transport, so they are the same on every backend. A call is
@@ -173,13 +173,13 @@ class Counting(Around):
 
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
         """Count the call and the record's JSON bytes, and gather every rank's `record` on `root`."""
-        self._count("gather", len(checks.encode(record)))
+        self._count("gather", len(checks.encode_record(record)))
         return super().gather(record, root)
 
     @property
     def reads_gpus(self) -> bool:
         """Whether the wrapped communicator accepts GPU tensors in messages and collectives."""
-        return base.reads_gpus(self._comm)
+        return base.supports_gpu_tensors(self._comm)
 
     def _count(self, operation: str, size: int) -> None:
         self.calls[operation] += 1

@@ -8,14 +8,14 @@ import torch
 from torch import Tensor
 
 from anabranch.data.examples import CHUNK_ROWS, Examples, check_finite
-from anabranch.data.labels import numbers
-from anabranch.data.lazy.lazy_dataset import Asked
+from anabranch.data.labels import integer_class_names
+from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.preparation import Preparation
 from anabranch.data.ranges import is_square
 from anabranch.data.scaling import Scaling
 from anabranch.data.sketch import Fingerprint
 from anabranch.errors import DataError, UsageError, flag
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 
 _TOLERANCE = 1e-6  # rounding of `features * scale + shift` in float32
@@ -23,7 +23,7 @@ _MAPPED_CHUNKS = 64
 _MAX_CHANNELS = 4
 
 
-def check_part(examples: Examples, classes: int, data_name: str) -> None:
+def check_split(examples: Examples, classes: int, data_name: str) -> None:
     """Validate one split: it is not empty, has one label per row, labels in [0, classes) and finite values.
 
     Memory-mapped features are not read here. `Examples.take` checks them when they are used.
@@ -34,7 +34,7 @@ def check_part(examples: Examples, classes: int, data_name: str) -> None:
             "Provide at least one example with at least one feature."
         )
     if examples.labels is not None:
-        check_count(len(examples), len(examples.labels), data_name)
+        check_label_count(len(examples), len(examples.labels), data_name)
         if examples.has_targets:
             check_finite(examples.labels.reshape(len(examples), -1), None, f"the targets of {data_name}")
         else:
@@ -43,7 +43,7 @@ def check_part(examples: Examples, classes: int, data_name: str) -> None:
         check_finite(examples.features, None, data_name)
 
 
-def check_count(rows: int, labels: int, data_name: str) -> None:
+def check_label_count(rows: int, labels: int, data_name: str) -> None:
     """Raise `DataError` if the number of labels differs from the number of rows."""
     if rows != labels:
         raise DataError(f"Found {rows} rows of features but {labels} labels in {data_name}. Provide one label per row.")
@@ -169,22 +169,22 @@ class Dataset:
     @property
     def target_description(self) -> str:
         """Description of the targets for messages, such as "10 classes" or "1 regression target"."""
-        return counted(self.outputs, "regression target") if self.targets else f"{self.classes} classes"
+        return format_count(self.outputs, "regression target") if self.targets else f"{self.classes} classes"
 
     predicted = target_description  # deprecated
 
     def with_shape(self, shape: tuple[int, ...] | None) -> "Dataset":
         """Return a copy whose batches hold examples of the given `shape`, or flat rows if `shape` is None."""
-        return self.each(lambda part: replace(part, shape=shape))
+        return self.map_splits(lambda part: replace(part, shape=shape))
 
     in_shape = with_shape  # deprecated
 
     def with_max_batch(self, size: int) -> "Dataset":
         """Return a copy that limits forward passes to `size` examples. An existing test set limit is kept."""
         test = self.test
-        return self.each(lambda part: part if part is test and part.max_batch else replace(part, max_batch=size))
+        return self.map_splits(lambda part: part if part is test and part.max_batch else replace(part, max_batch=size))
 
-    def each(self, change: Callable[[Examples], Examples]) -> "Dataset":
+    def map_splits(self, change: Callable[[Examples], Examples]) -> "Dataset":
         """Return a copy with `change` applied to the training, test and validation examples."""
         validation = None if self.validation is None else change(self.validation)
         return replace(self, train=change(self.train), test=change(self.test), validation=validation)
@@ -197,9 +197,9 @@ class Dataset:
         """
         if not self.classes:
             return self
-        if outputs != self.classes + 1 or self.preparation is None or self.class_names != numbers(1, self.classes):
+        if outputs != self.classes + 1 or self.preparation is None or self.class_names != integer_class_names(1, self.classes):
             return self
-        preparation = replace(self.preparation, class_names=numbers(0, outputs))
+        preparation = replace(self.preparation, class_names=integer_class_names(0, outputs))
         train, test = _increment_labels(self.train), _increment_labels(self.test)
         validation = None if self.validation is None else _increment_labels(self.validation)
         return replace(self, train=train, test=test, validation=validation, classes=outputs, preparation=preparation)
@@ -213,7 +213,7 @@ class Dataset:
     def class_names(self) -> tuple[str, ...]:
         """Names of the classes in the source data, ordered by class index."""
         names = self.preparation.class_names if self.preparation else ()
-        return names if len(names) == self.classes else numbers(0, self.classes)
+        return names if len(names) == self.classes else integer_class_names(0, self.classes)
 
     def validate(self) -> None:
         """Check that the training and test sets are valid and consistent with each other.
@@ -226,7 +226,7 @@ class Dataset:
         """
         for examples, part in ((self.train, "training"), (self.test, "test")):
             self._check_classes(examples, part)
-            check_part(examples, self.classes, f"the {part} set of {self.name}")
+            check_split(examples, self.classes, f"the {part} set of {self.name}")
         if self.train.width != self.test.width:
             raise DataError(
                 f"The training set of {self.name} has {self.train.width} features, but the test set has "
@@ -256,7 +256,7 @@ def _increment_labels(part: Examples) -> Examples:
     return replace(part, labels=None if part.labels is None else part.labels + 1)
 
 
-def shape_of_pictures(dataset: Dataset) -> tuple[int, ...] | None:
+def infer_image_shape(dataset: Dataset) -> tuple[int, ...] | None:
     """Return the (channels, height, width) of the images in `dataset`, or None if the shape is unknown.
 
     If the reader found no shape, flat rows with a square number of features count as square grayscale images, except in
@@ -267,12 +267,12 @@ def shape_of_pictures(dataset: Dataset) -> tuple[int, ...] | None:
     if dataset.image_shape is not None:
         return 1, *dataset.image_shape
     kind = dataset.preparation.kind if dataset.preparation else "given"
-    if kind == "table" or isinstance(dataset.train, Asked) or not is_square(dataset.train.width):
+    if kind == "table" or isinstance(dataset.train, LazyExamples) or not is_square(dataset.train.width):
         return None
     return 1, isqrt(dataset.train.width), isqrt(dataset.train.width)
 
 
-def check_taken(data_shape: Sequence[int] | None, model_shape: Sequence[int], name: str) -> None:
+def warn_if_reshaped(data_shape: Sequence[int] | None, model_shape: Sequence[int], name: str) -> None:
     """Warn if the model reshapes images to a shape that differs from their shape in the data."""
     if data_shape is None or len(data_shape) != 3 or tuple(data_shape) == tuple(model_shape):
         return

@@ -8,18 +8,18 @@ import torch
 from torch import Tensor
 
 from anabranch.data.config import DataConfig
-from anabranch.data.dataset import Dataset, check_part
-from anabranch.data.encoding import Encoding, Words, described, encoded, fit_encoding
+from anabranch.data.dataset import Dataset, check_split
+from anabranch.data.encoding import Encoding, CategoryNames, describe_encoding, encode_examples, fit_encoding
 from anabranch.data.examples import Examples, IdType
-from anabranch.data.labels import check_classes, check_number, named, numbers
-from anabranch.data.lazy.lazy_dataset import Asked
+from anabranch.data.labels import check_classes, check_plausible_classes, describe_classes, integer_class_names
+from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.preparation import Preparation
 from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Scale, Scaling, check_unscaled, fit, keep_ids
-from anabranch.data.tensors import ImageShape, indices
+from anabranch.data.tensors import ImageShape, index_origin
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.seeding import generator
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 
 _SPLIT_STREAM = int.from_bytes(b"split")
@@ -86,22 +86,22 @@ Division = DataSplits  # deprecated
 
 
 @dataclass(frozen=True, eq=False)
-class Parts(DataSplits):
+class RawSplits(DataSplits):
     """Examples in the splits in which their source stores them, with the source metadata that `assemble` needs.
 
     Before `split_and_encode`, the examples are not validated, `classes` is 0 and `class_names` may be empty.
 
     Attributes:
         narrowed: Whether integers of a wider type were converted to bytes.
-        words: Categories of the text columns; None if there are neither text columns nor missing values.
-        regressed: Whether the labels are regression targets [n, outputs] that `split_and_encode` must scale.
-        stored: Dtype of the features in their source, if `parts.normalize_dtypes` may have changed it.
+        categories: Categories of the text columns; None if there are neither text columns nor missing values.
+        is_regression: Whether the labels are regression targets [n, outputs] that `split_and_encode` must scale.
+        stored_dtype: Dtype of the features in their source, if `parts.normalize_dtypes` may have changed it.
     """
 
     narrowed: bool = False
-    words: Words | None = None
-    regressed: bool = False
-    stored: torch.dtype | None = None
+    categories: CategoryNames | None = None
+    is_regression: bool = False
+    stored_dtype: torch.dtype | None = None
 
 
 Pool = Callable[[DataSplits, Scale], tuple[DataSplits, Scaling]]
@@ -116,14 +116,14 @@ takes the ids, or None if the inputs are ordinary numeric features.
 
 
 def assemble(
-    name: str, parts: Parts, config: DataConfig, *, pool: Pool | None = None, find_ids: FindIds | None = None
+    name: str, parts: RawSplits, config: DataConfig, *, pool: Pool | None = None, find_ids: FindIds | None = None
 ) -> Dataset:
     """Split, encode and scale the examples of a source."""
-    division = divide(name, parts, config)
+    division = split_and_encode(name, parts, config)
     if config.classes is None and not config.regression:
-        check_number(division.classes, len(parts.train) + len(parts.test or ()), division.classes - 1, name)
+        check_plausible_classes(division.classes, len(parts.train) + len(parts.test or ()), division.classes - 1, name)
     dtype = division.train.features.dtype
-    stored = dtype if division.encoding else parts.stored or dtype
+    stored = dtype if division.encoding else parts.stored_dtype or dtype
     ids = find_ids(division.train, division.shape, stored) if find_ids else None
     division, scaling = _fit_scaling(division, config, ids, pool)
     held_out = division.test if division.validation is None else division.validation
@@ -166,7 +166,7 @@ def _fit_scaling(
 def _summarize(division: DataSplits, held_out: Examples, scaling: Scaling) -> str:
     """Return the summary that starts a run's output: "142 training and 36 test examples, 13 features; ..."."""
     pixels = None if scaling.ids else division.image_shape or division.shape
-    size = f"{' x '.join(map(str, pixels))} pixels" if pixels else counted(division.train.width, "feature")
+    size = f"{' x '.join(map(str, pixels))} pixels" if pixels else format_count(division.train.width, "feature")
     targets = "no labels" if division.train.labels is None else "numeric targets"
     if division.targets and division.targets.span:
         name = f"'{division.label_column}'" if division.label_column else "targets"
@@ -174,11 +174,11 @@ def _summarize(division: DataSplits, held_out: Examples, scaling: Scaling) -> st
     held_out_name = "test" if division.validation is None else "validation"
     return (
         f"{len(division.train):,} training and {len(held_out):,} {held_out_name} examples, {size}; {scaling.says}; "
-        f"{named(division.class_names) if division.class_names else targets}"
+        f"{describe_classes(division.class_names) if division.class_names else targets}"
     )
 
 
-def divide(name: str, parts: Parts, config: DataConfig, known: Preparation | None = None) -> DataSplits:
+def split_and_encode(name: str, parts: RawSplits, config: DataConfig, known: Preparation | None = None) -> DataSplits:
     """Check, split and encode the examples of a source.
 
     The encoding and the scaling of regression targets come from `known`, the preprocessing of a trained model, if it is
@@ -192,22 +192,22 @@ def divide(name: str, parts: Parts, config: DataConfig, known: Preparation | Non
     train = _subsample(train, config.subsample, config.seed)
     if config.validation_fraction:
         train, validation = split(train, config.seed, config.validation_fraction, _VALIDATION_STREAM)
-    class_names = parts.class_names or numbers(0, classes)
+    class_names = parts.class_names or integer_class_names(0, classes)
     division: DataSplits = replace(
         parts, name=name, train=train, test=test, validation=validation, classes=classes, class_names=class_names
     )
-    if len(known.encoding) == train.width if known else config.categorical or parts.words is not None:
-        division = _encode(division, parts.words or {}, known, categorical=config.categorical)
-    if parts.regressed and train.labels is not None:
+    if len(known.encoding) == train.width if known else config.categorical or parts.categories is not None:
+        division = _encode(division, parts.categories or {}, known, categorical=config.categorical)
+    if parts.is_regression and train.labels is not None:
         division = division.with_targets((known and known.targets) or fit("standard", Examples(train.labels)))
     return division
 
 
-def _check_parts(parts: Parts, classes: int, name: str) -> None:
+def _check_parts(parts: RawSplits, classes: int, name: str) -> None:
     def check(examples: Examples, data_name: str) -> None:
-        if parts.words is not None:  # missing values are allowed, because the encoding fills them in
+        if parts.categories is not None:  # missing values are allowed, because the encoding fills them in
             examples = replace(examples, features=examples.features.nan_to_num())
-        check_part(examples, classes, data_name)
+        check_split(examples, classes, data_name)
 
     check(parts.train, name if parts.test is None else f"the training set of {name}")
     if parts.test is not None:
@@ -215,15 +215,15 @@ def _check_parts(parts: Parts, classes: int, name: str) -> None:
         _check_splits_match(parts.train, parts.test, name)
 
 
-def _encode(division: DataSplits, words: Words, known: Preparation | None, *, categorical: bool) -> DataSplits:
+def _encode(division: DataSplits, words: CategoryNames, known: Preparation | None, *, categorical: bool) -> DataSplits:
     """Encode categorical columns and missing values."""
     encoding = (
         known.encoding if known else fit_encoding(division.train, words, division.columns, categorical=categorical)
     )
-    notes = [] if known else described(encoding)
+    notes = [] if known else describe_encoding(encoding)
     for message in notes:
         notice(message)
-    division = division.map_splits(partial(encoded, words=words, encoding=encoding))
+    division = division.map_splits(partial(encode_examples, category_names=words, encoding=encoding))
     return replace(
         division, encoding=encoding, kind="table", image_shape=None, shape=None, notes=(*division.notes, *notes)
     )
@@ -234,7 +234,7 @@ def _subsample(train: Examples, fraction: float, seed: int) -> Examples:
         raise UsageError(f"{flag('subsample')} must be above 0 and at most 1, got {fraction}.")
     if fraction == 1:
         return train
-    if isinstance(train, Asked) and not train.divisible:
+    if isinstance(train, LazyExamples) and not train.can_split:
         raise UsageError(f"{flag('subsample')} cannot be used with an IterableDataset or a custom sampler. Remove it.")
     subset = split(train, seed, fraction, _SAMPLE_STREAM)[1]
     notice(f"Using {len(subset):,} of the {len(train):,} training examples.")
@@ -251,7 +251,7 @@ def with_validation_split(dataset: Dataset, fraction: float, seed: int) -> Datas
         UsageError: `fraction` is not between 0 and 1, or the data come from an `IterableDataset` or a custom sampler.
         DataError: There are fewer than two training examples.
     """
-    if isinstance(dataset.train, Asked) and not dataset.train.divisible:
+    if isinstance(dataset.train, LazyExamples) and not dataset.train.can_split:
         raise UsageError(
             f"{flag('patience')} and {flag('keep')} best need a validation set, which cannot be split from an "
             "IterableDataset or a DataLoader with a custom sampler. Remove these options."
@@ -277,7 +277,7 @@ def split(examples: Examples, seed: int, fraction: float, stream: int = _SPLIT_S
             f"Cannot split {n} example into a training and a {held_out_name} set. Provide at least 2 examples."
         )
     held_out = min(max(1, round(n * fraction)), n - 1)
-    examples = replace(examples, origin=examples.origin or indices(n))
+    examples = replace(examples, origin=examples.origin or index_origin(n))
     order = torch.randperm(n, generator=generator(stream, seed))
     # Sorted rows let a mapped file be read front to back.
     return _select(examples, order[held_out:].sort().values), _select(examples, order[:held_out].sort().values)
@@ -293,7 +293,7 @@ def _select(examples: Examples, rows: Tensor) -> Examples:
     return replace(examples, labels=labels, rows=stored, origin=origin, weights=weights)
 
 
-def _count_classes(parts: Parts, classes: int | None, name: str) -> int:
+def _count_classes(parts: RawSplits, classes: int | None, name: str) -> int:
     check_classes(classes)
     both = [parts.train] if parts.test is None else [parts.train, parts.test]
     labels = [part.labels for part in both if part.labels is not None and len(part.labels)]
@@ -303,7 +303,7 @@ def _count_classes(parts: Parts, classes: int | None, name: str) -> int:
         return 0
     if names := parts.class_names:
         if classes not in (None, len(names)):
-            raise UsageError(f"Got classes={classes}, but {name} has {named(names)}. Correct or remove the option.")
+            raise UsageError(f"Got classes={classes}, but {name} has {describe_classes(names)}. Correct or remove the option.")
         return len(names)
     return classes if classes is not None else max(1, max(int(label.max()) for label in labels) + 1)
 

@@ -38,16 +38,16 @@ def data_folder() -> Path | None:
 def mnist_folder() -> Path:
     """Return the directory that holds the four MNIST files, downloading them if they are missing."""
     home = data_folder()
-    local_folder = None if home is None else mnist_in(home)
-    return local_folder or download_mnist(cache())
+    local_folder = None if home is None else find_mnist(home)
+    return local_folder or download_mnist(mnist_cache_dir())
 
 
-def mnist_in(home: Path) -> Path | None:
+def find_mnist(home: Path) -> Path | None:
     """Return the directory at or below `home` that holds the MNIST files, or None."""
     return next((home / place for place in _MNIST_SUBFOLDERS if has_idx_files(home / place)), None)
 
 
-def cache() -> Path:
+def mnist_cache_dir() -> Path:
     """Return the directory in which the MNIST download is cached."""
     import pooch  # Imported lazily, because few runs need it and it imports requests.
 
@@ -85,10 +85,10 @@ def _fetch(name: str, checksum: str, folder: Path, mirrors: Sequence[str]) -> No
 _SIDE = 20  # pixels
 
 
-def coursera_digits() -> Content:
+def load_coursera_digits() -> Content:
     """Read the Coursera digits from the directory in `$ANABRANCH_DATA`."""
     home = data_folder()
-    file = None if home is None else coursera_digits_in(home)
+    file = None if home is None else find_coursera_digits(home)
     if file is not None:
         return read_coursera_digits(file)
     where = "ANABRANCH_DATA is not set" if home is None else f"there is no ex4data1.mat in {home}"
@@ -98,7 +98,7 @@ def coursera_digits() -> Content:
     )
 
 
-def coursera_digits_in(home: Path) -> Path | None:
+def find_coursera_digits(home: Path) -> Path | None:
     """Return the path of the Coursera digits file at or below `home`, or None."""
     folders, names = (home / "coursera_digits", home), ("ex4data1_u8.mat", "ex4data1.mat")
     return next((file for folder in folders for name in names if (file := folder / name).is_file()), None)

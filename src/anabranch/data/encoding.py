@@ -8,12 +8,12 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.data.examples import CHUNK_ROWS, Examples
-from anabranch.utils.formatting import listed
+from anabranch.utils.formatting import format_name_list
 from anabranch.utils.notices import notice
 
-MOST_CATEGORIES = 100
+MAX_CATEGORIES = 100
 
-Words = Mapping[int, Sequence[str]]
+CategoryNames = Mapping[int, Sequence[str]]
 """Category names by column index. A column's values 0, 1, 2, … index its names, and "" marks a missing value."""
 
 
@@ -42,7 +42,7 @@ class Column:
 Encoding = tuple[Column, ...]
 
 
-def fit_encoding(train: Examples, words: Words, names: Sequence[str], *, categorical: bool = False) -> Encoding:
+def fit_encoding(train: Examples, category_names: CategoryNames, names: Sequence[str], *, categorical: bool = False) -> Encoding:
     """Fit an encoding for each column of the training examples.
 
     Missing values must be NaN, and text columns must hold indices into their category names. With `categorical`,
@@ -52,36 +52,36 @@ def fit_encoding(train: Examples, words: Words, names: Sequence[str], *, categor
     for index, values in enumerate(x.T):
         name, missing = names[index] if names else f"feature {index + 1}", np.isnan(values)
         is_integer = categorical and (values[~missing] % 1 == 0).all() and not np.isin(values, (0, 1)).all()
-        if index in words or is_integer:
-            categories, row_codes = _factorize(torch.tensor(values), words.get(index))
+        if index in category_names or is_integer:
+            categories, row_codes = _factorize(torch.tensor(values), category_names.get(index))
             codes, counts = np.unique(row_codes.numpy(), return_counts=True)
-            frequent = codes[np.argsort(-counts, kind="stable")[:MOST_CATEGORIES]]
+            frequent = codes[np.argsort(-counts, kind="stable")[:MAX_CATEGORIES]]
             columns.append(Column(name, sorted(categories[code] for code in frequent)))
         else:
             columns.append(Column(name, (), 0.0 if missing.all() else float(np.nanmedian(values)), bool(missing.any())))
     return tuple(columns)
 
 
-def described(encoding: Encoding) -> list[str]:
+def describe_encoding(encoding: Encoding) -> list[str]:
     """Return messages that list the one-hot encoded columns and the imputed columns."""
     counts = {
         column.name: f"{sum(map(bool, column.categories))} categories{' and missing' * ('' in column.categories)}"
         for column in encoding
     }
-    one_hot = listed([f"'{column.name}' ({counts[column.name]})" for column in encoding if column.categories])
-    imputed = listed([f"'{column.name}' ({column.fill:.4g})" for column in encoding if column.indicator])
+    one_hot = format_name_list([f"'{column.name}' ({counts[column.name]})" for column in encoding if column.categories])
+    imputed = format_name_list([f"'{column.name}' ({column.fill:.4g})" for column in encoding if column.indicator])
     messages = [f"Categorical columns are one-hot encoded: {one_hot}."] if one_hot else []
     if imputed:
         messages.append(f"Missing values are replaced by the median and marked by an indicator input: {imputed}.")
     return messages
 
 
-def encoded(examples: Examples, words: Words, encoding: Encoding) -> Examples:
+def encode_examples(examples: Examples, category_names: CategoryNames, encoding: Encoding) -> Examples:
     """Apply `encoding` to the features, and warn about unknown categories and unexpected missing values."""
     x = (examples.features if examples.rows is None else examples.features[examples.rows]).to(torch.float64, copy=True)
     for index, column in enumerate(encoding):
         if column.categories:
-            categories, codes = _factorize(x[:, index], words.get(index))
+            categories, codes = _factorize(x[:, index], category_names.get(index))
             x[:, index] = torch.tensor(_match_categories(categories, column.categories))[codes]
             if len(unknown := codes[x[:, index] < 0]):
                 example = categories[int(unknown[0])]

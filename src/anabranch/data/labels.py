@@ -20,26 +20,26 @@ from anabranch.errors import DataError, UsageError, flag
 from anabranch.utils.notices import notice
 
 
-def bare(text: str) -> str:
+def normalize_name(text: str) -> str:
     """Normalize a name for fuzzy matching: lowercase it and keep only letters, digits and the signs `<>=+-`."""
     return "".join(letter for letter in normalize("NFKC", text).casefold() if letter.isalnum() or letter in "<>=+-")
 
 
-def written_otherwise(unknown: Sequence[str], names: Sequence[str]) -> dict[str, str]:
+def match_normalized_names(unknown: Sequence[str], names: Sequence[str]) -> dict[str, str]:
     """Map each unknown string to the entry of `names` that equals it after normalization, if exactly one does."""
-    normalized = [bare(name) for name in names]
+    normalized = [normalize_name(name) for name in names]
     return {
-        text: names[normalized.index(bare(text))]
+        text: names[normalized.index(normalize_name(text))]
         for text in unknown
-        if bare(text) and normalized.count(bare(text)) == 1
+        if normalize_name(text) and normalized.count(normalize_name(text)) == 1
     }
 
 
-def places(wanted: Sequence[str], names: Sequence[str]) -> list[int | None]:
+def find_name_indices(wanted: Sequence[str], names: Sequence[str]) -> list[int | None]:
     """Return the index in `names` of each `wanted` name, or None, tolerating differences in case and punctuation."""
     keys, others = _make_unique(wanted), _make_unique(names)
     index_by_name = {name: index for index, name in enumerate(others)}
-    fuzzy_matches = written_otherwise(
+    fuzzy_matches = match_normalized_names(
         [key for key in keys if key not in index_by_name], list(index_by_name.keys() - set(keys))
     )
     if len(set(fuzzy_matches.values())) == len(fuzzy_matches):
@@ -56,28 +56,28 @@ def _make_unique(names: Sequence[str]) -> list[str]:
     return unique
 
 
-SURE_CLASSES = 1000  # Up to ImageNet's number of classes is accepted, however few examples there are.
+PLAUSIBLE_CLASSES = 1000  # Up to ImageNet's number of classes is accepted, however few examples there are.
 _NO_LABEL = ("", "nan", "<NA>", "NaT")  # Missing values as NumPy and pandas convert them to strings.
 _MAX_LISTED_CLASSES = 12
 _MAX_CLASS_NAMES = 100_000
 
 
 @dataclass(frozen=True, eq=False)
-class Numbered:
+class EncodedLabels:
     """Class indices ([n], int64) for each split, and the original name of each class."""
 
     parts: tuple[Tensor, ...]
     names: tuple[str, ...]
 
 
-def number(
+def encode_labels(
     parts: Sequence[Array],
     part_names: Sequence[str],
     name: str,
     classes: int | None = None,
     *,
     own_numbers: bool = False,
-) -> Numbered:
+) -> EncodedLabels:
     """Convert the labels of all splits to class indices, with one numbering for all of them.
 
     Args:
@@ -87,33 +87,33 @@ def number(
         classes: Number of classes, if the user gave it. Labels that all lie in [0, classes) are then used unchanged.
         own_numbers: Whether non-negative integer labels are used unchanged, even if they do not start at 0.
     """
-    parsed = [plain(part, part_name) for part, part_name in zip(parts, part_names, strict=True)]
+    parsed = [parse_labels(part, part_name) for part, part_name in zip(parts, part_names, strict=True)]
     if any(values.dtype.kind == "U" for values in parsed):
         names = tuple(sorted({str(text) for values in parsed for text in np.unique(values).tolist()}))
         _warn_similar_classes(names, name)
-        return Numbered(tuple(as_learnt(values, names, name) for values in parsed), names)
+        return EncodedLabels(tuple(to_class_indices(values, names, name) for values in parsed), names)
     all_labels = np.concatenate(parsed) if parsed else np.zeros(0, np.int64)
     if not len(all_labels):
-        return Numbered(tuple(map(torch.from_numpy, parsed)), ())
+        return EncodedLabels(tuple(map(torch.from_numpy, parsed)), ())
     low, high = int(all_labels.min()), int(all_labels.max())
     if classes is not None and low >= 0 and high < classes:
-        return Numbered(tuple(map(torch.from_numpy, parsed)), numbers(0, classes))
+        return EncodedLabels(tuple(map(torch.from_numpy, parsed)), integer_class_names(0, classes))
     if low in (0, 1) or (own_numbers and low > 0):
         first = 0 if own_numbers else low
-        return Numbered(tuple(torch.from_numpy(x - first) for x in parsed), numbers(first, high + 1 - first))
+        return EncodedLabels(tuple(torch.from_numpy(x - first) for x in parsed), integer_class_names(first, high + 1 - first))
     distinct = np.unique(all_labels)
-    if len(distinct) > SURE_CLASSES and 2 * len(distinct) > len(all_labels):
+    if len(distinct) > PLAUSIBLE_CLASSES and 2 * len(distinct) > len(all_labels):
         raise DataError(
             f"Found {len(distinct):,} distinct labels in the {len(all_labels):,} examples of {name}, which is too many "
             f"for classification. Select the label column or array with {flag('labels')}, or use "
             f"{flag('problem', 'regression')}."
         )
-    return Numbered(tuple(torch.from_numpy(np.searchsorted(distinct, x)) for x in parsed), tuple(map(str, distinct)))
+    return EncodedLabels(tuple(torch.from_numpy(np.searchsorted(distinct, x)) for x in parsed), tuple(map(str, distinct)))
 
 
-def check_number(classes: int, examples: int, high: int, name: str) -> None:
+def check_plausible_classes(classes: int, examples: int, high: int, name: str) -> None:
     """Raise `DataError` if labels look like years or ids, because a model gets an output per integer up to `high`."""
-    if classes > max(examples, SURE_CLASSES):
+    if classes > max(examples, PLAUSIBLE_CLASSES):
         raise DataError(
             f"The labels of {name} go up to {high:,}, but there are only {examples:,} examples. Number the classes "
             f"from 0, or set their count with {flag('classes')} or anabranch.data.load(…, classes=…). For a "
@@ -121,12 +121,12 @@ def check_number(classes: int, examples: int, high: int, name: str) -> None:
         )
 
 
-def known(parts: Sequence[Array], names: Sequence[str], name: str) -> Numbered:
+def encode_known_labels(parts: Sequence[Array], names: Sequence[str], name: str) -> EncodedLabels:
     """Convert the labels of all splits to indices into `names`, the classes of a trained model."""
-    return Numbered(tuple(as_learnt(part, names, name) for part in parts), tuple(names) if parts else ())
+    return EncodedLabels(tuple(to_class_indices(part, names, name) for part in parts), tuple(names) if parts else ())
 
 
-def as_learnt(values: Array, names: Sequence[str], data_name: str) -> Tensor:
+def to_class_indices(values: Array, names: Sequence[str], data_name: str) -> Tensor:
     """Convert labels from `parse_labels` to indices into `names`, the classes of a trained model."""
     distinct, inverse = np.unique(values, return_inverse=True)
     texts = [str(value) for value in distinct.tolist()]
@@ -149,7 +149,7 @@ def _warn_similar_classes(names: Sequence[str], data_name: str) -> None:
     """Warn about class names that differ only in case, spacing or punctuation."""
     first = dict[str, str]()
     for name in names:
-        if (other := first.setdefault(bare(name), name)) != name and bare(name):
+        if (other := first.setdefault(normalize_name(name), name)) != name and normalize_name(name):
             notice(
                 f"Found similar classes '{other}' and '{name}' in {data_name}. If they are one class, use one spelling."
             )
@@ -157,7 +157,7 @@ def _warn_similar_classes(names: Sequence[str], data_name: str) -> None:
 
 def _match_misspelled_labels(unknown: Sequence[str], names: Sequence[str], data_name: str) -> dict[str, int]:
     """Map unknown labels to the indices of classes that differ only in case or punctuation, with a warning for each."""
-    matches = written_otherwise(unknown, names)
+    matches = match_normalized_names(unknown, names)
     for text, name in matches.items():
         notice(f"The label '{text}' in {data_name} is treated as '{name}'.")
     return {text: names.index(name) for text, name in matches.items()}
@@ -166,19 +166,19 @@ def _match_misspelled_labels(unknown: Sequence[str], names: Sequence[str], data_
 def _shifted_class_names(values: Array, names: Sequence[str]) -> tuple[str, ...] | None:
     """Return the class `names` shifted by one if `values` count from 1 and `names` from 0, or vice versa; else None."""
     first, count = names[0] if names else "", len(names)
-    if values.dtype.kind == "U" or first not in ("0", "1") or tuple(names) != numbers(int(first), count):
+    if values.dtype.kind == "U" or first not in ("0", "1") or tuple(names) != integer_class_names(int(first), count):
         return None
     other = 1 - int(first)
     edge = other * count  # 0 or K: the label that occurs only in the shifted numbering
-    return numbers(other, count) if edge in values and other <= values.min() and values.max() < other + count else None
+    return integer_class_names(other, count) if edge in values and other <= values.min() and values.max() < other + count else None
 
 
-def numbers(first: int, count: int) -> tuple[str, ...]:
+def integer_class_names(first: int, count: int) -> tuple[str, ...]:
     """Return `count` consecutive integers from `first` as class names, or () if `count` is implausibly large."""
     return tuple(map(str, range(first, first + count))) if count <= _MAX_CLASS_NAMES else ()
 
 
-def plain(array: Array, data_name: str) -> Array:
+def parse_labels(array: Array, data_name: str) -> Array:
     """Convert stored labels to a flat array [n] of int64, or of strings if they are not all integers."""
     if array.dtype.kind in "OSU":
         return _parse_text_labels(array, data_name)
@@ -217,7 +217,7 @@ def _decode_one_hot(array: Array, data_name: str) -> Array:
     return np.asarray(hot.argmax(1).astype(np.int64))
 
 
-def named(names: Sequence[str]) -> str:
+def describe_classes(names: Sequence[str]) -> str:
     """Describe the classes in a line, such as "10 classes, labels 1 to 10" or "2 classes: cat, dog"."""
     count = "1 class" if len(names) == 1 else f"{len(names):,} classes"
     numbers = [int(name) for name in names if name.lstrip("-").isdecimal()]

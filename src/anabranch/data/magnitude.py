@@ -9,7 +9,7 @@ from anabranch.data.dataset import Dataset
 from anabranch.types import Batch
 from anabranch.utils.notices import notice
 
-LEARNABLE = 2.0  # Standardized inputs have a root mean square of 1, and images in [0, 1] have less.
+MAX_INPUT_RMS = 2.0  # Standardized inputs have a root mean square of 1, and images in [0, 1] have less.
 _MAX_TARGET_RMS = 100.0  # Larger targets need weights so large that the updates overshoot.
 _UNIT_INTERVAL_SLACK = 0.1  # Values scaled by the range of other examples can lie slightly outside [0, 1].
 _SAMPLE_ROWS = 100  # No more than a minibatch, because sparse rows are converted to dense.
@@ -25,7 +25,7 @@ class Rows(Protocol):
         ...
 
 
-def tell_large_inputs(rows: Rows, name: str, remedy: str, *, binary: bool = False) -> None:
+def warn_large_inputs(rows: Rows, name: str, remedy: str, *, binary: bool = False) -> None:
     """Warn if the inputs are so large that updates at the default learning rates overshoot.
 
     With `binary` visible units, also warn if inputs lie clearly outside [0, 1], as standardized inputs do. `remedy` is
@@ -35,19 +35,19 @@ def tell_large_inputs(rows: Rows, name: str, remedy: str, *, binary: bool = Fals
     if x is None:
         return
     low, high = (float(value) for value in torch.aminmax(x))
-    if float(x.double().square().mean().sqrt()) > LEARNABLE:
+    if float(x.double().square().mean().sqrt()) > MAX_INPUT_RMS:
         notice(f"The values of {name} range from {low:g} to {high:g}, which is too large to train well: {remedy}.")
     elif binary and (low < -_UNIT_INTERVAL_SLACK or high > 1 + _UNIT_INTERVAL_SLACK):
         notice(f"The values of {name} range from {low:g} to {high:g}, but binary units require [0, 1]: {remedy}.")
 
 
-def variance_of(rows: Rows) -> float:
+def mean_feature_variance(rows: Rows) -> float:
     """Estimate the mean variance of the features from a sample of `rows`. Return 1 for ids and other integers."""
     x = _sample_features(rows)
     return 1.0 if x is None else float(x.double().var(0, correction=0).mean())
 
 
-def offset_of(rows: Rows) -> float:
+def squared_mean_norm(rows: Rows) -> float:
     """Estimate the squared norm of the mean input from a sample of `rows`. Return 0 for ids and other integers."""
     x = _sample_features(rows)
     return 0.0 if x is None else float(x.double().flatten(1).mean(0).square().sum())
@@ -68,7 +68,7 @@ def sample_rows(rows: Rows) -> Tensor:
     return torch.linspace(0, last - 1, count, dtype=torch.float64).long()
 
 
-def tell_large_targets(targets: Tensor, name: str) -> None:
+def warn_large_targets(targets: Tensor, name: str) -> None:
     """Warn if the regression `targets` [n, …] are so large that training is likely to stall or diverge."""
     if targets.is_floating_point() and float(targets.double().square().mean().sqrt()) > _MAX_TARGET_RMS:
         low, high = (float(value) for value in torch.aminmax(targets))
@@ -84,7 +84,7 @@ _MAX_TABLE_CLASSES = 100  # A table with more distinct labels looks like a regre
 _MIN_ROWS_PER_CLASS = 5  # With fewer rows per distinct label, the data look like a regression.
 
 
-def tell_absent_classes(dataset: Dataset) -> None:
+def warn_unseen_classes(dataset: Dataset) -> None:
     """Warn if the test set contains classes that do not occur in the training set."""
     train_labels, test_labels = dataset.train.labels, dataset.test.labels
     if not dataset.classes or train_labels is None or test_labels is None:
@@ -100,7 +100,7 @@ def tell_absent_classes(dataset: Dataset) -> None:
         )
 
 
-def tell_regression(dataset: Dataset) -> bool:
+def warn_if_regression(dataset: Dataset) -> bool:
     """Warn if integer class labels look like regression targets, and return whether a warning was issued."""
     train_labels, test_labels = dataset.train.labels, dataset.test.labels
     if not dataset.classes or train_labels is None or test_labels is None:

@@ -7,20 +7,20 @@ import numpy as np
 import torch
 
 from anabranch.data.config import DataConfig
-from anabranch.data.division import Parts
+from anabranch.data.division import RawSplits
 from anabranch.data.examples import FLOAT32_LIMIT_BYTES, Examples
 from anabranch.data.formats.content import Content
-from anabranch.data.labels import is_regression, known, number, plain, weight_tensor
-from anabranch.data.lazy.lazy_dataset import Unread
-from anabranch.data.ranges import Kind, Ranges, kind_of, ranges
-from anabranch.data.scaling import BRIGHT
+from anabranch.data.labels import is_regression, encode_known_labels, encode_labels, parse_labels, weight_tensor
+from anabranch.data.lazy.lazy_dataset import LazyArray
+from anabranch.data.ranges import Kind, Ranges, infer_data_kind, compute_ranges
+from anabranch.data.scaling import BRIGHT_PIXEL
 from anabranch.data.tensors import (
     Array,
     ImageShape,
     feature_tensor,
-    image_of,
+    example_shape_of,
     label_tensor,
-    number_classes,
+    looks_like_classes,
     target_tensor,
 )
 from anabranch.errors import DataError
@@ -35,13 +35,13 @@ def from_arrays(
     *,
     mapped: bool = False,
     regression: bool = False,
-) -> Parts:
+) -> RawSplits:
     """Convert the arrays x [n, ...], y [n], x_test [m, ...] and y_test [m] to training and test examples.
 
     Labels are used as class indices, starting at 0. With `regression`, y may be [n, ...] and keeps its values, unless
     they look like class indices (see `looks_like_classes`). `data_name` names the data in messages.
     """
-    regression = regression and not all(number_classes(labels) for labels in (y, y_test) if labels is not None)
+    regression = regression and not all(looks_like_classes(labels) for labels in (y, y_test) if labels is not None)
     if regression and y is not None and y_test is not None and "f" in (y.dtype.kind, y_test.dtype.kind):
         kind = np.result_type(y, y_test)  # One split may hold only integers by coincidence.
         y, y_test = y.astype(kind, copy=False), y_test.astype(kind, copy=False)
@@ -49,7 +49,7 @@ def from_arrays(
     if x_test is None:
         _reject_test_labels(y_test, data_name)
     test = None if x_test is None else _convert_split(x_test, y_test, data_name, "test ", mapped, regression)[0]
-    return Parts(data_name, train, test, validation=None, classes=0, image_shape=image_shape, shape=image_of(x))
+    return RawSplits(data_name, train, test, validation=None, classes=0, image_shape=image_shape, shape=example_shape_of(x))
 
 
 def _reject_test_labels(y_test: Array | None, data_name: str) -> None:
@@ -61,18 +61,18 @@ def _convert_split(
     x: Array, y: Array | None, data_name: str, part: str, mapped: bool, regression: bool
 ) -> tuple[Examples, ImageShape]:
     features, image_shape = feature_tensor(
-        x[:0] if isinstance(x, Unread) else x, f"the {part}feature array of {data_name}"
+        x[:0] if isinstance(x, LazyArray) else x, f"the {part}feature array of {data_name}"
     )
     convert_labels = target_tensor if regression else label_tensor
     labels = None if y is None else convert_labels(y, f"the {part}label array of {data_name}")
-    if isinstance(x, Unread):
+    if isinstance(x, LazyArray):
         return replace(x.examples(features, labels), uncounted=regression), image_shape
     return Examples(features, labels, mapped=mapped, uncounted=regression), image_shape
 
 
 def from_content(
     content: Content, data_name: str, config: DataConfig, *, keep_features: bool, own_numbers: bool
-) -> Parts:
+) -> RawSplits:
     """Convert the arrays that a file reader returned to training and test examples with class indices or targets.
 
     Args:
@@ -95,8 +95,8 @@ def from_content(
     if not keep_features:
         if content.words is None:
             names = content.columns if config.behavior.use_column_names else ()
-            kind = kind_of(train, pictures=content.images or content.x.ndim > 2, names=names)
-        train, test = alike(train, test, kind, data_name)
+            kind = infer_data_kind(train, pictures=content.images or content.x.ndim > 2, names=names)
+        train, test = normalize_dtypes(train, test, kind, data_name)
     return replace(
         parts,
         train=train,
@@ -106,13 +106,13 @@ def from_content(
         columns=content.columns,
         label_column=content.label_column,
         narrowed=train.features.dtype == torch.uint8 and stored != torch.uint8,
-        words=content.words,
-        regressed=regressed,
-        stored=stored,
+        categories=content.words,
+        is_regression=regressed,
+        stored_dtype=stored,
     )
 
 
-def _with_targets(content: Content, data_name: str, *, as_matrix: bool) -> Parts:
+def _with_targets(content: Content, data_name: str, *, as_matrix: bool) -> RawSplits:
     """Convert content with regression targets, which become float64 [n, outputs] if `as_matrix` is set."""
     y, y_test = (None if targets is None else _as_column_vector(targets, x) for targets, x in _pairs(content))
     if as_matrix:
@@ -122,17 +122,17 @@ def _with_targets(content: Content, data_name: str, *, as_matrix: bool) -> Parts
     return from_arrays(content.x, y, content.x_test, y_test, data_name, mapped=content.mapped, regression=True)
 
 
-def _with_classes(content: Content, data_name: str, config: DataConfig, *, own_numbers: bool) -> Parts:
+def _with_classes(content: Content, data_name: str, config: DataConfig, *, own_numbers: bool) -> RawSplits:
     """Convert content with class labels, which are numbered from 0."""
     _reject_test_labels(content.y_test if content.x_test is None else None, data_name)
     unlabeled = from_arrays(content.x, None, content.x_test, None, data_name, mapped=content.mapped)
     labels = {part: y for part, y in (("", content.y), ("test ", content.y_test)) if y is not None}
     array_names = [f"the {part}label array of {data_name}" for part in labels]
     if config.class_names is None:
-        numbered = number(list(labels.values()), array_names, data_name, config.classes, own_numbers=own_numbers)
+        numbered = encode_labels(list(labels.values()), array_names, data_name, config.classes, own_numbers=own_numbers)
     else:
-        numbered = known(
-            [plain(y, array_name) for y, array_name in zip(labels.values(), array_names, strict=True)],
+        numbered = encode_known_labels(
+            [parse_labels(y, array_name) for y, array_name in zip(labels.values(), array_names, strict=True)],
             config.class_names,
             data_name,
         )
@@ -142,7 +142,7 @@ def _with_classes(content: Content, data_name: str, config: DataConfig, *, own_n
     return replace(unlabeled, train=train, test=test, class_names=numbered.names)
 
 
-def as_stored(parts: Parts) -> Parts:
+def widen_integers(parts: RawSplits) -> RawSplits:
     """Convert features that were narrowed to uint8 back to a wider integer dtype, so they are scaled as integers."""
     if not parts.narrowed:
         return parts
@@ -163,7 +163,7 @@ def _as_column_vector(targets: Array, features: Array | None) -> Array:
     return targets.T if is_row_vector else targets
 
 
-def alike(train: Examples, test: Examples | None, kind: Kind, data_name: str) -> tuple[Examples, Examples | None]:
+def normalize_dtypes(train: Examples, test: Examples | None, kind: Kind, data_name: str) -> tuple[Examples, Examples | None]:
     """Convert features to a dtype that depends on their values rather than on how the file stored them.
 
     Equal values must give bitwise identical inputs, because rounding differences change the trained model. Images with
@@ -173,13 +173,13 @@ def alike(train: Examples, test: Examples | None, kind: Kind, data_name: str) ->
     if any(part.mapped for part in both):
         return train, test
     if len({part.features.dtype for part in both}) > 1:
-        _check_same_scale([ranges(part) for part in both], data_name)
+        _check_same_scale([compute_ranges(part) for part in both], data_name)
     if kind == "table":
         narrow = train.features.dtype == torch.uint8 and 4 * train.features.numel() <= FLOAT32_LIMIT_BYTES
         dtype = torch.float32 if narrow else None
     else:
-        all_bounds = [ranges(part) for part in both if part.features.dtype != torch.uint8]
-        fits_uint8 = all(bounds.whole and bounds.least >= 0 and bounds.largest <= 255 for bounds in all_bounds)
+        all_bounds = [compute_ranges(part) for part in both if part.features.dtype != torch.uint8]
+        fits_uint8 = all(bounds.all_integers and bounds.minimum >= 0 and bounds.maximum <= 255 for bounds in all_bounds)
         dtype = torch.uint8 if all_bounds and fits_uint8 else None
     if dtype is None:
         return train, test
@@ -192,8 +192,8 @@ def _as_type(part: Examples, dtype: torch.dtype) -> Examples:
 
 def _check_same_scale(all_bounds: Sequence[Ranges], data_name: str) -> None:
     """Raise `DataError` if only one of the training and test sets is already scaled to [0, 1]."""
-    if any(bounds.scaled for bounds in all_bounds) and max(bounds.largest for bounds in all_bounds) >= BRIGHT:
-        spans = [f"{bounds.least:g} to {bounds.largest:g}" for bounds in all_bounds]
+    if any(bounds.in_unit_interval for bounds in all_bounds) and max(bounds.maximum for bounds in all_bounds) >= BRIGHT_PIXEL:
+        spans = [f"{bounds.minimum:g} to {bounds.maximum:g}" for bounds in all_bounds]
         raise DataError(
             f"The training set of {data_name} ranges from {spans[0]}, but the test set from {spans[1]}. "
             "Store both on the same scale."

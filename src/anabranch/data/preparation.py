@@ -16,7 +16,7 @@ from anabranch.data.encoding import Column, Encoding
 from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Scaling
 from anabranch.data.sketch import Fingerprint
-from anabranch.utils.formatting import amount
+from anabranch.utils.formatting import format_amount
 
 FORMAT, _ENCODED_FORMAT, _PLAIN_FORMAT = 4, 3, 2
 
@@ -63,7 +63,7 @@ class Preparation:
             if column.categories:
                 text = ([category for category in column.categories if next(remaining) > 0.5] or ["(other)"])[0]
             else:
-                text = amount(next(remaining))
+                text = format_amount(next(remaining))
             row[column.name] = "(missing)" if not text or (column.indicator and next(remaining) > 0.5) else text
         return row
 

@@ -24,30 +24,30 @@ class Ranges:
 
     low: Tensor
     high: Tensor
-    whole: bool
+    all_integers: bool
 
     @property
-    def least(self) -> float:
+    def minimum(self) -> float:
         """Minimum over all features."""
         return float(self.low.min())
 
     @property
-    def largest(self) -> float:
+    def maximum(self) -> float:
         """Maximum over all features."""
         return float(self.high.max())
 
     @property
     def span(self) -> tuple[float, float]:
         """Minimum and maximum over all features."""
-        return self.least, self.largest
+        return self.minimum, self.maximum
 
     @property
-    def scaled(self) -> bool:
+    def in_unit_interval(self) -> bool:
         """Whether all values lie in [0, 1]."""
-        return self.least >= 0 and self.largest <= 1
+        return self.minimum >= 0 and self.maximum <= 1
 
 
-def kind_of(train: Examples, *, pictures: bool, names: Sequence[str] = ()) -> Kind:
+def infer_data_kind(train: Examples, *, pictures: bool, names: Sequence[str] = ()) -> Kind:
     """Infer whether unscaled examples are images or table rows.
 
     They are images if the caller says so. Flat rows also count as images if their width is a square of at least 64 and
@@ -60,8 +60,8 @@ def kind_of(train: Examples, *, pictures: bool, names: Sequence[str] = ()) -> Ki
         return "pictures" if pictures else "table"
     if train.features.dtype == torch.uint8:
         return "pictures"
-    bounds = ranges(train)
-    return "pictures" if bounds.scaled or (bounds.whole and bounds.least >= 0 and bounds.largest <= 255) else "table"
+    bounds = compute_ranges(train)
+    return "pictures" if bounds.in_unit_interval or (bounds.all_integers and bounds.minimum >= 0 and bounds.maximum <= 255) else "table"
 
 
 def is_square(width: int) -> bool:
@@ -69,10 +69,10 @@ def is_square(width: int) -> bool:
     return width >= _MIN_IMAGE_SIDE**2 and isqrt(width) ** 2 == width
 
 
-def ranges(train: Examples) -> Ranges:
+def compute_ranges(train: Examples) -> Ranges:
     """Compute the range of each feature in one pass over the unscaled examples."""
     low, high, all_integers = torch.full((train.width,), torch.inf, dtype=torch.float64), None, True
-    for x in stored(train):
+    for x in iter_feature_chunks(train):
         least, largest = x.amin(0).double(), x.amax(0).double()
         low = torch.minimum(low, least)
         high = largest if high is None else torch.maximum(high, largest)
@@ -81,7 +81,7 @@ def ranges(train: Examples) -> Ranges:
     return Ranges(low, high, all_integers)
 
 
-def stored(train: Examples) -> Iterator[Tensor]:
+def iter_feature_chunks(train: Examples) -> Iterator[Tensor]:
     """Yield the features of unscaled examples in chunks."""
     if train.mapped:
         chunks = with_progress(train.chunks(dtype=torch.float64), -(-len(train) // CHUNK_ROWS), "scanning the data")

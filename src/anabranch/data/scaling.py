@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from anabranch.data.examples import Examples, IdType, in_memory
-from anabranch.data.ranges import Kind, Ranges, ranges, stored
+from anabranch.data.ranges import Kind, Ranges, compute_ranges, iter_feature_chunks
 from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.seeding import generator
 
@@ -26,7 +26,7 @@ Scale = Literal["auto", "none", "minmax", "standard"]
 Binary = Literal["threshold", "inverted", "sampled"]
 """Binarization method: a scaled value x becomes 1 if x > 0.5, if x <= 0.5, or with probability x (sampled once)."""
 _BINARY_STREAM = int.from_bytes(b"binary")
-BRIGHT = 64  # Images whose brightest pixel reaches this value are assumed to use the range 0 to 255.
+BRIGHT_PIXEL = 64  # Images whose brightest pixel reaches this value are assumed to use the range 0 to 255.
 
 
 @dataclass(frozen=True, eq=False)
@@ -71,7 +71,7 @@ class Scaling:
             bits = [
                 (self.transform(x) > (torch.rand(x.shape, generator=rng) if self.binary == "sampled" else 0.5))
                 != inverted
-                for x in stored(examples)
+                for x in iter_feature_chunks(examples)
             ]
             binarized = Examples(
                 torch.cat(bits).byte(), examples.labels, shape=examples.shape, uncounted=examples.uncounted
@@ -174,13 +174,13 @@ def _fit_auto(train: Examples, kind: Kind) -> Scaling:
         return _fit_by_dtype(train)
     if kind == "pictures" and train.features.dtype == torch.uint8:
         return _divide_by(_full_scale(train))
-    bounds = ranges(train)
-    if bounds.scaled:
+    bounds = compute_ranges(train)
+    if bounds.in_unit_interval:
         return affine(1.0, span=bounds.span, description=f"{_format_range(bounds.span)}, not scaled")
     if kind == "table":
         return _column_minmax(bounds)
-    if bounds.whole and bounds.least >= 0 and bounds.largest <= 255:
-        return _divide_by(255.0 if bounds.largest >= BRIGHT else bounds.largest)
+    if bounds.all_integers and bounds.minimum >= 0 and bounds.maximum <= 255:
+        return _divide_by(255.0 if bounds.maximum >= BRIGHT_PIXEL else bounds.maximum)
     return _global_minmax(bounds)
 
 
@@ -191,13 +191,13 @@ def _fit_by_dtype(train: Examples) -> Scaling:
         return _divide_by(_full_scale(train))
     if dtype.is_floating_point or dtype == torch.bool:
         return affine(1.0)
-    bounds = ranges(train)
-    if bounds.least < 0:
+    bounds = compute_ranges(train)
+    if bounds.minimum < 0:
         raise UsageError(
-            f"{flag('scale')} auto does not support negative integers, but the features range from {bounds.least:g} to "
-            f"{bounds.largest:g}. Use {flag('scale')} minmax, standard or none."
+            f"{flag('scale')} auto does not support negative integers, but the features range from {bounds.minimum:g} to "
+            f"{bounds.maximum:g}. Use {flag('scale')} minmax, standard or none."
         )
-    return _divide_by(bounds.largest or 1.0)
+    return _divide_by(bounds.maximum or 1.0)
 
 
 def _divide_by(maximum: float) -> Scaling:
@@ -206,26 +206,26 @@ def _divide_by(maximum: float) -> Scaling:
 
 
 def _full_scale(train: Examples) -> float:
-    """Return the uint8 value that is scaled to 1: 255 if any value reaches `BRIGHT`, otherwise the maximum.
+    """Return the uint8 value that is scaled to 1: 255 if any value reaches `BRIGHT_PIXEL`, otherwise the maximum.
 
     Small values are probably not pixel intensities: binary data are often stored as uint8, and MATLAB stores all small
     integers that way.
     """
     largest = 1.0
-    for x in stored(train):
+    for x in iter_feature_chunks(train):
         largest = max(largest, float(x.max()))
-        if largest >= BRIGHT:  # a mapped file need not be read to its end
+        if largest >= BRIGHT_PIXEL:  # a mapped file need not be read to its end
             return 255.0
     return largest
 
 
 def _fit_minmax(train: Examples, kind: Kind) -> Scaling:
-    bounds = ranges(train)
+    bounds = compute_ranges(train)
     return _column_minmax(bounds) if kind == "table" else _global_minmax(bounds)
 
 
 def _global_minmax(bounds: Ranges) -> Scaling:
-    low, high = bounds.least, bounds.largest
+    low, high = bounds.minimum, bounds.maximum
     scale = 1 / (high - low) if high > low else 1.0
     return affine(scale, -low * scale, bounds.span, f"{_format_range(bounds.span)} scaled to [0, 1]")
 
@@ -249,7 +249,7 @@ def _fit_standard(train: Examples, kind: Kind) -> Scaling:  # noqa: ARG001
     mean = torch.zeros(train.width, dtype=torch.float64)
     squares = torch.zeros_like(mean)
     low, high = torch.full_like(mean, float("inf")), torch.full_like(mean, float("-inf"))
-    for chunk in stored(train):
+    for chunk in iter_feature_chunks(train):
         x, n = chunk.double(), len(chunk)
         chunk_mean = x.mean(0)
         delta = chunk_mean - mean

@@ -98,7 +98,7 @@ def pass_batches(length: int, epoch: int, rank: int, seed: int, batch_size: int)
     return list(torch.tensor_split(order, -(-length // batch_size)))
 
 
-def drawn(n: int, fraction: float, number: int, stream: int, seed: int) -> Tensor:
+def sample_indices(n: int, fraction: float, number: int, stream: int, seed: int) -> Tensor:
     """Sample a `fraction` of the indices 0..n-1 without replacement, and at least one.
 
     `number` counts the successive samples of one RNG `stream`, such as a rank. Streams are independent.
@@ -156,7 +156,7 @@ SHUFFLED = "shuffled"
 _STREAM = int.from_bytes(b"deal")
 
 
-def arranged(labels: Tensor, partition: str, workers: int, seed: int, *, uniform_prior: bool = False) -> Tensor:
+def order_for_partition(labels: Tensor, partition: str, workers: int, seed: int, *, uniform_prior: bool = False) -> Tensor:
     """Return a permutation [n] of the examples after which `shard` yields a non-IID partition by class.
 
     Shard sizes are unchanged. Two partitions from federated learning are supported:

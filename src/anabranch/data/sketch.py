@@ -8,13 +8,13 @@ import torch
 from torch import Tensor
 
 from anabranch.data.examples import Examples
-from anabranch.data.lazy.lazy_dataset import Asked
+from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.utils.notices import notice
 
 ROWS = 64  # Number of evenly spaced rows that are sampled from each split.
 TOLERANCE = 1e-3  # Relative to the largest value. CPUs round the statistics that scale the features differently.
 
-_CHECKSUM_CACHE: WeakKeyDictionary[Asked, list[tuple[float, ...]]] = WeakKeyDictionary()
+_CHECKSUM_CACHE: WeakKeyDictionary[LazyExamples, list[tuple[float, ...]]] = WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
@@ -78,7 +78,7 @@ sketch = compute_fingerprint  # deprecated
 
 def _values(examples: Examples) -> list[tuple[float, ...]]:
     """Return the checksums of `examples`, or an empty list if two reads give different values."""
-    if not isinstance(examples, Asked):
+    if not isinstance(examples, LazyExamples):
         return _read(examples)
     if (
         examples not in _CHECKSUM_CACHE
@@ -95,7 +95,7 @@ def _values(examples: Examples) -> list[tuple[float, ...]]:
 
 def _read(examples: Examples) -> list[tuple[float, ...]]:
     count = min(ROWS, len(examples))
-    last = count if isinstance(examples, Asked) and examples.in_turn else len(examples)
+    last = count if isinstance(examples, LazyExamples) and examples.is_stream else len(examples)
     rows = torch.linspace(0, last - 1, count, dtype=torch.float64).long()
     batch = examples.take(rows, torch.float64)
     args, kwargs = batch.inputs or ((batch.x,), {})

@@ -13,24 +13,24 @@ import torch
 
 from anabranch.data.config import DataConfig
 from anabranch.data.dataset import Dataset
-from anabranch.data.division import DataSplits, FindIds, Parts, assemble, divide
-from anabranch.data.downloads import coursera_digits, mnist_folder
+from anabranch.data.division import DataSplits, FindIds, RawSplits, assemble, split_and_encode
+from anabranch.data.downloads import load_coursera_digits, mnist_folder
 from anabranch.data.formats.arrays.stored import NO_MEMORY
-from anabranch.data.formats.catalogue import FORMATS, NAMED, OF_TEXT, content_of, ending
+from anabranch.data.formats.catalogue import FORMATS, TABLE_SUFFIXES, TEXT_SUFFIXES, read_content, format_suffix
 from anabranch.data.formats.content import Content, Header, Schema
-from anabranch.data.formats.pictures.files import is_picture
+from anabranch.data.formats.pictures.files import is_image_file
 from anabranch.data.formats.pictures.idx import read_idx_folder
 from anabranch.data.labels import Problem
 from anabranch.data.lazy.samples import array_of
 from anabranch.data.legacy.arrays import SUFFIXES, read_legacy_arrays
 from anabranch.data.legacy.rules import CURRENT_RULES, Rules, translate_rules
-from anabranch.data.parts import as_stored, from_arrays, from_content
+from anabranch.data.parts import widen_integers, from_arrays, from_content
 from anabranch.data.preparation import Preparation
 from anabranch.data.program.frames import frame_content, is_frame
 from anabranch.data.scaling import Binary, Scale
 from anabranch.data.tensors import Array, Origin
 from anabranch.errors import DataError, UsageError, flag, unknown_name
-from anabranch.utils.formatting import quoted
+from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import with_default_modes
 
@@ -98,9 +98,9 @@ def load(
         (1438, 359, 10, (8, 8))
     """
     config = build_config(locals())
-    with in_memory(name_or_path):
+    with report_out_of_memory(name_or_path):
         parts = read(name_or_path, config)
-        return assemble(name_or_path, parts if narrow else as_stored(parts), config, find_ids=find_ids)
+        return assemble(name_or_path, parts if narrow else widen_integers(parts), config, find_ids=find_ids)
 
 
 def load_unscaled(
@@ -137,8 +137,8 @@ def load_unscaled(
     encoding = known.encoding if known else () if columns else None
     schema = replace(config.schema, columns=tuple(columns), label_column=label_column, encoding=encoding)
     config = replace(config, schema=schema, class_names=names)
-    with in_memory(name_or_path):
-        return divide(name_or_path, read(name_or_path, config), config, known)
+    with report_out_of_memory(name_or_path):
+        return split_and_encode(name_or_path, read(name_or_path, config), config, known)
 
 
 def build_config(arguments: Mapping[str, Any]) -> DataConfig:
@@ -153,7 +153,7 @@ def build_config(arguments: Mapping[str, Any]) -> DataConfig:
 
 
 @contextmanager
-def in_memory(name: str) -> Iterator[None]:
+def report_out_of_memory(name: str) -> Iterator[None]:
     """Convert an out-of-memory error during loading to a `UsageError` that blames the data rather than the model."""
     try:
         yield
@@ -165,17 +165,17 @@ def in_memory(name: str) -> Iterator[None]:
         ) from error
 
 
-def read(name_or_path: str, config: DataConfig) -> Parts:
+def read(name_or_path: str, config: DataConfig) -> RawSplits:
     """Read all examples of a named dataset, a file or a directory."""
-    if (config.schema.ignored or config.schema.weights) and ending(Path(name_or_path)) not in NAMED:
+    if (config.schema.ignored or config.schema.weights) and format_suffix(Path(name_or_path)) not in TABLE_SUFFIXES:
         option = flag("ignore" if config.schema.ignored else "sample_weight")
         raise UsageError(f"{option} selects table columns, but {name_or_path} is not a table. Remove the option.")
     if name_or_path in SOURCES:
         return _read_named(name_or_path, config)
-    return _read_path(existing(name_or_path), config)
+    return _read_path(resolve_data_path(name_or_path), config)
 
 
-def _read_named(name: str, config: DataConfig) -> Parts:
+def _read_named(name: str, config: DataConfig) -> RawSplits:
     if config.problem == "regression":
         raise UsageError(f"Cannot run a regression on {name}, which is a classification dataset. Use other data.")
     if config.labels is not None:
@@ -185,11 +185,11 @@ def _read_named(name: str, config: DataConfig) -> Parts:
     return SOURCES[name]()
 
 
-def _read_path(path: Path, config: DataConfig) -> Parts:
+def _read_path(path: Path, config: DataConfig) -> RawSplits:
     behavior, suffix = config.behavior, path.suffix.lower()
     if behavior.fixed_array_names and suffix in SUFFIXES:
         return read_legacy_arrays(path, regression=config.regression)
-    content = content_of(path, config.labels, config.schema, header=config.header, behavior=behavior)
+    content = read_content(path, config.labels, config.schema, header=config.header, behavior=behavior)
     for message in content.notes:
         notice(message)
     if behavior.raw_labels:
@@ -203,7 +203,7 @@ def _read_path(path: Path, config: DataConfig) -> Parts:
     return from_content(content, str(path), config, keep_features=config.own_module, own_numbers=own_numbers)
 
 
-def existing(name: str) -> Path:
+def resolve_data_path(name: str) -> Path:
     """Return `name` as the path of an existing data file or directory, or raise `UsageError`."""
     path = _expand_user(name)
     separators = {os.sep, os.altsep} - {None}
@@ -215,7 +215,7 @@ def existing(name: str) -> Path:
     if all((path / name).is_file() for name in _RUN_FILES):
         raise UsageError(
             f"Expected a dataset name or a data file, but {path} is a run directory. "
-            f"To see how to load its model in Python, run: anabranch export {quoted(path)}"
+            f"To see how to load its model in Python, run: anabranch export {shell_quote(path)}"
         )
     return path
 
@@ -227,7 +227,7 @@ def _expand_user(name: str) -> Path:
         raise UsageError(f"Cannot find the home directory in {name}. Pass the path without ~.") from error
 
 
-def _digits() -> Parts:
+def _digits() -> RawSplits:
     table = _digits_table()  # The pixels are integers from 0 to 16, so they are scaled by their maximum.
     return from_arrays(table[:, :-1].reshape(-1, 8, 8), table[:, -1], None, None, "digits")
 
@@ -248,22 +248,22 @@ def _digits_table() -> Array:
     return np.column_stack([digits.data, digits.target]).astype(np.int16)
 
 
-def _convert_named(content: Content, name: str) -> Parts:
+def _convert_named(content: Content, name: str) -> RawSplits:
     """Convert the arrays of a named dataset, whose features are scaled by their dtype in every release."""
     return from_arrays(content.x, content.y, content.x_test, content.y_test, name)
 
 
-SOURCES: dict[str, Callable[[], Parts]] = {
+SOURCES: dict[str, Callable[[], RawSplits]] = {
     "digits": _digits,
     "mnist": lambda: _convert_named(read_idx_folder(mnist_folder()), "mnist"),
-    "coursera-digits": lambda: _convert_named(coursera_digits(), "coursera-digits"),
+    "coursera-digits": lambda: _convert_named(load_coursera_digits(), "coursera-digits"),
 }
 
 
 _CHUNK_VALUES = 1 << 22
 
 
-def in_parts(rows: Any, labels: str | None, schema: Schema, header: Header | None) -> Iterator[Content]:
+def iter_prediction_chunks(rows: Any, labels: str | None, schema: Schema, header: Header | None) -> Iterator[Content]:
     """Yield the rows to predict in chunks, with the source location of each row. Test rows come last.
 
     `rows` is a path, a dataset name or in-memory data. Text tables and memory-mapped arrays need not fit in memory.
@@ -296,17 +296,17 @@ def _read_rows(name: str, labels: str | None, schema: Schema, header: Header | N
         parts = SOURCES[name]()
         for part in filter(None, (parts.train, parts.test)):
             yield Content(part.features.numpy(), None if part.labels is None else part.labels.numpy())
-    elif ending(path := existing(name)) in OF_TEXT and path.is_file():
-        from anabranch.data.formats.tables.delimited import read_in_parts  # imports pandas
+    elif format_suffix(path := resolve_data_path(name)) in TEXT_SUFFIXES and path.is_file():
+        from anabranch.data.formats.tables.delimited import read_table_chunks  # imports pandas
 
-        yield from read_in_parts(path, labels, schema, header)
-    elif is_picture(path):
-        from anabranch.data.formats.pictures.decode import read_pictures
+        yield from read_table_chunks(path, labels, schema, header)
+    elif is_image_file(path):
+        from anabranch.data.formats.pictures.decode import read_images
 
-        x, notes = read_pictures([path], path.parent)
+        x, notes = read_images([path], path.parent)
         yield Content(x, origin=Origin("file", np.array([name])), notes=tuple(notes))
     else:
-        yield content_of(path, labels if ending(path) in NAMED else None, schema)
+        yield read_content(path, labels if format_suffix(path) in TABLE_SUFFIXES else None, schema)
 
 
 def _convert_rows(rows: Any, schema: Schema) -> Content:

@@ -38,13 +38,13 @@ def feature_tensor(array: Array, data_name: str) -> tuple[Tensor, ImageShape]:
     return _tensor(flat, data_name), image_shape
 
 
-def image_of(array: Array) -> tuple[int, ...] | None:
+def example_shape_of(array: Array) -> tuple[int, ...] | None:
     """Return the shape of one example in `array`, with a channel axis added to 2-D images, or None for flat rows."""
     shape = tuple(int(size) for size in array.shape[1:])
     return (1, *shape) if len(shape) == 2 else shape if len(shape) > 1 else None
 
 
-def number_classes(array: Array) -> bool:
+def looks_like_classes(array: Array) -> bool:
     """Return whether targets look like class indices: one non-negative integer per row."""
     is_vector = array.ndim == 1 or (array.ndim == 2 and 1 in array.shape)
     return is_vector and array.dtype.kind in "biu" and not (array < 0).any()
@@ -99,23 +99,23 @@ def _tensor(array: Array, data_name: str) -> Tensor:
     return torch.from_numpy(usable)
 
 
-def sent(x: Tensor, device: torch.device) -> Tensor:
+def tensor_to_device(x: Tensor, device: torch.device) -> Tensor:
     """Move `x` to `device`. Copies from the CPU to a GPU use pinned memory and do not block."""
     if device.type != "cuda" or x.device.type != "cpu":
         return x.to(device)
     return x.pin_memory().to(device, non_blocking=True)
 
 
-def moved(batch: Batch, device: torch.device) -> Batch:
+def batch_to_device(batch: Batch, device: torch.device) -> Batch:
     """Move all tensors of `batch` to `device`."""
     if batch.x.device.type == device.type:
         return batch
     inputs = batch.inputs
     if inputs is not None:
         args, kwargs = inputs
-        inputs = tuple(sent(x, device) for x in args), {name: sent(x, device) for name, x in kwargs.items()}
-    first = sent(batch.x, device) if inputs is None else next(iter((*inputs[0], *inputs[1].values())))
-    return Batch(first, None if batch.y is None else sent(batch.y, device), inputs)
+        inputs = tuple(tensor_to_device(x, device) for x in args), {name: tensor_to_device(x, device) for name, x in kwargs.items()}
+    first = tensor_to_device(batch.x, device) if inputs is None else next(iter((*inputs[0], *inputs[1].values())))
+    return Batch(first, None if batch.y is None else tensor_to_device(batch.y, device), inputs)
 
 
 @dataclass(frozen=True, eq=False)
@@ -135,6 +135,6 @@ class Origin:
         return replace(self, places=self.places[rows.numpy()])
 
 
-def indices(n: int) -> Origin:
+def index_origin(n: int) -> Origin:
     """Return the source locations of `n` examples in an array: the indices 0..n-1."""
     return Origin("index", np.arange(n))

@@ -7,11 +7,11 @@ import the package.
 
 from multiprocessing import parent_process
 
-from anabranch.distributed.backend import NAME, end_together, provide_rendezvous, register
+from anabranch.distributed.backend import NAME, install_abort_hook, provide_rendezvous, register
 
 __all__ = ["NAME"]
 
 register()
 if parent_process() is None:  # A spawned DataLoader worker imports the program again, but is not a rank.
     provide_rendezvous()
-    end_together()
+    install_abort_hook()

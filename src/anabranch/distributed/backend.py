@@ -41,7 +41,7 @@ def _make_group(options: _DistributedBackendOptions, _backend_options: object) -
     return MpiProcessGroup(world.Create_group(members, tag), options.store, options.timeout.total_seconds())
 
 
-def end_together() -> None:
+def install_abort_hook() -> None:
     """Install an exception hook that aborts the whole job on an uncaught exception, as `python -m mpi4py` does."""
     previous_hook = sys.excepthook
 

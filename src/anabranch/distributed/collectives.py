@@ -14,7 +14,7 @@ from torch.distributed import ReduceOp
 
 from anabranch.comm.base import Op
 from anabranch.comm.checks import REDUCIBLE, dtype_name
-from anabranch.comm.mpi.failures import Failures, ulfm_is_live
+from anabranch.comm.mpi.failures import FailureTracker, is_ulfm_enabled
 from anabranch.comm.mpi.library import MPI
 from anabranch.comm.reduce import BinaryOp, OrderedReducer
 from anabranch.distributed.work import wait_until
@@ -25,7 +25,7 @@ _DTYPE_BY_ITEMSIZE = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.i
 _ABANDONED: list[MPI.Request] = []  # Interrupted requests stay alive, because MPI may still write to their buffers.
 
 
-def check(x: Tensor, operation: str) -> None:
+def check_dense_cpu(x: Tensor, operation: str) -> None:
     """Raise a UsageError unless `x` is a dense CPU tensor."""
     if x.device.type != "cpu":
         raise UsageError(f"{operation} on MPI needs CPU tensors, but got one on {x.device}. Pass x.cpu().")
@@ -33,18 +33,18 @@ def check(x: Tensor, operation: str) -> None:
         raise UsageError(f"{operation} on MPI needs dense tensors, but got {x.layout}. Pass x.to_dense().")
 
 
-def flat(x: Tensor) -> Tensor:
+def flatten_contiguous(x: Tensor) -> Tensor:
     """Return `x` flattened to [n], as a view if it is contiguous and as a copy otherwise."""
     return x.detach().contiguous().view(-1)
 
 
-def put(values: Tensor, x: Tensor) -> None:
+def copy_back(values: Tensor, x: Tensor) -> None:
     """Copy the flat tensor `values` [n] into `x`, unless they already share memory."""
     if values.data_ptr() != x.data_ptr():
         x.detach().copy_(values.view(x.shape))
 
 
-def words(x: Tensor) -> NDArray[Any]:
+def as_raw_array(x: Tensor) -> NDArray[Any]:
     """View `x` [n] as a NumPy array with the same element size, so that MPI can copy (but not reduce) any dtype."""
     return x.view(_DTYPE_BY_ITEMSIZE[x.itemsize]).numpy()
 
@@ -57,7 +57,7 @@ class Collectives:
         self.size = comm.Get_size()
         self._comm = comm
         self._timeout_seconds = seconds
-        self._failures = Failures(comm, ulfm_is_live())
+        self._failures = FailureTracker(comm, is_ulfm_enabled())
 
     def barrier(self, seconds: float | None = None) -> None:
         """Block until all ranks have entered the barrier."""
@@ -65,23 +65,23 @@ class Collectives:
 
     def broadcast(self, x: Tensor, root: int) -> None:
         """Overwrite `x` with the value from rank `root`."""
-        self._wait(self._comm.Ibcast(words(x), root), "broadcast")
+        self._wait(self._comm.Ibcast(as_raw_array(x), root), "broadcast")
 
     def allgather(self, x: Tensor, out: Tensor, counts: Sequence[int]) -> None:
         """Concatenate every rank's `x` into `out`."""
         if len(set(counts)) == 1:
-            request = self._comm.Iallgather(words(x), words(out))
+            request = self._comm.Iallgather(as_raw_array(x), as_raw_array(out))
         else:
-            request = self._comm.Iallgatherv(words(x), _chunked_buffer(out, counts))
+            request = self._comm.Iallgatherv(as_raw_array(x), _chunked_buffer(out, counts))
         self._wait(request, "all_gather")
 
     def gather(self, x: Tensor, out: Tensor | None, counts: Sequence[int], root: int) -> None:
         """Concatenate every rank's `x` into `out` on rank `root`. The other ranks pass `out=None`."""
-        self._wait(self._comm.Igatherv(words(x), None if out is None else _chunked_buffer(out, counts), root), "gather")
+        self._wait(self._comm.Igatherv(as_raw_array(x), None if out is None else _chunked_buffer(out, counts), root), "gather")
 
     def scatter(self, x: Tensor | None, counts: Sequence[int], out: Tensor, root: int) -> None:
         """Send one chunk of `x` from rank `root` to each rank's `out`. The other ranks pass `x=None`."""
-        self._wait(self._comm.Iscatterv(None if x is None else _chunked_buffer(x, counts), words(out), root), "scatter")
+        self._wait(self._comm.Iscatterv(None if x is None else _chunked_buffer(x, counts), as_raw_array(out), root), "scatter")
 
     def alltoall(self, x: Tensor, counts: Sequence[int], out: Tensor, out_counts: Sequence[int]) -> None:
         """Send one chunk of `x` to each rank, and concatenate the received chunks into `out`."""
@@ -98,7 +98,7 @@ class Collectives:
 
 
 def _chunked_buffer(x: Tensor, counts: Sequence[int]) -> list[object]:
-    return [words(x), (list(counts), [0, *accumulate(counts)][:-1])]
+    return [as_raw_array(x), (list(counts), [0, *accumulate(counts)][:-1])]
 
 
 _BITWISE: dict[object, BinaryOp] = {

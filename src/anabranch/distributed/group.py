@@ -10,15 +10,15 @@ from torch import Tensor
 from torch._C._distributed_c10d import Store
 from torch.distributed import ProcessGroup, ReduceOp, Work
 
-from anabranch.comm.checks import describe
+from anabranch.comm.checks import describe_tensor
 from anabranch.comm.mpi import MpiCommunicator
 from anabranch.comm.mpi.library import MPI
-from anabranch.distributed.collectives import OPS, Collectives, GroupReducer, check, check_reduction, flat, put
-from anabranch.distributed.work import Anybody, CollectiveWork, MessageWork, Ordered, leave_alone
+from anabranch.distributed.collectives import OPS, Collectives, GroupReducer, check_dense_cpu, check_reduction, flatten_contiguous, copy_back
+from anabranch.distributed.work import AnySourceQueue, CollectiveWork, MessageWork, CollectiveQueue, skip_compile
 from anabranch.errors import UsageError
 
 
-@leave_alone
+@skip_compile
 class MpiProcessGroup(ProcessGroup):
     """A `torch.distributed` process group over one MPI communicator.
 
@@ -31,9 +31,9 @@ class MpiProcessGroup(ProcessGroup):
         self._rank, self._size, self._timeout_seconds = comm.Get_rank(), comm.Get_size(), seconds
         self._collectives = Collectives(comm, seconds)
         self._reducer = GroupReducer(self._collectives)
-        self._collective_queue = Ordered()
+        self._collective_queue = CollectiveQueue()
         self._messages = MpiCommunicator(comm)
-        self._any_source = Anybody(self._messages)
+        self._any_source = AnySourceQueue(self._messages)
         # DistributedDataParallel.join starts an allreduce in the forward pass and reads it in the backward pass. It
         # holds only the C++ half of the Work object, so the Python half must be kept alive here.
         self._scalar_works: deque[Work] = deque(maxlen=256)
@@ -65,14 +65,14 @@ class MpiProcessGroup(ProcessGroup):
     def allreduce(self, tensors: list[Tensor], opts: Any = None) -> Work:
         op = _get_reduce_op(opts)
         for x in tensors:
-            check(x, "all_reduce")
+            check_dense_cpu(x, "all_reduce")
             check_reduction(x, op, "all_reduce")
 
         def run() -> None:
             for x in tensors:
-                values = flat(x)
+                values = flatten_contiguous(x)
                 self._reducer.allreduce(values, OPS[op])
-                put(values, x)
+                copy_back(values, x)
 
         work = self._start("all_reduce", run, tensors, opts)
         if len(tensors) == 1 and tensors[0].numel() == 1:
@@ -83,13 +83,13 @@ class MpiProcessGroup(ProcessGroup):
 
     def reduce(self, tensors: list[Tensor], opts: Any) -> Work:
         (x,), op = tensors, _get_reduce_op(opts)
-        check(x, "reduce")
+        check_dense_cpu(x, "reduce")
         check_reduction(x, op, "reduce")
 
         def run() -> None:
-            values = flat(x)
+            values = flatten_contiguous(x)
             self._reducer.reduce(values, OPS[op], opts.rootRank)
-            put(values, x)
+            copy_back(values, x)
 
         return self._start("reduce", run, tensors, opts)
 
@@ -99,9 +99,9 @@ class MpiProcessGroup(ProcessGroup):
         check_reduction(out, op, "reduce_scatter")
 
         def run() -> None:
-            values = flat(out)
+            values = flatten_contiguous(out)
             self._reducer.reduce_scatter(_pack(parts), [x.numel() for x in parts], values, OPS[op])
-            put(values, out)
+            copy_back(values, out)
 
         return self._start("reduce_scatter", run, outputs, opts)
 
@@ -116,9 +116,9 @@ class MpiProcessGroup(ProcessGroup):
 
         def run() -> None:
             for out, x in zip(outputs, inputs, strict=True):
-                values = flat(out)
-                self._reducer.reduce_scatter(flat(x), [out.numel()] * self._size, values, OPS[op])
-                put(values, out)
+                values = flatten_contiguous(out)
+                self._reducer.reduce_scatter(flatten_contiguous(x), [out.numel()] * self._size, values, OPS[op])
+                copy_back(values, out)
 
         return self._start("reduce_scatter", run, outputs, opts)
 
@@ -126,13 +126,13 @@ class MpiProcessGroup(ProcessGroup):
 
     def broadcast(self, tensors: list[Tensor], opts: Any) -> Work:
         for x in tensors:
-            check(x, "broadcast")
+            check_dense_cpu(x, "broadcast")
 
         def run() -> None:
             for x in tensors:
-                values = flat(x)
+                values = flatten_contiguous(x)
                 self._collectives.broadcast(values, opts.rootRank)
-                put(values, x)
+                copy_back(values, x)
 
         return self._start("broadcast", run, tensors, opts)
 
@@ -143,7 +143,7 @@ class MpiProcessGroup(ProcessGroup):
         def run() -> None:
             for parts, x in zip(outputs, inputs, strict=True):
                 packed, counts = _allocate_packed(parts)
-                self._collectives.allgather(flat(x), packed, counts)
+                self._collectives.allgather(flatten_contiguous(x), packed, counts)
                 _unpack(packed, parts)
 
         return self._start("all_gather", run, outputs, opts)
@@ -166,22 +166,22 @@ class MpiProcessGroup(ProcessGroup):
 
         def run() -> None:
             for out, x in zip(outputs, inputs, strict=True):
-                values = flat(out)
-                self._collectives.allgather(flat(x), values, [x.numel()] * self._size)
-                put(values, out)
+                values = flatten_contiguous(out)
+                self._collectives.allgather(flatten_contiguous(x), values, [x.numel()] * self._size)
+                copy_back(values, out)
 
         return self._start("all_gather", run, outputs, opts)
 
     def gather(self, outputs: list[list[Tensor]], inputs: list[Tensor], opts: Any) -> Work:
         (x,), is_root = inputs, self._rank == opts.rootRank
         parts = outputs[0] if is_root else []
-        check(x, "gather")
+        check_dense_cpu(x, "gather")
         if is_root:
             self._check_parts(parts, x, "gather")
 
         def run() -> None:
             packed, counts = _allocate_packed(parts) if is_root else (None, [])
-            self._collectives.gather(flat(x), packed, counts, opts.rootRank)
+            self._collectives.gather(flatten_contiguous(x), packed, counts, opts.rootRank)
             if packed is not None:
                 _unpack(packed, parts)
 
@@ -190,15 +190,15 @@ class MpiProcessGroup(ProcessGroup):
     def scatter(self, outputs: list[Tensor], inputs: list[list[Tensor]], opts: Any) -> Work:
         (out,), is_root = outputs, self._rank == opts.rootRank
         parts = inputs[0] if is_root else []
-        check(out, "scatter")
+        check_dense_cpu(out, "scatter")
         if is_root:
             self._check_parts(parts, out, "scatter")
 
         def run() -> None:
-            values = flat(out)
+            values = flatten_contiguous(out)
             packed = _pack(parts) if is_root else None
             self._collectives.scatter(packed, [x.numel() for x in parts], values, opts.rootRank)
-            put(values, out)
+            copy_back(values, out)
 
         return self._start("scatter", run, outputs, opts)
 
@@ -220,14 +220,14 @@ class MpiProcessGroup(ProcessGroup):
 
         Empty split sizes mean equal chunks.
         """
-        check(x, "all_to_all")
-        check(out, "all_to_all")
+        check_dense_cpu(x, "all_to_all")
+        check_dense_cpu(out, "all_to_all")
         counts, out_counts = self._count_elements(x, rows), self._count_elements(out, out_rows)
 
         def run() -> None:
-            values = flat(out)
-            self._collectives.alltoall(flat(x), counts, values, out_counts)
-            put(values, out)
+            values = flatten_contiguous(out)
+            self._collectives.alltoall(flatten_contiguous(x), counts, values, out_counts)
+            copy_back(values, out)
 
         return self._start("all_to_all", run, [out], opts)
 
@@ -239,17 +239,17 @@ class MpiProcessGroup(ProcessGroup):
 
     def send(self, tensors: list[Tensor], to: int, tag: int) -> Work:
         (x,) = tensors
-        check(x, "send")
-        return MessageWork(self._messages.isend(flat(x), to, tag), self._timeout_seconds, "send")
+        check_dense_cpu(x, "send")
+        return MessageWork(self._messages.isend(flatten_contiguous(x), to, tag), self._timeout_seconds, "send")
 
     def recv(self, tensors: list[Tensor], source: int, tag: int) -> Work:
         (out,) = tensors
-        check(out, "recv")
+        check_dense_cpu(out, "recv")
         return MessageWork(self._messages.irecv(out.detach(), source, tag), self._timeout_seconds, "recv")
 
     def recv_anysource(self, tensors: list[Tensor], tag: int) -> Work:
         (out,) = tensors
-        check(out, "recv")
+        check_dense_cpu(out, "recv")
         return MessageWork(self._any_source.start(out.detach(), tag), self._timeout_seconds, "recv")
 
     # Method names that older torch releases call
@@ -268,7 +268,7 @@ class MpiProcessGroup(ProcessGroup):
     def _check_parts(self, parts: Sequence[Tensor], local: Tensor, operation: str) -> None:
         """Raise a UsageError unless `parts` has one tensor per rank and matches `local` in dtype and local size."""
         for x in (*parts, local):
-            check(x, operation)
+            check_dense_cpu(x, operation)
         if len(parts) != self._size:
             raise UsageError(f"{operation} needs a list of {self._size} tensors, one per rank, but got {len(parts)}.")
         if parts[self._rank].numel() != local.numel() or any(x.dtype != local.dtype for x in parts):
@@ -279,12 +279,12 @@ class MpiProcessGroup(ProcessGroup):
 
     def _check_full_size(self, full: Tensor, part: Tensor, operation: str) -> None:
         """Raise a UsageError unless `full` has the dtype of `part` and exactly one such part per rank."""
-        check(full, operation)
-        check(part, operation)
+        check_dense_cpu(full, operation)
+        check_dense_cpu(part, operation)
         if full.numel() != self._size * part.numel() or full.dtype != part.dtype:
             raise UsageError(
                 f"{operation} over {self._size} ranks needs two tensors of the same dtype, one {self._size} times as "
-                f"large as the other, but got {describe(full)} and {describe(part)}."
+                f"large as the other, but got {describe_tensor(full)} and {describe_tensor(part)}."
             )
 
     def _count_elements(self, x: Tensor, rows: Sequence[int]) -> list[int]:
@@ -308,7 +308,7 @@ def _get_reduce_op(opts: Any) -> ReduceOp.RedOpType:
 
 
 def _pack(parts: Sequence[Tensor]) -> Tensor:
-    return torch.cat([flat(x) for x in parts])
+    return torch.cat([flatten_contiguous(x) for x in parts])
 
 
 def _allocate_packed(parts: Sequence[Tensor]) -> tuple[Tensor, list[int]]:

@@ -23,7 +23,7 @@ from anabranch.comm.mpi.library import MPI
 from anabranch.errors import CommunicationError, ReceiveTimeout, Unsupported
 
 
-def begin(operation: str) -> Callable[[], None]:
+def start_profiler_range(operation: str) -> Callable[[], None]:
     """Start a profiler range for `operation` if profiling is on, and return a function that ends the range.
 
     The returned function may be called from any thread, but only once.
@@ -44,7 +44,7 @@ def _noop() -> None:
 T = TypeVar("T")
 
 
-def leave_alone(cls: type[T]) -> type[T]:
+def skip_compile(cls: type[T]) -> type[T]:
     """Make torch.compile skip the methods of `cls` and everything that they call.
 
     `torch.compiler.disable` has the same effect, but it imports the whole compiler, which takes seconds.
@@ -58,14 +58,14 @@ def leave_alone(cls: type[T]) -> type[T]:
 _NO_TIMEOUT = timedelta(0)
 
 
-@leave_alone
+@skip_compile
 class CollectiveWork(Work):
     """`Work` handle of a collective, which runs immediately or later on the group's background thread."""
 
     def __init__(self, name: str, operation: Callable[[], None], outputs: Any) -> None:
         super().__init__()
         self._name = name
-        self._end_profile = begin(name)
+        self._end_profile = start_profiler_range(name)
         self._operation = operation
         self._outputs = outputs
         self._ended = threading.Event()
@@ -85,7 +85,7 @@ class CollectiveWork(Work):
         self._error = error
         self._end()
 
-    def tell(self) -> None:
+    def complete_future(self) -> None:
         """Complete the future, which runs its callbacks on the calling thread."""
         self._future.set_result(self._outputs)
 
@@ -165,7 +165,7 @@ def wait_until(done: Callable[[], bool], seconds: float, operation: str) -> None
         time.sleep(_SLEEP_SECONDS)
 
 
-class Ordered:
+class CollectiveQueue:
     """Queue that runs the collectives of one group in call order on a background thread.
 
     If MPI does not allow calls from other threads, each collective runs immediately on the calling thread.
@@ -224,10 +224,10 @@ class Ordered:
                 self._failure = work.exception()
             else:  # The ranks are out of sync, so this collective could be matched with a different one.
                 work.fail(self._failure)
-        work.tell()
+        work.complete_future()
 
 
-_QUEUES: list[Ordered] = []
+_QUEUES: list[CollectiveQueue] = []
 
 
 def _end() -> None:
@@ -246,14 +246,14 @@ class _Request(Protocol):
         ...
 
 
-@leave_alone
+@skip_compile
 class MessageWork(Work):
     """`Work` handle of a non-blocking send or receive."""
 
     def __init__(self, request: _Request, seconds: float, operation: str) -> None:
         super().__init__()
         self._request, self._seconds, self._operation = request, seconds, operation
-        self._end_profile: Callable[[], None] | None = begin(operation)
+        self._end_profile: Callable[[], None] | None = start_profiler_range(operation)
 
     def wait(self, timeout: timedelta = timedelta(0)) -> bool:
         """Block until the transfer completes."""
@@ -274,7 +274,7 @@ class MessageWork(Work):
         return self.is_completed()
 
     def _source_rank(self) -> int:
-        if not isinstance(self._request, FromAnybody) or self._request.source is None:
+        if not isinstance(self._request, AnySourceReceive) or self._request.source is None:
             raise Unsupported("The source rank is available only after a recv from any rank. Call wait() on it first.")
         return self._request.source
 
@@ -287,10 +287,10 @@ class MessageWork(Work):
         raise Unsupported("send and recv do not support futures. Call wait() on the handle from isend or irecv.")
 
 
-class FromAnybody:
+class AnySourceReceive:
     """A pending receive into `out` that accepts a message from any rank."""
 
-    def __init__(self, queue: "Anybody", out: Tensor, tag: int) -> None:
+    def __init__(self, queue: "AnySourceQueue", out: Tensor, tag: int) -> None:
         self.source: int | None = None
         self._receive_queue, self._out, self._tag = queue, out, tag
         self._error: CommunicationError | None = None
@@ -315,22 +315,22 @@ class FromAnybody:
             return False
         except CommunicationError as error:
             self._error = error
-        PROGRESS.forget(self)
+        PROGRESS.unregister(self)
         return True
 
 
-class Anybody:
+class AnySourceQueue:
     """FIFO queues of a process group's pending any-source receives, one queue per tag."""
 
     def __init__(self, comm: MpiCommunicator) -> None:
         self._comm = comm
         self._lock = threading.Lock()
-        self._queues: dict[int, deque[FromAnybody]] = defaultdict(deque)
+        self._queues: dict[int, deque[AnySourceReceive]] = defaultdict(deque)
 
-    def start(self, out: Tensor, tag: int) -> FromAnybody:
+    def start(self, out: Tensor, tag: int) -> AnySourceReceive:
         """Start a non-blocking receive from any rank into `out`."""
-        receive = FromAnybody(self, out, tag)
-        PROGRESS.watch(receive)  # Register first: once queued, the receive may finish and unregister at any time.
+        receive = AnySourceReceive(self, out, tag)
+        PROGRESS.register(receive)  # Register first: once queued, the receive may finish and unregister at any time.
         with self._lock:
             self._queues[tag].append(receive)
         return receive

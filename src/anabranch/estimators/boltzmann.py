@@ -9,21 +9,21 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.data.examples import Rows
-from anabranch.data.tensors import moved
+from anabranch.data.tensors import batch_to_device
 from anabranch.errors import DivergedError
 from anabranch.estimators.workers import Workers
 from anabranch.estimators.workload import EpochPrinter, EstimatorWorkload
 from anabranch.models import RBM
 from anabranch.objectives import Objective
-from anabranch.objectives.layerwise import contrastive_divergence
+from anabranch.objectives.layerwise import build_contrastive_divergence
 from anabranch.objectives.numerics import Numerics
 from anabranch.optim import Rule
 from anabranch.seeding import derive_seed
-from anabranch.strategies import FixedEpochs, Shard, Strategy, Task, carry_out
+from anabranch.strategies import FixedEpochs, Shard, Strategy, Task, run_task
 from anabranch.strategies.declaration import Capabilities
 from anabranch.training.backend import make_backend
 from anabranch.training.callbacks.base import Epoch
-from anabranch.training.device import with_products
+from anabranch.training.device import resolve_matmul
 from anabranch.training.journal import RunJournal
 from anabranch.training.plans import Phase
 from anabranch.training.pretrain import Pretraining
@@ -34,7 +34,7 @@ from anabranch.utils.cores import using_threads
 
 
 @dataclass(frozen=True)
-class Learner:
+class RBMLearner:
     """The training settings of an RBM, with methods that run full epochs or a single step.
 
     Attributes:
@@ -63,7 +63,7 @@ class Learner:
     centred: bool
     temperatures: int
 
-    def silent(self, rbm: RBM) -> Tensor:
+    def make_zero_states(self, rbm: RBM) -> Tensor:
         """Return all-zero initial hidden states for the persistent chains, of shape [chains, hidden]."""
         return torch.zeros(self.chains, rbm.hidden, dtype=rbm.weight.dtype)
 
@@ -89,15 +89,15 @@ class Learner:
         `states` holds the hidden states of the persistent chains, and `velocity` the previous momentum buffer.
         """
         device = self.numerics.device
-        with with_products(self.numerics, rbm, len(batch), len(batch)).in_force():
+        with resolve_matmul(self.numerics, rbm, len(batch), len(batch)).activate():
             objective = self.make_objective(rbm.to(device))
         objective.start_epoch(derive_seed(derive_seed(seed, 0), 0))  # Use the same seed as the first epoch of `fit`.
         for chains in objective.state().values():
             chains.copy_(states)
         optimizer = self.rule.build(objective.weights)
         optimizer.restore({} if velocity is None else {"momentum_buffer": velocity})
-        with self.numerics.in_force(), using_threads(self.workers.threads(rbm, len(batch))):
-            objective.descend(moved(batch, device), optimizer)
+        with self.numerics.activate(), using_threads(self.workers.choose_threads(rbm, len(batch))):
+            objective.descend(batch_to_device(batch, device), optimizer)
         if not objective.is_finite():
             raise DivergedError("Training diverged: the weights became infinite or NaN. Lower the learning rate.")
         velocity = optimizer.state().get("momentum_buffer") if self.rule.momentum else None
@@ -107,14 +107,14 @@ class Learner:
     def make_objective(self, rbm: RBM) -> Objective:
         """Return the contrastive divergence objective of `rbm`."""
         persistent = self.chains > 0
-        return contrastive_divergence(
+        return build_contrastive_divergence(
             rbm,
             k=self.k,
             centred=self.centred,
             temperatures=self.temperatures,
             chains=self.chains,
             sampled=persistent,
-            watched=not persistent,
+            track_reconstruction=not persistent,
             weight_cost=self.weight_cost,
             precision=self.numerics.precision,
         )
@@ -126,16 +126,16 @@ class _RBMWorkload(EstimatorWorkload):
     rbm: RBM
     objective: Objective
 
-    def __init__(self, learner: Learner, phase: Phase[Pretraining], start: RBM, rows: Rows) -> None:
+    def __init__(self, learner: RBMLearner, phase: Phase[Pretraining], start: RBM, rows: Rows) -> None:
         super().__init__(learner.workers, learner.numerics, start, rows, phase.batch, phase.plan.seed)
         self._learner, self._phase, self._start = learner, phase, start
 
     def _make_phases(self, comm: Communicator, journal: RunJournal) -> RankPhases:
-        rbm = RBM.of(self._start.weight, self._start.visible_bias, self._start.hidden_bias).to(self.numerics.device)
+        rbm = RBM.from_parameters(self._start.weight, self._start.visible_bias, self._start.hidden_bias).to(self.numerics.device)
         objective = self._learner.make_objective(rbm)
-        if comm.rank == self.workers.first:
+        if comm.rank == self.workers.first_local_rank:
             self.rbm, self.objective = rbm, objective
-        shard = self.make_shard(comm, self._phase.batch, self.numerics.patterns)
+        shard = self.make_shard(comm, self._phase.batch, self.numerics.matmul_dtype)
         return _RBMPhases(comm, self._phase, objective, shard, journal)
 
 
@@ -149,7 +149,7 @@ class _RBMPhases(RankPhases):
     def train(self, name: str, phase: Phase[Any], comm: Communicator) -> None:
         plan, seed = phase.plan, derive_seed(phase.plan.seed, comm.rank)
         task = Task(self._objective, self._shard, plan.stopping, seed=seed, name=name, monitor=self._journal)
-        carry_out(plan.strategy, task, comm, self._journal)
+        run_task(plan.strategy, task, comm, self._journal)
 
 
 def _get_chain_states(objective: Objective, rbm: RBM) -> Tensor:

@@ -16,13 +16,13 @@ from anabranch.errors import UsageError
 from anabranch.estimators.inputs import Matrix
 from anabranch.estimators.network import NetworkEstimator
 from anabranch.estimators.parameters import (
-    in_its_manner,
-    rate_name,
+    sklearn_error_handling,
+    get_rate_parameter_name,
 )
-from anabranch.estimators.workers import Workers, workers_of
+from anabranch.estimators.workers import Workers, open_workers
 from anabranch.kernels import Array
 from anabranch.objectives import Outputs
-from anabranch.objectives.evaluation.classification import AgainstGuessing, loss_of_guessing
+from anabranch.objectives.evaluation.classification import GuessingCheck, compute_guessing_loss
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config
 from anabranch.training.plans import FINE_TUNING, Phase
@@ -30,7 +30,7 @@ from anabranch.training.supervise import Supervision
 from anabranch.utils.torch_modes import with_default_modes
 
 
-def checked_targets(y: Any) -> Array:
+def validate_class_targets(y: Any) -> Array:
     """Validate `y`, and return it as class labels [n] or as a multilabel indicator matrix [n, labels]."""
     y = y.toarray() if issparse(y) else y
     check_classification_targets(y)
@@ -44,15 +44,15 @@ def checked_targets(y: Any) -> Array:
     return np.asarray(column_or_1d(y, warn=True))
 
 
-def classes_in(y: Array) -> Array:
+def find_classes(y: Array) -> Array:
     """Return the classes in `y` in the order of the outputs. For multilabel targets, return the column indices."""
     return np.arange(y.shape[1]) if y.ndim > 1 else np.unique(y)
 
 
-def all_classes(y: Array, classes: Any) -> Array:
+def resolve_partial_fit_classes(y: Array, classes: Any) -> Array:
     """Return the classes from the `classes` argument of `partial_fit`, which is optional for multilabel targets."""
     if y.ndim > 1 and (classes is None or len(classes) == y.shape[1]):
-        return classes_in(y)
+        return find_classes(y)
     if classes is None:
         raise UsageError("classes must be passed on the first call to partial_fit. List every label that can occur.")
     if y.ndim > 1:
@@ -62,7 +62,7 @@ def all_classes(y: Array, classes: Any) -> Array:
     return np.unique(classes)
 
 
-def as_numbers(y: Array, classes: Array) -> Tensor:
+def encode_labels(y: Array, classes: Array) -> Tensor:
     """Encode `y` as int64 class indices [n], or as a float32 multilabel matrix [n, labels]."""
     if y.ndim > 1:
         return torch.from_numpy(y.astype(np.float32))
@@ -97,16 +97,16 @@ class NetworkClassifier(ClassifierMixin, NetworkEstimator):
             ValueError: A parameter or the data is invalid, `y` contains an unknown label, or training diverged.
         """
         first = not hasattr(self, "coefs_")
-        with in_its_manner(self, *self._RATES, rate_name(self)), workers_of(self) as workers:
+        with sklearn_error_handling(self, *self._RATES, get_rate_parameter_name(self)), open_workers(self) as workers:
             if self.class_weight == "balanced":
                 raise UsageError(
                     "class_weight='balanced' is not supported by partial_fit, which sees only part of the data. Pass "
                     "class_weight as a dict."
                 )
-            x, y = self._checked(X, y, reset=first)
-            known = all_classes(y, classes) if first or classes is not None or y.ndim > 1 else self.classes_
-            self._know_classes(y, known, "" if first else "The first call to partial_fit")
-            return self._one_epoch(x, as_numbers(y, self.classes_), sample_weight, workers, first=first)
+            x, y = self._validate_inputs(X, y, reset=first)
+            known = resolve_partial_fit_classes(y, classes) if first or classes is not None or y.ndim > 1 else self.classes_
+            self._set_or_check_classes(y, known, "" if first else "The first call to partial_fit")
+            return self._fit_one_epoch(x, encode_labels(y, self.classes_), sample_weight, workers, first=first)
 
     @with_default_modes
     def predict(self, X: Matrix) -> Array:
@@ -114,7 +114,7 @@ class NetworkClassifier(ClassifierMixin, NetworkEstimator):
 
         The result has shape [n]. For multilabel targets, it is a matrix [n, labels] of zeros and ones.
         """
-        logits = self._logits(X)
+        logits = self._predict_logits(X)
         if self._outputs == "logistic":
             return (logits > 0).long().numpy()
         labels: Array = self.classes_[logits.argmax(1).numpy()]
@@ -123,43 +123,43 @@ class NetworkClassifier(ClassifierMixin, NetworkEstimator):
     @with_default_modes
     def predict_proba(self, X: Matrix) -> Array:
         """Return the class probabilities of each example in X, of shape [n, classes], in the order of `classes_`."""
-        logits = self._logits(X)
+        logits = self._predict_logits(X)
         return (logits.sigmoid() if self._outputs == "logistic" else logits.softmax(1)).numpy()
 
     @with_default_modes
     def predict_log_proba(self, X: Matrix) -> Array:
         """Return the log-probabilities of the classes, of shape [n, classes], in the order of `classes_`."""
-        logits = self._logits(X)
+        logits = self._predict_logits(X)
         return (logsigmoid(logits) if self._outputs == "logistic" else logits.log_softmax(1)).numpy()
 
-    def _checked(self, X: Matrix, y: Any, *, reset: bool) -> Any:
-        x, targets = super()._checked(X, y, reset=reset)
-        return x, checked_targets(targets)
+    def _validate_inputs(self, X: Matrix, y: Any, *, reset: bool) -> Any:
+        x, targets = super()._validate_inputs(X, y, reset=reset)
+        return x, validate_class_targets(targets)
 
-    def _targets(self, y: Any, workers: Workers, *, warm: bool) -> Tensor:
-        classes = classes_in(y)
+    def _encode_targets(self, y: Any, workers: Workers, *, warm: bool) -> Tensor:
+        classes = find_classes(y)
         if self.partitioned:
-            classes = np.unique(np.concatenate(workers.everyones(classes.tolist())))
-        self._know_classes(y, classes, "The fit that warm_start continues" if warm else "")
-        return as_numbers(y, self.classes_)
+            classes = np.unique(np.concatenate(workers.all_gather_object(classes.tolist())))
+        self._set_or_check_classes(y, classes, "The fit that warm_start continues" if warm else "")
+        return encode_labels(y, self.classes_)
 
-    def _weights(self, labels: Tensor, sample_weight: Any) -> Tensor | None:
-        weights = super()._weights(labels, sample_weight)
+    def _compute_sample_weights(self, labels: Tensor, sample_weight: Any) -> Tensor | None:
+        weights = super()._compute_sample_weights(labels, sample_weight)
         if self.class_weight is None:
             return weights
         y = labels.numpy() if labels.dim() > 1 else self.classes_[labels.numpy()]
-        return super()._weights(
+        return super()._compute_sample_weights(
             labels, compute_sample_weight(self.class_weight, y) * (1 if weights is None else weights.numpy())
         )
 
-    def _watch(self, config: Config, labels: Tensor, phase: Phase[Supervision]) -> AgainstGuessing:
+    def _make_monitor(self, config: Config, labels: Tensor, phase: Phase[Supervision]) -> GuessingCheck:
         """Return a monitor that detects when the training loss is no better than guessing."""
         options = config.finetuning if self._TASK == FINE_TUNING else config.training
-        rate = PhaseOptions.of(options).learning_rate if phase.entry.ruled else None
-        guessing = loss_of_guessing(labels, len(self.classes_), self._outputs)
-        return AgainstGuessing(guessing, rate, pretrained=self._TASK == FINE_TUNING)
+        rate = PhaseOptions.of(options).learning_rate if phase.capabilities.ruled else None
+        guessing = compute_guessing_loss(labels, len(self.classes_), self._outputs)
+        return GuessingCheck(guessing, rate, pretrained=self._TASK == FINE_TUNING)
 
-    def _know_classes(self, y: Array, classes: Array, earlier_fit: str) -> None:
+    def _set_or_check_classes(self, y: Array, classes: Array, earlier_fit: str) -> None:
         """Set `classes_`, or check that the classes are unchanged when training continues.
 
         `earlier_fit` describes the fit that is continued, for the error message. It is empty for a new fit.

@@ -7,24 +7,24 @@ from sklearn.utils.validation import check_is_fitted
 from torch import Tensor, nn
 
 from anabranch.data import Examples
-from anabranch.data.augmentation.rows import Augmented, check_in_sight
+from anabranch.data.augmentation.rows import AugmentedExamples, check_translation_range
 from anabranch.data.examples import Rows
 from anabranch.errors import UsageError
 from anabranch.estimators.classifier import NetworkClassifier
-from anabranch.estimators.inputs import ImageShape, Matrix, SparseRows, as_rows, as_tensor, picture_shape, tell_range
+from anabranch.estimators.inputs import ImageShape, Matrix, SparseRows, flatten_images, as_tensor, resolve_image_shape, warn_if_unscaled
 from anabranch.estimators.network import Auto, ClassWeight
-from anabranch.estimators.parameters import Arithmetic, RandomState, in_its_manner, training_options, units
+from anabranch.estimators.parameters import Arithmetic, RandomState, sklearn_error_handling, make_training_options, get_activation
 from anabranch.estimators.workers import Workers
 from anabranch.models import Activation
 from anabranch.models.convolutional import Convolutional, FullyConnected, Shape
 from anabranch.models.modes import eval_mode
-from anabranch.objectives.evaluation.measures import CHUNK
+from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE
 from anabranch.optim import RuleName, Schedule
 from anabranch.strategies import Strategy
-from anabranch.training.build import convolutional
+from anabranch.training.build import build_cnn_model
 from anabranch.training.config.model import ModelDescription
-from anabranch.training.config.schema import Config, DataOptions, Device, ModelOptions, Steps, World
-from anabranch.training.plans import TRAINING, training
+from anabranch.training.config.schema import Config, DataOptions, Device, ModelOptions, DefaultsMode, World
+from anabranch.training.plans import TRAINING, plan_training
 from anabranch.utils.notices import notice
 
 
@@ -121,7 +121,7 @@ class CNNClassifier(NetworkClassifier):
     """
 
     _TASK = TRAINING
-    _PHASE = staticmethod(training)
+    _PHASE = staticmethod(plan_training)
 
     image_shape_: Shape
 
@@ -151,11 +151,11 @@ class CNNClassifier(NetworkClassifier):
         validation_fraction: float = 0.1,
         n_iter_no_change: float | None = None,
         device: Device = "cpu",
-        steps: Steps = "auto",
+        steps: DefaultsMode = "auto",
         world: World | None = None,
         partitioned: bool = False,
         class_weight: ClassWeight = None,
-        defaults: Steps | None = None,
+        defaults: DefaultsMode | None = None,
         backend: World | None = None,
     ) -> None:
         self.layers = layers
@@ -188,12 +188,12 @@ class CNNClassifier(NetworkClassifier):
         self.partitioned = partitioned
         self.class_weight = class_weight
 
-    def _options(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
-        options = training_options(
-            self, x, schedule=schedule, batch_size=self._batch(x.shape[0], workers), tolerance=self._tolerance()
+    def _make_config(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
+        options = make_training_options(
+            self, x, schedule=schedule, batch_size=self._get_batch_size(x.shape[0], workers), tolerance=self._get_tolerance()
         )
-        model = ModelOptions(model=self._describe_model(), activation=units(self), outputs=self._outputs)
-        return Config(data=self._make_data_options(), model=model, parallel=self._parallel(workers), training=options)
+        model = ModelOptions(model=self._describe_model(), activation=get_activation(self), outputs=self._outputs)
+        return Config(data=self._make_data_options(), model=model, parallel=self._make_parallel_options(workers), training=options)
 
     def _make_data_options(self) -> DataOptions:
         """Validate `augment`, and return the data options that hold it."""
@@ -201,13 +201,13 @@ class CNNClassifier(NetworkClassifier):
             raise UsageError(f"augment must be a string such as 'digits' or 'rotate=15,shift=2', got {self.augment!r}.")
         options = DataOptions(augment=self.augment)
         if options.augmentation:
-            check_in_sight(options.augmentation, *self.image_shape_[1:])
+            check_translation_range(options.augmentation, *self.image_shape_[1:])
         return options
 
     def _describe_model(self) -> str:
         """Return the description of the network in the notation of `--model`."""
         classes = len(self.classes_)
-        network = Convolutional(self.image_shape_, _parse_layers(self.layers, classes)).fitting(classes)
+        network = Convolutional(self.image_shape_, _parse_layers(self.layers, classes)).with_default_layers(classes)
         network.shapes()  # Raises if the layers do not fit the image size.
         return str(ModelDescription("cnn", network=network))
 
@@ -215,49 +215,49 @@ class CNNClassifier(NetworkClassifier):
         self.model_ = config.model.model
         return super()._build_model(config)
 
-    def _unfilled(self, dtype: torch.dtype) -> nn.Module:
-        return convolutional(ModelDescription.parse(self.model_), units(self), torch.Generator(), dtype)
+    def _build_empty_network(self, dtype: torch.dtype) -> nn.Module:
+        return build_cnn_model(ModelDescription.parse(self.model_), get_activation(self), torch.Generator(), dtype)
 
-    def _shown(self, rows: Rows, config: Config) -> Rows:
+    def _prepare_training_rows(self, rows: Rows, config: Config) -> Rows:
         ranges = config.data.augmentation
         if ranges is None:
             return rows
         if isinstance(rows, SparseRows):
             rows = Examples(as_tensor(rows.matrix.toarray()), rows.labels)
         assert isinstance(rows, Examples)
-        return Augmented(rows, ranges, self.image_shape_, config.training.seed)
+        return AugmentedExamples(rows, ranges, self.image_shape_, config.training.seed)
 
-    def _outputs_for(self, rows: Rows) -> Tensor:
+    def _forward(self, rows: Rows) -> Tensor:
         network = self._rebuild_network()
         with eval_mode(network):
-            return torch.cat([network(batch.x) for batch in rows.chunks(CHUNK, next(network.parameters()).dtype)])
+            return torch.cat([network(batch.x) for batch in rows.chunks(EVAL_BATCH_SIZE, next(network.parameters()).dtype)])
 
-    def _check_same(self, config: Config) -> None:
+    def _check_same_architecture(self, config: Config) -> None:
         if config.model.model != self.model_:
             raise UsageError(
                 f"warm_start requires the fitted model {self.model_}, got {config.model.model}. Restore the previous "
                 "layers, or set warm_start=False."
             )
 
-    def _checked(self, X: Matrix, y: Any, *, reset: bool) -> Any:
-        rows, shape = as_rows(X)
-        x, targets = super()._checked(rows, y, reset=reset)
+    def _validate_inputs(self, X: Matrix, y: Any, *, reset: bool) -> Any:
+        rows, shape = flatten_images(X)
+        x, targets = super()._validate_inputs(rows, y, reset=reset)
         if reset or self.image_shape is not None:
-            shape = picture_shape(self.image_shape, shape, x.shape[1])
+            shape = resolve_image_shape(self.image_shape, shape, x.shape[1])
             self.image_shape_ = shape if reset else self.image_shape_
         self._check_shape(shape)
         return x, targets
 
-    def _tell_range(self, x: Any) -> None:
+    def _warn_if_unscaled(self, x: Any) -> None:
         # scikit-learn's scalers scale each column separately, which distorts images, and they reject 3-D arrays.
-        tell_range(x, "scale all pixels to [0, 1] by the same factor, such as X / 255 for 8-bit images")
+        warn_if_unscaled(x, "scale all pixels to [0, 1] by the same factor, such as X / 255 for 8-bit images")
 
-    def _logits(self, X: Matrix) -> Tensor:
+    def _predict_logits(self, X: Matrix) -> Tensor:
         check_is_fitted(self, "coefs_")
-        with in_its_manner(self):
-            rows, shape = as_rows(X)
+        with sklearn_error_handling(self):
+            rows, shape = flatten_images(X)
             self._check_shape(shape)
-        return super()._logits(rows)
+        return super()._predict_logits(rows)
 
     def _check_shape(self, shape: Shape | None) -> None:
         """Raise if the image shape differs from the fitted one, even if the number of pixels is the same."""

@@ -10,22 +10,22 @@ from torch import nn
 
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError
-from anabranch.estimators.inputs import tell_range
+from anabranch.estimators.inputs import warn_if_unscaled
 from anabranch.estimators.mlp import LayeredClassifier
 from anabranch.estimators.network import Auto, ClassWeight
 from anabranch.estimators.parameters import (
     Arithmetic,
     RandomState,
-    choice,
-    chosen,
-    learning_rate,
-    precision,
-    real,
-    real_or_none,
-    seed_of,
-    solver,
-    suggested,
-    whole,
+    get_choice_parameter,
+    resolve_estimator_strategy,
+    get_learning_rate,
+    resolve_estimator_precision,
+    get_float_parameter,
+    get_optional_float_parameter,
+    random_state_to_seed,
+    get_solver,
+    get_rate_parameter,
+    get_int_parameter,
 )
 from anabranch.estimators.rbm import BernoulliRBM
 from anabranch.estimators.workers import Workers
@@ -33,7 +33,7 @@ from anabranch.estimators.workload import NetworkPlan
 from anabranch.models import DBN, Activation
 from anabranch.optim import RuleName, Schedule
 from anabranch.strategies import Strategy
-from anabranch.training.build import TABLE_LAYERS, with_classes
+from anabranch.training.build import TABULAR_HIDDEN_SIZES, build_dbn_classifier
 from anabranch.training.config.checks import check_pretraining
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.phase import PhaseOptions
@@ -43,11 +43,11 @@ from anabranch.training.config.schema import (
     FineTuningOptions,
     LayerObjective,
     ModelOptions,
-    Steps,
+    DefaultsMode,
     TrainingOptions,
     World,
 )
-from anabranch.training.plans import FINE_TUNING, Phase, finetuning, pretraining
+from anabranch.training.plans import FINE_TUNING, Phase, plan_finetuning, plan_pretraining
 from anabranch.training.supervise import Supervision
 from anabranch.utils.notices import notice
 
@@ -159,7 +159,7 @@ class DBNClassifier(LayeredClassifier):
     activation: Activation = "sigmoid"
     _TASK = FINE_TUNING
     _RATES = ("pretrain_learning_rate",)
-    _PHASE = staticmethod(finetuning)
+    _PHASE = staticmethod(plan_finetuning)
 
     def __init__(
         self,
@@ -193,12 +193,12 @@ class DBNClassifier(LayeredClassifier):
         n_iter_no_change: float | None = None,
         device: Device = "cpu",
         products: str = "auto",
-        steps: Steps = "auto",
+        steps: DefaultsMode = "auto",
         world: World | None = None,
         partitioned: bool = False,
         class_weight: ClassWeight = None,
         matmul: str | None = None,
-        defaults: Steps | None = None,
+        defaults: DefaultsMode | None = None,
         backend: World | None = None,
     ) -> None:
         self.hidden_layer_sizes = hidden_layer_sizes
@@ -238,39 +238,39 @@ class DBNClassifier(LayeredClassifier):
         self.partitioned = partitioned
         self.class_weight = class_weight
 
-    def _tell_range(self, x: Any) -> None:
-        tell_range(x, binary=self.pretrain_iter != 0)  # Only pretraining treats the inputs as binary units.
+    def _warn_if_unscaled(self, x: Any) -> None:
+        warn_if_unscaled(x, binary=self.pretrain_iter != 0)  # Only pretraining treats the inputs as binary units.
 
-    def _options(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
-        momentum = real_or_none(self, "pretrain_momentum", below=1)
+    def _make_config(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
+        momentum = get_optional_float_parameter(self, "pretrain_momentum", below=1)
         options = TrainingOptions(
-            epochs=whole(self, "pretrain_iter", 0),
-            batch_size=self._batch(x.shape[0], workers),
-            learning_rate=suggested(self, "pretrain_learning_rate"),
+            epochs=get_int_parameter(self, "pretrain_iter", 0),
+            batch_size=self._get_batch_size(x.shape[0], workers),
+            learning_rate=get_rate_parameter(self, "pretrain_learning_rate"),
             momentum=momentum,
             early_momentum=None if momentum is None else min(momentum, 0.5),
-            weight_cost=real(self, "weight_cost"),
-            pretraining=choice(self, "pretraining", LayerObjective),
-            corruption=real(self, "corruption", below=1),
-            gibbs_steps=whole(self, "gibbs_steps", 1),
+            weight_cost=get_float_parameter(self, "weight_cost"),
+            pretraining=get_choice_parameter(self, "pretraining", LayerObjective),
+            corruption=get_float_parameter(self, "corruption", below=1),
+            gibbs_steps=get_int_parameter(self, "gibbs_steps", 1),
             persistent=bool(self.persistent),
-            steps=choice(self, "steps", Steps),
-            seed=seed_of(self.random_state),
-            dtype=precision(self.dtype, x.dtype),
+            steps=get_choice_parameter(self, "steps", DefaultsMode),
+            seed=random_state_to_seed(self.random_state),
+            dtype=resolve_estimator_precision(self.dtype, x.dtype),
         )
         if np.size(self.hidden_layer_sizes) == 0:
             raise UsageError("A DBN needs at least one hidden layer. Pass, for example, hidden_layer_sizes=(500,).")
-        sizes = self._sizes(x)
+        sizes = self._get_layer_sizes(x)
         if self.hidden_layer_sizes == _IMAGE_LAYERS and not is_square(x.shape[1]):
-            sizes = x.shape[1], *TABLE_LAYERS
+            sizes = x.shape[1], *TABULAR_HIDDEN_SIZES
             notice(
-                f"The default hidden_layer_sizes={_IMAGE_LAYERS} is meant for images. Using {TABLE_LAYERS} instead, "
+                f"The default hidden_layer_sizes={_IMAGE_LAYERS} is meant for images. Using {TABULAR_HIDDEN_SIZES} instead, "
                 "because tabular features barely activate the upper layers. Set hidden_layer_sizes to override this."
             )
         model = ModelOptions(model=str(ModelDescription("dbn", sizes)), outputs=self._outputs)
         config = Config(
             model=model,
-            parallel=self._parallel(workers),
+            parallel=self._make_parallel_options(workers),
             training=options,
             finetuning=self._make_finetuning_options(x, schedule, workers),
         )
@@ -278,19 +278,19 @@ class DBNClassifier(LayeredClassifier):
         return config
 
     def _make_finetuning_options(self, x: Any, schedule: Schedule, workers: Workers) -> FineTuningOptions:
-        tol = self._tolerance()
+        tol = self._get_tolerance()
         options = FineTuningOptions(
-            finetune_epochs=whole(self, "max_iter", 1),
-            finetune_batch_size=self._batch(x.shape[0], workers),
-            finetune_optimizer=solver(self),
-            finetune_learning_rate=learning_rate(self),
-            finetune_momentum=real_or_none(self, "momentum", below=1),
+            finetune_epochs=get_int_parameter(self, "max_iter", 1),
+            finetune_batch_size=self._get_batch_size(x.shape[0], workers),
+            finetune_optimizer=get_solver(self),
+            finetune_learning_rate=get_learning_rate(self),
+            finetune_momentum=get_optional_float_parameter(self, "momentum", below=1),
             finetune_schedule=schedule,
-            finetune_dropout=real(self, "dropout", below=1),
+            finetune_dropout=get_float_parameter(self, "dropout", below=1),
             finetune_stop="epochs" if tol is None else "convergence",
             finetune_tolerance=tol or 0.0,
         )
-        PhaseOptions.of(options).check_momenta()
+        PhaseOptions.of(options).check_momentum()
         return options
 
     def _make_plan(self, config: Config, phase: Phase[Supervision], *, warm: bool) -> NetworkPlan:
@@ -298,14 +298,14 @@ class DBNClassifier(LayeredClassifier):
             return NetworkPlan(self._rebuild_network, None, phase)
         layers = None
         if config.training.epochs:
-            layers = pretraining(config)
-            layers = replace(layers, plan=replace(layers.plan, strategy=chosen(self.strategy, layers.plan.strategy)))
+            layers = plan_pretraining(config)
+            layers = replace(layers, plan=replace(layers.plan, strategy=resolve_estimator_strategy(self.strategy, layers.plan.strategy)))
 
         def make_classifier(dbn: DBN) -> nn.Module:
-            return with_classes(dbn, len(self.classes_), config.finetuning.finetune_dropout, config.training.seed)
+            return build_dbn_classifier(dbn, len(self.classes_), config.finetuning.finetune_dropout, config.training.seed)
 
         return NetworkPlan(partial(self._build_model, config), layers, phase, make_classifier)
 
     def _store_pretrained(self, dbn: DBN, config: Config, curves: list[list[float]]) -> None:
-        self.rbms_ = [BernoulliRBM._of(rbm, config.training.learning_rate) for rbm in dbn.layers]
+        self.rbms_ = [BernoulliRBM._from_rbm(rbm, config.training.learning_rate) for rbm in dbn.layers]
         self.pretrain_curves_ = curves

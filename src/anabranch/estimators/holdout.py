@@ -9,16 +9,16 @@ import torch
 from sklearn.model_selection import train_test_split
 from torch import Tensor, nn
 
-from anabranch.data.tensors import moved
+from anabranch.data.tensors import batch_to_device
 from anabranch.errors import UsageError
-from anabranch.estimators.inputs import CHUNK, Labelled
+from anabranch.estimators.inputs import CHUNK, LabeledRows
 from anabranch.kernels import Array
 from anabranch.models.modes import evaluating
 from anabranch.objectives import Outputs
 from anabranch.training.callbacks.base import Callback, Epoch
 
 
-def divided(labels: Tensor, fraction: float, random_state: Any) -> tuple[Array, Array]:
+def split_validation_indices(labels: Tensor, fraction: float, random_state: Any) -> tuple[Array, Array]:
     """Split the examples, and return the indices of the training set and of the validation set.
 
     The split is stratified if `labels` is one-dimensional and every class has enough examples. Otherwise it is random.
@@ -39,7 +39,7 @@ def divided(labels: Tensor, fraction: float, random_state: Any) -> tuple[Array, 
 
 
 @dataclass(frozen=True, eq=False)
-class HeldOut:
+class ValidationSet:
     """The validation set of early stopping.
 
     Attributes:
@@ -48,11 +48,11 @@ class HeldOut:
             variance of the targets, so that the score is R².
     """
 
-    rows: Labelled
+    rows: LabeledRows
     outputs: Outputs = "softmax"
 
     @torch.no_grad()
-    def errors(self, network: nn.Module, rank: int = 0, size: int = 1) -> tuple[float, int]:
+    def sum_errors(self, network: nn.Module, rank: int = 0, size: int = 1) -> tuple[float, int]:
         """Return the summed validation error and the number of examples in the shard of worker `rank` of `size`.
 
         For a classifier, an example counts as one error if its class or any of its labels is wrong.
@@ -61,7 +61,7 @@ class HeldOut:
         parameter = next(network.parameters())
         with evaluating(network):
             for index in torch.split(indices, CHUNK):
-                batch = moved(self.rows.take(index, parameter.dtype), parameter.device)
+                batch = batch_to_device(self.rows.take(index, parameter.dtype), parameter.device)
                 assert batch.y is not None
                 logits = network(batch.x)
                 if self.outputs == "linear" and self.rows.labels is not None:
@@ -122,6 +122,6 @@ class EarlyStopping:
         warm: Whether this is a warm start, in which case the initial weights can also be selected as the best.
     """
 
-    held_out: HeldOut
+    held_out: ValidationSet
     best: BestWeights
     warm: bool

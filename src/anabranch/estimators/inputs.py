@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from anabranch.data import Examples
 from anabranch.data.dataset import check_channels_first
-from anabranch.data.magnitude import tell_large_inputs
+from anabranch.data.magnitude import warn_large_inputs
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError
 from anabranch.kernels import Array
@@ -57,22 +57,22 @@ class SparseRows:
             yield Batch(_to_dense(self.matrix[start : start + size], dtype), y)
 
 
-Labelled = SparseRows | Examples
+LabeledRows = SparseRows | Examples
 
 
-def rows_of(x: Any, labels: Tensor | None = None) -> Labelled:
+def wrap_rows(x: Any, labels: Tensor | None = None) -> LabeledRows:
     """Wrap a validated array or CSR matrix [n, features] and its optional labels as training examples."""
     return SparseRows(x, labels) if issparse(x) else Examples(as_tensor(x), labels)
 
 
-def tell_range(
+def warn_if_unscaled(
     x: Any, remedy: str = "scale it first, for example with sklearn.preprocessing.MinMaxScaler", *, binary: bool = False
 ) -> None:
     """Warn if the values in `x` are too large for a network to learn from, because estimators do not scale inputs.
 
     `remedy` is the advice in the warning. `binary` means that the inputs feed binary RBM units.
     """
-    tell_large_inputs(rows_of(x), "X", remedy, binary=binary)
+    warn_large_inputs(wrap_rows(x), "X", remedy, binary=binary)
 
 
 def as_tensor(array: Array) -> Tensor:
@@ -84,7 +84,7 @@ def _to_dense(rows: Any, dtype: torch.dtype) -> Tensor:
     return torch.from_numpy(rows.toarray()).to(dtype)
 
 
-def weights_of(network: nn.Module) -> Weights:
+def extract_weights(network: nn.Module) -> Weights:
     """Return copies of the weights and biases of `network`, in the layout of `coefs_` and `intercepts_`."""
     layers = _find_weighted_layers(network)
     return (
@@ -97,7 +97,7 @@ def weights_of(network: nn.Module) -> Weights:
 
 
 @torch.no_grad()
-def fill(network: nn.Module, coefs: Sequence[Array], intercepts: Sequence[Array]) -> None:
+def assign_weights(network: nn.Module, coefs: Sequence[Array], intercepts: Sequence[Array]) -> None:
     """Copy the weights `coefs` and the biases `intercepts` into `network`."""
     for layer, weights, biases in zip(_find_weighted_layers(network), coefs, intercepts, strict=True):
         layer.weight.copy_(_transpose_if_linear(layer, as_tensor(weights)))
@@ -118,7 +118,7 @@ ImageShape = tuple[int, int] | tuple[int, int, int] | None
 """An image shape, (height, width) or (channels, height, width). One entry may be -1, as in NumPy's `reshape`."""
 
 
-def as_rows(X: Matrix) -> tuple[Matrix, Shape | None]:
+def flatten_images(X: Matrix) -> tuple[Matrix, Shape | None]:
     """Flatten the images in X to rows, and return them with the image shape, which is None if X was already flat."""
     x = X if hasattr(X, "shape") else np.asarray(X)
     if len(x.shape) < 3:
@@ -133,7 +133,7 @@ def as_rows(X: Matrix) -> tuple[Matrix, Shape | None]:
     return x.reshape(len(x), math.prod(shape)), shape
 
 
-def picture_shape(requested: Any, input_shape: Shape | None, n_features: int) -> Shape:
+def resolve_image_shape(requested: Any, input_shape: Shape | None, n_features: int) -> Shape:
     """Return (channels, height, width) for images that were flattened to `n_features` pixels.
 
     The `requested` shape is used if there is one, then the `input_shape` of X. Otherwise the images must be square.

@@ -14,14 +14,14 @@ from anabranch.errors import UsageError
 from anabranch.estimators.classifier import NetworkClassifier
 from anabranch.estimators.inputs import CHUNK, as_tensor
 from anabranch.estimators.network import Auto, ClassWeight, NetworkEstimator
-from anabranch.estimators.parameters import Arithmetic, RandomState, check_left_alone, real, training_options, units
+from anabranch.estimators.parameters import Arithmetic, RandomState, check_unsupported_parameters, get_float_parameter, make_training_options, get_activation
 from anabranch.estimators.workers import Workers
 from anabranch.models import Activation, mlp
 from anabranch.optim import Rule, RuleName, Schedule
 from anabranch.strategies import Strategy
 from anabranch.training.config.model import ModelDescription
-from anabranch.training.config.schema import Config, Device, ModelOptions, Steps, World
-from anabranch.training.plans import TRAINING, training
+from anabranch.training.config.schema import Config, Device, ModelOptions, DefaultsMode, World
+from anabranch.training.plans import TRAINING, plan_training
 
 _ACTIVATIONS: dict[Activation, Callable[[Tensor], Tensor]] = {
     "sigmoid": torch.sigmoid,
@@ -37,13 +37,13 @@ class LayeredEstimator(NetworkEstimator):
     hidden_layer_sizes: int | Sequence[int]
     dropout: float = 0.0
 
-    def _unfilled(self, dtype: torch.dtype) -> nn.Module:
+    def _build_empty_network(self, dtype: torch.dtype) -> nn.Module:
         sizes = [*(len(weights) for weights in self.coefs_), len(self.intercepts_[-1])]
-        return mlp(sizes, activation=units(self), dropout=self.dropout, generator=torch.Generator(), dtype=dtype)
+        return mlp(sizes, activation=get_activation(self), dropout=self.dropout, generator=torch.Generator(), dtype=dtype)
 
-    def _outputs_for(self, rows: Rows) -> Tensor:
+    def _forward(self, rows: Rows) -> Tensor:
         layers = [(as_tensor(w), as_tensor(b)) for w, b in zip(self.coefs_, self.intercepts_, strict=True)]
-        activate, outputs = _ACTIVATIONS[units(self)], []
+        activate, outputs = _ACTIVATIONS[get_activation(self)], []
         for batch in rows.chunks(CHUNK, layers[0][0].dtype):
             o = batch.x
             for index, (weights, biases) in enumerate(layers):
@@ -51,7 +51,7 @@ class LayeredEstimator(NetworkEstimator):
             outputs.append(o)
         return torch.cat(outputs)
 
-    def _check_same(self, config: Config) -> None:
+    def _check_same_architecture(self, config: Config) -> None:
         model, fitted = config.model.description, tuple(map(len, self.coefs_))
         requested = model.sizes[:-1] if model.kind == "mlp" else model.sizes
         if requested != fitted:
@@ -60,7 +60,7 @@ class LayeredEstimator(NetworkEstimator):
                 "hidden_layer_sizes, or set warm_start=False."
             )
 
-    def _sizes(self, x: Any) -> tuple[int, ...]:
+    def _get_layer_sizes(self, x: Any) -> tuple[int, ...]:
         """Return the number of input features, followed by the size of each hidden layer."""
         hidden: Any = self.hidden_layer_sizes
         sizes = list(hidden) if np.iterable(hidden) else [hidden]
@@ -80,11 +80,11 @@ _UNSUPPORTED_PARAMETERS = {
 }
 
 
-class Perceptron(LayeredEstimator):
+class BaseMLP(LayeredEstimator):
     """The base class of `MLPClassifier` and `MLPRegressor`, which defines their parameters."""
 
     _TASK = TRAINING
-    _PHASE = staticmethod(training)
+    _PHASE = staticmethod(plan_training)
 
     def __init__(
         self,
@@ -118,12 +118,12 @@ class Perceptron(LayeredEstimator):
         max_fun: int = 15000,
         device: Device = "cpu",
         products: str = "auto",
-        steps: Steps = "auto",
+        steps: DefaultsMode = "auto",
         world: World | None = None,
         partitioned: bool = False,
         class_weight: ClassWeight = None,
         matmul: str | None = None,
-        defaults: Steps | None = None,
+        defaults: DefaultsMode | None = None,
         backend: World | None = None,
     ) -> None:
         self.hidden_layer_sizes = hidden_layer_sizes
@@ -163,28 +163,28 @@ class Perceptron(LayeredEstimator):
         self.partitioned = partitioned
         self.class_weight = class_weight
 
-    def _options(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
-        check_left_alone(self, _UNSUPPORTED_PARAMETERS)
-        options = training_options(
-            self, x, schedule=schedule, batch_size=self._batch(x.shape[0], workers), tolerance=self._tolerance()
+    def _make_config(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
+        check_unsupported_parameters(self, _UNSUPPORTED_PARAMETERS)
+        options = make_training_options(
+            self, x, schedule=schedule, batch_size=self._get_batch_size(x.shape[0], workers), tolerance=self._get_tolerance()
         )
         model = ModelDescription(
-            "mlp", (*self._sizes(x), len(self.classes_) if hasattr(self, "classes_") else self.n_outputs_)
+            "mlp", (*self._get_layer_sizes(x), len(self.classes_) if hasattr(self, "classes_") else self.n_outputs_)
         )
-        model_options = ModelOptions(model=str(model), activation=units(self), outputs=self._outputs)
-        return Config(model=model_options, parallel=self._parallel(workers), training=options)
+        model_options = ModelOptions(model=str(model), activation=get_activation(self), outputs=self._outputs)
+        return Config(model=model_options, parallel=self._make_parallel_options(workers), training=options)
 
-    def _refined(self, rule: Rule) -> Rule:
+    def _extend_optimizer_settings(self, rule: Rule) -> Rule:
         return replace(
             rule,
             nesterov=bool(self.nesterovs_momentum),
-            beta_1=real(self, "beta_1", below=1),
-            beta_2=real(self, "beta_2", below=1),
-            epsilon=real(self, "epsilon", positive=True),
+            beta_1=get_float_parameter(self, "beta_1", below=1),
+            beta_2=get_float_parameter(self, "beta_2", below=1),
+            epsilon=get_float_parameter(self, "epsilon", positive=True),
         )
 
 
-class MLPClassifier(LayeredClassifier, Perceptron):
+class MLPClassifier(LayeredClassifier, BaseMLP):
     """Multilayer perceptron classifier, the same model as `anabranch train --model mlp`.
 
     It accepts the parameters of `sklearn.neural_network.MLPClassifier` with the same meaning, but with different

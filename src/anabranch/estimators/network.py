@@ -17,31 +17,31 @@ from torch import Tensor, nn
 from anabranch.data.examples import Rows
 from anabranch.data.labels import weight_tensor
 from anabranch.errors import UsageError
-from anabranch.estimators.holdout import BestWeights, EarlyStopping, HeldOut, divided
-from anabranch.estimators.inputs import Labelled, Matrix, as_tensor, fill, rows_of, tell_range, weights_of
+from anabranch.estimators.holdout import BestWeights, EarlyStopping, ValidationSet, split_validation_indices
+from anabranch.estimators.inputs import LabeledRows, Matrix, as_tensor, assign_weights, wrap_rows, warn_if_unscaled, extract_weights
 from anabranch.estimators.parameters import (
     Arithmetic,
     RandomState,
-    accepted,
-    choice,
-    chosen,
-    course,
-    fitting,
+    get_accepted_dtypes,
+    get_choice_parameter,
+    resolve_estimator_strategy,
+    get_schedule,
+    clip_batch_size,
     get_parameter,
-    in_its_manner,
-    rate_name,
-    real,
-    real_or_none,
-    strategy_name,
-    whole,
-    with_rule,
+    sklearn_error_handling,
+    get_rate_parameter_name,
+    get_float_parameter,
+    get_optional_float_parameter,
+    get_strategy_name,
+    get_int_parameter,
+    replace_optimizer_settings,
 )
-from anabranch.estimators.persistence import Kept
-from anabranch.estimators.workers import Workers, workers_of
+from anabranch.estimators.persistence import SaveLoadMixin
+from anabranch.estimators.workers import Workers, open_workers
 from anabranch.estimators.workload import EpochPrinter, LossCurves, NetworkPlan, NetworkWorkload
 from anabranch.models import DBN
 from anabranch.objectives import Outputs
-from anabranch.objectives.outputs import with_weights
+from anabranch.objectives.outputs import append_sample_weights
 from anabranch.optim import Rule, Schedule
 from anabranch.strategies import (
     Convergence,
@@ -53,15 +53,15 @@ from anabranch.strategies import (
 )
 from anabranch.strategies.catalogue import find
 from anabranch.strategies.declaration import capabilities_of
-from anabranch.strategies.monitor import Watch
+from anabranch.strategies.monitor import ProgressCheck
 from anabranch.training.backend import make_backend
 from anabranch.training.build import build_network
 from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.checkpoint import MemoryCheckpoints
-from anabranch.training.config.defaults import TRIAL, tell_idle
+from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES, warn_of_excess_workers
 from anabranch.training.config.schema import Config, Device, ParallelOptions, World
-from anabranch.training.config.settled import settled
-from anabranch.training.device import with_device
+from anabranch.training.config.settled import resolve_defaults
+from anabranch.training.device import resolve_device
 from anabranch.training.plans import Phase
 from anabranch.training.supervise import Supervision
 from anabranch.training.trainer import Trainer
@@ -74,7 +74,7 @@ ClassWeight = Literal["balanced"] | dict[Any, float] | None
 _TOLERANCE, _PATIENCE = 1e-4, 10  # scikit-learn's defaults for tol and n_iter_no_change.
 
 
-class NetworkEstimator(Kept, BaseEstimator, ABC):
+class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
     """The base class of feed-forward network estimators. It converts their parameters to a `Config` and trains."""
 
     _TASK: str
@@ -110,23 +110,23 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
     best_validation_score_: float | None
 
     @abstractmethod
-    def _options(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
+    def _make_config(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
         """Convert the estimator's parameters to a `Config` for training on x [n, n_features]."""
 
     @abstractmethod
-    def _unfilled(self, dtype: torch.dtype) -> nn.Module:
+    def _build_empty_network(self, dtype: torch.dtype) -> nn.Module:
         """Build a network with the fitted architecture and arbitrary weights."""
 
     @abstractmethod
-    def _outputs_for(self, rows: Rows) -> Tensor:
+    def _forward(self, rows: Rows) -> Tensor:
         """Return the logits [n, outputs] of the fitted network for `rows`."""
 
     @abstractmethod
-    def _check_same(self, config: Config) -> None:
+    def _check_same_architecture(self, config: Config) -> None:
         """Raise if `config` describes a different architecture from the fitted one, which rules out a warm start."""
 
     @abstractmethod
-    def _targets(self, y: Any, workers: Workers, *, warm: bool) -> Tensor:
+    def _encode_targets(self, y: Any, workers: Workers, *, warm: bool) -> Tensor:
         """Encode `y` as training targets. Unless this is a warm start, also derive the network's outputs from `y`."""
 
     def _make_plan(self, config: Config, phase: Phase[Supervision], *, warm: bool) -> NetworkPlan:
@@ -140,15 +140,15 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
     def _store_pretrained(self, dbn: DBN, config: Config, curves: list[list[float]]) -> None:
         """Set the fitted attributes that describe pretraining."""
 
-    def _weights(self, labels: Tensor, sample_weight: Any) -> Tensor | None:
+    def _compute_sample_weights(self, labels: Tensor, sample_weight: Any) -> Tensor | None:
         """Return the weight of each example in the loss, or None if the examples are unweighted."""
         return None if sample_weight is None else weight_tensor(sample_weight, len(labels))
 
-    def _watch(self, config: Config, labels: Tensor, phase: Phase[Supervision]) -> Watch | None:  # noqa: ARG002
+    def _make_monitor(self, config: Config, labels: Tensor, phase: Phase[Supervision]) -> ProgressCheck | None:  # noqa: ARG002
         """Return a monitor that detects when the network is not learning, or None if there is none."""
         return None
 
-    def _shown(self, rows: Rows, config: Config) -> Rows:  # noqa: ARG002 - used by subclasses
+    def _prepare_training_rows(self, rows: Rows, config: Config) -> Rows:  # noqa: ARG002 - used by subclasses
         """Return the examples to train on. Subclasses override this to add data augmentation."""
         return rows
 
@@ -170,77 +170,77 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
             ValueError: A parameter or the data is invalid, or training diverged.
         """
         warm = bool(self.warm_start) and hasattr(self, "coefs_")
-        with in_its_manner(self, *self._RATES, rate_name(self)), workers_of(self) as workers:
-            x, y = self._checked(X, y, reset=not warm)
-            labels, validation = self._targets(y, workers, warm=warm), None
-            weights = self._weights(labels, sample_weight)
+        with sklearn_error_handling(self, *self._RATES, get_rate_parameter_name(self)), open_workers(self) as workers:
+            x, y = self._validate_inputs(X, y, reset=not warm)
+            labels, validation = self._encode_targets(y, workers, warm=warm), None
+            weights = self._compute_sample_weights(labels, sample_weight)
             if self.early_stopping:
-                fraction = real(self, "validation_fraction", below=1)
-                train_indices, validation_indices = divided(labels, fraction, workers.seed(self.random_state))
-                validation = HeldOut(rows_of(x[validation_indices], labels[validation_indices]), self._outputs)
+                fraction = get_float_parameter(self, "validation_fraction", below=1)
+                train_indices, validation_indices = split_validation_indices(labels, fraction, workers.sync_seed(self.random_state))
+                validation = ValidationSet(wrap_rows(x[validation_indices], labels[validation_indices]), self._outputs)
                 x, labels, weights = (
                     x[train_indices],
                     labels[train_indices],
                     None if weights is None else weights[train_indices],
                 )
-            workers = workers.on(x, labels, partitioned=self.partitioned)
-            config = self._config(x, course(self), workers)
-            phase, rows = self._weighted(self._phase(config), x, labels, weights, workers)
+            workers = workers.bind_data(x, labels, partitioned=self.partitioned)
+            config = self._resolve_config(x, get_schedule(self), workers)
+            phase, rows = self._apply_sample_weights(self._make_phase(config), x, labels, weights, workers)
             if validation and capabilities_of(phase.plan.strategy).asynchronous:
                 raise UsageError(
                     f"early_stopping requires a synchronous strategy, but {config.parallel.strategy} is asynchronous. "
                     "Use strategy='averaging', or set early_stopping=False."
                 )
             if warm:
-                self._check_same(config)
+                self._check_same_architecture(config)
             best = BestWeights()
             early_stopping = EarlyStopping(validation, best, warm) if validation else None
             workload = self._make_workload(config, phase, rows, workers, early_stopping, warm=warm)
             losses = self._train(workload, config, [best] if validation else [])
-            scores, best_score = workers.everyones((best.scores, best.score))[0] if validation else ([], None)
+            scores, best_score = workers.all_gather_object((best.scores, best.score))[0] if validation else ([], None)
         # The state from which `partial_fit` resumes. Saved estimators store it under this name.
         self._going_on: tuple[str, list[TaskState]] | None = None
         history = (self.loss_curve_, getattr(self, "validation_scores_", None) or []) if warm else ([], [])
-        self._take(workload.network, [*history[0], *losses], len(losses))
+        self._set_fitted_attributes(workload.network, [*history[0], *losses], len(losses))
         if validation:
             self.best_loss_ = None
             self.validation_scores_, self.best_validation_score_ = [*history[1], *scores], best_score
         return self
 
-    def _config(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
+    def _resolve_config(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
         """Return the `Config` for training on x [n, n_features], with every automatic option resolved."""
         offset = float(np.square(np.asarray(x.mean(axis=0), np.float64)).sum()) if x.ndim == 2 else 0.0
-        examples, options = workers.examples(x.shape[0]), self._options(x, schedule, workers)
-        options = options.changed(seed=workers.everyones(options.training.seed)[0])
-        config = settled(options, examples, offset=fmean(workers.everyones(offset)) if workers.sizes else offset)
-        tell_idle(examples, config.parallel.workers, find(config.parallel.strategy))
-        config = config.changed(device=choice(self, "device", Device), products=str(get_parameter(self, "products")))
+        examples, options = workers.count_examples(x.shape[0]), self._make_config(x, schedule, workers)
+        options = options.with_options(seed=workers.all_gather_object(options.training.seed)[0])
+        config = resolve_defaults(options, examples, offset=fmean(workers.all_gather_object(offset)) if workers.sizes else offset)
+        warn_of_excess_workers(examples, config.parallel.workers, find(config.parallel.strategy))
+        config = config.with_options(device=get_choice_parameter(self, "device", Device), products=str(get_parameter(self, "products")))
         with printing_status(print if self.verbose else None):
-            return with_device(config)
+            return resolve_device(config)
 
-    def _weighted(
+    def _apply_sample_weights(
         self, phase: Phase[Supervision], x: Any, labels: Tensor, weights: Tensor | None, workers: Workers
-    ) -> tuple[Phase[Supervision], Labelled]:
+    ) -> tuple[Phase[Supervision], LabeledRows]:
         if weights is None:
-            return phase, rows_of(x, labels)
+            return phase, wrap_rows(x, labels)
         if workers.sizes:
             raise UsageError(
                 "sample_weight and class_weight cannot be combined with partitioned=True, because the weights are "
                 "normalized over the full dataset. Remove the weights, or pass all data to every rank."
             )
-        return replace(phase, plan=phase.plan.weighted()), rows_of(x, with_weights(labels, weights))
+        return replace(phase, plan=phase.plan.with_weighted_loss()), wrap_rows(x, append_sample_weights(labels, weights))
 
-    def _one_epoch(self, x: Any, labels: Tensor, sample_weight: Any, workers: Workers, *, first: bool) -> Self:
-        workers = workers.on(x, labels, partitioned=self.partitioned)
-        config, weights = self._config(x, "constant", workers), self._weights(labels, sample_weight)
-        phase, rows = self._weighted(self._phase(config), x, labels, weights, workers)
+    def _fit_one_epoch(self, x: Any, labels: Tensor, sample_weight: Any, workers: Workers, *, first: bool) -> Self:
+        workers = workers.bind_data(x, labels, partitioned=self.partitioned)
+        config, weights = self._resolve_config(x, "constant", workers), self._compute_sample_weights(labels, sample_weight)
+        phase, rows = self._apply_sample_weights(self._make_phase(config), x, labels, weights, workers)
         setup = f"{type(phase.plan.strategy).__name__}, {self.solver}, {workers.count}" + (
             " processes" if workers.comm else ""
         )
         previous_setup, states = self._going_on if not first and self._going_on else ("", [])
         states = states if previous_setup == setup else []
         epochs_done = len(states[0].errors) if states else 0
-        phase = replace(phase, plan=replace(phase.plan, stopping=FixedEpochs(epochs_done + 1), by_error=False))
+        phase = replace(phase, plan=replace(phase.plan, stopping=FixedEpochs(epochs_done + 1), monitor_rms_error=False))
         workload = self._make_workload(config, phase, rows, workers, warm=not first)
         for index, rank in enumerate(workers.local_ranks):
             workload.memories[rank] = MemoryCheckpoints({self._TASK: states[index]} if states else {})
@@ -248,41 +248,41 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
         saved = [memory.saved.get(self._TASK) for memory in workload.memories.values()]
         # Under an asynchronous strategy only rank 0 saves a state. The others resume from its epochs and steps.
         leader = saved[0] or TaskState()
-        errors, steps = workers.everyones((leader.errors, leader.steps))[0]
+        errors, steps = workers.all_gather_object((leader.errors, leader.steps))[0]
         progress = replace(leader, errors=tuple(errors), steps=steps, tensors={})
         self._going_on = setup, [state or progress for state in saved]
-        return self._take(workload.network, losses, len(losses))
+        return self._set_fitted_attributes(workload.network, losses, len(losses))
 
     def _make_workload(
         self,
         config: Config,
         phase: Phase[Supervision],
-        rows: Labelled,
+        rows: LabeledRows,
         workers: Workers,
         early_stopping: EarlyStopping | None = None,
         *,
         warm: bool,
     ) -> NetworkWorkload:
-        workers.check(phase.plan.strategy)
-        too_few = len(rows) < TRIAL or workers.sizes  # a partition may have only a few of the classes
-        watch = None if too_few or phase.plan.loss or rows.labels is None else self._watch(config, rows.labels, phase)
-        plan = self._make_plan(config, replace(phase, plan=replace(phase.plan, watch=watch)), warm=warm)
-        return NetworkWorkload(plan, workers, config, self._shown(rows, config), early_stopping)
+        workers.check_strategy(phase.plan.strategy)
+        too_few = len(rows) < SMOKE_TEST_EXAMPLES or workers.sizes  # a partition may have only a few of the classes
+        watch = None if too_few or phase.plan.loss or rows.labels is None else self._make_monitor(config, rows.labels, phase)
+        plan = self._make_plan(config, replace(phase, plan=replace(phase.plan, progress_check=watch)), warm=warm)
+        return NetworkWorkload(plan, workers, config, self._prepare_training_rows(rows, config), early_stopping)
 
     def _train(self, workload: NetworkWorkload, config: Config, callbacks: Sequence[Callback] = ()) -> list[float]:
         """Train, give all processes the network of rank 0, and return the losses of the supervised epochs."""
         workers, curves = workload.workers, LossCurves()
         printer = [EpochPrinter(self._describe_epoch)] if self.verbose else []
         Trainer(workload, make_backend(workers.comm), callbacks=[curves, *callbacks, *printer]).train()
-        workers.share(workload.network.state_dict().values())
-        losses = workers.everyones(curves.losses)[0]
+        workers.broadcast(workload.network.state_dict().values())
+        losses = workers.all_gather_object(curves.losses)[0]
         supervised = losses.pop(self._TASK)
         if workload.pretrained is not None:
             self._store_pretrained(workload.pretrained, config, list(losses.values()))
         return supervised
 
-    def _take(self, network: nn.Module, losses: list[float], epochs: int) -> Self:
-        self.coefs_, self.intercepts_ = weights_of(network)
+    def _set_fitted_attributes(self, network: nn.Module, losses: list[float], epochs: int) -> Self:
+        self.coefs_, self.intercepts_ = extract_weights(network)
         self.n_layers_, self.n_outputs_ = len(self.coefs_) + 1, len(self.intercepts_[-1])
         self.loss_curve_, self.loss_, self.n_iter_ = losses, losses[-1], epochs
         self.best_loss_ = min(losses)
@@ -290,63 +290,63 @@ class NetworkEstimator(Kept, BaseEstimator, ABC):
         self.best_validation_score_ = None
         return self
 
-    def _phase(self, config: Config) -> Phase[Supervision]:
+    def _make_phase(self, config: Config) -> Phase[Supervision]:
         """Return the supervised training phase, with the estimator's strategy and stopping criterion."""
         phase = type(self)._PHASE(config)
-        strategy = chosen(self.strategy, with_rule(phase.plan.strategy, self._refined))
-        return replace(phase, plan=replace(phase.plan, strategy=strategy, stopping=self._ending(phase.plan.stopping)))
+        strategy = resolve_estimator_strategy(self.strategy, replace_optimizer_settings(phase.plan.strategy, self._extend_optimizer_settings))
+        return replace(phase, plan=replace(phase.plan, strategy=strategy, stopping=self._make_stopping(phase.plan.stopping)))
 
-    def _refined(self, rule: Rule) -> Rule:
+    def _extend_optimizer_settings(self, rule: Rule) -> Rule:
         """Return `rule` with the optimizer settings that only estimators have, such as Nesterov momentum."""
         return rule
 
-    def _ending(self, default: Stopping) -> Stopping:
+    def _make_stopping(self, default: Stopping) -> Stopping:
         """Return the stopping criterion: `default`, adjusted for `early_stopping` and `n_iter_no_change`."""
-        requested, tol = self.n_iter_no_change, real_or_none(self, "tol")
+        requested, tol = self.n_iter_no_change, get_optional_float_parameter(self, "tol")
         patience = (
-            default.limit if requested == inf else None if requested is None else whole(self, "n_iter_no_change", 1)
+            default.limit if requested == inf else None if requested is None else get_int_parameter(self, "n_iter_no_change", 1)
         )
         if self.early_stopping:
             return Patience(patience or _PATIENCE, default.limit, _TOLERANCE if tol is None else tol)
         return replace(default, patience=patience) if isinstance(default, Convergence) and patience else default
 
-    def _tolerance(self) -> float | None:
+    def _get_tolerance(self) -> float | None:
         """Return the tolerance of the convergence check on the RMS training error, or None if the check is disabled."""
-        return real_or_none(self, "tol") if self.n_iter_no_change is None or self.tol is not None else _TOLERANCE
+        return get_optional_float_parameter(self, "tol") if self.n_iter_no_change is None or self.tol is not None else _TOLERANCE
 
     def _rebuild_network(self) -> nn.Module:
         """Return a network with the fitted weights."""
-        network = self._unfilled(as_tensor(self.intercepts_[0]).dtype)
-        fill(network, self.coefs_, self.intercepts_)
+        network = self._build_empty_network(as_tensor(self.intercepts_[0]).dtype)
+        assign_weights(network, self.coefs_, self.intercepts_)
         return network
 
     @torch.no_grad()
-    def _logits(self, X: Matrix) -> Tensor:
+    def _predict_logits(self, X: Matrix) -> Tensor:
         check_is_fitted(self, "coefs_")
         x = validate_data(self, X, accept_sparse="csr", dtype=[self.coefs_[0].dtype], reset=False)
-        return self._outputs_for(rows_of(x))
+        return self._forward(wrap_rows(x))
 
-    def _checked(self, X: Matrix, y: Any, *, reset: bool) -> Any:
-        dtypes = accepted(choice(self, "dtype", Arithmetic)) if reset else [self.coefs_[0].dtype]
+    def _validate_inputs(self, X: Matrix, y: Any, *, reset: bool) -> Any:
+        dtypes = get_accepted_dtypes(get_choice_parameter(self, "dtype", Arithmetic)) if reset else [self.coefs_[0].dtype]
         x, targets = validate_data(self, X, y, accept_sparse="csr", dtype=dtypes, reset=reset, multi_output=True)
         if reset:
-            self._tell_range(x)
+            self._warn_if_unscaled(x)
         return x, targets
 
-    def _tell_range(self, x: Any) -> None:
-        tell_range(x)
+    def _warn_if_unscaled(self, x: Any) -> None:
+        warn_if_unscaled(x)
 
     @property
     def _outputs(self) -> Outputs:
         """The output activation; softmax before the targets have been seen."""
         return getattr(self, "out_activation_", "softmax")
 
-    def _parallel(self, workers: Workers) -> ParallelOptions:
-        return ParallelOptions(strategy=strategy_name(self.strategy), workers=workers.count)
+    def _make_parallel_options(self, workers: Workers) -> ParallelOptions:
+        return ParallelOptions(strategy=get_strategy_name(self.strategy), workers=workers.count)
 
-    def _batch(self, examples: int, workers: Workers) -> int | None:
-        requested = None if self.batch_size == "auto" else whole(self, "batch_size", 1)
-        return None if requested is None else fitting(requested, workers.examples(examples), workers.count)
+    def _get_batch_size(self, examples: int, workers: Workers) -> int | None:
+        requested = None if self.batch_size == "auto" else get_int_parameter(self, "batch_size", 1)
+        return None if requested is None else clip_batch_size(requested, workers.count_examples(examples), workers.count)
 
     def _describe_epoch(self, epoch: Epoch, seconds: float) -> str:
         result = f"{epoch.task}, epoch {epoch.number}: {epoch.quantity} {epoch.error:.4g}"

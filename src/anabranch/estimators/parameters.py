@@ -23,8 +23,8 @@ from anabranch.strategies import CATALOGUE, Strategy
 from anabranch.strategies.catalogue import name_of
 from anabranch.strategies.declaration import capabilities_of, rule_of
 from anabranch.training.config.phase import PhaseOptions
-from anabranch.training.config.schema import Steps, TrainingOptions
-from anabranch.utils.fields import Usual, to_stored_options
+from anabranch.training.config.schema import DefaultsMode, TrainingOptions
+from anabranch.utils.fields import DefaultFloat, to_stored_options
 from anabranch.utils.option_names import STRATEGY_ALIASES, to_standard_name
 
 Arithmetic = Literal["input", Precision]
@@ -35,12 +35,12 @@ RandomState = int | np.random.RandomState | None
 """A source of randomness: a seed, a `RandomState`, or None for NumPy's global RNG."""
 
 
-def whole(estimator: Any, name: str, minimum: int) -> int:
+def get_int_parameter(estimator: Any, name: str, minimum: int) -> int:
     """Return the estimator's parameter `name`, after checking that it is an integer of at least `minimum`."""
     return int(check_scalar(getattr(estimator, name), name, Integral, min_val=minimum))
 
 
-def real(estimator: Any, name: str, minimum: float = 0.0, below: float = inf, *, positive: bool = False) -> float:
+def get_float_parameter(estimator: Any, name: str, minimum: float = 0.0, below: float = inf, *, positive: bool = False) -> float:
     """Return the estimator's parameter `name`, after checking that it is a number in [minimum, below).
 
     With `positive`, the lower bound is exclusive.
@@ -50,9 +50,9 @@ def real(estimator: Any, name: str, minimum: float = 0.0, below: float = inf, *,
     return float(check_scalar(value, name, Real, min_val=minimum, max_val=below, include_boundaries=bounds))
 
 
-def real_or_none(estimator: Any, name: str, below: float = inf) -> float | None:
+def get_optional_float_parameter(estimator: Any, name: str, below: float = inf) -> float | None:
     """Return the estimator's parameter `name`, after checking that it is None or a number in [0, below)."""
-    return None if getattr(estimator, name) is None else real(estimator, name, below=below)
+    return None if getattr(estimator, name) is None else get_float_parameter(estimator, name, below=below)
 
 
 def get_parameter(estimator: Any, name: str) -> Any:
@@ -62,7 +62,7 @@ def get_parameter(estimator: Any, name: str) -> Any:
     return to_stored_options(options, {name: "auto"})[name]
 
 
-def choice(estimator: Any, name: str, kind: Any) -> Any:
+def get_choice_parameter(estimator: Any, name: str, kind: Any) -> Any:
     """Return the estimator's parameter `name`, after checking that it is a value of the `Literal` type `kind`."""
     value, known = get_parameter(estimator, name), get_args(kind)
     if value not in known:
@@ -70,25 +70,25 @@ def choice(estimator: Any, name: str, kind: Any) -> Any:
     return value
 
 
-def precision(arithmetic: Arithmetic, dtype: np.dtype[Any]) -> Precision:
+def resolve_estimator_precision(arithmetic: Arithmetic, dtype: np.dtype[Any]) -> Precision:
     """Return the training precision, given the estimator's `dtype` parameter `arithmetic` and the dtype of the data.
 
     When training continues, X is converted to the dtype of the fitted weights. That dtype wins if the parameter has
     been changed in between.
     """
-    if arithmetic == "input" or dtype not in accepted(arithmetic):
+    if arithmetic == "input" or dtype not in get_accepted_dtypes(arithmetic):
         return "float32" if dtype == np.float32 else "float64"
     return arithmetic
 
 
-def accepted(arithmetic: Arithmetic) -> list[type]:
+def get_accepted_dtypes(arithmetic: Arithmetic) -> list[type]:
     """Return the dtypes that X may have at this precision. X is converted to the first if it has any other dtype."""
     if arithmetic == "input":
         return [np.float64, np.float32]
     return [np.float64 if arithmetic == "float64" else np.float32]
 
 
-def seed_of(random_state: Any) -> int:
+def random_state_to_seed(random_state: Any) -> int:
     """Return `random_state` if it is an integer, and otherwise draw a seed from it."""
     rng = check_random_state(random_state)
     return int(random_state) if isinstance(random_state, Integral) else draw_seed(rng)
@@ -99,12 +99,12 @@ def draw_seed(rng: np.random.RandomState) -> int:
     return int(rng.randint(np.iinfo(np.int32).max))
 
 
-def fitting(batch: int, examples: int, workers: int) -> int:
+def clip_batch_size(batch: int, examples: int, workers: int) -> int:
     """Return the batch size, limited to the number of examples in the smallest shard."""
     return max(1, min(batch, examples // workers))
 
 
-def strategy_name(strategy: Any) -> str:
+def get_strategy_name(strategy: Any) -> str:
     """Return the registered name for a strategy name, alias or object. Unregistered objects count as "averaging"."""
     if isinstance(strategy, str):
         return STRATEGY_ALIASES.get(strategy, strategy)
@@ -116,7 +116,7 @@ def strategy_name(strategy: Any) -> str:
     return name_of(strategy) or "averaging"
 
 
-def with_rule(strategy: Strategy, change: Callable[[Rule], Rule]) -> Strategy:
+def replace_optimizer_settings(strategy: Strategy, change: Callable[[Rule], Rule]) -> Strategy:
     """Return `strategy` with `change` applied to its optimizer settings, if it has any."""
     result: Any = strategy
     rule = rule_of(result)
@@ -125,7 +125,7 @@ def with_rule(strategy: Strategy, change: Callable[[Rule], Rule]) -> Strategy:
     return cast(Strategy, result)
 
 
-def chosen(strategy: Any, configured: Strategy) -> Strategy:
+def resolve_estimator_strategy(strategy: Any, configured: Strategy) -> Strategy:
     """Return the strategy to train with, given the estimator's `strategy` parameter.
 
     `configured` is the strategy built from the estimator's other parameters. It is returned if `strategy` is a name. If
@@ -154,7 +154,7 @@ def chosen(strategy: Any, configured: Strategy) -> Strategy:
 
 
 @contextmanager
-def in_its_manner(estimator: Any, *rates: str) -> Iterator[None]:
+def sklearn_error_handling(estimator: Any, *rates: str) -> Iterator[None]:
     """Convert Anabranch errors to the `ValueError` that scikit-learn users expect, and undo a failed fit.
 
     Any exception restores the estimator's attributes. `rates` names the learning rate parameters to suggest lowering if
@@ -191,7 +191,7 @@ ADAM_RATE = 0.001  # scikit-learn's default learning_rate_init.
 _MOMENTUM = 0.9  # scikit-learn's default momentum, which it ignores for Adam.
 
 
-def learning_rate(estimator: Any) -> float:
+def get_learning_rate(estimator: Any) -> float:
     """Return the initial learning rate: `learning_rate_init` if it is set, and otherwise `learning_rate`."""
     value, initial, default = (
         estimator.learning_rate,
@@ -202,29 +202,29 @@ def learning_rate(estimator: Any) -> float:
     if is_schedule and value != "constant":
         raise UsageError(f"learning_rate={value!r} is not supported. Remove it, and use schedule='linear' or 'cosine'.")
     if initial is None:
-        return Usual(default) if is_schedule else suggested(estimator, "learning_rate")
+        return DefaultFloat(default) if is_schedule else get_rate_parameter(estimator, "learning_rate")
     if not is_schedule and value not in (default, initial):
         raise UsageError(
             f"learning_rate={value} conflicts with its alias learning_rate_init={initial}. Set only one of them."
         )
-    return real(estimator, "learning_rate_init", positive=True)
+    return get_float_parameter(estimator, "learning_rate_init", positive=True)
 
 
-def suggested(estimator: Any, name: str) -> float:
+def get_rate_parameter(estimator: Any, name: str) -> float:
     """Return the learning rate parameter `name`. Its default value is marked so that a better rate may replace it."""
-    value = real(estimator, name, positive=True)
-    return Usual(value) if value == _get_default(estimator, name) else value
+    value = get_float_parameter(estimator, name, positive=True)
+    return DefaultFloat(value) if value == _get_default(estimator, name) else value
 
 
-def rate_name(estimator: Any) -> str:
+def get_rate_parameter_name(estimator: Any) -> str:
     """Return the name of the parameter that sets the learning rate, for error messages."""
     uses_alias = estimator.learning_rate_init is not None or isinstance(estimator.learning_rate, str)
     return "learning_rate_init" if uses_alias else "learning_rate"
 
 
-def course(estimator: Any) -> Schedule:
+def get_schedule(estimator: Any) -> Schedule:
     """Return the learning rate schedule, taking scikit-learn's `learning_rate="constant"` into account."""
-    schedule = cast(Schedule, choice(estimator, "schedule", Schedule))
+    schedule = cast(Schedule, get_choice_parameter(estimator, "schedule", Schedule))
     if not isinstance(estimator.learning_rate, str):
         return schedule
     if schedule not in ("constant", _get_default(estimator, "schedule")):
@@ -235,29 +235,29 @@ def course(estimator: Any) -> Schedule:
     return "constant"
 
 
-def units(estimator: Any) -> Activation:
+def get_activation(estimator: Any) -> Activation:
     """Return the activation of the hidden layers, translating scikit-learn's "logistic" to "sigmoid"."""
-    activation = "sigmoid" if estimator.activation == "logistic" else choice(estimator, "activation", Activation)
+    activation = "sigmoid" if estimator.activation == "logistic" else get_choice_parameter(estimator, "activation", Activation)
     return cast(Activation, activation)
 
 
-def solver(estimator: Any) -> RuleName:
+def get_solver(estimator: Any) -> RuleName:
     """Return the name of the optimizer, after validating the estimator's `solver`."""
     if estimator.solver == "lbfgs":
         raise UsageError(
             "solver='lbfgs' is not supported, because it needs the full dataset in every step. Use solver='sgd', or "
             f"solver='adam' with learning_rate_init={ADAM_RATE}."
         )
-    return cast(RuleName, choice(estimator, "solver", RuleName))
+    return cast(RuleName, get_choice_parameter(estimator, "solver", RuleName))
 
 
-def momentum(estimator: Any) -> float | None:
+def get_momentum(estimator: Any) -> float | None:
     """Return the SGD momentum. For other solvers, scikit-learn's default of 0.9 is accepted and ignored."""
-    value = real_or_none(estimator, "momentum", below=1)
+    value = get_optional_float_parameter(estimator, "momentum", below=1)
     return None if estimator.solver != "sgd" and value == _MOMENTUM else value
 
 
-def check_left_alone(estimator: Any, remedies: dict[str, str]) -> None:
+def check_unsupported_parameters(estimator: Any, remedies: dict[str, str]) -> None:
     """Raise if a parameter that exists only for scikit-learn compatibility differs from its default.
 
     `remedies` maps the name of each such parameter to the rest of its error message.
@@ -283,7 +283,7 @@ def _get_constructor_defaults(kind: type) -> list[dict[str, Any]]:
     return [{name: parameter.default for name, parameter in parameters.items()} for parameters in signatures]
 
 
-def training_options(
+def make_training_options(
     estimator: Any, x: Any, *, schedule: Schedule, batch_size: int | None, tolerance: float | None
 ) -> TrainingOptions:
     """Validate the estimator's parameters, and convert them to options for training on x [n, n_features].
@@ -291,19 +291,19 @@ def training_options(
     If `tolerance` is None, training runs for all epochs.
     """
     options = TrainingOptions(
-        epochs=whole(estimator, "max_iter", 1),
+        epochs=get_int_parameter(estimator, "max_iter", 1),
         batch_size=batch_size,
-        optimizer=solver(estimator),
-        learning_rate=learning_rate(estimator),
-        momentum=momentum(estimator),
+        optimizer=get_solver(estimator),
+        learning_rate=get_learning_rate(estimator),
+        momentum=get_momentum(estimator),
         early_epochs=0,
         schedule=schedule,
-        penalty=real(estimator, "alpha"),
+        penalty=get_float_parameter(estimator, "alpha"),
         stop="epochs" if tolerance is None else "convergence",
         tolerance=tolerance or 0.0,
-        steps=choice(estimator, "steps", Steps),
-        seed=seed_of(estimator.random_state),
-        dtype=precision(estimator.dtype, x.dtype),
+        steps=get_choice_parameter(estimator, "steps", DefaultsMode),
+        seed=random_state_to_seed(estimator.random_state),
+        dtype=resolve_estimator_precision(estimator.dtype, x.dtype),
     )
-    PhaseOptions.of(options).check_momenta()
+    PhaseOptions.of(options).check_momentum()
     return options

@@ -22,7 +22,7 @@ from anabranch.kernels import Array
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies import CATALOGUE, Hosting, TaskState
 from anabranch.utils.files import write_bytes
-from anabranch.utils.tensorfile import tensor_bytes
+from anabranch.utils.tensorfile import serialize_tensors
 from anabranch.utils.torch_modes import with_default_modes
 
 Json = Any
@@ -155,7 +155,7 @@ FORMAT = 1
 _KEY = "anabranch"  # Key of the JSON data in the safetensors metadata.
 
 
-class Kept:
+class SaveLoadMixin:
     """A mixin that adds `save` and `load` to an estimator."""
 
     def __init_subclass__(cls) -> None:
@@ -177,7 +177,7 @@ class Kept:
         """
         packer = Packer()
         metadata = {"format": FORMAT, "version": __version__, "estimator": packer.pack(self, "")}
-        content = tensor_bytes(packer.tensors, {_KEY: json.dumps(metadata)})
+        content = serialize_tensors(packer.tensors, {_KEY: json.dumps(metadata)})
         try:
             write_bytes(Path(path), content)
         except StorageError as error:

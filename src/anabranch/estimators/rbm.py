@@ -14,39 +14,39 @@ from sklearn.utils.validation import check_is_fitted, validate_data
 from torch import Tensor
 
 from anabranch.errors import UsageError
-from anabranch.estimators.boltzmann import Learner
-from anabranch.estimators.inputs import CHUNK, Matrix, as_tensor, rows_of, tell_range
+from anabranch.estimators.boltzmann import RBMLearner
+from anabranch.estimators.inputs import CHUNK, Matrix, as_tensor, wrap_rows, warn_if_unscaled
 from anabranch.estimators.parameters import (
     Arithmetic,
     RandomState,
-    accepted,
-    choice,
-    chosen,
+    get_accepted_dtypes,
+    get_choice_parameter,
+    resolve_estimator_strategy,
     draw_seed,
-    fitting,
+    clip_batch_size,
     get_parameter,
-    in_its_manner,
-    precision,
-    real,
-    seed_of,
-    strategy_name,
-    whole,
+    sklearn_error_handling,
+    resolve_estimator_precision,
+    get_float_parameter,
+    random_state_to_seed,
+    get_strategy_name,
+    get_int_parameter,
 )
-from anabranch.estimators.persistence import Kept
-from anabranch.estimators.workers import Workers, workers_of
+from anabranch.estimators.persistence import SaveLoadMixin
+from anabranch.estimators.workers import Workers, open_workers
 from anabranch.kernels import Array
 from anabranch.models import DBN, RBM
-from anabranch.models.gibbs import Gibbs, imputed, tempered_states
-from anabranch.objectives.evaluation.partition import RUNS, STEPS, LogPartition, scores, top_partition
-from anabranch.objectives.likelihood import start_at
+from anabranch.models.gibbs import Gibbs, impute_by_gibbs_sampling, sample_tempered_states
+from anabranch.objectives.evaluation.partition import RUNS, STEPS, LogPartition, score_examples, compute_top_log_partition
+from anabranch.objectives.likelihood import init_biases_from_mean
 from anabranch.optim import Rule
 from anabranch.strategies import SampledAveraging, Strategy, strategy
 from anabranch.strategies.catalogue import Options
 from anabranch.training.callbacks.base import Epoch
 from anabranch.training.config.schema import BiasStart, Config, Device, TrainingOptions, World
-from anabranch.training.device import using_device, with_device
+from anabranch.training.device import using_device, resolve_device
 from anabranch.utils.cores import using_threads
-from anabranch.utils.launch_info import IN_ONE_PROCESS
+from anabranch.utils.launch_info import SINGLE_PROCESS_BACKENDS
 from anabranch.utils.status import printing_status
 from anabranch.utils.torch_modes import with_default_modes
 
@@ -54,7 +54,7 @@ Algorithm = Literal["pcd", "cd"]
 INITIAL_STD = 0.01  # Standard deviation of the initial weights, as in scikit-learn.
 
 
-class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, BaseEstimator):
+class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMixin, BaseEstimator):
     """Restricted Boltzmann machine with binary units, a replacement for `sklearn.neural_network.BernoulliRBM`.
 
     The parameters up to `random_state` and all attributes match scikit-learn's. With the other parameters at their
@@ -190,18 +190,18 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         Raises:
             ValueError: A parameter or X is invalid, or training diverged.
         """
-        with in_its_manner(self, "learning_rate"), workers_of(self) as workers:
-            x = self._checked(X, accepted(choice(self, "dtype", Arithmetic)), reset=True)
-            workers = workers.on(x, None, partitioned=self.partitioned)
-            learner, epochs = self._make_learner(x.shape[0], x.dtype, workers), whole(self, "n_iter", 0)
-            rng = check_random_state(workers.seed(self.random_state))
+        with sklearn_error_handling(self, "learning_rate"), open_workers(self) as workers:
+            x = self._validate_inputs(X, get_accepted_dtypes(get_choice_parameter(self, "dtype", Arithmetic)), reset=True)
+            workers = workers.bind_data(x, None, partitioned=self.partitioned)
+            learner, epochs = self._make_learner(x.shape[0], x.dtype, workers), get_int_parameter(self, "n_iter", 0)
+            rng = check_random_state(workers.sync_seed(self.random_state))
             rbm = self._initialize_rbm(rng, x)
-            states = learner.silent(rbm)
+            states = learner.make_zero_states(rbm)
             if epochs:
                 describe = partial(self._describe_epoch, x) if self.verbose else None
-                rbm, states = learner.fit(rbm, rows_of(x), epochs, draw_seed(rng), describe)
-            workers.share([states])
-        return self._take(rbm, states, None)
+                rbm, states = learner.fit(rbm, wrap_rows(x), epochs, draw_seed(rng), describe)
+            workers.broadcast([states])
+        return self._set_fitted_attributes(rbm, states, None)
 
     @with_default_modes
     def partial_fit(self, X: Matrix, y: object = None) -> Self:  # noqa: ARG002
@@ -218,26 +218,26 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
             ValueError: A parameter or X is invalid, or training diverged.
         """
         first = not hasattr(self, "components_")
-        with in_its_manner(self, "learning_rate"), using_device(self.device):
-            dtypes = accepted(choice(self, "dtype", Arithmetic)) if first else [self.components_.dtype]
-            x = self._checked(X, dtypes, reset=first)
-            if self.partitioned or get_parameter(self, "world") not in (None, *IN_ONE_PROCESS):
+        with sklearn_error_handling(self, "learning_rate"), using_device(self.device):
+            dtypes = get_accepted_dtypes(get_choice_parameter(self, "dtype", Arithmetic)) if first else [self.components_.dtype]
+            x = self._validate_inputs(X, dtypes, reset=first)
+            if self.partitioned or get_parameter(self, "world") not in (None, *SINGLE_PROCESS_BACKENDS):
                 raise UsageError("partial_fit runs on a single worker. Remove backend and partitioned, or use fit.")
             if self.centred or self.temperatures != 1:
                 raise UsageError(
                     "partial_fit does not support centering or parallel tempering. Remove centred and temperatures, or "
                     "use fit."
                 )
-            learner, rng = self._make_learner(x.shape[0], x.dtype, Workers.alone()), self._get_rng()
+            learner, rng = self._make_learner(x.shape[0], x.dtype, Workers.single()), self._get_rng()
             rbm = self._initialize_rbm(rng, x) if first else self._build_rbm(x.dtype)
-            states = learner.silent(rbm) if first else as_tensor(self.h_samples_)
+            states = learner.make_zero_states(rbm) if first else as_tensor(self.h_samples_)
             if bool(len(states)) != bool(learner.chains):  # `algorithm` has changed since the last call.
-                states = learner.silent(rbm)
+                states = learner.make_zero_states(rbm)
             velocity = None if first or self._velocity is None else as_tensor(self._velocity)
-            (batch,) = rows_of(x).chunks(x.shape[0], rbm.weight.dtype)
+            (batch,) = wrap_rows(x).chunks(x.shape[0], rbm.weight.dtype)
             learner = replace(learner, chains=len(states))
             states, velocity = learner.step(rbm, batch, states, velocity, draw_seed(rng))
-        return self._take(rbm, states, velocity)
+        return self._set_fitted_attributes(rbm, states, velocity)
 
     @with_default_modes
     def transform(self, X: Matrix) -> Array:
@@ -278,7 +278,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         x = self._validate_for_inference(X)
         rbm = self._build_rbm(x.dtype)
         return (
-            scores(DBN.of([rbm]), rows_of(x), log_partition).numpy()
+            score_examples(DBN.from_rbms([rbm]), wrap_rows(x), log_partition).numpy()
             if log_partition
             else self._compute_pseudo_likelihood(rbm, x)
         )
@@ -296,9 +296,9 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
             runs: Number of annealed importance sampling runs.
             steps: Number of annealing steps per run.
         """
-        rows = None if X is None else rows_of(self._validate_for_inference(X))
+        rows = None if X is None else wrap_rows(self._validate_for_inference(X))
         with self._sampling(runs) as gibbs:
-            return top_partition(DBN.of([gibbs.rbm]), rows, runs=runs, steps=steps, seed=seed_of(self.random_state))
+            return compute_top_log_partition(DBN.from_rbms([gibbs.rbm]), rows, runs=runs, steps=steps, seed=random_state_to_seed(self.random_state))
 
     @with_default_modes
     def impute(self, X: Matrix, *, steps: int = 500) -> Array:
@@ -308,7 +308,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
         """
         with self._sampling(len(X)) as gibbs:
             x = validate_data(self, X, ensure_all_finite="allow-nan", dtype=self.components_.dtype, reset=False)
-            return torch.cat([imputed(gibbs, part, steps) for part in torch.split(as_tensor(x), CHUNK)]).numpy()
+            return torch.cat([impute_by_gibbs_sampling(gibbs, part, steps) for part in torch.split(as_tensor(x), CHUNK)]).numpy()
 
     @with_default_modes
     def sample(self, n_samples: int = 1, *, steps: int = 1000, temperatures: int = 10) -> Array:
@@ -320,46 +320,46 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
             temperatures: Number of temperatures per sample.
         """
         with self._sampling(n_samples * temperatures) as gibbs:
-            return gibbs.visible(tempered_states(gibbs, n_samples, temperatures, range(steps))).bool().numpy()
+            return gibbs.sample_visible(sample_tempered_states(gibbs, n_samples, temperatures, range(steps))).bool().numpy()
 
     @contextmanager
     def _sampling(self, chains: int) -> Iterator[Gibbs]:
         check_is_fitted(self, "components_")
         rbm = self._build_rbm(self.components_.dtype)
-        with in_its_manner(self), using_threads(Workers.alone().threads(rbm, chains)):
-            yield Gibbs(rbm, seed_of(self.random_state))
+        with sklearn_error_handling(self), using_threads(Workers.single().choose_threads(rbm, chains)):
+            yield Gibbs(rbm, random_state_to_seed(self.random_state))
 
     @classmethod
-    def _of(cls, rbm: RBM, learning_rate: float) -> Self:
+    def _from_rbm(cls, rbm: RBM, learning_rate: float) -> Self:
         """Return a fitted estimator that shares the weights of `rbm`, with all chain states set to zero."""
         estimator = cls(rbm.hidden, learning_rate=learning_rate)
         estimator.n_features_in_ = rbm.visible
         states = torch.zeros(estimator.batch_size, rbm.hidden, dtype=rbm.weight.dtype)
-        return estimator._take(rbm, states, None)
+        return estimator._set_fitted_attributes(rbm, states, None)
 
     def _compute_pseudo_likelihood(self, rbm: RBM, x: Any) -> Array:
         units = torch.from_numpy(check_random_state(self.random_state).randint(0, x.shape[1], x.shape[0]))
-        parts = zip(rows_of(x).chunks(CHUNK, rbm.weight.dtype), torch.split(units, CHUNK), strict=True)
+        parts = zip(wrap_rows(x).chunks(CHUNK, rbm.weight.dtype), torch.split(units, CHUNK), strict=True)
         return torch.cat([rbm.pseudo_likelihood_at(batch.x, unit) for batch, unit in parts]).numpy()
 
     def _describe_epoch(self, x: Any, rbm: RBM, epoch: Epoch, seconds: float) -> str:
-        score = float(self._compute_pseudo_likelihood(RBM.of(*(p.cpu() for p in rbm.parameters())), x).mean())
+        score = float(self._compute_pseudo_likelihood(RBM.from_parameters(*(p.cpu() for p in rbm.parameters())), x).mean())
         name = type(self).__name__
         return f"[{name}] Iteration {epoch.number}, pseudo-likelihood = {score:.2f}, time = {seconds:.2f}s"
 
-    def _make_learner(self, examples: int, dtype: np.dtype[Any], workers: Workers) -> Learner:
-        name, batch = strategy_name(self.strategy), whole(self, "batch_size", 1)
-        rule = Rule("sgd", real(self, "learning_rate", positive=True), real(self, "momentum", below=1))
+    def _make_learner(self, examples: int, dtype: np.dtype[Any], workers: Workers) -> RBMLearner:
+        name, batch = get_strategy_name(self.strategy), get_int_parameter(self, "batch_size", 1)
+        rule = Rule("sgd", get_float_parameter(self, "learning_rate", positive=True), get_float_parameter(self, "momentum", below=1))
         configured = strategy(name, rule, Options())
         if isinstance(configured, SampledAveraging):
             raise UsageError(
                 f"Strategy {name} needs a loss to minimize, but contrastive divergence has none. Use another strategy."
             )
-        options = TrainingOptions(dtype=precision(self.dtype, dtype), device=choice(self, "device", Device))
-        config = Config(training=options).changed(products=str(get_parameter(self, "products")))
+        options = TrainingOptions(dtype=resolve_estimator_precision(self.dtype, dtype), device=get_choice_parameter(self, "device", Device))
+        config = Config(training=options).with_options(products=str(get_parameter(self, "products")))
         with printing_status(print if self.verbose else None):
-            config = with_device(config)
-        centred, temperatures = bool(self.centred), whole(self, "temperatures", 1)
+            config = resolve_device(config)
+        centred, temperatures = bool(self.centred), get_int_parameter(self, "temperatures", 1)
         if (temperatures > 1 and self.algorithm == "cd") or (
             (centred or temperatures > 1) and self.dtype == "bf16-mixed"
         ):
@@ -367,32 +367,32 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
                 "temperatures above 1 requires algorithm='pcd', and neither temperatures nor centred can be combined "
                 "with dtype='bf16-mixed'. Change or remove the conflicting parameter."
             )
-        return Learner(
+        return RBMLearner(
             centred=centred,
             temperatures=temperatures,
-            strategy=workers.check(chosen(self.strategy, configured)),
+            strategy=workers.check_strategy(resolve_estimator_strategy(self.strategy, configured)),
             capabilities=config.capabilities(name),
             rule=rule,
             workers=workers,
-            batch_size=fitting(batch, workers.examples(examples), workers.count),
-            k=whole(self, "gibbs_steps", 1),
-            chains=batch if choice(self, "algorithm", Algorithm) == "pcd" else 0,
-            weight_cost=real(self, "weight_cost"),
+            batch_size=clip_batch_size(batch, workers.count_examples(examples), workers.count),
+            k=get_int_parameter(self, "gibbs_steps", 1),
+            chains=batch if get_choice_parameter(self, "algorithm", Algorithm) == "pcd" else 0,
+            weight_cost=get_float_parameter(self, "weight_cost"),
             numerics=config.training.numerics,
         )
 
     def _initialize_rbm(self, rng: np.random.RandomState, x: Any) -> RBM:
         """Return an untrained RBM whose weights are drawn as in scikit-learn."""
-        hidden, visible = whole(self, "n_components", 1), x.shape[1]
+        hidden, visible = get_int_parameter(self, "n_components", 1), x.shape[1]
         weights = rng.normal(0, INITIAL_STD, (hidden, visible)).astype(x.dtype)
-        rbm = RBM.of(
+        rbm = RBM.from_parameters(
             torch.from_numpy(weights), *(torch.zeros(n, dtype=_to_torch_dtype(x.dtype)) for n in (visible, hidden))
         )
-        if choice(self, "bias_start", BiasStart) == "data":
-            start_at(rbm, as_tensor(np.asarray(x.mean(0), x.dtype).ravel()), centred=bool(self.centred))
+        if get_choice_parameter(self, "bias_start", BiasStart) == "data":
+            init_biases_from_mean(rbm, as_tensor(np.asarray(x.mean(0), x.dtype).ravel()), centred=bool(self.centred))
         return rbm
 
-    def _take(self, rbm: RBM, states: Tensor, velocity: Tensor | None) -> Self:
+    def _set_fitted_attributes(self, rbm: RBM, states: Tensor, velocity: Tensor | None) -> Self:
         self.components_, self.intercept_visible_, self.intercept_hidden_ = (p.cpu().numpy() for p in rbm.parameters())
         self.h_samples_ = states.numpy()
         self._velocity = None if velocity is None else velocity.numpy()
@@ -401,18 +401,18 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
     def _build_rbm(self, dtype: np.dtype[Any]) -> RBM:
         """Build an `RBM` module from the fitted attributes."""
         arrays = (self.components_, self.intercept_visible_, self.intercept_hidden_)
-        return RBM.of(*(as_tensor(np.asarray(array, dtype)) for array in arrays))
+        return RBM.from_parameters(*(as_tensor(np.asarray(array, dtype)) for array in arrays))
 
     def _validate_for_inference(self, X: Matrix) -> Any:
         """Validate X for inference, and convert it to the wider of its dtype and the dtype of the weights."""
         check_is_fitted(self, "components_")
-        x = self._checked(X, [np.float64, np.float32], reset=False)
+        x = self._validate_inputs(X, [np.float64, np.float32], reset=False)
         return x.astype(np.result_type(x.dtype, self.components_.dtype), copy=False)
 
-    def _checked(self, X: Matrix, dtypes: list[Any], *, reset: bool) -> Any:
+    def _validate_inputs(self, X: Matrix, dtypes: list[Any], *, reset: bool) -> Any:
         x = validate_data(self, X, accept_sparse="csr", dtype=dtypes, reset=reset)
         if reset:
-            tell_range(x, binary=True)
+            warn_if_unscaled(x, binary=True)
         return x
 
     def _get_rng(self) -> np.random.RandomState:
@@ -434,7 +434,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, Kept, Base
 @torch.no_grad()
 def _apply_in_chunks(function: Callable[[Tensor], Tensor], x: Any) -> Array:
     """Apply `function` to the rows of `x` in chunks, and concatenate the results."""
-    return torch.cat([function(batch.x) for batch in rows_of(x).chunks(CHUNK, _to_torch_dtype(x.dtype))]).numpy()
+    return torch.cat([function(batch.x) for batch in wrap_rows(x).chunks(CHUNK, _to_torch_dtype(x.dtype))]).numpy()
 
 
 def _sample_bernoulli(probability: Array, rng: np.random.RandomState) -> Array:

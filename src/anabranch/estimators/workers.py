@@ -10,23 +10,23 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator, Feature
-from anabranch.comm.multiplexed import carried_by
-from anabranch.comm.processes import PROCESSES, joined
-from anabranch.comm.tensors import gather_all, share_tensors
+from anabranch.comm.multiplexed import get_process_ranks
+from anabranch.comm.processes import PROCESS_BACKENDS, open_session
+from anabranch.comm.tensors import all_gather_object, broadcast_tensors
 from anabranch.data import Examples
 from anabranch.data.examples import Rows
-from anabranch.data.sketch import ROWS, Sketch, sketch
+from anabranch.data.sketch import ROWS, Fingerprint, compute_fingerprint
 from anabranch.errors import DataError, UsageError
-from anabranch.estimators.inputs import rows_of
-from anabranch.estimators.parameters import RandomState, get_parameter, seed_of, whole
+from anabranch.estimators.inputs import wrap_rows
+from anabranch.estimators.parameters import RandomState, get_parameter, random_state_to_seed, get_int_parameter
 from anabranch.strategies import Shard, Strategy
 from anabranch.strategies.declaration import capabilities_of
 from anabranch.training.config.schema import Config, ParallelOptions, World
 from anabranch.training.device import using_device
-from anabranch.training.partitions import check_partitioned, check_uncarried, partition_sizes
-from anabranch.training.world import check_started, joins_nobody, own_cores, with_world
-from anabranch.utils.cores import useful_threads
-from anabranch.utils.launch_info import group_ranks, in_pool, on_its_own, started_ranks, torch_ranks
+from anabranch.training.partitions import check_partitioned, check_one_worker_per_process, gather_partition_sizes
+from anabranch.training.world import check_ranks_launched, is_standalone, count_process_cores, resolve_backend
+from anabranch.utils.cores import choose_thread_count
+from anabranch.utils.launch_info import count_process_group_ranks, is_in_mpi_pool, ignoring_launcher, count_mpi_ranks, count_torchrun_ranks
 from anabranch.utils.notices import notice
 
 R = TypeVar("R")
@@ -51,73 +51,73 @@ class Workers:
     sizes: tuple[int, ...] = ()
 
     @classmethod
-    def alone(cls) -> "Workers":
+    def single(cls) -> "Workers":
         """Return a single worker that runs in this process."""
-        return cls(1, shuffle=False, cores=own_cores(None))
+        return cls(1, shuffle=False, cores=count_process_cores(None))
 
     @property
     def local_ranks(self) -> range:
         """The ranks of the workers in this process."""
-        return carried_by(self.comm.rank, self.comm.size, self.count) if self.comm else range(self.count)
+        return get_process_ranks(self.comm.rank, self.comm.size, self.count) if self.comm else range(self.count)
 
     @property
-    def first(self) -> int:
+    def first_local_rank(self) -> int:
         """The rank of the first worker in this process."""
         return self.local_ranks.start
 
     @property
-    def carried(self) -> bool:
+    def is_multiplexed(self) -> bool:
         """Whether there are more workers than processes, so that a process runs several workers."""
         return self.comm is not None and self.count > self.comm.size
 
-    def examples(self, local_count: int) -> int:
+    def count_examples(self, local_count: int) -> int:
         """Return the total number of training examples, given that this process holds `local_count` of them."""
         return sum(self.sizes) or local_count
 
-    def everyones(self, value: R) -> list[R]:
+    def all_gather_object(self, value: R) -> list[R]:
         """Gather the JSON-serializable `value` from every process, in rank order. All processes must call this."""
-        return gather_all(self.comm, value) if self.comm else [value]
+        return all_gather_object(self.comm, value) if self.comm else [value]
 
-    def share(self, tensors: Iterable[Tensor]) -> None:
+    def broadcast(self, tensors: Iterable[Tensor]) -> None:
         """Broadcast `tensors` in place from rank 0. All processes must call this."""
         if self.comm:
-            share_tensors(self.comm, tensors)
+            broadcast_tensors(self.comm, tensors)
 
-    def seed(self, random_state: RandomState) -> RandomState:
+    def sync_seed(self, random_state: RandomState) -> RandomState:
         """Return a seed drawn on rank 0, or `random_state` if there is no group. All processes must call this."""
-        return self.everyones(seed_of(random_state))[0] if self.comm else random_state
+        return self.all_gather_object(random_state_to_seed(random_state))[0] if self.comm else random_state
 
-    def on(self, x: Any, labels: Tensor | None, *, partitioned: bool) -> "Workers":
+    def bind_data(self, x: Any, labels: Tensor | None, *, partitioned: bool) -> "Workers":
         """Check that the data is consistent across processes, and return the workers with any partition sizes set.
 
         All processes must call this.
         """
         if self.comm is None:
             return self
-        if len(set(self.everyones(f"{x.shape[1]} {x.dtype}"))) > 1:
+        if len(set(self.all_gather_object(f"{x.shape[1]} {x.dtype}"))) > 1:
             raise DataError("X must have the same number of features and the same dtype on all ranks.")
         if partitioned:
-            check_uncarried(self.count, self.comm)
-            return replace(self, sizes=partition_sizes(self.comm, x.shape[0]))
-        sample = rows_of(x, labels).take(
+            check_one_worker_per_process(self.count, self.comm)
+            return replace(self, sizes=gather_partition_sizes(self.comm, x.shape[0]))
+        sample = wrap_rows(x, labels).take(
             torch.linspace(0, x.shape[0] - 1, ROWS, dtype=torch.float64).long(), torch.float64
         )
-        fingerprint = replace(sketch(rows := Examples(sample.x, sample.y), rows, 0), examples=x.shape[0])
-        if difference := Sketch.from_json(self.everyones(fingerprint.as_json())[0]).difference(fingerprint):
+        fingerprint = replace(compute_fingerprint(rows := Examples(sample.x, sample.y), rows, 0), examples=x.shape[0])
+        if difference := Fingerprint.from_json(self.all_gather_object(fingerprint.as_json())[0]).difference(fingerprint):
             raise DataError(
                 f"X and y differ from the data on rank 0 ({difference}). Pass the same data on all ranks, or set "
                 "partitioned=True."
             )
         return self
 
-    def check(self, strategy: Strategy) -> Strategy:
+    def check_strategy(self, strategy: Strategy) -> Strategy:
         """Return `strategy`, or raise if these workers cannot run it."""
         if self.sizes:
             check_partitioned(strategy)
         if (
             self.comm
             and capabilities_of(strategy).asynchronous
-            and (self.carried or Feature.WINDOW not in self.comm.provides)
+            and (self.is_multiplexed or Feature.WINDOW not in self.comm.provides)
         ):
             raise UsageError(
                 "This asynchronous strategy needs a dedicated parameter server on this backend, which estimators do "
@@ -125,41 +125,41 @@ class Workers:
             )
         return strategy
 
-    def shard(self, rows: Rows, comm: Communicator, batch: int, seed: int, dtype: torch.dtype) -> Shard:
+    def make_shard(self, rows: Rows, comm: Communicator, batch: int, seed: int, dtype: torch.dtype) -> Shard:
         """Return the shard of `rows` that the worker with rank `comm.rank` trains on."""
         if self.sizes:
-            return replace(Shard.own(rows, comm, self.sizes, batch, seed, dtype), ordered=not self.shuffle)
-        shard = Shard.of(rows, comm, batch, seed, dtype)
+            return replace(Shard.from_local_data(rows, comm, self.sizes, batch, seed, dtype), ordered=not self.shuffle)
+        shard = Shard.for_rank(rows, comm, batch, seed, dtype)
         return shard if self.shuffle else replace(shard, members=shard.members.sort().values, ordered=True)
 
-    def threads(self, model: nn.Module, batch: int) -> int:
+    def choose_threads(self, model: nn.Module, batch: int) -> int:
         """Return the number of threads that suits the model and batch size, at most `torch.get_num_threads()`."""
         parameters = sum(p.numel() for p in model.parameters())
-        return min(useful_threads(parameters, batch, self.cores), torch.get_num_threads())
+        return min(choose_thread_count(parameters, batch, self.cores), torch.get_num_threads())
 
 
 @contextmanager
-def workers_of(estimator: Any) -> Iterator[Workers]:
+def open_workers(estimator: Any) -> Iterator[Workers]:
     """Set up the workers that the estimator's parameters request, and yield them.
 
     In a process group, all processes must enter this context, and all fail if one does. Without a `backend` or
     `partitioned`, no group is joined, because ranks often fit separate estimators, or one rank fits while the others
     wait.
     """
-    count, shuffle = whole(estimator, "workers", 1), bool(estimator.shuffle)
+    count, shuffle = get_int_parameter(estimator, "workers", 1), bool(estimator.shuffle)
     backend = get_parameter(estimator, "world")
     world: World = backend or ("auto" if estimator.partitioned else "simulated")
-    check_started(world, count)
-    processes = group_ranks() or torch_ranks() or started_ranks()
-    if processes > 1 and not (backend or estimator.partitioned or in_pool()):
+    check_ranks_launched(world, count)
+    processes = count_process_group_ranks() or count_torchrun_ranks() or count_mpi_ranks()
+    if processes > 1 and not (backend or estimator.partitioned or is_in_mpi_pool()):
         notice(
             f"This process is one of {processes}, but trains its {type(estimator).__name__} alone. Set "
             "backend='auto' to train one model together, or backend='simulated' to silence this warning."
         )
-    with using_device(estimator.device), on_its_own(joins_nobody(world)):
-        parallel = with_world(Config(parallel=ParallelOptions(world=world, workers=count))).parallel
-        with joined(parallel.world) if parallel.world in PROCESSES else nullcontext() as comm:
-            workers = Workers(parallel.workers, shuffle, own_cores(comm), comm)
+    with using_device(estimator.device), ignoring_launcher(is_standalone(world)):
+        parallel = resolve_backend(Config(parallel=ParallelOptions(world=world, workers=count))).parallel
+        with open_session(parallel.world) if parallel.world in PROCESS_BACKENDS else nullcontext() as comm:
+            workers = Workers(parallel.workers, shuffle, count_process_cores(comm), comm)
             if comm:
                 _check_same_parameters(estimator, workers)
             yield workers
@@ -167,7 +167,7 @@ def workers_of(estimator: Any) -> Iterator[Workers]:
 
 def _check_same_parameters(estimator: Any, workers: Workers) -> None:
     local = {name: re.sub(r" at 0x\w+", "", repr(value)) for name, value in estimator.get_params().items()}
-    on_rank_zero = workers.everyones(local)[0]
+    on_rank_zero = workers.all_gather_object(local)[0]
     for name in sorted(local.keys() - {"verbose", "device"}):
         if local[name] != on_rank_zero.get(name):
             raise UsageError(

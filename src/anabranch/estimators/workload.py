@@ -14,9 +14,9 @@ import torch
 from torch import nn
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.staging import reaching
+from anabranch.comm.staging import wrap_for_device
 from anabranch.data.examples import Rows
-from anabranch.estimators.holdout import EarlyStopping, HeldOut
+from anabranch.estimators.holdout import EarlyStopping, ValidationSet
 from anabranch.estimators.workers import Workers
 from anabranch.models import DBN
 from anabranch.objectives.numerics import Numerics
@@ -25,12 +25,12 @@ from anabranch.training.build import build_network
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo
 from anabranch.training.checkpoint import CheckpointManager, MemoryCheckpoints
 from anabranch.training.config.schema import Config
-from anabranch.training.device import with_products
+from anabranch.training.device import resolve_matmul
 from anabranch.training.journal import RunJournal
-from anabranch.training.placed import placed
+from anabranch.training.placed import place_on_device
 from anabranch.training.plans import Phase
 from anabranch.training.pretrain import pretrain
-from anabranch.training.setup import share_products
+from anabranch.training.setup import broadcast_matmul_choice
 from anabranch.training.supervise import Supervision, supervise
 from anabranch.training.workload import RankPhases, RunPhases, Summary
 from anabranch.utils.signals import StopFlag
@@ -80,18 +80,18 @@ class EstimatorWorkload(ABC):
     def __init__(
         self, workers: Workers, numerics: Numerics, model: nn.Module, rows: Rows, batch: int, seed: int
     ) -> None:
-        products = with_products(numerics, model, workers.examples(len(rows)), batch).products
+        products = resolve_matmul(numerics, model, workers.count_examples(len(rows)), batch).products
         if workers.comm and numerics.products == "auto":
-            products = share_products(workers.comm, products)
+            products = broadcast_matmul_choice(workers.comm, products)
         self.workers, self.numerics = workers, replace(numerics, products=products)
-        self.ranks, self.threads = workers.count, 1 if workers.carried else workers.threads(model, batch)
+        self.ranks, self.threads = workers.count, 1 if workers.is_multiplexed else workers.choose_threads(model, batch)
         self.memories: dict[int, MemoryCheckpoints] = {}
-        self._rows, self._seed = placed(rows, numerics.device), seed
+        self._rows, self._seed = place_on_device(rows, numerics.device), seed
 
     def run_rank(self, comm: Communicator, callbacks: Sequence[Callback], run_phases: RunPhases) -> Summary:
         """Train on one rank. The summary is empty, because the estimator reads the workload and its callbacks."""
-        with self.numerics.in_force():
-            comm = reaching(comm, self.numerics.device)
+        with self.numerics.activate():
+            comm = wrap_for_device(comm, self.numerics.device)
             no_files = CheckpointManager(None, comm.rank, dict, inf)
             memory = self.memories.get(comm.rank)
             with closing(RunJournal(comm, no_files, StopFlag(), callbacks, memory=memory)) as journal:
@@ -100,7 +100,7 @@ class EstimatorWorkload(ABC):
 
     def make_shard(self, comm: Communicator, batch: int, dtype: torch.dtype) -> Shard:
         """Return this rank's shard of the training examples."""
-        return self.workers.shard(self._rows, comm, batch, self._seed, dtype)
+        return self.workers.make_shard(self._rows, comm, batch, self._seed, dtype)
 
     @abstractmethod
     def _make_phases(self, comm: Communicator, journal: RunJournal) -> RankPhases:
@@ -156,7 +156,7 @@ class _NetworkPhases(RankPhases):
             phase and replace(phase, workers=comm.size, servers=0) for phase in (plan.training, plan.finetuning)
         )
         super().__init__(comm, training, finetuning)
-        self._workload, self._journal, self._is_first = workload, journal, comm.rank == workload.workers.first
+        self._workload, self._journal, self._is_first = workload, journal, comm.rank == workload.workers.first_local_rank
         self._model = plan.make_model().to(workload.numerics.device)
 
     def train(self, name: str, phase: Phase[Any], comm: Communicator) -> None:
@@ -164,7 +164,7 @@ class _NetworkPhases(RankPhases):
             self._supervise(name, phase, comm)
         else:
             assert isinstance(self._model, DBN)
-            shard = self._workload.make_shard(comm, phase.batch, self._workload.numerics.patterns)
+            shard = self._workload.make_shard(comm, phase.batch, self._workload.numerics.matmul_dtype)
             pretrain(self._model, shard, phase.plan, comm, self._journal)
 
     def finish_pretraining(self) -> None:
@@ -176,23 +176,23 @@ class _NetworkPhases(RankPhases):
 
     def _supervise(self, name: str, phase: Phase[Supervision], comm: Communicator) -> None:
         workload, network, stopping = self._workload, self._model, self._workload.early_stopping
-        shard = workload.make_shard(comm, phase.batch, workload.numerics.weights)
+        shard = workload.make_shard(comm, phase.batch, workload.numerics.weight_dtype)
         measure = None
         if stopping:
             shard_position = (0, 1) if workload.workers.sizes else (comm.rank, comm.size)
-            measure = partial(stopping.held_out.errors, network, *shard_position)
+            measure = partial(stopping.held_out.sum_errors, network, *shard_position)
             score = self._score(stopping.held_out) if stopping.warm and self._is_first else -inf
             if comm.rank == 0:
                 stopping.best.track(network, score)
-        plan = replace(phase.plan, watch=None) if comm.rank else phase.plan
+        plan = replace(phase.plan, progress_check=None) if comm.rank else phase.plan
         supervise(network, shard, plan, comm, self._journal, name, held_out=measure)
         if stopping and comm.rank == 0:
             stopping.best.restore()
         if self._is_first:
             workload.network = network.cpu()
 
-    def _score(self, held_out: HeldOut) -> float:
+    def _score(self, held_out: ValidationSet) -> float:
         """Return the validation score of the current weights. Collective if the data are partitioned."""
-        workers, local = self._workload.workers, held_out.errors(self._model)
-        total_error, examples = np.sum(workers.everyones(local), 0).tolist() if workers.sizes else local
+        workers, local = self._workload.workers, held_out.sum_errors(self._model)
+        total_error, examples = np.sum(workers.all_gather_object(local), 0).tolist() if workers.sizes else local
         return float(1 - total_error / examples)

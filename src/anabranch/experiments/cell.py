@@ -22,13 +22,13 @@ from typing import Any, get_args
 
 from anabranch.errors import AnabranchError, DivergedError, Interrupted, UsageError
 from anabranch.experiments.failure import FAILURE_FILE, has_failed_with
-from anabranch.experiments.report.wanted import PAGES
+from anabranch.experiments.report.wanted import REPORTS_ENV_VAR
 from anabranch.objectives import Precision
 from anabranch.training.resume import load_run_config
 from anabranch.training.run_directory import RunDirectory, SweepDirectory, read_json, unreadable_error
 from anabranch.utils.files import make_folder, write_json
 
-ONE_CORE = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
+SINGLE_THREAD_ENV = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")
 """Environment that limits a cell to one thread. Otherwise the matmuls of concurrent cells compete for all cores."""
 
 MODULE = "-m"
@@ -56,7 +56,7 @@ class CellProcess:
         _start_fork_server()
         child_end, self._alive = _context.Pipe(duplex=False)
         self._stderr_path, self._ended = stderr_path, threading.Event()
-        environment = os.environ | ONE_CORE | {PAGES: "none", FAILURE_FILE: str(failure.absolute()) if failure else ""}
+        environment = os.environ | SINGLE_THREAD_ENV | {REPORTS_ENV_VAR: "none", FAILURE_FILE: str(failure.absolute()) if failure else ""}
         run_arguments = (list(arguments), environment, Path.cwd(), stderr_path.absolute(), child_end)
         self._process = _context.Process(target=_run, args=run_arguments, daemon=True)
         with _hide_main_module():
@@ -80,27 +80,27 @@ class CellProcess:
         code = self._process.exitcode
         return 1 if code is None else code
 
-    def ended(self, timeout: float) -> bool:
+    def has_exited(self, timeout: float) -> bool:
         """Return whether the subprocess has exited, waiting up to `timeout` seconds for `wait` to return."""
         return self._ended.wait(timeout)
 
-    def said(self) -> str:
+    def read_stderr(self) -> str:
         """Return the text that the subprocess has written to standard error."""
         return self._stderr_path.read_text(encoding="utf-8", errors="replace") if self._stderr_path.exists() else ""
 
     def terminate(self) -> None:
         """Ask the subprocess to stop at the end of the current epoch."""
-        if not self.ended(0):
+        if not self.has_exited(0):
             self._process.terminate()
 
-    def hurry(self) -> None:
+    def interrupt(self) -> None:
         """Send SIGINT after `terminate`, so that the subprocess stops without finishing the epoch."""
-        if not self.ended(0):
+        if not self.has_exited(0):
             os.kill(self.pid, signal.SIGINT)
 
     def kill(self) -> None:
         """Kill the subprocess immediately, without notifying its child processes."""
-        if not self.ended(0):
+        if not self.has_exited(0):
             self._process.kill()
 
 
@@ -120,8 +120,8 @@ def _hide_main_module() -> Iterator[None]:
 def _start_fork_server() -> None:
     """Start the fork server with one thread, because numerical libraries read their thread count at import time."""
     _context.set_forkserver_preload([PRELOADED])
-    saved_environment = {name: os.environ.get(name) for name in ONE_CORE}
-    os.environ.update(ONE_CORE)
+    saved_environment = {name: os.environ.get(name) for name in SINGLE_THREAD_ENV}
+    os.environ.update(SINGLE_THREAD_ENV)
     try:
         forkserver.ensure_running()
     finally:
@@ -182,15 +182,15 @@ class Cell:
     name: str
     arguments: tuple[str, ...]
     cost: float = 1.0
-    alone: bool = False
+    exclusive: bool = False
     may_diverge: bool = False
 
     @property
     def command(self) -> str:
         """Shell command that runs this cell."""
-        return self.with_words(())
+        return self.format_command(())
 
-    def with_words(self, extra_arguments: Sequence[str]) -> str:
+    def format_command(self, extra_arguments: Sequence[str]) -> str:
         """Return the shell command of this cell, with `extra_arguments` appended if the command accepts them."""
         if self.arguments[0] == MODULE:
             return shlex.join(["python", *self.arguments, "--out", self.name])
@@ -227,7 +227,7 @@ class Outcome:
         return estimate if estimate and estimate["log_likelihood"] is not None else {}
 
 
-def finished(cell: Cell, folder: Path) -> Outcome | None:
+def load_outcome(cell: Cell, folder: Path) -> Outcome | None:
     """Load the stored outcome of `cell` from `folder`, or return None if the cell has not finished."""
     content = _read_result(cell, folder)
     if content is None:
@@ -240,7 +240,7 @@ def finished(cell: Cell, folder: Path) -> Outcome | None:
     return Outcome(**content)
 
 
-def dtype_begun(cell: Cell, folder: Path) -> Precision | None:
+def read_cell_dtype(cell: Cell, folder: Path) -> Precision | None:
     """Return the dtype with which `cell` was started in `folder`, or None if it has not been started."""
     content, run = _read_result(cell, folder), RunDirectory(folder / cell.name / "run")
     if content is not None:
@@ -248,7 +248,7 @@ def dtype_begun(cell: Cell, folder: Path) -> Precision | None:
     return load_run_config(run).training.precision if run.config.exists() else None
 
 
-def start(cell: Cell, folder: Path, extra_arguments: Sequence[str] = ()) -> CellProcess:
+def start_cell(cell: Cell, folder: Path, extra_arguments: Sequence[str] = ()) -> CellProcess:
     """Start `cell` in `folder`, or resume it if it was interrupted.
 
     `extra_arguments` are not part of the cell's stored identity. Examples are the current location of the data and
@@ -265,13 +265,13 @@ def start(cell: Cell, folder: Path, extra_arguments: Sequence[str] = ()) -> Cell
     return CellProcess(arguments, cell_directory / STDERR_FILE, cell_directory / FAILURE)
 
 
-def is_held(cell: Cell, folder: Path) -> bool:
+def is_cell_locked(cell: Cell, folder: Path) -> bool:
     """Return whether another process is training in a run of `cell`."""
     path = folder / cell.name / "run"
     return any(run.is_locked() for run in (RunDirectory(path), *SweepDirectory(path).find_runs()))
 
 
-def conclude(cell: Cell, folder: Path, exit_code: int, stderr: str, seconds: float, others: float = 0.0) -> Outcome:
+def finalize_cell(cell: Cell, folder: Path, exit_code: int, stderr: str, seconds: float, others: float = 0.0) -> Outcome:
     """Read the results of a cell whose process has exited, store them in `result.json` and return them.
 
     A cell that was stopped by a signal raises `Interrupted`, and a failed cell raises `AnabranchError`.
@@ -336,4 +336,4 @@ def _read_outcome(path: Path, seconds: float) -> Outcome:
 
 
 def _count_test_examples(runs: Sequence[RunDirectory]) -> int | None:
-    return next((note.sketch.test_examples for run in runs if (note := run.read_data_note())), None)
+    return next((note.sketch.test_examples for run in runs if (note := run.read_data_record())), None)

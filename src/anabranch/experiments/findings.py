@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from anabranch.utils.charts import Axis, ChartSpec, Series
 from anabranch.utils.formatting import markdown_table
 
-TEXTS = ("", "series", "note")  # Headers of the columns that hold text and are left-aligned.
+TEXT_COLUMNS = ("", "series", "note")  # Headers of the columns that hold text and are left-aligned.
 
 T = TypeVar("T")
 
@@ -67,7 +67,7 @@ class Comparison:
     digits: int = 2
     source: str = "paper"
 
-    def cells(self) -> tuple[list[str], list[list[str]]]:
+    def format_rows(self) -> tuple[list[str], list[list[str]]]:
         """Return the column headers and the rows of the table as strings."""
         with_notes = any(entry.note for entry in self.entries)
         unit = "ratio" if self.unit == "times" else self.unit
@@ -75,7 +75,7 @@ class Comparison:
         rows = [self._row(entry, with_notes=with_notes) for entry in self.entries]
         return [*headers, "note"] if with_notes else headers, rows
 
-    def as_data(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Convert the table to its form in `results.json`."""
         entries = [
             {
@@ -109,14 +109,14 @@ class Comparison:
 
 
 @dataclass(frozen=True)
-class Picture:
+class ResultFigure:
     """Figure of a paper reproduction, with one or more charts side by side. `name` is the stem of its file name."""
 
     name: str
     title: str
     panels: tuple[ChartSpec, ...]
 
-    def as_data(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Convert the figure to its form in `results.json`."""
         return {"name": self.name, "title": self.title, "panels": [chart_to_json(panel) for panel in self.panels]}
 
@@ -146,17 +146,17 @@ class Findings:
     """Tables, figures and notes that a paper reproduction produces."""
 
     tables: tuple[Comparison, ...]
-    pictures: tuple[Picture, ...]
+    figures: tuple[ResultFigure, ...]
     notes: tuple[str, ...] = field(default=())
 
 
-def markdown(table: Comparison) -> str:
+def format_markdown_table(table: Comparison) -> str:
     """Format a result table and its caption as Markdown."""
-    headers, rows = table.cells()
-    return f"**{table.name}.** {table.title}\n\n{markdown_table(headers, rows, TEXTS)}"
+    headers, rows = table.format_rows()
+    return f"**{table.name}.** {table.title}\n\n{markdown_table(headers, rows, TEXT_COLUMNS)}"
 
 
-def answer(findings: Findings) -> list[str]:
+def summarize_differences(findings: Findings) -> list[str]:
     """Return one line per table that names the row with the largest difference from the paper.
 
     Tables are summarized separately because their units differ. Tables without reference values are skipped.
@@ -182,28 +182,28 @@ def _describe_largest_difference(table: Comparison) -> str:
     return f"  {table.name}: ours {ours}, {table.source} {paper} ({row_name})"
 
 
-def averages(groups: Sequence[Sequence[float]]) -> tuple[tuple[float, ...], tuple[float, ...]]:
+def compute_means_and_stds(groups: Sequence[Sequence[float]]) -> tuple[tuple[float, ...], tuple[float, ...]]:
     """Return the mean and the standard deviation of each group. A group with one value has deviation 0."""
     return tuple(map(mean, groups)), tuple(stdev(group) if len(group) > 1 else 0.0 for group in groups)
 
 
-class NotYet(KeyError):
+class ResultPendingError(KeyError):
     """Error raised when a run or table is looked up before it is available."""
 
 
-class Known(dict[str, T]):
+class PartialResults(dict[str, T]):
     """Dict of the results available so far. A missing key raises `ResultPendingError`."""
 
     def __missing__(self, name: str) -> T:
-        raise NotYet(name)
+        raise ResultPendingError(name)
 
 
-def whole(*builders: Callable[[], Sequence[T]]) -> list[T]:
+def collect_available(*builders: Callable[[], Sequence[T]]) -> list[T]:
     """Call each builder and concatenate the results, skipping builders that need an unfinished run."""
     results: list[T] = []
     for builder in builders:
         try:
             results += builder()
-        except NotYet:
+        except ResultPendingError:
             continue
     return results

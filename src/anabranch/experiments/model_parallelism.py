@@ -6,11 +6,11 @@ from dataclasses import dataclass, field
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.findings import Entry
 from anabranch.utils.charts import Series
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import format_count
 
 
 @dataclass(frozen=True)
-class Shared:
+class ScalingBenchmark:
     """Network whose training step `anabranch split` times on a simulated cluster for several rank counts.
 
     Attributes:
@@ -28,28 +28,28 @@ class Shared:
     name: str
     folder: str
     model: str
-    where: tuple[str, ...]
+    cluster_arguments: tuple[str, ...]
     ranks: tuple[int, ...]
     unit: str
     cost: float = 1.0
     paper: Mapping[int, float] = field(default_factory=dict)
-    said: Mapping[int, str] = field(default_factory=dict)
+    paper_remarks: Mapping[int, str] = field(default_factory=dict)
 
     @property
     def cell(self) -> Cell:
         """Experiment cell that times the network at every rank count."""
         counts = ",".join(map(str, self.ranks))
-        return Cell(self.folder, ("split", "--model", self.model, *self.where, "--ranks", counts), self.cost)
+        return Cell(self.folder, ("split", "--model", self.model, *self.cluster_arguments, "--ranks", counts), self.cost)
 
     def entries(self, outcomes: Mapping[str, Outcome]) -> list[Entry]:
         """Return a table row with the speed-up for each rank count above 1."""
         return [
             Entry(
-                counted(ranks, self.unit),
+                format_count(ranks, self.unit),
                 self.name,
                 self.paper.get(ranks),
                 (speed_up,),
-                f"simulated; paper: {self.said[ranks]}" if ranks in self.said else "simulated",
+                f"simulated; paper: {self.paper_remarks[ranks]}" if ranks in self.paper_remarks else "simulated",
             )
             for ranks, speed_up in self._speed_ups(outcomes).items()
             if ranks > 1

@@ -11,31 +11,31 @@ from rich.table import Table
 from rich.text import Text
 
 from anabranch.errors import AnabranchError
-from anabranch.experiments.report.wanted import wanted
-from anabranch.utils.formatting import quoted, visible
+from anabranch.experiments.report.wanted import are_reports_enabled
+from anabranch.utils.formatting import shell_quote, escape_unprintable
 from anabranch.utils.status import logger
 
 
-def write_page(folder: Path) -> None:
+def write_html_report(folder: Path) -> None:
     """Write `report.html` into `folder`, unless reports are turned off, and log its name.
 
     A failure is logged and not raised, because the results are already saved.
     """
-    if not wanted():
+    if not are_reports_enabled():
         return
-    from anabranch.experiments.report.draw import PAGE, draw  # Imported late because it is slow to load.
+    from anabranch.experiments.report.draw import REPORT_FILE, render_report  # Imported late because it is slow to load.
 
     try:
-        draw(folder)
+        render_report(folder)
     except AnabranchError as error:
-        logger.info(f"  Could not write {PAGE}: {error}")
+        logger.info(f"  Could not write {REPORT_FILE}: {error}")
     except Exception as error:  # A bug in the report must not turn a successful run into a failure.
         logger.info(
-            f"  Could not write {PAGE}: unexpected {type(error).__name__}. "
-            f"For details, run: anabranch report {quoted(folder)}"
+            f"  Could not write {REPORT_FILE}: unexpected {type(error).__name__}. "
+            f"For details, run: anabranch report {shell_quote(folder)}"
         )
     else:
-        logger.info(f"  {PAGE} (open it in a browser)")
+        logger.info(f"  {REPORT_FILE} (open it in a browser)")
 
 
 class _WordWrappedTable(Table):
@@ -59,7 +59,7 @@ class _WordWrappedTable(Table):
         return super().__rich_console__(console, options)
 
 
-def text_table(
+def make_text_table(
     headers: Iterable[str], rows: Iterable[Iterable[str]], left: Container[str], **table_options: Any
 ) -> Table:
     """Build a terminal table that shows its cells verbatim, without interpreting markup.
@@ -74,5 +74,5 @@ def text_table(
     for header in headers:
         table.add_column(header, justify="left" if header in left else "right", overflow="fold")
     for row in rows:
-        table.add_row(*(Text(visible(cell)) for cell in row))
+        table.add_row(*(Text(escape_unprintable(cell)) for cell in row))
     return table

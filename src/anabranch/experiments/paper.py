@@ -11,16 +11,16 @@ from typing import Literal, Protocol
 import torch
 
 from anabranch.errors import UsageError, no_mpi_library
-from anabranch.experiments.cell import Cell, Outcome, dtype_begun
+from anabranch.experiments.cell import Cell, Outcome, read_cell_dtype
 from anabranch.experiments.findings import Findings
 from anabranch.objectives import Precision
-from anabranch.training.config.schema import Arithmetic
-from anabranch.training.device import decided
-from anabranch.utils.cores import cores
+from anabranch.training.config.schema import DtypeOption
+from anabranch.training.device import resolve_cpu_precision
+from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.launch import find_mpirun, mpirun_command
 from anabranch.utils.status import logger
 
-AS_EVER = ("--steps", "plain")
+PLAIN_DEFAULTS = ("--steps", "plain")
 """Arguments added to each run of a paper. The published results were obtained with the plain defaults."""
 
 
@@ -29,7 +29,7 @@ class Repeats:
     """Number of repetitions of an experiment, and a plural noun for the thing that varies, such as "seeds"."""
 
     count: int
-    what: str
+    noun: str
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,7 @@ class Paper(Protocol):
         ...
 
     @property
-    def cuts(self) -> tuple[str, ...]:
+    def quick_differences(self) -> tuple[str, ...]:
         """Descriptions of how the quick version differs from the full experiment."""
         ...
 
@@ -84,17 +84,17 @@ class Paper(Protocol):
         ...
 
 
-World = Literal["auto", "simulated", "mpi"]
+BackendChoice = Literal["auto", "simulated", "mpi"]
 
 
-def why_unmeasured(world: World) -> str:
+def get_mpi_skip_reason(world: BackendChoice) -> str:
     """Return the reason why no run will be timed with MPI, or an empty string if MPI will be used."""
     if world == "simulated":
         return "--backend simulated"
-    if world == "auto" and cores() < 2:
+    if world == "auto" and count_usable_cores() < 2:
         return "timing two workers needs at least two cores"
     try:
-        try_mpi()
+        check_mpi_launch()
     except UsageError as error:
         if world == "mpi":
             raise
@@ -102,7 +102,7 @@ def why_unmeasured(world: World) -> str:
     return ""
 
 
-def with_dtype(scope: Scope, requested: Arithmetic, paper: Paper, folder: Path) -> Scope:
+def resolve_scope_dtype(scope: Scope, requested: DtypeOption, paper: Paper, folder: Path) -> Scope:
     """Return `scope` with the requested dtype, resolving "auto" once for all runs.
 
     "auto" selects the dtype of the runs already in `folder`, or else the one that suits this machine. Runs must not
@@ -114,13 +114,13 @@ def with_dtype(scope: Scope, requested: Arithmetic, paper: Paper, folder: Path) 
         logger.info(f"--dtype auto: using {stored_dtype} to match the existing runs.")
         return replace(scope, dtype=stored_dtype)
     torch.set_num_threads(1)  # Every cell runs on one thread.
-    return replace(scope, dtype=decided(requested))
+    return replace(scope, dtype=resolve_cpu_precision(requested))
 
 
 def _find_stored_dtype(folder: Path, paper: Paper, scope: Scope) -> Precision | None:
     """Return the dtype of the first started run in `folder` that depends on `Scope.dtype`, or None."""
     return next(
-        (dtype for cell in _list_dtype_dependent_cells(paper, scope) if (dtype := dtype_begun(cell, folder))), None
+        (dtype for cell in _list_dtype_dependent_cells(paper, scope) if (dtype := read_cell_dtype(cell, folder))), None
     )
 
 
@@ -135,7 +135,7 @@ _LOAD_MPI = "import mpi4py; mpi4py.rc.initialize = False; import mpi4py.MPI"
 _CHECK_WORLD_SIZE = "from mpi4py import MPI; raise SystemExit(MPI.COMM_WORLD.Get_size() != 2)"
 
 
-def try_mpi() -> None:
+def check_mpi_launch() -> None:
     """Raise `UsageError` unless two MPI ranks can be started and join the same communicator."""
     mpirun = find_mpirun()
     if not _succeeds([sys.executable, "-c", _LOAD_MPI]):

@@ -7,11 +7,11 @@ from pathlib import Path
 
 from rich.console import Console
 
-from anabranch.experiments.cell import Cell, Outcome, finished
-from anabranch.experiments.findings import Findings, Known
-from anabranch.experiments.paper import AS_EVER, Paper, Scope
+from anabranch.experiments.cell import Cell, Outcome, load_outcome
+from anabranch.experiments.findings import Findings, PartialResults
+from anabranch.experiments.paper import PLAIN_DEFAULTS, Paper, Scope
 from anabranch.experiments.results import write_results
-from anabranch.experiments.runner import Course, Runner
+from anabranch.experiments.runner import ExperimentProgress, Runner
 from anabranch.utils.signals import StopFlag
 
 
@@ -29,7 +29,7 @@ class Reproduction:
     paper: Paper
     scope: Scope
     folder: Path
-    unmeasured: str
+    mpi_skip_reason: str
 
     @cached_property
     def cells(self) -> Sequence[Cell]:
@@ -39,18 +39,18 @@ class Reproduction:
     def run(self, jobs: int, console: Console) -> dict[str, Outcome]:
         """Run the unfinished cells, `jobs` at a time, and return the outcomes of all cells."""
         with StopFlag().listening(announce=False) as flag:
-            return Runner(self.folder / "cells", jobs, Course(console, sample=jobs), flag, AS_EVER).run(self.cells)
+            return Runner(self.folder / "cells", jobs, ExperimentProgress(console, sample=jobs), flag, PLAIN_DEFAULTS).run(self.cells)
 
-    def read_finished(self) -> Known[Outcome]:
+    def read_finished(self) -> PartialResults[Outcome]:
         """Return the outcomes of the cells that have finished so far."""
-        return Known({cell.name: outcome for cell in self.cells if (outcome := finished(cell, self.folder / "cells"))})
+        return PartialResults({cell.name: outcome for cell in self.cells if (outcome := load_outcome(cell, self.folder / "cells"))})
 
     def make_findings(self, outcomes: Mapping[str, Outcome]) -> Findings:
         """Return the tables, charts and notes that can be built from `outcomes`."""
         findings = self.paper.findings(outcomes, self.scope)
-        if not self.unmeasured:
+        if not self.mpi_skip_reason:
             return findings
-        note = f"No runs were timed with MPI ({self.unmeasured})."
+        note = f"No runs were timed with MPI ({self.mpi_skip_reason})."
         return dataclasses.replace(findings, notes=(*findings.notes, note))
 
     def write(self, outcomes: Mapping[str, Outcome], findings: Findings) -> None:

@@ -7,35 +7,35 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Findings, Picture, markdown
-from anabranch.experiments.paper import AS_EVER, Paper, Scope
-from anabranch.utils.environment import environment
+from anabranch.experiments.findings import Findings, ResultFigure, format_markdown_table
+from anabranch.experiments.paper import PLAIN_DEFAULTS, Paper, Scope
+from anabranch.utils.environment import collect_environment
 from anabranch.utils.files import write_json, write_text
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import format_count
 from anabranch.utils.plotting import save_charts
 
 NAME = "results.json"
 
 
-def left_out(paper: Paper, scope: Scope) -> list[str]:
+def list_omissions(paper: Paper, scope: Scope) -> list[str]:
     """Return descriptions of how `scope` shortens the paper's full experiment."""
     if scope.quick:
-        return list(paper.cuts)
+        return list(paper.quick_differences)
     all_repeats = paper.repeats
     if all_repeats is None or scope.repeats in (None, all_repeats.count):
         return []
-    return [f"{scope.repeats} instead of {all_repeats.count} {all_repeats.what}"]
+    return [f"{scope.repeats} instead of {all_repeats.count} {all_repeats.noun}"]
 
 
 def write_results(
     folder: Path, paper: Paper, scope: Scope, cells: Sequence[Cell], outcomes: Mapping[str, Outcome], findings: Findings
 ) -> None:
     """Write the findings into `folder`. Cells without an outcome are listed as missing."""
-    omissions, missing = left_out(paper, scope), [cell.name for cell in cells if cell.name not in outcomes]
+    omissions, missing = list_omissions(paper, scope), [cell.name for cell in cells if cell.name not in outcomes]
     done = [cell for cell in cells if cell.name in outcomes]
     if missing:
         incomplete_note = (
-            f"Incomplete: {len(missing)} of {counted(len(cells), 'run')} did not finish. "
+            f"Incomplete: {len(missing)} of {format_count(len(cells), 'run')} did not finish. "
             "Tables and figures that need them are omitted."
         )
         findings = dataclasses.replace(findings, notes=(incomplete_note, *findings.notes))
@@ -46,32 +46,32 @@ def write_results(
         "measured": scope.measured,
         "left_out": omissions,
         "missing": missing,
-        "environment": environment(),
+        "environment": collect_environment(),
         "notes": list(findings.notes),
-        "tables": [table.as_data() for table in findings.tables],
-        "pictures": [picture.as_data() for picture in findings.pictures],
+        "tables": [table.to_json() for table in findings.tables],
+        "pictures": [picture.to_json() for picture in findings.figures],
         "cells": [
-            {"name": cell.name, "command": cell.with_words(AS_EVER), "seconds": outcomes[cell.name].seconds}
+            {"name": cell.name, "command": cell.format_command(PLAIN_DEFAULTS), "seconds": outcomes[cell.name].seconds}
             for cell in done
         ],
     }
     write_json(folder / NAME, json.loads(json.dumps(content)))
     text = [f"# {paper.title}\n"]
     text += [f"Shortened experiment: {'; '.join(omissions)}.\n"] if omissions else []
-    text += [markdown(table) for table in findings.tables]
-    text += [f"![{picture.title}]({picture.name}.svg)\n" for picture in findings.pictures]
+    text += [format_markdown_table(table) for table in findings.tables]
+    text += [f"![{picture.title}]({picture.name}.svg)\n" for picture in findings.figures]
     text += [f"- {note}" for note in findings.notes]
     write_text(folder / "results.md", "\n".join(text) + "\n")
-    for picture in findings.pictures:
-        draw_picture(picture, folder)
+    for picture in findings.figures:
+        save_result_figure(picture, folder)
 
 
-def draw_picture(picture: Picture, folder: Path) -> list[Path]:
+def save_result_figure(picture: ResultFigure, folder: Path) -> list[Path]:
     """Write a figure into `folder` as PNG and SVG, and return both paths."""
     return save_charts(picture.panels, picture.title, folder / picture.name)
 
 
-def has_whole_results(folder: Path) -> bool:
+def has_complete_results(folder: Path) -> bool:
     """Check whether `folder` holds complete results, which a later interrupted experiment must not overwrite."""
     try:
         content = json.loads((folder / NAME).read_text(encoding="utf-8"))

@@ -11,18 +11,18 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
 from anabranch.errors import AnabranchError, Interrupted
-from anabranch.experiments.cell import Cell, CellProcess, Outcome, conclude, finished, is_held, start
-from anabranch.utils.cores import LoadWatch, disturbance
+from anabranch.experiments.cell import Cell, CellProcess, Outcome, finalize_cell, load_outcome, is_cell_locked, start_cell
+from anabranch.utils.cores import LoadMonitor, format_load_warning
 from anabranch.utils.files import make_folder
-from anabranch.utils.formatting import counted
-from anabranch.utils.output import say
+from anabranch.utils.formatting import format_count
+from anabranch.utils.output import print_plain
 from anabranch.utils.signals import StopFlag
 
 NOTABLE_SECONDS = 5.0
 ESTIMATE_CHANGE_FACTOR = 1.5  # The estimated total time is printed again when it changes by this factor.
 
 
-class Course:
+class ExperimentProgress:
     """Progress display for an experiment: one line per finished run, and a progress bar on terminals.
 
     Args:
@@ -54,31 +54,31 @@ class Course:
         self._bar.start()
         self._bar.update(self._task, total=self._count, completed=self._reused_count + self._finished_count)
         if finished_count:
-            self._print(f"{counted(finished_count, 'run')} already finished, {len(cells)} remaining.")
+            self._print(f"{format_count(finished_count, 'run')} already finished, {len(cells)} remaining.")
 
-    def started(self) -> None:
+    def on_cell_started(self) -> None:
         """Restart the clock when the first subprocess starts, so that import time does not distort the estimate."""
         if not self._has_started:
             self._start_time, self._has_started = time.monotonic(), True
 
-    def waits(self, cell: Cell) -> None:
+    def on_cell_waiting(self, cell: Cell) -> None:
         """Report that `cell` is waiting for another process to release its run directory."""
         self._print(f"{cell.name}: waiting for another process to stop training in this directory.")
 
-    def ended(self, cell: Cell, outcome: Outcome) -> None:
+    def on_cell_finished(self, cell: Cell, outcome: Outcome) -> None:
         """Report a finished run and update the estimate of the remaining time."""
         self._finished_cost += cell.cost
         self._finished_count += 1
         elapsed, has_more = time.monotonic() - self._start_time, self._reused_count + self._finished_count < self._count
         remaining = elapsed / self._finished_cost * (self._total_cost - self._finished_cost)
-        remaining_text = f"about {in_words(remaining)} left" if has_more else "all done"
+        remaining_text = f"about {format_rough_duration(remaining)} left" if has_more else "all done"
         self._bar.update(self._task, advance=1, left=remaining_text)
         number = f"{self._reused_count + self._finished_count}/{self._count}"
-        if not self._warned_about_load and (load_warning := disturbance(outcome.others)):
+        if not self._warned_about_load and (load_warning := format_load_warning(outcome.others)):
             self._warned_about_load = True  # Warn only once.
             self._print(f"{cell.name}: {load_warning}")
         self._print(
-            f"{number} {cell.name}{_format_metric(cell, outcome)}, {in_words(outcome.seconds)}; {remaining_text}"
+            f"{number} {cell.name}{_format_metric(cell, outcome)}, {format_rough_duration(outcome.seconds)}; {remaining_text}"
         )
         can_estimate = self._sample is not None and self._finished_count >= self._sample
         if (
@@ -89,18 +89,18 @@ class Course:
             <= self._last_estimate * ESTIMATE_CHANGE_FACTOR
         ):
             self._last_estimate = elapsed + remaining
-            self._print(f"Estimated total time: {in_words(self._last_estimate)}.")
+            self._print(f"Estimated total time: {format_rough_duration(self._last_estimate)}.")
 
     def end(self) -> None:
         """Stop the progress bar and restore the terminal."""
         self._bar.stop()
 
     def _print(self, text: str) -> None:
-        say(self._bar.console, text)
+        print_plain(self._bar.console, text)
         self._console.file.flush()
 
 
-class Pace:
+class DurationEstimator:
     """Estimator that logs the total time of `count` in-process runs, based on the mean of the finished ones."""
 
     def __init__(self, count: int, log: Callable[[str], None]) -> None:
@@ -108,20 +108,20 @@ class Pace:
         self._durations: list[float] = []
         self._start_time = self._last = time.monotonic()
 
-    def ended(self, *, whole: bool = True) -> None:
+    def record_run(self, *, timed: bool = True) -> None:
         """Record a finished run. Pass `timed=False` for a resumed run, whose duration is not representative."""
         now = time.monotonic()
         self._left -= 1
         duration, self._last = now - self._last, now
-        if not whole:
+        if not timed:
             return
         self._durations.append(duration)
         total = now - self._start_time + self._left * sum(self._durations) / len(self._durations)
         if self._left and total >= NOTABLE_SECONDS:
-            self._log(f"{counted(self._left, 'run')} remaining. Estimated total time: {in_words(total)}.")
+            self._log(f"{format_count(self._left, 'run')} remaining. Estimated total time: {format_rough_duration(total)}.")
 
 
-def in_words(seconds: float) -> str:
+def format_rough_duration(seconds: float) -> str:
     """Format a rounded duration, such as '48 s', '12 min' or '3 h 05 min'."""
     if seconds < 100:
         return f"{seconds:.0f} s"
@@ -139,7 +139,7 @@ def _format_metric(cell: Cell, outcome: Outcome) -> str:
     return f": {split} error {100 * errors[-1]:.2f}%" if len(errors) == 1 else ""
 
 
-PATIENCE_SECONDS = 120.0  # Time that a run gets to finish its epoch after a stop request.
+STOP_TIMEOUT_SECONDS = 120.0  # Time that a run gets to finish its epoch after a stop request.
 ABORT_TIMEOUT_SECONDS = 10.0  # Time that a run gets to exit after a second Ctrl-C.
 POLL_SECONDS = 0.2
 
@@ -156,7 +156,7 @@ class Runner:
     """
 
     def __init__(
-        self, folder: Path, jobs: int, progress: Course, flag: StopFlag, extra_arguments: Sequence[str] = ()
+        self, folder: Path, jobs: int, progress: ExperimentProgress, flag: StopFlag, extra_arguments: Sequence[str] = ()
     ) -> None:
         self._extra_arguments = extra_arguments
         self._folder, self._jobs, self._progress, self._flag = folder, jobs, progress, flag
@@ -170,13 +170,13 @@ class Runner:
         next call. A failed cell raises `AnabranchError`.
         """
         make_folder(self._folder)
-        outcomes = {cell.name: done for cell in cells if (done := finished(cell, self._folder))}
+        outcomes = {cell.name: done for cell in cells if (done := load_outcome(cell, self._folder))}
         pending = [cell for cell in cells if cell.name not in outcomes]
         self._progress.begin(pending, len(outcomes))
-        concurrent_cells = [cell for cell in pending if not cell.alone]
+        concurrent_cells = [cell for cell in pending if not cell.exclusive]
         try:
             outcomes |= self._run_concurrently(concurrent_cells, self._jobs)
-            outcomes |= self._run_concurrently([cell for cell in pending if cell.alone], 1)
+            outcomes |= self._run_concurrently([cell for cell in pending if cell.exclusive], 1)
         except KeyboardInterrupt as error:  # a second Ctrl-C
             raise Interrupted(signal.SIGINT, "The experiment was interrupted.") from error
         finally:
@@ -198,7 +198,7 @@ class Runner:
                     for future in done:
                         cell = waiting.pop(future)
                         outcomes[cell.name] = self._result(future)
-                        self._progress.ended(cell, outcomes[cell.name])
+                        self._progress.on_cell_finished(cell, outcomes[cell.name])
             except BaseException:
                 for future in waiting:
                     future.cancel()
@@ -221,30 +221,30 @@ class Runner:
 
     def _run_cell(self, cell: Cell) -> Outcome:
         self._wait_until_unlocked(cell)
-        start_time, watch = time.monotonic(), LoadWatch()
+        start_time, watch = time.monotonic(), LoadMonitor()
         with self._lock:
             if self._stopped:
                 raise Interrupted(signal.SIGINT, f"The experiment was interrupted before run {cell.name} started.")
-            process = start(cell, self._folder, self._extra_arguments)
+            process = start_cell(cell, self._folder, self._extra_arguments)
             self._running.add(process)
-            self._progress.started()
+            self._progress.on_cell_started()
         try:
             code = process.wait()
         finally:
             with self._lock:
                 self._running.discard(process)
-        background_load = watch.share() if cell.alone else 0.0
-        return conclude(cell, self._folder, code, process.said(), time.monotonic() - start_time, background_load)
+        background_load = watch.measure_other_load() if cell.exclusive else 0.0
+        return finalize_cell(cell, self._folder, code, process.read_stderr(), time.monotonic() - start_time, background_load)
 
     def _wait_until_unlocked(self, cell: Cell) -> None:
         """Wait until no other process locks the cell's run directory.
 
         A subprocess left behind by a killed experiment keeps training until the end of its epoch.
         """
-        deadline = time.monotonic() + PATIENCE_SECONDS
-        if is_held(cell, self._folder):
-            self._progress.waits(cell)
-        while is_held(cell, self._folder) and not self._stopped and time.monotonic() < deadline:
+        deadline = time.monotonic() + STOP_TIMEOUT_SECONDS
+        if is_cell_locked(cell, self._folder):
+            self._progress.on_cell_waiting(cell)
+        while is_cell_locked(cell, self._folder) and not self._stopped and time.monotonic() < deadline:
             time.sleep(POLL_SECONDS)
 
     def _stop_all(self) -> None:
@@ -254,10 +254,10 @@ class Runner:
         try:
             for process in running:
                 process.terminate()
-            _wait_or_kill(running, PATIENCE_SECONDS)
+            _wait_or_kill(running, STOP_TIMEOUT_SECONDS)
         except KeyboardInterrupt:  # a second Ctrl-C
             for process in running:
-                process.hurry()
+                process.interrupt()
             _wait_or_kill(running, ABORT_TIMEOUT_SECONDS)
             raise
 
@@ -266,5 +266,5 @@ def _wait_or_kill(running: Sequence[CellProcess], seconds: float) -> None:
     """Wait up to `seconds` for the processes to exit, then kill the remaining ones."""
     deadline = time.monotonic() + seconds
     for process in running:
-        if not process.ended(max(deadline - time.monotonic(), 0.1)):
+        if not process.has_exited(max(deadline - time.monotonic(), 0.1)):
             process.kill()

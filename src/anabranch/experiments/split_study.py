@@ -12,20 +12,20 @@ from rich.table import Table
 
 from anabranch.comm.costs import KINDS
 from anabranch.errors import UsageError, flag
-from anabranch.experiments.report.sharing import SHARES
-from anabranch.experiments.report.wanted import wanted
-from anabranch.models.parallel.plan import plan
+from anabranch.experiments.report.sharing import PLANS_FILE
+from anabranch.experiments.report.wanted import are_reports_enabled
+from anabranch.models.parallel.plan import build_split_plan
 from anabranch.objectives import Precision
 from anabranch.simulation.cluster import Placement, load_cluster, to_toml
-from anabranch.simulation.pictures import draw_parts, draw_timeline
-from anabranch.simulation.planner import Choice, Cost, Job, Way, describe_choice
-from anabranch.simulation.replica import Sharing, StepTime, outline, parse_memory, step_time
+from anabranch.simulation.pictures import draw_partition, draw_timeline
+from anabranch.simulation.planner import PlanChoice, PlanCost, PlanningProblem, ParallelPlan, describe_choice
+from anabranch.simulation.replica import ReplicaLayout, StepTime, build_meta_network, parse_memory, simulate_step_time
 from anabranch.simulation.trace import write_trace
 from anabranch.training.config.checks import check_recomputing
 from anabranch.training.config.parallel import CutArgument
 from anabranch.training.config.schema import ModelOptions
 from anabranch.utils.files import make_folder, write_json, write_text
-from anabranch.utils.formatting import counted, digits, seconds_text
+from anabranch.utils.formatting import format_count, format_three_digits, format_duration
 from anabranch.utils.status import logger
 
 Row = dict[str, Any]
@@ -41,13 +41,13 @@ HEADINGS = (
 )
 
 
-def rank_row(timing: StepTime, baseline: StepTime) -> Row:
+def make_rank_row(timing: StepTime, baseline: StepTime) -> Row:
     """Return the result row for one rank count, with the speed-up relative to `baseline`."""
     return {
-        "ranks": timing.sharing.ranks,
-        "cut": timing.sharing.cut,
-        "microbatches": timing.sharing.microbatches,
-        "recompute": timing.sharing.recompute,
+        "ranks": timing.layout.ranks,
+        "cut": timing.layout.cut,
+        "microbatches": timing.layout.microbatches,
+        "recompute": timing.layout.recompute,
         "seconds": timing.seconds,
         "speed_up": baseline.seconds / timing.seconds,
         "parameters": timing.parameters,
@@ -56,12 +56,12 @@ def rank_row(timing: StepTime, baseline: StepTime) -> Row:
     }
 
 
-def way_row(cost: Cost) -> Row:
+def make_plan_row(cost: PlanCost) -> Row:
     """Return the result row for one parallel plan, a combination of data and model parallelism."""
-    sharing = cost.way.sharing
+    sharing = cost.plan.layout
     return {
-        "way": str(cost.way),
-        "replicas": cost.way.replicas,
+        "way": str(cost.plan),
+        "replicas": cost.plan.replicas,
         "ranks": sharing.ranks,
         "cut": sharing.cut,
         "microbatches": sharing.microbatches,
@@ -72,7 +72,7 @@ def way_row(cost: Cost) -> Row:
     }
 
 
-def table(rows: Sequence[Row]) -> Table:
+def make_step_time_table(rows: Sequence[Row]) -> Table:
     """Build the terminal table of step times, with one row per rank count."""
     result = Table(box=SIMPLE_HEAD, show_edge=False)
     for heading in HEADINGS:
@@ -80,18 +80,18 @@ def table(rows: Sequence[Row]) -> Table:
     for row in rows:
         result.add_row(
             str(row["ranks"]),
-            seconds_text(row["seconds"]),
-            digits(row["speed_up"]),
-            weights_text(row["parameters"]),
-            digits(row["sent"] / 1e6),
+            format_duration(row["seconds"]),
+            format_three_digits(row["speed_up"]),
+            format_parameter_count(row["parameters"]),
+            format_three_digits(row["sent"] / 1e6),
             *(f"{100 * row[kind]:.0f}%" for kind in KINDS),
         )
     return result
 
 
-def weights_text(count: int) -> str:
+def format_parameter_count(count: int) -> str:
     """Format a parameter count, such as '70.4 M' or '12,500'."""
-    return f"{digits(count / 1e6)} M" if count >= 1e6 else f"{count:,}"
+    return f"{format_three_digits(count / 1e6)} M" if count >= 1e6 else f"{count:,}"
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,7 @@ class SplitArguments:
     """Output directory for the results, partition and timeline plots, and HTML report."""
 
 
-def make_job(options: SplitArguments, ranks: int) -> Job:
+def make_job(options: SplitArguments, ranks: int) -> PlanningProblem:
     """Validate the options and return the planner's description of the model, the cluster and the `ranks` ranks."""
     if options.batch_size < 1:
         raise UsageError(f"{flag('batch_size')} must be at least 1, got {options.batch_size}.")
@@ -131,7 +131,7 @@ def make_job(options: SplitArguments, ranks: int) -> Job:
         raise UsageError(f"--microbatches must be at least 1, got {options.microbatches}.")
     check_recomputing(options.cut, options.microbatches, recompute=options.recompute)
     memory = math.inf if options.memory is None else parse_memory(options.memory)
-    cluster, (network, width) = load_cluster(options.cluster), outline(ModelOptions(options.model), options.dtype)
+    cluster, (network, width) = load_cluster(options.cluster), build_meta_network(ModelOptions(options.model), options.dtype)
     cores, per_node = cluster.nodes.cores, options.tasks_per_node
     if ranks > (total_cores := cluster.nodes.count * cores):
         raise UsageError(
@@ -144,54 +144,54 @@ def make_job(options: SplitArguments, ranks: int) -> Job:
         raise UsageError(
             f"Cannot place {per_node} ranks on a node with {cores} cores. Use {flag('tasks_per_node')} {cores} or less."
         )
-    return Job(network, width, options.batch_size, ranks, cluster, per_node, options.dtype, memory)
+    return PlanningProblem(network, width, options.batch_size, ranks, cluster, per_node, options.dtype, memory)
 
 
-def check_cut(options: SplitArguments, job: Job, ranks: int) -> None:
+def check_partitionable(options: SplitArguments, job: PlanningProblem, ranks: int) -> None:
     """Reject a network that cannot be partitioned, before anything is simulated."""
     try:
-        plan(job.network, (job.width,), ranks, options.cut)
+        build_split_plan(job.network, (job.width,), ranks, options.cut)
     except UsageError as error:
         raise UsageError(error.marked.replace(flag("split"), flag("ranks"))) from error
 
 
-def time_step(options: SplitArguments, job: Job, ranks: int) -> StepTime:
+def time_step(options: SplitArguments, job: PlanningProblem, ranks: int) -> StepTime:
     """Simulate a step of one replica on `ranks` ranks."""
-    sharing = Sharing(ranks, options.cut, options.microbatches, options.recompute)
-    timing = step_time(job.network, job.width, job.batch, sharing, job.cluster, job.per_node, job.precision)
-    logger.info(f"{counted(ranks, 'rank')}: {seconds_text(timing.seconds)} per step")
+    sharing = ReplicaLayout(ranks, options.cut, options.microbatches, options.recompute)
+    timing = simulate_step_time(job.network, job.width, job.batch, sharing, job.cluster, job.per_node, job.precision)
+    logger.info(f"{format_count(ranks, 'rank')}: {format_duration(timing.seconds)} per step")
     return timing
 
 
-def write_results(folder: Path, options: SplitArguments, job: Job, timings: Sequence[StepTime], choice: Choice) -> None:
+def write_results(folder: Path, options: SplitArguments, job: PlanningProblem, timings: Sequence[StepTime], choice: PlanChoice) -> None:
     """Write the results to `folder` and plot the best parallel plan.
 
     If the best plan uses no model parallelism, the largest rank count is plotted instead.
     """
     make_folder(folder)
-    best_plan, plotted = choice.best.way, timings[-1]
-    if best_plan.sharing.ranks > 1:
-        examples = job.examples(best_plan.replicas)
-        plotted = step_time(
-            job.network, job.width, examples, best_plan.sharing, job.cluster, job.per_node, job.precision
+    best_plan, plotted = choice.best.plan, timings[-1]
+    if best_plan.layout.ranks > 1:
+        examples = job.get_replica_batch_size(best_plan.replicas)
+        plotted = simulate_step_time(
+            job.network, job.width, examples, best_plan.layout, job.cluster, job.per_node, job.precision
         )
     content = {
         "model": options.model,
         "batch": job.batch,
         "processes": job.processes,
-        "best": way_row(choice.best),
+        "best": make_plan_row(choice.best),
         "why": describe_choice(choice),
-        "ways": [way_row(cost) for cost in choice.costs],
-        "ranks": [rank_row(timing, timings[0]) for timing in timings],
-        "drawn": str(Way(1, plotted.sharing)),
+        "ways": [make_plan_row(cost) for cost in choice.costs],
+        "ranks": [make_rank_row(timing, timings[0]) for timing in timings],
+        "drawn": str(ParallelPlan(1, plotted.layout)),
     }
-    write_json(folder / SHARES, content)
+    write_json(folder / PLANS_FILE, content)
     write_text(folder / "cluster.toml", to_toml(job.cluster))
-    ranks, ledger, name = plotted.sharing.ranks, plotted.ledger, job.cluster.name
+    ranks, ledger, name = plotted.layout.ranks, plotted.ledger, job.cluster.name
     placement = Placement(job.cluster.nodes, ranks, job.per_node)
     write_trace(folder / "trace.json", ledger.spans, ranks, placement.node, name, ledger.cut)
-    if wanted():
-        title = f"{options.model}: {Way(1, plotted.sharing)}"
-        partition = plan(job.network, (job.width,), ranks, plotted.sharing.cut)
-        draw_parts(partition, title, folder / "parts")
+    if are_reports_enabled():
+        title = f"{options.model}: {ParallelPlan(1, plotted.layout)}"
+        partition = build_split_plan(job.network, (job.width,), ranks, plotted.layout.cut)
+        draw_partition(partition, title, folder / "parts")
         draw_timeline(ledger.spans, ranks, f"{title}, three steps on {name}", folder / "timeline", ledger.cut)

@@ -4,11 +4,11 @@ A pass over memory that is not in the cache costs far more than its arithmetic, 
 a millisecond of matmuls has flushed the caches. So the kernels fuse all operations on an array into one pass.
 """
 
-from anabranch.kernels.feedforward import activate, delta, softmax_delta
+from anabranch.kernels.feedforward import sigmoid_forward, sigmoid_backward, softmax_delta
 from anabranch.kernels.gather import gather_scaled
-from anabranch.kernels.images import OFF, pool, smooth_noise, unpool, warp, windows
+from anabranch.kernels.images import INACTIVE, max_pool_relu, smooth_noise, max_pool_relu_backward, warp, im2col
 from anabranch.kernels.kernel import Array, Memory
-from anabranch.kernels.noise import Noise, numbered_states, threshold_states
+from anabranch.kernels.noise import Noise, sample_per_example, sample_binary_states
 from anabranch.kernels.units import (
     corrupt,
     hidden_mean,
@@ -18,31 +18,31 @@ from anabranch.kernels.units import (
     visible_delta,
     visible_mean,
 )
-from anabranch.kernels.update import momentum_step, momentum_step_after
+from anabranch.kernels.update import momentum_step, finish_momentum_step
 
 __all__ = [
-    "OFF",
+    "INACTIVE",
     "Array",
     "Memory",
     "Noise",
-    "activate",
+    "sigmoid_forward",
     "corrupt",
-    "delta",
+    "sigmoid_backward",
     "gather_scaled",
     "hidden_mean",
     "mean_difference",
     "momentum_step",
-    "momentum_step_after",
-    "numbered_states",
-    "pool",
+    "finish_momentum_step",
+    "sample_per_example",
+    "max_pool_relu",
     "reconstruct",
     "sample_hidden",
     "smooth_noise",
     "softmax_delta",
-    "threshold_states",
-    "unpool",
+    "sample_binary_states",
+    "max_pool_relu_backward",
     "visible_delta",
     "visible_mean",
     "warp",
-    "windows",
+    "im2col",
 ]

@@ -1,4 +1,4 @@
-"""Kernels that encode and decode compressed gradients for `anabranch.comm.compression`.
+"""Kernels that encode and decode compressed gradients for `anabranch.comm.compress_option`.
 
 The encoders use error feedback. `x` [n] is the vector to send, and `error` [n] is the residual of earlier messages.
 They encode v = x + error, and overwrite `error` with the new residual.
@@ -6,7 +6,7 @@ They encode v = x + error, and overwrite `error` with the new residual.
 
 import numpy as np
 
-from anabranch.kernels.kernel import Array, compiled, inside, load, store
+from anabranch.kernels.kernel import Array, compiled, kernel_helper, load, store
 
 BLOCK = 1024  # number of int8 values that share a scale
 REGION = 2**16  # top-k selects within regions of this size, so that an index fits in two bytes
@@ -55,7 +55,7 @@ def from_int8(scales: Array, message: Array, out: Array) -> None:
 
 
 @compiled
-def to_largest(x: Array, error: Array, indices: Array, values: Array) -> None:
+def to_top_k(x: Array, error: Array, indices: Array, values: Array) -> None:
     """Encode the k elements of x + error with the largest magnitudes, and store the residual in `error`.
 
     Their positions go to `indices` [k], and their bfloat16 values to `values` [k]. Ties go to the lowest index. `x` has
@@ -91,26 +91,26 @@ def to_largest(x: Array, error: Array, indices: Array, values: Array) -> None:
 
 
 @compiled
-def from_largest(indices: Array, values: Array, out: Array) -> None:
+def from_top_k(indices: Array, values: Array, out: Array) -> None:
     """Decode a top-k message: write `values` at `indices` of `out` [n], and 0 elsewhere."""
     out[:] = 0
     for i in range(len(indices)):
         out[indices[i]] = load(values[i])
 
 
-@inside
+@kernel_helper
 def _canonical(x: float) -> np.float32:
     """Convert to float32 with the default NaN. Rounding 0x7FFFFFFF, the NaN of CUDA, to bfloat16 would give -0."""
     return np.float32(np.nan) if np.isnan(x) else np.float32(x)
 
 
-@inside
+@kernel_helper
 def _magnitude(x: float) -> np.uint32:
     """Return the float32 bits of |x| as an integer, which sorts like |x|, with NaN above all numbers."""
     return np.float32(x).view(np.uint32) & np.uint32(0x7FFFFFFF)
 
 
-@inside
+@kernel_helper
 def _count_at_least(magnitudes: Array, threshold: np.uint32) -> np.int32:
     """Count the elements of `magnitudes` that are at least `threshold`."""
     count, threshold = np.int32(0), np.uint32(threshold)
@@ -119,7 +119,7 @@ def _count_at_least(magnitudes: Array, threshold: np.uint32) -> np.int32:
     return count
 
 
-@inside
+@kernel_helper
 def _bits_to_float(magnitude: np.uint32) -> np.float32:
     """Reinterpret the bits of a uint32 as a float32."""
     return np.uint32(magnitude).view(np.float32)

@@ -9,18 +9,18 @@ import math
 import numpy as np
 
 from anabranch.kernels.kernel import Array, compiled, load, sigmoid, store, tanh
-from anabranch.kernels.noise import quarter, sfc64
+from anabranch.kernels.noise import count_words64, sfc64
 
 _ZERO, _MIDDLE, _ONE = np.float32(0), np.float32(0.5), np.float32(1)  # a Python number would turn float32 into float64
 
 
 @compiled
-def activate(x: Array, bias: Array, noise: Array, keep: float) -> None:
+def sigmoid_forward(x: Array, bias: Array, noise: Array, keep: float) -> None:
     """Set x [rows, units] = sigmoid(x + bias) in place, with inverted dropout at the keep probability `keep`.
 
     `noise` [4] is the state of an RNG stream (`Noise.state`). It is not used if `keep` is 1.
     """
-    row = np.empty(quarter(x.shape[1]), np.uint64)
+    row = np.empty(count_words64(x.shape[1]), np.uint64)
     words = row.view(np.uint16)
     threshold, scale = np.float32(65536 * keep), _ONE / keep
     for i in range(x.shape[0]):
@@ -35,7 +35,7 @@ def activate(x: Array, bias: Array, noise: Array, keep: float) -> None:
 
 
 @compiled
-def delta(g: Array, o: Array, keep: float, total: Array) -> None:
+def sigmoid_backward(g: Array, o: Array, keep: float, total: Array) -> None:
     """Backpropagate the gradient `g` in place through sigmoid and dropout, given their outputs `o`.
 
     `g` becomes g · o · (1 - keep · o), and its column sums are added to `total` [units].
@@ -48,9 +48,9 @@ def delta(g: Array, o: Array, keep: float, total: Array) -> None:
 
 
 @compiled
-def rectify(x: Array, bias: Array, noise: Array, keep: float) -> None:
+def relu_forward(x: Array, bias: Array, noise: Array, keep: float) -> None:
     """Set x [rows, units] = relu(x + bias) in place, with inverted dropout at the keep probability `keep`."""
-    row = np.empty(quarter(x.shape[1]), np.uint64)
+    row = np.empty(count_words64(x.shape[1]), np.uint64)
     words = row.view(np.uint16)
     threshold, scale = np.float32(65536 * keep), _ONE / keep  # without dropout, the threshold exceeds every word
     for i in range(x.shape[0]):
@@ -63,7 +63,7 @@ def rectify(x: Array, bias: Array, noise: Array, keep: float) -> None:
 
 
 @compiled
-def rectified_delta(g: Array, o: Array, keep: float, total: Array) -> None:
+def relu_backward(g: Array, o: Array, keep: float, total: Array) -> None:
     """Backpropagate the gradient `g` in place through ReLU and dropout, given their outputs `o`.
 
     `g` becomes g / keep where `o` is positive and 0 elsewhere, and its column sums are added to `total` [units].
@@ -76,7 +76,7 @@ def rectified_delta(g: Array, o: Array, keep: float, total: Array) -> None:
 
 
 @compiled
-def squash(x: Array, bias: Array, _noise: Array, _keep: float) -> None:
+def tanh_forward(x: Array, bias: Array, _noise: Array, _keep: float) -> None:
     """Set x [rows, units] = tanh(x + bias) in place. Dropout is not supported."""
     for i in range(x.shape[0]):
         for j in range(x.shape[1]):
@@ -84,7 +84,7 @@ def squash(x: Array, bias: Array, _noise: Array, _keep: float) -> None:
 
 
 @compiled
-def squashed_delta(g: Array, o: Array, _keep: float, total: Array) -> None:
+def tanh_backward(g: Array, o: Array, _keep: float, total: Array) -> None:
     """Backpropagate `g` in place through tanh with outputs `o`, and add the result's column sums to `total`."""
     for i in range(g.shape[0]):
         for j in range(g.shape[1]):

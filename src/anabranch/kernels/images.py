@@ -5,14 +5,14 @@ Images between layers are channels-last, [n, height, width, channels], so that t
 
 import numpy as np
 
-from anabranch.kernels.kernel import Array, compiled, inside, load, store
+from anabranch.kernels.kernel import Array, compiled, kernel_helper, load, store
 
 _ZERO = np.float32(0)
-OFF = 255  # stored instead of the argmax pixel if the ReLU is inactive; every window has fewer pixels than this
+INACTIVE = 255  # stored instead of the argmax pixel if the ReLU is inactive; every window has fewer pixels than this
 
 
 @compiled
-def windows(rows: Array, channels: int, height: int, width: int, size: int, padding: int, out: Array) -> None:
+def im2col(rows: Array, channels: int, height: int, width: int, size: int, padding: int, out: Array) -> None:
     """Unfold the convolution windows of a batch of images into `out` [channels · size², n, out_height, out_width].
 
     `rows` [n, channels · height · width] holds the flattened images, which are padded with zeros.
@@ -37,7 +37,7 @@ def windows(rows: Array, channels: int, height: int, width: int, size: int, padd
 
 
 @compiled
-def pool(x: Array, bias: Array, size: int, stride: int, out: Array, chosen: Array) -> None:
+def max_pool_relu(x: Array, bias: Array, size: int, stride: int, out: Array, chosen: Array) -> None:
     """Max-pool `x`, add `bias` and apply ReLU, writing the result to `out` and each window's argmax to `chosen`."""
     if size == stride == 2 and x.shape[1] % 2 == x.shape[2] % 2 == 0:
         _pool_2x2(x, bias, out, chosen)
@@ -59,11 +59,11 @@ def pool(x: Array, bias: Array, size: int, stride: int, out: Array, chosen: Arra
                             best[j] = value if value > best[j] else best[j]
                 for j in range(len(bias)):
                     value = best[j] + bias[j]
-                    chosen[i, y, z, j] = pixel[j] if value > 0 else OFF
+                    chosen[i, y, z, j] = pixel[j] if value > 0 else INACTIVE
                     out[i, y, z, j] = store(_ZERO if value < 0 else value, out)  # NaN must survive
 
 
-@inside
+@kernel_helper
 def _pool_2x2(x: Array, bias: Array, out: Array, chosen: Array) -> None:
     """Apply max pooling, bias and ReLU for complete 2 × 2 windows, twice as fast as the general loop."""
     for i in range(x.shape[0]):
@@ -80,12 +80,12 @@ def _pool_2x2(x: Array, bias: Array, out: Array, chosen: Array) -> None:
                     value = load(fourth[j])
                     pixel, best = 3 if value > best else pixel, value if value > best else best
                     value = best + bias[j]
-                    pixels[j] = pixel if value > 0 else OFF
+                    pixels[j] = pixel if value > 0 else INACTIVE
                     pooled[j] = store(_ZERO if value < 0 else value, out)
 
 
 @compiled
-def unpool(g: Array, chosen: Array, size: int, stride: int, x: Array, bias: Array) -> None:
+def max_pool_relu_backward(g: Array, chosen: Array, size: int, stride: int, x: Array, bias: Array) -> None:
     """Backpropagate the output gradient `g` through ReLU and max pooling, given the argmax pixels `chosen`.
 
     The input gradient is written to `x`, and the bias gradient is added to `bias`.
@@ -110,7 +110,7 @@ def unpool(g: Array, chosen: Array, size: int, stride: int, x: Array, bias: Arra
                                     load(grad_in[j]) + (load(grad_out[j]) if pixels[j] == number else _ZERO), x
                                 )
                 for j in range(len(bias)):
-                    total[j] += load(grad_out[j]) * np.float32(pixels[j] != OFF)
+                    total[j] += load(grad_out[j]) * np.float32(pixels[j] != INACTIVE)
         for j in range(len(bias)):
             bias[j] += total[j]
 
@@ -171,7 +171,7 @@ def smooth_noise(seeds: Array, down: Array, across: Array, out: Array) -> None:
                         out[i, field, y, j] += down[y, row] * half[field, row, j]
 
 
-@inside
+@kernel_helper
 def _fill_uniform(state: np.uint64, noise: Array) -> np.uint64:
     """Fill `noise` [2, n] from the SplitMix64 `state`, two values per 64-bit word, and return the next state."""
     for x in range(noise.shape[1]):
@@ -183,7 +183,7 @@ def _fill_uniform(state: np.uint64, noise: Array) -> np.uint64:
     return state
 
 
-@inside
+@kernel_helper
 def _to_signed_unit(bits: np.uint64) -> np.float32:
     """Map 24 random bits to a float32 in [-1, 1), without rounding."""
     return np.float32(np.int32(bits)) * np.float32(2**-23) - np.float32(1)

@@ -46,15 +46,15 @@ class Kernel(Generic[P, R]):
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the kernel, compiling it first for new argument types."""
-        result: R = self.machine(*args, **kwargs)
+        result: R = self.dispatcher(*args, **kwargs)
         return result
 
     @cached_property
-    def machine(self) -> Any:
+    def dispatcher(self) -> Any:
         """The kernel's Numba dispatcher, which holds its compiled signatures and its cache location."""
-        from anabranch.kernels.machine import machine
+        from anabranch.kernels.machine import make_dispatcher
 
-        return machine(self._function, HELPERS)
+        return make_dispatcher(self._function, HELPERS)
 
 
 def compiled(function: Callable[P, R]) -> Kernel[P, R]:
@@ -66,7 +66,7 @@ def compiled(function: Callable[P, R]) -> Kernel[P, R]:
     return Kernel(function)
 
 
-def inside(function: Function) -> Function:
+def kernel_helper(function: Function) -> Function:
     """Register `function` as a helper that Numba kernels may call, and return it unchanged."""
     HELPERS.append(function)
     return function

@@ -23,7 +23,7 @@ _FASTMATH = {"reassoc", "contract", "arcp", "nsz"}
 _REGISTERED_HELPERS: set[Callable[..., Any]] = set()
 
 
-def machine(function: Callable[..., Any], helpers: Iterable[Callable[..., Any]]) -> Any:
+def make_dispatcher(function: Callable[..., Any], helpers: Iterable[Callable[..., Any]]) -> Any:
     """Return a Numba dispatcher that compiles `function` on its first call. `function` may call the `helpers`."""
     for helper in set(helpers) - _REGISTERED_HELPERS:
         register_jitable(helper)
@@ -31,7 +31,7 @@ def machine(function: Callable[..., Any], helpers: Iterable[Callable[..., Any]])
     return _with_cache(numba.njit(nogil=True, error_model="numpy", fastmath=_FASTMATH)(function), function)
 
 
-def callback(function: Callable[..., Any], signature: Any) -> Any:
+def compile_callback(function: Callable[..., Any], signature: Any) -> Any:
     """Compile `function` now as a C callback, without fast-math, and return its ctypes function pointer."""
     compiled = CFunc(function, normalize_signature(signature), locals={}, options={"error_model": "numpy"})
     _with_cache(compiled, function).compile()
@@ -69,7 +69,7 @@ def _fence() -> None:
     _fence_instruction()  # type: ignore[call-arg]  # Numba supplies the typing context
 
 
-memory_fence = machine(_fence, ())
+memory_fence = make_dispatcher(_fence, ())
 """A memory barrier: other processors see this thread's earlier reads and writes before its later ones."""
 
 

@@ -15,11 +15,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from anabranch.kernels.kernel import Array, compiled, inside
+from anabranch.kernels.kernel import Array, compiled, kernel_helper
 
-Place = tuple[int, int]
+UnitOffsets = tuple[int, int]
 """The numbers of a layer's units before and after this rank's shard. The first is a multiple of 4."""
-ALL: Place = (0, 0)
+ALL_UNITS: UnitOffsets = (0, 0)
 
 _GAMMA, _FIRST, _SECOND = (np.uint64(n) for n in (0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB))
 
@@ -38,16 +38,16 @@ class Noise:
         self.state: Array = np.zeros(4, np.uint64)
         self.seed(seed)
 
-    def of_units(self, offsets: Place) -> Array:
+    def get_shard_state(self, offsets: UnitOffsets) -> Array:
         """Return the RNG state for kernels that compute only this rank's shard of a layer's units.
 
         For a shard, the array is [6]: `state`, which becomes a view of it, and the numbers of 64-bit words to skip
         before and after each row. For a full layer it is `state` itself.
         """
-        if offsets == ALL:
+        if offsets == ALL_UNITS:
             return self.state
         memory = np.zeros(6, np.uint64)
-        memory[:4], memory[4], memory[5] = self.state, offsets[0] // 4, quarter(offsets[1])
+        memory[:4], memory[4], memory[5] = self.state, offsets[0] // 4, count_words64(offsets[1])
         self.state = memory[:4]
         return memory
 
@@ -64,34 +64,34 @@ class Noise:
         """Restore an RNG state that `get_state` returned."""
         self.state[:] = state.numpy().view(np.uint64)
 
-    def words(self, rows: int, columns: int, offsets: Place = ALL) -> Array:
+    def words(self, rows: int, columns: int, offsets: UnitOffsets = ALL_UNITS) -> Array:
         """Draw [rows, columns] random 16-bit words.
 
         Each row consumes whole 64-bit words, including the words for the units of other shards.
         """
         before, after = offsets
-        words = np.empty((rows, quarter(before + columns + after)), np.uint64)
+        words = np.empty((rows, count_words64(before + columns + after)), np.uint64)
         _draw(self.state, words)
         return words.view(np.uint16)[:, before : before + columns]
 
 
-@inside
-def quarter(columns: int) -> int:
+@kernel_helper
+def count_words64(columns: int) -> int:
     """Return the number of 64-bit words needed for `columns` 16-bit words."""
     return (columns + 3) // 4
 
 
-def threshold_states(probability: Tensor, noise: Noise, offsets: Place = ALL) -> Tensor:
+def sample_binary_states(probability: Tensor, noise: Noise, offsets: UnitOffsets = ALL_UNITS) -> Tensor:
     """Sample binary states with the given `probability` [rows, columns], in its dtype, from the stream `noise`.
 
     This is the unfused equivalent of the sampling in `sample_hidden`, and consumes the same random words.
     """
     rows, columns = probability.shape
-    words = noise.words(rows, columns) if offsets == ALL else noise.words(rows, columns, offsets)
-    return states(probability, words)
+    words = noise.words(rows, columns) if offsets == ALL_UNITS else noise.words(rows, columns, offsets)
+    return words_to_states(probability, words)
 
 
-def states(probability: Tensor, words: Array) -> Tensor:
+def words_to_states(probability: Tensor, words: Array) -> Tensor:
     """Turn random 16-bit `words` [rows, columns] into binary states: 1 where (word + 0.5) / 2^16 < probability."""
     numbers = torch.from_numpy(words.astype(np.int32)).to(probability.device)
     return ((numbers + 0.5) < probability * 65536).to(probability.dtype)
@@ -103,8 +103,8 @@ def _draw(state: Array, words: Array) -> None:
         sfc64(state, words[i])
 
 
-@inside
-def unit_words(state: Array, words: Array) -> None:
+@kernel_helper
+def draw_shard_words(state: Array, words: Array) -> None:
     """Fill `words` with one row's random words for this rank's units, skipping the words for other shards.
 
     `state` comes from `Noise.get_shard_state`.
@@ -116,14 +116,14 @@ def unit_words(state: Array, words: Array) -> None:
         _skip(state, state[5])
 
 
-@inside
+@kernel_helper
 def _skip(state: Array, count: Any) -> None:
     unused = np.empty(1, np.uint64)
     for _ in range(count):
         sfc64(state, unused)
 
 
-@inside
+@kernel_helper
 def sfc64(state: Array, words: Array) -> None:
     """Fill `words` [n] uint64 from the SFC64 generator, and advance its `state` in place."""
     a, b, c, counter = state[0], state[1], state[2], state[3]
@@ -137,7 +137,7 @@ def sfc64(state: Array, words: Array) -> None:
     state[0], state[1], state[2], state[3] = a, b, c, counter
 
 
-def numbered_states(probability: Tensor, indices: Tensor, seed: int) -> Tensor:
+def sample_per_example(probability: Tensor, indices: Tensor, seed: int) -> Tensor:
     """Sample binary states with noise that depends only on `seed` and on each example's index.
 
     Args:
@@ -145,12 +145,12 @@ def numbered_states(probability: Tensor, indices: Tensor, seed: int) -> Tensor:
         indices: Index of each row's example, [rows] int64.
         seed: Nonnegative seed of the noise.
     """
-    return states(probability, _words(indices.numpy(), probability.shape[1], seed))
+    return words_to_states(probability, _words(indices.numpy(), probability.shape[1], seed))
 
 
 def _words(indices: Array, columns: int, seed: int) -> Array:
     """Return [rows, columns] random 16-bit words, where each row depends only on its index and `seed`."""
-    width = quarter(columns)
+    width = count_words64(columns)
     counter = indices.astype(np.uint64)[:, None] * np.uint64(width) + np.arange(1, width + 1, dtype=np.uint64)
     z: Array = counter * _GAMMA + np.uint64(seed)
     z = (z ^ (z >> np.uint64(30))) * _FIRST

@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
-from anabranch.kernels.kernel import Array, compiled, inside, load, sigmoid, store
-from anabranch.kernels.noise import quarter, sfc64, unit_words
+from anabranch.kernels.kernel import Array, compiled, kernel_helper, load, sigmoid, store
+from anabranch.kernels.noise import count_words64, sfc64, draw_shard_words
 
 _WORDS = np.float32(65536)
 _MIDDLE = np.float32(0.5)
@@ -23,10 +23,10 @@ def sample_hidden(x: Array, bias: Array, noise: Array, scale: float, states: Arr
     The column sums of the new `x` are added to `total`. A state is 1 if the next 16-bit word of the RNG stream `noise`,
     plus 0.5, is less than 2^16 p.
     """
-    row = np.empty(quarter(x.shape[1]), np.uint64)
+    row = np.empty(count_words64(x.shape[1]), np.uint64)
     words = row.view(np.uint16)
     for i in range(x.shape[0]):
-        unit_words(noise, row)
+        draw_shard_words(noise, row)
         for j in range(x.shape[1]):
             p = sigmoid(load(x[i, j]) + bias[j])
             states[i, j] = store(np.float32(np.float32(words[j]) + _MIDDLE < p * _WORDS), states)
@@ -99,7 +99,7 @@ def corrupt(x: Array, noise: Array, keep: float, corrupted: Array) -> None:
 
     `noise` [4] is the state of an RNG stream (`Noise.state`).
     """
-    row = np.empty(quarter(x.shape[1]), np.uint64)
+    row = np.empty(count_words64(x.shape[1]), np.uint64)
     words = row.view(np.uint16)
     threshold = np.float32(65536 * keep)
     for i in range(x.shape[0]):
@@ -136,7 +136,7 @@ def visible_delta(x: Array, bias: Array, linear: bool, v: Array, scale: float, t
     return loss
 
 
-@inside
+@kernel_helper
 def _log_product(factors: Array) -> float:
     """Return the sum of the logarithms of `factors` [n], each in [0.5, 1], with one logarithm per block."""
     total = 0.0

@@ -5,7 +5,7 @@ and `v` are [P]. The gradient comes in two pieces: `first` [S] for the penalized
 bfloat16, and `rest` [P - S] for the others.
 """
 
-from anabranch.kernels.kernel import Array, compiled, inside, load, store
+from anabranch.kernels.kernel import Array, compiled, kernel_helper, load, store
 
 
 @compiled
@@ -33,7 +33,7 @@ def momentum_step(
 
 
 @compiled
-def momentum_step_after(
+def finish_momentum_step(
     w: Array, v: Array, first: int, rest: Array, rate: float, momentum: float, decay: float
 ) -> None:
     """Finish an SGD step with momentum, where the `first` leading elements of `v` already hold momentum · v + g.
@@ -47,14 +47,14 @@ def momentum_step_after(
 
 
 @compiled
-def momentum_step_of_all(w: Array, v: Array, g: Array, rate: float, momentum: float) -> None:
+def momentum_step_without_decay(w: Array, v: Array, g: Array, rate: float, momentum: float) -> None:
     """Apply one SGD step with momentum and no weight decay to `w` and `v` in place, given the gradient `g` [P]."""
     for i in range(len(w)):
         v[i] = momentum * v[i] + g[i]
         w[i] -= rate * v[i]
 
 
-@inside
+@kernel_helper
 def _update_remaining(w: Array, v: Array, g: Array, rate: float, momentum: float) -> None:
     start = len(w) - len(g)
     for i in range(start, len(w)):

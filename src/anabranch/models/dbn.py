@@ -49,7 +49,7 @@ class DBN(nn.Module):
         if len(sizes) < 2:
             raise UsageError(f"A DBN needs an input size and at least one hidden size, but got sizes {list(sizes)}.")
         super().__init__()
-        self.rbms = nn.ModuleList(rbms(sizes, units=units, groups=groups, std=std, generator=generator, dtype=dtype))
+        self.rbms = nn.ModuleList(iter_rbms(sizes, units=units, groups=groups, std=std, generator=generator, dtype=dtype))
 
     @classmethod
     def from_rbms(cls, rbms: Sequence[RBM]) -> "DBN":
@@ -141,7 +141,7 @@ class DBN(nn.Module):
         return self.layers[0].weight.dtype
 
 
-def rbms(
+def iter_rbms(
     sizes: Sequence[int],
     *,
     units: VisibleUnits = "bernoulli",

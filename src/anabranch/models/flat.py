@@ -112,7 +112,7 @@ class FlatParameters:
         existing = None if self._copied else _shared_storage(parameters)
         size = sum(p.numel() for p in parameters)
         self.weights = parameters[0].detach().new_empty(size, dtype=dtype) if existing is None else existing
-        self.parts = views(self.weights, parameters)
+        self.parts = split_into_views(self.weights, parameters)
         # Tools that save a module, such as Accelerate, would drop all but one of the tensors on a common storage.
         self._views = [_with_own_storage(part) for part in self.parts] if master else self.parts
         self._addresses = [part.data_ptr() for part in self.parts]
@@ -203,7 +203,7 @@ def trained_parameters(module: nn.Module) -> list[nn.Parameter]:
     return [p for p in parameters if p.requires_grad] or parameters
 
 
-def without_values(factory: Callable[[], M]) -> M:
+def build_uninitialized(factory: Callable[[], M]) -> M:
     """Build a module with `factory` and allocate its parameters uninitialized, without drawing random numbers."""
     device = torch.empty(0).device  # `torch.get_default_device` does not see `default_modes`.
     with torch.device("meta"):
@@ -211,14 +211,14 @@ def without_values(factory: Callable[[], M]) -> M:
     return module.to_empty(device=device)
 
 
-def lay_out(meta_module: nn.Module, allocate: Callable[[int, torch.dtype], Tensor]) -> None:
+def allocate_flat_parameters(meta_module: nn.Module, allocate: Callable[[int, torch.dtype], Tensor]) -> None:
     """Materialize a meta-device module, with its parameters as views of one flat tensor.
 
     `allocate(size, dtype)` returns the flat tensor [P]. Buffers become separate zero tensors on the CPU.
     """
     named = list(meta_module.named_parameters())
     flat = allocate(sum(p.numel() for _, p in named), named[0][1].dtype)
-    for (name, parameter), view in zip(named, views(flat, [p for _, p in named]), strict=True):
+    for (name, parameter), view in zip(named, split_into_views(flat, [p for _, p in named]), strict=True):
         path, _, attribute = name.rpartition(".")
         setattr(meta_module.get_submodule(path), attribute, nn.Parameter(view, parameter.requires_grad))
     for name, buffer in list(meta_module.named_buffers()):
@@ -226,7 +226,7 @@ def lay_out(meta_module: nn.Module, allocate: Callable[[int, torch.dtype], Tenso
         setattr(meta_module.get_submodule(path), attribute, torch.zeros_like(buffer, device="cpu"))
 
 
-def views(flat: Tensor, like: list[nn.Parameter]) -> list[Tensor]:
+def split_into_views(flat: Tensor, like: list[nn.Parameter]) -> list[Tensor]:
     """Split `flat` [P] into consecutive views with the shapes of the parameters in `like`."""
     parts = torch.split(flat, [p.numel() for p in like])
     return [part.view(p.shape) for part, p in zip(parts, like, strict=True)]

@@ -17,7 +17,7 @@ from torch.nn import functional as F
 
 from anabranch.errors import UsageError
 from anabranch.kernels import Noise, sample_hidden
-from anabranch.kernels.products import Ways
+from anabranch.kernels.products import MatmulBackends
 from anabranch.models.rbm import RBM, bernoulli
 
 
@@ -33,7 +33,7 @@ class Gibbs:
         generator: RNG for all samples except binary states on the CPU, which the compiled kernels draw.
     """
 
-    def __init__(self, rbm: RBM, seed: int = 0, ways: Ways | None = None) -> None:
+    def __init__(self, rbm: RBM, seed: int = 0, ways: MatmulBackends | None = None) -> None:
         self.ways = ways
         self.rbm, self.base = rbm, rbm.bias_field + rbm.weight.sum(0) / 2
         self.generator, self._noise = torch.Generator(rbm.weight.device), Noise(seed)
@@ -53,14 +53,14 @@ class Gibbs:
         self._noise.set_state(state[: self._noise.state.nbytes])
         self.generator.set_state(state[self._noise.state.nbytes :].clone())
 
-    def activation(self, v: Tensor) -> Tensor:
+    def hidden_logits(self, v: Tensor) -> Tensor:
         """Return the hidden units' logits b + Wv, [rows, hidden], at inverse temperature β = 1."""
         if self.ways:
             self.ways.up(v, self.rbm.weight.t(), out := self.rbm.hidden_bias.repeat(len(v), 1), 1.0)
             return out
         return F.linear(v, self.rbm.weight, self.rbm.hidden_bias)
 
-    def binary(self, logits: Tensor) -> Tensor:
+    def sample_binary(self, logits: Tensor) -> Tensor:
         """Sample binary states from `logits`, which are overwritten with their probabilities."""
         if not logits.is_cpu:
             return bernoulli(logits.sigmoid_(), self.generator)
@@ -69,7 +69,7 @@ class Gibbs:
         sample_hidden(x, no_bias, self._noise.state, x.dtype.type(1), states.numpy(), unused)
         return states
 
-    def visible(self, h: Tensor, beta: Tensor | float | None = None) -> Tensor:
+    def sample_visible(self, h: Tensor, beta: Tensor | float | None = None) -> Tensor:
         """Sample visible states from p(v | h) at the inverse temperature `beta`. Default: 1."""
         if self.ways:
             self.ways.down(h, self.rbm.weight, field := self.rbm.bias_field.repeat(len(h), 1), 1.0)
@@ -77,15 +77,15 @@ class Gibbs:
             field = self.rbm.field(h)
         if beta is not None:
             field.lerp_(self.base, 1 - beta)
-        return self.binary(field) if self.rbm.units == "bernoulli" else self.rbm.drawn_in(field, self.generator)
+        return self.sample_binary(field) if self.rbm.units == "bernoulli" else self.rbm.sample_from_field(field, self.generator)
 
     def run(self, v: Tensor, steps: int) -> Tensor:
         """Run `steps` full Gibbs steps from the visible states `v`, and return the final visible states."""
         for _ in range(steps):
-            v = self.visible(self.binary(self.activation(v)))
+            v = self.sample_visible(self.sample_binary(self.hidden_logits(v)))
         return v
 
-    def tempered(self, h: Tensor) -> tuple[Tensor, Tensor]:
+    def run_tempering_step(self, h: Tensor) -> tuple[Tensor, Tensor]:
         """Run one step of parallel tempering (Desjardins et al. 2010) on `h` [temperatures, chains, hidden], in place.
 
         Each temperature takes one Gibbs step, with β evenly spaced from 1 down to 0. Then the even pairs of neighboring
@@ -96,12 +96,12 @@ class Gibbs:
         """
         levels, chains, _ = h.shape
         if levels == 1:
-            probability = self.activation(v := self.visible(h[0]))
-            h[0] = self.binary(probability)
+            probability = self.hidden_logits(v := self.sample_visible(h[0]))
+            h[0] = self.sample_binary(probability)
             return v, probability
         beta = torch.linspace(1, 0, levels, dtype=h.dtype, device=h.device).repeat_interleave(chains)[:, None]
-        activation = self.activation(v := self.visible(h.flatten(0, 1), beta))
-        states = self.binary(probability := beta * activation)
+        activation = self.hidden_logits(v := self.sample_visible(h.flatten(0, 1), beta))
+        states = self.sample_binary(probability := beta * activation)
         gain = (v @ (self.rbm.bias_field - self.base) + (states * activation).sum(1)).view(levels, chains)
         h.copy_(states.view_as(h))
         for first in (0, 1):
@@ -112,20 +112,20 @@ class Gibbs:
         return v[:chains], probability[:chains]
 
 
-def tempered_states(gibbs: Gibbs, count: int, temperatures: int, steps: Iterable[int]) -> Tensor:
+def sample_tempered_states(gibbs: Gibbs, count: int, temperatures: int, steps: Iterable[int]) -> Tensor:
     """Sample hidden states [count, hidden] from `count` independent parallel tempering runs.
 
     Each run has `temperatures` chains, starts from random states, and takes one step per item of `steps`.
     """
     if min(count, temperatures) < 1:
         raise UsageError(f"Cannot draw {count} samples at {temperatures} temperatures. Both must be at least 1.")
-    h = gibbs.binary(gibbs.rbm.weight.new_zeros(temperatures * count, gibbs.rbm.hidden)).view(temperatures, count, -1)
+    h = gibbs.sample_binary(gibbs.rbm.weight.new_zeros(temperatures * count, gibbs.rbm.hidden)).view(temperatures, count, -1)
     for _ in steps:
-        gibbs.tempered(h)
+        gibbs.run_tempering_step(h)
     return h[0]
 
 
-def imputed(gibbs: Gibbs, x: Tensor, steps: int) -> Tensor:
+def impute_by_gibbs_sampling(gibbs: Gibbs, x: Tensor, steps: int) -> Tensor:
     """Return `x` [n, visible] with each NaN replaced by its expected value, given the rest of its row.
 
     Each row runs a Gibbs chain with the known units clamped. The first fifth of the steps is discarded as burn-in, and
@@ -134,10 +134,10 @@ def imputed(gibbs: Gibbs, x: Tensor, steps: int) -> Tensor:
     if steps < 1:
         raise UsageError(f"The number of Gibbs steps must be at least 1, but got {steps}.")
     rbm, missing, total = gibbs.rbm, x.isnan(), torch.zeros_like(x)
-    v = rbm.mean_in(gibbs.base[None])
+    v = rbm.mean_from_field(gibbs.base[None])
     for step in range(steps):
-        field = rbm.field(gibbs.binary(gibbs.activation(torch.where(missing, v, x))))
-        v = rbm.drawn_in(field, gibbs.generator)
+        field = rbm.field(gibbs.sample_binary(gibbs.hidden_logits(torch.where(missing, v, x))))
+        v = rbm.sample_from_field(field, gibbs.generator)
         if step >= steps // 5:
-            total += rbm.mean_in(field)
+            total += rbm.mean_from_field(field)
     return torch.where(missing, total / (steps - steps // 5), x)

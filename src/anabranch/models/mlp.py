@@ -20,7 +20,7 @@ WeightInit = Literal["fan-in", "glorot", "unit-interval"]
 - "unit-interval": Weights and biases are uniform in [0, 1] (Alowaisheq & Dhami 2015). This saturates wide layers.
 """
 Start = WeightInit  # deprecated
-UNITS: dict[Activation, type[nn.Module]] = {
+ACTIVATION_MODULES: dict[Activation, type[nn.Module]] = {
     "sigmoid": nn.Sigmoid,
     "relu": nn.ReLU,
     "tanh": nn.Tanh,
@@ -60,18 +60,18 @@ def mlp(
         torch.Size([8, 10])
     """
     init = init or start  # deprecated
-    modules = layers(sizes, activation=activation, dropout=dropout, start=init, generator=generator, dtype=dtype)
+    modules = iter_mlp_layers(sizes, activation=activation, dropout=dropout, init=init, generator=generator, dtype=dtype)
     network = nn.Sequential(*modules)
     flat_parameters(network)
     return network
 
 
-def layers(
+def iter_mlp_layers(
     sizes: Sequence[int],
     *,
     activation: Activation = "relu",
     dropout: float = 0.0,
-    start: WeightInit = "fan-in",
+    init: WeightInit = "fan-in",
     generator: torch.Generator | None = None,
     dtype: torch.dtype = torch.float32,
 ) -> Iterator[nn.Module]:
@@ -83,15 +83,15 @@ def layers(
     for number, (fan_in, fan_out) in enumerate(itertools.pairwise(sizes), 2):
         layer = _empty_linear(fan_in, fan_out, dtype)
         with torch.no_grad():
-            low, high = _init_range(start, fan_in, fan_out)
+            low, high = _init_range(init, fan_in, fan_out)
             layer.weight.uniform_(low, high, generator=generator)
-            if start == "fan-in":
+            if init == "fan-in":
                 layer.bias.zero_()
             else:
                 layer.bias.uniform_(low, high, generator=generator)
         yield layer
         if number < len(sizes):
-            yield UNITS[activation]()
+            yield ACTIVATION_MODULES[activation]()
             if dropout:
                 yield nn.Dropout(dropout)
 

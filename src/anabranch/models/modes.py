@@ -35,13 +35,13 @@ def eval_mode(network: nn.Module) -> Iterator[None]:
             module.training = training
 
 
-def hooked(module: nn.Module) -> bool:
+def has_hooks(module: nn.Module) -> bool:
     """Return whether `module` itself has forward, backward or parameter gradient hooks. Submodules are not checked."""
     hooks = (module._forward_hooks, module._forward_pre_hooks, module._backward_hooks, module._backward_pre_hooks)
-    return any(hooks) or hooked_weights(module)
+    return any(hooks) or has_gradient_hooks(module)
 
 
-def hooked_weights(module: nn.Module) -> bool:
+def has_gradient_hooks(module: nn.Module) -> bool:
     """Return whether a direct parameter of `module` has a gradient hook."""
     hooks = [(p._backward_hooks, p._post_accumulate_grad_hooks) for p in module.parameters(recurse=False)]
     return any(any(pair) for pair in hooks)

@@ -43,27 +43,27 @@ class PottsGroups:
         self._table, self._units = table.to(device), (table.flatten() < off).nonzero()[:, 0].to(device)
         self.alone = torch.tensor([n == 1 for n in sizes for _ in range(n)]).to(device)
 
-    def padded(self, field: Tensor) -> Tensor:
+    def to_padded(self, field: Tensor) -> Tensor:
         """Convert logits [batch, units] to a table [batch, groups, states], padding smaller groups with -∞."""
         return F.pad(F.pad(field, (0, 1)), (0, 1), value=-torch.inf)[:, self._table]
 
-    def flat(self, table: Tensor) -> Tensor:
+    def from_padded(self, table: Tensor) -> Tensor:
         """Convert a padded table [batch, groups, states] back to [batch, units]."""
         return table.flatten(1)[:, self._units]
 
-    def drawn(self, field: Tensor, generator: torch.Generator) -> Tensor:
+    def sample(self, field: Tensor, generator: torch.Generator) -> Tensor:
         """Sample one state per group from the logits `field` [batch, units], and return the states one-hot encoded."""
-        cumulative = self.padded(field).softmax(2).cumsum(2)
+        cumulative = self.to_padded(field).softmax(2).cumsum(2)
         total = cumulative[:, :, -1:]
         chosen = (cumulative < torch.empty_like(total).uniform_(generator=generator) * total).sum(2, keepdim=True)
-        return self.flat(torch.zeros_like(cumulative).scatter_(2, chosen, 1))
+        return self.from_padded(torch.zeros_like(cumulative).scatter_(2, chosen, 1))
 
 
 potts_groups = lru_cache(8)(PottsGroups)
 
 
 VisibleUnits = Literal["bernoulli", "gaussian", "learnt-gaussian", "potts"]
-LEAST_VARIANCE = 0.01  # Without a lower bound on the learned variance, a constant column has infinite likelihood.
+MIN_VARIANCE = 0.01  # Without a lower bound on the learned variance, a constant column has infinite likelihood.
 
 
 class RBM(nn.Module):
@@ -118,7 +118,7 @@ class RBM(nn.Module):
         weight = torch.empty(hidden, visible, dtype=dtype)
         if not weight.is_meta:  # Sampling on the meta device would spend a second importing torch's compiler.
             weight.normal_(0, std, generator=generator)
-        self._own(weight, torch.zeros(visible, dtype=dtype), torch.zeros(hidden, dtype=dtype), units)
+        self._set_parameters(weight, torch.zeros(visible, dtype=dtype), torch.zeros(hidden, dtype=dtype), units)
 
     @classmethod
     def from_parameters(
@@ -127,18 +127,18 @@ class RBM(nn.Module):
         """Build an RBM from copies of `weight` [hidden, visible], `visible_bias` and `hidden_bias`."""
         rbm = cls.__new__(cls)
         nn.Module.__init__(rbm)
-        rbm._own(weight.clone(), visible_bias.clone(), hidden_bias.clone(), units)
+        rbm._set_parameters(weight.clone(), visible_bias.clone(), hidden_bias.clone(), units)
         return rbm
 
     of = from_parameters  # deprecated
 
-    def _own(self, weight: Tensor, visible_bias: Tensor, hidden_bias: Tensor, units: VisibleUnits) -> None:
+    def _set_parameters(self, weight: Tensor, visible_bias: Tensor, hidden_bias: Tensor, units: VisibleUnits) -> None:
         self.units = units
         self.weight = nn.Parameter(weight)
         self.visible_bias = nn.Parameter(visible_bias)
         self.hidden_bias = nn.Parameter(hidden_bias)
         if units == "learnt-gaussian":
-            self.log_variance = nn.Parameter(torch.full_like(visible_bias, math.log(1 - LEAST_VARIANCE)))
+            self.log_variance = nn.Parameter(torch.full_like(visible_bias, math.log(1 - MIN_VARIANCE)))
         self.requires_grad_(False)
         flat_parameters(self)
 
@@ -176,7 +176,7 @@ class RBM(nn.Module):
     def variance(self) -> Tensor:
         """Variance σ² of each visible unit, [visible]. It is 1 unless `units` is "learnt-gaussian"."""
         learned = self.units == "learnt-gaussian"
-        return LEAST_VARIANCE + self.log_variance.exp() if learned else torch.ones_like(self.visible_bias)
+        return MIN_VARIANCE + self.log_variance.exp() if learned else torch.ones_like(self.visible_bias)
 
     @property
     def bias_field(self) -> Tensor:
@@ -204,13 +204,13 @@ class RBM(nn.Module):
     def mean_from_field(self, field: Tensor) -> Tensor:
         """Return the expected values of the visible units, given their total input `field` [batch, visible]."""
         if self.groups:
-            return self._potts.flat(self._potts.padded(field).softmax(2))
+            return self._potts.from_padded(self._potts.to_padded(field).softmax(2))
         return field * self.variance if self.gaussian else torch.sigmoid(field)
 
     def sample_from_field(self, field: Tensor, generator: torch.Generator) -> Tensor:
         """Sample the visible units, given their total input `field` [batch, visible]."""
         if self.groups:
-            return self._potts.drawn(field, generator)
+            return self._potts.sample(field, generator)
         mean = self.mean_from_field(field)
         if self.gaussian:
             return mean + torch.empty_like(mean).normal_(generator=generator) * self.variance.sqrt()
@@ -225,7 +225,7 @@ class RBM(nn.Module):
         This is log Σ_v exp(-`visible_energy`(v) + (field - `bias_field`) · v), with an integral for Gaussian units.
         """
         if self.groups:
-            return self._potts.padded(field).logsumexp(2).sum(1)
+            return self._potts.to_padded(field).logsumexp(2).sum(1)
         if self.gaussian:
             squares = (field.square() - self.bias_field.square()) * self.variance
             return (squares + torch.log(2 * math.pi * self.variance)).sum(1) / 2

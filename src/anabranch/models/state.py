@@ -200,7 +200,7 @@ def unfreeze_trained(module: nn.Module, checkpoint: Container[str], prefix: str)
             parameter.requires_grad = True
 
 
-class Structure:
+class StructureSnapshot:
     """Snapshot of the attributes, buffer objects, extra state and training modes of a module and its submodules."""
 
     def __init__(self, module: nn.Module) -> None:
@@ -235,7 +235,7 @@ class Structure:
 @contextmanager
 def preserving(module: nn.Module) -> Iterator[None]:
     """Restore the parameters, buffers and attributes of `module` when the context exits."""
-    structure = Structure(module)
+    structure = StructureSnapshot(module)
     tensors = [(x, x.data, x.detach().clone()) for x in (*module.parameters(), *module.buffers()) if is_dense(x)]
     try:
         yield

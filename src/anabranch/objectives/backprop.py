@@ -12,10 +12,10 @@ from torch.utils._pytree import tree_map_only
 
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError
-from anabranch.models.flat import FlatParameters, trained_parameters, views
+from anabranch.models.flat import FlatParameters, trained_parameters, split_into_views
 from anabranch.models.modes import evaluating
 from anabranch.models.state import CurrentBuffers, ModuleState
-from anabranch.objectives.base import Cost, Objective, Part, Precision, Ready, Shape, Slope, Stream, number
+from anabranch.objectives.base import OutputLoss, Objective, NetworkPart, Precision, GradientReadyCallback, Shape, LossAndGradients, RandomStream, loss_to_scalar
 from anabranch.objectives.factors import LinearFactors, SufficientFactors
 from anabranch.objectives.numerics import ModuleNoise
 from anabranch.objectives.sharing import share_state
@@ -78,7 +78,7 @@ class BackPropagation(Objective):
         self._weights, self._parameters = self._flat.weights, self._flat.parameters
         self._state, self._buffers = ModuleState(module, [self._flat]), CurrentBuffers(module)
         self._gradient = torch.zeros_like(self._weights)
-        self._parts = views(self._gradient, self._parameters)
+        self._parts = split_into_views(self._gradient, self._parameters)
         self._ends = list(accumulate(part.numel() for part in self._parts))
         # A loss may have buffers, such as a running center. A loss with trained parameters is part of the module.
         separate = isinstance(loss, nn.Module) and all(part is not loss for part in module.modules())
@@ -102,7 +102,7 @@ class BackPropagation(Objective):
         """Seed the module's random numbers for the next epoch."""
         self._noise.seed(seed)
 
-    def streams(self) -> Sequence[Stream]:
+    def streams(self) -> Sequence[RandomStream]:
         """Return the RNGs that the module draws from, for checkpointing."""
         return self._noise.streams()
 
@@ -154,7 +154,7 @@ class BackPropagation(Objective):
         self._flatten_gradients()
         return loss, self._gradient
 
-    def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
+    def gradient_in_parts(self, batch: Batch, ready: GradientReadyCallback) -> tuple[float, Tensor]:
         """Return the loss and gradient, calling `ready` for each parameter as soon as autograd has its gradient."""
         if self._flat.aliases:  # The gradients of tied parameters are final only after they have been summed.
             return Objective.gradient_in_parts(self, batch, ready)
@@ -191,7 +191,7 @@ class BackPropagation(Objective):
             self._factors = LinearFactors(self._module)
         with self._factors.collecting():
             loss, gradient = self.gradient(batch)
-        return loss, gradient, self._factors.of(gradient)
+        return loss, gradient, self._factors.get_verified_factors(gradient)
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002
         """Take one optimizer step on `batch` and return the loss.
@@ -206,11 +206,11 @@ class BackPropagation(Objective):
             optimizer.step(self._gradient, self._unused)
         return loss
 
-    def part(self) -> Part:
+    def part(self) -> NetworkPart:
         """Return the whole module as a single group of layers, for strategies that train such groups separately."""
-        return Layers(self, self._module)
+        return LocalNetworkPart(self, self._module)
 
-    def differentiate(self, outputs: Callable[[], Tensor], cost: Cost | None, y: Tensor | None) -> tuple[float, Tensor]:
+    def differentiate(self, outputs: Callable[[], Tensor], cost: OutputLoss | None, y: Tensor | None) -> tuple[float, Tensor]:
         """Call `outputs()` to run a forward pass, and return the loss of the result and its gradient [P].
 
         The loss is `cost(result)` or, if `cost` is None, the objective's loss with the targets `y`.
@@ -231,12 +231,12 @@ class BackPropagation(Objective):
             raise UsageError("Backpropagation needs labels, but the data has none. Add labels, or only pretrain a DBN.")
         return self._loss(output, y)
 
-    def _backward(self, outputs: Callable[[], Tensor], cost: Cost) -> float:
+    def _backward(self, outputs: Callable[[], Tensor], cost: OutputLoss) -> float:
         """Backpropagate `cost(outputs())`, leave the gradients in `.grad`, and return the loss."""
         for parameter in self._parameters:
             parameter.grad = None  # Otherwise autograd would add to the previous gradient.
         device = "cpu" if self.weights.is_meta else self.weights.device.type
-        with torch.enable_grad(), self._noise.in_force():
+        with torch.enable_grad(), self._noise.activate():
             with torch.autocast(device, torch.bfloat16, enabled=self._precision == "bf16-mixed"):
                 output = outputs()
             if self._precision == "bf16-mixed":
@@ -245,7 +245,7 @@ class BackPropagation(Objective):
             torch.autograd.backward(value)
         self._flat.pull()  # The forward pass may have replaced `.data` or frozen a layer.
         self._unused = [index for index, parameter in enumerate(self._parameters) if parameter.grad is None]
-        return number(value)
+        return loss_to_scalar(value)
 
     def _dense_gradients(self) -> list[Tensor | None]:
         """Return the dense gradient of each parameter, or None for a parameter that the loss does not depend on."""
@@ -279,7 +279,7 @@ def _to_float32(output: Tensor) -> Tensor:
     return output.float() if output.is_floating_point() else output
 
 
-class Layers:
+class LocalNetworkPart:
     """Layers that this rank holds, for strategies that train groups of layers separately.
 
     Args:
@@ -310,7 +310,7 @@ class Layers:
         self._report_pass(len(x), back=False)
         return outputs
 
-    def gradient(self, x: Tensor, cost: Cost | None = None, y: Tensor | None = None) -> Slope:
+    def gradient(self, x: Tensor, cost: OutputLoss | None = None, y: Tensor | None = None) -> LossAndGradients:
         if not self._module.training:
             self._module.train()
         x = x.detach().requires_grad_(self.number > 0)

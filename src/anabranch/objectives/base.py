@@ -10,17 +10,17 @@ from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError
 from anabranch.models.flat import flat_parameters
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.optim import FlatOptimizer, Shapes, length_of_parts
+from anabranch.optim import FlatOptimizer, Shapes, compute_total_norm
 from anabranch.types import Batch
 
 Shape = tuple[int, ...]
-Cost = Callable[[Tensor], Tensor]
+OutputLoss = Callable[[Tensor], Tensor]
 """Function that maps outputs [batch, …] to a scalar loss, averaged over the batch."""
-Slope = tuple[float, Tensor, Tensor | None]
+LossAndGradients = tuple[float, Tensor, Tensor | None]
 """Loss, gradient with respect to the weights, and gradient with respect to the inputs (None for the first layers)."""
 
 
-class Part(Protocol):
+class NetworkPart(Protocol):
     """Consecutive layers of a network that can be trained without the outputs or gradients of the other layers.
 
     Attributes:
@@ -39,7 +39,7 @@ class Part(Protocol):
         """Return the outputs [batch, …] of these layers in evaluation mode."""
         ...
 
-    def gradient(self, x: Tensor, cost: Cost | None = None, y: Tensor | None = None) -> Slope:
+    def gradient(self, x: Tensor, cost: OutputLoss | None = None, y: Tensor | None = None) -> LossAndGradients:
         """Return the loss and its gradients with respect to the weights [P] and to the inputs [batch, …].
 
         The input gradient is None for the first part, whose inputs are data.
@@ -70,7 +70,7 @@ def weight_dtype(precision: Precision) -> torch.dtype:
     return torch.float64 if precision == "float64" else torch.float32
 
 
-def pattern_dtype(precision: Precision) -> torch.dtype:
+def matmul_dtype(precision: Precision) -> torch.dtype:
     """Return the dtype of matmul operands under `precision`. RBM training data is stored in this dtype."""
     return torch.bfloat16 if precision == "bf16-mixed" else weight_dtype(precision)
 
@@ -84,7 +84,7 @@ def check_width(batch: Batch, width: int) -> None:
         )
 
 
-def number(loss: Tensor) -> float:
+def loss_to_scalar(loss: Tensor) -> float:
     """Return a scalar `loss` as a float on the CPU, or as a detached tensor on other devices to avoid a device sync.
 
     The tensor stands in for a float in all arithmetic on losses. A `Task` later reads many of them at once.
@@ -118,7 +118,7 @@ class Objective(Protocol):
         Under model parallelism, the norm covers the shards of all ranks.
         """
         shapes = self.shapes()
-        return length_of_parts([len(x)] if shapes is None else [shape.numel() for shape in shapes], x)
+        return compute_total_norm([len(x)] if shapes is None else [shape.numel() for shape in shapes], x)
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
         """Return the mean loss over the batch and its gradient [P]. The next call overwrites the gradient tensor.
@@ -127,7 +127,7 @@ class Objective(Protocol):
         """
         ...
 
-    def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
+    def gradient_in_parts(self, batch: Batch, ready: GradientReadyCallback) -> tuple[float, Tensor]:
         """Return the loss and gradient, calling `ready(gradient, start, stop)` as each gradient slice becomes final.
 
         This lets a strategy overlap communication with the backward pass. Each element is reported once, and the last
@@ -175,7 +175,7 @@ class Objective(Protocol):
         """
         return
 
-    def part(self) -> Part:
+    def part(self) -> NetworkPart:
         """Return the layers that this rank holds, for strategies that train groups of layers separately.
 
         Raises:
@@ -202,7 +202,7 @@ class Objective(Protocol):
         """Seed all of the objective's RNGs from `seed`, so that a resumed epoch draws the same random numbers."""
         ...
 
-    def streams(self) -> Sequence["Stream"]:
+    def streams(self) -> Sequence["RandomStream"]:
         """Return the objective's RNGs, whose states are saved in mid-epoch checkpoints."""
         return ()
 
@@ -242,7 +242,7 @@ class Objective(Protocol):
         return False
 
 
-class Stream(Protocol):
+class RandomStream(Protocol):
     """RNG whose state can be saved and restored, such as a `torch.Generator`."""
 
     def get_state(self) -> Tensor:
@@ -254,7 +254,7 @@ class Stream(Protocol):
         ...
 
 
-class Seeded(Stream, Protocol):
+class SeedableStream(RandomStream, Protocol):
     """RNG that can be seeded, saved and restored."""
 
     def seed(self, seed: int) -> None:
@@ -262,7 +262,7 @@ class Seeded(Stream, Protocol):
         ...
 
 
-N = TypeVar("N", bound=Seeded)
+N = TypeVar("N", bound=SeedableStream)
 
 
 class FlatObjective(Objective, Generic[N]):
@@ -286,6 +286,6 @@ class FlatObjective(Objective, Generic[N]):
         """Seed the objective's RNG for the next epoch."""
         self._noise.seed(seed)
 
-    def streams(self) -> Sequence[Stream]:
+    def streams(self) -> Sequence[RandomStream]:
         """Return the objective's only RNG in a list, for checkpointing."""
         return [self._noise]

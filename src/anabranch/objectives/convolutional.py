@@ -19,23 +19,23 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from torch.nn import functional as F
 
-from anabranch.kernels import OFF, Array, Memory, pool, unpool, windows
+from anabranch.kernels import INACTIVE, Array, Memory, max_pool_relu, max_pool_relu_backward, im2col
 from anabranch.models.convolutional import ConvolutionalNetwork
-from anabranch.models.convolutional.description import pooled
-from anabranch.models.modes import hooked
-from anabranch.objectives.base import Precision, pattern_dtype
+from anabranch.models.convolutional.description import compute_pooled_size
+from anabranch.models.modes import has_hooks
+from anabranch.objectives.base import Precision, matmul_dtype
 
 Stage = Callable[[Tensor], Tensor]
 _MAX_IM2COL_WINDOW = 50  # Up to this number of values per window, im2col is faster than torch's convolution.
 
 
-def faster(network: nn.Module, precision: Precision) -> Stage | None:
+def build_fast_forward(network: nn.Module, precision: Precision) -> Stage | None:
     """Return a faster forward function for a built-in CNN on the CPU, or None if `network` is not supported."""
-    if type(network) is not ConvolutionalNetwork or any(map(hooked, network.modules())):
+    if type(network) is not ConvolutionalNetwork or any(map(has_hooks, network.modules())):
         return None
     if any(p.device.type != "cpu" for p in network.parameters()):  # The kernels exist only for the CPU.
         return None
-    return partial(_run_stages, list(_fuse_layers(list(network), pattern_dtype(precision))))
+    return partial(_run_stages, list(_fuse_layers(list(network), matmul_dtype(precision))))
 
 
 def _run_stages(stages: Sequence[Stage], x: Tensor) -> Tensor:
@@ -97,13 +97,13 @@ def _prefers_im2col(convolution: nn.Conv2d) -> bool:
 
 def _has_small_window(pooling: nn.MaxPool2d) -> bool:
     """Return whether the index of a pixel within a pooling window fits in one byte."""
-    return _size_and_stride(pooling)[0] ** 2 < OFF
+    return _size_and_stride(pooling)[0] ** 2 < INACTIVE
 
 
 def _size_and_stride(pooling: nn.MaxPool2d) -> tuple[int, int]:
     """Return the window size and stride of `pooling`. If either is a tuple, return values too large for the kernels."""
     size, stride = pooling.kernel_size, pooling.stride
-    return (size, stride) if isinstance(size, int) and isinstance(stride, int) else (OFF, OFF)
+    return (size, stride) if isinstance(size, int) and isinstance(stride, int) else (INACTIVE, INACTIVE)
 
 
 def _convolve_without_bias(convolution: nn.Conv2d, x: Tensor) -> Tensor:
@@ -137,7 +137,7 @@ class _Im2ColConvolution(torch.autograd.Function):
         size_change = 2 * padding - size + 1
         output_shape = len(x), height + size_change, width + size_change
         columns = torch.empty(filters[0].numel(), *output_shape, dtype=dtype)
-        windows(Memory(x).array, channels, height, width, size, padding, Memory(columns).array)
+        im2col(Memory(x).array, channels, height, width, size, padding, Memory(columns).array)
         ctx.columns, ctx.filters = columns.flatten(1), filters
         outputs = torch.mm(ctx.columns.t(), filters.detach().flatten(1).to(dtype).t())
         return outputs.view(*output_shape, len(filters)).permute(0, 3, 1, 2)
@@ -157,9 +157,9 @@ class _BiasReluPool(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, bias: Tensor, size: int, stride: int) -> Tensor:
         """Add `bias` to `x` [n, channels, height, width], then apply max pooling and ReLU."""
-        rows, columns = (pooled(side, size, stride) for side in x.shape[2:])
+        rows, columns = (compute_pooled_size(side, size, stride) for side in x.shape[2:])
         out, ctx.chosen = (_empty_images(len(x), rows, columns, len(bias), dtype) for dtype in (x.dtype, torch.uint8))
-        pool(_channels_last_array(x), Memory(bias).array, size, stride, Memory(out).array, Memory(ctx.chosen).array)
+        max_pool_relu(_channels_last_array(x), Memory(bias).array, size, stride, Memory(out).array, Memory(ctx.chosen).array)
         ctx.shape, ctx.bias, ctx.window = x.shape, bias, (size, stride)
         return out.permute(0, 3, 1, 2)
 
@@ -170,7 +170,7 @@ class _BiasReluPool(torch.autograd.Function):
         n, channels, height, width = ctx.shape
         grad_input, bias = _empty_images(n, height, width, channels, gradients[0].dtype), torch.zeros_like(ctx.bias)
         size, stride = ctx.window
-        unpool(
+        max_pool_relu_backward(
             _channels_last_array(gradients[0]),
             Memory(ctx.chosen).array,
             size,

@@ -18,7 +18,7 @@ error is halved; and an L2 penalty is optional.
 import torch
 
 from anabranch.errors import UsageError, flag
-from anabranch.kernels import Memory, activate, corrupt, delta, visible_delta
+from anabranch.kernels import Memory, sigmoid_forward, corrupt, sigmoid_backward, visible_delta
 from anabranch.models.rbm import RBM
 from anabranch.objectives.base import Precision, check_width
 from anabranch.objectives.layer import RBMObjective
@@ -64,11 +64,11 @@ class DenoisingAutoencoder(RBMObjective):
         x.tensor.copy_(batch.x)
         corrupt(x.array, self._noise.state, self._keep, corrupted.array)
         layer.up(corrupted.tensor, h.tensor)
-        activate(h.array, self._b, self._noise.state, self._one)
+        sigmoid_forward(h.array, self._b, self._noise.state, self._one)
         self._down(h.tensor, delta_z.tensor)
         loss = visible_delta(delta_z.array, self._a, self._linear, x.array, layer.number(1 / n), self._g_a)
         layer.up(delta_z.tensor, delta_h.tensor)
-        delta(delta_h.array, h.array, self._one, self._g_b)
+        sigmoid_backward(delta_h.array, h.array, self._one, self._g_b)
         return loss / n, space
 
     def _new_workspace(self, n: int) -> "_Workspace":

@@ -50,7 +50,7 @@ class SufficientFactors:
         out, into = self.shape
         return self.start + out * into
 
-    def kept(self) -> "SufficientFactors":
+    def clone(self) -> "SufficientFactors":
         """Return a copy of the factors that the next gradient computation does not overwrite."""
         return replace(self, above=self.above.clone(), below=self.below.clone())
 
@@ -97,7 +97,7 @@ class LinearFactors:
             for hook in hooks:
                 hook.remove()
 
-    def of(self, gradient: Tensor) -> Sequence[SufficientFactors]:
+    def get_verified_factors(self, gradient: Tensor) -> Sequence[SufficientFactors]:
         """Return the recorded factors that reproduce `gradient` [P], one entry per layer, in weight order."""
         candidates = []
         for offset, uses in sorted(self._found.items()):

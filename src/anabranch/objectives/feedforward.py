@@ -16,19 +16,19 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.errors import UsageError
-from anabranch.kernels import Memory, Noise, activate, delta, softmax_delta
-from anabranch.kernels.feedforward import rectified_delta, rectify, squash, squashed_delta
-from anabranch.models.modes import hooked
-from anabranch.objectives.base import FlatObjective, Precision, Ready, check_width
+from anabranch.kernels import Memory, Noise, sigmoid_forward, sigmoid_backward, softmax_delta
+from anabranch.kernels.feedforward import relu_backward, relu_forward, tanh_forward, tanh_backward
+from anabranch.models.modes import has_hooks
+from anabranch.objectives.base import FlatObjective, Precision, GradientReadyCallback, check_width
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.objectives.layer import Layer
 from anabranch.optim import FlatOptimizer
 from anabranch.types import Batch
 
 _KERNELS: dict[type[nn.Module], tuple[Callable[..., None], Callable[..., None]]] = {
-    nn.Sigmoid: (activate, delta),
-    nn.ReLU: (rectify, rectified_delta),
-    nn.Tanh: (squash, squashed_delta),
+    nn.Sigmoid: (sigmoid_forward, sigmoid_backward),
+    nn.ReLU: (relu_forward, relu_backward),
+    nn.Tanh: (tanh_forward, tanh_backward),
 }
 """Forward and backward kernel of each activation function."""
 
@@ -49,7 +49,7 @@ class FusedBackPropagation(FlatObjective[Noise]):
     """
 
     def __init__(self, network: nn.Module, *, precision: Precision = "float32", seed: int = 0) -> None:
-        if (units := units_of(network)) is None:
+        if (units := find_fused_activation(network)) is None:
             raise UsageError(
                 "FusedBackPropagation supports only a plain sequence of linear layers and activations. "
                 "Use BackPropagation for this network."
@@ -77,7 +77,7 @@ class FusedBackPropagation(FlatObjective[Noise]):
         """
         return self.gradient_in_parts(batch, _ignore_ready)
 
-    def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
+    def gradient_in_parts(self, batch: Batch, ready: GradientReadyCallback) -> tuple[float, Tensor]:
         """Return the loss and gradient, calling `ready` for each layer's gradient slice, last layer first."""
         loss, space = self._forward(batch)
         end = len(self._gradient)
@@ -154,7 +154,7 @@ class SigmoidBackPropagation(FusedBackPropagation):
     """
 
     def __init__(self, network: nn.Module, *, precision: Precision = "float32", seed: int = 0) -> None:
-        if not fits(network):
+        if not is_sigmoid_mlp(network):
             raise UsageError(
                 "SigmoidBackPropagation supports only a sequence of linear layers and sigmoids on the CPU. "
                 "Use BackPropagation for this network."
@@ -175,17 +175,17 @@ class _Workspace:
         self.deltas_t = [delta.tensor.t() for delta in self.deltas]
 
 
-def fits(network: nn.Module) -> bool:
+def is_sigmoid_mlp(network: nn.Module) -> bool:
     """Return whether `SigmoidBackPropagation` can train `network`."""
-    return units_of(network) is nn.Sigmoid and isinstance(next(network.children()), nn.Linear) and on_cpu(network)
+    return find_fused_activation(network) is nn.Sigmoid and isinstance(next(network.children()), nn.Linear) and is_on_cpu(network)
 
 
-def on_cpu(network: nn.Module) -> bool:
+def is_on_cpu(network: nn.Module) -> bool:
     """Return whether all parameters of `network` are on the CPU."""
     return all(p.is_cpu for p in network.parameters())
 
 
-def units_of(network: nn.Module) -> type[nn.Module] | None:
+def find_fused_activation(network: nn.Module) -> type[nn.Module] | None:
     """Return the activation class of `network` if `FusedBackPropagation` supports its structure, otherwise None.
 
     The network must be an `nn.Sequential` of the form `[Flatten] Linear (activation [Dropout] Linear)*`, with a single
@@ -204,5 +204,5 @@ def units_of(network: nn.Module) -> type[nn.Module] | None:
     biased = all(module.bias is not None for module in network if isinstance(module, nn.Linear))
     trained = all(p.requires_grad for p in network.parameters())
     untied = len(list(network.parameters())) == 2 * kinds.count(nn.Linear)  # `parameters` lists tied parameters once.
-    plain = untied and biased and trained and not any(map(hooked, network.modules()))
+    plain = untied and biased and trained and not any(map(has_hooks, network.modules()))
     return activation if kinds == expected and len(dropouts) <= 1 and dropouts != {1.0} and plain else None

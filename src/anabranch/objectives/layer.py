@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from anabranch.errors import UsageError
-from anabranch.kernels import Memory, Noise, momentum_step, momentum_step_after
-from anabranch.kernels.products import Ways, in_force
+from anabranch.kernels import Memory, Noise, momentum_step, finish_momentum_step
+from anabranch.kernels.products import MatmulBackends, get_matmul_backend
 from anabranch.models.rbm import RBM
 from anabranch.objectives.base import FlatObjective, Precision
 from anabranch.objectives.factors import SufficientFactors
@@ -57,7 +57,7 @@ class Layer:
         self.weights, self.gradient = Block(weights, shape), Block(gradient, shape)
         self._mixed = precision == "bf16-mixed"
         self.w = torch.empty_like(self.weights.weight, dtype=torch.bfloat16) if self._mixed else self.weights.weight
-        self._w_t, self._ways = self.w.t(), Ways.named(in_force(), self.w.dtype)
+        self._w_t, self._ways = self.w.t(), MatmulBackends.named(get_matmul_backend(), self.w.dtype)
         # The matmul writes the weight gradient here, in the matmul dtype.
         self._product = torch.empty_like(self.w) if self._mixed else self.gradient.weight
         self._product_array, self._w_array = Memory(self._product.view(-1)).array, Memory(self.w.view(-1)).array
@@ -111,7 +111,7 @@ class Layer:
             momentum_step(w.all, v.all, product, factor, g_biases, self._w_array, rate, momentum, penalty)
         else:
             self._ways.across(above_t if scale == 1 else scale * above_t, below, v.weight, sgd.coefficient)
-            momentum_step_after(w.all, v.all, v.weight.numel(), g_biases, rate, momentum, penalty)
+            finish_momentum_step(w.all, v.all, v.weight.numel(), g_biases, rate, momentum, penalty)
 
 
 def check_weight_cost(weight_cost: float) -> None:
@@ -138,7 +138,7 @@ class RBMObjective(FlatObjective[Noise]):
         super().__init__(rbm, Noise(seed))
         self._weight_cost, self._linear = weight_cost, rbm.units == "gaussian"
         self._layer = Layer(self._weights, self._gradient, rbm.weight.shape, precision)
-        self._complete, self._hidden_noise = rbm.complete, self._noise.of_units(rbm.place)
+        self._complete, self._hidden_noise = rbm.reduce_visible_input, self._noise.get_shard_state(rbm.place)
         self._a, self._b = np.split(self._layer.weights.biases, [rbm.visible])
         self._g_a, self._g_b = np.split(self._layer.gradient.biases, [rbm.visible])
 

@@ -5,17 +5,17 @@ from anabranch.objectives.base import Objective, Precision
 from anabranch.objectives.contrastive import ContrastiveDivergence
 from anabranch.objectives.denoising import DenoisingAutoencoder
 from anabranch.objectives.likelihood import MaximumLikelihood
-from anabranch.objectives.numerics import TorchStates
+from anabranch.objectives.numerics import TorchSampler
 from anabranch.objectives.plain import PlainContrastiveDivergence, PlainDenoisingAutoencoder
 
 
-def contrastive_divergence(
+def build_contrastive_divergence(
     rbm: RBM,
     *,
     k: int = 1,
     chains: int = 0,
     sampled: bool = False,
-    watched: bool = True,
+    track_reconstruction: bool = True,
     weight_cost: float = 0.0,
     precision: Precision = "float32",
     centred: bool = False,
@@ -31,23 +31,23 @@ def contrastive_divergence(
         )
     if rbm.weight.device.type == "cpu":
         return ContrastiveDivergence(
-            rbm, k=k, chains=chains, sampled=sampled, watched=watched, weight_cost=weight_cost, precision=precision
+            rbm, k=k, chains=chains, sampled=sampled, track_reconstruction=track_reconstruction, weight_cost=weight_cost, precision=precision
         )
     return PlainContrastiveDivergence(
         rbm,
         k=k,
         chains=chains,
         sampled=sampled,
-        watched=watched,
+        track_reconstruction=track_reconstruction,
         weight_cost=weight_cost,
         precision=precision,
-        noise=TorchStates(rbm.weight.device),
+        noise=TorchSampler(rbm.weight.device),
     )
 
 
-def denoising(rbm: RBM, *, corruption: float, weight_cost: float, precision: Precision) -> Objective:
+def build_denoising_autoencoder(rbm: RBM, *, corruption: float, weight_cost: float, precision: Precision) -> Objective:
     """Return the denoising autoencoder objective that suits the device of `rbm`. See `DenoisingAutoencoder`."""
     if rbm.weight.device.type == "cpu":
         return DenoisingAutoencoder(rbm, corruption=corruption, weight_cost=weight_cost, precision=precision)
-    noise = TorchStates(rbm.weight.device)
+    noise = TorchSampler(rbm.weight.device)
     return PlainDenoisingAutoencoder(rbm, noise, corruption=corruption, weight_cost=weight_cost, precision=precision)

@@ -18,11 +18,11 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from anabranch.kernels.products import PLAIN, Ways, in_force
-from anabranch.models.flat import views
+from anabranch.kernels.products import PLAIN, MatmulBackends, get_matmul_backend
+from anabranch.models.flat import split_into_views
 from anabranch.models.gibbs import Gibbs
 from anabranch.models.rbm import RBM
-from anabranch.objectives.base import FlatObjective, check_width, number
+from anabranch.objectives.base import FlatObjective, check_width, loss_to_scalar
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.types import Batch
 
@@ -52,10 +52,10 @@ class MaximumLikelihood(FlatObjective[Gibbs]):
         centred: bool = False,
         weight_cost: float = 0.0,
     ) -> None:
-        ways = None if in_force() == PLAIN else Ways.named(in_force(), rbm.weight.dtype)
+        ways = None if get_matmul_backend() == PLAIN else MatmulBackends.named(get_matmul_backend(), rbm.weight.dtype)
         super().__init__(rbm, Gibbs(rbm, ways=ways))
         self._rbm, self._k, self._centred, self._weight_cost = rbm, k, centred, weight_cost
-        self._parts = views(self._gradient, list(rbm.parameters()))
+        self._parts = split_into_views(self._gradient, list(rbm.parameters()))
         self._chains = rbm.weight.new_zeros(temperatures, chains, rbm.hidden)
         self._mu, self._lambda = torch.zeros_like(rbm.visible_bias), torch.full_like(rbm.hidden_bias, 0.5)
         self._sliding = rbm.weight.new_ones(1)  # Update rate of μ. It is 1 for the first batch.
@@ -74,19 +74,19 @@ class MaximumLikelihood(FlatObjective[Gibbs]):
         rbm, gibbs = self._rbm, self._noise
         check_width(batch, rbm.visible)
         v_plus = batch.x.to(rbm.weight.dtype)
-        states = gibbs.binary(h_plus := gibbs.activation(v_plus))
+        states = gibbs.sample_binary(h_plus := gibbs.hidden_logits(v_plus))
         loss = (v_plus[:_LOSS_EXAMPLES] - rbm.visible_mean(states[:_LOSS_EXAMPLES])).square_().sum(1).mean()
         self._mu.lerp_(v_plus.mean(0), self._sliding)
         self._lambda.lerp_(h_plus.mean(0), OFFSET_RATE)
         self._sliding.fill_(OFFSET_RATE)
         if len(self._chains) > 1:
-            gibbs.base = rbm.field_for(self._mu)
+            gibbs.base = rbm.field_from_mean(self._mu)
         for _ in range(self._k):
-            v_minus, h_minus = gibbs.tempered(self._chains if self._chains.numel() else states[None])
+            v_minus, h_minus = gibbs.run_tempering_step(self._chains if self._chains.numel() else states[None])
         v, h = torch.cat([v_minus, v_plus]), torch.cat([h_minus, h_plus])
         signs = torch.cat([v.new_full([len(v_minus)], 1 / len(v_minus)), v.new_full([len(batch)], -1 / len(batch))])
         self._differentiate(v, h, signs)
-        return number(loss), self._gradient, [SufficientFactors(0, h, v, 1.0, self._weight_cost)]
+        return loss_to_scalar(loss), self._gradient, [SufficientFactors(0, h, v, 1.0, self._weight_cost)]
 
     def _differentiate(self, v: Tensor, h: Tensor, signs: Tensor) -> None:
         """Write the gradient, given the visible and hidden activations `v` and `h` of both phases.
@@ -112,9 +112,9 @@ class MaximumLikelihood(FlatObjective[Gibbs]):
 
 
 @torch.no_grad()
-def start_at(rbm: RBM, mean: Tensor, *, centred: bool) -> None:
+def init_biases_from_mean(rbm: RBM, mean: Tensor, *, centred: bool) -> None:
     """Initialize the biases so that the visible units have the data's `mean` [visible] (Hinton 2010, section 8)."""
-    field = rbm.field_for(mean)
+    field = rbm.field_from_mean(mean)
     if centred:  # Convert the biases of a centered RBM with μ = mean and λ = 1/2 to uncentered ones.
         field = field - rbm.weight.sum(0) / 2
         rbm.hidden_bias.copy_(-rbm.weight @ mean)

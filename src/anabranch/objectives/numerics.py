@@ -8,11 +8,11 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from anabranch.kernels import Noise, threshold_states
-from anabranch.kernels.noise import ALL, Place
-from anabranch.kernels.products import PLAIN, using
+from anabranch.kernels import Noise, sample_binary_states
+from anabranch.kernels.noise import ALL_UNITS, UnitOffsets
+from anabranch.kernels.products import PLAIN, using_matmul_backend
 from anabranch.models.rbm import bernoulli
-from anabranch.objectives.base import Precision, Seeded, Stream, pattern_dtype, weight_dtype
+from anabranch.objectives.base import Precision, SeedableStream, RandomStream, matmul_dtype, weight_dtype
 from anabranch.seeding import global_generators, private_generators
 from anabranch.utils.torch_modes import allowing_tf32
 
@@ -34,23 +34,23 @@ class Numerics:
     products: str = PLAIN
 
     @property
-    def weights(self) -> torch.dtype:
+    def weight_dtype(self) -> torch.dtype:
         """Data type of weights, gradients and network inputs."""
         return weight_dtype(self.precision)
 
     @property
-    def patterns(self) -> torch.dtype:
+    def matmul_dtype(self) -> torch.dtype:
         """Data type of matmul operands. RBM training data is stored in this dtype."""
-        return pattern_dtype(self.precision)
+        return matmul_dtype(self.precision)
 
     @contextmanager
-    def in_force(self) -> Iterator[None]:
+    def activate(self) -> Iterator[None]:
         """Apply the settings for a block: select the CPU matmul implementation, or turn TF32 on or off on a GPU.
 
         TF32 is turned off explicitly for other precisions, because torch uses it for convolutions by default.
         """
         if self.device.type != "cuda":
-            with using(self.products):
+            with using_matmul_backend(self.products):
                 yield
             return
         with allowing_tf32(self.precision == "tf32"):
@@ -63,10 +63,10 @@ FLOAT32 = Numerics()
 _GOLDEN_GAMMA = 0x9E3779B97F4A7C15  # Increment of SplitMix64.
 
 
-class States(Seeded, Protocol):
+class BinarySampler(SeedableStream, Protocol):
     """RNG that samples the binary states of RBM units."""
 
-    def drawn(self, probability: Tensor, place: Place = ALL) -> Tensor:
+    def sample(self, probability: Tensor, place: UnitOffsets = ALL_UNITS) -> Tensor:
         """Sample 0/1 values with the shape [rows, units] and dtype of `probability`.
 
         For a sharded layer, `place` gives the number of units before and after this shard.
@@ -77,8 +77,8 @@ class States(Seeded, Protocol):
 class KernelSampler(Noise):
     """Bernoulli sampler whose results are bitwise identical to those of the fused CPU kernels."""
 
-    def drawn(self, probability: Tensor, place: Place = ALL) -> Tensor:
-        return threshold_states(probability, self, place)
+    def sample(self, probability: Tensor, place: UnitOffsets = ALL_UNITS) -> Tensor:
+        return sample_binary_states(probability, self, place)
 
 
 class TorchSampler:
@@ -99,8 +99,8 @@ class TorchSampler:
         """Restore a generator state that `get_state` returned."""
         self._generator.set_state(state)
 
-    def drawn(self, probability: Tensor, place: Place = ALL) -> Tensor:
-        if place == ALL:
+    def sample(self, probability: Tensor, place: UnitOffsets = ALL_UNITS) -> Tensor:
+        if place == ALL_UNITS:
             return bernoulli(probability, self._generator)
         (rows, units), (before, after) = probability.shape, place
         uniform = probability.new_empty(rows, before + units + after).uniform_(generator=self._generator)
@@ -150,7 +150,7 @@ class ModuleNoise:
             torch.Generator(generator.device).manual_seed(seed).get_state() for generator in self._generators
         ]
 
-    def streams(self) -> list[Stream]:
+    def streams(self) -> list[RandomStream]:
         """Return the RNG streams that a checkpoint must hold: torch's, then the seeds for NumPy and Python.
 
         They are separate because older checkpoints hold only the first.
@@ -166,7 +166,7 @@ class ModuleNoise:
         self._states = [part.clone() for part in torch.split(state, [len(current) for current in self._states])]
 
     @contextmanager
-    def in_force(self) -> Iterator[None]:
+    def activate(self) -> Iterator[None]:
         """Load this worker's RNG state into the global generators for a block, and restore them afterwards."""
         with private_generators(self._seeds.next(), self._device):
             for generator, state in zip(self._generators, self._states, strict=True):

@@ -7,13 +7,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from anabranch.kernels.products import PLAIN, in_force
+from anabranch.kernels.products import PLAIN, get_matmul_backend
 from anabranch.models.parallel.network import SplitNetwork
 from anabranch.objectives.backprop import BackPropagation, Loss
-from anabranch.objectives.base import Objective, Precision, Ready, Stream
-from anabranch.objectives.convolutional import faster
+from anabranch.objectives.base import Objective, Precision, GradientReadyCallback, RandomStream
+from anabranch.objectives.convolutional import build_fast_forward
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.objectives.feedforward import FusedBackPropagation, SigmoidBackPropagation, fits, on_cpu, units_of
+from anabranch.objectives.feedforward import FusedBackPropagation, SigmoidBackPropagation, is_sigmoid_mlp, is_on_cpu, find_fused_activation
 from anabranch.objectives.split import SplitBackPropagation
 from anabranch.objectives.wrapped import Penalised, Wrapped
 from anabranch.optim import FlatOptimizer
@@ -33,7 +33,7 @@ class FusedUntilFrozen(Wrapped):
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
         return self._active.gradient(batch)
 
-    def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
+    def gradient_in_parts(self, batch: Batch, ready: GradientReadyCallback) -> tuple[float, Tensor]:
         return self._active.gradient_in_parts(batch, ready)
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
@@ -47,7 +47,7 @@ class FusedUntilFrozen(Wrapped):
         super().start_epoch(seed)
         self._fused.start_epoch(seed)
 
-    def streams(self) -> Sequence[Stream]:
+    def streams(self) -> Sequence[RandomStream]:
         """Return the RNGs of both the fused and the autograd objective."""
         return [*self._fused.streams(), *super().streams()]
 
@@ -81,7 +81,7 @@ def squared_loss(outputs: Tensor, targets: Tensor) -> Tensor:
 LOSSES: dict[Outputs, Loss] = {"softmax": F.cross_entropy, "logistic": logistic_loss, "linear": squared_loss}
 
 
-def with_weights(labels: Tensor, weights: Tensor) -> Tensor:
+def append_sample_weights(labels: Tensor, weights: Tensor) -> Tensor:
     """Append the sample `weights` [n], scaled to a mean of 1, to `labels` [n] or [n, k] as a last column.
 
     This keeps each weight with its label through shuffling and sharding.
@@ -126,13 +126,13 @@ def back_propagation(
     loss_fn = LOSSES[outputs] if loss is None else loss  # A loss module that defines `__len__` may be falsy.
     if isinstance(network, SplitNetwork):
         objective: Objective = SplitBackPropagation(network, loss=loss_fn, precision=precision, seed=seed)
-        return Penalised(objective, network, penalty, network.squares) if penalty else objective
-    if loss is None and outputs == "softmax" and fits(network):
+        return Penalised(objective, network, penalty, network.compute_squared_norm) if penalty else objective
+    if loss is None and outputs == "softmax" and is_sigmoid_mlp(network):
         objective = SigmoidBackPropagation(network, precision=precision, seed=seed)
     elif loss is None and outputs == "softmax" and _should_fuse(network):
         objective = FusedBackPropagation(network, precision=precision, seed=seed)
     else:
-        forward = faster(network, precision)
+        forward = build_fast_forward(network, precision)
         objective = BackPropagation(network, loss=loss_fn, precision=precision, seed=seed, forward=forward)
     if freezable and isinstance(objective, FusedBackPropagation):
         objective = FusedUntilFrozen(objective, BackPropagation(network, precision=precision, seed=seed), network)
@@ -145,4 +145,4 @@ def _should_fuse(network: nn.Module) -> bool:
     The fused kernels always apply dropout, so they are not used if only some submodules are in evaluation mode.
     """
     one_mode = len({module.training for module in network.modules()}) == 1
-    return in_force() != PLAIN and one_mode and units_of(network) is not None and on_cpu(network)
+    return get_matmul_backend() != PLAIN and one_mode and find_fused_activation(network) is not None and is_on_cpu(network)

@@ -11,15 +11,15 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from anabranch.models.flat import views
+from anabranch.models.flat import split_into_views
 from anabranch.models.rbm import RBM
-from anabranch.objectives.base import FlatObjective, Precision, number
+from anabranch.objectives.base import FlatObjective, Precision, loss_to_scalar
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.objectives.numerics import OwnStates, States
+from anabranch.objectives.numerics import KernelSampler, BinarySampler
 from anabranch.types import Batch
 
 
-class PlainContrastiveDivergence(FlatObjective[States]):
+class PlainContrastiveDivergence(FlatObjective[BinarySampler]):
     """Contrastive divergence for an RBM in plain torch operations, on any device.
 
     It takes the arguments of `ContrastiveDivergence`, and `noise`, the sampler of binary states. The default sampler
@@ -38,14 +38,14 @@ class PlainContrastiveDivergence(FlatObjective[States]):
         weight_cost: float = 0.0,
         precision: Precision = "float32",
         seed: int = 0,
-        noise: States | None = None,
+        noise: BinarySampler | None = None,
     ) -> None:
-        super().__init__(rbm, noise or OwnStates(seed))
+        super().__init__(rbm, noise or KernelSampler(seed))
         self._rbm, self._k, self._weight_cost = rbm, k, weight_cost
         track_reconstruction = track_reconstruction and watched  # deprecated
         self._sampled, self._watched = sampled, track_reconstruction or not chains
         self._products = torch.bfloat16 if precision == "bf16-mixed" else rbm.weight.dtype
-        self._g_weight, self._g_visible, self._g_hidden = views(self._gradient, list(rbm.parameters()))
+        self._g_weight, self._g_visible, self._g_hidden = split_into_views(self._gradient, list(rbm.parameters()))
         self._chains = rbm.weight.new_zeros(chains, len(rbm.weight))
 
     def state(self) -> dict[str, Tensor]:
@@ -58,7 +58,7 @@ class PlainContrastiveDivergence(FlatObjective[States]):
         weight = rbm.weight.to(self._products)
         v_plus = batch.x.to(rbm.weight.dtype)
         h_plus = self._up(v_plus, weight)
-        reconstruction = self._down(self._noise.drawn(h_plus, rbm.place), weight) if self._watched else v_plus
+        reconstruction = self._down(self._noise.sample(h_plus, rbm.place), weight) if self._watched else v_plus
         if len(self._chains):
             v_minus, h_minus = self._persistent_phase(weight)
         else:
@@ -69,8 +69,8 @@ class PlainContrastiveDivergence(FlatObjective[States]):
         torch.sub(v_minus.sum(0).div_(m), v_plus.sum(0).div_(n), out=self._g_visible)
         torch.sub(h_minus.sum(0).div_(m), h_plus.sum(0).div_(n), out=self._g_hidden)
         if self._watched:
-            return number((v_plus - reconstruction).square_().sum()) / n, self._gradient
-        return number(self._g_visible.square().sum() + self._g_hidden.square().sum()), self._gradient
+            return loss_to_scalar((v_plus - reconstruction).square_().sum()) / n, self._gradient
+        return loss_to_scalar(self._g_visible.square().sum() + self._g_hidden.square().sum()), self._gradient
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
         """Return the loss, the gradient, and the hidden and visible matrices whose product is the weight gradient."""
@@ -81,7 +81,7 @@ class PlainContrastiveDivergence(FlatObjective[States]):
     def _negative_phase(self, v: Tensor, weight: Tensor) -> tuple[Tensor, Tensor]:
         h = self._up(v, weight)
         for _ in range(self._k - 1):
-            v = self._maybe_sample(self._down(self._noise.drawn(h, self._rbm.place), weight))
+            v = self._maybe_sample(self._down(self._noise.sample(h, self._rbm.place), weight))
             h = self._up(v, weight)
         return v, h
 
@@ -89,11 +89,11 @@ class PlainContrastiveDivergence(FlatObjective[States]):
         for _ in range(self._k):
             v = self._maybe_sample(self._down(self._chains, weight))
             h = self._up(v, weight)
-            self._chains.copy_(self._noise.drawn(h, self._rbm.place))
+            self._chains.copy_(self._noise.sample(h, self._rbm.place))
         return v, h
 
     def _maybe_sample(self, v: Tensor) -> Tensor:
-        return self._noise.drawn(v) if self._sampled else v
+        return self._noise.sample(v) if self._sampled else v
 
     def _correlate(self, h_plus: Tensor, v_plus: Tensor, h_minus: Tensor, v_minus: Tensor) -> None:
         """Write the weight gradient ⟨h v⟩⁻ - ⟨h v⟩⁺ with one matmul, so that bfloat16 rounds only the difference."""
@@ -108,7 +108,7 @@ class PlainContrastiveDivergence(FlatObjective[States]):
         return torch.sigmoid_(self._activation(v, weight.t(), self._rbm.hidden_bias))
 
     def _down(self, h: Tensor, weight: Tensor) -> Tensor:
-        visible_input = self._rbm.complete((h.to(weight.dtype) @ weight).to(h.dtype))
+        visible_input = self._rbm.reduce_visible_input((h.to(weight.dtype) @ weight).to(h.dtype))
         activation = visible_input.add_(self._rbm.visible_bias)
         return activation.sigmoid_() if self._rbm.units == "bernoulli" else activation
 
@@ -118,13 +118,13 @@ class PlainContrastiveDivergence(FlatObjective[States]):
         return (x.to(weight.dtype) @ weight).to(bias.dtype).add_(bias)
 
 
-class PlainDenoisingAutoencoder(FlatObjective[States]):
+class PlainDenoisingAutoencoder(FlatObjective[BinarySampler]):
     """Denoising autoencoder objective in plain torch operations, on any device. `noise` samples the corruption mask."""
 
     def __init__(
         self,
         rbm: RBM,
-        noise: States,
+        noise: BinarySampler,
         *,
         corruption: float = 0.3,
         weight_cost: float = 0.0,
@@ -133,15 +133,15 @@ class PlainDenoisingAutoencoder(FlatObjective[States]):
         super().__init__(rbm, noise)
         self._rbm, self._keep, self._weight_cost = rbm, 1 - corruption, weight_cost
         self._products = torch.bfloat16 if precision == "bf16-mixed" else rbm.weight.dtype
-        self._g_weight, self._g_visible, self._g_hidden = views(self._gradient, list(rbm.parameters()))
+        self._g_weight, self._g_visible, self._g_hidden = split_into_views(self._gradient, list(rbm.parameters()))
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
         """Return the mean loss over the batch and its gradient [P]. Only the gradient includes the L2 penalty."""
         rbm, n = self._rbm, len(batch)
         x, w = batch.x.to(rbm.weight.dtype), rbm.weight
-        corrupted = x * self._noise.drawn(torch.full_like(x, self._keep))
+        corrupted = x * self._noise.sample(torch.full_like(x, self._keep))
         h = torch.sigmoid(self._matmul(corrupted, w.t()) + rbm.hidden_bias)
-        y = rbm.complete(self._matmul(h, w)) + rbm.visible_bias
+        y = rbm.reduce_visible_input(self._matmul(h, w)) + rbm.visible_bias
         if rbm.units == "bernoulli":
             z, loss = torch.sigmoid(y), F.binary_cross_entropy_with_logits(y, x, reduction="sum")
         else:
@@ -152,7 +152,7 @@ class PlainDenoisingAutoencoder(FlatObjective[States]):
         self._g_weight.add_(w, alpha=self._weight_cost)
         torch.sum(delta_z, 0, out=self._g_visible)
         torch.sum(delta_h, 0, out=self._g_hidden)
-        return number(loss) / n, self._gradient
+        return loss_to_scalar(loss) / n, self._gradient
 
     def _matmul(self, left: Tensor, right: Tensor) -> Tensor:
         return (left.to(self._products) @ right.to(self._products)).to(left.dtype)

@@ -6,8 +6,8 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.staging import reaching
-from anabranch.comm.tensors import share_named_tensors, share_tensors
+from anabranch.comm.staging import wrap_for_device
+from anabranch.comm.tensors import broadcast_named_tensors, broadcast_tensors
 from anabranch.models.state import FROZEN, ModuleState
 
 _STATISTICS = {"running_mean": "running_var", "moving_mean": "moving_var"}
@@ -17,7 +17,7 @@ def share_module_tensors(comm: Communicator, module: nn.Module) -> None:
     """Give all ranks the parameters, buffers and extra state of rank 0's `module`. Collective."""
     share_state(comm, ModuleState(module))
     for parameter in module.parameters():
-        share_tensors(reaching(comm, parameter.device), [parameter])
+        broadcast_tensors(wrap_for_device(comm, parameter.device), [parameter])
 
 
 def share_state(comm: Communicator, state: ModuleState, examples: int | None = None, *, pool: bool = False) -> None:
@@ -39,7 +39,7 @@ def share_state(comm: Communicator, state: ModuleState, examples: int | None = N
         comm.allreduce(counts, "sum")
     trained = counts.nonzero().flatten().tolist()
     local = state.tensors()
-    shared = share_named_tensors(comm, local, root=trained[0] if trained else 0)
+    shared = broadcast_named_tensors(comm, local, root=trained[0] if trained else 0)
     if len(trained) > 1:
         pairs = [(name, "") for name in shared if name.endswith(FROZEN)] + (_find_statistics(shared) if pool else [])
         shared |= _pool(comm, pairs, local, shared, int(counts[comm.rank]) / int(counts.sum()))

@@ -17,8 +17,8 @@ from torch.nn import functional as F
 
 from anabranch.errors import UsageError
 from anabranch.models.parallel.network import SplitNetwork
-from anabranch.objectives.backprop import BackPropagation, Layers, Loss
-from anabranch.objectives.base import Objective, Part, Precision, Ready, number
+from anabranch.objectives.backprop import BackPropagation, LocalNetworkPart, Loss
+from anabranch.objectives.base import Objective, NetworkPart, Precision, GradientReadyCallback, loss_to_scalar
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.seeding import derive_seed
 from anabranch.types import Batch
@@ -44,8 +44,8 @@ class SplitBackPropagation(BackPropagation):
     ) -> None:
         super().__init__(network, loss=loss, precision=precision, seed=derive_seed(seed, network.comm.rank))
         self.network = network
-        self._shared = network.shared()
-        sees_outputs = network.plan.lookers
+        self._shared = network.replicated_parameters()
+        sees_outputs = network.plan.computes_loss
         self._loss_root = None if all(sees_outputs) else sees_outputs.index(True)
 
     def start_epoch(self, seed: int) -> None:
@@ -54,7 +54,7 @@ class SplitBackPropagation(BackPropagation):
 
     def length(self, x: Tensor) -> Tensor:
         """Return the L2 norm of a vector that is sharded like the weights, given this rank's shard `x`. Collective."""
-        return self.network.squares(x).sqrt().to(x)
+        return self.network.compute_squared_norm(x).sqrt().to(x)
 
     def state(self) -> dict[str, Tensor]:
         """Return this rank's buffers, keyed by their names in the full network if their layer is not sharded.
@@ -72,10 +72,10 @@ class SplitBackPropagation(BackPropagation):
 
     def _full_network_names(self) -> dict[str, str]:
         """Map the names of this rank's buffers to their names in the whole network."""
-        names = {id(buffer): name for name, buffer in self.network.whole_buffers().items()}
+        names = {id(buffer): name for name, buffer in self.network.unsharded_buffers().items()}
         return {name: names[id(tensor)] for name, tensor in super().state().items() if id(tensor) in names}
 
-    def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
+    def gradient_in_parts(self, batch: Batch, ready: GradientReadyCallback) -> tuple[float, Tensor]:
         """Return the loss and gradient, calling `ready` once at the end for the whole gradient."""
         return Objective.gradient_in_parts(self, batch, ready)
 
@@ -83,11 +83,11 @@ class SplitBackPropagation(BackPropagation):
         """Return the loss and gradient with no sufficient factors, which model parallelism does not collect."""
         return Objective.gradient_and_factors(self, batch)
 
-    def part(self) -> Part:
+    def part(self) -> NetworkPart:
         """Return the layers of this rank's pipeline stage."""
-        index, module, on_pass = self.network.own_layers()
+        index, module, on_pass = self.network.get_pipeline_stage()
         stage = self.network.plan.stages[index]
-        return Layers(self, module, index, self.network.comm, (stage.wanted.shape, stage.held.shape), on_pass)
+        return LocalNetworkPart(self, module, index, self.network.comm, (stage.input_layout.shape, stage.output_layout.shape), on_pass)
 
     def _differentiate(self, batch: Batch) -> float:
         """Run all microbatches forward and backward, leave the gradients in `.grad`, and return the mean loss."""
@@ -102,7 +102,7 @@ class SplitBackPropagation(BackPropagation):
         with torch.enable_grad():
             # The last microbatch runs backward first, so recomputing its activations would save no memory.
             passages = [
-                network.ahead(
+                network.run_forward(
                     microbatch.x, self._forward_context, keep=microbatch is microbatches[-1] or not network.recompute
                 )
                 for microbatch in microbatches
@@ -111,22 +111,22 @@ class SplitBackPropagation(BackPropagation):
                 passage, microbatch = passages.pop(), microbatches.pop()
                 if passage.outputs is not None:
                     assert microbatch.y is not None
-                    with self._noise.in_force():
+                    with self._noise.activate():
                         microbatch_loss = self._loss(passage.outputs, microbatch.y) * (len(microbatch) / len(batch))
                         torch.autograd.backward(microbatch_loss)
                     loss += microbatch_loss.detach()
-                network.back(passage, self._noise.in_force)
-        network.settle()
+                network.run_backward(passage, self._noise.activate)
+        network.wait_for_sends()
         self._flat.pull()
         self._sync_gradients_and_loss(loss)
-        return number(loss)
+        return loss_to_scalar(loss)
 
     @contextmanager
     def _forward_context(self) -> Iterator[None]:
         """Apply this rank's RNG state and autocast setting during the forward pass of a stage."""
         device = "cpu" if self.weights.is_meta else self.weights.device.type
         mixed = torch.autocast(device, torch.bfloat16, enabled=self._precision == "bf16-mixed")
-        with self._noise.in_force(), mixed:
+        with self._noise.activate(), mixed:
             yield
 
     def _sync_gradients_and_loss(self, loss: Tensor) -> None:

@@ -7,9 +7,9 @@ import torch
 
 from anabranch.kernels import Memory, gather_scaled, smooth_noise, warp
 from anabranch.models import RBM, mlp
-from anabranch.models.convolutional import Convolutional, network
-from anabranch.models.mlp import UNITS
-from anabranch.objectives.base import Objective, Precision, pattern_dtype, weight_dtype
+from anabranch.models.convolutional import Convolutional, build_cnn
+from anabranch.models.mlp import ACTIVATION_MODULES
+from anabranch.objectives.base import Objective, Precision, matmul_dtype, weight_dtype
 from anabranch.objectives.contrastive import ContrastiveDivergence
 from anabranch.objectives.denoising import DenoisingAutoencoder
 from anabranch.objectives.outputs import back_propagation
@@ -42,7 +42,7 @@ def warm_up(
     images = images or pictures  # deprecated
     dtype = weight_dtype(precision)
     ones = Memory(torch.ones(1, dtype=dtype)).array
-    for batch_dtype in (dtype, pattern_dtype(precision)):
+    for batch_dtype in (dtype, matmul_dtype(precision)):
         if "bytes" in only:
             gathered = Memory(torch.zeros(1, 1, dtype=batch_dtype)).array
             gather_scaled(np.zeros((1, 1), np.uint8), np.zeros(1, np.int64), ones, ones, gathered)
@@ -62,13 +62,13 @@ def _minimal_objectives(names: Collection[str], precision: Precision) -> Iterato
         yield ContrastiveDivergence(rbm, k=1 + ("chains" in names), precision=precision)
     if "denoising" in names:
         yield DenoisingAutoencoder(rbm, precision=precision)
-    for activation in UNITS:
+    for activation in ACTIVATION_MODULES:
         if activation in names:
             yield back_propagation(
                 mlp([1, 1, 1], activation=activation, generator=generator, dtype=dtype), precision=precision
             )
     if "pictures" in names:
-        tiny = network(Convolutional.parse("1x1x1-conv1@1-max1-1"), generator=generator, dtype=dtype)
+        tiny = build_cnn(Convolutional.parse("1x1x1-conv1@1-max1-1"), generator=generator, dtype=dtype)
         yield back_propagation(tiny, precision=precision)
 
 

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError
 from anabranch.models import trained_parameters
-from anabranch.objectives.base import Objective, Part, Ready, Stream, number
+from anabranch.objectives.base import Objective, NetworkPart, GradientReadyCallback, RandomStream, loss_to_scalar
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.optim import Shapes
 from anabranch.types import Batch
@@ -43,7 +43,7 @@ class Wrapped(Objective):
         """Inform the wrapped objective that subsequent batches are pieces of minibatches of size `examples`."""
         self._objective.pieces_of(examples)
 
-    def part(self) -> Part:
+    def part(self) -> NetworkPart:
         """Return the wrapped objective's layers on this rank, for strategies that train layer groups separately."""
         return self._objective.part()
 
@@ -59,7 +59,7 @@ class Wrapped(Objective):
         """Seed the wrapped objective's RNGs for the next epoch."""
         self._objective.start_epoch(seed)
 
-    def streams(self) -> Sequence[Stream]:
+    def streams(self) -> Sequence[RandomStream]:
         """Return the wrapped objective's RNGs, for checkpointing."""
         return self._objective.streams()
 
@@ -171,7 +171,7 @@ class Penalised(Wrapped):
             [replace(pair, cost=pair.cost + rate) for pair in factors],
         )
 
-    def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
+    def gradient_in_parts(self, batch: Batch, ready: GradientReadyCallback) -> tuple[float, Tensor]:
         """Return the penalized loss and gradient, adding the penalty to each slice before passing it to `ready`."""
         masked_weights, rate = self._penalty_terms(batch)
 
@@ -187,7 +187,7 @@ class Penalised(Wrapped):
         return torch.mul(self.weights, self._mask, out=self._held), self._penalty / (self._examples or len(batch))
 
     def _penalty_loss(self, masked_weights: Tensor, rate: float) -> float:
-        return rate / 2 * number(self._squares(masked_weights))
+        return rate / 2 * loss_to_scalar(self._squares(masked_weights))
 
 
 def _squares(x: Tensor) -> Tensor:

@@ -32,7 +32,7 @@ class Vectors(Protocol):
         ...
 
 
-class OneTensor:
+class LocalVectors:
     """A store of named vectors [P] that are held unsharded in this process.
 
     Args:
@@ -61,7 +61,7 @@ class OneTensor:
         return self._tensors[name]
 
 
-GRADIENT, BEFORE = "g", "g before"  # Vector names of the current and the previous gradient.
+GRADIENT, PREVIOUS_GRADIENT = "g", "g before"  # Vector names of the current and the previous gradient.
 DIRECTION = "d"
 CURVATURE = 1e-8  # Minimum s·y / (|s| |y|) of an L-BFGS pair. Below it, the loss has no positive curvature along s.
 
@@ -73,17 +73,17 @@ class Direction(Protocol):
         """Return the next search direction as a linear combination of the stored `vectors`."""
         ...
 
-    def moved(self, vectors: Vectors, length: float) -> None:
+    def update(self, vectors: Vectors, length: float) -> None:
         """Update the state after a step of `length` along `DIRECTION`, using the new and the previous gradient."""
         ...
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Discard the history, for example after a failed line search."""
         ...
 
 
 @dataclass
-class LimitedMemory:
+class LBFGS:
     """L-BFGS search directions, computed from dot products only.
 
     This is the two-loop recursion of Nocedal & Wright 2006, "Numerical optimization", Algorithm 7.4. It stays in the
@@ -114,13 +114,13 @@ class LimitedMemory:
         products += np.triu(products, 1).T
         return dict(zip(basis, _two_loop_recursion(products, len(steps)), strict=True))
 
-    def moved(self, vectors: Vectors, length: float) -> None:
+    def update(self, vectors: Vectors, length: float) -> None:
         """Store the pair (s, y) of the last step if it has positive curvature or can be damped."""
         free = set(range(self.history + 1)) - set(self._slots)
         slot = min(free)
         s, y = f"s{slot}", f"y{slot}"
         vectors.combine(s, {DIRECTION: length})
-        vectors.combine(y, {GRADIENT: 1.0, BEFORE: -1.0})
+        vectors.combine(y, {GRADIENT: 1.0, PREVIOUS_GRADIENT: -1.0})
         ss, sy, yy = vectors.dots([(s, s), (s, y), (y, y)])
         min_curvature = CURVATURE * (ss * yy) ** 0.5
         if self.damped and ss > 0 and sy < 0.2 * ss:
@@ -132,7 +132,7 @@ class LimitedMemory:
             return
         self._slots = [*self._slots, slot][-self.history :]
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Discard all stored pairs."""
         self._slots = []
 
@@ -169,24 +169,24 @@ class ConjugateGradients:
                 return {GRADIENT: -1.0, DIRECTION: self._beta}
         return {GRADIENT: -1.0}
 
-    def moved(self, vectors: Vectors, length: float) -> None:  # noqa: ARG002
+    def update(self, vectors: Vectors, length: float) -> None:  # noqa: ARG002
         """Compute β while the current and the previous gradient are both stored."""
-        gg, g_previous, previous_previous = vectors.dots([(GRADIENT, GRADIENT), (GRADIENT, BEFORE), (BEFORE, BEFORE)])
+        gg, g_previous, previous_previous = vectors.dots([(GRADIENT, GRADIENT), (GRADIENT, PREVIOUS_GRADIENT), (PREVIOUS_GRADIENT, PREVIOUS_GRADIENT)])
         self._beta = max(0.0, (gg - g_previous) / previous_previous)
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         """Restart from the steepest descent direction."""
         self._beta = 0.0
 
 
-Along = Callable[[float], tuple[float, float]]
+LineFunction = Callable[[float], tuple[float, float]]
 """A function that maps a step size along the search direction to the loss and its directional derivative."""
 
 
 class Search(Protocol):
     """A line search, which looks for a step size that lowers the loss."""
 
-    def length(self, along: Along, cost: float, slope: float) -> float | None:
+    def find_step_size(self, along: LineFunction, cost: float, slope: float) -> float | None:
         """Return a step size that lowers the loss, trying 1 first, or None if none is found.
 
         Args:
@@ -207,10 +207,10 @@ class StrongWolfe:
             and need less than 1/2 to guarantee that the next direction is a descent direction.
     """
 
-    most: int = 10
-    flat: float = 0.9
+    max_iterations: int = 10
+    c2: float = 0.9
 
-    def length(self, along: Along, cost: float, slope: float) -> float | None:
+    def find_step_size(self, along: LineFunction, cost: float, slope: float) -> float | None:
         import numpy as np
         from scipy import optimize  # Imported lazily: it takes half a second and other optimizers do not need it.
 
@@ -230,8 +230,8 @@ class StrongWolfe:
                 np.ones(1),
                 np.array([slope]),
                 cost,
-                c2=self.flat,
-                maxiter=self.most,
+                c2=self.c2,
+                maxiter=self.max_iterations,
             )
         if result[0] is not None:
             return float(result[0])
@@ -248,14 +248,14 @@ class Backtracking:
         max_iterations: Maximum number of step sizes to try.
     """
 
-    part: float = 1e-4
-    most: int = 20
+    c1: float = 1e-4
+    max_iterations: int = 20
 
-    def length(self, along: Along, cost: float, slope: float) -> float | None:
+    def find_step_size(self, along: LineFunction, cost: float, slope: float) -> float | None:
         length = 1.0
-        for _ in range(self.most):
+        for _ in range(self.max_iterations):
             value = along(length)[0]
-            if math.isfinite(value) and value <= cost + self.part * length * slope:
+            if math.isfinite(value) and value <= cost + self.c1 * length * slope:
                 return length
             length /= 2
         return None
@@ -267,7 +267,7 @@ Evaluate = Callable[[], float]
 """A function that returns the loss at the vector `POINT` and writes its gradient to `GRADIENT`."""
 
 
-class Minimiser:
+class Minimizer:
     """A full-batch minimizer that updates the weight vector `POINT` with one line search per step.
 
     Args:
@@ -287,30 +287,30 @@ class Minimiser:
         self._last_step_size = 0.0  # The step size at which the loss was last evaluated.
         self._is_steepest = True
 
-    def step(self, *, anew: bool = False) -> bool:
+    def step(self, *, reevaluate: bool = False) -> bool:
         """Take one line-search step, and return whether the weights changed.
 
         After a failed step, the next one uses steepest descent. If that fails too, no further progress is possible.
         Set `reevaluate` to recompute the loss first if the objective has changed, for example with a new batch.
         """
         vectors = self._vectors
-        if self.cost is None or anew:
+        if self.cost is None or reevaluate:
             self.cost = self._evaluate()
         vectors.combine(START, {POINT: 1.0})
-        vectors.combine(BEFORE, {GRADIENT: 1.0})
+        vectors.combine(PREVIOUS_GRADIENT, {GRADIENT: 1.0})
         slope = self._set_direction()
         check_gradient(self.cost, finite=math.isfinite(slope))
         if slope >= 0:  # The gradient is zero, so there is no descent direction.
             return False
-        length = self._search.length(self._evaluate_step, self.cost, slope)
+        length = self._search.find_step_size(self._evaluate_step, self.cost, slope)
         if length is None:
             vectors.combine(POINT, {START: 1.0})
-            vectors.combine(GRADIENT, {BEFORE: 1.0})
-            self._direction.forget()
+            vectors.combine(GRADIENT, {PREVIOUS_GRADIENT: 1.0})
+            self._direction.reset()
             return False
         if length != self._last_step_size:
             self._evaluate_step(length)
-        self._direction.moved(vectors, length)
+        self._direction.update(vectors, length)
         self.cost = self._last_cost
         return True
 

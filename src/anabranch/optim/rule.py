@@ -14,8 +14,8 @@ from torch.optim import lr_scheduler
 
 from anabranch.errors import UsageError, unknown_name
 from anabranch.kernels import Memory
-from anabranch.kernels.products import PLAIN, in_force
-from anabranch.kernels.update import momentum_step_of_all
+from anabranch.kernels.products import PLAIN, get_matmul_backend
+from anabranch.kernels.update import momentum_step_without_decay
 from anabranch.utils.global_state import exclusive
 
 RuleName = Literal["sgd", "adagrad", "adam", "adamw"]
@@ -25,7 +25,7 @@ WEIGHT_DECAY = 0.01
 """The default weight decay of AdamW, the same as in torch."""
 Shapes = Sequence[torch.Size]
 """The shapes of the parameters in a flat tensor, in order."""
-Length = Callable[[Tensor], Tensor]
+NormFunction = Callable[[Tensor], Tensor]
 """A function that returns the scalar L2 norm of a flat vector [P], including any shards on other ranks."""
 OptimizerKind = TypeVar("OptimizerKind", bound=torch.optim.Optimizer)
 
@@ -131,7 +131,7 @@ class Rule:
         """The length of the learning rate schedule in epochs, at least 1."""
         return max(1, self.epochs or 1, self.warm_up)
 
-    def build(self, weights: Tensor, shapes: Shapes | None = None, length: Length | None = None) -> "FlatOptimizer":
+    def build(self, weights: Tensor, shapes: Shapes | None = None, length: NormFunction | None = None) -> "FlatOptimizer":
         """Create an optimizer with these settings that updates `weights` in place.
 
         Args:
@@ -174,7 +174,7 @@ class Momentum:
 class FlatOptimizer:
     """A torch optimizer over one flat tensor, with its schedules. See `Rule.build` for the arguments."""
 
-    def __init__(self, rule: Rule, weights: Tensor, shapes: Shapes | None = None, length: Length | None = None) -> None:
+    def __init__(self, rule: Rule, weights: Tensor, shapes: Shapes | None = None, length: NormFunction | None = None) -> None:
         if shapes is None and rule.decay == "weights" and len(weights):
             raise UsageError(
                 "Rule(decay='weights') needs the parameter shapes to distinguish weights from biases. "
@@ -187,7 +187,7 @@ class FlatOptimizer:
         self._scheduler = _scheduler(rule, self._optimizer)
         self._epoch = 0
         # The compiled SGD kernel is faster than torch's, but rounds differently.
-        self._compiled = self.has_cheap_step and not rule.is_plain and weights.is_cpu and in_force() != PLAIN
+        self._compiled = self.has_cheap_step and not rule.is_plain and weights.is_cpu and get_matmul_backend() != PLAIN
         self._set_momentum()
 
     @property
@@ -247,7 +247,7 @@ class FlatOptimizer:
             self._step_each_parameter(gradient, skip)
         elif self._compiled and gradient.shape == self._weights.shape and (sgd := self._get_sgd_state()).coefficient:
             w, v, g = (Memory(x).array for x in (self._weights, sgd.velocity, gradient))
-            momentum_step_of_all(w, v, g, w.dtype.type(sgd.learning_rate), w.dtype.type(sgd.coefficient))
+            momentum_step_without_decay(w, v, g, w.dtype.type(sgd.learning_rate), w.dtype.type(sgd.coefficient))
             return
         else:
             self._weights.grad = gradient
@@ -386,7 +386,7 @@ class FlatOptimizer:
             self._optimizer.param_groups[0]["momentum"] = momentum
 
 
-def clip(gradient: Tensor, norm: float, length: Length) -> Tensor:
+def clip(gradient: Tensor, norm: float, length: NormFunction) -> Tensor:
     """Clip `gradient` [P] in place to a maximum `norm`, like `clip_grad_norm_`, and return the scalar scale factor.
 
     `length` is the function that computes the gradient's norm.

@@ -8,22 +8,22 @@ from pathlib import Path
 
 from anabranch.errors import UsageError, flag
 from anabranch.simulation.cluster import Cluster, load_cluster
-from anabranch.simulation.planner import as_options, choice, decided, describe_choice
+from anabranch.simulation.planner import format_plan_arguments, choose_plan_for_config, apply_plan, describe_choice
 from anabranch.training.config.schema import Config
-from anabranch.utils.cores import CGROUPS, cores, read_memory_limit
-from anabranch.utils.formatting import COLUMNS, counted, wrapped
-from anabranch.utils.launch_info import started_ranks, torch_ranks
+from anabranch.utils.cores import CGROUPS, count_usable_cores, read_memory_limit
+from anabranch.utils.formatting import COLUMNS, format_count, wrap_lines
+from anabranch.utils.launch_info import count_mpi_ranks, count_torchrun_ranks
 from anabranch.utils.status import logger
 
-EXAMPLE = "laptop"
+DEFAULT_CLUSTER_NAME = "laptop"
 
 
-def is_open(config: Config) -> bool:
+def is_auto_parallel(config: Config) -> bool:
     """Return whether `--model-parallel` is "auto", so that a parallelism plan still has to be chosen."""
     return config.parallel.split == "auto"
 
 
-def shared_out(config: Config, cluster: str | None) -> Config:
+def resolve_auto_for_training(config: Config, cluster: str | None) -> Config:
     """Choose and log the parallelism plan for `anabranch train`, and return `config` with the plan applied.
 
     The plan uses `--workers` processes, or all processes that a launcher started if `--workers` is 1.
@@ -33,26 +33,26 @@ def shared_out(config: Config, cluster: str | None) -> Config:
         cluster: Name or path of the cluster whose cost model is used. None uses the built-in "laptop" with this
             machine's number of cores.
     """
-    started = torch_ranks() or started_ranks()
+    started = count_torchrun_ranks() or count_mpi_ranks()
     processes = started if config.parallel.workers == 1 and started else config.parallel.workers
-    description = load_cluster(cluster) if cluster else this_machine(cores())
-    chosen = choice(config, processes, description, None, machine_memory())
-    source = description.name if cluster else f"{EXAMPLE} (change with --cluster)"
-    logger.info(f"Planning for {counted(processes, 'rank')} with the cost model of {source}")
-    for line in wrapped(describe_choice(chosen), COLUMNS):
+    description = load_cluster(cluster) if cluster else make_local_cluster(count_usable_cores())
+    chosen = choose_plan_for_config(config, processes, description, None, get_machine_memory())
+    source = description.name if cluster else f"{DEFAULT_CLUSTER_NAME} (change with --cluster)"
+    logger.info(f"Planning for {format_count(processes, 'rank')} with the cost model of {source}")
+    for line in wrap_lines(describe_choice(chosen), COLUMNS):
         logger.info(line)
-    return decided(config, chosen)
+    return apply_plan(config, chosen)
 
 
-def for_ranks(arguments: Sequence[str], config: Config) -> list[str]:
+def make_planned_arguments(arguments: Sequence[str], config: Config) -> list[str]:
     """Return the command-line arguments for launched ranks, with the chosen plan added and `--cluster` removed."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--cluster")
     _, rest = parser.parse_known_args(list(arguments))
-    return [*rest, *as_options(config)]
+    return [*rest, *format_plan_arguments(config)]
 
 
-def simulated(
+def resolve_auto_for_simulation(
     config: Config, counts: Sequence[int], cluster: Cluster, per_node: int | None
 ) -> tuple[Config, list[int]]:
     """Choose and log the parallelism plan for `anabranch simulate`. Return the new config and its worker count.
@@ -68,17 +68,17 @@ def simulated(
             f"{flag('split')} auto needs a single process count, but {flag('workers')} lists {len(counts)}. Pass one, "
             f"as in {flag('workers')} 8."
         )
-    requested = config.changed(workers=counts[0])
-    chosen = choice(requested, counts[0], cluster, per_node, None)
-    for line in wrapped(describe_choice(chosen), COLUMNS):
+    requested = config.with_options(workers=counts[0])
+    chosen = choose_plan_for_config(requested, counts[0], cluster, per_node, None)
+    for line in wrap_lines(describe_choice(chosen), COLUMNS):
         logger.info(line)
-    resolved = decided(requested, chosen)
+    resolved = apply_plan(requested, chosen)
     return resolved, [resolved.parallel.workers]
 
 
-def this_machine(core_count: int) -> Cluster:
+def make_local_cluster(core_count: int) -> Cluster:
     """Return the built-in "laptop" cluster with its number of cores set to `core_count`."""
-    example = load_cluster(EXAMPLE)
+    example = load_cluster(DEFAULT_CLUSTER_NAME)
     known = [
         point for point in zip(example.nodes.processes, example.nodes.slowdown, strict=True) if point[0] <= core_count
     ]
@@ -86,7 +86,7 @@ def this_machine(core_count: int) -> Cluster:
     return replace(example, nodes=replace(example.nodes, cores=core_count, processes=processes, slowdown=slowdowns))
 
 
-def machine_memory(groups: Path = CGROUPS) -> int:
+def get_machine_memory(groups: Path = CGROUPS) -> int:
     """Return the bytes of memory that this process may use: the machine's, or the limit of its container or job.
 
     Args:

@@ -7,9 +7,9 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from anabranch.simulation.sweep import Row, base_workers
+from anabranch.simulation.sweep import Row, find_baseline_workers
 from anabranch.utils.charts import Axis, ChartSpec, Series, format_value, thin_log_ticks
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import format_count
 
 LOG_RATIO = 8  # Axes are logarithmic if the largest worker count is at least this multiple of the smallest.
 MAX_UNIT_BINS = 24  # A staleness histogram that would need more bars uses bins that double in width.
@@ -24,7 +24,7 @@ def epoch_time_chart(rows: Sequence[Row]) -> ChartSpec:
 
 def speed_up_chart(rows: Sequence[Row]) -> ChartSpec:
     """Build the chart of speed-up against the number of workers, with the ideal speed-up as a reference."""
-    x, base = _workers_axis(rows), base_workers(rows)
+    x, base = _workers_axis(rows), find_baseline_workers(rows)
     y = Axis("speed-up", log=x.log)
     series, note = [_column_series(rows, "speed_up", "achieved")], ""
     if base:
@@ -32,7 +32,7 @@ def speed_up_chart(rows: Sequence[Row]) -> ChartSpec:
         ideal = [count / base for count in workers]
         series.insert(0, Series("ideal", workers, ideal, reference=True))
         y = replace(y, ticks=thin_log_ticks(ideal) if x.log else ())
-        note = f"Relative to {counted(base, 'worker')}. The dashed line is the ideal speed-up."
+        note = f"Relative to {format_count(base, 'worker')}. The dashed line is the ideal speed-up."
     return ChartSpec(series, x, y, name="speed-up", title="speed-up", note=note)
 
 
@@ -79,7 +79,7 @@ def time_shares_chart(rows: Sequence[Row]) -> ChartSpec:
 
 def staleness_histograms(rows: Sequence[Row]) -> dict[str, Mapping[str, int]]:
     """Collect the staleness histograms of the asynchronous runs, named by their numbers of workers."""
-    return {counted(row["workers"], "worker"): row["staleness"] for row in rows if "staleness" in row}
+    return {format_count(row["workers"], "worker"): row["staleness"] for row in rows if "staleness" in row}
 
 
 def staleness_chart(histograms: Mapping[str, Mapping[str, int]]) -> ChartSpec | None:

@@ -8,30 +8,30 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator, VirtualTime
 from anabranch.models import DBN
-from anabranch.models.parallel.layout import WORD, evenly
-from anabranch.models.parallel.network import SplitNetwork, Worked
-from anabranch.models.parallel.plan import work
+from anabranch.models.parallel.layout import UNIT_ALIGNMENT, split_evenly
+from anabranch.models.parallel.network import SplitNetwork, StageCallback
+from anabranch.models.parallel.plan import compute_stage_costs
 from anabranch.objectives import Objective, Ready, Wrapped
-from anabranch.objectives.base import Cost, Part, Slope
+from anabranch.objectives.base import OutputLoss, NetworkPart, LossAndGradients
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.objectives.split import SplitBackPropagation
 from anabranch.optim import FlatOptimizer
 from anabranch.simulation.cluster import Load, Pace, Speed
-from anabranch.training.build import outlined
+from anabranch.training.build import build_for_shapes
 from anabranch.training.pretrain import layer_name
 from anabranch.training.run import ResolvedRun
 from anabranch.types import Batch
 
-Seconds = Callable[[int, bool], float]
+StepCostFunction = Callable[[int, bool], float]
 """A function from the batch size and whether the update is fused to the nominal seconds of a training step."""
 
 _GRADIENT_BUCKETS = 8  # Number of buckets in which a gradient becomes ready during the backward pass.
 
-Update = Callable[[int], float]
+UpdateCostFunction = Callable[[int], float]
 """A function from a number of weights to the nominal seconds that updating them takes."""
 
 
-class Charged(Wrapped):
+class ChargedObjective(Wrapped):
     """A wrapper that advances a worker's virtual clock by the cost of each training step of `objective`.
 
     The cost covers reading the examples, computing the gradient and updating the weights. It is charged after the
@@ -51,8 +51,8 @@ class Charged(Wrapped):
         objective: Objective,
         time: VirtualTime,
         pace: Pace,
-        seconds: Seconds,
-        update: Update,
+        seconds: StepCostFunction,
+        update: UpdateCostFunction,
         back: float = 0.0,
     ) -> None:
         super().__init__(objective)
@@ -91,10 +91,10 @@ class Charged(Wrapped):
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:
         """Take an optimizer step on `batch`, and charge it to the virtual clock."""
         loss = self._objective.descend(batch, optimizer, again=again)
-        self._time.elapse(self._get_step_seconds(len(batch), fused=optimizer.is_light))
+        self._time.elapse(self._get_step_seconds(len(batch), fused=optimizer.has_cheap_step))
         return loss
 
-    def part(self) -> Part:
+    def part(self) -> NetworkPart:
         """Return this rank's pipeline stage, wrapped so that each gradient is charged to the virtual clock."""
         return _ChargedPart(self._objective.part(), lambda n: self._time.elapse(self._get_step_seconds(n, fused=False)))
 
@@ -118,20 +118,20 @@ class Charged(Wrapped):
 class _ChargedPart:
     """A wrapper for a pipeline stage that calls `charge` with the batch size after each gradient computation."""
 
-    def __init__(self, part: Part, charge: Callable[[int], None]) -> None:
+    def __init__(self, part: NetworkPart, charge: Callable[[int], None]) -> None:
         self.number, self.count, self.comm, self.shapes = part.number, part.count, part.comm, part.shapes
         self._part, self._charge = part, charge
 
     def outputs(self, x: Tensor) -> Tensor:
         return self._part.outputs(x)
 
-    def gradient(self, x: Tensor, cost: Cost | None = None, y: Tensor | None = None) -> Slope:
+    def gradient(self, x: Tensor, cost: OutputLoss | None = None, y: Tensor | None = None) -> LossAndGradients:
         result = self._part.gradient(x, cost, y)
         self._charge(len(x))
         return result
 
 
-class Uncomputed(Objective):
+class TimingOnlyObjective(Objective):
     """An objective for timing-only runs, which computes nothing and keeps its tensors on the meta device.
 
     Args:
@@ -198,9 +198,9 @@ class Uncomputed(Objective):
         return self._buffers
 
 
-def worked(network: SplitNetwork, time: VirtualTime, pace: Pace, speed: Speed) -> Worked:
+def make_stage_charger(network: SplitNetwork, time: VirtualTime, pace: Pace, speed: Speed) -> StageCallback:
     """Return a callback that charges this rank's clock for a forward or backward pass through a stage of `network`."""
-    works = work(network.plan, network.comm.rank)
+    works = compute_stage_costs(network.plan, network.comm.rank)
     # Every microbatch reads all weights and pays the fixed overhead in both passes. Without microbatching, the load
     # from `get_remaining_load` covers these costs.
     microbatch_overhead = [
@@ -210,7 +210,7 @@ def worked(network: SplitNetwork, time: VirtualTime, pace: Pace, speed: Speed) -
     ]
 
     def charge(number: int, examples: int, back: bool) -> None:
-        flop = works[number].back if back else works[number].ahead
+        flop = works[number].backward_flops if back else works[number].forward_flops
         seconds = examples * (flop / speed.flop_per_second + works[number].units / speed.activities_per_second)
         seconds += microbatch_overhead[number] if network.microbatches > 1 else 0.0
         time.elapse(pace.stretch(seconds, time.clock()), "backward" if back else "forward")
@@ -218,14 +218,14 @@ def worked(network: SplitNetwork, time: VirtualTime, pace: Pace, speed: Speed) -
     return charge
 
 
-def remaining(load: Load, objective: Objective) -> Load:
+def get_remaining_load(load: Load, objective: Objective) -> Load:
     """Return the load per step to charge to one model-parallel rank, given the `load` of the full model.
 
     A partitioned network charges its stages separately, so only reading and updating the local weights remain. A rank
     with a shard of a DBN layer gets a proportional share of the full load.
     """
     local_parameters = len(objective.weights)
-    if network_of(objective) is not None:
+    if find_split_network(objective) is not None:
         return Load("autograd", local_parameters, 0, 0)
     share = local_parameters / load.parameters
     return replace(
@@ -233,14 +233,14 @@ def remaining(load: Load, objective: Objective) -> Load:
     )
 
 
-def network_of(objective: Objective) -> SplitNetwork | None:
+def find_split_network(objective: Objective) -> SplitNetwork | None:
     """Return the model-parallel network that `objective` trains, or None if it does not train one."""
     while isinstance(objective, Wrapped):
         objective = objective.inner
     return objective.network if isinstance(objective, SplitBackPropagation) else None
 
 
-class UncomputedNetwork(Wrapped):
+class TimingOnlyNetwork(Wrapped):
     """A timing-only wrapper for a model-parallel objective, which sends the usual messages but computes nothing.
 
     Args:
@@ -264,18 +264,18 @@ class UncomputedNetwork(Wrapped):
         optimizer.step(gradient)
         return loss
 
-    def part(self) -> Part:
+    def part(self) -> NetworkPart:
         """Return a timing-only version of this rank's pipeline stage."""
-        network = network_of(self)
+        network = find_split_network(self)
         assert network is not None
-        return UncomputedPart(self._objective.part(), network, torch.empty_like(self.weights))
+        return TimingOnlyPart(self._objective.part(), network, torch.empty_like(self.weights))
 
     def is_finite(self) -> bool:
         """Return True, because a timing-only objective has no values that could diverge."""
         return True
 
 
-class UncomputedPart:
+class TimingOnlyPart:
     """A timing-only pipeline stage, which charges the cost of its layers without computing them.
 
     Args:
@@ -284,24 +284,24 @@ class UncomputedPart:
         gradient: Meta tensor of shape [P] that stands in for the gradient of the stage's weights.
     """
 
-    def __init__(self, part: Part, network: SplitNetwork, gradient: Tensor) -> None:
+    def __init__(self, part: NetworkPart, network: SplitNetwork, gradient: Tensor) -> None:
         self.number, self.count, self.comm, self.shapes = part.number, part.count, part.comm, part.shapes
         self._gradient = gradient
-        _, _, self._charge_pass = network.own_layers()
+        _, _, self._charge_pass = network.get_pipeline_stage()
 
     def outputs(self, x: Tensor) -> Tensor:
         """Charge a forward pass, and return a meta tensor with the shape of the stage's outputs."""
         self._charge_pass(len(x), back=False)
         return self._gradient.new_empty(len(x), *self.shapes[1])
 
-    def gradient(self, x: Tensor, cost: Cost | None = None, y: Tensor | None = None) -> Slope:  # noqa: ARG002
+    def gradient(self, x: Tensor, cost: OutputLoss | None = None, y: Tensor | None = None) -> LossAndGradients:  # noqa: ARG002
         """Charge a forward and a backward pass, and return a loss of zero and meta tensors for the gradients."""
         self._charge_pass(len(x), back=False)
         self._charge_pass(len(x), back=True)
         return 0.0, self._gradient, x if self.number else None
 
 
-class UncomputedLayer(Uncomputed):
+class TimingOnlyLayer(TimingOnlyObjective):
     """A timing-only objective for one rank's shard of a DBN layer, which simulates the allreduces of each step.
 
     Args:
@@ -327,21 +327,21 @@ class UncomputedLayer(Uncomputed):
         return self.gradient(batch)[0]
 
 
-def uncomputed_part(run: ResolvedRun, task: str, comm: Communicator) -> Objective:
+def make_timing_only_shard(run: ResolvedRun, task: str, comm: Communicator) -> Objective:
     """Create the timing-only objective of this rank's model shard for the training task named `task`.
 
     `comm` is the communicator of the ranks that share one replica.
     """
-    width, dtype, options = run.dataset.train.width, run.numerics.weights, run.config.parallel
-    model = outlined(run.parts.build, run.config.model, run.dataset, run.seed, run.numerics)
+    width, dtype, options = run.dataset.train.width, run.numerics.weight_dtype, run.config.parallel
+    model = build_for_shapes(run.user_objects.build, run.config.model, run.dataset, run.seed, run.numerics)
     if isinstance(model, DBN):
         for number, rbm in enumerate(model.layers):
             if layer_name(number, rbm) == task:
-                start, stop = evenly(rbm.hidden, comm.size, WORD)[comm.rank]
+                start, stop = split_evenly(rbm.hidden, comm.size, UNIT_ALIGNMENT)[comm.rank]
                 weights = (stop - start) * (rbm.visible + 1) + rbm.visible
-                return UncomputedLayer(weights, dtype, comm, rbm.visible, run.config.training.gibbs_steps)
+                return TimingOnlyLayer(weights, dtype, comm, rbm.visible, run.config.training.gibbs_steps)
         with torch.device("meta"):
-            model = run.classifier(model)
-    split_plan = run.shared_out(model, (width,), task)
+            model = run.build_classifier(model)
+    split_plan = run.plan_model_parallelism(model, (width,), task)
     network = SplitNetwork(split_plan, comm, options.microbatches, options.recompute)
-    return UncomputedNetwork(SplitBackPropagation(network), width)
+    return TimingOnlyNetwork(SplitBackPropagation(network), width)

@@ -10,19 +10,19 @@ from anabranch.data import Dataset
 from anabranch.models import DBN
 from anabranch.objectives import Loss, back_propagation
 from anabranch.objectives.factors import linear_layers
-from anabranch.objectives.feedforward import fits
+from anabranch.objectives.feedforward import is_sigmoid_mlp
 from anabranch.simulation.cluster import Load
 from anabranch.simulation.cluster.description import LoadKind
-from anabranch.training.model_checks import untouched
+from anabranch.training.model_checks import preserving_module_and_rng
 from anabranch.training.plans import FINE_TUNING, TRAINING
 from anabranch.training.pretrain import layer_name
-from anabranch.training.roofline import Products, works
+from anabranch.training.roofline import Matmuls, get_work_by_task
 from anabranch.training.run import ResolvedRun
 
-COUNTED = 2  # Batch size for counting the FLOPs of a custom module. Batch normalization needs two examples.
+FLOP_COUNT_BATCH_SIZE = 2  # Batch size for counting the FLOPs of a custom module. Batch normalization needs two examples.
 
 
-def load_of(products: Products, kind: LoadKind) -> Load:
+def estimate_step_load(products: Matmuls, kind: LoadKind) -> Load:
     """Return the computational load of a training step that consists of the given matmuls.
 
     Each matmul contributes the activations that it produces: the layer's outputs in the forward pass, and its inputs
@@ -30,9 +30,9 @@ def load_of(products: Products, kind: LoadKind) -> Load:
     """
     units = 0
     for number, call in products.calls:
-        if call == "up" or (call == "down" and products.places):
+        if call == "up" or (call == "down" and products.positions):
             layer = number if call == "up" else number - 1
-            units += products.matrices[layer][1] * (products.places[layer] if products.places else 1)
+            units += products.matrices[layer][1] * (products.positions[layer] if products.positions else 1)
         elif call == "down":
             units += products.matrices[number][0]
     biases = sum(inputs * (kind == "contrastive") + outputs for inputs, outputs in products.matrices)
@@ -40,7 +40,7 @@ def load_of(products: Products, kind: LoadKind) -> Load:
     return Load(kind, weights + biases, products.flop, units)
 
 
-def loads(run: ResolvedRun, model: nn.Module, network: nn.Module | None) -> dict[str, Load]:
+def estimate_task_loads(run: ResolvedRun, model: nn.Module, network: nn.Module | None) -> dict[str, Load]:
     """Return the computational load of one step of each training task of `run`, keyed by task name.
 
     Args:
@@ -48,29 +48,29 @@ def loads(run: ResolvedRun, model: nn.Module, network: nn.Module | None) -> dict
         model: The model to train, a DBN or another network.
         network: The classifier that a DBN is fine-tuned as, or None without fine-tuning.
     """
-    task_work = works(run, model, network)
+    task_work = get_work_by_task(run, model, network)
     if isinstance(model, DBN):
         names = [layer_name(number, rbm) for number, rbm in enumerate(model.layers)]
-        task_loads = {name: load_of(task_work[name].products, "contrastive") for name in names}
+        task_loads = {name: estimate_step_load(task_work[name].matmuls, "contrastive") for name in names}
         for name, rbm in zip(names, model.layers, strict=True):
             both_phases = (0, *rbm.weight.shape, 2)
             shapes = tuple(rbm.weight.shape), (rbm.visible,), (rbm.hidden,)
             task_loads[name] = replace(task_loads[name], matrices=(both_phases,), shapes=shapes)
         if network is not None:
             task_loads[FINE_TUNING] = _add_layer_shapes(
-                load_of(task_work[FINE_TUNING].products, _get_load_kind(network)), network
+                estimate_step_load(task_work[FINE_TUNING].matmuls, _get_load_kind(network)), network
             )
         return task_loads
     if TRAINING in task_work:
-        load = load_of(task_work[TRAINING].products, _get_load_kind(model))
+        load = estimate_step_load(task_work[TRAINING].matmuls, _get_load_kind(model))
         parameters, buffers = sum(p.numel() for p in model.parameters()), sum(b.nbytes for b in model.buffers())
         return {TRAINING: _add_layer_shapes(replace(load, parameters=parameters, buffers=buffers), model)}
-    return {TRAINING: counted(model, run.dataset, run.parts.loss)}
+    return {TRAINING: count_module_load(model, run.dataset, run.user_objects.loss)}
 
 
-def counted(module: nn.Module, dataset: Dataset, loss: Loss | None = None) -> Load:
+def count_module_load(module: nn.Module, dataset: Dataset, loss: Loss | None = None) -> Load:
     """Measure the FLOPs and activations per example of an arbitrary module by running a forward and backward pass."""
-    batch = dataset.train.take(torch.arange(min(COUNTED, len(dataset.train))), next(module.parameters()).dtype)
+    batch = dataset.train.take(torch.arange(min(FLOP_COUNT_BATCH_SIZE, len(dataset.train))), next(module.parameters()).dtype)
     units = 0
 
     def count(_module: nn.Module, _inputs: object, output: object) -> None:
@@ -79,11 +79,11 @@ def counted(module: nn.Module, dataset: Dataset, loss: Loss | None = None) -> Lo
 
     hooks = [leaf.register_forward_hook(count) for leaf in module.modules() if not list(leaf.children())]
     objective = back_propagation(module, loss=loss)
-    with untouched(module), FlopCounterMode(display=False) as counter:
+    with preserving_module_and_rng(module), FlopCounterMode(display=False) as counter:
         objective.gradient(batch)
     for hook in hooks:
         hook.remove()
-    with untouched(module):
+    with preserving_module_and_rng(module):
         _, _, factors = objective.gradient_and_factors(batch)
     flop, activations = counter.get_total_flops() // len(batch), 2 * units // len(batch)  # forward and backward
     buffers = sum(buffer.nbytes for buffer in module.buffers())
@@ -99,4 +99,4 @@ def _add_layer_shapes(load: Load, network: nn.Module) -> Load:
 
 
 def _get_load_kind(network: nn.Module) -> LoadKind:
-    return "backprop" if fits(network) else "autograd"
+    return "backprop" if is_sigmoid_mlp(network) else "autograd"

@@ -12,14 +12,14 @@ from anabranch.comm.costs import KINDS, Ledger
 from anabranch.comm.simulated import SimulatedCommunicator
 from anabranch.errors import UsageError, flag
 from anabranch.models.parallel.network import SplitNetwork
-from anabranch.models.parallel.plan import Cut, SplitPlan, parameters, plan
+from anabranch.models.parallel.plan import Cut, SplitPlan, count_rank_parameters, build_split_plan
 from anabranch.objectives import Precision
 from anabranch.objectives.numerics import Numerics
 from anabranch.objectives.split import SplitBackPropagation
 from anabranch.optim import RuleName
 from anabranch.simulation.cluster import Cluster, Load
-from anabranch.simulation.cost_wrappers import UncomputedNetwork
-from anabranch.simulation.stage import Stage
+from anabranch.simulation.cost_wrappers import TimingOnlyNetwork
+from anabranch.simulation.stage import SimulationContext
 from anabranch.training.build import build_network
 from anabranch.training.config.schema import ModelOptions
 from anabranch.types import Batch
@@ -29,7 +29,7 @@ _STEPS = 2  # Number of timed steps, after one warm-up step.
 
 
 @dataclass(frozen=True)
-class Sharing:
+class ReplicaLayout:
     """The model parallelism settings of one replica of a network.
 
     Attributes:
@@ -58,7 +58,7 @@ class StepTime:
         ledger: Time breakdown and timeline of all simulated steps, including the warm-up.
     """
 
-    sharing: Sharing
+    layout: ReplicaLayout
     seconds: float
     spent: dict[str, float]
     parameters: int
@@ -66,11 +66,11 @@ class StepTime:
     ledger: Ledger = field(repr=False)
 
 
-def step_time(
+def simulate_step_time(
     network: nn.Module,
     width: int,
     batch: int,
-    layout: Sharing,
+    layout: ReplicaLayout,
     cluster: Cluster,
     per_node: int | None = None,
     precision: Precision = "float32",
@@ -86,14 +86,14 @@ def step_time(
         per_node: Number of ranks on each node. Default: one per core.
         precision: Precision of the computation.
     """
-    split_plan = plan(network, (width,), layout.ranks, layout.cut)
+    split_plan = build_split_plan(network, (width,), layout.ranks, layout.cut)
     reliable_cluster = replace(cluster, failures=())  # Failures are irrelevant to the time of a single step.
-    context = Stage(reliable_cluster, 1, per_node, {_TASK: Load("autograd", 0, 0, 0)}, precision, split=layout.ranks)
-    world = context.world(spans=_SPANS)
+    context = SimulationContext(reliable_cluster, 1, per_node, {_TASK: Load("autograd", 0, 0, 0)}, precision, split=layout.ranks)
+    world = context.make_world(spans=_SPANS)
 
     def run_steps(comm: SimulatedCommunicator) -> tuple[float, float]:
         split_objective = SplitBackPropagation(SplitNetwork(split_plan, comm, layout.microbatches, layout.recompute))
-        objective = context.staged(UncomputedNetwork(split_objective, width), _TASK, comm)
+        objective = context.wrap_objective(TimingOnlyNetwork(split_objective, width), _TASK, comm)
         examples = Batch(torch.empty(batch, 0))
         objective.gradient(examples)
         began = comm.clock()
@@ -109,25 +109,25 @@ def step_time(
         layout,
         (max(end for _, end in intervals) - max(began for began, _ in intervals)) / _STEPS,
         {kind: seconds / total for kind, seconds in spent.items()},
-        most_parameters(split_plan),
+        count_max_rank_parameters(split_plan),
         sum(account.sent for account in accounts) / (_STEPS + 1),
         world.ledger,
     )
 
 
-def most_parameters(split_plan: SplitPlan) -> int:
+def count_max_rank_parameters(split_plan: SplitPlan) -> int:
     """Return the largest number of parameters that any rank holds under a partition plan."""
-    return max(parameters(split_plan, rank) for rank in range(split_plan.ranks))
+    return max(count_rank_parameters(split_plan, rank) for rank in range(split_plan.ranks))
 
 
-class Outline(NamedTuple):
+class MetaNetwork(NamedTuple):
     """A network on the meta device, and its number of input features (`width`)."""
 
     network: nn.Module
     width: int
 
 
-def outline(options: ModelOptions, precision: Precision = "float32") -> Outline:
+def build_meta_network(options: ModelOptions, precision: Precision = "float32") -> MetaNetwork:
     """Build the built-in network that `options` describe on the meta device, without allocating its weights."""
     description = options.description
     if description.kind == "dbn":
@@ -135,26 +135,26 @@ def outline(options: ModelOptions, precision: Precision = "float32") -> Outline:
             f"{flag('model')} {options.model} is a deep belief network, which is trained layer by layer. Pass the "
             "network that it is fine-tuned as, such as mlp:784-500-10."
         )
-    if not description.layered:
+    if not description.is_built_in:
         raise UsageError(
             f"{flag('model')} {options.model} is not a built-in layered network, so its cost cannot be estimated. "
             "Pass a similar built-in network, such as mlp:784-500-10."
         )
-    shape = description.network.shape if description.of_pictures else description.sizes[:1]
-    if not shape or (description.of_pictures and description.network.outputs is None):
+    shape = description.network.shape if description.is_convolutional else description.sizes[:1]
+    if not shape or (description.is_convolutional and description.network.outputs is None):
         raise UsageError(
             f"{flag('model')} {options.model} does not specify its input and output sizes. Include them, as "
             "in mlp:784-500-10, cnn:28x28-conv32@5-max2-512-10 or lenet5:28x28-10."
         )
     with torch.device("meta"):
-        return Outline(build_network(options, 0, Numerics(precision)), math.prod(shape))
+        return MetaNetwork(build_network(options, 0, Numerics(precision)), math.prod(shape))
 
 
 UNITS = {"MB": 1e6, "GB": 1e9, "TB": 1e12, "MiB": 2.0**20, "GiB": 2.0**30, "TiB": 2.0**40}
 _STATE: dict[RuleName, int] = {"sgd": 1, "adagrad": 1, "adam": 2, "adamw": 2}
 
 
-def copies(rule: RuleName = "sgd", momentum: float | None = None) -> int:
+def count_values_per_weight(rule: RuleName = "sgd", momentum: float | None = None) -> int:
     """Return how many values training stores per weight: the weight, its gradient and the optimizer state.
 
     Args:

@@ -6,13 +6,13 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.comm.costs import KINDS, Account
-from anabranch.simulation.stage import Stage
+from anabranch.simulation.stage import SimulationContext
 from anabranch.simulation.sweep import FINISHED, Row
-from anabranch.strategies.parameter_server.transport import mean
+from anabranch.strategies.parameter_server.transport import histogram_mean
 from anabranch.training.run_directory import read_record
 
 
-def timing_row(context: Stage, accounts: Sequence[Account], tasks: Sequence[dict[str, Any]], outcome: str) -> Row:
+def make_timing_row(context: SimulationContext, accounts: Sequence[Account], tasks: Sequence[dict[str, Any]], outcome: str) -> Row:
     """Return the timing and traffic metrics of a simulated run.
 
     Args:
@@ -58,11 +58,11 @@ def _summarize_staleness(tasks: Sequence[dict[str, Any]]) -> Row:
         return {}
     return {
         "staleness": {str(staleness): histogram[staleness] for staleness in sorted(histogram)},
-        "mean_staleness": mean(histogram),
+        "mean_staleness": histogram_mean(histogram),
     }
 
 
-def learning_row(summary: dict[str, Any]) -> Row:
+def make_training_row(summary: dict[str, Any]) -> Row:
     """Extract the test error, layer losses and other training results from the summary of a finished run."""
     layers = [task for task in summary["tasks"] if task["task"].startswith("layer")]
     remarks = [task["remark"] for task in summary["tasks"] if task.get("remark")]
@@ -78,7 +78,7 @@ def learning_row(summary: dict[str, Any]) -> Row:
     }
 
 
-def seconds_to_target(record: Path, target: float) -> float | None:
+def find_seconds_to_target(record: Path, target: float) -> float | None:
     """Return the virtual seconds until the test error first fell to `target` (a fraction), or None if it never did."""
     for line in read_record(record):
         if line["kind"] == "epoch" and line.get("test_error", 1.0) <= target:

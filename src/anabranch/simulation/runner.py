@@ -13,22 +13,22 @@ from anabranch.comm.costs import Ledger
 from anabranch.data import Dataset
 from anabranch.errors import Interrupted, PeerLost, UsageError, flag
 from anabranch.simulation.cluster import Cluster, to_toml
-from anabranch.simulation.cluster.toml import is_kept
+from anabranch.simulation.cluster.toml import matches_saved_cluster
 from anabranch.simulation.cluster.units import describe_implausible_values, describe_links
 from anabranch.simulation.pictures import draw_timeline
-from anabranch.simulation.rows import learning_row, seconds_to_target, timing_row
-from anabranch.simulation.stage import ClusterBackend, Stage, make_stage
+from anabranch.simulation.rows import make_training_row, find_seconds_to_target, make_timing_row
+from anabranch.simulation.stage import ClusterBackend, SimulationContext, make_simulation_context
 from anabranch.simulation.sweep import (
     FINISHED,
     Row,
-    relative,
+    add_speed_ups,
 )
 from anabranch.simulation.timing import TimingTrainer, check_timing_only
 from anabranch.simulation.trace import write_trace
 from anabranch.training.callbacks.progress import Display, make_display
-from anabranch.training.checkpoint import load_world
-from anabranch.training.config.schema import TERMS, Config
-from anabranch.training.config.tables import tables
+from anabranch.training.checkpoint import load_virtual_times
+from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
+from anabranch.training.config.tables import to_toml_tables
 from anabranch.training.data import load_data
 from anabranch.training.resolve import resolve
 from anabranch.training.resume import check_same_settings, find_changed_settings, inherit_settings, load_run_config
@@ -36,13 +36,13 @@ from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, SweepDirectory, read_json
 from anabranch.training.setup import open_run_directory
 from anabranch.training.trainer import Trainer
-from anabranch.utils.cores import cores
-from anabranch.utils.environment import environment
+from anabranch.utils.cores import count_usable_cores
+from anabranch.utils.environment import collect_environment
 from anabranch.utils.files import make_folder, write_json, write_text
-from anabranch.utils.formatting import COLUMNS, counted, quoted, wrapped
+from anabranch.utils.formatting import COLUMNS, format_count, shell_quote, wrap_lines
 from anabranch.utils.status import logger, printing_status
 
-SPANS = 200_000  # Limit per timeline: more than a trace viewer can draw, and tens of megabytes on disk.
+MAX_TIMELINE_SPANS = 200_000  # Limit per timeline: more than a trace viewer can draw, and tens of megabytes on disk.
 
 
 @dataclass(frozen=True)
@@ -53,10 +53,10 @@ class SweepResult:
     ledger: Ledger | None
 
 
-def time_alone(run: ResolvedRun, context: Stage, *, traced: bool, progress: bool = True) -> SweepResult:
+def run_timing_only(run: ResolvedRun, context: SimulationContext, *, traced: bool, progress: bool = True) -> SweepResult:
     """Simulate the timing of `run` without computing gradients or updating weights."""
-    logger.info(f"{counted(context.workers, 'simulated worker')}, timing only")
-    backend = ClusterBackend(context, spans=SPANS if traced else 0)
+    logger.info(f"{format_count(context.workers, 'simulated worker')}, timing only")
+    backend = ClusterBackend(context, spans=MAX_TIMELINE_SPANS if traced else 0)
     trainer = TimingTrainer(replace(run, threads=1), backend=backend, display=make_display() if progress else Display())
     try:
         tasks, outcome = trainer.train()["tasks"], FINISHED
@@ -66,41 +66,41 @@ def time_alone(run: ResolvedRun, context: Stage, *, traced: bool, progress: bool
         message = "Interrupted. A timing-only run saves no checkpoints, so start it again."
         raise Interrupted(signal.SIGINT, message) from error
     return SweepResult(
-        timing_row(context, backend.ledger.accounts(), tasks, outcome), backend.ledger if traced else None
+        make_timing_row(context, backend.ledger.accounts(), tasks, outcome), backend.ledger if traced else None
     )
 
 
-def learn(run: ResolvedRun, context: Stage, folder: Path, *, traced: bool, target: float | None) -> SweepResult:
+def run_simulated_training(run: ResolvedRun, context: SimulationContext, folder: Path, *, traced: bool, target: float | None) -> SweepResult:
     """Train on the simulated cluster in the run directory `folder`, resuming an earlier run if there is one.
 
     A finished run is not repeated: its stored result is returned. A rank failure that aborts the run is recorded in
     the result and not raised. A signal writes a checkpoint and raises `Interrupted`.
     """
     display, resume = make_display(), RunDirectory(folder).config.exists()
-    run = run.written_to(folder)
+    run = run.with_output_dir(folder)
     directory = open_run_directory(run, resume=resume)
     if resume:
         check_same_settings(directory, run.config)
     if stored_row := directory.read_simulation():
-        logger.info(f"{counted(context.workers, 'simulated worker')}: already finished")
+        logger.info(f"{format_count(context.workers, 'simulated worker')}: already finished")
         return SweepResult(stored_row, None)
-    start = load_world(directory.checkpoints) if resume else []
+    start = load_virtual_times(directory.checkpoints) if resume else []
     if start and traced:
         logger.info("No timeline is written for a resumed run, because its earlier part is unknown.")
         traced = False
-    backend = ClusterBackend(context, spans=SPANS if traced else 0, start=start)
+    backend = ClusterBackend(context, spans=MAX_TIMELINE_SPANS if traced else 0, start=start)
     try:
-        with printing_status(display.say):
+        with printing_status(display.print_status):
             summary = Trainer(run, backend, directory, display, test_each_epoch=target is not None).train()
-        row = timing_row(context, backend.ledger.accounts(), summary["tasks"], FINISHED) | learning_row(summary)
+        row = make_timing_row(context, backend.ledger.accounts(), summary["tasks"], FINISHED) | make_training_row(summary)
     except PeerLost as lost:
-        row = timing_row(context, backend.ledger.accounts(), [], _describe_failure(lost, backend.ledger))
+        row = make_timing_row(context, backend.ledger.accounts(), [], _describe_failure(lost, backend.ledger))
     except Interrupted as error:
-        where = f"{str(error).rstrip('.')} on {counted(context.workers, 'worker')}"
-        advice = f"To resume, repeat the command with --out {quoted(folder.parent)}"
+        where = f"{str(error).rstrip('.')} on {format_count(context.workers, 'worker')}"
+        advice = f"To resume, repeat the command with --out {shell_quote(folder.parent)}"
         raise Interrupted(error.exit_code - 128, f"{where}. {advice}") from error
     if target is not None:
-        row["seconds_to_target"] = seconds_to_target(directory.steps, target)
+        row["seconds_to_target"] = find_seconds_to_target(directory.steps, target)
     write_json(directory.simulation, row)
     return SweepResult(row, backend.ledger if traced else None)
 
@@ -133,7 +133,7 @@ class Sweep:
         """The paths of the files in the output directory."""
         return SweepDirectory(self.folder)
 
-    def prepare(self, config: Config, counts: Sequence[int]) -> list[tuple[ResolvedRun, Stage]]:
+    def prepare(self, config: Config, counts: Sequence[int]) -> list[tuple[ResolvedRun, SimulationContext]]:
         """Resolve and validate the run for each worker count, and set up the output directory.
 
         All runs are validated before the first one starts, so that none is rejected hours later.
@@ -143,8 +143,8 @@ class Sweep:
             stored = load_run_config(started[0])
             config = inherit_settings(config, stored, ["rules", "dtype"])
             if stored.training.steps == "plain":  # the only behavior of earlier releases
-                config = config.changed(steps="plain")
-        dataset = load_data(config, next((note for run in started if (note := run.read_data_note())), None))
+                config = config.with_options(steps="plain")
+        dataset = load_data(config, next((note for run in started if (note := run.read_data_record())), None))
         if self.target_error is not None and not dataset.classes:
             raise UsageError(f"--target-error needs class labels, but {dataset.name} has none. Remove --target-error.")
         runs = self._resolve_runs(config, counts, dataset)
@@ -158,7 +158,7 @@ class Sweep:
         self._log_links([stage for _, stage in runs])
         return runs
 
-    def run(self, runs: Sequence[tuple[ResolvedRun, Stage]], traced: int) -> Iterator[Row]:
+    def run(self, runs: Sequence[tuple[ResolvedRun, SimulationContext]], traced: int) -> Iterator[Row]:
         """Yield the result row of each run as it ends, and keep `sweep.json` up to date.
 
         Args:
@@ -168,28 +168,28 @@ class Sweep:
         rows: list[Row] = []
         for run, context in runs:
             if self.timing_only:
-                result = time_alone(run, context, traced=run.workers == traced)
+                result = run_timing_only(run, context, traced=run.workers == traced)
             else:
                 path = self.directory.get_run(run.workers).path
-                result = learn(run, context, path, traced=run.workers == traced, target=self.target_error)
+                result = run_simulated_training(run, context, path, traced=run.workers == traced, target=self.target_error)
             rows.append(result.row)
-            write_json(self.directory.results, relative(rows))
+            write_json(self.directory.results, add_speed_ups(rows))
             yield result.row
             if result.ledger:
                 self._write_timeline(result.ledger, context)
 
-    def _resolve_runs(self, config: Config, counts: Sequence[int], dataset: Dataset) -> list[tuple[ResolvedRun, Stage]]:
+    def _resolve_runs(self, config: Config, counts: Sequence[int], dataset: Dataset) -> list[tuple[ResolvedRun, SimulationContext]]:
         runs = []
         for workers in counts:
-            run = resolve(config.changed(workers=workers, world="simulated", out=""), dataset, cores())
-            config = config.changed(dtype=run.numerics.precision)  # All runs must use the same precision.
-            context = make_stage(run, self.cluster, self.tasks_per_node)
+            run = resolve(config.with_options(workers=workers, world="simulated", out=""), dataset, count_usable_cores())
+            config = config.with_options(dtype=run.numerics.precision)  # All runs must use the same precision.
+            context = make_simulation_context(run, self.cluster, self.tasks_per_node)
             if self.timing_only:
                 check_timing_only(run)
             runs.append((run, context))
         return runs
 
-    def _log_links(self, contexts: Sequence[Stage]) -> None:
+    def _log_links(self, contexts: Sequence[SimulationContext]) -> None:
         """Log the bandwidth and latency of the links that the runs use, so that a wrong unit is noticed early."""
         network, links = self.cluster.network, {}
         if network.between and any(context.placement.nodes_used > 1 for context in contexts):
@@ -198,7 +198,7 @@ class Sweep:
             links["inside"] = network.inside
         logger.info(describe_links(links) if links else "No link is used, because the run has a single rank.")
         for notice in describe_implausible_values(links):
-            for line in wrapped(notice, COLUMNS):
+            for line in wrap_lines(notice, COLUMNS):
                 logger.info(line)
 
     def _check_same_conditions(self, config: Config) -> None:
@@ -213,7 +213,7 @@ class Sweep:
             )
 
         path = self.directory.cluster
-        if not (path.exists() and is_kept(self.cluster, path, augmented=config.data.augment is not None)):
+        if not (path.exists() and matches_saved_cluster(self.cluster, path, augmented=config.data.augment is not None)):
             raise make_mismatch_error(path)
         path = self.directory.conditions
         stored = read_json(path, f"Start again in another directory, or delete {self.folder}.", keys=())
@@ -232,13 +232,13 @@ class Sweep:
     def _write_conditions(self, config: Config) -> None:
         write_text(self.directory.cluster, to_toml(self.cluster))
         write_text(self.directory.conditions, json.dumps(self._sweep_settings | _get_timing_settings(config)))
-        write_text(self.directory.options, tomli_w.dumps(tables(config)))
+        write_text(self.directory.options, tomli_w.dumps(to_toml_tables(config)))
         if not self.directory.environment.exists():
-            write_json(self.directory.environment, environment())
+            write_json(self.directory.environment, collect_environment())
 
-    def _write_timeline(self, ledger: Ledger, context: Stage) -> None:
+    def _write_timeline(self, ledger: Ledger, context: SimulationContext) -> None:
         placement, cluster = context.placement, context.cluster.name
-        title = f"{counted(context.workers, 'worker')} on {counted(placement.nodes_used, 'node')} of {cluster}"
+        title = f"{format_count(context.workers, 'worker')} on {format_count(placement.nodes_used, 'node')} of {cluster}"
         write_trace(self.directory.trace, ledger.spans, context.ranks, placement.node, cluster, ledger.cut)
         draw_timeline(ledger.spans, context.ranks, title, self.folder / "timeline", ledger.cut)
 
@@ -248,5 +248,5 @@ def _get_timing_settings(config: Config) -> dict[str, Any]:
 
     Settings with default values are returned as None, because sweeps of earlier releases did not store them.
     """
-    names, defaults = [name for name, terms in TERMS.items() if terms.timing], Config()
+    names, defaults = [name for name, terms in OPTION_DECLARATIONS.items() if terms.timing], Config()
     return {name: None if config[name] == defaults[name] else config[name] for name in names}

@@ -8,10 +8,10 @@ from zlib import crc32
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, VirtualTime, virtual_time
+from anabranch.comm.base import Communicator, VirtualTime, get_virtual_time
 from anabranch.comm.costs import Account, Ledger
 from anabranch.comm.simulated import SimulatedWorld
-from anabranch.data.augmentation.rows import picture_shape
+from anabranch.data.augmentation.rows import augmentable_image_shape
 from anabranch.data.examples import Rows
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN
@@ -29,21 +29,21 @@ from anabranch.simulation.cluster import (
     step_seconds,
     update_seconds,
 )
-from anabranch.simulation.cluster.workers import fitting
-from anabranch.simulation.cost_wrappers import Charged, Seconds, Update, network_of, remaining, worked
-from anabranch.simulation.loads import loads
-from anabranch.strategies.shard import Renewed, rows_in, taken_each
+from anabranch.simulation.cluster.workers import find_matching_speed
+from anabranch.simulation.cost_wrappers import ChargedObjective, StepCostFunction, UpdateCostFunction, find_split_network, get_remaining_load, make_stage_charger
+from anabranch.simulation.loads import estimate_task_loads
+from anabranch.strategies.shard import EpochVaryingRows, get_epoch_rows, iter_row_batches
 from anabranch.training.backend import Backend, R
-from anabranch.training.build import outlined
+from anabranch.training.build import build_for_shapes
 from anabranch.training.run import ResolvedRun
 from anabranch.types import Batch
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import format_count
 
 _BACKWARD_FRACTION = 2 / 3  # The backward pass accounts for this fraction of a step's matmuls.
 
 
 @dataclass(frozen=True)
-class Stage:
+class SimulationContext:
     """The cluster, rank layout and computational costs of one simulated run.
 
     Attributes:
@@ -83,30 +83,30 @@ class Stage:
         """The assignment of ranks to nodes."""
         return Placement(self.cluster.nodes, self.ranks, self.per_node)
 
-    def world(self, *, spans: int = 0, start: Sequence[Account] = ()) -> SimulatedWorld:
+    def make_world(self, *, spans: int = 0, start: Sequence[Account] = ()) -> SimulatedWorld:
         """Create a `SimulatedWorld` with the cluster's network costs and failures, passing on `spans` and `start`."""
         lost = schedule_message_losses(self.cluster, self.ranks)
         if start:  # A resumed run must not repeat the message losses from before its checkpoint.
             lost = {rank: [(at, delay) for at, delay in lost[rank] if at >= start[rank].clock] for rank in lost}
         costs = NetworkCosts(self.cluster, self.placement, lost, self.split)
         failures = schedule_failures(self.cluster, self.ranks)
-        return SimulatedWorld(self.ranks, costs, fates=failures, spans=spans, start=start)
+        return SimulatedWorld(self.ranks, costs, failures=failures, spans=spans, start=start)
 
-    def staged(self, objective: Objective, name: str, comm: Communicator) -> Objective:
+    def wrap_objective(self, objective: Objective, name: str, comm: Communicator) -> Objective:
         """Wrap `objective` so that each step of the task `name` advances this rank's virtual clock."""
         time = _require_virtual_time(comm)
         data_server_ranks = range(self.ranks - self.data_servers, self.ranks) if self.augmenting else ()
         pace = self._create_pace(time, name, (*time.members, *data_server_ranks) if self.split == 1 else None)
         load = self.loads[name]
         backward_fraction = 0.0 if load.kind == "contrastive" else _BACKWARD_FRACTION
-        network = network_of(objective)
+        network = find_split_network(objective)
         if network or self.split > 1:
             if network:
-                network.worked = worked(network, time, pace, fitting(self.cluster.compute, "autograd", self.precision))
-            load, backward_fraction = remaining(load, objective), 0.0
-        return Charged(objective, time, pace, self.seconds(name, load), self.update(name), backward_fraction)
+                network.on_stage = make_stage_charger(network, time, pace, find_matching_speed(self.cluster.compute, "autograd", self.precision))
+            load, backward_fraction = get_remaining_load(load, objective), 0.0
+        return ChargedObjective(objective, time, pace, self.make_step_cost(name, load), self.make_update_cost(name), backward_fraction)
 
-    def read(self, rows: Rows, comm: Communicator) -> Rows:
+    def wrap_rows(self, rows: Rows, comm: Communicator) -> Rows:
         """Wrap `rows` so that augmenting them advances this rank's virtual clock, if augmentation has a cost."""
         if (get_seconds := self.augmenting) is None:
             return rows
@@ -120,7 +120,7 @@ class Stage:
 
         return ChargedRows(rows, charge)
 
-    def seconds(self, name: str, load: Load | None = None) -> Seconds:
+    def make_step_cost(self, name: str, load: Load | None = None) -> StepCostFunction:
         """Return a function that gives the nominal seconds of a step of the task `name`, or of `load` if passed."""
 
         def seconds(load: Load, batch: int, fused: bool) -> float:
@@ -128,7 +128,7 @@ class Stage:
 
         return partial(seconds, load or self.loads[name])
 
-    def update(self, name: str) -> Update:
+    def make_update_cost(self, name: str) -> UpdateCostFunction:
         """Return a function that gives the nominal seconds of a parameter server's update in the task `name`."""
         compute, load = self.cluster.compute, self.loads[name]
         return lambda weights: update_seconds(compute, load, weights, self.precision)
@@ -162,8 +162,8 @@ class ClusterBackend(Backend):
 
     virtual_time = True
 
-    def __init__(self, context: Stage, *, spans: int = 0, start: Sequence[Account] = ()) -> None:
-        self.stage, self._world = context, context.world(spans=spans, start=start)
+    def __init__(self, context: SimulationContext, *, spans: int = 0, start: Sequence[Account] = ()) -> None:
+        self.context, self._world = context, context.make_world(spans=spans, start=start)
 
     @property
     def ledger(self) -> Ledger:
@@ -173,15 +173,15 @@ class ClusterBackend(Backend):
         return self._world.run(program)
 
     def wrap_objective(self, objective: Objective, name: str, comm: Communicator) -> Objective:
-        return self.stage.staged(objective, name, comm)
+        return self.context.wrap_objective(objective, name, comm)
 
     def wrap_rows(self, rows: Rows, comm: Communicator) -> Rows:
-        return self.stage.read(rows, comm)
+        return self.context.wrap_rows(rows, comm)
 
 
 def _require_virtual_time(comm: Communicator) -> VirtualTime:
     """Return the virtual clock of this rank, or raise `UsageError` if `comm` is not simulated."""
-    time = virtual_time(comm)
+    time = get_virtual_time(comm)
     if time is None:
         raise UsageError(
             f"Simulated costs need a virtual clock, but {type(comm).__name__} has none. Run in a SimulatedWorld."
@@ -207,13 +207,13 @@ class ChargedRows:
         return len(self.rows)
 
     @property
-    def in_turn(self) -> bool:
+    def is_stream(self) -> bool:
         """Whether the examples can only be read sequentially, as from a stream."""
-        return isinstance(self.rows, Renewed) and self.rows.in_turn
+        return isinstance(self.rows, EpochVaryingRows) and self.rows.in_turn
 
     def in_epoch(self, epoch: int) -> "ChargedRows":
         """Return the examples as they are augmented in `epoch`, with charging turned on."""
-        return replace(self, rows=rows_in(epoch, self.rows), is_augmenting=True)
+        return replace(self, rows=get_epoch_rows(epoch, self.rows), is_augmenting=True)
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
         """Return the examples at `index`, a tensor of shape [batch], and charge their augmentation."""
@@ -221,7 +221,7 @@ class ChargedRows:
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
         """Yield one batch for each tensor in `indices`, and charge its augmentation."""
-        return map(self._charge_batch, taken_each(self.rows, indices, dtype))
+        return map(self._charge_batch, iter_row_batches(self.rows, indices, dtype))
 
     def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
         """Yield all examples in order, in batches of at most `size`, and charge their augmentation."""
@@ -233,15 +233,15 @@ class ChargedRows:
         return batch
 
 
-def make_stage(run: ResolvedRun, cluster: Cluster, per_node: int | None) -> Stage:
+def make_simulation_context(run: ResolvedRun, cluster: Cluster, per_node: int | None) -> SimulationContext:
     """Create the simulation context for `run` on `cluster`, and check that the cluster can execute the run."""
-    model = outlined(run.parts.build, run.config.model, run.dataset, run.seed, run.numerics)
+    model = build_for_shapes(run.user_objects.build, run.config.model, run.dataset, run.seed, run.numerics)
     network = None
     if isinstance(model, DBN) and run.finetuning is not None:
         with torch.device("meta"):
-            network = run.classifier(model)
-    task_loads = loads(run, model, network)
-    context = Stage(
+            network = run.build_classifier(model)
+    task_loads = estimate_task_loads(run, model, network)
+    context = SimulationContext(
         cluster,
         run.workers,
         per_node,
@@ -249,23 +249,23 @@ def make_stage(run: ResolvedRun, cluster: Cluster, per_node: int | None) -> Stag
         run.numerics.precision,
         run.servers,
         run.seed,
-        run.span,
+        run.model_parallel_size,
         run.data_servers,
         _make_augmentation_cost(run, cluster),
         0.0 if run.hosting else run.config.run.checkpoint_seconds,
     )
-    if run.one_node and (used := context.placement.nodes_used) > 1:
+    if run.shared_memory_strategy and (used := context.placement.nodes_used) > 1:
         raise UsageError(
-            f"{flag('strategy')} {run.one_node} needs all workers on one node to share memory, but they span {used} "
+            f"{flag('strategy')} {run.shared_memory_strategy} needs all workers on one node to share memory, but they span {used} "
             f"nodes of {cluster.name}. Use fewer workers, a larger {flag('tasks_per_node')}, or another strategy."
         )
     for name in task_loads:
-        context.seconds(name)(1, True)
-    _ = context.world()  # Reject an invalid network now, not after hours of runs with fewer workers.
+        context.make_step_cost(name)(1, True)
+    _ = context.make_world()  # Reject an invalid network now, not after hours of runs with fewer workers.
     return context
 
 
-def unpriced(run: ResolvedRun, cluster: Cluster) -> str | None:
+def describe_unmodeled_costs(run: ResolvedRun, cluster: Cluster) -> str | None:
     """Return a notice if augmentation or data servers will not affect the simulated time, and otherwise None."""
     if run.config.data.augment is None:
         notice = "Data servers bring no speed-up: without augmentation, loading takes no time."
@@ -276,7 +276,7 @@ def unpriced(run: ResolvedRun, cluster: Cluster) -> str | None:
     return f"{cluster.name} has no [augmentation] table, so augmentation takes no time{gain}."
 
 
-def undisturbing(context: Stage) -> str | None:
+def describe_unused_faults(context: SimulationContext) -> str | None:
     """Return a notice if a straggler model or failure of the cluster affects no rank of the run, and otherwise None."""
     cluster, placement = context.cluster, context.placement
     unused = [
@@ -289,7 +289,7 @@ def undisturbing(context: Stage) -> str | None:
         for failure in cluster.failures
         if failure.rank is not None and failure.rank >= context.ranks
     ]
-    largest_run = f"{counted(context.ranks, 'rank')} on {counted(placement.nodes_used, 'node')}"
+    largest_run = f"{format_count(context.ranks, 'rank')} on {format_count(placement.nodes_used, 'node')}"
     if not unused:
         return None
     return f"{cluster.name}: no run is affected by {' or '.join(dict.fromkeys(unused))}. The largest has {largest_run}."
@@ -300,5 +300,5 @@ def _make_augmentation_cost(run: ResolvedRun, cluster: Cluster) -> Callable[[int
     ranges = run.config.data.augmentation
     if ranges is None or cluster.augmentation is None:
         return None
-    _, height, width = picture_shape(run.dataset, ranges)
+    _, height, width = augmentable_image_shape(run.dataset, ranges)
     return partial(augmentation_seconds, cluster.augmentation, height * width, elastic=ranges.elastic > 0)

@@ -6,21 +6,21 @@ from typing import Any
 import numpy as np
 
 from anabranch.errors import UsageError, flag
-from anabranch.utils.formatting import counted, digits, seconds_text
+from anabranch.utils.formatting import format_count, format_three_digits, format_duration
 
 Row = dict[str, Any]
 FINISHED = "finished"
-LEAST_POINTS = 3  # A line always fits two points exactly.
+MIN_FIT_POINTS = 3  # A line always fits two points exactly.
 OVERSUBSCRIBED = "* more workers than cores on a node, so some workers share a core"
 
 
-def relative(rows: Sequence[Row]) -> list[Row]:
+def add_speed_ups(rows: Sequence[Row]) -> list[Row]:
     """Return copies of `rows` with the keys "speed_up" and "efficiency" (a fraction), None where a time is missing.
 
     With T_n seconds per epoch and a baseline of b workers, n workers have a speed-up of T_b / T_n. The baseline is the
     smallest worker count that has a time. The efficiency, speed-up / n, is defined only for a baseline of one worker.
     """
-    workers = base_workers(rows)
+    workers = find_baseline_workers(rows)
     base = next((row["seconds_per_epoch"] for row in rows if row["workers"] == workers), 0.0)
     speed_ups = [base / row["seconds_per_epoch"] if row["seconds_per_epoch"] else None for row in rows]
     return [
@@ -29,12 +29,12 @@ def relative(rows: Sequence[Row]) -> list[Row]:
     ]
 
 
-def base_workers(rows: Sequence[Row]) -> int | None:
+def find_baseline_workers(rows: Sequence[Row]) -> int | None:
     """Return the smallest worker count with a time per epoch, which is the baseline for speed-ups, or None."""
     return min((row["workers"] for row in rows if row["seconds_per_epoch"]), default=None)
 
 
-def place(rows: Sequence[Row], cluster: str) -> str:
+def describe_nodes(rows: Sequence[Row], cluster: str) -> str:
     """Describe the nodes that the runs used, as in "1 to 16 nodes of ethernet-1g".
 
     Only the cluster name is returned if the rows have no node counts.
@@ -42,10 +42,10 @@ def place(rows: Sequence[Row], cluster: str) -> str:
     nodes = sorted({row["nodes"] for row in rows if "nodes" in row})
     if not nodes:
         return cluster
-    return f"{nodes[0]} to {nodes[-1]} nodes of {cluster}" if nodes[1:] else f"{counted(nodes[0], 'node')} of {cluster}"
+    return f"{nodes[0]} to {nodes[-1]} nodes of {cluster}" if nodes[1:] else f"{format_count(nodes[0], 'node')} of {cluster}"
 
 
-def unused_network(workers: int, cluster: str) -> list[str]:
+def describe_unused_network(workers: int, cluster: str) -> list[str]:
     """Return a two-line notice that all workers fit on one node, so the cluster's network is not simulated."""
     return [
         f"All {workers} workers fit on one node of {cluster}, so its network is not used.",
@@ -53,39 +53,39 @@ def unused_network(workers: int, cluster: str) -> list[str]:
     ]
 
 
-def exponent(rows: Sequence[Row]) -> float | None:
+def fit_scaling_exponent(rows: Sequence[Row]) -> float | None:
     """Fit the exponent k in time per epoch ~ workers**k by log-log least squares. Return None below three points."""
     points = [(row["workers"], row["seconds_per_epoch"]) for row in rows if row["seconds_per_epoch"]]
-    if len({workers for workers, _ in points}) < LEAST_POINTS:
+    if len({workers for workers, _ in points}) < MIN_FIT_POINTS:
         return None
     workers, seconds = zip(*points, strict=True)
     return float(np.polyfit(np.log(workers), np.log(seconds), 1)[0])
 
 
-def held_out(rows: Sequence[Row]) -> str:
+def get_evaluation_split(rows: Sequence[Row]) -> str:
     """Return the name of the data split on which errors were measured: "test" or "validation"."""
     return next((str(row["measured_on"]) for row in rows if "measured_on" in row), "test")
 
 
-def captions(rows: Sequence[Row], target: float | None = None) -> list[str]:
+def make_sweep_captions(rows: Sequence[Row], target: float | None = None) -> list[str]:
     """Return the caption lines that explain the table or charts of a sweep."""
-    base, lines = base_workers(rows), []
+    base, lines = find_baseline_workers(rows), []
     if base is not None:
         hint = "; add 1 to --workers to get the efficiency" if base > 1 else ""
-        lines.append(f"speed-up relative to {counted(base, 'worker')}{hint}")
-    if (power := exponent(rows)) is not None:
+        lines.append(f"speed-up relative to {format_count(base, 'worker')}{hint}")
+    if (power := fit_scaling_exponent(rows)) is not None:
         lines.append(f"power-law fit: time per epoch is proportional to workers^{round(power, 2) + 0.0:.2f}")
     if target is not None:
-        lines.append(f"time to target: time to reach {100 * target:.2f}% {held_out(rows)} error (-: not reached)")
+        lines.append(f"time to target: time to reach {100 * target:.2f}% {get_evaluation_split(rows)} error (-: not reached)")
     if staleness := [f"{row['mean_staleness']:.3g} ({row['workers']})" for row in rows if "mean_staleness" in row]:
         lines.append(f"mean staleness (workers): {', '.join(staleness)}")
     if any(row["oversubscribed"] for row in rows):
         lines.append(OVERSUBSCRIBED)
     aborted = [row for row in rows if row["outcome"] != FINISHED]
-    return lines + [f"{counted(row['workers'], 'worker')}: {row['outcome']}" for row in aborted]
+    return lines + [f"{format_count(row['workers'], 'worker')}: {row['outcome']}" for row in aborted]
 
 
-DRAWN = 64  # A timeline with more workers is unreadable.
+MAX_TRACED_WORKERS = 64  # A timeline with more workers is unreadable.
 
 
 def parse_counts(text: str) -> list[int]:
@@ -96,13 +96,13 @@ def parse_counts(text: str) -> list[int]:
     return list(dict.fromkeys(int(part) for part in parts))
 
 
-def traced_count(counts: Sequence[int], requested: int | None) -> int:
+def choose_traced_count(counts: Sequence[int], requested: int | None) -> int:
     """Return the worker count whose run records a timeline, or 0 for no timeline.
 
     Unless a count is requested, it is the largest of `counts` whose timeline is still readable.
     """
     if requested is None:
-        return max((count for count in counts if count <= DRAWN), default=0)
+        return max((count for count in counts if count <= MAX_TRACED_WORKERS), default=0)
     if requested not in (0, *counts):
         listed = ", ".join(str(count) for count in counts)
         raise UsageError(
@@ -112,7 +112,7 @@ def traced_count(counts: Sequence[int], requested: int | None) -> int:
     return requested
 
 
-def answer(rows: Sequence[Row], target: float | None = None) -> list[str]:
+def summarize_sweep(rows: Sequence[Row], target: float | None = None) -> list[str]:
     """Return sentences that name the fastest worker count, its error and the best time to the target error.
 
     `rows` must come from `add_speed_ups`.
@@ -121,18 +121,18 @@ def answer(rows: Sequence[Row], target: float | None = None) -> list[str]:
     if not timed:
         return ["No run finished."]
     base, best = timed[0], min(timed, key=lambda row: row["seconds_per_epoch"])
-    gain = "" if best is base else f", speed-up {digits(best['speed_up'])} over {counted(base['workers'], 'worker')}"
-    epoch = f"{counted(best['workers'], 'worker')}: {seconds_text(best['seconds_per_epoch'])} per epoch"
+    gain = "" if best is base else f", speed-up {format_three_digits(best['speed_up'])} over {format_count(base['workers'], 'worker')}"
+    epoch = f"{format_count(best['workers'], 'worker')}: {format_duration(best['seconds_per_epoch'])} per epoch"
     lines = [f"{'Fastest with' if timed[1:] else 'With'} {epoch}{gain}."]
     if best.get("test_error") is not None:
-        baseline = counted(base["workers"], "worker")
+        baseline = format_count(base["workers"], "worker")
         comparison = "" if best is base else f", compared with {100 * base['test_error']:.2f}% for {baseline}"
-        lines.append(f"The {held_out(rows)} error of that run is {100 * best['test_error']:.2f}%{comparison}.")
+        lines.append(f"The {get_evaluation_split(rows)} error of that run is {100 * best['test_error']:.2f}%{comparison}.")
     if target is None:
         return lines
-    goal = f"{100 * target:.2f}% {held_out(rows)} error"
+    goal = f"{100 * target:.2f}% {get_evaluation_split(rows)} error"
     arrivals = [(row["seconds_to_target"], row["workers"]) for row in rows if row.get("seconds_to_target") is not None]
     if not arrivals:
         return [*lines, f"No run reached {goal}."]
     seconds, workers = min(arrivals)
-    return [*lines, f"First to reach {goal}: {counted(workers, 'worker')}, after {seconds_text(seconds)}."]
+    return [*lines, f"First to reach {goal}: {format_count(workers, 'worker')}, after {format_duration(seconds)}."]

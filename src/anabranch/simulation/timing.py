@@ -11,32 +11,32 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, offstage
+from anabranch.comm.base import Communicator, get_untimed
 from anabranch.data.examples import Rows
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN
 from anabranch.models.parallel.rbm import SplitRBM
-from anabranch.objectives.base import Objective, pattern_dtype
-from anabranch.simulation.cost_wrappers import Uncomputed, uncomputed_part
+from anabranch.objectives.base import Objective, matmul_dtype
+from anabranch.simulation.cost_wrappers import TimingOnlyObjective, make_timing_only_shard
 from anabranch.simulation.stage import ClusterBackend
-from anabranch.strategies import EpochReport, Silent, Task, TaskState, carry_out
-from anabranch.strategies.shard import Renewed, Shard, rows_in, taken_each
-from anabranch.training.build import outlined
+from anabranch.strategies import EpochReport, NullJournal, Task, TaskState, run_task
+from anabranch.strategies.shard import EpochVaryingRows, Shard, get_epoch_rows, iter_row_batches
+from anabranch.training.build import build_for_shapes
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo
 from anabranch.training.callbacks.progress import Display
-from anabranch.training.data_servers import Prefetcher, prefetched, with_data_servers
+from anabranch.training.data_servers import Prefetcher, with_prefetching, run_with_data_servers
 from anabranch.training.model_phases import ResolvedPhases
 from anabranch.training.plans import FINE_TUNING, Phase
 from anabranch.training.pretrain import CHUNK, Pretraining, layer_name, layer_seed
-from anabranch.training.replica import divided
-from anabranch.training.run import ResolvedRun, living
+from anabranch.training.replica import split_into_replicas
+from anabranch.training.run import ResolvedRun, get_surviving_ranks
 from anabranch.training.supervise import supervised_seed
 from anabranch.training.trainer import Trainer
 from anabranch.training.workload import RunPhases, Summary, Workload
 from anabranch.types import Batch, Step
 
 
-def passed_up(run: ResolvedRun, task: str, comm: Communicator, shard: Shard) -> Shard:
+def simulate_layer_outputs(run: ResolvedRun, task: str, comm: Communicator, shard: Shard) -> Shard:
     """Simulate the communication that passes a data shard through a pretrained, model-parallel DBN layer.
 
     Each layer trains on the outputs of the layer below (`training/pretrain.py`). If that layer is sharded, the ranks
@@ -51,21 +51,21 @@ def passed_up(run: ResolvedRun, task: str, comm: Communicator, shard: Shard) -> 
     Returns:
         The training data for the next layer, or `shard` itself if there is no next layer.
     """
-    model = outlined(run.parts.build, run.config.model, run.dataset, run.seed, run.numerics)
+    model = build_for_shapes(run.user_objects.build, run.config.model, run.dataset, run.seed, run.numerics)
     layers = model.layers[:-1] if isinstance(model, DBN) else []
     layer = next((rbm for number, rbm in enumerate(layers) if layer_name(number, rbm) == task), None)
     if layer is None:
         return shard
     sharded_layer = SplitRBM(layer, comm)
-    if isinstance(shard.source, Renewed) or run.dataset.train.mapped:
-        return replace(shard, source=PassedUp(shard.source, sharded_layer))
+    if isinstance(shard.source, EpochVaryingRows) or run.dataset.train.mapped:
+        return replace(shard, source=GatheredOutputRows(shard.source, sharded_layer))
     for batch in shard.in_order(CHUNK):
         _simulate_gather(sharded_layer, batch)
     return shard
 
 
 @dataclass(frozen=True)
-class PassedUp:
+class GatheredOutputRows:
     """A wrapper for training examples that simulates gathering the outputs of a sharded RBM on every read."""
 
     rows: Rows
@@ -75,13 +75,13 @@ class PassedUp:
         return len(self.rows)
 
     @property
-    def in_turn(self) -> bool:
+    def is_stream(self) -> bool:
         """Always False, because layers are never pretrained on a sequential stream."""
         return False
 
-    def in_epoch(self, epoch: int) -> "PassedUp":
+    def in_epoch(self, epoch: int) -> "GatheredOutputRows":
         """Return a copy that reads the examples as they are augmented in `epoch`."""
-        return replace(self, rows=rows_in(epoch, self.rows))
+        return replace(self, rows=get_epoch_rows(epoch, self.rows))
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
         """Return the examples at `index`, of shape [batch], and simulate gathering the RBM's outputs for them."""
@@ -89,7 +89,7 @@ class PassedUp:
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
         """Yield one batch for each tensor in `indices`, and simulate gathering the RBM's outputs for it."""
-        return (_simulate_gather(self.part, batch) for batch in taken_each(self.rows, indices, dtype))
+        return (_simulate_gather(self.part, batch) for batch in iter_row_batches(self.rows, indices, dtype))
 
     def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
         """Yield all examples in batches of at most `size`, and simulate gathering the RBM's outputs for each batch."""
@@ -102,7 +102,7 @@ def _simulate_gather(layer: SplitRBM, batch: Batch) -> Batch:
 
 
 @dataclass(frozen=True)
-class Lengths:
+class PlaceholderRows:
     """A placeholder for `count` examples in a timing-only run, which holds no data.
 
     Batches have no features, unless data servers send them: they are then meta tensors with the shapes of `like`.
@@ -132,7 +132,7 @@ class Lengths:
         )
 
 
-class Timekeeper(Silent):
+class TimingMonitor(NullJournal):
     """The task monitor of a timing-only run, which records each task's virtual time and displays progress.
 
     Args:
@@ -143,7 +143,7 @@ class Timekeeper(Silent):
 
     def __init__(self, comm: Communicator, replica: Communicator, display: Display) -> None:
         self.tasks: list[dict[str, Any]] = []
-        self._comm, self._replica, self._display, self._began = comm, offstage(replica), display, 0.0
+        self._comm, self._replica, self._display, self._began = comm, get_untimed(replica), display, 0.0
 
     def begin(self, task: str, epochs: int, steps: int, done: int) -> None:
         """Start timing a task, and show it in the progress display."""
@@ -192,7 +192,7 @@ def check_timing_only(run: ResolvedRun) -> None:
             "them."
         )
     phases = [phase for phase in (run.training, run.finetuning) if phase]
-    if name := next((phase.entry.name for phase in phases if phase.entry.minimises), None):
+    if name := next((phase.capabilities.name for phase in phases if phase.capabilities.minimises), None):
         raise UsageError(
             f"A timing-only run cannot predict the length of the line search of {flag('strategy')} {name}. Remove "
             f"{flag('timing_only')}, or use another strategy."
@@ -219,15 +219,15 @@ class TimingWorkload:
         def time_rank(trainers: Communicator, prefetcher: Prefetcher | None) -> Summary:
             phases = TimingPhases(self, trainers, prefetcher)
             run_phases(phases)
-            living(self.run, trainers, self.run.servers).barrier()
+            get_surviving_ranks(self.run, trainers, self.run.servers).barrier()
             return {"tasks": phases.timekeeper.tasks}
 
-        return with_data_servers(comm, self.run, self.make_rows, time_rank)
+        return run_with_data_servers(comm, self.run, self.make_rows, time_rank)
 
     def make_rows(self, comm: Communicator) -> Rows:
         run = self.run
-        example = run.dataset.train.take(torch.arange(1), run.numerics.weights) if run.data_servers else None
-        return self.backend.wrap_rows(Lengths(len(run.dataset.train), example), comm)
+        example = run.dataset.train.take(torch.arange(1), run.numerics.weight_dtype) if run.data_servers else None
+        return self.backend.wrap_rows(PlaceholderRows(len(run.dataset.train), example), comm)
 
 
 class TimingPhases(ResolvedPhases):
@@ -235,31 +235,31 @@ class TimingPhases(ResolvedPhases):
 
     def __init__(self, workload: TimingWorkload, comm: Communicator, prefetcher: Prefetcher | None) -> None:
         run = workload.run
-        self._replica, data_parallel_comm = divided(comm, run.span) if run.span > 1 else (comm.alone(), comm)
+        self._replica, data_parallel_comm = split_into_replicas(comm, run.model_parallel_size) if run.model_parallel_size > 1 else (comm.alone(), comm)
         super().__init__(run, data_parallel_comm)
         self._backend, self._make_rows, self._prefetcher = workload.backend, workload.make_rows, prefetcher
-        self.timekeeper = Timekeeper(comm, self._replica, workload.display if comm.rank == 0 else Display())
+        self.timekeeper = TimingMonitor(comm, self._replica, workload.display if comm.rank == 0 else Display())
 
     def train(self, name: str, phase: Phase[Any], comm: Communicator) -> None:
         run, plan = self._run, phase.plan
-        rows = prefetched(self._make_rows(comm), self._prefetcher)
-        shard = Shard.at(rows, comm, phase.servers, phase.batch, run.seed, run.numerics.weights)
-        task_names = [task for task in self._backend.stage.loads if (task == FINE_TUNING) == (name == FINE_TUNING)]
+        rows = with_prefetching(self._make_rows(comm), self._prefetcher)
+        shard = Shard.with_servers(rows, comm, phase.servers, phase.batch, run.seed, run.numerics.weight_dtype)
+        task_names = [task for task in self._backend.context.loads if (task == FINE_TUNING) == (name == FINE_TUNING)]
         for number, task_name in enumerate(task_names):
             pretrains = isinstance(plan, Pretraining)
             seed = layer_seed(plan, number, shard.rank) if pretrains else supervised_seed(plan.seed, shard.rank)
             objective = self._backend.wrap_objective(self._make_objective(task_name), task_name, comm)
             task = Task(objective, shard, plan.stopping, seed=seed, name=task_name, monitor=self.timekeeper)
-            carry_out(plan.strategy, task, comm, self.timekeeper)
+            run_task(plan.strategy, task, comm, self.timekeeper)
             if self._replica.size > 1:
-                shard = passed_up(run, task_name, self._replica, shard)
+                shard = simulate_layer_outputs(run, task_name, self._replica, shard)
 
     def _make_objective(self, task: str) -> Objective:
         if self._replica.size > 1:
-            return uncomputed_part(self._run, task, self._replica)
-        load, numerics = self._backend.stage.loads[task], self._run.numerics
-        vectors = pattern_dtype(numerics.precision)
-        return Uncomputed(load.parameters, numerics.weights, load.buffers, load.matrices, vectors, load.shapes)
+            return make_timing_only_shard(self._run, task, self._replica)
+        load, numerics = self._backend.context.loads[task], self._run.numerics
+        vectors = matmul_dtype(numerics.precision)
+        return TimingOnlyObjective(load.parameters, numerics.weight_dtype, load.buffers, load.matrices, vectors, load.shapes)
 
 
 @dataclass(frozen=True)

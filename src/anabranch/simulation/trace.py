@@ -15,7 +15,7 @@ from anabranch.utils.files import write_bytes
 Event = dict[str, Any]
 
 
-def trace_events(
+def make_trace(
     spans: Iterable[Span], size: int, node_of: Callable[[int], int], cluster: str, cut: float = math.inf
 ) -> dict[str, Any]:
     """Convert timeline spans to a Chrome trace, with nodes as processes, ranks as threads and times in microseconds.
@@ -46,10 +46,10 @@ def write_trace(
     cut: float = math.inf,
 ) -> None:
     """Write timeline spans to `path` as a Chrome trace in JSON. The output is bitwise reproducible."""
-    write_bytes(path, trace_bytes(trace_events(spans, size, node_of, cluster, cut)))
+    write_bytes(path, serialize_trace(make_trace(spans, size, node_of, cluster, cut)))
 
 
-def trace_bytes(trace: dict[str, Any]) -> bytes:
+def serialize_trace(trace: dict[str, Any]) -> bytes:
     """Serialize a trace as JSON with sorted keys and one event per line."""
     encode = json.JSONEncoder(ensure_ascii=False, allow_nan=False, sort_keys=True, separators=(",", ":")).encode
     head = encode({key: value for key, value in trace.items() if key != "traceEvents"})
@@ -57,7 +57,7 @@ def trace_bytes(trace: dict[str, Any]) -> bytes:
     return f'{head[:-1]},"traceEvents":[\n{events}\n]}}\n'.encode()
 
 
-def sums(trace: dict[str, Any]) -> dict[int, dict[str, float]]:
+def sum_seconds_by_rank(trace: dict[str, Any]) -> dict[int, dict[str, float]]:
     """Return the total seconds that each rank spent computing, communicating and waiting, according to `trace`."""
     result: dict[int, dict[str, float]] = {}
     for event in trace["traceEvents"]:

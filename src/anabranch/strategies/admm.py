@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.admm_parts import Course, TiedPart
+from anabranch.strategies.admm_parts import PenaltySchedule, TiedPart
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.task import Task
 from anabranch.types import Step
@@ -69,7 +69,7 @@ class ADMM:
         None,
         "number of groups of examples that are pipelined through the parts (with 1, the parts take turns)",
         flag="copy_groups",
-        usual="4 per part",
+        default_text="4 per part",
         least=1,
     )
 
@@ -92,13 +92,13 @@ class ADMM:
                 f"{type(self).__name__} expects a network in {self.parts} parts, but it has {part.count}. Use "
                 f"{flag('strategy')} admm, or pass an anabranch.ADMM object without wrapping or subclassing it."
             )
-        schedule = Course(self.penalty, self.growth, self.cap)  # step 4
+        schedule = PenaltySchedule(self.penalty, self.growth, self.cap)  # step 4
         tied_part = TiedPart(task, comm, task.optimizer(self.rule, w), schedule, self.steps, self.stride, self.groups)
         for _ in task.epochs(comm):
             for turn in tied_part.turns(task.epoch):
-                losses = tied_part.improve(turn)  # step 1 for the lower boundary, step 2 for the upper one
+                losses = tied_part.train_turn(turn)  # step 1 for the lower boundary, step 2 for the upper one
                 tied_part.exchange(turn)
-                tied_part.pull(turn)  # step 3
-                for loss, examples in tied_part.told(turn, losses):
+                tied_part.update_multipliers(turn)  # step 3
+                for loss, examples in tied_part.broadcast_losses(turn, losses):
                     yield task.record_step(loss, examples)
-            task.log_metrics(tied_part.figures())
+            task.log_metrics(tied_part.collect_metrics())

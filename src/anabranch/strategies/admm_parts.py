@@ -24,7 +24,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
-from anabranch.objectives.base import Cost
+from anabranch.objectives.base import OutputLoss
 from anabranch.optim import FlatOptimizer
 from anabranch.strategies.task import Task
 
@@ -43,14 +43,14 @@ class Visit(NamedTuple):
         return torch.arange(self.group, examples, groups)
 
 
-def turns(groups: int, parts: int) -> int:
+def count_turns(groups: int, parts: int) -> int:
     """Return the number of pipeline turns in a round, in which the top part processes every group once."""
     return max(groups, parts)
 
 
-def visit(turn: int, part: int, groups: int, parts: int) -> Visit | None:
+def get_visit(turn: int, part: int, groups: int, parts: int) -> Visit | None:
     """Return the group of examples that `part` processes in pipeline step `turn`, or None if it is idle."""
-    current = Visit(*divmod(turn - (parts - 1 - part), turns(groups, parts)))
+    current = Visit(*divmod(turn - (parts - 1 - part), count_turns(groups, parts)))
     return current if current.round >= 0 and current.group < groups else None
 
 
@@ -77,37 +77,37 @@ class Tie:
         """Return the tensors to save in checkpoints, by name."""
         return {"x": self.x, "y": self.y, "multiplier": self.multiplier}
 
-    def cost(self, rows: Tensor, penalty: float) -> Cost:
+    def cost(self, rows: Tensor, penalty: float) -> OutputLoss:
         """Return the lower part's loss function for `rows`: half the squared distance of its output from x + λ/β.
 
         This is the coupling term divided by β.
         """
-        target = taken(self.x, rows).add(taken(self.multiplier, rows), alpha=1 / penalty)
+        target = select_rows(self.x, rows).add(select_rows(self.multiplier, rows), alpha=1 / penalty)
         return lambda y: (y - target).square().sum() / (2 * len(target))
 
-    def nearer(self, rows: Tensor, x: Tensor, gradient: Tensor, penalty: float, stride: float) -> Tensor:
+    def update_copy(self, rows: Tensor, x: Tensor, gradient: Tensor, penalty: float, stride: float) -> Tensor:
         """Return the activation copy `x` of the examples `rows` after one proximal step."""
-        return proximal(x, gradient, taken(self.y, rows), taken(self.multiplier, rows), penalty, stride)
+        return proximal_step(x, gradient, select_rows(self.y, rows), select_rows(self.multiplier, rows), penalty, stride)
 
-    def pull(self, rows: Tensor, y: Tensor, penalty: float) -> Tensor:
+    def update_multiplier(self, rows: Tensor, y: Tensor, penalty: float) -> Tensor:
         """Apply λ ← λ + β (x − y) to `rows`, and return the sums of (x − y)² and of x², as a tensor [2]."""
-        x = taken(self.x, rows)
+        x = select_rows(self.x, rows)
         difference = x - y
-        put(self.multiplier, rows, taken(self.multiplier, rows) + penalty * difference)
+        assign_rows(self.multiplier, rows, select_rows(self.multiplier, rows) + penalty * difference)
         return torch.stack([difference.square().sum(dtype=torch.float64), x.square().sum(dtype=torch.float64)])
 
 
-def taken(copies: Tensor, rows: Tensor) -> Tensor:
+def select_rows(copies: Tensor, rows: Tensor) -> Tensor:
     """Return `copies[rows]`. The indices may be on the CPU."""
     return copies.index_select(0, rows.to(copies.device))
 
 
-def put(copies: Tensor, rows: Tensor, values: Tensor) -> None:
+def assign_rows(copies: Tensor, rows: Tensor, values: Tensor) -> None:
     """Set `copies[rows]` to `values`. The indices may be on the CPU."""
     copies.index_copy_(0, rows.to(copies.device), values)
 
 
-def memory(layers: Sequence[int], examples: int, size: int) -> int:
+def estimate_copy_bytes(layers: Sequence[int], examples: int, size: int) -> int:
     """Return the largest number of bytes that any part of the network needs for its ADMM copies.
 
     `layers` holds the number of units at each boundary, and `size` is the number of bytes per element.
@@ -116,7 +116,7 @@ def memory(layers: Sequence[int], examples: int, size: int) -> int:
     return max(3 * below + 2 * above for below, above in around) * examples * size
 
 
-def proximal(x: Tensor, gradient: Tensor, y: Tensor, multiplier: Tensor, penalty: float, stride: float) -> Tensor:
+def proximal_step(x: Tensor, gradient: Tensor, y: Tensor, multiplier: Tensor, penalty: float, stride: float) -> Tensor:
     """Return the z that minimizes gᵀ z + τ/2 ‖z − x‖² + λᵀ z + β/2 ‖z − y‖², with the loss linearized around x.
 
     τ is chosen so that, without λ and β, the RMS of the step would be `stride` times the RMS of x.
@@ -132,7 +132,7 @@ DISTANCE = "distance of copies"
 
 
 @dataclass(frozen=True)
-class Course:
+class PenaltySchedule:
     """The schedule of the ADMM penalty β, which grows geometrically up to a cap.
 
     Attributes:
@@ -171,7 +171,7 @@ class TiedPart:
         task: Task,
         part_comm: Communicator,
         optimizer: FlatOptimizer,
-        schedule: Course,
+        schedule: PenaltySchedule,
         steps: int,
         stride: float,
         groups: int | None,
@@ -197,12 +197,12 @@ class TiedPart:
 
     def turns(self, epoch: int) -> range:
         """Return the indices of the pipeline turns in `epoch`, counted from the start of training."""
-        per_epoch = turns(self._groups, self._parts)
+        per_epoch = count_turns(self._groups, self._parts)
         return range(epoch * per_epoch, (epoch + 1) * per_epoch)
 
-    def improve(self, turn: int) -> list[float]:
+    def train_turn(self, turn: int) -> list[float]:
         """Update the weights and input copies on this turn's examples, and return the loss of each minibatch."""
-        current = visit(turn, self._number, self._groups, self._parts)
+        current = get_visit(turn, self._number, self._groups, self._parts)
         if current is None:
             return []
         beta = self._schedule(current.round)
@@ -214,31 +214,31 @@ class TiedPart:
         """Exchange activations with the adjacent parts: updated copies go down, and the next turn's outputs go up."""
         below, above, replica, sent = self._below, self._above, self._replica, []
         if replica and below and (rows := self._rows(turn, self._number)) is not None:
-            sent.append(replica.isend(taken(below.x, rows), self._number - 1, _DOWN))
+            sent.append(replica.isend(select_rows(below.x, rows), self._number - 1, _DOWN))
         if replica and above and (rows := self._rows(turn + 1, self._number + 1)) is not None:
             self._output = self._forward(rows)
             sent.append(replica.isend(self._output, self._number + 1, _UP))
         if replica and below and (rows := self._rows(turn + 1, self._number)) is not None:
-            replica.recv(buffer := taken(below.y, rows), self._number - 1, _UP)
-            put(below.y, rows, buffer)
+            replica.recv(buffer := select_rows(below.y, rows), self._number - 1, _UP)
+            assign_rows(below.y, rows, buffer)
         if replica and above and (rows := self._rows(turn, self._number + 1)) is not None:
-            replica.recv(buffer := taken(above.x, rows), self._number + 1, _DOWN)
-            put(above.x, rows, buffer)
+            replica.recv(buffer := select_rows(above.x, rows), self._number + 1, _DOWN)
+            assign_rows(above.x, rows, buffer)
         for request in sent:
             request.wait()
 
-    def pull(self, turn: int) -> None:
+    def update_multipliers(self, turn: int) -> None:
         """Update the multipliers at both boundaries for the examples that begin a new round in the next turn."""
         for tie, upper in ((self._below, self._number), (self._above, self._number + 1)):
-            upcoming = visit(turn + 1, upper, self._groups, self._parts) if tie else None
+            upcoming = get_visit(turn + 1, upper, self._groups, self._parts) if tie else None
             if tie and upcoming and upcoming.round:
                 rows = upcoming.rows(len(self._shard), self._groups)
-                y = taken(tie.y, rows) if tie is self._below else self._output
-                self._squared_sums += tie.pull(rows, y, self._schedule(upcoming.round - 1))
+                y = select_rows(tie.y, rows) if tie is self._below else self._output
+                self._squared_sums += tie.update_multiplier(rows, y, self._schedule(upcoming.round - 1))
 
-    def told(self, turn: int, losses: list[float]) -> list[tuple[float, int]]:
+    def broadcast_losses(self, turn: int, losses: list[float]) -> list[tuple[float, int]]:
         """Broadcast the top part's minibatch losses to all parts, and return (loss, examples) for each minibatch."""
-        top = visit(turn, self._parts - 1, self._groups, self._parts)
+        top = get_visit(turn, self._parts - 1, self._groups, self._parts)
         if top is None:
             return []
         sizes = [len(rows) for rows in self._shard.group(top.round, top.group, self._groups)]
@@ -248,7 +248,7 @@ class TiedPart:
             self._replica.broadcast(top_losses, root=self._parts - 1)
         return list(zip(top_losses.tolist(), sizes, strict=True))
 
-    def figures(self) -> dict[str, float]:
+    def collect_metrics(self) -> dict[str, float]:
         """Return the epoch's relative distance between the copies x and y as a named metric, and reset it."""
         if not self._replica:
             return {}
@@ -267,13 +267,13 @@ class TiedPart:
             self._below.x.copy_(self._below.y)
         if self._replica and self._above:
             for rows in torch.split(torch.arange(len(self._shard)), self._shard.batch_size):
-                put(self._above.x, rows, self._forward(rows))
+                assign_rows(self._above.x, rows, self._forward(rows))
             self._replica.send(self._above.x, self._number + 1, _UP)
 
     def _train_minibatch(self, rows: Tensor, beta: float) -> float:
         """Update the weights and input copies on the examples `rows`, and return the loss before the updates."""
         batch = self._shard.batch_at(rows)
-        x = taken(self._below.y, rows) if self._below else batch.x
+        x = select_rows(self._below.y, rows) if self._below else batch.x
         cost = self._above.cost(rows, beta) if self._above else None
         scale = beta if self._above else 1.0  # `Tie.cost` is divided by β so that β does not change the learning rate
         losses = []
@@ -283,17 +283,17 @@ class TiedPart:
                 self._part_comm.allreduce(weight_grad, op="mean")
             self._optimizer.step(weight_grad)
             if self._below and input_grad is not None:
-                x = self._below.nearer(rows, x, input_grad * (len(rows) * scale), beta, self._stride)
+                x = self._below.update_copy(rows, x, input_grad * (len(rows) * scale), beta, self._stride)
                 self._objective.applied(x.numel())
             losses.append(loss)
         if self._below:
-            put(self._below.x, rows, x)
+            assign_rows(self._below.x, rows, x)
         return losses[0]
 
     def _forward(self, rows: Tensor) -> Tensor:
-        return self._part.outputs(taken(self._below.x, rows) if self._below else self._shard.batch_at(rows).x)
+        return self._part.outputs(select_rows(self._below.x, rows) if self._below else self._shard.batch_at(rows).x)
 
     def _rows(self, turn: int, part: int) -> Tensor | None:
         """Return the positions of the examples that `part` processes in `turn`, or None if it is idle."""
-        current = visit(turn, part, self._groups, self._parts)
+        current = get_visit(turn, part, self._groups, self._parts)
         return current and current.rows(len(self._shard), self._groups)

@@ -18,13 +18,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.compression import check_compression, codec
+from anabranch.comm.compression import check_compression, make_codec
 from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
-from anabranch.strategies.balance import Dealer
+from anabranch.strategies.balance import LoadBalancer
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.parameter_server.vectors import GRADIENTS, Push, check_push
-from anabranch.strategies.sending import PUSH, Averager, balancing, compression
+from anabranch.strategies.sending import PUSH_HELP, Averager, balance_option, compress_option
 from anabranch.strategies.task import Task
 from anabranch.types import Batch, Step
 from anabranch.utils.fields import option
@@ -50,12 +50,12 @@ class Allreduce:
 
     rule: Rule = option(DEFAULT_RULE, "optimizer of all workers", flag=None)
     overlap: bool = option(False, "send gradients during the backward pass, to hide part of the communication time")
-    compress: str = compression()
-    balance: bool = balancing()
-    push: Push = option(GRADIENTS, PUSH)
+    compress: str = compress_option()
+    balance: bool = balance_option()
+    push: Push = option(GRADIENTS, PUSH_HELP)
 
     def __post_init__(self) -> None:
-        (codec if self.overlap else check_compression)(self.compress)
+        (make_codec if self.overlap else check_compression)(self.compress)
         check_push(self.push, self.compress)
         if self.push != GRADIENTS and (self.balance or self.overlap):
             raise UsageError(
@@ -74,16 +74,16 @@ class Allreduce:
         comm.broadcast(w, root=0)
         task.keep("weights", w)
         optimizer = task.optimizer(self.rule, w)
-        balancer = Dealer(task, comm) if self.balance and comm.size > 1 else None
-        averager = Averager(task, comm, self.compress, overlap=self.overlap, dealer=balancer, push=self.push)
+        balancer = LoadBalancer(task, comm) if self.balance and comm.size > 1 else None
+        averager = Averager(task, comm, self.compress, overlap=self.overlap, balancer=balancer, push=self.push)
         for batches in task.epochs(comm, stepwise=True):
-            yield from in_lockstep(task, averager, optimizer, balancer.batches() if balancer else batches)
+            yield from train_synchronous_epoch(task, averager, optimizer, balancer.batches() if balancer else batches)
 
 
-def in_lockstep(task: Task, averager: Averager, optimizer: FlatOptimizer, batches: Iterator[Batch]) -> Iterator[Step]:
+def train_synchronous_epoch(task: Task, averager: Averager, optimizer: FlatOptimizer, batches: Iterator[Batch]) -> Iterator[Step]:
     """Train for one epoch, averaging the gradients over all ranks at every step."""
     for batch in batches:
-        averager.price(optimizer.worth)
+        averager.set_step_size(optimizer.step_scale)
         loss, g = averager.gradient(batch)
         optimizer.step(g, task.unused(averager.comm))
         yield task.step(loss, batch)

@@ -22,8 +22,8 @@ from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.outer import momentum_option, rate_option
 from anabranch.strategies.parameter_server import Hosting
-from anabranch.strategies.parameter_server.syncer import SYNCER, Push, Syncer, check_syncer, grace_option, joined
-from anabranch.strategies.sending import compression
+from anabranch.strategies.parameter_server.syncer import SYNCER, Push, Syncer, check_syncer, grace_option, create_syncer_role
+from anabranch.strategies.sending import compress_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
@@ -39,7 +39,7 @@ class AsyncLocal:
     grace: float = grace_option(0.1)
     outer_learning_rate: float = rate_option(0.7, "ε")
     outer_momentum: float = momentum_option(0.9, "β")
-    compress: str = compression()
+    compress: str = compress_option()
     hosting: Hosting = option(SYNCER, "placement of the server", flag=None)
 
     def __post_init__(self) -> None:
@@ -48,7 +48,7 @@ class AsyncLocal:
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Run the server on rank 0, and train on the other ranks."""
-        role = joined(task, comm, [slice(None)], self.rule, self.compress)
+        role = create_syncer_role(task, comm, [slice(None)], self.rule, self.compress)
         return self._serve(task, role) if isinstance(role, Syncer) else role.train(self.every, delay=0)
 
     def _serve(self, task: Task, syncer: Syncer) -> Iterator[Step]:
@@ -61,13 +61,13 @@ class AsyncLocal:
         steps_left = task.shard.steps * (
             task.stopping.limit - task.epoch
         )  # steps of all workers that are not yet pushed
-        assigned = dict.fromkeys(syncer.known, min(self.every, steps_left // n))  # steps of each worker's current round
-        while syncer.known:
+        assigned = dict.fromkeys(syncer.learner_turns, min(self.every, steps_left // n))  # steps of each worker's current round
+        while syncer.learner_turns:
             deadline = None
-            while syncer.known.keys() - arrived.keys():
+            while syncer.learner_turns.keys() - arrived.keys():
                 if push := syncer.receive(deadline):
                     arrived[push.rank], paces[push.rank] = push, push.pace
-                    deadline = deadline or syncer.window(self.grace * self.every * min(paces.values()))
+                    deadline = deadline or syncer.get_deadline(self.grace * self.every * min(paces.values()))
                     steps_left -= int(push.counts[0][0])
                     total += push.delta
                     w.sub_(push.delta, alpha=rate / n)
@@ -76,10 +76,10 @@ class AsyncLocal:
                         total.zero_()
                 elif deadline and syncer.clock() >= deadline:
                     break
-            running = sum(assigned[rank] for rank in syncer.known.keys() - arrived.keys())
+            running = sum(assigned[rank] for rank in syncer.learner_turns.keys() - arrived.keys())
             if running and running >= steps_left:
                 continue  # the others finish the run; keep these workers waiting in case one of the others dies
-            alive = {rank: pace for rank, pace in paces.items() if rank in syncer.known}
+            alive = {rank: pace for rank, pace in paces.items() if rank in syncer.learner_turns}
             assigned.update(self._round_lengths(alive, arrived.keys() & alive.keys(), steps_left - running))
             syncer.turn += 1
             yield from syncer.answer(list(arrived.values()), lambda push: assigned[push.rank])

@@ -32,11 +32,11 @@ from anabranch.comm.compression import check_compression
 from anabranch.errors import UsageError, flag
 from anabranch.objectives import Objective
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
-from anabranch.strategies.balance import Dealer
+from anabranch.strategies.balance import LoadBalancer
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.judged import mean_of
 from anabranch.strategies.rounds import Rounds
-from anabranch.strategies.sending import Averager, balancing, compression
+from anabranch.strategies.sending import Averager, balance_option, compress_option
 from anabranch.strategies.task import Task
 from anabranch.types import Batch, Step
 from anabranch.utils.fields import check_ranges, option
@@ -57,9 +57,9 @@ class Averaging:
     """
 
     rule: Rule = option(DEFAULT_RULE, "optimizer of each worker", flag=None)
-    every: int | None = option(None, "local steps between synchronizations", usual="one epoch", least=1, paper="H")
-    compress: str = compression()
-    balance: bool = balancing()
+    every: int | None = option(None, "local steps between synchronizations", default_text="one epoch", least=1, paper="H")
+    compress: str = compress_option()
+    balance: bool = balance_option()
     take_part: float = option(1.0, "fraction of the workers that train in each round", above=0, most=1, paper="C")
     proximal: float = option(
         0.0, "strength of the FedProx term, which pulls a worker towards the last average", least=0, paper="μ"
@@ -87,13 +87,13 @@ class Averaging:
         if self.every is not None:
             task.evaluate_with(mean_of(w) if gain == 1 else lambda ranks: common.lerp(mean_of(w)(ranks), gain))
         optimizer = task.optimizer(self.rule, w)
-        balancer = Dealer(task, comm) if self.balance and comm.size > 1 else None
-        averager = Averager(task, comm, self.compress, dealer=balancer)
+        balancer = LoadBalancer(task, comm) if self.balance and comm.size > 1 else None
+        averager = Averager(task, comm, self.compress, balancer=balancer)
         rounds = Rounds(task, optimizer, self.every, lambda: average_updates(w, common, averager, gain), balancer)
         if gain > 1:
             task.pool_statistics()
             rounds = replace(
-                rounds, takes_part=lru_cache(1)(lambda n: task.random_permutation(comm.size, n)[comm.rank] < n_selected)
+                rounds, is_selected=lru_cache(1)(lambda n: task.random_permutation(comm.size, n)[comm.rank] < n_selected)
             )
         if self.proximal:
             rounds = replace(rounds, descend=partial(self._proximal_step, task.objective, optimizer, common))

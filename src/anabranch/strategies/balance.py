@@ -17,12 +17,12 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.data import sharding
 from anabranch.errors import UsageError, flag
-from anabranch.strategies.shard import rows_in, taken_each
+from anabranch.strategies.shard import get_epoch_rows, iter_row_batches
 from anabranch.strategies.task import Task
 from anabranch.types import Batch
 
 
-class Dealer:
+class LoadBalancer:
     """A load balancer that sizes each rank's minibatches in proportion to its measured speed.
 
     Speeds are compared after 1, 2, 4, 8 … steps of an epoch.
@@ -49,19 +49,19 @@ class Dealer:
     def batches(self) -> Iterator[Batch]:
         """Yield this rank's minibatches for the task's current epoch."""
         task, shard = self._task, self._task.shard
-        rows, source = _global_batches(task), rows_in(task.epoch, shard.whole or shard.source)
+        rows, source = _global_batches(task), get_epoch_rows(task.epoch, shard.whole or shard.source)
         compared = 0
         for number, step in enumerate(rows):
             if number and number & (number - 1) == 0:
                 self._rebalance()
                 compared = number
             self._step_examples = len(step)
-            yield next(iter(taken_each(source, [self._select_local(step)], shard.dtype)))
+            yield next(iter(iter_row_batches(source, [self._select_local(step)], shard.dtype)))
         if len(rows) > compared:
             self._rebalance()
 
     @contextmanager
-    def computing(self, batch: Batch) -> Iterator[None]:
+    def measure_compute(self, batch: Batch) -> Iterator[None]:
         """Time the computation of `batch` inside the context, to measure this rank's speed."""
         began = self._comm.clock()
         yield
@@ -77,7 +77,7 @@ class Dealer:
 
     def _select_local(self, rows: Tensor) -> Tensor:
         """Return this rank's slice of the examples of one step."""
-        return torch.split(rows, shares(self._fractions.tolist(), len(rows)))[self._comm.rank]
+        return torch.split(rows, split_proportionally(self._fractions.tolist(), len(rows)))[self._comm.rank]
 
     def _rebalance(self) -> None:
         """Gather the speeds of all ranks since the last call, and update each rank's fraction of the examples."""
@@ -89,7 +89,7 @@ class Dealer:
             self._fractions.copy_(speeds / speeds.sum())
 
 
-def shares(parts: Sequence[float], examples: int) -> list[int]:
+def split_proportionally(parts: Sequence[float], examples: int) -> list[int]:
     """Split `examples` into counts in the proportions `parts`, at least 1 each. The largest parts get the remainder."""
     counts = [max(1, int(part * examples)) for part in parts]
     while sum(counts) > examples:

@@ -27,7 +27,7 @@ from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.outer import train_in_rounds
-from anabranch.strategies.sending import compression
+from anabranch.strategies.sending import compress_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
@@ -40,7 +40,7 @@ class BMUF:
 
     rule: Rule = option(DEFAULT_RULE, "optimizer of each worker", flag=None)
     every: int | None = option(
-        None, "local steps between synchronizations", usual="one epoch", least=1, paper="a block"
+        None, "local steps between synchronizations", default_text="one epoch", least=1, paper="a block"
     )
     block_learning_rate: float = option(
         1.0, "learning rate applied to the averaged update", flag="outer_learning_rate", above=0, paper="ζ"
@@ -49,13 +49,13 @@ class BMUF:
         None,
         "momentum of the averaged updates",
         flag="outer_momentum",
-        usual="1 - 1/N with N workers",
+        default_text="1 - 1/N with N workers",
         least=0,
         below=1,
         paper="η",
     )
     nesterov: bool = option(True, "whether to use Nesterov block momentum instead of classical momentum", flag=None)
-    compress: str = compression()
+    compress: str = compress_option()
 
     def __post_init__(self) -> None:
         check_ranges(self)

@@ -12,7 +12,7 @@ from anabranch.strategies.base import Strategy
 from anabranch.strategies.declaration import Capabilities, capabilities_of, declaration_of, declared_flags, hosting_of
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.utils.fields import to_stored_options
-from anabranch.utils.imports import Named, imported, is_path, raised
+from anabranch.utils.imports import ImportOption, import_callable, is_import_path, wrap_user_exception
 from anabranch.utils.option_names import STRATEGY_ALIASES, to_standard_value
 
 UserStrategy = Strategy | type[Strategy]
@@ -64,7 +64,7 @@ CATALOGUE: dict[str, Capabilities] = {entry.name: entry for entry in map(_load_d
 
 SELF_CONTAINED = tuple(name for name, entry in CATALOGUE.items() if entry.self_contained)
 
-_NAMED = Named(
+_NAMED = ImportOption(
     "strategy", "class", "Use a strategy listed in `anabranch train --help`, or a module in the current directory."
 )
 
@@ -73,8 +73,8 @@ def find(name: str) -> Capabilities:
     """Return the capabilities of the built-in strategy `name`, or of the class at that Python path."""
     if entry := CATALOGUE.get(STRATEGY_ALIASES.get(name, name)):
         return entry
-    if is_path(name):
-        return _inspect_factory(imported(name, _NAMED), name)
+    if is_import_path(name):
+        return _inspect_factory(import_callable(name, _NAMED), name)
     raise unknown_name("strategy", name, [*CATALOGUE, *STRATEGY_ALIASES])
 
 
@@ -163,7 +163,7 @@ def make_strategy(
     if capabilities.ruled:
         arguments["rule"] = rule
     if user_strategy is None:
-        return _call_factory(imported(name, _NAMED), name, arguments)
+        return _call_factory(import_callable(name, _NAMED), name, arguments)
     return (
         _call_factory(user_strategy, user_strategy.__name__, arguments)
         if isinstance(user_strategy, type)
@@ -177,7 +177,7 @@ def _call_factory(factory: Callable[..., Strategy], name: str, arguments: Mappin
     except UsageError:
         raise
     except Exception as error:  # a user's code may raise anything
-        raise raised(f"{name}()", error) from error
+        raise wrap_user_exception(f"{name}()", error) from error
     check_is_strategy(created, name)
     return created
 

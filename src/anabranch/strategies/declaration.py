@@ -45,7 +45,7 @@ class Capabilities:
         counted: Whether a step is known to compute exactly one gradient, so that matmul time bounds its speed.
         one_node: Whether its workers need shared memory.
         minimises: Whether it needs a loss function with a true gradient, which contrastive divergence lacks.
-        foreseen: Whether a worker knows an epoch's batches in advance, so that data servers can prepare them.
+        prefetchable: Whether a worker knows an epoch's batches in advance, so that data servers can prepare them.
         self_contained: Whether its workers are synchronous and need only their own batches, in order.
         controls_steps: Whether it acts inside the backward pass or skips rounds, which a user's own loop cannot do.
         overwrites: Whether a worker's update replaces the concurrent updates of other workers.
@@ -65,7 +65,7 @@ class Capabilities:
     counted: bool = True
     one_node: bool = False
     minimises: bool = False
-    foreseen: bool = True
+    prefetchable: bool = True
     self_contained: bool = False
     controls_steps: bool = False
     overwrites: bool = False
@@ -115,7 +115,7 @@ def declared(
     counted: bool = True,
     one_node: bool = False,
     minimises: bool = False,
-    foreseen: bool = True,
+    prefetchable: bool = True,
     steps: Steps = "alone",
     gain: float | None = None,
     overwrites: bool = False,
@@ -139,7 +139,7 @@ def declared(
             counted=counted,
             one_node=one_node,
             minimises=minimises,
-            foreseen=foreseen,
+            prefetchable=prefetchable,
             self_contained=self_contained,
             overwrites=overwrites,
             signed=signed,
@@ -239,5 +239,5 @@ def _skips_rounds(strategy: Any) -> bool:
 def _describe_option(option: Option) -> str:
     """Return the description of an option for the `Attributes:` section of its strategy's docstring."""
     paper = f" ({option.paper} in the paper)" if option.paper else ""
-    default = "" if option.flag is None else f" Default: {option.usual}."
+    default = "" if option.flag is None else f" Default: {option.default_text}."
     return f"{option.help[:1].upper()}{option.help[1:]}{paper}.{default}"

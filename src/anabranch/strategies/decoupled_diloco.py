@@ -31,10 +31,10 @@ from anabranch.errors import unknown_name
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.fragments import Fragments, delay_option, fragments_option
-from anabranch.strategies.outer import momentum_option, nesterov, rate_option
+from anabranch.strategies.outer import momentum_option, make_outer_rule, rate_option
 from anabranch.strategies.parameter_server import Hosting
-from anabranch.strategies.parameter_server.syncer import SYNCER, Push, Syncer, check_syncer, grace_option, joined
-from anabranch.strategies.sending import compression
+from anabranch.strategies.parameter_server.syncer import SYNCER, Push, Syncer, check_syncer, grace_option, create_syncer_role
+from anabranch.strategies.sending import compress_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
@@ -52,7 +52,7 @@ class DecoupledDiLoCo:
     fragments: int | None = fragments_option()
     delay: int | None = delay_option()
     quorum: float | None = option(
-        None, "fraction of the workers that a merge waits for", usual="one worker", above=0, most=1, paper="K / M"
+        None, "fraction of the workers that a merge waits for", default_text="one worker", above=0, most=1, paper="K / M"
     )
     grace: float = grace_option(1.0)
     merge: Merge = option(
@@ -62,20 +62,20 @@ class DecoupledDiLoCo:
     )
     outer_learning_rate: float = rate_option(0.4)
     outer_momentum: float = momentum_option(0.9)
-    compress: str = compression()
+    compress: str = compress_option()
     hosting: Hosting = option(SYNCER, "placement of the server", flag=None)
 
     def __post_init__(self) -> None:
         check_ranges(self)
         check_syncer(self.hosting, self.compress)
-        Fragments.of(self.every, self.fragments, self.delay)
+        Fragments.create(self.every, self.fragments, self.delay)
         if self.merge not in get_args(Merge):
             raise unknown_name("merge", self.merge, get_args(Merge))
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Merge updates on rank 0, and train on the other ranks."""
-        plan = Fragments.of(self.every, self.fragments, self.delay)
-        role = joined(task, comm, plan.slices(len(task.objective.weights)), self.rule, self.compress)
+        plan = Fragments.create(self.every, self.fragments, self.delay)
+        role = create_syncer_role(task, comm, plan.slices(len(task.objective.weights)), self.rule, self.compress)
         if isinstance(role, Syncer):
             return self._sync(task, role, plan)
         # A late answer for the only fragment would overwrite the whole round just before it is pushed.
@@ -83,22 +83,22 @@ class DecoupledDiLoCo:
 
     def _sync(self, task: Task, syncer: Syncer, plan: Fragments) -> Iterator[Step]:
         slices, n_late = plan.slices(len(task.objective.weights)), 0
-        outer = [task.optimizer(nesterov(self), task.objective.weights[fragment]) for fragment in slices]
+        outer = [task.optimizer(make_outer_rule(self), task.objective.weights[fragment]) for fragment in slices]
         shortens = task.uses_correction("last round")
 
         def stride(_: Push) -> int:
-            steps = plan.leaves(syncer.turn) - plan.leaves(syncer.turn - 1)
+            steps = plan.send_step(syncer.turn) - plan.send_step(syncer.turn - 1)
             return min(steps, syncer.steps_left()) if shortens else steps
 
-        while syncer.known:
+        while syncer.learner_turns:
             pushes, called, start, deadline = dict[int, Push](), set[int](), syncer.clock(), None
-            while awaited := syncer.known.keys() - pushes.keys():
-                if len(pushes) >= max(1, math.ceil((self.quorum or 0) * len(syncer.known) - 1e-9)):  # 9
-                    deadline = deadline or syncer.window(self.grace * (syncer.clock() - start))
-                    if not (awaited := {rank for rank in awaited if syncer.known[rank] == syncer.turn}):
+            while awaited := syncer.learner_turns.keys() - pushes.keys():
+                if len(pushes) >= max(1, math.ceil((self.quorum or 0) * len(syncer.learner_turns) - 1e-9)):  # 9
+                    deadline = deadline or syncer.get_deadline(self.grace * (syncer.clock() - start))
+                    if not (awaited := {rank for rank in awaited if syncer.learner_turns[rank] == syncer.turn}):
                         break  # the remaining learners already missed an earlier turn
                     if awaited - called:  # 12; the request may reveal that a learner has failed
-                        syncer.call(rank := min(awaited - called))
+                        syncer.request_push(rank := min(awaited - called))
                         called.add(rank)
                         continue
                 if (push := syncer.receive(deadline)) and push.turn == syncer.turn:
@@ -114,17 +114,17 @@ class DecoupledDiLoCo:
             task.log_metrics({"late pushes, dropped so far": n_late} if n_late else {})
             yield from syncer.answer(present, stride)  # 24
         for p, fragment in enumerate(slices):
-            self._step(outer[p], [(push.delta[fragment], *push.counts[p]) for push in syncer.farewells])
+            self._step(outer[p], [(push.delta[fragment], *push.counts[p]) for push in syncer.final_pushes])
         yield from syncer.end()
 
     def _step(self, outer: FlatOptimizer, updates: Sequence[tuple[Tensor, float, float]]) -> None:
         weighted = [(delta, examples**2 / steps) for delta, steps, examples in updates if steps]  # 15
         if weighted and not weighted[0][0].is_meta:
             deltas = torch.stack([delta for delta, _ in weighted])
-            outer.step(merged(deltas, deltas.new_tensor([weight for _, weight in weighted]), self.merge))  # 18, 21
+            outer.step(merge_updates(deltas, deltas.new_tensor([weight for _, weight in weighted]), self.merge))  # 18, 21
 
 
-def merged(deltas: Tensor, weights: Tensor, how: Merge) -> Tensor:
+def merge_updates(deltas: Tensor, weights: Tensor, how: Merge) -> Tensor:
     """Merge the updates `deltas` [learners, n] into one update [n], weighted by `weights` [learners]."""
     shares = weights / weights.sum()
     if how == "mean":

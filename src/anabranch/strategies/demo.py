@@ -23,7 +23,7 @@ from torch.nn import functional as F
 from anabranch.comm.base import Communicator
 from anabranch.optim import Rule
 from anabranch.strategies.declaration import SIGNED_RULE, declared
-from anabranch.strategies.sending import check_undivided
+from anabranch.strategies.sending import check_not_model_parallel
 from anabranch.strategies.signs import sign_update, weight_decay_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
@@ -55,7 +55,7 @@ class DeMo:
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train synchronously, with the sign of the merged momentum components as the update."""
-        check_undivided(comm, "demo")
+        check_not_model_parallel(comm, "demo")
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
         task.keep("weights", w)
@@ -70,11 +70,11 @@ class DeMo:
                 loss, g = task.objective.gradient(batch)
                 if not w.is_meta:
                     m.mul_(self.local_momentum).add_(g, alpha=optimizer.learning_rate)
-                    torch.cat([codec.extracted() for codec in spectra], out=local_message[0])
+                    torch.cat([codec.extract_message() for codec in spectra], out=local_message[0])
                 comm.allgather(local_message, all_messages)
                 if not w.is_meta:
                     received = zip(spectra, torch.split(all_messages, sizes, 1), strict=True)
-                    merged = torch.cat([spectrum.merged(messages) for spectrum, messages in received])
+                    merged = torch.cat([spectrum.merge_messages(messages) for spectrum, messages in received])
                     optimizer.step(sign_update(merged.sign(), merged, w, self.weight_decay), task.unused(comm))
                 task.objective.applied(_EFFORT * len(w))
                 yield task.step(loss, batch)
@@ -98,7 +98,7 @@ class Spectrum:
         self._k = min(k, self._size)
         self.bytes = 6 * self._chunks * self._k
 
-    def extracted(self) -> Tensor:
+    def extract_message(self) -> Tensor:
         """Subtract the largest DCT components from the momentum, and return them encoded as bytes."""
         (chunk_rows, chunk_columns), (height, width) = self._counts, self._sides
         padded = F.pad(self._m, (0, chunk_columns * width - self._m.shape[1], 0, chunk_rows * height - len(self._m)))
@@ -109,7 +109,7 @@ class Spectrum:
         self._m -= self._inverse(spectrum.zero_().scatter_(1, indices, values))
         return torch.cat([x.flatten().view(torch.uint8) for x in (values.float(), indices.short())])
 
-    def merged(self, messages: Tensor) -> Tensor:
+    def merge_messages(self, messages: Tensor) -> Tensor:
         """Average the DCT coefficients in `messages` [workers, bytes], and return their flattened inverse transform."""
         total, senders = self._m.new_zeros(2, self._chunks, self._size)
         for message in messages:  # one at a time, because a GPU scatter adds in nondeterministic order

@@ -24,8 +24,8 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
-from anabranch.strategies.outer import momentum_option, nesterov, rate_option, train_in_rounds
-from anabranch.strategies.sending import compression
+from anabranch.strategies.outer import momentum_option, make_outer_rule, rate_option, train_in_rounds
+from anabranch.strategies.sending import compress_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
@@ -54,7 +54,7 @@ class DiLoCo:
     every: int = option(500, "local steps between synchronizations", least=1, paper="H")
     outer_learning_rate: float = rate_option(0.7)
     outer_momentum: float = momentum_option(0.9)
-    compress: str = compression()
+    compress: str = compress_option()
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -62,4 +62,4 @@ class DiLoCo:
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and take an outer step with all ranks after each round."""
-        return train_in_rounds(task, comm, self.rule, nesterov(self), self.every, self.compress)
+        return train_in_rounds(task, comm, self.rule, make_outer_rule(self), self.every, self.compress)

@@ -41,12 +41,12 @@ from anabranch.strategies.parameter_server.hosting import check_replicas, replic
 from anabranch.strategies.parameter_server.quorum import check_quorum, quorum_option
 from anabranch.strategies.parameter_server.update import Descend, RateSchedule
 from anabranch.strategies.parameter_server.vectors import GRADIENTS, Push
-from anabranch.strategies.sending import PUSH, compression
+from anabranch.strategies.sending import PUSH_HELP, compress_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
-WARM_START = "epochs (may be fractional) that the first worker trains alone before the others start"
+WARM_START_HELP = "epochs (may be fractional) that the first worker trains alone before the others start"
 LOCAL_RATE_DIVISOR = 10  # ratio of an adaptive server's learning rate to a replica's local one (section 4.1)
 
 
@@ -61,10 +61,10 @@ class Downpour:
     overlap: bool = option(
         False, "fetch and push during computation; hides communication time, but at least triples staleness"
     )
-    warm_start: float = option(0.0, WARM_START, least=0, metavar="EPOCHS")
+    warm_start: float = option(0.0, WARM_START_HELP, least=0, metavar="EPOCHS")
     hosting: Hosting = option(WINDOW, "placement of the shared parameters", flag=None)
-    compress: str = compression()
-    push: Push = option(GRADIENTS, PUSH)
+    compress: str = compress_option()
+    push: Push = option(GRADIENTS, PUSH_HELP)
     quorum: float | None = quorum_option()
     workers_per_replica: int = replica_option()
 
@@ -95,6 +95,6 @@ class Downpour:
             w.sub_(g, alpha=schedule.at(replica.epoch) / (1 if self.rule.name == "sgd" else LOCAL_RATE_DIVISOR))
             has_unpushed = step % self.n_push != 0 and not replica.at_end_of_pass
             if not has_unpushed:
-                accrued = replica.push(accrued, schedule.worth)
+                accrued = replica.push(accrued, schedule.step_scale)
         if has_unpushed:
-            replica.push(accrued, schedule.worth)
+            replica.push(accrued, schedule.step_scale)

@@ -36,7 +36,7 @@ from anabranch.strategies.parameter_server import WINDOW, Hosting, Plan, Replica
 from anabranch.strategies.parameter_server.quorum import check_quorum, quorum_option
 from anabranch.strategies.parameter_server.update import Add
 from anabranch.strategies.rounds import Rounds
-from anabranch.strategies.sending import Averager, compression
+from anabranch.strategies.sending import Averager, compress_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
@@ -51,7 +51,7 @@ class Elastic:
     every: int = option(10, "local steps between exchanges with the center weights", least=1, paper="τ")
     elasticity: float = option(0.9, "strength of the elastic force, summed over all workers", above=0, paper="β")
     hosting: Hosting = option(WINDOW, "placement of the center weights", flag=None)
-    compress: str = compression()
+    compress: str = compress_option()
     quorum: float | None = quorum_option()
 
     def __post_init__(self) -> None:
@@ -77,10 +77,10 @@ class Elastic:
             has_unpushed = (step + 1) % self.every != 0 and not replica.at_end_of_pass
             if not has_unpushed:
                 replica.fetch(center)
-                e = replica.push(stretch(w, optimizer.without_look_ahead(), center, alpha, out=e))
+                e = replica.push(apply_elastic_force(w, optimizer.without_look_ahead(), center, alpha, out=e))
         if has_unpushed:
             replica.fetch(center)
-            replica.push(stretch(w, optimizer.without_look_ahead(), center, alpha, out=e))
+            replica.push(apply_elastic_force(w, optimizer.without_look_ahead(), center, alpha, out=e))
 
 
 @declared("easgd-sync", "synchronous elastic averaging SGD", steps="on springs", self_contained=True)
@@ -91,7 +91,7 @@ class ElasticSync:
     rule: Rule = option(DEFAULT_RULE, "optimizer of each worker", flag=None)
     every: int = option(10, "local steps between exchanges with the center weights", least=1, paper="τ")
     elasticity: float = option(0.9, "strength of the elastic force, summed over all workers", above=0, paper="β")
-    compress: str = compression()
+    compress: str = compress_option()
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -108,7 +108,7 @@ class ElasticSync:
         averager = Averager(task, comm, self.compress)
 
         def exchange() -> None:
-            averager.add_up(stretch(w, optimizer.without_look_ahead(), center, alpha, out=e))
+            averager.sum(apply_elastic_force(w, optimizer.without_look_ahead(), center, alpha, out=e))
             center.add_(e)
 
         def final_weights(ranks: Communicator) -> Tensor:
@@ -126,7 +126,7 @@ class ElasticSync:
         w.copy_(center)
 
 
-def stretch(w: Tensor, x: Tensor, center: Tensor, alpha: float, *, out: Tensor) -> Tensor:
+def apply_elastic_force(w: Tensor, x: Tensor, center: Tensor, alpha: float, *, out: Tensor) -> Tensor:
     """Move `w` towards `center` by e = α (x - center), and return e in `out`.
 
     `x` is `w` without its Nesterov look-ahead. All tensors have shape [P].

@@ -21,13 +21,13 @@ from dataclasses import dataclass
 import torch
 
 from anabranch.comm.base import Communicator
-from anabranch.objectives.base import number
+from anabranch.objectives.base import loss_to_scalar
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.parameter_server import WINDOW, Hosting, Plan, Replica, asynchronous
 from anabranch.strategies.parameter_server.quorum import check_quorum, quorum_option
 from anabranch.strategies.parameter_server.update import Add, Put
-from anabranch.strategies.sending import compression
+from anabranch.strategies.sending import compress_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
@@ -65,7 +65,7 @@ class FetchPut:
             if not w.is_meta:
                 # Another worker's put can overwrite non-finite weights before anyone checks them. The loss is always
                 # checked, without a device synchronization per step, so it reports them.
-                loss += number(0 * w.sum())
+                loss += loss_to_scalar(0 * w.sum())
             yield replica.step(loss, batch)
             outgoing = replica.push(outgoing.copy_(w))
 
@@ -77,7 +77,7 @@ class FetchAdd:
 
     rule: Rule = option(DEFAULT_RULE, "optimizer of each worker", flag=None)
     hosting: Hosting = option(WINDOW, "placement of the shared parameters", flag=None)
-    compress: str = compression()
+    compress: str = compress_option()
     quorum: float | None = quorum_option()
 
     def __post_init__(self) -> None:

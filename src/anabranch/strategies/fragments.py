@@ -13,14 +13,14 @@ _FRAGMENTS, _DELAY = 4, 2
 def fragments_option() -> Any:
     """Declare the `fragments` field of a strategy."""
     default = f"{_FRAGMENTS} (fewer if --every is small)"
-    return option(None, "number of equal weight fragments, synchronized in turn", usual=default, least=1, paper="P")
+    return option(None, "number of equal weight fragments, synchronized in turn", default_text=default, least=1, paper="P")
 
 
 def delay_option() -> Any:
     """Declare the `delay` field of a strategy."""
     default = f"{_DELAY} (fewer if --every is small)"
     return option(
-        None, "local steps that a worker takes while a fragment is in flight", usual=default, least=0, paper="τ"
+        None, "local steps that a worker takes while a fragment is in flight", default_text=default, least=0, paper="τ"
     )
 
 
@@ -36,7 +36,7 @@ class Fragments:
     delay: int
 
     @classmethod
-    def of(cls, every: int, count: int | None, delay: int | None) -> "Fragments":
+    def create(cls, every: int, count: int | None, delay: int | None) -> "Fragments":
         """Create and validate a schedule. A `count` or `delay` of None gets its default, reduced to fit `every`."""
         count = count or max(1, min(_FRAGMENTS, every // (delay or 1)))
         delay = min(_DELAY, every // count, every - 1) if delay is None else delay
@@ -56,10 +56,10 @@ class Fragments:
         """Return each fragment's slice of a flat vector with `weights` elements."""
         return [slice(*ends) for ends in pairwise(weights * p // self.count for p in range(self.count + 1))]
 
-    def leaves(self, turn: int) -> int:
+    def send_step(self, turn: int) -> int:
         """Return the step after which transfer number `turn` (zero-based) sends fragment `turn % count`."""
         return self.every + turn * self.every // self.count
 
-    def latest(self, steps: int) -> int:
+    def latest_turn(self, steps: int) -> int:
         """Return the index of the last fragment transfer that has started after `steps` steps, or below 0 if none."""
         return ((steps - self.every + 1) * self.count - 1) // self.every

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal, get_args
 
-from anabranch.comm.base import Communicator, Every
+from anabranch.comm.base import Communicator, RequestGroup
 from anabranch.errors import unknown_name
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
@@ -63,7 +63,7 @@ class Gossip:
                 receives = [comm.irecv(buffer, source, _WEIGHTS) for (source, _), buffer in links]
                 sends = [comm.isend(sent, destination, _WEIGHTS) for (_, destination), _ in links]
                 loss = task.objective.descend(batch, optimizer)
-                Every(receives + sends).wait()
+                RequestGroup(receives + sends).wait()
                 for _, received in links:
                     w.add_(received.sub_(sent), alpha=1 / (len(links) + 1))
                 yield task.step(loss, batch)

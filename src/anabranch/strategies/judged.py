@@ -7,11 +7,11 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 
-Judged = Callable[[Communicator], Tensor]
+EvaluationWeights = Callable[[Communicator], Tensor]
 """A collective function that returns the final weights [P] if training stopped now. All ranks get the same result."""
 
 
-def mean_of(w: Tensor) -> Judged:
+def mean_of(w: Tensor) -> EvaluationWeights:
     """Return a function for `Task.evaluate_with` that averages the weights `w` [P] over all ranks."""
 
     def mean(comm: Communicator) -> Tensor:

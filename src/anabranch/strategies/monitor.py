@@ -46,7 +46,7 @@ class EpochReport:
     remark: str = ""
 
 
-class Watch(Protocol):
+class ProgressCheck(Protocol):
     """A check that warns when the training loss shows no progress."""
 
     def __call__(self, epoch: int, steps: int, loss: float, *, last: bool) -> str:

@@ -29,7 +29,7 @@ from anabranch.types import Step
 from anabranch.utils.fields import option
 
 
-class Outer(Protocol):
+class OuterOptions(Protocol):
     """The options of a strategy with an outer optimizer."""
 
     @property
@@ -51,7 +51,7 @@ def momentum_option(default: float, paper: str = "the Nesterov momentum of Outer
     return option(default, "momentum of the averaged updates", least=0, below=1, paper=paper)
 
 
-def nesterov(options: Outer) -> Rule:
+def make_outer_rule(options: OuterOptions) -> Rule:
     """Return the settings of the outer Nesterov SGD optimizer that the DiLoCo variants use."""
     return Rule("sgd", options.outer_learning_rate, options.outer_momentum, nesterov=True)
 
@@ -79,10 +79,10 @@ def train_in_rounds(
 
         def final_weights(ranks: Communicator) -> Tensor:
             """Return the weights that would result if training stopped now, after a last outer step."""
-            if not rounds.under_way:
+            if not rounds.is_mid_round:
                 return common
             ranks.allreduce(g := common - w, op="mean")
-            return outer_optimizer.would_make(g)
+            return outer_optimizer.preview_step(g)
 
     if every is not None:
         task.evaluate_with(final_weights)

@@ -19,12 +19,12 @@ from dataclasses import dataclass
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.strategies.allreduce import in_lockstep
+from anabranch.strategies.allreduce import train_synchronous_epoch
 from anabranch.strategies.averaging import average_updates
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.judged import mean_of
 from anabranch.strategies.rounds import Rounds
-from anabranch.strategies.sending import Averager, compression
+from anabranch.strategies.sending import Averager, compress_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
@@ -40,12 +40,12 @@ class PostLocal:
     local_after: int | None = option(
         None,
         "epochs of allreduce before the switch to local SGD",
-        usual="half of the epochs, rounded up",
+        default_text="half of the epochs, rounded up",
         least=0,
         metavar="EPOCHS",
         paper="t'",
     )
-    compress: str = compression()
+    compress: str = compress_option()
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -66,7 +66,7 @@ class PostLocal:
         rounds = Rounds(task, optimizer, self.every, lambda: average_updates(w, common, update_averager))
         for batches in task.epochs(comm, stepwise=True):
             if task.epoch < switch:
-                yield from in_lockstep(task, gradient_averager, optimizer, batches)
+                yield from train_synchronous_epoch(task, gradient_averager, optimizer, batches)
                 common.copy_(w)
             else:
                 yield from rounds.epoch(batches)

@@ -24,13 +24,13 @@ from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
-from anabranch.strategies.downpour import WARM_START, Downpour
+from anabranch.strategies.downpour import WARM_START_HELP, Downpour
 from anabranch.strategies.parameter_server import Hosting
 from anabranch.strategies.parameter_server.hosting import replica_option
 from anabranch.strategies.parameter_server.quorum import quorum_option
 from anabranch.strategies.parameter_server.update import Descend
 from anabranch.strategies.parameter_server.vectors import Push
-from anabranch.strategies.sending import PUSH
+from anabranch.strategies.sending import PUSH_HELP
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
@@ -51,10 +51,10 @@ class ProjectAdam:
     rule: Rule = option(DEFAULT_RULE, "optimizer of the server", flag=None)
     hosting: Hosting = option(ONE_SERVER, "placement of the shared parameters", flag=None)
     n_push: int = option(1, "minibatches whose updates are summed before each push", flag="push_every", least=1)
-    push: Push = option("auto", PUSH)
+    push: Push = option("auto", PUSH_HELP)
     quorum: float | None = quorum_option(0.75)
     workers_per_replica: int = replica_option()
-    warm_start: float = option(0.0, WARM_START, least=0, metavar="EPOCHS")
+    warm_start: float = option(0.0, WARM_START_HELP, least=0, metavar="EPOCHS")
 
     def __post_init__(self) -> None:
         check_ranges(self)

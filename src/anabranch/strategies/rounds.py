@@ -5,7 +5,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 
 from anabranch.optim import FlatOptimizer
-from anabranch.strategies.balance import Dealer
+from anabranch.strategies.balance import LoadBalancer
 from anabranch.strategies.task import Task
 from anabranch.types import Batch, Step
 
@@ -27,13 +27,13 @@ class Rounds:
     task: Task
     optimizer: FlatOptimizer
     every: int | None
-    meet: Callable[[], None]
-    dealer: Dealer | None = None
-    takes_part: Callable[[int], bool] | None = None
+    synchronize: Callable[[], None]
+    balancer: LoadBalancer | None = None
+    is_selected: Callable[[int], bool] | None = None
     descend: Callable[[Batch], float] | None = None
 
     @property
-    def under_way(self) -> bool:
+    def is_mid_round(self) -> bool:
         """Whether any steps were taken since the last synchronization."""
         return self.every is not None and self.task.steps % self.every != 0
 
@@ -42,10 +42,10 @@ class Rounds:
         task, is_unchanged = self.task, False  # whether the weights are unchanged since this replica's last step
         for batch in batches:
             step = None
-            if self.takes_part and not self.takes_part(task.steps // self.every if self.every else task.epoch):
+            if self.is_selected and not self.is_selected(task.steps // self.every if self.every else task.epoch):
                 task.skip()
             else:
-                with self.dealer.computing(batch) if self.dealer else nullcontext():
+                with self.balancer.measure_compute(batch) if self.balancer else nullcontext():
                     custom_step = self.descend
                     loss = (
                         custom_step(batch)
@@ -54,14 +54,14 @@ class Rounds:
                     )
                 step, is_unchanged = task.step(loss, batch), True
             if self.every is not None and task.steps % self.every == 0:
-                self.meet()
+                self.synchronize()
                 is_unchanged = False
             if step:
                 yield step
         if self.every is None:
-            self.meet()
+            self.synchronize()
 
     def end(self) -> None:
         """Synchronize after an unfinished last round. After a finished one, this would apply outer momentum again."""
-        if self.under_way:
-            self.meet()
+        if self.is_mid_round:
+            self.synchronize()

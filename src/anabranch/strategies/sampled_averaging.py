@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from anabranch.comm.base import Communicator
-from anabranch.optim import Directions, minimise
+from anabranch.optim import Directions, minimize
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.shard import Draws
 from anabranch.strategies.task import Task
@@ -36,7 +36,7 @@ from anabranch.utils.fields import check_ranges, option
     plain=True,
     steps="otherwise",
     counted=False,
-    foreseen=False,
+    prefetchable=False,
 )
 @dataclass(frozen=True)
 class SampledAveraging:
@@ -48,7 +48,7 @@ class SampledAveraging:
     sample: float = option(
         0.9,
         "size of a worker's random minibatch, as a fraction of the data that it is drawn from",
-        usual="0.9, or chosen by --defaults",
+        default_text="0.9, or chosen by --defaults",
         above=0,
         most=1,
         metavar="FRACTION",
@@ -61,7 +61,7 @@ class SampledAveraging:
     directions: Directions = option(
         "gradient",
         "line search direction: the gradient, or conjugate gradients",
-        usual="gradient, or chosen by --defaults",
+        default_text="gradient, or chosen by --defaults",
     )
 
     def __post_init__(self) -> None:
@@ -75,6 +75,6 @@ class SampledAveraging:
         for _ in task.epochs(comm):
             batch = task.shard.draw(task.epoch, self.sample, self.draws)
             cost = partial(task.objective.gradient, batch)
-            for loss in minimise(cost, w, self.iterations, self.directions):
+            for loss in minimize(cost, w, self.iterations, self.directions):
                 yield task.step(loss, batch)
             comm.allreduce(w, op="mean")

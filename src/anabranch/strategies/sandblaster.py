@@ -32,11 +32,11 @@ from typing import Literal
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.optim.batch import Backtracking, ConjugateGradients, Direction, LimitedMemory, Search, StrongWolfe
-from anabranch.strategies.batch import Minimisation, coordinate, hold_shard, work
+from anabranch.optim.batch import Backtracking, ConjugateGradients, Direction, LBFGS, Search, StrongWolfe
+from anabranch.strategies.batch import BatchPlan, run_coordinator, run_shard_server, run_batch_worker
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.parameter_server.hosting import Hosting
-from anabranch.strategies.parameter_server.served import survivors
+from anabranch.strategies.parameter_server.served import get_surviving_comm
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
@@ -51,7 +51,7 @@ ONE_SERVER = Hosting("ranks", 1)
     steps="otherwise",
     counted=False,
     minimises=True,
-    foreseen=False,
+    prefetchable=False,
 )
 @dataclass(frozen=True)
 class Sandblaster:
@@ -62,7 +62,7 @@ class Sandblaster:
     warm_start: float = option(
         1.0,
         "epochs (may be fractional) that one worker trains alone before L-BFGS starts",
-        usual="1, or chosen by --defaults",
+        default_text="1, or chosen by --defaults",
         least=0,
         metavar="EPOCHS",
     )
@@ -72,7 +72,7 @@ class Sandblaster:
     portion: int | None = option(
         None,
         "number of examples assigned to a worker at a time",
-        usual="1/128 of the batch, but at least one minibatch",
+        default_text="1/128 of the batch, but at least one minibatch",
         least=1,
         paper="portion",
     )
@@ -106,25 +106,25 @@ class Sandblaster:
         """Minimize the mean loss, as the coordinator, a parameter server or a worker, depending on the rank."""
         task.mark_asynchronous()
         servers = self.hosting.servers
-        comm = survivors(comm, servers)
+        comm = get_surviving_comm(comm, servers)
         if servers > 1:
             server_comm = comm.split(0 if comm.rank < servers else None)
         else:
             server_comm = None if comm.rank else comm.alone()
-        plan = Minimisation(
+        plan = BatchPlan(
             servers, self.rule, self.warm_start, self.sample, self.portion, self._direction, self._search, self.backups
         )
         if server_comm is None:
-            work(task, comm, plan)
+            run_batch_worker(task, comm, plan)
         elif comm.rank:
-            hold_shard(task, comm, server_comm, plan)
+            run_shard_server(task, comm, server_comm, plan)
         else:
-            yield from coordinate(task, comm, server_comm, plan)
+            yield from run_coordinator(task, comm, server_comm, plan)
 
     def _direction(self) -> Direction:
-        return LimitedMemory(self.history) if self.minimiser == "lbfgs" else ConjugateGradients()
+        return LBFGS(self.history) if self.minimiser == "lbfgs" else ConjugateGradients()
 
     def _search(self) -> Search:
         if self.search == "backtracking":
             return Backtracking()
-        return StrongWolfe(flat=0.9 if self.minimiser == "lbfgs" else 0.1)
+        return StrongWolfe(c2=0.9 if self.minimiser == "lbfgs" else 0.1)

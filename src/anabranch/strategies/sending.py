@@ -9,24 +9,24 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.compression import NONE, GradualMean, codec
-from anabranch.comm.compression.codec import low_rank
+from anabranch.comm.compression import NONE, BucketedMean, make_codec
+from anabranch.comm.compression.codec import parse_powersgd_rank
 from anabranch.comm.compression.mean import LowRankMean
 from anabranch.errors import UsageError, flag
 from anabranch.objectives import Objective
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.strategies.balance import Dealer
+from anabranch.strategies.balance import LoadBalancer
 from anabranch.strategies.parameter_server.vectors import (
     GRADIENTS,
-    Cut,
+    FactorSlice,
     Push,
     add_products,
-    chosen,
-    effort,
-    in_order,
-    packed,
-    uncut,
-    without_factors,
+    select_factors,
+    estimate_multiply_cost,
+    sort_factor_slices,
+    pack_factors,
+    iter_dense_ranges,
+    no_factors_error,
 )
 from anabranch.strategies.task import Task
 from anabranch.types import Batch
@@ -56,17 +56,17 @@ class FactorMean:
         if self._offsets is None:
             self._offsets = self._select_matrices(factors)
         layouts = self._gather_layouts(
-            {factor.start: Cut.out_of(factor, factor.start, factor.stop) for factor in factors}, self._offsets
+            {factor.start: FactorSlice.from_factors(factor, factor.start, factor.stop) for factor in factors}, self._offsets
         )
         sent = {cut.start for cut in layouts[0]}
-        cuts, vectors = packed([factor for factor in factors if factor.start in sent], 0, len(gradient))
+        cuts, vectors = pack_factors([factor for factor in factors if factor.start in sent], 0, len(gradient))
         self._average_remainder(gradient, cuts)
         if cuts:
             self._multiply(gradient, layouts, self._gather_messages(layouts, torch.cat(vectors)))
 
     def _select_matrices(self, factors: Sequence[SufficientFactors]) -> list[int]:
         """Return the offsets of the weight matrices that all ranks choose to send as factors. Collective."""
-        requested = [factor.start for factor in chosen(factors, self._push, self._saves_bytes)]
+        requested = [factor.start for factor in select_factors(factors, self._push, self._saves_bytes)]
         max_count = torch.tensor([len(requested)])
         self._comm.allreduce(max_count, op="max")
         local = torch.tensor(requested + [-1] * (int(max_count) - len(requested)), dtype=torch.float64)
@@ -75,7 +75,7 @@ class FactorMean:
             self._comm.allgather(local, gathered)
         offsets = set.intersection(*(set(map(int, row.tolist())) for row in gathered.chunk(self._comm.size))) - {-1}
         if self._push == "vectors" and not offsets:
-            raise without_factors()
+            raise no_factors_error()
         return sorted(offsets)
 
     def _saves_bytes(self, factors: Sequence[SufficientFactors]) -> bool:
@@ -83,8 +83,8 @@ class FactorMean:
         sent = rows * (n_out + n_in) * factors[0].below.element_size()
         return self._comm.size * sent < 2 * n_out * n_in * self._objective.weights.element_size()
 
-    def _average_remainder(self, gradient: Tensor, cuts: Sequence[Cut]) -> None:
-        spans = [gradient[start:stop] for start, stop in uncut(cuts, 0, len(gradient))]
+    def _average_remainder(self, gradient: Tensor, cuts: Sequence[FactorSlice]) -> None:
+        spans = [gradient[start:stop] for start, stop in iter_dense_ranges(cuts, 0, len(gradient))]
         if not spans:
             return
         rest = torch.cat(spans)
@@ -92,19 +92,19 @@ class FactorMean:
         for span, mean in zip(spans, torch.split(rest, [len(span) for span in spans]), strict=True):
             span.copy_(mean)
 
-    def _gather_layouts(self, local_cuts: Mapping[int, Cut], offsets: Sequence[int]) -> list[list[Cut]]:
+    def _gather_layouts(self, local_cuts: Mapping[int, FactorSlice], offsets: Sequence[int]) -> list[list[FactorSlice]]:
         """Gather each rank's message layout, for the matrices that have factors on all ranks in this step."""
         if not offsets:
             return [[]]
-        size, width = self._comm.size, len(Cut.room())
+        size, width = self._comm.size, len(FactorSlice.new_buffer())
         numbers = torch.zeros(size * len(offsets) * width, dtype=torch.float64)
-        encoded = [local_cuts[offset].tensor() if offset in local_cuts else Cut.room() for offset in offsets]
+        encoded = [local_cuts[offset].to_tensor() if offset in local_cuts else FactorSlice.new_buffer() for offset in offsets]
         self._comm.allgather(torch.cat(encoded), numbers)
-        layouts = [[Cut.read(row) for row in rows] for rows in numbers.view(size, -1, width)]
+        layouts = [[FactorSlice.from_tensor(row) for row in rows] for rows in numbers.view(size, -1, width)]
         common = [all(cut.rows for cut in cuts) for cuts in zip(*layouts, strict=True)]
-        return [in_order(compress(cuts, common)) for cuts in layouts]
+        return [sort_factor_slices(compress(cuts, common)) for cuts in layouts]
 
-    def _gather_messages(self, layouts: list[list[Cut]], local_message: Tensor) -> Tensor:
+    def _gather_messages(self, layouts: list[list[FactorSlice]], local_message: Tensor) -> Tensor:
         """Gather the messages of all ranks, padded to the same length, as a tensor [ranks, bytes]."""
         longest = max(sum(cut.nbytes for cut in layout) for layout in layouts)
         longest = -(-longest // 8) * 8  # keeps every message aligned for any dtype
@@ -113,23 +113,23 @@ class FactorMean:
         self._comm.allgather(message, messages)
         return messages.view(self._comm.size, longest)
 
-    def _multiply(self, gradient: Tensor, layouts: list[list[Cut]], messages: Tensor) -> None:
+    def _multiply(self, gradient: Tensor, layouts: list[list[FactorSlice]], messages: Tensor) -> None:
         for cut in layouts[0]:
             gradient[cut.start : cut.stop] = 0
         for cuts, message in zip(layouts, messages, strict=True):
             parts = [replace(cut, scale=cut.scale / len(layouts), cost=cut.cost / len(layouts)) for cut in cuts]
             add_products(message, parts, 0, self._objective.weights, gradient)
-            self._objective.applied(effort(cuts))
+            self._objective.applied(estimate_multiply_cost(cuts))
 
 
-PUSH = (
+PUSH_HELP = (
     "how to send fully connected layers (gradients: as matrices; sufficient-factors: as activations and output "
     "gradients, which the receiver multiplies; auto: whichever takes fewer bytes)"
 )
 """Help text of the `push` field of the strategies that send gradients."""
 
 
-def compression(default: str = NONE) -> Any:
+def compress_option(default: str = NONE) -> Any:
     """Declare the `compress` field of a strategy that sends gradients or updates."""
     return option(
         default,
@@ -140,12 +140,12 @@ def compression(default: str = NONE) -> Any:
     )
 
 
-def balancing() -> Any:
+def balance_option() -> Any:
     """Declare the `balance` field of a synchronous strategy."""
     return option(False, "divide each step's examples by worker speed, so that a slow worker does not delay the others")
 
 
-def check_undivided(comm: Communicator, feature: str) -> None:
+def check_not_model_parallel(comm: Communicator, feature: str) -> None:
     """Raise `UsageError` if the model is sharded across ranks. `feature` names what needs the full model."""
     if getattr(comm, "over_parts", None):
         raise UsageError(
@@ -178,26 +178,26 @@ class Averager:
         *,
         overlap: bool = False,
         name: str = "unsent",
-        dealer: Dealer | None = None,
+        balancer: LoadBalancer | None = None,
         push: Push = GRADIENTS,
     ) -> None:
-        self._balancer = dealer
+        self._balancer = balancer
         self.size, self.comm, self._task, self._overlap = comm.size, comm, task, overlap
-        self._gradual: GradualMean | LowRankMean | None = None
+        self._gradual: BucketedMean | LowRankMean | None = None
         self._step_size = torch.zeros(1, dtype=torch.float64)  # step size per unit of gradient; 0 until it is set
         objective, w = task.objective, task.objective.weights
-        if comm.size > 1 and (rank := low_rank(compress)):
-            check_undivided(comm, compress)
+        if comm.size > 1 and (rank := parse_powersgd_rank(compress)):
+            check_not_model_parallel(comm, compress)
             self._gradual = LowRankMean(comm, w, objective.shapes() or [w.shape], rank, objective.applied)
             task.keep(f"warm start of {name}", self._gradual.warm)
         elif comm.size > 1 and (overlap or compress != NONE):
-            self._gradual = GradualMean(comm, w, codec(compress), objective.applied)
+            self._gradual = BucketedMean(comm, w, make_codec(compress), objective.applied)
         if self._gradual and len(self._gradual.error):
             task.keep(name, self._gradual.error)
             task.keep(f"worth of {name}", self._step_size)
         self._factors = FactorMean(comm, task.objective, push) if comm.size > 1 and push != GRADIENTS else None
 
-    def price(self, step_size: float) -> None:
+    def set_step_size(self, step_size: float) -> None:
         """Set the step size per unit of gradient, and rescale the compression residual to preserve its effect."""
         if self._gradual and step_size and step_size != float(self._step_size):
             self._gradual.error.mul_((float(self._step_size) or step_size) / step_size)
@@ -212,7 +212,7 @@ class Averager:
         else:
             self.comm.allreduce(x, op="mean")
 
-    def add_up(self, x: Tensor) -> None:
+    def sum(self, x: Tensor) -> None:
         """Sum `x` [P] over all ranks in place. Collective."""
         if self._gradual:
             self._gradual(x)
@@ -223,14 +223,14 @@ class Averager:
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
         """Return the loss of this rank's minibatch, and the gradient [P] averaged over all ranks. Collective."""
         if self._balancer:
-            with self._balancer.computing(batch):
+            with self._balancer.measure_compute(batch):
                 loss, g = self._task.objective.gradient(batch)
             self(g)
         elif self._factors:
             loss, g, factors = self._task.objective.gradient_and_factors(batch)
             self._factors(g, factors)
-        elif isinstance(self._gradual, GradualMean) and self._overlap:
-            loss, g = self._task.objective.gradient_in_parts(batch, self._gradual.ready)
+        elif isinstance(self._gradual, BucketedMean) and self._overlap:
+            loss, g = self._task.objective.gradient_in_parts(batch, self._gradual.mark_ready)
             self._gradual.finish()
         else:
             loss, g = self._task.objective.gradient(batch)

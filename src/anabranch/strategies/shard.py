@@ -16,15 +16,15 @@ from anabranch.types import Batch
 Draws = Literal["same", "own", "shard"]
 """The ways to sample random minibatches: identically on all ranks, independently from all data, or from each shard."""
 
-SERVES = -1  # the worker rank of a parameter server, which has no examples
+SERVER_RANK = -1  # the worker rank of a parameter server, which has no examples
 
 
 @runtime_checkable
-class Renewed(Protocol):
+class EpochVaryingRows(Protocol):
     """A data source whose examples change in every epoch, as with random augmentation."""
 
     @property
-    def in_turn(self) -> bool:
+    def is_stream(self) -> bool:
         """Whether the source is a stream, which must be read sequentially."""
         ...
 
@@ -34,7 +34,7 @@ class Renewed(Protocol):
 
 
 @runtime_checkable
-class Foreseeing(Protocol):
+class PrefetchingRows(Protocol):
     """A slow data source that prefetches the next batches during training."""
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
@@ -42,20 +42,20 @@ class Foreseeing(Protocol):
         ...
 
 
-def taken_each(rows: Rows, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
+def iter_row_batches(rows: Rows, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
     """Return an iterator with one batch of `rows` for each index tensor, prefetching if the source supports it."""
-    if isinstance(rows, Foreseeing):
+    if isinstance(rows, PrefetchingRows):
         return rows.take_each(indices, dtype)
     return (rows.take(index, dtype) for index in indices)
 
 
-def rows_in(epoch: int, rows: Rows) -> Rows:
+def get_epoch_rows(epoch: int, rows: Rows) -> Rows:
     """Return the examples `rows` as they appear in `epoch`, with that epoch's augmentation if they have any."""
-    return rows.in_epoch(epoch) if isinstance(rows, Renewed) else rows
+    return rows.in_epoch(epoch) if isinstance(rows, EpochVaryingRows) else rows
 
 
 def _is_stream(rows: Rows) -> bool:
-    return isinstance(rows, Renewed) and rows.in_turn
+    return isinstance(rows, EpochVaryingRows) and rows.in_turn
 
 
 def _assign_examples(rows: Rows, total: int, rank: int, size: int, seed: int) -> Tensor:
@@ -116,7 +116,7 @@ class Shard:
         members = torch.empty(0, dtype=torch.int64)
         if number >= 0:
             members = _assign_examples(source, len(source), number, workers, seed)
-        rank, ordered = max(number, SERVES), _is_stream(source)
+        rank, ordered = max(number, SERVER_RANK), _is_stream(source)
         return cls(source, members, len(source), rank, workers, batch_size, seed, dtype, ordered=ordered)
 
     @classmethod
@@ -169,7 +169,7 @@ class Shard:
         if self.largest:
             return -(-self.largest // self.batch_size)
         each = sharding.steps_per_epoch(self.total, self.size, self.batch_size)
-        return each * self.size if self.rank == SERVES else each
+        return each * self.size if self.rank == SERVER_RANK else each
 
     def batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
         """Yield the batches of `epoch`, from batch number `start` onwards.
@@ -187,8 +187,8 @@ class Shard:
         else:
             positions = sharding.epoch_batches(self.total, epoch, self.rank, self.size, self.seed, self.batch_size)
         positions = positions[start:]
-        rows, source = self.members[torch.cat(positions)], rows_in(epoch, self.source)
-        yield from taken_each(source, torch.split(rows, [len(batch) for batch in positions]), self.dtype)
+        rows, source = self.members[torch.cat(positions)], get_epoch_rows(epoch, self.source)
+        yield from iter_row_batches(source, torch.split(rows, [len(batch) for batch in positions]), self.dtype)
 
     def group(self, epoch: int, number: int, groups: int) -> list[Tensor]:
         """Return the shard positions of each batch in `epoch`, for group `number` of `groups` fixed example groups."""
@@ -214,11 +214,11 @@ class Shard:
                 f"{flag('strategy')} averaging."
             )
         if draws == "shard":
-            rows = self.members[sharding.drawn(len(self), fraction, number, self.rank, self.seed)]
-            return rows_in(number, self.source).take(rows, self.dtype)
+            rows = self.members[sharding.sample_indices(len(self), fraction, number, self.rank, self.seed)]
+            return get_epoch_rows(number, self.source).take(rows, self.dtype)
         stream = self.rank if draws == "own" else 0
-        everything = rows_in(number, self.whole or self.source)
-        return everything.take(sharding.drawn(self.total, fraction, number, stream, self.seed), self.dtype)
+        everything = get_epoch_rows(number, self.whole or self.source)
+        return everything.take(sharding.sample_indices(self.total, fraction, number, stream, self.seed), self.dtype)
 
     def in_order(self, size: int, dtype: torch.dtype | None = None) -> Iterator[Batch]:
         """Yield all examples of the shard unshuffled, in batches of at most `size`, optionally in another `dtype`."""

@@ -25,7 +25,7 @@ from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.outer import momentum_option, rate_option
 from anabranch.strategies.rounds import Rounds
-from anabranch.strategies.sending import Averager, compression
+from anabranch.strategies.sending import Averager, compress_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
@@ -46,7 +46,7 @@ class SlowMo:
     every: int = option(48, "local steps between synchronizations", least=1, paper="τ")
     outer_learning_rate: float = rate_option(1.0, "α")
     outer_momentum: float = momentum_option(0.5, "β")
-    compress: str = compression()
+    compress: str = compress_option()
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -68,7 +68,7 @@ class SlowMo:
         def final_weights(ranks: Communicator) -> Tensor:
             ranks.allreduce(update := x - w, "mean")
             return (
-                self._apply_outer_step(x.clone(), u.clone(), update, optimizer.learning_rate) if rounds.under_way else x
+                self._apply_outer_step(x.clone(), u.clone(), update, optimizer.learning_rate) if rounds.is_mid_round else x
             )
 
         task.evaluate_with(final_weights)

@@ -23,13 +23,13 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.compression import GradualMean, codec
+from anabranch.comm.compression import BucketedMean, make_codec
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.fragments import Fragments, delay_option, fragments_option
-from anabranch.strategies.outer import momentum_option, nesterov, rate_option
+from anabranch.strategies.outer import momentum_option, make_outer_rule, rate_option
 from anabranch.strategies.rounds import Rounds
-from anabranch.strategies.sending import check_undivided, compression
+from anabranch.strategies.sending import check_not_model_parallel, compress_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
@@ -55,24 +55,24 @@ class StreamingDiLoCo:
     mixing: float | None = option(
         None,
         "fraction of its local weights that a worker keeps when a synchronized fragment arrives",
-        usual="0.5 (0 without a delay)",
+        default_text="0.5 (0 without a delay)",
         least=0,
         below=1,
         paper="α",
     )
     outer_learning_rate: float = rate_option(0.4)
     outer_momentum: float = momentum_option(0.9)
-    compress: str = compression("fp4")
+    compress: str = compress_option("fp4")
 
     def __post_init__(self) -> None:
         check_ranges(self)
-        codec(self.compress)
-        Fragments.of(self.every, self.fragments, self.delay)
+        make_codec(self.compress)
+        Fragments.create(self.every, self.fragments, self.delay)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and synchronize the fragments of the weights in turn in the background."""
-        check_undivided(comm, "streaming-diloco")
-        w, plan = task.objective.weights, Fragments.of(self.every, self.fragments, self.delay)
+        check_not_model_parallel(comm, "streaming-diloco")
+        w, plan = task.objective.weights, Fragments.create(self.every, self.fragments, self.delay)
         comm.broadcast(w, root=0)
         task.keep("weights", w)
         optimizer = task.optimizer(self.rule, w)
@@ -81,8 +81,8 @@ class StreamingDiLoCo:
 
         def sent_ago(steps: int) -> list[_Fragment]:
             """Return a list with the fragment that was sent `steps` steps ago, or an empty list."""
-            turn = plan.latest(task.steps - steps)
-            return [parts[turn % plan.count]] if turn >= 0 and plan.leaves(turn) == task.steps - steps else []
+            turn = plan.latest_turn(task.steps - steps)
+            return [parts[turn % plan.count]] if turn >= 0 and plan.send_step(turn) == task.steps - steps else []
 
         def after_step() -> None:
             for part in sent_ago(plan.delay) if plan.delay else ():  # 9, before the next fragment is sent
@@ -115,8 +115,8 @@ class _Fragment:
 
     def __init__(self, task: Task, comm: Communicator, options: StreamingDiLoCo, p: int, w: Tensor) -> None:
         self._w, self._common, self._delta = w, w.clone(), torch.zeros_like(w)
-        self._mean = GradualMean(comm, w, codec(options.compress) if comm.size > 1 else None, task.objective.applied)
-        self._outer = task.optimizer(nesterov(options), self._common)
+        self._mean = BucketedMean(comm, w, make_codec(options.compress) if comm.size > 1 else None, task.objective.applied)
+        self._outer = task.optimizer(make_outer_rule(options), self._common)
         self._pending, self._is_in_flight = torch.zeros(1, dtype=torch.uint8), False
         self._keep = partial(task.keep_all, "")
         self._message = {f"delta.{p}": self._delta, f"unsent.{p}": self._mean.error, f"owed.{p}": self._pending}
@@ -163,8 +163,8 @@ class _Fragment:
     def final_weights(self, ranks: Communicator, *, fresh: bool) -> Tensor:
         """Return this fragment's final weights if training stopped now, ignoring compression."""
         if self._pending:
-            return self._outer.would_make(self._delta)
+            return self._outer.preview_step(self._delta)
         if fresh:
             return self._common
         ranks.allreduce(delta := self._common - self._w, "mean")
-        return self._outer.would_make(delta)
+        return self._outer.preview_step(delta)

@@ -15,13 +15,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, offstage
+from anabranch.comm.base import Communicator, get_untimed
 from anabranch.errors import DivergedError, Interrupted, UsageError
 from anabranch.objectives.base import Objective
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.seeding import derive_seed, generator
-from anabranch.strategies.judged import Judged, swap_weights
-from anabranch.strategies.monitor import EpochReport, Monitor, NullJournal, TaskState, Throughput, Watch, get_hook
+from anabranch.strategies.judged import EvaluationWeights, swap_weights
+from anabranch.strategies.monitor import EpochReport, Monitor, NullJournal, TaskState, Throughput, ProgressCheck, get_hook
 from anabranch.strategies.shard import Shard
 from anabranch.strategies.stopping import EpochLog, Stopping
 from anabranch.strategies.task_state import CheckpointState, Tally
@@ -66,7 +66,7 @@ class Task:
         finish: Callable[[float], float] = float,
         quantity: str = "loss",
         keep_best: bool = False,
-        watch: Watch | None = None,
+        watch: ProgressCheck | None = None,
     ) -> None:
         self.objective, self.shard, self.stopping, self.name = objective, shard, stopping, name
         self._seed, self._monitor = seed, monitor or NullJournal()
@@ -77,7 +77,7 @@ class Task:
         self._restored = restored or TaskState()
         self._log = EpochLog(list(self._restored.errors), self._restored.steps, self._restored.ended)
         self.errors = self._log.errors
-        self._judged: Judged | None = None
+        self._get_evaluation_weights: EvaluationWeights | None = None
         self._settle: Callable[[], None] = lambda: None
         self._pools = False
         self._figures: dict[str, float] = {}
@@ -124,12 +124,12 @@ class Task:
         self._state.register_optimizer(optimizer)
         return optimizer
 
-    def evaluate_with(self, weights: Judged) -> None:
+    def evaluate_with(self, weights: EvaluationWeights) -> None:
         """Evaluate the model with the result of `weights(comm)` after each epoch, instead of this rank's weights.
 
         Use it if the workers' weights differ at the end of an epoch. The call takes no simulated time.
         """
-        self._judged = weights
+        self._get_evaluation_weights = weights
 
     def before_saving(self, settle: Callable[[], None]) -> None:
         """Register `settle` to be called before each checkpoint, to complete the messages that are in flight."""
@@ -191,7 +191,7 @@ class Task:
     def restore_best(self, comm: Communicator) -> None:
         """Load the weights and buffers that rank 0 evaluated at `best_epoch` on all ranks. Collective."""
         if self._state.best:
-            self._state.best.restore(offstage(comm))
+            self._state.best.restore(get_untimed(comm))
 
     def unused(self, comm: Communicator) -> Sequence[int]:
         """Return the parameters that no rank's last gradient has reached, for `FlatOptimizer.step`. Collective."""
@@ -200,7 +200,7 @@ class Task:
             return local or ()
         unused = torch.zeros(len(self.objective.shapes() or ()), dtype=torch.int32, device="cpu")
         unused[list(local)] = 1
-        offstage(comm).allreduce(unused, "sum")
+        get_untimed(comm).allreduce(unused, "sum")
         return [index for index, ranks in enumerate(unused.tolist()) if ranks == comm.size]
 
     def mark_asynchronous(self) -> None:
@@ -315,7 +315,7 @@ class Task:
 
     def _end_epoch(self, comm: Communicator) -> None:
         self.check_finite()
-        self.objective.share_state(offstage(comm), self._tally.examples, pool=self._pools)
+        self.objective.share_state(get_untimed(comm), self._tally.examples, pool=self._pools)
         with self._use_evaluation_weights(comm):
             losses = self._tally.loss, self._tally.examples
             sums = torch.tensor([*(self._measure() if self._measure else losses), *losses], dtype=torch.float64)
@@ -329,7 +329,7 @@ class Task:
             self.objective.adopt_changes()
             if self._state.best and self.best_epoch == self.epoch - 1:
                 self._state.best.update()
-        self.objective.share_state(offstage(comm))  # callbacks run on rank 0 only, and may have changed the model
+        self.objective.share_state(get_untimed(comm))  # callbacks run on rank 0 only, and may have changed the model
         requests = torch.tensor([signal_number, _STOP if self._log.stop_requested else int(checkpoint_due)])
         comm.allreduce(requests, op="max")
         signal_number, request = (int(request) for request in requests)
@@ -342,9 +342,9 @@ class Task:
 
     def _use_evaluation_weights(self, comm: Communicator) -> AbstractContextManager[None]:
         """Return a context that swaps in the weights of `evaluate_with`, if anything evaluates them."""
-        if self._judged is None or not (self._measure or get_hook(self._monitor, "is_evaluating")()):
+        if self._get_evaluation_weights is None or not (self._measure or get_hook(self._monitor, "is_evaluating")()):
             return nullcontext()
-        return swap_weights(self.objective.weights, self._judged(offstage(comm)))
+        return swap_weights(self.objective.weights, self._get_evaluation_weights(get_untimed(comm)))
 
     def _record_epoch(self, error: float, loss: float, examples: int, quantity: str) -> bool:
         self.errors.append(error)

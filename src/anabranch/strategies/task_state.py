@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.tensors import share_tensors
+from anabranch.comm.tensors import broadcast_tensors
 from anabranch.errors import CheckpointError
 from anabranch.objectives.base import Objective
 from anabranch.optim import FlatOptimizer
@@ -37,7 +37,7 @@ class Tally:
     """
 
     def __init__(self, on_step: Callable[[Step], None]) -> None:
-        self._told = on_step
+        self._on_step = on_step
         self._unread: list[Step] = []
         self.start()
 
@@ -68,7 +68,7 @@ class Tally:
             raise diverged(f"The loss became {step.loss}")
         self.loss += step.loss * step.examples
         self.examples += step.examples
-        self._told(step)
+        self._on_step(step)
 
 
 OBJECTIVE = "objective."
@@ -196,4 +196,4 @@ class Snapshot:
         for index, buffer in enumerate(objective.buffers()):
             if str(index) in self.tensors:
                 buffer.copy_(self.tensors[str(index)])
-        share_tensors(comm, [objective.weights, *objective.buffers()])
+        broadcast_tensors(comm, [objective.weights, *objective.buffers()])

@@ -30,7 +30,7 @@ from anabranch.testing.tasks import (
     check_diverges,
     examples,
     make_shard,
-    same,
+    is_identical,
     train,
     train_on,
     with_rule,
@@ -43,18 +43,18 @@ MAX_ERROR_RATIO = 1.3  # the largest factor by which the error may rise when a r
 HOSTINGS = (Hosting(), Hosting("ranks", 1), Hosting("ranks", 2, "hashed"))
 
 
-def is_own_pace(strategy: Strategy) -> bool:
+def is_asynchronous(strategy: Strategy) -> bool:
     """Return whether `strategy` is asynchronous."""
     return capabilities_of(strategy).asynchronous
 
 
-def servers(strategy: Strategy) -> int:
+def count_servers(strategy: Strategy) -> int:
     """Return the number of server ranks that `strategy` uses."""
     hosting: Hosting = strategy.hosting  # type: ignore[attr-defined]
     return hosting.servers
 
 
-def hosted(strategy: Strategy) -> list[Strategy]:
+def make_hosting_variants(strategy: Strategy) -> list[Strategy]:
     """Return a copy of `strategy` for each parameter placement that it supports, with the test optimizer."""
     instance: Any = strategy
     fields = {field.name for field in dataclasses.fields(instance)} if dataclasses.is_dataclass(instance) else set()
@@ -74,7 +74,7 @@ def hosted(strategy: Strategy) -> list[Strategy]:
 def check_converges(strategy: Strategy) -> None:
     """Check that `strategy` finds the minimum of a quadratic, which is the mean of the data."""
     for workers in WORKERS:
-        outcomes = train(strategy, workers, stopping=FixedEpochs(EPOCHS), servers=servers(strategy))
+        outcomes = train(strategy, workers, stopping=FixedEpochs(EPOCHS), servers=count_servers(strategy))
         check_agree(outcomes, workers)
         _check_at_minimum(outcomes[0], workers)
 
@@ -82,8 +82,8 @@ def check_converges(strategy: Strategy) -> None:
 def check_accounts(strategy: Strategy) -> None:
     """Check that every computed gradient is pushed and applied."""
     for objective in OBJECTIVES:
-        journals = [StoppingJournal(0) for _ in range(3 + servers(strategy))]
-        train(strategy, 3, objective, journals=journals, servers=servers(strategy))
+        journals = [StoppingJournal(0) for _ in range(3 + count_servers(strategy))]
+        train(strategy, 3, objective, journals=journals, servers=count_servers(strategy))
         counts = journals[0].traffic["examples"]
         if not counts["computed"] == counts["pushed"] == counts["applied"] >= 3 * len(examples()):
             raise BrokenContract(
@@ -95,8 +95,8 @@ def check_accounts(strategy: Strategy) -> None:
 def check_repeats(strategy: Strategy) -> None:
     """Check that two simulated runs with the same seed are bitwise identical."""
     for objective in OBJECTIVES:
-        first, second = (train(strategy, 3, objective, servers=servers(strategy)) for _ in range(2))
-        if not all(same(a, b) and a.losses == b.losses for a, b in zip(first, second, strict=True)):
+        first, second = (train(strategy, 3, objective, servers=count_servers(strategy)) for _ in range(2))
+        if not all(is_identical(a, b) and a.losses == b.losses for a, b in zip(first, second, strict=True)):
             raise BrokenContract(
                 "Two simulated runs with the same seed gave different results. Use generators that depend only on the "
                 "seed and the rank (anabranch.seeding.generator), and keep no state between runs."
@@ -105,7 +105,7 @@ def check_repeats(strategy: Strategy) -> None:
 
 def check_resumes(strategy: Strategy) -> None:
     """Check that all ranks stop on request, and that a resumed run continues from the trained weights."""
-    n_servers, stopping = servers(strategy), FixedEpochs(LIMIT)
+    n_servers, stopping = count_servers(strategy), FixedEpochs(LIMIT)
     journals = [StoppingJournal(STOP_EPOCH if rank == 0 else 0) for rank in range(3 + n_servers)]
     try:
         train(strategy, 3, stopping=stopping, journals=journals, servers=n_servers)
@@ -129,7 +129,7 @@ def check_world(strategy: Strategy, comm: Communicator) -> None:
 
     It uses the strategy's own `hosting`. Under MPI the order of pushes varies, so results are not bitwise reproducible.
     """
-    n_servers = servers(strategy)
+    n_servers = count_servers(strategy)
     workers = comm.size - n_servers
     if workers < 1:
         raise UsageError(
@@ -159,7 +159,7 @@ def _check_at_minimum(outcome: RankResult, workers: int) -> None:
 
 
 def _check_diverges(strategy: Strategy) -> None:
-    check_diverges(strategy, servers(strategy))
+    check_diverges(strategy, count_servers(strategy))
 
 
 CHECKS: dict[str, Callable[[Strategy], None]] = {

@@ -38,8 +38,8 @@ def check_strategy(strategy: Strategy, comm: Communicator | None = None) -> None
         ...     print(str(error).split(" by up to")[0])
         With 2 workers, the final weights of ranks 0 and 1 differ
     """
-    if asynchronous.is_own_pace(strategy):
-        for each in asynchronous.hosted(strategy):
+    if asynchronous.is_asynchronous(strategy):
+        for each in asynchronous.make_hosting_variants(strategy):
             for check in asynchronous.CHECKS.values():
                 check(each)
     else:
@@ -59,4 +59,4 @@ def check_world(strategy: Strategy, comm: Communicator) -> None:
         BrokenContract: A check failed. The message says what the strategy did and how to fix it.
         UsageError: There are too few ranks for the strategy's servers.
     """
-    (asynchronous if asynchronous.is_own_pace(strategy) else synchronous).check_world(strategy, comm)
+    (asynchronous if asynchronous.is_asynchronous(strategy) else synchronous).check_world(strategy, comm)

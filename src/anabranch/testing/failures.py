@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from anabranch.comm.costs import Fate, Transfer, ZeroCosts
+from anabranch.comm.costs import ScheduledFailure, Transfer, ZeroCosts
 from anabranch.comm.simulated import SimulatedCommunicator, SimulatedWorld
 from anabranch.optim import Rule
 from anabranch.strategies import FixedEpochs, Hosting, Task
@@ -45,7 +45,7 @@ class Schedule:
     quorum: float | None = None
 
     @classmethod
-    def drawn(cls, seed: int) -> "Schedule":
+    def from_seed(cls, seed: int) -> "Schedule":
         """Return a random schedule that fails fewer servers than there are copies, and under half of the workers."""
         rng = random.Random(seed)
         servers, workers = rng.randint(2, 4), rng.randint(1, 4)
@@ -61,13 +61,13 @@ class Schedule:
             quorum=rng.choice([None, None, 0.5, 1.0]),
         )
 
-    def run(self) -> "Ending":
+    def run(self) -> "RunOutcome":
         """Simulate the run, and return its outcome."""
         return _Run(self).ending
 
 
 @dataclass
-class Ending:
+class RunOutcome:
     """The outcome of a simulated run with rank failures.
 
     Attributes:
@@ -84,7 +84,7 @@ class Ending:
     errors: dict[int, list[float]] = field(default_factory=dict)
     traffic: dict[str, Any] = field(default_factory=dict)
 
-    def complaints(self) -> Iterator[str]:
+    def find_problems(self) -> Iterator[str]:
         """Yield a message for each inconsistency: examples that were lost or applied twice, or ranks that disagree."""
         first, *others = self.weights.values()
         if not all(torch.equal(weights, first) for weights in others):
@@ -124,11 +124,11 @@ class _Run:
     """One simulated run of a failure schedule."""
 
     def __init__(self, schedule: Schedule) -> None:
-        self._schedule, self.ending = schedule, Ending()
+        self._schedule, self.ending = schedule, RunOutcome()
         size = schedule.hosting.servers + schedule.workers
         self._journals = [TrafficJournal() for _ in range(size)]
-        failures = {rank: Fate(at, at + DETECTION_DELAY) for rank, at in schedule.deaths.items()}
-        SimulatedWorld(size, Links(), fates=failures).run(self._program)
+        failures = {rank: ScheduledFailure(at, at + DETECTION_DELAY) for rank, at in schedule.deaths.items()}
+        SimulatedWorld(size, Links(), failures=failures).run(self._program)
         self.ending.traffic = self._journals[min(self.ending.weights)].traffic
 
     def _program(self, comm: SimulatedCommunicator) -> None:

@@ -27,7 +27,7 @@ from anabranch.testing.tasks import (
     classifier,
     examples,
     has_rule,
-    same,
+    is_identical,
     train,
     train_on,
     with_rule,
@@ -77,7 +77,7 @@ def check_repeats(strategy: Strategy) -> None:
     """Check that two runs with the same seed are bitwise identical."""
     for objective in OBJECTIVES:
         first, second = (train(with_rule(strategy, RULE), 3, objective) for _ in range(2))
-        if not all(same(a, b) for a, b in zip(first, second, strict=True)):
+        if not all(is_identical(a, b) for a, b in zip(first, second, strict=True)):
             raise BrokenContract(
                 "Two runs with the same seed gave different results. Use generators that depend only on the seed and "
                 "the rank (anabranch.seeding.generator), and keep no state between runs."
@@ -111,7 +111,7 @@ def check_resumes_on(strategy: Strategy, objective: Callable[[], Objective]) -> 
         )
     resumed = train(strategy, 3, objective, stopping=stopping, restored=saved)
     for after, before in zip(resumed, uninterrupted, strict=True):
-        if not (same(after, before) and after.losses == before.losses[-len(after.losses) :]):
+        if not (is_identical(after, before) and after.losses == before.losses[-len(after.losses) :]):
             raise BrokenContract(
                 "A resumed run differs from an uninterrupted one. Before the first batch, register every tensor that "
                 "outlives an epoch with task.keep(name, tensor), and create optimizers with task.optimizer."
@@ -123,7 +123,7 @@ def check_world(strategy: Strategy, comm: Communicator) -> None:
     for objective in OBJECTIVES:
         actual = train_on(comm, with_rule(strategy, RULE), objective)
         simulated = train(with_rule(strategy, RULE), comm.size, objective)[comm.rank]
-        if not same(actual, simulated):
+        if not is_identical(actual, simulated):
             raise BrokenContract(
                 f"The result on rank {comm.rank} of {comm.size} differs from a simulated run. Use no state outside the "
                 "task, and sum with comm.allreduce, which adds in rank order."

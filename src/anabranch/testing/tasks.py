@@ -254,6 +254,6 @@ def check_diverges(strategy: Strategy, servers: int = 0) -> None:
     )
 
 
-def same(result: RankResult, other: RankResult) -> bool:
+def is_identical(result: RankResult, other: RankResult) -> bool:
     """Return whether two results have bitwise identical weights and errors."""
     return torch.equal(result.weights, other.weights) and result.errors == other.errors

@@ -8,11 +8,11 @@ from typing import TypeVar
 import torch
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.multiplexed import CarriedWorld
+from anabranch.comm.multiplexed import MultiplexedWorld
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data.examples import Rows
 from anabranch.objectives import Objective
-from anabranch.utils.cores import LoadWatch, using_threads
+from anabranch.utils.cores import LoadMonitor, using_threads
 from anabranch.utils.status import logging_after
 
 R = TypeVar("R")
@@ -35,7 +35,7 @@ class Backend:
     virtual_time = False
 
     @property
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Whether this process runs rank 0."""
         return self.comm is None or self.comm.rank == 0
 
@@ -74,7 +74,7 @@ class ProcessBackend(Backend):
     def _run(self, program: Callable[[Communicator], R], ranks: int) -> list[R]:
         self.comm.barrier()  # Rank 0 must not start its clock while other ranks are still loading data.
         if self._always_multiplex or self.comm.size < ranks:
-            return CarriedWorld(self.comm, ranks).run(program)
+            return MultiplexedWorld(self.comm, ranks).run(program)
         return [program(self.comm)]
 
 
@@ -90,10 +90,10 @@ def warn_of_contention(threads: int) -> AbstractContextManager[None]:
     """
     if threads == 1 or _SHORT_WAITS & set(os.environ):
         return nullcontext()
-    load = LoadWatch()
+    load = LoadMonitor()
 
     def describe_load() -> str | None:
-        if (share := load.share()) <= _CONTENTION_SHARE:
+        if (share := load.measure_other_load()) <= _CONTENTION_SHARE:
             return None
         return (
             f"Other programs use {share:.0%} of the CPU, so the {threads} threads wait for each other.\n"

@@ -10,26 +10,26 @@ from torch import nn
 
 from anabranch.data import Dataset
 from anabranch.data.config import CURRENT, Behavior
-from anabranch.data.dataset import check_channels_first, check_taken, shape_of_pictures
+from anabranch.data.dataset import check_channels_first, warn_if_reshaped, infer_image_shape
 from anabranch.data.encoding import Encoding
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN, Activation, mlp
-from anabranch.models.convolutional import Convolutional, FullyConnected, Shape, network
+from anabranch.models.convolutional import Convolutional, FullyConnected, Shape, build_cnn
 from anabranch.models.convolutional.catalogue import ARCHITECTURES
-from anabranch.models.convolutional.network import layers as cnn_layers
-from anabranch.models.dbn import rbms
-from anabranch.models.mlp import layers as mlp_layers
+from anabranch.models.convolutional.network import iter_cnn_layers as cnn_layers
+from anabranch.models.dbn import iter_rbms
+from anabranch.models.mlp import iter_mlp_layers as mlp_layers
 from anabranch.objectives.numerics import FLOAT32, Numerics
 from anabranch.seeding import derive_seed, generator, private_generators
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import ModelOptions
-from anabranch.training.model_checks import as_taken, try_out
-from anabranch.utils.imports import Named, imported, raised
+from anabranch.training.model_checks import reshape_for_module, check_user_module
+from anabranch.utils.imports import ImportOption, import_callable, wrap_user_exception
 from anabranch.utils.torch_modes import default_modes
 
 
-def fitting_network(model: ModelDescription, dataset: Dataset) -> ModelDescription:
+def resolve_cnn(model: ModelDescription, dataset: Dataset) -> ModelDescription:
     """Return the CNN description `model` with its input shape and outputs filled in and checked against `dataset`."""
     if not dataset.outputs:
         raise UsageError(f"The model {model.kind} needs labels, but {dataset.name} has none. Provide labeled data.")
@@ -37,17 +37,17 @@ def fitting_network(model: ModelDescription, dataset: Dataset) -> ModelDescripti
     if architecture.shape is None:
         architecture = replace(architecture, shape=_get_image_shape(model, dataset))
     architecture = (
-        architecture.fitting(dataset.outputs)
+        architecture.with_default_layers(dataset.outputs)
         if model.kind == "cnn"
         else _add_output_layer(model.kind, architecture, dataset.outputs)
     )
     resolved = replace(model, network=architecture)
     _check_cnn(resolved, dataset)
-    convolutional(resolved, "relu", torch.Generator(), torch.float32)
+    build_cnn_model(resolved, "relu", torch.Generator(), torch.float32)
     return resolved
 
 
-def convolutional(
+def build_cnn_model(
     model: ModelDescription, activation: Activation, rng: torch.Generator | None, dtype: torch.dtype
 ) -> nn.Sequential:
     """Build a convolutional network from a description that includes its input shape and number of outputs."""
@@ -58,7 +58,7 @@ def convolutional(
     if not isinstance(layers, str):
         return layers(shape, outputs, generator=rng, dtype=dtype)
     architecture = replace(architecture, layers=(*Convolutional.parse(layers).layers, *architecture.layers))
-    return network(architecture, activation=activation, generator=rng, dtype=dtype)
+    return build_cnn(architecture, activation=activation, generator=rng, dtype=dtype)
 
 
 def _add_output_layer(kind: str, architecture: Convolutional, classes: int) -> Convolutional:
@@ -73,7 +73,7 @@ def _add_output_layer(kind: str, architecture: Convolutional, classes: int) -> C
 
 def _get_image_shape(model: ModelDescription, dataset: Dataset) -> Shape:
     """Return the (channels, height, width) of the images in `dataset`, or raise if the shape is unknown."""
-    width, shape = dataset.train.width, shape_of_pictures(dataset)
+    width, shape = dataset.train.width, infer_image_shape(dataset)
     if shape is not None and len(shape) == 3:
         check_channels_first(shape, dataset.name)
         return shape[0], shape[1], shape[2]
@@ -91,7 +91,7 @@ def _check_cnn(model: ModelDescription, dataset: Dataset) -> None:
             f"The model expects images of shape {size} ({math.prod(shape):,} values), but {dataset.name} has "
             f"{width:,} features. Remove the shape from the model, or change it to match the data."
         )
-    check_taken(dataset.shape, shape, dataset.name)
+    warn_if_reshaped(dataset.shape, shape, dataset.name)
     if outputs != dataset.outputs:
         *lower_layers, last_layer = model.network.layers
         corrected = replace(
@@ -99,25 +99,25 @@ def _check_cnn(model: ModelDescription, dataset: Dataset) -> None:
         )
         mismatch = f"has {outputs} outputs" if outputs else f"ends with the layer {last_layer}"
         raise UsageError(
-            f"The model {mismatch}, but {dataset.name} has {dataset.predicted}. "
+            f"The model {mismatch}, but {dataset.name} has {dataset.target_description}. "
             f"Use {flag('model')} {replace(model, network=corrected)}."
         )
 
 
-TABLE_LAYERS = (100,)
+TABULAR_HIDDEN_SIZES = (100,)
 """Default hidden sizes of a DBN on tabular data. A second layer would get almost the same input for every example."""
 
 _MODEL_SEED, _HEAD_SEED = int.from_bytes(b"model"), int.from_bytes(b"head")
-Build = Callable[[ModelOptions, Dataset, int, Numerics], nn.Module]
+ModelBuilder = Callable[[ModelOptions, Dataset, int, Numerics], nn.Module]
 """A function that builds a rank's model, with the signature of `build_model`."""
-_MODEL_OPTION = Named("model", "function", "Use dbn:…, mlp:…, or a module in the working directory.")
+_MODEL_OPTION = ImportOption("model", "function", "Use dbn:…, mlp:…, or a module in the working directory.")
 
 
-def fitting_model(model: ModelDescription, dataset: Dataset, behavior: Behavior = CURRENT) -> ModelDescription:
+def resolve_model(model: ModelDescription, dataset: Dataset, behavior: Behavior = CURRENT) -> ModelDescription:
     """Return the description `model` with layer sizes that match `dataset`. A bare 'dbn' or 'mlp' gets defaults."""
-    if model.of_pictures:
-        return fitting_network(model, dataset)
-    if not model.layered:
+    if model.is_convolutional:
+        return resolve_cnn(model, dataset)
+    if not model.is_built_in:
         return model
     model = replace(model, sizes=model.sizes or _default_sizes(model, dataset, behavior))
     _check_sizes(model, dataset)
@@ -130,11 +130,11 @@ def build_model(options: ModelOptions, dataset: Dataset, seed: int, numerics: Nu
     The description must have been completed by `resolve_model`. A user-defined module is moved to the training device
     and checked with a trial forward pass on `dataset`.
     """
-    model = untried_model(options, seed, numerics, dataset.preparation.encoding if dataset.preparation else ())
-    if not options.description.layered:
+    model = build_unchecked_model(options, seed, numerics, dataset.preparation.encoding if dataset.preparation else ())
+    if not options.description.is_built_in:
         model = _move_to_device(model, numerics.device)
-        dataset = as_taken(model, dataset, numerics)
-        try_out(options.model, model, dataset, numerics)
+        dataset = reshape_for_module(model, dataset, numerics)
+        check_user_module(options.model, model, dataset, numerics)
     return model
 
 
@@ -144,37 +144,37 @@ def _move_to_device(model: nn.Module, device: torch.device) -> nn.Module:
     return model if device_types <= {device.type} or "meta" in device_types else model.to(device)
 
 
-def outlined(
-    build: Build, options: ModelOptions, dataset: Dataset, seed: int = 0, numerics: Numerics = FLOAT32
+def build_for_shapes(
+    build: ModelBuilder, options: ModelOptions, dataset: Dataset, seed: int = 0, numerics: Numerics = FLOAT32
 ) -> nn.Module:
     """Build a model only to inspect its shapes.
 
     Built-in models are created on the meta device and use no memory. User-defined modules are created on the CPU.
     """
-    if not options.description.layered:
+    if not options.description.is_built_in:
         return build(options, dataset, seed, replace(numerics, device=FLOAT32.device))
     with torch.device("meta"):
         return build(options, dataset, seed, numerics)
 
 
-def untried_model(options: ModelOptions, seed: int, numerics: Numerics, encoding: Encoding = ()) -> nn.Module:
+def build_unchecked_model(options: ModelOptions, seed: int, numerics: Numerics, encoding: Encoding = ()) -> nn.Module:
     """Build the model that `options` describes, without checking a user-defined module against any data."""
     if not (math.isfinite(options.initial_std) and options.initial_std >= 0):
         raise UsageError(
             f"The standard deviation of the initial weights must be finite and at least 0, got {options.initial_std}. "
             "Try 0.01."
         )
-    if options.description.layered:
+    if options.description.is_built_in:
         return build_network(options, seed, numerics, encoding)
     with private_generators(derive_seed(_MODEL_SEED, seed)), default_modes():
-        return _call_model_factory(options.model).to(numerics.weights)
+        return _call_model_factory(options.model).to(numerics.weight_dtype)
 
 
 def build_network(options: ModelOptions, seed: int, numerics: Numerics, encoding: Encoding = ()) -> nn.Module:
     """Build the built-in DBN, MLP or CNN that `options` fully describes, with initial weights drawn from `seed`."""
-    sizes, rng, dtype = options.description.sizes, generator(_MODEL_SEED, seed), numerics.weights
-    if options.description.of_pictures:
-        return convolutional(options.description, options.activation, rng, dtype)
+    sizes, rng, dtype = options.description.sizes, generator(_MODEL_SEED, seed), numerics.weight_dtype
+    if options.description.is_convolutional:
+        return build_cnn_model(options.description, options.activation, rng, dtype)
     if options.description.kind == "dbn":
         return DBN(
             sizes,
@@ -184,7 +184,7 @@ def build_network(options: ModelOptions, seed: int, numerics: Numerics, encoding
             generator=rng,
             dtype=dtype,
         )
-    return mlp(sizes, activation=options.activation, start=options.mlp_start, generator=rng, dtype=dtype)
+    return mlp(sizes, activation=options.activation, init=options.mlp_start, generator=rng, dtype=dtype)
 
 
 def _get_potts_groups(options: ModelOptions, encoding: Encoding) -> list[int]:
@@ -199,26 +199,26 @@ def _get_potts_groups(options: ModelOptions, encoding: Encoding) -> list[int]:
     return sizes if sizes[1:] else sizes * (options.description.sizes[0] // sizes[0])
 
 
-def layers(options: ModelOptions, seed: int, numerics: Numerics) -> Iterator[nn.Module]:
+def iter_model_layers(options: ModelOptions, seed: int, numerics: Numerics) -> Iterator[nn.Module]:
     """Yield the layers of a built-in model one at a time, for ranks that cannot hold the full model in memory.
 
     The weights are identical to those from `build_network`.
     """
-    description, rng, dtype = options.description, generator(_MODEL_SEED, seed), numerics.weights
+    description, rng, dtype = options.description, generator(_MODEL_SEED, seed), numerics.weight_dtype
     if description.kind == "dbn":
-        return rbms(
-            description.sizes, units=options.units, std=options.initial_std, generator=rng, dtype=numerics.weights
+        return iter_rbms(
+            description.sizes, units=options.units, std=options.initial_std, generator=rng, dtype=numerics.weight_dtype
         )
     if description.kind == "mlp":
         return mlp_layers(
-            description.sizes, activation=options.activation, start=options.mlp_start, generator=rng, dtype=dtype
+            description.sizes, activation=options.activation, init=options.mlp_start, generator=rng, dtype=dtype
         )
     if description.kind == "cnn":
         return cnn_layers(description.network, activation=options.activation, generator=rng, dtype=dtype)
     return iter(cast(nn.Sequential, build_network(options, seed, numerics)))
 
 
-def classifier_layers(dbn: DBN, classes: int, dropout: float, seed: int) -> Iterator[nn.Module]:
+def iter_classifier_layers(dbn: DBN, classes: int, dropout: float, seed: int) -> Iterator[nn.Module]:
     """Yield the layers of the classifier that fine-tunes `dbn`, one at a time.
 
     The hidden layers are newly initialized: they do not have the weights of `dbn`.
@@ -227,7 +227,7 @@ def classifier_layers(dbn: DBN, classes: int, dropout: float, seed: int) -> Iter
     return mlp_layers(sizes, activation="sigmoid", dropout=dropout, generator=generator(_HEAD_SEED, seed), dtype=dtype)
 
 
-def with_classes(dbn: DBN, classes: int, dropout: float, seed: int) -> nn.Sequential:
+def build_dbn_classifier(dbn: DBN, classes: int, dropout: float, seed: int) -> nn.Sequential:
     """Return a classifier with the weights of `dbn` and an output layer initialized from `seed`."""
     return dbn.classifier(classes, dropout=dropout, generator=generator(_HEAD_SEED, seed))
 
@@ -238,7 +238,7 @@ def _default_sizes(model: ModelDescription, dataset: Dataset, behavior: Behavior
     if model.kind == "mlp":
         return width, 200 if small else 500, max(dataset.outputs, 1)
     if behavior.table_layers and not _has_images(dataset):
-        return width, *TABLE_LAYERS
+        return width, *TABULAR_HIDDEN_SIZES
     return (width, 200, 200, 500) if small else (width, 500, 500, 2000)
 
 
@@ -262,17 +262,17 @@ def _check_sizes(model: ModelDescription, dataset: Dataset) -> None:
         )
     if model.kind == "mlp" and sizes[-1] != dataset.outputs:
         raise UsageError(
-            f"The model has {sizes[-1]} output units, but {dataset.name} has {dataset.predicted}. "
+            f"The model has {sizes[-1]} output units, but {dataset.name} has {dataset.target_description}. "
             f"Use {flag('model')} {replace(model, sizes=(*sizes[:-1], dataset.outputs))}."
         )
 
 
 def _call_model_factory(path: str) -> nn.Module:
-    function = imported(path, _MODEL_OPTION)
+    function = import_callable(path, _MODEL_OPTION)
     try:
         network = function()
     except (Exception, SystemExit) as error:  # User code may raise anything.
-        raise raised(f"{path}()", error) from error
+        raise wrap_user_exception(f"{path}()", error) from error
     if not isinstance(network, nn.Module):
         raise UsageError(f"{path} returned {type(network).__name__}. It must return a torch.nn.Module.")
     return network

@@ -25,7 +25,7 @@ from anabranch.strategies import TaskState
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.utils.files import make_folder, storage_error, sync_folder, write_json
 from anabranch.utils.notices import notice
-from anabranch.utils.tensorfile import tensors_in, write_tensors
+from anabranch.utils.tensorfile import read_tensor_file, write_tensors
 
 CHECKPOINTS_KEPT = 2  # Keep the newest checkpoint, and the previous one in case the newest is damaged.
 FORMAT = 1
@@ -105,7 +105,7 @@ class CheckpointManager:
     def continue_after_newest(self) -> None:
         """Continue numbering after the newest checkpoint on disk, which a failed leader may have written alone."""
         if self.folder:
-            self._number = newest(self.folder.checkpoints)
+            self._number = get_newest_number(self.folder.checkpoints)
 
     def save(self, progress: Progress, state: TaskState, comm: Communicator, *, warn_if_slow: bool = False) -> None:
         """Write a checkpoint and delete outdated ones. Collective. A failed write leaves earlier checkpoints intact."""
@@ -205,7 +205,7 @@ def load_newest(folder: Path, rank: int) -> Checkpoint | None:
     return Checkpoint(int(newest.name), progress, model, state)
 
 
-def find_time_limit_cut(folder: Path, limit: float) -> Path | None:
+def find_time_limited_checkpoint(folder: Path, limit: float) -> Path | None:
     """Return the oldest intact checkpoint at which the time limit of `limit` seconds ended a task, or None."""
     for checkpoint in list_checkpoints(folder):
         progress = _read_progress(checkpoint)
@@ -271,14 +271,14 @@ def _find_damage(checkpoint: Path) -> str:
     return ""
 
 
-def load_world(folder: Path) -> list[Account]:
+def load_virtual_times(folder: Path) -> list[Account]:
     """Return each simulated rank's virtual time breakdown from the newest checkpoint, or [] if there is none."""
     checkpoints = list_checkpoints(folder)
     accounts = _read_state(checkpoints[-1])["progress"].get("world") if checkpoints else None
     return [Account(*account) for account in accounts or []]
 
 
-def newest(folder: Path) -> int:
+def get_newest_number(folder: Path) -> int:
     """Return the number of the newest complete checkpoint in `folder`, or 0 if there is none."""
     return max((int(path.name) for path in list_checkpoints(folder)), default=0)
 
@@ -311,7 +311,7 @@ def _read_state(folder: Path) -> dict[str, Any]:
 
 def _read_verified(folder: Path, name: str, content: dict[str, Any]) -> dict[str, Tensor]:
     _verify(folder, name, content)
-    return tensors_in(folder / name)
+    return read_tensor_file(folder / name)
 
 
 def _verify(folder: Path, name: str, content: dict[str, Any]) -> None:

@@ -9,58 +9,58 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, offstage
-from anabranch.comm.tensors import share_text
-from anabranch.data import Dataset, Examples, Note, Sketch, load, sketch, watched
+from anabranch.comm.base import Communicator, get_untimed
+from anabranch.comm.tensors import broadcast_text
+from anabranch.data import Dataset, Examples, DataRecord, Fingerprint, load, compute_fingerprint, with_validation_split
 from anabranch.data.division import FindIds
-from anabranch.data.lazy.lazy_dataset import Asked
+from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.legacy.arrays import apply_legacy_scaling
 from anabranch.errors import DataError, UsageError, flag, unknown_name
 from anabranch.objectives.numerics import Numerics
-from anabranch.objectives.outputs import with_weights
-from anabranch.training.build import untried_model
+from anabranch.objectives.outputs import append_sample_weights
+from anabranch.training.build import build_unchecked_model
 from anabranch.training.config.schema import Config
-from anabranch.training.input_types import id_finder
+from anabranch.training.input_types import make_id_finder
 from anabranch.training.run_directory import RunDirectory
-from anabranch.utils.formatting import COLUMNS, separated, wrapped
+from anabranch.utils.formatting import COLUMNS, split_names, wrap_lines
 from anabranch.utils.status import logger
 
 
-def load_data(config: Config, data_note: Note | None = None) -> Dataset:
+def load_data(config: Config, data_note: DataRecord | None = None) -> Dataset:
     """Load the dataset of `config`, log a description of it, and split off a validation set if one is needed.
 
     When a run is resumed, `data_note` is the record of the data that it started with.
     """
-    options, held_out_fraction = config.data, config.watched_fraction
+    options, held_out_fraction = config.data, config.monitored_fraction
     dataset = load(
         options.data,
-        **config.reading,
+        **config.load_arguments,
         scale=options.scale,
         classes=options.classes,
         validation_fraction=0.0 if held_out_fraction else options.validation_fraction,
-        dtype=config.training.kept,
+        dtype=config.training.feature_dtype,
         binarise=options.binarise,
         narrow=True,
-        find_ids=named_id_finder(config, data_note),
+        find_ids=make_config_id_finder(config, data_note),
     )
-    tell_data(dataset)
+    log_dataset(dataset)
     return with_validation(dataset, config)
 
 
-def named_id_finder(config: Config, data_note: Note | None) -> FindIds | None:
+def make_config_id_finder(config: Config, data_note: DataRecord | None) -> FindIds | None:
     """Return the function that detects index inputs for a `module:function` model, or None for a built-in model."""
     if config.model.description.kind != "function":
         return None
     numerics = Numerics("float64" if config.training.dtype == "float64" else "float32")
-    build = partial(untried_model, config.model, config.training.seed, numerics)
-    return id_finder(build, config.training.batch_size, data_note, config.data.scale)
+    build = partial(build_unchecked_model, config.model, config.training.seed, numerics)
+    return make_id_finder(build, config.training.batch_size, data_note, config.data.scale)
 
 
 def with_validation(dataset: Dataset, config: Config) -> Dataset:
     """Split a validation set off the training set if the run needs one to stop early or to select an epoch."""
-    if not (fraction := config.watched_fraction):
+    if not (fraction := config.monitored_fraction):
         return dataset
-    split_dataset = watched(dataset, fraction, config.training.seed)
+    split_dataset = with_validation_split(dataset, fraction, config.training.seed)
     logger.info(
         f"Holding out {len(split_dataset.validation or ()):,} training examples to choose when to stop or which epoch "
         f"to keep. The result is measured on the {len(split_dataset.test):,} test examples."
@@ -68,14 +68,14 @@ def with_validation(dataset: Dataset, config: Config) -> Dataset:
     return split_dataset
 
 
-def tell_data(dataset: Dataset) -> None:
+def log_dataset(dataset: Dataset) -> None:
     """Log the description of the loaded dataset, wrapped to the width of a terminal."""
     if dataset.preparation:
-        for line in wrapped(dataset.preparation.says, COLUMNS):
+        for line in wrap_lines(dataset.preparation.says, COLUMNS):
             logger.info(line)
 
 
-def same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory | None) -> Dataset:
+def check_same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory | None) -> Dataset:
     """Check that this rank's dataset matches rank 0's and the fingerprint in the run directory, and return it.
 
     Collective. A run that was started with release 0.1.0 gets the dataset with that release's scaling.
@@ -83,7 +83,7 @@ def same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory | None)
     local_fingerprint = (
         _load_or_store_fingerprint(dataset, folder) if comm.rank == 0 and folder else _get_fingerprint(dataset)
     )
-    expected = Sketch.from_json(share_text(offstage(comm), local_fingerprint.as_json()))
+    expected = Fingerprint.from_json(broadcast_text(get_untimed(comm), local_fingerprint.as_json()))
     matched, difference = _match_fingerprint(expected, dataset)
     if difference:
         raise DataError(
@@ -93,9 +93,9 @@ def same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory | None)
     return matched
 
 
-def check_noted(dataset: Dataset, folder: RunDirectory) -> None:
+def check_data_unchanged(dataset: Dataset, folder: RunDirectory) -> None:
     """Raise `DataError` if the run in `folder` was started with a different dataset."""
-    data_note = folder.read_data_note()
+    data_note = folder.read_data_record()
     if data_note is not None and (difference := _match_fingerprint(data_note.sketch, dataset)[1]):
         raise DataError(
             f"The dataset {dataset.name} has changed since the run in {folder.path} started ({difference}). "
@@ -103,16 +103,16 @@ def check_noted(dataset: Dataset, folder: RunDirectory) -> None:
         )
 
 
-def _load_or_store_fingerprint(dataset: Dataset, folder: RunDirectory) -> Sketch:
+def _load_or_store_fingerprint(dataset: Dataset, folder: RunDirectory) -> Fingerprint:
     """Return the dataset fingerprint stored in the run directory. For a new run, store that of `dataset` first."""
-    check_noted(dataset, folder)
-    data_note = folder.read_data_note()
+    check_data_unchanged(dataset, folder)
+    data_note = folder.read_data_record()
     if data_note is None:
-        folder.write_data_note(data_note := Note(_get_fingerprint(dataset), dataset.preparation))
+        folder.write_data_record(data_note := DataRecord(_get_fingerprint(dataset), dataset.preparation))
     return data_note.sketch
 
 
-def _match_fingerprint(expected: Sketch, dataset: Dataset) -> tuple[Dataset, str | None]:
+def _match_fingerprint(expected: Fingerprint, dataset: Dataset) -> tuple[Dataset, str | None]:
     """Compare `dataset` with an expected fingerprint, and return it with a description of any difference.
 
     If only the scaling of release 0.1.0 matches the fingerprint, the dataset is returned with that scaling.
@@ -123,11 +123,11 @@ def _match_fingerprint(expected: Sketch, dataset: Dataset) -> tuple[Dataset, str
     return dataset, difference
 
 
-def _get_fingerprint(dataset: Dataset) -> Sketch:
-    return dataset.partitions.sketch if dataset.partitions else sketch(dataset.train, dataset.test, dataset.classes)
+def _get_fingerprint(dataset: Dataset) -> Fingerprint:
+    return dataset.partitions.sketch if dataset.partitions else compute_fingerprint(dataset.train, dataset.test, dataset.classes)
 
 
-def weighed(dataset: Dataset, class_weight: str | Mapping[Any, float] | None, *, usual_loss: bool) -> Dataset:
+def apply_class_weights(dataset: Dataset, class_weight: str | Mapping[Any, float] | None, *, builtin_loss: bool) -> Dataset:
     """Multiply the weights of the training and validation examples by the weights of their classes.
 
     `class_weight` is a mapping, or the value of `--class-weight`. Weights are rejected if the run would ignore them,
@@ -135,7 +135,7 @@ def weighed(dataset: Dataset, class_weight: str | Mapping[Any, float] | None, *,
     """
     if class_weight is None and dataset.train.weights is None:
         return dataset
-    if not usual_loss or isinstance(dataset.train, Asked) or dataset.partitions:
+    if not builtin_loss or isinstance(dataset.train, LazyExamples) or dataset.partitions:
         raise UsageError(
             f"{flag('class_weight')} and {flag('sample_weight')} require supervised training with a built-in loss, on "
             "arrays or files that every rank has in full. Remove these options."
@@ -157,11 +157,11 @@ def weighed(dataset: Dataset, class_weight: str | Mapping[Any, float] | None, *,
     )
 
 
-def packed(examples: Examples) -> Examples:
+def pack_sample_weights(examples: Examples) -> Examples:
     """Return `examples` with their sample weights, if any, packed into the label tensor."""
     if examples.weights is None or examples.labels is None:
         return examples
-    return replace(examples, labels=with_weights(examples.labels, examples.weights))
+    return replace(examples, labels=append_sample_weights(examples.labels, examples.weights))
 
 
 def _parse_class_weights(dataset: Dataset, class_weight: str | Mapping[Any, float]) -> Tensor:
@@ -172,7 +172,7 @@ def _parse_class_weights(dataset: Dataset, class_weight: str | Mapping[Any, floa
         return torch.where(totals > 0, 1 / totals, 0)
     entries: list[tuple[str, str, Any]]  # name, "=" and weight
     if isinstance(class_weight, str):
-        entries = [entry.rpartition("=") for entry in separated(class_weight)]
+        entries = [entry.rpartition("=") for entry in split_names(class_weight)]
     else:
         entries = [(f"{name}", "=", weight) for name, weight in class_weight.items()]
     factors = torch.ones(dataset.classes, dtype=torch.float64)

@@ -21,16 +21,16 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Request, virtual_time
-from anabranch.data.augmentation.rows import augmented
+from anabranch.comm.base import Communicator, Request, get_virtual_time
+from anabranch.data.augmentation.rows import augment_training_set
 from anabranch.data.examples import Rows
 from anabranch.errors import Interrupted, PeerLost
-from anabranch.strategies.shard import Renewed, rows_in
-from anabranch.training.data import packed
+from anabranch.strategies.shard import EpochVaryingRows, get_epoch_rows
+from anabranch.training.data import pack_sample_weights
 from anabranch.training.run import ResolvedRun
 from anabranch.types import Batch
 
-AHEAD = 2
+PREFETCH_DEPTH = 2
 """Number of batches that a worker keeps in flight per data server."""
 
 REQUEST_TAG, INDEX_TAG, X_TAG, Y_TAG = range(4)  # message tags
@@ -85,7 +85,7 @@ class Prefetcher:
 
     def _request_ahead(self, epoch: int, remaining: deque[Tensor], template: Batch) -> None:
         """Request batches from `remaining` up to the prefetch limit. `template` gives their shapes and dtypes."""
-        while remaining and len(self._pending) < AHEAD * len(self._servers):
+        while remaining and len(self._pending) < PREFETCH_DEPTH * len(self._servers):
             self._request_count += 1
             server = self._servers[self._request_count % len(self._servers)]
             try:
@@ -126,7 +126,7 @@ class Prefetcher:
 
 
 @dataclass(frozen=True, eq=False)
-class Prefetched:
+class PrefetchedRows:
     """A view of the training examples that fetches `take_each` batches from data servers and builds others locally.
 
     Attributes:
@@ -143,13 +143,13 @@ class Prefetched:
         return len(self.rows)
 
     @property
-    def in_turn(self) -> bool:
+    def is_stream(self) -> bool:
         """Whether the examples can only be read sequentially, as from a stream."""
-        return isinstance(self.rows, Renewed) and self.rows.in_turn
+        return isinstance(self.rows, EpochVaryingRows) and self.rows.in_turn
 
-    def in_epoch(self, epoch: int) -> "Prefetched":
+    def in_epoch(self, epoch: int) -> "PrefetchedRows":
         """Return a view of the same examples with the augmentation of `epoch`."""
-        return replace(self, rows=rows_in(epoch, self.rows), epoch=epoch)
+        return replace(self, rows=get_epoch_rows(epoch, self.rows), epoch=epoch)
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
         """Build the batch of the examples at `index` [batch] locally."""
@@ -167,21 +167,21 @@ class Prefetched:
 R = TypeVar("R")
 
 
-def examples(run: ResolvedRun) -> Rows:
+def make_training_rows(run: ResolvedRun) -> Rows:
     """Return the training examples of `run`, with per-epoch augmentation and with sample weights in the labels."""
-    dataset = run.dealt or run.dataset
+    dataset = run.reordered_dataset or run.dataset
     if dataset.train.weights is not None:
-        train = packed(dataset.train)
+        train = pack_sample_weights(dataset.train)
         dataset = replace(dataset, train=train, test=train, classes=0)  # Packed labels are not class indices.
-    return augmented(dataset, run.config.data.augmentation, run.seed, ahead=run.spare)
+    return augment_training_set(dataset, run.config.data.augmentation, run.seed, prefetch=run.has_spare_cores)
 
 
-def prefetched(rows: Rows, prefetcher: Prefetcher | None) -> Rows:
+def with_prefetching(rows: Rows, prefetcher: Prefetcher | None) -> Rows:
     """Wrap `rows` so that minibatches come from the data servers, or return `rows` if `prefetcher` is None."""
-    return Prefetched(rows, prefetcher) if prefetcher else rows
+    return PrefetchedRows(rows, prefetcher) if prefetcher else rows
 
 
-def with_data_servers(
+def run_with_data_servers(
     comm: Communicator,
     run: ResolvedRun,
     rows: Callable[[Communicator], Rows],
@@ -207,14 +207,14 @@ def with_data_servers(
     trainers = comm.split(int(comm.rank >= first_data_server))
     data_comm = comm.split(None if comm.rank < run.servers else 0)
     if comm.rank >= first_data_server and data_comm:
-        DataServer(data_comm, run.workers, rows(data_comm), run.numerics.weights).serve()
+        DataServer(data_comm, run.workers, rows(data_comm), run.numerics.weight_dtype).serve()
         return None
     assert trainers is not None
     prefetcher = Prefetcher(data_comm, run.workers) if data_comm else None
     try:
         result = work(trainers, prefetcher)
     except Interrupted as error:
-        if prefetcher and virtual_time(comm) is None:  # A simulation ends as soon as one rank raises.
+        if prefetcher and get_virtual_time(comm) is None:  # A simulation ends as soon as one rank raises.
             prefetcher.end(error.exit_code - 128)
         raise
     if prefetcher:
@@ -252,7 +252,7 @@ class DataServer:
         index = torch.empty(size, dtype=torch.int64)
         self._comm.recv(index, worker, INDEX_TAG)
         if epoch != self._epoch:
-            self._epoch, self._epoch_rows = epoch, rows_in(epoch, self._rows)
+            self._epoch, self._epoch_rows = epoch, get_epoch_rows(epoch, self._rows)
         batch = self._epoch_rows.take(index, self._dtype)
         self._drop_completed_sends()
         self._pending_sends.append(self._comm.isend(batch.x, worker, X_TAG))

@@ -6,15 +6,15 @@ from dataclasses import dataclass, replace
 import torch
 from torch import nn
 
-from anabranch.kernels.products import PLAIN, Ways
-from anabranch.kernels.products.backends import remembered
+from anabranch.kernels.products import PLAIN, MatmulBackends
+from anabranch.kernels.products.backends import select_backends
 from anabranch.models import DBN, RBM
 from anabranch.objectives import Precision
-from anabranch.objectives.feedforward import units_of
+from anabranch.objectives.feedforward import find_fused_activation
 from anabranch.objectives.numerics import Numerics
-from anabranch.training.config.schema import Arithmetic, Config
+from anabranch.training.config.schema import DtypeOption, Config
 from anabranch.training.config.tables import stored_config
-from anabranch.training.roofline import Products, median_seconds, step
+from anabranch.training.roofline import Matmuls, median_seconds, make_matmul_step
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils import gpus
 from anabranch.utils.launch_info import local_rank
@@ -22,10 +22,10 @@ from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
 
 MIN_BFLOAT16_SPEEDUP = 1.3  # speed-up over float32 at which bfloat16 is chosen
-WORTH_A_TRIAL = 10**9  # weights times examples from which matmul backends are timed: an epoch of about 0.1 s
+MIN_WORK_TO_TUNE = 10**9  # weights times examples from which matmul backends are timed: an epoch of about 0.1 s
 TIMING_SECONDS = 0.01  # time spent on timing matmuls
 
-_MATMULS, _BATCH = Products(((784, 500),), ((0, "up"),)), 125
+_MATMULS, _BATCH = Matmuls(((784, 500),), ((0, "up"),)), 125
 
 
 def using_device(device: str, module: nn.Module | None = None) -> AbstractContextManager[None]:
@@ -36,21 +36,21 @@ def using_device(device: str, module: nn.Module | None = None) -> AbstractContex
     return gpus.using(local_rank(), module) if device in ("auto", "cuda") and gpus.count() else nullcontext()
 
 
-def with_device(config: Config) -> Config:
+def resolve_device(config: Config) -> Config:
     """Return `config` with device "auto" replaced by "cpu" or "cuda", and make this process's GPU the current one."""
     training = config.training
     if training.device == "auto" and not gpus.count():
         logger.info("device auto: using the CPU, because torch finds no GPU")
         training = replace(training, device="cpu")
     if training.device in ("auto", "cuda"):
-        gpus.take(local_rank())
+        gpus.select(local_rank())
         training = replace(training, device="cuda")
     if training.dtype == "tf32" and training.device == "cpu":
         notice("dtype tf32 applies only to GPUs. Using float32 on the CPU.")
     return replace(config, training=training)
 
 
-def tell_moved(folder: RunDirectory, config: Config) -> None:
+def warn_if_device_changed(folder: RunDirectory, config: Config) -> None:
     """Warn if the run in `folder` is resumed on a different device type than it started on."""
     original, current = stored_config(folder.config).training.device, config.training.device
     if original != current:
@@ -58,7 +58,7 @@ def tell_moved(folder: RunDirectory, config: Config) -> None:
 
 
 @dataclass(frozen=True)
-class Rates:
+class MatmulRates:
     """The matmul throughput of this process with its current thread count, in GFLOP/s."""
 
     float32: float
@@ -70,22 +70,22 @@ class Rates:
         return "bf16-mixed" if self.bfloat16 >= MIN_BFLOAT16_SPEEDUP * self.float32 else "float32"
 
     @property
-    def sentence(self) -> str:
+    def message(self) -> str:
         """A log line with the selected precision and the measured throughputs."""
         rates = f"matmul: bfloat16 {self.bfloat16:.0f}, float32 {self.float32:.0f} GFLOP/s"
         return f"dtype auto: {self.choice} ({rates})"
 
 
-def decided(requested: Arithmetic) -> Precision:
+def resolve_cpu_precision(requested: DtypeOption) -> Precision:
     """Return the requested precision. For "auto", time CPU matmuls to choose one, and log the choice."""
     if requested != "auto":
         return requested
-    rates = measured_rates()
-    logger.info(rates.sentence)
+    rates = measure_matmul_rates()
+    logger.info(rates.message)
     return rates.choice
 
 
-def decided_on_gpu(requested: Arithmetic) -> Precision:
+def resolve_gpu_precision(requested: DtypeOption) -> Precision:
     """Return the requested precision. For "auto", choose bf16-mixed if the GPU supports bfloat16 natively."""
     if requested != "auto":
         return requested
@@ -94,22 +94,22 @@ def decided_on_gpu(requested: Arithmetic) -> Precision:
     return choice
 
 
-def measured_rates() -> Rates:
+def measure_matmul_rates() -> MatmulRates:
     """Time a [125, 784] × [784, 500] matmul in float32 and in bfloat16, which takes a few hundredths of a second."""
-    runs = [step(_MATMULS, _BATCH, "float32"), step(_MATMULS, _BATCH, "bf16-mixed")]
+    runs = [make_matmul_step(_MATMULS, _BATCH, "float32"), make_matmul_step(_MATMULS, _BATCH, "bf16-mixed")]
     float32, bfloat16 = (_BATCH * _MATMULS.flop / seconds / 1e9 for seconds in median_seconds(runs, TIMING_SECONDS))
-    return Rates(float32, bfloat16)
+    return MatmulRates(float32, bfloat16)
 
 
-def with_products(numerics: Numerics, network: nn.Module, examples: int, batch: int, *, fused: bool = True) -> Numerics:
+def resolve_matmul(numerics: Numerics, network: nn.Module, examples: int, batch: int, *, fused: bool = True) -> Numerics:
     """Return `numerics` with matmul "auto" replaced by the fastest backends for the largest layer of `network`.
 
     An explicit choice is validated and kept. `fused` is whether the loss and the parallelism allow the built-in fused
     forward and backward passes of a dense network.
     """
-    supported = numerics.device.type == "cpu" and (isinstance(network, DBN | RBM) or (fused and units_of(network)))
+    supported = numerics.device.type == "cpu" and (isinstance(network, DBN | RBM) or (fused and find_fused_activation(network)))
     if numerics.products != "auto":
-        Ways.named(numerics.products, numerics.patterns)
+        MatmulBackends.named(numerics.products, numerics.matmul_dtype)
         if not supported and numerics.products != PLAIN:
             notice(
                 f"The matmul backend {numerics.products} applies only to RBMs and dense classifiers on a CPU. "
@@ -117,7 +117,7 @@ def with_products(numerics: Numerics, network: nn.Module, examples: int, batch: 
             )
         return numerics
     shapes = [p.shape for p in network.parameters() if p.dim() == 2] if supported else []
-    if examples * sum(shape.numel() for shape in shapes) < WORTH_A_TRIAL:
+    if examples * sum(shape.numel() for shape in shapes) < MIN_WORK_TO_TUNE:
         return replace(numerics, products=PLAIN)
     outputs, inputs = max(shapes, key=torch.Size.numel)
-    return replace(numerics, products=remembered(batch, inputs, outputs, numerics.patterns))
+    return replace(numerics, products=select_backends(batch, inputs, outputs, numerics.matmul_dtype))

@@ -9,21 +9,21 @@ from typing import Any
 import torch
 from torch import nn
 
-from anabranch.data.tensors import moved
+from anabranch.data.tensors import batch_to_device
 from anabranch.errors import DivergedError
 from anabranch.models import DBN
 from anabranch.models.state import ModuleState
 from anabranch.objectives import Loss
-from anabranch.objectives.evaluation.classification import Judgement, judge
-from anabranch.objectives.evaluation.measures import CHUNK, evaluation_batches, mean_loss, measured
-from anabranch.objectives.evaluation.partition import likelihood
-from anabranch.objectives.evaluation.regression import Regression, regress
+from anabranch.objectives.evaluation.classification import ClassificationResult, evaluate_classifier
+from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE, evaluation_batches, mean_loss, compute_metric
+from anabranch.objectives.evaluation.partition import summarize_likelihood
+from anabranch.objectives.evaluation.regression import RegressionResult, evaluate_regressor
 from anabranch.objectives.outputs import LOSSES
 from anabranch.training.callbacks.base import Callback, Epoch
-from anabranch.training.config.defaults import TRIAL
-from anabranch.training.gallery import write_gallery
+from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES
+from anabranch.training.gallery import write_report_assets
 from anabranch.training.journal import RunJournal
-from anabranch.training.roofline import with_speeds, works
+from anabranch.training.roofline import with_speeds, get_work_by_task
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.summary import restore_finished, write_results
@@ -40,16 +40,16 @@ class Evaluator:
     @property
     def classifies(self) -> bool:
         """Whether the dataset has class labels and the network outputs class scores."""
-        return self.run.dataset.classes > 0 and self.run.parts.classifies
+        return self.run.dataset.classes > 0 and self.run.user_objects.classifies
 
-    def judgement(self, network: nn.Module) -> Judgement:
+    def evaluate_classifier(self, network: nn.Module) -> ClassificationResult:
         """Evaluate the classifier `network` on the test set: its error, loss, per-class counts and worst mistakes."""
-        return judge(network, self._batches(network), self.run.config.model.outputs)
+        return evaluate_classifier(network, self._batches(network), self.run.config.model.outputs)
 
-    def regression(self, network: nn.Module) -> Regression | None:
+    def evaluate_regression(self, network: nn.Module) -> RegressionResult | None:
         """Evaluate the regression `network` on the test set, or return None if the run is not a regression."""
         scaling = self.run.dataset.targets
-        return regress(network, self._batches(network), scaling) if scaling else None
+        return evaluate_regressor(network, self._batches(network), scaling) if scaling else None
 
     def measure_error(self, network: nn.Module) -> tuple[float | None, float | None]:
         """Return the test error and the built-in test loss.
@@ -58,22 +58,22 @@ class Evaluator:
         custom loss.
         """
         if self.classifies:
-            classification = self.judgement(network)
+            classification = self.evaluate_classifier(network)
             error, loss = classification.error, classification.loss
         elif self.run.dataset.targets:
             error, loss = None, mean_loss(network, LOSSES["linear"], self._batches(network))
         else:
             return None, None
-        return error, loss if self.run.parts.loss is None and math.isfinite(loss) else None
+        return error, loss if self.run.user_objects.loss is None and math.isfinite(loss) else None
 
-    def likelihood(self, model: nn.Module) -> dict[str, Any]:
+    def estimate_likelihood(self, model: nn.Module) -> dict[str, Any]:
         """Return the summary entry with a DBN's estimated log-likelihood, or {} if the run did not request one."""
         config, dataset = self.run.config, self.run.dataset
         if not (isinstance(model, DBN) and config.training.likelihood_each):
             return {}
-        return {"likelihood": likelihood(model, {"training": dataset.train, config.measured_on: dataset.test})}
+        return {"likelihood": summarize_likelihood(model, {"training": dataset.train, config.evaluation_split: dataset.test})}
 
-    def loss(self, network: nn.Module, loss: Loss) -> dict[str, float | None]:
+    def compute_loss(self, network: nn.Module, loss: Loss) -> dict[str, float | None]:
         """Return the custom `loss` on the test set as {"test_loss": value}.
 
         If the loss raises, the value is None and the exception is logged, so that the trained network is not lost.
@@ -84,12 +84,12 @@ class Evaluator:
             logger.info(f"Skipping the test loss: it raised {type(error).__name__} on the test set ({error}).")
             return {"test_loss": None}
 
-    def metrics(self, network: nn.Module) -> dict[str, float | None]:
+    def compute_metrics(self, network: nn.Module) -> dict[str, float | None]:
         """Return the user's metrics on the test set, by name. A metric that raises is logged and reported as None."""
         values: dict[str, float | None] = {}
-        for name, metric in self.run.parts.metrics.items():
+        for name, metric in self.run.user_objects.metrics.items():
             try:
-                values[name] = measured(network, metric, self._batches(network))
+                values[name] = compute_metric(network, metric, self._batches(network))
             except Exception as error:  # User code may raise anything.
                 logger.info(f"Skipping the metric {name}: it raised {type(error).__name__} on the test set ({error}).")
                 values[name] = None
@@ -104,17 +104,17 @@ class Evaluator:
         if loss is None or math.isfinite(loss):
             return
         run, examples = self.run, self.run.dataset.train
-        index_batches = torch.split(torch.arange(min(CHUNK, len(examples))), examples.max_batch or run.training.batch)
+        index_batches = torch.split(torch.arange(min(EVAL_BATCH_SIZE, len(examples))), examples.max_batch or run.training.batch)
         batches = _move_to_network_device(
-            network, (examples.take(rows, run.numerics.weights) for rows in index_batches)
+            network, (examples.take(rows, run.numerics.weight_dtype) for rows in index_batches)
         )
-        loss_function = LOSSES[run.config.model.outputs] if run.parts.loss is None else run.parts.loss
+        loss_function = LOSSES[run.config.model.outputs] if run.user_objects.loss is None else run.user_objects.loss
         if not math.isfinite(mean_loss(network, loss_function, batches)):
             raise DivergedError(f"Training diverged: the test loss is {loss}. To avoid this, {DivergedError.remedy}.")
         logger.info(f"The test loss is {loss}. Check the test set for extreme values or missing targets.")
 
     def _batches(self, network: nn.Module) -> Iterator[Batch]:
-        return _move_to_network_device(network, evaluation_batches(self.run.dataset.test, self.run.numerics.weights))
+        return _move_to_network_device(network, evaluation_batches(self.run.dataset.test, self.run.numerics.weight_dtype))
 
 
 class EpochEvaluation(Callback):
@@ -125,13 +125,13 @@ class EpochEvaluation(Callback):
 
     def evaluate(self, epoch: Epoch) -> Epoch:
         error, loss = self._evaluator.measure_error(self._network)
-        return replace(epoch, test_error=error, test_loss=loss, metrics=self._evaluator.metrics(self._network))
+        return replace(epoch, test_error=error, test_loss=loss, metrics=self._evaluator.compute_metrics(self._network))
 
 
 def _move_to_network_device(network: nn.Module, batches: Iterable[Batch]) -> Iterator[Batch]:
     """Move each batch to the device of `network`."""
     device = next(network.parameters()).device
-    return (moved(batch, device) for batch in batches)
+    return (batch_to_device(batch, device) for batch in batches)
 
 
 def conclude_run(
@@ -152,36 +152,36 @@ def conclude_run(
         journal: Journal that holds the task summaries.
         began: Value of `time.monotonic()` at the start of training.
     """
-    parts, evaluator = run.parts, Evaluator(run)
+    parts, evaluator = run.user_objects, Evaluator(run)
     if folder and journal.model:
         restore_finished(folder, model, network, journal.finished)
     # Some modules, such as quantization observers, update buffers in evaluation mode. Test data must not leak in.
     trained_state = {name: tensor.clone() for name, tensor in ModuleState(model).tensors().items()}
-    classification = evaluator.judgement(network) if network is not None and evaluator.classifies else None
-    regression = None if network is None else evaluator.regression(network)
-    test_loss = {} if network is None or parts.loss is None else evaluator.loss(network, parts.loss)
+    classification = evaluator.evaluate_classifier(network) if network is not None and evaluator.classifies else None
+    regression = None if network is None else evaluator.evaluate_regression(network)
+    test_loss = {} if network is None or parts.loss is None else evaluator.compute_loss(network, parts.loss)
     if network is not None:
         value = classification.loss if classification else float(regression.predictions.sum()) if regression else None
         evaluator.check_finite(network, test_loss["test_loss"] if test_loss else value)
-    metrics = None if network is None else evaluator.metrics(network)  # Metrics run on the training device.
+    metrics = None if network is None else evaluator.compute_metrics(network)  # Metrics run on the training device.
     move_to_cpu(run, model, network)
     if folder:
         sampled = run.config.training.pretraining == "contrastive"
-        write_gallery(
+        write_report_assets(
             folder,
             run.dataset,
             model,
             classification or regression,
-            run.numerics.weights,
+            run.numerics.weight_dtype,
             run.seed,
             sampled=sampled,
         )
     error = classification.error if classification else None
-    if classification and classification.no_better and len(run.dataset.train) >= TRIAL:
-        journal.finished[-1].setdefault("remark", classification.no_better)
+    if classification and classification.baseline_warning and len(run.dataset.train) >= SMOKE_TEST_EXAMPLES:
+        journal.finished[-1].setdefault("remark", classification.baseline_warning)
     # The roofline is measured on the CPU, by one process that holds the full network.
-    task_work = works(run, model, network) if run.numerics.device.type == "cpu" and run.span == 1 else {}
-    counted_work = {task: task_cost for task, task_cost in task_work.items() if run.phase_of(task).entry.counted}
+    task_work = get_work_by_task(run, model, network) if run.numerics.device.type == "cpu" and run.model_parallel_size == 1 else {}
+    counted_work = {task: task_cost for task, task_cost in task_work.items() if run.get_phase(task).capabilities.counted}
     tasks = with_speeds(journal.finished, counted_work, run.numerics.precision)
     seconds = time.monotonic() - began
     scores = {"regression": regression.scores} if regression else {"auc": classification.auc} if classification else {}
@@ -199,7 +199,7 @@ def conclude_run(
         earlier_seconds,
         run.dataset.preparation,
         metrics,
-        evaluator.likelihood(model) | scores,
+        evaluator.estimate_likelihood(model) | scores,
     )
     return summary | test_loss
 

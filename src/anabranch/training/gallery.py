@@ -27,16 +27,16 @@ from anabranch.data import Dataset, Examples, Preparation
 from anabranch.models import DBN
 from anabranch.models.convolutional.modules import LocallyConnected, PartialConvolution
 from anabranch.models.modes import evaluating
-from anabranch.objectives.evaluation.classification import Judgement
-from anabranch.objectives.evaluation.regression import Regression
+from anabranch.objectives.evaluation.classification import ClassificationResult
+from anabranch.objectives.evaluation.regression import RegressionResult
 from anabranch.seeding import generator
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.files import write_bytes, write_json
-from anabranch.utils.tensorfile import tensor_bytes
+from anabranch.utils.tensorfile import serialize_tensors
 
-MOST_LAYERS = 12
-MOST_MAPS = 16  # per layer
-MOST_PIXELS = 64  # per side
+MAX_LAYERS = 12
+MAX_MAPS = 16  # per layer
+MAX_PIXELS = 64  # per side
 CONVOLUTIONS = (nn.Conv2d, nn.ConvTranspose2d, LocallyConnected, PartialConvolution)
 
 
@@ -60,19 +60,19 @@ class FeatureMaps:
 
 
 @dataclass(eq=False)
-class Features:
+class FeatureRecording:
     """The feature maps that forward hooks record while one example passes through a network.
 
     Attributes:
         pixels: Number of values in the example.
-        picture: Shape (channels, height, width) in which the example reached the first convolution, or None if unknown.
+        image_shape: Shape (channels, height, width) in which the example reached the first convolution, or None if unknown.
         layers: Feature maps of the convolutional layers, in call order.
         convolutions: Number of convolutions called. A convolution with 1x1 output has no entry in `layers`.
         first: First module called that has a weight matrix or filters.
     """
 
     pixels: int = 0
-    picture: tuple[int, ...] | None = None
+    image_shape: tuple[int, ...] | None = None
     layers: list[FeatureMaps] = field(default_factory=list)
     convolutions: int = 0
     first: nn.Module | None = None
@@ -90,14 +90,14 @@ class Features:
         """Return the feature map tensors for `pictures.safetensors`, by name."""
         return {f"maps.{entry.layer}": entry.values for entry in self.layers}
 
-    def see(self, module: nn.Module, inputs: tuple[Any, ...], output: Any) -> None:
+    def record(self, module: nn.Module, inputs: tuple[Any, ...], output: Any) -> None:
         """Record the output of `module`. This method is registered as a forward hook."""
         is_convolution, weight = isinstance(module, CONVOLUTIONS), getattr(module, "weight", None)
         if self.first is None and isinstance(weight, Tensor) and weight.ndim > 1:
             self.first = module
-        if not self.convolutions and self.picture is None:
+        if not self.convolutions and self.image_shape is None:
             images = [x for x in (inputs if is_convolution else (*inputs, output)) if _is_image(x)]
-            self.picture = next((tuple(x.shape[1:]) for x in images if x.numel() == self.pixels), None)
+            self.image_shape = next((tuple(x.shape[1:]) for x in images if x.numel() == self.pixels), None)
         self.convolutions += is_convolution
         self._in_layer = _is_image(output) and (
             is_convolution or (self._in_layer and output.shape[1] == self.layers[-1].shape[0])
@@ -110,12 +110,12 @@ class Features:
 
 
 @torch.no_grad()
-def features(network: nn.Module, examples: Examples, dtype: torch.dtype) -> Features:
+def record_feature_maps(network: nn.Module, examples: Examples, dtype: torch.dtype) -> FeatureRecording:
     """Run the first example through `network` and return its feature maps, which are empty without convolutions.
 
     If there are more than `MAX_LAYERS` layers, an evenly spaced subset is kept, including the first and the last.
     """
-    recording = Features()
+    recording = FeatureRecording()
     if not any(isinstance(module, CONVOLUTIONS) for module in network.modules()):
         return recording
     # User code may raise anything. The run has finished, and the maps recorded up to that point are still valid.
@@ -124,11 +124,11 @@ def features(network: nn.Module, examples: Examples, dtype: torch.dtype) -> Feat
         recording.pixels = batch.x.numel()
         for module in network.modules():
             if isinstance(module, CONVOLUTIONS) or not any(module.children()):
-                hooks.enter_context(module.register_forward_hook(recording.see))
+                hooks.enter_context(module.register_forward_hook(recording.record))
         batch.through(network)
     last = len(recording.layers) - 1
-    if last >= MOST_LAYERS:
-        recording.layers = [recording.layers[round(n * last / (MOST_LAYERS - 1))] for n in range(MOST_LAYERS)]
+    if last >= MAX_LAYERS:
+        recording.layers = [recording.layers[round(n * last / (MAX_LAYERS - 1))] for n in range(MAX_LAYERS)]
     return recording
 
 
@@ -139,24 +139,24 @@ def _is_image(value: Any) -> bool:
 
 def _select_most_active(maps: Tensor, layer: int, modules: tuple[str, ...]) -> FeatureMaps:
     """Select the feature maps with the largest norm, and copy them because the next module may work in place."""
-    chosen = maps.float().flatten(1).norm(dim=1).argsort(descending=True, stable=True)[:MOST_MAPS]
-    window = math.ceil(max(maps.shape[1:]) / MOST_PIXELS)
+    chosen = maps.float().flatten(1).norm(dim=1).argsort(descending=True, stable=True)[:MAX_MAPS]
+    window = math.ceil(max(maps.shape[1:]) / MAX_PIXELS)
     values = F.avg_pool2d(maps[chosen].float(), window, ceil_mode=True)
     return FeatureMaps(layer, modules, tuple(maps.shape), chosen.tolist(), values)
 
 
-SHOWN = 16
+SHOWN_EXAMPLES = 16
 GIBBS_STEPS = 100
 _MAX_COLUMNS = 30
 _RGB_CHANNELS = 3  # red, green and blue
 _STREAM = int.from_bytes(b"gallery")
 
 
-def write_gallery(
+def write_report_assets(
     folder: RunDirectory,
     dataset: Dataset,
     model: nn.Module,
-    evaluation: Judgement | Regression | None,
+    evaluation: ClassificationResult | RegressionResult | None,
     dtype: torch.dtype,
     seed: int,
     *,
@@ -173,29 +173,29 @@ def write_gallery(
         seed: Seed for Gibbs sampling.
         sampled: Whether to draw samples from a DBN's layers. Layers trained as autoencoders cannot be sampled.
     """
-    recording = features(model, dataset.test, dtype)
+    recording = record_feature_maps(model, dataset.test, dtype)
     shape = _image_shape(dataset, recording)
     content: dict[str, Any] = {"image_shape": shape if shape and len(shape) == 2 else None, "gibbs_steps": GIBBS_STEPS}
     if not isinstance(model, DBN):
         content |= {"first_layer": _find_first_weight_name(model, recording.first)} | recording.as_json()
     content |= evaluation.as_json() if evaluation else {"examples": len(dataset.test)}
-    locate(content.get("mistakes", []), dataset.test, dataset.preparation)
+    annotate_mistakes(content.get("mistakes", []), dataset.test, dataset.preparation)
     if dataset.classes:
-        names, outputs = dataset.class_names, len(evaluation.counts) if isinstance(evaluation, Judgement) else 0
+        names, outputs = dataset.class_names, len(evaluation.counts) if isinstance(evaluation, ClassificationResult) else 0
         content["class_names"] = [*names, *map(str, range(len(names), outputs))]  # Outputs may outnumber classes.
     write_json(folder.evaluation, content)
     tensors = recording.tensors()
     if shape is not None:
         images = _take_images(dataset.test, [mistake["row"] for mistake in content.get("mistakes", ())], dtype)
         if isinstance(model, DBN):
-            images |= layer_images(model, images["originals"], seed, sampled=sampled)
+            images |= make_layer_images(model, images["originals"], seed, sampled=sampled)
         unscaled = _undo_pixel_scaling(images, dataset)
-        tensors |= as_bytes(unscaled or images, shape, (0.0, 1.0) if unscaled else limits(images["originals"]))
+        tensors |= to_uint8_images(unscaled or images, shape, (0.0, 1.0) if unscaled else get_display_range(images["originals"]))
     if tensors:
-        write_bytes(folder.pictures, tensor_bytes(tensors))
+        write_bytes(folder.images, serialize_tensors(tensors))
 
 
-def locate(mistakes: list[dict[str, Any]], examples: Examples, preparation: Preparation | None) -> None:
+def annotate_mistakes(mistakes: list[dict[str, Any]], examples: Examples, preparation: Preparation | None) -> None:
     """Add to each entry of `mistakes` the example's location in the source data and, for a narrow table, its values."""
     narrow = (
         preparation
@@ -207,25 +207,25 @@ def locate(mistakes: list[dict[str, Any]], examples: Examples, preparation: Prep
         if examples.origin is not None:
             mistake[examples.origin.kind] = examples.origin.places[[mistake["row"]]].tolist()[0]
         if preparation and narrow:
-            mistake["cells"] = preparation.cells(
+            mistake["cells"] = preparation.decode_row(
                 examples.take(torch.tensor([mistake["row"]]), torch.float64).x.flatten()
             )
 
 
-def _image_shape(dataset: Dataset, recording: Features) -> tuple[int, ...] | None:
+def _image_shape(dataset: Dataset, recording: FeatureRecording) -> tuple[int, ...] | None:
     """Return (height, width) for grayscale images, (3, height, width) for color images, or None for other data.
 
     If the dataset has flat rows, the shape in which the network's first convolution received them is used.
     """
     if dataset.image_shape is not None:
         return dataset.image_shape
-    shapes = [shape for shape in (dataset.shape, recording.picture) if shape is not None and len(shape) == 3]
+    shapes = [shape for shape in (dataset.shape, recording.image_shape) if shape is not None and len(shape) == 3]
     return next((shape[1:] if shape[0] == 1 else shape for shape in shapes if shape[0] in (1, _RGB_CHANNELS)), None)
 
 
 def _take_images(test: Examples, mistakes: list[int], dtype: torch.dtype) -> dict[str, Tensor]:
     """Return the inputs of the first test examples ("originals") and of the worst mistakes ("mistakes")."""
-    images = {"originals": test.take(torch.arange(min(SHOWN, len(test))), dtype).x}
+    images = {"originals": test.take(torch.arange(min(SHOWN_EXAMPLES, len(test))), dtype).x}
     if mistakes:
         images["mistakes"] = test.take(torch.tensor(mistakes), dtype).x
     return images
@@ -250,26 +250,26 @@ def _find_first_weight_name(model: nn.Module, first_called: nn.Module | None) ->
 
 
 @torch.no_grad()
-def layer_images(dbn: DBN, originals: Tensor, seed: int, *, sampled: bool = True) -> dict[str, Tensor]:
+def make_layer_images(dbn: DBN, originals: Tensor, seed: int, *, sampled: bool = True) -> dict[str, Tensor]:
     """Return the reconstructions and Gibbs samples of `originals` [n, input] for each DBN layer, each [n, input]."""
     images, layer_input = dict[str, Tensor](), originals
     for number, rbm in enumerate(dbn.layers, 1):
         if sampled:
             rng = generator(_STREAM, seed, number)
             visible = rbm.sample(len(layer_input), steps=GIBBS_STEPS - 1, generator=rng, start=layer_input)
-            images[f"samples.{number}"] = dbn.down_from(rbm.visible_mean(rbm.sample_hidden(visible, rng)), number - 1)
+            images[f"samples.{number}"] = dbn.propagate_down(rbm.visible_mean(rbm.sample_hidden(visible, rng)), number - 1)
         layer_input = rbm(layer_input)
-        images[f"reconstructions.{number}"] = dbn.down_from(layer_input, number)
+        images[f"reconstructions.{number}"] = dbn.propagate_down(layer_input, number)
     return images
 
 
-def limits(originals: Tensor) -> tuple[float, float]:
+def get_display_range(originals: Tensor) -> tuple[float, float]:
     """Return the values to draw as black and white: 0 and 1 for probabilities, otherwise the minimum and maximum."""
     low, high = float(originals.min()), float(originals.max())
     return (0.0, 1.0) if low >= 0 and high <= 1 else (low, high)
 
 
-def as_bytes(images: dict[str, Tensor], shape: tuple[int, ...], limits: tuple[float, float]) -> dict[str, Tensor]:
+def to_uint8_images(images: dict[str, Tensor], shape: tuple[int, ...], limits: tuple[float, float]) -> dict[str, Tensor]:
     """Convert flat images [n, values] to uint8 [n, height, width], or to [n, height, width, 3] if `shape` is RGB.
 
     Values outside `limits` are clipped.

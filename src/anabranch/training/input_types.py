@@ -16,13 +16,13 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
-from anabranch.data import Examples, Note, Scale
+from anabranch.data import Examples, DataRecord, Scale
 from anabranch.data.division import FindIds
 from anabranch.data.examples import IdType
 from anabranch.data.magnitude import sample_rows
-from anabranch.data.ranges import ranges
+from anabranch.data.ranges import compute_ranges
 from anabranch.errors import UsageError, flag
-from anabranch.training.model_checks import candidate_shapes, output_of, trial_rows
+from anabranch.training.model_checks import candidate_shapes, run_trial_forward, trial_rows
 from anabranch.types import Batch
 from anabranch.utils.notices import notice
 
@@ -55,7 +55,7 @@ class InputTrace(TorchFunctionMode):
         self._inputs: dict[int, Tensor] = {}  # Holding the tensors keeps their `id()` unique.
         try:
             with _uncompiled(module):
-                output_of(module, batch, max_batch, self._forward)
+                run_trial_forward(module, batch, max_batch, self._forward)
         except Exception:  # User code may raise anything. `check_user_module` reports the error later.
             self.failed = True
         self._inputs.clear()
@@ -119,8 +119,8 @@ def _rescales(name: str, operands: list[Any]) -> bool:
     return name in _MULTIPLICATIONS and any(isinstance(x, int | float) for x in operands)
 
 
-def id_finder(
-    module: Callable[[], nn.Module], batch_size: int | None, data_note: Note | None = None, scale: Scale = "auto"
+def make_id_finder(
+    module: Callable[[], nn.Module], batch_size: int | None, data_note: DataRecord | None = None, scale: Scale = "auto"
 ) -> FindIds:
     """Return a function that decides whether the training features are integer ids, such as tokens.
 
@@ -239,7 +239,7 @@ class _Probe:
 
 
 def _max_abs_per_feature(train: Examples) -> Tensor:
-    bounds = ranges(train)
+    bounds = compute_ranges(train)
     return torch.maximum(bounds.low.abs(), bounds.high.abs())
 
 

@@ -11,11 +11,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Json, Spent, offstage, time_spent, virtual_time
+from anabranch.comm.base import Communicator, Json, TimeSpent, get_untimed, get_time_spent_fn, get_virtual_time
 from anabranch.errors import UsageError
-from anabranch.strategies import EpochReport, Silent, TaskState, Throughput
+from anabranch.strategies import EpochReport, NullJournal, TaskState, Throughput
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo, end_callbacks
-from anabranch.training.callbacks.recorder import Extent, Recorder
+from anabranch.training.callbacks.recorder import LogPrefix, Recorder
 from anabranch.training.callbacks.trackers import TimeLimit
 from anabranch.training.checkpoint import TIME_LIMIT, CheckpointManager, MemoryCheckpoints, Progress
 from anabranch.types import Step
@@ -23,14 +23,14 @@ from anabranch.utils.notices import notice
 from anabranch.utils.signals import StopFlag
 from anabranch.utils.status import logger
 
-PERIOD = 0.5  # target number of seconds between two polls
-SHORT = 1.0  # An epoch is never interrupted before it has run for this many seconds.
+POLL_SECONDS = 0.5  # target number of seconds between two polls
+MIN_INTERRUPT_SECONDS = 1.0  # An epoch is never interrupted before it has run for this many seconds.
 _MAX_INTERVAL_GROWTH = (
     8  # Limit the growth of the poll interval to this factor, because a few fast steps are weak evidence.
 )
 
 
-class Polls:
+class PollSchedule:
     """The schedule on which synchronous ranks poll each other for stop and checkpoint requests within an epoch.
 
     All ranks must poll after the same step, and rarely, because a poll makes them wait for the slowest. So each poll
@@ -54,18 +54,18 @@ class Polls:
         self._steps += 1
         return self._steps >= self.interval
 
-    def proposal(self) -> int:
+    def propose_interval(self) -> int:
         """Return this rank's preferred number of steps until the next poll, and restart the step count."""
         before, self._last, self._steps = self._last, time.monotonic(), 0
-        return max(1, int(self.interval * PERIOD / max(self._last - before, PERIOD / _MAX_INTERVAL_GROWTH)))
+        return max(1, int(self.interval * POLL_SECONDS / max(self._last - before, POLL_SECONDS / _MAX_INTERVAL_GROWTH)))
 
     @property
-    def long(self) -> bool:
+    def is_long_epoch(self) -> bool:
         """Whether the current epoch has run long enough to be worth interrupting."""
-        return time.monotonic() - self._began >= SHORT
+        return time.monotonic() - self._began >= MIN_INTERRUPT_SECONDS
 
 
-class RunJournal(Silent):
+class RunJournal(NullJournal):
     """One rank's `Journal`, which summarizes each training task, calls the callbacks, and saves checkpoints.
 
     Args:
@@ -98,24 +98,24 @@ class RunJournal(Silent):
         memory: MemoryCheckpoints | None = None,
     ) -> None:
         self._memory = memory
-        self._leads, self._checkpoints, self._stop = comm.rank == 0, checkpoints, stop
+        self._is_leader, self._checkpoints, self._stop = comm.rank == 0, checkpoints, stop
         self._shared_callbacks, self._make_leader_callbacks = callbacks, make_leader_callbacks
         self._clock = comm.clock if virtual else None
-        self._time_spent = time_spent(comm) if collect_throughput else None
+        self._time_spent = get_time_spent_fn(comm) if collect_throughput else None
         progress, folder = checkpoints.restored and checkpoints.restored.progress, checkpoints.folder
         self.finished: list[dict[str, Any]] = list(progress.finished) if progress else []
         self._running: dict[str, Any] = dict(progress.running) if progress else {}
         self.earlier_seconds: float = sum(task["seconds"] for task in (*self.finished, self._running) if task)
-        recorded = Extent(progress.recorded_bytes, progress.recorded_sha256) if progress else None
-        self._recorder = Recorder(folder.steps, recorded) if self._leads and folder else None
+        recorded = LogPrefix(progress.recorded_bytes, progress.recorded_sha256) if progress else None
+        self._recorder = Recorder(folder.steps, recorded) if self._is_leader and folder else None
         self._leader_recorder: list[Any] | None = None  # the last state that the leader has sent
         self._local_callbacks: list[Callback] = []
-        self._callbacks = self._create_callbacks() if self._leads else []
+        self._callbacks = self._create_callbacks() if self._is_leader else []
         self._evaluators = [callback for callback in callbacks if type(callback).evaluate is not Callback.evaluate]
         self._paused_fraction = 1.0
         self._folder_lock = ExitStack()
-        self._task, self._polls = TaskInfo("", 0, 0), Polls()
-        self._spent_before, self._examples = Spent(0.0, None), 0
+        self._task, self._polls = TaskInfo("", 0, 0), PollSchedule()
+        self._spent_before, self._examples = TimeSpent(0.0, None), 0
         self._throughput: tuple[Throughput, ...] = ()
         self._staleness: float | None = None
         self._warned = False
@@ -147,7 +147,7 @@ class RunJournal(Silent):
         finally:
             self._evaluators = others
 
-    def judges(self) -> bool:
+    def is_evaluating(self) -> bool:
         return bool(self._evaluators)
 
     def is_finished(self, task: str) -> bool:
@@ -167,7 +167,7 @@ class RunJournal(Silent):
         self._began = time.monotonic() - self._running["seconds"]
         self._reset_throughput()
         self._task = TaskInfo(task, epochs, steps, done, (self.restored(task) or TaskState()).position)
-        self._polls = Polls()
+        self._polls = PollSchedule()
         for callback in self._callbacks:
             callback.on_task_begin(self._task)
 
@@ -176,14 +176,14 @@ class RunJournal(Silent):
         for callback in self._callbacks:
             callback.on_step(self._running["task"], step)
 
-    def meet(self, comm: Communicator) -> None:
+    def on_epoch_sync(self, comm: Communicator) -> None:
         """Gather each rank's throughput since the last epoch on rank 0, if throughput collection is enabled."""
         if not self._time_spent:
             return
         now, before = self._time_spent(), self._spent_before
         waiting = None if now.waiting is None else now.waiting - (before.waiting or 0.0)
         local: Json = [self._examples, now.working - before.working, waiting]
-        gathered = cast(list[tuple[int, float, float | None]] | None, offstage(comm).gather(local))
+        gathered = cast(list[tuple[int, float, float | None]] | None, get_untimed(comm).gather(local))
         self._reset_throughput()
         if gathered is not None:
             self.on_throughput([Throughput(rank, *values) for rank, values in enumerate(gathered)])
@@ -193,7 +193,7 @@ class RunJournal(Silent):
             self._throughput, self._staleness = tuple(each), staleness
 
     def _reset_throughput(self) -> None:
-        self._spent_before, self._examples = self._time_spent() if self._time_spent else Spent(0.0, None), 0
+        self._spent_before, self._examples = self._time_spent() if self._time_spent else TimeSpent(0.0, None), 0
 
     def on_epoch(self, report: EpochReport) -> bool:
         """Update the task's summary and call the callbacks. Return whether one of them ends the task."""
@@ -202,13 +202,13 @@ class RunJournal(Silent):
         self._running["examples"] += report.examples
         if report.figures:
             self._running["figures"] = report.figures
-        if report.remark and self._leads and not self._warned:
+        if report.remark and self._is_leader and not self._warned:
             self._warned = True
             notice(f"{report.task} is {report.remark}.")
         self._running["seconds"] = time.monotonic() - self._began
         if self._clock:
             self._running["virtual_seconds"] = self._clock() - self._running["virtual_began"]
-        should_stop = self._leads and self._call_epoch_callbacks(report)
+        should_stop = self._is_leader and self._call_epoch_callbacks(report)
         self._throughput, self._staleness = (), None
         self._polls.begin_epoch()
         return should_stop
@@ -251,7 +251,7 @@ class RunJournal(Silent):
         for callback in self._callbacks:
             callback.on_task_end(self.finished[-1]["task"])
 
-    def note_kept(self, epoch: int) -> None:
+    def record_kept_epoch(self, epoch: int) -> None:
         """Record that the last finished task kept the weights of `epoch`, counted from 0."""
         self.finished[-1]["kept_epoch"] = epoch + 1
 
@@ -260,7 +260,7 @@ class RunJournal(Silent):
         end_callbacks(self._local_callbacks)
 
     def checkpoint_due(self) -> bool:
-        return self._leads and self._checkpoints.is_due()
+        return self._is_leader and self._checkpoints.is_due()
 
     def stop_signal(self) -> int:
         return self._stop.signal_number
@@ -269,42 +269,42 @@ class RunJournal(Silent):
         # Do not poll in a simulation, where waiting for the other ranks would add to the virtual time.
         if self._checkpoints.folder is None or self._clock or not self._polls.is_due():
             return 0, False
-        requests = torch.tensor([self.stop_signal(), self.checkpoint_due(), self._polls.long, -self._polls.proposal()])
+        requests = torch.tensor([self.stop_signal(), self.checkpoint_due(), self._polls.is_long_epoch, -self._polls.propose_interval()])
         self._reduce_requests(requests, comm)
         signal_number, due, interruptible, interval = requests.tolist()
         self._polls.interval = -interval
         return (signal_number, bool(due)) if interruptible else (0, False)
 
     def _reduce_requests(self, requests: Tensor, comm: Communicator) -> None:
-        offstage(comm).allreduce(requests, "max")
+        get_untimed(comm).allreduce(requests, "max")
 
     def save(self, state: TaskState, comm: Communicator) -> None:
         if self._memory:
             self._memory.save(self._task.name, state)
         if self._checkpoints.folder is None:
             return
-        virtual = virtual_time(comm) if self._clock else None
+        virtual = get_virtual_time(comm) if self._clock else None
         world = [list(account) for account in virtual.accounts()] if virtual else None
-        recorded = self._recorder.flush() if self._recorder else Extent(0, "")
+        recorded = self._recorder.flush() if self._recorder else LogPrefix(0, "")
         running = self._running | ({"ended": True} if state.ended else {})
         if state.position:
             running |= {"position": state.position, "seconds": time.monotonic() - self._began}
         progress = Progress(
             running, list(state.errors), state.steps, self.finished, recorded.length, recorded.sha256, world
         )
-        self._checkpoints.save(progress, state, offstage(comm), warn_if_slow=self._leads)
+        self._checkpoints.save(progress, state, get_untimed(comm), warn_if_slow=self._is_leader)
 
     def failover_state(self) -> dict[str, Any]:
         return {"running": self._running, "recorded": self._recorder.state() if self._recorder else None}
 
     def load_failover_state(self, state: dict[str, Any]) -> None:
-        if not self._leads:
+        if not self._is_leader:
             self._running, self._leader_recorder = state["running"], state["recorded"]
 
     def take_over(self) -> None:
-        if self._leads:
+        if self._is_leader:
             return
-        self._leads = True
+        self._is_leader = True
         if folder := self._checkpoints.folder:
             with suppress(UsageError):  # If all ranks share one process, it already holds the lock.
                 self._folder_lock.enter_context(folder.lock())

@@ -9,33 +9,33 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.processes import PROCESSES, processes
+from anabranch.comm.processes import PROCESS_BACKENDS, load_backend
 from anabranch.errors import AnabranchError, Interrupted, PeerLost, RunLost, UsageError
-from anabranch.strategies.parameter_server.meeting import by_first
+from anabranch.strategies.parameter_server.meeting import run_on_first_survivor
 from anabranch.training.backend import make_backend
-from anabranch.training.callbacks.progress import Display, Standby, make_display
+from anabranch.training.callbacks.progress import Display, StandbyDisplay, make_display
 from anabranch.training.config.arguments import TrainArguments
 from anabranch.training.config.schema import Config
-from anabranch.training.data import check_noted, load_data
-from anabranch.training.replica import named
+from anabranch.training.data import check_data_unchanged, load_data
+from anabranch.training.replica import describe_replica_ranks
 from anabranch.training.resolve import resolve
 from anabranch.training.resume import check_data_exists, check_same_workers
-from anabranch.training.run import ResolvedRun, living
+from anabranch.training.run import ResolvedRun, get_surviving_ranks
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.training.setup import open_run_directory, set_up
 from anabranch.training.trainer import Trainer, survives_failures
-from anabranch.training.world import own_cores
-from anabranch.utils.formatting import quoted
-from anabranch.utils.launch import Report, has_mpirun, run_local, run_mpirun
+from anabranch.training.world import count_process_cores
+from anabranch.utils.formatting import shell_quote
+from anabranch.utils.launch import ExitReport, has_mpirun, run_local, run_mpirun
 from anabranch.utils.launch_info import (
-    announced_ranks,
-    idle_tasks,
-    joinable_ranks,
-    launched,
+    count_env_init_ranks,
+    count_unlaunched_slurm_tasks,
+    count_joinable_ranks,
+    is_launched_by_anabranch,
     may_be_restarted,
-    restarted,
-    started_ranks,
-    torch_ranks,
+    is_restarted,
+    count_mpi_ranks,
+    count_torchrun_ranks,
 )
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import standardize_arguments
@@ -46,7 +46,7 @@ def make_launcher(config: Config) -> Callable[[Sequence[str]], int] | None:
     """Return a function that launches the run's processes with given arguments, or None if none need launching."""
     count = config.layout.processes
     multiplexed = count < config.layout.ranks
-    if config.parallel.world == "mpi" and not started_ranks() and joinable_ranks() < count:
+    if config.parallel.world == "mpi" and not count_mpi_ranks() and count_joinable_ranks() < count:
         server_count, ranks_per_worker = config.layout.servers, config.layout.span
         first_data_server = config.layout.ranks - config.parallel.data_servers
 
@@ -54,7 +54,7 @@ def make_launcher(config: Config) -> Callable[[Sequence[str]], int] | None:
             if multiplexed:
                 return f"process {rank}"
             return (
-                named([rank], ranks_per_worker, server_count)
+                describe_replica_ranks([rank], ranks_per_worker, server_count)
                 if rank < first_data_server
                 else f"rank {rank} (a data server)"
             )
@@ -62,22 +62,22 @@ def make_launcher(config: Config) -> Callable[[Sequence[str]], int] | None:
         return partial(
             run_mpirun,
             count,
-            surviving=config.parallel.survive or (server_count > 0 and not multiplexed),
-            naming=describe_rank,
+            fault_tolerant=config.parallel.survive or (server_count > 0 and not multiplexed),
+            describe_rank=describe_rank,
         )
-    if config.parallel.world == "torch" and max(1, torch_ranks()) < count:
+    if config.parallel.world == "torch" and max(1, count_torchrun_ranks()) < count:
         return partial(run_local, count)
     return None
 
 
 def warn_of_unused_processes() -> None:
     """Warn if Slurm or another launcher provided processes that this run does not use, and explain how to use them."""
-    if tasks := idle_tasks():
+    if tasks := count_unlaunched_slurm_tasks():
         notice(
             f"This Slurm job has {tasks} tasks, but only one process is training. To use all of them, run: "
             "srun --mpi=pmix anabranch train …"
         )
-    elif ranks := announced_ranks():
+    elif ranks := count_env_init_ranks():
         notice(
             f"Each of the {ranks} processes is training separately. To train together, run: "
             "torchrun -m anabranch train …"
@@ -122,7 +122,7 @@ def check_restarts(max_restarts: int, *, starting: bool) -> None:
     """Validate `--max-restarts`, which requires that this command launches the ranks itself (`starting`)."""
     if max_restarts < 0:
         raise UsageError(f"--max-restarts must be at least 0, got {max_restarts}.")
-    if max_restarts and not starting and not launched():
+    if max_restarts and not starting and not is_launched_by_anabranch():
         raise UsageError(
             "--max-restarts applies only when this command launches the processes, as with --workers 4 --backend mpi. "
             "Remove it, and use --resume to continue a run that was killed."
@@ -136,7 +136,7 @@ def find_run_to_resume(options: TrainArguments) -> str | None:
         raise UsageError("--overwrite cannot be combined with --resume or --auto-resume. Remove one of them.")
     if out is None and options.resume is None and (options.auto_resume or options.overwrite):
         raise UsageError("--auto-resume and --overwrite need a run directory. Specify one with --out.")
-    should_resume = restarted() if options.overwrite else options.auto_resume or may_be_restarted()
+    should_resume = is_restarted() if options.overwrite else options.auto_resume or may_be_restarted()
     return (
         out if should_resume and out and options.resume is None and RunDirectory(Path(out)).config.is_file() else None
     )
@@ -145,15 +145,15 @@ def find_run_to_resume(options: TrainArguments) -> str | None:
 def use_current_processes(config: Config, arguments: Sequence[str]) -> Config:
     """Return the config of a resumed run, adapted to the processes that are available or requested now."""
     flags = {argument.partition("=")[0] for argument in standardize_arguments(arguments)}
-    started = started_ranks() or torch_ranks()
-    single_process = config.parallel.world not in PROCESSES
+    started = count_mpi_ranks() or count_torchrun_ranks()
+    single_process = config.parallel.world not in PROCESS_BACKENDS
     if "--processes" not in flags and (started or single_process):
-        config = config.changed(processes=None)
+        config = config.with_options(processes=None)
     reselect_backend = started or (
         "--processes" in flags and (single_process or config.parallel.processes == 1 or not has_mpirun())
     )
     return (
-        config.changed(world="auto")
+        config.with_options(world="auto")
         if reselect_backend and "--backend" not in flags and config.layout.ranks > 1
         else config
     )
@@ -179,41 +179,41 @@ def train_in_this_process(
         agree: Collective function that makes the settings that each process chose locally identical on all.
     """
     world = config.parallel.world
-    comm = processes(world).join(config.layout.processes) if world in PROCESSES else None
+    comm = load_backend(world).join(config.layout.processes) if world in PROCESS_BACKENDS else None
     is_leader = comm is None or comm.rank == 0
-    display: Display = make_display() if is_leader else Standby()
+    display: Display = make_display() if is_leader else StandbyDisplay()
     run, folder = set_up(
         agree(config, comm) if comm and agree else config,
         comm,
-        partial(load_and_resolve, cores=own_cores(comm), resume=resume),
+        partial(load_and_resolve, cores=count_process_cores(comm), resume=resume),
         partial(open_run_directory, resume=resume, overwrite=overwrite),
         AnabranchError,  # Any other exception aborts all ranks and reports its location.
     )
 
     def show_report(display: Display, summary: dict[str, Any]) -> None:
-        with printing_status(display.say):
+        with printing_status(display.print_status):
             report(folder, summary)
 
     if resume and (finished := folder.read_summary()):
         if is_leader:
             show_report(display, finished)
         return
-    test_each_epoch = test_each_epoch and comm is None and run.model.layered and run.span == 1
+    test_each_epoch = test_each_epoch and comm is None and run.model.is_built_in and run.model_parallel_size == 1
     try:
-        with adding_resume_command(folder), printing_status(display.say):
+        with adding_resume_command(folder), printing_status(display.print_status):
             summary = Trainer(run, make_backend(comm), folder, display, test_each_epoch=test_each_epoch).train()
     except Interrupted as error:
         if comm:
             error.agreed = not comm.failed()  # MPI_Finalize would wait for failed ranks.
         raise
     if comm and survives_failures(run.config, comm):
-        by_first(comm, lambda: show_report(make_display(), folder.read_summary() or {}))
-        Report(0).tell()
-        processes("mpi").leave()  # Exit without MPI_Finalize, which would wait for failed ranks.
+        run_on_first_survivor(comm, lambda: show_report(make_display(), folder.read_summary() or {}))
+        ExitReport(0).send()
+        load_backend("mpi").leave()  # Exit without MPI_Finalize, which would wait for failed ranks.
     if summary:
         show_report(display, summary)
     if comm and run.servers and comm.size == run.ranks:
-        leave_without_failed_ranks(comm, run)
+        exit_without_failed_ranks(comm, run)
 
 
 def load_and_resolve(config: Config, cores: int, *, resume: bool) -> ResolvedRun:
@@ -222,9 +222,9 @@ def load_and_resolve(config: Config, cores: int, *, resume: bool) -> ResolvedRun
     if resume:
         check_same_workers(folder, config)
         check_data_exists(config)
-    dataset = load_data(config, folder.read_data_note() if resume else None)
+    dataset = load_data(config, folder.read_data_record() if resume else None)
     if resume:  # Report changed data before `resolve` blames the model for the mismatch.
-        check_noted(dataset, folder)
+        check_data_unchanged(dataset, folder)
     return resolve(config, dataset, cores)
 
 
@@ -242,7 +242,7 @@ def adding_resume_command(folder: RunDirectory) -> Iterator[None]:
         )
         message = (
             f"The run stopped because {lost.who} failed. {checkpoint_status}. "
-            f"Resume with: anabranch train --resume {quoted(folder.path)}"
+            f"Resume with: anabranch train --resume {shell_quote(folder.path)}"
         )
         error = RunLost(lost.who, message, str(folder.path))
         error.of_rank = min(lost.ranks, default=None)
@@ -250,15 +250,15 @@ def adding_resume_command(folder: RunDirectory) -> Iterator[None]:
     except Interrupted as error:
         reason = str(error).rstrip(".")
         raise Interrupted(
-            error.exit_code - 128, f"{reason}. Resume with: anabranch train --resume {quoted(folder.path)}"
+            error.exit_code - 128, f"{reason}. Resume with: anabranch train --resume {shell_quote(folder.path)}"
         ) from error
 
 
-def leave_without_failed_ranks(comm: Communicator, run: ResolvedRun) -> None:
+def exit_without_failed_ranks(comm: Communicator, run: ResolvedRun) -> None:
     """Report success to the launcher. If a rank has failed, exit without `MPI_Finalize`, which would wait for it."""
-    survivors = living(run, comm, run.serving)
+    survivors = get_surviving_ranks(run, comm, run.server_ranks)
     if survivors.rank == 0:
-        Report(0).tell()  # This overrides the exit code that mpirun returns when ranks have died.
+        ExitReport(0).send()  # This overrides the exit code that mpirun returns when ranks have died.
     survivors.barrier()  # mpirun may kill the other ranks as soon as one exits.
     if comm.failed():
-        processes(run.config.parallel.world).leave()
+        load_backend(run.config.parallel.world).leave()

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from anabranch.errors import CheckpointError, StorageError
-from anabranch.training.measure import DOUBT
+from anabranch.training.measure import UNRELIABLE_MARK
 from anabranch.training.run_directory import RunDirectory, SweepDirectory, list_checkpoints, read_json, read_toml
 
 State = Literal["finished", "stopped", "running", "damaged"]
@@ -121,7 +121,7 @@ def _format_likelihood(estimate: dict[str, Any]) -> str:
     if nats is None:
         return ""
     number = f"{nats:.4g}" if abs(nats) < 1000 else f"{nats:.0f}" if abs(nats) < 1e6 else f"{nats:.0e}"
-    return f"{LIKELIHOOD_PREFIX}{'≥' if estimate['bound'] else ' '}{number}{'' if estimate['quotable'] else DOUBT}"
+    return f"{LIKELIHOOD_PREFIX}{'≥' if estimate['bound'] else ' '}{number}{'' if estimate['quotable'] else UNRELIABLE_MARK}"
 
 
 def stat_existing(paths: Iterable[Path]) -> Iterator[os.stat_result]:
@@ -131,7 +131,7 @@ def stat_existing(paths: Iterable[Path]) -> Iterator[os.stat_result]:
             yield path.lstat()
 
 
-def files_in(folder: Path) -> list[Path]:
+def list_files(folder: Path) -> list[Path]:
     """Return the files in `folder` at any depth."""
     return [Path(parent, name) for parent, _, names in os.walk(folder) for name in names]
 
@@ -143,11 +143,11 @@ def get_start_time(path: Path) -> float:
     return min((stat.st_mtime for stat in stat_existing(written_first)), default=0.0)
 
 
-QUIET_MINUTES = 10  # A run holds no lock while its ranks start, and another node's lock may not be visible here.
+INACTIVE_MINUTES = 10  # A run holds no lock while its ranks start, and another node's lock may not be visible here.
 
 
 @dataclass(frozen=True)
-class Waste:
+class DeletableFiles:
     """The files of one run that can be deleted.
 
     Attributes:
@@ -161,7 +161,7 @@ class Waste:
     dead: bool = False
 
 
-def find_waste(entry: Entry) -> list[Waste]:
+def find_deletable_files(entry: Entry) -> list[DeletableFiles]:
     """Return the deletable files of each run in `entry`.
 
     An experiment keeps its unfinished runs, because a diverged run is one of its results.
@@ -169,19 +169,19 @@ def find_waste(entry: Entry) -> list[Waste]:
     if entry.state in ("running", "damaged"):
         return []
     if (run := RunDirectory(entry.path)).is_run():
-        return [waste] if (waste := _find_run_waste(run)) else []
+        return [waste] if (waste := _find_deletable_in_run(run)) else []
     inside = [run for run in find_member_runs(entry.path) if run.path.resolve().is_relative_to(entry.path.resolve())]
-    return [waste for run in inside if (waste := _find_run_waste(run)) and not waste.dead]
+    return [waste for run in inside if (waste := _find_deletable_in_run(run)) and not waste.dead]
 
 
-def delete(waste: Waste) -> bool:
+def delete_run_files(waste: DeletableFiles) -> bool:
     """Delete a run's unneeded files and any emptied directories, and return True.
 
     If the run has changed since the files were listed, delete nothing and return False.
     """
     run = RunDirectory(waste.run)
     with run.try_shared_lock():
-        if _find_run_waste(run) != waste:
+        if _find_deletable_in_run(run) != waste:
             return False
         for path in waste.files:
             try:
@@ -197,19 +197,19 @@ def delete(waste: Waste) -> bool:
     return True
 
 
-def _find_run_waste(run: RunDirectory) -> Waste | None:
-    state, files = describe_run(run).state, sorted(files_in(run.path))
+def _find_deletable_in_run(run: RunDirectory) -> DeletableFiles | None:
+    state, files = describe_run(run).state, sorted(list_files(run.path))
     with suppress(*READ_ERRORS):
         trained = run.model.exists()
         if state == "finished" and trained:
             # `fit(resume=True)` loads a finished run's weights from its last checkpoint, and would retrain without it.
             needed = list_checkpoints(run.checkpoints)[-1:] if _uses_python_objects(run) else []
             deletable = tuple(path for path in files if run.is_checkpoint_file(path) and path.parent not in needed)
-            return Waste(run.path, deletable) if deletable else None
+            return DeletableFiles(run.path, deletable) if deletable else None
         # Any checkpoint, even a damaged one or a user's copy, protects the run from deletion.
         if state == "stopped" and not any(run.checkpoints.glob("[0-9]*")) and not trained and _is_inactive(run, files):
             deletable = tuple(path for path in files if run.is_startup_file(path) or run.is_checkpoint_file(path))
-            return Waste(run.path, deletable, dead=True)
+            return DeletableFiles(run.path, deletable, dead=True)
     return None
 
 
@@ -220,4 +220,4 @@ def _uses_python_objects(run: RunDirectory) -> bool:
 
 def _is_inactive(run: RunDirectory, files: Iterable[Path]) -> bool:
     with run.try_shared_lock() as acquired:
-        return bool(acquired) and all(time.time() - stat.st_mtime > 60 * QUIET_MINUTES for stat in stat_existing(files))
+        return bool(acquired) and all(time.time() - stat.st_mtime > 60 * INACTIVE_MINUTES for stat in stat_existing(files))

@@ -41,15 +41,15 @@ class Measure:
         """The label for a chart axis or a table column, such as "error (%)"."""
         return f"{self.name} ({self.unit})"
 
-    def shown(self, error: float) -> float:
+    def to_display_value(self, error: float) -> float:
         """Convert an error to the value that is displayed, in this metric's unit."""
         return self.sign * self.scale * error
 
-    def text(self, error: float) -> str:
+    def format_error(self, error: float) -> str:
         """Format an error with its unit, such as '3.10%' or '-21.50 nats'."""
-        return f"{self.shown(error):.2f}{'' if self.unit == '%' else ' '}{self.unit}"
+        return f"{self.to_display_value(error):.2f}{'' if self.unit == '%' else ' '}{self.unit}"
 
-    def stored(self, error: float) -> float | None:
+    def to_recorded_value(self, error: float) -> float | None:
         """Convert an error back to the recorded value. Return None for infinity, which JSON cannot represent."""
         return None if error == float("inf") else self.sign * error
 
@@ -83,11 +83,11 @@ LIKELIHOOD = Measure(
     raced=False,  # Only the last estimate of a run is checked for reliability.
 )
 
-DOUBT = "?"
+UNRELIABLE_MARK = "?"
 """Marker that follows an unreliable log-likelihood estimate."""
 
 
-def measure_of(finetuning: int | None) -> Measure:
+def select_measure(finetuning: int | None) -> Measure:
     """Return the metric for comparing runs: log-likelihood for a DBN without fine-tuning, otherwise the test error.
 
     `finetuning` is the number of fine-tuning epochs, or None if the model is not a DBN.

@@ -12,7 +12,7 @@ from torch.nn.parameter import is_lazy
 from torch.utils._pytree import tree_map, tree_map_only
 
 from anabranch.data import Dataset, Examples
-from anabranch.data.tensors import moved
+from anabranch.data.tensors import batch_to_device
 from anabranch.errors import UsageError, flag
 from anabranch.models.flat import flat_parameters
 from anabranch.models.modes import fixed_noise
@@ -20,20 +20,20 @@ from anabranch.models.state import preserving, state_tensors
 from anabranch.objectives import Loss
 from anabranch.objectives.numerics import Numerics
 from anabranch.types import Batch
-from anabranch.utils.imports import raised
+from anabranch.utils.imports import wrap_user_exception
 from anabranch.utils.notices import notice
 
 _CLASSIFICATION_LOSSES = (nn.CrossEntropyLoss, nn.NLLLoss, nn.MultiMarginLoss)
 
 
-def try_out(
+def check_user_module(
     name: str,
     module: nn.Module,
     dataset: Dataset,
     numerics: Numerics,
     loss: Loss | None = None,
     original: nn.Module | None = None,
-    sharing: str | None = None,
+    sharding_option: str | None = None,
 ) -> bool:
     """Validate a user's module and loss with a trial forward pass, and return whether the module is a classifier.
 
@@ -46,7 +46,7 @@ def try_out(
         numerics: Training device and dtype.
         loss: Custom loss. If None, the outputs must suit the built-in loss: logits, or one value per regression target.
         original: Module that `module` was copied from, if any.
-        sharing: Name of the option that shards the module across ranks, if one is in use.
+        sharding_option: Name of the option that shards the module across ranks, if one is in use.
     """
     _check_device(name, module, numerics.device)
     _check_state(name, module)
@@ -55,23 +55,23 @@ def try_out(
         raise UsageError(
             f"{name} needs labels, but {dataset.name} has none. Provide labeled data, or use {flag('model')} dbn."
         )
-    batch = moved(dataset.train.take(_pick_trial_indices(dataset.train.labels), numerics.weights), numerics.device)
+    batch = batch_to_device(dataset.train.take(_pick_trial_indices(dataset.train.labels), numerics.weight_dtype), numerics.device)
     try:
-        output = output_of(module, batch, dataset.train.max_batch)
+        output = run_trial_forward(module, batch, dataset.train.max_batch)
     except Exception as error:  # User code may raise anything.
-        raise raised(f"{name}, called on {batch} from {dataset.name},", error) from error
+        raise wrap_user_exception(f"{name}, called on {batch} from {dataset.name},", error) from error
     shape = list(output.shape) if isinstance(output, Tensor) else type(output).__name__
     outputs = shape[1] if isinstance(shape, list) and len(shape) == 2 else 0
     has_extra_logits = outputs > dataset.classes and (loss is None or _is_classification_loss(loss))
     classifies = dataset.classes > 0 and (outputs == dataset.classes or has_extra_logits)
     if loss is not None:
-        with untouched(module):  # The loss may call the module.
+        with preserving_module_and_rng(module):  # The loss may call the module.
             values = [_try_loss(loss, output, batch.y, f"{name}'s output {shape}") for _ in range(2)]
-        _check_loss_parameters(name, values, module, original, sharing)
+        _check_loss_parameters(name, values, module, original, sharding_option)
     elif dataset.targets:
         if outputs != dataset.outputs:
             raise UsageError(
-                f"{name} returns {shape}, but {dataset.name} has {dataset.predicted}. Return one output per target."
+                f"{name} returns {shape}, but {dataset.name} has {dataset.target_description}. Return one output per target."
             )
     elif not dataset.classes:
         raise UsageError(f"{dataset.name} has regression targets, but no loss was specified for {name}. Pass a loss.")
@@ -83,19 +83,19 @@ def try_out(
     return classifies
 
 
-def for_trials(dataset: Dataset, batch_size: int | None) -> Dataset:
+def limit_trial_batch(dataset: Dataset, batch_size: int | None) -> Dataset:
     """Return `dataset` limited to single-example batches if `batch_size` is 1. Trial passes otherwise use two."""
     return dataset.with_max_batch(1) if batch_size == 1 else dataset
 
 
-def as_taken(module: nn.Module, dataset: Dataset, numerics: Numerics) -> Dataset:
+def reshape_for_module(module: nn.Module, dataset: Dataset, numerics: Numerics) -> Dataset:
     """Return `dataset` with its images in the shape that the user's `module` accepts: flat rows or image tensors."""
     if dataset.shape is None or dataset.train.shape is not None:
         return dataset
-    return dataset.in_shape(shape_taken(module, dataset.train, dataset.shape, numerics.weights))
+    return dataset.with_shape(find_input_shape(module, dataset.train, dataset.shape, numerics.weight_dtype))
 
 
-def shape_taken(
+def find_input_shape(
     module: nn.Module, examples: Examples, shape: tuple[int, ...] | None, dtype: torch.dtype
 ) -> tuple[int, ...] | None:
     """Return the example shape that `module` accepts, such as (channels, height, width), or None for flat rows.
@@ -104,7 +104,7 @@ def shape_taken(
     """
     for candidate in candidate_shapes(shape, ids=examples.ids is not None):
         with suppress(Exception):  # User code may raise anything.
-            output_of(module, replace(examples, shape=candidate).take(trial_rows(examples), dtype), examples.max_batch)
+            run_trial_forward(module, replace(examples, shape=candidate).take(trial_rows(examples), dtype), examples.max_batch)
             return candidate
     return None
 
@@ -122,12 +122,12 @@ def trial_rows(examples: Examples) -> Tensor:
     return torch.arange(min(2, len(examples)))
 
 
-def try_alone(name: str, module: nn.Module, dataset: Dataset, remedy: str) -> None:
+def check_single_example(name: str, module: nn.Module, dataset: Dataset, remedy: str) -> None:
     """Raise `UsageError` if `module` cannot train on a batch of one example, as with batch normalization."""
     batch = dataset.train.take(torch.arange(1), next(module.parameters()).dtype)
     try:
-        with untouched(module):
-            output_of(module if module.training else module.train(), batch)
+        with preserving_module_and_rng(module):
+            run_trial_forward(module if module.training else module.train(), batch)
     except Exception as error:  # User code may raise anything.
         reason = (str(error).strip().splitlines() or [type(error).__name__])[0]
         raise UsageError(
@@ -136,7 +136,7 @@ def try_alone(name: str, module: nn.Module, dataset: Dataset, remedy: str) -> No
         ) from error
 
 
-def output_of(
+def run_trial_forward(
     module: nn.Module, batch: Batch, max_batch: int | None = None, forward: Callable[[Batch], Any] | None = None
 ) -> Any:
     """Compute a copy of the output of `module` for a trial batch, and leave the module unchanged.
@@ -149,16 +149,16 @@ def output_of(
     """
     if max_batch == 1 and len(batch) > 1:
         with suppress(Exception):  # `check_single_example` reports a module that rejects single examples.
-            outputs = [output_of(module, part, forward=forward) for part in batch.split(len(batch))]
+            outputs = [run_trial_forward(module, part, forward=forward) for part in batch.split(len(batch))]
             return tree_map(lambda *xs: torch.cat(xs) if isinstance(xs[0], Tensor) and xs[0].ndim else xs[0], *outputs)
     device = next((p.device for p in module.parameters()), batch.x.device)
-    with untouched(module), torch.no_grad():
-        batch = moved(batch, device)
+    with preserving_module_and_rng(module), torch.no_grad():
+        batch = batch_to_device(batch, device)
         return tree_map_only(Tensor, Tensor.clone, forward(batch) if forward else batch.through(module))
 
 
 @contextmanager
-def untouched(module: nn.Module) -> Iterator[None]:
+def preserving_module_and_rng(module: nn.Module) -> Iterator[None]:
     """Restore the tensors and train/eval modes of `module`, and the RNG state, when the block exits."""
     with preserving(module), fixed_noise(module):
         yield
@@ -203,7 +203,7 @@ def _try_loss(loss: Loss, output: Any, targets: Tensor | None, output_descriptio
         value: object = loss(output, targets)
     except Exception as error:  # User code may raise anything.
         dtype_name = str(targets.dtype).removeprefix("torch.")
-        raise raised(
+        raise wrap_user_exception(
             f"The loss, called on {output_description} and {dtype_name} targets {list(targets.shape)},", error
         ) from error
     if not isinstance(value, Tensor) or value.numel() != 1:

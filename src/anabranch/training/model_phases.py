@@ -9,42 +9,42 @@ from typing import Any
 
 import torch
 
-from anabranch.comm.base import Communicator, offstage, virtual_time
-from anabranch.comm.staging import reaching
-from anabranch.comm.tensors import share_tensors
+from anabranch.comm.base import Communicator, get_untimed, get_virtual_time
+from anabranch.comm.staging import wrap_for_device
+from anabranch.comm.tensors import broadcast_tensors
 from anabranch.data.examples import Rows
 from anabranch.errors import AnabranchError, PeerLost, flag
 from anabranch.models import DBN
 from anabranch.models.parallel.network import SplitNetwork
 from anabranch.models.state import ModuleState, unfreeze_trained
-from anabranch.objectives.evaluation.classification import AgainstGuessing, loss_of_guessing
+from anabranch.objectives.evaluation.classification import GuessingCheck, compute_guessing_loss
 from anabranch.objectives.sharing import share_state
 from anabranch.strategies import Hosting, Shard, Strategy
-from anabranch.strategies.admm_parts import memory
+from anabranch.strategies.admm_parts import estimate_copy_bytes
 from anabranch.strategies.declaration import capabilities_of
 from anabranch.strategies.task_state import OBJECTIVE
 from anabranch.training.backend import Backend
 from anabranch.training.callbacks.base import Callback
 from anabranch.training.callbacks.progress import Display
-from anabranch.training.callbacks.trackers import EventFiles, TimeLimit, Tracker
+from anabranch.training.callbacks.trackers import TensorBoardWriter, TimeLimit, Tracker
 from anabranch.training.checkpoint import CheckpointManager
-from anabranch.training.config.defaults import TRIAL
+from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES
 from anabranch.training.config.phase import PhaseOptions
-from anabranch.training.data import packed, same_data
-from anabranch.training.data_servers import Prefetcher, examples, prefetched, with_data_servers
+from anabranch.training.data import pack_sample_weights, check_same_data
+from anabranch.training.data_servers import Prefetcher, make_training_rows, with_prefetching, run_with_data_servers
 from anabranch.training.evaluator import EpochEvaluation, Evaluator, conclude_run, move_to_cpu
 from anabranch.training.journal import RunJournal
-from anabranch.training.placed import placed
+from anabranch.training.placed import place_on_device
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase
-from anabranch.training.pretrain import LikelihoodWatch, pretrain
-from anabranch.training.replica import Divided, ModelReplica, Undivided
-from anabranch.training.run import ResolvedRun, living, on_first, serving
+from anabranch.training.pretrain import LikelihoodMonitor, pretrain
+from anabranch.training.replica import ShardedReplica, ModelReplica, SingleRankReplica
+from anabranch.training.run import ResolvedRun, get_surviving_ranks, run_on_leader, count_surviving_servers
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.summary import describe_ranks
 from anabranch.training.supervise import Supervision, supervise
 from anabranch.training.workload import RankPhases, RunPhases, Summary
 from anabranch.utils import gpus
-from anabranch.utils.formatting import memory_text
+from anabranch.utils.formatting import format_memory_size
 from anabranch.utils.signals import StopFlag
 from anabranch.utils.status import logger
 
@@ -70,13 +70,13 @@ class ModelWorkload:
 
     def run_rank(self, comm: Communicator, callbacks: Sequence[Callback], run_phases: RunPhases) -> Summary | None:
         """Give this rank its own module and strategy objects, and run it as a trainer or as a data server."""
-        run = self.run.of(comm.rank)
-        run = replace(run, dataset=same_data(run.dataset, comm, self.folder))
+        run = self.run.for_rank(comm.rank)
+        run = replace(run, dataset=check_same_data(run.dataset, comm, self.folder))
         workload = replace(self, run=run)
         train = partial(workload._train_rank, callbacks, run_phases)
         try:
-            with run.numerics.in_force():
-                return with_data_servers(reaching(comm, run.numerics.device), run, workload._make_rows, train)
+            with run.numerics.activate():
+                return run_with_data_servers(wrap_for_device(comm, run.numerics.device), run, workload._make_rows, train)
         except torch.OutOfMemoryError as error:
             raise AnabranchError(
                 f"Out of memory on {gpus.name(run.numerics.device)}. Use a smaller {flag('batch_size')}, or fewer "
@@ -89,7 +89,7 @@ class ModelWorkload:
         """Train and evaluate the model, and write the results. Return the summary on the leader, and None elsewhere."""
         start_time, run = time.monotonic(), self.run
         replica: ModelReplica = (
-            Undivided(comm, run) if run.span == 1 else Divided(comm, run, self.folder.path if self.folder else None)
+            SingleRankReplica(comm, run) if run.model_parallel_size == 1 else ShardedReplica(comm, run, self.folder.path if self.folder else None)
         )
         journal = self._create_journal(comm, replica, callbacks)
         try:
@@ -100,25 +100,25 @@ class ModelWorkload:
                 run_phases(phases)
                 phases.share_state()
             except PeerLost as error:
-                raise replica.named_loss(error) from error
+                raise replica.handle_peer_lost(error) from error
         finally:
             journal.close()  # flush the step log after a failure too, because it shows what led to the failure
-        model = replica.whole(phases.model)
-        network = None if phases.network is None else replica.whole(phases.network)
+        model = replica.get_full_model(phases.model)
+        network = None if phases.network is None else replica.get_full_model(phases.network)
         conclude = partial(conclude_run, run, self.folder, model, network, journal, start_time)
-        summary = on_first(run, comm, journal.take_over, conclude)
+        summary = run_on_leader(run, comm, journal.take_over, conclude)
         move_to_cpu(run, model, network)
-        survivors = living(run, comm, run.serving)
+        survivors = get_surviving_ranks(run, comm, run.server_ranks)
         survivors.barrier()
-        run.parts.finished(survivors, model, network, summary)
+        run.user_objects.finished(survivors, model, network, summary)
         return summary
 
     def _create_journal(self, comm: Communicator, replica: ModelReplica, callbacks: Sequence[Callback]) -> RunJournal:
         options = self.run.config.run
         checkpoints = CheckpointManager(
-            self.folder, replica.team.rank, replica.tensors, options.checkpoint_seconds, replica.may_change
+            self.folder, replica.team.rank, replica.get_state_tensors, options.checkpoint_seconds, replica.may_change
         )
-        return replica.journal(
+        return replica.create_journal(
             comm,
             checkpoints,
             self.stop,
@@ -132,7 +132,7 @@ class ModelWorkload:
         run, options = self.run, self.run.config.run
         callbacks: list[Callback] = []
         if options.tensorboard and self.folder:
-            callbacks.append(EventFiles(self.folder.events, self.folder.steps))
+            callbacks.append(TensorBoardWriter(self.folder.events, self.folder.steps))
         if options.track:
             callbacks.append(Tracker(options.track, run.config))
         if options.max_seconds is not None:
@@ -143,15 +143,15 @@ class ModelWorkload:
         return [*callbacks, display]  # the display is last, so that it sees whether another callback ends the task
 
     def _make_rows(self, comm: Communicator) -> Rows:
-        return self.backend.wrap_rows(examples(self.run), comm)
+        return self.backend.wrap_rows(make_training_rows(self.run), comm)
 
     def make_shard(self, phase: Phase[Any], comm: Communicator, prefetcher: Prefetcher | None) -> Shard:
         """Return this rank's shard of the training data, from which its task draws batches."""
         run = self.run
-        rows = placed(prefetched(self._make_rows(comm), prefetcher), run.numerics.device)
+        rows = place_on_device(with_prefetching(self._make_rows(comm), prefetcher), run.numerics.device)
         if run.dataset.partitions:
-            return Shard.own(rows, comm, run.dataset.partitions.sizes, phase.batch, run.seed, run.numerics.weights)
-        return Shard.at(rows, comm, phase.servers, phase.batch, run.seed, run.numerics.weights)
+            return Shard.from_local_data(rows, comm, run.dataset.partitions.sizes, phase.batch, run.seed, run.numerics.weight_dtype)
+        return Shard.with_servers(rows, comm, phase.servers, phase.batch, run.seed, run.numerics.weight_dtype)
 
 
 class ResolvedPhases(RankPhases):
@@ -162,8 +162,8 @@ class ResolvedPhases(RankPhases):
         self._run = run
 
     def regroup(self, finetuning: Phase[Any]) -> tuple[Phase[Any], Communicator]:
-        survivors = living(self._run, self.team, self._run.servers)
-        return replace(finetuning, servers=serving(self._run, survivors, self.team, finetuning.servers)), survivors
+        survivors = get_surviving_ranks(self._run, self.team, self._run.servers)
+        return replace(finetuning, servers=count_surviving_servers(self._run, survivors, self.team, finetuning.servers)), survivors
 
 
 class ModelPhases(ResolvedPhases):
@@ -180,7 +180,7 @@ class ModelPhases(ResolvedPhases):
         super().__init__(workload.run, replica.team)
         self._workload, self._replica, self._journal = workload, replica, journal
         self._prefetcher, self._evaluator = prefetcher, Evaluator(workload.run)
-        self.model = replica.model(journal)
+        self.model = replica.prepare_model(journal)
         self.network = self.model if isinstance(self._run.training.plan, Supervision) else None
 
     def train(self, name: str, phase: Phase[Any], comm: Communicator) -> None:
@@ -192,10 +192,10 @@ class ModelPhases(ResolvedPhases):
     def _pretrain(self, phase: Phase[Any], comm: Communicator) -> None:
         assert isinstance(self.model, DBN)
         run, options = self._run, self._run.config.training
-        shard = replace(self._workload.make_shard(phase, comm, self._prefetcher), dtype=run.numerics.patterns)
+        shard = replace(self._workload.make_shard(phase, comm, self._prefetcher), dtype=run.numerics.matmul_dtype)
         likelihood_monitor = None
         if options.likelihood_each:
-            likelihood_monitor = LikelihoodWatch(self.model, run.dataset, options.likelihood_each, options.epochs)
+            likelihood_monitor = LikelihoodMonitor(self.model, run.dataset, options.likelihood_each, options.epochs)
         with self._journal.evaluating(likelihood_monitor, _paused_fraction(phase.plan.strategy, comm)):
             pretrain(
                 self.model,
@@ -214,31 +214,31 @@ class ModelPhases(ResolvedPhases):
         assert isinstance(self.model, DBN)
         phase, team = self._run.training, self._replica.team
         if phase.servers + phase.workers < team.size:  # ranks that were idle so far need the weights for fine-tuning
-            share_tensors(offstage(team), self.model.state_dict().values())
+            broadcast_tensors(get_untimed(team), self.model.state_dict().values())
         self._replica.gather(self.model, self._journal)
         if self._run.finetuning:
-            self.network = self._replica.classifier(self.model, self._journal)
+            self.network = self._replica.build_classifier(self.model, self._journal)
 
     def _supervise(self, name: str, phase: Phase[Supervision], comm: Communicator) -> None:
         run, network, journal, dataset = self._run, self.network, self._journal, self._run.dataset
         assert network is not None
         evaluation = None
-        has_metrics = self._evaluator.classifies or dataset.targets or run.parts.metrics
+        has_metrics = self._evaluator.classifies or dataset.targets or run.user_objects.metrics
         if has_metrics and (self._workload.test_each_epoch or run.config.run.test_each_epoch):
-            evaluation = EpochEvaluation(self._evaluator, self._replica.whole(network))
-        if phase.entry.parts is not None and isinstance(network, SplitNetwork) and comm.rank == network.comm.rank == 0:
+            evaluation = EpochEvaluation(self._evaluator, self._replica.get_full_model(network))
+        if phase.capabilities.parts is not None and isinstance(network, SplitNetwork) and comm.rank == network.comm.rank == 0:
             logger.info(_describe_layer_copies(run, network))
         plan = replace(
             phase.plan,
-            loss=run.parts.loss,
-            watch=self._make_guessing_check(name, phase),
-            freezable=not run.model.layered,
+            loss=run.user_objects.loss,
+            progress_check=self._make_guessing_check(name, phase),
+            freezable=not run.model.is_built_in,
             uneven_shards=run.uneven_shards,
         )
         if name == TRAINING:
-            plan = replace(plan, validation=dataset.validation and packed(dataset.validation))
+            plan = replace(plan, validation=dataset.validation and pack_sample_weights(dataset.validation))
         if dataset.train.weights is not None:
-            plan = plan.weighted()
+            plan = plan.with_weighted_loss()
         if restored := journal.restored(name):
             unfreeze_trained(network, restored.tensors, OBJECTIVE)
         shard = self._workload.make_shard(phase, comm, self._prefetcher)
@@ -246,27 +246,27 @@ class ModelPhases(ResolvedPhases):
             kept_epoch = supervise(network, shard, plan, comm, journal, name, self._workload.backend.wrap_objective)
         self._replica.gather(network, journal)
         if kept_epoch is not None:
-            journal.note_kept(kept_epoch)
+            journal.record_kept_epoch(kept_epoch)
 
-    def _make_guessing_check(self, name: str, phase: Phase[Any]) -> AgainstGuessing | None:
+    def _make_guessing_check(self, name: str, phase: Phase[Any]) -> GuessingCheck | None:
         """Return a check that the classifier's loss beats guessing, or None if the check does not apply."""
         run = self._run
         # A rank's own partition of the training data may have only a few of the classes.
         labels = run.dataset.test.labels if run.dataset.partitions else run.dataset.train.labels
-        if labels is None or len(labels) < TRIAL or run.parts.loss is not None or not self._evaluator.classifies:
+        if labels is None or len(labels) < SMOKE_TEST_EXAMPLES or run.user_objects.loss is not None or not self._evaluator.classifies:
             return None
         options = run.config.finetuning if name == FINE_TUNING else run.config.training
-        guessing_loss = loss_of_guessing(labels, run.dataset.classes, run.config.model.outputs)
-        rate = PhaseOptions.of(options).learning_rate if phase.entry.ruled else None
-        return AgainstGuessing(guessing_loss, rate, pretrained=name == FINE_TUNING)
+        guessing_loss = compute_guessing_loss(labels, run.dataset.classes, run.config.model.outputs)
+        rate = PhaseOptions.of(options).learning_rate if phase.capabilities.ruled else None
+        return GuessingCheck(guessing_loss, rate, pretrained=name == FINE_TUNING)
 
     def share_state(self) -> None:
         """Copy the workers' module state, such as buffers, to all ranks. Parameter servers never update their own."""
         run, network, team = self._run, self.network, self._replica.team
-        if network is None or (run.model.layered and next(self._replica.whole(network).buffers(), None) is None):
+        if network is None or (run.model.is_built_in and next(self._replica.get_full_model(network).buffers(), None) is None):
             return
-        last_phase, survivors = run.finetuning or run.training, living(run, offstage(team), run.servers)
-        is_worker = survivors.rank >= serving(run, survivors, team, last_phase.servers)
+        last_phase, survivors = run.finetuning or run.training, get_surviving_ranks(run, get_untimed(team), run.servers)
+        is_worker = survivors.rank >= count_surviving_servers(run, survivors, team, last_phase.servers)
         share_state(survivors, ModuleState(network, all_frozen=True), int(is_worker), pool=run.uneven_shards)
         if last_phase.servers:
             self._replica.gather(network, self._journal)
@@ -275,18 +275,18 @@ class ModelPhases(ResolvedPhases):
 def _describe_hardware(run: ResolvedRun) -> str:
     options, device = run.config.parallel, run.numerics.device
     ranks = describe_ranks(
-        run.workers, run.servers, options.world, torch.get_num_threads(), run.span, run.data_servers, options.processes
+        run.workers, run.servers, options.world, torch.get_num_threads(), run.model_parallel_size, run.data_servers, options.processes
     )
     return f"{ranks}, {run.numerics.precision}" + ("" if device.type == "cpu" else f", on {gpus.name(device)}")
 
 
 def _describe_layer_copies(run: ResolvedRun, network: SplitNetwork) -> str:
     """Describe the memory for ADMM's copies of boundary layers, which is large for wide layers and many examples."""
-    layers = [math.prod(stage.held.shape) for stage in network.plan.stages[:-1]]
-    size = memory(layers, -(-len(run.dataset.train) // run.workers), run.numerics.weights.itemsize)
+    layers = [math.prod(stage.output_layout.shape) for stage in network.plan.stages[:-1]]
+    size = estimate_copy_bytes(layers, -(-len(run.dataset.train) // run.workers), run.numerics.weight_dtype.itemsize)
     return (
         f"ADMM's copies of the boundary activations ({' + '.join(map(str, layers))} units) use up to "
-        f"{memory_text(size)} per rank"
+        f"{format_memory_size(size)} per rank"
     )
 
 
@@ -297,5 +297,5 @@ def _paused_fraction(strategy: Strategy, comm: Communicator) -> float:
     workers continue.
     """
     hosting = capabilities_of(strategy).hosting
-    others_continue = isinstance(hosting, Hosting) and hosting.kind != "ranks" and virtual_time(comm) is None
+    others_continue = isinstance(hosting, Hosting) and hosting.kind != "ranks" and get_virtual_time(comm) is None
     return 1 / comm.size if others_continue else 1.0

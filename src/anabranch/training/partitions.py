@@ -11,14 +11,14 @@ import numpy as np
 import torch
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.tensors import concatenated, gather_all
-from anabranch.data import Dataset, Examples, Scale, Sketch, sketch
+from anabranch.comm.tensors import all_gather_rows, all_gather_object
+from anabranch.data import Dataset, Examples, Scale, Fingerprint, compute_fingerprint
 from anabranch.data.dataset import Partitions
-from anabranch.data.division import Division
-from anabranch.data.labels import number
-from anabranch.data.lazy.lazy_dataset import Asked
-from anabranch.data.magnitude import offset_of, variance_of
-from anabranch.data.ranges import ranges, stored
+from anabranch.data.division import DataSplits
+from anabranch.data.labels import encode_labels
+from anabranch.data.lazy.lazy_dataset import LazyExamples
+from anabranch.data.magnitude import squared_mean_norm, mean_feature_variance
+from anabranch.data.ranges import compute_ranges, iter_feature_chunks
 from anabranch.data.scaling import Scaling, fit
 from anabranch.errors import DataError, UsageError
 from anabranch.strategies import Strategy
@@ -38,9 +38,9 @@ def check_partitioned(strategy: Strategy, span: int = 1) -> None:
         )
 
 
-def partition_sizes(comm: Communicator, examples: int) -> tuple[int, ...]:
+def gather_partition_sizes(comm: Communicator, examples: int) -> tuple[int, ...]:
     """Gather the number of training examples of every rank, and warn if they differ widely. Collective."""
-    sizes = tuple(gather_all(comm, examples))
+    sizes = tuple(all_gather_object(comm, examples))
     if max(sizes) > _MAX_SIZE_RATIO * min(sizes) and comm.rank == 0:
         notice(
             f"The ranks have {min(sizes):,} to {max(sizes):,} examples but are weighted equally, so an example in the "
@@ -50,7 +50,7 @@ def partition_sizes(comm: Communicator, examples: int) -> tuple[int, ...]:
     return sizes
 
 
-def pooled(comm: Communicator, splits: Division, scale: Scale) -> tuple[Division, Scaling]:
+def pool_partitions(comm: Communicator, splits: DataSplits, scale: Scale) -> tuple[DataSplits, Scaling]:
     """Make this rank's data consistent with the other ranks' partitions, and fit one scaling to all. Collective.
 
     The classes are renumbered, regression targets are standardized, and the test sets are merged. With `comm` bound,
@@ -66,10 +66,10 @@ def pooled(comm: Communicator, splits: Division, scale: Scale) -> tuple[Division
     traits = {
         "features": train.width,
         "columns": splits.columns,
-        "kind": "a data set of PyTorch" if isinstance(train, Asked) else splits.kind,
+        "kind": "a data set of PyTorch" if isinstance(train, LazyExamples) else splits.kind,
         "targets": "classes" if splits.classes else None if train.labels is None else list(train.labels.shape[1:]),
     }
-    all_traits = gather_all(comm, traits)
+    all_traits = all_gather_object(comm, traits)
     for name in traits:
         if (local_value := all_traits[comm.rank][name]) != all_traits[0][name]:
             raise DataError(
@@ -77,37 +77,37 @@ def pooled(comm: Communicator, splits: Division, scale: Scale) -> tuple[Division
                 f"{all_traits[0][name]}. Give all ranks data of the same format."
             )
     if splits.classes:
-        names = [np.array(rank_names) for rank_names in gather_all(comm, splits.class_names)]
-        encoded = number(names, ["the labels"] * comm.size, splits.name)
+        names = [np.array(rank_names) for rank_names in all_gather_object(comm, splits.class_names)]
+        encoded = encode_labels(names, ["the labels"] * comm.size, splits.name)
         train, test = (replace(split, labels=encoded.parts[comm.rank][split.labels]) for split in (train, test))
         splits = replace(splits, classes=len(encoded.names), class_names=encoded.names)
     if splits.targets and train.labels is not None:
-        raw_targets = replace(splits, train=Examples(splits.targets.undone(train.labels)))
+        raw_targets = replace(splits, train=Examples(splits.targets.inverse_transform(train.labels)))
         splits = splits.with_targets(_fit_global_scaling(comm, raw_targets, "standard"))
         train, test = splits.train, splits.test or test
     splits = replace(splits, train=train, test=_gather_held_out(comm, test))
     local_scaling = (
         fit(scale, train, splits.kind) if scale == "none" or (scale, splits.kind) == ("auto", "given") else None
     )
-    if all(gather_all(comm, bool(local_scaling and local_scaling.changes_nothing))) and local_scaling:
+    if all(all_gather_object(comm, bool(local_scaling and local_scaling.changes_nothing))) and local_scaling:
         return splits, local_scaling
     return splits, _fit_global_scaling(comm, splits, scale)
 
 
-def _fit_global_scaling(comm: Communicator, splits: Division, scale: Scale) -> Scaling:
+def _fit_global_scaling(comm: Communicator, splits: DataSplits, scale: Scale) -> Scaling:
     """Fit one feature scaling to all partitions. Collective.
 
     The scaling is fitted to a few synthetic rows that have the range, or the mean and variance, of the combined data.
     """
-    train, local_ranges = splits.train, ranges(splits.train)
-    extremes = concatenated(comm, torch.stack([local_ranges.low, local_ranges.high]).to(train.features.dtype))
+    train, local_ranges = splits.train, compute_ranges(splits.train)
+    extremes = all_gather_rows(comm, torch.stack([local_ranges.low, local_ranges.high]).to(train.features.dtype))
     if scale != "standard":
         return fit(scale, Examples(extremes), splits.kind)
     # Measuring from an actual data value keeps the mean of a constant column exact.
-    count, origin = sum(gather_all(comm, len(train))), extremes[0].double()
+    count, origin = sum(all_gather_object(comm, len(train))), extremes[0].double()
 
     def moment(center: torch.Tensor, power: int) -> torch.Tensor:
-        comm.allreduce(total := torch.stack([(x.double() - center).pow(power).sum(0) for x in stored(train)]).sum(0))
+        comm.allreduce(total := torch.stack([(x.double() - center).pow(power).sum(0) for x in iter_feature_chunks(train)]).sum(0))
         return total.div_(count)
 
     mean = origin + moment(origin, 1)
@@ -119,9 +119,9 @@ def _fit_global_scaling(comm: Communicator, splits: Division, scale: Scale) -> S
 
 def _gather_held_out(comm: Communicator, held_out: Examples) -> Examples:
     """Concatenate the held-out examples of all ranks, unless they are identical or lazily loaded. Collective."""
-    if len(set(gather_all(comm, sketch(held_out, held_out, 0).as_json()))) == 1:
+    if len(set(all_gather_object(comm, compute_fingerprint(held_out, held_out, 0).as_json()))) == 1:
         return held_out
-    if any(gather_all(comm, isinstance(held_out, Asked))):
+    if any(all_gather_object(comm, isinstance(held_out, LazyExamples))):
         if comm.rank == 0:
             notice(
                 "The ranks have different held-out data, and only rank 0's examples are evaluated. Give all ranks the "
@@ -129,34 +129,34 @@ def _gather_held_out(comm: Communicator, held_out: Examples) -> Examples:
             )
         return held_out
     local_examples = held_out.subset(torch.arange(len(held_out)))
-    labels = None if local_examples.labels is None else concatenated(comm, local_examples.labels)
-    return replace(local_examples, features=concatenated(comm, local_examples.features), labels=labels, origin=None)
+    labels = None if local_examples.labels is None else all_gather_rows(comm, local_examples.labels)
+    return replace(local_examples, features=all_gather_rows(comm, local_examples.features), labels=labels, origin=None)
 
 
-def as_partition(dataset: Dataset, comm: Communicator) -> Dataset:
+def with_partition_info(dataset: Dataset, comm: Communicator) -> Dataset:
     """Return this rank's `dataset` with the sizes, statistics and fingerprint of all partitions. Collective.
 
     The validation sets are merged too. The data must have gone through `pool_partitions`.
     """
-    train, sizes = dataset.train, partition_sizes(comm, len(dataset.train))
+    train, sizes = dataset.train, gather_partition_sizes(comm, len(dataset.train))
     logger.info(f"{sum(sizes):,} training examples in the partitions of all ranks")
     fingerprints = [
-        Sketch.from_json(entry) for entry in gather_all(comm, sketch(train, dataset.test, dataset.classes).as_json())
+        Fingerprint.from_json(entry) for entry in all_gather_object(comm, compute_fingerprint(train, dataset.test, dataset.classes).as_json())
     ]
     combined = replace(
         fingerprints[0], examples=sum(sizes), values=tuple(row for entry in fingerprints for row in entry.values)
     )
-    offset, variance = (mean_over(comm, measure(train), sizes) for measure in (offset_of, variance_of))
+    offset, variance = (weighted_mean_over_ranks(comm, measure(train), sizes) for measure in (squared_mean_norm, mean_feature_variance))
     validation = None if dataset.validation is None else _gather_held_out(comm, dataset.validation)
     return replace(dataset, validation=validation, partitions=Partitions(sizes, offset, variance, combined))
 
 
-def mean_over(comm: Communicator, value: float, sizes: Sequence[int]) -> float:
+def weighted_mean_over_ranks(comm: Communicator, value: float, sizes: Sequence[int]) -> float:
     """Return the mean of `value` over all ranks, weighted by their partition `sizes`. Collective."""
-    return float(np.average(gather_all(comm, value), weights=sizes))
+    return float(np.average(all_gather_object(comm, value), weights=sizes))
 
 
-def check_uncarried(workers: int, comm: Communicator) -> None:
+def check_one_worker_per_process(workers: int, comm: Communicator) -> None:
     """Raise if there are more workers than processes, because each process loads exactly one partition."""
     if workers > comm.size:
         raise UsageError(

@@ -9,14 +9,14 @@ from torch import Tensor
 
 from anabranch.data import Examples
 from anabranch.data.examples import Rows, cast_ids
-from anabranch.data.tensors import moved, sent
-from anabranch.strategies.shard import Renewed, rows_in, taken_each
+from anabranch.data.tensors import batch_to_device, tensor_to_device
+from anabranch.strategies.shard import EpochVaryingRows, get_epoch_rows, iter_row_batches
 from anabranch.types import Batch
 
 MAX_MEMORY_FRACTION = 0.5  # examples may use this fraction of a GPU's free memory; the rest is left for the model
 
 
-def placed(rows: Rows, device: torch.device) -> Rows:
+def place_on_device(rows: Rows, device: torch.device) -> Rows:
     """Wrap `rows` so that their batches arrive on `device`.
 
     In-memory examples are copied to the device once if they fit, and all workers of this process share that copy.
@@ -24,13 +24,13 @@ def placed(rows: Rows, device: torch.device) -> Rows:
     """
     if device.type == "cpu":
         return rows
-    if type(rows) is Examples and not rows.mapped and _has_room(rows, device):
+    if type(rows) is Examples and not rows.mapped and _fits_in_memory(rows, device):
         return _get_device_copy(rows, device)
-    return Carried(rows, device)
+    return TransferredRows(rows, device)
 
 
 @dataclass(frozen=True, eq=False)
-class Resident:
+class DeviceExamples:
     """Examples that are stored in GPU memory, where their batches are gathered.
 
     Attributes:
@@ -48,7 +48,7 @@ class Resident:
     scaling: tuple[Tensor, Tensor] | None
 
     @classmethod
-    def of(cls, examples: Examples, device: torch.device) -> "Resident":
+    def from_examples(cls, examples: Examples, device: torch.device) -> "DeviceExamples":
         """Copy `examples` to `device`."""
         features = examples.features if examples.rows is None else examples.features[examples.rows]
         labels = None if examples.labels is None else examples.labels.to(device)
@@ -61,11 +61,11 @@ class Resident:
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
         """Return the examples at `index` [batch]. The index may be on the CPU."""
-        return self._gather_batch(sent(index, self.device), dtype)
+        return self._gather_batch(tensor_to_device(index, self.device), dtype)
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
         """Return one batch for each tensor in `indices`, copying all indices to the device in one transfer."""
-        all_indices = sent(torch.cat(list(indices)), self.device)
+        all_indices = tensor_to_device(torch.cat(list(indices)), self.device)
         return (
             self._gather_batch(index, dtype)
             for index in torch.split(all_indices, [len(batch_index) for batch_index in indices])
@@ -93,7 +93,7 @@ class Resident:
 
 
 @dataclass(frozen=True, eq=False)
-class Carried:
+class TransferredRows:
     """A wrapper that builds batches on the CPU from `rows` and copies each one to `device`."""
 
     rows: Rows
@@ -103,40 +103,40 @@ class Carried:
         return len(self.rows)
 
     @property
-    def in_turn(self) -> bool:
+    def is_stream(self) -> bool:
         """Whether the wrapped rows are a stream, which can only be read sequentially."""
-        return isinstance(self.rows, Renewed) and self.rows.in_turn
+        return isinstance(self.rows, EpochVaryingRows) and self.rows.in_turn
 
-    def in_epoch(self, epoch: int) -> "Carried":
+    def in_epoch(self, epoch: int) -> "TransferredRows":
         """Return a wrapper of the rows for `epoch`, which can differ between epochs, as with augmentation."""
-        return replace(self, rows=rows_in(epoch, self.rows))
+        return replace(self, rows=get_epoch_rows(epoch, self.rows))
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
         """Return the examples at `index` [batch], copied to the device."""
-        return moved(self.rows.take(index, dtype), self.device)
+        return batch_to_device(self.rows.take(index, dtype), self.device)
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
         """Return one batch on the device for each tensor in `indices`. The wrapped rows may prefetch them."""
-        return (moved(batch, self.device) for batch in taken_each(self.rows, indices, dtype))
+        return (batch_to_device(batch, self.device) for batch in iter_row_batches(self.rows, indices, dtype))
 
     def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
         """Iterate over all examples in order, in batches of at most `size` that are copied to the device."""
-        return (moved(batch, self.device) for batch in self.rows.chunks(size, dtype))
+        return (batch_to_device(batch, self.device) for batch in self.rows.chunks(size, dtype))
 
 
-_DEVICE_COPIES: WeakValueDictionary[tuple[int, torch.device], Resident] = WeakValueDictionary()
+_DEVICE_COPIES: WeakValueDictionary[tuple[int, torch.device], DeviceExamples] = WeakValueDictionary()
 """Cache of GPU copies, keyed by the `id` of the original examples. A copy keeps its original, and so its key, alive."""
 
 
-def _get_device_copy(examples: Examples, device: torch.device) -> Resident:
+def _get_device_copy(examples: Examples, device: torch.device) -> DeviceExamples:
     key = id(examples), device
     device_copy = _DEVICE_COPIES.get(key)
     if device_copy is None:
-        device_copy = _DEVICE_COPIES[key] = Resident.of(examples, device)
+        device_copy = _DEVICE_COPIES[key] = DeviceExamples.from_examples(examples, device)
     return device_copy
 
 
-def _has_room(examples: Examples, device: torch.device) -> bool:
+def _fits_in_memory(examples: Examples, device: torch.device) -> bool:
     if device.type != "cuda":
         return True
     free, _ = torch.cuda.mem_get_info(device)

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Generic, TypeVar, cast
 
 from anabranch.comm.base import Communicator
-from anabranch.objectives.evaluation.measures import CHUNK
+from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE
 from anabranch.optim import Rule
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Strategy
@@ -24,7 +24,7 @@ Plan = TypeVar("Plan", Pretraining, Supervision)
 C = TypeVar("C", bound=Communicator)
 
 
-def taking_part(comm: C, workers: int, servers: int) -> C | None:
+def split_phase_ranks(comm: C, workers: int, servers: int) -> C | None:
     """Return a communicator of the first `servers + workers` ranks of `comm`, or None on other ranks. Collective."""
     count = min(servers + workers, comm.size)
     return comm if count == comm.size else cast(C | None, comm.split(0 if comm.rank < count else None))
@@ -39,23 +39,23 @@ class Phase(Generic[Plan]):
         batch: Maximum number of examples per update on each worker, including gradient accumulation.
         workers: Number of workers in this phase.
         servers: Number of parameter servers. Their ranks come before the workers' ranks.
-        entry: Capabilities of the strategy.
-        make: Factory that creates another instance of the plan's strategy.
+        capabilities: Capabilities of the strategy.
+        strategy_factory: Factory that creates another instance of the plan's strategy.
     """
 
     plan: Plan
     batch: int
     workers: int
     servers: int
-    entry: Capabilities
-    make: Callable[[], Strategy]
+    capabilities: Capabilities
+    strategy_factory: Callable[[], Strategy]
 
-    def own(self) -> "Phase[Plan]":
+    def with_new_strategy(self) -> "Phase[Plan]":
         """Return a copy of the phase with a new strategy instance for one rank. User strategies may be stateful."""
         return replace(self, plan=replace(self.plan, strategy=self.make()))
 
 
-def pretraining(config: Config, user_strategy: UserStrategy | None = None) -> Phase[Pretraining]:
+def plan_pretraining(config: Config, user_strategy: UserStrategy | None = None) -> Phase[Pretraining]:
     """Plan the layer-wise pretraining of a DBN's layers, as RBMs or denoising autoencoders."""
     options, phase = config.training, PhaseOptions.of(config.training)
     name = config.parallel.strategy
@@ -73,7 +73,7 @@ def pretraining(config: Config, user_strategy: UserStrategy | None = None) -> Ph
         corruption=options.corruption if options.pretraining == "denoising" else None,
         centred=options.centred,
         temperatures=options.temperatures,
-        biased=options.bias_start == "data",
+        init_bias_from_data=options.bias_start == "data",
         keep_best=options.keep == "best",
     )
     workers = config.parallel.workers
@@ -82,7 +82,7 @@ def pretraining(config: Config, user_strategy: UserStrategy | None = None) -> Ph
     )
 
 
-def training(config: Config, user_strategy: UserStrategy | None = None) -> Phase[Supervision]:
+def plan_training(config: Config, user_strategy: UserStrategy | None = None) -> Phase[Supervision]:
     """Plan the supervised training of a model other than a DBN, by back-propagation."""
     options, parallel = PhaseOptions.of(config.training), config.parallel
     return _plan_supervised(
@@ -97,15 +97,15 @@ def evaluation_batch_size(config: Config, examples: int | None = None) -> int | 
     training set. Dividing it evenly among workers and steps can make the batches smaller than `batch_size`.
     """
     size = config.training.batch_size
-    if config.model.description.layered or size is None:
+    if config.model.description.is_built_in or size is None:
         return None
     if examples is not None:
         shard_size = -(-examples // config.parallel.workers)
         size = -(-shard_size // -(-shard_size // size))
-    return min(size, CHUNK)
+    return min(size, EVAL_BATCH_SIZE)
 
 
-def finetuning(config: Config, user_strategy: UserStrategy | None = None) -> Phase[Supervision]:
+def plan_finetuning(config: Config, user_strategy: UserStrategy | None = None) -> Phase[Supervision]:
     """Plan the fine-tuning of a pretrained DBN as a classifier."""
     options = PhaseOptions.of(config.finetuning)
     return _plan_supervised(config, options, config.finetuning_strategy, config.finetuning_workers, user_strategy)
@@ -127,7 +127,7 @@ def _plan_supervised(
         penalty=penalty,
         precision=config.training.precision,
         seed=config.training.seed,
-        by_error=phase.stop == "convergence",
+        monitor_rms_error=phase.stop == "convergence",
         keep_best=phase.keep == "best",
         accumulate=phase.accumulate,
         max_batch=evaluation_batch_size(config),

@@ -21,38 +21,38 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.data import Dataset, Examples
 from anabranch.data.examples import Rows
-from anabranch.kernels import numbered_states
+from anabranch.kernels import sample_per_example
 from anabranch.models import DBN, RBM
 from anabranch.objectives import Accumulated, Objective, Precision
 from anabranch.objectives.contrastive import check_settings
 from anabranch.objectives.denoising import check_corruption
-from anabranch.objectives.evaluation.partition import likelihood
-from anabranch.objectives.layerwise import contrastive_divergence, denoising
-from anabranch.objectives.likelihood import start_at
+from anabranch.objectives.evaluation.partition import summarize_likelihood
+from anabranch.objectives.layerwise import build_contrastive_divergence, build_denoising_autoencoder
+from anabranch.objectives.likelihood import init_biases_from_mean
 from anabranch.seeding import derive_seed
 from anabranch.strategies import (
     Journal,
     Shard,
-    Staged,
+    ObjectiveWrapper,
     Stopping,
     Strategy,
     Task,
     TaskState,
-    as_it_is,
-    carry_out,
+    identity_wrapper,
+    run_task,
 )
-from anabranch.strategies.shard import Renewed, rows_in, taken_each
+from anabranch.strategies.shard import EpochVaryingRows, get_epoch_rows, iter_row_batches
 from anabranch.strategies.task import Measure
 from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.config.phase import Draw
-from anabranch.training.placed import placed
+from anabranch.training.placed import place_on_device
 from anabranch.types import Batch
 from anabranch.utils.status import logger
 
 _QUICK_ESTIMATE_OPTIONS = {"steps": 1000, "most_exact": 20, "checked": False}
 
 
-class LikelihoodWatch(Callback):
+class LikelihoodMonitor(Callback):
     """A callback that estimates a DBN's log-likelihood after a layer's first and last epoch and every `each` epochs."""
 
     def __init__(self, dbn: DBN, dataset: Dataset, each: int, epochs: int) -> None:
@@ -92,7 +92,7 @@ class LikelihoodWatch(Callback):
         return epoch in (1, self._epochs) or epoch % self._interval == 0
 
     def _estimate_log_likelihood(self, examples: Examples) -> float:
-        estimate = likelihood(DBN.of(self._dbn.layers[: self._n_layers]), {"": examples}, **_QUICK_ESTIMATE_OPTIONS)[
+        estimate = summarize_likelihood(DBN.from_rbms(self._dbn.layers[: self._n_layers]), {"": examples}, **_QUICK_ESTIMATE_OPTIONS)[
             "log_likelihood"
         ]
         return math.nan if estimate is None else float(estimate)
@@ -119,7 +119,7 @@ class Pretraining:
         corruption: Corruption level for training the layers as denoising autoencoders. None trains them as RBMs.
         centred: Whether to use the centered gradient (see `MaximumLikelihood`).
         temperatures: Number of temperatures for parallel tempering (see `MaximumLikelihood`).
-        biased: Whether to initialize the visible biases from the feature means.
+        init_bias_from_data: Whether to initialize the visible biases from the feature means.
         keep_best: Whether each layer keeps the weights of its epoch with the lowest error.
     """
 
@@ -135,7 +135,7 @@ class Pretraining:
     corruption: float | None = None
     centred: bool = False
     temperatures: int = 1
-    biased: bool = False
+    init_bias_from_data: bool = False
     keep_best: bool = False
 
     def __post_init__(self) -> None:
@@ -155,8 +155,8 @@ def pretrain(
     plan: Pretraining,
     comm: Communicator,
     journal: Journal,
-    wrap_objective: Staged = as_it_is,
-    likelihood_monitor: LikelihoodWatch | None = None,
+    wrap_objective: ObjectiveWrapper = identity_wrapper,
+    likelihood_monitor: LikelihoodMonitor | None = None,
 ) -> None:
     """Train the RBMs of `dbn` in place, from the lowest layer up.
 
@@ -169,8 +169,8 @@ def pretrain(
         name = layer_name(number, rbm)
         if not journal.is_finished(name):
             restored = journal.restored(name)
-            if plan.biased and restored is None:
-                start_at(rbm, _estimate_feature_means(shard.whole or shard.source).to(rbm.weight), centred=plan.centred)
+            if plan.init_bias_from_data and restored is None:
+                init_biases_from_mean(rbm, _estimate_feature_means(shard.whole or shard.source).to(rbm.weight), centred=plan.centred)
             measure = likelihood_monitor.begin(number, restored, leads=comm.rank == 0) if likelihood_monitor else None
             task = Task(
                 wrap_objective(_build_objective(rbm, plan), name, comm),
@@ -184,7 +184,7 @@ def pretrain(
                 quantity="negative log-likelihood" if measure else plan.quantity,
                 keep_best=plan.keep_best,
             )
-            carry_out(plan.strategy, task, comm, journal)  # (1*) to (7)
+            run_task(plan.strategy, task, comm, journal)  # (1*) to (7)
             if plan.keep_best:
                 task.restore_best(comm)
         if number + 1 < len(dbn.layers):
@@ -220,20 +220,20 @@ def propagate(shard: Shard, rbm: RBM, rows: Tensor | None = None, seed: int | No
         seed: Seed for sampling binary states. With None the activations are probabilities, as in Hinton &
             Salakhutdinov 2006.
     """
-    all_activations = Hidden(shard.whole or shard.source, rbm, seed)
-    if isinstance(shard.source, Renewed) or (isinstance(shard.source, Examples) and shard.source.mapped):
-        return replace(shard, source=Hidden(shard.source, rbm, seed), whole=all_activations if shard.whole else None)
+    all_activations = HiddenActivations(shard.whole or shard.source, rbm, seed)
+    if isinstance(shard.source, EpochVaryingRows) or (isinstance(shard.source, Examples) and shard.source.mapped):
+        return replace(shard, source=HiddenActivations(shard.source, rbm, seed), whole=all_activations if shard.whole else None)
     out = torch.empty(len(shard), rbm.hidden, dtype=shard.dtype)
     row_indices = shard.members if rows is None else rows
     for number, batch in enumerate(shard.in_order(CHUNK, rbm.weight.dtype)):
         chunk_rows = slice(number * CHUNK, (number + 1) * CHUNK)
-        out[chunk_rows] = all_activations.activities(batch.x, row_indices[chunk_rows])
-    source = placed(Examples(out), rbm.weight.device)
+        out[chunk_rows] = all_activations.compute_activations(batch.x, row_indices[chunk_rows])
+    source = place_on_device(Examples(out), rbm.weight.device)
     return replace(shard, source=source, members=torch.arange(len(shard)), whole=all_activations)
 
 
 @dataclass(frozen=True)
-class Hidden:
+class HiddenActivations:
     """An RBM's hidden activations for the rows of `source`, computed on access so that data can exceed memory.
 
     With a `seed`, the activations are sampled binary states, and a row gives the same states every time it is read.
@@ -247,13 +247,13 @@ class Hidden:
         return len(self.source)
 
     @property
-    def in_turn(self) -> bool:
+    def is_stream(self) -> bool:
         """Always False, because pretraining does not support streaming datasets."""
         return False
 
-    def in_epoch(self, epoch: int) -> "Hidden":
+    def in_epoch(self, epoch: int) -> "HiddenActivations":
         """Return the hidden activations of the source's rows for `epoch`, which can differ between epochs."""
-        return replace(self, source=rows_in(epoch, self.source))
+        return replace(self, source=get_epoch_rows(epoch, self.source))
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
         """Return the hidden activations of the examples at `index` [batch]."""
@@ -261,7 +261,7 @@ class Hidden:
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
         """Return a batch of activations for each tensor in `indices`. Only the source examples may be prefetched."""
-        batches = taken_each(self.source, indices, self.rbm.weight.dtype)
+        batches = iter_row_batches(self.source, indices, self.rbm.weight.dtype)
         return (self._propagate_batch(batch, index, dtype) for index, batch in zip(indices, batches, strict=True))
 
     def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
@@ -271,13 +271,13 @@ class Hidden:
             yield self._propagate_batch(batch, torch.arange(start, start + len(batch)), dtype)
             start += len(batch)
 
-    def activities(self, inputs: Tensor, index: Tensor) -> Tensor:
+    def compute_activations(self, inputs: Tensor, index: Tensor) -> Tensor:
         """Compute the hidden activations for `inputs` [batch, visible]. The row indices `index` seed the sampling."""
         probability: Tensor = self.rbm(inputs)
-        return probability if self.seed is None else numbered_states(probability, index, self.seed)
+        return probability if self.seed is None else sample_per_example(probability, index, self.seed)
 
     def _propagate_batch(self, batch: Batch, index: Tensor, dtype: torch.dtype) -> Batch:
-        return Batch(self.activities(batch.x, index).to(dtype), batch.y)
+        return Batch(self.compute_activations(batch.x, index).to(dtype), batch.y)
 
 
 def _build_objective(rbm: RBM, plan: Pretraining) -> Objective:
@@ -287,8 +287,8 @@ def _build_objective(rbm: RBM, plan: Pretraining) -> Objective:
 
 def _build_minibatch_objective(rbm: RBM, plan: Pretraining) -> Objective:
     if plan.corruption is not None:
-        return denoising(rbm, corruption=plan.corruption, weight_cost=plan.weight_cost, precision=plan.precision)
-    return contrastive_divergence(
+        return build_denoising_autoencoder(rbm, corruption=plan.corruption, weight_cost=plan.weight_cost, precision=plan.precision)
+    return build_contrastive_divergence(
         rbm,
         k=plan.k,
         chains=plan.chains,

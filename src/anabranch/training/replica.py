@@ -17,33 +17,33 @@ from typing import Any, Protocol, cast
 import torch
 from torch import Tensor, nn
 
-from anabranch.comm.base import Communicator, Feature, die, offstage
+from anabranch.comm.base import Communicator, Feature, kill_this_rank, get_untimed
 from anabranch.errors import PeerLost, UsageError
 from anabranch.models import DBN, RBM
-from anabranch.models.flat import flat_parameters, lay_out
-from anabranch.models.parallel.layout import WORD, evenly
+from anabranch.models.flat import flat_parameters, allocate_flat_parameters
+from anabranch.models.parallel.layout import UNIT_ALIGNMENT, split_evenly
 from anabranch.models.parallel.network import SplitNetwork
-from anabranch.models.parallel.pieces import Pieces
-from anabranch.models.parallel.plan import Cell, leaves
+from anabranch.models.parallel.pieces import ParameterShards
+from anabranch.models.parallel.plan import PlannedLayer, iter_leaf_layers
 from anabranch.models.parallel.rbm import SplitRBM
-from anabranch.models.parallel.team_sync import Concerted
+from anabranch.models.parallel.team_sync import LockstepCommunicator
 from anabranch.models.state import is_not_a_parameter, load_state_tensors, state_tensors
 from anabranch.strategies import EpochReport, TaskState
-from anabranch.training.build import classifier_layers, layers, outlined
+from anabranch.training.build import iter_classifier_layers, iter_model_layers, build_for_shapes
 from anabranch.training.journal import RunJournal
 from anabranch.training.plans import FINE_TUNING, TRAINING
 from anabranch.training.pretrain import layer_name
 from anabranch.training.run import NO_OBJECTS, ResolvedRun
-from anabranch.utils.tensorfile import mapped
+from anabranch.utils.tensorfile import allocate_file_backed
 
 _RANK_PREFIX = "part-{}."
 """Prefix that marks a checkpoint tensor as the local state of one rank of a replica, other than its first rank."""
 
 
-class CheckpointPart(Protocol):
+class ModelShard(Protocol):
     """A module that holds one rank's shard of a model's parameters."""
 
-    pieces: Pieces
+    pieces: ParameterShards
     comm: Communicator
 
 
@@ -60,9 +60,9 @@ class ReplicaJournal(RunJournal):
         self, replica: Communicator, team: Communicator, folder: Path | None, *args: Any, **options: Any
     ) -> None:
         super().__init__(*args, **options)
-        self.parts: dict[str, tuple[CheckpointPart, nn.Module]] = {}
-        self._replica, self._in_first_replica = offstage(replica), team.rank == 0
-        self._allocate_full = partial(mapped, folder=folder)
+        self.parts: dict[str, tuple[ModelShard, nn.Module]] = {}
+        self._replica, self._in_first_replica = get_untimed(replica), team.rank == 0
+        self._allocate_full = partial(allocate_file_backed, folder=folder)
 
     def restored(self, task: str) -> TaskState | None:
         """Return this rank's shard of the checkpointed state of `task`, or None if there is no such state."""
@@ -78,8 +78,8 @@ class ReplicaJournal(RunJournal):
 
     def on_epoch(self, report: EpochReport) -> bool:
         """Report a finished epoch, with the full model gathered for evaluation. Return whether to stop training."""
-        if self.judges():
-            self.collect(report.task)
+        if self.is_evaluating():
+            self.gather_full_model(report.task)
         network = self.parts[report.task][1]
         trainable = [p.requires_grad for p in network.parameters()]
         should_stop = super().on_epoch(report)
@@ -101,16 +101,16 @@ class ReplicaJournal(RunJournal):
     def save(self, state: TaskState, comm: Communicator) -> None:
         """Gather the sharded training state, and write a checkpoint in the same format as without model parallelism."""
         task = str(self._running["task"])
-        self.collect(task)
+        self.gather_full_model(task)
         shard, _ = self.parts[task]
         length = len(flat_parameters(cast(nn.Module, shard)))
         tensors, unsharded = dict[str, Tensor](), dict[str, Tensor]()
         for name, tensor in state.tensors.items():
             if tensor.shape == (length,):
-                full_tensor = shard.pieces.gathered(self._replica, tensor, self._allocate_full)
+                full_tensor = shard.pieces.gather_full(self._replica, tensor, self._allocate_full)
                 tensors |= {} if full_tensor is None else {name: full_tensor}
             elif isinstance(shard, SplitRBM) and tensor.dim() == 2:  # hidden states, which are sharded by unit
-                tensors[name] = shard.joined(tensor)
+                tensors[name] = shard.gather_hidden(tensor)
             else:
                 unsharded[name] = tensor
         tensors |= self._gather_named_tensors(unsharded)
@@ -120,25 +120,25 @@ class ReplicaJournal(RunJournal):
 
     def end(self) -> None:
         """Finish the current task. Its weights are gathered first, so that later checkpoints include them."""
-        self.collect(str(self._running["task"]))
+        self.gather_full_model(str(self._running["task"]))
         super().end()
 
-    def collect(self, task: str) -> None:
+    def gather_full_model(self, task: str) -> None:
         """Gather the first replica's shards of the model that `task` trains into the full model on the leader."""
         shard, full_model = self.parts[task]
         if self._in_first_replica:
             out = None if self._replica.rank else flat_parameters(full_model)
             shard.pieces.gather(self._replica, flat_parameters(cast(nn.Module, shard)), out)
             if isinstance(shard, SplitNetwork) and (buffers := dict(full_model.named_buffers())):
-                for name, content in self._gather_named_tensors(shard.whole_buffers()).items():
+                for name, content in self._gather_named_tensors(shard.unsharded_buffers()).items():
                     if name in buffers:  # other names are duplicates from another rank that holds the same layer
                         buffers[name].copy_(content)
 
-    def _shard_tensor(self, shard: CheckpointPart, tensor: Tensor) -> Tensor:
+    def _shard_tensor(self, shard: ModelShard, tensor: Tensor) -> Tensor:
         """Return this rank's shard of a checkpoint tensor, or the tensor itself if it is not sharded."""
         if tensor.shape == (shard.pieces.length,):
-            return shard.pieces.cut(self._replica.rank, tensor)
-        return shard.own(tensor) if isinstance(shard, SplitRBM) and tensor.dim() == 2 else tensor
+            return shard.pieces.extract_shard(self._replica.rank, tensor)
+        return shard.select_local_hidden(tensor) if isinstance(shard, SplitRBM) and tensor.dim() == 2 else tensor
 
     def _gather_named_tensors(self, local_tensors: dict[str, Tensor]) -> dict[str, Tensor]:
         """Gather the named tensors of all ranks of the replica on its first rank. Other ranks get an empty dict.
@@ -179,7 +179,7 @@ class ModelReplica(Protocol):
 
     team: Communicator
 
-    def journal(self, *args: Any, **options: Any) -> RunJournal:
+    def create_journal(self, *args: Any, **options: Any) -> RunJournal:
         """Create this rank's logger and checkpoint manager from the arguments of `RunJournal`."""
         ...
 
@@ -187,23 +187,23 @@ class ModelReplica(Protocol):
         """Return whether training may create or resize the model tensor called `name`."""
         ...
 
-    def tensors(self) -> dict[str, Tensor]:
+    def get_state_tensors(self) -> dict[str, Tensor]:
         """Return the full model's parameters and buffers by name. Only the shapes are reliable except on the leader."""
         ...
 
-    def model(self, journal: RunJournal) -> nn.Module:
+    def prepare_model(self, journal: RunJournal) -> nn.Module:
         """Return the model or model shard that this rank trains, with checkpointed weights if the run is resumed."""
         ...
 
-    def classifier(self, dbn: DBN, journal: RunJournal) -> nn.Module:
+    def build_classifier(self, dbn: DBN, journal: RunJournal) -> nn.Module:
         """Build the classifier or classifier shard that this rank fine-tunes, from its pretrained `dbn`."""
         ...
 
-    def whole(self, shard: nn.Module) -> nn.Module:
+    def get_full_model(self, shard: nn.Module) -> nn.Module:
         """Return the full model of which `shard` is this rank's shard. After `gather`, the leader has its weights."""
         ...
 
-    def named_loss(self, error: PeerLost) -> PeerLost:
+    def handle_peer_lost(self, error: PeerLost) -> PeerLost:
         """Return the exception that this rank should raise after losing contact with another rank.
 
         This method does not return if the run continues without this rank's replica.
@@ -215,50 +215,50 @@ class ModelReplica(Protocol):
         ...
 
 
-class Undivided:
+class SingleRankReplica:
     """A `ModelReplica` that holds the complete model on one rank."""
 
     def __init__(self, comm: Communicator, run: ResolvedRun) -> None:
         self.team, self._run = comm, run
-        model = run.parts.build(run.config.model, run.dataset, run.seed, run.numerics)
+        model = run.user_objects.build(run.config.model, run.dataset, run.seed, run.numerics)
         self._model = model.to(run.numerics.device)
 
-    def journal(self, *args: Any, **options: Any) -> RunJournal:
+    def create_journal(self, *args: Any, **options: Any) -> RunJournal:
         return RunJournal(*args, **options)
 
     def may_change(self, name: str) -> bool:
         return is_not_a_parameter(self._model, name)
 
-    def tensors(self) -> dict[str, Tensor]:
+    def get_state_tensors(self) -> dict[str, Tensor]:
         return state_tensors(self._model)
 
-    def model(self, journal: RunJournal) -> nn.Module:
+    def prepare_model(self, journal: RunJournal) -> nn.Module:
         if journal.model:
             load_state_tensors(self._model, journal.model)
         return self._model
 
-    def classifier(self, dbn: DBN, _journal: RunJournal) -> nn.Module:
-        return self._run.classifier(dbn).to(self._run.numerics.device)
+    def build_classifier(self, dbn: DBN, _journal: RunJournal) -> nn.Module:
+        return self._run.build_classifier(dbn).to(self._run.numerics.device)
 
-    def whole(self, shard: nn.Module) -> nn.Module:
+    def get_full_model(self, shard: nn.Module) -> nn.Module:
         return shard
 
-    def named_loss(self, error: PeerLost) -> PeerLost:
+    def handle_peer_lost(self, error: PeerLost) -> PeerLost:
         return error
 
     def gather(self, _shard: nn.Module, _journal: RunJournal) -> None:
         """Do nothing, because this rank already holds the full model."""
 
 
-def divided(comm: Communicator, ranks: int) -> tuple[Communicator, Communicator]:
+def split_into_replicas(comm: Communicator, ranks: int) -> tuple[Communicator, Communicator]:
     """Split `comm` into replicas of `ranks` ranks. Return this rank's replica and data-parallel group. Collective."""
     replica, team = comm.split(comm.rank // ranks), comm.split(comm.rank % ranks)
     assert replica is not None
     assert team is not None
-    return replica, Concerted(team, replica)
+    return replica, LockstepCommunicator(team, replica)
 
 
-def named(ranks: Sequence[int], ranks_per_replica: int, servers: int) -> str:
+def describe_replica_ranks(ranks: Sequence[int], ranks_per_replica: int, servers: int) -> str:
     """Describe `ranks` for an error message, such as "rank 3" or, with model parallelism, "rank 3 (part of worker 1)".
 
     Args:
@@ -276,7 +276,7 @@ def named(ranks: Sequence[int], ranks_per_replica: int, servers: int) -> str:
     return f"{description} (part of {owners})"
 
 
-class Divided:
+class ShardedReplica:
     """A `ModelReplica` that is sharded across several ranks, each of which needs memory only for its own shard.
 
     The leader also holds the full model, for evaluation and checkpoints. Its parameters are mapped from an anonymous
@@ -289,27 +289,27 @@ class Divided:
     """
 
     def __init__(self, comm: Communicator, run: ResolvedRun, folder: Path | None) -> None:
-        self._replica_comm, self.team = divided(comm, run.span)
+        self._replica_comm, self.team = split_into_replicas(comm, run.model_parallel_size)
         self._comm, self._run, self._folder, self._is_leader = comm, run, folder, comm.rank == 0
         self._full_models: dict[nn.Module, nn.Module] = {}
-        is_builtin = run.model.layered
+        is_builtin = run.model.is_built_in
         self._user_module = (
-            None if is_builtin else run.parts.build(run.config.model, run.dataset, run.seed, run.numerics)
+            None if is_builtin else run.user_objects.build(run.config.model, run.dataset, run.seed, run.numerics)
         )
         self._model = (
             self._allocate_full_model(self._build_meta_model()) if self._user_module is None else self._user_module
         )
 
-    def journal(self, *args: Any, **options: Any) -> RunJournal:
+    def create_journal(self, *args: Any, **options: Any) -> RunJournal:
         return ReplicaJournal(self._replica_comm, self.team, self._folder, *args, **options)
 
     def may_change(self, name: str) -> bool:
         return False
 
-    def tensors(self) -> dict[str, Tensor]:
+    def get_state_tensors(self) -> dict[str, Tensor]:
         return state_tensors(self._model)
 
-    def model(self, journal: RunJournal) -> nn.Module:
+    def prepare_model(self, journal: RunJournal) -> nn.Module:
         """Build this rank's model shard: some hidden units of each DBN layer, or its share of another network."""
         assert isinstance(journal, ReplicaJournal)
         run, full_model = self._run, self._model
@@ -319,52 +319,52 @@ class Divided:
             for number, (rbm, source) in enumerate(zip(full_model.layers, source_layers, strict=True)):
                 rbm_shards.append(SplitRBM(cast(RBM, source), self._replica_comm))
                 journal.parts[layer_name(number, rbm)] = rbm_shards[-1], rbm
-            shard: nn.Module = DBN.of(rbm_shards).to(run.numerics.device)
+            shard: nn.Module = DBN.from_rbms(rbm_shards).to(run.numerics.device)
             self._full_models[shard] = full_model
         else:
             shard = self._build_network_shard(full_model, source_layers, TRAINING, journal)
         self.gather(shard, journal)
         return shard
 
-    def classifier(self, dbn: DBN, journal: RunJournal) -> nn.Module:
+    def build_classifier(self, dbn: DBN, journal: RunJournal) -> nn.Module:
         """Build this rank's classifier shard from its hidden units of `dbn` and its share of a new output layer."""
         run, tuning = self._run, self._run.config.finetuning
         with torch.device("meta"):
-            meta_model = run.classifier(cast(DBN, self._build_meta_model()))
-        source_layers = classifier_layers(dbn, run.dataset.outputs, tuning.finetune_dropout, run.seed)
+            meta_model = run.build_classifier(cast(DBN, self._build_meta_model()))
+        source_layers = iter_classifier_layers(dbn, run.dataset.outputs, tuning.finetune_dropout, run.seed)
         shard = self._build_network_shard(
             self._allocate_full_model(meta_model), source_layers, FINE_TUNING, cast(ReplicaJournal, journal)
         )
         linear = iter([module for module in shard.modules() if isinstance(module, nn.Linear)])
-        cells = [cell for cell in shard.plan.cells if isinstance(cell.module, nn.Linear)]
+        cells = [cell for cell in shard.plan.layers if isinstance(cell.module, nn.Linear)]
         with torch.no_grad():
             for rbm, cell in zip(dbn.layers, cells, strict=False):
                 weight, bias = _redistribute_layer(cast(SplitRBM, rbm), cell)
-                if cell.is_of(self._replica_comm.rank):
+                if cell.is_on_rank(self._replica_comm.rank):
                     layer = next(linear)
                     layer.weight.copy_(weight)
                     layer.bias.copy_(bias)
         return shard
 
-    def whole(self, shard: nn.Module) -> nn.Module:
+    def get_full_model(self, shard: nn.Module) -> nn.Module:
         """Return the full model for `shard`. Only the leader allocates it, unless a `finished` hook needs it."""
         return self._full_models[shard]
 
-    def named_loss(self, error: PeerLost) -> PeerLost:
+    def handle_peer_lost(self, error: PeerLost) -> PeerLost:
         """Return a `PeerLost` error that names the failed workers or servers.
 
         If parameter servers can continue without this rank's worker, and another of the worker's ranks has failed, this
         rank terminates too.
         """
-        servers, ranks_per_replica = self._run.servers, self._run.span
+        servers, ranks_per_replica = self._run.servers, self._run.model_parallel_size
         if (
             Feature.FAILURES in self._comm.provides
             and 0 < servers <= self._comm.rank // ranks_per_replica
             and self._replica_comm.failed()
         ):
-            die(self._replica_comm)
+            kill_this_rank(self._replica_comm)
         failed = sorted(self._comm.failed())
-        return PeerLost(failed, who=named(failed, ranks_per_replica, servers)) if failed else error
+        return PeerLost(failed, who=describe_replica_ranks(failed, ranks_per_replica, servers)) if failed else error
 
     def gather(self, shard: nn.Module, journal: RunJournal) -> None:
         """Gather the full model from the first replica's shards. All replicas have the same weights at this point."""
@@ -372,14 +372,14 @@ class Divided:
         modules = set(shard.modules())
         for task, (trained, _) in journal.parts.items():
             if cast(nn.Module, trained) in modules:
-                journal.collect(task)
+                journal.gather_full_model(task)
 
     def _build_network_shard(
         self, full_model: nn.Module, source_layers: Iterable[nn.Module], task: str, journal: ReplicaJournal
     ) -> SplitNetwork:
         options, dataset = self._run.config.parallel, self._run.dataset
         input_shape = None if self._user_module is None else dataset.train.shape  # built-in networks take flat rows
-        split_plan = self._run.shared_out(full_model, input_shape or (dataset.train.width,), task)
+        split_plan = self._run.plan_model_parallelism(full_model, input_shape or (dataset.train.width,), task)
         shard = SplitNetwork(
             split_plan, self._replica_comm, options.microbatches, options.recompute, values=source_layers
         )
@@ -394,38 +394,38 @@ class Divided:
             with torch.device("meta"):
                 saved = self._build_meta_model() if self._user_module is None else self._user_module
             saved.load_state_dict(journal.model, assign=self._user_module is None)
-            return saved.layers if isinstance(saved, DBN) else (module for _, module in leaves(saved))
+            return saved.layers if isinstance(saved, DBN) else (module for _, module in iter_leaf_layers(saved))
         if self._user_module is not None:
-            return (module for _, module in leaves(self._user_module))
-        return layers(run.config.model, run.seed, run.numerics)
+            return (module for _, module in iter_leaf_layers(self._user_module))
+        return iter_model_layers(run.config.model, run.seed, run.numerics)
 
     def _build_meta_model(self) -> nn.Module:
         """Build the run's model on the meta device."""
         run = self._run
-        return outlined(run.parts.build, run.config.model, run.dataset, run.seed, run.numerics)
+        return build_for_shapes(run.user_objects.build, run.config.model, run.dataset, run.seed, run.numerics)
 
     def _allocate_full_model(self, meta_model: nn.Module) -> nn.Module:
         """Allocate uninitialized, file-backed parameters for `meta_model`, on the ranks that need the full model."""
-        if self._is_leader or self._run.parts.finished is not NO_OBJECTS.finished:
+        if self._is_leader or self._run.user_objects.finished is not NO_OBJECTS.finished:
             for module in meta_model.layers if isinstance(meta_model, DBN) else [meta_model]:
-                lay_out(module, partial(mapped, folder=self._folder))
+                allocate_flat_parameters(module, partial(allocate_file_backed, folder=self._folder))
         return meta_model
 
 
-def _redistribute_layer(rbm: SplitRBM, cell: Cell) -> tuple[Tensor, Tensor]:
+def _redistribute_layer(rbm: SplitRBM, cell: PlannedLayer) -> tuple[Tensor, Tensor]:
     """Return the weights and hidden biases that this rank needs for the classifier layer `cell`.
 
     If the layer belongs to a single rank, the other ranks send their shards of `rbm` to it and get empty tensors.
     """
-    if cell.way is not None:  # the layer is sharded in the same way as the RBM
+    if cell.sharding is not None:  # the layer is sharded in the same way as the RBM
         return rbm.weight, rbm.hidden_bias
     local_rows = torch.cat([rbm.weight, rbm.hidden_bias[:, None]], 1)
-    owner = next(rank for rank in range(rbm.comm.size) if cell.is_of(rank))
+    owner = next(rank for rank in range(rbm.comm.size) if cell.is_on_rank(rank))
     if rbm.comm.rank != owner:
         rbm.comm.send(local_rows, owner)
         return local_rows[:0], local_rows[:0]
     shards = []
-    for rank, (start, stop) in enumerate(evenly(rbm.hidden, rbm.comm.size, WORD)):
+    for rank, (start, stop) in enumerate(split_evenly(rbm.hidden, rbm.comm.size, UNIT_ALIGNMENT)):
         shards.append(local_rows if rank == owner else local_rows.new_empty(stop - start, local_rows.shape[1]))
         if rank != owner:
             rbm.comm.recv(shards[-1], rank)

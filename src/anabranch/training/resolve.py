@@ -8,44 +8,44 @@ from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from anabranch.data import Dataset, check_sharding, check_unit_interval, smallest_batch
-from anabranch.data.augmentation.rows import augmented
-from anabranch.data.encoding import MOST_CATEGORIES
-from anabranch.data.lazy.lazy_dataset import Asked
+from anabranch.data.augmentation.rows import augment_training_set
+from anabranch.data.encoding import MAX_CATEGORIES
+from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.magnitude import (
-    offset_of,
-    tell_absent_classes,
-    tell_large_inputs,
-    tell_large_targets,
-    tell_regression,
-    variance_of,
+    squared_mean_norm,
+    warn_unseen_classes,
+    warn_large_inputs,
+    warn_large_targets,
+    warn_if_regression,
+    mean_feature_variance,
 )
-from anabranch.data.sharding import SHUFFLED, arranged
+from anabranch.data.sharding import SHUFFLED, order_for_partition
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN, mlp
-from anabranch.models.mlp import UNITS
+from anabranch.models.mlp import ACTIVATION_MODULES
 from anabranch.objectives import Precision, warm_up
-from anabranch.objectives.evaluation.partition import possible
-from anabranch.objectives.feedforward import units_of
+from anabranch.objectives.evaluation.partition import is_valid_one_hot
+from anabranch.objectives.feedforward import find_fused_activation
 from anabranch.objectives.numerics import FLOAT32
 from anabranch.training import plans
-from anabranch.training.build import fitting_model, outlined
+from anabranch.training.build import resolve_model, build_for_shapes
 from anabranch.training.callbacks.trackers import check_tensorboard, check_tracker
-from anabranch.training.config.checks import check_minimums, check_settled
-from anabranch.training.config.defaults import TRIAL, tell_idle
+from anabranch.training.config.checks import check_minimums, check_resolved_config
+from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES, warn_of_excess_workers
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config
-from anabranch.training.config.settled import chosen_steps, settled
-from anabranch.training.data import weighed
-from anabranch.training.device import decided, decided_on_gpu, with_device, with_products
-from anabranch.training.model_checks import as_taken, for_trials, try_alone
+from anabranch.training.config.settled import describe_hyperparameters, resolve_defaults
+from anabranch.training.data import apply_class_weights
+from anabranch.training.device import resolve_cpu_precision, resolve_gpu_precision, resolve_device, resolve_matmul
+from anabranch.training.model_checks import reshape_for_module, limit_trial_batch, check_single_example
 from anabranch.training.plans import Phase
 from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
 from anabranch.training.supervise import Supervision
-from anabranch.utils.cores import set_threads, useful_threads
-from anabranch.utils.formatting import COLUMNS, wrapped
+from anabranch.utils.cores import set_threads, choose_thread_count
+from anabranch.utils.formatting import COLUMNS, wrap_lines
 from anabranch.utils.status import logger, logging_after
 
-TAKING_ANY_SIZE = (nn.Embedding, nn.EmbeddingBag, _NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
+SCALE_INSENSITIVE_MODULES = (nn.Embedding, nn.EmbeddingBag, _NormBase, nn.LayerNorm, nn.GroupNorm, nn.RMSNorm)
 
 COMPILE_NOTICE_SECONDS = 2.5  # log a message if compiling takes longer than this
 
@@ -62,7 +62,7 @@ def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObje
         user_objects: Python objects that the caller passed in addition to the options, such as a module or a loss.
     """
     check_minimums(config)
-    config = with_device(config)
+    config = resolve_device(config)
     config, dataset, meta_model = _fit_model_to_data(config, dataset, user_objects)
     dataset = _apply_weights(config, dataset, meta_model, user_objects)
     config = _choose_hyperparameters(config, dataset, meta_model)
@@ -70,8 +70,8 @@ def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObje
         cores = 1  # results must not depend on the process count, and torch's rounding depends on the thread count
     threads = _choose_threads(config, meta_model, cores)
     set_threads(threads)
-    choose_precision = decided if config.training.device == "cpu" else decided_on_gpu
-    config = config.changed(threads=threads, dtype=choose_precision(config.training.dtype))
+    choose_precision = resolve_cpu_precision if config.training.device == "cpu" else resolve_gpu_precision
+    config = config.with_options(threads=threads, dtype=choose_precision(config.training.dtype))
 
     run = _plan_run(config, dataset, user_objects, threads, layerwise=isinstance(meta_model, DBN))
     if size := plans.evaluation_batch_size(config, dataset.examples):
@@ -79,10 +79,10 @@ def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObje
     if isinstance(meta_model, DBN) and (groups := meta_model.layers[0].groups):
         _check_one_hot(groups, run.dataset)
     _warn_about_data(run, meta_model)
-    if isinstance(run.training.plan, Supervision) and not run.model.layered:
+    if isinstance(run.training.plan, Supervision) and not run.model.is_built_in:
         _check_smallest_batch(run, meta_model)
     run = _prepare_kernels(run, meta_model)
-    return replace(run, spare=cores > threads and config.parallel.world != "simulated", dealt=_partition_by_class(run))
+    return replace(run, has_spare_cores=cores > threads and config.parallel.world != "simulated", reordered_dataset=_partition_by_class(run))
 
 
 def _fit_model_to_data(
@@ -93,45 +93,45 @@ def _fit_model_to_data(
     The returned module has the model's structure and shapes, and need not have weights.
     """
     description = config.model.description
-    dataset = dataset.fitting(description.outputs)
+    dataset = dataset.align_labels(description.outputs)
     config = _choose_outputs(config, dataset)
-    config = config.changed(model=str(fitting_model(description, dataset, config.run.behavior)))
-    if not description.layered:
-        dataset = for_trials(dataset, config.training.batch_size)
-    meta_model = outlined(user_objects.build, config.model, dataset)
-    if not description.layered:
-        dataset = as_taken(meta_model, dataset, FLOAT32)
+    config = config.with_options(model=str(resolve_model(description, dataset, config.run.behavior)))
+    if not description.is_built_in:
+        dataset = limit_trial_batch(dataset, config.training.batch_size)
+    meta_model = build_for_shapes(user_objects.build, config.model, dataset)
+    if not description.is_built_in:
+        dataset = reshape_for_module(meta_model, dataset, FLOAT32)
     return config, dataset, meta_model
 
 
 def _apply_weights(config: Config, dataset: Dataset, meta_model: nn.Module, user_objects: UserObjects) -> Dataset:
     supervised = bool(dataset.outputs and (config.finetuning.finetune_epochs or not isinstance(meta_model, DBN)))
     class_weight = config.data.class_weight if user_objects.class_weight is None else user_objects.class_weight
-    return weighed(dataset, class_weight, usual_loss=supervised and user_objects.loss is None)
+    return apply_class_weights(dataset, class_weight, builtin_loss=supervised and user_objects.loss is None)
 
 
 def _choose_hyperparameters(config: Config, dataset: Dataset, meta_model: nn.Module) -> Config:
     """Choose the learning rates, momenta and batch sizes that the user did not set, and log the choice."""
     gaussian = isinstance(meta_model, DBN) and meta_model.layers[0].gaussian
     partitions = dataset.partitions
-    variance = (partitions.variance if partitions else variance_of(dataset.train)) if gaussian else None
-    resolved = settled(
+    variance = (partitions.variance if partitions else mean_feature_variance(dataset.train)) if gaussian else None
+    resolved = resolve_defaults(
         config,
         dataset.examples,
         layerwise=isinstance(meta_model, DBN),
         variance=variance,
         parameters=_count_parameters(meta_model),
-        offset=0.0 if dataset.train.shape else partitions.offset if partitions else offset_of(dataset.train),
+        offset=0.0 if dataset.train.shape else partitions.offset if partitions else squared_mean_norm(dataset.train),
     )
-    if dataset.examples >= TRIAL and (message := chosen_steps(config, resolved)):
-        for line in wrapped(message, COLUMNS):
+    if dataset.examples >= SMOKE_TEST_EXAMPLES and (message := describe_hyperparameters(config, resolved)):
+        for line in wrap_lines(message, COLUMNS):
             logger.info(line)
     return resolved
 
 
 def _choose_threads(config: Config, meta_model: nn.Module, cores: int) -> int:
     batch = PhaseOptions.of(config.training).batch
-    return config.parallel.threads or useful_threads(_count_parameters(meta_model), batch, cores)
+    return config.parallel.threads or choose_thread_count(_count_parameters(meta_model), batch, cores)
 
 
 def _count_parameters(model: nn.Module) -> int:
@@ -141,14 +141,14 @@ def _count_parameters(model: nn.Module) -> int:
 def _warn_about_data(run: ResolvedRun, meta_model: nn.Module) -> None:
     """Warn about data that are valid, but from which the run would learn badly or slowly."""
     dataset = run.dataset
-    if not any(isinstance(module, TAKING_ANY_SIZE) for module in meta_model.modules()):
-        tell_large_inputs(dataset.train, dataset.name, "set the scale option to standard, or to minmax for images")
-    tell_idle(dataset.examples, run.workers, run.training.entry)
-    if run.parts.loss is None:  # a user's loss may ignore classes on purpose
-        if not (dataset.partitions or tell_regression(dataset)):
-            tell_absent_classes(dataset)
+    if not any(isinstance(module, SCALE_INSENSITIVE_MODULES) for module in meta_model.modules()):
+        warn_large_inputs(dataset.train, dataset.name, "set the scale option to standard, or to minmax for images")
+    warn_of_excess_workers(dataset.examples, run.workers, run.training.capabilities)
+    if run.user_objects.loss is None:  # a user's loss may ignore classes on purpose
+        if not (dataset.partitions or warn_if_regression(dataset)):
+            warn_unseen_classes(dataset)
     elif dataset.train.labels is not None:
-        tell_large_targets(dataset.train.labels, dataset.name)
+        warn_large_targets(dataset.train.labels, dataset.name)
     if run.data_servers and run.config.data.augment is None and not dataset.train.mapped:
         logger.info("data servers give almost no speed-up for in-memory data without --augment")
 
@@ -156,16 +156,16 @@ def _warn_about_data(run: ResolvedRun, meta_model: nn.Module) -> None:
 def _prepare_kernels(run: ResolvedRun, meta_model: nn.Module) -> ResolvedRun:
     """Choose the matmul backend, and compile the kernels that the run needs."""
     config, dataset = run.config, run.dataset
-    plain_softmax = run.parts.loss is None and config.model.outputs == "softmax" and dataset.train.weights is None
-    fused, batch = plain_softmax and run.span == 1, PhaseOptions.of(config.training).batch
+    plain_softmax = run.user_objects.loss is None and config.model.outputs == "softmax" and dataset.train.weights is None
+    fused, batch = plain_softmax and run.model_parallel_size == 1, PhaseOptions.of(config.training).batch
     with _announce_compiling():
-        numerics = with_products(run.numerics, meta_model, dataset.examples, batch, fused=fused)
-        with numerics.in_force():
+        numerics = resolve_matmul(run.numerics, meta_model, dataset.examples, batch, fused=fused)
+        with numerics.activate():
             augments = config.data.augment is not None
             warm_up(config.training.precision, augmented=augments, only=_list_needed_kernels(run, meta_model))
     if config.run.verbose and numerics.device.type == "cpu":
         logger.info(f"matmul backend: {numerics.products}")
-    return replace(run, config=config.changed(products=numerics.products), numerics=numerics)
+    return replace(run, config=config.with_options(products=numerics.products), numerics=numerics)
 
 
 def _partition_by_class(run: ResolvedRun) -> Dataset | None:
@@ -173,18 +173,18 @@ def _partition_by_class(run: ResolvedRun) -> Dataset | None:
     dataset, train, partition = run.dataset, run.dataset.train, run.config.data.deal
     if partition == SHUFFLED:
         return None
-    if isinstance(train, Asked) or train.labels is None or not dataset.classes or dataset.partitions:
+    if isinstance(train, LazyExamples) or train.labels is None or not dataset.classes or dataset.partitions:
         raise UsageError(
             f"{flag('deal')} {partition} requires the complete dataset with class labels, in arrays or a file. Remove "
             f"{flag('deal')}."
         )
-    if not run.training.entry.foreseen or run.config["balance"]:
+    if not run.training.capabilities.prefetchable or run.config["balance"]:
         raise UsageError(
             f"{flag('deal')} {partition} requires each worker to train on a fixed shard, which this strategy or "
             f"{flag('balance')} prevents. Remove {flag('deal')}."
         )
     uniform = run.config.parallel.dirichlet_prior == "uniform"
-    order = arranged(train.labels, partition, run.workers, run.seed, uniform_prior=uniform)
+    order = order_for_partition(train.labels, partition, run.workers, run.seed, uniform_prior=uniform)
     return replace(dataset, train=train.subset(order))
 
 
@@ -200,17 +200,17 @@ def _list_needed_kernels(run: ResolvedRun, network: nn.Module) -> set[str]:
         return (
             input_kernels | {"chains" if chains else options.pretraining} | ({"sigmoid"} if run.finetuning else set())
         )
-    if run.model.of_pictures:
+    if run.model.is_convolutional:
         return input_kernels | {"pictures"}
-    return input_kernels | {name for name, kind in UNITS.items() if kind is units_of(network)}
+    return input_kernels | {name for name, kind in ACTIVATION_MODULES.items() if kind is find_fused_activation(network)}
 
 
 def _choose_outputs(config: Config, dataset: Dataset) -> Config:
     """Return `config` with linear outputs if the dataset has regression targets. Raise if the options conflict."""
     outputs = config.model.outputs
     if dataset.targets and outputs != "logistic":
-        return config.changed(outputs="linear")
-    if dataset.targets or config.reading["problem"] == "regression" or outputs == "linear":
+        return config.with_options(outputs="linear")
+    if dataset.targets or config.load_arguments["problem"] == "regression" or outputs == "linear":
         raise UsageError(
             f"Regression requires {flag('outputs')} linear and numeric targets in arrays or a file. Provide such "
             f"targets, or remove the conflicting {flag('outputs')} or {flag('problem')} option."
@@ -230,10 +230,10 @@ def _plan_run(
     check_sharding(examples, config.parallel.workers, options.batch)
     _check_accumulated(options, examples // config.parallel.workers)
     training = (
-        plans.pretraining(config, user_objects.strategy) if layerwise else plans.training(config, user_objects.strategy)
+        plans.plan_pretraining(config, user_objects.strategy) if layerwise else plans.plan_training(config, user_objects.strategy)
     )
-    check_settled(config, training.plan.strategy)
-    augmented(dataset, config.data.augmentation, config.training.seed)  # rejects data that are not images
+    check_resolved_config(config, training.plan.strategy)
+    augment_training_set(dataset, config.data.augmentation, config.training.seed)  # rejects data that are not images
     if kind == "dbn" and config.model.units in ("bernoulli", "potts"):
         check_unit_interval(dataset.train, dataset.name)
     wants_finetuning = config.finetuning.finetune_epochs and dataset.outputs
@@ -249,10 +249,10 @@ def _plan_run(
 
 
 def _check_one_hot(groups: tuple[int, ...], dataset: Dataset) -> None:
-    if not all(possible(groups, batch.x).all() for batch in dataset.train.chunks()):
+    if not all(is_valid_one_hot(groups, batch.x).all() for batch in dataset.train.chunks()):
         raise UsageError(
             f"Potts units require each row to be one-hot within every group, but {dataset.name} has rows that are not. "
-            f"Check that {flag('groups')} matches the data, and that no column has more than {MOST_CATEGORIES} "
+            f"Check that {flag('groups')} matches the data, and that no column has more than {MAX_CATEGORIES} "
             "categories."
         )
 
@@ -270,8 +270,8 @@ def _check_accumulated(options: PhaseOptions, shard_size: int) -> None:
 def _plan_finetuning(config: Config, examples: int, user_objects: UserObjects) -> Phase[Supervision]:
     options = PhaseOptions.of(config.finetuning)
     check_sharding(examples, config.finetuning_workers, options.batch)
-    phase = plans.finetuning(config, user_objects.strategy)
-    options.check_momenta()
+    phase = plans.plan_finetuning(config, user_objects.strategy)
+    options.check_momentum()
     # Reject an invalid dropout probability now, and not after hours of pretraining.
     mlp([1, 1], dropout=config.finetuning.finetune_dropout, generator=torch.Generator())
     return phase
@@ -291,10 +291,10 @@ def _check_smallest_batch(run: ResolvedRun, network: nn.Module) -> None:
         (size for size in range(batch + 1, n // workers // accumulate + 1) if avoids_single_examples(size)), None
     )
     remedy = f"use {flag('batch_size')} {larger}" if larger else "use fewer workers or more data"
-    try_alone(run.model.name, network, run.dataset, remedy)
+    check_single_example(run.model.name, network, run.dataset, remedy)
 
 
-def make_ready(precision: Precision, *, augmented: bool = False) -> None:
+def compile_all_kernels(precision: Precision, *, augmented: bool = False) -> None:
     """Compile all kernels, and log a message if compilation is slow."""
     with _announce_compiling():
         warm_up(precision, augmented=augmented)

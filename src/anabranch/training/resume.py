@@ -13,12 +13,12 @@ from typing import Any, TypeVar
 
 from anabranch.data import SOURCES
 from anabranch.errors import UsageError, flag
-from anabranch.training.checkpoint import TIME_LIMIT, find_time_limit_cut, reopen_checkpoint, set_aside_damaged
-from anabranch.training.config.model import PROGRAM, ModelDescription
-from anabranch.training.config.schema import TERMS, Config
+from anabranch.training.checkpoint import TIME_LIMIT, find_time_limited_checkpoint, reopen_checkpoint, set_aside_damaged
+from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
+from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
 from anabranch.training.run_directory import RunDirectory
-from anabranch.utils.fields import Usual
-from anabranch.utils.formatting import counted
+from anabranch.utils.fields import DefaultFloat
+from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 
 C = TypeVar("C", bound=Config)
@@ -41,13 +41,13 @@ def inherit_settings(config: C, stored: Config | Mapping[str, Any], names: Itera
 
     Choosing again could give a different value, because timings vary and defaults change between releases.
     """
-    return config.changed(**{name: stored[name] for name in names if _should_inherit(name, config[name])})
+    return config.with_options(**{name: stored[name] for name in names if _should_inherit(name, config[name])})
 
 
 def _should_inherit(name: str, value: Any) -> bool:
     if name == "rules":  # a resumed run always keeps the version of the defaults that it started with
         return True
-    return value is None or isinstance(value, Usual) or (name in (*_RESOLVED_AT_START, "steps") and value == "auto")
+    return value is None or isinstance(value, DefaultFloat) or (name in (*_RESOLVED_AT_START, "steps") and value == "auto")
 
 
 def find_changed_settings(
@@ -69,7 +69,7 @@ def find_changed_settings(
 
 def resume_config(directory: RunDirectory, stored: Config, requested: Config) -> Config:
     """Return the settings for `anabranch train --resume`: `stored`, with the resumable ones taken from `requested`."""
-    if any(str(stored[name]).startswith(PROGRAM) for name in TERMS):
+    if any(str(stored[name]).startswith(PYTHON_OBJECT_PREFIX) for name in OPTION_DECLARATIONS):
         raise UsageError(
             f"The run in {directory.path} uses Python objects that the command line cannot recreate. Resume it from "
             "Python, with anabranch.fit(..., out=..., resume=True)."
@@ -81,14 +81,14 @@ def resume_config(directory: RunDirectory, stored: Config, requested: Config) ->
             f"{flag('out')} {out} cannot be combined with {flag('resume', directory.path)}, because a resumed run "
             f"writes to its original directory. Remove {flag('out')}."
         )
-    config = stored.changed(**{name: requested[name] for name, terms in TERMS.items() if terms.resumable})
-    return config.changed(data=requested.data.data, steps=stored.training.steps, out=str(directory.path))
+    config = stored.with_options(**{name: requested[name] for name, terms in OPTION_DECLARATIONS.items() if terms.resumable})
+    return config.with_options(data=requested.data.data, steps=stored.training.steps, out=str(directory.path))
 
 
 def check_same_settings(directory: RunDirectory, requested: Config, stored: Config | None = None) -> None:
     """Raise if a requested setting would change the result of a resumed run. `stored` defaults to its `config.toml`."""
     stored = stored or directory.read_config()
-    fixed = [name for name, terms in TERMS.items() if not terms.resumable]
+    fixed = [name for name, terms in OPTION_DECLARATIONS.items() if not terms.resumable]
     equivalences = {
         "data": _is_same_data,
         "model": _is_same_model,
@@ -109,7 +109,7 @@ def _is_same_data(stored: Any, requested: Any) -> bool:
 
 def _is_same_model(stored: Any, requested: Any) -> bool:
     # The user may repeat a plain "dbn", although the run has stored the name with its layer sizes.
-    return stored == requested or ModelDescription.parse(requested).means(ModelDescription.parse(stored))
+    return stored == requested or ModelDescription.parse(requested).matches(ModelDescription.parse(stored))
 
 
 def _is_same_or_auto(stored: Any, requested: Any) -> bool:
@@ -121,7 +121,7 @@ def check_same_workers(directory: RunDirectory, config: Config) -> None:
     stored, requested = directory.read_config().parallel.workers, config.parallel.workers
     if stored != requested:
         raise UsageError(
-            f"The run in {directory.path} was started with {counted(stored, 'worker')}, and cannot be resumed with "
+            f"The run in {directory.path} was started with {format_count(stored, 'worker')}, and cannot be resumed with "
             f"{requested}. Use the same number of workers, or start a new run."
         )
 
@@ -145,7 +145,7 @@ def update_time_limit(directory: RunDirectory, seconds: float | None) -> None:
     old, new = (math.inf if limit is None else limit for limit in (stored.run.max_seconds, seconds))
     if new == old:
         return
-    limit_checkpoint = find_time_limit_cut(directory.checkpoints, old)
+    limit_checkpoint = find_time_limited_checkpoint(directory.checkpoints, old)
     if limit_checkpoint is None and (summary := directory.read_summary()):
         if new > old and any(task.get(TIME_LIMIT) for task in summary["tasks"]):
             notice(
@@ -161,12 +161,12 @@ def update_time_limit(directory: RunDirectory, seconds: float | None) -> None:
         if limit_checkpoint:
             directory.delete_results()
             reopen_checkpoint(limit_checkpoint)
-        directory.write_config(stored.changed(max_seconds=None if new == math.inf else new))
+        directory.write_config(stored.with_options(max_seconds=None if new == math.inf else new))
 
 
 def is_data_path(data: str) -> bool:
     """Return whether `data` names a file or folder, rather than a built-in dataset or a Python object."""
-    return data not in SOURCES and not data.startswith(PROGRAM)
+    return data not in SOURCES and not data.startswith(PYTHON_OBJECT_PREFIX)
 
 
 def is_data_missing(config: Config) -> bool:
@@ -197,7 +197,7 @@ def _relocate_data(config: Config, run_path: Path) -> Config:
     if location is None:
         return config
     notice(f"{data} does not exist. Reading the data for {run_path} from {location} instead.")
-    return config.changed(data=str(location))
+    return config.with_options(data=str(location))
 
 
 def _exists(path: Path) -> bool:

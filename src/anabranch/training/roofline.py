@@ -18,10 +18,10 @@ from typing import Any, Literal, get_args
 import torch
 from torch import Tensor, nn
 
-from anabranch.comm.processes import PROCESSES
+from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.data.sharding import shard_length, steps_per_epoch
-from anabranch.kernels.products import PLAIN, backends, in_force
-from anabranch.kernels.products.backends import available
+from anabranch.kernels.products import PLAIN, backends, get_matmul_backend
+from anabranch.kernels.products.backends import get_available_backends
 from anabranch.models import DBN, RBM
 from anabranch.models.convolutional.modules import LocallyConnected, PartialConvolution
 from anabranch.models.modes import evaluating
@@ -31,10 +31,10 @@ from anabranch.training.pretrain import Pretraining, layer_name
 from anabranch.training.run import ResolvedRun
 from anabranch.training.supervise import Supervision
 
-Kind = Literal["up", "down", "across"]
+MatmulKind = Literal["up", "down", "across"]
 
-SECONDS = 0.15  # time budget for timing one training step
-LEAST_TIMINGS = 3
+STEP_TIMING_SECONDS = 0.15  # time budget for timing one training step
+MIN_TIMINGS = 3
 _PATCHES_PER_BLOCK = 1024  # approximate number of image patches per matmul of a convolution
 
 _DTYPES: dict[Precision, torch.dtype] = {
@@ -46,72 +46,72 @@ _DTYPES: dict[Precision, torch.dtype] = {
 
 
 @dataclass(frozen=True)
-class Products:
+class Matmuls:
     """The matmuls of one training step.
 
     Attributes:
         matrices: Shape (inputs, outputs) of each weight matrix.
         calls: Index of the weight matrix and kind of each matmul, in execution order.
-        places: Number of times that each matrix is applied per example, such as the output positions of a
+        positions: Number of times that each matrix is applied per example, such as the output positions of a
             convolution. Empty means once.
     """
 
     matrices: tuple[tuple[int, int], ...]
-    calls: tuple[tuple[int, Kind], ...]
-    places: tuple[int, ...] = ()
+    calls: tuple[tuple[int, MatmulKind], ...]
+    positions: tuple[int, ...] = ()
 
     @property
     def flop(self) -> int:
         """The number of floating-point operations per example."""
-        sizes = ((*self.matrices[number], self.places[number] if self.places else 1) for number, _ in self.calls)
+        sizes = ((*self.matrices[number], self.positions[number] if self.positions else 1) for number, _ in self.calls)
         return sum(2 * inputs * outputs * places for inputs, outputs, places in sizes)
 
 
-def contrastive_divergence(visible: int, hidden: int, k: int, *, persistent: bool = False) -> Products:
+def contrastive_divergence_matmuls(visible: int, hidden: int, k: int, *, persistent: bool = False) -> Matmuls:
     """Return the matmuls of one contrastive divergence step (CD-k) of an RBM.
 
     They are one forward pass, `k` Gibbs steps, and the statistics of both phases. Persistent chains (PCD-k) need one
     more matmul for the reconstruction, which the chains do not provide.
     """
-    gibbs: list[Kind] = ["down", "up"]
-    reconstruction: list[Kind] = ["down"] if persistent else []
-    kinds: list[Kind] = ["up", *reconstruction, *gibbs * k, "across", "across"]
-    return Products(((visible, hidden),), tuple((0, kind) for kind in kinds))
+    gibbs: list[MatmulKind] = ["down", "up"]
+    reconstruction: list[MatmulKind] = ["down"] if persistent else []
+    kinds: list[MatmulKind] = ["up", *reconstruction, *gibbs * k, "across", "across"]
+    return Matmuls(((visible, hidden),), tuple((0, kind) for kind in kinds))
 
 
-def denoising(visible: int, hidden: int) -> Products:
+def denoising_matmuls(visible: int, hidden: int) -> Matmuls:
     """Return the matmuls of a denoising autoencoder step: encoding, decoding, backward pass and two gradient terms."""
-    return Products(((visible, hidden),), ((0, "up"), (0, "down"), (0, "up"), (0, "across"), (0, "across")))
+    return Matmuls(((visible, hidden),), ((0, "up"), (0, "down"), (0, "up"), (0, "across"), (0, "across")))
 
 
-def back_propagation(sizes: Sequence[int]) -> Products:
+def mlp_matmuls(sizes: Sequence[int]) -> Matmuls:
     """Return the matmuls of one training step of a fully connected network with layer `sizes`, input layer first."""
-    return gradient(tuple(itertools.pairwise(sizes)))
+    return backprop_matmuls(tuple(itertools.pairwise(sizes)))
 
 
-def gradient(matrices: tuple[tuple[int, int], ...], places: tuple[int, ...] = ()) -> Products:
+def backprop_matmuls(matrices: tuple[tuple[int, int], ...], positions: tuple[int, ...] = ()) -> Matmuls:
     """Return the matmuls of a forward and backward pass through `matrices`, without the gradient of the input."""
-    calls: list[tuple[int, Kind]] = [(number, "up") for number in range(len(matrices))]
+    calls: list[tuple[int, MatmulKind]] = [(number, "up") for number in range(len(matrices))]
     for number in reversed(range(1, len(matrices))):
         calls += [(number, "across"), (number, "down")]
-    return Products(matrices, (*calls, (0, "across")), places)
+    return Matmuls(matrices, (*calls, (0, "across")), positions)
 
 
-def step_seconds(matmuls: Products, batch: int, precision: Precision) -> float:
+def time_matmuls(matmuls: Matmuls, batch: int, precision: Precision) -> float:
     """Measure the median seconds that this process needs for `matmuls` with `batch` examples."""
-    return median_seconds([step(matmuls, batch, precision)], SECONDS)[0]
+    return median_seconds([make_matmul_step(matmuls, batch, precision)], STEP_TIMING_SECONDS)[0]
 
 
-def step(matmuls: Products, batch: int, precision: Precision) -> Callable[[], None]:
+def make_matmul_step(matmuls: Matmuls, batch: int, precision: Precision) -> Callable[[], None]:
     """Return a function that runs `matmuls` once for `batch` examples, on preallocated operands.
 
     Each matmul uses the fastest available backend, or torch if the `plain` matmul backend is active.
     """
-    operands, candidates = _allocate_operands(matmuls, batch, _DTYPES[precision]), available(_DTYPES[precision])
-    candidates = {"torch": candidates["torch"]} if in_force() == PLAIN else candidates
+    operands, candidates = _allocate_operands(matmuls, batch, _DTYPES[precision]), get_available_backends(_DTYPES[precision])
+    candidates = {"torch": candidates["torch"]} if get_matmul_backend() == PLAIN else candidates
     distinct = dict(zip(matmuls.calls, operands, strict=True))
     best = {
-        call: candidates[backends.fastest(candidates, [call_operands[:3]], margin=1.0, seconds=0.02)]
+        call: candidates[backends.find_fastest_backend(candidates, [call_operands[:3]], margin=1.0, seconds=0.02)]
         for call, call_operands in distinct.items()
     }
 
@@ -133,7 +133,7 @@ def median_seconds(runs: Sequence[Callable[[], None]], budget: float) -> list[fl
         run()
     times: list[list[float]] = [[] for _ in runs]
     end = perf_counter() + budget
-    while len(times[0]) < LEAST_TIMINGS or perf_counter() < end:
+    while len(times[0]) < MIN_TIMINGS or perf_counter() < end:
         for run, durations in zip(runs, times, strict=True):
             start = perf_counter()
             run()
@@ -141,24 +141,24 @@ def median_seconds(runs: Sequence[Callable[[], None]], budget: float) -> list[fl
     return [statistics.median(durations) for durations in times]
 
 
-def _allocate_operands(matmuls: Products, batch: int, dtype: torch.dtype) -> list[tuple[Tensor, Tensor, Tensor, int]]:
+def _allocate_operands(matmuls: Matmuls, batch: int, dtype: torch.dtype) -> list[tuple[Tensor, Tensor, Tensor, int]]:
     """Return the left operand, right operand, output and repeat count of each matmul, laid out as in training.
 
     Image patches are processed in blocks, because a convolution does not need all of them in memory at once.
     """
-    kinds: list[dict[Kind, backends.Operands]] = []
+    kinds: list[dict[MatmulKind, backends.Operands]] = []
     repeats = []
-    for (inputs, outputs), positions in zip(matmuls.matrices, matmuls.places or repeat(1), strict=False):
+    for (inputs, outputs), positions in zip(matmuls.matrices, matmuls.positions or repeat(1), strict=False):
         repeats.append(max(1, round(batch * positions / _PATCHES_PER_BLOCK)) if positions > 1 else 1)
         rows = batch * positions // repeats[-1]
-        kinds.append(dict(zip(get_args(Kind), backends.operands(rows, inputs, outputs, dtype), strict=True)))
+        kinds.append(dict(zip(get_args(MatmulKind), backends.make_operands(rows, inputs, outputs, dtype), strict=True)))
     return [(*kinds[number][kind], repeats[number]) for number, kind in matmuls.calls]
 
 
 _MATMUL_MODULES = (nn.Linear, nn.Conv2d, PartialConvolution, LocallyConnected)
 
 
-def of_layers(network: nn.Module, pixels: int) -> Products:
+def trace_matmuls(network: nn.Module, pixels: int) -> Matmuls:
     """Return the matmuls of one training step of `network`, by tracing one example with `pixels` input features."""
     matrices, positions = list[tuple[int, int]](), list[int]()
 
@@ -181,32 +181,32 @@ def of_layers(network: nn.Module, pixels: int) -> Products:
         network(next(network.parameters()).new_zeros(1, pixels))
     for hook in hooks:
         hook.remove()
-    return gradient(tuple(matrices), tuple(positions))
+    return backprop_matmuls(tuple(matrices), tuple(positions))
 
 
-WORTH_SECONDS = 1.0  # the matmul limit is measured only for tasks that trained at least this long
+MIN_TASK_SECONDS = 1.0  # the matmul limit is measured only for tasks that trained at least this long
 
 
 @dataclass(frozen=True)
-class Work:
+class StepWork:
     """The computation in each step of a training task.
 
     Attributes:
-        products: Matmuls of one step on one worker.
+        matmuls: Matmuls of one step on one worker.
         batch: Number of examples in that step.
         processes: Number of processes that compute steps concurrently.
     """
 
-    products: Products
+    matmuls: Matmuls
     batch: int
     processes: int
 
-    def limit(self, precision: Precision) -> float:
+    def measure_limit(self, precision: Precision) -> float:
         """Measure the examples per second that the matmuls alone allow, if all processes are as fast as this one."""
-        return self.processes * self.batch / step_seconds(self.products, self.batch, precision)
+        return self.processes * self.batch / time_matmuls(self.matmuls, self.batch, precision)
 
 
-def works(run: ResolvedRun, model: nn.Module, network: nn.Module | None) -> dict[str, Work]:
+def get_work_by_task(run: ResolvedRun, model: nn.Module, network: nn.Module | None) -> dict[str, StepWork]:
     """Return the computation per step of each training task, by task name.
 
     The result is empty for a user-defined module, whose matmuls are unknown.
@@ -224,54 +224,54 @@ def works(run: ResolvedRun, model: nn.Module, network: nn.Module | None) -> dict
         }
         if network is not None and run.finetuning is not None:
             work_by_task[FINE_TUNING] = _make_step_work(
-                run, run.finetuning, back_propagation(_get_layer_sizes(network))
+                run, run.finetuning, mlp_matmuls(_get_layer_sizes(network))
             )
         return work_by_task
     if run.model.kind == "mlp":
-        return {TRAINING: _make_step_work(run, run.training, back_propagation(_get_layer_sizes(model)))}
-    if run.model.of_pictures:
-        return {TRAINING: _make_step_work(run, run.training, of_layers(model, run.dataset.train.width))}
+        return {TRAINING: _make_step_work(run, run.training, mlp_matmuls(_get_layer_sizes(model)))}
+    if run.model.is_convolutional:
+        return {TRAINING: _make_step_work(run, run.training, trace_matmuls(model, run.dataset.train.width))}
     return {}
 
 
 def with_speeds(
-    tasks: Sequence[dict[str, Any]], work_by_task: Mapping[str, Work], precision: Precision
+    tasks: Sequence[dict[str, Any]], work_by_task: Mapping[str, StepWork], precision: Precision
 ) -> list[dict[str, Any]]:
     """Return the task summaries with throughput metrics added. This process measures the matmul limits now."""
     return [
-        task | speed(task["examples"], task["seconds"], work_by_task.get(task["task"]), precision) for task in tasks
+        task | compute_speed_metrics(task["examples"], task["seconds"], work_by_task.get(task["task"]), precision) for task in tasks
     ]
 
 
-def speed(examples: int, seconds: float, work: Work | None, precision: Precision) -> dict[str, float | None]:
+def compute_speed_metrics(examples: int, seconds: float, work: StepWork | None, precision: Precision) -> dict[str, float | None]:
     """Return the throughput metrics of a task that processed `examples` in `seconds`.
 
     Unknown metrics are None. GFLOP/s requires `work`, and the matmul limit also requires a task that ran long enough.
     """
     rate = examples / seconds if seconds else None
-    limit = work.limit(precision) if work and seconds >= WORTH_SECONDS else None
+    limit = work.measure_limit(precision) if work and seconds >= MIN_TASK_SECONDS else None
     return {
         "samples_per_second": round(rate, 1) if rate else None,
-        "gflop_per_second": round(rate * work.products.flop / 1e9, 3) if rate and work else None,
+        "gflop_per_second": round(rate * work.matmuls.flop / 1e9, 3) if rate and work else None,
         "limit_samples_per_second": round(limit, 1) if limit else None,
         "fraction_of_limit": round(rate / limit, 3) if rate and limit else None,
     }
 
 
-def _pretraining_matmuls(plan: Pretraining, rbm: RBM) -> Products:
+def _pretraining_matmuls(plan: Pretraining, rbm: RBM) -> Matmuls:
     if plan.corruption is not None:
-        return denoising(rbm.visible, rbm.hidden)
-    return contrastive_divergence(rbm.visible, rbm.hidden, plan.k, persistent=plan.chains > 0)
+        return denoising_matmuls(rbm.visible, rbm.hidden)
+    return contrastive_divergence_matmuls(rbm.visible, rbm.hidden, plan.k, persistent=plan.chains > 0)
 
 
-def _make_step_work(run: ResolvedRun, phase: Phase[Pretraining] | Phase[Supervision], matmuls: Products) -> Work:
+def _make_step_work(run: ResolvedRun, phase: Phase[Pretraining] | Phase[Supervision], matmuls: Matmuls) -> StepWork:
     """Return the computation per step in `phase`, using the actual batch size, which can be below the requested one."""
     examples, workers = len(run.dataset.train), phase.workers
     steps = steps_per_epoch(examples, workers, phase.batch)
     batch = -(-shard_length(examples, 0, workers) // (steps * phase.plan.accumulate))
     parallel = run.config.parallel
-    return Work(
-        matmuls, batch, min(workers * run.span, run.config.layout.processes) if parallel.world in PROCESSES else 1
+    return StepWork(
+        matmuls, batch, min(workers * run.model_parallel_size, run.config.layout.processes) if parallel.world in PROCESS_BACKENDS else 1
     )
 
 

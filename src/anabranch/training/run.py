@@ -11,17 +11,17 @@ from torch import nn
 from anabranch.comm.base import Communicator
 from anabranch.data import Dataset
 from anabranch.models import DBN
-from anabranch.models.parallel.layout import WORD
-from anabranch.models.parallel.plan import SplitPlan, plan
+from anabranch.models.parallel.layout import UNIT_ALIGNMENT
+from anabranch.models.parallel.plan import SplitPlan, build_split_plan
 from anabranch.objectives import Loss
 from anabranch.objectives.evaluation.measures import Metric
 from anabranch.objectives.numerics import Numerics
 from anabranch.strategies import Hosting
 from anabranch.strategies.catalogue import UserStrategy
-from anabranch.strategies.parameter_server.meeting import by_first
-from anabranch.strategies.parameter_server.served import survivors
+from anabranch.strategies.parameter_server.meeting import run_on_first_survivor
+from anabranch.strategies.parameter_server.served import get_surviving_comm
 from anabranch.training import plans
-from anabranch.training.build import Build, build_model, with_classes
+from anabranch.training.build import ModelBuilder, build_model, build_dbn_classifier
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import Config
 from anabranch.training.plans import Phase
@@ -53,7 +53,7 @@ class UserObjects:
         class_weight: Weight of each class, by its name or label.
     """
 
-    build: Build = build_model
+    build: ModelBuilder = build_model
     loss: Loss | None = None
     classifies: bool = True
     finished: Callable[[Communicator, nn.Module, nn.Module | None, dict[str, Any] | None], None] = _do_nothing
@@ -63,7 +63,7 @@ class UserObjects:
     strategy: UserStrategy | None = None
     class_weight: Mapping[Any, float] | None = None
 
-    def of(self, rank: int) -> "UserObjects":
+    def for_rank(self, rank: int) -> "UserObjects":
         """Return the user objects for `rank`, with its own module and loss if `replicas` is set."""
         if not self.replicas:
             return self
@@ -83,26 +83,26 @@ class ResolvedRun:
     Attributes:
         config: The resolved options, as stored in the run directory.
         dataset: The data. Every rank has access to the dataset, and trains on its own shard.
-        parts: Python objects that the caller passed, such as a module or a loss.
+        user_objects: Python objects that the caller passed, such as a module or a loss.
         hosting: Placement of the shared parameters, or None if every worker has its own parameters.
         threads: Number of torch threads per process.
         numerics: Device, precision and matmul backend.
         training: The first phase: layer-wise pretraining of a DBN, or supervised training of another model.
         finetuning: The phase that fine-tunes a DBN as a classifier, if there is one.
-        spare: Whether this process has more cores than threads, and the backend is not simulated.
-        dealt: The dataset reordered so that the workers' shards follow `--partition`, or None for random shards.
+        has_spare_cores: Whether this process has more cores than threads, and the backend is not simulated.
+        reordered_dataset: The dataset reordered so that the workers' shards follow `--partition`, or None for random shards.
     """
 
     config: Config
     dataset: Dataset
-    parts: UserObjects
+    user_objects: UserObjects
     hosting: Hosting | None
     threads: int
     numerics: Numerics
     training: Phase[Pretraining] | Phase[Supervision]
     finetuning: Phase[Supervision] | None
-    spare: bool = False
-    dealt: Dataset | None = None
+    has_spare_cores: bool = False
+    reordered_dataset: Dataset | None = None
 
     @property
     def model(self) -> ModelDescription:
@@ -120,19 +120,19 @@ class ResolvedRun:
         return self.config.layout.servers
 
     @property
-    def copied(self) -> bool:
+    def has_replicated_servers(self) -> bool:
         """Whether the parameter shards are replicated, so that the run survives the failure of a server."""
         return self.hosting is not None and self.hosting.copies > 1
 
     @property
-    def span(self) -> int:
+    def model_parallel_size(self) -> int:
         """The model-parallel size: the number of ranks per worker and per parameter server."""
         return self.config.layout.span
 
     @property
-    def serving(self) -> int:
+    def server_ranks(self) -> int:
         """The total number of ranks that belong to parameter servers."""
-        return self.servers * self.span
+        return self.servers * self.model_parallel_size
 
     @property
     def data_servers(self) -> int:
@@ -147,72 +147,72 @@ class ResolvedRun:
     @property
     def uneven_shards(self) -> bool:
         """Whether the workers' examples may come from different distributions."""
-        return self.dealt is not None or self.dataset.partitions is not None
+        return self.reordered_dataset is not None or self.dataset.partitions is not None
 
     @property
-    def one_node(self) -> str:
+    def shared_memory_strategy(self) -> str:
         """The name of the run's strategy that requires shared memory, or "" if none does."""
-        phases = (phase for phase in (self.training, self.finetuning) if phase and phase.entry.one_node)
-        return next((phase.entry.name for phase in phases), "")
+        phases = (phase for phase in (self.training, self.finetuning) if phase and phase.capabilities.one_node)
+        return next((phase.capabilities.name for phase in phases), "")
 
-    def phase_of(self, task: str) -> Phase[Pretraining] | Phase[Supervision]:
+    def get_phase(self, task: str) -> Phase[Pretraining] | Phase[Supervision]:
         """Return the training phase that contains the task named `task`."""
         return self.finetuning if task == plans.FINE_TUNING and self.finetuning else self.training
 
-    def shared_out(self, network: nn.Module, inputs: tuple[int, ...], task: str) -> SplitPlan:
+    def plan_model_parallelism(self, network: nn.Module, inputs: tuple[int, ...], task: str) -> SplitPlan:
         """Plan how `network`, which `task` trains on inputs of shape `inputs`, is sharded across a worker's ranks."""
-        step = WORD if task == plans.FINE_TUNING else 1  # match the shard boundaries of the pretrained RBMs
-        if self.phase_of(task).entry.parts is not None:
-            return plan(network, inputs, self.span, "layers", alike=True)
-        return plan(network, inputs, self.span, self.config.parallel.cut, step)
+        step = UNIT_ALIGNMENT if task == plans.FINE_TUNING else 1  # match the shard boundaries of the pretrained RBMs
+        if self.get_phase(task).capabilities.parts is not None:
+            return build_split_plan(network, inputs, self.model_parallel_size, "layers", balance_by_count=True)
+        return build_split_plan(network, inputs, self.model_parallel_size, self.config.parallel.cut, step)
 
     @property
     def seed(self) -> int:
         """The base seed from which all of the run's random seeds are derived."""
         return self.config.training.seed
 
-    def classifier(self, dbn: DBN) -> nn.Sequential:
+    def build_classifier(self, dbn: DBN) -> nn.Sequential:
         """Build the classifier for fine-tuning: the layers of `dbn` followed by a new output layer."""
-        return with_classes(dbn, self.dataset.outputs, self.config.finetuning.finetune_dropout, self.seed)
+        return build_dbn_classifier(dbn, self.dataset.outputs, self.config.finetuning.finetune_dropout, self.seed)
 
-    def written_to(self, folder: Path) -> "ResolvedRun":
+    def with_output_dir(self, folder: Path) -> "ResolvedRun":
         """Return a copy of the run that writes its results to `folder`."""
-        return replace(self, config=self.config.changed(out=str(folder)))
+        return replace(self, config=self.config.with_options(out=str(folder)))
 
-    def of(self, rank: int) -> "ResolvedRun":
+    def for_rank(self, rank: int) -> "ResolvedRun":
         """Return a copy of the run with separate module and strategy objects for `rank`."""
-        finetuning = self.finetuning.own() if self.finetuning else None
-        return replace(self, parts=self.parts.of(rank), training=self.training.own(), finetuning=finetuning)
+        finetuning = self.finetuning.with_new_strategy() if self.finetuning else None
+        return replace(self, user_objects=self.user_objects.for_rank(rank), training=self.training.with_new_strategy(), finetuning=finetuning)
 
 
-def living(run: ResolvedRun, comm: C, servers: int) -> C:
+def get_surviving_ranks(run: ResolvedRun, comm: C, servers: int) -> C:
     """Return a communicator of the surviving ranks, or `comm` if the run has no parameter servers. Collective.
 
     The first `servers` ranks of `comm` are servers. `PeerLost` is raised if a rank that the run needs has failed.
     """
-    return survivors(comm, servers, copied=run.copied) if servers else comm
+    return get_surviving_comm(comm, servers, replicated=run.has_replicated_servers) if servers else comm
 
 
-def serving(run: ResolvedRun, alive: Communicator, comm: Communicator, servers: int) -> int:
+def count_surviving_servers(run: ResolvedRun, alive: Communicator, comm: Communicator, servers: int) -> int:
     """Count the surviving parameter servers among the first `servers` ranks of `comm`. Collective over `alive`."""
-    if not (servers and run.copied):
+    if not (servers and run.has_replicated_servers):
         return servers
     count = torch.tensor(int(comm.rank < servers))
     alive.allreduce(count)
     return int(count)
 
 
-def on_first(run: ResolvedRun, comm: Communicator, take_over: Callable[[], None], fn: Callable[[], T]) -> T | None:
+def run_on_leader(run: ResolvedRun, comm: Communicator, take_over: Callable[[], None], fn: Callable[[], T]) -> T | None:
     """Call `fn` on the leader, and return its result there and None on other ranks.
 
     With replicated servers rank 0 may have failed. The call is then collective, and the first surviving rank calls
     `take_over` before `fn`.
     """
-    if not run.copied:
+    if not run.has_replicated_servers:
         return fn() if comm.rank == 0 else None
 
     def take_over_and_call() -> T:
         take_over()
         return fn()
 
-    return by_first(comm, take_over_and_call)
+    return run_on_first_survivor(comm, take_over_and_call)

@@ -33,7 +33,7 @@ from anabranch.utils.notices import notice
 from anabranch.utils.toml import read_tables
 
 if TYPE_CHECKING:
-    from anabranch.data import Note
+    from anabranch.data import DataRecord
     from anabranch.training.config.schema import Config
 
 _RESTORE = "Restore it from a backup, or delete it to continue without its contents."
@@ -105,7 +105,7 @@ class RunDirectory:
         return self.path / "evaluation.json"
 
     @property
-    def pictures(self) -> Path:
+    def images(self) -> Path:
         """Path of the images for the HTML report."""
         return self.path / "pictures.safetensors"
 
@@ -123,7 +123,7 @@ class RunDirectory:
     def own_paths(self) -> tuple[Path, ...]:
         """Paths of all files and directories that a run can write. Commands on a finished run must not replace them."""
         files = (self.config, self.steps, self.summary, self.model, self.environment, self.data, self.cluster)
-        return (*files, self.events, self.checkpoints, self.evaluation, self.pictures, self.report, self.simulation)
+        return (*files, self.events, self.checkpoints, self.evaluation, self.images, self.report, self.simulation)
 
     def is_run(self) -> bool:
         """Return whether the directory holds a run. A `config.toml` alone could belong to any program."""
@@ -165,12 +165,12 @@ class RunDirectory:
         row: dict[str, Any] | None = read_json(self.simulation, "Delete its directory to repeat that run.", keys=())
         return row
 
-    def read_data_note(self) -> "Note | None":
+    def read_data_record(self) -> "DataRecord | None":
         """Return the fingerprint and preprocessing of the data, or None if the run has not stored them."""
-        from anabranch.data import Note
+        from anabranch.data import DataRecord
 
         try:
-            return Note.from_json(self.data.read_text(encoding="utf-8"))
+            return DataRecord.from_json(self.data.read_text(encoding="utf-8"))
         except FileNotFoundError:
             return None
         except (OSError, ValueError) as error:
@@ -203,7 +203,7 @@ class RunDirectory:
 
         With `overwrite`, the files of an existing run are deleted first, and other files are kept.
         """
-        from anabranch.utils.environment import environment
+        from anabranch.utils.environment import collect_environment
 
         if overwrite:
             self._clear()
@@ -223,15 +223,15 @@ class RunDirectory:
         except StorageError:
             self.config.unlink()
             raise
-        write_json(self.environment, environment())
+        write_json(self.environment, collect_environment())
 
     def write_config(self, config: "Config") -> None:
         """Write the run's settings to `config.toml`."""
-        from anabranch.training.config.tables import tables
+        from anabranch.training.config.tables import to_toml_tables
 
-        write_text(self.config, tomli_w.dumps(tables(config)))
+        write_text(self.config, tomli_w.dumps(to_toml_tables(config)))
 
-    def write_data_note(self, note: "Note") -> None:
+    def write_data_record(self, note: "DataRecord") -> None:
         """Store the fingerprint and preprocessing of the data."""
         write_text(self.data, note.as_json())
 

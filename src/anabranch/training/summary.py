@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from anabranch import __version__
-from anabranch.comm.processes import PROCESSES
+from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.data import Preparation
 from anabranch.errors import CheckpointError
 from anabranch.models import DBN
@@ -18,8 +18,8 @@ from anabranch.strategies import Hosting
 from anabranch.strategies.parameter_server.quorum import LEFT_OUT
 from anabranch.training.config.schema import Config
 from anabranch.training.run_directory import RunDirectory
-from anabranch.utils.formatting import COLUMNS, counted, likelihood_lines, quoted, regression_text, wrapped
-from anabranch.utils.tensorfile import tensors_from, write_tensors
+from anabranch.utils.formatting import COLUMNS, format_count, format_likelihood_lines, shell_quote, format_regression_metrics, wrap_lines
+from anabranch.utils.tensorfile import deserialize_tensors, write_tensors
 
 
 def write_results(
@@ -65,7 +65,7 @@ def write_results(
     summary = {
         "test_error": test_error,
         **(scores or {}),
-        "measured_on": config.measured_on,
+        "measured_on": config.evaluation_split,
         "seconds": round(seconds, 6),
         "samples_per_second": round(examples / seconds, 1) if seconds else None,
         "examples": examples,
@@ -78,7 +78,7 @@ def write_results(
         "strategy": config.parallel.strategy,
         "finetune_strategy": config.finetuning.finetune_strategy,
         "every": config.parallel.every,
-        "compress": config.parallel.of_strategy().get("compress"),
+        "compress": config.parallel.explicit_strategy_options().get("compress"),
         "workers": config.parallel.workers,
         "split": config.layout.span,
         "server": str(hosting or "none"),
@@ -110,7 +110,7 @@ def restore_finished(
     """
     try:
         summary = json.loads(folder.summary.read_text(encoding="utf-8"))
-        tensors = tensors_from(folder.model.read_bytes(), folder.model)
+        tensors = deserialize_tensors(folder.model.read_bytes(), folder.model)
         stored, current = (
             [(task["task"], task["examples"]) for task in task_list] for task_list in (summary["tasks"], tasks)
         )
@@ -139,13 +139,13 @@ def weights_sha256(tensors: dict[str, Tensor]) -> str:
     return digest.hexdigest()
 
 
-def sentences(summary: dict[str, Any], folder: RunDirectory) -> list[str]:
+def format_summary_lines(summary: dict[str, Any], folder: RunDirectory) -> list[str]:
     """Format the lines that are printed at the end of a run: losses, throughput, setup and output files."""
     lines = []
     for task in summary["tasks"]:
         final_loss = f"{task['quantity']} {task['error']:.4g}"
         best_epoch_text = f", kept epoch {task['kept_epoch']}" if "kept_epoch" in task else ""
-        task_text = f"{counted(task['epochs'], 'epoch')}, {final_loss}, {task['seconds']:.1f} s{best_epoch_text}"
+        task_text = f"{format_count(task['epochs'], 'epoch')}, {final_loss}, {task['seconds']:.1f} s{best_epoch_text}"
         lines.append(f"  {task['task']:<22} {task_text}")
     lines += [f"  {task['task']:<22} {task['remark']}" for task in summary["tasks"] if task.get("remark")]
     rate = summary["samples_per_second"] or 0.0
@@ -168,22 +168,22 @@ def sentences(summary: dict[str, Any], folder: RunDirectory) -> list[str]:
     lines.append(f"{summary['strategy']}{every}{compressed}{finetuning_text}, {ranks_text}")
     if likelihood := summary.get("likelihood"):
         lines += [
-            *wrapped(likelihood["says"], COLUMNS),
-            *(text for text in likelihood_lines(likelihood) if text != answer(summary)),
+            *wrap_lines(likelihood["says"], COLUMNS),
+            *(text for text in format_likelihood_lines(likelihood) if text != format_main_result(summary)),
         ]
     lines.append(f"results in {folder.path}:")
     lines.append("  summary.json, model.safetensors, steps.jsonl, config.toml, checkpoints/")
-    lines.append(f"  tensorboard/ (tensorboard --logdir {quoted(folder.path)})" if folder.events.is_dir() else "")
+    lines.append(f"  tensorboard/ (tensorboard --logdir {shell_quote(folder.path)})" if folder.events.is_dir() else "")
     return [line for line in lines if line]
 
 
-def answer(summary: dict[str, Any]) -> str:
+def format_main_result(summary: dict[str, Any]) -> str:
     """Format the run's main result, such as "test error 5.82%". Return "" if the model was not evaluated."""
     split, error = summary.get("measured_on", "test"), summary["test_error"]
     if "regression" in summary:
-        return f"{split} {regression_text(summary['regression'])}"
+        return f"{split} {format_regression_metrics(summary['regression'])}"
     if error is None and "likelihood" in summary:
-        return likelihood_lines(summary["likelihood"])[-1]
+        return format_likelihood_lines(summary["likelihood"])[-1]
     return "" if error is None else f"{split} error {100 * error:.2f}%"
 
 
@@ -197,12 +197,12 @@ def describe_ranks(
     processes: int | None = None,
 ) -> str:
     """Describe a run's ranks and backend, such as "2 workers, 1 server, mpi backend, 1 thread per process"."""
-    per_process = " per process" if world in PROCESSES else ""
-    details = f", {counted(servers, 'server')}" if servers else ""
+    per_process = " per process" if world in PROCESS_BACKENDS else ""
+    details = f", {format_count(servers, 'server')}" if servers else ""
     details += f" of {split} ranks" if split > 1 else ""
-    details += f", {counted(data_servers, 'data server')}" if data_servers else ""
+    details += f", {format_count(data_servers, 'data server')}" if data_servers else ""
     details += f" on {processes} process{'es' * (processes > 1)}" if processes else ""
-    return f"{counted(workers, 'worker')}{details}, {world} backend, {counted(threads, 'thread')}{per_process}"
+    return f"{format_count(workers, 'worker')}{details}, {world} backend, {format_count(threads, 'thread')}{per_process}"
 
 
 def _format_strategy_metrics(task: dict[str, Any]) -> list[str]:
@@ -227,13 +227,13 @@ def _format_traffic(task: dict[str, Any]) -> list[str]:
         rates = f"{traffic['fetches_per_second']:,.0f} fetches/s, {traffic['pushes_per_second']:,.0f} pushes/s"
         lines.append(f"{rates}, {traffic['bytes_per_second'] / 1e6:,.0f} MB/s")
         lines.append(f"workers waited {traffic['waiting']:.1%} of the time")
-    lines.append(f"{examples['computed']:,} examples computed, {examples['applied']:,} applied{_losses(traffic)}")
+    lines.append(f"{examples['computed']:,} examples computed, {examples['applied']:,} applied{_format_failures(traffic)}")
     if "left_out" in examples:
         lines.append(f"{examples['left_out']:,} skipped because a quorum ended epochs early")
     return [f"  {task['task']:<22} {line}" for line in lines]
 
 
-def _losses(traffic: dict[str, Any]) -> str:
+def _format_failures(traffic: dict[str, Any]) -> str:
     """Describe failed ranks, examples lost with them, and work that was reassigned after a failure or delay."""
     failed_workers, lost, reassigned = (
         traffic["dead_workers"],
@@ -246,7 +246,7 @@ def _losses(traffic: dict[str, Any]) -> str:
     )
     parts = [f"{lost:,} lost when {names} failed" if lost else f"{names} failed" if failed_workers else ""]
     parts.append(f"server {servers} failed" if servers else "")
-    parts.append(f"{counted(reassigned, 'portion')} assigned twice" if reassigned else "")
+    parts.append(f"{format_count(reassigned, 'portion')} assigned twice" if reassigned else "")
     return "".join(f", {part}" for part in parts if part)
 
 

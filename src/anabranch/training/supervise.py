@@ -13,14 +13,14 @@ from torch import nn
 
 from anabranch.comm.base import Communicator
 from anabranch.data import Examples
-from anabranch.data.tensors import moved
+from anabranch.data.tensors import batch_to_device
 from anabranch.models.parallel.network import SplitNetwork
 from anabranch.objectives import Accumulated, Loss, Outputs, Precision, back_propagation
-from anabranch.objectives.evaluation.measures import CHUNK, evaluation_batches, mean_loss, squared_output_error
+from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE, evaluation_batches, mean_loss, squared_output_error
 from anabranch.objectives.outputs import LOSSES, weighted_loss
 from anabranch.seeding import derive_seed
-from anabranch.strategies import Journal, Shard, Staged, Stopping, Strategy, Task, as_it_is, carry_out
-from anabranch.strategies.monitor import Watch
+from anabranch.strategies import Journal, Shard, ObjectiveWrapper, Stopping, Strategy, Task, identity_wrapper, run_task
+from anabranch.strategies.monitor import ProgressCheck
 from anabranch.strategies.task import Measure
 
 _SUPERVISED_SEED_TAG = int.from_bytes(b"superv")
@@ -38,12 +38,12 @@ class Supervision:
         penalty: L2 penalty on the weights (see `Penalised`).
         precision: Floating-point precision of the computation.
         seed: Seed for random operations such as dropout.
-        by_error: Whether `stopping` monitors the RMS error over all examples instead of the epoch's mean loss.
+        monitor_rms_error: Whether `stopping` monitors the RMS error over all examples instead of the epoch's mean loss.
         loss: Loss function to use instead of the default for `outputs`.
         validation: Validation set. If given, `stopping` monitors its loss instead of the training loss.
         keep_best: Whether to keep the weights of the epoch with the lowest monitored loss.
         accumulate: Number of minibatches accumulated per update.
-        watch: Check that inspects each epoch's loss and can warn about it.
+        progress_check: Check that inspects each epoch's loss and can warn about it.
         freezable: Whether the network is user-defined, so that a callback may freeze its layers.
         uneven_shards: Whether the workers' examples may come from different distributions.
         max_batch: Maximum batch size for computing the RMS error (see `Examples.max_batch`).
@@ -55,19 +55,19 @@ class Supervision:
     penalty: float = 0.0
     precision: Precision = "float32"
     seed: int = 0
-    by_error: bool = False
+    monitor_rms_error: bool = False
     loss: Loss | None = None
     validation: Examples | None = None
     keep_best: bool = False
     accumulate: int = 1
-    watch: Watch | None = None
+    progress_check: ProgressCheck | None = None
     freezable: bool = False
     uneven_shards: bool = False
     max_batch: int | None = None
 
-    def weighted(self) -> "Supervision":
+    def with_weighted_loss(self) -> "Supervision":
         """Return a copy of the settings that trains on and monitors the loss weighted by sample weights."""
-        return replace(self, loss=partial(weighted_loss, self.outputs), by_error=False, watch=None)
+        return replace(self, loss=partial(weighted_loss, self.outputs), monitor_rms_error=False, progress_check=None)
 
 
 def supervise(
@@ -77,7 +77,7 @@ def supervise(
     comm: Communicator,
     journal: Journal,
     name: str,
-    wrap_objective: Staged = as_it_is,
+    wrap_objective: ObjectiveWrapper = identity_wrapper,
     held_out: Measure | None = None,
 ) -> int | None:
     """Train `network` in place on labeled data, as the task called `name`.
@@ -112,11 +112,11 @@ def supervise(
         finish=math.sqrt if quantity == RMS_ERROR else float,
         quantity=quantity,
         keep_best=plan.keep_best,
-        watch=plan.watch,
+        watch=plan.progress_check,
     )
     if plan.uneven_shards:
         task.pool_statistics()
-    carry_out(plan.strategy, task, comm, journal)
+    run_task(plan.strategy, task, comm, journal)
     if not plan.keep_best:
         return None
     task.restore_best(comm)
@@ -127,7 +127,7 @@ def _choose_monitored_metric(network: nn.Module, plan: Supervision, shard: Shard
     """Return the function that computes the metric for early stopping (None for the training loss), and its name."""
     if plan.validation is not None:
         return partial(_validation_loss, network, plan, plan.validation, shard), "validation loss"
-    if plan.by_error:
+    if plan.monitor_rms_error:
         return partial(_squared_error, network, plan, shard), RMS_ERROR
     return None, "loss"
 
@@ -138,14 +138,14 @@ def _validation_loss(network: nn.Module, plan: Supervision, examples: Examples, 
     If the network has buffers, the first worker evaluates all examples. Buffers differ between workers, and the final
     model keeps the first worker's.
     """
-    modules = [cell.module for cell in network.plan.cells] if isinstance(network, SplitNetwork) else [network]
+    modules = [cell.module for cell in network.plan.layers] if isinstance(network, SplitNetwork) else [network]
     count, has_buffers = len(examples), any(next(module.buffers(), None) is not None for module in modules)
     rows = torch.arange(count) if has_buffers else torch.arange(shard.rank, count, shard.size)
     if not len(rows) or (has_buffers and shard.rank):
         return 0.0, 0
     loss_fn = LOSSES[plan.outputs] if plan.loss is None else plan.loss  # not `or`: a module with `__len__` can be falsy
     device = next(network.parameters()).device
-    batches = (moved(batch, device) for batch in evaluation_batches(examples, shard.dtype, rows))
+    batches = (batch_to_device(batch, device) for batch in evaluation_batches(examples, shard.dtype, rows))
     return mean_loss(network, loss_fn, batches) * len(rows), len(rows)
 
 
@@ -155,4 +155,4 @@ def supervised_seed(seed: int, rank: int) -> int:
 
 
 def _squared_error(network: nn.Module, plan: Supervision, shard: Shard) -> tuple[float, int]:
-    return squared_output_error(network, shard.in_order(plan.max_batch or CHUNK), plan.outputs)
+    return squared_output_error(network, shard.in_order(plan.max_batch or EVAL_BATCH_SIZE), plan.outputs)

@@ -10,13 +10,13 @@ import torch
 
 from anabranch.comm.base import Communicator, Feature
 from anabranch.errors import Interrupted, PeerLost
-from anabranch.strategies.parameter_server.meeting import together
+from anabranch.strategies.parameter_server.meeting import run_on_survivors
 from anabranch.training.backend import Backend, ProcessBackend
 from anabranch.training.callbacks.base import Callback, TaskInfo, end_callbacks
 from anabranch.training.callbacks.progress import Display
 from anabranch.training.config.schema import Config
 from anabranch.training.model_phases import ModelWorkload
-from anabranch.training.plans import FINE_TUNING, TRAINING, Phase, taking_part
+from anabranch.training.plans import FINE_TUNING, TRAINING, Phase, split_phase_ranks
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.workload import RankPhases, Summary, Workload
@@ -59,9 +59,9 @@ class Trainer:
         comm, usage = self.backend.comm, _UsageFlag()
         trainer = replace(self, callbacks=[usage, *self.callbacks]) if self.callbacks else self
         try:
-            with self.stop.listening(announce=self.backend.leads) if self.folder else nullcontext():
+            with self.stop.listening(announce=self.backend.is_leader) if self.folder else nullcontext():
                 if comm and isinstance(self.run, ResolvedRun) and survives_failures(self.run.config, comm):
-                    return together(comm, partial(trainer._train_on_survivors, self.run, comm.size))
+                    return run_on_survivors(comm, partial(trainer._train_on_survivors, self.run, comm.size))
                 return trainer._start_ranks()
         finally:
             if usage.called:
@@ -74,12 +74,12 @@ class Trainer:
             if survivors.rank == 0:
                 self.display.activate()
             logger.info(f"{n_failed} of {processes} processes failed; resuming from the last checkpoint without them")
-            trainer = replace(trainer, run=replace(run, config=run.config.changed(processes=survivors.size)))
+            trainer = replace(trainer, run=replace(run, config=run.config.with_options(processes=survivors.size)))
         return trainer._start_ranks()
 
     def _start_ranks(self) -> Summary:
         workload = self._make_workload()
-        with self.folder.lock() if self.folder and self.backend.leads else nullcontext(), closing(self.display):
+        with self.folder.lock() if self.folder and self.backend.is_leader else nullcontext(), closing(self.display):
             summaries = self.backend.run(partial(self._train_rank, workload), workload.ranks, workload.threads)
         if self.backend.comm:
             return summaries[0] or {}
@@ -109,7 +109,7 @@ def _run_phases(phases: RankPhases) -> None:
     """Run training and then fine-tuning, each on the ranks that it needs."""
 
     def run_phase(name: str, phase: Phase[Any], comm: Communicator) -> None:
-        with _stopping_together(comm, group := taking_part(comm, phase.workers, phase.servers)):
+        with _stopping_together(comm, group := split_phase_ranks(comm, phase.workers, phase.servers)):
             if group is not None:
                 phases.train(name, phase, group)
 

@@ -13,56 +13,56 @@ from typing import Any, TypeVar, get_args
 import torch
 
 from anabranch.comm.base import Communicator, Feature
-from anabranch.comm.processes import PROCESSES
-from anabranch.comm.tensors import gather_all, share_text
+from anabranch.comm.processes import PROCESS_BACKENDS
+from anabranch.comm.tensors import all_gather_object, broadcast_text
 from anabranch.errors import AnabranchError, UsageError, flag, unknown_name
 from anabranch.strategies.parameter_server.onesided import ProbeResult, probe
 from anabranch.training.config.checks import check_before_launch
-from anabranch.training.config.schema import TERMS, Config, World
+from anabranch.training.config.schema import OPTION_DECLARATIONS, Config, World
 from anabranch.utils import gpus
-from anabranch.utils.cores import Allotment, allotment, least_share, unjoined_share
-from anabranch.utils.fields import Usual
+from anabranch.utils.cores import CpuLimits, get_cpu_limits, compute_cores_per_rank, estimate_standalone_cores
+from anabranch.utils.fields import DefaultFloat
 from anabranch.utils.files import write_text
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import format_count
 from anabranch.utils.launch import has_mpirun
 from anabranch.utils.launch_info import (
-    IN_ONE_PROCESS,
-    announced_ranks,
-    group_ranks,
-    in_pool,
-    joinable_ranks,
+    SINGLE_PROCESS_BACKENDS,
+    count_env_init_ranks,
+    count_process_group_ranks,
+    is_in_mpi_pool,
+    count_joinable_ranks,
     local_rank,
-    refuse_torchrun,
-    started_ranks,
-    torch_ranks,
+    reject_torchrun,
+    count_mpi_ranks,
+    count_torchrun_ranks,
 )
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
 
-ONE_NODE = frozenset({Feature.SHARED, Feature.WINDOW})  # needed by workers that share parameters and atomic counters
-SERVED = ProbeResult(False, "the strategy or one of its options requires a server")
+SHARED_MEMORY_FEATURES = frozenset({Feature.SHARED, Feature.WINDOW})  # needed by workers that share parameters and atomic counters
+SERVER_REQUIRED = ProbeResult(False, "the strategy or one of its options requires a server")
 
-_VISIBLE_SECONDS = 10.0  # how long to wait for a network file system to show a new file
+_FILE_VISIBILITY_TIMEOUT = 10.0  # how long to wait for a network file system to show a new file
 
 R = TypeVar("R")
 
 
-def with_world(config: Config) -> Config:
+def resolve_backend(config: Config) -> Config:
     """Return `config` with the backend resolved, and with the worker count that mpirun, srun or torchrun started.
 
     A rank that a launcher has started also selects its GPU here.
     """
     if config.training.device == "cuda":
         gpus.check()
-    if config.training.device != "cpu" and (started_ranks() or torch_ranks()) and gpus.count():
-        gpus.take(local_rank())  # must precede MPI's start, which picks the NIC nearest to the current GPU
+    if config.training.device != "cpu" and (count_mpi_ranks() or count_torchrun_ranks()) and gpus.count():
+        gpus.select(local_rank())  # must precede MPI's start, which picks the NIC nearest to the current GPU
     backend, workers = config.parallel.world, config.parallel.workers
-    launcher_backend, n_launched = found_ranks(backend)
+    launcher_backend, n_launched = detect_launched_ranks(backend)
     check_before_launch(config)
     processes = config.parallel.processes
     if backend == "auto" and not n_launched and (processes or config.parallel.survive * workers) > 1:
         backend = "mpi" if config.parallel.survive or has_mpirun() else "torch"
-    if backend in IN_ONE_PROCESS and (processes or 1) > 1:
+    if backend in SINGLE_PROCESS_BACKENDS and (processes or 1) > 1:
         raise UsageError(
             f"The {backend} backend runs in one process, but got {flag('processes')} {processes}. Remove "
             f"{flag('processes')}."
@@ -71,12 +71,12 @@ def with_world(config: Config) -> Config:
         backend = launcher_backend if n_launched else "single" if config.layout.ranks == 1 else "simulated"
     if backend == "single" and config.layout.ranks > 1:
         server_counts = {"server": config.layout.servers, "data server": config.parallel.data_servers}
-        servers_text = "".join(f" and {counted(count, kind)}" for kind, count in server_counts.items() if count)
+        servers_text = "".join(f" and {format_count(count, kind)}" for kind, count in server_counts.items() if count)
         raise UsageError(
-            f"The single backend supports only one worker, but the run needs {counted(workers, 'worker')}"
+            f"The single backend supports only one worker, but the run needs {format_count(workers, 'worker')}"
             f"{servers_text}. Use {flag('world')} simulated or {flag('world')} mpi."
         )
-    if backend in PROCESSES and (count := n_launched if backend == launcher_backend and n_launched else processes):
+    if backend in PROCESS_BACKENDS and (count := n_launched if backend == launcher_backend and n_launched else processes):
         if processes not in (None, count):
             raise UsageError(
                 f"Got {flag('processes')} {processes}, but the launcher started {count}. Remove {flag('processes')}."
@@ -89,13 +89,13 @@ def with_world(config: Config) -> Config:
                 f"{config.layout.ranks} processes."
             )
         else:
-            workers = config.layout.workers_among(count)
+            workers = config.layout.count_workers(count)
     if launcher_backend == "mpi" and backend != "mpi" and n_launched > 1:
         raise UsageError(
             f"The launcher started {n_launched} MPI ranks, but with the {backend} backend each would train separately. "
             f"Use {flag('world')} mpi."
         )
-    return config.changed(world=backend, workers=workers, processes=processes)
+    return config.with_options(world=backend, workers=workers, processes=processes)
 
 
 def _check_can_multiplex(config: Config, processes: int) -> None:
@@ -108,15 +108,15 @@ def _check_can_multiplex(config: Config, processes: int) -> None:
         )
 
 
-def found_ranks(requested: World) -> tuple[World, int]:
+def detect_launched_ranks(requested: World) -> tuple[World, int]:
     """Detect the backend that launched this process, and return it with its number of ranks (0 without a launcher).
 
     If both MPI and torch.distributed are available, the `requested` backend decides.
     """
-    group_size, n_launched = group_ranks(), started_ranks()
+    group_size, n_launched = count_process_group_ranks(), count_mpi_ranks()
     by_mpirun = group_size == n_launched and "OMPI_COMM_WORLD_SIZE" in os.environ  # tasks started by srun may lack MPI
-    if torch_ranks() or (group_size and requested != "mpi" and (requested == "torch" or not by_mpirun)):
-        return "torch", group_size or torch_ranks()
+    if count_torchrun_ranks() or (group_size and requested != "mpi" and (requested == "torch" or not by_mpirun)):
+        return "torch", group_size or count_torchrun_ranks()
     if n_launched == 1 and requested in ("auto", "mpi"):  # the launcher may not report the number of ranks
         from anabranch.comm.mpi.world import size  # starts MPI
 
@@ -124,12 +124,12 @@ def found_ranks(requested: World) -> tuple[World, int]:
     return "mpi", n_launched
 
 
-def joins_nobody(requested: World) -> bool:
+def is_standalone(requested: World) -> bool:
     """Return whether the `requested` backend trains within this process, ignoring any other launched ranks."""
-    return requested in IN_ONE_PROCESS or (requested == "auto" and not group_ranks() and in_pool())
+    return requested in SINGLE_PROCESS_BACKENDS or (requested == "auto" and not count_process_group_ranks() and is_in_mpi_pool())
 
 
-def check_started(backend: World, ranks: int) -> None:
+def check_ranks_launched(backend: World, ranks: int) -> None:
     """Raise if a script requests a multi-process backend whose `ranks` processes were not launched or connected.
 
     With the backend "auto", processes that were launched but have no process group only cause a warning.
@@ -137,10 +137,10 @@ def check_started(backend: World, ranks: int) -> None:
     if backend not in get_args(World):
         raise unknown_name("backend", str(backend), get_args(World))
     if backend == "mpi":
-        refuse_torchrun("python script.py")
-    if backend in IN_ONE_PROCESS or started_ranks() or (backend != "mpi" and (group_ranks() or torch_ranks())):
+        reject_torchrun("python script.py")
+    if backend in SINGLE_PROCESS_BACKENDS or count_mpi_ranks() or (backend != "mpi" and (count_process_group_ranks() or count_torchrun_ranks())):
         return
-    if backend != "mpi" and (world_size := announced_ranks()):
+    if backend != "mpi" and (world_size := count_env_init_ranks()):
         message = (
             f"WORLD_SIZE is {world_size}, but no process group is initialized, so each process would train separately. "
             'Call torch.distributed.init_process_group("gloo") first, or launch the script with torchrun.'
@@ -148,7 +148,7 @@ def check_started(backend: World, ranks: int) -> None:
         if backend == "torch":
             raise UsageError(message)
         notice(message.replace("would train", "trains"))
-    elif backend != "auto" and (joinable_ranks() if backend == "mpi" else 1) < ranks:
+    elif backend != "auto" and (count_joinable_ranks() if backend == "mpi" else 1) < ranks:
         launcher = "mpirun -n {} python" if backend == "mpi" else "torchrun --nproc-per-node {}"
         raise UsageError(
             f"The {backend} backend needs several processes, but this script was started without a launcher. Run: "
@@ -156,14 +156,14 @@ def check_started(backend: World, ranks: int) -> None:
         )
 
 
-def own_cores(comm: Communicator | None) -> int:
+def count_process_cores(comm: Communicator | None) -> int:
     """Return the number of CPU cores that this process may use. Collective, unless `comm` is None."""
     if comm is None:
-        return unjoined_share()
-    return least_share([Allotment(*limits) for limits in gather_all(comm, allotment())])
+        return estimate_standalone_cores()
+    return compute_cores_per_rank([CpuLimits(*limits) for limits in all_gather_object(comm, get_cpu_limits())])
 
 
-def with_server(config: Config, comm: Communicator) -> Config:
+def resolve_server(config: Config, comm: Communicator) -> Config:
     """Return `config` with `--server auto` resolved and the worker count adjusted to match. Collective.
 
     One-sided MPI windows are used if a quick probe shows that they work well. Otherwise the first ranks become
@@ -181,19 +181,19 @@ def with_server(config: Config, comm: Communicator) -> Config:
     if config.parallel.server != "auto" or config.layout.hosting is None:
         return config
     if config.layout.processes < config.layout.ranks:
-        return config.changed(server=f"ranks:{copies}")
-    probe_result = SERVED if config.layout.needs_server else probe(comm)
+        return config.with_options(server=f"ranks:{copies}")
+    probe_result = SERVER_REQUIRED if config.layout.needs_server else probe(comm)
     server = "window" if probe_result.works else f"ranks:{copies}"
     servers_text = "server rank 0" if copies == 1 else f"server ranks 0 to {copies - 1}"
     holder = "the workers in MPI windows" if probe_result.works else servers_text
     logger.info(f"parameters are held by {holder}: {probe_result.reason}")
     workers = (comm.size - config.layout.data_servers) // config.layout.span - (0 if probe_result.works else copies)
-    return config.changed(server=server, workers=workers)
+    return config.with_options(server=server, workers=workers)
 
 
 def _check_features(config: Config, comm: Communicator) -> None:
     """Try the shared memory and windows that the run needs, so that an unsuitable backend fails before data loading."""
-    if any(entry.one_node for entry in config.all_capabilities) and not comm.provides >= ONE_NODE:
+    if any(entry.one_node for entry in config.all_capabilities) and not comm.provides >= SHARED_MEMORY_FEATURES:
         with comm.shared(torch.zeros(0)), comm.window(torch.zeros(0)):
             pass
     if config.parallel.server == "window" and Feature.WINDOW not in comm.provides:
@@ -203,8 +203,8 @@ def _check_features(config: Config, comm: Communicator) -> None:
 
 def check_same_options(config: Config, comm: Communicator) -> None:
     """Raise on all ranks if any rank's options differ from rank 0's. Collective."""
-    local_options = {name: _format_option_value(config[name]) for name, terms in TERMS.items() if not terms.local}
-    leader_options: dict[str, str] = json.loads(share_text(comm, json.dumps(local_options)))
+    local_options = {name: _format_option_value(config[name]) for name, terms in OPTION_DECLARATIONS.items() if not terms.local}
+    leader_options: dict[str, str] = json.loads(broadcast_text(comm, json.dumps(local_options)))
 
     def compare() -> None:
         mismatch = next((name for name in local_options if local_options[name] != leader_options.get(name)), None)
@@ -214,15 +214,15 @@ def check_same_options(config: Config, comm: Communicator) -> None:
                 "rank 0. Give all ranks the same options, or launch the runs separately."
             )
 
-    agreed(comm, compare, UsageError)
+    run_and_sync_errors(comm, compare, UsageError)
 
 
-def check_shared(folder: Path, comm: Communicator) -> None:
+def check_shared_directory(folder: Path, comm: Communicator) -> None:
     """Raise unless all ranks see the same `folder`, as complete checkpoints require. Collective."""
-    token = folder / share_text(comm, f".shared-{secrets.token_hex(8)}")
+    token = folder / broadcast_text(comm, f".shared-{secrets.token_hex(8)}")
 
     def wait_for_token() -> None:
-        deadline = time.monotonic() + _VISIBLE_SECONDS
+        deadline = time.monotonic() + _FILE_VISIBILITY_TIMEOUT
         while not token.exists():
             if time.monotonic() > deadline:
                 raise UsageError(
@@ -234,9 +234,9 @@ def check_shared(folder: Path, comm: Communicator) -> None:
                 with suppress(OSError):
                     os.close(os.open(directory, os.O_RDONLY))
 
-    agreed(comm, lambda: None if comm.rank else write_text(token, ""))
+    run_and_sync_errors(comm, lambda: None if comm.rank else write_text(token, ""))
     try:
-        agreed(comm, wait_for_token)
+        run_and_sync_errors(comm, wait_for_token)
     finally:
         if comm.rank == 0:
             token.unlink(missing_ok=True)
@@ -244,10 +244,10 @@ def check_shared(folder: Path, comm: Communicator) -> None:
 
 def _format_option_value(value: Any) -> str:
     """Format an option value for comparison. Defaults are marked, because other options depend on what the user set."""
-    return f"left out ({value:g})" if isinstance(value, Usual) else str(value)
+    return f"left out ({value:g})" if isinstance(value, DefaultFloat) else str(value)
 
 
-def agreed(comm: Communicator, fn: Callable[[], R], expected_error: type[Exception] = Exception) -> R:
+def run_and_sync_errors(comm: Communicator, fn: Callable[[], R], expected_error: type[Exception] = Exception) -> R:
     """Call `fn` on every rank and return its local result. If it raises on any rank, raise on all ranks. Collective.
 
     Only exceptions of type `expected_error` are propagated. The lowest rank that failed re-raises its own exception.
@@ -261,7 +261,7 @@ def agreed(comm: Communicator, fn: Callable[[], R], expected_error: type[Excepti
         local_error, failure = error, json.dumps([message or type(error).__name__, getattr(error, "exit_code", 1)])
     all_failures = comm.gather(failure)
     local_first = next(((rank, text) for rank, text in enumerate(all_failures or []) if text), None)
-    first_failure = json.loads(share_text(comm, json.dumps(local_first)))
+    first_failure = json.loads(broadcast_text(comm, json.dumps(local_first)))
     if first_failure is None:
         return result  # type: ignore[return-value]
     rank, text = first_failure

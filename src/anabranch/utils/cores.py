@@ -12,19 +12,19 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from anabranch.utils.launch_info import local_ranks
+from anabranch.utils.launch_info import count_local_ranks
 
 MIN_WORK_FOR_THREADS = 10_000_000  # parameters times batch size from which several threads are faster than one
 CGROUPS = Path("/sys/fs/cgroup")
 _OWN_CGROUPS = Path("/proc/self/cgroup")
 
 
-def cores() -> int:
+def count_usable_cores() -> int:
     """Return the number of cores that this process may use, given its affinity mask and its cgroup CPU quota."""
-    return least_share([allotment()])
+    return compute_cores_per_rank([get_cpu_limits()])
 
 
-class Allotment(NamedTuple):
+class CpuLimits(NamedTuple):
     """The CPU cores and quotas available to one process.
 
     Attributes:
@@ -38,9 +38,9 @@ class Allotment(NamedTuple):
     quotas: Mapping[str, float]
 
 
-def allotment() -> Allotment:
+def get_cpu_limits() -> CpuLimits:
     """Return the host name, affinity mask and cgroup CPU quotas of this process."""
-    return Allotment(platform.node(), get_affinity(), _own_quotas())
+    return CpuLimits(platform.node(), get_affinity(), _own_quotas())
 
 
 def get_affinity() -> list[int]:
@@ -50,7 +50,7 @@ def get_affinity() -> list[int]:
     return list(range(os.cpu_count() or 1))
 
 
-def least_share(ranks: Sequence[Allotment]) -> int:
+def compute_cores_per_rank(ranks: Sequence[CpuLimits]) -> int:
     """Return the number of cores that every rank can use, when shared cores and quotas are divided evenly.
 
     The ranks may or may not be bound to cores. The result is the minimum over the ranks, because a run records a single
@@ -58,22 +58,22 @@ def least_share(ranks: Sequence[Allotment]) -> int:
     """
     users = Counter((rank.host, core) for rank in ranks for core in rank.cores)
     members = Counter((rank.host, group) for rank in ranks for group in rank.quotas)
-    shares = [share_of_cores([users[rank.host, core] for core in rank.cores]) for rank in ranks]
+    shares = [compute_core_share([users[rank.host, core] for core in rank.cores]) for rank in ranks]
     shares += [int(quota / members[rank.host, group]) for rank in ranks for group, quota in rank.quotas.items()]
     return max(1, min(shares))
 
 
-def unjoined_share() -> int:
+def estimate_standalone_cores() -> int:
     """Return the number of cores for a single-process run that may share the machine with its launcher's other tasks.
 
     The process does not communicate with those tasks, so its share is estimated from the environment.
     """
-    limits = allotment()
+    limits = get_cpu_limits()
     bound = len(limits.cores) < (os.cpu_count() or 1) and "LOCAL_WORLD_SIZE" not in os.environ  # torchrun binds nothing
-    return least_share([limits] * (1 if bound else local_ranks()))
+    return compute_cores_per_rank([limits] * (1 if bound else count_local_ranks()))
 
 
-def useful_threads(parameters: int, batch: int, cores: int) -> int:
+def choose_thread_count(parameters: int, batch: int, cores: int) -> int:
     """Return the thread count for a rank: all of its `cores`, or 1 if a step is too small to gain from threads.
 
     Matmuls with 10 million multiplications take 0.2 ms on one core, which is about the cost of synchronizing two
@@ -88,7 +88,7 @@ def _omp_threads() -> int:
     return int(first) if first.isdecimal() else 0
 
 
-def share_of_cores(users: Sequence[int]) -> int:
+def compute_core_share(users: Sequence[int]) -> int:
     """Return one process's share of cores, where core i is shared by `users[i]` processes. Round down to at least 1."""
     return max(1, int(sum(Fraction(1, number) for number in users)))
 
@@ -219,13 +219,13 @@ _TICKS_PER_SECOND = 100  # clock ticks per second in /proc
 _BUSY_COLUMNS = (0, 1, 2, 5, 6, 7)  # columns of /proc/stat: user, nice, system, irq, softirq, steal
 
 
-class LoadWatch:
+class LoadMonitor:
     """A monitor of the CPU time used by other programs, which are all processes but this one and its descendants."""
 
     def __init__(self) -> None:
         self._start = _read_cpu_times()
 
-    def share(self) -> float:
+    def measure_other_load(self) -> float:
         """Return the fraction of the available CPU time that other programs used since this monitor was created.
 
         Return 0 on systems without /proc/stat.
@@ -237,7 +237,7 @@ class LoadWatch:
         return min(max(other_time / (now - start) / len(get_affinity()), 0.0), 1.0)
 
 
-def disturbance(share: float) -> str:
+def format_load_warning(share: float) -> str:
     """Return a warning that other programs used `share` of the CPU time during a measurement, or "" if it is small."""
     if share < MIN_DISTURBING_LOAD:
         return ""

@@ -9,16 +9,16 @@ from pathlib import Path
 from typing import Any
 
 from anabranch import __version__
-from anabranch.utils.cores import cores
+from anabranch.utils.cores import count_usable_cores
 
 PACKAGES = ("torch", "numpy", "numba", "mpi4py")
 GIT_SECONDS = 5.0  # a repository on a slow network must not hold up a run
 
 
-def environment() -> dict[str, Any]:
+def collect_environment() -> dict[str, Any]:
     """Return the package versions, hardware and git commit to record in `environment.json` and `results.json`.
 
-    Unknown values are None. `mpi` is the name and version of the MPI library, if this process has loaded one. `commit`
+    Unknown values are None. `mpi` is the name and version of the MPI library, if this process has loaded one. `get_git_commit`
     is that of the working directory, and ends in "-dirty" if tracked files have uncommitted changes.
     """
     return {
@@ -28,15 +28,15 @@ def environment() -> dict[str, Any]:
         "mpi": _mpi_library(),
         "system": f"{platform.system()} {platform.release()}",
         "machine": platform.machine(),
-        "processor": processor(),
+        "processor": get_processor_name(),
         "host": platform.node(),
-        "cores": cores(),
-        "commit": commit(Path.cwd()),
+        "cores": count_usable_cores(),
+        "commit": get_git_commit(Path.cwd()),
         "began": time.strftime("%Y-%m-%dT%H:%M:%S%z"),
     }
 
 
-def commit(folder: Path) -> str | None:
+def get_git_commit(folder: Path) -> str | None:
     """Return the git commit checked out in `folder`, or None if it is not in a repository or git is unavailable."""
     command = ["git", "--no-optional-locks", "describe", "--always", "--dirty", "--abbrev=40", "--exclude=*"]
     try:
@@ -63,7 +63,7 @@ def _mpi_library() -> str | None:
     return str(loaded.Get_library_version()).replace("\0", "").strip().splitlines()[0]
 
 
-def processor(cpuinfo: Path = Path("/proc/cpuinfo")) -> str | None:
+def get_processor_name(cpuinfo: Path = Path("/proc/cpuinfo")) -> str | None:
     """Return the processor's name or, on ARM, the implementer and part numbers of each kind of core."""
     try:
         lines = cpuinfo.read_text(encoding="utf-8", errors="replace").splitlines()

@@ -52,7 +52,7 @@ class Option:
 
     help: str = ""
     flag: str | None = ""
-    usual: str = ""
+    default_text: str = ""
     paper: str = ""
     metavar: str | None = None
     range: Range = Range()
@@ -70,7 +70,7 @@ def option(
     help: str = "",
     *,
     flag: str | None = "",
-    usual: str = "",
+    default_text: str = "",
     paper: str = "",
     metavar: str | None = None,
     least: float | None = None,
@@ -94,7 +94,7 @@ def option(
         default: The value if none is given.
         help: A description, as a phrase without a final period.
         flag: The name on the command line and in `config.toml`, if it is not the field's. None for a Python-only field.
-        usual: The default in words, if its value does not explain it, such as "one epoch".
+        default_text: The default in words, if its value does not explain it, such as "one epoch".
         paper: The symbol that the paper uses for the option.
         metavar: The placeholder for the value in `--help`. By default it follows from the type.
         least: Inclusive lower bound.
@@ -109,7 +109,7 @@ def option(
     """
     bounds = Range(least, above, most, below)
     declaration = Option(
-        help, flag, usual, paper, metavar, bounds, reason, tuple(needs), resumable or timing, local, timing
+        help, flag, default_text, paper, metavar, bounds, reason, tuple(needs), resumable or timing, local, timing
     )
     return field(default=default, metadata={_KEY: declaration})
 
@@ -132,7 +132,7 @@ def check_ranges(record: Any) -> None:
             continue
         label = declaration.name if declaration.flag is None else flag(declaration.flag)
         field_name = "" if declaration.flag in (None, declaration.name) else f" ({declaration.name})"
-        raise UsageError(f"{label}{field_name} must be {declaration.range}, not {value}. Default: {declaration.usual}.")
+        raise UsageError(f"{label}{field_name} must be {declaration.range}, not {value}. Default: {declaration.default_text}.")
 
 
 def to_stored_options(options: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> dict[str, Any]:
@@ -169,5 +169,5 @@ def _bind(declaration: Option, member: Field[Any]) -> Option:
     default_text = f"{member.default:g}" if isinstance(member.default, float) else str(member.default)
     flag = member.name if declaration.flag == "" else declaration.flag
     return replace(
-        declaration, name=member.name, default=member.default, flag=flag, usual=declaration.usual or default_text
+        declaration, name=member.name, default=member.default, flag=flag, default_text=declaration.default_text or default_text
     )

@@ -13,12 +13,12 @@ UNITS = (("s", 1.0), ("ms", 1e3), ("µs", 1e6), ("ns", 1e9))
 COLUMNS = 80  # terminal width
 
 
-def visible(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Escape the unprintable characters in `text`, such as newlines or terminal color codes in a file name."""
     return text if text.isprintable() else "".join(x if x.isprintable() else repr(x)[1:-1] for x in text)
 
 
-def quoted(word: str | Path) -> str:
+def shell_quote(word: str | Path) -> str:
     """Quote `word` for a shell command, using printable characters only.
 
     A path that starts with a dash gets the prefix "./", so that it is not parsed as an option.
@@ -30,9 +30,9 @@ def quoted(word: str | Path) -> str:
     return f"$'{''.join(safe)}'"
 
 
-def wrapped(text: str, width: int) -> list[str]:
+def wrap_lines(text: str, width: int) -> list[str]:
     """Wrap `text` into lines of at most `width` characters, and indent all lines but the first."""
-    return wrap(visible(text), width, subsequent_indent="  ")
+    return wrap(escape_unprintable(text), width, subsequent_indent="  ")
 
 
 def capitalize_first(text: str) -> str:
@@ -40,38 +40,38 @@ def capitalize_first(text: str) -> str:
     return text[:1].upper() + text[1:]
 
 
-def counted(number: int, noun: str) -> str:
+def format_count(number: int, noun: str) -> str:
     """Format a count with a singular or plural noun, such as '1 worker' or '8 workers'."""
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
-def listed(names: Sequence[str], limit: int = 12) -> str:
+def format_name_list(names: Sequence[str], limit: int = 12) -> str:
     """Join the first `limit` names with commas, and summarize the rest as 'and N more'."""
     return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")
 
 
-def separated(text: str) -> list[str]:
+def split_names(text: str) -> list[str]:
     """Split a comma-separated list of names. A name that contains a comma must be in double quotes."""
     return next(csv.reader([text.replace("\n", " ")], skipinitialspace=True))
 
 
-def cell(name: str) -> str:
+def quote_csv_field(name: str) -> str:
     """Quote `name` as a CSV field if it contains a comma, a double quote or a line break."""
     return '"' + name.replace('"', '""') + '"' if any(char in name for char in ',"\r\n') else name
 
 
-def amount(value: float | None) -> str:
+def format_amount(value: float | None) -> str:
     """Format a number with four significant digits (0.01235), or in full if it is large (1,234,567)."""
     return "unknown" if value is None else f"{value:,.0f}" if 1e3 <= abs(value) < 1e12 else f"{value:.4g}"
 
 
-def regression_text(scores: Mapping[str, float | None]) -> str:
+def format_regression_metrics(scores: Mapping[str, float | None]) -> str:
     """Format regression metrics, for example as 'R² 0.812, mean absolute error 31,200'."""
     r2 = "unknown" if scores["r2"] is None else f"{scores['r2']:.3f}"
-    return f"R² {r2}, mean absolute error {amount(scores['mean_absolute_error'])}"
+    return f"R² {r2}, mean absolute error {format_amount(scores['mean_absolute_error'])}"
 
 
-def likelihood_lines(estimate: Mapping[str, Any]) -> list[str]:
+def format_likelihood_lines(estimate: Mapping[str, Any]) -> list[str]:
     """Format the log-likelihood estimates of `anabranch.objectives.evaluation.partition`, one line per data split."""
     metric, lines = "log-likelihood at least" if estimate["bound"] else "log-likelihood", []
     for name, split in estimate["parts"].items():
@@ -87,27 +87,27 @@ def likelihood_lines(estimate: Mapping[str, Any]) -> list[str]:
     return lines
 
 
-def seconds_text(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """Format a duration with three digits and a unit, such as '1.23 s' or '45.6 ms'. Use hours from 10,000 s."""
     if seconds >= 9999.5:
         return f"{seconds / 3600:,.1f} h"
-    unit, scale = unit_of(seconds)
-    return f"{digits(seconds * scale)} {unit}"
+    unit, scale = choose_time_unit(seconds)
+    return f"{format_three_digits(seconds * scale)} {unit}"
 
 
-def unit_of(seconds: float) -> tuple[str, float]:
+def choose_time_unit(seconds: float) -> tuple[str, float]:
     """Return the unit in which to display a duration, and the factor that converts seconds to that unit."""
     return next((unit for unit in UNITS if seconds * unit[1] >= 0.9995), UNITS[-1])
 
 
-def memory_text(size: float) -> str:
+def format_memory_size(size: float) -> str:
     """Format a size in bytes as MB, GB or TB, such as '8 GB'."""
     return next((f"{size / unit:.3g} {name}" for name, unit in (("TB", 1e12), ("GB", 1e9)) if size >= unit), "") or (
         f"{size / 1e6:.3g} MB"
     )
 
 
-def digits(value: float) -> str:
+def format_three_digits(value: float) -> str:
     """Format `value` with three significant digits and at most three decimals. The integer part is shown in full."""
     if 0 < value < 0.0005:
         return "<0.001"

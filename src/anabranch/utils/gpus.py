@@ -30,7 +30,7 @@ def check() -> None:
     )
 
 
-def take(local_rank: int) -> None:
+def select(local_rank: int) -> None:
     """Make the GPU for `local_rank` the current CUDA device, unless an enclosing `using` block has selected one."""
     check()
     if not _SELECTED.get():

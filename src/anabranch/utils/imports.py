@@ -17,21 +17,21 @@ _STANDARD_LIBRARY = Path(sysconfig.get_path("stdlib"))
 
 
 @dataclass(frozen=True)
-class Named:
+class ImportOption:
     """The wording of error messages for an option that takes an import path (module:name).
 
     Attributes:
         option: Name of the option, such as "model".
         kind: Kind of object that the path must name: "function" or "class".
-        instead: Advice to show if the module cannot be imported.
+        advice: Advice to show if the module cannot be imported.
     """
 
     option: str
     kind: str
-    instead: str
+    advice: str
 
 
-def imported(path: str, spec: Named) -> Callable[..., Any]:
+def import_callable(path: str, spec: ImportOption) -> Callable[..., Any]:
     """Import and return the callable that `path` (module:name) names, searching the working directory too."""
     module_name, _, name = path.partition(":")
     option = flag(spec.option)
@@ -41,10 +41,10 @@ def imported(path: str, spec: Named) -> Callable[..., Any]:
         module = importlib.import_module(module_name)
     except ImportError as error:
         raise UsageError(
-            f"Cannot import '{module_name}' for {option} ({error}). {capitalize_first(spec.instead)}"
+            f"Cannot import '{module_name}' for {option} ({error}). {capitalize_first(spec.advice)}"
         ) from error
     except (Exception, SystemExit) as error:  # user code may raise anything, and a script may call sys.exit
-        raise raised(f"Importing '{module_name}' for {option}", error) from error
+        raise wrap_user_exception(f"Importing '{module_name}' for {option}", error) from error
     target: Callable[..., Any] | None = getattr(module, name, None)
     if not callable(target):
         raise UsageError(
@@ -53,13 +53,13 @@ def imported(path: str, spec: Named) -> Callable[..., Any]:
     return target
 
 
-def is_path(text: str) -> bool:
+def is_import_path(text: str) -> bool:
     """Return whether `text` has the form of an import path, module:name."""
     module, _, name = text.partition(":")
     return bool(module) and name.partition(".")[0].isidentifier()
 
 
-def raised(subject: str, error: Exception | SystemExit) -> UsageError:
+def wrap_user_exception(subject: str, error: Exception | SystemExit) -> UsageError:
     """Return a `UsageError` that reports an exception from user code, with the file and line if they are known.
 
     `subject` is the start of the message, and names the call that failed.

@@ -17,8 +17,8 @@ from typing import IO
 
 from anabranch.errors import Interrupted, RunLost, UsageError
 from anabranch.utils.files import choose_mpi_folder
-from anabranch.utils.formatting import quoted
-from anabranch.utils.launch_info import REPORT, on_terminal
+from anabranch.utils.formatting import shell_quote
+from anabranch.utils.launch_info import REPORT, is_user_terminal
 
 _RUN_DIRECTORY_SUFFIX = (
     ".folder"  # suffix of the file, next to the exit report, that holds the path of the run directory
@@ -26,7 +26,7 @@ _RUN_DIRECTORY_SUFFIX = (
 
 
 @dataclass(frozen=True)
-class Report:
+class ExitReport:
     """The outcome of a run, which a rank reports to the launcher process through a file.
 
     The file is named by the environment variable `REPORT`, and lies in a temporary directory of the launcher. Ranks on
@@ -39,11 +39,11 @@ class Report:
     """
 
     code: int
-    sentence: str = ""
+    message: str = ""
     lost: str = ""
 
     @classmethod
-    def read(cls, path: Path) -> "Report | None":
+    def read(cls, path: Path) -> "ExitReport | None":
         """Read the report from the file at `path`. Return None if no rank has written one."""
         if not path.exists():
             return None
@@ -51,22 +51,22 @@ class Report:
         code, _, lost = first.partition(" ")
         return cls(int(code), sentence, lost) if code else None  # a full file system leaves the file empty
 
-    def tell(self) -> None:
+    def send(self) -> None:
         """Write this report for the launcher, unless another rank already has. Without a launcher, print to stderr."""
         if (path := os.environ.get(REPORT)) is not None:
             try:
                 with Path(path).open("x", encoding="utf-8") as file:
-                    file.write(f"{self.code} {self.lost}".rstrip() + f"\n{self.sentence}")
+                    file.write(f"{self.code} {self.lost}".rstrip() + f"\n{self.message}")
                 return
             except FileExistsError:
                 return
             except OSError:
                 pass
-        if self.sentence:
-            print(self.sentence, file=sys.stderr, flush=True)
+        if self.message:
+            print(self.message, file=sys.stderr, flush=True)
 
 
-def tell_folder(path: Path) -> None:
+def report_run_directory(path: Path) -> None:
     """Pass the run directory to the launcher, if there is one, so that it knows the path even if all ranks die."""
     report = os.environ.get(REPORT)
     if report is not None:
@@ -74,7 +74,7 @@ def tell_folder(path: Path) -> None:
             Path(report).with_suffix(_RUN_DIRECTORY_SUFFIX).write_text(str(path), encoding="utf-8")
 
 
-def reported_folder(report: Path) -> str | None:
+def read_run_directory(report: Path) -> str | None:
     """Return the run directory that the ranks recorded next to the file `report`, or None if they have not yet."""
     path = report.with_suffix(_RUN_DIRECTORY_SUFFIX)
     return (path.read_text(encoding="utf-8") or None) if path.exists() else None
@@ -88,8 +88,8 @@ POLL_SECONDS = 0.5  # interval between checks for an exit report
 EXIT_TIMEOUT_SECONDS = 15.0  # time that mpirun gets to exit after a rank has written the report
 
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
-NOTHING_KEPT = "Stopped immediately. Nothing was written."
-AT_ONCE = "Stopped immediately. Use --resume to continue from the last checkpoint."
+ABORTED_WITHOUT_OUTPUT = "Stopped immediately. Nothing was written."
+ABORTED_RESUMABLE = "Stopped immediately. Use --resume to continue from the last checkpoint."
 
 MPIRUN = "mpirun"
 
@@ -105,9 +105,9 @@ def run_mpirun(
     ranks: int,
     arguments: Sequence[str],
     *,
-    surviving: bool = False,
-    at_once: str = AT_ONCE,
-    naming: RankDescriber = "rank {}".format,
+    fault_tolerant: bool = False,
+    abort_message: str = ABORTED_RESUMABLE,
+    describe_rank: RankDescriber = "rank {}".format,
 ) -> int:
     """Run `python -m anabranch ARGUMENTS` under mpirun on this machine or allocation, and return the exit code.
 
@@ -121,18 +121,18 @@ def run_mpirun(
     mpirun = find_mpirun()
 
     def command(temp_dir: str) -> list[str]:
-        argv = mpirun_command(mpirun, ranks, temp_dir, surviving=surviving)
-        if surviving and "--with-ft" not in argv:
+        argv = mpirun_command(mpirun, ranks, temp_dir, fault_tolerant=fault_tolerant)
+        if fault_tolerant and "--with-ft" not in argv:
             print(
                 f"{mpirun} does not support fault tolerance, so a failed rank will end the run. Use Open MPI 5.",
                 file=sys.stderr,
             )
         return argv
 
-    return _run(command, ranks, arguments, at_once, describe_rank=naming)
+    return _run(command, ranks, arguments, abort_message, describe_rank=describe_rank)
 
 
-def run_local(ranks: int, arguments: Sequence[str], *, abort_message: str = AT_ONCE) -> int:
+def run_local(ranks: int, arguments: Sequence[str], *, abort_message: str = ABORTED_RESUMABLE) -> int:
     """Run `python -m anabranch ARGUMENTS` as `ranks` local torch.distributed processes, and return the exit code.
 
     Raise `Interrupted` with `abort_message` if the ranks are stopped before they can write a checkpoint, and `RunLost`
@@ -159,7 +159,7 @@ def _run(
             "PRTE_ALLOW_RUN_AS_ROOT": "1",
             "PRTE_ALLOW_RUN_AS_ROOT_CONFIRM": "1",
         }
-        if on_terminal(sys.stdout):
+        if is_user_terminal(sys.stdout):
             environment[TERMINAL] = str(shutil.get_terminal_size().columns)
         command = [*launcher(temp_dir), sys.executable, "-m", "anabranch", *arguments]
         return _handle_exit(
@@ -188,7 +188,7 @@ def has_mpirun() -> bool:
         return False
 
 
-def mpirun_command(mpirun: str, ranks: int, temp_dir: str, *, surviving: bool = False) -> list[str]:
+def mpirun_command(mpirun: str, ranks: int, temp_dir: str, *, fault_tolerant: bool = False) -> list[str]:
     """Return the mpirun command that starts `ranks` ranks, with their shared-memory files in `temp_dir`.
 
     With `fault_tolerant`, the other ranks keep running after one dies, if this MPI supports it (--with-ft).
@@ -200,11 +200,11 @@ def mpirun_command(mpirun: str, ranks: int, temp_dir: str, *, surviving: bool = 
     command += ["--oversubscribe", "--bind-to", "none"]
     if os.geteuid() == 0:
         command.append("--allow-run-as-root")
-    if surviving and version >= FAULT_TOLERANT_VERSION:
+    if fault_tolerant and version >= FAULT_TOLERANT_VERSION:
         command += ["--with-ft", "ulfm"]
     if (
         version >= LINE_BUFFERED_VERSION
-        and on_terminal(sys.stdout)
+        and is_user_terminal(sys.stdout)
         and _query_version(mpirun, *UNBUFFERED).returncode == 0
     ):
         command += UNBUFFERED  # mpirun holds back unfinished lines, which would hide progress bars
@@ -238,11 +238,11 @@ def _query_version(mpirun: str, *options: str) -> subprocess.CompletedProcess[st
 
 
 @dataclass(frozen=True)
-class Ending:
+class MpirunResult:
     """The exit code of mpirun, its diagnostic messages, and the number of stop signals that the launcher received."""
 
     code: int
-    remarks: str
+    diagnostics: str
     signals: int
 
 
@@ -252,7 +252,7 @@ def supervise(
     report: Path,
     patience: float = EXIT_TIMEOUT_SECONDS,
     temp_dir: str = "",
-) -> Ending:
+) -> MpirunResult:
     """Run the mpirun `command` until it exits, forwarding stop signals to it and printing its stderr.
 
     The run is over once a rank has written `report`. If mpirun then takes more than `patience` seconds to exit, it is
@@ -288,7 +288,7 @@ def supervise(
             signal.signal(number, handler)
         if process is not None and process.stderr is not None:
             process.stderr.close()
-    return Ending(code, "".join(diagnostics), signals)
+    return MpirunResult(code, "".join(diagnostics), signals)
 
 
 @contextmanager
@@ -312,7 +312,7 @@ def _wait(process: subprocess.Popen[bytes], report: Path, patience: float, toler
     """
     seen = set[str]()
     while not report.exists():
-        if tolerant_ranks and reported_folder(report) is None:
+        if tolerant_ranks and read_run_directory(report) is None:
             seen |= (running := _find_rank_pids(process.pid))
             if len(running) < len(seen) == tolerant_ranks and not report.exists():
                 process.terminate()
@@ -360,23 +360,23 @@ def _forward_stderr(stream: IO[bytes] | None, diagnostics: list[str]) -> None:
 
 
 def _handle_exit(
-    report_path: Path, result: Ending, abort_message: str, launcher_name: str, describe_rank: RankDescriber
+    report_path: Path, result: MpirunResult, abort_message: str, launcher_name: str, describe_rank: RankDescriber
 ) -> int:
     """Return the exit code of a finished run and print its error message. Raise if it was aborted or lost a rank."""
-    report, folder = Report.read(report_path), reported_folder(report_path)
+    report, folder = ExitReport.read(report_path), read_run_directory(report_path)
     if report and report.lost and not result.signals:  # a run that was asked to stop must not be restarted
-        raise RunLost(report.lost, report.sentence.removeprefix("anabranch: "), folder)
+        raise RunLost(report.lost, report.message.removeprefix("anabranch: "), folder)
     if report:
-        if report.sentence:
-            print(report.sentence, file=sys.stderr)
+        if report.message:
+            print(report.message, file=sys.stderr)
         return report.code
     if result.code and result.signals:
         raise Interrupted(signal.SIGINT, abort_message)
     if result.code:
-        sys.stderr.write(result.remarks)
-        resume = f"`anabranch train --resume {quoted(Path(folder))}`" if folder else "--resume"
+        sys.stderr.write(result.diagnostics)
+        resume = f"`anabranch train --resume {shell_quote(Path(folder))}`" if folder else "--resume"
         hint = " See mpirun's messages above." if launcher_name == MPIRUN else ""
-        dead = re.search(r"process rank (\d+) .*exited\s+on\s+signal", result.remarks, re.DOTALL)
+        dead = re.search(r"process rank (\d+) .*exited\s+on\s+signal", result.diagnostics, re.DOTALL)
         who = describe_rank(int(dead[1])) if dead else "a rank"
         cause = (
             f"Lost contact with {who}, which reported no error."

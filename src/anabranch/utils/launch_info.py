@@ -38,7 +38,7 @@ _SPECIAL_STEPS = 0xFFFFFFF0  # Slurm step ids from here up are not srun steps, b
 _LOCAL_RANK_VARIABLES = ("OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "PALS_LOCAL_RANKID", "SLURM_LOCALID")
 _LOCAL_SIZE_VARIABLES = ("LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS", "PALS_LOCAL_SIZE")
 
-IN_ONE_PROCESS = ("single", "simulated")
+SINGLE_PROCESS_BACKENDS = ("single", "simulated")
 """The backends that run in one process and never join other processes."""
 
 _STANDALONE = ContextVar("alone", default=False)
@@ -50,7 +50,7 @@ class _RankAndSize(NamedTuple):
 
 
 @contextmanager
-def on_its_own(alone: bool = True) -> Iterator[None]:
+def ignoring_launcher(alone: bool = True) -> Iterator[None]:
     """Ignore the launcher inside the block if `alone` is true, so that each launched process is a separate run."""
     token = _STANDALONE.set(alone)
     try:
@@ -59,50 +59,50 @@ def on_its_own(alone: bool = True) -> Iterator[None]:
         _STANDALONE.reset(token)
 
 
-def started_ranks(environment: Mapping[str, str] = os.environ) -> int:
+def count_mpi_ranks(environment: Mapping[str, str] = os.environ) -> int:
     """Return the number of MPI ranks that mpirun or srun started, or 0 if this is not a multi-process MPI job.
 
     The result is 0 under torchrun. It is also 0 for a single task, because Slurm's plugins set rank variables even for
     a shell or a notebook. It is 1 if the launcher does not report the number of ranks.
     """
     position = _read_rank_and_size(environment)
-    if _STANDALONE.get() or torch_ranks(environment):
+    if _STANDALONE.get() or count_torchrun_ranks(environment):
         return 0
     if position is None:
         return int(_read_first_int(environment, _RANK_ONLY_VARIABLES) is not None)
     return position.size if position.size > 1 else 0
 
 
-def own_rank(environment: Mapping[str, str] = os.environ) -> int:
+def get_launcher_rank(environment: Mapping[str, str] = os.environ) -> int:
     """Return this process's rank under mpirun, srun or torchrun, or 0 without a launcher."""
     if _STANDALONE.get():
         return 0
-    if group_ranks():
+    if count_process_group_ranks():
         return int(sys.modules["torch.distributed"].get_rank())
-    if torch_ranks(environment):
+    if count_torchrun_ranks(environment):
         return _read_int(environment, "RANK") or 0
     position = _read_rank_and_size(environment)
     return position.rank if position else _read_first_int(environment, _RANK_ONLY_VARIABLES) or 0
 
 
-@on_its_own(False)  # processes that train separately must not all take the first GPU
+@ignoring_launcher(False)  # processes that train separately must not all take the first GPU
 def local_rank(environment: Mapping[str, str] = os.environ) -> int:
     """Return this process's rank among the launched processes on this machine, or 0 without a launcher."""
-    if torch_ranks(environment) or (group_ranks() and "LOCAL_RANK" in environment):
+    if count_torchrun_ranks(environment) or (count_process_group_ranks() and "LOCAL_RANK" in environment):
         return _read_int(environment, "LOCAL_RANK") or 0
-    if started_ranks(environment):
+    if count_mpi_ranks(environment):
         return _read_first_int(environment, _LOCAL_RANK_VARIABLES) or 0
-    return own_rank(environment) if group_ranks() else 0
+    return get_launcher_rank(environment) if count_process_group_ranks() else 0
 
 
-def local_ranks(environment: Mapping[str, str] = os.environ) -> int:
+def count_local_ranks(environment: Mapping[str, str] = os.environ) -> int:
     """Return the number of processes that the launcher started on this machine, or 1 without a launcher."""
     position = _read_rank_and_size(environment)
     per_node = -(-position.size // (_read_int(environment, "SLURM_STEP_NUM_NODES") or 1)) if position else 1
     return _read_first_int(environment, _LOCAL_SIZE_VARIABLES) or per_node or 1
 
 
-def group_ranks() -> int:
+def count_process_group_ranks() -> int:
     """Return the size of the default torch.distributed process group, or 0 if there is none or it has one rank."""
     distributed = sys.modules.get("torch.distributed")
     if _STANDALONE.get() or distributed is None or not (distributed.is_available() and distributed.is_initialized()):
@@ -111,13 +111,13 @@ def group_ranks() -> int:
     return size if size > 1 else 0
 
 
-def announced_ranks(environment: Mapping[str, str] = os.environ) -> int:
+def count_env_init_ranks(environment: Mapping[str, str] = os.environ) -> int:
     """Return WORLD_SIZE if the environment sets up a multi-process `init_process_group`, as Kubeflow does; else 0."""
     size = _read_int(environment, "WORLD_SIZE") or 0
     return size if size > 1 and {"RANK", "MASTER_ADDR", "MASTER_PORT"} <= environment.keys() else 0
 
 
-def in_pool() -> bool:
+def is_in_mpi_pool() -> bool:
     """Return whether the MPI ranks form an mpi4py.futures or dask-mpi pool.
 
     The master of such a pool does not run the workers' code, so it would never join their collectives.
@@ -126,13 +126,13 @@ def in_pool() -> bool:
     return "dask_mpi" in sys.modules or "mpi4py.futures" in callers
 
 
-def idle_tasks(environment: Mapping[str, str] = os.environ) -> int:
+def count_unlaunched_slurm_tasks(environment: Mapping[str, str] = os.environ) -> int:
     """Return the task count of a multi-task Slurm job if this process was started in it without srun; else 0."""
     tasks = _read_first_int(environment, ("SLURM_NTASKS", "SLURM_NPROCS")) or 0
-    return tasks if tasks > 1 and _read_rank_and_size(environment) is None and not launched(environment) else 0
+    return tasks if tasks > 1 and _read_rank_and_size(environment) is None and not is_launched_by_anabranch(environment) else 0
 
 
-def restarted(environment: Mapping[str, str] = os.environ) -> bool:
+def is_restarted(environment: Mapping[str, str] = os.environ) -> bool:
     """Return whether torchrun has restarted this command, or Slurm has requeued its job."""
     return any(_read_int(environment, name) for name in ("TORCHELASTIC_RESTART_COUNT", "SLURM_RESTART_COUNT"))
 
@@ -143,12 +143,12 @@ def may_be_restarted(environment: Mapping[str, str] = os.environ) -> bool:
     A restart cannot be ruled out in a multi-node job that allows restarts, because each node's torchrun counts only the
     restarts that its own ranks caused.
     """
-    return restarted(environment) or (
-        not on_one_machine(environment) and bool(_read_int(environment, "TORCHELASTIC_MAX_RESTARTS"))
+    return is_restarted(environment) or (
+        not is_single_node(environment) and bool(_read_int(environment, "TORCHELASTIC_MAX_RESTARTS"))
     )
 
 
-def torch_ranks(environment: Mapping[str, str] = os.environ) -> int:
+def count_torchrun_ranks(environment: Mapping[str, str] = os.environ) -> int:
     """Return the number of processes that torchrun or `--backend torch` started, or 0 if there are fewer than two.
 
     WORLD_SIZE alone is not evidence of torchrun, because other tools set it too.
@@ -158,55 +158,55 @@ def torch_ranks(environment: Mapping[str, str] = os.environ) -> int:
     return processes if marked and processes > 1 and not _STANDALONE.get() else 0
 
 
-def on_one_machine(environment: Mapping[str, str] = os.environ) -> bool:
+def is_single_node(environment: Mapping[str, str] = os.environ) -> bool:
     """Return whether all processes that torchrun started are on this machine."""
     return environment.get("LOCAL_WORLD_SIZE") == environment.get("WORLD_SIZE")
 
 
-def joinable_ranks(environment: Mapping[str, str] = os.environ) -> int:
+def count_joinable_ranks(environment: Mapping[str, str] = os.environ) -> int:
     """Return the MPI world size that the launcher set up: 1 for a single task or an unknown size, 0 without one."""
-    return started_ranks(environment) or int(_read_rank_and_size(environment) is not None)
+    return count_mpi_ranks(environment) or int(_read_rank_and_size(environment) is not None)
 
 
-def leave_step(environment: MutableMapping[str, str] = os.environ) -> None:
+def detach_from_slurm_step(environment: MutableMapping[str, str] = os.environ) -> None:
     """Remove the PMI variables that Slurm's MPI plugins set for a single-task step.
 
     With these variables, MPI would join the Slurm step. Then mpirun could not start its own ranks, and Slurm would kill
     the shell or notebook as soon as a program exits without finalizing MPI.
     """
     in_step = "SLURM_STEP_NUM_TASKS" in environment and "OMPI_COMM_WORLD_SIZE" not in environment
-    if in_step and not started_ranks(environment):
+    if in_step and not count_mpi_ranks(environment):
         for name in [name for name in environment if name.startswith(("PMIX_", "PMI_")) and "_MCA_" not in name]:
             del environment[name]
 
 
-def launched(environment: Mapping[str, str] = os.environ) -> bool:
+def is_launched_by_anabranch(environment: Mapping[str, str] = os.environ) -> bool:
     """Return whether Anabranch's own launcher started this process as one of its ranks."""
     return REPORT in environment
 
 
-def on_terminal(stream: IO[str], environment: Mapping[str, str] = os.environ) -> bool:
+def is_user_terminal(stream: IO[str], environment: Mapping[str, str] = os.environ) -> bool:
     """Return whether `stream` is a real terminal, rather than a file or a pseudo-terminal that mpirun created."""
     return stream.isatty() and "OMPI_COMM_WORLD_SIZE" not in environment
 
 
-def killed_by(environment: Mapping[str, str] = os.environ) -> str:
+def find_killing_launcher(environment: Mapping[str, str] = os.environ) -> str:
     """Return the launcher that would kill this process soon after a Ctrl-C: "mpirun", "srun", or "" if none would.
 
     Open MPI's mpirun kills its ranks within two seconds of SIGINT or SIGTERM. An mpirun that Anabranch started is
     shielded from both. srun kills its tasks immediately, unless --pty gave them a terminal that forwards the Ctrl-C.
     """
     if "OMPI_COMM_WORLD_SIZE" in environment:
-        return "" if launched(environment) else "mpirun"
+        return "" if is_launched_by_anabranch(environment) else "mpirun"
     return "srun" if _is_slurm_task(environment) and not os.isatty(0) else ""
 
 
-def refuse_torchrun(command: str, environment: Mapping[str, str] = os.environ) -> None:
+def reject_torchrun(command: str, environment: Mapping[str, str] = os.environ) -> None:
     """Raise `UsageError` if torchrun started several processes, which cannot use MPI.
 
     The message suggests running `command` under mpirun instead.
     """
-    if processes := torch_ranks(environment):
+    if processes := count_torchrun_ranks(environment):
         raise UsageError(
             f"torchrun started {processes} processes, but the MPI backend needs an MPI launcher. Run "
             f"`mpirun -n {processes} {command}`, or use {flag('world')} torch."

@@ -5,7 +5,7 @@ import warnings
 from contextlib import nullcontext
 from pathlib import Path
 
-from anabranch.utils.formatting import visible
+from anabranch.utils.formatting import escape_unprintable
 from anabranch.utils.global_state import exclusive
 
 _PACKAGE_DIR = str(Path(__file__).parents[1])
@@ -21,4 +21,4 @@ def notice(message: str) -> None:
     while frame.f_back is not None and frame.f_code.co_filename.startswith(_PACKAGE_DIR):
         level, frame = level + 1, frame.f_back
     with exclusive(nullcontext()):  # another thread may be ignoring or recording warnings
-        warnings.warn(visible(message), Notice, stacklevel=level)
+        warnings.warn(escape_unprintable(message), Notice, stacklevel=level)

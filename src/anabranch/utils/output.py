@@ -7,7 +7,7 @@ from io import TextIOWrapper
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO, cast
 
-from anabranch.utils.formatting import visible
+from anabranch.utils.formatting import escape_unprintable
 
 if TYPE_CHECKING:
     from rich.console import Console
@@ -19,17 +19,17 @@ def silence_stdout() -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
-def spell_strange_letters() -> None:
+def escape_unencodable_output() -> None:
     """Make standard output escape characters that its encoding lacks, instead of raising an error."""
     if isinstance(sys.stdout, TextIOWrapper) and sys.stdout.errors == "strict":
         sys.stdout.reconfigure(errors="backslashreplace")
 
 
-def say(console: "Console", text: str) -> None:
+def print_plain(console: "Console", text: str) -> None:
     """Print `text` as one unwrapped line, without interpreting rich markup or terminal control characters."""
     from rich.text import Text  # imported lazily, because error reporting does not need rich
 
-    console.print(Text(visible(text)), soft_wrap=True)
+    console.print(Text(escape_unprintable(text)), soft_wrap=True)
 
 
 class SafeStream:
@@ -69,4 +69,4 @@ def safe_stdout() -> TextIO:
 def print_line(text: str) -> None:
     """Print and flush `text`, with control characters escaped. A closed or full standard output is not an error."""
     if sys.stdout is not None:
-        print(visible(text), file=safe_stdout(), flush=True)
+        print(escape_unprintable(text), file=safe_stdout(), flush=True)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from anabranch.utils.charts import Axis, ChartSpec, data_ticks
 from anabranch.utils.files import write_bytes
-from anabranch.utils.formatting import visible
+from anabranch.utils.formatting import escape_unprintable
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -87,7 +87,7 @@ def save_charts(charts: Sequence[ChartSpec], title: str, path: Path) -> list[Pat
 
 def wrap_text(text: str) -> str:
     """Break `text` into lines that fit across a figure."""
-    return textwrap.fill(visible(text), LINE_WIDTH)
+    return textwrap.fill(escape_unprintable(text), LINE_WIDTH)
 
 
 def draw_chart(axes: Axes, chart: ChartSpec, bar_colors: Mapping[str, str] | None = None) -> None:

@@ -9,15 +9,15 @@ from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
 
-from anabranch.utils.launch_info import killed_by
+from anabranch.utils.launch_info import find_killing_launcher
 
-SAVING = "Saving a checkpoint and stopping by the end of this epoch.\nPress Ctrl-C again to stop immediately."
+SAVING_MESSAGE = "Saving a checkpoint and stopping by the end of this epoch.\nPress Ctrl-C again to stop immediately."
 STOPPING_MESSAGE = "Stopping at the end of this epoch. Press Ctrl-C again to stop immediately."
-IN_A_HURRY = (
+LAUNCHER_KILL_MESSAGE = (
     "Stopping. {launcher} kills its ranks within two seconds, which may be too soon to write a checkpoint. "
     "Send SIGUSR1 instead to let them save first."
 )
-IN_A_JOB = (
+SLURM_STOP_MESSAGE = (
     "Saving a checkpoint and stopping by the end of this epoch, unless Slurm kills the job first (30 seconds after "
     "scancel)."
 )
@@ -51,7 +51,7 @@ class StopFlag:
             # The launcher forwards Ctrl-C as SIGUSR1, because mpirun kills its ranks on SIGINT.
             self.signal_number = signal.SIGINT if number == signal.SIGUSR1 else number
             if announce:
-                print(f"\n{announcement(number) if saving else STOPPING_MESSAGE}", file=sys.stderr, flush=True)
+                print(f"\n{format_stop_message(number) if saving else STOPPING_MESSAGE}", file=sys.stderr, flush=True)
 
         caught = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1) if saving else (signal.SIGINT,)
         previous_handlers = {number: signal.signal(number, handle) for number in caught}
@@ -62,20 +62,20 @@ class StopFlag:
                 signal.signal(number, handler)
 
 
-def announcement(number: int, environment: Mapping[str, str] = os.environ) -> str:
+def format_stop_message(number: int, environment: Mapping[str, str] = os.environ) -> str:
     """Return the message to print on the stop signal `number`, which depends on how the run was launched."""
-    launcher = killed_by(environment)
+    launcher = find_killing_launcher(environment)
     if (number == signal.SIGINT and launcher) or (number == signal.SIGTERM and launcher == "mpirun"):
-        return IN_A_HURRY.format(launcher=launcher)
-    return IN_A_JOB if number == signal.SIGTERM and "SLURM_JOB_ID" in environment else SAVING
+        return LAUNCHER_KILL_MESSAGE.format(launcher=launcher)
+    return SLURM_STOP_MESSAGE if number == signal.SIGTERM and "SLURM_JOB_ID" in environment else SAVING_MESSAGE
 
 
-def how_to_stop(environment: Mapping[str, str] = os.environ) -> str:
+def format_stop_advice(environment: Mapping[str, str] = os.environ) -> str:
     """Return advice on how to stop with a checkpoint if the launcher kills its ranks on Ctrl-C, and otherwise "".
 
     A run prints this at its start, because the launcher may discard output after a Ctrl-C.
     """
-    launcher = killed_by(environment)
+    launcher = find_killing_launcher(environment)
     if not launcher:
         return ""
     advice = f"run `scancel --signal=USR1 {environment.get('SLURM_JOB_ID')}.{environment.get('SLURM_STEP_ID')}`"

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import TypeVar
 
-from anabranch.utils.formatting import visible
+from anabranch.utils.formatting import escape_unprintable
 
 # By thread and not by context, because simulated ranks are greenlets of one thread.
 _printers: dict[int, Callable[[str], None] | None] = {}
@@ -83,4 +83,4 @@ def with_progress(items: Iterable[T], total: int, description: str) -> Iterator[
     from tqdm import tqdm  # imported lazily, because it is slow to import and rarely needed
 
     # disable=None hides the bar unless stderr is a terminal, so ranks started by mpirun never show it.
-    yield from tqdm(items, desc=visible(description), total=total, delay=_BAR_DELAY, leave=False, disable=None)
+    yield from tqdm(items, desc=escape_unprintable(description), total=total, delay=_BAR_DELAY, leave=False, disable=None)

@@ -17,7 +17,7 @@ from anabranch.errors import CheckpointError
 from anabranch.utils.files import replacing, reserve_space, storage_error
 
 
-def tensor_bytes(tensors: Mapping[str, Tensor], metadata: dict[str, str] | None = None) -> bytes:
+def serialize_tensors(tensors: Mapping[str, Tensor], metadata: dict[str, str] | None = None) -> bytes:
     """Serialize `tensors` in the safetensors format. Devices are not recorded, and views are stored separately."""
     # safetensors rejects tensors that share storage, as views of flat parameters do, so copy them.
     cpu_tensors = {name: t.detach().to("cpu", copy=True).contiguous() for name, t in tensors.items()}
@@ -53,7 +53,7 @@ def _with_separate_storage(tensor: Tensor) -> Tensor:
     return torch.from_numpy(memory.numpy()).view(tensor.dtype).view(tensor.shape)
 
 
-def mapped(length: int, dtype: torch.dtype = torch.float32, folder: Path | None = None) -> Tensor:
+def allocate_file_backed(length: int, dtype: torch.dtype = torch.float32, folder: Path | None = None) -> Tensor:
     """Return a tensor [length] backed by an unnamed temporary file in `folder`, so that the OS can page it out."""
     size = length * dtype.itemsize
     with tempfile.TemporaryFile(dir=folder) as file:
@@ -64,7 +64,7 @@ def mapped(length: int, dtype: torch.dtype = torch.float32, folder: Path | None 
         return torch.from_numpy(np.memmap(file, np.uint8, "r+", shape=(size,))).view(dtype)
 
 
-def tensors_in(path: Path) -> dict[str, Tensor]:
+def read_tensor_file(path: Path) -> dict[str, Tensor]:
     """Load the tensors of a safetensors file. The file is memory-mapped, so data is read on first access."""
     try:
         return safetensors.torch.load_file(path)
@@ -72,7 +72,7 @@ def tensors_in(path: Path) -> dict[str, Tensor]:
         raise _corrupt_file_error(path, error) from error
 
 
-def tensors_from(content: bytes, path: Path) -> dict[str, Tensor]:
+def deserialize_tensors(content: bytes, path: Path) -> dict[str, Tensor]:
     """Deserialize the tensors in the safetensors bytes `content`. `path` names the file in error messages."""
     try:
         return safetensors.torch.load(content)

@@ -19,7 +19,7 @@ SILENT_SECONDS = 6
 
 
 @contextmanager
-def watched() -> Iterator[None]:
+def running_watchdog() -> Iterator[None]:
     """Start a watchdog that kills this process if it freezes inside the block."""
     done = threading.Event()
     with subprocess.Popen(

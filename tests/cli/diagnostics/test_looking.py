@@ -9,30 +9,30 @@ from pathlib import Path
 import pytest
 
 from anabranch.cli.diagnostics.inspection import (
-    Ended,
-    gpus_on,
-    kind,
-    look_around,
-    look_at_compiled,
-    look_at_cores,
-    look_at_mpi,
-    look_at_storage,
-    look_at_torch,
-    run_bounded,
+    CommandResult,
+    count_pci_gpus,
+    parse_mpirun_version,
+    inspect_environment,
+    inspect_numba,
+    inspect_cores,
+    inspect_mpi,
+    inspect_storage,
+    inspect_torch,
+    run_with_timeout,
 )
 from anabranch.utils.cores import read_cpu_quotas
 
 SAYS_ITS_NUMBER = "echo $$ > partial; mv partial pid; sleep 100"
 
 
-def shell(script: str, seconds: float = 20.0) -> Ended:
-    return run_bounded(["sh", "-c", script], seconds)
+def shell(script: str, seconds: float = 20.0) -> CommandResult:
+    return run_with_timeout(["sh", "-c", script], seconds)
 
 
 @pytest.mark.processes
 def test_a_command_that_ends() -> None:
     ended = shell("echo out; echo err >&2; exit 3")
-    assert ended == Ended(3, "out\n", "err\n")
+    assert ended == CommandResult(3, "out\n", "err\n")
     assert ended.reason == "err"
     assert shell("printf -- '-----\\n\\nit broke\\n'; false").reason == "it broke"
     assert shell("false").reason == "it said nothing"
@@ -40,7 +40,7 @@ def test_a_command_that_ends() -> None:
 
 @pytest.mark.processes
 def test_a_command_that_is_not_there() -> None:
-    ended = run_bounded(["/nowhere/mpirun"], 5.0)
+    ended = run_with_timeout(["/nowhere/mpirun"], 5.0)
     assert (ended.code, ended.reason) == (127, "No such file or directory")
 
 
@@ -79,7 +79,7 @@ def test_an_interrupt_leaves_nothing_behind(tmp_path: Path) -> None:
     ],
 )
 def test_launchers_are_known_by_what_they_say(said: str, expected: tuple[str, str]) -> None:
-    assert kind(said) == expected
+    assert parse_mpirun_version(said) == expected
 
 
 def written(path: Path, text: str) -> None:
@@ -117,17 +117,17 @@ def test_this_machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", "3")
     monkeypatch.setenv("SLURM_JOB_ID", "7")
     monkeypatch.setenv("ANABRANCH_DATA", str(tmp_path / "nowhere"))
-    assert look_at_torch().float32 > 0
-    assert look_at_compiled().error == ""
-    seen = look_at_cores()
+    assert inspect_torch().float32 > 0
+    assert inspect_numba().error == ""
+    seen = inspect_cores()
     assert 1 <= seen.usable <= seen.machine
     assert seen.omp_threads == "3"
-    assert look_around().slurm_job == "7"
-    assert not look_at_storage().is_folder
+    assert inspect_environment().slurm_job == "7"
+    assert not inspect_storage().is_folder
     (tmp_path / "coursera_digits").mkdir()
     (tmp_path / "coursera_digits" / "ex4data1.mat").write_bytes(b"")
     monkeypatch.setenv("ANABRANCH_DATA", str(tmp_path))
-    storage = look_at_storage()
+    storage = inspect_storage()
     assert storage.is_folder
     assert storage.found is not None
     assert storage.found["coursera-digits"].endswith("ex4data1.mat")
@@ -136,7 +136,7 @@ def test_this_machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 @pytest.mark.processes
 def test_mpi_of_this_environment() -> None:
-    mpi = look_at_mpi()
+    mpi = inspect_mpi()
     assert mpi.launcher is not None
     assert (mpi.library.vendor, mpi.library.version) == (mpi.launcher.vendor, mpi.launcher.version)
     assert Path(mpi.library.path).name.startswith("libmpi")
@@ -146,7 +146,7 @@ def test_mpi_of_this_environment() -> None:
 def test_a_library_that_cannot_be_loaded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     (tmp_path / "libmpi.so").write_text("no library")
     monkeypatch.setenv("MPI4PY_LIBMPI", str(tmp_path / "libmpi.so"))
-    assert "libmpi.so" in look_at_mpi().library.error
+    assert "libmpi.so" in inspect_mpi().library.error
 
 
 def test_gpus_are_counted_on_the_bus(tmp_path: Path) -> None:
@@ -159,5 +159,5 @@ def test_gpus_are_counted_on_the_bus(tmp_path: Path) -> None:
         (tmp_path / name).mkdir()
         (tmp_path / name / "vendor").write_text(f"{vendor}\n")
         (tmp_path / name / "class").write_text(f"{sort}\n")
-    assert gpus_on(tmp_path) == 2
-    assert gpus_on(tmp_path / "nowhere") == 0
+    assert count_pci_gpus(tmp_path) == 2
+    assert count_pci_gpus(tmp_path / "nowhere") == 0

@@ -7,10 +7,10 @@ import torch
 from doctor_helpers import LAUNCHER, LIBRARY, MPI
 from torch import Tensor
 
-from anabranch.cli.diagnostics.exercise import ALLREDUCE, exercise, timings
+from anabranch.cli.diagnostics.exercise import ALLREDUCE, check_operations, measure_timings
 from anabranch.cli.diagnostics.facts import Library, Mpi, Mpirun, SelfTest
-from anabranch.cli.diagnostics.inspection import Ended, look_at_mpi
-from anabranch.cli.diagnostics.selftest import reading, self_test
+from anabranch.cli.diagnostics.inspection import CommandResult, inspect_mpi
+from anabranch.cli.diagnostics.selftest import parse_self_test, run_self_test
 from anabranch.comm.base import Communicator, Op
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.comm.wrappers import Counting
@@ -21,11 +21,11 @@ RIGHT = {"allreduce": "", "send": "", "window get": "", "window accumulate": ""}
 
 @pytest.mark.parametrize("ranks", [2, 3])
 def test_the_known_answers_are_right(ranks: int) -> None:
-    assert SimulatedWorld(ranks).run(exercise)[0] == RIGHT
+    assert SimulatedWorld(ranks).run(check_operations)[0] == RIGHT
 
 
 def test_the_times_are_those_of_the_world() -> None:
-    latency, seconds = SimulatedWorld(2).run(timings)[0]
+    latency, seconds = SimulatedWorld(2).run(measure_timings)[0]
     assert latency == seconds == 0  # a simulated world without costs
 
 
@@ -44,7 +44,7 @@ class Wrong(Counting):
 
 def test_a_communicator_that_computes_wrongly_is_found_out() -> None:
     def program(comm: Communicator) -> dict[str, str]:
-        return exercise(Wrong(comm))
+        return check_operations(Wrong(comm))
 
     found = SimulatedWorld(2).run(program)[0]
     assert found["allreduce"] == "rank 1 has 1 at place 0, not 0"
@@ -63,7 +63,7 @@ def test_two_real_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("anabranch.cli.diagnostics.selftest.SECONDS", 120.0)  # other tests may want the cores, too
     monkeypatch.setattr("anabranch.cli.diagnostics.selftest.TOTAL_SECONDS", 240.0)
     monkeypatch.setattr("anabranch.cli.diagnostics.selftest.SURVIVAL_SECONDS", 60.0)
-    found = self_test(look_at_mpi())
+    found = run_self_test(inspect_mpi())
     assert found.error == found.skipped == ""
     assert found.operations == RIGHT
     assert found.latency > 0
@@ -72,10 +72,10 @@ def test_two_real_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_without_mpi_it_is_skipped() -> None:
-    assert self_test(Mpi(LIBRARY, None, None)).skipped == "there is no MPI"
-    assert self_test(Mpi(Library(error="none"), LAUNCHER, None)).skipped == "there is no MPI"
+    assert run_self_test(Mpi(LIBRARY, None, None)).skipped == "there is no MPI"
+    assert run_self_test(Mpi(Library(error="none"), LAUNCHER, None)).skipped == "there is no MPI"
     broken = Mpirun("/bin/mpirun", error="fails (no libhwloc)")
-    assert self_test(Mpi(LIBRARY, broken, None)).skipped == "/bin/mpirun fails (no libhwloc)"
+    assert run_self_test(Mpi(LIBRARY, broken, None)).skipped == "/bin/mpirun fails (no libhwloc)"
 
 
 def fake_mpirun(folder: Path, script: str) -> Mpi:
@@ -89,26 +89,26 @@ def fake_mpirun(folder: Path, script: str) -> Mpi:
 @pytest.mark.processes
 def test_an_mpirun_that_hangs_is_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("anabranch.cli.diagnostics.selftest.SECONDS", 1.0)
-    found = self_test(fake_mpirun(tmp_path, "sleep 100"))
+    found = run_self_test(fake_mpirun(tmp_path, "sleep 100"))
     assert found.error == "they gave no answer within 1 s, and were stopped"
 
 
 @pytest.mark.processes
 def test_an_mpirun_that_fails_is_quoted(tmp_path: Path) -> None:
-    found = self_test(fake_mpirun(tmp_path, "echo ------; echo 'There are not enough slots' >&2; exit 213"))
+    found = run_self_test(fake_mpirun(tmp_path, "echo ------; echo 'There are not enough slots' >&2; exit 213"))
     assert found.error == "mpirun ended with exit code 213: There are not enough slots"
 
 
 @pytest.mark.processes
 def test_ranks_that_do_not_find_each_other_say_so(tmp_path: Path) -> None:
     """An mpirun of another kind starts processes, each of which is alone."""
-    found = self_test(fake_mpirun(tmp_path, 'while [ "$1" != -m ]; do python="$1"; shift; done; exec "$python" "$@"'))
+    found = run_self_test(fake_mpirun(tmp_path, 'while [ "$1" != -m ]; do python="$1"; shift; done; exec "$python" "$@"'))
     assert found.error.startswith("2 ranks were started, but Open MPI")
     assert "sees 1: start them with the mpirun of that library" in found.error
 
 
 def test_what_the_end_of_mpirun_comes_to() -> None:
     content = {"operations": RIGHT, "latency": 1e-6, "allreduce_seconds": 0.01}
-    assert reading(Ended(0, "", ""), content).operations == RIGHT
-    assert "computed all, but mpirun did not end" in reading(Ended(None, "", ""), content).error
-    assert reading(Ended(0, "", ""), None) == SelfTest(error="mpirun ended with exit code 0: it said nothing")
+    assert parse_self_test(CommandResult(0, "", ""), content).operations == RIGHT
+    assert "computed all, but mpirun did not end" in parse_self_test(CommandResult(None, "", ""), content).error
+    assert parse_self_test(CommandResult(0, "", ""), None) == SelfTest(error="mpirun ended with exit code 0: it said nothing")

@@ -1,6 +1,6 @@
 import pytest
 
-from anabranch.data.augmentation.description import RECIPES, Augmentation
+from anabranch.data.augmentation.description import AUGMENT_PRESETS, Augmentation
 from anabranch.errors import UsageError
 
 
@@ -11,7 +11,7 @@ def test_terms_say_what_happens() -> None:
 
 
 def test_recipes_are_changed_by_the_terms_behind_them() -> None:
-    assert Augmentation.parse("digits") == Augmentation.parse(RECIPES["digits"])
+    assert Augmentation.parse("digits") == Augmentation.parse(AUGMENT_PRESETS["digits"])
     assert Augmentation.parse("digits,shift=3,flip") == Augmentation(15, 0.12, 0.2, 3, flip=True)
     assert Augmentation.parse("photos") == Augmentation(flip=True, crop=4)
 

@@ -11,10 +11,10 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data import Dataset, Examples, from_torch
 from anabranch.data.augmentation.description import Augmentation
-from anabranch.data.augmentation.rows import Augmented, augmented
+from anabranch.data.augmentation.rows import AugmentedExamples, augment_training_set
 from anabranch.errors import UsageError
 from anabranch.strategies import Shard
-from anabranch.strategies.shard import Renewed
+from anabranch.strategies.shard import EpochVaryingRows
 
 ALL = Augmentation.parse("digits,elastic=10:2,flip,crop=1")
 N, SIDE = 24, 8
@@ -26,9 +26,9 @@ def pictures(channels: int = 1, dtype: torch.dtype = torch.uint8) -> Dataset:
     return Dataset("small pictures", part, part, classes=N, shape=(channels, SIDE, SIDE))
 
 
-def changed(dataset: Dataset, ranges: Augmentation = ALL, seed: int = 0) -> Augmented:
-    found = augmented(dataset, ranges, seed)
-    assert isinstance(found, Augmented)
+def changed(dataset: Dataset, ranges: Augmentation = ALL, seed: int = 0) -> AugmentedExamples:
+    found = augment_training_set(dataset, ranges, seed)
+    assert isinstance(found, AugmentedExamples)
     return found
 
 
@@ -36,7 +36,7 @@ def seen(workers: int, epoch: int) -> dict[int, Tensor]:
     """Every picture of an epoch by its label, whoever trains on it."""
 
     def program(comm: Communicator) -> dict[int, Tensor]:
-        shard = Shard.of(changed(pictures()), comm, 5, seed=1)
+        shard = Shard.for_rank(changed(pictures()), comm, 5, seed=1)
         return {int(y): x for batch in shard.batches(epoch) for x, y in zip(batch.x, batch.y, strict=True)}
 
     return {label: x for part in SimulatedWorld(workers).run(program) for label, x in part.items()}
@@ -53,9 +53,9 @@ def test_any_number_of_workers_sees_the_same_pictures() -> None:
 
 def test_pictures_made_ahead_are_the_same() -> None:
     indices = torch.split(torch.randperm(N, generator=torch.Generator().manual_seed(1)), 5)
-    here, ahead = (augmented(pictures(), ALL, 0, ahead=ahead) for ahead in (False, True))
-    assert isinstance(here, Augmented)
-    assert isinstance(ahead, Augmented)
+    here, ahead = (augment_training_set(pictures(), ALL, 0, prefetch=ahead) for ahead in (False, True))
+    assert isinstance(here, AugmentedExamples)
+    assert isinstance(ahead, AugmentedExamples)
     found = [[batch.x for batch in rows.in_epoch(1).take_each(indices)] for rows in (here, ahead)]
     assert all(torch.equal(one, other) for one, other in zip(*found, strict=True))
 
@@ -70,7 +70,7 @@ def test_every_epoch_seed_and_number_has_its_own() -> None:
 def test_outside_of_an_epoch_pictures_are_as_they_are() -> None:
     dataset = pictures()
     rows, index = changed(dataset), torch.tensor([3, 1])
-    assert isinstance(rows, Renewed)
+    assert isinstance(rows, EpochVaryingRows)
     assert torch.equal(rows.take(index).x, dataset.train.take(index).x)
     assert torch.equal(torch.cat([batch.x for batch in rows.chunks(7)]), dataset.train.take(torch.arange(N)).x)
 
@@ -89,7 +89,7 @@ def test_how_numbers_are_stored_does_not_matter(dtype: torch.dtype) -> None:
 
 def test_channels_move_together_in_the_shape_that_a_module_takes() -> None:
     dataset = pictures(channels=3)
-    rows, shaped = (changed(each).in_epoch(0) for each in (dataset, dataset.in_shape(dataset.shape)))
+    rows, shaped = (changed(each).in_epoch(0) for each in (dataset, dataset.with_shape(dataset.shape)))
     x = shaped.take(torch.arange(N)).x
     assert x.shape == (N, 3, SIDE, SIDE)
     assert torch.equal(x.flatten(1), rows.take(torch.arange(N)).x)
@@ -130,4 +130,4 @@ def test_what_cannot_be_changed_is_refused(
 ) -> None:
     part = Examples(torch.rand(4, width))
     with pytest.raises(UsageError, match=sentence):
-        augmented(Dataset("these", part, part, shape=shape), Augmentation.parse(terms), 0)
+        augment_training_set(Dataset("these", part, part, shape=shape), Augmentation.parse(terms), 0)

@@ -5,7 +5,7 @@ import numpy.typing as npt
 import pytest
 
 from anabranch.data.augmentation.description import Augmentation
-from anabranch.data.augmentation.rows import Moves, smoothing
+from anabranch.data.augmentation.rows import AffineParams, smoothing_matrix
 from anabranch.kernels import warp
 
 PICTURE = np.array([[1, 2, 3], [4, 5, 6], [7, 8, 9]], np.float32)
@@ -15,9 +15,9 @@ SEEDS = np.random.default_rng(0).integers(2**63, size=4000).astype(np.uint64)
 def moved(picture: npt.NDArray[np.float32] = PICTURE, **changes: float) -> list[list[float]]:
     """`picture` after these changes and no others."""
     still = {"mirrored": 1, "slant": 0, "size": 1, "turn": 0, "right": 0, "down": 0}
-    moves = Moves(**{name: np.array([value], float) for name, value in (still | changes).items()})
+    moves = AffineParams(**{name: np.array([value], float) for name, value in (still | changes).items()})
     out = np.empty((1, 1, *picture.shape), np.float32)
-    warp(picture[None, None], moves.sources(*picture.shape), np.empty((0, 2, *picture.shape), np.float32), out)
+    warp(picture[None, None], moves.inverse_matrices(*picture.shape), np.empty((0, 2, *picture.shape), np.float32), out)
     return [[round(float(value), 4) for value in row] for row in out[0, 0]]
 
 
@@ -52,7 +52,7 @@ def test_changes_follow_one_another_in_one_map() -> None:
 
 
 def test_draws_fill_their_ranges_evenly() -> None:
-    moves = Moves.drawn(Augmentation(rotate=90, scale=0.1, shear=0.2, shift=2, flip=True), SEEDS)
+    moves = AffineParams.sample(Augmentation(rotate=90, scale=0.1, shear=0.2, shift=2, flip=True), SEEDS)
     for values, middle, reach in (
         (moves.turn, 0, np.pi / 2),
         (moves.size, 1, 0.1),
@@ -67,7 +67,7 @@ def test_draws_fill_their_ranges_evenly() -> None:
 
 
 def test_crops_are_of_whole_pixels_each_as_often() -> None:
-    moves = Moves.drawn(Augmentation(crop=2), SEEDS)
+    moves = AffineParams.sample(Augmentation(crop=2), SEEDS)
     for values in (moves.right, moves.down):
         found, counts = np.unique(values, return_counts=True)
         assert found.tolist() == [-2, -1, 0, 1, 2]
@@ -75,15 +75,15 @@ def test_crops_are_of_whole_pixels_each_as_often() -> None:
 
 
 def test_a_further_term_changes_no_other() -> None:
-    turned = Moves.drawn(Augmentation(rotate=15), SEEDS)
-    more = Moves.drawn(Augmentation(rotate=15, shift=1, flip=True, crop=3), SEEDS)
+    turned = AffineParams.sample(Augmentation(rotate=15), SEEDS)
+    more = AffineParams.sample(Augmentation(rotate=15, shift=1, flip=True, crop=3), SEEDS)
     assert (turned.turn == more.turn).all()
 
 
 @pytest.mark.parametrize("deviation", [0.5, 4.0, 30.0])
 def test_smoothed_noise_is_as_strong_everywhere(deviation: float) -> None:
     """As strong as a whole Gaussian of weight 1 leaves it: of a wide one, 1 / (2 sqrt(pi) deviation) in one line."""
-    strengths = (smoothing(28, deviation).astype(float) ** 2).sum(axis=1)
+    strengths = (smoothing_matrix(28, deviation).astype(float) ** 2).sum(axis=1)
     assert np.ptp(strengths) < 1e-6
     if deviation > 1:
         assert strengths[0] == pytest.approx(1 / (2 * np.sqrt(np.pi) * deviation), rel=1e-3)

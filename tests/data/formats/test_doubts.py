@@ -5,7 +5,7 @@ import json
 import pytest
 
 from anabranch.cli.main import main
-from anabranch.data.formats.catalogue import content_of
+from anabranch.data.formats.catalogue import read_content
 from anabranch.errors import DataError, UsageError
 
 ROWS = "".join(f"{at % 7},{at % 5},{at % 3},{'ab'[at % 2]}\n" for at in range(40))
@@ -18,7 +18,7 @@ COUNTS = "".join(
 def read(tmp_path):
     def content(text, header=None):
         (tmp_path / "t.csv").write_text(text)
-        return content_of(tmp_path / "t.csv", "last", header=header)
+        return read_content(tmp_path / "t.csv", "last", header=header)
 
     return content
 
@@ -74,4 +74,4 @@ def test_a_run_keeps_what_it_was_told(tmp_path, monkeypatch, capsys):
 
 def test_arrays_have_no_header(tmp_path):
     with pytest.raises(UsageError, match="--header is for tables of text"):
-        content_of(tmp_path / "t.npz", None, header="no")
+        read_content(tmp_path / "t.npz", None, header="no")

@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from anabranch.data.formats.arrays.layout import channels_first, examples_first, in_layout
+from anabranch.data.formats.arrays.layout import channels_first, examples_first, to_standard_layout
 from anabranch.data.legacy.rules import translate_rules
 from anabranch.errors import DataError
 
@@ -63,12 +63,12 @@ def test_examples_first(shape: tuple[int, ...], labels: tuple[int, ...] | None, 
 def test_columns_with_labels_in_columns() -> None:
     """A test part without labels lies as the training part does."""
     x, labels = np.arange(12).reshape(3, 4), np.eye(5)[:, [0, 1, 4, 2]]
-    found = in_layout({"x": x, "y": labels, "x_test": x[:, :3], "y_test": labels[:1]}, Path("a.mat"), ["told"])
+    found = to_standard_layout({"x": x, "y": labels, "x_test": x[:, :3], "y_test": labels[:1]}, Path("a.mat"), ["told"])
     assert found.x.tolist() == x.T.tolist()
     assert found.y is not None
     assert found.y.argmax(1).tolist() == [0, 1, 4, 2]
     assert found.notes == ("told", "a.mat holds its examples along the last axis, [3, 4]: they were turned.")
-    unlabelled = in_layout({"x": x, "y": labels, "x_test": x[:, :2]}, Path("a.mat"), [])
+    unlabelled = to_standard_layout({"x": x, "y": labels, "x_test": x[:, :2]}, Path("a.mat"), [])
     assert unlabelled.x_test is not None
     assert unlabelled.x_test.tolist() == x.T[:2].tolist()
 
@@ -89,15 +89,15 @@ def test_columns_with_labels_in_columns() -> None:
 )
 def test_examples_that_may_lie_in_columns(shape: tuple[int, ...], matlab: bool, told: bool) -> None:
     x = np.broadcast_to(np.uint8(0), shape)
-    notes = in_layout({"x": x}, Path("a"), [], matlab=matlab).notes
+    notes = to_standard_layout({"x": x}, Path("a"), [], matlab=matlab).notes
     assert [note.endswith("save it transposed.") for note in notes] == [True] * told
-    assert in_layout({"x": x}, Path("a"), [], "none", matlab=matlab).notes == ()
+    assert to_standard_layout({"x": x}, Path("a"), [], "none", matlab=matlab).notes == ()
 
 
 def test_neither_a_table_nor_pictures() -> None:
     """Digits of ten classes, as a public file has them: features, examples, classes."""
     x = np.broadcast_to(np.uint8(0), (256, 1100, 10))
     with pytest.raises(DataError, match=r"not clear where a\.mat has its examples, for its array \[256, 1100, 10\] is"):
-        in_layout({"x": x}, Path("a.mat"), [], matlab=True)
-    assert in_layout({"x": x}, Path("a.mat"), [], matlab=True, behavior=translate_rules(3)).x.shape == x.shape
-    assert in_layout({"x": x}, Path("a.npy"), []).x.shape == x.shape  # a series of each example
+        to_standard_layout({"x": x}, Path("a.mat"), [], matlab=True)
+    assert to_standard_layout({"x": x}, Path("a.mat"), [], matlab=True, behavior=translate_rules(3)).x.shape == x.shape
+    assert to_standard_layout({"x": x}, Path("a.npy"), []).x.shape == x.shape  # a series of each example

@@ -6,9 +6,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from anabranch.data.formats.arrays.choice import choose, meaning
-from anabranch.data.formats.arrays.layout import content_of
-from anabranch.data.formats.arrays.stored import Arrays, stored
+from anabranch.data.formats.arrays.choice import select_arrays, parse_array_name
+from anabranch.data.formats.arrays.layout import content_from_arrays
+from anabranch.data.formats.arrays.stored import Arrays, wrap_array
 from anabranch.errors import DataError, UsageError
 
 PATH = Path("a.npz")
@@ -16,7 +16,7 @@ X, Y = np.arange(12.0).reshape(4, 3), np.array([0, 1, 2, 1])
 
 
 def arrays(**content: object) -> Arrays:
-    return {name: stored(np.asarray(array)) for name, array in content.items()}
+    return {name: wrap_array(np.asarray(array)) for name, array in content.items()}
 
 
 @pytest.mark.parametrize(
@@ -43,45 +43,45 @@ def arrays(**content: object) -> Arrays:
 )
 def test_usual_names(x: str, y: str, x_test: str, y_test: str) -> None:
     content = {y_test: Y[:2], x_test: X[:2], y: Y, x: X}
-    choice = choose(arrays(**content), PATH)
+    choice = select_arrays(arrays(**content), PATH)
     assert choice.names == {"x": x, "y": y, "x_test": x_test, "y_test": y_test}
     assert choice.notes == []
 
 
 @pytest.mark.parametrize("name", ["names", "pretraining", "test_10_images_", "x_mean", "writers", "id", "", "mapping"])
 def test_names_that_say_nothing(name: str) -> None:
-    assert meaning(name) is None
+    assert parse_array_name(name) is None
 
 
 def test_two_arrays_for_one_role() -> None:
     with pytest.raises(DataError, match=r"^a\.npz holds both 'data' and 'images': keep only one of them\.$"):
-        choose(arrays(data=X, images=X, y=Y), PATH)
+        select_arrays(arrays(data=X, images=X, y=Y), PATH)
     with pytest.raises(DataError, match=r"holds both 'fine_labels' and 'coarse_labels': say which by --labels\.$"):
-        choose(arrays(data=X, fine_labels=Y, coarse_labels=Y), PATH)
+        select_arrays(arrays(data=X, fine_labels=Y, coarse_labels=Y), PATH)
 
 
 def test_names_of_classes_are_no_labels() -> None:
-    found = choose(arrays(x=X, target=Y, classes=["cat", "dog"], t=[0.1, 0.2, 0.3, 0.4]), PATH)
+    found = select_arrays(arrays(x=X, target=Y, classes=["cat", "dog"], t=[0.1, 0.2, 0.3, 0.4]), PATH)
     assert found.names == {"x": "x", "y": "target"}
-    assert choose(arrays(x=X, classes=["cat", "dog"]), PATH).names == {"x": "x"}
-    assert choose(arrays(x=X, train=[0, 1], test=[2, 3]), PATH).names == {"x": "x"}  # the rows of either part
+    assert select_arrays(arrays(x=X, classes=["cat", "dog"]), PATH).names == {"x": "x"}
+    assert select_arrays(arrays(x=X, train=[0, 1], test=[2, 3]), PATH).names == {"x": "x"}  # the rows of either part
 
 
 def test_labels_that_the_user_names() -> None:
     found = arrays(data=X, fine_train=Y, coarse_train=Y, test_data=X[:2], fine_test=Y[:2], coarse_test=Y[:2])
-    choice = choose(found, PATH, "Fine-Train")
+    choice = select_arrays(found, PATH, "Fine-Train")
     assert choice.names == {"x": "data", "y": "fine_train", "x_test": "test_data", "y_test": "fine_test"}
-    assert choose(arrays(data=X, labels=Y), PATH, "none").names == {"x": "data"}
-    assert choose(arrays(data=X, labels=Y), PATH, "none").notes == []
-    assert choose(arrays(strange=X, a=Y, b=Y), PATH, "b").names == {"x": "strange", "y": "b"}
+    assert select_arrays(arrays(data=X, labels=Y), PATH, "none").names == {"x": "data"}
+    assert select_arrays(arrays(data=X, labels=Y), PATH, "none").notes == []
+    assert select_arrays(arrays(strange=X, a=Y, b=Y), PATH, "b").names == {"x": "strange", "y": "b"}
     with pytest.raises(UsageError, match=r"^a\.npz has no array 'c' for --labels: choose one of data, labels, or none"):
-        choose(arrays(data=X, labels=Y), PATH, "c")
+        select_arrays(arrays(data=X, labels=Y), PATH, "c")
 
 
 def test_what_is_not_used_is_told() -> None:
-    (told,) = choose(arrays(x=X, scalar=3, **{f"w{number}": Y for number in range(8)}), PATH).notes
+    (told,) = select_arrays(arrays(x=X, scalar=3, **{f"w{number}": Y for number in range(8)}), PATH).notes
     assert told.startswith("not used of a.npz: w0, w1, w2, w3, w4 and 3 more. Name what you want to be used x, y,")
-    (told,) = choose(arrays(x=X, y=Y, x_val=X, valid_y=Y), PATH).notes
+    (told,) = select_arrays(arrays(x=X, y=Y, x_val=X, valid_y=Y), PATH).notes
     assert told.startswith("not used of a.npz: x_val, valid_y, a validation part.")
 
 
@@ -97,13 +97,13 @@ def test_what_is_not_used_is_told() -> None:
     ],
 )
 def test_arrays_without_names(shapes: list[tuple[int, ...]], roles: list[str]) -> None:
-    choice = choose(arrays(**{f"arr_{number}": np.zeros(shape) for number, shape in enumerate(shapes)}), PATH)
+    choice = select_arrays(arrays(**{f"arr_{number}": np.zeros(shape) for number, shape in enumerate(shapes)}), PATH)
     assert choice.names == {role: f"arr_{number}" for number, role in enumerate(roles)}
     assert choice.notes[0].startswith(f"a.npz does not name its features x: arr_0 {list(shapes[0])} was taken for")
 
 
 def test_shapes_that_leave_one_reading() -> None:
-    choice = choose(arrays(meas=X, species=[["a"], ["b"], ["b"], ["a"]], when="today"), PATH)
+    choice = select_arrays(arrays(meas=X, species=[["a"], ["b"], ["b"], ["a"]], when="today"), PATH)
     assert choice.names == {"x": "meas", "y": "species"}
     assert choice.notes == [
         "a.npz does not name its features x: meas [4, 3] was taken for the features, "
@@ -125,13 +125,13 @@ def test_shapes_that_leave_one_reading() -> None:
 def test_no_features(content: dict[str, object], found: str) -> None:
     sentence = f"a.npz has no features under a usual name ({found}): name the features x and their labels y, or say"
     with pytest.raises(DataError, match=re.escape(sentence)):
-        choose(arrays(**content), PATH)
+        select_arrays(arrays(**content), PATH)
 
 
 def test_an_array_for_each_class() -> None:
     """As in the mnist_all.mat of many MATLAB courses."""
     parts = {f"train{label}": np.full((label + 1, 3), label) for label in (2, 0, 1)}
-    found = content_of(arrays(**parts, test0=X[:1], test2=X[1:3]), PATH)
+    found = content_from_arrays(arrays(**parts, test0=X[:1], test2=X[1:3]), PATH)
     assert found.y is not None
     assert found.y.tolist() == found.x[:, 0].tolist() == [0, 1, 1, 2, 2, 2]
     assert found.x_test is not None
@@ -145,7 +145,7 @@ def test_hintons_batches() -> None:
     rows, hot = np.arange(24.0).reshape(6, 4), np.eye(3)[[0, 1, 2, 2, 1, 0]]
     batches = {"batchdata": rows, "batchtargets": hot, "testbatchdata": rows, "testbatchtargets": hot}
     stacked = {name: np.stack([array[:2], array[2:4], array[4:]], axis=2) for name, array in batches.items()}
-    found = content_of(arrays(**stacked), PATH)
+    found = content_from_arrays(arrays(**stacked), PATH)
     for array, expected in ((found.x, rows), (found.y, hot), (found.x_test, rows), (found.y_test, hot)):
         assert array is not None
         assert array.tolist() == expected.tolist()

@@ -9,7 +9,7 @@ import scipy.sparse
 import torch
 
 from anabranch.data.formats.arrays.numpy_files import read_npy, read_npz
-from anabranch.data.formats.arrays.stored import reading
+from anabranch.data.formats.arrays.stored import translate_read_errors
 from anabranch.errors import DataError, UsageError
 
 X = np.arange(12, dtype=np.float64).reshape(4, 3)
@@ -201,7 +201,7 @@ def test_too_little_memory_is_no_damage(tmp_path: Path) -> None:
     path.touch()
     with (
         pytest.raises(UsageError, match=r"^there is not enough memory to read .*a\.npz, which takes 1 MB"),
-        reading(path),
+        translate_read_errors(path),
     ):
         torch.empty(10**15)
 

@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from sklearn.datasets import dump_svmlight_file
 
-from anabranch.data.formats.catalogue import REFUSED, content_of
+from anabranch.data.formats.catalogue import UNSUPPORTED_FORMATS, read_content
 from anabranch.data.formats.tables import svmlight
 from anabranch.data.formats.tables.delimited import read_arff, read_table
 from anabranch.data.formats.tables.parquet import read_parquet
@@ -190,13 +190,13 @@ def test_svmlight_that_does_not_fit(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_refusals_are_sentences() -> None:
-    for ending, sentence in REFUSED.items():
+    for ending, sentence in UNSUPPORTED_FORMATS.items():
         name = f"table{ending}"
         said = sentence.format(path=name, name=name)
         assert said.startswith(f"table{ending} ")
         assert "{" not in said
         assert "\n" not in said
-    said = REFUSED[".xlsx"].format(path="Bob's.xlsx", name="Bob's.xlsx")
+    said = UNSUPPORTED_FORMATS[".xlsx"].format(path="Bob's.xlsx", name="Bob's.xlsx")
     ast.parse(said.split("  ")[1])
 
 
@@ -210,7 +210,7 @@ def test_refusals_are_sentences() -> None:
     ],
 )
 def test_text_whose_name_does_not_tell_its_format(tmp_path: Path, name: str, text: str) -> None:
-    found = content_of(written(tmp_path / name, text), None)
+    found = read_content(written(tmp_path / name, text), None)
     assert np.asarray(found.x).tolist() == [[at % 7 * 50, at % 5] for at in range(30)]
     assert found.y is not None
     assert found.y.tolist() == [at % 2 for at in range(30)]
@@ -218,4 +218,4 @@ def test_text_whose_name_does_not_tell_its_format(tmp_path: Path, name: str, tex
 
 def test_text_that_is_no_table(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="has no known file type"):
-        content_of(written(tmp_path / "letter.doc", "Dear all,\n\nthe data, as promised, are here.\nBye, Anna\n"), None)
+        read_content(written(tmp_path / "letter.doc", "Dear all,\n\nthe data, as promised, are here.\nBye, Anna\n"), None)

@@ -14,7 +14,7 @@ import pytest
 from PIL import Image
 
 from anabranch.data.formats.pictures import decode
-from anabranch.data.formats.pictures.decode import read_pictures
+from anabranch.data.formats.pictures.decode import read_images
 from anabranch.data.formats.pictures.files import SUFFIXES
 from anabranch.data.legacy.rules import translate_rules
 from anabranch.errors import DataError, UsageError
@@ -25,7 +25,7 @@ COLOUR = np.stack([GREY, GREY // 2, 255 - GREY], axis=2)
 
 
 def read_one(path: Path) -> Array:
-    return read_pictures([path], path.parent)[0][0]
+    return read_images([path], path.parent)[0][0]
 
 
 @pytest.mark.parametrize("suffix", sorted(SUFFIXES - {".jpg", ".jpeg", ".webp", ".pbm", ".gif"}))
@@ -70,10 +70,10 @@ def test_white_drawings_without_a_background_lie_on_black(tmp_path: Path) -> Non
     for name, seen in (("a.png", [0, 255]), ("b.png", [255, 100])):
         Image.fromarray(np.array([[[255, seen[0]], [255, seen[1]]]], np.uint8), "LA").save(tmp_path / name)
     files = [tmp_path / "a.png", tmp_path / "b.png"]
-    found, notes = read_pictures(files, tmp_path)
+    found, notes = read_images(files, tmp_path)
     assert found.tolist() == [[[0, 255]], [[255, 100]]]
     assert notes == ["The pictures are white on a transparent background, which is taken for black."]
-    found, notes = read_pictures(files, tmp_path, behavior=translate_rules(3))
+    found, notes = read_images(files, tmp_path, behavior=translate_rules(3))
     assert (found.tolist(), notes) == (
         [[[255, 255]]] * 2,
         ["All pictures are alike: nothing can be learnt from them."],
@@ -83,7 +83,7 @@ def test_white_drawings_without_a_background_lie_on_black(tmp_path: Path) -> Non
 @pytest.mark.parametrize("suffix", [".png", ".tif", ".pgm"])
 def test_greys_of_16_bits(suffix: str, tmp_path: Path) -> None:
     Image.fromarray(GREY.astype(np.uint16) * 257).save(tmp_path / f"a{suffix}")
-    found, notes = read_pictures([tmp_path / f"a{suffix}"], tmp_path)
+    found, notes = read_images([tmp_path / f"a{suffix}"], tmp_path)
     assert found[0].tolist() == GREY.tolist()
     assert (found.dtype, notes) == (np.uint8, [])
 
@@ -92,10 +92,10 @@ def test_greys_of_12_bits_in_16(tmp_path: Path) -> None:
     """Scanners use so many: none is lost, and other pictures of 8 bits mean the same."""
     values = GREY.astype(np.uint16) * 16 + 1
     Image.fromarray(values).save(tmp_path / "a.png")
-    found, notes = read_pictures([tmp_path / "a.png"], tmp_path)
+    found, notes = read_images([tmp_path / "a.png"], tmp_path)
     assert (found[0] * 257).round().tolist() == values.tolist()
     assert notes == ["Greys of 16 bits were divided by 257, so that white is 255, as it is in 8 bits."]
-    found, notes = read_pictures([tmp_path / "a.png"], tmp_path, behavior=translate_rules(3))
+    found, notes = read_images([tmp_path / "a.png"], tmp_path, behavior=translate_rules(3))
     assert (found.dtype, found.max()) == (np.uint8, 16)
     dark = "of which the brightest is now 16 of 255: spread them over all 16 bits first."
     assert notes == [f"Greys of 16 bits were rounded to 8, {dark}"]
@@ -109,7 +109,7 @@ def test_colours_of_16_bits(tmp_path: Path) -> None:
         struct.pack(">I", len(x)) + name + x + struct.pack(">I", zlib.crc32(name + x)) for name, x in parts.items()
     ]
     (tmp_path / "a.png").write_bytes(b"\x89PNG\r\n\x1a\n" + b"".join(chunks))
-    _, notes = read_pictures([tmp_path / "a.png"], tmp_path)
+    _, notes = read_images([tmp_path / "a.png"], tmp_path)
     assert notes[0].startswith("Colours of 16 bits were rounded to 8, of which the brightest is now 15 of 255: ")
 
 
@@ -134,23 +134,23 @@ def test_one_coloured_picture_makes_all_have_channels(tmp_path: Path) -> None:
     Image.fromarray(GREY).save(tmp_path / "a.png")
     Image.fromarray(COLOUR).save(tmp_path / "b.png")
     files = [tmp_path / "a.png", tmp_path / "b.png"]
-    found, _ = read_pictures(files, tmp_path)
+    found, _ = read_images(files, tmp_path)
     assert found.tolist() == [np.stack([GREY] * 3).tolist(), COLOUR.transpose(2, 0, 1).tolist()]
     Image.fromarray(GREY).convert("RGB").save(tmp_path / "b.png")
-    assert read_pictures(files, tmp_path)[0].tolist() == [GREY.tolist()] * 2
+    assert read_images(files, tmp_path)[0].tolist() == [GREY.tolist()] * 2
 
 
 def test_large_pictures_are_decoded_by_threads_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(decode, "cores", lambda: 4)
+    monkeypatch.setattr(decode, "count_usable_cores", lambda: 4)
     files = [tmp_path / f"{number:02}.png" for number in range(30)]
     for number, file in enumerate(files):
         Image.new("L", (160, 150), number).save(file)
-    found, _ = read_pictures(files, tmp_path)
+    found, _ = read_images(files, tmp_path)
     assert found.shape == (30, 150, 160)
     assert found.min(axis=(1, 2)).tolist() == found.max(axis=(1, 2)).tolist() == list(range(30))
     files[7].write_bytes(files[7].read_bytes()[:60])
     with pytest.raises(DataError, match=r"07\.png is damaged \(.*\): save it again, or take it away\."):
-        read_pictures(files, tmp_path)
+        read_images(files, tmp_path)
 
 
 @pytest.mark.parametrize("suffix", [".png", ".jpg", ".gif", ".tif", ".webp"])
@@ -161,7 +161,7 @@ def test_damaged_pictures(suffix: str, tmp_path: Path) -> None:
     for length in (0, 10, good.stat().st_size // 2):
         path.write_bytes(good.read_bytes()[:length])
         with pytest.raises(DataError, match=re.escape(f"{path} is ")) as caught:
-            read_pictures([good, path], tmp_path)
+            read_images([good, path], tmp_path)
         assert "take it away" in str(caught.value)
 
 
@@ -194,7 +194,7 @@ def test_different_sizes_and_the_remedy(tmp_path: Path, monkeypatch: pytest.Monk
     (folder / "a" / "._1.png").write_bytes(b"of macOS")
     files = sorted(folder.glob("a/[!.]*"))
     with pytest.raises(DataError) as caught:
-        read_pictures(files, folder)
+        read_images(files, folder)
     said, _, remedy = str(caught.value).partition("made by  ")
     assert said == (
         f"{folder} has pictures of different sizes, such as {folder}/a/1.png (8 x 6) and {folder}/a/3.jpg (30 x 20): "
@@ -202,10 +202,10 @@ def test_different_sizes_and_the_remedy(tmp_path: Path, monkeypatch: pytest.Monk
     )
     monkeypatch.chdir(folder)
     with pytest.raises(DataError, match=re.escape(f"made by  cp -r . '{folder}-8x6' && python -c ")):
-        read_pictures(files, Path())
+        read_images(files, Path())
     subprocess.run(["sh", "-c", remedy.replace("python", sys.executable, 1)], check=True)
     copies = tmp_path / "my scans-8x6"
-    assert read_pictures(sorted(copies.glob("a/[!.]*")), copies)[0].tolist() == np.full((3, 6, 8), 99).tolist()
+    assert read_images(sorted(copies.glob("a/[!.]*")), copies)[0].tolist() == np.full((3, 6, 8), 99).tolist()
 
 
 def test_a_late_mark_of_the_camera(tmp_path: Path) -> None:
@@ -219,4 +219,4 @@ def test_a_late_mark_of_the_camera(tmp_path: Path) -> None:
     (tmp_path / "b.png").write_bytes(content[:at] + content[end:last] + content[at:end] + content[last:])
     Image.fromarray(GREY).save(tmp_path / "a.png")
     with pytest.raises(DataError, match=r"a\.png \(3 x 2\) and .*b\.png \(2 x 3\)"):
-        read_pictures([tmp_path / "a.png", tmp_path / "b.png"], tmp_path)
+        read_images([tmp_path / "a.png", tmp_path / "b.png"], tmp_path)

@@ -12,11 +12,11 @@ from test_terms import terms
 import anabranch
 from anabranch.cli.main import main
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.comparison.result import of_study
-from anabranch.experiments.comparison.study import Study, compare
-from anabranch.experiments.comparison.terms import ALONE, final_cell
-from anabranch.experiments.comparison.writing import write
-from anabranch.experiments.report.comparison import comparison_page
+from anabranch.experiments.comparison.result import make_comparison
+from anabranch.experiments.comparison.study import Study, run_study
+from anabranch.experiments.comparison.terms import BASELINE_NAME, make_final_run
+from anabranch.experiments.comparison.writing import write_comparison
+from anabranch.experiments.report.comparison import build_comparison_page
 
 TERMS = terms(seeds=3, finetuning=0)
 
@@ -36,12 +36,12 @@ def studied(level: float = -20.0, lost: Sequence[str] = ()) -> Study:
         ]
         return Outcome(1.0, diverged=True) if cell.name in lost else Outcome(1.0, rows=[row], epochs={"4": lines})
 
-    return compare(TERMS, None, lambda cells: {cell.name: outcome(cell) for cell in cells})
+    return run_study(TERMS, None, lambda cells: {cell.name: outcome(cell) for cell in cells})
 
 
 @pytest.mark.parametrize("level", [-20.0, 20.0])  # a density may be above 1
 def test_higher_is_better(level: float) -> None:
-    found = of_study(studied(level), Path())
+    found = make_comparison(studied(level), Path())
     assert [one.log_likelihood for one in found.ranking] == pytest.approx([level + 1, level, level - 1])
     assert [(one.place, one.quotable) for one in found.ranking] == [(1, False), (2, True), (3, True)]
     assert {(one.learning_rate, one.test_error) for one in found.ranking} == {(0.316, None)}
@@ -56,19 +56,19 @@ def test_higher_is_better(level: float) -> None:
 @pytest.mark.processes
 def test_who_diverges_is_last_and_the_files_say_so(tmp_path: Path) -> None:
     study = studied(lost=["allreduce-seed-1", "averaging-every-8-seed-0"])
-    assert [(place.number, place.name == ALONE) for place in study.places] == [(1, True), (2, False), (2, False)]
-    write(study, tmp_path)
+    assert [(place.number, place.name == BASELINE_NAME) for place in study.places] == [(1, True), (2, False), (2, False)]
+    write_comparison(study, tmp_path)
     first, lost, _ = json.loads((tmp_path / "comparison.json").read_text())["results"]["allreduce"]["runs"]
     assert (first["after_epochs"], first["quotable"], lost["final"]) == ([1, 5], False, None)
     assert first["log_likelihoods"] == pytest.approx([-23.01, -19.01])
-    for text in ((tmp_path / "comparison.md").read_text(), str(comparison_page(tmp_path))):
+    for text in ((tmp_path / "comparison.md").read_text(), str(build_comparison_page(tmp_path))):
         assert "allreduce is not quotable (?) with 2 of 3 seeds" in text
         assert "-19.01?*" in text
         assert "test error" not in text.lower()
 
 
 def test_equal_time_adds_no_fine_tuning() -> None:
-    assert "--finetune-epochs" not in final_cell(TERMS, TERMS.contenders[1], 0.1, 0, 2.0).arguments
+    assert "--finetune-epochs" not in make_final_run(TERMS, TERMS.candidates[1], 0.1, 0, 2.0).arguments
 
 
 @pytest.mark.processes

@@ -3,7 +3,7 @@
 import pytest
 
 from anabranch.experiments.cell import Outcome
-from anabranch.experiments.comparison.curves import LearningCurve, learning_curve
+from anabranch.experiments.comparison.curves import LearningCurve, extract_learning_curve
 
 RUN = LearningCurve((1.0, 2.0, 3.0), (0.5, 0.2, 0.3), 3, 3.5, 0.1)
 
@@ -30,7 +30,7 @@ def epoch(task: str, seconds: float, error: float | None = None) -> dict[str, ob
 def test_virtual_time_is_the_records_own_clock() -> None:
     row = {"virtual_seconds": 31.0, "test_error": 0.2, "bytes_per_worker": 5.0, "waiting": 0.25, "mean_staleness": 1.5}
     lines = [epoch("layer 1", 1), epoch("fine-tuning", 2, 0.4), epoch("fine-tuning", 3, 0.3)]
-    run = learning_curve(Outcome(9.0, rows=[row], epochs={"4": lines}))
+    run = extract_learning_curve(Outcome(9.0, rows=[row], epochs={"4": lines}))
     assert run == LearningCurve((20.0, 30.0), (0.4, 0.3), 3, 31.0, 0.2, 5.0, 0.25, 1.5)
 
 
@@ -38,13 +38,13 @@ def test_real_time_counts_the_tasks_before() -> None:
     tasks = [{"task": "layer 1", "seconds": 5.0}, {"task": "fine-tuning", "seconds": 2.0, "traffic": None}]
     summary = {"tasks": tasks, "seconds": 7.0, "test_error": 0.2}
     lines = [epoch("layer 1", 5), epoch("fine-tuning", 1, 0.4), epoch("fine-tuning", 2, 0.3)]
-    assert learning_curve(Outcome(9.0, summary=summary, epochs={"2": lines})) == LearningCurve(
+    assert extract_learning_curve(Outcome(9.0, summary=summary, epochs={"2": lines})) == LearningCurve(
         (6.0, 7.0), (0.4, 0.3), 3, 7.0, 0.2
     )
 
 
 def test_a_diverged_run_never_arrives() -> None:
-    run = learning_curve(Outcome(1.0, diverged=True))
+    run = extract_learning_curve(Outcome(1.0, diverged=True))
     assert run.diverged
     assert run.final == 1
     assert run.seconds_to(1.0) is None
@@ -53,4 +53,4 @@ def test_a_diverged_run_never_arrives() -> None:
 
 def test_one_number_of_workers_a_cell() -> None:
     with pytest.raises(ValueError, match="too many"):
-        learning_curve(Outcome(1.0, rows=[{}], epochs={"1": [], "2": []}))
+        extract_learning_curve(Outcome(1.0, rows=[{}], epochs={"1": [], "2": []}))

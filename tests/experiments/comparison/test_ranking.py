@@ -11,22 +11,22 @@ from anabranch.experiments.comparison.curves import LearningCurve
 from anabranch.experiments.comparison.ranking import (
     Place,
     Result,
-    answer,
+    format_recommendation,
     default_target,
-    distinct,
-    in_haste,
-    ranking,
+    differ_significantly,
+    describe_best_within_time,
+    rank_candidates,
     speed_up,
-    verdict,
+    format_verdict,
 )
-from anabranch.experiments.comparison.terms import ALONE, Contender
+from anabranch.experiments.comparison.terms import BASELINE_NAME, Candidate
 
 
 def result(name: str, seconds: Sequence[float], finals: Sequence[float] | None = None, epochs: int = 20) -> Result:
     """Of runs whose last epoch alone is good enough."""
     finals = finals or [0.05] * len(seconds)
     runs = tuple(_run(at, error, epochs) for at, error in zip(seconds, finals, strict=True))
-    return Result(Contender(name, "averaging", 4), 0.1, runs)
+    return Result(Candidate(name, "averaging", 4), 0.1, runs)
 
 
 def _run(whole: float, final: float, epochs: int) -> LearningCurve:
@@ -35,57 +35,57 @@ def _run(whole: float, final: float, epochs: int) -> LearningCurve:
 
 
 def places(*results: Result, target: float = 0.06) -> dict[str, int]:
-    return {place.result.contender.name: place.number for place in ranking(results, target)}
+    return {place.result.candidate.name: place.number for place in rank_candidates(results, target)}
 
 
-SLOW = result(ALONE, [10, 10.1, 9.9])
+SLOW = result(BASELINE_NAME, [10, 10.1, 9.9])
 
 
 def test_by_time_where_the_runs_tell_them_apart() -> None:
     fast, faster = result("fast", [5, 5.1, 4.9]), result("faster", [2, 2.1, 2.2])
-    assert places(SLOW, fast, faster) == {"faster": 1, "fast": 2, ALONE: 3}
+    assert places(SLOW, fast, faster) == {"faster": 1, "fast": 2, BASELINE_NAME: 3}
 
 
 def test_a_place_is_shared_with_its_first_alone() -> None:
     a, b = result("a", [4.0, 4.5, 5.0]), result("b", [4.6, 4.4, 5.3])
-    assert not distinct(a, b, 0.06)
-    assert places(SLOW, b, a) == {"a": 1, "b": 1, ALONE: 3}
+    assert not differ_significantly(a, b, 0.06)
+    assert places(SLOW, b, a) == {"a": 1, "b": 1, BASELINE_NAME: 3}
 
 
 def test_who_does_not_always_arrive_comes_after_by_the_error() -> None:
     late = result("late", [1, 1, 1], [0.05, 0.05, 0.09])
     worse = result("worse", [1, 1, 1], [0.2, 0.21, 0.22])
-    assert places(worse, late, SLOW) == {ALONE: 1, "late": 1, "worse": 3}
-    (*_, last) = ranking([worse, late, SLOW], 0.06)
+    assert places(worse, late, SLOW) == {BASELINE_NAME: 1, "late": 1, "worse": 3}
+    (*_, last) = rank_candidates([worse, late, SLOW], 0.06)
     assert last.seconds is None
     assert last.error.mean == pytest.approx(0.21)
 
 
 def test_one_seed_tells_nothing() -> None:
-    one, other = result(ALONE, [10]), result("fast", [1])
-    assert places(one, other) == {"fast": 1, ALONE: 1}
-    assert "with one seed" in verdict(ranking([one, other], 0.06), 0.06)
+    one, other = result(BASELINE_NAME, [10]), result("fast", [1])
+    assert places(one, other) == {"fast": 1, BASELINE_NAME: 1}
+    assert "with one seed" in format_verdict(rank_candidates([one, other], 0.06), 0.06)
 
 
 def test_verdicts() -> None:
     fast, also = result("fast", [5, 5.1, 4.9]), result("also", [5.2, 4.9, 5.0])
-    assert verdict(ranking([SLOW, fast], 0.06), 0.06) == "fast reaches 6.00 % first, 2 times as fast as one process."
-    shared = verdict(ranking([SLOW, fast, also], 0.06), 0.06)
+    assert format_verdict(rank_candidates([SLOW, fast], 0.06), 0.06) == "fast reaches 6.00 % first, 2 times as fast as one process."
+    shared = format_verdict(rank_candidates([SLOW, fast, also], 0.06), 0.06)
     assert (
         shared
         == "fast, also: all reach 6.00 % first, and cannot be told apart; fast is 2 times as fast as one process."
     )
-    alone = verdict(ranking([SLOW, result("slower", [20, 21, 22])], 0.06), 0.06)
+    alone = format_verdict(rank_candidates([SLOW, result("slower", [20, 21, 22])], 0.06), 0.06)
     assert alone == "Do not distribute: nobody reaches 6.00 % sooner than one process beyond the noise."
-    tie = verdict(ranking([SLOW, result("like", [9.9, 10.2, 9.8])], 0.06), 0.06)
+    tie = format_verdict(rank_candidates([SLOW, result("like", [9.9, 10.2, 9.8])], 0.06), 0.06)
     assert tie.endswith("beyond the noise; like cannot be told from it.")
-    assert verdict(ranking([SLOW, fast], 0.01), 0.01).startswith("Nobody reaches 1.00 % with every seed")
+    assert format_verdict(rank_candidates([SLOW, fast], 0.01), 0.01).startswith("Nobody reaches 1.00 % with every seed")
 
 
 def test_who_beats_one_process_is_told_though_a_noisy_leader_does_not() -> None:
-    alone = result(ALONE, [10, 10.4, 9.7, 10.1, 9.9])
+    alone = result(BASELINE_NAME, [10, 10.4, 9.7, 10.1, 9.9])
     noisy, steady = result("noisy", [3, 10, 9, 10.5, 3.5]), result("steady", [8, 8.4, 7.7, 8.1, 7.9])
-    said = verdict(ranking([alone, noisy, steady], 0.06), 0.06)
+    said = format_verdict(rank_candidates([alone, noisy, steady], 0.06), 0.06)
     assert said == (
         "Faster than one process to 6.00 %, beyond the noise: steady (1.2 times). In the first place, but not to be "
         "told from one process: noisy."
@@ -95,26 +95,26 @@ def test_who_beats_one_process_is_told_though_a_noisy_leader_does_not() -> None:
 def test_a_hair_is_no_difference_where_times_come_in_epochs() -> None:
     """Two strategies with epochs of 1 s: in the eighth all arrive, of one always 0.1 ms later."""
     one, other = (result(name, [8 + more] * 5, epochs=8) for name, more in (("one", 0.0), ("other", 1e-4)))
-    assert not distinct(one, other, 0.06)
-    assert distinct(one, result("an epoch later", [9.0] * 5, epochs=9), 0.06)
+    assert not differ_significantly(one, other, 0.06)
+    assert differ_significantly(one, result("an epoch later", [9.0] * 5, epochs=9), 0.06)
     # 1/8 of the time, twice: 0.177, over sqrt(12): 0.051; times 2.776 (t of 4 degrees) over sqrt(5): 0.063
-    assert not distinct(one, result("too near", [8.5] * 5, epochs=8), 0.06)  # log(8.5 / 8) = 0.061
-    assert distinct(one, result("far enough", [8.55] * 5, epochs=8), 0.06)  # 0.066
+    assert not differ_significantly(one, result("too near", [8.5] * 5, epochs=8), 0.06)  # log(8.5 / 8) = 0.061
+    assert differ_significantly(one, result("far enough", [8.55] * 5, epochs=8), 0.06)  # 0.066
 
 
 def test_one_process_may_be_the_one_that_never_arrives() -> None:
-    never = result(ALONE, [10, 10, 10], [0.2, 0.21, 0.22])
-    found = verdict(ranking([never, result("fast", [5, 5.1, 4.9])], 0.06), 0.06)
+    never = result(BASELINE_NAME, [10, 10, 10], [0.2, 0.21, 0.22])
+    found = format_verdict(rank_candidates([never, result("fast", [5, 5.1, 4.9])], 0.06), 0.06)
     assert found == "fast reaches 6.00 % first, where one process does not always arrive."
 
 
 def test_speed_up_is_the_geometric_mean_over_the_seeds() -> None:
-    assert speed_up(result("a", [1, 4]), result(ALONE, [2, 2]), 0.06) == pytest.approx(1)
+    assert speed_up(result("a", [1, 4]), result(BASELINE_NAME, [2, 2]), 0.06) == pytest.approx(1)
     assert speed_up(result("a", [1, 4], [0.5, 0.05]), SLOW, 0.06) is None
 
 
 def test_the_target_is_a_tenth_above_one_process_and_reached_with_every_seed() -> None:
-    one = result(ALONE, [1, 1], [0.04, 0.06])
+    one = result(BASELINE_NAME, [1, 1], [0.04, 0.06])
     assert default_target(one) == pytest.approx(0.066)
     assert one.times_to(default_target(one)) is not None
 
@@ -129,10 +129,10 @@ def learnt(chance: np.random.Generator, epoch: float = 1.0) -> LearningCurve:
 def drawn(chance: np.random.Generator, epochs: dict[str, float], target: float | None = None) -> list[Place]:
     """One process, and strategies whose epochs take so long, with five seeds each."""
     found = [
-        Result(Contender(name, "averaging", 4), 0.1, tuple(learnt(chance, epoch) for _ in range(5)))
-        for name, epoch in {ALONE: 1.0, **epochs}.items()
+        Result(Candidate(name, "averaging", 4), 0.1, tuple(learnt(chance, epoch) for _ in range(5)))
+        for name, epoch in {BASELINE_NAME: 1.0, **epochs}.items()
     ]
-    return ranking(found, target or default_target(found[0]))
+    return rank_candidates(found, target or default_target(found[0]))
 
 
 def test_equal_strategies_have_no_winner_but_by_chance() -> None:
@@ -153,30 +153,30 @@ def test_errors_are_known_to_the_spread_of_their_examples() -> None:
 
     def wrong(name: str, numbers: Sequence[int], examples: int | None) -> Result:
         runs = [LearningCurve((1.0,), (n / 100,), 1, 1.0, n / 100, examples=examples) for n in numbers]
-        return Result(Contender(name, "averaging", 4), 0.1, tuple(runs))
+        return Result(Candidate(name, "averaging", 4), 0.1, tuple(runs))
 
     for examples, told in ((100, False), (10_000, True), (None, True)):
         one, other = wrong("one", [2, 2, 2, 2, 3], examples), wrong("other", [5, 5, 5, 5, 6], examples)
-        assert distinct(one, other, 0.001) is told
+        assert differ_significantly(one, other, 0.001) is told
 
 
 def test_ties_are_in_order_of_what_a_run_costs() -> None:
     """Four workers for a second cost more than one for two, where the runs tell no difference."""
-    alone = result(ALONE, [2, 9, 3])
-    alone = dataclasses.replace(alone, contender=Contender(ALONE, "averaging", 1))
-    found = ranking([result("dear", [1, 9.9, 3]), result("cheaper", [1, 8.9, 3]), alone], 0.06)
-    assert [(place.name, place.number) for place in found] == [(ALONE, 1), ("cheaper", 1), ("dear", 1)]
-    assert verdict(found, 0.06) == (
+    alone = result(BASELINE_NAME, [2, 9, 3])
+    alone = dataclasses.replace(alone, candidate=Candidate(BASELINE_NAME, "averaging", 1))
+    found = rank_candidates([result("dear", [1, 9.9, 3]), result("cheaper", [1, 8.9, 3]), alone], 0.06)
+    assert [(place.name, place.number) for place in found] == [(BASELINE_NAME, 1), ("cheaper", 1), ("dear", 1)]
+    assert format_verdict(found, 0.06) == (
         "Do not distribute: nobody reaches 6.00 % sooner than one process beyond the noise; cheaper, dear cannot be "
         "told from it."
     )
 
 
 def test_a_given_target_that_one_process_misses_now_and_then() -> None:
-    found = ranking(
-        [result(ALONE, [1, 1, 1], [0.05, 0.07, 0.05]), result("like", [1, 1, 1], [0.05, 0.055, 0.06])], 0.06
+    found = rank_candidates(
+        [result(BASELINE_NAME, [1, 1, 1], [0.05, 0.07, 0.05]), result("like", [1, 1, 1], [0.05, 0.055, 0.06])], 0.06
     )
-    assert verdict(found, 0.06).startswith(
+    assert format_verdict(found, 0.06).startswith(
         "Nobody can tell: one process does not reach 6.00 % with every seed, but nobody ends in a lower error beyond "
         "the noise; like cannot be told from it."
     )
@@ -185,44 +185,44 @@ def test_a_given_target_that_one_process_misses_now_and_then() -> None:
 def learning(name: str, first: Sequence[float], last: Sequence[float]) -> Result:
     """Errors after one and after ten seconds."""
     runs = tuple(LearningCurve((1.0, 10.0), errors, 2, 10.0, errors[1]) for errors in zip(first, last, strict=True))
-    return Result(Contender(name, "averaging", 4), 0.1, runs)
+    return Result(Candidate(name, "averaging", 4), 0.1, runs)
 
 
-ALONE_AT_FIRST = learning(ALONE, [0.30, 0.31, 0.32], [0.02, 0.021, 0.022])
+ALONE_AT_FIRST = learning(BASELINE_NAME, [0.30, 0.31, 0.32], [0.02, 0.021, 0.022])
 
 
 def test_who_has_less_time_is_told_who_is_better_then() -> None:
     sooner = learning("sooner", [0.10, 0.11, 0.12], [0.05, 0.051, 0.052])
-    places = ranking([ALONE_AT_FIRST, sooner], 0.03)
-    assert answer(places, 0.03, 1.5) == (
+    places = rank_candidates([ALONE_AT_FIRST, sooner], 0.03)
+    assert format_recommendation(places, 0.03, 1.5) == (
         "Do not distribute: nobody reaches 3.00 % sooner than one process beyond the noise. "
         "With 1.5 s and no more it is sooner: 11.00 % wrong, where one process is at 31.00 %."
     )
-    assert answer(places, 0.03, 10.0) == verdict(places, 0.03)
-    nobody = answer(ranking([ALONE_AT_FIRST, sooner], 0.001), 0.001, 1.5)
+    assert format_recommendation(places, 0.03, 10.0) == format_verdict(places, 0.03)
+    nobody = format_recommendation(rank_candidates([ALONE_AT_FIRST, sooner], 0.001), 0.001, 1.5)
     assert nobody.startswith("Nobody reaches 0.10 %")
     assert nobody.endswith("where one process is at 31.00 %.")
 
 
 def test_who_is_better_in_haste_must_be_beyond_the_noise() -> None:
     like = learning("like", [0.10, 0.31, 0.50], [0.05, 0.05, 0.05])
-    assert in_haste([ALONE_AT_FIRST, like], 1.5) is None
-    assert in_haste([ALONE_AT_FIRST, result("late", [20, 20, 20])], 1.5) is None
-    assert in_haste([ALONE_AT_FIRST], 0.5) is None  # no epoch has ended
+    assert describe_best_within_time([ALONE_AT_FIRST, like], 1.5) is None
+    assert describe_best_within_time([ALONE_AT_FIRST, result("late", [20, 20, 20])], 1.5) is None
+    assert describe_best_within_time([ALONE_AT_FIRST], 0.5) is None  # no epoch has ended
 
 
 def test_who_cannot_be_told_from_the_best_in_haste_is_named() -> None:
     best, like = learning("best", [0.10, 0.11, 0.12], [0.05] * 3), learning("like", [0.12, 0.10, 0.13], [0.05] * 3)
-    said = in_haste([ALONE_AT_FIRST, best, like], 1.5)
+    said = describe_best_within_time([ALONE_AT_FIRST, best, like], 1.5)
     assert said is not None
     assert said.endswith("where one process is at 31.00 %; like cannot be told from it.")
 
 
 def test_where_a_strategy_wins_nothing_is_added() -> None:
     faster = learning("faster", [0.01, 0.011, 0.012], [0.01, 0.01, 0.01])
-    places = ranking([ALONE_AT_FIRST, faster], 0.03)
+    places = rank_candidates([ALONE_AT_FIRST, faster], 0.03)
     assert (
-        answer(places, 0.03, 1.5)
-        == verdict(places, 0.03)
+        format_recommendation(places, 0.03, 1.5)
+        == format_verdict(places, 0.03)
         == "faster reaches 3.00 % first, 10 times as fast as one process."
     )

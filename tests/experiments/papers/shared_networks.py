@@ -7,10 +7,10 @@ import tyro
 
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.split_study import SplitArguments
-from anabranch.models.parallel.plan import plan
+from anabranch.models.parallel.plan import build_split_plan
 from anabranch.objectives.numerics import Numerics
 from anabranch.simulation.cluster import load_cluster
-from anabranch.simulation.replica import most_parameters
+from anabranch.simulation.replica import count_max_rank_parameters
 from anabranch.simulation.sweep import parse_counts
 from anabranch.training.build import build_network
 from anabranch.training.config.schema import ModelOptions
@@ -49,4 +49,4 @@ def weights_of(cell: Cell) -> tuple[int, list[float]]:
         network = build_network(model, 0, Numerics("float32"))
     whole = sum(parameter.numel() for parameter in network.parameters())
     width = model.description.sizes[0] if model.description.sizes else prod(model.description.network.shape or ())
-    return whole, [most_parameters(plan(network, (width,), ranks)) / whole for ranks in counts]
+    return whole, [count_max_rank_parameters(build_split_plan(network, (width,), ranks)) / whole for ranks in counts]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from anabranch.cli.simulate import take_counts
+from anabranch.cli.simulate import extract_worker_counts
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.paper import Scope
 from anabranch.experiments.papers.alowaisheq2015 import EPOCHS, Alowaisheq2015
@@ -18,13 +18,13 @@ def test_cells_are_commands_of_ours(quick: bool) -> None:
     for cell in of_each_kind.values():
         command, *rest = cell.arguments
         if command == "simulate":
-            counts, rest = take_counts(rest)
+            counts, rest = extract_worker_counts(rest)
             assert len(counts) == 1
         options = parse(rest, "anabranch", "", SimulateArguments if command == "simulate" else Arguments)
         assert options.training.epochs == (40 if quick else 100)  # rounds of five of the paper's epochs
         assert options.training.penalty == 0.6987
         assert options.data.test_fraction == 0.3
-        assert cell.alone == cell.name.startswith("timed")
+        assert cell.exclusive == cell.name.startswith("timed")
 
 
 def outcome_of(cell: Cell) -> Outcome:
@@ -69,7 +69,7 @@ def test_without_mpi_the_simulated_rows_are_left(quick: bool) -> None:
     with_mpi = paper.findings({cell.name: outcome_of(cell) for cell in whole}, Scope(quick))
     without = paper.findings({cell.name: outcome_of(cell) for cell in cells}, scope)
     assert without.tables[:2] == with_mpi.tables[:2]
-    assert without.pictures == with_mpi.pictures
+    assert without.figures == with_mpi.figures
     entries, before = without.tables[2].entries, with_mpi.tables[2].entries
     assert [one.ours for one in entries] == [one.ours for one in before if one.note == "simulated"]
     labels = [one.label for one in before if one.label]
@@ -89,7 +89,7 @@ def test_fewer_splits_are_some_of_the_runs_of_all() -> None:
 def test_pictures_have_a_curve_for_each_series() -> None:
     paper = Alowaisheq2015()
     outcomes = {cell.name: outcome_of(cell) for cell in paper.cells(Scope())}
-    figure, times = paper.findings(outcomes, Scope()).pictures
+    figure, times = paper.findings(outcomes, Scope()).figures
     (panel,) = figure.panels
     assert [line.name for line in panel.series] == [
         "paper, sequential",

@@ -2,7 +2,7 @@
 
 import pytest
 
-from anabranch.cli.simulate import take_counts
+from anabranch.cli.simulate import extract_worker_counts
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.paper import Scope
 from anabranch.experiments.papers.chilimbi2014 import EPOCHS, MACHINES, SERVERS, WORKERS, Chilimbi2014
@@ -16,7 +16,7 @@ def test_the_cells_have_options_that_are_there() -> None:
     assert len({cell.name for cell in cells}) == len(set(cells)) == 2 * 5 + 2 + len(SERVERS)
     for cell in cells:
         command, *words = cell.arguments
-        counts, rest = take_counts(words)
+        counts, rest = extract_worker_counts(words)
         options = parse(rest, "anabranch", "", SimulateArguments)
         assert command == "simulate"
         assert counts == (list(WORKERS) if options.timing_only else [MACHINES])
@@ -42,7 +42,7 @@ def test_tables_by_hand() -> None:
     assert in_step.mean == pytest.approx(asynchronous.mean + 0.1)
     assert difference.ours == pytest.approx([-0.1] * 5)
     assert [entry.mean for entry in speed_ups.entries] == [1.0, 4.0, 4.0, 4.0] * len(SERVERS)
-    assert [line.y[-1] for line in found.pictures[0].panels[0].series] == pytest.approx([0.46, 0.56])
+    assert [line.y[-1] for line in found.figures[0].panels[0].series] == pytest.approx([0.46, 0.56])
 
 
 def test_the_interval_is_that_of_pairs() -> None:

@@ -3,10 +3,10 @@
 import pytest
 import shared_networks
 
-from anabranch.cli.simulate import take_counts
+from anabranch.cli.simulate import extract_worker_counts
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.paper import Scope
-from anabranch.experiments.papers.coates2013 import RANKS, TRAINED, Coates2013, trained
+from anabranch.experiments.papers.coates2013 import RANKS, TRAINED, Coates2013, make_training_cell
 from anabranch.simulation.cluster import load_cluster
 from anabranch.training.config.arguments import SimulateArguments, parse
 
@@ -19,9 +19,9 @@ def test_what_is_trained_differs_in_its_ranks_alone() -> None:
     found = set()
     for kind in TRAINED:
         for ranks in RANKS:
-            command, *words = trained(kind, ranks).arguments
+            command, *words = make_training_cell(kind, ranks).arguments
             assert command == "simulate"
-            counts, rest = take_counts(words)
+            counts, rest = extract_worker_counts(words)
             options = parse(rest, "anabranch", "", SimulateArguments)
             assert (counts, options.parallel.split) == ([1], ranks)
             assert load_cluster(options.cluster).nodes.cores >= ranks
@@ -55,5 +55,5 @@ def test_the_picture() -> None:
     for quick, curves in ((True, 2), (False, 4)):  # with the paper's
         scope = Scope(quick=quick)
         outcomes = {cell.name: outcome_of(cell) for cell in paper.cells(scope)}
-        (picture,) = paper.findings(outcomes, scope).pictures
+        (picture,) = paper.findings(outcomes, scope).figures
         assert len(picture.panels[0].series) == curves

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from matplotlib.figure import Figure
 
-from anabranch.experiments.findings import Comparison, Entry, Picture, averages, markdown
-from anabranch.experiments.results import draw_picture
+from anabranch.experiments.findings import Comparison, Entry, ResultFigure, compute_means_and_stds, format_markdown_table
+from anabranch.experiments.results import save_result_figure
 from anabranch.utils.charts import Axis, ChartSpec, Series
 from anabranch.utils.plotting import draw_chart
 
@@ -25,7 +25,7 @@ TABLE = Comparison(
 
 
 def test_rows_of_a_table() -> None:
-    heads, rows = TABLE.cells()
+    heads, rows = TABLE.format_rows()
     assert heads == ["", "series", "paper, %", "ours, %", "deviation", "runs", "difference", "how"]
     assert rows[0] == ["1 worker", "ours", "1.14", "1.10", "0.10", "3", "-0.04", "measured"]
     assert rows[1] == ["2 workers", "ours", "", "1.50", "", "1", "", "simulated"]
@@ -34,19 +34,19 @@ def test_rows_of_a_table() -> None:
 
 def test_a_table_without_notes_has_no_column_for_them() -> None:
     plain = Comparison("Table 2", "Times", "s", (Entry("1", "ours", 244.0, (200.0, 250.0)),), digits=0)
-    heads, rows = plain.cells()
+    heads, rows = plain.format_rows()
     assert heads[-1] == "difference"
     assert rows == [["1", "ours", "244", "225", "35", "2", "-19"]]
 
 
 def test_a_difference_that_rounds_to_nothing_has_no_minus() -> None:
     near = Comparison("Table 3", "Times", "s", (Entry("40", "ours", 900.0, (899.96,)),), digits=0)
-    (row,) = near.cells()[1]
+    (row,) = near.format_rows()[1]
     assert row[-1] == "+0"
 
 
 def test_a_table_as_data() -> None:
-    data = TABLE.as_data()
+    data = TABLE.to_json()
     first, second, third = data["entries"]
     assert first["ours"] == pytest.approx(1.1)
     assert first["deviation"] == pytest.approx(0.1)
@@ -56,14 +56,14 @@ def test_a_table_as_data() -> None:
 
 
 def test_a_table_in_markdown() -> None:
-    lines = markdown(TABLE).splitlines()
+    lines = format_markdown_table(TABLE).splitlines()
     assert lines[0] == "**Table 1.** Errors"
     assert lines[3] == "| --- | --- | ---: | ---: | ---: | ---: | ---: | --- |"
     assert lines[4] == "| 1 worker | ours | 1.14 | 1.10 | 0.10 | 3 | -0.04 | measured |"
 
 
 def test_averages_and_deviations() -> None:
-    means, deviations = averages([(1.0, 3.0), (5.0,)])
+    means, deviations = compute_means_and_stds([(1.0, 3.0), (5.0,)])
     assert means == (2.0, 5.0)
     assert deviations == pytest.approx((math.sqrt(2), 0.0))
 
@@ -75,11 +75,11 @@ def test_a_picture_is_the_same_bytes_again(tmp_path: Path, log: bool) -> None:
         Series("ours", (1.0, 40.0), (8.0, 1.0), (0.5, 0.0)),
     )
     panel = ChartSpec(lines, Axis("workers", log=log), Axis("seconds", log=log, from_zero=True))
-    picture = Picture("figure-1", "Time against workers", (panel, panel))
+    picture = ResultFigure("figure-1", "Time against workers", (panel, panel))
     bytes_ = []
     for folder in (tmp_path / "a", tmp_path / "b"):
         folder.mkdir()
-        paths = draw_picture(picture, folder)
+        paths = save_result_figure(picture, folder)
         assert [path.name for path in paths] == ["figure-1.png", "figure-1.svg"]
         bytes_.append([path.read_bytes() for path in paths])
     assert bytes_[0] == bytes_[1]

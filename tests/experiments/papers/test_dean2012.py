@@ -6,12 +6,12 @@ import pytest
 import shared_networks
 import torch
 
-from anabranch.cli.simulate import take_counts
+from anabranch.cli.simulate import extract_worker_counts
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.paper import Scope
 from anabranch.experiments.papers.dean2012 import warm_start
-from anabranch.experiments.papers.dean2012.experiment import ADAGRAD, METHODS, ORDER, SANDBLASTER, TARGET, Dean2012, run
-from anabranch.experiments.papers.dean2012.model_parallelism import SHARED
+from anabranch.experiments.papers.dean2012.experiment import ADAGRAD, METHODS, ORDER, SANDBLASTER, TARGET, Dean2012, make_training_cell
+from anabranch.experiments.papers.dean2012.model_parallelism import BENCHMARKS
 from anabranch.simulation.cluster import load_cluster
 from anabranch.training.config.arguments import SimulateArguments, parse
 
@@ -24,15 +24,15 @@ def on_digits(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(warm_start, "DATA", "digits")
     monkeypatch.setattr(warm_start, "SIZES", (64, 20, 10))
     monkeypatch.setattr(warm_start, "EPOCHS", 20)
-    warm_start._trained.cache_clear()
+    warm_start._train_warm_start.cache_clear()
     yield
-    warm_start._trained.cache_clear()
+    warm_start._train_warm_start.cache_clear()
 
 
 @pytest.mark.usefixtures("on_digits")
 def test_all_begin_with_the_same_trained_weights() -> None:
     one, other = warm_start.network(), warm_start.network()
-    warm_start._trained.cache_clear()
+    warm_start._train_warm_start.cache_clear()
     elsewhere = warm_start.network()  # as another process makes it
     weights = [torch.cat([p.flatten() for p in network.parameters()]) for network in (one, other, elsewhere)]
     assert torch.equal(weights[0], weights[1])
@@ -46,13 +46,13 @@ def test_all_begin_with_the_same_trained_weights() -> None:
 def test_cells_are_commands_of_ours(quick: bool) -> None:
     cells = Dean2012().cells(Scope(quick=quick))
     assert len({cell.name for cell in cells}) == len(cells)
-    assert {run(method, machines).name for _, method, machines in ORDER} <= {cell.name for cell in cells}
-    shared = {one.cell for one in SHARED}
+    assert {make_training_cell(method, machines).name for _, method, machines in ORDER} <= {cell.name for cell in cells}
+    shared = {one.cell for one in BENCHMARKS}
     assert shared < set(cells)
     for cell in set(cells) - shared:
         command, *rest = cell.arguments
         assert command == "simulate"
-        (machines,), rest = take_counts(rest)
+        (machines,), rest = extract_worker_counts(rest)
         found = parse(rest, "anabranch", "", SimulateArguments)
         servers = int((found.parallel.server.partition(":")[2]) or 0)
         assert machines + servers <= load_cluster(found.cluster).nodes.count
@@ -78,7 +78,7 @@ def outcome_of(cell: Cell) -> Outcome:
     """Of n machines an epoch takes 100 / n s; the second one reaches the target, but that of `NEVER`."""
     if cell.arguments[0] == "split":
         return shared_networks.outcome_of(cell)
-    (machines,), _ = take_counts(cell.arguments[1:])
+    (machines,), _ = extract_worker_counts(cell.arguments[1:])
     errors = [0.2, 0.1, 0.05] if cell.name == NEVER else [0.1, TARGET, 0.02]
     lines = [{"virtual_clock": 100 * n / machines, "test_error": error} for n, error in enumerate(errors, 1)]
     row = {"workers": machines, "seconds_to_target": None if cell.name == NEVER else 200 / machines}
@@ -104,8 +104,8 @@ def test_the_order_by_hand() -> None:
 def test_pictures() -> None:
     paper, scope = Dean2012(), Scope(quick=True)
     outcomes = {cell.name: outcome_of(cell) for cell in paper.cells(scope)}
-    curves, machines, shared = (picture.panels[0].series for picture in paper.findings(outcomes, scope).pictures)
-    assert [line.name for line in shared if not line.reference] == [one.name for one in SHARED]
+    curves, machines, shared = (picture.panels[0].series for picture in paper.findings(outcomes, scope).figures)
+    assert [line.name for line in shared if not line.reference] == [one.name for one in BENCHMARKS]
     assert [line.name for line in curves][::4] == ["SGD, 1 machine", "Downpour, Adagrad, 16 machines"]
     assert (curves[0].x, curves[0].y) == ((100, 200, 300), (10, 4, 2))
     reached = {line.name: line.x for line in machines}

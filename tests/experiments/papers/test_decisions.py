@@ -11,14 +11,14 @@ import tomli_w
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.experiments import paper
 from anabranch.experiments.catalogue import PAPERS
-from anabranch.experiments.paper import Scope, World, try_mpi, why_unmeasured, with_dtype
+from anabranch.experiments.paper import Scope, BackendChoice, check_mpi_launch, get_mpi_skip_reason, resolve_scope_dtype
 from anabranch.training import device
-from anabranch.training.config.schema import Arithmetic
-from anabranch.training.device import Rates
+from anabranch.training.config.schema import DtypeOption
+from anabranch.training.device import MatmulRates
 from anabranch.utils.status import printing_status
 
 PAPER, QUICK = PAPERS["degrazia2012"], Scope(quick=True)
-FAST = Rates(float32=100.0, bfloat16=200.0)
+FAST = MatmulRates(float32=100.0, bfloat16=200.0)
 
 
 @pytest.fixture
@@ -34,46 +34,46 @@ def mpirun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize("world", ["auto", "mpi"])
-def test_where_mpi_works_it_is_used(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(paper, "cores", lambda: 2)
-    assert why_unmeasured(world) == ""
+def test_where_mpi_works_it_is_used(world: BackendChoice, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(paper, "count_usable_cores", lambda: 2)
+    assert get_mpi_skip_reason(world) == ""
 
 
 def test_simulated_starts_nothing(mpirun: Path) -> None:
     mpirun.write_text(f"#!/bin/sh\ntouch {mpirun}.started\n")
-    assert why_unmeasured("simulated") == "--world simulated"
+    assert get_mpi_skip_reason("simulated") == "--world simulated"
     assert not mpirun.with_name("mpirun.started").exists()
 
 
 def test_one_core_measures_where_it_must(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(paper, "cores", lambda: 1)
-    monkeypatch.setattr(paper, "try_mpi", lambda: None)
-    assert why_unmeasured("auto") == "one core cannot show what two workers gain"
-    assert why_unmeasured("mpi") == ""
+    monkeypatch.setattr(paper, "count_usable_cores", lambda: 1)
+    monkeypatch.setattr(paper, "check_mpi_launch", lambda: None)
+    assert get_mpi_skip_reason("auto") == "one core cannot show what two workers gain"
+    assert get_mpi_skip_reason("mpi") == ""
 
 
 def test_without_mpirun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
-    monkeypatch.setattr(paper, "cores", lambda: 2)
+    monkeypatch.setattr(paper, "count_usable_cores", lambda: 2)
     said = "no mpirun found: load your cluster's MPI module, or install one with  pip install 'anabranch[mpi]'"
-    assert why_unmeasured("auto") == said
+    assert get_mpi_skip_reason("auto") == said
     with pytest.raises(UsageError) as caught:
-        why_unmeasured("mpi")
+        get_mpi_skip_reason("mpi")
     assert str(caught.value) == f"{said}."
 
 
 def test_without_a_library(mpirun: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MPI4PY_LIBMPI", "/nowhere/libmpi.so")
     with pytest.raises(UsageError, match=r"^no MPI library found: load your cluster's MPI module"):
-        try_mpi()
+        check_mpi_launch()
 
 
 @pytest.mark.parametrize("program", ['shift 2\nexec "$@"', "exit 1"], ids=["another MPI's", "broken"])
 def test_ranks_that_do_not_meet(program: str, mpirun: Path) -> None:
     mpirun.write_text(f'#!/bin/sh\n[ "$1" = --version ] && exit\n{program}\n')
     with pytest.raises(UsageError, match=rf"^two ranks started with {mpirun} did not meet: .* set MPI4PY_LIBMPI "):
-        try_mpi()
+        check_mpi_launch()
 
 
 def test_a_trial_that_hangs_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -84,10 +84,10 @@ def test_a_trial_that_hangs_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
 # --- arithmetic
 
 
-def decide(folder: Path, asked: Arithmetic) -> tuple[str, list[str]]:
+def decide(folder: Path, asked: DtypeOption) -> tuple[str, list[str]]:
     said: list[str] = []
     with printing_status(said.append):
-        return with_dtype(QUICK, asked, PAPER, folder).dtype, said
+        return resolve_scope_dtype(QUICK, asked, PAPER, folder).dtype, said
 
 
 def finish(folder: Path, name: str, arguments: Sequence[str]) -> Path:
@@ -98,13 +98,13 @@ def finish(folder: Path, name: str, arguments: Sequence[str]) -> Path:
 
 
 def test_auto_is_what_this_machine_computes_fast(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(device, "measured_rates", lambda: FAST)
-    assert decide(tmp_path, "auto") == ("bf16-mixed", [FAST.sentence])
+    monkeypatch.setattr(device, "measure_matmul_rates", lambda: FAST)
+    assert decide(tmp_path, "auto") == ("bf16-mixed", [FAST.message])
     assert decide(tmp_path, "float64") == ("float64", [])
 
 
 def test_auto_stays_what_finished_cells_have(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(device, "measured_rates", lambda: FAST)
+    monkeypatch.setattr(device, "measure_matmul_rates", lambda: FAST)
     cells = {cell.name: cell for cell in PAPER.cells(QUICK)}
     for name in ("time", "measured-2"):  # float64 and float32 whatever is asked
         finish(tmp_path, name, cells[name].arguments)
@@ -118,7 +118,7 @@ def test_auto_stays_what_finished_cells_have(tmp_path: Path, monkeypatch: pytest
 
 
 def test_auto_stays_what_a_broken_off_cell_has(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(device, "measured_rates", lambda: FAST)
+    monkeypatch.setattr(device, "measure_matmul_rates", lambda: FAST)
     run = tmp_path / "recipe-batch-12-rate-falling-network-0/run"
     run.mkdir(parents=True)
     (run / "config.toml").write_text(tomli_w.dumps({"training": {"dtype": "float32"}}))

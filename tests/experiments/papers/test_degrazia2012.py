@@ -8,11 +8,11 @@ import pytest
 
 from anabranch.experiments.catalogue import PAPERS
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Findings, markdown
+from anabranch.experiments.findings import Comparison, Findings, format_markdown_table
 from anabranch.experiments.paper import Scope
-from anabranch.experiments.papers.degrazia2012.cells import LAYERS, exponent
+from anabranch.experiments.papers.degrazia2012.cells import LAYERS, fit_power_law_exponent
 from anabranch.experiments.papers.degrazia2012.experiment import FULL, QUICK
-from anabranch.experiments.results import draw_picture
+from anabranch.experiments.results import save_result_figure
 from anabranch.training.config.arguments import Arguments, SimulateArguments, as_config, parse
 from anabranch.training.config.schema import Config
 
@@ -111,7 +111,7 @@ def test_a_recipe_changes_what_it_says_alone() -> None:
 
 
 def test_what_is_measured_runs_alone() -> None:
-    alone = [cell for cell in PAPER.cells(Scope()) if cell.alone]
+    alone = [cell for cell in PAPER.cells(Scope()) if cell.exclusive]
     assert [config_of(cell).parallel.world for cell in alone] == ["mpi", "mpi"]
     assert [config_of(cell).parallel.workers for cell in alone] == [1, 2]
 
@@ -120,8 +120,8 @@ def test_what_is_measured_runs_alone() -> None:
 def test_another_arithmetic_is_that_of_the_training_alone(quick: bool) -> None:
     for plain, mixed in zip(PAPER.cells(Scope(quick)), PAPER.cells(Scope(quick, dtype="bf16-mixed")), strict=True):
         changes = [pair for pair in zip(plain.arguments, mixed.arguments, strict=True) if len(set(pair)) > 1]
-        assert (plain.name, plain.cost, plain.alone) == (mixed.name, mixed.cost, mixed.alone)
-        trains = plain.arguments[0] == "train" and not plain.alone
+        assert (plain.name, plain.cost, plain.exclusive) == (mixed.name, mixed.cost, mixed.exclusive)
+        trains = plain.arguments[0] == "train" and not plain.exclusive
         assert changes == ([("float32", "bf16-mixed")] if trains else [])
 
 
@@ -136,8 +136,8 @@ def test_the_arguments_of_a_run_that_lasts_for_hours() -> None:
 
 def test_the_exponent_by_hand() -> None:
     """Logarithms 0, 1, 2 and 0, -1, -1: covariance -1, variance 2."""
-    assert math.isclose(exponent([1, math.e, math.e**2], [1, 1 / math.e, 1 / math.e]), -0.5)
-    assert math.isclose(exponent([1, 10, 100], [5, 0.5, 0.05]), -1)
+    assert math.isclose(fit_power_law_exponent([1, math.e, math.e**2], [1, 1 / math.e, 1 / math.e]), -0.5)
+    assert math.isclose(fit_power_law_exponent([1, 10, 100], [5, 0.5, 0.05]), -1)
 
 
 def test_figure_1(findings: Findings) -> None:
@@ -183,7 +183,7 @@ def test_without_mpi_the_simulated_rows_are_left(findings: Findings) -> None:
     assert [one.name for one in changed] == ["Measured", "Two workers"]
     (entry,) = table(found, "Two workers").entries
     assert (entry.label, entry.series, entry.ours) == ("2 workers", "the paper's cluster", (2,))
-    assert (found.pictures, found.notes) == (findings.pictures, findings.notes)
+    assert (found.figures, found.notes) == (findings.figures, findings.notes)
 
 
 def test_a_recipe_is_judged_against_one_worker(findings: Findings) -> None:
@@ -196,9 +196,9 @@ def test_a_recipe_is_judged_against_one_worker(findings: Findings) -> None:
 
 
 def test_a_missing_figure_leaves_its_column_empty(findings: Findings) -> None:
-    lines = markdown(table(findings, "Figure 1, error")).splitlines()
+    lines = format_markdown_table(table(findings, "Figure 1, error")).splitlines()
     assert lines[4].startswith("| 1 worker | error | 1.14 | 1.25 |  | 1 | +0.11 | trained")
-    lines = markdown(table(findings, "Figure 2b, epochs")).splitlines()
+    lines = format_markdown_table(table(findings, "Figure 2b, epochs")).splitlines()
     assert lines[4].startswith("| 1 worker | layer 1 (784-500) |  | 3.0 |  | 1 |  | trained")
 
 
@@ -207,7 +207,7 @@ def test_several_networks_have_a_deviation() -> None:
     outcomes = {cell.name: outcome_of(cell) for cell in cells}
     assert not outcomes["fixed-1-network-0"].epochs
     found = PAPER.findings(outcomes, Scope())
-    rows = table(found, "Figure 1, error").cells()[1]
+    rows = table(found, "Figure 1, error").format_rows()[1]
     assert rows[0][:6] == ["1 worker", "error", "1.14", "1.25", "0.00", "5"]
     assert not [note for note in found.notes if "to the limit of" in note]
 
@@ -227,12 +227,12 @@ def test_the_notes_say_which_arithmetic(findings: Findings) -> None:
 
 
 def test_pictures_can_be_drawn(findings: Findings, tmp_path: Path) -> None:
-    names = [picture.name for picture in findings.pictures]
+    names = [picture.name for picture in findings.figures]
     assert names == ["figure-1", "figure-2a", "figure-2b", "follow-up", "improved-recipe"]
-    for picture in findings.pictures:
-        assert all(path.exists() for path in draw_picture(picture, tmp_path))
+    for picture in findings.figures:
+        assert all(path.exists() for path in save_result_figure(picture, tmp_path))
 
 
 def test_the_quick_form_says_what_it_left_out() -> None:
-    assert "one network instead of five" in PAPER.cuts
+    assert "one network instead of five" in PAPER.quick_differences
     assert len(PAPER.cells(Scope(quick=True))) < len(PAPER.cells(Scope())) / 5

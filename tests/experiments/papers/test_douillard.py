@@ -1,6 +1,6 @@
 import pytest
 
-from anabranch.experiments.cell import conclude, start
+from anabranch.experiments.cell import finalize_cell, start_cell
 from anabranch.experiments.paper import Scope
 from anabranch.experiments.papers.douillard.experiment import Douillard2025
 from anabranch.experiments.papers.douillard.trials import goodput
@@ -8,8 +8,8 @@ from anabranch.experiments.papers.douillard.trials import goodput
 
 def test_the_cell_of_diloco_takes_the_hours_that_arithmetic_gives(tmp_path):
     cell = Douillard2025().cells(Scope())[1]
-    process = start(cell, tmp_path)
-    (row,) = conclude(cell, tmp_path, process.wait(), process.said(), 0.0).rows
+    process = start_cell(cell, tmp_path)
+    (row,) = finalize_cell(cell, tmp_path, process.wait(), process.read_stderr(), 0.0).rows
     assert row == pytest.approx({"hours": 0.67 + 240 * 16 / 3600, "terabits": 240 * 0.016}, rel=0.01)
 
 

@@ -3,10 +3,10 @@
 import pytest
 from torch import nn
 
-from anabranch.cli.simulate import take_counts
+from anabranch.cli.simulate import extract_worker_counts
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.paper import Scope
-from anabranch.experiments.papers.dziwulski2016 import MORE, ROUNDS, Dziwulski2016, half_at_random
+from anabranch.experiments.papers.dziwulski2016 import FOUR_PART_ROUNDS, ROUNDS, Dziwulski2016, half_at_random
 from anabranch.training.config.arguments import SimulateArguments, parse
 
 PAPER = Dziwulski2016()
@@ -21,7 +21,7 @@ def test_the_cells_have_options_that_are_there() -> None:
     assert len({cell.name for cell in cells}) == len(cells)
     for cell in cells:
         command, *words = cell.arguments
-        counts, rest = take_counts(words)
+        counts, rest = extract_worker_counts(words)
         options = parse(rest, "anabranch", "", SimulateArguments)
         assert command == "simulate"
         together = next((int(number) for number in ("2", "4") if f"-{number}" in cell.name), 1)
@@ -38,7 +38,7 @@ def outcome_of(cell: Cell) -> Outcome:
     """Errors that fall from 10 % by half a point a pass; a pass of two seconds."""
     if cell.name.startswith("time"):
         return Outcome(1.0, rows=[{"workers": 2, "virtual_seconds": 2.0, "bytes_per_worker": 3e6}])
-    count = MORE if cell.name == "four-parts" else ROUNDS
+    count = FOUR_PART_ROUNDS if cell.name == "four-parts" else ROUNDS
     lines = [{"test_error": 0.1 - 0.005 * n, "figures": {"distance of copies": 0.25}} for n in range(count)]
     return Outcome(1.0, epochs={"1": lines})
 
@@ -54,4 +54,4 @@ def test_tables_by_hand() -> None:
     parts, pipeline = four.entries[:2]
     assert (parts.ours, parts.note) == ((22.0,), "11 x 2.0 s, 6 MB a pass")
     assert (pipeline.ours, pipeline.note) == ((), f"not in {ROUNDS} x 2.0 s, 6 MB a pass")
-    assert len(found.pictures[0].panels[0].series) == 4
+    assert len(found.figures[0].panels[0].series) == 4

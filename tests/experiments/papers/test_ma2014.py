@@ -5,17 +5,17 @@ from pathlib import Path
 
 import pytest
 
-from anabranch.cli.simulate import take_counts
+from anabranch.cli.simulate import extract_worker_counts
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Findings, markdown
-from anabranch.experiments.paper import AS_EVER, Scope
+from anabranch.experiments.findings import Comparison, Findings, format_markdown_table
+from anabranch.experiments.paper import PLAIN_DEFAULTS, Scope
 from anabranch.experiments.papers.ma2014.experiment import TABLES, Ma2014
-from anabranch.experiments.papers.ma2014.runs import MA, NODES, OTHERS, TASKS, learning
-from anabranch.experiments.results import draw_picture
+from anabranch.experiments.papers.ma2014.runs import MA, NODES, OTHERS, TASKS, make_training_cell
+from anabranch.experiments.results import save_result_figure
 from anabranch.simulation.cluster import load_cluster
 from anabranch.strategies import CATALOGUE
 from anabranch.training.config.arguments import Arguments, SimulateArguments, as_config, parse
-from anabranch.training.config.settled import settled
+from anabranch.training.config.settled import resolve_defaults
 
 NEVER = "fetch-put-drawn-32-on-16"
 
@@ -30,7 +30,7 @@ def test_cells_are_commands_of_ours(quick: bool) -> None:
     for cell in cells if quick else set(cells) - set(Ma2014().cells(Scope(quick=True))):
         command, *rest = cell.arguments
         if command == "simulate":
-            counts, rest = take_counts(rest)
+            counts, rest = extract_worker_counts(rest)
             found = parse(rest, "anabranch", "", SimulateArguments)
             nodes = load_cluster(found.cluster).nodes
             assert -(-max(counts) // (found.tasks_per_node or 1)) <= nodes.count
@@ -38,13 +38,13 @@ def test_cells_are_commands_of_ours(quick: bool) -> None:
         options = parse(rest, "anabranch", "", SimulateArguments if command == "simulate" else Arguments)
         assert options.parallel.strategy in CATALOGUE
         assert (options.model.model, options.training.batch_size) == ("dbn:784-500", 20)
-        assert cell.alone == cell.name.startswith("iterations-measured")
+        assert cell.exclusive == cell.name.startswith("iterations-measured")
 
 
 def test_strategies_are_compared_on_equal_terms() -> None:
     """Rate and minibatch are the same for all; a momentum is in the name, and there is Ma's algorithm with it, too."""
-    said = {method.name: learning(method, TASKS, 16).arguments for method in (MA, *OTHERS)}
-    momenta = {name: parse([*take_counts(a[1:])[1], *AS_EVER], "", "", SimulateArguments) for name, a in said.items()}
+    said = {method.name: make_training_cell(method, TASKS, 16).arguments for method in (MA, *OTHERS)}
+    momenta = {name: parse([*extract_worker_counts(a[1:])[1], *PLAIN_DEFAULTS], "", "", SimulateArguments) for name, a in said.items()}
     for name, found in momenta.items():
         assert found.finetuning.finetune_learning_rate == momenta[MA.name].finetuning.finetune_learning_rate == 0.3
         assert found.training.batch_size == found.finetuning.finetune_batch_size == 20
@@ -52,7 +52,7 @@ def test_strategies_are_compared_on_equal_terms() -> None:
         assert (found.training.momentum, found.finetuning.finetune_momentum) in {(with_it, with_it), (None, None)}
         assert found.training.draw == ("reconstruction" if name == MA.name else None)
     assert momenta[MA.name].training.momentum is None  # whose usual momentum is none:
-    assert settled(as_config(momenta[MA.name]), 1000).training.momentum == 0
+    assert resolve_defaults(as_config(momenta[MA.name]), 1000).training.momentum == 0
     assert {name.partition(", momentum")[0] for name in said if "momentum" in name} == set(said) - {
         name for name in said if "momentum" in name or name == MA.name
     }
@@ -64,19 +64,19 @@ def test_the_quick_form_is_part_of_the_full_one() -> None:
 
 def test_where_the_workers_sit() -> None:
     def tasks(fixed: str, cores: int) -> str:
-        arguments = learning(MA, fixed, cores).arguments
+        arguments = make_training_cell(MA, fixed, cores).arguments
         return arguments[arguments.index("--tasks-per-node") + 1]
 
     assert [tasks(NODES, cores) for cores in (4, 8, 32)] == ["2", "4", "16"]
     assert [tasks(TASKS, cores) for cores in (4, 8, 32)] == ["2", "2", "2"]
-    assert learning(MA, NODES, 4) == learning(MA, TASKS, 4)
+    assert make_training_cell(MA, NODES, 4) == make_training_cell(MA, TASKS, 4)
 
 
 def outcome_of(cell: Cell, never: Collection[str]) -> Outcome:
     """One core takes 80 s, and n take 80/n s for half the rest of the error in each epoch, unless they never do."""
     if cell.name.startswith("iterations-measured"):
         return Outcome(1.0, summary={"tasks": [{"seconds": 30.0 if cell.name.endswith("1") else 20.0}]})
-    counts, _ = take_counts(cell.arguments[1:])
+    counts, _ = extract_worker_counts(cell.arguments[1:])
     if cell.name == "iterations-simulated":
         return Outcome(1.0, rows=[{"workers": n, "virtual_seconds": 50.0 + 50.0 / n} for n in counts])
     (cores,) = counts
@@ -109,10 +109,10 @@ def test_what_never_reached_the_target_is_missing() -> None:
     last = tables["Table 2"].entries[-1]
     assert (last.paper, last.ours, last.note) == (856, (), "simulated, 80.0 % after epoch 2")
     assert tables["Table 2, speed-up"].entries[-1].ours == ()
-    assert "| 32 cores | fetch-put, drawn | 856.00 |  |  |  |  | simulated, 80.0 % after epoch 2 |" in markdown(
+    assert "| 32 cores | fetch-put, drawn | 856.00 |  |  |  |  | simulated, 80.0 % after epoch 2 |" in format_markdown_table(
         tables["Table 2"]
     )
-    pictures = {picture.name: picture for picture in found.pictures}
+    pictures = {picture.name: picture for picture in found.figures}
     paper, ours = pictures["fixed-tasks-per-node"].panels[-1].series
     assert (paper.x[-1], ours.x[-1]) == (32, 28)
 
@@ -120,9 +120,9 @@ def test_what_never_reached_the_target_is_missing() -> None:
 def test_without_the_time_of_one_core_there_is_no_speed_up(tmp_path: Path) -> None:
     tables, found = findings(quick=True, never=("fetch-put-drawn-1-on-1",))
     assert [one.ours for one in tables["Table 2, speed-up"].entries] == [(), (), ()]
-    assert not any(line.x for line in found.pictures[-1].panels[1].series)
-    for picture in found.pictures[-2:]:
-        assert draw_picture(picture, tmp_path)
+    assert not any(line.x for line in found.figures[-1].panels[1].series)
+    for picture in found.figures[-2:]:
+        assert save_result_figure(picture, tmp_path)
 
 
 def test_iterations_by_hand() -> None:
@@ -131,7 +131,7 @@ def test_iterations_by_hand() -> None:
     assert (measured.ours, measured.note) == ((1.5,), "measured on MPI, this machine")
     assert (one.ours, two.label) == ((1.0,), "2 cores")
     assert two.ours == pytest.approx((100 / 75,))
-    (times,) = found.pictures[0].panels[0].series
+    (times,) = found.figures[0].panels[0].series
     assert (times.x[0], times.y[0]) == (1, 100 * 100.0)  # one epoch was simulated
 
 
@@ -140,9 +140,9 @@ def test_without_mpi_the_simulated_rows_are_left() -> None:
     assert {cell.name for cell in left_out} == {"iterations-measured-1", "iterations-measured-2"}
     (with_mpi, whole), (without, found) = findings(quick=True), findings(quick=True, measured=False)
     assert without["Cores vs speed-up"].entries == with_mpi["Cores vs speed-up"].entries[1:]
-    assert [line.name for line in whole.pictures[0].panels[1].series][2:] == ["measured on MPI"]
-    assert found.pictures[0].panels[1].series == whole.pictures[0].panels[1].series[:2]
-    assert (found.tables[1:], found.pictures[1:]) == (whole.tables[1:], whole.pictures[1:])
+    assert [line.name for line in whole.figures[0].panels[1].series][2:] == ["measured on MPI"]
+    assert found.figures[0].panels[1].series == whole.figures[0].panels[1].series[:2]
+    assert (found.tables[1:], found.figures[1:]) == (whole.tables[1:], whole.figures[1:])
 
 
 def test_other_strategies() -> None:
@@ -150,7 +150,7 @@ def test_other_strategies() -> None:
     entries = tables["Beyond 20 cores"].entries
     assert list(dict.fromkeys(one.series for one in entries)) == [method.name for method in OTHERS]
     assert all(one.paper is None for one in entries)
-    assert found.pictures[-1].name == "beyond-20-cores"
-    lines = found.pictures[-1].panels[1].series
+    assert found.figures[-1].name == "beyond-20-cores"
+    lines = found.figures[-1].panels[1].series
     assert lines[1].name == OTHERS[0].name
     assert lines[1].y == (8.0, 16.0, 20.0, 24.0, 32.0)

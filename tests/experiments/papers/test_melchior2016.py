@@ -3,10 +3,10 @@
 import pytest
 
 from anabranch.experiments.cell import Outcome
-from anabranch.experiments.findings import Known, answer
+from anabranch.experiments.findings import PartialResults, summarize_differences
 from anabranch.experiments.paper import Scope
 from anabranch.experiments.papers.melchior2016 import PYDEEP, Melchior2016
-from anabranch.experiments.report.reproduction import REPRODUCED, judged
+from anabranch.experiments.report.reproduction import REPRODUCED, evaluate_claims
 from anabranch.training.config.arguments import Arguments, parse
 
 PAPER = Melchior2016()
@@ -27,12 +27,12 @@ def test_table_curves_and_claims(off: float, holds: list[bool]) -> None:
         end = {"log_likelihood": theirs + off + int(cell.name[-1]) - 2}
         outcomes[cell.name] = Outcome(1.0, {"likelihood": end}, epochs={"1": [{"epoch": 0}, {"epoch": 1, **end}]})
     found = PAPER.findings(outcomes, Scope())
-    claims = judged({"paper": PAPER.title, "tables": [found.tables[0].as_data()]})
+    claims = evaluate_claims({"paper": PAPER.title, "tables": [found.tables[0].to_json()]})
     assert [claim.outcome == REPRODUCED for claim in claims] == holds * 2
-    assert f"from the reference by up to {abs(off):.2f} nats" in answer(found)[0]
-    line = found.pictures[0].panels[1].series[1]
+    assert f"from the reference by up to {abs(off):.2f} nats" in summarize_differences(found)[0]
+    line = found.figures[0].panels[1].series[1]
     assert (*line.x, *line.y) == pytest.approx((2, -183.36 + off))
 
 
 def test_nothing_is_found_without_runs() -> None:
-    assert not PAPER.findings(Known(), Scope()).tables
+    assert not PAPER.findings(PartialResults(), Scope()).tables

@@ -6,12 +6,12 @@ import pytest
 import shared_networks
 
 from anabranch.cli.main import main
-from anabranch.experiments.cell import Cell, conclude
-from anabranch.experiments.model_parallelism import Shared
+from anabranch.experiments.cell import Cell, finalize_cell
+from anabranch.experiments.model_parallelism import ScalingBenchmark
 from anabranch.experiments.papers import coates2013
 from anabranch.experiments.papers.dean2012 import model_parallelism as dean2012
 
-SMALL = Shared(
+SMALL = ScalingBenchmark(
     "a network",
     "small",
     "mlp:64-64-10",
@@ -19,14 +19,14 @@ SMALL = Shared(
     (1, 2, 16),
     "machine",
     paper={16: 3.0},
-    said={2: "hardly faster"},
+    paper_remarks={2: "hardly faster"},
 )
 
 
 def test_what_the_command_leaves_is_what_the_tables_are_made_of(tmp_path: Path) -> None:
     cell = SMALL.cell
     assert main([*cell.arguments, "--out", str(tmp_path / cell.name / "run")]) == 0
-    outcome = conclude(cell, tmp_path, 0, "", 1.0)
+    outcome = finalize_cell(cell, tmp_path, 0, "", 1.0)
     seconds = [row["seconds"] for row in outcome.rows]
     assert len(set(seconds)) == 3
     entries = SMALL.entries({cell.name: outcome})
@@ -49,8 +49,8 @@ def test_rows_and_curves_by_hand() -> None:
     ("cell", "weights"),
     [
         (dean2012.SPEECH.cell, 42e6),
-        (dean2012.PICTURES.cell, 1.7e9),
-        (dean2012.FEWER.cell, 0.13e9),
+        (dean2012.IMAGE_MODEL.cell, 1.7e9),
+        (dean2012.SMALL_IMAGE_MODEL.cell, 0.13e9),
         (coates2013.LARGEST.cell, 11e9),
         (coates2013.SMALLER[0].cell, 2.8e9),
         (coates2013.SMALLER[1].cell, 0.7e9),

@@ -11,7 +11,7 @@ import test_ma2014
 
 from anabranch.experiments.catalogue import PAPERS
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Findings, Known, NotYet, whole
+from anabranch.experiments.findings import Findings, PartialResults, ResultPendingError, collect_available
 from anabranch.experiments.paper import Scope
 
 MAKERS: dict[str, Callable[[Cell], Outcome]] = {
@@ -31,16 +31,16 @@ def outcomes_of(paper: str, without: str = "nothing") -> dict[str, Outcome]:
 
 
 def names(found: Findings) -> set[str]:
-    return {table.name for table in found.tables} | {picture.name for picture in found.pictures}
+    return {table.name for table in found.tables} | {picture.name for picture in found.figures}
 
 
 def test_the_whole_of_what_is_known() -> None:
-    known = Known({"a": 1, "b": 2})
-    assert whole(lambda: [known["a"]], lambda: [known["c"], known["a"]], lambda: [known["b"], known["a"]]) == [1, 2, 1]
-    with pytest.raises(NotYet, match="c"):
+    known = PartialResults({"a": 1, "b": 2})
+    assert collect_available(lambda: [known["a"]], lambda: [known["c"], known["a"]], lambda: [known["b"], known["a"]]) == [1, 2, 1]
+    with pytest.raises(ResultPendingError, match="c"):
         _ = known["c"]
     with pytest.raises(KeyError):  # of what claims to be whole, a lack is a mistake
-        whole(lambda: [{"a": 1}["c"]])
+        collect_available(lambda: [{"a": 1}["c"]])
 
 
 @pytest.mark.parametrize(
@@ -70,7 +70,7 @@ def test_the_whole_of_what_is_known() -> None:
 def test_what_is_missing_takes_along_what_needs_it(paper: str, without: str, lost: set[str]) -> None:
     complete = PAPERS[paper].findings(outcomes_of(paper), QUICK)
     some = outcomes_of(paper, without)
-    partial = PAPERS[paper].findings(Known(some), QUICK)
+    partial = PAPERS[paper].findings(PartialResults(some), QUICK)
     assert lost <= names(complete)
     assert names(partial) == names(complete) - lost
     assert set(partial.tables) < set(complete.tables)
@@ -80,8 +80,8 @@ def test_what_is_missing_takes_along_what_needs_it(paper: str, without: str, los
 
 @pytest.mark.parametrize("paper", MAKERS)
 def test_nothing_is_made_of_nothing(paper: str) -> None:
-    found = PAPERS[paper].findings(Known[Outcome](), QUICK)
-    assert (found.tables, found.pictures) == ((), ())
+    found = PAPERS[paper].findings(PartialResults[Outcome](), QUICK)
+    assert (found.tables, found.figures) == ((), ())
 
 
 @pytest.mark.parametrize(
@@ -90,4 +90,4 @@ def test_nothing_is_made_of_nothing(paper: str) -> None:
 )
 def test_a_whole_experiment_has_all_of_its_figures(paper: str, tables: int, pictures: int) -> None:
     found = PAPERS[paper].findings(outcomes_of(paper), QUICK)
-    assert (len(found.tables), len(found.pictures)) == (tables, pictures)
+    assert (len(found.tables), len(found.figures)) == (tables, pictures)

@@ -8,12 +8,12 @@ from statistics import mean
 import pytest
 
 from anabranch.experiments.catalogue import PAPERS
-from anabranch.experiments.cell import Outcome, finished
+from anabranch.experiments.cell import Outcome, load_outcome
 from anabranch.experiments.findings import Comparison, Entry
 from anabranch.experiments.paper import Scope
-from anabranch.experiments.papers.degrazia2012.cells import exponent
+from anabranch.experiments.papers.degrazia2012.cells import fit_power_law_exponent
 from anabranch.experiments.papers.degrazia2012.experiment import FULL
-from anabranch.experiments.papers.degrazia2012.tables import figure_1, figure_2, follow_up
+from anabranch.experiments.papers.degrazia2012.tables import build_figure_1_tables, build_figure_2_tables, build_follow_up_tables
 
 ROOT = Path(__file__).parents[3]
 RESULTS = ROOT / "benchmarks/results"
@@ -24,7 +24,7 @@ def outcomes(paper: str) -> dict[str, Outcome]:
     """Of the cells that are there, known by today's arguments."""
     folder = RESULTS / paper / "cells"
     cells = PAPERS[paper].cells(Scope(dtype="float32"))
-    return {cell.name: found for cell in cells if (found := finished(cell, folder))}
+    return {cell.name: found for cell in cells if (found := load_outcome(cell, folder))}
 
 
 @pytest.mark.parametrize("paper", PUBLISHED)
@@ -44,15 +44,15 @@ def test_the_page_of_degrazia2012_says_what_is_in_them() -> None:
     whole = [n for n in range(FULL.networks) if is_whole(found, n)]
     assert whole == list(range(len(whole)))
     extent = replace(FULL, networks=len(whole))
-    fixed, times = (next(table for table in figure_1(found, extent) if table.unit == unit) for unit in ("%", "s"))
-    error, seconds, _, epochs = figure_2(found, extent)
+    fixed, times = (next(table for table in build_figure_1_tables(found, extent) if table.unit == unit) for unit in ("%", "s"))
+    error, seconds, _, epochs = build_figure_2_tables(found, extent)
     assert f"| seconds, 50 epochs a layer | {row(times, '{:,.0f}')} |" in page
     for table, name in ((fixed, "50 epochs a layer"), (error, "until convergence")):
         rises = [last - first for first, last in zip(table.entries[0].ours, table.entries[-1].ours, strict=True)]
         assert f"{mean(rises):.2f}" in page, name
         assert f"{min(rises):.2f} to {max(rises):.2f}" in page, name
     for table in (times, seconds):
-        assert f"{exponent(FULL.counts, [mean(entry.ours) for entry in table.entries]):.2f}" in page
+        assert f"{fit_power_law_exponent(FULL.counts, [mean(entry.ours) for entry in table.entries]):.2f}" in page
     assert f"| test error, 50 epochs a layer | {row(fixed, '{:.2f} %')} |" in page
     assert f"| test error, until convergence | {row(error, '{:.2f} %')} |" in page
     assert f"| seconds until convergence | {row(seconds, '{:,.0f}')} |" in page
@@ -65,7 +65,7 @@ def test_the_page_of_degrazia2012_says_what_the_follow_up_has_found() -> None:
     found, page = outcomes("degrazia2012"), (ROOT / "docs/degrazia2012.md").read_text(encoding="utf-8")
     whole = [n for n in range(FULL.repeats) if follows_up(found, n)]
     assert whole == list(range(len(whole)))
-    epochs, errors = (table.entries for table in follow_up(found, replace(FULL, repeats=len(whole))))
+    epochs, errors = (table.entries for table in build_follow_up_tables(found, replace(FULL, repeats=len(whole))))
     cells = [f"{epoch.mean:.0f} epochs, {error.mean:.2f}" for epoch, error in zip(epochs, errors, strict=True)]
     for at, batch in enumerate(FULL.batches):
         assert f"| {batch} | {' | '.join(cells[at :: len(FULL.batches)])} |" in page
@@ -73,12 +73,12 @@ def test_the_page_of_degrazia2012_says_what_the_follow_up_has_found() -> None:
 
 def follows_up(found: dict[str, Outcome], network: int) -> bool:
     """Whether all minibatches and numbers of workers of the follow-up are there for that network."""
-    return all(f"first-layer-{batch}x{n}-network-{network}" in found for batch in FULL.batches for n in FULL.spread)
+    return all(f"first-layer-{batch}x{n}-network-{network}" in found for batch in FULL.batches for n in FULL.follow_up_counts)
 
 
 def is_whole(found: dict[str, Outcome], network: int) -> bool:
     """Whether both figures have all counts of workers of that network."""
-    kinds = [("fixed", FULL.counts), ("convergence", FULL.converging)]
+    kinds = [("fixed", FULL.counts), ("convergence", FULL.convergence_counts)]
     return all(f"{kind}-{n}-network-{network}" in found for kind, counts in kinds for n in counts)
 
 

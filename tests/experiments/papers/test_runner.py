@@ -18,8 +18,8 @@ from tiny_paper import EPOCHS, OPTIONS, SHORT, Finished, cells, runner
 from anabranch.cli.main import main
 from anabranch.errors import AnabranchError, CheckpointError, Interrupted, UsageError
 from anabranch.experiments import runner as runner_module
-from anabranch.experiments.cell import Cell, Outcome, conclude
-from anabranch.experiments.runner import Course, in_words
+from anabranch.experiments.cell import Cell, Outcome, finalize_cell
+from anabranch.experiments.runner import ExperimentProgress, format_rough_duration
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.signals import StopFlag
 
@@ -115,10 +115,10 @@ def test_a_cell_whose_last_process_goes_on_is_waited_for(tmp_path: Path, finishe
 
 def test_a_busy_machine_is_told_once() -> None:
     said = io.StringIO()
-    course, timed = Course(Console(file=said, width=200)), [Cell(name, (), alone=True) for name in ("one", "other")]
+    course, timed = ExperimentProgress(Console(file=said, width=200)), [Cell(name, (), exclusive=True) for name in ("one", "other")]
     course.begin(timed, 0)
     for cell in timed:
-        course.ended(cell, Outcome(1.0, others=0.3))
+        course.on_cell_finished(cell, Outcome(1.0, others=0.3))
     course.end()
     assert said.getvalue().count("one: other programs had 30 % of the cores' time meanwhile") == 1
     assert "other: other programs" not in said.getvalue()
@@ -130,8 +130,8 @@ def test_the_seconds_of_all_parts_of_a_cell_count(tmp_path: Path, finished: Fini
     (cell,) = cells()[:1]
     for code in (143, 137):
         with pytest.raises(AnabranchError):
-            conclude(cell, tmp_path, code, "", 10.0)
-    assert conclude(cell, tmp_path, 0, "", 1.5).seconds == 21.5
+            finalize_cell(cell, tmp_path, code, "", 10.0)
+    assert finalize_cell(cell, tmp_path, 0, "", 1.5).seconds == 21.5
     assert not (tmp_path / "short/spent.json").exists()
 
 
@@ -159,13 +159,13 @@ def test_a_cell_that_fails_by_a_signal_to_all_is_a_wish_to_stop(
     """SIGTERM reaches the server, too, from which cells are forked: Python then gives them the exit code 255."""
     flag = StopFlag()
     run, _ = runner(tmp_path, flag=flag)
-    conclude_cell = runner_module.conclude
+    conclude_cell = runner_module.finalize_cell
 
     def signalled(cell: Cell, folder: Path, code: int, said: str, seconds: float, others: float) -> Outcome:
         flag.signal_number = signal.SIGTERM
         return conclude_cell(cell, folder, 255, said, seconds, others)
 
-    monkeypatch.setattr(runner_module, "conclude", signalled)
+    monkeypatch.setattr(runner_module, "finalize_cell", signalled)
     with pytest.raises(Interrupted, match="stopped") as caught:
         run.run([Cell("short", ("train", "--epochs", "0"))])
     assert caught.value.exit_code == 128 + signal.SIGTERM
@@ -187,11 +187,11 @@ def test_a_killed_cell_is_not_taken_for_a_wish_to_stop(tmp_path: Path) -> None:
     (tmp_path / "big").mkdir()
     for code in (-9, 137):
         with pytest.raises(AnabranchError, match=r"big was killed .*fewer --jobs") as caught:
-            conclude(cell, tmp_path, code, "", 1.0)
+            finalize_cell(cell, tmp_path, code, "", 1.0)
         assert not isinstance(caught.value, Interrupted)
     for code in (-15, 143, 130):
         with pytest.raises(Interrupted, match="big was stopped"):
-            conclude(cell, tmp_path, code, "", 1.0)
+            finalize_cell(cell, tmp_path, code, "", 1.0)
 
 
 def test_costs_make_the_time_that_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -199,11 +199,11 @@ def test_costs_make_the_time_that_is_left(monkeypatch: pytest.MonkeyPatch) -> No
     said = io.StringIO()
     console = Console(file=said, width=200)
     monkeypatch.setattr("anabranch.experiments.runner.time.monotonic", lambda: next(clock))
-    course = Course(console)
+    course = ExperimentProgress(console)
     first, second = Cell("first", ("train", *SHORT), 1), Cell("second", ("train", *SHORT), 2)
     course.begin([first, second], 0)
-    course.ended(first, Outcome(30.0))
-    course.ended(second, Outcome(60.0))
+    course.on_cell_finished(first, Outcome(30.0))
+    course.on_cell_finished(second, Outcome(60.0))
     assert said.getvalue().splitlines() == [
         "1/2 first, 30 s; about 60 s left",
         "2/2 second, 60 s; all done",
@@ -213,9 +213,9 @@ def test_costs_make_the_time_that_is_left(monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.mark.parametrize(("options", "part"), [((), "test"), (("--validation-fraction", "0.1"), "validation")])
 def test_an_error_is_called_by_the_part_that_it_was_measured_on(options: tuple[str, ...], part: str) -> None:
     said = io.StringIO()
-    course, cell = Course(Console(file=said, width=200)), Cell("one", ("train", *SHORT, *options))
+    course, cell = ExperimentProgress(Console(file=said, width=200)), Cell("one", ("train", *SHORT, *options))
     course.begin([cell], 0)
-    course.ended(cell, Outcome(30.0, {"test_error": 0.021}))
+    course.on_cell_finished(cell, Outcome(30.0, {"test_error": 0.021}))
     assert said.getvalue() == f"1/1 one: {part} error 2.10 %, 30 s; all done\n"
 
 
@@ -223,19 +223,19 @@ def test_an_error_is_called_by_the_part_that_it_was_measured_on(options: tuple[s
     ("seconds", "words"), [(3.2, "3 s"), (99.0, "99 s"), (150.0, "2 min"), (5400.0, "90 min"), (11100.0, "3 h 05 min")]
 )
 def test_seconds_in_words(seconds: float, words: str) -> None:
-    assert in_words(seconds) == words
+    assert format_rough_duration(seconds) == words
 
 
 def test_the_time_in_all_counts_later_cells_and_no_imports(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = iter([0, 0, 50, 60, 70])
     monkeypatch.setattr("anabranch.experiments.runner.time", SimpleNamespace(monotonic=lambda: next(clock)))
     said, cell = io.StringIO(), Cell("one", ())
-    course = Course(Console(file=said), sample=1)
+    course = ExperimentProgress(Console(file=said), sample=1)
     for later in (3, 2):
         course.expect(later, later)
         course.begin([cell], 0)
-        course.started()
-        course.ended(cell, Outcome(10))
+        course.on_cell_started()
+        course.on_cell_finished(cell, Outcome(10))
     assert said.getvalue().splitlines() == [
         "1/4 one, 10 s; about 30 s left",
         "at this pace, about 40 s in all",

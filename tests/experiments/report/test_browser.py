@@ -10,7 +10,7 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.support.ui import WebDriverWait
 
-from anabranch.experiments.report.draw import draw, draw_several
+from anabranch.experiments.report.draw import render_report, write_multi_run_report
 
 pytestmark = pytest.mark.browser
 
@@ -69,11 +69,11 @@ def pages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     folder = tmp_path_factory.mktemp("pages")
     runs = [write_run(folder / "run"), write_run(folder / "other run", strategy="downpour")]
     return {
-        "run": draw(runs[0]),
-        "simulation": draw(write_sweep(folder / "sweep")),
-        "reproduction": draw(write_reproduction(folder / "paper")),
-        "comparison": draw(write_comparison(folder / "comparison")),
-        "runs": draw_several(runs, folder / "both.html"),
+        "run": render_report(runs[0]),
+        "simulation": render_report(write_sweep(folder / "sweep")),
+        "reproduction": render_report(write_reproduction(folder / "paper")),
+        "comparison": render_report(write_comparison(folder / "comparison")),
+        "runs": write_multi_run_report(runs, folder / "both.html"),
     }
 
 
@@ -182,4 +182,4 @@ def test_a_browser_that_cannot_unpack_shows_the_numbers(window: Browser, pages: 
 
 def wait_for(window: Browser, condition: str) -> None:
     """Wait until a condition holds in the page; a chart is drawn anew by and by."""
-    WebDriverWait(window.driver, 20).until(lambda _: window.ask(condition))
+    WebDriverWait(window.driver, 20).wait_until(lambda _: window.ask(condition))

@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from plotly import graph_objects
 
-from anabranch.experiments.report.charts import DASHES, MARKS, PATTERNS, THEMES, lines, render_chart, rounded
+from anabranch.experiments.report.charts import DASHES, MARKERS, PATTERNS, THEMES, build_line_chart, render_chart, to_json_values
 from anabranch.experiments.report.page import DARK, LIGHT, Chart
-from anabranch.experiments.report.run import confusion_chart
+from anabranch.experiments.report.run import build_confusion_chart
 from anabranch.utils.charts import Axis, ChartKind, ChartSpec, Series, format_value, thin_log_ticks
 
 X, Y = Axis("epoch", ticks=(1, 2)), Axis("error, %", from_zero=True)
@@ -28,21 +28,21 @@ def valid(figure: dict[str, Any]) -> graph_objects.Figure:
 
 def test_plotly_accepts_every_kind_of_chart() -> None:
     charts = [
-        lines("a", "A", "", TWO, X, Y),
-        lines("b", "B", "", [Series("s", [1.0, 8.0], [1.0, 2.0], [0.1, 0.2], reference=True)], X, Axis("y", log=True)),
+        build_line_chart("a", "A", "", TWO, X, Y),
+        build_line_chart("b", "B", "", [Series("s", [1.0, 8.0], [1.0, 2.0], [0.1, 0.2], reference=True)], X, Axis("y", log=True)),
         bars(TWO, X, Axis("s", suffix=" s"), "stacked bars"),
         bars(TWO, X, Y),
-        confusion_chart([[3, 1], [0, 2]]),
+        build_confusion_chart([[3, 1], [0, 2]]),
     ]  # fmt: skip
     assert [len(valid(chart.figure).data) for chart in charts] == [2, 1, 2, 2, 2]
 
 
 def test_names_are_text_to_plotly() -> None:
     names, safe = ["<b>thick</b>", "a &lt; b", "two\nlines"], ["&lt;b>thick&lt;/b>", "a &amp;lt; b", r"two\nlines"]
-    chart = confusion_chart([[1, 0, 0], [0, 1, 0], [0, 0, 1]], names)
+    chart = build_confusion_chart([[1, 0, 0], [0, 1, 0], [0, 0, 1]], names)
     assert [chart.figure["data"][0][axis] for axis in "xy"] == [safe, safe]
     assert chart.numbers.heads[1:] == tuple(names)
-    assert lines("a", "A", "", [Series("s", names, [1.0, 2.0, 3.0])], X, Y).figure["data"][0]["x"] == safe
+    assert build_line_chart("a", "A", "", [Series("s", names, [1.0, 2.0, 3.0])], X, Y).figure["data"][0]["x"] == safe
 
 
 @pytest.mark.parametrize("theme", THEMES)
@@ -52,12 +52,12 @@ def test_plotly_accepts_the_templates(theme: str) -> None:
 
 
 def test_colour_is_never_the_only_sign() -> None:
-    found = lines("a", "A", "", [Series(str(n), [1, 2], [1.0, n]) for n in range(6)], X, Y).figure["data"]
+    found = build_line_chart("a", "A", "", [Series(str(n), [1, 2], [1.0, n]) for n in range(6)], X, Y).figure["data"]
     assert len({trace["line"]["dash"] for trace in found}) == len(DASHES) == 6
     assert len({trace["marker"]["symbol"] for trace in found}) == 6
     found = bars([Series(str(n), [1], [1.0]) for n in range(6)], X, Y).figure["data"]
     assert len({trace["marker"]["pattern"]["shape"] for trace in found}) == 6
-    assert len(set(MARKS)) == len(set(PATTERNS)) == 8
+    assert len(set(MARKERS)) == len(set(PATTERNS)) == 8
 
 
 def contrast(one: str, other: str) -> float:
@@ -81,7 +81,7 @@ def test_lines_can_be_seen_on_their_ground(colours: tuple[str, ...], ground: str
 
 
 def test_series_with_the_same_places_share_the_rows_of_a_table() -> None:
-    table = lines("a", "A", "", TWO, X, Y).numbers
+    table = build_line_chart("a", "A", "", TWO, X, Y).numbers
     assert table.heads == ("epoch", "first, error, %", "second, error, %")
     assert table.rows == (("1", "4", "3"), ("2", "–", "2.5"))
     assert bars(TWO[:1], X, Axis("t", suffix=" s")).numbers.rows == (("1", "4 s"), ("2", "–"))
@@ -89,7 +89,7 @@ def test_series_with_the_same_places_share_the_rows_of_a_table() -> None:
 
 def test_other_series_have_rows_of_their_own() -> None:
     series = [Series("a", [1], [2.0], spread=[0.5]), Series("b", [3], [4.0])]
-    table = lines("a", "A", "", series, X, Y).numbers
+    table = build_line_chart("a", "A", "", series, X, Y).numbers
     assert table.heads == ("series", "epoch", "error, %", "spread")
     assert table.rows == (("a", "1", "2", "± 0.5"), ("b", "3", "4", "± 0"))
 
@@ -97,18 +97,18 @@ def test_other_series_have_rows_of_their_own() -> None:
 def test_many_points_have_no_marks_and_the_compared_is_grey() -> None:
     many = Series("many", list(range(100)), [1.0] * 100)
     ideal = Series("ideal", [1, 2], [1.0, 2.0], reference=True)
-    traces = lines("a", "A", "", [many, ideal], X, Y).figure["data"]
+    traces = build_line_chart("a", "A", "", [many, ideal], X, Y).figure["data"]
     assert [trace["mode"] for trace in traces] == ["lines", "lines+markers"]
     assert traces[1]["line"]["color"] == traces[1]["marker"]["color"] == "#808890"
     assert "color" not in traces[0]["line"]  # the theme's
 
 
 def test_the_confusion_matrix_colours_mistakes_alone() -> None:
-    wrong, right = confusion_chart([[5, 1, 0], [0, 6, 0], [2, 0, 4]]).figure["data"]
+    wrong, right = build_confusion_chart([[5, 1, 0], [0, 6, 0], [2, 0, 4]]).figure["data"]
     assert wrong["z"] == [[None, 1, None], [None, None, None], [2, None, None]]
     assert right["z"] == [[5, None, None], [None, 6, None], [None, None, 4]]
     assert wrong["zmax"] == 2
-    assert "texttemplate" not in confusion_chart([[1] * 30] * 30).figure["data"][0]
+    assert "texttemplate" not in build_confusion_chart([[1] * 30] * 30).figure["data"][0]
 
 
 def test_ticks_of_a_logarithmic_axis_have_room() -> None:
@@ -122,17 +122,17 @@ def test_what_looks_like_markup_is_text_for_plotly_too() -> None:
     series = [Series("<b>a</b> & c", ["<i>"], [1.0])]
     assert bars(series, Axis("<u>"), Y).figure["data"][0]["name"] == "&lt;b>a&lt;/b> &amp; c"
     assert bars(series, Axis("<u>"), Y).figure["data"][0]["x"] == ["&lt;i>"]
-    assert lines("a", "A", "", series, Axis("<u>"), Y).figure["layout"]["xaxis"]["title"]["text"] == "&lt;u>"
+    assert build_line_chart("a", "A", "", series, Axis("<u>"), Y).figure["layout"]["xaxis"]["title"]["text"] == "&lt;u>"
 
 
 def test_numbers_as_a_person_reads_them() -> None:
     found = [format_value(value) for value in (None, "x", 3, 2.0, 0.123456, 1234.56, 12.3456)]
     assert found == ["–", "x", "3", "2", "0.1235", "1,235", "12.35"]
-    assert (format_value(math.inf), rounded([math.nan, math.inf, 1.0])) == ("infinite", [None, None, 1.0])
+    assert (format_value(math.inf), to_json_values([math.nan, math.inf, 1.0])) == ("infinite", [None, None, 1.0])
 
 
 @given(st.lists(st.floats(allow_nan=False, allow_infinity=False), max_size=5))
 def test_rounding_keeps_six_digits(values: list[float]) -> None:
-    for value, found in zip(values, rounded(values), strict=True):
+    for value, found in zip(values, to_json_values(values), strict=True):
         assert isinstance(found, float)
         assert math.isclose(value, found, rel_tol=1e-5, abs_tol=1e-300)

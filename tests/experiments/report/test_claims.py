@@ -5,14 +5,14 @@ from pathlib import Path
 import pytest
 
 from anabranch.experiments.catalogue import PAPERS
-from anabranch.experiments.cell import finished
-from anabranch.experiments.findings import Comparison, Entry, Known
+from anabranch.experiments.cell import load_outcome
+from anabranch.experiments.findings import Comparison, Entry, PartialResults
 from anabranch.experiments.paper import Scope
-from anabranch.experiments.report.reproduction import CLAIMS, judged, verdict
+from anabranch.experiments.report.reproduction import CLAIMS, evaluate_claims, format_headline
 
 
 def heading(title: str, *tables: Comparison) -> str:
-    return verdict(judged({"paper": title, "tables": [table.as_data() for table in tables]}), shorter=False)
+    return format_headline(evaluate_claims({"paper": title, "tables": [table.to_json() for table in tables]}), shorter=False)
 
 
 def test_every_paper_has_its_claims() -> None:
@@ -31,7 +31,7 @@ def test_every_paper_has_its_claims() -> None:
 def test_the_stored_experiments(name: str, expected: str) -> None:
     paper, scope = PAPERS[name], Scope(False, None, measured=False)
     folder = Path(__file__).parents[3] / "benchmarks" / "results" / name / "cells"
-    known = Known({cell.name: done for cell in paper.cells(scope) if (done := finished(cell, folder))})
+    known = PartialResults({cell.name: done for cell in paper.cells(scope) if (done := load_outcome(cell, folder))})
     assert heading(paper.title, *paper.findings(known, scope).tables) == expected
 
 

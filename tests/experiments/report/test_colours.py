@@ -2,21 +2,21 @@
 
 import pytest
 
-from anabranch.experiments.report.charts import lines, named_bars
-from anabranch.experiments.report.page import BLUE, YELLOW, Page, Picture, Section, colour, meanings
+from anabranch.experiments.report.charts import build_line_chart, build_bar_chart
+from anabranch.experiments.report.page import BLUE, YELLOW, Page, Picture, Section, get_color, assign_colors
 from anabranch.utils.charts import Axis, Series
 
 
 def test_charts_share_colours_by_name_and_leave_those_of_pictures_alone() -> None:
     axes = Axis("x"), Axis("y")
     parts = (
-        lines("a", "", "", [Series(name, [1], [1.0]) for name in ("one", "waiting")], *axes),
-        named_bars("b", "", "", [Series("seconds", ["two", "one"], [1.0, 2.0], neutral=True)], *axes),
-        Picture("", "", "", b"", (1, 1), colours=(("computing", BLUE), ("waiting", YELLOW))),
+        build_line_chart("a", "", "", [Series(name, [1], [1.0]) for name in ("one", "waiting")], *axes),
+        build_bar_chart("b", "", "", [Series("seconds", ["two", "one"], [1.0, 2.0], neutral=True)], *axes),
+        Picture("", "", "", b"", (1, 1), colors=(("computing", BLUE), ("waiting", YELLOW))),
     )
-    assert meanings(Page("", "", "", "", (), (Section("s", "", (), parts),))) == {"one": 1, "waiting": YELLOW, "two": 2}
+    assert assign_colors(Page("", "", "", "", (), (Section("s", "", (), parts),))) == {"one": 1, "waiting": YELLOW, "two": 2}
 
 
 @pytest.mark.parametrize("theme", ["light", "dark"])
 def test_colours_do_not_run_out(theme: str) -> None:
-    assert len({colour(number, theme) for number in range(100)}) == 100
+    assert len({get_color(number, theme) for number in range(100)}) == 100

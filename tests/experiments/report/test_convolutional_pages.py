@@ -15,15 +15,15 @@ from safetensors.numpy import load_file, save_file
 from torch import nn
 
 import anabranch
-from anabranch.experiments.report.draw import page_of, render_html
-from anabranch.experiments.report.layers import NEGATIVE, NOTHING, POSITIVE
+from anabranch.experiments.report.draw import build_page, render_html
+from anabranch.experiments.report.layers import NEGATIVE_COLOR, ZERO_COLOR, POSITIVE_COLOR
 from anabranch.experiments.report.page import Picture, Section
 
 GREY = [[[[1.0, 0.0], [0.0, -1.0]]], [[[-4.0, 0.0], [0.0, 4.0]]]]  # [2, 1, 2, 2]
 
 
 def layers_of(folder: Path) -> Section:
-    return next(section for section in page_of(folder).sections if section.name == "layers")
+    return next(section for section in build_page(folder).sections if section.name == "layers")
 
 
 def picture(section: Section, title: str) -> Picture:
@@ -61,8 +61,8 @@ def test_filters_of_grey_pictures_are_signed_colours(tmp_path: Path) -> None:
     assert filters.numbers is not None
     assert filters.numbers.rows == (("1", "5.657", "-4", "4"), ("0", "1.414", "-1", "1"))  # the longest first
     found = pixels(filters)[..., :3].tolist()
-    assert [found[y][x] for y, x in ((0, 0), (0, 1), (1, 1))] == [[*NEGATIVE], [*NOTHING], [*POSITIVE]]
-    assert [found[y][x] for y, x in ((0, 3), (0, 4), (1, 4))] == [[*POSITIVE], [*NOTHING], [*NEGATIVE]]
+    assert [found[y][x] for y, x in ((0, 0), (0, 1), (1, 1))] == [[*NEGATIVE_COLOR], [*ZERO_COLOR], [*POSITIVE_COLOR]]
+    assert [found[y][x] for y, x in ((0, 3), (0, 4), (1, 4))] == [[*POSITIVE_COLOR], [*ZERO_COLOR], [*NEGATIVE_COLOR]]
 
 
 def test_filters_of_colour_pictures_are_in_colour(tmp_path: Path) -> None:
@@ -84,12 +84,12 @@ def test_feature_maps_have_one_scale(tmp_path: Path) -> None:
     assert maps.numbers is not None
     assert maps.numbers.rows == (("4", "2.236", "0", "2"), ("1", "1", "-1", "0"))
     found = pixels(maps)[..., :3]
-    assert found[0, 1].tolist() == [*POSITIVE]
-    assert found[0, 4].tolist() == pytest.approx(np.mean([NOTHING, NEGATIVE], axis=0), abs=0.5)  # half as much
+    assert found[0, 1].tolist() == [*POSITIVE_COLOR]
+    assert found[0, 4].tolist() == pytest.approx(np.mean([ZERO_COLOR, NEGATIVE_COLOR], axis=0), abs=0.5)  # half as much
 
 
 def test_names_of_modules_are_text(tmp_path: Path) -> None:
-    html = render_html(page_of(write_convolutional(tmp_path / "run", GREY, module=EVIL)))
+    html = render_html(build_page(write_convolutional(tmp_path / "run", GREY, module=EVIL)))
     assert EVIL not in html
     assert "after &lt;script&gt;" in html
 
@@ -98,7 +98,7 @@ def test_layers_above_convolutions_see_no_pixels_in_runs_of_release_0_1_0(tmp_pa
     folder = write_convolutional(tmp_path / "run", GREY)
     for name in ("evaluation.json", "pictures.safetensors"):
         (folder / name).unlink()
-    assert "layers" not in {section.name for section in page_of(folder).sections}
+    assert "layers" not in {section.name for section in build_page(folder).sections}
 
 
 @pytest.mark.parametrize("channels", [1, 3])
@@ -111,7 +111,7 @@ def test_the_page_of_a_module_that_takes_rows_of_pixels(channels: int, tmp_path:
         nn.Unflatten(1, (channels, 6, 6)), nn.Conv2d(channels, 4, 3), nn.ReLU(), nn.Flatten(), nn.Linear(64, 2)
     )
     anabranch.fit(network, (x, y), epochs=1, out=tmp_path / "run", progress=False)
-    page = page_of(tmp_path / "run")
+    page = build_page(tmp_path / "run")
     section = layers_of(tmp_path / "run")
     assert [part.title for part in section.parts if isinstance(part, Picture)] == [
         "Filters of layer 1", "A test example", "Feature maps of layer 1"

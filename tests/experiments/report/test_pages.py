@@ -22,12 +22,12 @@ from report_helpers import (
 )
 
 from anabranch.errors import CheckpointError, UsageError
-from anabranch.experiments.report.draw import page_of
-from anabranch.experiments.report.layers import grid, png, signed
+from anabranch.experiments.report.draw import build_page
+from anabranch.experiments.report.layers import tile_images, encode_png, colorize_by_sign
 from anabranch.experiments.report.page import Chart, Page, Part, Section, Table
-from anabranch.experiments.report.records import binned, read_run
-from anabranch.experiments.report.sections import staleness_charts, task_seconds
-from anabranch.experiments.report.several import names, read_runs, several_page
+from anabranch.experiments.report.records import bin_losses, read_run
+from anabranch.experiments.report.sections import build_staleness_charts, build_task_time_chart
+from anabranch.experiments.report.several import make_unique_names, read_runs, build_multi_run_page
 from anabranch.simulation.charts import staleness_bins
 
 
@@ -53,7 +53,7 @@ def chart(page: Page, title: str) -> Chart:
 
 
 def test_the_page_of_a_run_begins_with_what_came_out(run: Path) -> None:
-    page = page_of(run)
+    page = build_page(run)
     assert page.verdict == "16.67 % test error"
     assert page.lede == (
         "dbn:16-8 learnt digits in 2.00 s, with averaging, every 4 steps on 2 workers (simulated in one process)."
@@ -64,7 +64,7 @@ def test_the_page_of_a_run_begins_with_what_came_out(run: Path) -> None:
 
 
 def test_curves_are_those_of_the_record(run: Path) -> None:
-    page = page_of(run)
+    page = build_page(run)
     assert chart(page, "Reconstruction error after each epoch").numbers.rows == (("1", "8"), ("2", "7"))
     assert chart(page, "Test error after each epoch").numbers.rows == (("1", "40"), ("2", "20"))
     assert chart(page, "Test error against time").numbers.rows == (("1.5", "40"), ("2", "20"))  # after layer 1's second
@@ -74,7 +74,7 @@ def test_curves_are_those_of_the_record(run: Path) -> None:
     assert steps[0]["y"][0] == pytest.approx(9.0 - 0.01)  # mean of three
     assert chart(page, "Seconds of each task").numbers.rows[-1] == ("beside training", "0.5")
     resumed = summary() | {"process_seconds": 0.75, "earlier_seconds": 1.5}
-    seconds = task_seconds(resumed)
+    seconds = build_task_time_chart(resumed)
     assert seconds.numbers.rows[-1] == ("beside training", "0.25")
     assert seconds.note.endswith("The run was resumed: this is of its last process.")
 
@@ -86,14 +86,14 @@ def test_mistakes_in_a_table_are_named_by_their_lines(tmp_path: Path) -> None:
     for one, line in zip(content["mistakes"], (31, 8), strict=True):
         one["line"] = line
     (folder / "evaluation.json").write_text(json.dumps(content))
-    worst = section(page_of(folder), "mistakes").parts[-1]
+    worst = section(build_page(folder), "mistakes").parts[-1]
     assert isinstance(worst, Table)
     assert worst.heads[:4] == ("row of the test set", "line of the table", "is", "taken for")
     assert [row[:4] for row in worst.rows] == [("7", "31", "2", "0"), ("3", "8", "0", "1")]
 
 
 def test_mistakes_layers_and_staleness(run: Path) -> None:
-    page = page_of(run)
+    page = build_page(run)
     assert section(page, "mistakes").text == (
         "Of 18 test examples, 15 were classified rightly and 3 were not.",
     )  # fmt: skip
@@ -114,7 +114,7 @@ def test_mistakes_layers_and_staleness(run: Path) -> None:
 
 
 def test_an_old_run_says_what_it_lacks(tmp_path: Path) -> None:
-    page = page_of(write_old_run(tmp_path / "run"))
+    page = build_page(write_old_run(tmp_path / "run"))
     assert "earlier version" in section(page, "mistakes").text[0]
     assert "earlier version" in section(page, "layers").text[0]
     assert [p.title for p in section(page, "layers").parts] == ["Receptive fields of layer 1"]  # type: ignore[union-attr]
@@ -127,23 +127,23 @@ def test_an_unfinished_run_shows_how_far_it_got(run: Path) -> None:
         (run / name).unlink()
     with (run / "steps.jsonl").open("a") as file:
         file.write('{"kind": "epo')  # cut off by a kill
-    page = page_of(run)
+    page = build_page(run)
     assert page.verdict == "Not finished: 4 epochs so far"
     assert "not ended" in section(page, "time").text[0]
     assert "not ended" in section(page, "mistakes").text[0]
     assert "layers" not in {s.name for s in page.sections}
     (run / "steps.jsonl").unlink()
-    assert section(page_of(run), "learning").text == ("No epoch has ended yet.",)
+    assert section(build_page(run), "learning").text == ("No epoch has ended yet.",)
 
 
 def test_what_was_measured_on_a_validation_part_is_called_so(run: Path, tmp_path: Path) -> None:
     text = (run / "config.toml").read_text()
     (run / "config.toml").write_text(text.replace("[data]\n", "[data]\nvalidation_fraction = 0.1\n"))
-    page = page_of(run)
+    page = build_page(run)
     assert page.verdict == "16.67 % validation error"
     assert chart(page, "Validation error against time").numbers.heads[1] == "validation error, %"
     assert section(page, "mistakes").text[0].startswith("Of 18 validation examples")
-    both = several_page(read_runs([run, write_run(tmp_path / "other")]))
+    both = build_multi_run_page(read_runs([run, write_run(tmp_path / "other")]))
     assert both.verdict == "16.67 % is the least held-out error: run"
 
 
@@ -152,7 +152,7 @@ def test_an_unsupervised_run(run: Path) -> None:
     content["tasks"] = content["tasks"][:1]
     (run / "summary.json").write_text(json.dumps(content))
     (run / "evaluation.json").write_text(json.dumps({"image_shape": [4, 4], "gibbs_steps": 100, "examples": 18}))
-    page = page_of(run)
+    page = build_page(run)
     assert page.verdict == "Reconstruction error 7"
     assert "unsupervised" in section(page, "mistakes").text[0]
     assert len(section(page, "layers").parts) == 4
@@ -160,17 +160,17 @@ def test_an_unsupervised_run(run: Path) -> None:
 
 def test_damaged_records_and_other_folders_are_refused(run: Path, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="no run, simulation, comparison or reproduction in"):
-        page_of(tmp_path)
+        build_page(tmp_path)
     for name, content in (("summary.json", "{"), ("model.safetensors", "no"), ("steps.jsonl", "x\n")):
         before = (run / name).read_bytes()
         (run / name).write_text(content)
         with pytest.raises(CheckpointError, match=f"{name} cannot be read"):
-            page_of(run)
+            build_page(run)
         (run / name).write_bytes(before)
 
 
 def test_a_simulation(tmp_path: Path) -> None:
-    page = page_of(write_sweep(tmp_path / "sweep"))
+    page = build_page(write_sweep(tmp_path / "sweep"))
     assert page.verdict == "4 workers are 3.20 times as fast as 1"
     assert page.lede == "dbn:16-8 on digits with averaging, in the virtual time of ours."
     assert [s.name for s in page.sections] == ["scaling", "time", "learning", "staleness", "cluster", "setup"]
@@ -186,12 +186,12 @@ def test_a_simulation(tmp_path: Path) -> None:
 
 def test_a_simulation_of_times_alone_and_of_nothing(tmp_path: Path) -> None:
     folder = write_sweep(tmp_path / "sweep", runs=False)
-    page = page_of(folder)
+    page = build_page(folder)
     assert page.lede.endswith("Times alone: nothing was learnt.")
     assert "learning" not in {s.name for s in page.sections}
     rows = json.loads((folder / "sweep.json").read_text())
     (folder / "sweep.json").write_text(json.dumps([rows[2]]))
-    assert page_of(folder).verdict == "No run came to its end"
+    assert build_page(folder).verdict == "No run came to its end"
 
 
 def test_speed_ups_are_told_against_the_smallest_number(tmp_path: Path) -> None:
@@ -203,10 +203,10 @@ def test_speed_ups_are_told_against_the_smallest_number(tmp_path: Path) -> None:
         rows[1] | {"workers": 8, "seconds_per_epoch": 5.0},
     ]
     (folder / "sweep.json").write_text(json.dumps(rows))
-    assert page_of(folder).verdict == "4 workers are 1.50 times as fast as 2, 8 are 0.500 times"
+    assert build_page(folder).verdict == "4 workers are 1.50 times as fast as 2, 8 are 0.500 times"
     placed = [each | {"nodes": nodes} for each, nodes in zip(rows, (1, 1, 2), strict=True)]
     (folder / "sweep.json").write_text(json.dumps(placed))
-    page = page_of(folder)
+    page = build_page(folder)
     assert page.verdict == "4 workers on 1 node are 1.50 times as fast as 2, 8 on 2 nodes are 0.500 times"
     assert "in the virtual time of 1 to 2 nodes of ours." in page.lede
     ideal, reached = chart(page, "Speed-up").figure["data"]
@@ -216,14 +216,14 @@ def test_speed_ups_are_told_against_the_smallest_number(tmp_path: Path) -> None:
     assert isinstance(table, Table)
     assert [cells[:2] for cells in table.rows] == [("2", "1"), ("4", "1"), ("8", "2")]
     (folder / "sweep.json").write_text(json.dumps(placed[:1]))
-    assert page_of(folder).verdict == "2.50 s an epoch of 2 workers on 1 node"
+    assert build_page(folder).verdict == "2.50 s an epoch of 2 workers on 1 node"
     rows = [rows[0] | {"workers": 1}, rows[1] | {"workers": 16, "seconds_per_epoch": 5.0}]
     (folder / "sweep.json").write_text(json.dumps(rows))
-    assert page_of(folder).verdict == "1 worker is the fastest; 16 go at 0.500 times its speed"
+    assert build_page(folder).verdict == "1 worker is the fastest; 16 go at 0.500 times its speed"
 
 
 def test_a_reproduction(tmp_path: Path) -> None:
-    page = page_of(write_reproduction(tmp_path / "paper"))
+    page = build_page(write_reproduction(tmp_path / "paper"))
     assert page.verdict == "Reproduced in a shorter form: the one finding"
     assert page.lede.startswith("Nobody 1999, A paper. ")
     assert "most of it" in page.lede
@@ -242,12 +242,12 @@ def test_rows_without_a_label_have_that_of_the_row_above(tmp_path: Path) -> None
     entries = results["tables"][0]["entries"]
     results["tables"][0]["entries"] = [entry | {"label": label} for entry in entries for label in ("", "2 workers", "")]
     (folder / "results.json").write_text(json.dumps(results))
-    rows = part(page_of(folder), "Table 1. Errors").rows  # type: ignore[union-attr]
+    rows = part(build_page(folder), "Table 1. Errors").rows  # type: ignore[union-attr]
     assert [row[0] for row in rows] == ["all", *["2 workers"] * 5]
 
 
 def test_a_comparison(tmp_path: Path) -> None:
-    page = page_of(write_comparison(tmp_path / "comparison"))
+    page = build_page(write_comparison(tmp_path / "comparison"))
     assert page.verdict == "allreduce is 2 times as fast"
     assert (page.tiles[0].value, page.tiles[0].note) == ("allreduce, one process", "shared")
     assert part(page, "Ranking").rows == (("allreduce", "1=", "2.00"), ("one process", "–", "–"))  # type: ignore[union-attr]
@@ -267,7 +267,7 @@ def test_an_infinite_error_leaves_a_gap_in_a_comparison_curve(tmp_path: Path) ->
     content = json.loads(path.read_text())
     content["results"]["allreduce"]["runs"][0]["errors"][0] = None
     path.write_text(json.dumps(content))
-    (curve,) = chart(page_of(path.parent), "Test error against time").figure["data"]
+    (curve,) = chart(build_page(path.parent), "Test error against time").figure["data"]
     assert curve["y"] == [None, 10.0]
 
 
@@ -276,13 +276,13 @@ def test_several_runs(tmp_path: Path) -> None:
     sweep = write_sweep(tmp_path / "sweep")
     runs = read_runs([first, second, first, sweep])
     assert [run.name for run in runs] == ["a", "b", "workers-1", "workers-4"]
-    page = several_page(runs)
+    page = build_multi_run_page(runs)
     assert page.verdict == "16.67 % is the least test error: a"
     assert len(part(page, "The runs").rows) == 4  # type: ignore[union-attr]
     differing = section(page, "options").parts[0]
     assert [row[0] for row in differing.rows] == ["--strategy"]  # type: ignore[union-attr]
     assert len(chart(page, "Loss of fine-tuning after each epoch").figure["data"]) == 4
-    assert several_page(runs[:1]).sections[-1].text == ("The runs have the same options.",)
+    assert build_multi_run_page(runs[:1]).sections[-1].text == ("The runs have the same options.",)
     with pytest.raises(UsageError, match="there is no run in"):
         read_runs([first, tmp_path])
 
@@ -290,7 +290,7 @@ def test_several_runs(tmp_path: Path) -> None:
 def test_errors_on_different_data_are_not_ranked(tmp_path: Path) -> None:
     runs = read_runs([write_run(tmp_path / name) for name in ("a", "b")])
     other = {**runs[1].config, "data": {**runs[1].config["data"], "data": "mnist"}}
-    assert several_page([runs[0], replace(runs[1], config=other)]).verdict == "2 runs on 2 data sets"
+    assert build_multi_run_page([runs[0], replace(runs[1], config=other)]).verdict == "2 runs on 2 data sets"
 
 
 def test_runs_that_have_hardly_begun_can_stand_among_others(tmp_path: Path) -> None:
@@ -300,31 +300,31 @@ def test_runs_that_have_hardly_begun_can_stand_among_others(tmp_path: Path) -> N
     (begun / "steps.jsonl").write_text("")
     lines = (layer / "steps.jsonl").read_text().splitlines(keepends=True)
     (layer / "steps.jsonl").write_text("".join(line for line in lines if TUNING not in line))
-    page = several_page(read_runs([begun, layer, whole]))
+    page = build_multi_run_page(read_runs([begun, layer, whole]))
     assert [trace["name"] for trace in chart(page, "Reconstruction error against time").figure["data"]] == ["layer"]
     assert part(page, "The runs").rows[0][-2:] == ("not finished", "–")  # type: ignore[union-attr]
 
 
 def test_names_are_as_short_as_they_can_be() -> None:
-    assert names([Path("/x/a"), Path("/x/b")]) == ["a", "b"]
-    assert names([Path("/x/a"), Path("/y/a")]) == ["x/a", "y/a"]
+    assert make_unique_names([Path("/x/a"), Path("/x/b")]) == ["a", "b"]
+    assert make_unique_names([Path("/x/a"), Path("/y/a")]) == ["x/a", "y/a"]
 
 
 def test_bins_of_ages_are_single_or_double() -> None:
     assert staleness_bins(3) == [(0, 0), (1, 1), (2, 2), (3, 3)]
     assert staleness_bins(40) == [(0, 0), (1, 1), (2, 2), (3, 4), (5, 8), (9, 16), (17, 32), (33, 64)]
-    assert staleness_charts({"none": {}}) == []
-    (found,) = staleness_charts({"many": {"0": 1, "30": 3}})
+    assert build_staleness_charts({"none": {}}) == []
+    (found,) = build_staleness_charts({"many": {"0": 1, "30": 3}})
     assert found.numbers.rows[0] == ("0", "25")
     assert found.numbers.rows[-1] == ("17–32", "75")
 
 
 def test_steps_are_averaged_in_parts() -> None:
-    assert binned([1.0, 2.0]) == [(1.0, 1.0), (2.0, 2.0)]
-    points = binned([float(n) for n in range(1000)])
+    assert bin_losses([1.0, 2.0]) == [(1.0, 1.0), (2.0, 2.0)]
+    points = bin_losses([float(n) for n in range(1000)])
     assert len(points) == 100
     assert points[0] == (10.0, 4.5)
-    assert binned([]) == []
+    assert bin_losses([]) == []
 
 
 def test_a_run_can_be_read_without_its_steps(run: Path) -> None:
@@ -334,13 +334,13 @@ def test_a_run_can_be_read_without_its_steps(run: Path) -> None:
 
 
 def test_images() -> None:
-    tiles = signed(np.array([[[-2.0, 0.0], [1.0, 2.0]], [[0.0, 0.0], [0.0, 0.0]]]))
+    tiles = colorize_by_sign(np.array([[[-2.0, 0.0], [1.0, 2.0]], [[0.0, 0.0], [0.0, 0.0]]]))
     assert tiles[0, 0, 0].tolist() == [0, 114, 178]
     assert tiles[0, 1, 1].tolist() == [213, 94, 0]
     assert tiles[1].reshape(-1, 3).tolist() == [[250, 250, 250]] * 4
-    whole = grid(tiles, 2)
+    whole = tile_images(tiles, 2)
     assert whole.shape == (2, 5, 4)
     assert whole[:, 2, 3].tolist() == [0, 0]  # clear between the tiles
-    with Image.open(io.BytesIO(png(whole))) as image:
+    with Image.open(io.BytesIO(encode_png(whole))) as image:
         assert image.size == (5, 2)
-    assert png(whole) == png(whole.copy())
+    assert encode_png(whole) == encode_png(whole.copy())

@@ -15,7 +15,7 @@ import pytest
 from plotly.offline import get_plotlyjs
 from report_helpers import EVIL, write_comparison, write_reproduction, write_run, write_sweep
 
-from anabranch.experiments.report.draw import packed_library, page_of, render_html, script_json
+from anabranch.experiments.report.draw import compress_plotly_js, build_page, render_html, to_script_json
 from anabranch.experiments.report.page import Page, Section, Table, Tile
 
 VOID = {"meta", "link", "img", "br", "wbr"}
@@ -61,13 +61,13 @@ def outline(html: str) -> Outline:
 
 @pytest.fixture(scope="module", params=KINDS)
 def page(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Page:
-    return page_of(KINDS[request.param](tmp_path_factory.mktemp(request.param) / "x"))
+    return build_page(KINDS[request.param](tmp_path_factory.mktemp(request.param) / "x"))
 
 
 @pytest.mark.slow
 def test_the_same_records_give_the_same_bytes(page: Page, tmp_path: Path) -> None:
     assert render_html(page) == render_html(page)
-    one, other = (render_html(page_of(write_run(tmp_path / name / "run", data="d"))) for name in "ab")
+    one, other = (render_html(build_page(write_run(tmp_path / name / "run", data="d"))) for name in "ab")
     assert one.replace(str(tmp_path / "a"), "") == other.replace(str(tmp_path / "b"), "")
 
 
@@ -106,7 +106,7 @@ def test_names_are_used_once_and_links_lead_somewhere(page: Page) -> None:
 
 
 def test_any_text_is_text(tmp_path: Path) -> None:
-    html = render_html(page_of(write_run(tmp_path / "run", data=EVIL)))
+    html = render_html(build_page(write_run(tmp_path / "run", data=EVIL)))
     assert EVIL not in html
     assert "&lt;script&gt;alert(1)" in html
     tile, table = Tile(EVIL, EVIL, EVIL), Table(EVIL, (EVIL,), ((EVIL,),))
@@ -117,15 +117,15 @@ def test_any_text_is_text(tmp_path: Path) -> None:
 
 
 def test_data_cannot_end_their_element() -> None:
-    text = script_json({"a": "</script><!--\u2028", "n": [1.5, None]})
+    text = to_script_json({"a": "</script><!--\u2028", "n": [1.5, None]})
     assert "<" not in text
     assert json.loads(text) == {"a": "</script><!--\u2028", "n": [1.5, None]}
     with pytest.raises(ValueError, match="JSON"):
-        script_json(float("nan"))
+        to_script_json(float("nan"))
 
 
 def test_the_library_is_plotly_s_own_and_packed(page: Page) -> None:
-    assert gzip.decompress(base64.b64decode(packed_library())).decode() == get_plotlyjs()
+    assert gzip.decompress(base64.b64decode(compress_plotly_js())).decode() == get_plotlyjs()
     assert len(render_html(page)) < 2.2e6
 
 

@@ -7,7 +7,7 @@ from torch import nn
 
 from anabranch.models import mlp
 from anabranch.models.convolutional import Convolutional
-from anabranch.models.convolutional.network import network
+from anabranch.models.convolutional.network import build_cnn
 from anabranch.types import Batch
 
 CLASSES = 5
@@ -26,7 +26,7 @@ def made(name: str) -> tuple[nn.Sequential, int]:
         return mlp([int(size) for size in MODELS[name].split("-")], generator=chance), 20
     description = Convolutional.parse(MODELS[name])
     assert description.shape is not None
-    return network(description, generator=chance), math.prod(description.shape)
+    return build_cnn(description, generator=chance), math.prod(description.shape)
 
 
 def minibatch(width: int, examples: int = 10) -> Batch:

@@ -12,11 +12,11 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.models import mlp
 from anabranch.models.parallel.network import SplitNetwork
-from anabranch.models.parallel.plan import plan
+from anabranch.models.parallel.plan import build_split_plan
 from anabranch.objectives import Precision
 from anabranch.objectives.split import SplitBackPropagation
 from anabranch.simulation.cluster import load_cluster
-from anabranch.simulation.replica import Sharing, step_time
+from anabranch.simulation.replica import ReplicaLayout, simulate_step_time
 
 Found = list[tuple[float, Tensor, dict[str, Tensor]]]
 
@@ -48,7 +48,7 @@ def trained(make: Callable[[], nn.Sequential], precision: Precision, *, recomput
     """What each rank has after two gradients."""
 
     def program(comm: Communicator) -> tuple[float, Tensor, dict[str, Tensor]]:
-        network = SplitNetwork(plan(make(), (20,), 2, "layers"), comm, 3, recompute)
+        network = SplitNetwork(build_split_plan(make(), (20,), 2, "layers"), comm, 3, recompute)
         objective = SplitBackPropagation(network, precision=precision)
         losses = [objective.gradient(minibatch(20, 12))[0] for _ in range(2)]
         return sum(losses), objective.gradient(minibatch(20, 12))[1].clone(), objective.state()
@@ -91,7 +91,7 @@ def most_kept(recompute: bool) -> int:
         held -= size
 
     def program(comm: Communicator) -> None:
-        network = SplitNetwork(plan(mlp([20, *[64] * 9, 5]), (20,), 2, "layers"), comm, 8, recompute)
+        network = SplitNetwork(build_split_plan(mlp([20, *[64] * 9, 5]), (20,), 2, "layers"), comm, 8, recompute)
         SplitBackPropagation(network).gradient(minibatch(20, 800))
 
     with torch.autograd.graph.saved_tensors_hooks(Held, lambda kept: kept.tensor):
@@ -110,7 +110,7 @@ def test_what_is_computed_again_takes_its_time() -> None:
     with torch.device("meta"):
         network = mlp([784, *[784] * 7, 10])
     kept, again = (
-        step_time(network, 784, 800, Sharing(2, "layers", 8, recompute), load_cluster("infiniband-hdr"))
+        simulate_step_time(network, 784, 800, ReplicaLayout(2, "layers", 8, recompute), load_cluster("infiniband-hdr"))
         for recompute in (False, True)
     )
     assert again.sent == kept.sent

@@ -5,19 +5,19 @@ import torch
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
-from anabranch.models.parallel.layout import EXAMPLES, ROWS, UNITS, Exchange, Layout, evenly, given_to, within
+from anabranch.models.parallel.layout import EXAMPLES, ROWS, UNITS, Exchange, Layout, split_evenly, make_full_intervals, get_relative_slices
 
 SHAPE, EXAMPLE_COUNT = (4, 9, 5), 7
 HELD = {
     "rows": Layout(SHAPE, ROWS, ((0, 3), (3, 6), (6, 9))),
-    "channels": Layout(SHAPE, UNITS, evenly(4, 3)),
+    "channels": Layout(SHAPE, UNITS, split_evenly(4, 3)),
     "examples": Layout(SHAPE, EXAMPLES, ((0, 1), (1, 2), (2, 3))),
-    "one has all": Layout(SHAPE, UNITS, given_to(4, [False, True, False])),
+    "one has all": Layout(SHAPE, UNITS, make_full_intervals(4, [False, True, False])),
 }
 WANTED = {
     "rows and their edges": Layout(SHAPE, ROWS, ((0, 4), (2, 7), (5, 9))),
-    "everything": Layout(SHAPE, UNITS, given_to(4, [True] * 3)),
-    "another has all": Layout(SHAPE, UNITS, given_to(4, [True, False, False])),
+    "everything": Layout(SHAPE, UNITS, make_full_intervals(4, [True] * 3)),
+    "another has all": Layout(SHAPE, UNITS, make_full_intervals(4, [True, False, False])),
     **HELD,
 }
 WHOLE = tuple((0, length) for length in (EXAMPLE_COUNT, *SHAPE))
@@ -32,14 +32,14 @@ def test_windows_and_their_adjoint(held: str, wanted: str) -> None:
 
     def program(comm: Communicator) -> tuple[float, float]:
         exchange = Exchange(comm, HELD[held], WANTED[wanted])
-        mine = within(HELD[held].boxes(EXAMPLE_COUNT)[comm.rank], WHOLE)
-        window = within(WANTED[wanted].boxes(EXAMPLE_COUNT)[comm.rank], WHOLE)
+        mine = get_relative_slices(HELD[held].boxes(EXAMPLE_COUNT)[comm.rank], WHOLE)
+        window = get_relative_slices(WANTED[wanted].boxes(EXAMPLE_COUNT)[comm.rank], WHOLE)
         x = whole[mine]
-        found = exchange.window(x, EXAMPLE_COUNT)
+        found = exchange.redistribute(x, EXAMPLE_COUNT)
         assert torch.equal(found, whole[window])
         y = torch.randint(-9, 9, found.shape, generator=torch.Generator().manual_seed(comm.rank)).double()
         back = exchange.adjoint(y, EXAMPLE_COUNT)
-        exchange.settle()
+        exchange.wait_for_sends()
         return float((found * y).sum()), float((x * back).sum())
 
     sums = SimulatedWorld(3).run(program)

@@ -6,7 +6,7 @@ from test_exchange import EXAMPLE_COUNT, HELD, WANTED
 
 from anabranch.comm.costs import Account
 from anabranch.comm.simulated import SimulatedCommunicator, SimulatedWorld
-from anabranch.models.parallel.layout import Exchange, lengths
+from anabranch.models.parallel.layout import Exchange, get_box_shape
 from anabranch.simulation.cluster import NetworkCosts, Placement, load_cluster
 
 
@@ -17,10 +17,10 @@ def travelled(device: str, held: str, wanted: str) -> tuple[list[list[int]], lis
 
     def program(comm: SimulatedCommunicator) -> list[int]:
         exchange = Exchange(comm, HELD[held], WANTED[wanted])
-        x = torch.ones(lengths(HELD[held].boxes(EXAMPLE_COUNT)[comm.rank]), device=device)
-        found = exchange.window(x, EXAMPLE_COUNT)
+        x = torch.ones(get_box_shape(HELD[held].boxes(EXAMPLE_COUNT)[comm.rank]), device=device)
+        found = exchange.redistribute(x, EXAMPLE_COUNT)
         back = exchange.adjoint(found, EXAMPLE_COUNT)
-        exchange.settle()
+        exchange.wait_for_sends()
         assert back.device == found.device == x.device
         assert back.shape == x.shape
         return list(found.shape)

@@ -19,7 +19,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.errors import UsageError
 from anabranch.models.parallel.network import SplitNetwork
-from anabranch.models.parallel.plan import CUTS, Cut, plan
+from anabranch.models.parallel.plan import CUTS, Cut, build_split_plan
 from anabranch.objectives import back_propagation
 from anabranch.types import Batch
 
@@ -30,11 +30,11 @@ REFUSED = "cannot be computed in parts|has the weights of|with (trained )?weight
 
 def gradient_in_parts(whole: nn.Sequential, batch: Batch, ranks: int, cut: Cut, penalty: float) -> torch.Tensor:
     """Of all weights, from those of the parts."""
-    cuts = plan(whole, batch.x.shape[1:], ranks, cut)
+    cuts = build_split_plan(whole, batch.x.shape[1:], ranks, cut)
 
     def program(comm: Communicator) -> torch.Tensor | None:
         own = SplitNetwork(cuts, comm)
-        return own.pieces.gathered(comm, back_propagation(own, penalty=penalty, precision="float64").gradient(batch)[1])
+        return own.pieces.gather_full(comm, back_propagation(own, penalty=penalty, precision="float64").gradient(batch)[1])
 
     found = SimulatedWorld(ranks).run(program)[0]
     assert found is not None

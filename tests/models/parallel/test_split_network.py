@@ -11,7 +11,7 @@ from anabranch.comm.wrappers import Counting
 from anabranch.errors import UsageError
 from anabranch.models import mlp
 from anabranch.models.parallel.network import SplitNetwork
-from anabranch.models.parallel.plan import CUTS, Cut, plan
+from anabranch.models.parallel.plan import CUTS, Cut, build_split_plan
 from anabranch.objectives import BackPropagation, Penalised
 from anabranch.objectives.outputs import back_propagation
 from anabranch.types import Batch
@@ -27,17 +27,17 @@ def test_loss_gradient_and_outputs_are_those_of_the_whole(model: str, ranks: int
     batch = minibatch(width)
     if cut == "layers" and ranks == 4 and model != "filters":
         with pytest.raises(UsageError, match="the network has 3 layers with weights for 4 ranks"):
-            plan(whole, (width,), ranks, cut)
+            build_split_plan(whole, (width,), ranks, cut)
         return
     expected, gradient = BackPropagation(whole).gradient(batch)
     outputs = whole(batch.x)
 
     def program(comm: Communicator) -> torch.Tensor | None:
-        network = SplitNetwork(plan(whole, (width,), ranks, cut), comm, microbatches)
+        network = SplitNetwork(build_split_plan(whole, (width,), ranks, cut), comm, microbatches)
         loss, own = back_propagation(network).gradient(batch)
         assert loss == pytest.approx(expected, abs=1e-6)
         torch.testing.assert_close(network(batch.x), outputs, atol=1e-6, rtol=1e-5)
-        return network.pieces.gathered(comm, own)
+        return network.pieces.gather_full(comm, own)
 
     found, *others = SimulatedWorld(ranks).run(program)
     assert others == [None] * (ranks - 1)
@@ -51,7 +51,7 @@ def test_the_penalty_is_that_of_all_weights() -> None:
     expected, _ = Penalised(BackPropagation(whole), whole, 3.0).gradient(batch)
 
     def program(comm: Communicator) -> float:
-        network = SplitNetwork(plan(whole, (width,), 2), comm)
+        network = SplitNetwork(build_split_plan(whole, (width,), 2), comm)
         return back_propagation(network, penalty=3.0).gradient(batch)[0]
 
     assert SimulatedWorld(2).run(program) == pytest.approx([expected] * 2, rel=1e-5)
@@ -64,7 +64,7 @@ def test_a_gradient_is_as_long_as_that_of_the_whole(cut: Cut) -> None:
     expected = float(one.length(one.gradient(batch)[1]))
 
     def program(comm: Communicator) -> float:
-        objective = back_propagation(SplitNetwork(plan(whole, (6,), 2, cut), comm))
+        objective = back_propagation(SplitNetwork(build_split_plan(whole, (6,), 2, cut), comm))
         return float(objective.length(objective.gradient(batch)[1]))
 
     assert SimulatedWorld(2).run(program) == pytest.approx([expected] * 2, rel=1e-5)
@@ -76,7 +76,7 @@ def test_a_value_crosses_the_cut_once_for_each_rank_that_wants_it() -> None:
 
     def program(comm: Communicator) -> int:
         counting = Counting(comm)
-        objective = back_propagation(SplitNetwork(plan(whole, (784,), 2), counting))
+        objective = back_propagation(SplitNetwork(build_split_plan(whole, (784,), 2), counting))
         objective.gradient(minibatch(784, examples))
         return counting.nbytes["isend"]
 
@@ -112,9 +112,9 @@ def test_a_layer_of_a_user_s_own() -> None:
     _, gradient = BackPropagation(whole).gradient(batch)
 
     def program(comm: Communicator) -> torch.Tensor | None:
-        network = SplitNetwork(plan(whole, (6,), 2), comm)
+        network = SplitNetwork(build_split_plan(whole, (6,), 2), comm)
         assert len(network.stages) == 2  # the layer has what it wants
-        return network.pieces.gathered(comm, back_propagation(network).gradient(batch)[1])
+        return network.pieces.gather_full(comm, back_propagation(network).gradient(batch)[1])
 
     found = SimulatedWorld(2).run(program)[0]
     assert found is not None
@@ -125,8 +125,8 @@ def sum_of_parts(whole: nn.Module, batch: Batch, ranks: int, cut: Cut) -> torch.
     """The gradient of all weights, from those of the parts."""
 
     def program(comm: Communicator) -> torch.Tensor | None:
-        network = SplitNetwork(plan(whole, batch.x.shape[1:], ranks, cut), comm)
-        return network.pieces.gathered(comm, back_propagation(network).gradient(batch)[1])
+        network = SplitNetwork(build_split_plan(whole, batch.x.shape[1:], ranks, cut), comm)
+        return network.pieces.gather_full(comm, back_propagation(network).gradient(batch)[1])
 
     return SimulatedWorld(ranks).run(program)[0]
 
@@ -186,14 +186,14 @@ def test_layers_that_are_not_trained_are_no_part_of_their_own() -> None:
     assert found is not None
     torch.testing.assert_close(found, BackPropagation(whole).gradient(batch)[1], atol=1e-6, rtol=1e-5)
     with pytest.raises(UsageError, match="has 2 layers with trained weights for 3 ranks: use --split 2 or less"):
-        plan(whole, (6,), 3, "layers")
+        build_split_plan(whole, (6,), 3, "layers")
 
 
 def test_more_ranks_than_there_is_to_do() -> None:
     with pytest.raises(
         UsageError, match="too few units for 9 ranks, of which 1 would have nothing to train: use --split 8"
     ):
-        plan(mlp([6, 8, 5]), (6,), 9)
+        build_split_plan(mlp([6, 8, 5]), (6,), 9)
 
 
 def twice(layer: nn.Module) -> nn.Sequential:
@@ -214,21 +214,21 @@ def twice(layer: nn.Module) -> nn.Sequential:
 )
 def test_what_cannot_be_cut_is_named(network: nn.Module, cut: Cut, sentence: str) -> None:
     with pytest.raises(UsageError, match=sentence):
-        plan(network, (6,), 2, cut)
+        build_split_plan(network, (6,), 2, cut)
 
 
 def test_hooks_see_whole_layers() -> None:
     network = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 5))
     network[1].register_forward_hook(lambda *_: None)
-    assert plan(network, (6,), 2, "layers").stages
+    assert build_split_plan(network, (6,), 2, "layers").stages
     with pytest.raises(UsageError, match=r"layer 1, Tanh, has hooks, .* use --cut layers"):
-        plan(network, (6,), 2)
+        build_split_plan(network, (6,), 2)
     network[2].weight.register_hook(lambda gradient: gradient / 2)
     with pytest.raises(UsageError, match=r"weights of layer 2, Linear, have hooks, .* use --split 1"):
-        plan(network, (6,), 2, "layers")
+        build_split_plan(network, (6,), 2, "layers")
 
 
 def test_running_statistics_are_of_all_examples_or_of_none() -> None:
     network = nn.Sequential(nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.Flatten(), nn.Linear(64, 5))
     with pytest.raises(UsageError, match="layer 1, BatchNorm2d, needs all examples at once: use --cut layers"):
-        plan(network, (1, 6, 6), 2, "examples")
+        build_split_plan(network, (1, 6, 6), 2, "examples")

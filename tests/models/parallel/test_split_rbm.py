@@ -34,7 +34,7 @@ def test_gradients_are_those_of_the_whole(name: str, ranks: int) -> None:
 
     def program(comm: Communicator) -> list[torch.Tensor | None]:
         own = SplitRBM(rbm(), comm)
-        return [own.pieces.gathered(comm, gradient) for gradient in gradients(OBJECTIVES[name](own))]
+        return [own.pieces.gather_full(comm, gradient) for gradient in gradients(OBJECTIVES[name](own))]
 
     found = SimulatedWorld(ranks).run(program)[0]
     for ours, whole in zip(found, gradients(OBJECTIVES[name](rbm())), strict=True):

@@ -6,7 +6,7 @@ import torch
 from torch import nn
 
 from anabranch.models import DBN
-from anabranch.objectives.evaluation.measures import classification_error, layer_fits, mean_loss, squared_output_error
+from anabranch.objectives.evaluation.measures import classification_error, evaluate_layers, mean_loss, squared_output_error
 from anabranch.seeding import generator
 from anabranch.types import Batch
 
@@ -70,7 +70,7 @@ def test_squared_output_error_by_hand() -> None:
 def test_a_layers_fit_is_that_of_its_rbm_on_what_the_layers_below_make_of_the_data() -> None:
     dbn = DBN([6, 4, 3], std=1.0, generator=generator(1), dtype=torch.float64)
     x = torch.rand(50, 6, generator=generator(2), dtype=torch.float64)
-    fits, through = layer_fits(dbn, [Batch(x[:30]), Batch(x[30:])], generator(3))
+    fits, through = evaluate_layers(dbn, [Batch(x[:30]), Batch(x[30:])], generator(3))
     first, second = dbn.layers
     assert fits[0].reconstruction_error == pytest.approx(float(first.reconstruction_error(x).mean()))
     assert fits[1].reconstruction_error == pytest.approx(float(second.reconstruction_error(first(x)).mean()))
@@ -79,13 +79,13 @@ def test_a_layers_fit_is_that_of_its_rbm_on_what_the_layers_below_make_of_the_da
 
 def test_the_pseudo_likelihood_of_an_rbm_without_weights_is_that_of_fair_coins() -> None:
     dbn = DBN([8, 2], std=0.0)
-    (fit,), _ = layer_fits(dbn, [Batch(torch.rand(20, 8, generator=generator(1)))], generator(2))
+    (fit,), _ = evaluate_layers(dbn, [Batch(torch.rand(20, 8, generator=generator(1)))], generator(2))
     assert fit.pseudo_log_likelihood == pytest.approx(8 * math.log(0.5))
 
 
 def test_gaussian_units_have_no_pseudo_likelihood_but_the_layers_above_have() -> None:
     dbn = DBN([5, 4, 3], units="gaussian", std=0.1, generator=generator(1))
-    fits, _ = layer_fits(dbn, [Batch(torch.randn(10, 5, generator=generator(2)))], generator(3))
+    fits, _ = evaluate_layers(dbn, [Batch(torch.randn(10, 5, generator=generator(2)))], generator(3))
     assert fits[0].pseudo_log_likelihood is None
     assert fits[1].pseudo_log_likelihood is not None
 
@@ -93,7 +93,7 @@ def test_gaussian_units_have_no_pseudo_likelihood_but_the_layers_above_have() ->
 def test_without_chance_there_are_reconstructions_alone() -> None:
     dbn = DBN([5, 4, 3], std=0.1, generator=generator(1))
     batches = [Batch(torch.rand(10, 5, generator=generator(2)))]
-    (fits, through), (others, same) = (layer_fits(dbn, batches, chance) for chance in (None, generator(3)))
+    (fits, through), (others, same) = (evaluate_layers(dbn, batches, chance) for chance in (None, generator(3)))
     assert [fit.pseudo_log_likelihood for fit in fits] == [None, None]
     assert [fit.reconstruction_error for fit in fits] == [fit.reconstruction_error for fit in others]
     assert through == same

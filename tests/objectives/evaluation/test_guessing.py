@@ -5,22 +5,22 @@ import math
 import pytest
 import torch
 
-from anabranch.objectives.evaluation.classification import AgainstGuessing, loss_of_guessing
+from anabranch.objectives.evaluation.classification import GuessingCheck, compute_guessing_loss
 
 GUESSING = math.log(4)
 
 
 def test_the_loss_of_guessing_is_the_entropy_of_the_labels() -> None:
     labels = torch.tensor([0, 0, 1, 2])
-    assert loss_of_guessing(labels, 4, "softmax") == pytest.approx(1.5 * math.log(2))
+    assert compute_guessing_loss(labels, 4, "softmax") == pytest.approx(1.5 * math.log(2))
     # Each class for itself: of the first a half, of two others a quarter.
     quarter = math.log(4) - 0.75 * math.log(3)
-    assert loss_of_guessing(labels, 4, "logistic") == pytest.approx(math.log(2) + 2 * quarter)
-    assert loss_of_guessing(torch.tensor([[1, 0], [1, 1]]), 2, "softmax") == pytest.approx(math.log(2))
+    assert compute_guessing_loss(labels, 4, "logistic") == pytest.approx(math.log(2) + 2 * quarter)
+    assert compute_guessing_loss(torch.tensor([[1, 0], [1, 1]]), 2, "softmax") == pytest.approx(math.log(2))
 
 
 def remarks(losses: list[float], steps: int = 100, **others: bool) -> list[str]:
-    watch = AgainstGuessing(GUESSING, 0.1, **others)
+    watch = GuessingCheck(GUESSING, 0.1, **others)
     return [watch(epoch, steps * epoch, loss, last=epoch == len(losses)) for epoch, loss in enumerate(losses, 1)]
 
 

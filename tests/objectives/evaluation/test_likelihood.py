@@ -10,7 +10,7 @@ from anabranch import log_partition
 from anabranch.data import Examples
 from anabranch.models import DBN, RBM
 from anabranch.models.flat import flat_parameters
-from anabranch.models.gibbs import Gibbs, imputed, tempered_states
+from anabranch.models.gibbs import Gibbs, impute_by_gibbs_sampling, sample_tempered_states
 from anabranch.objectives import MaximumLikelihood
 from anabranch.objectives.evaluation.partition import log_likelihoods
 from anabranch.seeding import generator
@@ -55,7 +55,7 @@ def test_log_z_is_the_sum_over_all_states(rbm):
 
 
 def test_a_missed_mode_is_found_out():
-    rbm = RBM.of(torch.full((12, 12), 4.0), torch.full([12], -22.0), torch.full([12], -24.0))  # all off, or all on
+    rbm = RBM.from_parameters(torch.full((12, 12), 4.0), torch.full([12], -22.0), torch.full([12], -24.0))  # all off, or all on
     examples = torch.zeros(50, 12)
     found = log_partition(rbm, examples, steps=50, most_exact=0)
     assert found.value < log_partition(rbm).value - 10
@@ -70,7 +70,7 @@ def test_the_bound_of_a_dbn(units):
     given = -lower.visible_energy(v) + h @ lower.weight @ v[0] - lower.log_normaliser(lower.field(h))
     q = (h @ (lower.hidden_bias + lower.weight @ v[0])).log_softmax(0)
     bound = (q.exp() * (given + prior.log_softmax(0) - q)).sum()
-    found = log_likelihoods(DBN.of([lower, top]), Examples(v.expand(20_000, 3)), log_partition(top).value)[0].mean()
+    found = log_likelihoods(DBN.from_rbms([lower, top]), Examples(v.expand(20_000, 3)), log_partition(top).value)[0].mean()
     assert float(found) == pytest.approx(float(bound), abs=0.04)
     assert found < (given + prior.log_softmax(0)).logsumexp(0)
 
@@ -98,8 +98,8 @@ def test_a_centred_step_is_that_of_the_centred_parameters():
 
 
 def test_tempering_weighs_modes_that_one_chain_never_leaves():
-    rbm = RBM.of(torch.full((4, 4), 5.0), torch.full([4], -9.5), torch.full([4], -10.0))
-    on = [float(tempered_states(Gibbs(rbm), 1000, levels, range(100)).mean()) for levels in (1, 8)]
+    rbm = RBM.from_parameters(torch.full((4, 4), 5.0), torch.full([4], -9.5), torch.full([4], -10.0))
+    on = [float(sample_tempered_states(Gibbs(rbm), 1000, levels, range(100)).mean()) for levels in (1, 8)]
     assert on[0] < 0.7
     assert on[1] == pytest.approx(1 / (1 + math.exp(-2)), abs=0.03)
 
@@ -107,5 +107,5 @@ def test_tempering_weighs_modes_that_one_chain_never_leaves():
 def test_a_gap_gets_its_conditional_mean():
     rbm = machine()
     v, weights = by_hand(rbm)
-    found = imputed(Gibbs(rbm), torch.tensor([[1, math.nan, math.nan]]).double().expand(100, 3), 100).mean(0)
+    found = impute_by_gibbs_sampling(Gibbs(rbm), torch.tensor([[1, math.nan, math.nan]]).double().expand(100, 3), 100).mean(0)
     assert found.tolist() == pytest.approx((weights[4:].softmax(0) @ v[4:]).tolist(), abs=0.01)

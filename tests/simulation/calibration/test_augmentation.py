@@ -5,9 +5,9 @@ import torch
 from torch import Tensor
 
 from anabranch.data import Examples
-from anabranch.data.augmentation.rows import Augmented
+from anabranch.data.augmentation.rows import AugmentedExamples
 from anabranch.simulation.calibration import compute
-from anabranch.simulation.calibration.compute import augmentation_speed
+from anabranch.simulation.calibration.compute import measure_augmentation_speed
 from anabranch.simulation.cluster import AugmentationSpeed, augmentation_seconds
 from anabranch.types import Batch
 
@@ -16,23 +16,23 @@ KNOWN = AugmentationSpeed(pixels_per_second=3e7, elastic_pixels_per_second=2e7, 
 
 @pytest.mark.slow
 def test_the_speed_is_found_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    now, read, change = 0.0, Examples.take, Augmented.take
+    now, read, change = 0.0, Examples.take, AugmentedExamples.take
 
     def reading(rows: Examples, index: Tensor, dtype: torch.dtype = torch.float32) -> Batch:
         nonlocal now
         now += 1e-3  # which is no part of the price
         return read(rows, index, dtype)
 
-    def changing(rows: Augmented, index: Tensor, dtype: torch.dtype = torch.float32) -> Batch:
+    def changing(rows: AugmentedExamples, index: Tensor, dtype: torch.dtype = torch.float32) -> Batch:
         nonlocal now
         _, height, width = rows.shape
         now += augmentation_seconds(KNOWN, height * width, len(index), elastic=rows.ranges.elastic > 0)
         return change(rows, index, dtype)
 
     monkeypatch.setattr(Examples, "take", reading)
-    monkeypatch.setattr(Augmented, "take", changing)
+    monkeypatch.setattr(AugmentedExamples, "take", changing)
     monkeypatch.setattr(compute, "perf_counter", lambda: now)
-    found = augmentation_speed(rounds=1, seconds=1e-3)
+    found = measure_augmentation_speed(rounds=1, seconds=1e-3)
     assert found.pixels_per_second == pytest.approx(KNOWN.pixels_per_second)
     assert found.elastic_pixels_per_second == pytest.approx(KNOWN.elastic_pixels_per_second)
     assert found.batch_seconds == pytest.approx(KNOWN.batch_seconds)

@@ -116,7 +116,7 @@ def test_bad_options(arguments: list[str], said: str, capsys: pytest.CaptureFixt
 
 
 def test_started_ranks_are_not_chosen(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr(calibrate, "started_ranks", lambda: 8)
+    monkeypatch.setattr(calibrate, "count_mpi_ranks", lambda: 8)
     assert sentence(capsys, 2, "--ranks", "2") == "8 ranks were started, and these are measured: leave --ranks out."
 
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from anabranch.simulation.calibration.compute import FULL
-from anabranch.simulation.calibration.fit import Row, fit, fit_speed, fit_terms
+from anabranch.simulation.calibration.fit import StepMeasurement, fit_speeds, fit_speed, fit_terms
 from anabranch.simulation.cluster import Speed, step_seconds
 
 TRUE = Speed(
@@ -21,7 +21,7 @@ TRUE = Speed(
 )
 
 
-def rows(factors: np.random.Generator | None = None, sigma: float = 0.0) -> list[Row]:
+def rows(factors: np.random.Generator | None = None, sigma: float = 0.0) -> list[StepMeasurement]:
     """What the grid's contrastive steps take under TRUE, each disturbed by a log-normal factor."""
     found = []
     for case in FULL.cases("float32"):
@@ -29,7 +29,7 @@ def rows(factors: np.random.Generator | None = None, sigma: float = 0.0) -> list
             load = case.shape.load
             seconds = step_seconds([TRUE], load, case.batch, "float32", fused=case.fused)
             noise = math.exp(sigma * factors.standard_normal()) if factors else 1.0
-            found.append(Row(load, case.batch, "float32", case.fused, seconds * noise))
+            found.append(StepMeasurement(load, case.batch, "float32", case.fused, seconds * noise))
     return found
 
 
@@ -51,7 +51,7 @@ def test_exact_times_give_the_exact_speed() -> None:
 
 
 def test_noise_of_three_per_cent_moves_predictions_by_less() -> None:
-    found = fit(rows(np.random.default_rng(1), sigma=0.03))
+    found = fit_speeds(rows(np.random.default_rng(1), sigma=0.03))
     exact = rows()
     predicted = [step_seconds(found.speeds, row.load, row.batch, "float32", fused=row.fused) for row in exact]
     assert predicted == pytest.approx([row.seconds for row in exact], rel=0.03)
@@ -60,7 +60,7 @@ def test_noise_of_three_per_cent_moves_predictions_by_less() -> None:
 
 def test_a_few_disturbed_rows_do_not_count() -> None:
     disturbed = [
-        Row(row.load, row.batch, row.precision, row.fused, row.seconds * (3 if number % 10 == 0 else 1))
+        StepMeasurement(row.load, row.batch, row.precision, row.fused, row.seconds * (3 if number % 10 == 0 else 1))
         for number, row in enumerate(rows())
     ]
     assert figures(fit_speed(disturbed)) == pytest.approx(figures(TRUE), rel=0.02)
@@ -68,7 +68,7 @@ def test_a_few_disturbed_rows_do_not_count() -> None:
 
 def test_what_costs_nothing_is_infinitely_fast() -> None:
     load = FULL.shapes[0].load
-    constant = [Row(load, batch, "float32", fused, 1e-3) for batch in (1, 2, 4) for fused in (True, False)]
+    constant = [StepMeasurement(load, batch, "float32", fused, 1e-3) for batch in (1, 2, 4) for fused in (True, False)]
     found = fit_speed(constant)
     assert found.activities_per_second == found.flop_per_second == found.updates_per_second == math.inf
     assert found.step_seconds + load.parameters / found.parameters_per_second == pytest.approx(1e-3)
@@ -77,12 +77,12 @@ def test_what_costs_nothing_is_infinitely_fast() -> None:
 def test_each_kind_and_precision_has_a_speed_of_its_own() -> None:
     loads = [FULL.shapes[0].load, FULL.shapes[-1].load]
     every = [
-        Row(load, batch, precision, True, 1e-3 * batch)
+        StepMeasurement(load, batch, precision, True, 1e-3 * batch)
         for load in loads
         for precision in ("float32", "float64")
         for batch in (1, 2)
     ]
-    found = fit(every)
+    found = fit_speeds(every)
     assert [(speed.kind, speed.precision) for speed in found.speeds] == [
         ("contrastive", "float32"),
         ("contrastive", "float64"),

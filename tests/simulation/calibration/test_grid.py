@@ -2,7 +2,7 @@
 
 import pytest
 
-from anabranch.simulation.calibration.compute import FULL, GRADIENTS, LONGEST, QUICK, Grid, Shape
+from anabranch.simulation.calibration.compute import FULL, GRADIENTS, MAX_STEP_FLOPS, QUICK, Grid, Shape
 
 
 def test_the_load_of_an_rbm_by_hand() -> None:
@@ -22,7 +22,7 @@ def test_the_load_of_a_network_by_hand() -> None:
 def test_all_combinations_but_the_longest() -> None:
     small, large = Shape("contrastive", (10, 10)), Shape("contrastive", (2000, 2000))
     cases = Grid((small, large), (1, 100), rounds=1, seconds=1.0).cases("float32")
-    assert 100 * large.products.flop > LONGEST
+    assert 100 * large.products.flop > MAX_STEP_FLOPS
     assert [(case.shape, case.batch, case.fused) for case in cases] == [
         (small, 1, True),
         (small, 1, False),

@@ -5,22 +5,22 @@ import pytest
 from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.simulation.calibration.communication import (
-    Alone,
-    Places,
+    SingleRankCommunicator,
+    RankHosts,
     Table,
-    collectives,
+    measure_collectives,
     fit_link,
-    interface_latency,
+    measure_interface_latency,
     ping_pong,
-    places,
-    repeats,
-    tables,
-    while_others_rest,
+    gather_hosts,
+    get_repeat_count,
+    to_measured_tables,
+    run_while_others_sleep,
 )
 from anabranch.simulation.calibration.fit import FittedSpeed
 from anabranch.simulation.calibration.measurements import Measurements
-from anabranch.simulation.calibration.report import Computing
-from anabranch.simulation.calibration.report import cluster as assembled
+from anabranch.simulation.calibration.report import ComputeCalibration
+from anabranch.simulation.calibration.report import build_calibrated_cluster as assembled
 from anabranch.simulation.cluster import (
     AugmentationSpeed,
     Cluster,
@@ -56,11 +56,11 @@ def test_a_cluster_that_was_measured_is_charged_as_it_was() -> None:
     """Latency, bandwidth and the time of a call, found by messages and calls that take them."""
 
     def measure(comm: Communicator) -> tuple[float, Link]:
-        return interface_latency(comm), fit_link(ping_pong(comm, 0, 1))
+        return measure_interface_latency(comm), fit_link(ping_pong(comm, 0, 1))
 
     call, link = world(2).run(measure)[0]
     found = Measurements(2, 1, 2, 4, 1.0, call, inside=link)
-    computing = Computing(FittedSpeed((Speed(1e9),), 0.0, 0.0), 1e9, 4, AugmentationSpeed(1e8))
+    computing = ComputeCalibration(FittedSpeed((Speed(1e9),), 0.0, 0.0), 1e9, 4, AugmentationSpeed(1e8))
     made = assembled("again", "", computing, [found], load_cluster("laptop"))
     assert made.network.interface_latency == pytest.approx(3e-6)
     assert made.network.inside.latency == pytest.approx(LINK.latency)
@@ -78,7 +78,7 @@ def test_operations_are_found_again() -> None:
     known = Measured("allreduce", 3, (4, 16_777_216), (1e-5, 1e-5))
 
     def measure(comm: Communicator) -> Table:
-        return collectives(comm)
+        return measure_collectives(comm)
 
     found = world(3, known).run(measure)[0]
     assert {size: seconds for (name, size), seconds in found.items() if name == "allreduce"} == {
@@ -88,26 +88,26 @@ def test_operations_are_found_again() -> None:
 
 
 def test_the_latency_of_a_call() -> None:
-    assert world(2).run(interface_latency) == pytest.approx([3e-6, 3e-6])
+    assert world(2).run(measure_interface_latency) == pytest.approx([3e-6, 3e-6])
 
 
 def test_tables_rise_and_name_their_operation() -> None:
-    found = tables({("b", 8): 2.0, ("b", 4): 1.0, ("a", 0): 3.0}, ranks=5)
+    found = to_measured_tables({("b", 8): 2.0, ("b", 4): 1.0, ("a", 0): 3.0}, ranks=5)
     assert found == (Measured("a", 5, (0,), (3.0,)), Measured("b", 5, (4, 8), (1.0, 2.0)))
 
 
 def test_large_messages_are_repeated_less_often() -> None:
-    assert [repeats(size) for size in (0, 8, 2_000_000, 16_000_000)] == [50, 50, 15, 5]
+    assert [get_repeat_count(size) for size in (0, 8, 2_000_000, 16_000_000)] == [50, 50, 15, 5]
 
 
 def test_those_who_rest_wait_for_the_first_worker() -> None:
     def program(comm: Communicator) -> tuple[int | None, float]:
         def work() -> int:
-            alone = Alone(comm)
+            alone = SingleRankCommunicator(comm)
             assert (alone.rank, alone.size) == (0, 1)
             return comm.rank
 
-        return while_others_rest(comm, [1], work), comm.clock()
+        return run_while_others_sleep(comm, [1], work), comm.clock()
 
     results = world(3).run(program)
     assert [result for result, _ in results] == [None, 1, None]
@@ -115,15 +115,15 @@ def test_those_who_rest_wait_for_the_first_worker() -> None:
 
 
 def test_pairs_by_hand() -> None:
-    one, two = Places(("a", "a", "a"), 4), Places(("a", "b", "b"), 4)
-    assert (one.nodes, one.most, one.inside, one.between) == (1, 3, (0, 1), None)
-    assert (two.nodes, two.most, two.inside, two.between) == (2, 2, (1, 2), (0, 1))
-    assert Places(("a", "b"), 1).inside is None
+    one, two = RankHosts(("a", "a", "a"), 4), RankHosts(("a", "b", "b"), 4)
+    assert (one.nodes, one.max_per_node, one.inside, one.between) == (1, 3, (0, 1), None)
+    assert (two.nodes, two.max_per_node, two.inside, two.between) == (2, 2, (1, 2), (0, 1))
+    assert RankHosts(("a", "b"), 1).inside is None
 
 
 def test_cores_of_a_host_count_once() -> None:
     """Two ranks bound to cores of their own, and one that may use either."""
     bound = [[0], [1], [0, 1]]
-    found = SimulatedWorld(3).run(lambda comm: places(comm, bound[comm.rank]))
+    found = SimulatedWorld(3).run(lambda comm: gather_hosts(comm, bound[comm.rank]))
     assert found[0] == found[2]
-    assert (found[0].cores, found[0].most) == (2, 3)
+    assert (found[0].cores, found[0].max_per_node) == (2, 3)

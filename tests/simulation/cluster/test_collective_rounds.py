@@ -12,15 +12,15 @@ from anabranch.errors import UsageError
 from anabranch.simulation.cluster.collectives import (
     Round,
     Shape,
-    Shapes,
+    ShapeCache,
     distances,
-    exchange,
-    fold,
-    power_below,
-    seconds,
-    shape_of,
-    shift,
-    tree,
+    exchange_round,
+    fold_round,
+    floor_power_of_two,
+    round_seconds,
+    get_group_shape,
+    shift_round,
+    tree_round,
 )
 
 BLOCKS = st.integers(2, 40).flatmap(lambda ranks: st.builds(block, st.just(ranks), st.integers(1, ranks)))
@@ -28,71 +28,71 @@ BLOCKS = st.integers(2, 40).flatmap(lambda ranks: st.builds(block, st.just(ranks
 
 def test_a_round_takes_as_long_as_its_slowest_message() -> None:
     net = network()
-    assert seconds(net, Round(0, True), 64) == 1 + 4
-    assert seconds(net, Round(1, False), 64) == 4 + 8
-    assert seconds(net, Round(3, True), 64) == 4 + 3 * 8
-    assert seconds(network(shared_card=False), Round(3, True), 64) == 4 + 8
-    assert seconds(net, Round(0, False), 64) == 0
+    assert round_seconds(net, Round(0, True), 64) == 1 + 4
+    assert round_seconds(net, Round(1, False), 64) == 4 + 8
+    assert round_seconds(net, Round(3, True), 64) == 4 + 3 * 8
+    assert round_seconds(network(shared_card=False), Round(3, True), 64) == 4 + 8
+    assert round_seconds(net, Round(0, False), 64) == 0
 
 
 def test_a_fast_network_does_not_hide_a_slow_memory() -> None:
     swapped = replace(network(), inside=BETWEEN, between=INSIDE)
-    assert seconds(swapped, Round(1, True), 64) == 4 + 8
-    assert seconds(swapped, Round(1, False), 64) == 1 + 4
+    assert round_seconds(swapped, Round(1, True), 64) == 4 + 8
+    assert round_seconds(swapped, Round(1, False), 64) == 1 + 4
 
 
 def test_without_a_link_between_nodes_nothing_leaves_one() -> None:
     alone = replace(network(), between=None)
-    assert seconds(alone, Round(0, True), 64) == 5
+    assert round_seconds(alone, Round(0, True), 64) == 5
     with pytest.raises(UsageError, match=r"\[network.between\]"):
-        seconds(alone, Round(1, True), 64)
+        round_seconds(alone, Round(1, True), 64)
 
 
 @given(st.integers(0, 50), st.integers(0, 10**9), st.booleans())
 def test_more_streams_on_one_card_are_never_cheaper(streams: int, size: int, shared: bool) -> None:
     net = network(shared_card=shared)
-    assert seconds(net, Round(streams, True), size) <= seconds(net, Round(streams + 1, True), size)
+    assert round_seconds(net, Round(streams, True), size) <= round_seconds(net, Round(streams + 1, True), size)
 
 
 @given(st.integers(1, 5000))
 def test_distances_and_powers(ranks: int) -> None:
     assert len(distances(ranks)) == math.ceil(math.log2(ranks))
-    assert power_below(ranks) == 2 ** math.floor(math.log2(ranks))
+    assert floor_power_of_two(ranks) == 2 ** math.floor(math.log2(ranks))
 
 
 @given(BLOCKS, st.data())
 def test_shifts_are_as_counted(shape: Shape, data: st.DataObject) -> None:
     by = data.draw(st.integers(1, shape.ranks - 1))
     pairs = [(rank, (rank + by) % shape.ranks) for rank in range(shape.ranks)]
-    assert shift(shape, by) == counted(pairs, shape.most)
+    assert shift_round(shape, by) == counted(pairs, shape.max_per_node)
 
 
 @given(BLOCKS)
 def test_in_a_pairwise_exchange_every_rank_of_a_node_writes_to_all_others(shape: Shape) -> None:
-    leaving = sum(shift(shape, by).streams for by in range(1, shape.ranks))
-    assert leaving == shape.most * (shape.ranks - shape.most)
+    leaving = sum(shift_round(shape, by).streams for by in range(1, shape.ranks))
+    assert leaving == shape.max_per_node * (shape.ranks - shape.max_per_node)
 
 
 @given(BLOCKS, st.data())
 def test_trees_are_as_counted(shape: Shape, data: st.DataObject) -> None:
     distance = data.draw(st.sampled_from(distances(shape.ranks)))
     pairs = [(rank - distance, rank) for rank in range(shape.ranks) if rank % (2 * distance) == distance]
-    assert tree(shape, distance) == counted(pairs, shape.most)
-    assert tree(shape, distance).streams <= 1
+    assert tree_round(shape, distance) == counted(pairs, shape.max_per_node)
+    assert tree_round(shape, distance).streams <= 1
 
 
 def test_exchanges_by_hand() -> None:
-    assert [exchange(block(8, 4), distance) for distance in (1, 2, 4)] == [(0, True), (0, True), (4, False)]
-    assert [exchange(flat(8), distance) for distance in (1, 2, 4)] == [(0, True)] * 3
+    assert [exchange_round(block(8, 4), distance) for distance in (1, 2, 4)] == [(0, True), (0, True), (4, False)]
+    assert [exchange_round(flat(8), distance) for distance in (1, 2, 4)] == [(0, True)] * 3
     # Six ranks on two nodes: 0 and 2 hand over to 1 and 3, and then 1, 3, 4, 5 exchange.
-    assert fold(block(6, 3)) == Round(1, True)
-    assert exchange(block(6, 3), 1) == Round(1, True)  # 1-3, 4-5
-    assert exchange(block(6, 3), 2) == Round(1, True)  # 1-4, 3-5
+    assert fold_round(block(6, 3)) == Round(1, True)
+    assert exchange_round(block(6, 3), 1) == Round(1, True)  # 1-3, 4-5
+    assert exchange_round(block(6, 3), 2) == Round(1, True)  # 1-4, 3-5
 
 
 def test_the_shape_of_a_group() -> None:
-    assert shape_of((0, 1, 2, 3, 4), lambda rank: rank // 3) == Shape(5, 2, 3)
-    assert shape_of([0, 3, 6], lambda rank: rank // 3) == Shape(3, 3, 1)
+    assert get_group_shape((0, 1, 2, 3, 4), lambda rank: rank // 3) == Shape(5, 2, 3)
+    assert get_group_shape([0, 3, 6], lambda rank: rank // 3) == Shape(3, 3, 1)
 
 
 def test_a_group_is_counted_once() -> None:
@@ -102,7 +102,7 @@ def test_a_group_is_counted_once() -> None:
         asked.append(rank)
         return 0
 
-    shapes = Shapes(node)
+    shapes = ShapeCache(node)
     ranks, survivors = tuple(range(1000)), [1, 2]
     assert [shapes.find(ranks) for _ in range(5)] == [Shape(1000, 1, 1000)] * 5
     assert len(asked) == 1000

@@ -14,7 +14,7 @@ from anabranch.simulation.cluster.collectives import (
     binomial,
     bruck,
     interpolate,
-    price,
+    get_collective_cost,
     scatter_allgather,
 )
 from anabranch.simulation.cluster.description import Allreduce, Measured
@@ -37,7 +37,7 @@ NAMES = st.sampled_from(["allreduce", *OPERATIONS])
     ],
 )
 def test_four_ranks_of_one_node(operation: str, seconds: float, sent: float, algorithm: str) -> None:
-    assert price(cluster(network()), operation, 64, flat(4)) == (seconds, sent, algorithm)
+    assert get_collective_cost(cluster(network()), operation, 64, flat(4)) == (seconds, sent, algorithm)
 
 
 def test_two_ranks_on_each_of_two_nodes() -> None:
@@ -47,44 +47,44 @@ def test_two_ranks_on_each_of_two_nodes() -> None:
     assert bruck(net, shape, 64).seconds == (4 + 8) + (4 + 2 * 16)
     assert binomial(net, shape, 64).seconds == (1 + 4) + (4 + 8)
     assert scatter_allgather(net, shape, 64).seconds == (1 + 1) + (4 + 4) + 3 * (4 + 2)
-    assert price(cluster(net), "barrier", 0, shape).seconds == 4 + 4
-    assert price(cluster(net), "gather", 64, shape).seconds == (1 + 4) + (4 + 16)
+    assert get_collective_cost(cluster(net), "barrier", 0, shape).seconds == 4 + 4
+    assert get_collective_cost(cluster(net), "gather", 64, shape).seconds == (1 + 4) + (4 + 16)
 
 
 def test_three_ranks() -> None:
     net = network()
     assert bruck(net, flat(3), 64)[:2] == (2 * 1 + 2 * 4, 128)
     assert allgather_ring(net, flat(3), 64).seconds == 2 * 5
-    assert price(cluster(net), "allgather", 64, flat(3)).algorithm == "Bruck"  # there is no doubling of three
+    assert get_collective_cost(cluster(net), "allgather", 64, flat(3)).algorithm == "Bruck"  # there is no doubling of three
     assert binomial(net, flat(3), 48)[:2] == (2 * (1 + 3), 32)
     # The scatter sends 16 bytes twice, each chunk one hop; the ring does 2 rounds of 16.
     assert scatter_allgather(net, flat(3), 48)[:2] == (2 * (1 + 1) + 2 * (1 + 1), 2 * 16 / 3 + 32)
 
 
 def test_a_long_vector_is_broadcast_in_chunks() -> None:
-    assert price(cluster(network()), "broadcast", 64, flat(8)).algorithm == "binomial tree"
-    assert price(cluster(network()), "broadcast", 6400, flat(8)).algorithm == "scatter and ring"
+    assert get_collective_cost(cluster(network()), "broadcast", 64, flat(8)).algorithm == "binomial tree"
+    assert get_collective_cost(cluster(network()), "broadcast", 6400, flat(8)).algorithm == "scatter and ring"
 
 
 def test_the_call_itself_costs() -> None:
     costly = cluster(network(call=0.5))
-    assert price(costly, "allreduce", 64, flat(1)) == (0.5, 0, "")
-    assert price(costly, "barrier", 0, flat(4)).seconds == 2.5
+    assert get_collective_cost(costly, "allreduce", 64, flat(1)) == (0.5, 0, "")
+    assert get_collective_cost(costly, "barrier", 0, flat(4)).seconds == 2.5
 
 
 @pytest.mark.parametrize(("mode", "seconds"), [("ordered", 2 + 12 + 3), ("cheapest", 10.75), ("master", 28)])
 def test_the_cluster_says_how_it_reduces(mode: Allreduce, seconds: float) -> None:
-    assert price(cluster(network(allreduce=mode)), "allreduce", 64, flat(4)).seconds == seconds
+    assert get_collective_cost(cluster(network(allreduce=mode)), "allreduce", 64, flat(4)).seconds == seconds
 
 
 def test_a_wrong_operation_is_named() -> None:
     with pytest.raises(UsageError, match="did you mean 'barrier'"):
-        price(cluster(network()), "barier", 0, flat(2))
+        get_collective_cost(cluster(network()), "barier", 0, flat(2))
 
 
 @given(NAMES.filter(lambda name: name != "allreduce"), SHAPES, st.integers(0, 10**9), st.integers(0, 10**9))
 def test_more_bytes_are_never_cheaper(operation: str, shape: Shape, size: int, more: int) -> None:
-    small, large = (price(cluster(network()), operation, each, shape) for each in (size, size + more))
+    small, large = (get_collective_cost(cluster(network()), operation, each, shape) for each in (size, size + more))
     assert 0 <= small.seconds <= large.seconds * (1 + 1e-12)
     assert 0 <= small.sent <= large.sent
 
@@ -94,11 +94,11 @@ TABLE = Measured("allreduce", 4, (100, 10_000, 20_000), (1.0, 100.0, 300.0))
 
 def test_measurements_go_before_the_model() -> None:
     measured = cluster(network(call=0.5), TABLE)
-    assert price(measured, "allreduce", 100, flat(4)) == (1.0, 300, "measured")  # all of it, the call included
-    assert price(measured, "allreduce", 100, flat(5)).algorithm != "measured"
-    assert price(measured, "allreduce", 100, block(4, 2)).algorithm != "measured"
-    assert price(measured, "allgather", 100, flat(4)).algorithm != "measured"
-    assert price(cluster(network(allreduce="master"), TABLE), "allreduce", 100, flat(4)).algorithm == "master"
+    assert get_collective_cost(measured, "allreduce", 100, flat(4)) == (1.0, 300, "measured")  # all of it, the call included
+    assert get_collective_cost(measured, "allreduce", 100, flat(5)).algorithm != "measured"
+    assert get_collective_cost(measured, "allreduce", 100, block(4, 2)).algorithm != "measured"
+    assert get_collective_cost(measured, "allgather", 100, flat(4)).algorithm != "measured"
+    assert get_collective_cost(cluster(network(allreduce="master"), TABLE), "allreduce", 100, flat(4)).algorithm == "master"
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from anabranch.simulation.cluster.collectives import (
     SMALL,
     Algorithm,
     Shape,
-    alone,
+    message_seconds,
     cheapest,
     chunked,
     master,
@@ -110,7 +110,7 @@ def test_the_rank_order_has_its_price_on_one_node(ranks: int, size: int) -> None
     slower, faster = ordered(network(), flat(ranks), size).seconds, cheapest(network(), flat(ranks), size).seconds
     # Bruck's allgather needs one round less than a folded doubling, so that small vectors may win that.
     folded = ranks.bit_count() > 1 and ranks * size < SMALL
-    assert slower >= (faster - folded * alone(network().inside, size)) * (1 - 1e-12)
+    assert slower >= (faster - folded * message_seconds(network().inside, size)) * (1 - 1e-12)
 
 
 def test_the_ordered_algorithm_changes_where_it_does_on_mpi() -> None:

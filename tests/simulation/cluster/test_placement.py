@@ -14,13 +14,13 @@ def test_blocks_by_hand() -> None:
     place = Placement(Nodes(3, 4), 10)
     assert [place.node(rank) for rank in range(10)] == [0, 0, 0, 0, 1, 1, 1, 1, 2, 2]
     assert [place.on_node(rank) for rank in (0, 5, 9)] == [4, 4, 2]
-    assert (place.nodes_used, place.most, place.oversubscribed) == (3, 4, False)
+    assert (place.nodes_used, place.max_per_node, place.oversubscribed) == (3, 4, False)
 
 
 def test_two_to_a_node() -> None:
     place = Placement(Nodes(8, 4), 5, 2)
     assert [place.node(rank) for rank in range(5)] == [0, 0, 1, 1, 2]
-    assert (place.nodes_used, place.most, place.oversubscribed) == (3, 2, False)
+    assert (place.nodes_used, place.max_per_node, place.oversubscribed) == (3, 2, False)
 
 
 def test_more_workers_than_cores_share_evenly() -> None:
@@ -45,6 +45,6 @@ def test_every_worker_has_a_place(count: int, cores: int, workers: int) -> None:
     found = Counter(place.node(rank) for rank in range(workers))
     assert set(found) == set(range(place.nodes_used))
     assert place.nodes_used <= count
-    assert max(found.values()) == place.most
+    assert max(found.values()) == place.max_per_node
     assert all(place.on_node(rank) == found[place.node(rank)] for rank in range(workers))
-    assert place.oversubscribed == (place.most > cores)
+    assert place.oversubscribed == (place.max_per_node > cores)

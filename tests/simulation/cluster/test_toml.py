@@ -23,7 +23,7 @@ from anabranch.simulation.cluster import (
     load_cluster,
     to_toml,
 )
-from anabranch.simulation.cluster.toml import from_tables, is_kept, shipped
+from anabranch.simulation.cluster.toml import cluster_from_tables, matches_saved_cluster, list_builtin_clusters
 
 positive = st.floats(1e-9, 1e15)
 links = st.builds(Link, st.floats(0, 10), positive)
@@ -73,11 +73,11 @@ clusters = st.builds(
 
 @given(clusters)
 def test_a_cluster_comes_back_as_it_was(cluster: Cluster) -> None:
-    assert from_tables(tomllib.loads(to_toml(cluster)), "the text") == cluster
+    assert cluster_from_tables(tomllib.loads(to_toml(cluster)), "the text") == cluster
 
 
 def test_the_shipped_ones() -> None:
-    assert shipped() == [
+    assert list_builtin_clusters() == [
         "ccr-2014",
         "cots-2013",
         "distant-1g",
@@ -90,7 +90,7 @@ def test_the_shipped_ones() -> None:
         "padova-2012",
         "sites-1g",
     ]
-    found = {name: load_cluster(name) for name in shipped()}
+    found = {name: load_cluster(name) for name in list_builtin_clusters()}
     assert all(cluster.name == name and len(cluster.about) > 40 for name, cluster in found.items())
     assert (found["padova-2012"].nodes.count, found["padova-2012"].nodes.cores) == (5, 8)
     assert found["padova-2012"].network.allreduce == "master"
@@ -171,10 +171,10 @@ def test_what_was_kept_of_a_cluster_is_read_and_not_compared_as_text(tmp_path: P
     same, other = replace(cluster, about="", detection=0.02), replace(cluster, detection=0.03)
     for kept in (text, without):
         path.write_text(kept, encoding="utf-8")
-        assert is_kept(same, path)
-        assert not is_kept(other, path)
+        assert matches_saved_cluster(same, path)
+        assert not matches_saved_cluster(other, path)
     lists = Nodes(64, 16, [1, 8, 16], [1.0, 1.1, 1.25])  # type: ignore[arg-type] # as a program may give them
-    assert is_kept(replace(cluster, nodes=lists), path)
+    assert matches_saved_cluster(replace(cluster, nodes=lists), path)
 
 
 def test_a_price_that_a_kept_cluster_had_not_matters_where_pictures_are_augmented(tmp_path: Path) -> None:
@@ -184,9 +184,9 @@ def test_a_price_that_a_kept_cluster_had_not_matters_where_pictures_are_augmente
     assert "augmentation" not in path.read_text(encoding="utf-8")
     assert load_cluster(str(path)) == before
     priced = replace(before, augmentation=AugmentationSpeed(1e8))
-    assert is_kept(priced, path, augmented=False)
-    assert not is_kept(priced, path)
-    assert not is_kept(replace(priced, detection=0.5), path, augmented=False)
+    assert matches_saved_cluster(priced, path, augmented=False)
+    assert not matches_saved_cluster(priced, path)
+    assert not matches_saved_cluster(replace(priced, detection=0.5), path, augmented=False)
 
 
 @pytest.mark.parametrize("content", [b"name = ", b"\xff", b'name = "c"', b"nodes = 3", b"colour = 1"])
@@ -194,7 +194,7 @@ def test_a_damaged_file_of_an_earlier_start(content: bytes, tmp_path: Path) -> N
     path = tmp_path / "cluster.toml"
     path.write_bytes(content)
     with pytest.raises(CheckpointError) as caught:
-        is_kept(load_cluster("laptop"), path)
+        matches_saved_cluster(load_cluster("laptop"), path)
     assert str(caught.value) == f"{path} cannot be read: begin anew in another folder, or delete {tmp_path}."
 
 

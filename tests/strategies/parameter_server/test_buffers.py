@@ -11,15 +11,15 @@ from torch import Tensor, nn
 
 import anabranch
 from anabranch.comm import SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.costs import Fate
+from anabranch.comm.costs import ScheduledFailure
 from anabranch.objectives import BackPropagation
 from anabranch.objectives.wrapped import Penalised
 from anabranch.optim import Rule
 from anabranch.simulation.cluster import Load
 from anabranch.simulation.cluster.toml import load_cluster
-from anabranch.simulation.stage import Stage
+from anabranch.simulation.stage import SimulationContext
 from anabranch.strategies import Downpour, FixedEpochs, Hosting, Task
-from anabranch.strategies.parameter_server.messages import packed, unpack
+from anabranch.strategies.parameter_server.messages import pack_buffers, unpack_buffers
 from anabranch.testing.tasks import Quadratic, make_shard
 from anabranch.training.checkpoint import load_newest
 from anabranch.types import Batch
@@ -34,9 +34,9 @@ def test_what_was_packed_is_unpacked(kinds: list[tuple[torch.dtype, list[int]]])
     chance = torch.Generator().manual_seed(len(kinds))
     given = [(torch.rand(shape, generator=chance) * 9).to(dtype) for dtype, shape in kinds]
     out = [torch.zeros_like(buffer) for buffer in given]
-    memory = packed(given)
+    memory = pack_buffers(given)
     assert memory.nbytes == sum(buffer.nbytes for buffer in given)
-    unpack(memory, out)
+    unpack_buffers(memory, out)
     assert all(torch.equal(one, other) for one, other in zip(given, out, strict=True))
 
 
@@ -56,7 +56,7 @@ class Counting(Quadratic):
         return [self.seen]
 
 
-def served(servers: int, fates: dict[int, Fate], *, overlap: bool = False) -> list[list[int] | None]:
+def served(servers: int, fates: dict[int, ScheduledFailure], *, overlap: bool = False) -> list[list[int] | None]:
     """The rank and the examples in each rank's buffer, after an epoch of 60 examples with three workers."""
 
     def program(comm: SimulatedCommunicator) -> list[int]:
@@ -66,7 +66,7 @@ def served(servers: int, fates: dict[int, Fate], *, overlap: bool = False) -> li
             pass
         return objective.seen.tolist()
 
-    return [*SimulatedWorld(servers + 3, fates=fates).run(program)]
+    return [*SimulatedWorld(servers + 3, failures=fates).run(program)]
 
 
 @pytest.mark.parametrize("servers", [1, 2])
@@ -83,7 +83,7 @@ def test_the_first_server_has_the_buffers_of_the_first_worker(servers: int, over
 
 @pytest.mark.parametrize("servers", [1, 2])
 def test_or_of_the_next_where_that_one_is_dead(servers: int) -> None:
-    found = served(servers, {servers: Fate(1.5, 1.6)})
+    found = served(servers, {servers: ScheduledFailure(1.5, 1.6)})
     assert found[servers] is None
     assert found[0] == found[servers + 1]
 
@@ -113,9 +113,9 @@ def test_an_objective_around_another_has_its_buffers() -> None:
     module = network()
     penalised = Penalised(BackPropagation(module), module, 0.1)
     load = Load("autograd", parameters=922, flop=5000, activities=22)
-    stage = Stage(load_cluster("laptop"), 1, None, {"training": load}, "float32")
+    stage = SimulationContext(load_cluster("laptop"), 1, None, {"training": load}, "float32")
 
     def program(comm: SimulatedCommunicator) -> list[int]:
-        return [id(buffer) for buffer in stage.staged(penalised, "training", comm).buffers()]
+        return [id(buffer) for buffer in stage.wrap_objective(penalised, "training", comm).buffers()]
 
     assert SimulatedWorld(1).run(program) == [[id(buffer) for buffer in module.buffers()]]

@@ -10,7 +10,7 @@ from anabranch.comm import SimulatedCommunicator, SimulatedWorld
 from anabranch.comm.costs import Transfer, ZeroCosts
 from anabranch.errors import UsageError
 from anabranch.optim import Rule
-from anabranch.strategies.parameter_server.onesided import OneSided, opened
+from anabranch.strategies.parameter_server.onesided import OneSided, open_windows
 from anabranch.strategies.parameter_server.partition import contiguous, hashed
 from anabranch.strategies.parameter_server.transport import PushInfo, TaskStatus
 from anabranch.strategies.parameter_server.update import Add, Descend, Put, Update
@@ -59,7 +59,7 @@ def test_adagrad_on_the_windows_of_several_is_adagrad(ranks: int) -> None:
     gradients = [torch.randn(P, generator=chance) for _ in range(20)]
 
     def program(comm: SimulatedCommunicator) -> tuple[Tensor, Tensor]:
-        with opened(comm, hashed(P, ranks, 2), ADAGRAD, start, before, 10, 99, (0, 0.0)) as way:
+        with open_windows(comm, hashed(P, ranks, 2), ADAGRAD, start, before, 10, 99, (0, 0.0)) as way:
             if comm.rank == ranks - 1:
                 for g in gradients:
                     push(way, g, fetched(way)[1])
@@ -78,7 +78,7 @@ def test_adagrad_of_two_ranks_by_hand() -> None:
     """3 and then 4: the sums are 9 and 25, so the steps are 1 and 0.8 of the rate."""
 
     def program(comm: SimulatedCommunicator) -> tuple[Tensor, Tensor]:
-        with opened(comm, contiguous(P, 2), ADAGRAD, torch.zeros(P), torch.zeros(P), 10, 99, (0, 0.0)) as way:
+        with open_windows(comm, contiguous(P, 2), ADAGRAD, torch.zeros(P), torch.zeros(P), 10, 99, (0, 0.0)) as way:
             _, versions = fetched(way)
             comm.elapse(1.0 + comm.rank)
             push(way, 3.0 + comm.rank, versions)
@@ -95,11 +95,11 @@ def test_no_push_is_lost(update: Update, total: int, costs: Slow | None) -> None
     """Four ranks push ones 25 times."""
 
     def program(comm: SimulatedCommunicator) -> tuple[Tensor, tuple[int, float], int]:
-        with opened(comm, contiguous(P, 4), update, torch.zeros(P), None, 10, 99, (7, 0.5)) as way:
+        with open_windows(comm, contiguous(P, 4), update, torch.zeros(P), None, 10, 99, (7, 0.5)) as way:
             for _ in range(25):
                 push(way, 1.0, fetched(way)[1], PushInfo(2, 0.25))
             weights, _ = final(comm, way)
-            return weights, way.used(), way.staleness.total()
+            return weights, way.read_totals(), way.staleness.total()
 
     for weights, used, counted in SimulatedWorld(4, costs).run(program):
         assert weights.tolist() == [total] * P
@@ -112,7 +112,7 @@ def test_the_last_put_is_what_stays(seconds: tuple[float, float], left: float) -
     """Rank 0 puts 1 from 0 s on, rank 1 puts 11 from 1 s on; both began with 0. A slow put ends, and counts, later."""
 
     def program(comm: SimulatedCommunicator) -> tuple[Tensor, Tensor]:
-        with opened(comm, contiguous(P, 1), Put(), torch.zeros(P), None, 10, 99, (0, 0.0)) as way:
+        with open_windows(comm, contiguous(P, 1), Put(), torch.zeros(P), None, 10, 99, (0, 0.0)) as way:
             w, versions = fetched(way)
             comm.elapse(comm.rank)
             push(way, w + 1 + 10 * comm.rank, versions)
@@ -131,7 +131,7 @@ def test_versions_and_staleness_by_hand() -> None:
 
     def program(comm: SimulatedCommunicator) -> tuple[list[list[int]], Counter[int]]:
         versions = []
-        with opened(comm, contiguous(P, 2), PLAIN, torch.zeros(P), None, 10, 99, (0, 0.0)) as way:
+        with open_windows(comm, contiguous(P, 2), PLAIN, torch.zeros(P), None, 10, 99, (0, 0.0)) as way:
             for fetch_at, push_at in ((0, 1), (4, 6)) if comm.rank == 0 else ((0, 2), (3, 5)):
                 comm.elapse(fetch_at - comm.clock())
                 versions.append(fetched(way)[1])
@@ -149,7 +149,7 @@ def test_a_fetch_goes_on_while_its_rank_computes() -> None:
     """A get takes 8 s, and brings what is there when it ends; its version is that of its beginning."""
 
     def program(comm: SimulatedCommunicator) -> None:
-        with opened(comm, contiguous(P, 1), PLAIN, torch.zeros(P), None, 10, 99, (0, 0.0)) as way:
+        with open_windows(comm, contiguous(P, 1), PLAIN, torch.zeros(P), None, 10, 99, (0, 0.0)) as way:
             comm.elapse(2)
             if comm.rank == 1:
                 comm.elapse(3)
@@ -180,7 +180,7 @@ def test_a_push_has_a_version_when_it_has_landed() -> None:
 
     def program(comm: SimulatedCommunicator) -> list[tuple[float, list[int]]]:
         seen = []
-        with opened(comm, contiguous(P, 1), PLAIN, torch.zeros(P), None, 10, 99, (0, 0.0)) as way:
+        with open_windows(comm, contiguous(P, 1), PLAIN, torch.zeros(P), None, 10, 99, (0, 0.0)) as way:
             if comm.rank == 0:
                 pushing = way.start_push(torch.ones(P), [0], PushInfo())
                 comm.elapse(3)
@@ -205,14 +205,14 @@ def test_a_push_has_a_version_when_it_has_landed() -> None:
 def test_all_hear_of_the_books_and_of_a_wish() -> None:
     def program(comm: SimulatedCommunicator) -> list[TaskStatus]:
         status = []
-        with opened(comm, contiguous(P, 3), Add(), torch.zeros(P), None, 10, 99, (0, 0.0)) as way:
+        with open_windows(comm, contiguous(P, 3), Add(), torch.zeros(P), None, 10, 99, (0, 0.0)) as way:
             comm.elapse(comm.rank)
             push(way, 0.0, [0, 0, 0], PushInfo(5, 1.5))
             status.append(way.status)
             comm.elapse(3)
             if comm.rank == 1:
-                way.wish(130)
-                way.wish(130)  # once is enough
+                way.request_stop(130)
+                way.request_stop(130)  # once is enough
             comm.elapse(3)
             fetched(way)
             status.append(way.status)
@@ -228,7 +228,7 @@ def test_the_rate_is_that_of_the_epoch_that_a_push_belongs_to() -> None:
     def program(comm: SimulatedCommunicator) -> list[float]:
         seen = []
         rule = Rule("sgd", 1.0, schedule="linear", epochs=2)
-        with opened(comm, contiguous(P, 1), Descend(rule), torch.zeros(P), None, 10, 2, (0, 0.0)) as way:
+        with open_windows(comm, contiguous(P, 1), Descend(rule), torch.zeros(P), None, 10, 2, (0, 0.0)) as way:
             for _ in range(6):
                 push(way, 1.0, fetched(way)[1], PushInfo(5, 0.0))
                 seen.append(float(fetched(way)[0][0]))
@@ -239,7 +239,7 @@ def test_the_rate_is_that_of_the_epoch_that_a_push_belongs_to() -> None:
 
 def test_other_rules_are_refused_when_it_opens() -> None:
     def program(comm: SimulatedCommunicator) -> None:
-        with opened(comm, contiguous(P, 1), Descend(Rule("adam")), torch.zeros(P), None, 10, 99, (0, 0.0)):
+        with open_windows(comm, contiguous(P, 1), Descend(Rule("adam")), torch.zeros(P), None, 10, 99, (0, 0.0)):
             pass
 
     with pytest.raises(UsageError, match="not for adam"):

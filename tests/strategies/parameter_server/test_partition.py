@@ -22,24 +22,24 @@ def test_the_pieces_cover_everything_once_in_order(shards: Partition) -> None:
     for before, after in zip(shards.pieces, shards.pieces[1:], strict=False):
         assert before.stop == after.start
     assert all(piece.length >= 1 for piece in shards.pieces)
-    assert sum(shards.held(owner) for owner in range(shards.owners)) == shards.pieces[-1].stop
+    assert sum(shards.count_owned(owner) for owner in range(shards.owners)) == shards.pieces[-1].stop
 
 
 @given(PARTITIONS)
 def test_the_pieces_of_an_owner_tile_its_memory(shards: Partition) -> None:
     for owner in range(shards.owners):
         end = 0
-        for slot, piece in enumerate(shards.of(owner)):
+        for slot, piece in enumerate(shards.owned_by(owner)):
             assert (piece.owner, piece.slot, piece.offset) == (owner, slot, end)
             end += piece.length
-        assert shards.held(owner) == end
+        assert shards.count_owned(owner) == end
     assert {piece.owner for piece in shards.pieces} <= set(range(shards.owners))
     assert shards.pieces[0].owner == 0
 
 
 @given(st.integers(1, 300), OWNERS)
 def test_contiguous_lengths_differ_by_at_most_one(parameters: int, owners: int) -> None:
-    held = [contiguous(parameters, owners).held(owner) for owner in range(owners)]
+    held = [contiguous(parameters, owners).count_owned(owner) for owner in range(owners)]
     assert sum(held) == parameters
     assert max(held) - min(held) <= 1
     assert held == sorted(held, reverse=True)
@@ -54,9 +54,9 @@ def test_contiguous_by_hand() -> None:
 @pytest.mark.parametrize("placing", ["contiguous", "hashed"])
 def test_owners_beyond_the_parameters_hold_nothing(placing: str) -> None:
     shards = partition(2, 5, placing)  # type: ignore[arg-type]
-    held = [shards.held(owner) for owner in range(5)]
+    held = [shards.count_owned(owner) for owner in range(5)]
     assert held == ([1, 1, 0, 0, 0] if placing == "contiguous" else [2, 0, 0, 0, 0])
-    assert shards.of(4) == []
+    assert shards.owned_by(4) == []
 
 
 def test_hashed_shards_are_of_one_megabyte_but_the_last() -> None:
@@ -75,7 +75,7 @@ def test_one_owner_has_all_hashed_shards_in_order() -> None:
 def test_hashed_shards_are_dealt_out_evenly_and_always_alike(parameters: int, owners: int, shard: int) -> None:
     shards = hashed(parameters, owners, shard)
     assert shards == hashed(parameters, owners, shard)
-    counts = [len(shards.of(owner)) for owner in range(owners)]
+    counts = [len(shards.owned_by(owner)) for owner in range(owners)]
     assert max(counts) - min(counts) <= 1
 
 

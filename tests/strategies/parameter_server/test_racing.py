@@ -3,11 +3,11 @@
 import pytest
 import torch
 
-from anabranch.strategies.parameter_server.onesided import Racing
+from anabranch.strategies.parameter_server.onesided import SharedMemoryWindow
 
 
-def ramp() -> Racing:
-    return Racing(torch.arange(6.0))
+def ramp() -> SharedMemoryWindow:
+    return SharedMemoryWindow(torch.arange(6.0))
 
 
 def test_get_put_accumulate() -> None:
@@ -49,7 +49,7 @@ def test_a_copy_is_a_copy() -> None:
 
 def test_several_see_one_memory() -> None:
     memory = torch.zeros(3)
-    for window in (Racing(memory), Racing(memory)):
+    for window in (SharedMemoryWindow(memory), SharedMemoryWindow(memory)):
         window.accumulate(0, torch.ones(3))
     assert memory.tolist() == [2, 2, 2]
 

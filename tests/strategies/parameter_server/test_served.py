@@ -9,18 +9,18 @@ import torch
 from torch import Tensor
 
 from anabranch.comm import RankDied, SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.costs import Costs, Fate, Transfer, ZeroCosts
+from anabranch.comm.costs import Costs, ScheduledFailure, Transfer, ZeroCosts
 from anabranch.errors import PeerLost, ReceiveTimeout
 from anabranch.objectives import Objective
 from anabranch.optim import Rule
-from anabranch.strategies import Downpour, EpochReport, FixedEpochs, Hosting, Shard, Silent, Task
+from anabranch.strategies import Downpour, EpochReport, FixedEpochs, Hosting, Shard, NullJournal, Task
 from anabranch.strategies.parameter_server.client import Client
-from anabranch.strategies.parameter_server.messages import Final, Kind, RequestHeader, Tag
+from anabranch.strategies.parameter_server.messages import FinalHeader, Kind, RequestHeader, Tag
 from anabranch.strategies.parameter_server.partition import Partition, Piece, hashed
 from anabranch.strategies.parameter_server.shard_server import ShardServer, TaskTracker, Worker
 from anabranch.strategies.parameter_server.transport import FINISHED, PushInfo, TaskStatus, WorkerTotals
 from anabranch.strategies.parameter_server.update import Add, Descend, Put, ShardStore, Update
-from anabranch.strategies.shard import SERVES
+from anabranch.strategies.shard import SERVER_RANK
 from anabranch.testing.tasks import Quadratic, TrafficJournal, make_shard, train
 from anabranch.types import Batch, Step
 
@@ -39,13 +39,13 @@ class Ledger(TaskTracker):
     def status(self) -> TaskStatus:
         return TaskStatus(self.used, self.stop, len(self.dead))
 
-    def applied(self, examples: int, loss: float) -> None:
+    def record_push(self, examples: int, loss: float) -> None:
         self.used, self.loss = self.used + examples, self.loss + loss
 
-    def stopped(self, why: int) -> None:
-        self.stop = self.stop or why
+    def request_stop(self, stop_code: int) -> None:
+        self.stop = self.stop or stop_code
 
-    def died(self, worker: Worker) -> None:
+    def record_failure(self, worker: Worker) -> None:
         self.dead.append(worker)
 
     @property
@@ -75,7 +75,7 @@ class Served:
     def _program(self, comm: SimulatedCommunicator) -> object:
         if comm.rank >= self.shards.owners:
             return self._programs[comm.rank - self.shards.owners](comm, Client(comm, self.shards))
-        mine = self.shards.of(comm.rank)
+        mine = self.shards.owned_by(comm.rank)
         store = ShardStore(mine, torch.zeros(P), self._update, lambda update, part: update.rule.build(part))
         self.stores.append(store)
         workers = {rank: Worker(rank - self.shards.owners) for rank in range(self.shards.owners, comm.size)}
@@ -95,7 +95,7 @@ class Served:
         if comm.rank == 0:
             server.notify_servers(Kind.CLOSE, 0)
             self.labours = list(server.worker_totals.values())
-        server.dismiss(Final(FINISHED, 2), [0.5, 0.25])
+        server.send_final_results(FinalHeader(FINISHED, 2), [0.5, 0.25])
         return None
 
 
@@ -110,12 +110,12 @@ def push(client: Client, x: float, versions: list[int], examples: int = 5, loss:
     client.start_push(torch.full((P,), x), versions, PushInfo(examples, loss)).wait()
 
 
-def farewell(client: Client) -> tuple[Final, list[float], Tensor]:
+def farewell(client: Client) -> tuple[FinalHeader, list[float], Tensor]:
     out = torch.full((P,), 99.0)
-    return *client.farewell(LABOUR, out), out
+    return *client.finish_task(LABOUR, out), out
 
 
-def works(comm: SimulatedCommunicator, client: Client) -> tuple[Final, list[float], Tensor]:
+def works(comm: SimulatedCommunicator, client: Client) -> tuple[FinalHeader, list[float], Tensor]:
     """The life of a worker of one push."""
     comm.elapse(3)
     _, versions = fetch(client, 5)
@@ -152,7 +152,7 @@ def test_versions_and_staleness_by_hand(servers: int) -> None:
     assert seen == [([0] * P, [0] * 3), ([3] * P, [2] * 3)]
     assert versions == [0] * 3
     for final, errors, w in (ended, other):
-        assert (final, errors, w.tolist()) == (Final(FINISHED, 2), [0.5, 0.25], [7] * P)
+        assert (final, errors, w.tolist()) == (FinalHeader(FINISHED, 2), [0.5, 0.25], [7] * P)
     assert sum((store.staleness for store in run.stores), Counter()) == Counter({0: 6, 1: 3})
     assert (run.yielded, run.ledger.used, run.ledger.loss) == ([(5, 1.5)] * 3, 15, 4.5)
     assert run.labours == [LABOUR] * 2
@@ -198,7 +198,7 @@ def test_a_worker_hears_of_all_examples_its_own_last_push_included() -> None:
         comm.elapse(1)
         push(client, 1.0, fetch(client)[1], examples=3)
         comm.elapse(2)
-        client.wish(130)
+        client.request_stop(130)
         fetch(client)
         farewell(client)
 
@@ -216,7 +216,7 @@ def test_who_pushes_and_does_not_fetch_hears_and_is_heard() -> None:
         for _ in range(2):
             push(client, 1.0, versions)
             status.append(client.status)
-        client.wish(130)
+        client.request_stop(130)
         push(client, 1.0, versions)
         status.append(client.status)
         farewell(client)
@@ -237,7 +237,7 @@ def test_who_pushes_and_does_not_fetch_hears_and_is_heard() -> None:
 def test_an_old_answer_does_not_undo_a_newer_one() -> None:
     def program(comm: SimulatedCommunicator, client: Client) -> list[TaskStatus]:
         pushing = client.start_push(torch.ones(P), [0] * 3, PushInfo(5, 1.0))
-        client.wish(130)
+        client.request_stop(130)
         fetch(client)
         status = [client.status]
         pushing.wait()
@@ -370,7 +370,7 @@ def test_a_death_disturbs_nobody(dying: Any, left: list[float], lost: int, serve
     assert run.labours == [LABOUR] * 2
     for result in (run.results[0], run.results[2]):
         assert isinstance(result, tuple)
-        assert result[0] == Final(FINISHED, 2)
+        assert result[0] == FinalHeader(FINISHED, 2)
         assert result[2].tolist() == [2 + value for value in left]
 
 
@@ -380,7 +380,7 @@ def test_one_that_has_said_farewell_and_dies_is_not_missed() -> None:
     def leaves(comm: SimulatedCommunicator, client: Client) -> None:
         push(client, 1.0, fetch(client, 5)[1])
         client.send_header(0, RequestHeader(Kind.FINISH, taken=5)).wait()
-        comm.send(LABOUR.tensor(), 0, Tag.PAYLOAD)
+        comm.send(LABOUR.to_tensor(), 0, Tag.PAYLOAD)
         raise RankDied
 
     run = Served(leaves, works)
@@ -398,9 +398,9 @@ def test_all_may_die() -> None:
 
 def test_the_roster_names_the_dead() -> None:
     def asks(comm: SimulatedCommunicator, client: Client) -> object:
-        before = client.roster(4)
+        before = client.get_failed_workers(4)
         comm.elapse(5)
-        after = client.roster(4)
+        after = client.get_failed_workers(4)
         farewell(client)
         return before, after
 
@@ -416,11 +416,11 @@ def test_the_roster_names_the_dead() -> None:
 
 def takes_everything(comm: SimulatedCommunicator) -> None:
     """What a server does that gives no answers, until nobody has asked for 10 s."""
-    header = RequestHeader.room()
+    header = RequestHeader.new_buffer()
     while True:
         try:
             source = comm.recv(header, None, Tag.REQUEST, timeout=10)
-            if RequestHeader.read(header).kind == Kind.PUSH:
+            if RequestHeader.from_tensor(header).kind == Kind.PUSH:
                 comm.recv(torch.zeros(2), source, Tag.PAYLOAD)
         except PeerLost:
             continue
@@ -512,7 +512,7 @@ def downpour(
         worker = comm.rank - servers
         task = Task(
             Clocked(comm, seconds[worker] if worker >= 0 else 0.0),
-            make_shard(max(worker, SERVES), len(seconds)),
+            make_shard(max(worker, SERVER_RANK), len(seconds)),
             FixedEpochs(epochs),
             monitor=record if comm.rank == 0 else None,
         )
@@ -520,8 +520,8 @@ def downpour(
             pass
         return task.objective.weights.clone()
 
-    fates = {rank: Fate(at, at + 0.01) for rank, at in stops.items()}
-    return record, [*SimulatedWorld(servers + len(seconds), costs, fates=fates).run(program)]
+    fates = {rank: ScheduledFailure(at, at + 0.01) for rank, at in stops.items()}
+    return record, [*SimulatedWorld(servers + len(seconds), costs, failures=fates).run(program)]
 
 
 @pytest.mark.slow
@@ -696,7 +696,7 @@ def test_servers_know_how_many_epochs_a_push_has_ended() -> None:
     assert SimulatedWorld(3).run(program)[:2] == [[0, 2, 4, 6]] * 2
 
 
-class Course(Silent):
+class Course(NullJournal):
     """The epochs of steps, and the ends of epochs with the steps so far."""
 
     def __init__(self) -> None:
@@ -712,5 +712,5 @@ class Course(Silent):
 @pytest.mark.parametrize("servers", [1, 2])
 def test_the_push_that_ends_an_epoch_belongs_to_it(servers: int) -> None:
     course, hosting = Course(), Hosting("ranks", servers)
-    train(Downpour(hosting=hosting), 1, journals=[course, *[Silent()] * servers], servers=servers)
+    train(Downpour(hosting=hosting), 1, journals=[course, *[NullJournal()] * servers], servers=servers)
     assert course.events == [*[0] * 12, ("end", 0, 12), *[1] * 12, ("end", 1, 24), *[2] * 12, ("end", 2, 36)]

@@ -17,8 +17,8 @@ from anabranch.strategies.parameter_server.replicated.messages import (
     Payload,
     ReplicatedHeader,
     ServerKind,
-    holders,
-    order,
+    select_holders,
+    get_server_priority,
 )
 from anabranch.strategies.parameter_server.replicated.replication import Backups, Replication, ShardCopy, Snapshot
 from anabranch.strategies.parameter_server.update import Add, Descend
@@ -28,7 +28,7 @@ from anabranch.strategies.parameter_server.update import Add, Descend
     ("slot", "expected"), [(0, (1, 2, 3, 0)), (1, (1, 3, 0, 2)), (2, (1, 0, 2, 3)), (3, (1, 2, 3, 0))]
 )
 def test_the_order_begins_with_the_owner_and_turns_with_its_shards(slot: int, expected: tuple[int, ...]) -> None:
-    assert order(Piece(0, 5, 1, 0, slot), 4) == expected
+    assert get_server_priority(Piece(0, 5, 1, 0, slot), 4) == expected
 
 
 @pytest.mark.parametrize(
@@ -44,17 +44,17 @@ def test_the_order_begins_with_the_owner_and_turns_with_its_shards(slot: int, ex
     ],
 )
 def test_the_first_living_servers_hold_a_shard(copies: int, dead: list[int], expected: tuple[int, ...]) -> None:
-    assert holders(Piece(0, 5, 1, 0, 0), 4, copies, dead) == expected
+    assert select_holders(Piece(0, 5, 1, 0, 0), 4, copies, dead) == expected
 
 
 def test_a_death_is_learnt_once_and_may_be_inferred() -> None:
     known = Holders(contiguous(9, 3), 2)
-    assert [known.of(shard) for shard in range(3)] == [(0, 1), (1, 2), (2, 0)]
-    assert known.before(0, 2) == {0, 1}  # who is asked as the third must be the first that lives
+    assert [known.get_holders(shard) for shard in range(3)] == [(0, 1), (1, 2), (2, 0)]
+    assert known.get_predecessors(0, 2) == {0, 1}  # who is asked as the third must be the first that lives
     assert known.remove_failed([1, 7])  # of whom one is a worker
     assert not known.remove_failed([1])
-    assert [known.of(shard) for shard in range(3)] == [(0, 2), (2, 0), (2, 0)]
-    assert known.led_by(2) == [1, 2]
+    assert [known.get_holders(shard) for shard in range(3)] == [(0, 2), (2, 0), (2, 0)]
+    assert known.get_primary_shards(2) == [1, 2]
     with pytest.raises(AllCopiesLost, match="servers 0, 1, 2 are lost"):
         known.remove_failed([0, 2])
 
@@ -63,7 +63,7 @@ def test_all_inherit_from_a_dead_server() -> None:
     """Of four servers with three shards each the second one's go to one other each."""
     shards = hashed(12, 4, 1)
     known = Holders(shards, 2)
-    theirs = known.led_by(1)
+    theirs = known.get_primary_shards(1)
     known.remove_failed([1])
     assert len(theirs) == 3
     assert sorted(known.primary(shard) for shard in theirs) == [0, 2, 3]
@@ -90,9 +90,9 @@ def test_a_copy_of_a_copy_goes_on_to_the_same_bits(rule: Rule) -> None:
     for number in range(1, 4):
         first.apply(torch.tensor([0.1, 0.2, 0.3]) * number, number - 1, 5, number, number // 2)
     second.restore(first.export())
-    assert second.has(5, 3)
-    assert not second.has(5, 4)
-    assert not second.has(6, 1)
+    assert second.has_applied(5, 3)
+    assert not second.has_applied(5, 4)
+    assert not second.has_applied(6, 1)
     for copy in (first, second):
         copy.apply(torch.ones(3), 1, 6, 1, 2)
     assert torch.equal(first.weights, second.weights)
@@ -120,16 +120,16 @@ def test_a_push_that_was_passed_on_in_part_is_not_applied() -> None:
 
     def program(comm: SimulatedCommunicator) -> tuple[bool, Tensor]:
         if comm.rank == 0:
-            comm.send(ReplicatedHeader(ServerKind.ENTRY, 0, number=1, worker=2, sequence=1).tensor(), 1, Tag.REQUEST)
+            comm.send(ReplicatedHeader(ServerKind.ENTRY, 0, number=1, worker=2, sequence=1).to_tensor(), 1, Tag.REQUEST)
             comm.send(torch.ones(2), 1, Tag.PAYLOAD)
             raise RankDied
         how = Holders(shards, 2), shards, torch.zeros(4), Add(), None
         copies = Replication(comm, Outbox(comm), *how, lambda _: None, lambda: Payload.pack({}, {}, cpu))
-        header = ReplicatedHeader.room()
+        header = ReplicatedHeader.new_buffer()
         comm.recv(header, 0, Tag.REQUEST)
         with pytest.raises(PeerLost):
-            copies.follow(0, ReplicatedHeader.read(header))
-        return copies[0].has(2, 1), copies[0].weights
+            copies.apply_from_primary(0, ReplicatedHeader.from_tensor(header))
+        return copies[0].has_applied(2, 1), copies[0].weights
 
     found = SimulatedWorld(2).run(program)[1]
     assert found is not None

@@ -6,7 +6,7 @@ from dataclasses import fields
 from hypothesis import given
 from hypothesis import strategies as st
 
-from anabranch.strategies.parameter_server.transport import Traffic, WorkerTotals, added, gathered, mean
+from anabranch.strategies.parameter_server.transport import Traffic, WorkerTotals, sum_worker_totals, combine_traffic, histogram_mean
 
 EXACT = st.integers(0, 2**53)
 SECONDS = st.floats(0, 1e9)
@@ -25,33 +25,33 @@ SECOND = WorkerTotals(
 
 @given(LABOURS)
 def test_labour_travels_as_numbers(labour: WorkerTotals) -> None:
-    numbers = labour.numbers()
+    numbers = labour.to_list()
     assert all(type(number) is float for number in numbers)
-    back = WorkerTotals.of(numbers)
+    back = WorkerTotals.from_list(numbers)
     assert back == labour
     assert [type(getattr(back, f.name)) for f in fields(WorkerTotals)] == [int] * 6 + [float] * 2
 
 
 @given(st.lists(SMALL, max_size=5))
 def test_sums_are_field_by_field(labours: list[WorkerTotals]) -> None:
-    total = added(labours)
+    total = sum_worker_totals(labours)
     for f in fields(WorkerTotals):
         assert getattr(total, f.name) == sum(getattr(labour, f.name) for labour in labours)
 
 
 def test_added_by_hand() -> None:
-    assert added([FIRST, SECOND]) == WorkerTotals(80, 70, 16, 14, 640, 560, 6.0, 2.0)
-    assert added([]) == WorkerTotals()
+    assert sum_worker_totals([FIRST, SECOND]) == WorkerTotals(80, 70, 16, 14, 640, 560, 6.0, 2.0)
+    assert sum_worker_totals([]) == WorkerTotals()
 
 
 def test_gathered_by_hand() -> None:
-    traffic = gathered([FIRST, SECOND], [Counter({0: 3, 1: 2}), Counter({1: 5, 7: 1})])
-    assert traffic == Traffic(80, 70, 70, 0, [], Counter({0: 3, 1: 7, 7: 1}), added([FIRST, SECOND]))
+    traffic = combine_traffic([FIRST, SECOND], [Counter({0: 3, 1: 2}), Counter({1: 5, 7: 1})])
+    assert traffic == Traffic(80, 70, 70, 0, [], Counter({0: 3, 1: 7, 7: 1}), sum_worker_totals([FIRST, SECOND]))
 
 
 def test_the_record_by_hand() -> None:
     """Two workers stood 6 s altogether, each 3 s on average."""
-    record = gathered([FIRST, SECOND], [Counter({2: 1, 0: 3, 10: 1})]).as_json(2)
+    record = combine_traffic([FIRST, SECOND], [Counter({2: 1, 0: 3, 10: 1})]).as_json(2)
     assert record == {
         "examples": {"computed": 80, "pushed": 70, "applied": 70, "lost": 0},
         "dead_workers": [],
@@ -69,7 +69,7 @@ def test_the_record_by_hand() -> None:
 
 def test_the_dead_do_not_count_for_rates() -> None:
     """Of four workers two came to the end, in 3 s each."""
-    traffic = Traffic(100, 85, 85, 15, [1, 3], Counter(), added([FIRST, SECOND]))
+    traffic = Traffic(100, 85, 85, 15, [1, 3], Counter(), sum_worker_totals([FIRST, SECOND]))
     record = traffic.as_json(4)
     assert record["dead_workers"] == [1, 3]
     assert record["examples"] == {"computed": 100, "pushed": 85, "applied": 85, "lost": 15}
@@ -85,13 +85,13 @@ def test_where_nobody_is_left_there_are_no_rates() -> None:
 
 
 def test_the_mean_of_a_histogram() -> None:
-    assert mean(Counter()) is None
-    assert mean(Counter({0: 5})) == 0
-    assert mean(Counter({0: 1, 1: 2})) == 0.666667
+    assert histogram_mean(Counter()) is None
+    assert histogram_mean(Counter({0: 5})) == 0
+    assert histogram_mean(Counter({0: 1, 1: 2})) == 0.666667
 
 
 @given(st.lists(st.integers(0, 50), min_size=1))
 def test_the_mean_is_that_of_all_pushes(ages: list[int]) -> None:
-    found = mean(Counter(ages))
+    found = histogram_mean(Counter(ages))
     assert found is not None
     assert abs(found - sum(ages) / len(ages)) <= 5e-7

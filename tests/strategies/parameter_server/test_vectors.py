@@ -5,7 +5,7 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.strategies.parameter_server.vectors import check_push, chosen, decode, effort, encode, saves_for, size
+from anabranch.strategies.parameter_server.vectors import check_push, select_factors, decode, estimate_multiply_cost, encode, make_size_test, compute_message_size
 
 
 def factors(start, out, into, rows, dtype=torch.float32, **more):
@@ -34,7 +34,7 @@ def test_shards_that_are_cut_anywhere_get_their_part_of_the_gradient(cuts, dtype
     g, found = gradient(weights, own), torch.full_like(weights, torch.nan)
     for start, stop in pairwise(cuts):
         told, message = encode(g, own, start, stop)
-        assert len(message) == size(told, start, stop, g.element_size())
+        assert len(message) == compute_message_size(told, start, stop, g.element_size())
         decode(message, told, start, weights[start:stop], found[start:stop])
     torch.testing.assert_close(found, g, rtol=1e-2 if dtype == torch.bfloat16 else 1e-5, atol=1e-2)
 
@@ -44,21 +44,21 @@ def test_a_message_has_the_numbers_of_the_papers_formula():
     own, g = factors(5, 3, 3, 2), torch.zeros(24)
     cuts, message = encode(g, [own], 0, 24)
     assert message.nbytes == 4 * (15 + 2 * (3 + 3))
-    assert effort(cuts) == round(2 * 9 / 40)
+    assert estimate_multiply_cost(cuts) == round(2 * 9 / 40)
 
 
 def test_factors_travel_where_they_are_fewer_numbers():
     few, many = factors(0, 8, 8, 3), factors(64, 8, 8, 4)  # 3 · 16 < 64, 4 · 16 = 64
-    one_shard = saves_for([(0, 128)], itemsize=4)
-    assert chosen([few, many], "auto", one_shard) == [few]
-    assert chosen([few, many], "vectors", one_shard) == [few, many]
-    assert chosen([few, many], "gradients", one_shard) == []
-    assert chosen([few, few], "auto", one_shard) == []  # summed, they are twice as many
+    one_shard = make_size_test([(0, 128)], itemsize=4)
+    assert select_factors([few, many], "auto", one_shard) == [few]
+    assert select_factors([few, many], "vectors", one_shard) == [few, many]
+    assert select_factors([few, many], "gradients", one_shard) == []
+    assert select_factors([few, few], "auto", one_shard) == []  # summed, they are twice as many
 
 
 def test_every_shard_gets_the_activations_for_itself():
     own = factors(0, 8, 8, 3)
-    assert chosen([own], "auto", saves_for([(0, 32), (32, 64)], itemsize=4)) == []  # 3 · (4 + 8) twice
+    assert select_factors([own], "auto", make_size_test([(0, 32), (32, 64)], itemsize=4)) == []  # 3 · (4 + 8) twice
 
 
 def test_what_no_push_is_made_of_is_refused():

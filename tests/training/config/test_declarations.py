@@ -7,12 +7,12 @@ from typing import get_args
 from anabranch.strategies import Downpour
 from anabranch.strategies.catalogue import inspect_strategy
 from anabranch.training.config.checks import Need
-from anabranch.training.config.schema import TERMS, Config
-from anabranch.training.config.tables import tables
+from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
+from anabranch.training.config.tables import to_toml_tables
 
 
 def test_every_declared_need_is_checked() -> None:
-    assert {need for option in TERMS.values() for need in option.needs} == set(get_args(Need))
+    assert {need for option in OPTION_DECLARATIONS.values() for need in option.needs} == set(get_args(Need))
 
 
 def test_config_of_a_local_strategy_class_is_stored_and_pickled_without_the_class() -> None:
@@ -20,9 +20,9 @@ def test_config_of_a_local_strategy_class_is_stored_and_pickled_without_the_clas
     class Local(Downpour):
         pass
 
-    labelled = Config().changed(strategy="python:Local")
+    labelled = Config().with_options(strategy="python:Local")
     config = replace(labelled, user_strategy=inspect_strategy(Local))
-    assert tables(config) == tables(labelled)
-    restored = pickle.loads(pickle.dumps(config)).changed(workers=2, server="ranks:1")
+    assert to_toml_tables(config) == to_toml_tables(labelled)
+    restored = pickle.loads(pickle.dumps(config)).with_options(workers=2, server="ranks:1")
     assert restored.capabilities().asynchronous
     assert restored.layout.ranks == 3

@@ -6,15 +6,15 @@ from torch import nn
 
 import anabranch
 from anabranch.models.convolutional.description import Convolutional
-from anabranch.models.convolutional.network import network
+from anabranch.models.convolutional.network import build_cnn
 from anabranch.seeding import generator
 from anabranch.training.config.schema import Config
-from anabranch.training.config.settled import settled
-from anabranch.training.config.tables import with_usual
+from anabranch.training.config.settled import resolve_defaults
+from anabranch.training.config.tables import with_model_defaults
 
 
 def resolve(model, examples=6400, variance=None, **options):
-    return settled(with_usual(Config(), model).changed(model=model, **options), examples, variance=variance)
+    return resolve_defaults(with_model_defaults(Config(), model).with_options(model=model, **options), examples, variance=variance)
 
 
 @pytest.mark.parametrize(
@@ -44,7 +44,7 @@ def test_default_fine_tuning_rate(optimizer, examples, rate):
 def test_sigmoid_cnn_starts_as_the_same_function_as_a_tanh_cnn():
     description = Convolutional.parse("2x10x10-conv4@3-max2-local3@2-7-5")
     x = torch.rand(6, 200, generator=generator(0))
-    sigmoid, tanh = (network(description, activation=name, generator=generator(1))(x) for name in ("sigmoid", "tanh"))
+    sigmoid, tanh = (build_cnn(description, activation=name, generator=generator(1))(x) for name in ("sigmoid", "tanh"))
     torch.testing.assert_close(sigmoid, tanh, atol=1e-5, rtol=0)
 
 

@@ -18,7 +18,7 @@ from anabranch.training.config.schema import ModelOptions
 )
 def test_a_text_and_what_it_says(text: str, found: ModelDescription, layered: bool) -> None:
     assert ModelDescription.parse(text) == ModelOptions(text).description == found
-    assert (str(found), found.layered) == (text, layered)
+    assert (str(found), found.is_built_in) == (text, layered)
 
 
 @pytest.mark.parametrize(

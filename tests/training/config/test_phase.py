@@ -8,10 +8,10 @@ from anabranch.data.legacy.rules import translate_rules
 from anabranch.errors import UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import Convergence, FixedEpochs
-from anabranch.training.config.phase import PhaseOptions, fitting_batch
+from anabranch.training.config.phase import PhaseOptions, default_batch_size
 from anabranch.training.config.schema import Config, FineTuningOptions, ParallelOptions, TrainingOptions
-from anabranch.training.config.settled import settled
-from anabranch.training.config.tables import updated
+from anabranch.training.config.settled import resolve_defaults
+from anabranch.training.config.tables import apply_tables
 
 
 @pytest.mark.parametrize(
@@ -32,15 +32,15 @@ def test_momenta_that_are_left_open(
     strategy: str, momentum: float | None, early: float | None, found: tuple[float, float]
 ) -> None:
     training = TrainingOptions(momentum=momentum, early_momentum=early)
-    made = settled(Config(parallel=ParallelOptions(strategy=strategy), training=training), 1000).training
+    made = resolve_defaults(Config(parallel=ParallelOptions(strategy=strategy), training=training), 1000).training
     assert (made.momentum, made.early_momentum) == found
 
 
 def test_other_rules_than_sgd_have_no_momentum() -> None:
     config = Config(training=TrainingOptions(optimizer="adam"))
-    made = settled(config, 1000)
+    made = resolve_defaults(config, 1000)
     assert (made.training.momentum, made.training.early_momentum, made.finetuning.finetune_momentum) == (0, 0, 0.9)
-    made = settled(Config(finetuning=FineTuningOptions(finetune_optimizer="adagrad")), 1000)
+    made = resolve_defaults(Config(finetuning=FineTuningOptions(finetune_optimizer="adagrad")), 1000)
     assert (made.training.momentum, made.training.early_momentum, made.finetuning.finetune_momentum) == (0.9, 0.5, 0)
 
 
@@ -54,7 +54,7 @@ def test_other_rules_than_sgd_have_no_momentum() -> None:
     ],
 )
 def test_batch_sizes_that_are_left_open(examples: int, asked: dict[str, Any], found: tuple[int, int]) -> None:
-    made = settled(Config(parallel=ParallelOptions(workers=4), finetuning=FineTuningOptions(**asked)), examples)
+    made = resolve_defaults(Config(parallel=ParallelOptions(workers=4), finetuning=FineTuningOptions(**asked)), examples)
     assert (made.training.batch_size, made.finetuning.finetune_batch_size) == found
 
 
@@ -78,14 +78,14 @@ def test_batch_sizes_that_are_left_open(examples: int, asked: dict[str, Any], fo
     ],
 )
 def test_minibatches_of_few_examples(examples: int, workers: int, batch: int) -> None:
-    assert fitting_batch(examples, workers) == batch
+    assert default_batch_size(examples, workers) == batch
 
 
 def test_minibatches_of_release_0_1_0() -> None:
     """A run that began there may still have to choose them: the rest of a sweep."""
-    assert [fitting_batch(examples, 1, translate_rules(1)) for examples in (455, 120, 3, 6400)] == [7, 2, 2, 100]
-    config = updated(Config(), {"run": {"rules": 1}}, "test")
-    assert settled(config, 455).training.batch_size == 7
+    assert [default_batch_size(examples, 1, translate_rules(1)) for examples in (455, 120, 3, 6400)] == [7, 2, 2, 100]
+    config = apply_tables(Config(), {"run": {"rules": 1}}, "test")
+    assert resolve_defaults(config, 455).training.batch_size == 7
 
 
 PHASE = {
@@ -102,14 +102,14 @@ PHASE = {
 
 def test_both_tables_say_the_same_with_and_without_the_prefix() -> None:
     tables = {"training": PHASE, "finetuning": {f"finetune_{name}": value for name, value in PHASE.items()}}
-    config = updated(Config(), tables, "a test")
+    config = apply_tables(Config(), tables, "a test")
     training, tuning = PhaseOptions.of(config.training), PhaseOptions.of(config.finetuning)
     for phase in (training, tuning):
         assert {name: getattr(phase, name) for name in PHASE} == PHASE
         assert phase.stopping == Convergence(0.2, 7)
     assert tuning.rule == Rule("adam", 0.3, schedule="linear", epochs=7)  # without an early phase
-    assert training.within(TrainingOptions()) == config.training
-    assert tuning.within(FineTuningOptions()) == config.finetuning
+    assert training.apply_to(TrainingOptions()) == config.training
+    assert tuning.apply_to(FineTuningOptions()) == config.finetuning
 
 
 def test_what_is_still_open_makes_no_rule() -> None:
@@ -123,6 +123,6 @@ def test_what_is_still_open_makes_no_rule() -> None:
 
 @pytest.mark.parametrize("watching", [{"patience": 2}, {"keep": "best"}])
 def test_one_error_alone_is_watched(watching: dict[str, Any]) -> None:
-    phase = PhaseOptions.of(updated(Config(), {"training": {"stop": "convergence"} | watching}, "test").training)
+    phase = PhaseOptions.of(apply_tables(Config(), {"training": {"stop": "convergence"} | watching}, "test").training)
     with pytest.raises(UsageError, match=r"--stop convergence watches the error of training, .*: choose one"):
         _ = phase.stopping

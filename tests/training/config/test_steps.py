@@ -7,8 +7,8 @@ import pytest
 
 from anabranch.strategies import CATALOGUE
 from anabranch.training.config.schema import Config, FineTuningOptions
-from anabranch.training.config.settled import settled, with_scale
-from anabranch.training.config.tables import tables, updated
+from anabranch.training.config.settled import resolve_defaults, with_default_scale
+from anabranch.training.config.tables import to_toml_tables, apply_tables
 
 MLP = {"model": {"model": "mlp:64-50-10"}}
 DIGITS = 1437
@@ -16,7 +16,7 @@ DIGITS = 1437
 
 def chosen(strategy: str, workers: int, examples: int = DIGITS, **training: Any) -> dict[str, Any]:
     groups = MLP | {"parallel": {"strategy": strategy, "workers": workers}, "training": training}
-    made = settled(updated(Config(), groups, "a test"), examples)
+    made = resolve_defaults(apply_tables(Config(), groups, "a test"), examples)
     names = ("learning_rate", "momentum", "batch_size", "clip_norm")
     return {name: getattr(made.training, name) for name in names} | {"every": made.parallel.every}
 
@@ -66,7 +66,7 @@ def test_steps_suit_strategy_and_workers(
 )
 def test_line_searches_make_the_most_of_few_steps(strategy, workers, examples, given, added) -> None:
     groups = MLP | {"parallel": {"strategy": strategy, "workers": workers} | given}
-    assert settled(updated(Config(), groups, "a test"), examples).parallel.of_strategy() == given | added
+    assert resolve_defaults(apply_tables(Config(), groups, "a test"), examples).parallel.explicit_strategy_options() == given | added
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,7 @@ def test_line_searches_make_the_most_of_few_steps(strategy, workers, examples, g
     [("easgd", 16, 0.1, 0.2), ("easgd", 32, 0.3, 0.5), ("downpour", 50, 0.3, 0.1), ("averaging", 32, 0.1, 0.2)],
 )
 def test_dozens_of_late_or_elastic_workers_begin_a_dbn_boldly(strategy, workers, std, rate) -> None:
-    made = settled(Config().changed(strategy=strategy, workers=workers), DIGITS)
+    made = resolve_defaults(Config().with_options(strategy=strategy, workers=workers), DIGITS)
     assert (made["initial_std"], made["finetune_learning_rate"]) == (std, rate)
 
 
@@ -88,13 +88,13 @@ def test_dozens_of_late_or_elastic_workers_begin_a_dbn_boldly(strategy, workers,
     ],
 )
 def test_rbms_around_a_server_learn_more_slowly(strategy, server, workers, rate) -> None:
-    assert settled(Config().changed(strategy=strategy, server=server, workers=workers), DIGITS)["learning_rate"] == rate
+    assert resolve_defaults(Config().with_options(strategy=strategy, server=server, workers=workers), DIGITS)["learning_rate"] == rate
 
 
 def test_filters_on_full_minibatches_are_hardly_clipped() -> None:
-    cnn = Config().changed(model="cnn")
-    runs = cnn, cnn.changed(batch_size=10), cnn.changed(strategy="downpour"), cnn.changed(model="mlp")
-    assert [settled(one, 60_000)["clip_norm"] for one in runs] == [5, 1, 1, 1]
+    cnn = Config().with_options(model="cnn")
+    runs = cnn, cnn.with_options(batch_size=10), cnn.with_options(strategy="downpour"), cnn.with_options(model="mlp")
+    assert [resolve_defaults(one, 60_000)["clip_norm"] for one in runs] == [5, 1, 1, 1]
 
 
 def test_large_data_have_the_usual_minibatch() -> None:
@@ -122,7 +122,7 @@ def test_a_high_momentum_has_a_lower_rate() -> None:
 
 def test_thousands_of_inputs_above_0_have_a_lower_rate() -> None:
     for model, offset, rate in ((MLP, 1600, 0.025), (MLP, 400, 0.1), ({"model": {"model": "cnn"}}, 1600, 0.1)):
-        made = settled(updated(Config(), model, "a test"), DIGITS, offset=offset)
+        made = resolve_defaults(apply_tables(Config(), model, "a test"), DIGITS, offset=offset)
         assert made.training.learning_rate == rate
 
 
@@ -135,9 +135,9 @@ def test_what_is_given_holds() -> None:
 @pytest.mark.parametrize("model", ["dbn:64-50", "mlp:64-50-10"])
 def test_what_was_chosen_is_not_chosen_again(strategy: str, model: str) -> None:
     """A run goes on with what its config.toml says."""
-    config = updated(Config(), {"model": {"model": model}, "parallel": {"strategy": strategy, "workers": 3}}, "a test")
-    once = settled(config, DIGITS)
-    assert settled(updated(Config(), tables(once), "config.toml"), DIGITS) == once
+    config = apply_tables(Config(), {"model": {"model": model}, "parallel": {"strategy": strategy, "workers": 3}}, "a test")
+    once = resolve_defaults(config, DIGITS)
+    assert resolve_defaults(apply_tables(Config(), to_toml_tables(once), "config.toml"), DIGITS) == once
 
 
 @pytest.mark.parametrize(
@@ -154,22 +154,22 @@ def test_what_was_chosen_is_not_chosen_again(strategy: str, model: str) -> None:
 def test_steps_suit_an_rbm(
     options: dict[str, Any], variance: float | None, rate: float, momentum: float, std: float
 ) -> None:
-    made = settled(updated(Config(), {"training": options}, "a test"), DIGITS, variance=variance)
+    made = resolve_defaults(apply_tables(Config(), {"training": options}, "a test"), DIGITS, variance=variance)
     assert (made.training.learning_rate, made.training.momentum, made.model.initial_std) == (rate, momentum, std)
     assert made.training.clip_norm is None
 
 
 def test_fine_tuning_is_chosen_by_itself() -> None:
-    found = settled(Config(), DIGITS).finetuning
+    found = resolve_defaults(Config(), DIGITS).finetuning
     assert (found.finetune_learning_rate, found.finetune_clip_norm) == (0.2, 1.0)
-    assert settled(Config(), 60_000).finetuning.finetune_learning_rate == 0.5
-    named = settled(Config(finetuning=FineTuningOptions(finetune_learning_rate=0.3)), DIGITS)
+    assert resolve_defaults(Config(), 60_000).finetuning.finetune_learning_rate == 0.5
+    named = resolve_defaults(Config(finetuning=FineTuningOptions(finetune_learning_rate=0.3)), DIGITS)
     assert (named.finetuning.finetune_learning_rate, named.finetuning.finetune_clip_norm) == (0.3, None)
-    assert named.training == settled(Config(), DIGITS).training
+    assert named.training == resolve_defaults(Config(), DIGITS).training
 
 
 def test_gaussian_units_have_standardised_inputs() -> None:
-    config = updated(Config(), {"model": {"units": "gaussian"}}, "a test")
-    assert with_scale(config).data.scale == "standard"
-    assert with_scale(replace(config, data=replace(config.data, scale="minmax"))).data.scale == "minmax"
-    assert with_scale(Config()).data.scale == "auto"
+    config = apply_tables(Config(), {"model": {"units": "gaussian"}}, "a test")
+    assert with_default_scale(config).data.scale == "standard"
+    assert with_default_scale(replace(config, data=replace(config.data, scale="minmax"))).data.scale == "minmax"
+    assert with_default_scale(Config()).data.scale == "auto"

@@ -6,7 +6,7 @@ import pytest
 
 from anabranch.training.config.arguments import Arguments, as_config, parse
 from anabranch.training.config.schema import Config
-from anabranch.training.config.tables import with_usual
+from anabranch.training.config.tables import with_model_defaults
 
 
 def options(*arguments: str) -> Config:
@@ -15,8 +15,8 @@ def options(*arguments: str) -> Config:
 
 @pytest.mark.parametrize("model", ["cnn", "cnn:28x28-conv8@5-10", "cifar-quick"])
 def test_convolutional_networks_have_a_rate_and_schedule_of_their_own(model: str) -> None:
-    assert options("--model", model).training == with_usual(Config(), "cnn").training
-    assert with_usual(Config(), "cnn").training.schedule == "cosine"
+    assert options("--model", model).training == with_model_defaults(Config(), "cnn").training
+    assert with_model_defaults(Config(), "cnn").training.schedule == "cosine"
 
 
 def test_what_is_said_counts(tmp_path: Path) -> None:
@@ -27,7 +27,7 @@ def test_what_is_said_counts(tmp_path: Path) -> None:
 
 def test_a_model_that_a_file_names_has_them_too(tmp_path: Path) -> None:
     (tmp_path / "own.toml").write_text('[model]\nmodel = "lenet5"\n')
-    assert options("--config", str(tmp_path / "own.toml")).training == with_usual(Config(), "lenet5").training
+    assert options("--config", str(tmp_path / "own.toml")).training == with_model_defaults(Config(), "lenet5").training
 
 
 @pytest.mark.parametrize(("run", "rules"), [("", 1), ("rules = 2", 3), ("rules = 3", 3)])
@@ -39,4 +39,4 @@ def test_the_file_of_a_run_goes_by_the_rules_of_its_time(tmp_path: Path, run: st
 
 @pytest.mark.parametrize("model", ["dbn", "mlp:4-3", "nothing", "cnn:wrong"])
 def test_other_models_keep_the_defaults(model: str) -> None:
-    assert with_usual(Config(), model) == Config()
+    assert with_model_defaults(Config(), model) == Config()

@@ -16,7 +16,7 @@ from torch.amp.grad_scaler import GradScaler, OptState
 from torch.optim import SGD, Optimizer
 
 from anabranch.comm.base import Communicator
-from anabranch.models.flat import FlatParameters, views
+from anabranch.models.flat import FlatParameters, split_into_views
 from anabranch.objectives import Objective
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies import FixedEpochs, Shard, Task, TaskState
@@ -29,7 +29,7 @@ def _wait_for_loop() -> None:
     cast(Any, getcurrent().parent).switch()
 
 
-class OwnLoop(Objective):
+class UserLoop(Objective):
     """An adapter that presents the user's training loop to a strategy as both its objective and its optimizer.
 
     Args:
@@ -81,7 +81,7 @@ class OwnLoop(Objective):
             if self.finishing:
                 raise GreenletExit
         gradient = torch.empty_like(self.weights)
-        for parameter, part in zip(self._flat.parameters, views(gradient, self._flat.parameters), strict=True):
+        for parameter, part in zip(self._flat.parameters, split_into_views(gradient, self._flat.parameters), strict=True):
             if parameter.grad is None or self.overflow:
                 part.zero_()
             else:
@@ -95,7 +95,7 @@ class OwnLoop(Objective):
 
     def step(self, gradient: Tensor, skip: Sequence[int] = ()) -> None:  # noqa: ARG002 - `used` makes `skip` redundant
         """Let the user's optimizer take a step with `gradient` [P]. Parameters that no rank used get no gradient."""
-        for index, part in enumerate(views(gradient, self._flat.parameters)):
+        for index, part in enumerate(split_into_views(gradient, self._flat.parameters)):
             if self.used[index] and not self.overflow:
                 self._set_gradient(index, part)
         self._update(replaced=True)
@@ -125,17 +125,17 @@ class OwnLoop(Objective):
         self.updating = False
 
 
-def sparse_parameters(module: nn.Module, parameters: Sequence[nn.Parameter]) -> set[int]:
+def find_sparse_parameters(module: nn.Module, parameters: Sequence[nn.Parameter]) -> set[int]:
     """Return the indices of the `parameters` that are weights of sparse embeddings in `module`."""
     kinds = nn.Embedding | nn.EmbeddingBag
     sparse = {id(part.weight) for part in module.modules() if isinstance(part, kinds) and part.sparse}
     return {index for index, parameter in enumerate(parameters) if id(parameter) in sparse}
 
 
-class OwnTask(Task):
+class UserLoopTask(Task):
     """A task that yields a placeholder batch for each step of the user's training loop, until that loop ends."""
 
-    def __init__(self, loop: OwnLoop, steps_per_epoch: int | None, restored: TaskState) -> None:
+    def __init__(self, loop: UserLoop, steps_per_epoch: int | None, restored: TaskState) -> None:
         super().__init__(loop, cast(Shard, SimpleNamespace(seed=0)), FixedEpochs(sys.maxsize), restored=restored)
         self._loop, self._length = loop, steps_per_epoch or sys.maxsize
 
@@ -252,7 +252,7 @@ _JUMP_FACTOR = (
 )
 
 
-class Edits:
+class WeightEditDetector:
     """A detector for weights that the user loads or overwrites between two optimizer steps.
 
     A strategy would mistake loaded weights for a huge update, and its outer optimizer would overshoot them. A full copy
@@ -279,9 +279,9 @@ class Edits:
         self._indices, self._optimized = (torch.tensor(column, device=device) for column in zip(*samples, strict=True))
         self._threshold = torch.zeros((), device=device)
         self.announced = self.loaded = False
-        self.remember()
+        self.record_baseline()
 
-    def remember(self) -> None:
+    def record_baseline(self) -> None:
         """Record the current weights as the baseline for detecting changes."""
         self._sample = self._weights[self._indices]
 
@@ -295,7 +295,7 @@ class Edits:
         The user's weight clipping may undo that update, which must not count as loading weights.
         """
         self._threshold = self._threshold.maximum(2 * (self._change() * self._optimized).max())
-        self.remember()
+        self.record_baseline()
 
     def inspect(self, *, any_size: bool = False) -> None:
         """Set `loaded` if the weights moved from the baseline by more than the threshold, or at all if `any_size`."""
@@ -304,7 +304,7 @@ class Edits:
             self.loaded |= bool(change.any())
         else:
             self.loaded |= bool((change * self._optimized).max() > (0 if any_size else self._threshold))
-        self.remember()
+        self.record_baseline()
 
     def clear(self) -> None:
         """Reset the flags `announced` and `loaded`."""
@@ -319,7 +319,7 @@ class Edits:
         announced, loaded, threshold = (0, 0, math.inf) if state is None else state.tolist()
         self.announced, self.loaded = bool(announced), bool(loaded)
         self._threshold = self._sample.real.new_tensor(threshold)
-        self.remember()
+        self.record_baseline()
 
     def _change(self) -> Tensor:
         return (self._weights[self._indices] - self._sample).abs()

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from anabranch.api.module import share_module
+from anabranch.api.module import broadcast_module
 from anabranch.api.spread.runner import Runner, Setup
 from anabranch.api.spread.wrappers import (
     BufferBroadcast,
@@ -20,9 +20,9 @@ from anabranch.api.spread.wrappers import (
     unwrap_optimizers,
 )
 from anabranch.comm.base import Communicator
-from anabranch.comm.processes import joined
-from anabranch.comm.tensors import share_text
-from anabranch.errors import UsageError, speaking_python
+from anabranch.comm.processes import open_session
+from anabranch.comm.tensors import broadcast_text
+from anabranch.errors import UsageError, using_python_option_names
 from anabranch.models import extra_state
 from anabranch.models.flat import trained_parameters
 from anabranch.models.state import ModuleState
@@ -31,9 +31,9 @@ from anabranch.optim import DEFAULT_RULE
 from anabranch.strategies import Allreduce, PostLocal, Strategy, catalogue
 from anabranch.strategies.declaration import SIGNED_RULE, capabilities_of, rule_of
 from anabranch.training.config.schema import World
-from anabranch.training.world import check_started, found_ranks, joins_nobody
+from anabranch.training.world import check_ranks_launched, detect_launched_ranks, is_standalone
 from anabranch.utils.fields import to_stored_options
-from anabranch.utils.launch_info import on_its_own
+from anabranch.utils.launch_info import ignoring_launcher
 from anabranch.utils.option_names import to_standard_name
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
@@ -102,7 +102,7 @@ def spread(
         >>> group.rank, group.size  # without a launcher there is one worker
         (0, 1)
     """
-    with speaking_python():
+    with using_python_option_names():
         options = to_stored_options({"backend": backend, "world": world, **options}, {"world": "auto"})
         world = options.pop("world")
         resolved_strategy, optimizers = (
@@ -111,18 +111,18 @@ def spread(
         )
         check_module(module)
         sizes = [len(group) for group in _group_parameters(module, optimizers)]
-        check_started(world, 1)
-        with on_its_own(joins_nobody(world)), ExitStack() as undo:
-            detected_backend, ranks = found_ranks(world)
-            comm = undo.enter_context(joined(detected_backend if ranks else "torch"))
+        check_ranks_launched(world, 1)
+        with ignoring_launcher(is_standalone(world)), ExitStack() as undo:
+            detected_backend, ranks = detect_launched_ranks(world)
+            comm = undo.enter_context(open_session(detected_backend if ranks else "torch"))
             name = resolved_strategy if catalogue.name_of(resolved_strategy) else type(resolved_strategy).__name__
             settings = f"{name}, {steps_per_epoch=}, {sizes} trained parameters"
-            if (leader_settings := share_text(comm, settings)) != settings:
+            if (leader_settings := broadcast_text(comm, settings)) != settings:
                 raise UsageError(
                     f"The arguments of spread differ between ranks: this rank has {settings}, but rank 0 has "
                     f"{leader_settings}. Pass the same arguments on all ranks."
                 )
-            share_module(comm, module)
+            broadcast_module(comm, module)
             return Spread(
                 module, optimizers, resolved_strategy, comm, steps_per_epoch, undo, broadcast_buffers=broadcast_buffers
             )

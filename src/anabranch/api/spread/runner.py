@@ -17,16 +17,16 @@ from torch.optim import Optimizer
 
 from anabranch.api.spread.adapters import (
     CheckedCommunicator,
-    Edits,
-    OwnLoop,
-    OwnTask,
+    WeightEditDetector,
+    UserLoop,
+    UserLoopTask,
     ScalerStep,
-    sparse_parameters,
+    find_sparse_parameters,
     watching_scaler,
 )
 from anabranch.api.spread.wrappers import BufferBroadcast, check_same_weights, find_differences
 from anabranch.comm.base import Communicator
-from anabranch.comm.staging import reaching
+from anabranch.comm.staging import wrap_for_device
 from anabranch.errors import UsageError
 from anabranch.models.flat import FlatParameters
 from anabranch.strategies import Averaging, Strategy, TaskState, catalogue
@@ -87,13 +87,13 @@ class Runner:
         self._optimizer = setup.optimizers[number]
         self._built_in = bool(catalogue.name_of(strategy))
         self.flat = FlatParameters(list(parameters.values()), master=True)
-        self._comm = reaching(setup.comm, self.flat.weights.device)
+        self._comm = wrap_for_device(setup.comm, self.flat.weights.device)
         self._ids = {id(p) for p in self.flat.parameters}
         self._mask_length = len(list(setup.module.parameters()))  # equal for all runners, in case ranks mix them up
-        self.edits = Edits(self.flat, {id(p) for p in self._iter_optimized()})
+        self.edits = WeightEditDetector(self.flat, {id(p) for p in self._iter_optimized()})
         # FedProx asks for a gradient only to add its own term, and must not communicate for that.
         agree = None if isinstance(strategy, Averaging) else self._sync_before_gradient
-        self._loop = OwnLoop(self.flat, self._optimizer, sparse_parameters(setup.module, self.flat.parameters), agree)
+        self._loop = UserLoop(self.flat, self._optimizer, find_sparse_parameters(setup.module, self.flat.parameters), agree)
         self._agreement: _GroupStatus | None = None
         self._shared_frozen: set[int] = set()
         self._lockstep = self._prepared = False
@@ -157,7 +157,7 @@ class Runner:
         self._shared_frozen.clear()
 
     def _start(self, state: TaskState) -> None:
-        self._task = task = OwnTask(self._loop, self._setup.steps_per_epoch, state)
+        self._task = task = UserLoopTask(self._loop, self._setup.steps_per_epoch, state)
         # The built-in strategies send messages on all ranks in the same step. Others need not.
         exchanges = ("allreduce", "allgather", *(("isend", "irecv") if self._built_in else ()))
         comm = cast(Communicator, CheckedCommunicator(self._comm, exchanges, self._sync_status))
@@ -291,7 +291,7 @@ class Runner:
 
     def _sync_before_gradient(self) -> None:
         if self._sync_status().buffers_changed:
-            self._setup.buffers.share(self._comm)
+            self._setup.buffers.broadcast(self._comm)
         self._lockstep = self._built_in
 
     def _sync_status(self) -> _GroupStatus:
@@ -301,7 +301,7 @@ class Runner:
         loop, edits, count = self._loop, self.edits, len(self.flat.parameters)
         position = 2 * self.steps + loop.finishing
         flags = [loop.overflow, edits.loaded, not (edits.loaded or edits.announced), edits.loaded and edits.announced]
-        flags.append(self._setup.buffers.is_due())
+        flags.append(self._setup.buffers.has_changes())
         padding = [False] * (self._mask_length - count)
         masks = [*loop.used, *(index not in self.flat.frozen for index in range(count)), *padding, *padding]
         message = torch.tensor([position, -position, self._number, -self._number, *flags, *masks], device="cpu")
@@ -319,7 +319,7 @@ class Runner:
         self._agreement = _GroupStatus(bool(any_loaded), not any_unloaded, bool(announced), bool(buffers), frozen)
         return self._agreement
 
-    def _inspect(self, edits: Edits, *, any_size: bool = False) -> None:
+    def _inspect(self, edits: WeightEditDetector, *, any_size: bool = False) -> None:
         # Inspection forces a GPU synchronization, and strategies that share gradients are covered by checksums.
         if edits.announced or not self._lockstep:
             edits.inspect(any_size=any_size)

@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.tensors import gather_all, share_named_tensors
+from anabranch.comm.tensors import all_gather_object, broadcast_named_tensors
 from anabranch.errors import DivergedError, UsageError
 from anabranch.models.state import ModuleState, fingerprint, is_dense
 from anabranch.utils.notices import notice
@@ -36,13 +36,13 @@ class BufferBroadcast:
         ]
         self._shared = self._fingerprint()
 
-    def is_due(self) -> bool:
+    def has_changes(self) -> bool:
         """Return whether this rank has changed a buffer since the last broadcast."""
         return self.enabled and self._fingerprint() != self._shared
 
-    def share(self, comm: Communicator) -> None:
+    def broadcast(self, comm: Communicator) -> None:
         """Broadcast the buffers from rank 0. Collective."""
-        self._state.load_buffers(share_named_tensors(comm, self._buffers()))
+        self._state.load_buffers(broadcast_named_tensors(comm, self._buffers()))
         self._shared = self._fingerprint()
 
     def _buffers(self) -> dict[str, Tensor]:
@@ -201,10 +201,10 @@ def check_same_weights(
     if not differing:
         return
     cause = _find_cause(comm, {name: parameters[name] for name in differing}, optimizers, steps, loaded=loaded)
-    leader_values = share_named_tensors(comm, differing)
+    leader_values = broadcast_named_tensors(comm, differing)
     pairs = [(x.cpu().double(), leader_values[name].double()) for name, x in differing.items()]
     close = all((x - y).abs().max() <= _ROUNDING * y.abs().max() for x, y in pairs)
-    if cause or not all(gather_all(comm, close)):
+    if cause or not all(all_gather_object(comm, close)):
         cause = cause or (
             "Something has changed them differently on each rank, such as the loop itself, a forward pass that writes "
             "to its weights, or different optimizer settings or states. Apply the same changes on all ranks."
@@ -222,7 +222,7 @@ def _find_cause(
     comm: Communicator, differing: Mapping[str, Tensor], optimizers: Sequence[Optimizer], steps: int, *, loaded: bool
 ) -> str:
     groups = [group for optimizer in optimizers for group in optimizer.param_groups]
-    rates = gather_all(comm, [float(group.get("lr") or 0) for group in groups])
+    rates = all_gather_object(comm, [float(group.get("lr") or 0) for group in groups])
     optimized = {id(p) for group in groups for p in group["params"]}
     if loaded:
         return "They have loaded different weights. Load the same weights on every rank, or load before calling spread."

@@ -12,7 +12,7 @@ ALLREDUCE = 1_650_000  # elements in the timed allreduce: the size of De Filippo
 LATENCY_BYTES = 8  # bytes in a message that is small enough to measure only latency
 
 
-def exercise(comm: Communicator) -> dict[str, str]:
+def check_operations(comm: Communicator) -> dict[str, str]:
     """Test allreduce, send and one-sided operations, and return the errors of all ranks by operation, on rank 0.
 
     An operation without errors maps to "". This call is collective, and all ranks must be on one machine.
@@ -31,7 +31,7 @@ def exercise(comm: Communicator) -> dict[str, str]:
     }
 
 
-def timings(comm: Communicator) -> tuple[float, float]:
+def measure_timings(comm: Communicator) -> tuple[float, float]:
     """Return the one-way latency between ranks 0 and 1 and the time of a large allreduce, in seconds. Collective."""
     latency = ping_pong(comm, 0, 1, sizes=(LATENCY_BYTES,))[0][1] if comm.rank < 2 else 0.0
     x = torch.zeros(ALLREDUCE)

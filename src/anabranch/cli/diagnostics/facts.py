@@ -51,7 +51,7 @@ class Torch:
 
 
 @dataclass(frozen=True)
-class Compiled:
+class NumbaStatus:
     """The status of Numba and of its cache of compiled kernels.
 
     Attributes:
@@ -132,7 +132,7 @@ class Cores:
 
 
 @dataclass(frozen=True)
-class Surroundings:
+class HostEnvironment:
     """The environment in which this process runs: user, container, shared memory, Slurm and GPUs.
 
     Attributes:
@@ -203,14 +203,14 @@ class SelfTest:
 
 
 @dataclass(frozen=True)
-class Sight:
+class MachineFacts:
     """All facts about a machine that can be collected without starting MPI ranks."""
 
     installation: Installation
     torch: Torch
-    compiled: Compiled
+    compiled: NumbaStatus
     cores: Cores
-    surroundings: Surroundings
+    surroundings: HostEnvironment
     storage: Storage
     mpi: Mpi
 

@@ -15,27 +15,27 @@ from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
 
-from anabranch.cli.diagnostics.checks import NEEDED, OPTIONAL
+from anabranch.cli.diagnostics.checks import REQUIRED, OPTIONAL
 from anabranch.cli.diagnostics.facts import (
-    Compiled,
+    NumbaStatus,
     Cores,
     Installation,
     Library,
     Mpi,
     Mpirun,
     Storage,
-    Surroundings,
+    HostEnvironment,
     Torch,
 )
 from anabranch.errors import UsageError
-from anabranch.utils.cores import allotment
+from anabranch.utils.cores import get_cpu_limits
 from anabranch.utils.launch import find_mpirun
 
 GRACE = 2.0  # seconds between asking a command to end and killing it
 
 
 @dataclass(frozen=True)
-class Ended:
+class CommandResult:
     """The exit code and output of a subprocess.
 
     Attributes:
@@ -46,16 +46,16 @@ class Ended:
 
     code: int | None
     output: str
-    complaints: str
+    stderr: str
 
     @property
     def reason(self) -> str:
         """The first informative line of the standard error, or else of the standard output, up to 200 characters."""
-        lines = [line.strip() for line in f"{self.complaints}\n{self.output}".splitlines()]
+        lines = [line.strip() for line in f"{self.stderr}\n{self.output}".splitlines()]
         return next((line[:200] for line in lines if line.strip("-=*\0 ")), "no output")
 
 
-def run_bounded(command: Sequence[str], seconds: float, environment: Mapping[str, str] = os.environ) -> Ended:
+def run_with_timeout(command: Sequence[str], seconds: float, environment: Mapping[str, str] = os.environ) -> CommandResult:
     """Run `command` with a timeout of `seconds`, and return its exit code and output.
 
     On a timeout or an interrupt, the command's whole process group is terminated, which may take a little longer.
@@ -72,13 +72,13 @@ def run_bounded(command: Sequence[str], seconds: float, environment: Mapping[str
                 start_new_session=True,
             )
         except OSError as error:
-            return Ended(127, "", error.strerror or str(error))
+            return CommandResult(127, "", error.strerror or str(error))
         code = _wait_or_kill(process, seconds)
         texts = []
         for file in (output, stderr):
             file.seek(0)
             texts.append(file.read().decode(errors="replace"))
-        return Ended(code, *texts)
+        return CommandResult(code, *texts)
 
 
 def _wait_or_kill(process: subprocess.Popen[bytes], seconds: float) -> int | None:
@@ -109,10 +109,10 @@ VERSIONS = {  # patterns that match each launcher's --version output
 }
 
 
-def look_at_installation() -> Installation:
+def inspect_installation() -> Installation:
     """Collect the versions of Python and of the required and optional packages."""
     packages: dict[str, str | None] = {}
-    for name in (*NEEDED, *OPTIONAL):
+    for name in (*REQUIRED, *OPTIONAL):
         try:
             packages[name] = metadata.version(name)
         except metadata.PackageNotFoundError:
@@ -120,17 +120,17 @@ def look_at_installation() -> Installation:
     return Installation(tuple(sys.version_info[:3]), sys.prefix, packages)
 
 
-def look_at_torch() -> Torch:
+def inspect_torch() -> Torch:
     """Collect the version, build and GPU of torch, and measure its matmul speed."""
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # a CUDA build warns of a missing driver, which the checks report
             import torch
 
-            from anabranch.training.device import measured_rates
+            from anabranch.training.device import measure_matmul_rates
 
             device = torch.cuda.get_device_name() if torch.cuda.is_available() else None
-            rates = max((measured_rates() for _ in range(TRIES)), key=lambda rates: rates.float32)
+            rates = max((measure_matmul_rates() for _ in range(TRIES)), key=lambda rates: rates.float32)
     except Exception as error:  # a broken installation may raise anything
         return Torch(error=_summarize_error(error))
     cuda = None if torch.version.cuda is None else str(torch.version.cuda)
@@ -139,30 +139,30 @@ def look_at_torch() -> Torch:
     )
 
 
-def look_at_compiled() -> Compiled:
+def inspect_numba() -> NumbaStatus:
     """Find the directory in which Numba caches compiled kernels."""
     try:
         from anabranch.kernels import momentum_step
 
-        cache = momentum_step.machine.stats.cache_path
+        cache = momentum_step.dispatcher.stats.cache_path
     except Exception as error:  # a broken installation may raise anything
-        return Compiled(error=_summarize_error(error))
-    return Compiled(None if cache is None else str(cache))
+        return NumbaStatus(error=_summarize_error(error))
+    return NumbaStatus(None if cache is None else str(cache))
 
 
-def look_at_cores() -> Cores:
+def inspect_cores() -> Cores:
     """Collect the number of usable CPU cores, the CPU quota, the load average and OMP_NUM_THREADS."""
-    allotted = allotment()
+    allotted = get_cpu_limits()
     quota = min(allotted.quotas.values(), default=None)
     return Cores(len(allotted.cores), os.cpu_count() or 1, quota, os.getloadavg()[0], os.environ.get("OMP_NUM_THREADS"))
 
 
-def look_around() -> Surroundings:
+def inspect_environment() -> HostEnvironment:
     """Collect facts about the user, container, shared memory, Slurm and installed GPUs."""
     shared = Path("/dev/shm")
     usage = shutil.disk_usage(shared) if shared.is_dir() and os.access(shared, os.W_OK) else None
     srun = shutil.which("srun") is not None
-    return Surroundings(
+    return HostEnvironment(
         root=os.geteuid() == 0,
         container=any(Path(sign).exists() for sign in ("/.dockerenv", "/run/.containerenv"))
         or "container" in os.environ,
@@ -170,19 +170,19 @@ def look_around() -> Surroundings:
         slurm_job=os.environ.get("SLURM_JOB_ID"),
         slurm_tasks=os.environ.get("SLURM_NTASKS"),
         srun=srun,
-        srun_plugins=_srun_plugins() if srun else (),
-        gpus=gpus_on(BUS),
+        srun_plugins=_list_srun_plugins() if srun else (),
+        gpus=count_pci_gpus(BUS),
     )
 
 
-def gpus_on(bus: Path) -> int:
+def count_pci_gpus(bus: Path) -> int:
     """Count the NVIDIA GPUs in `bus`, a sysfs directory with one subdirectory per PCI device."""
     devices = bus.iterdir() if bus.is_dir() else ()
     device_ids = ((_read(device / "vendor").strip(), _read(device / "class").strip()) for device in devices)
     return sum(vendor == NVIDIA and device_class.startswith(DISPLAY) for vendor, device_class in device_ids)
 
 
-def look_at_storage() -> Storage:
+def inspect_storage() -> Storage:
     """Locate the built-in datasets, and collect the free space and write permission of the working directory."""
     value, working_dir = os.environ.get("ANABRANCH_DATA") or None, Path.cwd()
     home = Path(value) if value is not None and Path(value).is_dir() else None
@@ -198,21 +198,21 @@ def look_at_storage() -> Storage:
 
 def _find_datasets(home: Path | None) -> dict[str, str] | None:
     try:
-        from anabranch.data.downloads import cache, coursera_digits_in, mnist_in
+        from anabranch.data.downloads import mnist_cache_dir, find_coursera_digits, find_mnist
         from anabranch.data.formats.pictures.idx import has_idx_files
     except Exception:  # torch is broken, which another check reports
         return None
-    cached = cache() if has_idx_files(cache()) else None
+    cached = mnist_cache_dir() if has_idx_files(mnist_cache_dir()) else None
     locations = {
-        "mnist": (home and mnist_in(home)) or cached,
-        "coursera-digits": home and coursera_digits_in(home),
+        "mnist": (home and find_mnist(home)) or cached,
+        "coursera-digits": home and find_coursera_digits(home),
     }
     return {name: str(location) for name, location in locations.items() if location}
 
 
-def _srun_plugins() -> tuple[str, ...]:
-    result = run_bounded(["srun", "--mpi=list"], SRUN_SECONDS)
-    lines = f"{result.output}\n{result.complaints}".replace("srun: ", "").splitlines()  # prefix of Slurm before 22.05
+def _list_srun_plugins() -> tuple[str, ...]:
+    result = run_with_timeout(["srun", "--mpi=list"], SRUN_SECONDS)
+    lines = f"{result.output}\n{result.stderr}".replace("srun: ", "").splitlines()  # prefix of Slurm before 22.05
     return tuple(line.strip() for line in lines if line.strip() and len(line.split()) == 1)
 
 
@@ -227,7 +227,7 @@ def _summarize_error(error: Exception) -> str:
     return (str(error).strip().splitlines() or [type(error).__name__])[0]
 
 
-def look_at_mpi() -> Mpi:
+def inspect_mpi() -> Mpi:
     """Identify the MPI library that mpi4py loads, the mpirun that Anabranch uses, and the mpirun on PATH."""
     try:
         launcher = _inspect_mpirun(find_mpirun())
@@ -241,25 +241,25 @@ def look_at_mpi() -> Mpi:
     return Mpi(_inspect_library(), launcher, shell_launcher)
 
 
-def kind(version_output: str) -> tuple[str, str]:
+def parse_mpirun_version(version_output: str) -> tuple[str, str]:
     """Parse the MPI vendor and version from the output of `mpirun --version`. Both are empty for an unknown vendor."""
     matches = ((vendor, re.search(pattern, version_output)) for vendor, pattern in VERSIONS.items())
     return next(((vendor, match.group(1)) for vendor, match in matches if match), ("", ""))
 
 
 def _inspect_mpirun(path: str) -> Mpirun:
-    result = run_bounded([path, "--version"], SECONDS, os.environ | AS_ROOT)
+    result = run_with_timeout([path, "--version"], SECONDS, os.environ | AS_ROOT)
     if result.code is None:
         return Mpirun(path, error=f"did not report its version within {SECONDS:.0f} s")
     if result.code:
         return Mpirun(path, error=f"failed ({result.reason})")
-    return Mpirun(path, *kind(result.output))
+    return Mpirun(path, *parse_mpirun_version(result.output))
 
 
 def _inspect_library() -> Library:
-    result = run_bounded([sys.executable, "-m", "anabranch.cli.diagnostics.library"], SECONDS)
+    result = run_with_timeout([sys.executable, "-m", "anabranch.cli.diagnostics.library"], SECONDS)
     if result.code is None:
         return Library(error=f"loading timed out after {SECONDS:.0f} s")
     if result.code:  # the last line of a traceback says what happened
-        return Library(error=(result.complaints.strip().splitlines() or [f"exit code {result.code}"])[-1][:200])
+        return Library(error=(result.stderr.strip().splitlines() or [f"exit code {result.code}"])[-1][:200])
     return Library(**json.loads(result.output))

@@ -32,12 +32,12 @@ def main(file: str, seconds: str, *mode: str) -> int:
 
 def _test_communication() -> dict[str, object]:
     """Run the communication tests on two ranks. Return the results on rank 0, and an empty dict on rank 1."""
-    from anabranch.cli.diagnostics.exercise import exercise, timings
+    from anabranch.cli.diagnostics.exercise import check_operations, measure_timings
     from anabranch.comm.mpi import world as mpi_world
     from anabranch.utils import gpus
 
     comm = mpi_world.join(2)
-    operations, (latency, allreduce) = exercise(comm), timings(comm)
+    operations, (latency, allreduce) = check_operations(comm), measure_timings(comm)
     if comm.rank:
         return {}
     memory = comm.reads_gpus if gpus.count() else None

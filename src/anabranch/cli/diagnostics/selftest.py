@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.cli.diagnostics.facts import Mpi, Mpirun, SelfTest
-from anabranch.cli.diagnostics.inspection import AS_ROOT, Ended, run_bounded
+from anabranch.cli.diagnostics.inspection import AS_ROOT, CommandResult, run_with_timeout
 from anabranch.utils.launch import mpirun_command
 
 TOTAL_SECONDS = 25.0  # time limit of the whole self-test, not counting the time to kill its processes
@@ -20,7 +20,7 @@ SURVIVAL_SECONDS = 8.0  # maximum part of the total for checking whether MPI is 
 SHARED = "/dev/shm"
 
 
-def self_test(mpi: Mpi) -> SelfTest:
+def run_self_test(mpi: Mpi) -> SelfTest:
     """Run the two-rank MPI self-test, or skip it if there is no working MPI library and launcher."""
     launcher = mpi.launcher
     if launcher is None or mpi.library.error:
@@ -43,10 +43,10 @@ def _run_two_ranks(launcher: Mpirun, temp_dir: str) -> SelfTest:
     file = Path(temp_dir) / "two-ranks.json"
     command = mpirun_command(launcher.path, 2, temp_dir)
     result = _run([*command, *_build_rank_command(file, SECONDS)], SECONDS)
-    return reading(result, _read_result(file))
+    return parse_self_test(result, _read_result(file))
 
 
-def reading(result: Ended, content: dict[str, Any] | None) -> SelfTest:
+def parse_self_test(result: CommandResult, content: dict[str, Any] | None) -> SelfTest:
     """Build the self-test result from the outcome of mpirun and the JSON `content` that the ranks wrote, if any."""
     from anabranch.cli.diagnostics.exercise import ALLREDUCE
 
@@ -69,7 +69,7 @@ def reading(result: Ended, content: dict[str, Any] | None) -> SelfTest:
 def _probe_fault_tolerance(launcher: Mpirun, temp_dir: str, seconds: float) -> bool | None:
     """Return whether MPI can survive a rank failure under `mpirun --with-ft`, or None if the check times out."""
     file = Path(temp_dir) / "survival.json"
-    command = mpirun_command(launcher.path, 1, temp_dir, surviving=True)
+    command = mpirun_command(launcher.path, 1, temp_dir, fault_tolerant=True)
     result = _run([*command, *_build_rank_command(file, seconds), "survival"], seconds)
     content = _read_result(file)
     if content is not None and "survives" in content:
@@ -81,8 +81,8 @@ def _build_rank_command(file: Path, seconds: float) -> list[str]:
     return [sys.executable, "-m", "anabranch.cli.diagnostics.ranks", str(file), str(math.ceil(seconds))]
 
 
-def _run(command: list[str], seconds: float) -> Ended:
-    return run_bounded(command, seconds, os.environ | AS_ROOT | {"OMP_NUM_THREADS": "1"})
+def _run(command: list[str], seconds: float) -> CommandResult:
+    return run_with_timeout(command, seconds, os.environ | AS_ROOT | {"OMP_NUM_THREADS": "1"})
 
 
 def _read_result(file: Path) -> dict[str, Any] | None:

@@ -4,7 +4,7 @@
 rank of the approximation).
 """
 
-from anabranch.comm.compression.codec import NONE, Codec, check_compression, codec, ready_for, room
-from anabranch.comm.compression.mean import GradualMean
+from anabranch.comm.compression.codec import NONE, Codec, check_compression, make_codec, prepare_codec, allocate_message
+from anabranch.comm.compression.mean import BucketedMean
 
-__all__ = ["NONE", "Codec", "GradualMean", "check_compression", "codec", "ready_for", "room"]
+__all__ = ["NONE", "Codec", "BucketedMean", "check_compression", "make_codec", "prepare_codec", "allocate_message"]

@@ -29,11 +29,11 @@ from anabranch.kernels.compression import (
     REGION,
     from_few_bits,
     from_int8,
-    from_largest,
+    from_top_k,
     to_bfloat16,
     to_few_bits,
     to_int8,
-    to_largest,
+    to_top_k,
 )
 
 NONE = "none"
@@ -61,7 +61,7 @@ class Codec(Protocol):
         ...
 
 
-class Whole:
+class IdentityCodec:
     """A lossless codec that copies the values unchanged."""
 
     effort = 0.0
@@ -138,7 +138,7 @@ class FewBits:
 
 
 @dataclass(frozen=True)
-class Largest:
+class TopKCodec:
     """A top-k codec that sends the largest-magnitude values of each region with their indices.
 
     The other values stay in the residual.
@@ -147,7 +147,7 @@ class Largest:
         fraction: Fraction of the values that is sent, in (0, 1].
     """
 
-    part: float
+    fraction: float
     effort: ClassVar[float] = 5.0
 
     def size(self, count: int, dtype: torch.dtype) -> int:  # noqa: ARG002
@@ -157,15 +157,15 @@ class Largest:
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
         if not x.is_meta:
             for region, residual, (indices, values) in self._split_regions(x, error, message):
-                to_largest(region.numpy(), residual.numpy(), indices.numpy(), values.numpy())
+                to_top_k(region.numpy(), residual.numpy(), indices.numpy(), values.numpy())
 
     def decode(self, message: Tensor, out: Tensor) -> None:
         if not out.is_meta:
             for region, _, (indices, values) in self._split_regions(out, out, message):
-                from_largest(indices.numpy(), values.numpy(), region.numpy())
+                from_top_k(indices.numpy(), values.numpy(), region.numpy())
 
     def _count_selected(self, count: int) -> int:
-        return min(count, math.ceil(self.part * count))
+        return min(count, math.ceil(self.fraction * count))
 
     def _split_regions(self, x: Tensor, error: Tensor, message: Tensor) -> list[tuple[Tensor, Tensor, Tensor]]:
         """Return each region's views of `x`, of `error`, and of its indices and values [2, k] in `message`."""
@@ -179,7 +179,7 @@ class Largest:
         ]
 
 
-class OfDevice:
+class DeviceCodec:
     """A codec adapter for non-CPU tensors, which copies them to the CPU, where the codec's kernels run."""
 
     def __init__(self, codec: Codec) -> None:
@@ -198,18 +198,18 @@ class OfDevice:
         out.copy_(decoded)
 
 
-def ready_for(codec: Codec, like: Tensor) -> Codec:
+def prepare_codec(codec: Codec, like: Tensor) -> Codec:
     """Adapt `codec` to the device of `like`, and compile its kernels for that dtype before training needs them."""
     if like.device.type not in ("cpu", "meta"):
-        codec = OfDevice(codec)
+        codec = DeviceCodec(codec)
     sample = torch.zeros(1, dtype=like.dtype, device=like.device)
-    message = room(codec, sample)
+    message = allocate_message(codec, sample)
     codec.encode(sample, sample.clone(), message)
     codec.decode(message, sample)
     return codec
 
 
-def room(codec: Codec, like: Tensor) -> Tensor:
+def allocate_message(codec: Codec, like: Tensor) -> Tensor:
     """Allocate a byte buffer for the encoding of `like`. It is on the CPU unless `like` is a meta tensor."""
     size = codec.size(len(like), like.dtype)
     return torch.empty(size, dtype=torch.uint8, device="meta" if like.is_meta else "cpu")
@@ -230,18 +230,18 @@ def _split_int8_message(message: Tensor, count: int) -> tuple[Tensor, Tensor]:
     return message[:scales].view(torch.float32), message[scales : scales + count].view(torch.int8)
 
 
-def codec(name: str) -> Codec | None:
+def make_codec(name: str) -> Codec | None:
     """Return the codec for a `--compress` value, or None for "none"."""
     kind, separator, fraction = name.partition(":")
     codecs: dict[str, Codec | None] = {NONE: None, "bf16": BFloat16(), "int8": Int8()}
     codecs |= {"fp4": FewBits(4), "1bit": FewBits(1)}
-    if low_rank(name):
+    if parse_powersgd_rank(name):
         raise UsageError(
             f"{flag('compress')} {name} requires two synchronous allreduces over complete weight matrices, which this "
             "configuration does not perform. Use fp4, 1bit or topk."
         )
     if kind == "topk":
-        return Largest(_parse_fraction(fraction, name) if separator else _DEFAULT_FRACTION)
+        return TopKCodec(_parse_fraction(fraction, name) if separator else _DEFAULT_FRACTION)
     if name not in codecs:
         raise _make_unknown_error(name)
     return codecs[name]
@@ -249,11 +249,11 @@ def codec(name: str) -> Codec | None:
 
 def check_compression(name: str) -> None:
     """Raise UsageError unless `name` is a valid `--compress` value: a codec or PowerSGD."""
-    if not low_rank(name):
-        codec(name)
+    if not parse_powersgd_rank(name):
+        make_codec(name)
 
 
-def low_rank(name: str) -> int:
+def parse_powersgd_rank(name: str) -> int:
     """Return the matrix rank R from `powersgd:R` (default 2), or 0 if `name` is not PowerSGD."""
     match = re.fullmatch(r"powersgd(?::([1-9][0-9]{0,5}))?", name)
     return int(match[1] or 2) if match else 0

@@ -18,8 +18,8 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Every, Request
-from anabranch.comm.compression.codec import Codec, Whole, ready_for, room
+from anabranch.comm.base import Communicator, RequestGroup, Request
+from anabranch.comm.compression.codec import Codec, IdentityCodec, prepare_codec, allocate_message
 from anabranch.comm.reduce import divide
 from anabranch.seeding import generator
 
@@ -27,7 +27,7 @@ BUCKET = 2**18  # Elements. One megabyte takes 8 ms at 1 Gbit/s, which dwarfs th
 _TO_SERVER, _TO_ALL = 110, 111  # Message tags.
 
 
-class GradualMean:
+class BucketedMean:
     """An optionally compressed mean of a flat tensor over all ranks, sent in buckets from the last to the first.
 
     Args:
@@ -44,19 +44,19 @@ class GradualMean:
         self, comm: Communicator, like: Tensor, codec: Codec | None = None, charge: Callable[[int], None] | None = None
     ) -> None:
         self.error = torch.zeros_like(like) if codec else like.new_empty(0)
-        codec = ready_for(codec, like) if codec else None
+        codec = prepare_codec(codec, like) if codec else None
         ends = range(len(like), 0, -BUCKET)
-        self._buckets = [_Bucket(comm, max(end - BUCKET, 0), end, like, codec or Whole()) for end in ends]
+        self._buckets = [_Bucket(comm, max(end - BUCKET, 0), end, like, codec or IdentityCodec()) for end in ends]
         self._missing = [bucket.stop - bucket.start for bucket in self._buckets]
         self._num_started = 0
         self._charge, self._cost = charge, round(codec.effort * len(like)) if codec else 0
 
     def __call__(self, x: Tensor) -> None:
         """Replace `x` [P] with its mean over all ranks. Collective."""
-        self.ready(x, 0, len(x))
+        self.mark_ready(x, 0, len(x))
         self.finish()
 
-    def ready(self, x: Tensor, start: int, stop: int) -> None:
+    def mark_ready(self, x: Tensor, start: int, stop: int) -> None:
         """Mark `x[start:stop]` as final, send the buckets that are now complete, and advance the pending ones."""
         for number, bucket in enumerate(self._buckets):
             self._missing[number] -= max(0, min(stop, bucket.stop) - max(start, bucket.start))
@@ -79,7 +79,7 @@ class GradualMean:
         """Block until the tensor that was passed to `mark_ready` or `begin` holds the mean."""
         self.serve()
         for number, bucket in enumerate(self._buckets):
-            bucket.wait_for_answers()
+            bucket.wait_for_means()
             self._missing[number] = bucket.stop - bucket.start
         self._num_started = 0
         if self._charge and self._cost:
@@ -88,7 +88,7 @@ class GradualMean:
     def _advance(self) -> None:
         """Average and send this rank's chunks whose contributions have arrived, in bucket order, without blocking."""
         for bucket in self._buckets[: self._num_started]:
-            if not bucket.have_rows_come():
+            if not bucket.try_serve():
                 return
 
 
@@ -103,13 +103,13 @@ class _Bucket:
         local_chunk = like[self._chunks[comm.rank]]
         # Each rank starts with its neighbor, so that the ranks do not all send to the same peer at once.
         self._peers = [(comm.rank + step) % comm.size for step in range(1, comm.size)]
-        self._sent, self._means = ([room(codec, like[chunk]) for chunk in self._chunks] for _ in range(2))
-        self._rows = [room(codec, local_chunk) for _ in self._chunks]
+        self._sent, self._means = ([allocate_message(codec, like[chunk]) for chunk in self._chunks] for _ in range(2))
+        self._rows = [allocate_message(codec, local_chunk) for _ in self._chunks]
         self._total, self._row = (torch.empty_like(local_chunk) for _ in range(2))
         self._x, self._error = like, like
         self._sending: list[Request] = []
         self._row_receives: Request | None = None  # Receives for this rank's chunk, or None once the chunk is averaged.
-        self._mean_receives = Every(())
+        self._mean_receives = RequestGroup(())
 
     def begin(self, x: Tensor, error: Tensor) -> None:
         """Send each chunk of `x` [P] to the rank that averages it, and post the receives for this rank's chunk."""
@@ -118,9 +118,9 @@ class _Bucket:
             chunk = self._chunks[rank]
             self._codec.encode(x[chunk], error[chunk], self._sent[rank])
             self._sending.append(self._comm.isend(self._sent[rank], rank, _TO_SERVER))
-        self._row_receives = Every([self._comm.irecv(self._rows[rank], rank, _TO_SERVER) for rank in self._peers])
+        self._row_receives = RequestGroup([self._comm.irecv(self._rows[rank], rank, _TO_SERVER) for rank in self._peers])
 
-    def have_rows_come(self) -> bool:
+    def try_serve(self) -> bool:
         """Average and send this rank's chunk if all contributions have arrived. Return whether it has been sent."""
         if self._row_receives is not None and self._row_receives.done():
             self._serve()
@@ -132,12 +132,12 @@ class _Bucket:
             self._row_receives.wait()
             self._serve()
 
-    def wait_for_answers(self) -> None:
+    def wait_for_means(self) -> None:
         """Wait for the means of the other ranks' chunks, and decode them into the tensor."""
         self._mean_receives.wait()
         for rank in self._peers:
             self._codec.decode(self._means[rank], self._x[self._chunks[rank]])
-        Every(self._sending).wait()
+        RequestGroup(self._sending).wait()
         self._sending.clear()
 
     def _serve(self) -> None:
@@ -155,7 +155,7 @@ class _Bucket:
         self._codec.encode(total, self._error[chunk], encoded_mean)
         self._codec.decode(encoded_mean, self._x[chunk])
         self._sending += [self._comm.isend(encoded_mean, rank, _TO_ALL) for rank in self._peers]
-        self._mean_receives = Every([self._comm.irecv(self._means[rank], rank, _TO_ALL) for rank in self._peers])
+        self._mean_receives = RequestGroup([self._comm.irecv(self._means[rank], rank, _TO_ALL) for rank in self._peers])
         self._row_receives = None
 
 

@@ -17,7 +17,7 @@ from anabranch.utils.launch_info import is_cuda_aware
 _PERIOD = 0.001  # Seconds between MPI calls while an operation is pending.
 
 
-class Pending(Protocol):
+class PendingOperation(Protocol):
     """A non-blocking operation that the progress thread polls until it finishes."""
 
     def advance(self) -> bool:
@@ -35,7 +35,7 @@ class ProgressEngine:
     """
 
     def __init__(self, threaded: bool) -> None:
-        self._pending: set[Pending] = set()
+        self._pending: set[PendingOperation] = set()
         self._changed = threading.Condition()
         self._thread = threading.Thread(target=self._run, name="anabranch-mpi", daemon=True) if threaded else None
         self._stopped = False
@@ -48,7 +48,7 @@ class ProgressEngine:
         """
         self._device = device
 
-    def watch(self, operation: Pending) -> None:
+    def register(self, operation: PendingOperation) -> None:
         """Poll `operation` in the background until it is unregistered."""
         with self._changed:
             self._pending.add(operation)
@@ -58,12 +58,12 @@ class ProgressEngine:
                 self._thread.start()
             self._changed.notify()
 
-    def forget(self, operation: Pending) -> None:
+    def unregister(self, operation: PendingOperation) -> None:
         """Stop polling a finished operation."""
         with self._changed:
             self._pending.discard(operation)
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Stop the progress thread before MPI is finalized."""
         with self._changed:
             self._stopped = True
@@ -88,20 +88,20 @@ class ProgressEngine:
             self._changed.wait_for(lambda: self._pending or self._stopped)
             return not self._stopped
 
-    def _list_pending(self) -> list[Pending]:
+    def _list_pending(self) -> list[PendingOperation]:
         with self._changed:
             return [] if self._stopped or MPI.Is_finalized() else list(self._pending)
 
 
 PROGRESS = ProgressEngine(MPI.Query_thread() == MPI.THREAD_MULTIPLE)
 # This runs before mpi4py finalizes MPI, which happens after the interpreter has shut down.
-atexit.register(PROGRESS.end)
+atexit.register(PROGRESS.stop)
 
 
 _MPI_DTYPES = frozenset({torch.float64, torch.float32, torch.int64, torch.int32, torch.int16, torch.int8, torch.uint8})
 
 
-def buffer(x: Tensor) -> NDArray[Any]:
+def as_mpi_buffer(x: Tensor) -> NDArray[Any]:
     """Return a flat view of the contiguous tensor `x` that can be passed to MPI as a buffer.
 
     Half precision is viewed as int16, and other dtypes that MPI lacks as bytes, so MPI can copy but not reduce them.

@@ -12,12 +12,12 @@ from torch import Tensor
 
 from anabranch.comm import checks
 from anabranch.comm import checks as records
-from anabranch.comm.base import Feature, Json, Op, Request, Spent, Window
+from anabranch.comm.base import Feature, Json, Op, Request, TimeSpent, Window
 from anabranch.comm.mapped import open_shared
-from anabranch.comm.mpi.buffers import buffer
-from anabranch.comm.mpi.failures import Alarm, Failures, ulfm_is_live
+from anabranch.comm.mpi.buffers import as_mpi_buffer
+from anabranch.comm.mpi.failures import Alarm, FailureTracker, is_ulfm_enabled
 from anabranch.comm.mpi.library import MPI
-from anabranch.comm.mpi.messages import Expected, Receiver, Stood, start_sending
+from anabranch.comm.mpi.messages import ReceiveQueues, Receiver, BlockedTime, start_sending
 from anabranch.comm.mpi.window import open_window
 from anabranch.comm.reduce import BinaryOp, OrderedReducer, SharedReducer, divide
 from anabranch.errors import Unsupported
@@ -28,7 +28,7 @@ _MPI_OPS = {"sum": MPI.SUM, "mean": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN}
 
 def _chunked_buffer(x: Tensor, counts: Sequence[int]) -> list[object]:
     """Describe `x` to MPI as consecutive chunks of `counts` elements."""
-    return [buffer(x), (counts, [0, *accumulate(counts[:-1])])]
+    return [as_mpi_buffer(x), (counts, [0, *accumulate(counts[:-1])])]
 
 
 class MpiReducer(OrderedReducer):
@@ -41,7 +41,7 @@ class MpiReducer(OrderedReducer):
     def _try_native_allreduce(self, x: Tensor, op: Op | BinaryOp) -> bool:
         if callable(op) or not self._allows_native(x.dtype, op):
             return False
-        self._comm.Allreduce(MPI.IN_PLACE, buffer(x), _MPI_OPS[op])
+        self._comm.Allreduce(MPI.IN_PLACE, as_mpi_buffer(x), _MPI_OPS[op])
         if op == "mean":
             divide(x, self._size)
         return True
@@ -61,7 +61,7 @@ class MpiReducer(OrderedReducer):
         return x[start : start + counts[self._rank]]  # MPI gathers in place, which saves a copy.
 
     def _allgather(self, x: Tensor, rows: Tensor) -> None:
-        self._comm.Allgather(buffer(x), buffer(rows))
+        self._comm.Allgather(as_mpi_buffer(x), as_mpi_buffer(rows))
 
     def _alltoall(self, x: Tensor, counts: Sequence[int], rows: Tensor) -> None:
         self._comm.Alltoallv(_chunked_buffer(x, counts), _chunked_buffer(rows, [counts[self._rank]] * self._size))
@@ -106,7 +106,7 @@ class MpiCommunicator:
         self,
         mpi_comm: MPI.Intracomm,
         ordered: bool = True,
-        blocked_time: Stood | None = None,
+        blocked_time: BlockedTime | None = None,
         provides: frozenset[Feature] | None = None,
         alarm: Alarm | None = None,
     ) -> None:
@@ -114,10 +114,10 @@ class MpiCommunicator:
         self.size = mpi_comm.Get_size()
         self._comm = mpi_comm
         self._ordered = ordered
-        self._start_time, self._blocked_time = time.monotonic(), blocked_time or Stood()
+        self._start_time, self._blocked_time = time.monotonic(), blocked_time or BlockedTime()
         self._reducer, self._shared = MpiReducer(mpi_comm, ordered), SharedReducer(self)
-        self._failures = Failures(mpi_comm, ulfm_is_live(), alarm)
-        self._expected = Expected(mpi_comm, self._failures, self._blocked_time)
+        self._failures = FailureTracker(mpi_comm, is_ulfm_enabled(), alarm)
+        self._expected = ReceiveQueues(mpi_comm, self._failures, self._blocked_time)
         self._receiver = Receiver(mpi_comm, self._failures, self._expected)
         self.provides = self._find_features() if provides is None else provides
 
@@ -130,12 +130,12 @@ class MpiCommunicator:
         """Return the wall-clock seconds since the root communicator, from which this one derives, was created."""
         return time.monotonic() - self._start_time
 
-    def time_spent(self) -> Spent:
+    def time_spent(self) -> TimeSpent:
         """Return the wall-clock seconds spent computing and waiting.
 
         All time inside communication operations counts as waiting, including transfers and reductions.
         """
-        return Spent(self.clock() - self._blocked_time.seconds, self._blocked_time.seconds)
+        return TimeSpent(self.clock() - self._blocked_time.seconds, self._blocked_time.seconds)
 
     def spent(self) -> Spent:  # deprecated
         """Call `time_spent`, of which this is a deprecated alias."""
@@ -150,57 +150,57 @@ class MpiCommunicator:
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         """Reduce `x` in place over all ranks. The reduction runs in rank order unless `ordered` is false."""
         checks.check_reduction(x, op)
-        if self._shared.takes(x):
+        if self._shared.can_reduce(x):
             self._shared.allreduce(x.view(-1), op)
         else:
-            self._failures.meet()
+            self._failures.guard_collective()
             self._reducer.allreduce(x.view(-1), op)
 
     @_translate_errors
     def allgather(self, x: Tensor, out: Tensor) -> None:
         """Concatenate every rank's `x` [n] in rank order into `out` [size * n]."""
         checks.check_allgather(x, out, self.size)
-        self._failures.meet()
-        self._comm.Allgather(buffer(x), buffer(out))
+        self._failures.guard_collective()
+        self._comm.Allgather(as_mpi_buffer(x), as_mpi_buffer(out))
 
     @_translate_errors
     def broadcast(self, x: Tensor, root: int) -> None:
         """Overwrite `x` on every rank with the value from rank `root`."""
         checks.check_tensor(x, "broadcast")
         checks.check_rank(root, self.size, "broadcast's root")
-        self._failures.meet()
-        self._comm.Bcast(buffer(x), root)
+        self._failures.guard_collective()
+        self._comm.Bcast(as_mpi_buffer(x), root)
 
     @_translate_errors
     def barrier(self) -> None:
         """Block until all ranks have entered the barrier."""
-        self._failures.meet()
+        self._failures.guard_collective()
         self._comm.Barrier()
 
     @_translate_errors
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
         """Return every rank's `record` in rank order on rank `root`, and None on the other ranks."""
         checks.check_rank(root, self.size, "gather's root")
-        data = torch.frombuffer(bytearray(records.encode(record)), dtype=torch.uint8)
+        data = torch.frombuffer(bytearray(records.encode_record(record)), dtype=torch.uint8)
         sizes = torch.empty(self.size, dtype=torch.int64)
-        self._failures.meet()
-        self._comm.Gather(buffer(torch.tensor([len(data)])), buffer(sizes), root)
+        self._failures.guard_collective()
+        self._comm.Gather(as_mpi_buffer(torch.tensor([len(data)])), as_mpi_buffer(sizes), root)
         if self.rank != root:
-            self._comm.Gatherv(buffer(data), None, root)
+            self._comm.Gatherv(as_mpi_buffer(data), None, root)
             return None
         gathered = bytearray(int(sizes.sum()))
-        self._comm.Gatherv(buffer(data), [gathered, sizes.tolist(), MPI.BYTE], root)
+        self._comm.Gatherv(as_mpi_buffer(data), [gathered, sizes.tolist(), MPI.BYTE], root)
         ends = sizes.cumsum(0).tolist()
-        return [records.decode(gathered[end - size : end]) for size, end in zip(sizes.tolist(), ends, strict=True)]
+        return [records.decode_record(gathered[end - size : end]) for size, end in zip(sizes.tolist(), ends, strict=True)]
 
     @_translate_errors
     def send(self, x: Tensor, to: int, tag: int = 0) -> None:
         """Send `x` to rank `to` and return once `x` can be reused. A large message blocks until it is received."""
         checks.check_send(x, self.rank, self.size, to, tag)
         if alarm := self._failures.alarm:
-            alarm.wait(self._comm.Isend(buffer(x), to, tag))
+            alarm.wait(self._comm.Isend(as_mpi_buffer(x), to, tag))
         else:
-            self._comm.Send(buffer(x), to, tag)
+            self._comm.Send(as_mpi_buffer(x), to, tag)
 
     @_translate_errors
     def recv(self, out: Tensor, source: int | None = None, tag: int = 0, timeout: float | None = None) -> int:
@@ -238,7 +238,7 @@ class MpiCommunicator:
         """
         checks.check_shared(local)
         if Feature.SHARED not in self.provides:
-            raise checks.not_on_one_node(self.size)
+            raise checks.make_multi_node_error(self.size)
         checks.check_memory(local)
         with open_shared(self, local) as memory:
             yield memory
@@ -266,14 +266,14 @@ class MpiCommunicator:
     def split(self, color: int | None, key: int = 0) -> "MpiCommunicator | None":
         """Split the ranks into one communicator per `color`, ordered by (`key`, rank). Return None for color None."""
         checks.check_color(color)
-        self._failures.meet()
+        self._failures.guard_collective()
         subcomm = self._comm.Split(MPI.UNDEFINED if color is None else color, key)
         return None if subcomm == MPI.COMM_NULL else self._derive(MPI.Intracomm(subcomm))
 
     @_translate_errors
     def split_by_node(self) -> "MpiCommunicator":
         """Return a communicator of the ranks on this node. Collective."""
-        self._failures.meet()
+        self._failures.guard_collective()
         return self._derive(MPI.Intracomm(self._comm.Split_type(MPI.COMM_TYPE_SHARED)))
 
     def of_node(self) -> "MpiCommunicator":  # deprecated
@@ -287,7 +287,7 @@ class MpiCommunicator:
 
     def failed(self) -> frozenset[int]:
         """Return the ranks that are known to have failed. The set is always empty without MPI fault tolerance."""
-        return self._failures.dead()
+        return self._failures.get_failed_ranks()
 
     @_translate_errors
     def shrink(self) -> "MpiCommunicator":
@@ -298,13 +298,13 @@ class MpiCommunicator:
         Raises:
             Unsupported: MPI fault tolerance (ULFM) is not enabled.
         """
-        if not self._failures.live:
+        if not self._failures.ulfm_enabled:
             raise Unsupported(
                 "Continuing after a rank failure needs MPI fault tolerance. Launch with `mpirun --with-ft ulfm` "
                 "(Open MPI 5)."
             )
         # Revoking unblocks survivors that are waiting for another survivor and would otherwise never call shrink.
-        if self._failures.dead() and not self._comm.Is_revoked():
+        if self._failures.get_failed_ranks() and not self._comm.Is_revoked():
             self._comm.Revoke()
         while (survivors := self._try_shrink()) is None:
             pass
@@ -328,6 +328,6 @@ class MpiCommunicator:
         if node.Get_size() == self.size:
             features |= {Feature.WINDOW, Feature.SHARED}
         node.Free()
-        if self._failures.live:
+        if self._failures.ulfm_enabled:
             features.add(Feature.FAILURES)
         return frozenset(features)

@@ -22,7 +22,7 @@ class Alarm:
         self._comm = comm
         self._signal = comm.Irecv(bytearray(), MPI.ANY_SOURCE)
 
-    def sound(self) -> None:
+    def signal(self) -> None:
         """Notify all other ranks that this rank has failed."""
         for rank in set(range(self._comm.Get_size())) - {self._comm.Get_rank()}:
             self._comm.Isend(b"", rank).Free()
@@ -36,7 +36,7 @@ class Alarm:
         """Wait for `request`, or raise RankFailed if another rank signals a failure first."""
         if self._signal != MPI.REQUEST_NULL:
             MPI.Request.Waitany([request, self._signal])
-        if not ends_within(request, _GRACE_SECONDS):
+        if not completes_within(request, _GRACE_SECONDS):
             self.check()
 
     def close(self) -> None:
@@ -46,7 +46,7 @@ class Alarm:
             self._signal.Wait()
 
 
-def ends_within(request: MPI.Request, seconds: float) -> bool:
+def completes_within(request: MPI.Request, seconds: float) -> bool:
     """Poll `request` and return whether it completes within `seconds`."""
     deadline = time.monotonic() + seconds
     while not request.Test():
@@ -62,7 +62,7 @@ _DETECTION_SECONDS = {True: 2.0, False: 0.2}
 
 
 @cache
-def ulfm_is_live() -> bool:
+def is_ulfm_enabled() -> bool:
     """Return whether MPI fault tolerance (ULFM) is enabled, so that the job survives a rank failure.
 
     This reads the library's internal flag. The ULFM functions also exist when it is disabled (`Get_failed` then returns
@@ -78,18 +78,18 @@ def ulfm_is_live() -> bool:
         return False
 
 
-class Failures:
+class FailureTracker:
     """Tracker of the failed ranks of one MPI communicator.
 
     Attributes:
-        live: Whether MPI fault tolerance (ULFM) is enabled.
+        ulfm_enabled: Whether MPI fault tolerance (ULFM) is enabled.
         alarm: Signal that another rank has raised an exception, if the ranks use one.
-        told: Failed ranks that the caller already knows of, from an exception or from `dead`.
+        reported: Failed ranks that the caller already knows of, from an exception or from `get_failed_ranks`.
     """
 
-    def __init__(self, comm: MPI.Comm, live: bool, alarm: Alarm | None = None) -> None:
-        self.live, self.alarm = live, alarm
-        self.told: frozenset[int] = frozenset()
+    def __init__(self, comm: MPI.Comm, ulfm_enabled: bool, alarm: Alarm | None = None) -> None:
+        self.ulfm_enabled, self.alarm = ulfm_enabled, alarm
+        self.reported: frozenset[int] = frozenset()
         self._comm = comm
 
     def check_alarm(self) -> None:
@@ -97,26 +97,26 @@ class Failures:
         if self.alarm:
             self.alarm.check()
 
-    def meet(self) -> None:
+    def guard_collective(self) -> None:
         """Wait until all ranks reach the next collective, or raise RankFailed. Does nothing without an alarm."""
         if self.alarm:
             self.alarm.wait(self._comm.Ibarrier())
 
-    def dead(self) -> frozenset[int]:
+    def get_failed_ranks(self) -> frozenset[int]:
         """Return the ranks that are known to have failed, and mark them as reported."""
-        self.told |= self._query_failed_ranks()
-        return self.told
+        self.reported |= self._query_failed_ranks()
+        return self.reported
 
-    def check_news(self) -> None:
+    def check_new_failures(self) -> None:
         """Raise PeerLost for rank failures not yet reported, and acknowledge them so any-source receives continue."""
-        if not self.live:
+        if not self.ulfm_enabled:
             return
         dead = self._query_failed_ranks()
         if dead:
             self._comm.Ack_failed()
-        if self._comm.Is_revoked() or dead - self.told:
-            self.told |= dead
-            raise PeerLost(self.told)
+        if self._comm.Is_revoked() or dead - self.reported:
+            self.reported |= dead
+            raise PeerLost(self.reported)
 
     def agree(self, succeeded: bool) -> bool:
         """Return whether all surviving ranks passed True and no rank failed meanwhile.
@@ -132,8 +132,8 @@ class Failures:
     def translate(self, error: MPI.Exception) -> CommunicationError:
         """Convert an MPI exception to PeerLost if a rank has failed, and to CommunicationError otherwise."""
         certain = error.Get_error_class() in _FAILURE_CLASSES
-        if (self.live and self._wait_for_failed_ranks(_DETECTION_SECONDS[certain])) or certain:
-            return PeerLost(self.told)
+        if (self.ulfm_enabled and self._wait_for_failed_ranks(_DETECTION_SECONDS[certain])) or certain:
+            return PeerLost(self.reported)
         hint = "Check that all ranks call the same operations"
         if error.Get_error_class() == MPI.ERR_ARG and MPI.Get_version() < (4, 0):
             hint += ", and that no tensor has 2^31 or more elements, which MPI 3 does not support"
@@ -145,13 +145,13 @@ class Failures:
         An operation can abort before this rank learns of the failure.
         """
         deadline = time.monotonic() + seconds
-        while not self.dead() and time.monotonic() < deadline:
+        while not self.get_failed_ranks() and time.monotonic() < deadline:
             MPI.COMM_SELF.Iprobe()  # Get_failed alone does not make MPI process failure notifications.
             time.sleep(0.001)
-        return bool(self.told)
+        return bool(self.reported)
 
     def _query_failed_ranks(self) -> frozenset[int]:
-        if not self.live:
+        if not self.ulfm_enabled:
             return frozenset()
         failed = self._comm.Get_failed()
         if failed.Get_size() == 0:

@@ -4,16 +4,16 @@ import os
 
 from anabranch.errors import no_mpi_library
 from anabranch.utils.files import DEV_SHM, choose_mpi_folder
-from anabranch.utils.launch_info import leave_step, local_ranks
+from anabranch.utils.launch_info import detach_from_slurm_step, count_local_ranks
 
-leave_step()
+detach_from_slurm_step()
 
 # Over TCP, Open MPI waits for the receiver to request the body of a large message, and that request queues behind the
 # receiver's outgoing data. At 1 Gbit/s this doubles the time of an allreduce. These flags (send, inplace) avoid it.
 os.environ.setdefault("OMPI_MCA_btl_tcp_flags", "9")
 
 # Ranks need not agree on this folder: the one that creates a segment sends its path to the others.
-if (_folder := choose_mpi_folder(local_ranks())) != DEV_SHM:
+if (_folder := choose_mpi_folder(count_local_ranks())) != DEV_SHM:
     for _component in ("btl_sm", "btl_vader", "osc_sm", "osc_rdma"):
         os.environ.setdefault(f"OMPI_MCA_{_component}_backing_directory", str(_folder))
 

@@ -10,9 +10,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from anabranch.comm.checks import misfit
-from anabranch.comm.mpi.buffers import PROGRESS, buffer
-from anabranch.comm.mpi.failures import Failures
+from anabranch.comm.checks import make_mismatch_error
+from anabranch.comm.mpi.buffers import PROGRESS, as_mpi_buffer
+from anabranch.comm.mpi.failures import FailureTracker
 from anabranch.comm.mpi.library import MPI
 from anabranch.errors import CommunicationError, ReceiveTimeout
 
@@ -24,7 +24,7 @@ _SLEEP_SECONDS = (
 
 
 @dataclass
-class Stood:
+class BlockedTime:
     """Seconds that a rank has spent blocked in communication, shared by a communicator and those derived from it."""
 
     seconds: float = 0.0
@@ -48,21 +48,21 @@ class MpiRequest:
     After a failure, every call raises the same error.
     """
 
-    def __init__(self, transfer: _Transfer, lock: threading.Lock, failures: Failures, blocked_time: Stood) -> None:
+    def __init__(self, transfer: _Transfer, lock: threading.Lock, failures: FailureTracker, blocked_time: BlockedTime) -> None:
         self._transfer, self._blocked_time = transfer, blocked_time
         self._lock = lock  # MPI forbids two threads to test one request at the same time.
         self._failures = failures
         self._finished = False
         self._error: MPI.Exception | CommunicationError | None = None
         if not self.advance():
-            PROGRESS.watch(self)
+            PROGRESS.register(self)
 
     def advance(self) -> bool:
         """Poll the transfer and return whether it has finished, successfully or not."""
         with self._lock:
             if not self._finished and self._test():
                 self._finished = True
-                PROGRESS.forget(self)
+                PROGRESS.unregister(self)
             return self._finished
 
     def done(self) -> bool:
@@ -106,7 +106,7 @@ class _PendingSend:
     """A non-blocking send that reads directly from the tensor `x`."""
 
     def __init__(self, comm: MPI.Comm, x: Tensor, to: int, tag: int) -> None:
-        self._memory = buffer(x)  # The buffer must stay alive until MPI has read it.
+        self._memory = as_mpi_buffer(x)  # The buffer must stay alive until MPI has read it.
         self._handle = comm.Isend(self._memory, to, tag)
 
     def test(self) -> bool:
@@ -119,7 +119,7 @@ class _PendingSend:
 class _PendingReceive:
     """A non-blocking receive that writes directly into the tensor `out`."""
 
-    def __init__(self, expected: "Expected", comm: MPI.Comm, out: Tensor, source: int, tag: int) -> None:
+    def __init__(self, expected: "ReceiveQueues", comm: MPI.Comm, out: Tensor, source: int, tag: int) -> None:
         self._expected = expected
         self._comm = comm
         self._out = out
@@ -153,20 +153,20 @@ class _PendingReceive:
         message = self._comm.Improbe(self._source, self._tag, status)
         if message is None:
             return False
-        self._memory, self._error = landing(status, self._source, self._out)
+        self._memory, self._error = get_receive_buffer(status, self._source, self._out)
         if self._memory is not None:
             self._handle = message.Irecv(self._memory)
         return True
 
 
-class Expected:
+class ReceiveQueues:
     """FIFO queues of a communicator's non-blocking receives that have not yet been matched with a message.
 
     Receives are not posted to MPI in advance, because Open MPI 5.0 overruns a buffer that is shorter than the message.
     Instead, each message is probed for its size and then assigned to the oldest waiting receive.
     """
 
-    def __init__(self, comm: MPI.Comm, failures: Failures, blocked_time: Stood) -> None:
+    def __init__(self, comm: MPI.Comm, failures: FailureTracker, blocked_time: BlockedTime) -> None:
         self._comm = comm
         self._failures, self._blocked_time = failures, blocked_time
         self._queues: dict[tuple[int, int], deque[_PendingReceive]] = {}
@@ -174,13 +174,13 @@ class Expected:
 
     def start(self, out: Tensor, source: int, tag: int) -> MpiRequest:
         """Start a non-blocking receive from rank `source` into `out`."""
-        buffer(out)  # Raise now if MPI cannot access the tensor's memory.
+        as_mpi_buffer(out)  # Raise now if MPI cannot access the tensor's memory.
         receiving = _PendingReceive(self, self._comm, out, source, tag)
         with self._lock:
             self._queues.setdefault((source, tag), deque()).append(receiving)
         return MpiRequest(receiving, self._lock, self._failures, self._blocked_time)
 
-    def claims(self, source: int, tag: int) -> bool:
+    def has_waiting_receive(self, source: int, tag: int) -> bool:
         """Return whether an earlier non-blocking receive is waiting for the next message from `source` with `tag`."""
         with self._lock:
             self.match(source, tag)
@@ -195,12 +195,12 @@ class Expected:
             self._queues.pop((source, tag), None)
 
 
-def start_sending(comm: MPI.Comm, x: Tensor, to: int, tag: int, failures: Failures, blocked_time: Stood) -> MpiRequest:
+def start_sending(comm: MPI.Comm, x: Tensor, to: int, tag: int, failures: FailureTracker, blocked_time: BlockedTime) -> MpiRequest:
     """Start a non-blocking send of `x` to rank `to`."""
     return MpiRequest(_PendingSend(comm, x, to, tag), threading.Lock(), failures, blocked_time)
 
 
-def landing(status: MPI.Status, source: int, out: Tensor) -> tuple[NDArray[Any] | None, CommunicationError | None]:
+def get_receive_buffer(status: MPI.Status, source: int, out: Tensor) -> tuple[NDArray[Any] | None, CommunicationError | None]:
     """Return the receive buffer for a probed message, and an error if its size differs from that of `out`.
 
     A mismatched message is received into a scratch buffer, because its sender would otherwise block forever. The
@@ -208,11 +208,11 @@ def landing(status: MPI.Status, source: int, out: Tensor) -> tuple[NDArray[Any] 
     """
     size = status.Get_elements(MPI.BYTE)  # Get_count is undefined for 2 GiB or more.
     if size == out.nbytes:
-        return buffer(out), None
+        return as_mpi_buffer(out), None
     if size == MPI.UNDEFINED:
-        return None, misfit(source, "more than MPI can count", out)
+        return None, make_mismatch_error(source, "more than MPI can count", out)
     scratch = torch.empty(-(-size // 8), dtype=torch.int64)  # Wide elements stay below MPI 3's limit of 2^31 elements.
-    return buffer(scratch), misfit(source, f"{size} bytes", out)
+    return as_mpi_buffer(scratch), make_mismatch_error(source, f"{size} bytes", out)
 
 
 _RECEIVE_SPINS = 1000  # Polls before the first sleep, about 1 ms, so that a busy server responds quickly.
@@ -221,7 +221,7 @@ _RECEIVE_SPINS = 1000  # Polls before the first sleep, about 1 ms, so that a bus
 class Receiver:
     """Blocking receives on one MPI communicator, with timeouts and round-robin choice among senders."""
 
-    def __init__(self, comm: MPI.Comm, failures: Failures, expected: Expected) -> None:
+    def __init__(self, comm: MPI.Comm, failures: FailureTracker, expected: ReceiveQueues) -> None:
         self._comm = comm
         self._failures = failures
         self._expected = expected
@@ -235,12 +235,12 @@ class Receiver:
         """
         status = MPI.Status()
         self._failures.check_alarm()
-        if source is not None and timeout is None and not (self._failures.alarm or self._expected.claims(source, tag)):
+        if source is not None and timeout is None and not (self._failures.alarm or self._expected.has_waiting_receive(source, tag)):
             message = self._comm.Mprobe(source, tag, status)
         else:
             message = self._wait_for_message(source, tag, timeout, status)
         sender = status.Get_source()
-        memory, error = landing(status, sender, out)
+        memory, error = get_receive_buffer(status, sender, out)
         if memory is not None:
             message.Recv(memory)
         if error is not None:
@@ -259,7 +259,7 @@ class Receiver:
             if polls > _RECEIVE_SPINS:
                 self._failures.check_alarm()
                 if source is None:
-                    self._failures.check_news()
+                    self._failures.check_new_failures()
                 # A receive that polls only to check the alarm replaces the blocking Mprobe, so it does not sleep.
                 if source is None or timeout is not None or not self._failures.alarm:
                     time.sleep(_SLEEP_SECONDS)
@@ -267,23 +267,23 @@ class Receiver:
 
     def _poll(self, source: int | None, tag: int, status: MPI.Status) -> MPI.Message | None:
         if source is not None:
-            if self._expected.claims(source, tag):
+            if self._expected.has_waiting_receive(source, tag):
                 return None
             return self._comm.Improbe(source, tag, status)
         try:
             if not self._comm.Iprobe(MPI.ANY_SOURCE, tag):
                 return None
         except MPI.Exception:
-            if not self._failures.live:
+            if not self._failures.ulfm_enabled:
                 raise
-            self._failures.check_news()
+            self._failures.check_new_failures()
         return self._probe_round_robin(tag, status)
 
     def _probe_round_robin(self, tag: int, status: MPI.Status) -> MPI.Message | None:
         """Return the next waiting message in round-robin order of senders, because MPI's choice can starve ranks."""
         for step in range(self._size):
             source = (self._next_source + step) % self._size
-            if source in self._failures.told or self._expected.claims(source, tag):
+            if source in self._failures.reported or self._expected.has_waiting_receive(source, tag):
                 continue
             message = self._comm.Improbe(source, tag, status)
             if message is not None:

@@ -13,11 +13,11 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Done, Request
-from anabranch.comm.checks import check_counter, check_exchange, check_rank, check_slice, dtype_name
-from anabranch.comm.mapped import NoRoom
-from anabranch.comm.mpi.buffers import buffer
-from anabranch.comm.mpi.failures import Failures
+from anabranch.comm.base import CompletedRequest, Request
+from anabranch.comm.checks import check_fetch_add, check_get_accumulate, check_rank, check_slice, dtype_name
+from anabranch.comm.mapped import SharedMemoryUnavailable
+from anabranch.comm.mpi.buffers import as_mpi_buffer
+from anabranch.comm.mpi.failures import FailureTracker
 from anabranch.comm.mpi.library import MPI
 from anabranch.errors import CommunicationError, flag
 from anabranch.utils.files import DEV_SHM, get_free_bytes
@@ -35,7 +35,7 @@ _CODES = {dtype: code for code, dtype in enumerate(_TYPES)}
 class MpiWindow:
     """MPI implementation of `anabranch.comm.base.Window`. `lengths` holds the number of elements on each rank."""
 
-    def __init__(self, win: MPI.Win, local: Tensor, lengths: Sequence[int], failures: Failures) -> None:
+    def __init__(self, win: MPI.Win, local: Tensor, lengths: Sequence[int], failures: FailureTracker) -> None:
         self.local, self._failures = local, failures
         self._win = win
         self._lengths = lengths
@@ -44,7 +44,7 @@ class MpiWindow:
     def get(self, owner: int, out: Tensor, start: int = 0) -> None:
         """Copy `owner`'s elements `[start : start + len(out)]` into `out`."""
         self._check("get", owner, out, start)
-        result = buffer(out)
+        result = as_mpi_buffer(out)
         empty_origin = [result, 0, self._type]
         self._win.Get_accumulate(empty_origin, [result, self._type], owner, [start, len(result), self._type], MPI.NO_OP)
         self._win.Flush(owner)
@@ -63,8 +63,8 @@ class MpiWindow:
         """Add `x` to `owner`'s elements from `start` on, and copy their old values to `out`, a separate tensor."""
         self._check("get_accumulate", owner, x, start)
         self._check("get_accumulate", owner, out, start)
-        check_exchange(x, out)
-        origin, result = buffer(x), buffer(out)
+        check_get_accumulate(x, out)
+        origin, result = as_mpi_buffer(x), as_mpi_buffer(out)
         target = [start, len(origin), self._type]
         self._win.Get_accumulate([origin, self._type], [result, self._type], owner, target, MPI.SUM)
         self._win.Flush(owner)
@@ -72,21 +72,21 @@ class MpiWindow:
     def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
         """Run `get` and return a completed request. Within a node, the calling process does the copy itself."""
         self.get(owner, out, start)
-        return Done()
+        return CompletedRequest()
 
     def start_accumulate(self, owner: int, x: Tensor, start: int = 0) -> Request:
         """Run `accumulate` and return a completed request. Within a node, the calling process does the addition."""
         self.accumulate(owner, x, start)
-        return Done()
+        return CompletedRequest()
 
     def fetch_add(self, owner: int, index: int, by: int) -> int:
         """Add `by` to one element of an int64 window and return its previous value."""
         check_rank(owner, len(self._lengths), "the window's owner")
         self._failures.check_alarm()
-        check_counter(self.local, owner, index, self._lengths[owner])
-        increment = buffer(torch.tensor([by]))  # MPI may read this buffer until the flush.
+        check_fetch_add(self.local, owner, index, self._lengths[owner])
+        increment = as_mpi_buffer(torch.tensor([by]))  # MPI may read this buffer until the flush.
         previous = torch.zeros(1, dtype=torch.int64)
-        self._win.Fetch_and_op(increment, buffer(previous), owner, index, MPI.SUM)
+        self._win.Fetch_and_op(increment, as_mpi_buffer(previous), owner, index, MPI.SUM)
         self._win.Flush(owner)
         return int(previous)
 
@@ -96,15 +96,15 @@ class MpiWindow:
         check_slice(x, start, self.local, owner, self._lengths[owner], operation)
 
     def _combine(self, owner: int, x: Tensor, start: int, op: MPI.Op) -> None:
-        memory = buffer(x)
+        memory = as_mpi_buffer(x)
         self._win.Accumulate([memory, self._type], owner, [start, len(memory), self._type], op)
         self._win.Flush(owner)
 
 
 @contextmanager
-def open_window(comm: MPI.Intracomm, local: Tensor, failures: Failures) -> Iterator[MpiWindow]:
+def open_window(comm: MPI.Intracomm, local: Tensor, failures: FailureTracker) -> Iterator[MpiWindow]:
     """Open an MPI window over the ranks of `comm`. On exit, its memory is freed and `local` becomes a copy."""
-    failures.meet()
+    failures.guard_collective()
     lengths = _gather_lengths(comm, local)
     _check_space(comm, sum(lengths) * local.element_size())
     win = MPI.Win.Allocate(local.nbytes, local.element_size(), comm=comm)
@@ -117,7 +117,7 @@ def open_window(comm: MPI.Intracomm, local: Tensor, failures: Failures) -> Itera
     window = MpiWindow(win, exposed, lengths, failures)
     yield window
     # Skip cleanup if the body raises: closing is collective, and the other ranks may never reach it.
-    failures.meet()
+    failures.guard_collective()
     comm.Barrier()
     win.Sync()
     window.local = exposed.clone()
@@ -135,10 +135,10 @@ def _check_space(comm: MPI.Intracomm, size: int) -> None:
     default = DEV_SHM if os.access(DEV_SHM, os.W_OK) else tempfile.gettempdir()
     folder = Path(os.environ.get(_BACKING_FOLDER, default))
     free = torch.tensor([get_free_bytes(folder)])
-    comm.Allreduce(MPI.IN_PLACE, buffer(free), MPI.MIN)
+    comm.Allreduce(MPI.IN_PLACE, as_mpi_buffer(free), MPI.MIN)
     needed = size + size // 20 + (1 << 20)  # Open MPI demands 5% more, and adds its own state.
     if int(free) < needed:
-        raise NoRoom(
+        raise SharedMemoryUnavailable(
             f"An MPI window needs {needed:,} bytes of shared memory, but {folder} has {int(free):,} free. Free or "
             f"enlarge it (Docker: --shm-size), or use {flag('server', 'ranks:1')}."
         )
@@ -148,7 +148,7 @@ def _gather_lengths(comm: MPI.Intracomm, local: Tensor) -> list[int]:
     """Return every rank's element count, after checking that all ranks use the same dtype."""
     local_info = torch.tensor([local.numel(), _CODES[local.dtype]])
     gathered = torch.empty(comm.Get_size(), 2, dtype=torch.int64)
-    comm.Allgather(buffer(local_info), buffer(gathered))
+    comm.Allgather(as_mpi_buffer(local_info), as_mpi_buffer(gathered))
     lengths, codes = gathered.unbind(1)
     for rank, code in enumerate(codes.tolist()):
         if code != _CODES[local.dtype]:

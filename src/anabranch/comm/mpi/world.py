@@ -5,12 +5,12 @@ import sys
 from contextlib import suppress
 
 from anabranch.comm.mpi import MpiCommunicator
-from anabranch.comm.mpi.failures import Alarm, ends_within, ulfm_is_live
+from anabranch.comm.mpi.failures import Alarm, completes_within, is_ulfm_enabled
 from anabranch.comm.mpi.library import MPI
 from anabranch.comm.processes import await_ranks
-from anabranch.comm.tensors import share_text
+from anabranch.comm.tensors import broadcast_text
 from anabranch.errors import CommunicationError, UsageError
-from anabranch.utils.launch_info import joinable_ranks, started_ranks
+from anabranch.utils.launch_info import count_joinable_ranks, count_mpi_ranks
 
 _WAKING_SECONDS = 120.0  # Time for all ranks to reach their next operation after one has signaled a failure.
 _FAILING_SECONDS = 2.0  # Time for all ranks to fail independently when there is no failure signal.
@@ -32,7 +32,7 @@ def join(expected: int) -> MpiCommunicator:
 
 def _duplicate_world(expected: int) -> MPI.Intracomm:
     actual = size()
-    if actual != expected and started_ranks() != 1:  # 1 means that the launcher does not report the number of ranks.
+    if actual != expected and count_mpi_ranks() != 1:  # 1 means that the launcher does not report the number of ranks.
         library = MPI.Get_library_version().split(",")[0].strip()
         raise UsageError(
             f"{expected} ranks were started, but {library} reports {actual}. Launch with that library's mpirun "
@@ -51,8 +51,8 @@ class MpiSession:
     """
 
     def __init__(self) -> None:
-        self._control_comm = _duplicate_world(joinable_ranks())
-        self._alarm = None if ulfm_is_live() or size() == 1 else Alarm(self._control_comm)
+        self._control_comm = _duplicate_world(count_joinable_ranks())
+        self._alarm = None if is_ulfm_enabled() or size() == 1 else Alarm(self._control_comm)
         self.comm = MpiCommunicator(self._control_comm.Dup(), alarm=self._alarm)
 
     def close(self) -> None:
@@ -68,12 +68,12 @@ class MpiSession:
         Return the first nonempty `reason` in rank order, or None if some rank does not respond.
         """
         if self._alarm:
-            self._alarm.sound()
+            self._alarm.signal()
             self._alarm.close()
         with suppress(MPI.Exception, CommunicationError):  # Another process has exited.
-            if ends_within(self._control_comm.Ibarrier(), _WAKING_SECONDS if self._alarm else _FAILING_SECONDS):
+            if completes_within(self._control_comm.Ibarrier(), _WAKING_SECONDS if self._alarm else _FAILING_SECONDS):
                 control = MpiCommunicator(self._control_comm)
-                return share_text(control, next((str(text) for text in control.gather(reason) or () if text), ""))
+                return broadcast_text(control, next((str(text) for text in control.gather(reason) or () if text), ""))
         return None
 
 

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 
 from anabranch.comm.costs import CollectiveCost, Ledger, Links
-from anabranch.comm.simulated.scheduler import Scheduler, Strand, name_ranks
+from anabranch.comm.simulated.scheduler import Scheduler, RankCoroutine, format_ranks
 from anabranch.errors import CommunicationError, PeerLost
 
 P = TypeVar("P")
@@ -25,23 +25,23 @@ class Group:
         self.size = len(self.members)
         self.ranks = {world_rank: rank for rank, world_rank in enumerate(self.members)}
         self.revoked = False
-        self.meetings: dict[tuple[str, int], Meeting] = {}
+        self.collectives: dict[tuple[str, int], Collective] = {}
         self._failed: frozenset[int] = frozenset()
         self._num_failures_seen = 0
 
-    def strand(self, rank: int) -> Strand:
+    def get_coroutine(self, rank: int) -> RankCoroutine:
         """Return the coroutine that runs the group's `rank`."""
-        return self.scheduler.strands[self.members[rank]]
+        return self.scheduler.coroutines[self.members[rank]]
 
-    def sent(self, world_rank: int, size: float) -> None:
+    def record_sent(self, world_rank: int, size: float) -> None:
         """Record in the ledger that `world_rank` has sent `size` bytes."""
         self.ledger.sent(world_rank, size)
 
-    def lost(self) -> frozenset[int]:
+    def failed_ranks(self) -> frozenset[int]:
         """Return the group's ranks whose failure has been detected."""
         if self._num_failures_seen != self.scheduler.dead:
             self._num_failures_seen = self.scheduler.dead
-            self._failed = frozenset(rank for rank in range(self.size) if self.strand(rank).dead)
+            self._failed = frozenset(rank for rank in range(self.size) if self.get_coroutine(rank).dead)
         return self._failed
 
 
@@ -75,7 +75,7 @@ class Call(NamedTuple):
         return f"{self.name}{detail}{tensor}"
 
 
-class Meeting(PeerWait):
+class Collective(PeerWait):
     """A collective operation in progress: the payloads of the ranks that have arrived, and finally the result."""
 
     def __init__(self, group: Group, call: Call, number: int) -> None:
@@ -86,8 +86,8 @@ class Meeting(PeerWait):
         self.latest = (0.0, 0)
         self.size = 0
         self.result: Any = None
-        self.price = CollectiveCost(0.0)
-        self.over = False
+        self.cost = CollectiveCost(0.0)
+        self.finished = False
 
     def describe(self) -> str:
         """Describe the collective with its sequence number, such as `allreduce #3 (1 of 2 arrived)`."""
@@ -95,22 +95,22 @@ class Meeting(PeerWait):
 
     def needs(self, rank: int) -> bool:  # noqa: ARG002
         """Return True until the collective has finished, because it depends on every rank of the group."""
-        return not self.over
+        return not self.finished
 
 
-class SurvivorMeeting(Meeting):
+class SurvivorCollective(Collective):
     """A collective operation among the surviving ranks of a group."""
 
     def needs(self, rank: int) -> bool:  # noqa: ARG002
         """Return False, because the collective can finish without any particular rank."""
         return False
 
-    def all_came(self) -> bool:
+    def have_all_arrived(self) -> bool:
         """Return whether every surviving rank has joined the collective."""
-        return len(self.payloads) >= self.group.size - len(self.group.lost() - self.payloads.keys())
+        return len(self.payloads) >= self.group.size - len(self.group.failed_ranks() - self.payloads.keys())
 
 
-def meet(
+def run_collective(
     group: Group, rank: int, call: Call, number: int, payload: P, combine: Callable[[list[P]], R], size: int = 0
 ) -> R:
     """Contribute `payload` to the group's collective call `number`, wait for all ranks, and return the result.
@@ -119,28 +119,28 @@ def meet(
     is this rank's data size in bytes, and the largest size determines the cost. Raise CommunicationError if the ranks'
     calls differ, and PeerLost if a rank fails before all have arrived.
     """
-    if lost := group.lost():
+    if lost := group.failed_ranks():
         raise PeerLost(lost)
-    collective = _join(group.meetings.get(("all", number)) or Meeting(group, call, number), "all", rank, call, payload)
+    collective = _join(group.collectives.get(("all", number)) or Collective(group, call, number), "all", rank, call, payload)
     collective.size = max(collective.size, size)
     if len(collective.payloads) == group.size:
         _finish(collective, "all", combine)
-    _wait(collective, group.strand(rank))
+    _wait(collective, group.get_coroutine(rank))
     result: R = collective.result
     return result
 
 
-def meet_survivors(group: Group, rank: int, call: Call, number: int, combine: Callable[[list[int]], R]) -> R:
+def run_survivor_collective(group: Group, rank: int, call: Call, number: int, combine: Callable[[list[int]], R]) -> R:
     """Wait for all surviving ranks of the group, and return `combine` applied to the list of their ranks.
 
     A rank that fails in the meantime is no longer waited for.
     """
-    existing = group.meetings.get(("alive", number))
-    collective = existing if isinstance(existing, SurvivorMeeting) else SurvivorMeeting(group, call, number)
+    existing = group.collectives.get(("alive", number))
+    collective = existing if isinstance(existing, SurvivorCollective) else SurvivorCollective(group, call, number)
     _join(collective, "alive", rank, call, rank)
-    coroutine = group.strand(rank)
-    while not collective.over:
-        if collective.all_came():
+    coroutine = group.get_coroutine(rank)
+    while not collective.finished:
+        if collective.have_all_arrived():
             # The last event may have been a failure rather than an arrival.
             collective.latest = max(collective.latest, (coroutine.clock, coroutine.turn))
             _finish(collective, "alive", combine)
@@ -152,77 +152,77 @@ def meet_survivors(group: Group, rank: int, call: Call, number: int, combine: Ca
 def revoke(group: Group, at: float) -> None:
     """Make all pending and future operations of the group raise `PeerLost`, from time `at`."""
     group.revoked = True
-    lost = group.lost()
+    lost = group.failed_ranks()
     for rank in range(group.size):
-        coroutine = group.strand(rank)
+        coroutine = group.get_coroutine(rank)
         wait = coroutine.wait
         if isinstance(wait, PeerWait) and wait.group is group and any(map(wait.needs, range(group.size))):
             group.scheduler.interrupt(coroutine, at, PeerLost(lost))
 
 
-def withdraw(stopped: Strand) -> None:
+def leave_collective(stopped: RankCoroutine) -> None:
     """Remove a stopped rank's payload from its pending collective, so that the collective cannot finish with it."""
     collective = stopped.wait
-    if isinstance(collective, Meeting) and not collective.over:
+    if isinstance(collective, Collective) and not collective.finished:
         del collective.payloads[collective.group.ranks[stopped.rank]]
 
 
-def break_off(scheduler: Scheduler, failed: Strand) -> None:
+def notify_failure(scheduler: Scheduler, failed: RankCoroutine) -> None:
     """Raise `PeerLost` in the ranks that are waiting for a failed rank, and wake those in a survivors' collective."""
-    for coroutine in scheduler.strands:
+    for coroutine in scheduler.coroutines:
         wait = coroutine.wait
         if not isinstance(wait, PeerWait) or failed.rank not in wait.group.ranks:
             continue
         if wait.needs(wait.group.ranks[failed.rank]):
-            scheduler.interrupt(coroutine, failed.clock, PeerLost(wait.group.lost()))
-        elif isinstance(wait, SurvivorMeeting):
+            scheduler.interrupt(coroutine, failed.clock, PeerLost(wait.group.failed_ranks()))
+        elif isinstance(wait, SurvivorCollective):
             scheduler.wake(coroutine, failed.clock)
 
 
-def _join(collective: Meeting, kind: str, rank: int, call: Call, payload: object) -> Meeting:
+def _join(collective: Collective, kind: str, rank: int, call: Call, payload: object) -> Collective:
     group = collective.group
     if collective.call != call:
         raise CommunicationError(
             f"Collective call #{collective.number} is {collective.call.describe()} "
-            f"on {name_ranks(collective.payloads)}, but {call.describe()} on rank {rank}. "
+            f"on {format_ranks(collective.payloads)}, but {call.describe()} on rank {rank}. "
             "All ranks must call the same collectives in the same order."
         )
-    group.meetings[kind, collective.number] = collective
+    group.collectives[kind, collective.number] = collective
     collective.payloads[rank] = payload
-    coroutine = group.strand(rank)
+    coroutine = group.get_coroutine(rank)
     collective.latest = max(collective.latest, (coroutine.clock, coroutine.turn))
     return collective
 
 
-def _wait(collective: Meeting, coroutine: Strand) -> None:
+def _wait(collective: Collective, coroutine: RankCoroutine) -> None:
     """Block until the collective finishes or the rank is woken early, and record the elapsed time in the ledger."""
     arrival, ledger, name = coroutine.clock, collective.group.ledger, collective.call.name
     try:
         collective.group.scheduler.wait(coroutine, collective)
     finally:
-        begin = max(arrival, collective.latest[0]) if collective.over else coroutine.clock
+        begin = max(arrival, collective.latest[0]) if collective.finished else coroutine.clock
         ledger.span(coroutine.rank, "waiting", name, arrival, begin)
-        if collective.over:
+        if collective.finished:
             ledger.span(coroutine.rank, "communicating", name, begin, coroutine.clock)
-            collective.group.sent(coroutine.rank, collective.price.sent)
+            collective.group.record_sent(coroutine.rank, collective.cost.sent)
 
 
-def _finish(collective: Meeting, kind: str, combine: Callable[[list[Any]], R]) -> None:
+def _finish(collective: Collective, kind: str, combine: Callable[[list[Any]], R]) -> None:
     group = collective.group
-    del group.meetings[kind, collective.number]
+    del group.collectives[kind, collective.number]
     arrived = sorted(collective.payloads)
     collective.result = combine([collective.payloads[rank] for rank in arrived])
-    collective.over = True
+    collective.finished = True
     members = group.members if len(arrived) == group.size else [group.members[rank] for rank in arrived]
     clock, turn = collective.latest
-    collective.price = group.links.collective(collective.call.name, collective.size, members, clock)
-    seconds = collective.price.seconds
+    collective.cost = group.links.collective(collective.call.name, collective.size, members, clock)
+    seconds = collective.cost.seconds
     for world_rank in members:
         # All ranks get the same time and turn, so that they resume in rank order whichever arrived last.
-        group.scheduler.schedule(group.scheduler.strands[world_rank], clock + seconds, 0 if seconds else turn + 1)
+        group.scheduler.schedule(group.scheduler.coroutines[world_rank], clock + seconds, 0 if seconds else turn + 1)
 
 
-def by_color(colors_and_keys: Sequence[tuple[int | None, int]]) -> list[list[int]]:
+def group_by_color(colors_and_keys: Sequence[tuple[int | None, int]]) -> list[list[int]]:
     """Group the ranks by color and sort each group by (key, rank), given every rank's (color, key)."""
     groups: dict[int, list[int]] = {}
     for rank in sorted(range(len(colors_and_keys)), key=lambda rank: (colors_and_keys[rank][1], rank)):
@@ -232,7 +232,7 @@ def by_color(colors_and_keys: Sequence[tuple[int | None, int]]) -> list[list[int
     return list(groups.values())
 
 
-def by_node(members: Sequence[int], same_node: Callable[[int, int], bool]) -> list[list[int]]:
+def group_by_node(members: Sequence[int], same_node: Callable[[int, int], bool]) -> list[list[int]]:
     """Group a communicator's ranks by node, in rank order. `members` maps them to global ranks."""
     nodes: list[list[int]] = []
     for rank, member in enumerate(members):

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from anabranch.comm.costs import Ledger, Transfer
 from anabranch.comm.simulated.group import Group, PeerWait
-from anabranch.comm.simulated.scheduler import Strand
+from anabranch.comm.simulated.scheduler import RankCoroutine
 from anabranch.errors import CommunicationError, PeerLost, ReceiveTimeout
 
 
@@ -31,7 +31,7 @@ class Message(PeerWait):
         self.transfer = Transfer(math.inf, math.inf)
         self.arrival = (math.inf, 0)
         self.taken = False
-        self.receive: Expectation | None = None  # The `irecv` that this message is matched to.
+        self.receive: PendingReceive | None = None  # The `irecv` that this message is matched to.
 
     def describe(self) -> str:
         """Describe the send for deadlock messages, such as `send to rank 1 (tag 0)`."""
@@ -42,7 +42,7 @@ class Message(PeerWait):
         return rank == self.to and not self.taken
 
 
-class Expectation(PeerWait):
+class PendingReceive(PeerWait):
     """A blocking or non-blocking receive that has not completed yet."""
 
     def __init__(self, mailbox: "Mailbox", group: Group, to: int, source: int | None, tag: int) -> None:
@@ -64,7 +64,7 @@ class Expectation(PeerWait):
 
     def needs(self, rank: int) -> bool:
         """Return whether `rank` is a possible sender and no matching message is in flight yet."""
-        return self.source in (None, rank) and self.mailbox.first(self) is None
+        return self.source in (None, rank) and self.mailbox.find_match(self) is None
 
 
 class Mailbox:
@@ -72,22 +72,22 @@ class Mailbox:
 
     def __init__(self) -> None:
         self._queues: dict[tuple[int, int], list[Message]] = {}
-        self._posted: dict[tuple[int, int], list[Expectation]] = {}  # In the order in which they were posted.
+        self._posted: dict[tuple[int, int], list[PendingReceive]] = {}  # In the order in which they were posted.
         self._sent = 0
         self._ends: dict[tuple[int, int, int], float] = {}
 
     def send(self, message: Message) -> None:
         """Post `message` and block until it is delivered. Raise PeerLost if the receiver fails first."""
         self.post(message)
-        self.stand(message)
+        self.wait_until_sent(message)
 
     def post(self, message: Message) -> None:
         """Start the transfer of `message` without blocking. Raise PeerLost if the receiver has failed."""
         group = message.group
-        if message.to in (lost := group.lost()) or group.revoked:
+        if message.to in (lost := group.failed_ranks()) or group.revoked:
             raise PeerLost(lost)
-        receiver = group.strand(message.to)
-        self._dispatch(message, group.strand(message.source).clock)
+        receiver = group.get_coroutine(message.to)
+        self._dispatch(message, group.get_coroutine(message.source).clock)
         wait = receiver.wait
         expected = self._posted.get((message.to, message.tag), [])
         if receive := next((posted for posted in expected if posted.accepts(message)), None):
@@ -96,43 +96,43 @@ class Mailbox:
             if wait is receive:
                 group.scheduler.wake(receiver, message.arrival[0])
         elif (
-            isinstance(wait, Expectation) and wait.mailbox is self and wait.tag == message.tag and wait.accepts(message)
+            isinstance(wait, PendingReceive) and wait.mailbox is self and wait.tag == message.tag and wait.accepts(message)
         ):
             group.scheduler.wake(receiver, message.arrival[0])
 
-    def expect(self, receive: Expectation) -> None:
+    def post_receive(self, receive: PendingReceive) -> None:
         """Reserve the next matching message for the non-blocking `receive`, so that no other receive takes it."""
-        message = self.first(receive)
+        message = self.find_match(receive)
         if message is None:
             self._posted.setdefault((receive.to, receive.tag), []).append(receive)
             return
         self._assign(message, receive)
-        sender = receive.group.strand(message.source)
+        sender = receive.group.get_coroutine(message.source)
         if sender.wait is message:
-            receive.group.scheduler.wake(sender, max(message.arrival[0], receive.group.strand(receive.to).clock))
+            receive.group.scheduler.wake(sender, max(message.arrival[0], receive.group.get_coroutine(receive.to).clock))
 
-    def has_left(self, message: Message) -> bool:
+    def is_sent(self, message: Message) -> bool:
         """Return whether the sender may reuse its tensor: the message was taken, or has reached a posted receive."""
-        if not message.taken and _get_delivery_time(message) <= message.group.strand(message.source).clock:
+        if not message.taken and _get_delivery_time(message) <= message.group.get_coroutine(message.source).clock:
             message.taken = True
             message.x = message.x.clone()  # The receiver has not copied the data yet.
         return message.taken
 
-    def stand(self, message: Message) -> None:
+    def wait_until_sent(self, message: Message) -> None:
         """Block the sender until it may reuse the message's tensor. Raise PeerLost if the receiver fails first."""
         group = message.group
-        sender = group.strand(message.source)
+        sender = group.get_coroutine(message.source)
         blocked_since = sender.clock
         try:
-            while not self.has_left(message):
+            while not self.is_sent(message):
                 group.scheduler.wait(sender, message, _get_delivery_time(message))
         except BaseException:
-            self.withdraw(message)
+            self.cancel(message)
             raise
         finally:
             _record_blocked_time("send", group.ledger, sender, blocked_since, message)
 
-    def withdraw(self, message: Message) -> None:
+    def cancel(self, message: Message) -> None:
         """Remove `message` from its queue, or from the receive that it is matched to."""
         queue = self._queue(message.to, message.tag)
         if message.receive is not None:
@@ -140,23 +140,23 @@ class Mailbox:
         elif message in queue:
             queue.remove(message)
 
-    def is_there(self, receive: Expectation) -> bool:
+    def is_ready(self, receive: PendingReceive) -> bool:
         """Return whether `receive` would not block, because its message has arrived or can never arrive."""
-        message = self.first(receive)
+        message = self.find_match(receive)
         if message is None:
-            return receive.source in receive.group.lost() or receive.group.revoked
-        return message.arrival[0] <= receive.group.strand(receive.to).clock
+            return receive.source in receive.group.failed_ranks() or receive.group.revoked
+        return message.arrival[0] <= receive.group.get_coroutine(receive.to).clock
 
-    def take(self, receive: Expectation, timeout: float | None, known_failures: frozenset[int]) -> Message:
+    def take(self, receive: PendingReceive, timeout: float | None, known_failures: frozenset[int]) -> Message:
         """Block until a message that matches `receive` arrives, then dequeue and return it.
 
         The caller must copy the data immediately, because the sender may then reuse its tensor. Raise ReceiveTimeout
         after `timeout` seconds. Raise PeerLost if the source has failed or, when any source is accepted, if a rank
         outside `known_failures` has failed.
         """
-        group, coroutine = receive.group, receive.group.strand(receive.to)
+        group, coroutine = receive.group, receive.group.get_coroutine(receive.to)
         if group.revoked:
-            raise PeerLost(group.lost())
+            raise PeerLost(group.failed_ranks())
         start, message = coroutine.clock, None
         try:
             message = self._wait_for_message(receive, timeout, known_failures)
@@ -165,17 +165,17 @@ class Mailbox:
         if message.receive is None:
             self._queue(receive.to, receive.tag).remove(message)
         message.taken = True
-        sender = group.strand(message.source)
+        sender = group.get_coroutine(message.source)
         if sender.wait is message:
             group.scheduler.wake(sender, coroutine.clock)
         return message
 
-    def _wait_for_message(self, receive: Expectation, timeout: float | None, known_failures: frozenset[int]) -> Message:
+    def _wait_for_message(self, receive: PendingReceive, timeout: float | None, known_failures: frozenset[int]) -> Message:
         """Block until a message that matches `receive` has arrived, and return it without dequeuing it."""
-        group, coroutine = receive.group, receive.group.strand(receive.to)
+        group, coroutine = receive.group, receive.group.get_coroutine(receive.to)
         deadline = math.inf if timeout is None else coroutine.clock + timeout
         waited = False
-        while (message := self.first(receive)) is None or message.arrival[0] > coroutine.clock:
+        while (message := self.find_match(receive)) is None or message.arrival[0] > coroutine.clock:
             if message is None:
                 self._check_lost(receive, known_failures)
             if waited and coroutine.clock >= deadline:
@@ -187,11 +187,11 @@ class Mailbox:
             waited = True
         return message
 
-    def first(self, receive: Expectation) -> Message | None:
+    def find_match(self, receive: PendingReceive) -> Message | None:
         """Return the message reserved for `receive`, or else the matching message that arrives first, if any."""
         return receive.message or next(filter(receive.accepts, self._queue(receive.to, receive.tag)), None)
 
-    def _assign(self, message: Message, receive: Expectation) -> None:
+    def _assign(self, message: Message, receive: PendingReceive) -> None:
         self._queue(message.to, message.tag).remove(message)
         message.receive, receive.message = receive, message
 
@@ -210,11 +210,11 @@ class Mailbox:
         )  # As in MPI, messages do not overtake each other.
         message.transfer = Transfer(begin, end)
         message.arrival = (end, self._sent)
-        group.sent(source, message.x.nbytes)
+        group.record_sent(source, message.x.nbytes)
         insort(self._queue(message.to, message.tag), message, key=attrgetter("arrival"))
 
-    def _check_lost(self, receive: Expectation, known_failures: frozenset[int]) -> None:
-        lost = receive.group.lost()
+    def _check_lost(self, receive: PendingReceive, known_failures: frozenset[int]) -> None:
+        lost = receive.group.failed_ranks()
         new_failures = lost - known_failures if receive.source is None else lost & {receive.source}
         if new_failures:
             raise PeerLost(lost)
@@ -222,11 +222,11 @@ class Mailbox:
 
 def _get_delivery_time(message: Message) -> float:
     """Return the arrival time of `message` if a running rank has posted a receive for it, and infinity otherwise."""
-    expected = message.receive is not None and not message.group.strand(message.to).stopped
+    expected = message.receive is not None and not message.group.get_coroutine(message.to).stopped
     return message.arrival[0] if expected else math.inf
 
 
-def _record_blocked_time(name: str, ledger: Ledger, coroutine: Strand, since: float, message: Message | None) -> None:
+def _record_blocked_time(name: str, ledger: Ledger, coroutine: RankCoroutine, since: float, message: Message | None) -> None:
     """Record a rank's blocked time in the ledger: as communicating while `message` was in flight, else as waiting."""
     begin, end = message.transfer if message else (math.inf, math.inf)
     begin, end = (min(max(at, since), coroutine.clock) for at in (begin, end))
@@ -235,39 +235,39 @@ def _record_blocked_time(name: str, ledger: Ledger, coroutine: Strand, since: fl
     ledger.span(coroutine.rank, "waiting", name, end, coroutine.clock)
 
 
-Read = Callable[[Message], None]
+ReadMessage = Callable[[Message], None]
 """A callback that copies a message into the receiver's buffer, or raises if it does not fit."""
 
 
-Hear = Callable[[frozenset[int]], None]
+FailureCallback = Callable[[frozenset[int]], None]
 """A callback that records the failed ranks that have been reported to this rank."""
 
 
-class Sending:
+class SendRequest:
     """The request of a non-blocking send, which completes when the message has reached a posted receive."""
 
-    def __init__(self, mailbox: Mailbox, message: Message, on_failure: Hear) -> None:
+    def __init__(self, mailbox: Mailbox, message: Message, on_failure: FailureCallback) -> None:
         self._mailbox, self._message, self._on_failure = mailbox, message, on_failure
 
     def done(self) -> bool:
         """Return whether the sent tensor may be reused. Raise PeerLost if the receiver failed before delivery."""
-        if not self._message.taken and self._message.to in (lost := self._message.group.lost()):
-            self._mailbox.withdraw(self._message)
+        if not self._message.taken and self._message.to in (lost := self._message.group.failed_ranks()):
+            self._mailbox.cancel(self._message)
             self._on_failure(lost)
             raise PeerLost(lost)
-        return self._mailbox.has_left(self._message)
+        return self._mailbox.is_sent(self._message)
 
     def wait(self) -> None:
         """Block until the sent tensor may be reused."""
         if not self.done():
             with _report_failures(self._on_failure):
-                self._mailbox.stand(self._message)
+                self._mailbox.wait_until_sent(self._message)
 
 
-class Receiving:
+class ReceiveRequest:
     """The request of a non-blocking receive. If the receive fails, every later call raises the same error."""
 
-    def __init__(self, mailbox: Mailbox, receive: Expectation, read: Read, on_failure: Hear) -> None:
+    def __init__(self, mailbox: Mailbox, receive: PendingReceive, read: ReadMessage, on_failure: FailureCallback) -> None:
         self._mailbox, self._receive, self._read, self._on_failure, self._finished = (
             mailbox,
             receive,
@@ -276,14 +276,14 @@ class Receiving:
             False,
         )
         self._error: CommunicationError | None = None
-        mailbox.expect(receive)
+        mailbox.post_receive(receive)
 
     def done(self) -> bool:
         """Return whether the message has arrived, and copy it into the buffer if so.
 
         Raise PeerLost if the sender failed before sending, and CommunicationError if the message does not fit.
         """
-        if self._finished or self._mailbox.is_there(self._receive):
+        if self._finished or self._mailbox.is_ready(self._receive):
             self.wait()
         return self._finished
 
@@ -301,7 +301,7 @@ class Receiving:
 
 
 @contextmanager
-def _report_failures(on_failure: Hear) -> Iterator[None]:
+def _report_failures(on_failure: FailureCallback) -> Iterator[None]:
     try:
         yield
     except PeerLost as lost:

@@ -28,7 +28,7 @@ class _Guard(threading.local):
 _guard = _Guard()
 
 
-def current() -> Modes:
+def get_modes() -> Modes:
     """Return this thread's grad and inference modes."""
     return Modes(torch.is_grad_enabled(), torch.is_inference_mode_enabled())
 

@@ -21,7 +21,7 @@ from anabranch.comm.costs import RankDied, ScheduledFailure
 from anabranch.comm.simulated import modes
 from anabranch.errors import DeadlockError
 
-NO_FATES: Mapping[int, ScheduledFailure] = MappingProxyType({})
+NO_FAILURES: Mapping[int, ScheduledFailure] = MappingProxyType({})
 
 MAX_STATES = 8
 MAX_SPANS = 6
@@ -35,7 +35,7 @@ class Wait(Protocol):
         ...
 
 
-class Strand:
+class RankCoroutine:
     """The greenlet and scheduling state of one simulated rank.
 
     Attributes:
@@ -93,14 +93,14 @@ class Scheduler:
     """
 
     def __init__(
-        self, size: int, failures: Mapping[int, ScheduledFailure] = NO_FATES, clocks: Sequence[float] = ()
+        self, size: int, failures: Mapping[int, ScheduledFailure] = NO_FAILURES, clocks: Sequence[float] = ()
     ) -> None:
         starts = clocks or [0.0] * size
-        self.strands = [Strand(rank, failures.get(rank, ScheduledFailure()), starts[rank]) for rank in range(size)]
+        self.coroutines = [RankCoroutine(rank, failures.get(rank, ScheduledFailure()), starts[rank]) for rank in range(size)]
         self.dead = 0
         self.switches = 0
-        self.on_stop: Callable[[Strand], None] = lambda _: None
-        self.on_death: Callable[[Strand], None] = lambda _: None
+        self.on_stop: Callable[[RankCoroutine], None] = lambda _: None
+        self.on_death: Callable[[RankCoroutine], None] = lambda _: None
         self.on_idle: Callable[[], None] | None = None
         self._queue: list[Entry] = []
         self._unfinished = size
@@ -115,9 +115,9 @@ class Scheduler:
         Raise DeadlockError if all unfinished ranks are blocked. If a program raises an exception, re-raise the first
         one with a note that names the rank.
         """
-        initial_modes = modes.current()
+        initial_modes = modes.get_modes()
         try:
-            for coroutine, program in zip(self.strands, programs, strict=True):
+            for coroutine, program in zip(self.coroutines, programs, strict=True):
                 coroutine.greenlet = greenlet(self._make_body(coroutine, program, initial_modes), parent=self._hub)
                 coroutine.greenlet.gr_context = copy_context()
                 # Start every greenlet from here. One started from another greenlet would inherit its stack depth.
@@ -129,15 +129,15 @@ class Scheduler:
             self._close()
             modes.restore(initial_modes)
 
-    def turn_seconds(self, coroutine: Strand) -> float:
+    def turn_seconds(self, coroutine: RankCoroutine) -> float:
         """Return the total real seconds for which the currently running `coroutine` has run."""
         return coroutine.seconds + time.perf_counter() - self._resumed_at
 
-    def elapse(self, coroutine: Strand, seconds: float) -> None:
+    def elapse(self, coroutine: RankCoroutine, seconds: float) -> None:
         """Advance the running coroutine's clock by `seconds`, and first run the ranks that are due before then."""
         self.wait(coroutine, None, coroutine.clock + seconds)
 
-    def wait(self, coroutine: Strand, wait: Wait | None, until: float = math.inf) -> None:
+    def wait(self, coroutine: RankCoroutine, wait: Wait | None, until: float = math.inf) -> None:
         """Suspend the running `coroutine` until it is woken, or at the latest until virtual time `until`.
 
         Raise the error passed to `interrupt`, if any, or RankDied when the rank's scheduled failure is reached.
@@ -154,13 +154,13 @@ class Scheduler:
             error, coroutine.error = coroutine.error, None
             raise error
 
-    def wake(self, coroutine: Strand, at: float) -> None:
+    def wake(self, coroutine: RankCoroutine, at: float) -> None:
         """Resume a suspended `coroutine` at time `at` (immediately if that is past), unless it is due earlier."""
         at = max(at, coroutine.clock)
         if at < coroutine.due:
             self.schedule(coroutine, at, coroutine.turn + 1 if at == coroutine.clock else 0)
 
-    def interrupt(self, coroutine: Strand, at: float, error: Exception) -> None:
+    def interrupt(self, coroutine: RankCoroutine, at: float, error: Exception) -> None:
         """Raise `error` in a suspended `coroutine` at time `at`, or immediately if that is past."""
         if coroutine.stopped:
             return
@@ -168,7 +168,7 @@ class Scheduler:
         coroutine.due = math.inf
         self.wake(coroutine, at)
 
-    def schedule(self, coroutine: Strand, at: float, turn: int) -> None:
+    def schedule(self, coroutine: RankCoroutine, at: float, turn: int) -> None:
         """Reschedule a suspended `coroutine` for time `at` and `turn`, or for its failure if that comes first."""
         if coroutine.stopped:
             return
@@ -178,24 +178,24 @@ class Scheduler:
         coroutine.due = at
         heapq.heappush(self._queue, (at, turn, coroutine.rank, coroutine.ticket))
 
-    def _pop(self) -> Strand | None:
+    def _pop(self) -> RankCoroutine | None:
         """Dequeue the next coroutine and advance its clock, or return None if none is runnable."""
         while self._queue:
             at, turn, rank, ticket = heapq.heappop(self._queue)
-            coroutine = self.strands[rank]
+            coroutine = self.coroutines[rank]
             if ticket == coroutine.ticket:
                 coroutine.clock, coroutine.turn, coroutine.due = at, turn, math.inf
                 return coroutine
         return None
 
-    def _yield_turn(self, coroutine: Strand) -> None:
+    def _yield_turn(self, coroutine: RankCoroutine) -> None:
         """Run other ranks until `coroutine` is next in the queue."""
         if (next_coroutine := self._pop()) is not coroutine:
             coroutine.seconds += time.perf_counter() - self._resumed_at
             self._switch(next_coroutine)
             self._resumed_at = time.perf_counter()
 
-    def _stop(self, coroutine: Strand) -> None:
+    def _stop(self, coroutine: RankCoroutine) -> None:
         """Stop `coroutine` at its scheduled failure, and raise RankDied once the other ranks can detect it."""
         self.on_stop(coroutine)
         coroutine.stops = math.inf
@@ -206,9 +206,9 @@ class Scheduler:
         coroutine.wait = None
         raise RankDied
 
-    def _switch(self, next_coroutine: Strand | None) -> None:
+    def _switch(self, next_coroutine: RankCoroutine | None) -> None:
         """Switch to `next_coroutine`, or to the scheduler's greenlet if None, and restore the grad modes on return."""
-        saved_modes = modes.current()
+        saved_modes = modes.get_modes()
         self.switches += 1
         target = next_coroutine.greenlet if next_coroutine is not None else self._hub
         try:
@@ -221,21 +221,21 @@ class Scheduler:
         """Run one step of the scheduler's greenlet, which gets control only when a rank ends or all are blocked."""
         while (next_coroutine := self._pop()) is None:
             if self.on_idle is None:
-                raise DeadlockError(deadlock_sentence(self._describe_states()))
+                raise DeadlockError(format_deadlock(self._describe_states()))
             self.on_idle()
         self._switch(next_coroutine)
         if self._failure is not None:
             raise self._failure
 
     def _describe_states(self) -> dict[int, str]:
-        states = {s.rank: f"waits for {s.wait.describe()}" for s in self.strands if s.wait}
-        states |= {coroutine.rank: "has finished" for coroutine in self.strands if coroutine.finished}
-        states |= {coroutine.rank: "has stopped" for coroutine in self.strands if coroutine.stopped}
-        states |= {coroutine.rank: "has failed" for coroutine in self.strands if coroutine.dead}
+        states = {s.rank: f"waits for {s.wait.describe()}" for s in self.coroutines if s.wait}
+        states |= {coroutine.rank: "has finished" for coroutine in self.coroutines if coroutine.finished}
+        states |= {coroutine.rank: "has stopped" for coroutine in self.coroutines if coroutine.stopped}
+        states |= {coroutine.rank: "has failed" for coroutine in self.coroutines if coroutine.dead}
         return states
 
     def _make_body(
-        self, coroutine: Strand, program: Callable[[], None], initial_modes: modes.Modes
+        self, coroutine: RankCoroutine, program: Callable[[], None], initial_modes: modes.Modes
     ) -> Callable[[], None]:
         def body() -> None:
             try:
@@ -247,14 +247,14 @@ class Scheduler:
                 self._mark_failed(coroutine)
             except BaseException as error:
                 if not self._closing:
-                    error.add_note(f"Raised by rank {coroutine.rank} of {len(self.strands)}.")
+                    error.add_note(f"Raised by rank {coroutine.rank} of {len(self.coroutines)}.")
                     self._failure = error
             coroutine.finished = True
             self._unfinished -= 1
 
         return body
 
-    def _mark_failed(self, coroutine: Strand) -> None:
+    def _mark_failed(self, coroutine: RankCoroutine) -> None:
         coroutine.dead = True
         coroutine.finished = True
         self.dead += 1
@@ -264,13 +264,13 @@ class Scheduler:
     def _close(self) -> None:
         """Terminate all suspended coroutines, running their `finally` blocks."""
         self._closing = True
-        for coroutine in self.strands:
+        for coroutine in self.coroutines:
             if coroutine.greenlet is not None and not coroutine.greenlet.dead:
                 coroutine.greenlet.throw(GreenletExit)
             coroutine.greenlet = None
 
 
-def deadlock_sentence(states: Mapping[int, str]) -> str:
+def format_deadlock(states: Mapping[int, str]) -> str:
     """Format a deadlock message from each rank's state, such as `waits for barrier #2 (1 of 2 arrived)`.
 
     Ranks in the same state are listed together, and at most `MAX_STATES` states are shown.
@@ -280,14 +280,14 @@ def deadlock_sentence(states: Mapping[int, str]) -> str:
         groups.setdefault(states[rank], []).append(rank)
     # List the blocked ranks first. Finished and failed ranks follow as the explanation.
     order = sorted(groups, key=lambda state: (not state.startswith("waits"), groups[state][0]))
-    clauses = [f"{name_ranks(groups[state])} {_conjugate(state, len(groups[state]))}" for state in order[:MAX_STATES]]
+    clauses = [f"{format_ranks(groups[state])} {_conjugate(state, len(groups[state]))}" for state in order[:MAX_STATES]]
     omitted = sum(len(groups[state]) for state in order[MAX_STATES:])
     if omitted:
         clauses.append(f"and {omitted} more {'rank' if omitted == 1 else 'ranks'}")
     return f"Deadlock: {'; '.join(clauses)}."
 
 
-def name_ranks(ranks: Iterable[int]) -> str:
+def format_ranks(ranks: Iterable[int]) -> str:
     """Format ranks compactly: `rank 3`, `ranks 0-4 and 7`, or `ranks 0, 2, 4, 6, 8, 10 and 34 more`."""
     numbers = sorted(ranks)
     spans = _find_ranges(numbers)

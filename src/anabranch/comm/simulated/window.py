@@ -11,26 +11,26 @@ from itertools import count
 from torch import Tensor
 
 from anabranch.comm.base import Request
-from anabranch.comm.checks import check_counter, check_exchange, check_rank, check_slice
+from anabranch.comm.checks import check_fetch_add, check_get_accumulate, check_rank, check_slice
 from anabranch.comm.simulated.group import Group
 from anabranch.errors import PeerLost
 
-Deed = Callable[[], None]
+Action = Callable[[], None]
 
 
-class Memories:
+class WindowMemory:
     """The buffers of all ranks of one window, and the queue of pending operations on them."""
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self.tensors = tensors
-        self._due: list[tuple[float, int, Deed]] = []
+        self._due: list[tuple[float, int, Action]] = []
         self._numbers = count()
 
-    def plan(self, at: float, action: Deed) -> None:
+    def schedule(self, at: float, action: Action) -> None:
         """Queue `action` to run at virtual time `at`, in seconds."""
         heapq.heappush(self._due, (at, next(self._numbers), action))
 
-    def settle(self, now: float) -> None:
+    def apply_due(self, now: float) -> None:
         """Run all queued actions that are due by `now`, in chronological order."""
         while self._due and self._due[0][0] <= now:
             heapq.heappop(self._due)[2]()
@@ -39,16 +39,16 @@ class Memories:
 class SimulatedWindow:
     """One simulated rank's handle on a window. It implements `anabranch.comm.base.Window`."""
 
-    def __init__(self, group: Group, rank: int, memory: Memories) -> None:
+    def __init__(self, group: Group, rank: int, memory: WindowMemory) -> None:
         self._group = group
-        self._coroutine = group.strand(rank)
+        self._coroutine = group.get_coroutine(rank)
         self._memory = memory
         self._local = memory.tensors[rank]
 
     @property
     def local(self) -> Tensor:
         """The local buffer [n] of this rank, after all operations that have completed by now."""
-        self._memory.settle(self._coroutine.clock)
+        self._memory.apply_due(self._coroutine.clock)
         return self._local
 
     def get(self, owner: int, out: Tensor, start: int = 0) -> None:
@@ -71,7 +71,7 @@ class SimulatedWindow:
 
     def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
         """Add `x` to `owner`'s elements at offset `start`, and write their previous values to `out`."""
-        check_exchange(x, out)
+        check_get_accumulate(x, out)
         region = self._get_region("get_accumulate", owner, x, start)
         self._wait_for_transfer("get_accumulate", owner, x.nbytes)
         _copy(region, out)
@@ -91,7 +91,7 @@ class SimulatedWindow:
         """Add `by` to one element of an int64 window, and return the previous value."""
         check_rank(owner, len(self._memory.tensors), "the window's owner")
         memory = self._memory.tensors[owner]
-        check_counter(memory, owner, index, memory.numel())
+        check_fetch_add(memory, owner, index, memory.numel())
         self._wait_for_transfer("fetch_add", owner, memory.element_size())
         previous = int(memory[index])
         memory[index] = previous + by
@@ -110,17 +110,17 @@ class SimulatedWindow:
         requested_at = self._coroutine.clock
         begin, end = self._transfer(operation, owner, size)
         self._block(operation, requested_at, begin, end)
-        self._memory.settle(self._coroutine.clock)
+        self._memory.apply_due(self._coroutine.clock)
         self._check_alive(owner)
 
-    def _start(self, operation: str, owner: int, size: int, action: Deed) -> "_WindowRequest":
+    def _start(self, operation: str, owner: int, size: int, action: Action) -> "_WindowRequest":
         group, requested_at = self._group, self._coroutine.clock
         begin, end = self._transfer(operation, owner, size)
         if end <= requested_at:  # Apply it immediately, while the tensor is in the cache.
-            self._memory.settle(requested_at)
+            self._memory.apply_due(requested_at)
             action()
         else:
-            self._memory.plan(end, action)
+            self._memory.schedule(end, action)
             if group.links.same_node(self._coroutine.rank, group.members[owner]):
                 self._block(operation, requested_at, begin, end)
         return _WindowRequest(self, operation, owner, begin, end)
@@ -145,7 +145,7 @@ class SimulatedWindow:
             ledger.span(coroutine.rank, "communicating", operation, at, coroutine.clock)
 
     def _check_alive(self, owner: int) -> None:
-        if owner in (lost := self._group.lost()):
+        if owner in (lost := self._group.failed_ranks()):
             raise PeerLost(lost)
 
 
@@ -160,7 +160,7 @@ class _WindowRequest:
         window = self._window
         if window._coroutine.clock < self._end:
             return False
-        window._memory.settle(window._coroutine.clock)
+        window._memory.apply_due(window._coroutine.clock)
         window._check_alive(self._owner)
         return True
 

@@ -15,23 +15,23 @@ from torch import Tensor
 
 from anabranch.comm import checks
 from anabranch.comm import checks as records
-from anabranch.comm.base import Feature, Json, Op, Request, Spent, Window
+from anabranch.comm.base import Feature, Json, Op, Request, TimeSpent, Window
 from anabranch.comm.costs import Account, Costs, Ledger, Links, ScheduledFailure, ZeroCosts
 from anabranch.comm.reduce import reduce_in_order
 from anabranch.comm.simulated.group import (
     Call,
     Group,
-    break_off,
-    by_color,
-    by_node,
-    meet,
-    meet_survivors,
+    notify_failure,
+    group_by_color,
+    group_by_node,
+    run_collective,
+    run_survivor_collective,
     revoke,
-    withdraw,
+    leave_collective,
 )
-from anabranch.comm.simulated.messages import Expectation, Mailbox, Message, Receiving, Sending
-from anabranch.comm.simulated.scheduler import NO_FATES, Scheduler, Strand
-from anabranch.comm.simulated.window import Memories, SimulatedWindow
+from anabranch.comm.simulated.messages import PendingReceive, Mailbox, Message, ReceiveRequest, SendRequest
+from anabranch.comm.simulated.scheduler import NO_FAILURES, Scheduler, RankCoroutine
+from anabranch.comm.simulated.window import WindowMemory, SimulatedWindow
 from anabranch.errors import PeerLost, UsageError
 
 T = TypeVar("T")
@@ -94,7 +94,7 @@ class SimulatedWorld:
         size: int,
         costs: Costs | None = None,
         *,
-        failures: Mapping[int, ScheduledFailure] = NO_FATES,
+        failures: Mapping[int, ScheduledFailure] = NO_FAILURES,
         fates: Mapping[int, ScheduledFailure] = MappingProxyType({}),  # deprecated
         spans: int = 0,
         start: Sequence[Account] = (),
@@ -120,12 +120,12 @@ class SimulatedWorld:
         ledger = self.ledger = Ledger(self.size, self._spans, self._start)
         scheduler = Scheduler(self.size, self._failures, [account.clock for account in self._start])
 
-        def stop(coroutine: Strand) -> None:
-            withdraw(coroutine)
+        def stop(coroutine: RankCoroutine) -> None:
+            leave_collective(coroutine)
             ledger.stop(coroutine.rank, coroutine.clock)
 
         scheduler.on_stop = stop
-        scheduler.on_death = lambda failed: break_off(scheduler, failed)
+        scheduler.on_death = lambda failed: notify_failure(scheduler, failed)
         group = _Shared(scheduler, self.costs.links(), ledger, range(self.size))
         results: list[T | None] = [None] * self.size
 
@@ -146,13 +146,13 @@ class _Shared(Group):
         super().__init__(scheduler, links, ledger, members)
         self.mailbox = Mailbox()
 
-    def part(self, ranks: Sequence[int]) -> "_Shared":
+    def make_subgroup(self, ranks: Sequence[int]) -> "_Shared":
         """Return a new group that contains the given `ranks` of this group."""
         return _Shared(self.scheduler, self.links, self.ledger, [self.members[rank] for rank in ranks])
 
-    def parted(self, rank_lists: Iterable[Sequence[int]]) -> dict[int, tuple["_Shared", int]]:
+    def make_subgroups(self, rank_lists: Iterable[Sequence[int]]) -> dict[int, tuple["_Shared", int]]:
         """Create a subgroup for each list of ranks, and map each of those ranks to its subgroup and its new rank."""
-        subgroups = ((self.part(ranks), ranks) for ranks in rank_lists)
+        subgroups = ((self.make_subgroup(ranks), ranks) for ranks in rank_lists)
         return {rank: (subgroup, new_rank) for subgroup, ranks in subgroups for new_rank, rank in enumerate(ranks)}
 
     @cached_property
@@ -164,11 +164,11 @@ class _Shared(Group):
 class _UntimedGroup(_Shared):
     """A group for traffic that is not part of the algorithm, and is therefore neither timed nor counted."""
 
-    def part(self, ranks: Sequence[int]) -> "_UntimedGroup":
+    def make_subgroup(self, ranks: Sequence[int]) -> "_UntimedGroup":
         """Return a new untimed group that contains the given `ranks` of this group."""
         return _UntimedGroup(self.scheduler, self.links, self.ledger, [self.members[rank] for rank in ranks])
 
-    def sent(self, world_rank: int, size: float) -> None:
+    def record_sent(self, world_rank: int, size: float) -> None:
         """Do nothing, because untimed traffic is not recorded in the ledger."""
 
 
@@ -181,7 +181,7 @@ class SimulatedCommunicator:
         self.rank = rank
         self.size = group.size
         self._group = group
-        self._coroutine = group.strand(rank)
+        self._coroutine = group.get_coroutine(rank)
         self._calls = 0
         self._shrinks = 0
         self._known_failures: frozenset[int] = frozenset()
@@ -233,19 +233,19 @@ class SimulatedCommunicator:
         """Return this rank's virtual seconds since the simulation started."""
         return self._coroutine.clock
 
-    def time_spent(self) -> Spent:
+    def time_spent(self) -> TimeSpent:
         """Return this rank's working and waiting time in virtual seconds.
 
         If communication takes no virtual time, return the real seconds that the rank has run, and no waiting time.
         """
         if self.free_messages:
-            return Spent(self._group.scheduler.turn_seconds(self._coroutine), None)
+            return TimeSpent(self._group.scheduler.turn_seconds(self._coroutine), None)
         account = self._group.ledger.account(self._coroutine.rank)
-        return Spent(account.computing, account.waiting + account.communicating)
+        return TimeSpent(account.computing, account.waiting + account.communicating)
 
     def spent(  # deprecated
         self,
-    ) -> Spent:
+    ) -> TimeSpent:
         """Call `time_spent`, of which this is a deprecated alias."""
         return self.time_spent()
 
@@ -283,9 +283,9 @@ class SimulatedCommunicator:
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
         """Return every rank's `record` in rank order on `root`, and None on the other ranks."""
         checks.check_rank(root, self.size, "gather's root")
-        data = records.encode(record)
+        data = records.encode_record(record)
         gathered = self._run_collective(Call("gather", f"root {root}"), data, list, len(data))
-        return [records.decode(encoded) for encoded in gathered] if self.rank == root else None
+        return [records.decode_record(encoded) for encoded in gathered] if self.rank == root else None
 
     def send(self, x: Tensor, to: int, tag: int = 0) -> None:
         """Send `x` to rank `to`, and block until it is received."""
@@ -304,7 +304,7 @@ class SimulatedCommunicator:
         """
         checks.check_recv(out, self.rank, self.size, source, tag, timeout)
         mailbox = self._group.mailbox
-        receive = Expectation(mailbox, self._group, self.rank, source, tag)
+        receive = PendingReceive(mailbox, self._group, self.rank, source, tag)
         try:
             message = mailbox.take(receive, timeout, self._known_failures)
         except PeerLost as lost:
@@ -318,14 +318,14 @@ class SimulatedCommunicator:
         checks.check_send(x, self.rank, self.size, to, tag)
         message = Message(self._group, self.rank, to, tag, x)
         self._group.mailbox.post(message)
-        return Sending(self._group.mailbox, message, self._record_failures)
+        return SendRequest(self._group.mailbox, message, self._record_failures)
 
     def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
         """Start a non-blocking receive from `source` into `out`."""
         checks.check_recv(out, self.rank, self.size, source, tag, None)
         mailbox = self._group.mailbox
-        receive = Expectation(mailbox, self._group, self.rank, source, tag)
-        return Receiving(mailbox, receive, lambda message: _copy_message(message, out), self._record_failures)
+        receive = PendingReceive(mailbox, self._group, self.rank, source, tag)
+        return ReceiveRequest(mailbox, receive, lambda message: _copy_message(message, out), self._record_failures)
 
     @contextmanager
     def shared(self, local: Tensor) -> Iterator[Tensor]:
@@ -337,7 +337,7 @@ class SimulatedCommunicator:
         checks.check_shared(local)
         same_node, members = self._group.links.same_node, self._group.members
         if not all(same_node(members[0], member) for member in members):
-            raise checks.not_on_one_node(self.size)
+            raise checks.make_multi_node_error(self.size)
         yield self._run_collective(_make_call("shared", local), local, lambda rows: rows[0].clone(), local.nbytes)
         self._run_collective(Call("shared memory's close"), None, lambda _: None)
 
@@ -346,7 +346,7 @@ class SimulatedCommunicator:
         """Open a one-sided window, initialized from each rank's `local` [n]. Collective to open and to close."""
         checks.check_window(local)
         call = Call("window", dtype=local.dtype)  # The shape is omitted, because it may differ between ranks.
-        yield SimulatedWindow(self._group, self.rank, self._run_collective(call, local.clone(), Memories, local.nbytes))
+        yield SimulatedWindow(self._group, self.rank, self._run_collective(call, local.clone(), WindowMemory, local.nbytes))
         self._run_collective(Call("window's close"), None, lambda _: None)
 
     def split(self, color: int | None, key: int = 0) -> "SimulatedCommunicator | None":
@@ -354,7 +354,7 @@ class SimulatedCommunicator:
         checks.check_color(color)
 
         def combine(rows: list[tuple[int | None, int]]) -> dict[int, tuple[_Shared, int]]:
-            return self._group.parted(by_color(rows))
+            return self._group.make_subgroups(group_by_color(rows))
 
         membership = self._run_collective(Call("split"), (color, key), combine).get(self.rank)
         return None if membership is None else SimulatedCommunicator(*membership)
@@ -363,7 +363,7 @@ class SimulatedCommunicator:
         """Return a communicator of the ranks on this rank's simulated node. Collective."""
 
         def combine(_: list[None]) -> dict[int, tuple[_Shared, int]]:
-            return self._group.parted(by_node(self._group.members, self._group.links.same_node))
+            return self._group.make_subgroups(group_by_node(self._group.members, self._group.links.same_node))
 
         return SimulatedCommunicator(*self._run_collective(Call("split", "by node"), None, combine)[self.rank])
 
@@ -373,11 +373,11 @@ class SimulatedCommunicator:
 
     def alone(self) -> "SimulatedCommunicator":
         """Return a communicator that contains only this rank and takes no virtual time."""
-        return SimulatedCommunicator(self._group.untimed.part([self.rank]), 0)
+        return SimulatedCommunicator(self._group.untimed.make_subgroup([self.rank]), 0)
 
     def failed(self) -> frozenset[int]:
         """Return the ranks of this communicator whose failure has been detected."""
-        self._known_failures = self._group.lost()
+        self._known_failures = self._group.failed_ranks()
         return self._known_failures
 
     def shrink(self) -> "SimulatedCommunicator":
@@ -386,11 +386,11 @@ class SimulatedCommunicator:
         If a rank has failed, this aborts all pending operations on the old communicator.
         """
         group = self._group
-        if group.lost() and not group.revoked:
+        if group.failed_ranks() and not group.revoked:
             revoke(group, self._coroutine.clock)
         self._shrinks += 1
-        survivors, subgroup = meet_survivors(
-            group, self.rank, Call("shrink"), self._shrinks, lambda ranks: (ranks, group.part(ranks))
+        survivors, subgroup = run_survivor_collective(
+            group, self.rank, Call("shrink"), self._shrinks, lambda ranks: (ranks, group.make_subgroup(ranks))
         )
         return SimulatedCommunicator(subgroup, survivors.index(self.rank))
 
@@ -400,7 +400,7 @@ class SimulatedCommunicator:
     def _run_collective(self, call: Call, payload: P, combine: Callable[[list[P]], R], size: int = 0) -> R:
         self._calls += 1
         try:
-            return meet(self._group, self.rank, call, self._calls, payload, combine, size)
+            return run_collective(self._group, self.rank, call, self._calls, payload, combine, size)
         except PeerLost as lost:
             self._known_failures |= lost.ranks  # An any-source `recv` must not report these failures again.
             raise
@@ -412,7 +412,7 @@ def _make_call(name: str, x: Tensor, detail: str = "") -> Call:
 
 def _copy_message(message: Message, out: Tensor) -> None:
     if message.x.dtype != out.dtype or message.x.numel() != out.numel():
-        raise checks.misfit(message.source, checks.describe(message.x), out)
+        raise checks.make_mismatch_error(message.source, checks.describe_tensor(message.x), out)
     _fill(out.view(-1), message.x.view(-1))
 
 

@@ -15,12 +15,12 @@ from torch._C._distributed_c10d import Work
 
 from anabranch.comm import checks
 from anabranch.comm import checks as records
-from anabranch.comm.base import Done, Feature, Json, Op, Request, Spent, Window
-from anabranch.comm.checks import check_counter, check_exchange, check_rank, check_slice
-from anabranch.comm.mapped import machine, open_shared
+from anabranch.comm.base import CompletedRequest, Feature, Json, Op, Request, TimeSpent, Window
+from anabranch.comm.checks import check_fetch_add, check_get_accumulate, check_rank, check_slice
+from anabranch.comm.mapped import get_machine_id, open_shared
 from anabranch.comm.reduce import SharedReducer, reduce_in_order
-from anabranch.comm.torch.group import GlooReducer, ProcessGroup, Rendezvous, as_bytes, disconnect, make_group, meet
-from anabranch.comm.torch.messages import Group, Post, Sending
+from anabranch.comm.torch.group import GlooReducer, ProcessGroup, Rendezvous, as_bytes, disconnect, make_group, run_rendezvous
+from anabranch.comm.torch.messages import Group, MessageRouter, GlooSendRequest
 from anabranch.errors import ReceiveTimeout, Unsupported, flag
 
 
@@ -44,7 +44,7 @@ class LocalWindow:
 
     def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
         """Add `x` to the elements from `start` on, and copy their old values to `out`."""
-        check_exchange(x, out)
+        check_get_accumulate(x, out)
         part = self._get_slice("get_accumulate", owner, x, start)
         out.view(-1).copy_(part)
         part.add_(x.view(-1))
@@ -52,17 +52,17 @@ class LocalWindow:
     def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
         """Run `get` and return a completed request."""
         self.get(owner, out, start)
-        return Done()
+        return CompletedRequest()
 
     def start_accumulate(self, owner: int, x: Tensor, start: int = 0) -> Request:
         """Run `accumulate` and return a completed request."""
         self.accumulate(owner, x, start)
-        return Done()
+        return CompletedRequest()
 
     def fetch_add(self, owner: int, index: int, by: int) -> int:
         """Add `by` to one element of an int64 window and return its previous value."""
         check_rank(owner, 1, "the window's owner")
-        check_counter(self.local, owner, index, len(self.local))
+        check_fetch_add(self.local, owner, index, len(self.local))
         before = int(self.local[index])
         self.local[index] = before + by
         return before
@@ -85,19 +85,19 @@ class _ProcessState:
     """State shared by all communicators of this process.
 
     Attributes:
-        met: Result of the rendezvous, or None for a standalone process.
-        post: Router for point-to-point messages, or None if there is only one rank.
+        rendezvous: Result of the rendezvous, or None for a standalone process.
+        router: Router for point-to-point messages, or None if there is only one rank.
         machines: Machine ID of each global rank.
-        began: Monotonic time at creation.
-        stood: Seconds spent blocked in communication.
+        start_time: Monotonic time at creation.
+        blocked_seconds: Seconds spent blocked in communication.
         groups: Open Gloo groups, which are disconnected after a failure.
     """
 
-    met: Rendezvous | None
-    post: Post | None
+    rendezvous: Rendezvous | None
+    router: MessageRouter | None
     machines: tuple[int, ...] = (0,)
-    began: float = field(default_factory=time.monotonic)
-    stood: float = 0.0
+    start_time: float = field(default_factory=time.monotonic)
+    blocked_seconds: float = 0.0
     groups: WeakSet[ProcessGroup] = field(default_factory=WeakSet)
 
 
@@ -108,15 +108,15 @@ def _translate_errors(
 
     @wraps(method)
     def wrapper(self: "TorchCommunicator", /, *args: P.args, **kwargs: P.kwargs) -> R:
-        start_time, blocked_before = time.monotonic(), self._process.stood  # Nested operations must not count twice.
+        start_time, blocked_before = time.monotonic(), self._process.blocked_seconds  # Nested operations must not count twice.
         try:
             return method(self, *args, **kwargs)
         except RuntimeError as error:
-            if self._process.post is None:
+            if self._process.router is None:
                 raise
-            raise self._process.post.translate(error, self._membership) from error
+            raise self._process.router.translate(error, self._membership) from error
         finally:
-            self._process.stood = blocked_before + time.monotonic() - start_time
+            self._process.blocked_seconds = blocked_before + time.monotonic() - start_time
 
     return wrapper
 
@@ -142,8 +142,8 @@ class TorchCommunicator:
         self._splits = 0
         self._membership = Group(_hash_name(name), members)
         if self.size > 1:
-            assert process.met is not None
-            self._group = make_group(process.met, name, rank, self.size)
+            assert process.rendezvous is not None
+            self._group = make_group(process.rendezvous, name, rank, self.size)
             process.groups.add(self._group)
             self._reducer, self._shared = GlooReducer(self._group), SharedReducer(self)
 
@@ -157,14 +157,14 @@ class TorchCommunicator:
         Raises:
             UsageError: The ranks cannot connect to each other.
         """
-        rendezvous, name = meet(), "world"
+        rendezvous, name = run_rendezvous(), "world"
         rank, size = rendezvous.rank, rendezvous.size
         if size == 1:
             return cls(_ProcessState(rendezvous, None), name, (0,), 0)
         group = make_group(rendezvous, f"{name} messages", rank, size)
         machines = torch.empty(size, dtype=torch.int64)
-        group._allgather_base(machines, torch.tensor([_hash_name(machine())])).wait()
-        process = _ProcessState(rendezvous, Post(group), tuple(machines.tolist()))
+        group._allgather_base(machines, torch.tensor([_hash_name(get_machine_id())])).wait()
+        process = _ProcessState(rendezvous, MessageRouter(group), tuple(machines.tolist()))
         return cls(process, name, tuple(range(size)), rank)
 
     @classmethod
@@ -175,26 +175,26 @@ class TorchCommunicator:
     def close(self) -> None:
         """Close this communicator and all that share its connections, after a successful run. Collective."""
         self.barrier()
-        if self._process.post:
-            self._process.post.close()
+        if self._process.router:
+            self._process.router.close()
 
     def fail(self, reason: str) -> str:
         """Notify the other ranks of a failure and disconnect. Return `reason`, or another rank's if it is empty."""
-        first_reason = self._process.post.fail(reason) if self._process.post else reason
+        first_reason = self._process.router.fail(reason) if self._process.router else reason
         for group in self._process.groups:
             disconnect(group)
         return first_reason
 
     def clock(self) -> float:
         """Return the wall-clock seconds since the root communicator, from which this one derives, was created."""
-        return time.monotonic() - self._process.began
+        return time.monotonic() - self._process.start_time
 
-    def time_spent(self) -> Spent:
+    def time_spent(self) -> TimeSpent:
         """Return the wall-clock seconds spent computing and waiting.
 
         All time inside communication operations counts as waiting, including transfers and reductions.
         """
-        return Spent(self.clock() - self._process.stood, self._process.stood)
+        return TimeSpent(self.clock() - self._process.blocked_seconds, self._process.blocked_seconds)
 
     def spent(self) -> Spent:  # deprecated
         """Call `time_spent`, of which this is a deprecated alias."""
@@ -208,7 +208,7 @@ class TorchCommunicator:
         if self.size == 1:
             reduce_in_order([x], op, x)
         elif x.numel():
-            (self._shared if self._shared.takes(x) else self._reducer).allreduce(x.view(-1), op)
+            (self._shared if self._shared.can_reduce(x) else self._reducer).allreduce(x.view(-1), op)
 
     @_translate_errors
     def allgather(self, x: Tensor, out: Tensor) -> None:
@@ -242,9 +242,9 @@ class TorchCommunicator:
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
         """Return every rank's `record` in rank order on rank `root`, and None elsewhere. Records are sent as JSON."""
         checks.check_rank(root, self.size, "gather's root")
-        data = records.encode(record)
+        data = records.encode_record(record)
         if self.size == 1:
-            return [records.decode(data)]
+            return [records.decode_record(data)]
         sizes = torch.empty(self.size, dtype=torch.int64)
         self._group._allgather_base(sizes, torch.tensor([len(data)])).wait()
         recv_sizes = sizes.tolist() if self.rank == root else [0] * self.size
@@ -254,7 +254,7 @@ class TorchCommunicator:
         self._group.alltoall_base(gathered, payload, recv_sizes, send_sizes).wait()
         if self.rank != root:
             return None
-        return [records.decode(part.numpy().tobytes()) for part in torch.split(gathered, recv_sizes)]
+        return [records.decode_record(part.numpy().tobytes()) for part in torch.split(gathered, recv_sizes)]
 
     @_translate_errors
     def send(self, x: Tensor, to: int, tag: int = 0) -> None:
@@ -267,16 +267,16 @@ class TorchCommunicator:
         """Receive a message into `out` and return the sender's rank. `source=None` accepts any sender."""
         checks.check_recv(out, self.rank, self.size, source, tag, timeout)
         checks.check_memory(out)
-        if self._process.post is None:
+        if self._process.router is None:
             time.sleep(timeout or 0.0)  # There is no other rank, so no message can arrive.
-            raise checks.timed_out(source, tag, timeout)
+            raise checks.make_timeout_error(source, tag, timeout)
         members = self._membership.members
         sources = members if source is None else (members[source],)
-        request = self._process.post.expect(out, sources, self._membership, tag)
+        request = self._process.router.post_receive(out, sources, self._membership, tag)
         try:
             request.wait(timeout)
         except ReceiveTimeout:
-            raise checks.timed_out(source, tag, timeout) from None
+            raise checks.make_timeout_error(source, tag, timeout) from None
         assert request.header is not None
         return members.index(request.header.source)
 
@@ -284,16 +284,16 @@ class TorchCommunicator:
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
         """Start a non-blocking send of `x` to rank `to`. Do not modify `x` until the request completes."""
         works = self._send(x, to, tag)
-        assert self._process.post is not None
-        return Sending(self._process.post, works, self._membership)
+        assert self._process.router is not None
+        return GlooSendRequest(self._process.router, works, self._membership)
 
     @_translate_errors
     def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
         """Start a non-blocking receive from rank `source` into `out`."""
         checks.check_recv(out, self.rank, self.size, source, tag, None)
         checks.check_memory(out)
-        assert self._process.post is not None
-        return self._process.post.expect(out, (self._membership.members[source],), self._membership, tag)
+        assert self._process.router is not None
+        return self._process.router.post_receive(out, (self._membership.members[source],), self._membership, tag)
 
     @contextmanager
     def shared(self, local: Tensor) -> Iterator[Tensor]:
@@ -305,7 +305,7 @@ class TorchCommunicator:
         """
         checks.check_shared(local)
         if Feature.SHARED not in self.provides:
-            raise checks.not_on_one_node(self.size)
+            raise checks.make_multi_node_error(self.size)
         checks.check_memory(local)
         with open_shared(self, local) as memory:
             yield memory
@@ -357,8 +357,8 @@ class TorchCommunicator:
 
     def failed(self) -> frozenset[int]:
         """Return a set with the first rank that failed, if any. Later failures are a consequence of the first."""
-        post = self._process.post
-        return frozenset() if post is None else self._membership.lost(post.first_dead()).ranks
+        post = self._process.router
+        return frozenset() if post is None else self._membership.make_peer_lost_error(post.get_first_failed()).ranks
 
     def shrink(self) -> "TorchCommunicator":
         """Raise an error, because torch.distributed cannot continue after a rank failure.
@@ -373,8 +373,8 @@ class TorchCommunicator:
     def _send(self, x: Tensor, to: int, tag: int) -> list[Work]:
         checks.check_send(x, self.rank, self.size, to, tag)
         checks.check_memory(x)
-        assert self._process.post is not None
-        return self._process.post.start_sending(x, self._membership.members[to], self._membership, tag)
+        assert self._process.router is not None
+        return self._process.router.start_sending(x, self._membership.members[to], self._membership, tag)
 
 
 def _hash_name(name: str) -> int:

@@ -25,7 +25,7 @@ from anabranch.comm.base import Op
 from anabranch.comm.processes import await_ranks
 from anabranch.comm.reduce import BinaryOp, OrderedReducer, divide
 from anabranch.errors import UsageError
-from anabranch.utils.launch_info import STORE, group_ranks, on_one_machine, torch_ranks
+from anabranch.utils.launch_info import STORE, count_process_group_ranks, is_single_node, count_torchrun_ranks
 
 LOOPBACK = "127.0.0.1"
 _MAX_LISTED_RANKS = 8  # Maximum number of missing ranks listed in a message.
@@ -48,14 +48,14 @@ class Rendezvous:
     address: str
 
 
-def meet() -> Rendezvous:
+def run_rendezvous() -> Rendezvous:
     """Wait until all ranks have registered in the shared store, and return the connection details. Collective.
 
     The store may outlive the processes, as torchrun's does across restarts. Each rank therefore writes a fresh random
     token and confirms the list of tokens that it reads. A list that all ranks confirm contains no stale token.
     """
     store, rank, size = find_store()
-    address = "" if torch_ranks() and on_one_machine() else _find_local_address(store)
+    address = "" if count_torchrun_ranks() and is_single_node() else _find_local_address(store)
     store.set(f"here {rank}", json.dumps([secrets.token_hex(8), platform.node(), address]))
     entries: list[bytes] = []
 
@@ -90,7 +90,7 @@ def meet() -> Rendezvous:
 
 def find_store() -> tuple[Store, int, int]:
     """Return (store, rank, world size) from torch's default process group if initialized, or else from the launcher."""
-    if size := group_ranks():
+    if size := count_process_group_ranks():
         return PrefixStore("anabranch", dist.distributed_c10d._get_default_store()), dist.get_rank(), size
     return _open_launcher_store()
 
@@ -137,7 +137,7 @@ def _find_route_address(hosts: Sequence[str]) -> str:
 INTERFACES = "GLOO_SOCKET_IFNAME"
 _UNUSED_TAG = 2**31 - 1
 # Effectively no timeout: a rank may compute for a long time, and a failed rank is detected by its closed connections.
-PATIENCE = timedelta(days=365)
+GLOO_TIMEOUT = timedelta(days=365)
 
 
 class ProcessGroup(Protocol):
@@ -171,20 +171,20 @@ class ProcessGroup(Protocol):
         """Send one chunk of `x` to each rank and receive one from each into `out`, with the specified chunk sizes."""
 
 
-def make_group(met: Rendezvous, name: str, rank: int, size: int) -> ProcessGroup:
+def make_group(connection: Rendezvous, name: str, rank: int, size: int) -> ProcessGroup:
     """Create the Gloo process group `name`, with this process as `rank` of `size`. Collective among its members."""
     gloo: Any = ProcessGroupGloo
     options, interfaces = gloo._Options(), os.environ.get(INTERFACES, "")
-    options._timeout = PATIENCE
+    options._timeout = GLOO_TIMEOUT
     try:
         options._devices = [
             gloo.create_device(interface=interface) for interface in interfaces.split(",") if interface
-        ] or [gloo.create_device(hostname=met.address) if met.address else gloo.create_default_device()]
-        return cast(ProcessGroup, gloo(PrefixStore(name, met.store), rank, size, options))
+        ] or [gloo.create_device(hostname=connection.address) if connection.address else gloo.create_default_device()]
+        return cast(ProcessGroup, gloo(PrefixStore(name, connection.store), rank, size, options))
     except RuntimeError as error:
         reason = re.sub(r"\[[^]]*:\d+\] ", "", str(error).splitlines()[0])  # Strip Gloo's source locations.
         raise UsageError(
-            f"The ranks cannot connect through {interfaces or met.address or 'their host names'} ({reason}). Set "
+            f"The ranks cannot connect through {interfaces or connection.address or 'their host names'} ({reason}). Set "
             f"{INTERFACES} to a network interface that all machines share."
         ) from error
 

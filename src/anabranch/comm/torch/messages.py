@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch._C._distributed_c10d import Work
 
-from anabranch.comm.checks import misfit
+from anabranch.comm.checks import make_mismatch_error
 from anabranch.comm.torch.group import ProcessGroup, as_bytes, disconnect
 from anabranch.errors import CommunicationError, PeerLost, RankFailed, ReceiveTimeout
 
@@ -55,16 +55,16 @@ class Group:
     number: int
     members: tuple[int, ...]
 
-    def lost(self, ranks: Iterable[int]) -> PeerLost:
+    def make_peer_lost_error(self, ranks: Iterable[int]) -> PeerLost:
         """Return a PeerLost error for the global `ranks`, converted to ranks of this communicator."""
         return PeerLost(self.members.index(rank) for rank in ranks if rank in self.members)
 
 
-class Receipt:
+class GlooReceiveRequest:
     """Handle of a pending receive into `out` from any of the global ranks in `sources`."""
 
-    def __init__(self, post: "Post", out: Tensor, sources: Sequence[int], group: Group, tag: int) -> None:
-        self._router, self._out, self._tag = post, out, tag
+    def __init__(self, router: "MessageRouter", out: Tensor, sources: Sequence[int], group: Group, tag: int) -> None:
+        self._router, self._out, self._tag = router, out, tag
         self.sources, self.group = sources, group
         self.header: Header | None = None
         self._content: Work | None = None
@@ -82,7 +82,7 @@ class Receipt:
         dtype, memory = DTYPES[header.dtype], self._out
         if (dtype, header.count) != (memory.dtype, memory.numel()):
             description = f"{str(dtype).removeprefix('torch.')} [{header.count}]"
-            self._error = misfit(self.group.members.index(header.source), description, memory)
+            self._error = make_mismatch_error(self.group.members.index(header.source), description, memory)
             memory = torch.empty(header.count, dtype=dtype)
         self._content = self._router.fetch(memory, header)
         self.header = header
@@ -108,11 +108,11 @@ class Receipt:
         self.done()
 
 
-class Sending:
+class GlooSendRequest:
     """Handle of a non-blocking send over Gloo."""
 
-    def __init__(self, post: "Post", works: Sequence[Work], group: Group) -> None:
-        self._router, self._works, self._group = post, works, group
+    def __init__(self, router: "MessageRouter", works: Sequence[Work], group: Group) -> None:
+        self._router, self._works, self._group = router, works, group
         self._error: RuntimeError | None = None
         self._finished = threading.Event()
         threading.Thread(target=self._wait_for_works, daemon=True).start()  # Gloo cannot be polled for completion.
@@ -139,7 +139,7 @@ class Sending:
         self._finished.set()
 
 
-class Post:
+class MessageRouter:
     """Router for the point-to-point messages of all communicators in this process."""
 
     def __init__(self, group: ProcessGroup) -> None:
@@ -147,7 +147,7 @@ class Post:
         self._numbers = count()
         self._changed = threading.Condition()
         self._arrived: list[Header] = []
-        self._expected: list[Receipt] = []
+        self._expected: list[GlooReceiveRequest] = []
         self._dead: list[int] = []
         self._ended: set[int] = set()
         self._failure = ""
@@ -164,9 +164,9 @@ class Post:
         works = [self._send_header(to, group.number, tag, DTYPES.index(x.dtype), x.numel(), number)]
         return [*works, self._group.send([as_bytes(x)], to, number)] if x.numel() else works
 
-    def expect(self, out: Tensor, sources: Sequence[int], group: Group, tag: int) -> Receipt:
+    def post_receive(self, out: Tensor, sources: Sequence[int], group: Group, tag: int) -> GlooReceiveRequest:
         """Post a receive for the next unclaimed message that matches `sources`, `group` and `tag`."""
-        receipt = Receipt(self, out, sources, group, tag)
+        receipt = GlooReceiveRequest(self, out, sources, group, tag)
         with self._changed:
             arrived = next((header for header in self._arrived if receipt.accepts(header)), None)
             if arrived is None:
@@ -180,7 +180,7 @@ class Post:
         """Start receiving the content of a message into `memory`. Return None if the message is empty."""
         return self._group.recv([as_bytes(memory)], header.source, header.number) if header.count else None
 
-    def await_header(self, receipt: Receipt, timeout: float | None) -> None:
+    def await_header(self, receipt: GlooReceiveRequest, timeout: float | None) -> None:
         """Block until a message header matches the pending receive `receipt`.
 
         Raises PeerLost if no sender is left. After `timeout` seconds, cancels the receive and raises ReceiveTimeout.
@@ -197,14 +197,14 @@ class Post:
         if receipt.header is None:
             self.check_sources(receipt)
 
-    def check_sources(self, receipt: Receipt) -> None:
+    def check_sources(self, receipt: GlooReceiveRequest) -> None:
         """Raise RankFailed if another rank reported an exception, or PeerLost if the awaited sender is gone."""
         if self._failure:
             raise RankFailed("Another rank has failed. See that rank's error for the cause.")
         if receipt.header is None and (lost := self._find_lost_sources(receipt)):
-            raise receipt.group.lost(lost)
+            raise receipt.group.make_peer_lost_error(lost)
 
-    def first_dead(self) -> list[int]:
+    def get_first_failed(self) -> list[int]:
         """Return a list with the first global rank whose connection broke, or an empty list."""
         with self._changed:
             return self._dead[:1]
@@ -216,7 +216,7 @@ class Post:
             lost = self._dead[:1] or sorted(self._ended)
         if self._failure:
             return RankFailed("Another rank has failed. See that rank's error for the cause.")
-        return group.lost(lost) if lost else error
+        return group.make_peer_lost_error(lost) if lost else error
 
     def close(self, reason: str = "") -> None:
         """Announce shutdown to all peers and wait for theirs. A nonempty `reason` reports a failure.
@@ -237,7 +237,7 @@ class Post:
         self._await_readers()
         return reason
 
-    def _find_lost_sources(self, receipt: Receipt) -> list[int] | None:
+    def _find_lost_sources(self, receipt: GlooReceiveRequest) -> list[int] | None:
         """Return the global ranks whose absence prevents a pending receive from completing, or None.
 
         One failed source is enough, because all ranks then stop. Sources that exited normally count only if all did.

@@ -7,12 +7,12 @@ from functools import cache
 from anabranch.comm.torch.communicator import TorchCommunicator
 from anabranch.comm.torch.group import find_store
 from anabranch.errors import UsageError, flag
-from anabranch.utils.launch_info import group_ranks, torch_ranks
+from anabranch.utils.launch_info import count_process_group_ranks, count_torchrun_ranks
 
 
 def join(expected: int) -> TorchCommunicator:
     """Return the cached communicator of all ranks, after checking that there are `expected` ranks."""
-    started = group_ranks() or torch_ranks() or 1
+    started = count_process_group_ranks() or count_torchrun_ranks() or 1
     if started != expected:
         raise UsageError(
             f"Expected {expected} ranks, but found {started}. Launch with `torchrun --nproc-per-node {expected}`, "
@@ -25,7 +25,7 @@ class TorchSession:
     """Gloo implementation of `anabranch.comm.processes.Session`. It leaves torch's default process group untouched."""
 
     def __init__(self) -> None:
-        self.comm = TorchCommunicator.world() if group_ranks() or torch_ranks() else TorchCommunicator.single()
+        self.comm = TorchCommunicator.world() if count_process_group_ranks() or count_torchrun_ranks() else TorchCommunicator.single()
         self.close, self.fail = self.comm.close, self.comm.fail
 
 
@@ -54,4 +54,4 @@ def end_all(code: int) -> None:
 
 @cache
 def _get_world_communicator() -> TorchCommunicator:
-    return TorchCommunicator.world() if group_ranks() or torch_ranks() else TorchCommunicator.single()
+    return TorchCommunicator.world() if count_process_group_ranks() or count_torchrun_ranks() else TorchCommunicator.single()

@@ -7,7 +7,7 @@ from typing import Any
 
 from anabranch.errors import UsageError, flag, unknown_name
 
-RECIPES = {
+AUGMENT_PRESETS = {
     "digits": "rotate=15,scale=0.12,shear=0.2,shift=2",
     "photos": "flip,crop=4",
 }
@@ -42,15 +42,15 @@ class Augmentation:
     def parse(cls, text: str) -> "Augmentation":
         """Parse a comma-separated list of transforms. It may start with a preset, which later entries override."""
         first, *others = terms = [term.strip() for term in text.split(",")]
-        base = cls.parse(RECIPES[first]) if first in RECIPES else cls()
-        terms = others if first in RECIPES else terms
+        base = cls.parse(AUGMENT_PRESETS[first]) if first in AUGMENT_PRESETS else cls()
+        terms = others if first in AUGMENT_PRESETS else terms
         names = [term.partition("=")[0] for term in terms]
         if duplicate := next((name for name in names if names.count(name) > 1), None):
             raise _parse_error(text, f"'{duplicate}' appears more than once. Specify it only once")
         return replace(base, **{field: value for term in terms for field, value in _parse_term(text, term).items()})
 
     @property
-    def reach(self) -> float:
+    def max_translation(self) -> float:
         """Maximum total translation along an axis, in pixels."""
         return self.shift + self.crop
 
@@ -74,13 +74,13 @@ def _parse_term(text: str, term: str) -> dict[str, Any]:
         return values | ({"smoothness": _parse_number(text, term, smoothness, 100.0)} if colon else {})
     if name in _LIMITS:
         return {name: _parse_number(text, term, value, _LIMITS[name])}
-    if name in RECIPES:
+    if name in AUGMENT_PRESETS:
         raise _parse_error(text, f"the preset '{name}' must come first")
     if not name or name == "flip":
         raise _parse_error(
-            text, f"cannot parse '{term}'. Use {', '.join(RECIPES)}, or transforms such as {', '.join(_EXAMPLE_TERMS)}"
+            text, f"cannot parse '{term}'. Use {', '.join(AUGMENT_PRESETS)}, or transforms such as {', '.join(_EXAMPLE_TERMS)}"
         )
-    raise unknown_name(f"{flag('augment')} transform", name, [*RECIPES, "flip", "crop", *_LIMITS])
+    raise unknown_name(f"{flag('augment')} transform", name, [*AUGMENT_PRESETS, "flip", "crop", *_LIMITS])
 
 
 def _parse_number(text: str, term: str, value: str, maximum: float) -> float:

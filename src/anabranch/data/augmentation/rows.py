@@ -13,10 +13,10 @@ import torch
 from torch import Tensor
 
 from anabranch.data.augmentation.description import Augmentation
-from anabranch.data.dataset import Dataset, check_channels_first, shape_of_pictures
+from anabranch.data.dataset import Dataset, check_channels_first, infer_image_shape
 from anabranch.data.examples import CHUNK_ROWS, Examples
-from anabranch.data.lazy.lazy_dataset import Asked
-from anabranch.data.lazy.torch_datasets import seeds_of
+from anabranch.data.lazy.lazy_dataset import LazyExamples
+from anabranch.data.lazy.torch_datasets import derive_item_seeds
 from anabranch.data.scaling import check_unscaled
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, flag
@@ -29,7 +29,7 @@ _DRAWS = 8  # Random numbers per image. Each transform has its own, so enabling 
 
 
 @dataclass(frozen=True, eq=False)
-class Moves:
+class AffineParams:
     """The parameters of one affine transform per image, each a float64 array [n].
 
     The transforms are applied about the image center, in the order of the attributes.
@@ -51,9 +51,9 @@ class Moves:
     down: Array
 
     @classmethod
-    def drawn(cls, ranges: Augmentation, seeds: Array) -> "Moves":
+    def sample(cls, ranges: Augmentation, seeds: Array) -> "AffineParams":
         """Sample one transform per image uniformly within `ranges`, from the images' `seeds` ([n], uint64)."""
-        draws = (seeds_of(seeds, np.arange(_DRAWS)[:, None]) >> np.uint64(11)) * 2.0**-53  # in [0, 1)
+        draws = (derive_item_seeds(seeds, np.arange(_DRAWS)[:, None]) >> np.uint64(11)) * 2.0**-53  # in [0, 1)
         turn, size, slant, right, down = 2 * draws[:5] - 1
         across, along = np.floor(draws[5:7] * (2 * ranges.crop + 1)) - ranges.crop
         return cls(
@@ -65,7 +65,7 @@ class Moves:
             down=ranges.shift * down + along,
         )
 
-    def sources(self, height: int, width: int) -> Array:
+    def inverse_matrices(self, height: int, width: int) -> Array:
         """Return the inverse affine matrices ([n, 2, 3], float32) that `kernels.warp` uses to find source pixels."""
         cos, sin = np.cos(self.turn) / self.size, np.sin(self.turn) / self.size
         linear = np.array(
@@ -79,10 +79,10 @@ class Moves:
 
 def noise_seeds(seeds: Array) -> Array:
     """Derive the seeds of the elastic noise from the images' `seeds` ([n], uint64), independent of the affine draws."""
-    return seeds_of(seeds, np.array(_DRAWS))
+    return derive_item_seeds(seeds, np.array(_DRAWS))
 
 
-def smoothing(side: int, deviation: float) -> Array:
+def smoothing_matrix(side: int, deviation: float) -> Array:
     """Return the float32 matrix [side, side] that smooths a line of noise with a Gaussian of the given `deviation`.
 
     Near the borders, where the Gaussian is truncated, the weights are rescaled so that the noise has the same variance
@@ -101,23 +101,23 @@ def smoothing(side: int, deviation: float) -> Array:
 _STREAM = int.from_bytes(b"augment")
 
 
-def augmented(
-    dataset: Dataset, ranges: Augmentation | None, seed: int, *, ahead: bool = False
-) -> "Examples | Augmented":
+def augment_training_set(
+    dataset: Dataset, ranges: Augmentation | None, seed: int, *, prefetch: bool = False
+) -> "Examples | AugmentedExamples":
     """Return the training examples of `dataset` with random augmentation within `ranges`, or unchanged for None.
 
-    With `ahead`, a background thread prefetches batches. Lazily read datasets are never prefetched, because user code
+    With `prefetch`, a background thread prefetches batches. Lazily read datasets are never prefetched, because user code
     produces their items and may use shared state.
     """
     if ranges is None:
         return dataset.train
     check_unscaled(dataset.train.ids, flag("augment"))
-    ahead = ahead and not isinstance(dataset.train, Asked)
-    return Augmented(dataset.train, ranges, picture_shape(dataset, ranges), seed, ahead)
+    prefetch = prefetch and not isinstance(dataset.train, LazyExamples)
+    return AugmentedExamples(dataset.train, ranges, augmentable_image_shape(dataset, ranges), seed, prefetch)
 
 
 @dataclass(frozen=True, eq=False)
-class Augmented:
+class AugmentedExamples:
     """A view of training images that applies random transforms once an epoch is selected with `in_epoch`.
 
     The transform of an image depends only on (seed, epoch, image index), not on the rank or the batch that reads it.
@@ -127,7 +127,7 @@ class Augmented:
         ranges: Ranges of the random transforms.
         shape: (channels, height, width) of an image.
         seed: Seed of the random transforms.
-        ahead: Whether `take_each` prefetches batches in a background thread.
+        prefetch: Whether `take_each` prefetches batches in a background thread.
         epoch: Current epoch. None outside of training, where images are returned unchanged.
     """
 
@@ -135,20 +135,20 @@ class Augmented:
     ranges: Augmentation
     shape: tuple[int, int, int]
     seed: int
-    ahead: bool = False
+    prefetch: bool = False
     epoch: int | None = None
 
     def __len__(self) -> int:
         return len(self.examples)
 
     @property
-    def in_turn(self) -> bool:
+    def is_stream(self) -> bool:
         """Whether the images come from a stream and should be read in order."""
-        return isinstance(self.examples, Asked) and self.examples.in_turn
+        return isinstance(self.examples, LazyExamples) and self.examples.is_stream
 
-    def in_epoch(self, epoch: int) -> "Augmented":
+    def in_epoch(self, epoch: int) -> "AugmentedExamples":
         """Return a view that applies the random transforms of `epoch`."""
-        examples = self.examples.in_epoch(epoch) if isinstance(self.examples, Asked) else self.examples
+        examples = self.examples.in_epoch(epoch) if isinstance(self.examples, LazyExamples) else self.examples
         return replace(self, examples=examples, epoch=epoch)
 
     def take(self, index: Tensor, dtype: torch.dtype = torch.float32) -> Batch:
@@ -157,8 +157,8 @@ class Augmented:
             return self.examples.take(index, dtype)
         exact = torch.float64 if dtype == torch.float64 else torch.float32
         batch = self.examples.take(index, exact)
-        seeds = seeds_of(self._epoch_seed, index.numpy())
-        sources = Moves.drawn(self.ranges, seeds).sources(*self.shape[1:])
+        seeds = derive_item_seeds(self._epoch_seed, index.numpy())
+        sources = AffineParams.sample(self.ranges, seeds).inverse_matrices(*self.shape[1:])
         x = torch.empty(batch.x.shape, dtype=dtype)
         out = Memory(x.view(-1, *self.shape)).array
         warp(batch.x.view(-1, *self.shape).numpy(), sources, self._elastic_fields(seeds), out)
@@ -167,7 +167,7 @@ class Augmented:
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype = torch.float32) -> Iterator[Batch]:
         """Yield one batch for each index tensor in `indices`, prefetching in a background thread if enabled."""
         make = partial(self.take, dtype=dtype)
-        return made_ahead(make, indices) if self.ahead else map(make, indices)
+        return prefetch_map(make, indices) if self.prefetch else map(make, indices)
 
     def chunks(self, size: int = CHUNK_ROWS, dtype: torch.dtype = torch.float32) -> Iterator[Batch]:
         """Yield all images in order, in batches of at most `size`."""
@@ -189,7 +189,7 @@ class Augmented:
 
     @cached_property
     def _smoothing(self) -> tuple[Array, Array]:
-        down, across = (smoothing(side, self.ranges.smoothness) for side in self.shape[1:])
+        down, across = (smoothing_matrix(side, self.ranges.smoothness) for side in self.shape[1:])
         return down * np.float32(self.ranges.elastic), np.ascontiguousarray(across.T)
 
 
@@ -197,7 +197,7 @@ ItemT = TypeVar("Given")
 ResultT = TypeVar("Made")
 
 
-def made_ahead(make: Callable[[ItemT], ResultT], items: Iterable[ItemT], depth: int = 2) -> Iterator[ResultT]:
+def prefetch_map(make: Callable[[ItemT], ResultT], items: Iterable[ItemT], depth: int = 2) -> Iterator[ResultT]:
     """Yield `make(item)` for each item in order, computing up to `depth` results in advance in a background thread.
 
     This helps if `make` is slow and releases the GIL. An exception in `make` is raised when its result is due. The
@@ -216,24 +216,24 @@ def made_ahead(make: Callable[[ItemT], ResultT], items: Iterable[ItemT], depth: 
         pool.shutdown(cancel_futures=True)
 
 
-def picture_shape(dataset: Dataset, ranges: Augmentation) -> tuple[int, int, int]:
+def augmentable_image_shape(dataset: Dataset, ranges: Augmentation) -> tuple[int, int, int]:
     """Return the (channels, height, width) of the images in `dataset`, checking that they can be augmented."""
-    shape = shape_of_pictures(dataset)
+    shape = infer_image_shape(dataset)
     if shape is None or len(shape) != 3:
         raise UsageError(
             f"{flag('augment')} requires images, but {dataset.name} has {_describe_examples(dataset)}. Remove the "
             "option, or pass images as arrays [n, height, width] or [n, channels, height, width]."
         )
     check_channels_first(shape, dataset.name)
-    check_in_sight(ranges, shape[1], shape[2])
+    check_translation_range(ranges, shape[1], shape[2])
     return shape[0], shape[1], shape[2]
 
 
-def check_in_sight(ranges: Augmentation, height: int, width: int) -> None:
+def check_translation_range(ranges: Augmentation, height: int, width: int) -> None:
     """Raise `UsageError` if the translation could move an image of this size completely out of the frame."""
-    if ranges.reach >= min(height, width):
+    if ranges.max_translation >= min(height, width):
         raise UsageError(
-            f"{flag('augment')} would shift images of {height} x {width} pixels by up to {ranges.reach:g} pixels, "
+            f"{flag('augment')} would shift images of {height} x {width} pixels by up to {ranges.max_translation:g} pixels, "
             "completely out of the frame. Use a smaller shift or crop."
         )
 

@@ -25,7 +25,7 @@ _PICKLE = (
 _R = "Cannot read the R data file {path}. Export the table in R with: write.csv(table, 'data.csv', row.names=FALSE)"
 _JSON = "Cannot read the JSON file {path}. Convert it to CSV with: " + _PANDAS.format(reader="read_json")
 
-REFUSED: dict[str, str] = {
+UNSUPPORTED_FORMATS: dict[str, str] = {
     **dict.fromkeys((".xls", ".xlsx", ".xlsm", ".xlsb", ".ods"), _WORKBOOK),
     **dict.fromkeys((".pkl", ".pickle", ".joblib"), _PICKLE),
     **dict.fromkeys((".rds", ".rdata", ".rda"), _R),
@@ -59,7 +59,7 @@ def _table_readers(behavior: Behavior) -> dict[str, TableReader]:
     text_module = "legacy.tables" if behavior.line_by_line_tables else "formats.tables.delimited"
     read_parquet = _lazy_reader("formats.tables.parquet", "read_parquet", behavior=behavior)
     return {
-        **dict.fromkeys(OF_TEXT, _lazy_reader(text_module, "read_table", behavior=behavior)),
+        **dict.fromkeys(TEXT_SUFFIXES, _lazy_reader(text_module, "read_table", behavior=behavior)),
         **dict.fromkeys((".parquet", ".feather", ".arrow"), read_parquet),
         ".arff": _lazy_reader("formats.tables.delimited", "read_arff", behavior=behavior),
     }
@@ -79,14 +79,14 @@ def _readers(behavior: Behavior) -> dict[str, Reader]:
     }
 
 
-OF_TEXT = (".csv", ".tsv", ".tab", ".txt", ".dat", ".data")
-NAMED = tuple(_table_readers(CURRENT))  # Extensions of the table formats that can have column names.
+TEXT_SUFFIXES = (".csv", ".tsv", ".tab", ".txt", ".dat", ".data")
+TABLE_SUFFIXES = tuple(_table_readers(CURRENT))  # Extensions of the table formats that can have column names.
 FORMATS: dict[str, Reader] = _readers(CURRENT)
 """The reader for each supported file extension, such as ".csv". Add an entry to support another format."""
-PACKED = (".gz", ".bz2", ".xz", ".zip")  # For text tables. Other readers detect compression themselves.
+COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz", ".zip")  # For text tables. Other readers detect compression themselves.
 
 
-def content_of(
+def read_content(
     path: Path,
     labels: str | None,
     schema: Schema | None = None,
@@ -104,28 +104,28 @@ def content_of(
         behavior: Version-dependent reading rules.
     """
     if header is not None:
-        if path.is_dir() or (ending(path) in FORMATS and ending(path) not in OF_TEXT):
+        if path.is_dir() or (format_suffix(path) in FORMATS and format_suffix(path) not in TEXT_SUFFIXES):
             raise UsageError(f"{flag('header')} applies only to text tables, but {path} is not one. Remove the option.")
-        from anabranch.data.formats.tables.delimited import with_header  # imports pandas
+        from anabranch.data.formats.tables.delimited import make_reader_with_header  # imports pandas
 
-        return with_header(header, behavior)(path, labels, schema)
+        return make_reader_with_header(header, behavior)(path, labels, schema)
     if path.is_dir():
-        if (marker := next((name for name in REFUSED if (path / name).is_file()), None)) is not None:
-            raise UsageError(REFUSED[marker].format(path=path, name=str(path)))
+        if (marker := next((name for name in UNSUPPORTED_FORMATS if (path / name).is_file()), None)) is not None:
+            raise UsageError(UNSUPPORTED_FORMATS[marker].format(path=path, name=str(path)))
         return read_folder(path, labels, behavior=behavior)
     if not os.access(path, os.R_OK):
         raise UsageError(f"Cannot read {path}. Check its permissions.")
-    if schema is not None and ending(path) in NAMED:
-        return _table_readers(behavior)[ending(path)](path, labels, schema)
+    if schema is not None and format_suffix(path) in TABLE_SUFFIXES:
+        return _table_readers(behavior)[format_suffix(path)](path, labels, schema)
     readers = FORMATS if behavior == CURRENT else FORMATS | _readers(behavior)  # Users may have added to FORMATS.
-    reader = readers.get(ending(path)) or _sniff_binary_reader(path)
+    reader = readers.get(format_suffix(path)) or _sniff_binary_reader(path)
     if reader is not None:
         return reader(path, labels)
-    if ending(path) in REFUSED:
-        raise UsageError(REFUSED[ending(path)].format(path=path, name=str(path)))
-    from anabranch.data.formats.tables.delimited import read_unnamed  # imports pandas
+    if format_suffix(path) in UNSUPPORTED_FORMATS:
+        raise UsageError(UNSUPPORTED_FORMATS[format_suffix(path)].format(path=path, name=str(path)))
+    from anabranch.data.formats.tables.delimited import read_unknown_text  # imports pandas
 
-    if (content := read_unnamed(path, labels, behavior=behavior)) is not None:
+    if (content := read_unknown_text(path, labels, behavior=behavior)) is not None:
         return content
     raise UsageError(
         f"Cannot determine the file type of {path}. Use one of {', '.join(FORMATS)}, or a folder of images. "
@@ -133,9 +133,9 @@ def content_of(
     )
 
 
-def ending(path: Path) -> str:
+def format_suffix(path: Path) -> str:
     """Return the lowercase file extension, ignoring a compression suffix: `.csv` for `train.csv.gz`."""
-    inner = path.with_suffix("") if path.suffix.lower() in PACKED else path
+    inner = path.with_suffix("") if path.suffix.lower() in COMPRESSION_SUFFIXES else path
     return inner.suffix.lower() or path.suffix.lower()
 
 

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Protocol
 
-from anabranch.data.encoding import Encoding, Words
+from anabranch.data.encoding import Encoding, CategoryNames
 from anabranch.data.tensors import Array, Origin
 
 Header = Literal["yes", "no"]
@@ -43,7 +43,7 @@ class Content:
     origin: Origin | None = None
     origin_test: Origin | None = None
     notes: tuple[str, ...] = ()
-    words: Words | None = None
+    words: CategoryNames | None = None
     weights: Array | None = None
 
 

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from anabranch.data.examples import Examples, cast_ids, check_finite, in_memory
 from anabranch.data.lazy.samples import Sample
-from anabranch.data.lazy.torch_datasets import Items, Stream
+from anabranch.data.lazy.torch_datasets import ItemSource, StreamSource
 from anabranch.data.tensors import Array, feature_tensor, tensor_of
 from anabranch.types import Batch
 
@@ -24,55 +24,55 @@ class Source(Protocol):
         ...
 
 
-class Unread(np.ndarray[Any, Any]):
+class LazyArray(np.ndarray[Any, Any]):
     """A placeholder array with the shape [n, ...] and dtype of lazily read features, but without their values."""
 
     source: Source
-    several: bool
-    loose: bool = False  # Whether the shape of the targets varies from batch to batch.
+    multi_input: bool
+    variable_targets: bool = False  # Whether the shape of the targets varies from batch to batch.
 
     @classmethod
-    def of(cls, source: Source, shape: tuple[int, ...], dtype: Any, *, several: bool) -> "Unread":
+    def of(cls, source: Source, shape: tuple[int, ...], dtype: Any, *, multi_input: bool) -> "LazyArray":
         """Create a placeholder for `source`, whose examples have this `shape` and may hold multiple inputs."""
         placeholder = np.broadcast_to(np.zeros((), dtype), (len(source), *shape)).view(cls)
-        placeholder.source, placeholder.several = source, several
+        placeholder.source, placeholder.multi_input = source, multi_input
         return placeholder
 
-    def examples(self, empty: Tensor, labels: Tensor | None) -> "Asked":
+    def examples(self, empty: Tensor, labels: Tensor | None) -> "LazyExamples":
         """Return the lazy examples behind this placeholder. `empty` [0, features] gives their width and dtype."""
         features = empty.new_empty(()).expand(len(self), empty.shape[1])
-        return Asked(
-            features, labels, mapped=True, source=self.source, own_targets=labels is not None, loose=self.loose
+        return LazyExamples(
+            features, labels, mapped=True, source=self.source, reads_targets=labels is not None, variable_targets=self.variable_targets
         )
 
 
 @dataclass(frozen=True, eq=False)
-class Asked(Examples):
+class LazyExamples(Examples):
     """Examples that are read from `source` for every batch. `features` has their shape and dtype, but no storage.
 
     Attributes:
         source: Source from which the values are read.
         epoch: Epoch that is passed to the source, where it seeds random transforms.
-        own_targets: Whether targets are also read from the source, rather than from `labels`.
-        loose: Whether targets keep the shape and dtype in which the source returns them.
+        reads_targets: Whether targets are also read from the source, rather than from `labels`.
+        variable_targets: Whether targets keep the shape and dtype in which the source returns them.
     """
 
     source: Source = field(kw_only=True)
     epoch: int = 0
-    own_targets: bool = True
-    loose: bool = False
+    reads_targets: bool = True
+    variable_targets: bool = False
 
     @property
-    def in_turn(self) -> bool:
+    def is_stream(self) -> bool:
         """Whether the examples come from a stream and should be read in order."""
-        return isinstance(self.source, Stream)
+        return isinstance(self.source, StreamSource)
 
     @property
-    def divisible(self) -> bool:
+    def can_split(self) -> bool:
         """Whether examples can be held out, which requires that each epoch contains every example once."""
-        return not self.in_turn and (not isinstance(self.source, Items) or self.source.order is None)
+        return not self.is_stream and (not isinstance(self.source, ItemSource) or self.source.order is None)
 
-    def in_epoch(self, epoch: int) -> "Asked":
+    def in_epoch(self, epoch: int) -> "LazyExamples":
         """Return a view that reads the examples for `epoch`."""
         return replace(self, epoch=epoch)
 
@@ -81,9 +81,9 @@ class Asked(Examples):
         rows = self._rows(index)
         sample = self.source.read(rows.numpy(), self.epoch)
         y = self._read_targets(sample, index, dtype)
-        if sample.several:
+        if sample.multi_input:
             return _multi_input_batch(sample, y, rows, dtype, widen=self.ids == "int64")
-        stored, _ = feature_tensor(sample.places[0].reshape(len(rows), -1), "the data")
+        stored, _ = feature_tensor(sample.args[0].reshape(len(rows), -1), "the data")
         stored = stored.to(torch.promote_types(stored.dtype, self.features.dtype))
         check_finite(stored, rows, "the data")
         if self.ids:
@@ -100,10 +100,10 @@ class Asked(Examples):
     def _read_targets(self, sample: Sample, index: Tensor, dtype: torch.dtype) -> Tensor | None:
         if self.labels is None:
             return None
-        if not self.own_targets or sample.target is None:
+        if not self.reads_targets or sample.target is None:
             return self._targets(self.labels.index_select(0, index), dtype)
         read = tensor_of(sample.target, "the labels of the data")
-        if self.loose:
+        if self.variable_targets:
             return self._targets(read, dtype)
         read = read.to(self.labels.dtype)
         return self._targets(read.reshape(len(index), *self.labels.shape[1:]), dtype)
@@ -120,11 +120,11 @@ def _multi_input_batch(sample: Sample, y: Tensor | None, rows: Tensor, dtype: to
         elif widen and tensor.dtype != torch.bool:
             tensor = tensor.long()
         tensors.append(tensor)
-    count = len(sample.places)
-    return Batch(tensors[0], y, (tuple(tensors[:count]), dict(zip(sample.names, tensors[count:], strict=True))))
+    count = len(sample.args)
+    return Batch(tensors[0], y, (tuple(tensors[:count]), dict(zip(sample.kwargs, tensors[count:], strict=True))))
 
 
-def asked_once(items: Items) -> tuple[Unread, Array | None]:
+def scan_items(items: ItemSource) -> tuple[LazyArray, Array | None]:
     """Read the items once to validate them, and return a placeholder for their features together with their labels."""
     first_batch, dtypes, targets = None, set[Any](), list[Array]()
     for rows, sample in items.blocks():
@@ -135,11 +135,11 @@ def asked_once(items: Items) -> tuple[Unread, Array | None]:
         if sample.target is not None:
             targets.append(sample.target)
     assert first_batch is not None  # for the type checker: there is an item
-    features = standing_for(items, first_batch, np.result_type(*dtypes))
+    features = make_placeholder(items, first_batch, np.result_type(*dtypes))
     if items.collate is not None:  # A single item does not determine the shapes of a collated batch.
-        features = Unread.of(items, (len(first_batch.inputs),), np.float32, several=True)
-        features.loose = any(array.ndim > 1 for array in targets)
-        targets = [np.zeros(len(items), np.float32)] if features.loose else targets
+        features = LazyArray.of(items, (len(first_batch.inputs),), np.float32, multi_input=True)
+        features.variable_targets = any(array.ndim > 1 for array in targets)
+        targets = [np.zeros(len(items), np.float32)] if features.variable_targets else targets
     if not targets:
         return features, None
     labels = np.concatenate(targets)
@@ -147,16 +147,16 @@ def asked_once(items: Items) -> tuple[Unread, Array | None]:
     return features, np.resize(labels, (len(items), *labels.shape[1:])) if len(labels) < len(items) else labels
 
 
-def standing_for(source: Source, sample: Sample, dtype: Any) -> Unread:
+def make_placeholder(source: Source, sample: Sample, dtype: Any) -> LazyArray:
     """Return a placeholder for the features of `source`, with the shape inferred from the batch `sample`."""
     shape = (
-        sample.places[0].shape[1:] if not sample.several else (sum(int(np.prod(x.shape[1:])) for x in sample.inputs),)
+        sample.args[0].shape[1:] if not sample.multi_input else (sum(int(np.prod(x.shape[1:])) for x in sample.inputs),)
     )
-    return Unread.of(source, shape, np.float32 if sample.several else dtype, several=sample.several)
+    return LazyArray.of(source, shape, np.float32 if sample.multi_input else dtype, multi_input=sample.multi_input)
 
 
 @dataclass(frozen=True, eq=False)
-class Columns:
+class ArraySource:
     """A source that reads batches from arrays of equal length, one array per model input."""
 
     arrays: Sample
@@ -166,4 +166,4 @@ class Columns:
 
     def read(self, rows: Array, epoch: int) -> Sample:  # noqa: ARG002 - required by the protocol
         """Return the given `rows` of all arrays, which are the same in every epoch."""
-        return self.arrays.mapped(lambda array: array[rows])
+        return self.arrays.map_arrays(lambda array: array[rows])

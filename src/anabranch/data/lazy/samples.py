@@ -20,56 +20,56 @@ class Sample:
     """The positional inputs, keyword inputs and target of one example or of a batch, as NumPy arrays.
 
     Attributes:
-        places: Positional inputs of the module.
-        names: Keyword inputs of the module.
+        args: Positional inputs of the module.
+        kwargs: Keyword inputs of the module.
         target: Target, or None for unlabeled data.
-        several: Whether the inputs go to the module separately and unscaled, as for a module with multiple inputs.
+        multi_input: Whether the inputs go to the module separately and unscaled, as for a module with multiple inputs.
     """
 
-    places: tuple[Array, ...]
-    names: dict[str, Array]
+    args: tuple[Array, ...]
+    kwargs: dict[str, Array]
     target: Array | None = None
-    several: bool = False
+    multi_input: bool = False
 
     @property
     def inputs(self) -> tuple[Array, ...]:
         """All inputs: first the positional ones, then the keyword ones."""
-        return *self.places, *self.names.values()
+        return *self.args, *self.kwargs.values()
 
     @property
-    def form(self) -> tuple[object, ...]:
+    def structure(self) -> tuple[object, ...]:
         """Structure that all samples in a batch must share: input count, keyword names and presence of a target."""
-        return len(self.places), *self.names, self.target is None
+        return len(self.args), *self.kwargs, self.target is None
 
     def __str__(self) -> str:
-        names = [*(["x"] * len(self.places)), *map(repr, self.names)]
+        names = [*(["x"] * len(self.args)), *map(repr, self.kwargs)]
         return f"{' + '.join(names)} {'without' if self.target is None else 'with'} a label"
 
     def row(self, number: int) -> "Sample":
         """Return the example at index `number` of this batch."""
-        return self.mapped(lambda array: array[number])
+        return self.map_arrays(lambda array: array[number])
 
-    def mapped(self, function: Callable[[Array], Array]) -> "Sample":
+    def map_arrays(self, function: Callable[[Array], Array]) -> "Sample":
         """Return a sample with `function` applied to every input and to the target."""
         target = None if self.target is None else function(self.target)
-        names = {name: function(array) for name, array in self.names.items()}
-        return Sample(tuple(map(function, self.places)), names, target, self.several)
+        names = {name: function(array) for name, array in self.kwargs.items()}
+        return Sample(tuple(map(function, self.args)), names, target, self.multi_input)
 
 
-def together(samples: Sequence[Sample], join: Callable[[list[Array]], Array]) -> Sample:
+def merge_samples(samples: Sequence[Sample], join: Callable[[list[Array]], Array]) -> Sample:
     """Merge samples of the same structure into one, joining their corresponding arrays with `join`."""
     first = samples[0]
-    places = tuple(join([sample.places[index] for sample in samples]) for index in range(len(first.places)))
-    names = {name: join([sample.names[name] for sample in samples]) for name in first.names}
+    places = tuple(join([sample.args[index] for sample in samples]) for index in range(len(first.args)))
+    names = {name: join([sample.kwargs[name] for sample in samples]) for name in first.kwargs}
     targets = [sample.target for sample in samples if sample.target is not None]
-    return Sample(places, names, join(targets) if targets else None, first.several)
+    return Sample(places, names, join(targets) if targets else None, first.multi_input)
 
 
-def check_alike(
+def check_same_structure(
     sample: Sample, first: Sample, row: int, first_row: int, data_name: str, *, shapes: bool = True
 ) -> None:
     """Raise `DataError` if `sample` cannot be batched with `first`, because their fields or `shapes` differ."""
-    if sample.form != first.form:
+    if sample.structure != first.structure:
         raise DataError(
             f"Item {row} of {data_name} has the fields {sample}, but item {first_row} has {first}. "
             "All items must have the same fields."
@@ -99,16 +99,16 @@ def sample_of(item: Any, data_name: str) -> Sample:
         *inputs, target = item
         item = inputs[0] if len(inputs) == 1 else tuple(inputs)
         if isinstance(item, tuple) and len(inputs) > 1:
-            return Sample(tuple(map(array_of, item)), {}, array_of(target), several=True)
+            return Sample(tuple(map(array_of, item)), {}, array_of(target), multi_input=True)
     elif isinstance(item, tuple | list) and len(item) == 1:
         item = item[0]
     target_array = None if target is None else array_of(target)
     if isinstance(item, dict):
         if not item:
             raise DataError(f"Found no model input in {data_name}. Add at least one input besides the target.")
-        return Sample((), {str(name): array_of(value) for name, value in item.items()}, target_array, several=True)
+        return Sample((), {str(name): array_of(value) for name, value in item.items()}, target_array, multi_input=True)
     if isinstance(item, tuple | list) and any(isinstance(part, Tensor | np.ndarray) for part in item):
-        return Sample(tuple(map(array_of, item)), {}, target_array, several=True)
+        return Sample(tuple(map(array_of, item)), {}, target_array, multi_input=True)
     return Sample((array_of(item),), {}, target_array)
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from anabranch.data.lazy.samples import Sample, check_alike, sample_of, together
+from anabranch.data.lazy.samples import Sample, check_same_structure, sample_of, merge_samples
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError
 from anabranch.seeding import derive_seed, private_generators, seed_global_generators
@@ -17,7 +17,7 @@ _BLOCK = 64  # Items per batch when the full dataset is scanned.
 
 
 @dataclass(frozen=True, eq=False)
-class Items:
+class ItemSource:
     """A source that reads batches from a map-style PyTorch dataset.
 
     The global RNGs of torch, NumPy and Python are seeded for each item from (seed, epoch, index), so random transforms
@@ -46,16 +46,16 @@ class Items:
         return len(self.dataset) if self.order is None else len(self.order(0))
 
     @property
-    def looked_at(self) -> int:
+    def scan_length(self) -> int:
         """Number of items that are read before training to determine labels and shapes: all of them."""
         return len(self)
 
     def read(self, rows: Array, epoch: int) -> Sample:
         """Return the items at the indices `rows` for the given `epoch`, as one batch."""
         chosen = rows if self.order is None else self.order(epoch)[rows]
-        seeds = seeds_of(derive_seed(self.seed, _ITEMS_STREAM, epoch), rows)
+        seeds = derive_item_seeds(derive_seed(self.seed, _ITEMS_STREAM, epoch), rows)
         if self.cache is not None:
-            seeds = seeds_of(derive_seed(self.seed, _ITEMS_STREAM, 0), chosen)
+            seeds = derive_item_seeds(derive_seed(self.seed, _ITEMS_STREAM, 0), chosen)
         with private_generators(int(seeds[0])):
             items = [self._item(row, seed) for row, seed in zip(chosen.tolist(), seeds.tolist(), strict=True)]
             return self.batch(items, rows)
@@ -63,12 +63,12 @@ class Items:
     def batch(self, items: list[Any], rows: Array) -> Sample:
         """Collate `items` into one batch. `rows` holds their indices, for error messages."""
         if self.collate is not None:
-            return replace(sample_of(self.collate(items), f"a batch of {self.data_name}"), several=True)
+            return replace(sample_of(self.collate(items), f"a batch of {self.data_name}"), multi_input=True)
         samples = [sample_of(item, f"item {row} of {self.data_name}") for row, item in zip(rows, items, strict=True)]
         for row, sample in zip(rows, samples, strict=True):
-            check_alike(sample, samples[0], row, int(rows[0]), self.data_name)
-        batch = together(samples, np.stack)
-        return replace(batch, several=batch.several or self.as_is)
+            check_same_structure(sample, samples[0], row, int(rows[0]), self.data_name)
+        batch = merge_samples(samples, np.stack)
+        return replace(batch, multi_input=batch.multi_input or self.as_is)
 
     def blocks(self) -> Iterator[tuple[Array, Sample]]:
         """Yield (indices, batch) for the first `scan_length` items of epoch 0, checking that the items match."""
@@ -76,12 +76,12 @@ class Items:
             raise DataError(f"No examples in {self.data_name}. Provide at least one.")
         size = _BLOCK if self.collate is None else 1  # With one item per batch, the collate function adds no padding.
         first = None
-        count = self.looked_at
+        count = self.scan_length
         for start in with_progress(range(0, count, size), -(-count // size), f"reading {self.data_name}"):
             rows = np.arange(start, min(start + size, count))
             sample = self.read(rows, 0)
             first = first or sample.row(0)
-            check_alike(sample.row(0), first, start, 0, self.data_name, shapes=self.collate is None)
+            check_same_structure(sample.row(0), first, start, 0, self.data_name, shapes=self.collate is None)
             yield rows, sample
 
     def _item(self, row: int, seed: int) -> Any:
@@ -94,7 +94,7 @@ class Items:
         return item
 
 
-def seeds_of(start: int | Array, rows: Array) -> Array:
+def derive_item_seeds(start: int | Array, rows: Array) -> Array:
     """Derive one seed per entry of `rows` from the base seed `start`.
 
     This uses vectorized SplitMix64 (Steele, Lea & Flood 2014), because every epoch needs thousands of seeds. `start`
@@ -106,12 +106,12 @@ def seeds_of(start: int | Array, rows: Array) -> Array:
     return np.asarray(z ^ (z >> np.uint64(31)))
 
 
-HEAD = 1024  # Number of items of a stream that are read before training.
+STREAM_SCAN_LENGTH = 1024  # Number of items of a stream that are read before training.
 _STREAM = int.from_bytes(b"stream")
 
 
 @dataclass(frozen=True, eq=False)
-class Stream(Items):
+class StreamSource(ItemSource):
     """A source that reads batches from a PyTorch `IterableDataset`.
 
     Each epoch continues where the previous one ended, and an exhausted dataset is restarted. Every worker iterates over
@@ -128,9 +128,9 @@ class Stream(Items):
         return self.length
 
     @property
-    def looked_at(self) -> int:
+    def scan_length(self) -> int:
         """Number of leading items that are read before training to determine labels and shapes."""
-        return min(HEAD, self.length)
+        return min(STREAM_SCAN_LENGTH, self.length)
 
     def read(self, rows: Array, epoch: int) -> Sample:
         """Return the items at the indices `rows` of `epoch` as one batch. Reading backward starts a new iterator."""
@@ -190,4 +190,4 @@ class _Reader:
                 raise DataError(f"No examples in {data_name}. Provide at least one.")
 
     def _seed(self, seed: int) -> int:
-        return int(seeds_of(seed, np.array([self.place]))[0])
+        return int(derive_item_seeds(seed, np.array([self.place]))[0])

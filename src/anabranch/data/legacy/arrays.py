@@ -10,7 +10,7 @@ import numpy as np
 import torch
 
 from anabranch.data.dataset import Dataset
-from anabranch.data.division import Parts
+from anabranch.data.division import RawSplits
 from anabranch.data.examples import Examples
 from anabranch.data.parts import from_arrays
 from anabranch.data.preparation import Preparation
@@ -28,7 +28,7 @@ _ROLES = {
 }
 
 
-def read_legacy_arrays(path: Path, *, regression: bool = False) -> Parts:
+def read_legacy_arrays(path: Path, *, regression: bool = False) -> RawSplits:
     """Read a file with one of `SUFFIXES` as release 0.1.0 did. See `from_arrays` for `regression`."""
     try:
         arrays, mapped = _load_arrays(path)
@@ -68,7 +68,7 @@ def _find_array(arrays: dict[str, Array], names: tuple[str, ...]) -> Array | Non
     return next((array for name, array in arrays.items() if name.lower() in names), None)
 
 
-def _shift_matlab_labels(parts: Parts) -> Parts:
+def _shift_matlab_labels(parts: RawSplits) -> RawSplits:
     """Shift MATLAB labels to start at 0, unless one of them is 0 already."""
     both = [part for part in (parts.train, parts.test) if part is not None]
     labels = [part.labels for part in both if part.labels is not None and len(part.labels)]

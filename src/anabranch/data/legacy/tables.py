@@ -13,11 +13,11 @@ from pathlib import Path
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Schema
 from anabranch.data.formats.tables import delimited
-from anabranch.data.formats.tables.detection import counts_columns
-from anabranch.data.formats.tables.numerals import decimal_signs, is_missing, is_number
-from anabranch.data.formats.tables.text import BLANKS, TableLayout, lines_of, records, trimmed
+from anabranch.data.formats.tables.detection import is_range_header
+from anabranch.data.formats.tables.numerals import infer_decimal_marks, is_missing, is_number
+from anabranch.data.formats.tables.text import WHITESPACE, TableLayout, split_lines, iter_records, trim_empty_cells
 
-_SEPARATORS = ("\t", ";", ",", "|", BLANKS)
+_SEPARATORS = ("\t", ";", ",", "|", WHITESPACE)
 _EXCEL = re.compile(r'"?sep=(.)"?[;,\t]*\n', re.IGNORECASE)
 _COMMENT = re.compile(r"[ \t]*(?:#(?!N/A|DIV/|VALUE!|REF!|NAME\?|NUM!|NULL!)|%|//|@)[ \t]*")  # Excel's errors are cells
 _ARFF = re.compile(r"^@data\b", re.IGNORECASE | re.MULTILINE)
@@ -36,16 +36,16 @@ def read_table(
 class _LegacyLayout(TableLayout):
     """A layout in which comments are recognized by their first character alone."""
 
-    def rows_of(self, blocks: Iterable[str], passed: list[str], starts: object = None) -> Iterator[str]:  # noqa: ARG002
+    def blank_skipped_lines(self, blocks: Iterable[str], skipped: list[str], starts: object = None) -> Iterator[str]:  # noqa: ARG002
         return (_without_comments(block, self.separator) for block in blocks)
 
-    def without_footer(self, block: str) -> tuple[str, list[str]]:
+    def split_footer(self, block: str) -> tuple[str, list[str]]:
         return block, []
 
 
 def _without_comments(text: str, separator: str) -> str:
     """Blank out the lines of `text` that are comments or contain only separators."""
-    escaped = "" if separator == BLANKS else re.escape(separator)
+    escaped = "" if separator == WHITESPACE else re.escape(separator)
     skippable = re.compile(rf'{_COMMENT.pattern}.*|[ \t"{escaped}]*')
     first_chars = {
         "#",
@@ -63,7 +63,7 @@ def _without_comments(text: str, separator: str) -> str:
 
 def detect(text: str) -> TableLayout:
     """Detect the separator, quote character, decimal mark and header of a table from its first lines."""
-    lines = lines_of(text)
+    lines = split_lines(text)
     first = next((index for index, line in enumerate(lines) if line.strip()), 0)
     excel_hint = _EXCEL.fullmatch(lines[first]) if lines else None
     if excel_hint:
@@ -75,11 +75,11 @@ def detect(text: str) -> TableLayout:
     before = rows[begin][0] if begin < len(rows) else len(lines)
     if names is None:
         names = _names_from_comments(lines[:before], separator, width)
-    if separator == BLANKS and len(names or ()) > width:
+    if separator == WHITESPACE and len(names or ()) > width:
         names, notes = None, ("the header is ignored because its column names contain spaces",)
     width = len(names or ()) or width  # the last columns may be empty; or the rows are too short or too long
     body = [cell for _, cells in rows[begin:] for cell in cells]
-    decimal = "," if decimal_signs(body) == {","} else "."
+    decimal = "," if infer_decimal_marks(body) == {","} else "."
     cells = max((len(cells) for _, cells in rows), default=0)
     return _LegacyLayout(separator, quote, decimal, width, cells, names, before, notes=notes)
 
@@ -90,13 +90,13 @@ def _choose_separator(
     """Return the separator that gives the most equal-width rows and numeric cells, and the rows split by it."""
     best, best_rows, best_score = ",", list[tuple[int, list[str]]](), -1.0
     for separator in separators:
-        plain = lines_of(_without_comments("".join(lines), separator))
-        rows = list(islice(records(plain, separator, quote), _SAMPLE_ROWS))
+        plain = split_lines(_without_comments("".join(lines), separator))
+        rows = list(islice(iter_records(plain, separator, quote), _SAMPLE_ROWS))
         width = _common_width(rows)
-        even = [cells for _, cells in rows if len(trimmed(cells)) == width]
+        even = [cells for _, cells in rows if len(trim_empty_cells(cells)) == width]
         numbers = sum(is_number(cell) for cells in even for cell in cells)
         score = len(even) / max(len(rows), 1) * (0.1 + numbers / max(width * len(even), 1)) * (width > 1)
-        if separator == BLANKS and best == "\t" and best_score > 0 and not _is_uneven(best_rows):
+        if separator == WHITESPACE and best == "\t" and best_score > 0 and not _is_uneven(best_rows):
             continue  # The table is tab-separated, and the spaces are inside its cells.
         if score > best_score + 1e-9:
             best, best_rows, best_score = separator, rows, score
@@ -109,7 +109,7 @@ def _is_uneven(rows: Sequence[tuple[int, list[str]]]) -> bool:
 
 def _common_width(rows: Sequence[tuple[int, list[str]]]) -> int:
     """Return the most common number of cells per row. The first third may hold titles, so it only breaks ties."""
-    widths = [len(trimmed(cells)) for _, cells in rows]
+    widths = [len(trim_empty_cells(cells)) for _, cells in rows]
     below, all_rows = Counter(widths[len(rows) // 3 :]), Counter(widths)
     return max(below, key=lambda width: (below[width], all_rows[width], width), default=0)
 
@@ -118,7 +118,7 @@ def _find_header(
     rows: list[list[str]], width: int, separator: str
 ) -> tuple[int, tuple[str, ...] | None, tuple[str, ...]]:
     """Return the index of the first data row, the column names if there is a header, and notes for the user."""
-    below = [cells for cells in rows[1:] if len(trimmed(cells)) == width] or rows
+    below = [cells for cells in rows[1:] if len(trim_empty_cells(cells)) == width] or rows
     numeric = [
         index for index in range(width) if _is_mostly_numeric([cells[index] for cells in below if index < len(cells)])
     ]
@@ -126,19 +126,19 @@ def _find_header(
     while begin < len(rows) and _precedes_data(rows[begin], numeric, rows[begin + 1 :]):
         begin += 1
     if begin == 0:
-        if len(rows) > 1 and counts_columns(rows[0], rows[1]):
+        if len(rows) > 1 and is_range_header(rows[0], rows[1]):
             return 1, tuple(rows[0]), ("the first row numbers the columns and is used as the header",)
         return 0, None, ()
     # Below the names there may be a row of units, and above them titles, which have fewer cells.
     above = next(
         (index for index in range(begin) if len(cells := rows[index][:width]) == width and all(cells)), begin - 1
     )
-    names = trimmed(rows[above])
+    names = trim_empty_cells(rows[above])
     if any(is_number(names[index]) for index in numeric if index < len(names)) or (len(names) == 1 < width):
         return begin, None, ()  # a title: "150,4,setosa,versicolor,virginica"
     if len(rows[above]) >= width:
         names += [""] * (width - len(names))
-    elif separator in ("\t", BLANKS):  # R writes no header for the row names. Other short lines are free text.
+    elif separator in ("\t", WHITESPACE):  # R writes no header for the row names. Other short lines are free text.
         return begin, ("", *names) if len(names) == width - 1 else None, ()
     return begin, tuple(names), ()
 
@@ -157,7 +157,7 @@ def _precedes_data(cells: list[str], numeric: list[int], below: list[list[str]])
     numeric_cells = [cells[index] for index in numeric if index < len(cells)]
     words = sum(not is_number(cell) and not is_missing(cell) for cell in numeric_cells)
     numbers = sum(is_number(cell) for cell in numeric_cells)
-    return words > numbers or (not numbers and len(trimmed(cells)) < len(trimmed(below[0])))
+    return words > numbers or (not numbers and len(trim_empty_cells(cells)) < len(trim_empty_cells(below[0])))
 
 
 def _names_from_comments(above: list[str], separator: str, width: int) -> tuple[str, ...] | None:
@@ -168,5 +168,5 @@ def _names_from_comments(above: list[str], separator: str, width: int) -> tuple[
     comments = [line for line in above if line.strip()]
     if not comments or not _COMMENT.match(comments[-1]):
         return None
-    _, names = next(records([_COMMENT.sub("", comments[-1], count=1)], separator), (0, list[str]()))
+    _, names = next(iter_records([_COMMENT.sub("", comments[-1], count=1)], separator), (0, list[str]()))
     return tuple(names) if len(names) == width and not any(is_number(name) for name in names) else None

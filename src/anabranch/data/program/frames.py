@@ -36,7 +36,7 @@ def is_table(data: object, schema: Schema) -> bool:
     return bool(schema.ignored or schema.weights or not plain or x.isna().any(axis=None))
 
 
-def aligned(test: Any, data: object) -> Any:
+def align_test_columns(test: Any, data: object) -> Any:
     """Reorder the columns of a `test` pair to match `data`, if both hold DataFrames with the same columns."""
     x, train_x = features_of(test), features_of(data)
     same_columns = (
@@ -49,7 +49,7 @@ def frame_content(frame: Any, labels: str | None, schema: Schema) -> Content:
     """Split the columns of a DataFrame into features, labels and weights. See `roles.content`."""
     from anabranch.data.formats.tables import roles, table
 
-    return roles.content(table.of_frame(frame), labels, schema)
+    return roles.extract_content(table.table_from_frame(frame), labels, schema)
 
 
 def table_content(data: Any, test: Any, labels: str | None, schema: Schema) -> Content:

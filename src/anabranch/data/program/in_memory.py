@@ -13,28 +13,28 @@ from torch.utils.data import Dataset as TorchDataset
 
 from anabranch.data.config import CURRENT, DataConfig
 from anabranch.data.dataset import Dataset
-from anabranch.data.division import FindIds, Parts, Pool, assemble
+from anabranch.data.division import FindIds, RawSplits, Pool, assemble
 from anabranch.data.examples import Examples
 from anabranch.data.formats.arrays.numpy_files import MAP_ABOVE_BYTES
 from anabranch.data.formats.content import Content, Header
 from anabranch.data.labels import Problem, is_regression, weight_tensor
-from anabranch.data.lazy.lazy_dataset import Columns, Unread, asked_once, standing_for
+from anabranch.data.lazy.lazy_dataset import ArraySource, LazyArray, scan_items, make_placeholder
 from anabranch.data.lazy.lazy_dataset import Source as LazySource
-from anabranch.data.lazy.samples import Sample, array_of, sample_of, together
-from anabranch.data.lazy.torch_datasets import Items, Stream
+from anabranch.data.lazy.samples import Sample, array_of, sample_of, merge_samples
+from anabranch.data.lazy.torch_datasets import ItemSource, StreamSource
 from anabranch.data.legacy.rules import CURRENT_RULES, Rules
 from anabranch.data.parts import from_arrays, from_content
 from anabranch.data.preparation import Preparation
-from anabranch.data.program.frames import aligned, features_of, is_frame, is_table, table_content
-from anabranch.data.program.loader import taken_from
+from anabranch.data.program.frames import align_test_columns, features_of, is_frame, is_table, table_content
+from anabranch.data.program.loader import unwrap_loader
 from anabranch.data.scaling import Binary, Scale, Scaling, keep_ids
 from anabranch.data.sources import build_config, read
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
 
 
-def of_torch(
-    dataset: TorchDataset[Any] | Items, data_name: str, seed: int, *, lazy: bool
+def arrays_from_torch(
+    dataset: TorchDataset[Any] | ItemSource, data_name: str, seed: int, *, lazy: bool
 ) -> tuple[Array, Array | None]:
     """Return the features and labels of a PyTorch dataset, with a `LazyArray` placeholder for lazily read features.
 
@@ -45,7 +45,7 @@ def of_torch(
         lazy: Whether items are read again in every epoch. A plain `TensorDataset` never is. Streams and data with a
             custom collate function or sampler always go through their source.
     """
-    if isinstance(dataset, Items):
+    if isinstance(dataset, ItemSource):
         items = dataset
     elif (sample := _tensor_dataset_arrays(dataset)) is not None:
         return _in_memory(sample, data_name)
@@ -55,13 +55,13 @@ def of_torch(
             "dataset, or pass steps_per_epoch to anabranch.fit to train on an IterableDataset."
         )
     else:
-        items = Items(dataset, seed, data_name)
-    if lazy or items.collate is not None or items.order is not None or isinstance(items, Stream):
-        return asked_once(items)
-    return _in_memory(together([sample for _, sample in items.blocks()], np.concatenate), data_name)
+        items = ItemSource(dataset, seed, data_name)
+    if lazy or items.collate is not None or items.order is not None or isinstance(items, StreamSource):
+        return scan_items(items)
+    return _in_memory(merge_samples([sample for _, sample in items.blocks()], np.concatenate), data_name)
 
 
-def of_pair(x: Any, y: Any, data_name: str, *, mapped: bool) -> tuple[Array, Array | None]:
+def arrays_from_pair(x: Any, y: Any, data_name: str, *, mapped: bool) -> tuple[Array, Array | None]:
     """Return the features and labels of a pair (x, y), with a `LazyArray` placeholder for lazily read features.
 
     Args:
@@ -74,22 +74,22 @@ def of_pair(x: Any, y: Any, data_name: str, *, mapped: bool) -> tuple[Array, Arr
     if isinstance(x, dict) or (isinstance(x, tuple) and _is_multi_input(x, labels)):
         return _in_memory(sample_of((x, labels), data_name), data_name)
     if _is_mapped(x) and (mapped or x.nbytes > MAP_ABOVE_BYTES) and x.ndim > 1:
-        columns = Columns(Sample((x,), {}))
-        return standing_for(columns, columns.arrays, x.dtype), labels
+        columns = ArraySource(Sample((x,), {}))
+        return make_placeholder(columns, columns.arrays, x.dtype), labels
     return array_of(x), labels
 
 
 def _in_memory(sample: Sample, data_name: str) -> tuple[Array, Array | None]:
-    if not sample.several:
-        return sample.places[0], sample.target
+    if not sample.multi_input:
+        return sample.args[0], sample.target
     lengths = sorted({len(array) for array in sample.inputs})
     if len(lengths) > 1:
         raise DataError(
             f"The inputs of {data_name} have between {lengths[0]} and {lengths[-1]} rows. "
             "All inputs must have the same number of rows."
         )
-    columns = Columns(Sample(sample.places, sample.names, several=True))
-    return standing_for(columns, columns.arrays, np.float32), sample.target
+    columns = ArraySource(Sample(sample.args, sample.kwargs, multi_input=True))
+    return make_placeholder(columns, columns.arrays, np.float32), sample.target
 
 
 def _tensor_dataset_arrays(dataset: TorchDataset[Any]) -> Sample | None:
@@ -98,7 +98,7 @@ def _tensor_dataset_arrays(dataset: TorchDataset[Any]) -> Sample | None:
         return sample_of(dataset.tensors, "the data")
     if type(dataset) is Subset:
         sample, rows = _tensor_dataset_arrays(dataset.dataset), array_of(dataset.indices).astype(np.int64)
-        return sample and sample.mapped(lambda array: array[rows])
+        return sample and sample.map_arrays(lambda array: array[rows])
     return None
 
 
@@ -120,12 +120,12 @@ def _check_lazy_options(x: Array, config: DataConfig, *, tested: bool) -> Scale:
     `tested` says whether the user passed test data.
     """
     scale, own_module = config.scale, config.own_module
-    if not isinstance(x, Unread):
+    if not isinstance(x, LazyArray):
         return scale
     _check_source(x, own_module=own_module, tested=tested)
-    if x.loose and not config.regression:
+    if x.variable_targets and not config.regression:
         raise UsageError("The targets have more than one value per example. Pass a loss that accepts them.")
-    if not x.several:
+    if not x.multi_input:
         return scale
     if not own_module:
         raise UsageError(
@@ -139,10 +139,10 @@ def _check_lazy_options(x: Array, config: DataConfig, *, tested: bool) -> Scale:
     return "none"
 
 
-def _check_source(x: Unread, *, own_module: bool, tested: bool) -> None:
-    if isinstance(x.source, Stream):
+def _check_source(x: LazyArray, *, own_module: bool, tested: bool) -> None:
+    if isinstance(x.source, StreamSource):
         source, reason = "an IterableDataset", "it can only be read in order"
-    elif isinstance(x.source, Items) and x.source.order is not None:
+    elif isinstance(x.source, ItemSource) and x.source.order is not None:
         source, reason = ("a DataLoader with a custom sampler", "it may draw an item more than once")
     else:
         return
@@ -152,7 +152,7 @@ def _check_source(x: Unread, *, own_module: bool, tested: bool) -> None:
         raise UsageError(f"Cannot split a test set from {source}, because {reason}. Pass test data with test=.")
 
 
-def beside(x: Array, y: Array | None, others: Array | None) -> tuple[Array, Array | None]:
+def match_input_form(x: Array, y: Array | None, others: Array | None) -> tuple[Array, Array | None]:
     """Convert the features `x` and labels `y` of one split to the multi-input form, if either split uses that form.
 
     `others` holds the features of the other split. Multiple inputs and collated batches reach the module unscaled, in
@@ -162,25 +162,25 @@ def beside(x: Array, y: Array | None, others: Array | None) -> tuple[Array, Arra
         return x, y
     # The width of a collated batch is up to the collate function, so the width of the other split is used.
     reference = others if _is_collated(x) or (_is_collated(others) and not _has_multiple_inputs(x)) else x
-    placeholder = Unread.of(_unscaled_source(x, y), (int(np.prod(reference.shape[1:])),), np.float32, several=True)
-    placeholder.loose = any(isinstance(part, Unread) and part.loose for part in (x, others))
-    return placeholder, np.zeros(len(x), np.float32) if placeholder.loose and y is not None else y
+    placeholder = LazyArray.of(_unscaled_source(x, y), (int(np.prod(reference.shape[1:])),), np.float32, multi_input=True)
+    placeholder.variable_targets = any(isinstance(part, LazyArray) and part.variable_targets for part in (x, others))
+    return placeholder, np.zeros(len(x), np.float32) if placeholder.variable_targets and y is not None else y
 
 
 def _unscaled_source(x: Array, y: Array | None) -> LazySource:
-    if not isinstance(x, Unread):
-        return Columns(Sample((x,), {}, y, several=True))
-    if isinstance(x.source, Items):
+    if not isinstance(x, LazyArray):
+        return ArraySource(Sample((x,), {}, y, multi_input=True))
+    if isinstance(x.source, ItemSource):
         return replace(x.source, as_is=True)
-    return Columns(replace(x.source.arrays, several=True)) if isinstance(x.source, Columns) else x.source
+    return ArraySource(replace(x.source.arrays, multi_input=True)) if isinstance(x.source, ArraySource) else x.source
 
 
 def _has_multiple_inputs(x: Array) -> bool:
-    return isinstance(x, Unread) and x.several
+    return isinstance(x, LazyArray) and x.multi_input
 
 
 def _is_collated(x: Array) -> bool:
-    return isinstance(x, Unread) and isinstance(x.source, Items) and x.source.collate is not None
+    return isinstance(x, LazyArray) and isinstance(x.source, ItemSource) and x.source.collate is not None
 
 
 Source = str | Dataset | TorchDataset[Any] | DataLoader[Any] | tuple[Any, Any]
@@ -285,14 +285,14 @@ def as_dataset(
 
 
 def _build_dataset(
-    name: str, parts: Parts, config: DataConfig, *, weights: object, pool: Pool | None, find_ids: FindIds | None
+    name: str, parts: RawSplits, config: DataConfig, *, weights: object, pool: Pool | None, find_ids: FindIds | None
 ) -> Dataset:
     if weights is not None:
         parts = replace(parts, train=replace(parts.train, weights=weight_tensor(weights, len(parts.train))))
     return assemble(name, parts, config, pool=pool, find_ids=find_ids)
 
 
-def _convert_table(data: Source, test: Source | None, config: DataConfig) -> Parts:
+def _convert_table(data: Source, test: Source | None, config: DataConfig) -> RawSplits:
     content = table_content(data, test, config.labels, config.schema)
     config = replace(config, behavior=CURRENT)  # the settings of earlier releases do not apply to data frames
     return from_content(content, "the table", config, keep_features=False, own_numbers=config.own_module)
@@ -339,9 +339,9 @@ def _collect_arrays(
     x, y = arrays_of(data, "the training data", length=length, trained=True)
     x_test, y_test = None, None
     if test is not None:
-        x_test, y_test = arrays_of(aligned(test, data), "the test data", length=None, trained=False)
-        x, y = beside(x, y, x_test)
-        x_test, y_test = beside(x_test, y_test, x)
+        x_test, y_test = arrays_of(align_test_columns(test, data), "the test data", length=None, trained=False)
+        x, y = match_input_form(x, y, x_test)
+        x_test, y_test = match_input_form(x_test, y_test, x)
     scalars = config.own_module and x.ndim == 1 and x.dtype.kind in "iu"
     if scalars:
         x, x_test = _as_column(x), None if x_test is None else _as_column(x_test)
@@ -354,7 +354,7 @@ def _resolve_config(content: Content, config: DataConfig, as_pictures: Callable[
     """Return `config` with the problem type and the scaling resolved for arrays passed from Python."""
     x, y = content.x, content.y
     scale = _check_lazy_options(x, config, tested=content.x_test is not None)
-    regressed = not (config.regression or isinstance(x, Unread)) and is_regression(y, config.problem, "the data")
+    regressed = not (config.regression or isinstance(x, LazyArray)) and is_regression(y, config.problem, "the data")
     if not (config.regression or regressed) and y is not None and _has_fractions(y):
         raise UsageError(
             "The targets are not integers, so they cannot be class labels. For a regression, pass a loss such as "
@@ -371,10 +371,10 @@ def _has_fractions(y: Array) -> bool:
     return y.dtype.kind == "f" and bool(np.any(np.isfinite(y) & (y != np.round(y))))
 
 
-def _convert_arrays(content: Content, config: DataConfig) -> Parts:
+def _convert_arrays(content: Content, config: DataConfig) -> RawSplits:
     """Convert arrays passed from Python to tensors. `config` must come from `_resolve_config`."""
     x, y, own_module = content.x, content.y, config.own_module
-    text_labels = y is not None and y.dtype.kind in "OSU" and not isinstance(x, Unread)
+    text_labels = y is not None and y.dtype.kind in "OSU" and not isinstance(x, LazyArray)
     raw_labels = config.regression or config.behavior.raw_labels or (own_module and not text_labels)
     if raw_labels and config.problem != "regression":
         parts = from_arrays(x, y, content.x_test, content.y_test, "the data", regression=config.regression)
@@ -388,7 +388,7 @@ def _as_column(x: Array) -> Array:
     """Turn one id per example [n] into rows [n, 1]."""
     if x.ndim != 1:
         return x
-    return Unread.of(x.source, (1,), x.dtype, several=x.several) if isinstance(x, Unread) else x[:, None]
+    return LazyArray.of(x.source, (1,), x.dtype, multi_input=x.multi_input) if isinstance(x, LazyArray) else x[:, None]
 
 
 def _with_ids(dataset: Dataset, find_ids: FindIds) -> Dataset:
@@ -410,22 +410,22 @@ def _with_ids(dataset: Dataset, find_ids: FindIds) -> Dataset:
             "path or the arrays instead of an anabranch.Dataset."
         )
     preparation = replace(preparation or Preparation(scaling, dataset.class_names), scaling=keep_ids(ids))
-    return replace(dataset.each(preparation.scaling.apply), preparation=preparation)
+    return replace(dataset.map_splits(preparation.scaling.apply), preparation=preparation)
 
 
 def _extract_arrays(
     data: object, data_name: str, *, length: int | None, trained: bool, seed: int, lazy: bool, own_module: bool
 ) -> tuple[Array, Array | None]:
     if isinstance(data, DataLoader):
-        data = taken_from(data, data_name, seed, length, trained=trained, lazy=lazy)
+        data = unwrap_loader(data, data_name, seed, length, trained=trained, lazy=lazy)
     if isinstance(data, IterableDataset) and length:
-        data = Stream(data, seed, data_name, length=length)
-    if isinstance(data, TorchDataset | Items):
-        return of_torch(data, data_name, seed, lazy=lazy)
+        data = StreamSource(data, seed, data_name, length=length)
+    if isinstance(data, TorchDataset | ItemSource):
+        return arrays_from_torch(data, data_name, seed, lazy=lazy)
     if isinstance(data, tuple | list) and len(data) == 2:
         x, y = data
         try:
-            return of_pair(x, y, data_name, mapped=own_module)
+            return arrays_from_pair(x, y, data_name, mapped=own_module)
         except (ValueError, TypeError, NotImplementedError) as error:  # rows of several lengths, a sparse tensor
             raise UsageError(
                 f"Cannot convert {data_name} to arrays ({error}). Pass dense rows of equal length."

@@ -24,7 +24,7 @@ from anabranch.data.config import DataConfig
 from anabranch.data.dataset import Dataset
 from anabranch.data.division import assemble
 from anabranch.data.lazy.samples import array_of
-from anabranch.data.lazy.torch_datasets import Items, Stream
+from anabranch.data.lazy.torch_datasets import ItemSource, StreamSource
 from anabranch.data.parts import from_arrays
 from anabranch.data.scaling import Scale
 from anabranch.data.tensors import Array
@@ -40,9 +40,9 @@ def batch_size_of(data: object) -> int | None:
     return data.batch_size if isinstance(data, DataLoader) else None
 
 
-def taken_from(
+def unwrap_loader(
     loader: DataLoader[Any], data_name: str, seed: int, length: int | None, *, trained: bool, lazy: bool
-) -> TorchDataset[Any] | Items:
+) -> TorchDataset[Any] | ItemSource:
     """Return the dataset of `loader`, wrapped in an `ItemSource` if its sampler or collate function must be kept.
 
     Args:
@@ -63,13 +63,13 @@ def taken_from(
     sampler: Any = loader.sampler
     collate = None if loader.collate_fn is default_collate else loader.collate_fn
     if isinstance(dataset, IterableDataset):
-        return Stream(dataset, seed, data_name, collate, length=length) if length else dataset
+        return StreamSource(dataset, seed, data_name, collate, length=length) if length else dataset
     if type(sampler) is SubsetRandomSampler:
         dataset, sampler = Subset(dataset, list(sampler.indices)), SequentialSampler(sampler.indices)
     order = _make_epoch_order(sampler, seed) if trained and not _is_standard_sampler(sampler) else None
     if collate is None and order is None and isinstance(dataset, TorchDataset):  # a loader reads lists, too
         return dataset
-    return Items(dataset, seed, data_name, collate, order, cache=None if lazy else {})
+    return ItemSource(dataset, seed, data_name, collate, order, cache=None if lazy else {})
 
 
 def _is_standard_sampler(sampler: Any) -> bool:

@@ -47,7 +47,7 @@ class LearningCurve:
     seconds: tuple[float, ...]
     errors: tuple[float, ...]
     epochs: int
-    whole: float
+    total_seconds: float
     final: float
     bytes_per_worker: float | None = None
     waiting: float | None = None
@@ -59,7 +59,7 @@ class LearningCurve:
     estimate: Estimate | None = None
 
     @property
-    def in_doubt(self) -> bool:
+    def is_unreliable(self) -> bool:
         """Whether the final log-likelihood estimate failed its reliability checks."""
         return self.estimate is not None and not self.estimate.quotable
 
@@ -67,7 +67,7 @@ class LearningCurve:
         """Return the time in seconds at which the error first fell to `target` or below, or None if it never did."""
         return next((seconds for seconds, error in self._points if error <= target), None)
 
-    def epoch_before(self, target: float) -> float:
+    def time_resolution_at(self, target: float) -> float:
         """Return the seconds between the first evaluation at `target` and the previous one, or 0 if it was missed."""
         previous = 0.0
         for seconds, error in self._points:
@@ -88,10 +88,10 @@ class LearningCurve:
         """
         if self.diverged:
             return []
-        return [*zip(self.seconds[:-1], self.errors[:-1], strict=True), (self.whole, self.final)]
+        return [*zip(self.seconds[:-1], self.errors[:-1], strict=True), (self.total_seconds, self.final)]
 
 
-def learning_curve(outcome: Outcome, measure: Measure = ERROR) -> LearningCurve:
+def extract_learning_curve(outcome: Outcome, measure: Measure = ERROR) -> LearningCurve:
     """Extract the learning curve from a run's `outcome`. A missing log-likelihood counts as divergence."""
     if outcome.diverged or (measure is LIKELIHOOD and not outcome.likelihood):
         return LearningCurve((), (), 0, 0.0, measure.worst, diverged=True)
@@ -121,7 +121,7 @@ def _add_simulated_times(untimed: LearningCurve, row: dict[str, Any], lines: lis
     return replace(
         untimed,
         seconds=tuple(line["virtual_clock"] for line in lines),
-        whole=row["virtual_seconds"],
+        total_seconds=row["virtual_seconds"],
         bytes_per_worker=row["bytes_per_worker"],
         waiting=row["waiting"],
         staleness=row.get("mean_staleness"),
@@ -138,7 +138,7 @@ def _add_wall_clock_times(
     return replace(
         untimed,
         seconds=tuple(starts[line["task"]] + line["seconds"] for line in lines),
-        whole=summary["seconds"],
+        total_seconds=summary["seconds"],
         waiting=last.get("waiting"),
         staleness=last.get("mean_staleness"),
         remark=next((task["remark"] for task in summary["tasks"] if task.get("remark")), ""),

@@ -22,15 +22,15 @@ from typeguard import TypeCheckError, check_type
 
 from anabranch.errors import AnabranchError, DataError, Interrupted, UsageError, unknown_name
 from anabranch.experiments.comparison.options import STRATEGIES, WORKERS, CompareArguments, default_config
-from anabranch.experiments.comparison.result import Comparison, of_study
+from anabranch.experiments.comparison.result import Comparison, make_comparison
 from anabranch.experiments.comparison.runner import TERMS, run_comparison, time_comparison
-from anabranch.experiments.output import write_page
+from anabranch.experiments.output import write_html_report
 from anabranch.training.config.arguments import parse
 from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.fields import to_stored_options
 from anabranch.utils.files import make_folder, replacing
 from anabranch.utils.option_names import to_standard_name, to_stored_name
-from anabranch.utils.output import say
+from anabranch.utils.output import print_plain
 from anabranch.utils.status import logger, printing_status
 from anabranch.utils.torch_modes import with_default_modes
 
@@ -38,7 +38,7 @@ STEM = "given-data"
 
 
 @contextmanager
-def as_options(data: Any, folder: Path, marker: Path) -> Iterator[dict[str, Any]]:
+def staged_data_options(data: Any, folder: Path, marker: Path) -> Iterator[dict[str, Any]]:
     """Yield the options with which a training run reads `data`, after copying in-memory data to a file in `folder`.
 
     `marker` is the file whose existence shows that a comparison has started. If it exists on entry, the data must equal
@@ -178,17 +178,17 @@ def compare(
     console, folder = Console(force_jupyter=False), Path(settings.get("out") or _default_folder())
 
     def show_status(text: str) -> None:
-        say(console, to_python(text))
+        print_plain(console, to_python(text))
 
     try:
         if settings.get("timing_only"):
             with (
                 tempfile.TemporaryDirectory() as temporary,
-                as_options(data, Path(temporary), Path(temporary, TERMS)) as data_options,
+                staged_data_options(data, Path(temporary), Path(temporary, TERMS)) as data_options,
                 printing_status(show_status),
             ):
                 return time_comparison(_make_arguments(data_options | settings))
-        with as_options(data, folder, folder / TERMS) as data_options, printing_status(show_status):
+        with staged_data_options(data, folder, folder / TERMS) as data_options, printing_status(show_status):
             study = run_comparison(_make_arguments(data_options | settings), folder, console)
     except AnabranchError as error:
         resumes = isinstance(error, Interrupted) and not settings.get("timing_only")
@@ -197,8 +197,8 @@ def compare(
         raise
     with printing_status(show_status):
         logger.info(f"Results are in {folder}")
-        write_page(folder)
-    return of_study(study, folder)
+        write_html_report(folder)
+    return make_comparison(study, folder)
 
 
 def _default_folder() -> Path:
@@ -239,7 +239,7 @@ def _make_arguments(settings: Mapping[str, Any]) -> CompareArguments:
     # These options determine the defaults of the others, so they are parsed first.
     sources = [f"--{name}={settings[name]}" for name in ("preset", "config", "model", "target") if name in settings]
     start = parse(sources, "anabranch compare", "", CompareArguments, default_config())
-    changed = start.changed(**{name: value for name, value in settings.items() if name not in _COMPARE_OPTIONS})
+    changed = start.with_options(**{name: value for name, value in settings.items() if name not in _COMPARE_OPTIONS})
     return dataclasses.replace(changed, **{name: value for name, value in settings.items() if name in _COMPARE_OPTIONS})
 
 

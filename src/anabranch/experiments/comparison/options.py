@@ -10,14 +10,14 @@ import tyro
 from anabranch.errors import UsageError, unknown_name
 from anabranch.experiments.cell import Cell
 from anabranch.experiments.comparison.terms import (
-    Contender,
+    Candidate,
     Equal,
-    check_own,
+    check_candidate_options,
 )
 from anabranch.training.config.arguments import Arguments, SimulateArguments, as_config, parse
 from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.launch import find_mpirun
-from anabranch.utils.launch_info import started_ranks
+from anabranch.utils.launch_info import count_mpi_ranks
 from anabranch.utils.option_names import STANDARD_NAMES
 
 STRATEGIES = "allreduce,averaging,downpour,easgd"
@@ -53,7 +53,7 @@ class CompareArguments(Arguments):
 def default_config() -> Config:
     """Return default options with which a comparison takes minutes. The defaults of `train` would take hours."""
     config = Config()
-    return config.changed(
+    return config.with_options(
         validation_fraction=0.1, model="mlp", workers=WORKERS, world="simulated", threads=1, epochs=10
     )
 
@@ -61,7 +61,7 @@ def default_config() -> Config:
 def check_options(options: CompareArguments) -> None:
     """Reject out-of-range values, and the options of `anabranch train` that a comparison does not support."""
     world, target = options.parallel.world, options.target_error
-    if started_ranks():
+    if count_mpi_ranks():
         raise UsageError("anabranch compare launches MPI itself. Run it without mpirun or srun.")
     if options.resume is not None:
         raise UsageError("anabranch compare does not take --resume. To resume, run it again with the same --out.")
@@ -126,12 +126,12 @@ def with_likelihood_ranking(options: CompareArguments) -> CompareArguments:
                 "unsharded RBMs. Remove the option."
             )
     interval = options.training.likelihood_each
-    return options.changed(finetune_epochs=0, likelihood_each=1 if interval is None else interval)
+    return options.with_options(finetune_epochs=0, likelihood_each=1 if interval is None else interval)
 
 
-def parse_cell_config(candidate: Contender, cell: Cell) -> Config:
+def parse_run_config(candidate: Candidate, cell: Cell) -> Config:
     """Parse the command line of one run, which includes the candidate's own options, into a `Config`."""
-    check_own(candidate.options, candidate.name)
+    check_candidate_options(candidate.options, candidate.name)
     command, *arguments = cell.arguments
     kind = SimulateArguments if command == "simulate" else Arguments
     try:

@@ -10,7 +10,7 @@ import numpy as np
 from scipy import special
 
 from anabranch.experiments.comparison.curves import LearningCurve
-from anabranch.experiments.comparison.terms import ALONE, Contender
+from anabranch.experiments.comparison.terms import BASELINE_NAME, Candidate
 from anabranch.training.measure import ERROR, Measure
 
 CONFIDENCE = 0.95
@@ -32,19 +32,19 @@ class Interval:
     mean: float
     low: float | None
     high: float | None
-    chance: float = field(default=1.0, compare=False)
+    p_value: float = field(default=1.0, compare=False)
 
     @property
-    def half(self) -> float | None:
+    def half_width(self) -> float | None:
         """Half the width of the interval, or None if it has no bounds."""
         return None if self.low is None or self.high is None else (self.high - self.low) / 2
 
-    def times(self, factor: float) -> "Interval":
+    def scale(self, factor: float) -> "Interval":
         """Return the interval multiplied by `factor`."""
         low, high = (None if value is None else factor * value for value in (self.low, self.high))
         if factor < 0:
             low, high = high, low
-        return Interval(factor * self.mean, low, high, self.chance)
+        return Interval(factor * self.mean, low, high, self.p_value)
 
     @property
     def excludes_zero(self) -> bool:
@@ -52,7 +52,7 @@ class Interval:
         return self.low is not None and self.high is not None and (self.low > 0 or self.high < 0)
 
 
-def interval(values: Sequence[float], grain: float = 0.0) -> Interval:
+def confidence_interval(values: Sequence[float], min_std: float = 0.0) -> Interval:
     """Return the mean of `values` with its confidence interval.
 
     `min_std` is a lower limit on the standard deviation, because identical values of a coarse metric do not prove that
@@ -63,13 +63,13 @@ def interval(values: Sequence[float], grain: float = 0.0) -> Interval:
     mean = math.fsum(values) / len(values)
     if len(values) == 1 or math.isinf(mean):
         return Interval(mean, None, None)
-    error = max(float(np.std(values, ddof=1)), grain) / math.sqrt(len(values))
+    error = max(float(np.std(values, ddof=1)), min_std) / math.sqrt(len(values))
     half = float(special.stdtrit(len(values) - 1, (1 + CONFIDENCE) / 2)) * error
     p_value = 2 * float(special.stdtr(len(values) - 1, -abs(mean) / error)) if error else float(mean == 0)
     return Interval(mean, mean - half, mean + half, p_value)
 
 
-def paired(first: Sequence[float], second: Sequence[float], min_std: float = 0.0) -> Interval:
+def paired_difference(first: Sequence[float], second: Sequence[float], min_std: float = 0.0) -> Interval:
     """Return the confidence interval of the paired differences `first - second`.
 
     Pairing by seed cancels the variation that both runs share. `min_std` is a lower limit on the standard deviation of
@@ -80,7 +80,7 @@ def paired(first: Sequence[float], second: Sequence[float], min_std: float = 0.0
     steps = np.diff(np.unique(np.round([*first, *second], 12)))
     if len(steps) and np.allclose(differences, differences[0], rtol=1e-9, atol=0):
         min_std = max(min_std, float(steps.min()) / math.sqrt(12))
-    return interval(differences, min_std)
+    return confidence_interval(differences, min_std)
 
 
 def paired_ratio(first: Sequence[float], second: Sequence[float], min_std: float = 0.0) -> Interval:
@@ -88,14 +88,14 @@ def paired_ratio(first: Sequence[float], second: Sequence[float], min_std: float
 
     `min_std` is a lower limit on the standard deviation of the log-ratios.
     """
-    return interval([math.log(a / b) for a, b in zip(first, second, strict=True)], min_std)
+    return confidence_interval([math.log(a / b) for a, b in zip(first, second, strict=True)], min_std)
 
 
-def beyond_chance(intervals: Mapping[Name, Interval]) -> set[Name]:
+def find_significant(intervals: Mapping[Name, Interval]) -> set[Name]:
     """Return the keys whose means differ significantly from 0, at a family-wise error rate of 5% (Holm's method)."""
     significant = set[Name]()
-    for name, value in sorted(intervals.items(), key=lambda item: item[1].chance):
-        if value.chance > (1 - CONFIDENCE) / (len(intervals) - len(significant)):
+    for name, value in sorted(intervals.items(), key=lambda item: item[1].p_value):
+        if value.p_value > (1 - CONFIDENCE) / (len(intervals) - len(significant)):
             break
         significant.add(name)
     return significant
@@ -105,30 +105,30 @@ def beyond_chance(intervals: Mapping[Name, Interval]) -> set[Name]:
 class Result:
     """The final runs of one candidate at its best learning rate, in the order of the seeds."""
 
-    contender: Contender
+    candidate: Candidate
     rate: float
     runs: tuple[LearningCurve, ...]
     measure: Measure = ERROR
 
     @property
-    def in_doubt(self) -> bool:
+    def is_unreliable(self) -> bool:
         """Whether the final log-likelihood estimate of any run is unreliable."""
-        return any(run.in_doubt for run in self.runs)
+        return any(run.is_unreliable for run in self.runs)
 
     def times_to(self, target: float) -> tuple[float, ...] | None:
         """Return each run's time to reach the `target` error in seconds, or None if any run did not reach it."""
         times = [run.seconds_to(target) for run in self.runs]
         return None if None in times else tuple(value for value in times if value is not None)
 
-    def grain(self, target: float) -> float:
+    def time_resolution_std(self, target: float) -> float:
         """Return the relative standard deviation of the time to `target` that comes from evaluating once per epoch.
 
         A time that is known only to within an epoch of length q is uniformly distributed, with deviation q / sqrt(12).
         """
-        fractions = [run.epoch_before(target) / seconds for run in self.runs if (seconds := run.seconds_to(target))]
+        fractions = [run.time_resolution_at(target) / seconds for run in self.runs if (seconds := run.seconds_to(target))]
         return math.fsum(fractions) / len(fractions) / math.sqrt(12) if fractions else 0.0
 
-    def error_grain(self, errors: Sequence[float]) -> float:
+    def error_sampling_std(self, errors: Sequence[float]) -> float:
         """Return the binomial standard error of the mean of `errors` on the test set, or 0 if it does not apply."""
         mean, examples = math.fsum(errors) / len(errors), self.runs[0].examples
         return math.sqrt(mean * (1 - mean) / examples) if examples and self.measure.proportion else 0.0
@@ -136,8 +136,8 @@ class Result:
     @property
     def cost(self) -> float:
         """The mean cost of a run in worker-seconds, or infinity if a run diverged."""
-        durations = [math.inf if run.diverged else run.whole for run in self.runs]
-        return self.contender.workers * sum(durations) / len(durations)
+        durations = [math.inf if run.diverged else run.total_seconds for run in self.runs]
+        return self.candidate.workers * sum(durations) / len(durations)
 
     @property
     def errors(self) -> tuple[float, ...]:
@@ -171,20 +171,20 @@ class Place:
     @property
     def name(self) -> str:
         """The name of the candidate."""
-        return self.result.contender.name
+        return self.result.candidate.name
 
 
-def default_target(baseline: Result, *, former: bool = False) -> float:
+def default_target(baseline: Result, *, legacy: bool = False) -> float:
     """Return a target error slightly above the worst final error of the single-process baseline.
 
     The baseline therefore reaches the target with every seed. With `legacy`, the mean final error is used instead of
     the worst, which preserves the target of comparisons that were started with `--defaults plain` or by old releases.
     """
-    error = interval(baseline.errors).mean if former else max(baseline.errors)
+    error = confidence_interval(baseline.errors).mean if legacy else max(baseline.errors)
     return (1 + math.copysign(baseline.measure.slack, error)) * error
 
 
-def ranking(results: Sequence[Result], target: float) -> list[Place]:
+def rank_candidates(results: Sequence[Result], target: float) -> list[Place]:
     """Rank the candidates by their time to reach the `target` error.
 
     Candidates that miss the target with any seed come last, ordered by final error. Log-likelihoods are ranked by their
@@ -192,7 +192,7 @@ def ranking(results: Sequence[Result], target: float) -> list[Place]:
     that equally good candidates get different places is 5%, regardless of their number.
     """
     ordered = {
-        candidate.contender.name: candidate
+        candidate.candidate.name: candidate
         for candidate in sorted(results, key=lambda candidate: _make_sort_key(candidate, target))
     }
     leads = {
@@ -205,18 +205,18 @@ def ranking(results: Sequence[Result], target: float) -> list[Place]:
     for name, result in ordered.items():
         number = 1 + sum(level < levels[name] for level in levels.values())
         times = result.times_to(target)
-        seconds = None if times is None else interval(times)
+        seconds = None if times is None else confidence_interval(times)
         beats = frozenset(worse for better, worse in beaten if better == name)
-        places.append(Place(number, result, seconds, interval(result.errors), beats))
+        places.append(Place(number, result, seconds, confidence_interval(result.errors), beats))
     return sorted(places, key=lambda place: (place.number, place.result.cost))
 
 
 def _find_significant_wins(leads: Mapping[tuple[str, str], Interval]) -> set[tuple[str, str]]:
     """Return the pairs (better, worse) whose difference is significant after correcting for multiple comparisons."""
-    return {pair for pair in beyond_chance(leads) if leads[pair].mean > 0}
+    return {pair for pair in find_significant(leads) if leads[pair].mean > 0}
 
 
-def distinct(first: Result, second: Result, target: float) -> bool:
+def differ_significantly(first: Result, second: Result, target: float) -> bool:
     """Return whether two candidates differ significantly, without correcting for multiple comparisons."""
     return _compute_lead(first, second, target).excludes_zero
 
@@ -225,7 +225,7 @@ def _compute_lead(first: Result, second: Result, target: float) -> Interval:
     """Return the advantage of `first` over `second`: in time to `target` if both reach it, else in final error."""
     times, others = first.times_to(target), second.times_to(target)
     if first.measure.raced and times is not None and others is not None:
-        return paired_ratio(others, times, min_std=math.hypot(first.grain(target), second.grain(target)))
+        return paired_ratio(others, times, min_std=math.hypot(first.time_resolution_std(target), second.time_resolution_std(target)))
     return _compare_errors(first, first.errors, second, second.errors)
 
 
@@ -234,11 +234,11 @@ def _compare_errors(
 ) -> Interval:
     if math.inf in (*first_errors, *second_errors):  # A candidate that never diverges beats one that does.
         lead = max(second_errors) - max(first_errors)
-        return Interval(0.0, None, None) if math.isnan(lead) else Interval(lead, lead, lead, chance=0.0)
-    return paired(
+        return Interval(0.0, None, None) if math.isnan(lead) else Interval(lead, lead, lead, p_value=0.0)
+    return paired_difference(
         second_errors,
         first_errors,
-        min_std=math.hypot(first.error_grain(first_errors), second.error_grain(second_errors)),
+        min_std=math.hypot(first.error_sampling_std(first_errors), second.error_sampling_std(second_errors)),
     )
 
 
@@ -251,14 +251,14 @@ def speed_up(result: Result, baseline: Result, target: float) -> float | None:
     return None if times is None or baseline_times is None else math.exp(paired_ratio(baseline_times, times).mean)
 
 
-def verdict(places: Sequence[Place], target: float) -> str:
+def format_verdict(places: Sequence[Place], target: float) -> str:
     """Summarize the ranking in a few sentences that name the best strategy, if there is one."""
     first = [place for place in places if place.number == 1]
     reached = [place for place in first if place.seconds is not None]
-    baseline = next(place for place in places if place.name == ALONE)
+    baseline = next(place for place in places if place.name == BASELINE_NAME)
     if not baseline.result.measure.raced:
         return _describe_final_values(first, baseline, target) + _describe_unreliable(places)
-    goal = f"{baseline.result.measure.text(target)} test {baseline.result.measure.name}"
+    goal = f"{baseline.result.measure.format_error(target)} test {baseline.result.measure.name}"
     if not reached:
         return f"No candidate reached {goal} with every seed. Increase --target-error or --epochs."
     if len(baseline.result.runs) == 1:
@@ -266,7 +266,7 @@ def verdict(places: Sequence[Place], target: float) -> str:
         return f"{_as_subject(leader.name)} reached {goal} first. {_SINGLE_SEED}"
     if baseline in first:
         return _describe_no_winner(first, baseline, goal)
-    faster = [place for place in places if ALONE in place.beats]
+    faster = [place for place in places if BASELINE_NAME in place.beats]
     if any(place not in faster for place in first):
         return _describe_noisy_leaders(first, faster, baseline, target)
     names, gain = [place.name for place in reached], speed_up(reached[0].result, baseline.result, target)
@@ -285,24 +285,24 @@ def _describe_final_values(first: Sequence[Place], baseline: Place, target: floa
     best, measure = min(first, key=lambda place: place.error.mean), baseline.result.measure
     bound = "at least " if any(run.estimate and run.estimate.bound for run in best.result.runs) else ""
     summary = (
-        f"{_as_subject(best.name)} had the best final test {measure.name}: {bound}{measure.text(best.error.mean)}."
+        f"{_as_subject(best.name)} had the best final test {measure.name}: {bound}{measure.format_error(best.error.mean)}."
     )
     if len(baseline.result.runs) == 1:
         return f"{summary} {_SINGLE_SEED}"
     summary += _describe_ties([place.name for place in first if place is not best], best.name)
     gain, name = max((speed_up(place.result, baseline.result, target) or 0.0, place.name) for place in first)
-    fastest = f"{name} reached {measure.text(target)} with a {gain:.2f}x speed-up over one process."
+    fastest = f"{name} reached {measure.format_error(target)} with a {gain:.2f}x speed-up over one process."
     return f"{summary} {fastest}" if gain > 1 else summary
 
 
 def _describe_unreliable(places: Sequence[Place]) -> str:
-    names = [place.name for place in places if place.result.in_doubt]
+    names = [place.name for place in places if place.result.is_unreliable]
     return f" Do not rely on this ranking: the estimates for {_join_names(names)} are unreliable." if names else ""
 
 
 def _describe_no_winner(first: Sequence[Place], baseline: Place, goal: str) -> str:
     """Return the verdict for a ranking in which no strategy beats one process significantly."""
-    ties = _describe_ties([place.name for place in first if place is not baseline], ALONE)
+    ties = _describe_ties([place.name for place in first if place is not baseline], BASELINE_NAME)
     if baseline.seconds is not None:
         return f"No strategy reached {goal} significantly faster than one process.{ties}"
     return (
@@ -336,38 +336,38 @@ def _join_names(names: Sequence[str]) -> str:
 
 def _as_subject(text: str) -> str:
     """Capitalize "one process" at the start of a sentence. Strategy names stay as they are typed."""
-    return text[0].upper() + text[1:] if text.startswith(ALONE) else text
+    return text[0].upper() + text[1:] if text.startswith(BASELINE_NAME) else text
 
 
-def answer(places: Sequence[Place], target: float, seconds: float) -> str:
+def format_recommendation(places: Sequence[Place], target: float, seconds: float) -> str:
     """Return the verdict, followed by the best strategy for a time limit of `seconds` where that is useful.
 
     The addition is made only if one process ranks first or no candidate reaches the target.
     """
-    summary = verdict(places, target)
+    summary = format_verdict(places, target)
     if not places[0].result.measure.raced:
         return summary
-    time_limited = in_haste([place.result for place in places], seconds)
+    time_limited = describe_best_within_time([place.result for place in places], seconds)
     first = [place.name for place in places if place.number == 1]
     none_reached = all(place.seconds is None for place in places)
-    return f"{summary} {time_limited}" if time_limited and (ALONE in first or none_reached) else summary
+    return f"{summary} {time_limited}" if time_limited and (BASELINE_NAME in first or none_reached) else summary
 
 
-def in_haste(results: Sequence[Result], seconds: float) -> str | None:
+def describe_best_within_time(results: Sequence[Result], seconds: float) -> str | None:
     """Return a sentence naming the strategy with the lowest error after `seconds`.
 
     Return None unless that strategy is significantly better than one process.
     """
-    known = {result.contender.name: (result, errors) for result in results if (errors := result.errors_at(seconds))}
-    means = {name: interval(errors).mean for name, (_, errors) in known.items()}
-    best, *others = sorted(known, key=means.__getitem__) or [ALONE]
+    known = {result.candidate.name: (result, errors) for result in results if (errors := result.errors_at(seconds))}
+    means = {name: confidence_interval(errors).mean for name, (_, errors) in known.items()}
+    best, *others = sorted(known, key=means.__getitem__) or [BASELINE_NAME]
     beaten = _find_significant_wins(
         {pair: _compare_errors(*known[pair[0]], *known[pair[1]]) for pair in combinations([best, *others], 2)}
     )
-    if (best, ALONE) not in beaten:
+    if (best, BASELINE_NAME) not in beaten:
         return None
     measure = results[0].measure
-    best_error, baseline_error = f"{measure.text(means[best])} test {measure.name}", measure.text(means[ALONE])
+    best_error, baseline_error = f"{measure.format_error(means[best])} test {measure.name}", measure.format_error(means[BASELINE_NAME])
     ties = _describe_ties([name for name in known if name in others and (best, name) not in beaten], best)
     limit = f"With a time limit of {seconds:.3g} s"
     return f"{limit}, {best} is best: {best_error}, against {baseline_error} for one process.{ties}"
@@ -375,5 +375,5 @@ def in_haste(results: Sequence[Result], seconds: float) -> str | None:
 
 def _make_sort_key(result: Result, target: float) -> tuple[bool, float, str]:
     times = result.times_to(target) if result.measure.raced else None
-    mean = interval(result.errors if times is None else [math.log(time) for time in times]).mean
-    return times is None, mean, result.contender.name
+    mean = confidence_interval(result.errors if times is None else [math.log(time) for time in times]).mean
+    return times is None, mean, result.candidate.name

@@ -5,13 +5,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
 
-from anabranch.experiments.comparison.ranking import Place, answer, speed_up
+from anabranch.experiments.comparison.ranking import Place, format_recommendation, speed_up
 from anabranch.experiments.comparison.study import Study
-from anabranch.experiments.comparison.tables import Sheet, all_sheets, plain
-from anabranch.experiments.comparison.terms import ALONE
+from anabranch.experiments.comparison.tables import ResultTable, make_result_tables, format_plain_text
+from anabranch.experiments.comparison.terms import BASELINE_NAME
 from anabranch.simulation.sweep import FINISHED, Row
 from anabranch.training.measure import ERROR
-from anabranch.utils.formatting import digits, seconds_text
+from anabranch.utils.formatting import format_three_digits, format_duration
 
 
 @dataclass(frozen=True)
@@ -68,34 +68,34 @@ class Comparison:
         return "\n".join([self.table, *location, self.answer])
 
 
-def of_study(study: Study, folder: Path) -> Comparison:
+def make_comparison(study: Study, folder: Path) -> Comparison:
     """Build the `Comparison` for a finished `study` whose files are in `folder`."""
-    recommendation = answer(study.places, study.target, study.equal_seconds)
+    recommendation = format_recommendation(study.places, study.target, study.equal_seconds)
     return Comparison(
-        [_make_standing(place, study) for place in study.places], recommendation, folder, plain(all_sheets(study)[0])
+        [_make_standing(place, study) for place in study.places], recommendation, folder, format_plain_text(make_result_tables(study)[0])
     )
 
 
 def _make_standing(place: Place, study: Study) -> Standing:
     result, by_error = place.result, study.terms.measure is ERROR
-    durations = [run.whole for run in result.runs if not run.diverged]
+    durations = [run.total_seconds for run in result.runs if not run.diverged]
     return Standing(
         strategy=place.name,
         place=place.number,
         seconds=fmean(durations) if durations else None,
-        speed_up=speed_up(result, study.results[ALONE], study.target),
+        speed_up=speed_up(result, study.results[BASELINE_NAME], study.target),
         seconds_to_target=None if place.seconds is None else place.seconds.mean,
         test_error=place.error.mean if by_error else None,
         log_likelihood=None if by_error else -place.error.mean,
-        quotable=None if by_error else not result.in_doubt,
-        learning_rate=result.rate if result.contender.tuned else None,
+        quotable=None if by_error else not result.is_unreliable,
+        learning_rate=result.rate if result.candidate.tuned else None,
     )
 
 
 TIMING_HEADERS = ("", "predicted time", "speed-up", "MB sent per worker", "compute share")
 
 
-def by_time(rows: Mapping[str, Row]) -> Comparison:
+def rank_by_predicted_time(rows: Mapping[str, Row]) -> Comparison:
     """Rank candidates by predicted run time, given one simulation result per candidate name.
 
     The result of a simulation that did not finish needs only the key "outcome".
@@ -104,22 +104,22 @@ def by_time(rows: Mapping[str, Row]) -> Comparison:
     ranking, lines = [], []
     for name in sorted(times, key=times.__getitem__):
         seconds, row = times[name], rows[name]
-        gain = times[ALONE] / seconds if ALONE in times else None
+        gain = times[BASELINE_NAME] / seconds if BASELINE_NAME in times else None
         ranking.append(Standing(name, 1 + sum(other < seconds for other in times.values()), seconds, gain))
-        costs = digits(row["bytes_per_worker"] / 1e6), f"{100 * row['computing']:.0f}%"
-        lines.append((name, seconds_text(seconds), f"{gain:.2f}" if gain else "", *costs))
+        costs = format_three_digits(row["bytes_per_worker"] / 1e6), f"{100 * row['computing']:.0f}%"
+        lines.append((name, format_duration(seconds), f"{gain:.2f}" if gain else "", *costs))
     untimed = [name for name in rows if name not in times]
     notes = [f"{name} could not be timed: {rows[name]['outcome']}." for name in untimed]
     notes.append("Timing only: a faster strategy may need more epochs to reach the same error.")
-    table = "\n".join([plain(Sheet("", TIMING_HEADERS, tuple(lines))), *notes])
+    table = "\n".join([format_plain_text(ResultTable("", TIMING_HEADERS, tuple(lines))), *notes])
     return Comparison([*ranking, *map(Standing, untimed)], _recommend_by_time(ranking), None, table)
 
 
 def _recommend_by_time(ranking: list[Standing]) -> str:
-    if all(row.strategy == ALONE for row in ranking):
+    if all(row.strategy == BASELINE_NAME for row in ranking):
         return "No strategy could be timed."
-    first, time = ranking[0], seconds_text(ranking[0].seconds or 0.0)
-    if first.strategy == ALONE:
+    first, time = ranking[0], format_duration(ranking[0].seconds or 0.0)
+    if first.strategy == BASELINE_NAME:
         return f"Do not distribute: one process is fastest ({time})."
     names = [row.strategy for row in ranking if row.place == 1]
     gain = f", a {first.speed_up:.2f}x speed-up over one process" if first.speed_up else ""

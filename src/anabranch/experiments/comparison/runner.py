@@ -10,47 +10,47 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from anabranch.data import TODAY, Dataset
+from anabranch.data import CURRENT_RULES, Dataset
 from anabranch.errors import Interrupted, UsageError
-from anabranch.experiments.cell import Cell, Outcome, finished
+from anabranch.experiments.cell import Cell, Outcome, load_outcome
 from anabranch.experiments.comparison.options import (
     CompareArguments,
     check_options,
     check_timing_options,
-    parse_cell_config,
+    parse_run_config,
     with_likelihood_ranking,
 )
-from anabranch.experiments.comparison.result import Comparison, by_time
-from anabranch.experiments.comparison.study import Study, compare
-from anabranch.experiments.comparison.tables import Sheet, so_far
+from anabranch.experiments.comparison.result import Comparison, rank_by_predicted_time
+from anabranch.experiments.comparison.study import Study, run_study
+from anabranch.experiments.comparison.tables import ResultTable, make_progress_table
 from anabranch.experiments.comparison.terms import (
-    Terms,
-    contenders,
-    final_cell,
-    shared_words,
-    tuning_cell,
+    ComparisonSettings,
+    parse_candidates,
+    make_final_run,
+    to_shared_arguments,
+    make_tuning_run,
 )
-from anabranch.experiments.comparison.writing import write
-from anabranch.experiments.output import text_table
-from anabranch.experiments.runner import Course, Pace, Runner
+from anabranch.experiments.comparison.writing import write_comparison
+from anabranch.experiments.output import make_text_table
+from anabranch.experiments.runner import ExperimentProgress, DurationEstimator, Runner
 from anabranch.simulation.cluster import load_cluster
-from anabranch.simulation.cluster.toml import from_tables, is_same
-from anabranch.simulation.runner import time_alone
-from anabranch.simulation.stage import make_stage, unpriced
-from anabranch.simulation.sweep import Row, unused_network
+from anabranch.simulation.cluster.toml import cluster_from_tables, matches_saved_tables
+from anabranch.simulation.runner import run_timing_only
+from anabranch.simulation.stage import make_simulation_context, describe_unmodeled_costs
+from anabranch.simulation.sweep import Row, describe_unused_network
 from anabranch.training.config.arguments import as_config
 from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.schema import Config, RunOptions
-from anabranch.training.config.tables import updated
-from anabranch.training.data import check_noted, load_data
-from anabranch.training.device import decided
+from anabranch.training.config.tables import apply_tables
+from anabranch.training.data import check_data_unchanged, load_data
+from anabranch.training.device import resolve_cpu_precision
 from anabranch.training.measure import ERROR
 from anabranch.training.resolve import resolve
 from anabranch.training.resume import find_changed_settings, inherit_settings
 from anabranch.training.run_directory import RunDirectory, read_json, unreadable_error
-from anabranch.utils.cores import cores
+from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.files import make_folder, write_json
-from anabranch.utils.formatting import counted, quoted
+from anabranch.utils.formatting import format_count, shell_quote
 from anabranch.utils.signals import StopFlag
 from anabranch.utils.status import hiding_status, logger
 from anabranch.utils.toml import dump_dataclass
@@ -79,8 +79,8 @@ def run_comparison(options: CompareArguments, folder: Path, console: Console) ->
     terms, extra_arguments = _reconcile_terms(terms, folder)
     _log_plan(terms)
     _warn_of_unused_network(options)
-    jobs, planned, flag = options.jobs or cores(), _estimate_costs(terms), StopFlag()
-    course = Course(console, sample=len(terms.contenders))
+    jobs, planned, flag = options.jobs or count_usable_cores(), _estimate_costs(terms), StopFlag()
+    course = ExperimentProgress(console, sample=len(terms.candidates))
     submitted: list[Cell] = []
 
     def run(cells: Sequence[Cell]) -> Mapping[str, Outcome]:
@@ -91,14 +91,14 @@ def run_comparison(options: CompareArguments, folder: Path, console: Console) ->
 
     try:
         with flag.listening(announce=False):
-            study = compare(terms, options.target_error, run)
+            study = run_study(terms, options.target_error, run)
     except Interrupted as error:
-        if outcomes := {cell.name: done for cell in submitted if (done := finished(cell, folder / "cells"))}:
-            console.print(to_terminal_table(so_far(terms.contenders, outcomes, terms.measure)))
+        if outcomes := {cell.name: done for cell in submitted if (done := load_outcome(cell, folder / "cells"))}:
+            console.print(to_terminal_table(make_progress_table(terms.candidates, outcomes, terms.measure)))
         logger.info(f"{len(outcomes)} of {len(planned)} runs finished")
-        message = f"Stopped. Finished runs are kept. To resume, repeat the command with --out {quoted(folder)}"
+        message = f"Stopped. Finished runs are kept. To resume, repeat the command with --out {shell_quote(folder)}"
         raise Interrupted(error.exit_code - 128, message) from error
-    write(study, folder)
+    write_comparison(study, folder)
     return study
 
 
@@ -106,54 +106,54 @@ def time_comparison(options: CompareArguments) -> Comparison:
     """Rank the candidates by the predicted time of their final runs, without training."""
     check_timing_options(options)
     terms, config = _make_terms(options, None)
-    dataset, cluster = load_data(config.changed(validation_fraction=0.0)), load_cluster(options.cluster)
+    dataset, cluster = load_data(config.with_options(validation_fraction=0.0)), load_cluster(options.cluster)
     rows: dict[str, Row] = {}
     stages = {}
-    for candidate in terms.contenders:
-        candidate_config = parse_cell_config(candidate, final_cell(terms, candidate, terms.rate, 0, 1.0))
-        candidate_config = candidate_config.changed(world="simulated", rules=terms.rules, steps=terms.steps)
+    for candidate in terms.candidates:
+        candidate_config = parse_run_config(candidate, make_final_run(terms, candidate, terms.rate, 0, 1.0))
+        candidate_config = candidate_config.with_options(world="simulated", rules=terms.rules, steps=terms.steps)
         check_before_launch(candidate_config)
         with hiding_status():
             run = resolve(candidate_config, dataset, 1)
-        if any(phase and phase.entry.minimises for phase in (run.training, run.finetuning)):
+        if any(phase and phase.capabilities.minimises for phase in (run.training, run.finetuning)):
             rows[candidate.name] = {"outcome": "the duration of a line search depends on the training results"}
         else:
-            stages[candidate.name] = run, make_stage(run, cluster, options.tasks_per_node)
-    logger.info(f"Timing {counted(terms.epochs, 'epoch')} on {options.parallel.workers} workers of {cluster.name}")
+            stages[candidate.name] = run, make_simulation_context(run, cluster, options.tasks_per_node)
+    logger.info(f"Timing {format_count(terms.epochs, 'epoch')} on {options.parallel.workers} workers of {cluster.name}")
     _warn_of_unused_network(options)
-    if missing := unpriced(run, cluster):
+    if missing := describe_unmodeled_costs(run, cluster):
         logger.info(missing)
-    pace = Pace(len(stages), logger.info)
+    pace = DurationEstimator(len(stages), logger.info)
     try:
         for name, (run, stage) in stages.items():
             with hiding_status():
-                rows[name] = time_alone(run, stage, traced=False, progress=False).row
-            pace.ended()
+                rows[name] = run_timing_only(run, stage, traced=False, progress=False).row
+            pace.record_run()
     except (Interrupted, KeyboardInterrupt):
-        for line in by_time(rows).table.splitlines() if rows else ():
+        for line in rank_by_predicted_time(rows).table.splitlines() if rows else ():
             logger.info(line)
         raise
-    return by_time(rows)
+    return rank_by_predicted_time(rows)
 
 
-def _make_terms(options: CompareArguments, folder: Path | None) -> tuple[Terms, Config]:
+def _make_terms(options: CompareArguments, folder: Path | None) -> tuple[ComparisonSettings, Config]:
     """Return the comparison's settings and the training `Config` that all its runs share."""
     check_options(options)
     world, stored = options.parallel.world, _read_terms(folder) if folder else None
-    inherited = {"rules": TODAY, "steps": "suited", "dtype": "auto"}
+    inherited = {"rules": CURRENT_RULES, "steps": "suited", "dtype": "auto"}
     if stored:
         arguments = stored["options"]
         inherited = stored | {
             "dtype": arguments[arguments.index("--dtype") + 1] if "--dtype" in arguments else Config().training.dtype
         }
     config = as_config(inherit_settings(options, inherited, ["steps", "dtype"]))
-    config = updated(config, {"run": {"rules": inherited["rules"]}}, str((folder or Path()) / TERMS))  # Validates it.
-    precision = decided(config.training.dtype)
-    terms = Terms(
-        contenders=contenders(options.strategies, options.parallel.workers),
+    config = apply_tables(config, {"run": {"rules": inherited["rules"]}}, str((folder or Path()) / TERMS))  # Validates it.
+    precision = resolve_cpu_precision(config.training.dtype)
+    terms = ComparisonSettings(
+        candidates=parse_candidates(options.strategies, options.parallel.workers),
         world="mpi" if world == "mpi" else "simulated",
         place=() if world == "mpi" else _get_placement_arguments(options),
-        options=shared_words(config.changed(dtype=precision)),
+        options=to_shared_arguments(config.with_options(dtype=precision)),
         epochs=config.training.epochs,
         rate=config.training.learning_rate,
         budget=options.budget,
@@ -168,18 +168,18 @@ def _make_terms(options: CompareArguments, folder: Path | None) -> tuple[Terms, 
     return terms, config
 
 
-def _check_candidates(terms: Terms, dataset: Dataset) -> None:
+def _check_candidates(terms: ComparisonSettings, dataset: Dataset) -> None:
     """Resolve each candidate's settings now, so that a mistake does not surface after hours."""
     if terms.measure is ERROR and not dataset.classes:
         raise UsageError(
             f"Cannot compare test errors, because {dataset.name} has no class labels. Use a classification dataset, "
             "or compare log-likelihoods with --model dbn --finetune-epochs 0."
         )
-    for candidate in terms.contenders:
-        resolve(parse_cell_config(candidate, tuning_cell(terms, candidate, terms.rate)), dataset, 1)
+    for candidate in terms.candidates:
+        resolve(parse_run_config(candidate, make_tuning_run(terms, candidate, terms.rate)), dataset, 1)
 
 
-def _reconcile_terms(terms: Terms, folder: Path) -> tuple[Terms, list[str]]:
+def _reconcile_terms(terms: ComparisonSettings, folder: Path) -> tuple[ComparisonSettings, list[str]]:
     """Store the comparison's settings in `folder`, or check them against the stored ones when resuming.
 
     Returns:
@@ -197,8 +197,8 @@ def _reconcile_terms(terms: Terms, folder: Path) -> tuple[Terms, list[str]]:
 
     def is_same_cluster(old: Any, new: Any) -> bool:
         if old and new:
-            cluster = from_tables(dict(terms.cluster), "--cluster")
-            if is_same(cluster, old, folder / TERMS, augmented="--augment" in terms.options):
+            cluster = cluster_from_tables(dict(terms.cluster), "--cluster")
+            if matches_saved_tables(cluster, old, folder / TERMS, augmented="--augment" in terms.options):
                 return True
         return bool(old == new)
 
@@ -222,9 +222,9 @@ def _find_moved_data(before: Sequence[str], now: Sequence[str], folder: Path) ->
     if [*before[:index], new_path, *before[index + 1 :]] != list(now) or note_path is None:
         return None
     run = RunDirectory(note_path.parent)
-    config = updated(run.read_config(), {"data": {"data": new_path}}, str(run.config))
+    config = apply_tables(run.read_config(), {"data": {"data": new_path}}, str(run.config))
     with hiding_status():
-        check_noted(load_data(config, run.read_data_note()), run)
+        check_data_unchanged(load_data(config, run.read_data_record()), run)
     return new_path
 
 
@@ -245,9 +245,9 @@ def _get_placement_arguments(options: CompareArguments) -> tuple[str, ...]:
     return ("--cluster", options.cluster, *spread)
 
 
-def _log_plan(terms: Terms) -> None:
-    names = ", ".join(candidate.name for candidate in terms.contenders)
-    budget = f"{counted(terms.budget, 'learning rate')} and {counted(terms.seeds, 'seed')}"
+def _log_plan(terms: ComparisonSettings) -> None:
+    names = ", ".join(candidate.name for candidate in terms.candidates)
+    budget = f"{format_count(terms.budget, 'learning rate')} and {format_count(terms.seeds, 'seed')}"
     logger.info(f"Comparing {names}: up to {budget} each, at most {len(_estimate_costs(terms))} runs")
 
 
@@ -256,17 +256,17 @@ def _warn_of_unused_network(options: CompareArguments) -> None:
         cluster = load_cluster(options.cluster)
         together = cluster.nodes.count > 1 and cluster.nodes.cores >= options.parallel.workers
         if options.tasks_per_node is None and together:
-            for line in unused_network(options.parallel.workers, cluster.name):
+            for line in describe_unused_network(options.parallel.workers, cluster.name):
                 logger.info(line)
 
 
-def _estimate_costs(terms: Terms) -> list[float]:
+def _estimate_costs(terms: ComparisonSettings) -> list[float]:
     """Return the relative cost of each planned run, estimated before any run has started."""
-    counts = {candidate: (terms.budget if candidate.tuned else 1) + terms.seeds for candidate in terms.contenders}
-    return [tuning_cell(terms, candidate, terms.rate).cost for candidate, count in counts.items() for _ in range(count)]
+    counts = {candidate: (terms.budget if candidate.tuned else 1) + terms.seeds for candidate in terms.candidates}
+    return [make_tuning_run(terms, candidate, terms.rate).cost for candidate, count in counts.items() for _ in range(count)]
 
 
-def to_terminal_table(sheet: Sheet) -> Table:
+def to_terminal_table(sheet: ResultTable) -> Table:
     """Lay out a table of results for the terminal."""
     style = {"title_justify": "left", "show_edge": False, "padding": (0, 1, 0, 0)}
-    return text_table(sheet.heads, sheet.rows, sheet.heads[:1], title=Text(sheet.title), **style)
+    return make_text_table(sheet.heads, sheet.rows, sheet.heads[:1], title=Text(sheet.title), **style)

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 
 from anabranch.errors import AnabranchError
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.comparison.curves import LearningCurve, learning_curve
-from anabranch.experiments.comparison.ranking import Place, Result, default_target, ranking
-from anabranch.experiments.comparison.terms import Contender, Terms, final_cell, tuning_cell
+from anabranch.experiments.comparison.curves import LearningCurve, extract_learning_curve
+from anabranch.experiments.comparison.ranking import Place, Result, default_target, rank_candidates
+from anabranch.experiments.comparison.terms import Candidate, ComparisonSettings, make_final_run, make_tuning_run
 from anabranch.strategies.catalogue import find
 
 Runs = Callable[[Sequence[Cell]], Mapping[str, Outcome]]
@@ -22,12 +22,12 @@ class Trials:
     Attributes:
         errors: Validation error of each learning rate that was tried.
         best: Learning curve of the best rate.
-        in_doubt: Rates whose log-likelihood estimate is unreliable.
+        unreliable_rates: Rates whose log-likelihood estimate is unreliable.
     """
 
     errors: dict[float, float]
     best: LearningCurve
-    in_doubt: frozenset[float] = frozenset()
+    unreliable_rates: frozenset[float] = frozenset()
 
     @property
     def rate(self) -> float:
@@ -39,7 +39,7 @@ class Trials:
 class Study:
     """A finished comparison. `trials` and `results` are keyed by candidate name."""
 
-    terms: Terms
+    terms: ComparisonSettings
     trials: dict[str, Trials]
     results: dict[str, Result]
     target: float
@@ -51,12 +51,12 @@ class Study:
 
         Candidates with a diverged run count only if every candidate has one.
         """
-        durations = {result: [run.whole for run in result.runs if not run.diverged] for result in self.results.values()}
+        durations = {result: [run.total_seconds for run in result.runs if not run.diverged] for result in self.results.values()}
         converged = [seconds for result, seconds in durations.items() if len(seconds) == len(result.runs)]
         return min(max(seconds) for seconds in converged or durations.values() if seconds)
 
 
-def compare(terms: Terms, target: float | None, run: Runs) -> Study:
+def run_study(terms: ComparisonSettings, target: float | None, run: Runs) -> Study:
     """Tune every candidate, train it with all seeds, and rank the results.
 
     `target` is the error to reach, as a fraction. If it is None, it is derived from the single-process baseline.
@@ -64,10 +64,10 @@ def compare(terms: Terms, target: float | None, run: Runs) -> Study:
     trials = _tune(terms, run)
     cells = {
         candidate.name: [
-            final_cell(terms, candidate, trials[candidate.name].rate, seed, _get_epoch_factor(terms, candidate, trials))
+            make_final_run(terms, candidate, trials[candidate.name].rate, seed, _get_epoch_factor(terms, candidate, trials))
             for seed in range(terms.seeds)
         ]
-        for candidate in terms.contenders
+        for candidate in terms.candidates
     }
     # Interleave the candidates by seed, so that a temporary slowdown of the machine affects all of them.
     outcomes = run([cell for seed_runs in zip(*cells.values(), strict=True) for cell in seed_runs])
@@ -75,15 +75,15 @@ def compare(terms: Terms, target: float | None, run: Runs) -> Study:
         candidate.name: Result(
             candidate,
             trials[candidate.name].rate,
-            tuple(learning_curve(outcomes[cell.name], terms.measure) for cell in cells[candidate.name]),
+            tuple(extract_learning_curve(outcomes[cell.name], terms.measure) for cell in cells[candidate.name]),
             terms.measure,
         )
-        for candidate in terms.contenders
+        for candidate in terms.candidates
     }
-    baseline = results[terms.contenders[0].name]
+    baseline = results[terms.candidates[0].name]
     _check_divergence(baseline, list(results.values()), target)
-    goal = default_target(baseline, former=terms.steps == "plain" and terms.measure.raced) if target is None else target
-    return Study(terms, trials, results, goal, ranking(list(results.values()), goal))
+    goal = default_target(baseline, legacy=terms.steps == "plain" and terms.measure.raced) if target is None else target
+    return Study(terms, trials, results, goal, rank_candidates(list(results.values()), goal))
 
 
 def _check_divergence(baseline: Result, results: Sequence[Result], target: float | None) -> None:
@@ -99,28 +99,28 @@ def _check_divergence(baseline: Result, results: Sequence[Result], target: float
         raise AnabranchError("Every run diverged. Use a lower --learning-rate and a new --out.")
 
 
-def _tune(terms: Terms, run: Runs) -> dict[str, Trials]:
+def _tune(terms: ComparisonSettings, run: Runs) -> dict[str, Trials]:
     """Search the learning rates of all candidates together, in rounds."""
-    runs: dict[str, dict[float, LearningCurve]] = {candidate.name: {} for candidate in terms.contenders}
+    runs: dict[str, dict[float, LearningCurve]] = {candidate.name: {} for candidate in terms.candidates}
     while pending := [
         (candidate, rate)
-        for candidate in terms.contenders
+        for candidate in terms.candidates
         for rate in _propose_rates(terms, candidate, runs[candidate.name])
     ]:
-        cells = {(candidate.name, rate): tuning_cell(terms, candidate, rate) for candidate, rate in pending}
+        cells = {(candidate.name, rate): make_tuning_run(terms, candidate, rate) for candidate, rate in pending}
         # Ordering by rate times every candidate early, which makes the estimate of the remaining time accurate.
         outcomes = run([cells[key] for key in sorted(cells, key=lambda key: key[1])])
         for (name, rate), cell in cells.items():
-            runs[name][rate] = learning_curve(outcomes[cell.name], terms.measure)
+            runs[name][rate] = extract_learning_curve(outcomes[cell.name], terms.measure)
     return {name: _summarize_trials(tried) for name, tried in runs.items()}
 
 
 def _summarize_trials(tried: Mapping[float, LearningCurve]) -> Trials:
     errors = _get_errors(tried)
-    return Trials(errors, tried[best_rate(errors)], frozenset(rate for rate, run in tried.items() if run.in_doubt))
+    return Trials(errors, tried[best_rate(errors)], frozenset(rate for rate, run in tried.items() if run.is_unreliable))
 
 
-def _propose_rates(terms: Terms, candidate: Contender, tried: Mapping[float, LearningCurve]) -> list[float]:
+def _propose_rates(terms: ComparisonSettings, candidate: Candidate, tried: Mapping[float, LearningCurve]) -> list[float]:
     budget = terms.budget if candidate.tuned else 1
     first = min(terms.rate, _SIGNED_RATE) if find(candidate.strategy).signed else terms.rate
     return next_rates(_get_errors(tried), budget, first)
@@ -130,9 +130,9 @@ def _get_errors(tried: Mapping[float, LearningCurve]) -> dict[float, float]:
     return {rate: math.inf if run.diverged else run.final for rate, run in tried.items()}
 
 
-def _get_epoch_factor(terms: Terms, candidate: Contender, trials: Mapping[str, Trials]) -> float:
+def _get_epoch_factor(terms: ComparisonSettings, candidate: Candidate, trials: Mapping[str, Trials]) -> float:
     """Return the factor that scales the candidate's epochs: 1, or with `--equal time` its speed-up over one process."""
-    seconds, baseline_seconds = trials[candidate.name].best.whole, trials[terms.contenders[0].name].best.whole
+    seconds, baseline_seconds = trials[candidate.name].best.total_seconds, trials[terms.candidates[0].name].best.total_seconds
     return baseline_seconds / seconds if terms.equal == "time" and seconds and baseline_seconds else 1.0
 
 

@@ -6,17 +6,17 @@ from dataclasses import dataclass
 from textwrap import wrap
 
 from anabranch.experiments.cell import Outcome
-from anabranch.experiments.comparison.curves import LearningCurve, learning_curve
-from anabranch.experiments.comparison.ranking import Interval, Place, Result, interval, speed_up
+from anabranch.experiments.comparison.curves import LearningCurve, extract_learning_curve
+from anabranch.experiments.comparison.ranking import Interval, Place, Result, confidence_interval, speed_up
 from anabranch.experiments.comparison.study import Study, Trials
-from anabranch.experiments.comparison.terms import ALONE, Contender
+from anabranch.experiments.comparison.terms import BASELINE_NAME, Candidate
 from anabranch.strategies import CATALOGUE
-from anabranch.training.measure import DOUBT, Measure
+from anabranch.training.measure import UNRELIABLE_MARK, Measure
 from anabranch.utils.formatting import markdown_table
 
 
 @dataclass(frozen=True)
-class Sheet:
+class ResultTable:
     """A table of strings whose first column names the row. The field names are keys in `comparison.json`."""
 
     title: str
@@ -24,17 +24,17 @@ class Sheet:
     rows: tuple[tuple[str, ...], ...]
 
 
-def all_sheets(study: Study) -> list[Sheet]:
+def make_result_tables(study: Study) -> list[ResultTable]:
     """Return the ranking table, the cost table and the learning rate table."""
     return [_make_ranking_table(study), _make_cost_table(study), _make_tuning_table(study)]
 
 
-def markdown(sheet: Sheet) -> str:
+def format_markdown(sheet: ResultTable) -> str:
     """Format the table as Markdown."""
     return f"**{sheet.title}**\n\n{markdown_table(sheet.heads, sheet.rows, sheet.heads[:1])}"
 
 
-def plain(sheet: Sheet) -> str:
+def format_plain_text(sheet: ResultTable) -> str:
     """Format the table as plain text without its title, wrapping long headers."""
     heads = [wrap(head, 14) for head in sheet.heads]
     height = max(map(len, heads))
@@ -43,15 +43,15 @@ def plain(sheet: Sheet) -> str:
     return "\n".join("  ".join([name.ljust(first), *map(str.rjust, cells, widths)]).rstrip() for name, *cells in rows)
 
 
-def so_far(candidates: Sequence[Contender], outcomes: Mapping[str, Outcome], measure: Measure) -> Sheet:
+def make_progress_table(candidates: Sequence[Candidate], outcomes: Mapping[str, Outcome], measure: Measure) -> ResultTable:
     """Tabulate the finished runs of an interrupted comparison, without ranking them. `outcomes` is keyed by name."""
 
     def runs(prefix: str) -> list[LearningCurve]:
-        return [learning_curve(done, measure) for name, done in outcomes.items() if name.startswith(prefix)]
+        return [extract_learning_curve(done, measure) for name, done in outcomes.items() if name.startswith(prefix)]
 
     def mean(curves: list[LearningCurve]) -> str:
-        return _format_mean([measure.shown(run.final) for run in curves], "{:.2f}") + DOUBT * any(
-            run.in_doubt for run in curves
+        return _format_mean([measure.to_display_value(run.final) for run in curves], "{:.2f}") + UNRELIABLE_MARK * any(
+            run.is_unreliable for run in curves
         )
 
     rows = []
@@ -62,22 +62,22 @@ def so_far(candidates: Sequence[Contender], outcomes: Mapping[str, Outcome], mea
         )
         rows.append((candidate.name, str(len(tried)), mean(tried[:1]), str(len(final)), mean(final)))
     heads = ("", "rates tried", f"best validation {measure.label}", "seeds", f"test {measure.label}")
-    return Sheet("Results so far", heads, tuple(rows))
+    return ResultTable("Results so far", heads, tuple(rows))
 
 
-def _make_ranking_table(study: Study) -> Sheet:
+def _make_ranking_table(study: Study) -> ResultTable:
     measure = study.terms.measure
-    goal, time_limit = measure.text(study.target), f"{study.equal_seconds:.3g} s"
+    goal, time_limit = measure.format_error(study.target), f"{study.equal_seconds:.3g} s"
     metric = f"test {measure.label}" if measure.proportion else f"value ({measure.unit})"  # The title names it.
     heads = ("", "place", f"seconds to {goal}", "speed-up", f"final {metric}", f"{metric} after {time_limit}")
-    baseline = study.results[ALONE]
+    baseline = study.results[BASELINE_NAME]
     rows = []
     for place in study.places:
         shared = "=" if sum(other.number == place.number for other in study.places) > 1 else ""
         gain = speed_up(place.result, baseline, study.target)
         rows.append(
             (
-                place.result.contender.name,
+                place.result.candidate.name,
                 f"{place.number}{shared}",
                 _format_time_to_target(place, study.target),
                 "" if gain is None else f"{gain:.2f}",
@@ -85,7 +85,7 @@ def _make_ranking_table(study: Study) -> Sheet:
                 _format_error_at(place, study.equal_seconds),
             )
         )
-    return Sheet("Ranking" if measure.raced else f"Ranking by test {measure.name}", heads, tuple(rows))
+    return ResultTable("Ranking" if measure.raced else f"Ranking by test {measure.name}", heads, tuple(rows))
 
 
 def _format_time_to_target(place: Place, target: float) -> str:
@@ -99,20 +99,20 @@ def _format_time_to_target(place: Place, target: float) -> str:
 def _format_error(error: Interval, result: Result) -> str:
     if math.isinf(error.mean):
         return "diverged"
-    return _format_interval(error.times(result.measure.shown(1)), "{:.2f}") + DOUBT * result.in_doubt
+    return _format_interval(error.scale(result.measure.to_display_value(1)), "{:.2f}") + UNRELIABLE_MARK * result.is_unreliable
 
 
 def _format_interval(value: Interval, template: str) -> str:
     mean = template.format(value.mean)
-    return mean if value.half is None else f"{mean} ± {template.format(value.half)}"
+    return mean if value.half_width is None else f"{mean} ± {template.format(value.half)}"
 
 
 def _format_error_at(place: Place, seconds: float) -> str:
     errors = place.result.errors_at(seconds)
-    return "no epoch yet" if errors is None else _format_error(interval(errors), place.result)
+    return "no epoch yet" if errors is None else _format_error(confidence_interval(errors), place.result)
 
 
-def _make_cost_table(study: Study) -> Sheet:
+def _make_cost_table(study: Study) -> ResultTable:
     heads = ("", "learning rate", "epochs", "seconds", "MB sent per worker", "waiting", "staleness")
     rows = []
     for place in study.places:
@@ -120,19 +120,19 @@ def _make_cost_table(study: Study) -> Sheet:
         runs = [run for run in result.runs if not run.diverged]
         rows.append(
             (
-                result.contender.name,
-                f"{result.rate:g}" if result.contender.tuned else _describe_missing_rate(result.contender),
+                result.candidate.name,
+                f"{result.rate:g}" if result.candidate.tuned else _describe_missing_rate(result.candidate),
                 _format_mean([run.epochs for run in runs], "{:.0f}"),
-                _format_mean([run.whole for run in runs], "{:.3g}"),
+                _format_mean([run.total_seconds for run in runs], "{:.3g}"),
                 _format_mean([run.bytes_per_worker and run.bytes_per_worker / 1e6 for run in runs], "{:,.1f}"),
                 _format_mean([run.waiting and 100 * run.waiting for run in runs], "{:.1f}%"),
                 _format_mean([run.staleness for run in runs], "{:.2f}"),
             )
         )
-    return Sheet("Cost per run", heads, tuple(rows))
+    return ResultTable("Cost per run", heads, tuple(rows))
 
 
-def _describe_missing_rate(candidate: Contender) -> str:
+def _describe_missing_rate(candidate: Candidate) -> str:
     """Return the text for the learning rate column of a strategy that has no learning rate."""
     return "line search" if candidate.strategy in CATALOGUE else "none"
 
@@ -142,20 +142,20 @@ def _format_mean(values: Sequence[float | None], template: str) -> str:
     return template.format(math.fsum(known) / len(known)) if known else ""
 
 
-def _make_tuning_table(study: Study) -> Sheet:
+def _make_tuning_table(study: Study) -> ResultTable:
     rates = sorted({rate for trials in study.trials.values() for rate in trials.errors})
     rows = [
         (name, *(_format_trial(trials, rate, study.terms.measure) for rate in rates))
         for name, trials in study.trials.items()
-        if study.results[name].contender.tuned
+        if study.results[name].candidate.tuned
     ]
     heads = ("", *(f"{rate:g}" for rate in rates))
-    return Sheet(f"Validation {study.terms.measure.label} by learning rate (*: best)", heads, tuple(rows))
+    return ResultTable(f"Validation {study.terms.measure.label} by learning rate (*: best)", heads, tuple(rows))
 
 
 def _format_trial(trials: Trials, rate: float, measure: Measure) -> str:
     error = trials.errors.get(rate)
     if error is None:
         return ""
-    marks = DOUBT * (rate in trials.in_doubt) + "*" * (rate == trials.rate)
-    return "diverged" if math.isinf(error) else f"{measure.shown(error):.2f}{marks}"
+    marks = UNRELIABLE_MARK * (rate in trials.unreliable_rates) + "*" * (rate == trials.rate)
+    return "diverged" if math.isinf(error) else f"{measure.to_display_value(error):.2f}{marks}"

@@ -6,23 +6,23 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from anabranch.data import TODAY, Rules
+from anabranch.data import CURRENT_RULES, Rules
 from anabranch.errors import UsageError
 from anabranch.experiments.cell import Cell
 from anabranch.strategies.catalogue import find
-from anabranch.training.config.schema import GROUP_OF, Config, Steps
-from anabranch.training.config.tables import with_usual
-from anabranch.training.measure import Measure, measure_of
+from anabranch.training.config.schema import GROUP_OF, Config, DefaultsMode
+from anabranch.training.config.tables import with_model_defaults
+from anabranch.training.measure import Measure, select_measure
 from anabranch.utils.option_names import to_stored_name, to_stored_value
 
 Equal = Literal["examples", "time"]
-Where = Literal["simulated", "mpi"]
+ComparisonBackend = Literal["simulated", "mpi"]
 
-ALONE = "one process"
+BASELINE_NAME = "one process"
 
 
 @dataclass(frozen=True)
-class Contender:
+class Candidate:
     """A strategy with its own options, or the single-process baseline.
 
     Attributes:
@@ -49,7 +49,7 @@ class Contender:
 
 
 @dataclass(frozen=True)
-class Terms:
+class ComparisonSettings:
     """The settings that all runs of a comparison share. They are stored in `terms.json`.
 
     Attributes:
@@ -70,8 +70,8 @@ class Terms:
         steps: Value of `--defaults`, which decides how unset hyperparameters are chosen.
     """
 
-    contenders: tuple[Contender, ...]
-    world: Where
+    candidates: tuple[Candidate, ...]
+    world: ComparisonBackend
     place: tuple[str, ...]
     options: tuple[str, ...]
     epochs: int
@@ -82,8 +82,8 @@ class Terms:
     equal: Equal
     finetuning: int | None = None
     cluster: Mapping[str, Any] = field(default_factory=dict)
-    rules: Rules = TODAY
-    steps: Steps = "suited"
+    rules: Rules = CURRENT_RULES
+    steps: DefaultsMode = "suited"
 
     def __post_init__(self) -> None:
         for name, value in (("--budget", self.budget), ("--seeds", self.seeds), ("--epochs", self.epochs)):
@@ -98,7 +98,7 @@ class Terms:
     @property
     def measure(self) -> Measure:
         """The metric by which the runs are ranked."""
-        return measure_of(self.finetuning)
+        return select_measure(self.finetuning)
 
     def as_data(self) -> dict[str, object]:
         """Convert the settings to JSON data with the stored keys of `terms.json` and `comparison.json`."""
@@ -106,9 +106,9 @@ class Terms:
         return {"contenders" if name == "candidates" else name: value for name, value in fields.items()}
 
 
-def contenders(text: str, workers: int) -> tuple[Contender, ...]:
+def parse_candidates(text: str, workers: int) -> tuple[Candidate, ...]:
     """Parse comma-separated strategies with their options, and return them after the single-process baseline."""
-    candidates = [Contender(ALONE, "averaging", 1)]
+    candidates = [Candidate(BASELINE_NAME, "averaging", 1)]
     for part in text.split(","):
         arguments = _split_arguments(part)
         if not arguments:
@@ -117,7 +117,7 @@ def contenders(text: str, workers: int) -> tuple[Contender, ...]:
             )
         find(arguments[0])
         candidates.append(
-            Contender(" ".join(arguments), to_stored_value("strategy", arguments[0]), workers, tuple(arguments[1:]))
+            Candidate(" ".join(arguments), to_stored_value("strategy", arguments[0]), workers, tuple(arguments[1:]))
         )
     names = [candidate.name for candidate in candidates]
     if duplicates := [name for name in dict.fromkeys(names) if names.count(name) > 1]:
@@ -137,18 +137,18 @@ VALIDATION_SEED = 0  # All tuning runs use the same validation split and the sam
 _OPTIMIZER_FLAGS = frozenset(("--optimizer", "--momentum", "--early-momentum", "--early-epochs", "--schedule"))
 """Optimizer options other than the learning rate. Each takes one value."""
 
-OWN = frozenset(
+PER_RUN_OPTIONS = frozenset(
     ("validation_fraction", "strategy", "workers", "world", "epochs", "learning_rate", "seed", "rules", "steps")
 )
 
 
-def tuning_cell(terms: Terms, candidate: Contender, rate: float) -> Cell:
+def make_tuning_run(terms: ComparisonSettings, candidate: Candidate, rate: float) -> Cell:
     """Return the run that evaluates the learning rate `rate` on the validation set."""
     options = ("--validation-fraction", f"{terms.validation:g}", "--seed", str(VALIDATION_SEED))
     return _make_run(terms, candidate, f"rate-{rate:g}", 1.0, rate, options)
 
 
-def final_cell(terms: Terms, candidate: Contender, rate: float, seed: int, length: float) -> Cell:
+def make_final_run(terms: ComparisonSettings, candidate: Candidate, rate: float, seed: int, length: float) -> Cell:
     """Return a run that trains on the full training set and evaluates on the test set.
 
     `length` multiplies the comparison's number of epochs.
@@ -157,7 +157,7 @@ def final_cell(terms: Terms, candidate: Contender, rate: float, seed: int, lengt
 
 
 def _make_run(
-    terms: Terms, candidate: Contender, suffix: str, length: float, rate: float, extra: tuple[str, ...]
+    terms: ComparisonSettings, candidate: Candidate, suffix: str, length: float, rate: float, extra: tuple[str, ...]
 ) -> Cell:
     epochs = _scale_epochs(terms.epochs, length)
     training_arguments = (
@@ -178,16 +178,16 @@ def _make_run(
             "--test-each-epoch",
         ),
         epochs * (1 if terms.world == "simulated" else 1 / candidate.workers),
-        alone=terms.world == "mpi",
+        exclusive=terms.world == "mpi",
         may_diverge=True,
     )
 
 
-def _get_rate_arguments(candidate: Contender, rate: float) -> tuple[str, ...]:
+def _get_rate_arguments(candidate: Candidate, rate: float) -> tuple[str, ...]:
     return ("--learning-rate", f"{rate:g}") if candidate.tuned else ()
 
 
-def _get_shared_arguments(terms: Terms, candidate: Contender) -> tuple[str, ...]:
+def _get_shared_arguments(terms: ComparisonSettings, candidate: Candidate) -> tuple[str, ...]:
     """Return the shared arguments, without the optimizer options if the candidate's strategy would reject them."""
     if candidate.tuned:
         return terms.options
@@ -199,20 +199,20 @@ def _scale_epochs(epochs: int, length: float) -> int:
     return max(1, round(epochs * length))
 
 
-def _get_finetuning_arguments(terms: Terms, length: float) -> tuple[str, ...]:
+def _get_finetuning_arguments(terms: ComparisonSettings, length: float) -> tuple[str, ...]:
     """Return the arguments that scale the fine-tuning epochs by `length`, or none if no scaling is needed."""
     if length == 1 or not terms.finetuning:
         return ()
     return ("--finetune-epochs", str(_scale_epochs(terms.finetuning, length)))
 
 
-def _get_launch_arguments(terms: Terms, candidate: Contender) -> tuple[str, ...]:
+def _get_launch_arguments(terms: ComparisonSettings, candidate: Candidate) -> tuple[str, ...]:
     if terms.world == "simulated":
         return ("simulate", *terms.place, "--trace", "0")
     return ("train", "--world", "mpi" if candidate.workers > 1 else "single")
 
 
-OWN |= {"out", "test_each_epoch"}
+PER_RUN_OPTIONS |= {"out", "test_each_epoch"}
 """Options that a comparison sets by itself in each run."""
 
 _SHARED_OPTIONS = frozenset(
@@ -222,17 +222,17 @@ _SHARED_OPTIONS |= {"cluster", "tasks_per_node", "target_error", "timing_only", 
 _SHARED_GROUPS = ("data", "model", "run")
 
 
-def shared_words(config: Config) -> tuple[str, ...]:
+def to_shared_arguments(config: Config) -> tuple[str, ...]:
     """Return the command-line arguments for the shared options in which `config` differs from the `train` defaults."""
-    defaults = with_usual(Config(), config.model.model, config.data.target)
-    defaults = defaults.changed(model="mlp") if config.data.target else defaults
-    changed = [name for name in GROUP_OF if name not in OWN and config[name] != defaults[name]]
+    defaults = with_model_defaults(Config(), config.model.model, config.data.target)
+    defaults = defaults.with_options(model="mlp") if config.data.target else defaults
+    changed = [name for name in GROUP_OF if name not in PER_RUN_OPTIONS and config[name] != defaults[name]]
     return tuple(word for name in changed for word in _option_arguments(name, config[name]))
 
 
-def check_own(options: Sequence[str], name: str) -> None:
+def check_candidate_options(options: Sequence[str], name: str) -> None:
     """Reject per-strategy `options` that must be the same for all candidates. `name` is the candidate's name."""
-    shared = OWN | _SHARED_OPTIONS | {name for name, group in GROUP_OF.items() if group in _SHARED_GROUPS}
+    shared = PER_RUN_OPTIONS | _SHARED_OPTIONS | {name for name, group in GROUP_OF.items() if group in _SHARED_GROUPS}
     for word in options:
         flag = word.partition("=")[0]
         if word.startswith("--") and to_stored_name(flag[2:].removeprefix("no-").replace("-", "_")) in shared:

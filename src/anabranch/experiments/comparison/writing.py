@@ -6,42 +6,42 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.experiments.comparison.curves import LearningCurve
-from anabranch.experiments.comparison.ranking import answer
+from anabranch.experiments.comparison.ranking import format_recommendation
 from anabranch.experiments.comparison.study import Study, Trials
-from anabranch.experiments.comparison.tables import all_sheets, markdown
-from anabranch.experiments.comparison.terms import ALONE
-from anabranch.experiments.report.comparison import curve_charts
-from anabranch.training.measure import DOUBT, Measure
-from anabranch.utils.cores import disturbance
-from anabranch.utils.environment import environment
+from anabranch.experiments.comparison.tables import make_result_tables, format_markdown
+from anabranch.experiments.comparison.terms import BASELINE_NAME
+from anabranch.experiments.report.comparison import build_curve_specs
+from anabranch.training.measure import UNRELIABLE_MARK, Measure
+from anabranch.utils.cores import format_load_warning
+from anabranch.utils.environment import collect_environment
 from anabranch.utils.files import write_json, write_text
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import format_count
 from anabranch.utils.plotting import save_charts
 
 
-def write(study: Study, folder: Path) -> None:
+def write_comparison(study: Study, folder: Path) -> None:
     """Write the files of a comparison into `folder`."""
-    content, measure = as_data(study), study.terms.measure
+    content, measure = study_to_json(study), study.terms.measure
     title = f"Test {measure.name} by time and by epoch"
     write_json(folder / "comparison.json", content)
-    write_json(folder / "environment.json", environment())
+    write_json(folder / "environment.json", collect_environment())
     lines = [
-        f"# {heading(study)}\n",
-        f"{answer(study.places, study.target, study.equal_seconds)}\n",
-        *map(markdown, all_sheets(study)),
+        f"# {format_heading(study)}\n",
+        f"{format_recommendation(study.places, study.target, study.equal_seconds)}\n",
+        *map(format_markdown, make_result_tables(study)),
     ]
-    lines += [f"![{title}](curves.svg)\n", *(f"- {note}" for note in notes(study))]
+    lines += [f"![{title}](curves.svg)\n", *(f"- {note}" for note in make_comparison_notes(study))]
     write_text(folder / "comparison.md", "\n".join(lines) + "\n")
-    save_charts(curve_charts(content, measure, log_y=measure.proportion), title, folder / "curves")
+    save_charts(build_curve_specs(content, measure, log_y=measure.proportion), title, folder / "curves")
 
 
-def heading(study: Study) -> str:
+def format_heading(study: Study) -> str:
     """Return the title of the comparison, with the number of strategies and workers."""
-    workers, count = study.terms.contenders[-1].workers, len(study.terms.contenders) - 1
+    workers, count = study.terms.candidates[-1].workers, len(study.terms.candidates) - 1
     return f"{count} {'strategy' if count == 1 else 'strategies'} on {workers} workers, compared with one process"
 
 
-def notes(study: Study) -> list[str]:
+def make_comparison_notes(study: Study) -> list[str]:
     """Return the notes on method and caveats that are printed below the tables."""
     terms = study.terms
     clock = "virtual, on the simulated cluster" if terms.world == "simulated" else "wall-clock, measured with MPI"
@@ -50,14 +50,14 @@ def notes(study: Study) -> list[str]:
         f"Every candidate trains {budget}. Runs with the same seed have the same initial weights and data order.",
         f"Each learning rate is the best of {terms.budget}, tuned with one seed on a validation set of "
         f"{100 * terms.validation:g}% of the training examples. The ranking uses the test {terms.measure.name}.",
-        f"Times are {clock}. Values are means over {counted(terms.seeds, 'seed')}, and ± gives the 95% confidence "
+        f"Times are {clock}. Values are means over {format_count(terms.seeds, 'seed')}, and ± gives the 95% confidence "
         "interval (Student's t).",
     ]
-    if disturbed := disturbance(max(run.others for result in study.results.values() for run in result.runs)):
+    if disturbed := format_load_warning(max(run.others for result in study.results.values() for run in result.runs)):
         lines.append(f"The machine was busy: {disturbed}.")
     for name, result in study.results.items():
         if remarks := [run.remark for run in result.runs if run.remark]:
-            seeds = f"{len(remarks)} of {counted(len(result.runs), 'seed')}"
+            seeds = f"{len(remarks)} of {format_count(len(result.runs), 'seed')}"
             lines.append(f"{name} learned nothing with {seeds}: {remarks[0].rstrip('.')}.")
     if terms.seeds > 1:
         lines.append(
@@ -72,9 +72,9 @@ def _describe_estimates(study: Study) -> list[str]:
     estimates_by_name = {
         name: [run.estimate for run in item.runs if run.estimate] for name, item in study.results.items()
     }
-    if not estimates_by_name[ALONE]:
+    if not estimates_by_name[BASELINE_NAME]:
         return []
-    first = estimates_by_name[ALONE][0]
+    first = estimates_by_name[BASELINE_NAME][0]
     quantity = "lower bounds of the log-likelihood" if first.bound else "log-likelihoods"
     lines = [
         f"Values are {quantity}, in nats per example; higher is better. Only the final estimate of a run is "
@@ -84,30 +84,30 @@ def _describe_estimates(study: Study) -> list[str]:
         lines.append(f"Estimate for one process with the first seed: {first.says}")
     for name, estimates in estimates_by_name.items():
         if explanations := [item.says for item in estimates if not item.quotable]:
-            seeds = f"{len(explanations)} of {counted(study.terms.seeds, 'seed')}"
-            lines.append(f"The estimate for {name} is unreliable ({DOUBT}) with {seeds}. First case: {explanations[0]}")
-    if names := ", ".join(name for name, trials in study.trials.items() if trials.in_doubt):
-        lines.append(f"Tuning estimates for {names} are unreliable ({DOUBT}), so another learning rate may be better.")
+            seeds = f"{len(explanations)} of {format_count(study.terms.seeds, 'seed')}"
+            lines.append(f"The estimate for {name} is unreliable ({UNRELIABLE_MARK}) with {seeds}. First case: {explanations[0]}")
+    if names := ", ".join(name for name, trials in study.trials.items() if trials.unreliable_rates):
+        lines.append(f"Tuning estimates for {names} are unreliable ({UNRELIABLE_MARK}), so another learning rate may be better.")
     return lines
 
 
-def as_data(study: Study) -> dict[str, Any]:
+def study_to_json(study: Study) -> dict[str, Any]:
     """Return the contents of `comparison.json`. Repeating a simulated comparison gives identical contents."""
     measure = study.terms.measure
     return {
-        "heading": heading(study),
-        "verdict": answer(study.places, study.target, study.equal_seconds),
-        f"target_{measure.key}": measure.stored(study.target),
+        "heading": format_heading(study),
+        "verdict": format_recommendation(study.places, study.target, study.equal_seconds),
+        f"target_{measure.key}": measure.to_recorded_value(study.target),
         "equal_seconds": study.equal_seconds,
         "terms": study.terms.as_data(),
-        "ranking": [_place_to_json(place.number, place.result.contender.name) for place in study.places],
+        "ranking": [_place_to_json(place.number, place.result.candidate.name) for place in study.places],
         "trials": {name: _trials_to_json(trials, measure) for name, trials in study.trials.items()},
         "results": {
             name: {"learning_rate": result.rate, "runs": [_run_to_json(run, measure) for run in result.runs]}
             for name, result in study.results.items()
         },
-        "tables": [asdict(sheet) for sheet in all_sheets(study)],
-        "notes": notes(study),
+        "tables": [asdict(sheet) for sheet in make_result_tables(study)],
+        "notes": make_comparison_notes(study),
     }
 
 
@@ -117,7 +117,7 @@ def _place_to_json(number: int, name: str) -> dict[str, Any]:
 
 def _run_to_json(run: LearningCurve, measure: Measure) -> dict[str, Any]:
     """Convert a learning curve to JSON data, with the measure's own key and sign."""
-    fields = asdict(run) | {"errors": tuple(map(measure.stored, run.errors)), "final": measure.stored(run.final)}
+    fields = asdict(run) | {"errors": tuple(map(measure.to_recorded_value, run.errors)), "final": measure.to_recorded_value(run.final)}
     fields |= fields.pop("estimate") or {}
     stored_keys = {"errors": f"{measure.key}s", "total_seconds": "whole"}
     return {stored_keys.get(name, name): value for name, value in fields.items()}
@@ -126,7 +126,7 @@ def _run_to_json(run: LearningCurve, measure: Measure) -> dict[str, Any]:
 def _trials_to_json(trials: Trials, measure: Measure) -> Sequence[dict[str, Any]]:
     """Convert the tuning results to JSON data. The value for a learning rate that diverged is null."""
     return [
-        {"learning_rate": rate, measure.key: measure.stored(error)}
-        | ({"quotable": False} if rate in trials.in_doubt else {})
+        {"learning_rate": rate, measure.key: measure.to_recorded_value(error)}
+        | ({"quotable": False} if rate in trials.unreliable_rates else {})
         for rate, error in trials.errors.items()
     ]

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Known, Picture, averages, whole
+from anabranch.experiments.findings import Comparison, Entry, Findings, PartialResults, ResultFigure, compute_means_and_stds, collect_available
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.objectives import Precision
 from anabranch.utils.charts import Axis, ChartSpec, Series
@@ -72,7 +72,7 @@ class Alowaisheq2015:
     """Reproduction of Alowaisheq & Dhami 2015: accuracy and time of model averaging on handwritten digits."""
 
     title: str = "Alowaisheq & Dhami 2015, Distributed neural networks: a parallel approach"
-    cuts: tuple[str, ...] = (
+    quick_differences: tuple[str, ...] = (
         "two splits instead of ten",
         "100 and 200 epochs instead of up to 500",
         "2 and 4 workers instead of 2, 4 and 8",
@@ -93,13 +93,13 @@ class Alowaisheq2015:
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
         """Build the paper's Tables 1 and 2 and Figures 3 to 5."""
         quick = scope.quick
-        tables = whole(
+        tables = collect_available(
             lambda: [self._build_accuracy_table(outcomes, scope)],
             lambda: [self._build_variants_table(outcomes, scope)],
             lambda: [self._build_time_table(outcomes, scope)],
         )
-        by_name = Known((table.name, table) for table in tables)
-        pictures = whole(
+        by_name = PartialResults((table.name, table) for table in tables)
+        pictures = collect_available(
             lambda: [_build_accuracy_figure(by_name["Table 1"], quick)],
             lambda: [_build_time_figure(by_name["Table 2"], quick)],
         )
@@ -169,8 +169,8 @@ def _make_timed_cells(quick: bool) -> list[Cell]:
     """Return the two runs that are timed on this machine: one process, and two MPI workers."""
     arguments = ("--epochs", str(_epochs(quick)[-1] // ROUND), "--seed", "0", *COMMON, *MAIN.options)
     return [
-        Cell("timed-1", ("train", "--world", "single", *arguments), 1, alone=True),
-        Cell("timed-2", ("train", "--world", "mpi", "--workers", "2", *arguments), 2, alone=True),
+        Cell("timed-1", ("train", "--world", "single", *arguments), 1, exclusive=True),
+        Cell("timed-2", ("train", "--world", "mpi", "--workers", "2", *arguments), 2, exclusive=True),
     ]
 
 
@@ -217,21 +217,21 @@ def _select_variants(quick: bool) -> tuple[Variant, ...]:
     return OTHERS[:1] if quick else OTHERS
 
 
-def _build_accuracy_figure(table: Comparison, quick: bool) -> Picture:
+def _build_accuracy_figure(table: Comparison, quick: bool) -> ResultFigure:
     """Build the paper's Figure 3: accuracy against epochs."""
     epochs = _epochs(quick)
     lines = [
         Series(f"paper, {name}", epochs, values[: len(epochs)], reference=True) for name, values in ACCURACY.items()
     ]
     for name in dict.fromkeys(entry.series for entry in table.entries):
-        means, spreads = averages([entry.ours for entry in table.entries if entry.series == name])
+        means, spreads = compute_means_and_stds([entry.ours for entry in table.entries if entry.series == name])
         lines.append(Series(name, epochs, means, spreads))
-    return Picture(
+    return ResultFigure(
         "figure-3", "Accuracy against epochs", (ChartSpec(tuple(lines), Axis("epochs"), Axis("accuracy (%)")),)
     )
 
 
-def _build_time_figure(table: Comparison, quick: bool) -> Picture:
+def _build_time_figure(table: Comparison, quick: bool) -> ResultFigure:
     """Build the paper's Figures 4 and 5: relative time against epochs and against workers."""
     epochs = _epochs(quick)
     by_epochs: list[Series] = []
@@ -240,7 +240,7 @@ def _build_time_figure(table: Comparison, quick: bool) -> Picture:
         paper = tuple(_compute_paper_ratio(workers, index) for index in range(len(epochs)))
         by_epochs.append(Series(f"paper, {workers} workers", epochs, paper, reference=True))
         ratios = [e.ours for e in table.entries if e.series == f"parallel ({workers})" and e.note == "simulated"]
-        by_epochs.append(Series(f"{workers} workers, simulated", epochs, *averages(ratios)))
+        by_epochs.append(Series(f"{workers} workers, simulated", epochs, *compute_means_and_stds(ratios)))
     counts = _workers(quick)
     for index, number in enumerate(epochs):
         by_workers.append(
@@ -253,4 +253,4 @@ def _build_time_figure(table: Comparison, quick: bool) -> Picture:
         ChartSpec(tuple(by_epochs), Axis("epochs"), Axis(unit, from_zero=True)),
         ChartSpec(tuple(by_workers), Axis("workers"), Axis(unit, from_zero=True)),
     )
-    return Picture("figures-4-and-5", "Time against epochs, and against workers", panels)
+    return ResultFigure("figures-4-and-5", "Time against epochs, and against workers", panels)

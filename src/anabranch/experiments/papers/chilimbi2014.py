@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from scipy.stats import ttest_1samp
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Picture, averages, whole
+from anabranch.experiments.findings import Comparison, Entry, Findings, ResultFigure, compute_means_and_stds, collect_available
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.objectives import Precision
 from anabranch.utils.charts import Axis, ChartSpec, Series
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import format_count
 
 NETWORK = "cnn:conv32@5-max2-conv64@5-max2-2000-dropout0.5-200-10"
 MACHINES, BATCH = 2, 50
@@ -50,7 +50,7 @@ class Chilimbi2014:
     """Reproduction of Chilimbi et al. 2014: asynchronous against synchronous training on MNIST."""
 
     title: str = "Chilimbi et al. 2014, Project Adam"
-    cuts: tuple[str, ...] = (f"one seed instead of five, and {QUICK_EPOCHS} epochs instead of {EPOCHS}",)
+    quick_differences: tuple[str, ...] = (f"one seed instead of five, and {QUICK_EPOCHS} epochs instead of {EPOCHS}",)
     repeats: Repeats | None = SEEDS
     fixed_dtype: Precision | None = None
 
@@ -63,8 +63,8 @@ class Chilimbi2014:
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
         """Build the tables of test errors and speed-ups, and the figure of test error per epoch."""
-        tables = whole(lambda: [_build_error_table(outcomes, scope)], lambda: [_build_speed_up_table(outcomes)])
-        return Findings(tuple(tables), tuple(whole(lambda: [_build_error_figure(outcomes, scope)])), NOTES)
+        tables = collect_available(lambda: [_build_error_table(outcomes, scope)], lambda: [_build_speed_up_table(outcomes)])
+        return Findings(tuple(tables), tuple(collect_available(lambda: [_build_error_figure(outcomes, scope)])), NOTES)
 
 
 def _seeds(scope: Scope) -> range:
@@ -128,8 +128,8 @@ def _build_speed_up_table(outcomes: Mapping[str, Outcome]) -> Comparison:
     baseline = outcomes[_make_timing_cell(SERVERS[0]).name].rows[0]["seconds_per_epoch"]
     entries = [
         Entry(
-            counted(row["workers"], "worker"),
-            counted(servers, "server"),
+            format_count(row["workers"], "worker"),
+            format_count(servers, "server"),
             None,
             (baseline / row["seconds_per_epoch"],),
             "simulated",
@@ -140,9 +140,9 @@ def _build_speed_up_table(outcomes: Mapping[str, Outcome]) -> Comparison:
     return Comparison("Speed-up", "Throughput relative to one worker with one server", "times", tuple(entries), 1)
 
 
-def _build_error_figure(outcomes: Mapping[str, Outcome], scope: Scope) -> Picture:
+def _build_error_figure(outcomes: Mapping[str, Outcome], scope: Scope) -> ResultFigure:
     epochs = tuple(float(number) for number in range(1, _epochs(scope) + 1))
     runs = {method: _test_errors(outcomes, method, scope) for method in METHODS}
-    lines = tuple(Series(method, epochs, *averages(list(zip(*errors, strict=True)))) for method, errors in runs.items())
+    lines = tuple(Series(method, epochs, *compute_means_and_stds(list(zip(*errors, strict=True)))) for method, errors in runs.items())
     panel = ChartSpec(lines, Axis("epochs"), Axis("test error (%)", log=True))
-    return Picture("errors", "Test error after each epoch", (panel,))
+    return ResultFigure("errors", "Test error after each epoch", (panel,))

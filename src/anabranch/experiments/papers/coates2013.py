@@ -10,10 +10,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Picture, whole
-from anabranch.experiments.model_parallelism import Shared
+from anabranch.experiments.findings import Comparison, Entry, Findings, ResultFigure, collect_available
+from anabranch.experiments.model_parallelism import ScalingBenchmark
 from anabranch.experiments.paper import Repeats, Scope
-from anabranch.experiments.papers.dean2012.model_parallelism import PICTURES
+from anabranch.experiments.papers.dean2012.model_parallelism import IMAGE_MODEL
 from anabranch.objectives import Precision
 from anabranch.utils.charts import Axis, ChartSpec
 
@@ -22,11 +22,11 @@ MACHINES, GPUS = 1000, 12
 """Number of CPU machines, and the number of GPUs (in three servers) that matched them in the paper."""
 
 
-def _make_benchmark(name: str, folder: str, filters: int, paper: Mapping[int, float]) -> Shared:
+def _make_benchmark(name: str, folder: str, filters: int, paper: Mapping[int, float]) -> ScalingBenchmark:
     """Return the benchmark for a network of four layers with 192 rows each, which divide evenly over 64 GPUs."""
     above = f"local{filters}@9p4"
     model = f"cnn:3x202x202-local{filters}@11-{above}-{above}-{above}-avg12-100"
-    return Shared(name, folder, model, CLUSTER_ARGUMENTS, (1, 2, 4, 8, 16, 32, 64), "GPU", 10, paper)
+    return ScalingBenchmark(name, folder, model, CLUSTER_ARGUMENTS, (1, 2, 4, 8, 16, 32, 64), "GPU", 10, paper)
 
 
 LARGEST = _make_benchmark("11 billion weights", "weights-11e9", 34, {64: 47.0})
@@ -37,10 +37,10 @@ SMALLER = (
 
 ON_MACHINES = Cell(
     "thousand-machines",
-    ("split", "--model", PICTURES.model, *PICTURES.where, "--ranks", str(max(PICTURES.ranks))),
+    ("split", "--model", IMAGE_MODEL.model, *IMAGE_MODEL.cluster_arguments, "--ranks", str(max(IMAGE_MODEL.ranks))),
     8,
 )
-ON_GPUS = Cell("twelve-gpus", ("split", "--model", PICTURES.model, *CLUSTER_ARGUMENTS, "--ranks", str(GPUS)), 2)
+ON_GPUS = Cell("twelve-gpus", ("split", "--model", IMAGE_MODEL.model, *CLUSTER_ARGUMENTS, "--ranks", str(GPUS)), 2)
 
 TRAINED = {"locally connected": "cnn:8x8-local4@3-max2-10", "fully connected": "mlp:64-100-100-10"}
 RANKS = (1, 2, 4)
@@ -52,7 +52,7 @@ NOTES = (
     "Simulated GPUs have unlimited memory, so the largest network also has a single-GPU baseline.",
     "We chose the networks: locally connected layers for images of 202x202 pixels, partitioned by rows.",
     f"The CPU equivalent of {GPUS} GPUs is the number of machines of the simulated cluster distbelief-2012, in "
-    f"replicas of {max(PICTURES.ranks)}, that process the same number of examples per second.",
+    f"replicas of {max(IMAGE_MODEL.ranks)}, that process the same number of examples per second.",
     "The trained networks are small and run for five epochs on 8x8 digits.",
 )
 
@@ -62,27 +62,27 @@ class Coates2013:
     """Reproduction of Coates et al. 2013: model-parallel speed-ups on a simulated GPU cluster."""
 
     title: str = "Coates et al. 2013, Deep learning with COTS HPC systems"
-    cuts: tuple[str, ...] = ("only the largest network, without those of 0.7 and 2.8 billion weights",)
+    quick_differences: tuple[str, ...] = ("only the largest network, without those of 0.7 and 2.8 billion weights",)
     repeats: Repeats | None = None
     fixed_dtype: Precision | None = "float32"
 
     def cells(self, scope: Scope) -> list[Cell]:
         """Return the GPU timing runs, the comparison with CPU machines, and the training runs of small networks."""
         timed = [benchmark.cell for benchmark in _select_benchmarks(scope)]
-        return [*timed, ON_MACHINES, ON_GPUS, *(trained(kind, ranks) for kind in TRAINED for ranks in RANKS)]
+        return [*timed, ON_MACHINES, ON_GPUS, *(make_training_cell(kind, ranks) for kind in TRAINED for ranks in RANKS)]
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
         """Build the tables of speed-ups, equivalent CPU machines and test errors, and the speed-up figure."""
-        tables = whole(
+        tables = collect_available(
             lambda: [_build_speed_up_table(outcomes, scope)],
             lambda: [_build_cpu_equivalent_table(outcomes)],
             lambda: [_build_error_table(outcomes)],
         )
-        pictures = whole(lambda: [_build_speed_up_figure(outcomes, scope)])
+        pictures = collect_available(lambda: [_build_speed_up_figure(outcomes, scope)])
         return Findings(tuple(tables), tuple(pictures), NOTES)
 
 
-def trained(kind: str, ranks: int) -> Cell:
+def make_training_cell(kind: str, ranks: int) -> Cell:
     """Return the run that trains a small network of type `kind`, partitioned over `ranks` ranks."""
     arguments = (
         "simulate",
@@ -99,7 +99,7 @@ def trained(kind: str, ranks: int) -> Cell:
     return Cell(f"{kind.replace(' ', '-')}-{ranks}", (*arguments, *TRAINING_ARGUMENTS), ranks)
 
 
-def _select_benchmarks(scope: Scope) -> tuple[Shared, ...]:
+def _select_benchmarks(scope: Scope) -> tuple[ScalingBenchmark, ...]:
     return (LARGEST,) if scope.quick else (LARGEST, *SMALLER)
 
 
@@ -125,7 +125,7 @@ def _build_error_table(outcomes: Mapping[str, Outcome]) -> Comparison:
             "1 rank" if ranks == 1 else f"{ranks} ranks",
             kind,
             None,
-            (100 * outcomes[trained(kind, ranks).name].rows[0]["test_error"],),
+            (100 * outcomes[make_training_cell(kind, ranks).name].rows[0]["test_error"],),
             "trained, ranks simulated",
         )
         for kind in TRAINED
@@ -134,7 +134,7 @@ def _build_error_table(outcomes: Mapping[str, Outcome]) -> Comparison:
     return Comparison("Errors", "Test error of small networks by number of ranks", "%", tuple(entries))
 
 
-def _build_speed_up_figure(outcomes: Mapping[str, Outcome], scope: Scope) -> Picture:
+def _build_speed_up_figure(outcomes: Mapping[str, Outcome], scope: Scope) -> ResultFigure:
     lines = tuple(line for benchmark in _select_benchmarks(scope) for line in benchmark.lines(outcomes))
     panel = ChartSpec(lines, Axis("GPUs", log=True), Axis("speed-up", log=True, from_zero=True))
-    return Picture("speed-up", "Model-parallel speed-up over one GPU", (panel,))
+    return ResultFigure("speed-up", "Model-parallel speed-up over one GPU", (panel,))

@@ -14,16 +14,16 @@ from functools import partial
 from torch import nn
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Picture, averages, whole
+from anabranch.experiments.findings import Comparison, Entry, Findings, ResultFigure, compute_means_and_stds, collect_available
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.models import mlp
 from anabranch.objectives import Precision
 from anabranch.utils.charts import Axis, ChartSpec, Series
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import format_count
 
 SIZES = (784, 300, 100, 100, 10)
 NETWORK = f"mlp:{'-'.join(map(str, SIZES))}"
-ROUNDS, MORE = 10, 20
+ROUNDS, FOUR_PART_ROUNDS = 10, 20
 SEEDS = Repeats(3, "seeds")
 
 OPTIMIZER = ("--optimizer", "adam", "--learning-rate", "0.001", "--schedule", "cosine")
@@ -87,8 +87,8 @@ class Candidate:
 
     name: str
     machines: int
-    words: tuple[str, ...]
-    learns: Cell
+    arguments: tuple[str, ...]
+    training_cell: Cell
 
 
 @dataclass(frozen=True)
@@ -96,7 +96,7 @@ class Dziwulski2016:
     """Evaluation of the ADMM method proposed in Dziwulski 2016 against back-propagation baselines."""
 
     title: str = "Dziwulski 2016, Distributed neural network training"
-    cuts: tuple[str, ...] = (
+    quick_differences: tuple[str, ...] = (
         "one seed instead of three",
         "one alternative penalty schedule instead of four",
         "two machines instead of two and four",
@@ -109,17 +109,17 @@ class Dziwulski2016:
         cells = [_make_training_cell(name, seed) for seed in _seeds(scope) for name in METHODS]
         cells += [_make_schedule_cell(name) for name in _select_schedules(scope)]
         candidates = [candidate for machines in _machines(scope) for candidate in _list_candidates(machines)]
-        cells += [candidate.learns for candidate in candidates if candidate.learns not in cells]
+        cells += [candidate.training_cell for candidate in candidates if candidate.training_cell not in cells]
         return cells + [_make_timing_cell(candidate, cluster) for candidate in candidates for cluster in CLUSTERS]
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
         """Build the tables of test errors, penalty schedules and time to target, and the figure of error per epoch."""
-        tables = whole(
+        tables = collect_available(
             lambda: [_build_error_table(outcomes, scope)],
             lambda: [_build_penalty_table(outcomes, scope)],
             *(partial(_build_time_table, outcomes, machines) for machines in _machines(scope)),
         )
-        return Findings(tuple(tables), tuple(whole(lambda: [_build_error_figure(outcomes, scope)])), NOTES)
+        return Findings(tuple(tables), tuple(collect_available(lambda: [_build_error_figure(outcomes, scope)])), NOTES)
 
 
 def _seeds(scope: Scope) -> range:
@@ -171,7 +171,7 @@ def _list_candidates(machines: int) -> tuple[Candidate, ...]:
             *baselines,
         )
     parts = (*METHODS[HALVES], "--parts", str(machines), "--copy-stride", "0.5")
-    return Candidate("ADMM", machines, parts, _make_cell("four-parts", parts, MORE, 0, 12)), *baselines
+    return Candidate("ADMM", machines, parts, _make_cell("four-parts", parts, FOUR_PART_ROUNDS, 0, 12)), *baselines
 
 
 def _make_timing_cell(candidate: Candidate, cluster: str) -> Cell:
@@ -179,7 +179,7 @@ def _make_timing_cell(candidate: Candidate, cluster: str) -> Cell:
     settings = ("--cluster", cluster, "--epochs", "1", "--timing-only")
     return Cell(
         _name("time", candidate.name, str(candidate.machines), cluster),
-        ("simulate", *COMMON, *settings, *candidate.words),
+        ("simulate", *COMMON, *settings, *candidate.arguments),
         0.5,
     )
 
@@ -214,11 +214,11 @@ def _build_time_table(outcomes: Mapping[str, Outcome], machines: int) -> list[Co
     entries, target = [], TARGETS[machines]
     for cluster, link_label in CLUSTERS.items():
         for candidate in _list_candidates(machines):
-            errors = _test_errors(outcomes[candidate.learns.name])
+            errors = _test_errors(outcomes[candidate.training_cell.name])
             epochs = next((n for n, error in enumerate(errors, 1) if error <= target), None)
             row = outcomes[_make_timing_cell(candidate, cluster).name].rows[0]
             sent = row["bytes_per_worker"] * row["workers"] / 1e6
-            progress = counted(epochs, "epoch") if epochs else f"not reached in {len(errors)} epochs"
+            progress = format_count(epochs, "epoch") if epochs else f"not reached in {len(errors)} epochs"
             note = f"{progress}; {row['virtual_seconds']:.1f} s and {sent:,.0f} MB per epoch"
             seconds = (epochs * row["virtual_seconds"],) if epochs else ()
             entries.append(Entry(LABELS.get(candidate.name, candidate.name), link_label, None, seconds, note))
@@ -226,11 +226,11 @@ def _build_time_table(outcomes: Mapping[str, Outcome], machines: int) -> list[Co
     return [Comparison(f"Time, {machines} machines", title, "s", tuple(entries), 1)]
 
 
-def _build_error_figure(outcomes: Mapping[str, Outcome], scope: Scope) -> Picture:
+def _build_error_figure(outcomes: Mapping[str, Outcome], scope: Scope) -> ResultFigure:
     epochs = tuple(float(number) for number in range(1, ROUNDS + 1))
     lines = []
     for method in METHODS:
         runs = [_test_errors(outcomes[_make_training_cell(method, seed).name]) for seed in _seeds(scope)]
-        lines.append(Series(LABELS.get(method, method), epochs, *averages(list(zip(*runs, strict=True)))))
+        lines.append(Series(LABELS.get(method, method), epochs, *compute_means_and_stds(list(zip(*runs, strict=True)))))
     panel = ChartSpec(tuple(lines), Axis("epochs"), Axis("test error (%)", log=True))
-    return Picture("errors", "Test error after each epoch", (panel,))
+    return ResultFigure("errors", "Test error after each epoch", (panel,))

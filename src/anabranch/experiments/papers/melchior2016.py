@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Picture, averages, whole
+from anabranch.experiments.findings import Comparison, Entry, Findings, ResultFigure, compute_means_and_stds, collect_available
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.objectives import Precision
 from anabranch.utils.charts import Axis, ChartSpec, Series
@@ -37,7 +37,7 @@ class Melchior2016:
     """Reproduction of Melchior et al. 2016: log-likelihoods of plain and centered RBMs."""
 
     title: str = "Melchior, Fischer & Wiskott 2016, How to center deep Boltzmann machines"
-    cuts: tuple[str, ...] = ("one seed instead of five",)
+    quick_differences: tuple[str, ...] = ("one seed instead of five",)
     repeats: Repeats | None = SEEDS
     fixed_dtype: Precision | None = "float32"
 
@@ -48,8 +48,8 @@ class Melchior2016:
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
         """Build the table of final log-likelihoods and the figure of log-likelihood during training."""
         tables, pictures = (
-            whole(lambda: [_build_table(outcomes, scope)]),
-            whole(lambda: [_build_figure(outcomes, scope)]),
+            collect_available(lambda: [_build_table(outcomes, scope)]),
+            collect_available(lambda: [_build_figure(outcomes, scope)]),
         )
         return Findings(tuple(tables), tuple(pictures), NOTES)
 
@@ -76,12 +76,12 @@ def _build_table(outcomes: Mapping[str, Outcome], scope: Scope) -> Comparison:
     return Comparison("Likelihood", title, "nats", tuple(entries), source="reference")
 
 
-def _build_figure(outcomes: Mapping[str, Outcome], scope: Scope) -> Picture:
+def _build_figure(outcomes: Mapping[str, Outcome], scope: Scope) -> ResultFigure:
     panels = []
     for images in BINARISED:
         lines = tuple(_build_series(machine, _runs(outcomes, machine, images, scope)) for machine in PRESETS)
         panels.append(ChartSpec(lines, Axis(f"epochs ({images})"), Axis("test log-likelihood (nats)")))
-    return Picture("likelihood", "Test log-likelihood on MNIST and inverted MNIST", tuple(panels))
+    return ResultFigure("likelihood", "Test log-likelihood on MNIST and inverted MNIST", tuple(panels))
 
 
 def _build_series(name: str, runs: list[Outcome]) -> Series:
@@ -90,4 +90,4 @@ def _build_series(name: str, runs: list[Outcome]) -> Series:
         for line in run.epochs["1"]:
             if "log_likelihood" in line:
                 by_epoch.setdefault(line["epoch"] + 1, []).append(line["log_likelihood"])
-    return Series(name, tuple(by_epoch), *averages(list(by_epoch.values())))
+    return Series(name, tuple(by_epoch), *compute_means_and_stds(list(by_epoch.values())))

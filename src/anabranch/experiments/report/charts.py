@@ -11,12 +11,12 @@ import textwrap
 from collections.abc import Sequence
 from typing import Any
 
-from anabranch.experiments.report.page import DARK, GREY, LIGHT, Chart, Figure, Table
+from anabranch.experiments.report.page import DARK, GRAY, LIGHT, Chart, Figure, Table
 from anabranch.utils.charts import Axis, ChartSpec, Series, format_value
-from anabranch.utils.formatting import visible
+from anabranch.utils.formatting import escape_unprintable
 
 DASHES = ("solid", "dash", "dot", "dashdot", "longdash", "longdashdot")
-MARKS = ("circle", "square", "diamond", "triangle-up", "triangle-down", "star", "cross", "pentagon")
+MARKERS = ("circle", "square", "diamond", "triangle-up", "triangle-down", "star", "cross", "pentagon")
 PATTERNS = ("", "/", ".", "x", "-", "\\", "|", "+")
 FONT = "system-ui, -apple-system, 'Segoe UI', Roboto, 'Helvetica Neue', Arial, sans-serif"
 
@@ -26,7 +26,7 @@ LEGEND_WIDTH, BAR_LABEL_WIDTH = 38, 20  # Characters per line that fit on a phon
 MAX_LABELED_BARS = 12  # Charts with more bars than this omit the value labels.
 
 
-def template(
+def build_theme_template(
     text_color: str,
     muted_color: str,
     grid_color: str,
@@ -83,8 +83,8 @@ def template(
 
 
 THEMES = {
-    "light": template("#1F2428", "#6B747D", "#E4E7EA", "#FFFFFF", LIGHT, ("#EBE0FB", "#BBA0E8", "#55299E", "#E3E6E8")),
-    "dark": template("#E7EAED", "#98A2AC", "#2E353C", "#1B2025", DARK, ("#30244D", "#6A48B0", "#CDB8FF", "#333B43")),
+    "light": build_theme_template("#1F2428", "#6B747D", "#E4E7EA", "#FFFFFF", LIGHT, ("#EBE0FB", "#BBA0E8", "#55299E", "#E3E6E8")),
+    "dark": build_theme_template("#E7EAED", "#98A2AC", "#2E353C", "#1B2025", DARK, ("#30244D", "#6A48B0", "#CDB8FF", "#333B43")),
 }
 
 
@@ -95,12 +95,12 @@ def render_chart(spec: ChartSpec) -> Chart:
     return Chart(spec.name, title, spec.note, figure, _data_table(title, spec))
 
 
-def lines(name: str, title: str, note: str, series: Sequence[Series], x: Axis, y: Axis) -> Chart:
+def build_line_chart(name: str, title: str, note: str, series: Sequence[Series], x: Axis, y: Axis) -> Chart:
     """Build a line chart from its series and axes."""
     return render_chart(ChartSpec(series, x, y, name=name, title=title, note=note))
 
 
-def named_bars(name: str, title: str, note: str, series: Sequence[Series], x: Axis, y: Axis) -> Chart:
+def build_bar_chart(name: str, title: str, note: str, series: Sequence[Series], x: Axis, y: Axis) -> Chart:
     """Build a horizontal bar chart, which leaves room for long category names on a phone.
 
     Several series are stacked. If there is a single neutral series, each bar takes the color of its category.
@@ -113,7 +113,7 @@ def named_bars(name: str, title: str, note: str, series: Sequence[Series], x: Ax
             trace |= {"meta": names, "textposition": "auto", "insidetextanchor": "end"}
     texts = [_wrap_text(category_name, BAR_LABEL_WIDTH) for category_name in names]
     ticks = {
-        "tickvals": [plain(category_name) for category_name in names],
+        "tickvals": [escape_markup(category_name) for category_name in names],
         "ticktext": texts,
         "autorange": "reversed",
         "showgrid": False,
@@ -131,7 +131,7 @@ def _line_figure(spec: ChartSpec) -> Figure:
     for index, series in enumerate(spec.series):
         style = sum(earlier.reference == series.reference for earlier in spec.series[:index])
         traces.append(_line_trace(series, style, several=len(spec.series) > 1))
-    figure_layout = layout(spec.x, spec.y)
+    figure_layout = build_layout(spec.x, spec.y)
     for key, axis in (("x", spec.x), ("y", spec.y)):
         if axis.log and not axis.ticks:
             figure_layout[f"{key}axis"] |= _log_ticks([value for trace in traces for value in trace[key]])
@@ -144,7 +144,7 @@ def _bar_figure(spec: ChartSpec) -> Figure:
     traces = [
         _bar_trace(series, style, stacked=stacked, show_values=show_values) for style, series in enumerate(spec.series)
     ]
-    figure_layout = layout(spec.x, spec.y)
+    figure_layout = build_layout(spec.x, spec.y)
     figure_layout |= {"barmode": "stack" if stacked else "group", "bargap": 0.25, "hovermode": "closest"}
     figure_layout["uniformtext"] = {"minsize": 10, "mode": "hide"}
     figure_layout["xaxis"] |= {"type": "category"}
@@ -162,11 +162,11 @@ def apply_page_styles(figure: Figure, color_indices: dict[str, int]) -> Figure:
             trace["marker"]["pattern"]["shape"] = PATTERNS[index % len(PATTERNS)]
         else:
             trace["line"]["dash"] = DASHES[index % len(DASHES)]
-            trace.setdefault("marker", {})["symbol"] = MARKS[index % len(MARKS)]
+            trace.setdefault("marker", {})["symbol"] = MARKERS[index % len(MARKERS)]
     return styled
 
 
-def layout(x: Axis, y: Axis) -> dict[str, Any]:
+def build_layout(x: Axis, y: Axis) -> dict[str, Any]:
     """Build the plotly layout of a chart with the axes `x` and `y`."""
     return {
         "height": HEIGHT,
@@ -216,14 +216,14 @@ def _data_table(caption: str, spec: ChartSpec) -> Table:
     return Table(caption, headers, tuple(value_rows))
 
 
-def rounded(values: Sequence[float | str | None]) -> list[float | str | None]:
+def to_json_values(values: Sequence[float | str | None]) -> list[float | str | None]:
     """Round floats to six digits and escape strings. Infinity and NaN become None, because JSON has neither."""
-    return [_round_float(x) if isinstance(x, float) else plain(x) if isinstance(x, str) else x for x in values]
+    return [_round_float(x) if isinstance(x, float) else escape_markup(x) if isinstance(x, str) else x for x in values]
 
 
-def plain(text: str) -> str:
+def escape_markup(text: str) -> str:
     """Escape `text`, so that plotly does not read angle brackets as markup."""
-    return visible(text).replace("&", "&amp;").replace("<", "&lt;")
+    return escape_unprintable(text).replace("&", "&amp;").replace("<", "&lt;")
 
 
 def _log_ticks(values: Sequence[float | None]) -> dict[str, Any]:
@@ -236,7 +236,7 @@ def _log_ticks(values: Sequence[float | None]) -> dict[str, Any]:
 
 
 def _wrap_text(text: str, width: int) -> str:
-    return "<br>".join(map(plain, textwrap.wrap(visible(text), width)))
+    return "<br>".join(map(escape_markup, textwrap.wrap(escape_unprintable(text), width)))
 
 
 def _round_float(value: float) -> float | None:
@@ -245,24 +245,24 @@ def _round_float(value: float) -> float | None:
 
 def _line_trace(series: Series, style: int, *, several: bool) -> Figure:
     marked = series.markers and len(series.y) <= MAX_MARKERS
-    mark = MARKS[style % len(MARKS)] + ("-open" if series.reference else "")
+    mark = MARKERS[style % len(MARKERS)] + ("-open" if series.reference else "")
     line = {"width": 1.5 if series.reference else 2.2, "dash": DASHES[(style + series.reference) % len(DASHES)]}
     trace: Figure = {
         "type": "scatter",
         "mode": "lines+markers" if marked else "lines",
         "name": _wrap_text(series.name, LEGEND_WIDTH),
-        "x": rounded(series.x),
-        "y": rounded(series.y),
+        "x": to_json_values(series.x),
+        "y": to_json_values(series.y),
         "line": line,
         "showlegend": several or not series.neutral,
     }
     if marked:
         trace["marker"] = {"symbol": mark, "size": 8}
     if any(series.spread):
-        trace["error_y"] = {"type": "data", "array": rounded(series.spread), "thickness": 1, "width": 3}
+        trace["error_y"] = {"type": "data", "array": to_json_values(series.spread), "thickness": 1, "width": 3}
     if series.reference:
-        trace["line"]["color"] = GREY
-        trace["marker"] = {"symbol": mark, "size": 8, "color": GREY}
+        trace["line"]["color"] = GRAY
+        trace["marker"] = {"symbol": mark, "size": 8, "color": GRAY}
     else:
         trace["meta"] = "" if series.neutral else series.name
     return trace
@@ -274,8 +274,8 @@ def _bar_trace(series: Series, style: int, *, stacked: bool, show_values: bool) 
         "meta": "" if series.neutral else series.name,
         "showlegend": not series.neutral,
         "name": _wrap_text(series.name, LEGEND_WIDTH),
-        "x": [plain(format_value(category)) for category in series.x],
-        "y": rounded(series.y),
+        "x": [escape_markup(format_value(category)) for category in series.x],
+        "y": to_json_values(series.y),
         "text": [format_value(value) for value in series.y] if show_values else [],
         "textposition": "inside" if stacked else "outside",
         "textangle": 0,
@@ -286,7 +286,7 @@ def _bar_trace(series: Series, style: int, *, stacked: bool, show_values: bool) 
 
 
 def _axis(axis: Axis) -> dict[str, Any]:
-    settings: dict[str, Any] = {"title": {"text": plain(axis.title)}}
+    settings: dict[str, Any] = {"title": {"text": escape_markup(axis.title)}}
     if axis.log:
         settings |= {"type": "log"}
     if axis.ticks:

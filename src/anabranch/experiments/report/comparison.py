@@ -4,15 +4,15 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import mean, stdev
 
-from anabranch.experiments.report.charts import lines, named_bars, render_chart
-from anabranch.experiments.report.learning import epoch_axis
+from anabranch.experiments.report.charts import build_line_chart, build_bar_chart, render_chart
+from anabranch.experiments.report.learning import build_epoch_axis
 from anabranch.experiments.report.page import Chart, Page, Section, Table, Tile
 from anabranch.experiments.report.records import Json
-from anabranch.experiments.report.sections import environment_table, pairs
-from anabranch.training.measure import Measure, measure_of
+from anabranch.experiments.report.sections import build_environment_table, build_key_value_table
+from anabranch.training.measure import Measure, select_measure
 from anabranch.training.run_directory import read_json
 from anabranch.utils.charts import Axis, ChartSpec, Series, thin_log_ticks
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import format_count
 
 SPEED_UP = "speed-up"
 
@@ -41,38 +41,38 @@ def is_comparison(folder: Path) -> bool:
     return (folder / "comparison.json").is_file()
 
 
-def comparison_page(folder: Path) -> Page:
+def build_comparison_page(folder: Path) -> Page:
     """Build the report of the comparison in `folder`."""
     comparison: Json = read_json(folder / "comparison.json")
-    measure = measure_of(comparison["terms"].get("finetuning"))
+    measure = select_measure(comparison["terms"].get("finetuning"))
     environment = folder / "environment.json"
-    curves = [render_chart(spec) for spec in curve_charts(comparison, measure) if spec.series]
+    curves = [render_chart(spec) for spec in build_curve_specs(comparison, measure) if spec.series]
     sections = [
-        Section("ranking", "Ranking", (), (*map(sheet, comparison["tables"]), *times_as_fast(comparison["tables"][0]))),
+        Section("ranking", "Ranking", (), (*map(convert_table, comparison["tables"]), *build_speed_up_charts(comparison["tables"][0]))),
         Section("curves", "Learning curves", (), tuple(curves)),
-        rates_section(comparison["trials"], measure),
+        build_learning_rate_section(comparison["trials"], measure),
         Section("notes", "Notes", tuple(comparison["notes"])),
-        setup_section(comparison["terms"], read_json(environment) if environment.is_file() else None),
+        build_settings_section(comparison["terms"], read_json(environment) if environment.is_file() else None),
     ]
     headline = comparison["verdict"].rstrip(".")
     non_empty = tuple(section for section in sections if section.text or section.parts)
     title = f"{headline} · {folder.resolve().name}"
-    return Page("Comparison", title, headline, f"{comparison['heading']}.", tiles(comparison, measure), non_empty)
+    return Page("Comparison", title, headline, f"{comparison['heading']}.", build_tiles(comparison, measure), non_empty)
 
 
-def tiles(comparison: Json, measure: Measure) -> tuple[Tile, ...]:
+def build_tiles(comparison: Json, measure: Measure) -> tuple[Tile, ...]:
     """Build the summary tiles: best candidates, target, and the numbers of candidates and runs."""
     winners = [entry["name"] for entry in comparison["ranking"] if entry["place"] == comparison["ranking"][0]["place"]]
     n_runs = sum(len(result["runs"]) for result in comparison["results"].values())
     return (
         Tile("Ranked first", ", ".join(winners), "tied" if len(winners) > 1 else ""),
-        Tile("Target", measure.text(measure.sign * comparison[f"target_{measure.key}"]), f"test {measure.name}"),
+        Tile("Target", measure.format_error(measure.sign * comparison[f"target_{measure.key}"]), f"test {measure.name}"),
         Tile("Candidates", str(len(comparison["results"]))),
-        Tile("Ranked runs", str(n_runs), f"{counted(comparison['terms']['seeds'], 'seed')} per candidate"),
+        Tile("Ranked runs", str(n_runs), f"{format_count(comparison['terms']['seeds'], 'seed')} per candidate"),
     )
 
 
-def times_as_fast(ranking: Json) -> list[Chart]:
+def build_speed_up_charts(ranking: Json) -> list[Chart]:
     """Build the speed-up chart from the ranking table. Return an empty list if the table has no speed-ups."""
     headers = [_update_header(header) for header in ranking["heads"]]
     column = headers.index(SPEED_UP) if SPEED_UP in headers else 0
@@ -85,10 +85,10 @@ def times_as_fast(ranking: Json) -> list[Chart]:
         "with any seed are omitted."
     )
     axes = Axis("candidate"), Axis(SPEED_UP, from_zero=True)
-    return [named_bars("faster", "Speed-up over one process", note, [series], *axes)]
+    return [build_bar_chart("faster", "Speed-up over one process", note, [series], *axes)]
 
 
-def curve_charts(comparison: Json, measure: Measure, *, log_y: bool = False) -> list[ChartSpec]:
+def build_curve_specs(comparison: Json, measure: Measure, *, log_y: bool = False) -> list[ChartSpec]:
     """Return the chart specs of the test metric, averaged over seeds, against time and against epochs."""
     by_time, by_epoch, key = [], [], f"{measure.key}s"
     for name, result in comparison["results"].items():
@@ -102,7 +102,7 @@ def curve_charts(comparison: Json, measure: Measure, *, log_y: bool = False) -> 
         by_epoch.append(Series(name, list(runs[0].get("after_epochs", range(1, length + 1)))[:length], means, spread))
     title, note = f"Test {measure.name} vs.", "Mean and standard deviation over seeds."
     time_axis = Axis("virtual time (s)" if comparison["terms"]["world"] == "simulated" else "time (s)", log=True)
-    epochs = Axis(f"epoch {measure.phase}", ticks=epoch_axis(by_epoch).ticks if by_epoch else ())
+    epochs = Axis(f"epoch {measure.phase}", ticks=build_epoch_axis(by_epoch).ticks if by_epoch else ())
     error = Axis(f"test {measure.label}", log=log_y, from_zero=measure.proportion)
     return [
         ChartSpec(by_time, time_axis, error, name="against-time", title=f"{title} time", note=note),
@@ -117,7 +117,7 @@ def _mean_and_deviation(errors: Sequence[float | None], scale: float) -> tuple[f
     return mean(scaled), stdev(scaled) if len(scaled) > 1 else 0.0
 
 
-def rates_section(trials: Json, measure: Measure) -> Section:
+def build_learning_rate_section(trials: Json, measure: Measure) -> Section:
     """Build the section on the learning rate search. It is empty if no candidate has a valid trial."""
     series = [
         Series(name, [trial["learning_rate"] for trial in valid], [measure.scale * t[measure.key] for t in valid])
@@ -132,11 +132,11 @@ def rates_section(trials: Json, measure: Measure) -> Section:
         Axis("learning rate", log=True, ticks=thin_log_ticks(rates)),
         Axis(f"validation {measure.label}", from_zero=measure.proportion),
     )
-    chart = lines("rates-tried", f"Validation {measure.name} by learning rate", note, series, *axes)
+    chart = build_line_chart("rates-tried", f"Validation {measure.name} by learning rate", note, series, *axes)
     return Section("rates", "Learning rate search", (), (chart,))
 
 
-def sheet(table: Json) -> Table:
+def convert_table(table: Json) -> Table:
     """Convert a table stored in `comparison.json` to a report table."""
     headers = [_update_header(header) for header in table["heads"]]
     rows = tuple(tuple(cell or "–" for cell in row) for row in table["rows"])
@@ -150,12 +150,12 @@ def _update_header(header: str) -> str:
     return header
 
 
-def setup_section(config: Json, environment: Json | None) -> Section:
+def build_settings_section(config: Json, environment: Json | None) -> Section:
     """Build the section that lists the comparison's settings and the software and hardware environment."""
     settings = {SETTING_LABELS.get(name, name): _to_single_line(value) for name, value in config.items()}
-    tables = [pairs("Comparison settings", "setting", settings)]
+    tables = [build_key_value_table("Comparison settings", "setting", settings)]
     if environment:
-        tables.append(environment_table(environment))
+        tables.append(build_environment_table(environment))
     return Section("setup", "Configuration", (), tuple(tables), dense=True)
 
 

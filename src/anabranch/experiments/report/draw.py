@@ -17,51 +17,51 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from anabranch import __version__
 from anabranch.errors import UsageError
 from anabranch.experiments.report.charts import THEMES, apply_page_styles
-from anabranch.experiments.report.comparison import comparison_page, is_comparison
-from anabranch.experiments.report.page import Chart, Finding, Page, Picture, Table, Tags, meanings, paints
+from anabranch.experiments.report.comparison import build_comparison_page, is_comparison
+from anabranch.experiments.report.page import Chart, Finding, Page, Picture, Table, Gallery, assign_colors, get_trace_colors
 from anabranch.experiments.report.records import read_run
-from anabranch.experiments.report.reproduction import is_reproduction, read_results, reproduction_page
-from anabranch.experiments.report.run import run_page
-from anabranch.experiments.report.several import read_runs, several_page
-from anabranch.experiments.report.sharing import is_sharing, sharing_page
-from anabranch.experiments.report.simulation import is_simulation, read_sweep, simulation_page
+from anabranch.experiments.report.reproduction import is_reproduction, read_results, build_reproduction_page
+from anabranch.experiments.report.run import build_run_page
+from anabranch.experiments.report.several import read_runs, build_multi_run_page
+from anabranch.experiments.report.sharing import is_split_study, build_model_parallel_page
+from anabranch.experiments.report.simulation import is_simulation, read_sweep, build_simulation_page
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.files import write_text
-from anabranch.utils.formatting import visible
+from anabranch.utils.formatting import escape_unprintable
 
-PAGE = "report.html"
-KINDS: dict[type, str] = {Chart: "chart", Picture: "picture", Tags: "tags", Table: "table", Finding: "finding"}
+REPORT_FILE = "report.html"
+PART_KINDS: dict[type, str] = {Chart: "chart", Picture: "picture", Gallery: "tags", Table: "table", Finding: "finding"}
 
 
-def draw(folder: Path, out: Path | None = None) -> Path:
+def render_report(folder: Path, out: Path | None = None) -> Path:
     """Write the report of `folder` to `out`, by default `report.html` in the folder, and return its path."""
-    return write(page_of(folder), out or folder / PAGE)
+    return write_html(build_page(folder), out or folder / REPORT_FILE)
 
 
-def draw_several(folders: Sequence[Path], out: Path) -> Path:
+def write_multi_run_report(folders: Sequence[Path], out: Path) -> Path:
     """Write one report that compares the runs in `folders` to `out`, and return its path."""
-    return write(several_page(read_runs(folders)), out)
+    return write_html(build_multi_run_page(read_runs(folders)), out)
 
 
-def page_of(folder: Path) -> Page:
+def build_page(folder: Path) -> Page:
     """Build the report of the run, simulation, model-parallel plan, reproduction or comparison in `folder`."""
     if RunDirectory(folder).is_run():
-        return run_page(read_run(folder))
+        return build_run_page(read_run(folder))
     if is_simulation(folder):
-        return simulation_page(read_sweep(folder))
-    if is_sharing(folder):
-        return sharing_page(folder)
+        return build_simulation_page(read_sweep(folder))
+    if is_split_study(folder):
+        return build_model_parallel_page(folder)
     if is_reproduction(folder):
-        return reproduction_page(read_results(folder))
+        return build_reproduction_page(read_results(folder))
     if is_comparison(folder):
-        return comparison_page(folder)
+        return build_comparison_page(folder)
     raise UsageError(
         f"No run, simulation, comparison or reproduction was found in {folder}. Pass the output directory of "
         "anabranch train, simulate, split, compare or reproduce."
     )
 
 
-def write(page: Page, path: Path) -> Path:
+def write_html(page: Page, path: Path) -> Path:
     """Render `page` as HTML, write it to `path`, and return `path`."""
     write_text(path, render_html(page))
     return path
@@ -70,15 +70,15 @@ def write(page: Page, path: Path) -> Path:
 def render_html(page: Page) -> str:
     """Render a report as HTML. The output is deterministic."""
     charts = [part for section in page.sections for part in section.parts if isinstance(part, Chart)]
-    color_indices = meanings(page)
+    color_indices = assign_colors(page)
     package = resources.files("anabranch.experiments.report")
     return (
         _environment()
         .get_template("page.html.j2")
         .render(
             page=page,
-            data=script_json({"themes": THEMES, "charts": [_chart_data(chart, color_indices) for chart in charts]}),
-            library=packed_library() if charts else "",
+            data=to_script_json({"themes": THEMES, "charts": [_chart_data(chart, color_indices) for chart in charts]}),
+            library=compress_plotly_js() if charts else "",
             style=(package / "page.css").read_text(encoding="utf-8"),
             script=(package / "page.js").read_text(encoding="utf-8"),
             version=__version__,
@@ -87,12 +87,12 @@ def render_html(page: Page) -> str:
 
 
 @cache
-def packed_library() -> str:
+def compress_plotly_js() -> str:
     """Return plotly.js, gzipped and base64-encoded. The gzip timestamp is zero, so that reports are reproducible."""
-    return base64.b64encode(gzip.compress(plotly_js().encode(), compresslevel=6, mtime=0)).decode()
+    return base64.b64encode(gzip.compress(read_plotly_js().encode(), compresslevel=6, mtime=0)).decode()
 
 
-def plotly_js() -> str:
+def read_plotly_js() -> str:
     """Read the JavaScript library that ships with plotly's Python package.
 
     `plotly.offline.get_plotlyjs` returns the same text, but imports many modules that a report does not need.
@@ -100,25 +100,25 @@ def plotly_js() -> str:
     return (resources.files("plotly") / "package_data" / "plotly.min.js").read_text(encoding="utf-8")
 
 
-def script_json(content: Any) -> str:
+def to_script_json(content: Any) -> str:
     """Serialize `content` as JSON that is safe to embed in an HTML script element."""
     text = json.dumps(content, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
     return text.replace("<", "\\u003c").replace("\u2028", "\\u2028").replace("\u2029", "\\u2029")
 
 
-def data_uri(png: bytes) -> str:
+def to_data_uri(png: bytes) -> str:
     """Encode a PNG image as a data URI."""
     return f"data:image/png;base64,{base64.b64encode(png).decode()}"
 
 
 def _chart_data(chart: Chart, color_indices: dict[str, int]) -> dict[str, Any]:
-    colors = {theme: [paints(trace, color_indices, theme) for trace in chart.figure["data"]] for theme in THEMES}
+    colors = {theme: [get_trace_colors(trace, color_indices, theme) for trace in chart.figure["data"]] for theme in THEMES}
     return {"id": chart.name, "figure": apply_page_styles(chart.figure, color_indices), "colors": colors}
 
 
 def _escape_control_characters(value: Any) -> Any:
     """Make control characters in plain strings visible, and leave markup unchanged."""
-    return visible(value) if type(value) is str else value
+    return escape_unprintable(value) if type(value) is str else value
 
 
 @cache
@@ -131,6 +131,6 @@ def _environment() -> Environment:
         trim_blocks=True,
         lstrip_blocks=True,
     )
-    environment.filters["data_uri"] = data_uri
-    environment.filters["kind"] = lambda part: KINDS[type(part)]
+    environment.filters["data_uri"] = to_data_uri
+    environment.filters["kind"] = lambda part: PART_KINDS[type(part)]
     return environment

@@ -9,31 +9,31 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-from anabranch.experiments.report.page import SIGNS, Picture, Section, Table
+from anabranch.experiments.report.page import SIGN_COLORS, Picture, Section, Table
 from anabranch.experiments.report.records import Json, Run, read_tensors
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.charts import format_value
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import format_count
 
 Pixels = NDArray[np.uint8]
 Values = NDArray[Any]
 
 TILE_SPACING = 1  # pixels between the tiles of a grid
 MAX_GRID_WIDTH = 340  # Maximum display width of a grid, in CSS pixels.
-NEGATIVE, NOTHING, POSITIVE = (0, 114, 178), (250, 250, 250), (213, 94, 0)  # Okabe and Ito's blue and vermillion
+NEGATIVE_COLOR, ZERO_COLOR, POSITIVE_COLOR = (0, 114, 178), (250, 250, 250), (213, 94, 0)  # Okabe and Ito's blue and vermillion
 STRIP_COLUMNS, STRIP_WIDTH = 8, 480  # Images per row of the input examples, and the row's width in CSS pixels.
 
 
-def layers_section(run: Run) -> Section | None:
+def build_layers_section(run: Run) -> Section | None:
     """Build the section with images of the layers' weights and outputs. Return None if there are no images."""
-    images = read_tensors(RunDirectory(run.folder).pictures)
-    shape = image_shape(run)
-    fields = field_pictures(weights(run), shape) if shape else []
+    images = read_tensors(RunDirectory(run.folder).images)
+    shape = infer_image_shape(run)
+    fields = plot_layer_fields(read_layer_weights(run), shape) if shape else []
     steps = (run.evaluation or {}).get("gibbs_steps", 0)
-    filters = filters_picture(run)
-    parts = [*([filters] if filters else []), *map_pictures(run, images)]
+    filters = plot_filters(run)
+    parts = [*([filters] if filters else []), *plot_all_feature_maps(run, images)]
     if "originals" in images and not parts:
-        parts.append(_plot_inputs(images, run.held_out))
+        parts.append(_plot_inputs(images, run.eval_split))
     pretrained = sum(name.startswith("reconstructions.") for name in images)
     layers = max(len(fields), pretrained)  # Models of color images have no receptive field images.
     for layer in range(1, layers + 1):
@@ -41,13 +41,13 @@ def layers_section(run: Run) -> Section | None:
     if not parts:
         return None
     text = ["Images of the pretrained layers, before the network was fine-tuned."] if pretrained else []
-    text += counted_layers(run)
+    text += describe_layer_numbering(run)
     if not images and run.summary:
         text.append("This run was created by an earlier version, which did not save reconstructions or samples.")
     return Section("layers", "Learned features", tuple(text), tuple(parts))
 
 
-def image_shape(run: Run) -> tuple[int, int] | None:
+def infer_image_shape(run: Run) -> tuple[int, int] | None:
     """Return the (height, width) of the input images, or None if the inputs are not images.
 
     If the run has no saved evaluation, square images are inferred from the model's input size.
@@ -55,12 +55,12 @@ def image_shape(run: Run) -> tuple[int, int] | None:
     if run.evaluation is not None:
         shape = run.evaluation["image_shape"]
         return (shape[0], shape[1]) if shape else None
-    first = next(iter(weights(run)), None)
+    first = next(iter(read_layer_weights(run)), None)
     side = math.isqrt(first.shape[1]) if first is not None else 0
     return (side, side) if side > 1 and first is not None and side * side == first.shape[1] else None
 
 
-def weights(run: Run) -> list[Values]:
+def read_layer_weights(run: Run) -> list[Values]:
     """Return the weight matrices [units, inputs] to plot: all layers of a DBN, or the first layer of another model."""
     tensors = read_tensors(RunDirectory(run.folder).model, (".weight",))
     layers = {name: w for name, w in tensors.items() if w.ndim == 2}
@@ -73,7 +73,7 @@ def weights(run: Run) -> list[Values]:
     return [rbms[n] for n in sorted(rbms)] or list(layers.values())[:1]
 
 
-def field_pictures(layers: list[Values], shape: tuple[int, int]) -> list[Picture]:
+def plot_layer_fields(layers: list[Values], shape: tuple[int, int]) -> list[Picture]:
     """Plot the receptive fields of each layer. Weights of higher layers are projected back to the input pixels."""
     if not layers or layers[0].shape[1] != shape[0] * shape[1]:
         return []
@@ -85,20 +85,20 @@ def field_pictures(layers: list[Values], shape: tuple[int, int]) -> list[Picture
 
 
 def _plot_receptive_fields(fields: Values, shape: tuple[int, int], layer: int) -> Picture:
-    indices = strongest(fields)
+    indices = select_largest_units(fields)
     selection = f"The {len(indices)} of {len(fields):,} units with the largest weight norm"
     selection = "All units" if len(indices) == len(fields) else selection
     projection_note = "" if layer == 1 else " The fields are weighted sums of those of the layer below."
-    picture = grid(signed(fields[indices].reshape(-1, *shape)), columns_for(len(indices)))
+    picture = tile_images(colorize_by_sign(fields[indices].reshape(-1, *shape)), count_grid_columns(len(indices)))
     title = f"Receptive fields of layer {layer}"
     return Picture(
         title,
         f"{selection}. Orange is positive and blue is negative. Each field is scaled separately.{projection_note}",
         f"Grid of {len(indices)} receptive fields of layer {layer}, {shape[0]} by {shape[1]} pixels each",
-        png(picture),
-        shown_size(picture),
-        numbers(title, "unit", indices, fields[indices]),
-        colours=SIGNS,
+        encode_png(picture),
+        compute_display_size(picture),
+        build_stats_table(title, "unit", indices, fields[indices]),
+        colors=SIGN_COLORS,
     )
 
 
@@ -111,34 +111,34 @@ def _plot_inputs(images: Mapping[str, Values], split: str) -> Picture:
 def _plot_reconstructions(images: Mapping[str, Values], layer: int, steps: int) -> list[Picture]:
     """Return the reconstructions and samples of `layer` that the run saved in `pictures.safetensors`."""
     notes = {
-        "reconstructions": f"The examples, encoded through {counted(layer, 'layer')} and decoded again.",
+        "reconstructions": f"The examples, encoded through {format_count(layer, 'layer')} and decoded again.",
         "samples": f"Result of {steps} Gibbs sampling steps in this layer, starting from the examples.",
     }
     saved = [(kind, note, images[f"{kind}.{layer}"]) for kind, note in notes.items() if f"{kind}.{layer}" in images]
     return [
-        _plot_images(f"{kind.capitalize()} of layer {layer}", note, tiles, columns_for(len(tiles)))
+        _plot_images(f"{kind.capitalize()} of layer {layer}", note, tiles, count_grid_columns(len(tiles)))
         for kind, note, tiles in saved
     ]
 
 
 def _plot_images(title: str, note: str, tiles: Values, columns: int, *, wide: bool = False) -> Picture:
-    picture = grid(tiles, columns)
+    picture = tile_images(tiles, columns)
     alt = f"{len(tiles)} images: {title[:1].lower()}{title[1:]}"
     return Picture(
-        title, note, alt, png(picture), shown_size(picture, STRIP_WIDTH if wide else MAX_GRID_WIDTH), wide=wide
+        title, note, alt, encode_png(picture), compute_display_size(picture, STRIP_WIDTH if wide else MAX_GRID_WIDTH), wide=wide
     )
 
 
-MOST_FIELDS = 100
+MAX_FIELDS = 100
 
 
-def strongest(weights: Values) -> list[int]:
-    """Return the indices of the `MOST_FIELDS` rows of `weights` with the largest L2 norm, in descending order."""
-    order: list[int] = np.argsort(-_row_norms(weights), kind="stable")[:MOST_FIELDS].tolist()
+def select_largest_units(weights: Values) -> list[int]:
+    """Return the indices of the `MAX_FIELDS` rows of `weights` with the largest L2 norm, in descending order."""
+    order: list[int] = np.argsort(-_row_norms(weights), kind="stable")[:MAX_FIELDS].tolist()
     return order
 
 
-def numbers(caption: str, unit: str, names: Sequence[int], values: Values, kind: str = "weight") -> Table:
+def build_stats_table(caption: str, unit: str, names: Sequence[int], values: Values, kind: str = "weight") -> Table:
     """Build a table of the L2 norm, minimum and maximum of each row of `values` [n, ...], labeled by `names` [n]."""
     flat = values.reshape(len(values), -1)
     columns = zip(names, _row_norms(flat), flat.min(axis=1), flat.max(axis=1), strict=True)
@@ -155,37 +155,37 @@ _RGB_CHANNELS = 3  # red, green and blue
 FILTERS_TITLE = "Filters of layer 1"
 
 
-def filters_picture(run: Run) -> Picture | None:
+def plot_filters(run: Run) -> Picture | None:
     """Plot the filters of the first layer. Return None unless it is a convolution with 1 or 3 input channels."""
     weight_name = f"network.{(run.evaluation or {}).get('first_layer')}"
     filters = read_tensors(RunDirectory(run.folder).model, (weight_name,)).get(weight_name)
     if filters is None or filters.ndim != 4 or filters.shape[1] not in (1, _RGB_CHANNELS):
         return None
-    indices, (channels, height, width) = strongest(filters), filters.shape[1:]
-    tiles = signed(filters[indices][:, 0]) if channels == 1 else coloured(filters[indices])
+    indices, (channels, height, width) = select_largest_units(filters), filters.shape[1:]
+    tiles = colorize_by_sign(filters[indices][:, 0]) if channels == 1 else filters_to_rgb(filters[indices])
     count, total = len(indices), len(filters)
     selection = f"All {total} filters" if count == total else f"The {count} of {total:,} filters with the largest norm"
     legend = "Orange is positive and blue is negative" if channels == 1 else "Weights are shown as RGB; gray is zero"
-    picture = grid(tiles, columns_for(count))
+    picture = tile_images(tiles, count_grid_columns(count))
     return Picture(
         FILTERS_TITLE,
         f"{selection}, {height} by {width} pixels each. {legend}. Each filter is scaled separately.",
         f"Grid of {count} filters, {height} by {width} pixels each",
-        png(picture),
-        shown_size(picture),
-        numbers(FILTERS_TITLE, "filter", indices, filters[indices]),
-        colours=SIGNS,
+        encode_png(picture),
+        compute_display_size(picture),
+        build_stats_table(FILTERS_TITLE, "filter", indices, filters[indices]),
+        colors=SIGN_COLORS,
     )
 
 
-def map_pictures(run: Run, images: Mapping[str, Values]) -> list[Picture]:
+def plot_all_feature_maps(run: Run, images: Mapping[str, Values]) -> list[Picture]:
     """Plot each layer's feature maps from the run's saved `images`, preceded by the input image if there is one."""
     layers = (run.evaluation or {}).get("feature_maps", ())
-    example = [_plot_example(images["originals"][:1], run.held_out)] if layers and "originals" in images else []
+    example = [_plot_example(images["originals"][:1], run.eval_split)] if layers and "originals" in images else []
     return [*example, *(_plot_feature_maps(layer, images[f"maps.{layer['layer']}"]) for layer in layers)]
 
 
-def counted_layers(run: Run) -> list[str]:
+def describe_layer_numbering(run: Run) -> list[str]:
     """Return a note on how layers are numbered, or an empty list if the run has no feature maps."""
     evaluation = run.evaluation or {}
     total, n_shown = evaluation.get("convolutions", 0), len(evaluation.get("feature_maps", ()))
@@ -198,18 +198,18 @@ def counted_layers(run: Run) -> list[str]:
 
 
 def _plot_example(image: Values, split: str) -> Picture:
-    picture = grid(image, 1)
+    picture = tile_images(image, 1)
     note = f"The first example of the {split} set. The feature maps show each layer's activations for this input."
     return Picture(
-        f"{split.capitalize()} example", note, f"The first {split} example", png(picture), shown_size(picture)
+        f"{split.capitalize()} example", note, f"The first {split} example", encode_png(picture), compute_display_size(picture)
     )
 
 
 def _plot_feature_maps(layer: Json, values: Values) -> Picture:
     """Plot the feature maps of one layer on a shared color scale, so that their activations can be compared."""
     count, height, width = values.shape
-    colors = signed(values.reshape(1, count * height, width)).reshape(count, height, width, 3)
-    picture = grid(colors, columns_for(count))
+    colors = colorize_by_sign(values.reshape(1, count * height, width)).reshape(count, height, width, 3)
+    picture = tile_images(colors, count_grid_columns(count))
     total, *size = layer["shape"]
     selection = f"All {total} maps" if count == total else f"The {count} most active of {total:,} maps"
     title = f"Feature maps of layer {layer['layer']}"
@@ -218,10 +218,10 @@ def _plot_feature_maps(layer: Json, values: Values) -> Picture:
         title,
         f"{selection}, {size[0]} by {size[1]} pixels each, after {_join_words(layer['modules'])}. {scale}.",
         f"Grid of {count} feature maps of layer {layer['layer']}",
-        png(picture),
-        shown_size(picture),
-        numbers(title, "map", layer["maps"], values, "value"),
-        colours=SIGNS,
+        encode_png(picture),
+        compute_display_size(picture),
+        build_stats_table(title, "map", layer["maps"], values, "value"),
+        colors=SIGN_COLORS,
     )
 
 
@@ -230,29 +230,29 @@ def _join_words(words: list[str]) -> str:
     return " and ".join([", ".join(words[:-1]), words[-1]] if len(words) > 1 else words)
 
 
-def png(pixels: Pixels) -> bytes:
+def encode_png(pixels: Pixels) -> bytes:
     """Encode grayscale [height, width], RGB [height, width, 3] or RGBA pixels as PNG, deterministically."""
     buffer = io.BytesIO()
     Image.fromarray(pixels).save(buffer, format="PNG", optimize=True)
     return buffer.getvalue()
 
 
-def columns_for(count: int) -> int:
+def count_grid_columns(count: int) -> int:
     """Return the number of columns that makes a grid of `count` tiles about square."""
     return max(1, math.ceil(math.sqrt(count)))
 
 
-def signed(weights: Values) -> Pixels:
+def colorize_by_sign(weights: Values) -> Pixels:
     """Convert weights [n, height, width] to RGB tiles, each scaled separately: blue if negative, orange if positive."""
     largest = np.abs(weights).max(axis=(1, 2), keepdims=True)
     scaled = weights / np.where(largest > 0, largest, 1.0)
-    full_colors = np.where(scaled[..., None] < 0, np.array(NEGATIVE), np.array(POSITIVE))
+    full_colors = np.where(scaled[..., None] < 0, np.array(NEGATIVE_COLOR), np.array(POSITIVE_COLOR))
     amount = np.abs(scaled)[..., None]
-    colors: Pixels = np.round(np.array(NOTHING) * (1 - amount) + full_colors * amount).astype(np.uint8)
+    colors: Pixels = np.round(np.array(ZERO_COLOR) * (1 - amount) + full_colors * amount).astype(np.uint8)
     return colors
 
 
-def coloured(filters: Values) -> Pixels:
+def filters_to_rgb(filters: Values) -> Pixels:
     """Convert filters [n, 3, height, width] to RGB tiles. Each tile is scaled separately, and zero is gray."""
     largest = np.abs(filters).max(axis=(1, 2, 3), keepdims=True)
     scaled = filters / np.where(largest > 0, largest, 1.0)
@@ -260,7 +260,7 @@ def coloured(filters: Values) -> Pixels:
     return colors
 
 
-def grid(tiles: Pixels, columns: int) -> Pixels:
+def tile_images(tiles: Pixels, columns: int) -> Pixels:
     """Arrange grayscale [n, height, width] or RGB tiles in one RGBA image with transparent spacing."""
     if tiles.ndim == 3:
         tiles = np.repeat(tiles[..., None], 3, axis=3)
@@ -276,7 +276,7 @@ def grid(tiles: Pixels, columns: int) -> Pixels:
     return canvas
 
 
-def shown_size(picture: Values, max_width: int = MAX_GRID_WIDTH) -> tuple[int, int]:
+def compute_display_size(picture: Values, max_width: int = MAX_GRID_WIDTH) -> tuple[int, int]:
     """Return the display size (width, height) at the largest integer zoom that fits `max_width`, at least 1."""
     height, width = picture.shape[:2]
     zoom = max(1, max_width // width)

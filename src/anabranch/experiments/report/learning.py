@@ -2,11 +2,11 @@
 
 from collections.abc import Iterator, Sequence
 
-from anabranch.experiments.report.charts import lines
+from anabranch.experiments.report.charts import build_line_chart
 from anabranch.experiments.report.page import Chart, Section
-from anabranch.experiments.report.records import Json, Run, held_out
+from anabranch.experiments.report.records import Json, Run, get_common_split
 from anabranch.utils.charts import Axis, Series
-from anabranch.utils.formatting import likelihood_lines
+from anabranch.utils.formatting import format_likelihood_lines
 
 MAX_EPOCH_TICKS = 12  # Up to this number of epochs, every epoch gets an axis tick.
 
@@ -18,15 +18,15 @@ METRIC_LABELS = {
 """Display labels for the keys under which strategies store their metrics."""
 
 
-def learning_section(runs: Sequence[Run]) -> Section:
+def build_learning_section(runs: Sequence[Run]) -> Section:
     """Build the section with the learning curves of `runs`."""
     charts = [
-        *likelihood_charts(runs),
-        *test_error_charts(runs),
-        *loss_charts(runs),
-        *epoch_charts(runs),
-        *figure_charts(runs),
-        *step_charts(runs),
+        *build_likelihood_charts(runs),
+        *build_test_error_charts(runs),
+        *build_loss_charts(runs),
+        *build_epoch_charts(runs),
+        *build_metric_charts(runs),
+        *build_step_charts(runs),
     ]
     text = tuple(_iter_remarks(runs)) if charts else ("No epoch has finished yet.",)
     return Section("learning", "Learning curves", text, tuple(charts))
@@ -36,82 +36,82 @@ def _iter_remarks(runs: Sequence[Run]) -> Iterator[str]:
     """Yield each run's log-likelihood summary and its warnings about tasks that failed to learn."""
     for run in runs:
         if likelihood := (run.summary or {}).get("likelihood"):
-            yield f"{run.name}: {'; '.join(likelihood_lines(likelihood))}. {likelihood['says']}"
+            yield f"{run.name}: {'; '.join(format_likelihood_lines(likelihood))}. {likelihood['says']}"
         for task in run.summary["tasks"] if run.summary else ():
             if task.get("remark"):
                 prefix = task["task"].capitalize() if len(runs) == 1 else f"{run.name}, {task['task']}"
                 yield f"{prefix}: {task['remark'].rstrip('.')}."
 
 
-def epoch_charts(runs: Sequence[Run]) -> list[Chart]:
+def build_epoch_charts(runs: Sequence[Run]) -> list[Chart]:
     """Plot the monitored metrics per epoch: one line per task for a single run, otherwise one line per run."""
     charts = []
-    for number, (title, curves) in enumerate(parts(runs).items(), 1):
-        series = [Series(name, places(records), [line["error"] for line in records]) for name, records in curves]
+    for number, (title, curves) in enumerate(group_epoch_records(runs).items(), 1):
+        series = [Series(name, get_epoch_numbers(records), [line["error"] for line in records]) for name, records in curves]
         quantity = curves[0][1][0]["quantity"]
         heading = f"{title[:1].upper()}{title[1:]} per epoch"
-        axes = epoch_axis(series), Axis(quantity)
-        charts.append(lines(f"curve-{number}", heading, NOTES.get(quantity, ""), series, *axes))
+        axes = build_epoch_axis(series), Axis(quantity)
+        charts.append(build_line_chart(f"curve-{number}", heading, METRIC_NOTES.get(quantity, ""), series, *axes))
     return charts
 
 
-def parts(runs: Sequence[Run]) -> dict[str, list[tuple[str, list[Json]]]]:
+def group_epoch_records(runs: Sequence[Run]) -> dict[str, list[tuple[str, list[Json]]]]:
     """Group the epoch records by chart. Return a mapping from chart title to (series name, epoch records) pairs."""
     curves: dict[str, list[tuple[str, list[Json]]]] = {}
     for run in runs:
         for task in run.tasks:
-            if records := run.course(task):
+            if records := run.get_epochs(task):
                 quantity = records[0]["quantity"]
-                title = quantity if len(runs) == 1 else f"{quantity} ({short(task)})"
+                title = quantity if len(runs) == 1 else f"{quantity} ({strip_layer_sizes(task)})"
                 curves.setdefault(title, []).append((task if len(runs) == 1 else run.name, records))
     return curves
 
 
-def test_error_charts(runs: Sequence[Run]) -> list[Chart]:
+def build_test_error_charts(runs: Sequence[Run]) -> list[Chart]:
     """Plot the test error per epoch. Return an empty list if no run recorded it."""
     series = [
-        Series(task if len(runs) == 1 else run.name, places(records), percent(records))
+        Series(task if len(runs) == 1 else run.name, get_epoch_numbers(records), get_error_percentages(records))
         for run in runs
         for task in run.tasks
-        if (records := [line for line in run.course(task) if "test_error" in line])
+        if (records := [line for line in run.get_epochs(task) if "test_error" in line])
     ]
     if not series:
         return []
-    split = held_out(runs)
+    split = get_common_split(runs)
     note = f"Percentage of {split} examples that were misclassified."
     title = f"{split.capitalize()} error per epoch"
-    return [lines("test-error", title, note, series, epoch_axis(series), error_axis(split))]
+    return [build_line_chart("test-error", title, note, series, build_epoch_axis(series), build_error_axis(split))]
 
 
-def loss_charts(runs: Sequence[Run]) -> list[Chart]:
+def build_loss_charts(runs: Sequence[Run]) -> list[Chart]:
     """Plot the held-out loss per epoch, if it was recorded. For a single run, also plot the training loss."""
-    split, series = held_out(runs), []
+    split, series = get_common_split(runs), []
     for run in runs:
         if records := [line for line in run.epochs if "test_loss" in line]:
             series.append(
                 Series(
                     run.name if len(runs) > 1 else f"{split} loss",
-                    places(records),
+                    get_epoch_numbers(records),
                     [line["test_loss"] for line in records],
                 )
             )
             if len(runs) == 1:
                 series.append(
-                    Series("training loss", places(records), [line["loss"] for line in records], reference=True)
+                    Series("training loss", get_epoch_numbers(records), [line["loss"] for line in records], reference=True)
                 )
     if not series:
         return []
     note = f"If the {split} loss rises while the training loss falls, the model is overfitting."
-    return [lines("test-loss", f"{split.capitalize()} loss per epoch", note, series, epoch_axis(series), Axis("loss"))]
+    return [build_line_chart("test-loss", f"{split.capitalize()} loss per epoch", note, series, build_epoch_axis(series), Axis("loss"))]
 
 
-def likelihood_charts(runs: Sequence[Run]) -> list[Chart]:
+def build_likelihood_charts(runs: Sequence[Run]) -> list[Chart]:
     """Plot the held-out log-likelihood per epoch. Return an empty list if no run recorded it."""
     series = [
-        Series(task if len(runs) == 1 else run.name, places(records), [line["log_likelihood"] for line in records])
+        Series(task if len(runs) == 1 else run.name, get_epoch_numbers(records), [line["log_likelihood"] for line in records])
         for run in runs
         for task in run.tasks
-        if (records := [line for line in run.course(task) if "log_likelihood" in line])
+        if (records := [line for line in run.get_epochs(task) if "log_likelihood" in line])
     ]
     if not series:
         return []
@@ -119,51 +119,51 @@ def likelihood_charts(runs: Sequence[Run]) -> list[Chart]:
         "Higher is better. For large RBMs this is a rough estimate that may be too high. For upper layers it is a "
         "lower bound."
     )
-    title = f"{held_out(runs).capitalize()} log-likelihood"
-    return [lines("likelihood", title, note, series, epoch_axis(series), Axis("nats per example"))]
+    title = f"{get_common_split(runs).capitalize()} log-likelihood"
+    return [build_line_chart("likelihood", title, note, series, build_epoch_axis(series), Axis("nats per example"))]
 
 
-def figure_charts(runs: Sequence[Run]) -> list[Chart]:
+def build_metric_charts(runs: Sequence[Run]) -> list[Chart]:
     """Plot the metrics that strategies log per epoch, one chart per metric."""
     series_by_label: dict[str, list[Series]] = {}
     for run in runs:
         for task in run.tasks:
-            records = [line for line in run.course(task) if "figures" in line]
+            records = [line for line in run.get_epochs(task) if "figures" in line]
             for name in dict.fromkeys(name for line in records for name in line["figures"]):
                 logged = [line for line in records if name in line["figures"]]
                 values = [line["figures"][name] for line in logged]
                 label = METRIC_LABELS.get(name, name)
                 series_by_label.setdefault(label, []).append(
-                    Series(task if len(runs) == 1 else run.name, places(logged), values)
+                    Series(task if len(runs) == 1 else run.name, get_epoch_numbers(logged), values)
                 )
     return [
-        lines(
+        build_line_chart(
             f"figure-{number}",
             f"{name[:1].upper()}{name[1:]}",
-            NOTES.get(name, ""),
+            METRIC_NOTES.get(name, ""),
             series,
-            epoch_axis(series),
+            build_epoch_axis(series),
             Axis(name, from_zero=True),
         )
         for number, (name, series) in enumerate(series_by_label.items(), 1)
     ]
 
 
-def time_charts(runs: Sequence[Run]) -> list[Chart]:
+def build_time_charts(runs: Sequence[Run]) -> list[Chart]:
     """Plot the test error against time, or the last task's monitored metric if a run did not record the test error."""
     started = [run for run in runs if run.epochs]
     if not started:
         return []
     has_test_error = all(any("test_error" in line for line in run.epochs) for run in started)
-    split = held_out(started)
+    split = get_common_split(started)
     quantity = f"{split} error" if has_test_error else started[0].epochs[-1]["quantity"]
     virtual = all("virtual_clock" in line for run in started for line in run.epochs)
     series = []
     for run in started:
-        records = [e for e in run.epochs if ("test_error" in e if has_test_error else last_task(run, e, quantity))]
-        errors = percent(records) if has_test_error else [line["error"] for line in records]
+        records = [e for e in run.epochs if ("test_error" in e if has_test_error else is_last_task_record(run, e, quantity))]
+        errors = get_error_percentages(records) if has_test_error else [line["error"] for line in records]
         series += (
-            [Series(run.name if len(runs) > 1 else records[-1]["task"], times(run, records, virtual=virtual), errors)]
+            [Series(run.name if len(runs) > 1 else records[-1]["task"], compute_epoch_end_times(run, records, virtual=virtual), errors)]
             if records
             else []
         )
@@ -173,11 +173,11 @@ def time_charts(runs: Sequence[Run]) -> list[Chart]:
     note = "Time on the simulated cluster since the run began." if virtual else "Wall-clock time since training began."
     title = f"{quantity[:1].upper()}{quantity[1:]} vs. time"
     return [
-        lines("against-time", title, note, series, time_axis, error_axis(split) if has_test_error else Axis(quantity))
+        build_line_chart("against-time", title, note, series, time_axis, build_error_axis(split) if has_test_error else Axis(quantity))
     ]
 
 
-def step_charts(runs: Sequence[Run]) -> list[Chart]:
+def build_step_charts(runs: Sequence[Run]) -> list[Chart]:
     """Plot the minibatch loss against the training step. Return an empty list unless there is exactly one run."""
     if len(runs) != 1 or not runs[0].steps:
         return []
@@ -187,10 +187,10 @@ def step_charts(runs: Sequence[Run]) -> list[Chart]:
     ]
     note = "Loss on the first rank, averaged into at most 100 points per task."
     steps = Axis("training step")
-    return [lines("steps", "Minibatch loss", note, series, steps, Axis("loss", log=positive(series)))]
+    return [build_line_chart("steps", "Minibatch loss", note, series, steps, Axis("loss", log=suits_log_axis(series)))]
 
 
-NOTES = {
+METRIC_NOTES = {
     "reconstruction error": "Squared reconstruction error, summed over the visible units and averaged over the "
     "epoch's examples. Contrastive divergence tends to reduce it.",
     "reconstruction loss": "Cross-entropy between each example and the reconstruction of its corrupted version (half "
@@ -205,49 +205,49 @@ NOTES = {
 }
 
 
-def error_axis(split: str) -> Axis:
+def build_error_axis(split: str) -> Axis:
     """Return the axis for the error, in percent, on the dataset `split`, such as "test"."""
     return Axis(f"{split} error (%)", from_zero=True)
 
 
-def epoch_axis(series: Sequence[Series]) -> Axis:
+def build_epoch_axis(series: Sequence[Series]) -> Axis:
     """Return the epoch axis, with integer ticks if there are few epochs."""
     last = max(int(epoch) for curve in series for epoch in curve.x)
     return Axis("epoch", ticks=tuple(range(1, last + 1)) if last <= MAX_EPOCH_TICKS else ())
 
 
-def short(task: str) -> str:
+def strip_layer_sizes(task: str) -> str:
     """Return a task's name without the layer sizes, which differ between runs: "layer 1" for "layer 1 (64-30)"."""
     return task.partition(" (")[0]
 
 
-def places(epochs: Sequence[Json]) -> list[float]:
+def get_epoch_numbers(epochs: Sequence[Json]) -> list[float]:
     """Return the 1-based epoch number of each epoch record."""
     return [line["epoch"] + 1 for line in epochs]
 
 
-def last_task(run: Run, line: Json, quantity: str) -> bool:
+def is_last_task_record(run: Run, line: Json, quantity: str) -> bool:
     """Return whether the epoch record `line` belongs to the run's last task and monitors the metric `quantity`."""
     return bool(line["task"] == run.epochs[-1]["task"] and line["quantity"] == quantity)
 
 
-def times(run: Run, epochs: Sequence[Json], *, virtual: bool) -> list[float]:
+def compute_epoch_end_times(run: Run, epochs: Sequence[Json], *, virtual: bool) -> list[float]:
     """Return the time in seconds at which each epoch ended: virtual time, or training time including earlier tasks."""
     if virtual:
         return [line["virtual_clock"] for line in epochs]
     start_times, total = dict[str, float](), 0.0
     for task in run.tasks:
         start_times[task] = total
-        total += next((line["seconds"] for line in reversed(run.course(task))), 0.0)
+        total += next((line["seconds"] for line in reversed(run.get_epochs(task))), 0.0)
     return [start_times[line["task"]] + line["seconds"] for line in epochs]
 
 
-def percent(epochs: Sequence[Json]) -> list[float]:
+def get_error_percentages(epochs: Sequence[Json]) -> list[float]:
     """Return the test error of each epoch record, in percent."""
     return [100 * line["test_error"] for line in epochs]
 
 
-def positive(series: Sequence[Series]) -> bool:
+def suits_log_axis(series: Sequence[Series]) -> bool:
     """Return whether a log axis suits the series: all values are positive and span a factor of more than 20."""
     values = [value for curve in series for value in curve.y if value is not None]
     return bool(values) and min(values) > 0 and max(values) > 20 * min(values)

@@ -58,7 +58,7 @@ class Picture:
         numbers: Table of statistics about the image, if any.
         wide: Whether the image fills a row. Otherwise, three images share a row.
         smooth: Whether the browser interpolates when it scales the image, instead of showing the pixels.
-        colours: Pairs (meaning, palette index) of the image's colors. Charts use these colors for nothing else.
+        colors: Pairs (meaning, palette index) of the image's colors. Charts use these colors for nothing else.
     """
 
     title: str
@@ -69,11 +69,11 @@ class Picture:
     numbers: Table | None = None
     wide: bool = False
     smooth: bool = False
-    colours: tuple[tuple[str, int], ...] = ()
+    colors: tuple[tuple[str, int], ...] = ()
 
 
 @dataclass(frozen=True)
-class Badge:
+class Thumbnail:
     """A thumbnail image with a few lines of text below it."""
 
     alt: str
@@ -82,12 +82,12 @@ class Badge:
 
 
 @dataclass(frozen=True)
-class Tags:
+class Gallery:
     """A gallery of thumbnails, with a table of the same examples."""
 
     title: str
     note: str
-    tags: tuple[Badge, ...]
+    tags: tuple[Thumbnail, ...]
     numbers: Table
 
 
@@ -100,7 +100,7 @@ class Finding:
     reason: str
 
 
-Part = Chart | Picture | Tags | Table | Finding
+Part = Chart | Picture | Gallery | Table | Finding
 
 
 @dataclass(frozen=True)
@@ -156,35 +156,35 @@ class Page:
 LIGHT = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#AD9200", "#6A3FB5", "#7A4520", "#00A0C0", "#B0123F", "#4F6B00")
 DARK = ("#4A9FE8", "#FF8A4C", "#2FC79A", "#F0AED2", "#F0E442", "#A585F5", "#B8977A", "#8FEAF5", "#F2506E", "#8DB52E")
 BLUE, VERMILLION, GREEN, YELLOW, VIOLET = 0, 1, 2, 4, 5  # Indices into both palettes.
-SIGNS = ("negative values", BLUE), ("positive values", VERMILLION)  # Colors used in images of weights.
+SIGN_COLORS = ("negative values", BLUE), ("positive values", VERMILLION)  # Colors used in images of weights.
 NEUTRAL = {"light": "#434C56", "dark": "#C9D0D6"}
-GREY = "#808890"  # Color of reference series, visible in both themes.
+GRAY = "#808890"  # Color of reference series, visible in both themes.
 GOLDEN_ANGLE = 0.381966  # The golden angle as a fraction of a turn. Hues spaced by it never repeat.
 
 
-def meanings(page: Page) -> dict[str, int]:
+def assign_colors(page: Page) -> dict[str, int]:
     """Assign a distinct palette index to each series name, so that a color has one meaning throughout the report.
 
     Images and heat maps have fixed colors, so their indices are reserved.
     """
     parts = [part for section in page.sections for part in section.parts]
     traces = [trace for part in parts if isinstance(part, Chart) for trace in part.figure["data"]]
-    fixed = dict(pair for part in parts if isinstance(part, Picture) for pair in part.colours)
+    fixed = dict(pair for part in parts if isinstance(part, Picture) for pair in part.colors)
     taken = {*fixed.values(), *(VIOLET for trace in traces if trace["type"] == "heatmap")}
     free = (number for number in itertools.count() if number not in taken)
     names = dict.fromkeys(name for trace in traces for name in _color_names(trace) if name)
     return {name: fixed[name] if name in fixed else next(free) for name in names}
 
 
-def paints(trace: Figure, color_indices: dict[str, int], theme: str) -> str | list[str] | None:
+def get_trace_colors(trace: Figure, color_indices: dict[str, int], theme: str) -> str | list[str] | None:
     """Return the color of a plotly trace, a list with one color per bar, or None if the trace sets its color itself."""
     if "meta" not in trace:
         return None
-    colors = [colour(color_indices[name], theme) if name else NEUTRAL[theme] for name in _color_names(trace)]
+    colors = [get_color(color_indices[name], theme) if name else NEUTRAL[theme] for name in _color_names(trace)]
     return colors[0] if isinstance(trace["meta"], str) else colors
 
 
-def colour(index: int, theme: str) -> str:
+def get_color(index: int, theme: str) -> str:
     """Return the color at a palette index for the "light" or "dark" theme. Colors beyond the palette are generated."""
     palette, lightness = (LIGHT, 0.26) if theme == "light" else (DARK, 0.6)
     if index < len(palette):

@@ -12,7 +12,7 @@ from safetensors import SafetensorError, safe_open
 from anabranch.training.run_directory import RunDirectory, read_json, unreadable_error
 
 Json = dict[str, Any]
-BINS = 100  # Maximum number of points in a curve of minibatch losses.
+MAX_LOSS_POINTS = 100  # Maximum number of points in a curve of minibatch losses.
 
 
 @dataclass(frozen=True)
@@ -25,11 +25,11 @@ class Run:
         config: All options, by group.
         summary: Final results, or None if the run has not finished.
         epochs: Epoch records, in order.
-        steps: Up to `BINS` pairs (step, mean loss) for each task.
+        steps: Up to `MAX_LOSS_POINTS` pairs (step, mean loss) for each task.
         traffic: Push, fetch and staleness statistics for each asynchronous task.
         environment: Software versions and hardware.
         evaluation: Evaluation results on the held-out set.
-        row: Virtual-time metrics, if the run is part of a simulation.
+        simulation_metrics: Virtual-time metrics, if the run is part of a simulation.
     """
 
     folder: Path
@@ -41,7 +41,7 @@ class Run:
     traffic: dict[str, Json] = field(default_factory=dict)
     environment: Json | None = None
     evaluation: Json | None = None
-    row: Json | None = None
+    simulation_metrics: Json | None = None
 
     @property
     def tasks(self) -> list[str]:
@@ -56,21 +56,21 @@ class Run:
         return f"{training}, then {finetuning}" if finetuning else training
 
     @property
-    def held_out(self) -> str:
+    def eval_split(self) -> str:
         """The dataset split on which the run was evaluated: "test" or "validation"."""
         training = self.config.get("training", {})
         # Early stopping and best-checkpoint selection use up the validation set, so the test set is reported.
         selects_on_validation = "patience" in training or training.get("keep") == "best"
         return "validation" if self.config["data"].get("validation_fraction") and not selects_on_validation else "test"
 
-    def course(self, task: str) -> list[Json]:
+    def get_epochs(self, task: str) -> list[Json]:
         """Return the epoch records of `task`."""
         return [line for line in self.epochs if line["task"] == task]
 
 
-def held_out(runs: Sequence[Run]) -> str:
+def get_common_split(runs: Sequence[Run]) -> str:
     """Return the split on which `runs` were evaluated: "test", "validation", or "held-out" if the runs differ."""
-    splits = {run.held_out for run in runs}
+    splits = {run.eval_split for run in runs}
     return splits.pop() if len(splits) == 1 else "held-out"
 
 
@@ -84,7 +84,7 @@ def read_run(folder: Path, name: str = "", *, steps: bool = True) -> Run:
         directory.read_config_tables(),
         read_json(directory.summary),
         epochs,
-        {task: binned(values) for task, values in losses.items()},
+        {task: bin_losses(values) for task, values in losses.items()},
         traffic,
         read_json(directory.environment),
         read_json(directory.evaluation),
@@ -107,9 +107,9 @@ def _group_record(
     return epochs, losses, traffic
 
 
-def binned(losses: Sequence[float]) -> list[tuple[float, float]]:
-    """Average `losses` in up to `BINS` bins of about equal size, and return (last step, mean loss) for each bin."""
-    bins = np.array_split(np.asarray(losses, dtype=np.float64), min(BINS, len(losses)) or 1)
+def bin_losses(losses: Sequence[float]) -> list[tuple[float, float]]:
+    """Average `losses` in up to `MAX_LOSS_POINTS` bins of about equal size, and return (last step, mean loss) for each bin."""
+    bins = np.array_split(np.asarray(losses, dtype=np.float64), min(MAX_LOSS_POINTS, len(losses)) or 1)
     ends = np.cumsum([len(values) for values in bins])
     return [(float(end), float(values.mean())) for end, values in zip(ends, bins, strict=True) if len(values)]
 

@@ -14,10 +14,10 @@ from anabranch.experiments.findings import chart_from_json
 from anabranch.experiments.report.charts import render_chart
 from anabranch.experiments.report.page import Chart, Finding, Page, Section, Table, Tile
 from anabranch.experiments.report.records import Json
-from anabranch.experiments.report.sections import environment_table
+from anabranch.experiments.report.sections import build_environment_table
 from anabranch.training.run_directory import read_json
 from anabranch.utils.charts import data_ticks, format_value
-from anabranch.utils.formatting import counted, seconds_text
+from anabranch.utils.formatting import format_count, format_duration
 
 REPRODUCED, NOT_REPRODUCED, NOT_EVALUATED = "reproduced", "not reproduced", "not evaluated"
 TOLERANCE = 0.1  # Allowed difference, relative to the paper's value.
@@ -37,19 +37,19 @@ CheckResult = tuple[bool | None, str]
 MISSING_RUNS: CheckResult = None, "The results do not include the runs needed to check this claim."
 
 
-def near(rows: Sequence[Json]) -> CheckResult:
+def check_relative_tolerance(rows: Sequence[Json]) -> CheckResult:
     """Check that each reproduced value is within the relative `TOLERANCE` of the paper's value."""
     rule = f"Within {100 * TOLERANCE:g}% of the paper's value"
     return _check_rows(rows, rule, lambda ours, paper: abs(ours - paper) / (abs(paper) or 1.0) - TOLERANCE)
 
 
-def near_in_points(rows: Sequence[Json]) -> CheckResult:
+def check_accuracy(rows: Sequence[Json]) -> CheckResult:
     """Check that each reproduced accuracy is within `ACCURACY_TOLERANCE` percentage points of the paper's value."""
     rule = f"Within {ACCURACY_TOLERANCE} percentage points of the paper's value"
     return _check_rows(rows, rule, lambda ours, paper: abs(ours - paper) - ACCURACY_TOLERANCE)
 
 
-def near_in_nats(label: str, nats: float, rows: Sequence[Json]) -> CheckResult:
+def check_log_likelihood(label: str, nats: float, rows: Sequence[Json]) -> CheckResult:
     """Check that the log-likelihood in the row named `label` is within `nats` of the reference value."""
     matching = [row for row in rows if row["label"] == label]
     return _check_rows(
@@ -57,22 +57,22 @@ def near_in_nats(label: str, nats: float, rows: Sequence[Json]) -> CheckResult:
     )
 
 
-def at_most(rows: Sequence[Json]) -> CheckResult:
+def check_at_most(rows: Sequence[Json]) -> CheckResult:
     """Check that no reproduced value is above the paper's value."""
     return _check_rows(rows, "At most the paper's value", lambda ours, paper: ours - paper)
 
 
-def at_least(rows: Sequence[Json]) -> CheckResult:
+def check_at_least(rows: Sequence[Json]) -> CheckResult:
     """Check that no reproduced value is below the paper's value."""
     return _check_rows(rows, "At least the paper's value", lambda ours, paper: paper - ours)
 
 
-def equal(rows: Sequence[Json]) -> CheckResult:
+def check_equal(rows: Sequence[Json]) -> CheckResult:
     """Check that each reproduced value equals the paper's value."""
     return _check_rows(rows, "Equal to the paper's value", lambda ours, paper: abs(ours - paper))
 
 
-def ordered(low: str, high: str, rows: Sequence[Json]) -> CheckResult:
+def check_order(low: str, high: str, rows: Sequence[Json]) -> CheckResult:
     """Check that the row named `low` is below the row named `high` by more than either row's standard deviation."""
     by_label = {row["label"]: row for row in rows if row["ours"] is not None}
     if low not in by_label or high not in by_label:
@@ -91,13 +91,13 @@ class Claim:
     Attributes:
         text: Statement of the claim, as shown in the report.
         table: Name of the table in `results.json` that tests the claim.
-        rule: Function that checks the table's rows.
+        check: Function that checks the table's rows.
         series: Prefix of the series whose rows are checked. Default: all rows.
     """
 
     text: str
     table: str
-    rule: Callable[[Sequence[Json]], CheckResult] = near
+    check: Callable[[Sequence[Json]], CheckResult] = check_relative_tolerance
     series: str = ""
 
 
@@ -106,20 +106,20 @@ CLAIMS: dict[str, tuple[Claim, ...]] = {
         Claim(
             "Low test error after a fixed number of epochs (our preset was selected by test error)",
             "Figure 1, error",
-            at_most,
+            check_at_most,
         ),
-        Claim("Low test error after convergence", "Figure 2a, error", at_most),
-        Claim("40 workers have a higher error than one", "Figure 1, error", partial(ordered, "1 worker", "40 workers")),
+        Claim("Low test error after convergence", "Figure 2a, error", check_at_most),
+        Claim("40 workers have a higher error than one", "Figure 1, error", partial(check_order, "1 worker", "40 workers")),
         Claim("Time to convergence", "Figure 2a, time"),
     ),
     "Alowaisheq & Dhami 2015": (
         Claim(
             "Accuracy of sequential training (used to select our initial weights)",
             "Table 1",
-            near_in_points,
+            check_accuracy,
             "sequential",
         ),
-        Claim("Accuracy of parallel training", "Table 1", near_in_points, "parallel"),
+        Claim("Accuracy of parallel training", "Table 1", check_accuracy, "parallel"),
         Claim("Time saved by parallel training", "Table 2"),
     ),
     "Douillard et al. 2025": (
@@ -128,22 +128,22 @@ CLAIMS: dict[str, tuple[Claim, ...]] = {
         Claim(
             "Lower loss than data-parallel training (on our tiny model)",
             "Loss",
-            partial(ordered, "streaming", "data-parallel"),
+            partial(check_order, "streaming", "data-parallel"),
         ),
     ),
-    "Douillard et al. 2026": (Claim("Goodput with 2 to 16 learners", "Table 1", near, "predicted"),),
+    "Douillard et al. 2026": (Claim("Goodput with 2 to 16 learners", "Table 1", check_relative_tolerance, "predicted"),),
     "Ma 2014": (
         Claim("Speed-up on two nodes", "Table 1, speed-up"),
         Claim("Speed-up with two tasks per node", "Table 2, speed-up"),
-        Claim("32 cores are slower than 16", "Table 2, speed-up", partial(ordered, "32 cores", "16 cores")),
+        Claim("32 cores are slower than 16", "Table 2, speed-up", partial(check_order, "32 cores", "16 cores")),
     ),
     "Dean et al. 2012": (
-        Claim("Ranking of the methods by time to target", "Order", equal),
-        Claim("81 machines speed up the image model 12 times or more", "Model parallelism", at_least, "images"),
+        Claim("Ranking of the methods by time to target", "Order", check_equal),
+        Claim("81 machines speed up the image model 12 times or more", "Model parallelism", check_at_least, "images"),
         Claim(
             "The speech model slows down beyond 8 machines",
             "Model parallelism",
-            partial(ordered, "16 machines", "8 machines"),
+            partial(check_order, "16 machines", "8 machines"),
             "speech",
         ),
     ),
@@ -155,14 +155,14 @@ CLAIMS: dict[str, tuple[Claim, ...]] = {
         Claim(
             "Asynchronous training has a lower error than synchronous training",
             "Errors",
-            partial(ordered, "asynchronous", "synchronous"),
+            partial(check_order, "asynchronous", "synchronous"),
         ),
     ),
     "Melchior, Fischer & Wiskott 2016": tuple(
         Claim(
             f"Log-likelihood of the {machine} RBM on {images}, as in PyDeep's example",
             "Likelihood",
-            partial(near_in_nats, machine, nats),
+            partial(check_log_likelihood, machine, nats),
             series,
         )
         for series, images in (("MNIST", "MNIST"), ("inverted", "inverted MNIST"))
@@ -173,7 +173,7 @@ CLAIMS: dict[str, tuple[Claim, ...]] = {
 """Claims by prefix of the paper's title. For any other paper, each table with published values is one claim."""
 
 
-def judged(results: Json) -> list[Finding]:
+def evaluate_claims(results: Json) -> list[Finding]:
     """Check each of the paper's claims against `results`, and return one finding per claim."""
     tables = {table["name"]: table for table in results["tables"]}
     published = [table for table in tables.values() if any(row["paper"] is not None for row in table["entries"])]
@@ -182,14 +182,14 @@ def judged(results: Json) -> list[Finding]:
     for claim in next(
         (claims for prefix, claims in CLAIMS.items() if results["paper"].startswith(prefix)), default_claims
     ):
-        rows = labelled(tables[claim.table]) if claim.table in tables else []
-        holds, explanation = claim.rule([row for row in rows if row["series"].startswith(claim.series)])
+        rows = label_entries(tables[claim.table]) if claim.table in tables else []
+        holds, explanation = claim.check([row for row in rows if row["series"].startswith(claim.series)])
         outcome = NOT_EVALUATED if holds is None else REPRODUCED if holds else NOT_REPRODUCED
         findings.append(Finding(outcome, claim.text, f"{explanation} See “{claim.table}”." if rows else explanation))
     return findings
 
 
-def labelled(table: Json) -> list[Json]:
+def label_entries(table: Json) -> list[Json]:
     """Return a table's entries with its unit and source added. An entry without a label takes the previous label."""
     rows: list[Json] = []
     shared = {"unit": table["unit"], "source": table.get("source", "paper")}
@@ -237,30 +237,30 @@ def read_results(folder: Path) -> Json:
     return content
 
 
-def reproduction_page(results: Json) -> Page:
+def build_reproduction_page(results: Json) -> Page:
     """Build the report of a reproduction from the content of its `results.json`."""
     notes = Section("notes", "Notes", tuple(results["notes"]))
-    findings = judged(results)
-    headline = verdict(findings, shorter=bool(results["left_out"]))
+    findings = evaluate_claims(results)
+    headline = format_headline(findings, shorter=bool(results["left_out"]))
     sections = (
-        findings_section(findings),
-        figures_section(results),
-        tables_section(results),
+        build_findings_section(findings),
+        build_figures_section(results),
+        build_tables_section(results),
         notes,
-        cells_section(results),
+        build_commands_section(results),
     )
     shown_sections = tuple(section for section in sections if section.text or section.parts)
     return Page(
         "Reproduction",
         f"{headline} · {results['paper']}",
         headline,
-        f"{results['paper']}. {lede(results)}",
-        tiles(results),
+        f"{results['paper']}. {format_introduction(results)}",
+        build_tiles(results),
         shown_sections,
     )
 
 
-def verdict(findings: Sequence[Finding], *, shorter: bool) -> str:
+def format_headline(findings: Sequence[Finding], *, shorter: bool) -> str:
     """Return the report's headline, which counts the findings by outcome. `shorter` marks a reduced experiment."""
     if not findings:
         return "Nothing to reproduce: the paper has no results"
@@ -268,11 +268,11 @@ def verdict(findings: Sequence[Finding], *, shorter: bool) -> str:
     counts = [(outcomes.count(item), item) for item in (REPRODUCED, NOT_REPRODUCED, NOT_EVALUATED) if item in outcomes]
     (count, first), suffix = counts[0], " in a reduced experiment" if shorter else ""
     if len(counts) == 1:
-        return f"{first.capitalize()}{suffix}: {count} of {counted(count, 'finding')}"
-    return ", ".join([f"{counted(count, 'finding')} {first}{suffix}", *(f"{n} {outcome}" for n, outcome in counts[1:])])
+        return f"{first.capitalize()}{suffix}: {count} of {format_count(count, 'finding')}"
+    return ", ".join([f"{format_count(count, 'finding')} {first}{suffix}", *(f"{n} {outcome}" for n, outcome in counts[1:])])
 
 
-def findings_section(findings: Sequence[Finding]) -> Section:
+def build_findings_section(findings: Sequence[Finding]) -> Section:
     """Build the section that lists each of the paper's claims and whether it was reproduced."""
     text = (
         "The findings and their criteria were chosen by Anabranch, and the checks are not significance tests. Values "
@@ -281,9 +281,9 @@ def findings_section(findings: Sequence[Finding]) -> Section:
     return Section("findings", "Findings", (text,) if findings else (), tuple(findings))
 
 
-def lede(results: Json) -> str:
+def format_introduction(results: Json) -> str:
     """Return the report's introduction, which says whether the experiment was reduced or is unfinished."""
-    missing = f" Not finished: {counted(len(results['missing']), 'run')} remaining." if results.get("missing") else ""
+    missing = f" Not finished: {format_count(len(results['missing']), 'run')} remaining." if results.get("missing") else ""
     if results["left_out"]:
         return f"A reduced version of the paper's experiment: {'; '.join(results['left_out'])}.{missing}"
     return f"A rerun of the paper's experiment, compared with the {_get_source(results)}'s values.{missing}"
@@ -293,7 +293,7 @@ def _get_source(results: Json) -> str:
     return next((table["source"] for table in results["tables"] if "source" in table), "paper")
 
 
-def tiles(results: Json) -> tuple[Tile, ...]:
+def build_tiles(results: Json) -> tuple[Tile, ...]:
     """Build the summary tiles: the numbers of measured values, runs, and tables and figures."""
     entries = [entry for table in results["tables"] for entry in table["entries"]]
     n_compared = sum(entry["difference"] is not None for entry in entries)
@@ -304,15 +304,15 @@ def tiles(results: Json) -> tuple[Tile, ...]:
             str(sum(entry["ours"] is not None for entry in entries)),
             f"{n_compared} compared with the {_get_source(results)}",
         ),
-        Tile("Runs", str(len(results["cells"])), f"{seconds_text(seconds)} in total"),
+        Tile("Runs", str(len(results["cells"])), f"{format_duration(seconds)} in total"),
         Tile("Tables and figures", str(len(results["tables"]) + len(results["pictures"]))),
     )
 
 
-def figures_section(results: Json) -> Section:
+def build_figures_section(results: Json) -> Section:
     """Build the section that redraws the paper's figures, with one chart per panel."""
     charts = [
-        panel_chart(f"{picture['name']}-{number}", picture["title"], panel)
+        build_panel_chart(f"{picture['name']}-{number}", picture["title"], panel)
         for picture in results["pictures"]
         for number, panel in enumerate(picture["panels"], 1)
     ]
@@ -321,7 +321,7 @@ def figures_section(results: Json) -> Section:
     return Section("figures", "Figures", text if has_published else (), tuple(charts))
 
 
-def panel_chart(name: str, title: str, panel: Json) -> Chart:
+def build_panel_chart(name: str, title: str, panel: Json) -> Chart:
     """Build the chart of one figure panel stored in `results.json`."""
     spec = chart_from_json(panel)
     series_name = f", {spec.series[0].name}" if len(spec.series) == 1 else ""
@@ -329,12 +329,12 @@ def panel_chart(name: str, title: str, panel: Json) -> Chart:
     return render_chart(replace(spec, x=replace(spec.x, ticks=data_ticks(spec)), name=name, title=title, note=note))
 
 
-def tables_section(results: Json) -> Section:
+def build_tables_section(results: Json) -> Section:
     """Build the section with the tables of published and reproduced values."""
-    return Section("tables", "Tables", (), tuple(comparison(table) for table in results["tables"]))
+    return Section("tables", "Tables", (), tuple(convert_table(table) for table in results["tables"]))
 
 
-def comparison(table: Json) -> Table:
+def convert_table(table: Json) -> Table:
     """Convert a table in `results.json` to a report table of published and reproduced values, without empty columns."""
     unit, source = UNIT_LABELS.get(table["unit"], table["unit"]), table.get("source", "paper")
     headers = ("", "series", f"{source} ({unit})", f"ours ({unit})", "std", "runs", "diff", "note")
@@ -347,7 +347,7 @@ def comparison(table: Json) -> Table:
             "–" if entry["difference"] is None else f"{entry['difference']:+,.4g}",
             entry["note"],
         )
-        for entry in labelled(table)
+        for entry in label_entries(table)
     ]
     used = [n for n in range(len(headers)) if n in (0, 3) or any(row[n] not in ("", "–") for row in rows)]
     return Table(
@@ -357,9 +357,9 @@ def comparison(table: Json) -> Table:
     )
 
 
-def cells_section(results: Json) -> Section:
+def build_commands_section(results: Json) -> Section:
     """Build the section that lists the environment and the command of each run."""
-    rows = tuple((run["name"], run["command"], seconds_text(run["seconds"])) for run in results["cells"])
+    rows = tuple((run["name"], run["command"], format_duration(run["seconds"])) for run in results["cells"])
     headers = ("run", "command", "time")
-    commands = Table(counted(len(rows), "run"), headers, rows, words=True)
-    return Section("setup", "Configuration", (), (environment_table(results["environment"]), commands))
+    commands = Table(format_count(len(rows), "run"), headers, rows, words=True)
+    return Section("setup", "Configuration", (), (build_environment_table(results["environment"]), commands))

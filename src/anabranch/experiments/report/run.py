@@ -3,15 +3,15 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from anabranch.experiments.report.charts import layout, lines, plain
-from anabranch.experiments.report.layers import layers_section, png
-from anabranch.experiments.report.learning import learning_section
-from anabranch.experiments.report.page import Badge, Chart, Figure, Page, Section, Table, Tags, Tile
+from anabranch.experiments.report.charts import build_layout, build_line_chart, escape_markup
+from anabranch.experiments.report.layers import build_layers_section, encode_png
+from anabranch.experiments.report.learning import build_learning_section
+from anabranch.experiments.report.page import Thumbnail, Chart, Figure, Page, Section, Table, Gallery, Tile
 from anabranch.experiments.report.records import Json, Run, read_tensors
-from anabranch.experiments.report.sections import asynchrony_section, setup_section, time_section
+from anabranch.experiments.report.sections import build_asynchrony_section, build_config_section, build_time_section
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.charts import Axis, Series, format_value
-from anabranch.utils.formatting import amount, counted, likelihood_lines, regression_text, seconds_text
+from anabranch.utils.formatting import format_amount, format_count, format_likelihood_lines, format_regression_metrics, format_duration
 
 # Column headers for the keys by which `data.origin` locates an example.
 ORIGIN_HEADERS = {"file": "file", "line": "line in the file", "index": "dataset index"}
@@ -19,17 +19,17 @@ MAX_ANNOTATED_CLASSES = 20  # With more classes, the counts do not fit into the 
 CONFUSION_HEIGHT = 440  # pixels
 
 
-def mistakes_section(run: Run) -> Section:
+def build_evaluation_section(run: Run) -> Section:
     """Build the evaluation section: confusion matrix, per-class scores and misclassified examples."""
     evaluation = run.evaluation
     if evaluation and "regression" in evaluation:
-        return regression_section(evaluation, run.held_out)
+        return build_regression_section(evaluation, run.eval_split)
     if evaluation is None or "confusion" not in evaluation:
-        return Section("mistakes", "Evaluation", (reason(run),))
-    parts: list[Chart | Tags | Table] = []
+        return Section("mistakes", "Evaluation", (explain_missing_evaluation(run),))
+    parts: list[Chart | Gallery | Table] = []
     names = evaluation.get("class_names")  # Release 0.1.0 did not save class names.
     if evaluation["confusion"]:
-        parts.append(confusion_chart(evaluation["confusion"], names))
+        parts.append(build_confusion_chart(evaluation["confusion"], names))
     if evaluation.get("scores") and names:
         columns = [["-" if x is None else f"{x:.3f}" for x in scores] for scores in evaluation["scores"].values()]
         caption = "Per-class scores" + ("" if evaluation["auc"] is None else f" (AUC {evaluation['auc']:.3f})")
@@ -38,14 +38,14 @@ def mistakes_section(run: Run) -> Section:
         mistake | ({key: names[mistake[key]] for key in ("label", "predicted")} if names else {})
         for mistake in evaluation["mistakes"]
     ]
-    parts += worst(run.folder, mistakes, run.held_out)
+    parts += build_misclassified_parts(run.folder, mistakes, run.eval_split)
     n_correct = evaluation["examples"] - evaluation["wrong"]
-    examples = f"{evaluation['examples']:,} {run.held_out} examples"
+    examples = f"{evaluation['examples']:,} {run.eval_split} examples"
     text = f"Of {examples}, {n_correct:,} were classified correctly and {evaluation['wrong']:,} incorrectly."
     return Section("mistakes", "Evaluation", (text,), tuple(parts))
 
 
-def regression_section(evaluation: Json, split: str) -> Section:
+def build_regression_section(evaluation: Json, split: str) -> Section:
     """Build the evaluation section of a regression run: predictions against targets, and the largest errors."""
     targets, predicted = zip(*sorted(evaluation["pairs"]), strict=True)
     limits = [targets[0], targets[-1]]
@@ -53,7 +53,7 @@ def regression_section(evaluation: Json, split: str) -> Section:
         Series(f"{split} examples", targets, predicted),
         Series("perfect prediction", limits, limits, reference=True, markers=False),
     ]
-    chart = lines(
+    chart = build_line_chart(
         "predictions",
         "Predictions vs. targets",
         f"Shows {len(targets)} examples.",
@@ -64,14 +64,14 @@ def regression_section(evaluation: Json, split: str) -> Section:
     chart.figure["data"][0]["mode"], chart.figure["layout"]["hovermode"] = "markers", "closest"
     origin_key = next((name for name in ORIGIN_HEADERS if name in evaluation["mistakes"][0]), "row")
     rows = tuple(
-        (str(mistake[origin_key]), amount(mistake["label"]), amount(mistake["predicted"]))
+        (str(mistake[origin_key]), format_amount(mistake["label"]), format_amount(mistake["predicted"]))
         for mistake in evaluation["mistakes"]
     )
     table = _append_input_columns(
         Table("Largest errors", (ORIGIN_HEADERS.get(origin_key, origin_key), "target", "prediction"), rows),
         evaluation["mistakes"],
     )
-    text = f"Results on {evaluation['examples']:,} {split} examples: {regression_text(evaluation['regression'])}."
+    text = f"Results on {evaluation['examples']:,} {split} examples: {format_regression_metrics(evaluation['regression'])}."
     return Section("mistakes", "Evaluation", (text,), (chart, table))
 
 
@@ -82,7 +82,7 @@ def _append_input_columns(table: Table, mistakes: Sequence[Json]) -> Table:
     return Table(table.caption, (*table.heads, *(inputs[0] if inputs else ())), rows)
 
 
-def reason(run: Run) -> str:
+def explain_missing_evaluation(run: Run) -> str:
     """Return a sentence that explains why the run has no classification results."""
     if run.evaluation is not None:
         return "There are no classification results, because the run was unsupervised or the data has no labels."
@@ -94,7 +94,7 @@ def reason(run: Run) -> str:
     )
 
 
-def confusion_chart(confusion: Sequence[Sequence[int]], names: Sequence[str] | None = None) -> Chart:
+def build_confusion_chart(confusion: Sequence[Sequence[int]], names: Sequence[str] | None = None) -> Chart:
     """Plot the confusion matrix `confusion` [true class, predicted class] as a heat map, labeled with `names`.
 
     Errors and correct predictions are separate traces, so that the color scale covers only the errors.
@@ -103,7 +103,7 @@ def confusion_chart(confusion: Sequence[Sequence[int]], names: Sequence[str] | N
     wrong = [[None if i == j or not n else n for j, n in enumerate(row)] for i, row in enumerate(confusion)]
     correct = [[n if i == j else None for j, n in enumerate(row)] for i, row in enumerate(confusion)]
     show_counts = len(classes) <= MAX_ANNOTATED_CLASSES
-    figure_layout = layout(Axis("predicted class"), Axis("true class")) | {
+    figure_layout = build_layout(Axis("predicted class"), Axis("true class")) | {
         "height": CONFUSION_HEIGHT,
         "hovermode": "closest",
     }
@@ -119,7 +119,7 @@ def confusion_chart(confusion: Sequence[Sequence[int]], names: Sequence[str] | N
     return Chart("confusion", "Confusion matrix", note, {"data": traces, "layout": figure_layout}, table)
 
 
-def worst(folder: Path, mistakes: Sequence[Json], split: str) -> list[Tags | Table]:
+def build_misclassified_parts(folder: Path, mistakes: Sequence[Json], split: str) -> list[Gallery | Table]:
     """Build a gallery of the worst misclassified examples, or only a table if the examples are not images."""
     origin_key = next(
         (name for name in ORIGIN_HEADERS if mistakes and name in mistakes[0]), None
@@ -138,13 +138,13 @@ def worst(folder: Path, mistakes: Sequence[Json], split: str) -> list[Tags | Tab
         "probability of true class",
     )
     table = _append_input_columns(Table("Misclassified examples", headers, tuple(rows)), mistakes)
-    images = read_tensors(RunDirectory(folder).pictures, ("mistakes",)).get("mistakes")
+    images = read_tensors(RunDirectory(folder).images, ("mistakes",)).get("mistakes")
     if images is None or not len(images):
         return [table] if origin_key else []
     thumbnails = [
-        Badge(
+        Thumbnail(
             f"Image of class {mistake['label']}, misclassified as {mistake['predicted']}",
-            png(image),
+            encode_png(image),
             (
                 f"{mistake['label']} → {mistake['predicted']}",
                 _format_probability(mistake["probability"]),
@@ -154,13 +154,13 @@ def worst(folder: Path, mistakes: Sequence[Json], split: str) -> list[Tags | Tab
         for mistake, image in zip(mistakes, images, strict=True)
     ]
     note = "True class → predicted class, with the predicted probability. The worst errors come first."
-    return [Tags("Misclassified examples", note, tuple(thumbnails), table)]
+    return [Gallery("Misclassified examples", note, tuple(thumbnails), table)]
 
 
 def _heatmap_trace(
     name: str, counts: Sequence[Sequence[int | None]], classes: Sequence[str], show_counts: bool
 ) -> Figure:
-    labels = [plain(name) for name in classes]
+    labels = [escape_markup(name) for name in classes]
     text = {"text": [["" if n is None else format_value(n) for n in row] for row in counts], "texttemplate": "%{text}"}
     return {
         "type": "heatmap",
@@ -192,46 +192,46 @@ def _format_probability(probability: float) -> str:
     return f"{100 * probability:.1f}%"
 
 
-def run_page(run: Run) -> Page:
+def build_run_page(run: Run) -> Page:
     """Build the report of a finished or unfinished run."""
     optional_sections: list[Section | None] = [
-        learning_section([run]),
-        time_section(run),
-        asynchrony_section(run),
-        mistakes_section(run),
-        layers_section(run),
-        setup_section(run.config, run.environment, (run.summary or {}).get("not_used", ())),
+        build_learning_section([run]),
+        build_time_section(run),
+        build_asynchrony_section(run),
+        build_evaluation_section(run),
+        build_layers_section(run),
+        build_config_section(run.config, run.environment, (run.summary or {}).get("not_used", ())),
     ]
     sections = tuple(section for section in optional_sections if section)
-    headline = verdict(run)
-    return Page("Run", f"{headline} · {run.name}", headline, lede(run), tiles(run), sections)
+    headline = format_headline(run)
+    return Page("Run", f"{headline} · {run.name}", headline, format_introduction(run), build_tiles(run), sections)
 
 
-def verdict(run: Run) -> str:
+def format_headline(run: Run) -> str:
     """Return the report's headline, which states the run's final metric or its progress."""
     summary = run.summary
     if summary is None:
-        return f"Not finished: {counted(len(run.epochs), 'epoch')} so far"
+        return f"Not finished: {format_count(len(run.epochs), 'epoch')} so far"
     if summary["test_error"] is not None:
-        return f"{100 * summary['test_error']:.2f}% {run.held_out} error"
+        return f"{100 * summary['test_error']:.2f}% {run.eval_split} error"
     if "regression" in summary:
-        return regression_text(summary["regression"])
+        return format_regression_metrics(summary["regression"])
     if "likelihood" in summary:
-        line = likelihood_lines(summary["likelihood"])[-1]
+        line = format_likelihood_lines(summary["likelihood"])[-1]
         return line[0].upper() + line[1:]
     last = summary["tasks"][-1]
     return f"{last['quantity'].capitalize()} {format_value(last['error'])}"
 
 
-def lede(run: Run) -> str:
+def format_introduction(run: Run) -> str:
     """Return the report's introduction, which names the model, dataset, strategy and backend."""
     options, summary = run.config["parallel"], run.summary
     servers = summary["servers"] if summary else 0
-    with_servers = f" and {counted(servers, 'server')}" if servers else ""
-    every = f", synchronizing every {counted(options['every'], 'step')}" if options.get("every") else ""
+    with_servers = f" and {format_count(servers, 'server')}" if servers else ""
+    every = f", synchronizing every {format_count(options['every'], 'step')}" if options.get("every") else ""
     compressed = f", with {options['compress']} compression" if options.get("compress") else ""
-    workers = counted(summary["workers"] if summary else options["workers"], "worker")
-    duration = f" in {seconds_text(summary['seconds'])}" if summary else ""
+    workers = format_count(summary["workers"] if summary else options["workers"], "worker")
+    duration = f" in {format_duration(summary['seconds'])}" if summary else ""
     model, data = run.config["model"]["model"], run.config["data"]["data"]
     data_note = f" Data: {summary['read']}." if summary and summary.get("read") else ""
     verb = "Trained" if summary else "Training"
@@ -249,7 +249,7 @@ BACKEND_LABELS = {
 }
 
 
-def tiles(run: Run) -> tuple[Tile, ...]:
+def build_tiles(run: Run) -> tuple[Tile, ...]:
     """Build the summary tiles: error, training time, throughput, workers and epochs."""
     summary, options = run.summary, run.config["parallel"]
     workers = Tile("Workers", str(summary["workers"] if summary else options["workers"]), run.strategy)
@@ -257,8 +257,8 @@ def tiles(run: Run) -> tuple[Tile, ...]:
         return (workers, Tile("Epochs so far", str(len(run.epochs))))
     error = [] if summary["test_error"] is None else [_error_tile(run, summary)]
     rate = Tile("Throughput", f"{summary['samples_per_second'] or 0:,.0f}", "examples per second")
-    threads = counted(summary["threads"], "thread")
-    time = Tile("Training time", seconds_text(summary["seconds"]), f"{threads} per process, {summary['dtype']}")
+    threads = format_count(summary["threads"], "thread")
+    time = Tile("Training time", format_duration(summary["seconds"]), f"{threads} per process, {summary['dtype']}")
     epochs = " + ".join(str(task["epochs"]) for task in summary["tasks"])
     total = sum(task["epochs"] for task in summary["tasks"])
     return (
@@ -277,4 +277,4 @@ def _error_tile(run: Run, summary: Json) -> Tile:
         if evaluation and "wrong" in evaluation
         else ""
     )
-    return Tile(f"{run.held_out.capitalize()} error", f"{100 * summary['test_error']:.2f}%", note)
+    return Tile(f"{run.eval_split.capitalize()} error", f"{100 * summary['test_error']:.2f}%", note)

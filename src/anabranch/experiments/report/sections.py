@@ -3,13 +3,13 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from anabranch.experiments.report.charts import named_bars, render_chart
-from anabranch.experiments.report.learning import time_charts
+from anabranch.experiments.report.charts import build_bar_chart, render_chart
+from anabranch.experiments.report.learning import build_time_charts
 from anabranch.experiments.report.page import Chart, Section, Table
 from anabranch.experiments.report.records import Json, Run
 from anabranch.simulation.charts import staleness_chart, time_shares_chart
 from anabranch.utils.charts import Axis, Series, format_value
-from anabranch.utils.formatting import digits, seconds_text
+from anabranch.utils.formatting import format_three_digits, format_duration
 from anabranch.utils.option_names import to_standard_name, to_standard_value
 
 ENVIRONMENT_LABELS = {
@@ -30,25 +30,25 @@ ENVIRONMENT_LABELS = {
 }
 
 
-def setup_section(config: Mapping[str, Any], environment: Json | None, notes: Iterable[str] = ()) -> Section:
+def build_config_section(config: Mapping[str, Any], environment: Json | None, notes: Iterable[str] = ()) -> Section:
     """Build the section that lists a run's options and environment, preceded by `notes` about the data."""
     text = list(notes)
     if environment is None:
         text.append("The environment is unknown, because the version that created these results did not save it.")
-    tables = [environment_table(environment)] if environment else []
-    return Section("setup", "Configuration", tuple(text), (*tables, *option_tables(config)), dense=True)
+    tables = [build_environment_table(environment)] if environment else []
+    return Section("setup", "Configuration", tuple(text), (*tables, *build_option_tables(config)), dense=True)
 
 
-def environment_table(environment: Json) -> Table:
+def build_environment_table(environment: Json) -> Table:
     """Build a table of the software versions and hardware, omitting unknown values."""
     known = {ENVIRONMENT_LABELS.get(key, key): value for key, value in environment.items() if value is not None}
-    return pairs("Environment", "item", known)
+    return build_key_value_table("Environment", "item", known)
 
 
-def option_tables(config: Mapping[str, Any]) -> list[Table]:
+def build_option_tables(config: Mapping[str, Any]) -> list[Table]:
     """Build one table of options for each group in `config.toml`, with standard option names and values."""
     return [
-        pairs(
+        build_key_value_table(
             f"Options [{group}]",
             "option",
             {format_flag(name): to_standard_value(name, value) for name, value in options.items()},
@@ -62,9 +62,9 @@ def format_flag(name: str) -> str:
     return f"--{to_standard_name(name).replace('_', '-')}"
 
 
-def pairs(caption: str, name_header: str, values: Mapping[str, Any]) -> Table:
+def build_key_value_table(caption: str, name_header: str, values: Mapping[str, Any]) -> Table:
     """Build a two-column table of names and values. Nested mappings are flattened to dotted names."""
-    rows = tuple((name, written(value)) for name, value in _flatten(values))
+    rows = tuple((name, format_option_value(value)) for name, value in _flatten(values))
     return Table(caption, (name_header, "value"), rows, words=True)
 
 
@@ -78,28 +78,28 @@ def _flatten(values: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
             yield name, value
 
 
-def written(value: object) -> str:
+def format_option_value(value: object) -> str:
     """Format an option's value for display."""
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, list):
-        return ", ".join(map(written, value)) or "none"
+        return ", ".join(map(format_option_value, value)) or "none"
     return f"{value:g}" if isinstance(value, float) else str(value)
 
 
-def time_section(run: Run) -> Section:
+def build_time_section(run: Run) -> Section:
     """Build the section that shows a run's training time per task and its error against time."""
     if not run.summary:
         text = ("The time per task will be available when the run finishes.",)
-        return Section("time", "Time breakdown", text, tuple(time_charts([run])))
+        return Section("time", "Time breakdown", text, tuple(build_time_charts([run])))
     tasks = run.summary["tasks"]
-    charts: list[Chart | Table] = [task_seconds(run.summary), *time_charts([run])]
-    if run.row:
-        charts.append(render_chart(time_shares_chart([run.row])))
-    return Section("time", "Time breakdown", (), (*charts, task_table(tasks)))
+    charts: list[Chart | Table] = [build_task_time_chart(run.summary), *build_time_charts([run])]
+    if run.simulation_metrics:
+        charts.append(render_chart(time_shares_chart([run.simulation_metrics])))
+    return Section("time", "Time breakdown", (), (*charts, build_task_table(tasks)))
 
 
-def task_seconds(summary: Json) -> Chart:
+def build_task_time_chart(summary: Json) -> Chart:
     """Plot the time of each training task, and the time that the process spent outside training."""
     names = [task["task"] for task in summary["tasks"]]
     seconds: list[float | None] = [round(task["seconds"], 3) for task in summary["tasks"]]
@@ -110,10 +110,10 @@ def task_seconds(summary: Json) -> Chart:
     note = "Overhead is setup, evaluation and file I/O. Data loading is not included."
     note += " The run was resumed, so the overhead covers only the time since the last resume." if earlier else ""
     series = [Series("seconds", names, seconds, neutral=True)]
-    return named_bars("task-seconds", "Time per task", note, series, Axis("task"), Axis("time (s)", from_zero=True))
+    return build_bar_chart("task-seconds", "Time per task", note, series, Axis("task"), Axis("time (s)", from_zero=True))
 
 
-def task_table(tasks: Sequence[Json]) -> Table:
+def build_task_table(tasks: Sequence[Json]) -> Table:
     """Build a table of each training task's epochs, final metric, time and throughput."""
     headers = ("task", "epochs", "final metric", "time", "examples/s", "GFLOP/s", "share of peak matmul rate")
     rows = [
@@ -121,7 +121,7 @@ def task_table(tasks: Sequence[Json]) -> Table:
             task["task"],
             str(task["epochs"]),
             f"{task['quantity']} {format_value(task['error'])}",
-            seconds_text(task["seconds"]),
+            format_duration(task["seconds"]),
             format_value(task["samples_per_second"] and round(task["samples_per_second"])),
             format_value(task.get("gflop_per_second")),
             _format_percent(task.get("fraction_of_limit")),
@@ -132,28 +132,28 @@ def task_table(tasks: Sequence[Json]) -> Table:
 
 
 def _format_percent(fraction: float | None) -> str:
-    return "–" if fraction is None else f"{digits(100 * fraction)}%"
+    return "–" if fraction is None else f"{format_three_digits(100 * fraction)}%"
 
 
-def asynchrony_section(run: Run) -> Section | None:
+def build_asynchrony_section(run: Run) -> Section | None:
     """Build the section on staleness and parameter traffic. Return None if training was synchronous."""
     if not run.traffic:
         return None
-    charts = staleness_charts({task: stats["staleness"] for task, stats in run.traffic.items()})
+    charts = build_staleness_charts({task: stats["staleness"] for task, stats in run.traffic.items()})
     text = (
         "The staleness of a push is the number of other pushes that a parameter shard received since the worker "
         "fetched it.",
     )
-    return Section("staleness", "Staleness", text, (*charts, traffic_table(run.traffic)))
+    return Section("staleness", "Staleness", text, (*charts, build_traffic_table(run.traffic)))
 
 
-def staleness_charts(histograms: Mapping[str, Mapping[str, int]]) -> list[Chart]:
+def build_staleness_charts(histograms: Mapping[str, Mapping[str, int]]) -> list[Chart]:
     """Plot staleness histograms, one series per name. Return an empty list if there were no pushes."""
     spec = staleness_chart(histograms)
     return [render_chart(spec)] if spec else []
 
 
-def traffic_table(traffic: Mapping[str, Json]) -> Table:
+def build_traffic_table(traffic: Mapping[str, Json]) -> Table:
     """Build a table of each task's pushes, fetches, example counts, waiting time and failed workers."""
     labels = {"computed": "examples computed", "applied": "examples applied", "lost": "examples lost"}
     if any("left_out" in stats["examples"] for stats in traffic.values()):  # A quorum ended epochs early.

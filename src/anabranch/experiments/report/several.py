@@ -5,15 +5,15 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError
-from anabranch.experiments.report.charts import named_bars
-from anabranch.experiments.report.learning import error_axis, learning_section, short, time_charts
+from anabranch.experiments.report.charts import build_bar_chart
+from anabranch.experiments.report.learning import build_error_axis, build_learning_section, strip_layer_sizes, build_time_charts
 from anabranch.experiments.report.page import Chart, Page, Section, Table, Tile
-from anabranch.experiments.report.records import Run, held_out, read_run
-from anabranch.experiments.report.sections import format_flag, staleness_charts, written
+from anabranch.experiments.report.records import Run, get_common_split, read_run
+from anabranch.experiments.report.sections import format_flag, build_staleness_charts, format_option_value
 from anabranch.experiments.report.simulation import is_simulation
 from anabranch.training.run_directory import RunDirectory, SweepDirectory
 from anabranch.utils.charts import Axis, Series, format_value
-from anabranch.utils.formatting import counted, seconds_text
+from anabranch.utils.formatting import format_count, format_duration
 from anabranch.utils.option_names import to_standard_value
 
 IGNORED_OPTIONS = {("run", "out"), ("run", "checkpoint_seconds")}
@@ -33,10 +33,10 @@ def read_runs(folders: Sequence[Path]) -> list[Run]:
                 f"No training run was found in {folder}. To report on several directories, pass only run "
                 "directories of anabranch train or anabranch simulate."
             )
-    return [read_run(path, name, steps=False) for path, name in zip(paths, names(paths), strict=True)]
+    return [read_run(path, name, steps=False) for path, name in zip(paths, make_unique_names(paths), strict=True)]
 
 
-def names(paths: Sequence[Path]) -> list[str]:
+def make_unique_names(paths: Sequence[Path]) -> list[str]:
     """Return the shortest trailing components of `paths` that give each path a unique name."""
     for length in range(1, max(len(path.parts) for path in paths) + 1):
         suffixes = ["/".join(path.parts[-length:]) for path in paths]
@@ -45,72 +45,72 @@ def names(paths: Sequence[Path]) -> list[str]:
     return [str(path) for path in paths]
 
 
-def several_page(runs: Sequence[Run]) -> Page:
+def build_multi_run_page(runs: Sequence[Run]) -> Page:
     """Build the report that compares `runs`."""
-    learning = learning_section(runs)
+    learning = build_learning_section(runs)
     sections: list[Section | None] = [
-        results_section(runs),
+        build_results_section(runs),
         learning,
-        _section("time", "Time breakdown", [*time_charts(runs), *seconds_chart(runs)]),
-        staleness_section(runs),
-        differences_section(runs),
+        _section("time", "Time breakdown", [*build_time_charts(runs), *build_training_time_charts(runs)]),
+        build_staleness_section(runs),
+        build_differences_section(runs),
     ]
-    headline = verdict(runs)
+    headline = format_headline(runs)
     lede = f"{', '.join(run.name for run in runs[:-1])} and {runs[-1].name}." if len(runs) > 1 else runs[0].name
-    return Page("Runs", headline, headline, lede, tiles(runs), tuple(section for section in sections if section))
+    return Page("Runs", headline, headline, lede, build_tiles(runs), tuple(section for section in sections if section))
 
 
-def verdict(runs: Sequence[Run]) -> str:
+def format_headline(runs: Sequence[Run]) -> str:
     """Return the report's headline: the run with the lowest error, or a count of runs if they are not comparable."""
-    evaluated = [run for run in runs if error(run) is not None]
+    evaluated = [run for run in runs if get_test_error(run) is not None]
     if not evaluated:
-        return counted(len(runs), "run")
+        return format_count(len(runs), "run")
     if (n_datasets := len({run.config["data"]["data"] for run in evaluated})) > 1:
-        return f"{counted(len(runs), 'run')} on {n_datasets} datasets"
-    best = min(evaluated, key=lambda run: error(run) or 0.0)
-    return f"Lowest {held_out(evaluated)} error: {100 * (error(best) or 0.0):.2f}% ({best.name})"
+        return f"{format_count(len(runs), 'run')} on {n_datasets} datasets"
+    best = min(evaluated, key=lambda run: get_test_error(run) or 0.0)
+    return f"Lowest {get_common_split(evaluated)} error: {100 * (get_test_error(best) or 0.0):.2f}% ({best.name})"
 
 
-def tiles(runs: Sequence[Run]) -> tuple[Tile, ...]:
+def build_tiles(runs: Sequence[Run]) -> tuple[Tile, ...]:
     """Build the summary tiles: number of runs, lowest and highest error, and shortest training time."""
     finished = [run for run in runs if run.summary]
     summary_tiles = [Tile("Runs", str(len(runs)), f"{len(finished)} finished")]
-    errors = sorted((100 * value, run.name) for run in finished if (value := error(run)) is not None)
+    errors = sorted((100 * value, run.name) for run in finished if (value := get_test_error(run)) is not None)
     if errors:
-        summary_tiles.append(Tile(f"Lowest {held_out(finished)} error", f"{errors[0][0]:.2f}%", errors[0][1]))
-        summary_tiles.append(Tile(f"Highest {held_out(finished)} error", f"{errors[-1][0]:.2f}%", errors[-1][1]))
+        summary_tiles.append(Tile(f"Lowest {get_common_split(finished)} error", f"{errors[0][0]:.2f}%", errors[0][1]))
+        summary_tiles.append(Tile(f"Highest {get_common_split(finished)} error", f"{errors[-1][0]:.2f}%", errors[-1][1]))
     fastest = min(((run.summary["seconds"], run.name) for run in finished if run.summary), default=None)
     if fastest:
-        summary_tiles.append(Tile("Shortest training time", seconds_text(fastest[0]), fastest[1]))
+        summary_tiles.append(Tile("Shortest training time", format_duration(fastest[0]), fastest[1]))
     return tuple(summary_tiles)
 
 
-def error(run: Run) -> float | None:
+def get_test_error(run: Run) -> float | None:
     """Return the run's test error as a fraction, or None if it is unknown."""
     value: float | None = run.summary["test_error"] if run.summary else None
     return value
 
 
-def results_section(runs: Sequence[Run]) -> Section:
+def build_results_section(runs: Sequence[Run]) -> Section:
     """Build the section with a bar chart of the runs' errors and a table of their results."""
     charts = []
-    evaluated = [run for run in runs if error(run) is not None]
+    evaluated = [run for run in runs if get_test_error(run) is not None]
     if evaluated:
-        split = held_out(evaluated)
+        split = get_common_split(evaluated)
         series = [
             Series(
                 f"{split} error",
                 [run.name for run in evaluated],
-                [100 * (error(run) or 0.0) for run in evaluated],
+                [100 * (get_test_error(run) or 0.0) for run in evaluated],
                 neutral=True,
             )
         ]
-        axes = Axis("run"), error_axis(split)
-        charts.append(named_bars("test-errors", f"{split.capitalize()} error per run", "", series, *axes))
-    return Section("results", "Results", (), (*charts, results_table(runs)))
+        axes = Axis("run"), build_error_axis(split)
+        charts.append(build_bar_chart("test-errors", f"{split.capitalize()} error per run", "", series, *axes))
+    return Section("results", "Results", (), (*charts, build_results_table(runs)))
 
 
-def results_table(runs: Sequence[Run]) -> Table:
+def build_results_table(runs: Sequence[Run]) -> Table:
     """Build a table with the main settings and results of each run."""
     headers = (
         "run",
@@ -119,7 +119,7 @@ def results_table(runs: Sequence[Run]) -> Table:
         "strategy",
         "workers",
         "backend",
-        f"{held_out(runs)} error",
+        f"{get_common_split(runs)} error",
         "training time",
         "examples/s",
     )
@@ -128,7 +128,7 @@ def results_table(runs: Sequence[Run]) -> Table:
 
 def _row(run: Run) -> tuple[str, ...]:
     summary, parallel = run.summary, run.config["parallel"]
-    value = error(run)
+    value = get_test_error(run)
     return (
         run.name,
         run.config["model"]["model"],
@@ -137,35 +137,35 @@ def _row(run: Run) -> tuple[str, ...]:
         str(summary["workers"] if summary else parallel["workers"]),
         parallel["world"],
         "–" if value is None else f"{100 * value:.2f}%",
-        seconds_text(summary["seconds"]) if summary else "not finished",
+        format_duration(summary["seconds"]) if summary else "not finished",
         format_value(summary["samples_per_second"] and round(summary["samples_per_second"])) if summary else "–",
     )
 
 
-def seconds_chart(runs: Sequence[Run]) -> list[Chart]:
+def build_training_time_charts(runs: Sequence[Run]) -> list[Chart]:
     """Plot the training time of each finished run, stacked by task."""
     finished = [(run.name, run.summary) for run in runs if run.summary]
     if not finished:
         return []
-    tasks = list(dict.fromkeys(short(task["task"]) for _, summary in finished for task in summary["tasks"]))
+    tasks = list(dict.fromkeys(strip_layer_sizes(task["task"]) for _, summary in finished for task in summary["tasks"]))
     run_names = [name for name, _ in finished]
     series = [
         Series(
-            task, run_names, [sum(t["seconds"] for t in s["tasks"] if short(t["task"]) == task) for _, s in finished]
+            task, run_names, [sum(t["seconds"] for t in s["tasks"] if strip_layer_sizes(t["task"]) == task) for _, s in finished]
         )
         for task in tasks
     ]
     axes = Axis("run"), Axis("time (s)", from_zero=True)
-    return [named_bars("seconds", "Training time", "", series, *axes)]
+    return [build_bar_chart("seconds", "Training time", "", series, *axes)]
 
 
-def staleness_section(runs: Sequence[Run]) -> Section | None:
+def build_staleness_section(runs: Sequence[Run]) -> Section | None:
     """Build the section on staleness in each run's last asynchronous task. Return None if there is no such task."""
     last = {run.name: list(run.traffic.values())[-1]["staleness"] for run in runs if run.traffic}
-    return _section("staleness", "Staleness", staleness_charts(last))
+    return _section("staleness", "Staleness", build_staleness_charts(last))
 
 
-def differences_section(runs: Sequence[Run]) -> Section:
+def build_differences_section(runs: Sequence[Run]) -> Section:
     """Build the section that lists the options whose values differ between the runs."""
     flat_configs: list[Mapping[tuple[str, str], Any]] = [
         {(group, name): value for group, options in run.config.items() for name, value in options.items()}
@@ -181,7 +181,7 @@ def differences_section(runs: Sequence[Run]) -> Section:
     rows = [
         (
             format_flag(name),
-            *(written(to_standard_value(name, config.get((group, name), "–"))) for config in flat_configs),
+            *(format_option_value(to_standard_value(name, config.get((group, name), "–"))) for config in flat_configs),
         )
         for group, name in differing
     ]

@@ -4,52 +4,52 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from anabranch.experiments.report.charts import lines, named_bars
+from anabranch.experiments.report.charts import build_line_chart, build_bar_chart
 from anabranch.experiments.report.page import GREEN, VIOLET, Chart, Page, Picture, Section, Table, Tile
 from anabranch.experiments.report.records import Json
-from anabranch.experiments.report.simulation import cluster_section, drawn, time_line
+from anabranch.experiments.report.simulation import build_cluster_section, load_picture, load_timeline
 from anabranch.training.run_directory import read_json, read_toml, unreadable_error
 from anabranch.utils.charts import Axis, Series, format_value
-from anabranch.utils.formatting import counted, seconds_text
+from anabranch.utils.formatting import format_count, format_duration
 
-SHARES = "shares.json"
+PLANS_FILE = "shares.json"
 
 
-def is_sharing(folder: Path) -> bool:
+def is_split_study(folder: Path) -> bool:
     """Return whether `folder` contains the output of `anabranch split`."""
-    return (folder / SHARES).is_file()
+    return (folder / PLANS_FILE).is_file()
 
 
-def sharing_page(folder: Path) -> Page:
+def build_model_parallel_page(folder: Path) -> Page:
     """Build the report of the `anabranch split` results in `folder`."""
-    content, cluster = read_json(folder / SHARES), read_toml(folder / "cluster.toml")
+    content, cluster = read_json(folder / PLANS_FILE), read_toml(folder / "cluster.toml")
     try:
         best = content["best"]
-        headline = f"Fastest plan: {best['way']}, {seconds_text(best['seconds'])} per step"
-        processes, examples = counted(content["processes"], "rank"), f"{content['batch']:,} examples per update"
+        headline = f"Fastest plan: {best['way']}, {format_duration(best['seconds'])} per step"
+        processes, examples = format_count(content["processes"], "rank"), f"{content['batch']:,} examples per update"
         lede = f"Simulated {content['model']} on {processes} of {cluster.get('name', 'a cluster')}, with {examples}."
-        sections = [ways_section(content), ranks_section(content["ranks"]), pictures_section(folder, content)]
+        sections = [build_plans_section(content), build_ranks_section(content["ranks"]), build_partition_section(folder, content)]
     except (KeyError, TypeError) as error:
-        raise unreadable_error(folder / SHARES) from error
-    all_sections = (*sections, cluster_section(cluster))
+        raise unreadable_error(folder / PLANS_FILE) from error
+    all_sections = (*sections, build_cluster_section(cluster))
     title = f"{headline} · {folder.resolve().name}"
     return Page(
-        "Model parallelism", title, headline, lede, tiles(best), tuple(section for section in all_sections if section)
+        "Model parallelism", title, headline, lede, build_tiles(best), tuple(section for section in all_sections if section)
     )
 
 
-def tiles(best: Json) -> tuple[Tile, ...]:
+def build_tiles(best: Json) -> tuple[Tile, ...]:
     """Build the summary tiles of the fastest parallel plan."""
     return (
         Tile("Replicas", format_value(best["replicas"]), "of the model"),
         Tile("Ranks", format_value(best["ranks"]), "per replica"),
-        Tile("Step time", seconds_text(best["step"]), "within a replica"),
-        Tile("Gradient averaging", seconds_text(best["exchange"]), "across replicas"),
+        Tile("Step time", format_duration(best["step"]), "within a replica"),
+        Tile("Gradient averaging", format_duration(best["exchange"]), "across replicas"),
         Tile("Parameters", format_value(best["parameters"]), "in the largest shard"),
     )
 
 
-def ways_section(content: Json) -> Section:
+def build_plans_section(content: Json) -> Section:
     """Build the section that shows the step time of each simulated parallel plan, fastest first."""
     plans = content["ways"]
     names = [plan["way"] for plan in plans]
@@ -58,13 +58,13 @@ def ways_section(content: Json) -> Section:
         Series("gradient averaging", names, [1e3 * plan["exchange"] for plan in plans]),
     ]
     note = "Other plans were not simulated, because a lower bound on their time exceeded the time of the best plan."
-    chart = named_bars(
+    chart = build_bar_chart(
         "way-times", "Time per step", note, series, Axis("plan"), Axis("time per step (ms)", from_zero=True)
     )
     return Section("ways", "Parallel plans", (f"{content['why'].rstrip('.')}.",), (chart,))
 
 
-def ranks_section(rows: Sequence[Json]) -> Section:
+def build_ranks_section(rows: Sequence[Json]) -> Section:
     """Build the section that shows how one model replica scales with its number of ranks."""
     rows = sorted(rows, key=lambda row: int(row["ranks"]))
     counts = [row["ranks"] for row in rows]
@@ -83,7 +83,7 @@ def ranks_section(rows: Sequence[Json]) -> Section:
     table_rows = tuple(
         (
             format_value(row["ranks"]),
-            seconds_text(row["seconds"]),
+            format_duration(row["seconds"]),
             format_value(row["parameters"]),
             format_value(row["sent"] / 1e6),
             *(format_value(round(100 * row[kind], 1)) for kind in ("computing", "waiting", "communicating")),
@@ -92,18 +92,18 @@ def ranks_section(rows: Sequence[Json]) -> Section:
     )
     parts: list[Chart | Table] = [Table("Results by number of ranks", headers, table_rows)]
     if rows[1:]:
-        parts.insert(0, lines("speed-up", "Speed-up", "The dashed line is linear speed-up.", [ideal, simulated], x, y))
+        parts.insert(0, build_line_chart("speed-up", "Speed-up", "The dashed line is linear speed-up.", [ideal, simulated], x, y))
     return Section("ranks", "Scaling of one replica", (), tuple(parts))
 
 
-def pictures_section(folder: Path, content: Json) -> Section | None:
+def build_partition_section(folder: Path, content: Json) -> Section | None:
     """Build the section with the partitioning plot and the timeline. Return None if neither image exists."""
     parts: list[Picture] = []
     if (path := folder / "parts.png").is_file():
         alt = "The layers of the network as bars, each divided among the ranks"
-        picture = drawn(path, "Partitioning of the layers", f"{content['drawn']}.", alt)
-        parts.append(replace(picture, colours=(("first ranks", VIOLET), ("last ranks", GREEN))))
+        picture = load_picture(path, "Partitioning of the layers", f"{content['drawn']}.", alt)
+        parts.append(replace(picture, colors=(("first ranks", VIOLET), ("last ranks", GREEN))))
     if (path := folder / "timeline.png").is_file():
-        parts.append(time_line(path, f"Three steps of {content['drawn']}"))
+        parts.append(load_timeline(path, f"Three steps of {content['drawn']}"))
     text = ("To explore the timeline, open trace.json from the same directory at https://ui.perfetto.dev.",)
     return Section("parts", "Partitioning and timeline", text, tuple(parts)) if parts else None

@@ -8,15 +8,15 @@ from typing import Any
 from PIL import Image
 
 from anabranch.experiments.report.charts import render_chart
-from anabranch.experiments.report.learning import epoch_charts, test_error_charts, time_charts
+from anabranch.experiments.report.learning import build_epoch_charts, build_test_error_charts, build_time_charts
 from anabranch.experiments.report.page import BLUE, VERMILLION, YELLOW, Chart, Page, Picture, Section, Table, Tile
-from anabranch.experiments.report.records import Json, Run, held_out, read_run
-from anabranch.experiments.report.sections import pairs, setup_section, staleness_charts
+from anabranch.experiments.report.records import Json, Run, get_common_split, read_run
+from anabranch.experiments.report.sections import build_key_value_table, build_config_section, build_staleness_charts
 from anabranch.simulation import charts
-from anabranch.simulation.sweep import FINISHED, Row, base_workers, captions, place, relative
+from anabranch.simulation.sweep import FINISHED, Row, find_baseline_workers, make_sweep_captions, describe_nodes, add_speed_ups
 from anabranch.training.run_directory import SweepDirectory, read_json, read_toml
 from anabranch.utils.charts import format_value
-from anabranch.utils.formatting import counted, digits, seconds_text
+from anabranch.utils.formatting import format_count, format_three_digits, format_duration
 
 MAX_IMAGE_WIDTH = 1072  # Width of the report's content, in CSS pixels.
 
@@ -52,8 +52,8 @@ def is_simulation(folder: Path) -> bool:
 def read_sweep(folder: Path) -> Sweep:
     """Read the simulation in `folder`."""
     directory = SweepDirectory(folder)
-    rows = relative(sorted(read_json(directory.results), key=lambda row: int(row["workers"])))
-    runs = runs_of(folder)
+    rows = add_speed_ups(sorted(read_json(directory.results), key=lambda row: int(row["workers"])))
+    runs = read_sweep_runs(folder)
     config = runs[0].config if runs else read_toml(directory.options)
     per_run_options = {"workers", "out"}
     shared = {
@@ -65,65 +65,65 @@ def read_sweep(folder: Path) -> Sweep:
     return Sweep(folder, rows, runs, shared, cluster, conditions.get("target_error"), environment)
 
 
-def runs_of(folder: Path) -> list[Run]:
+def read_sweep_runs(folder: Path) -> list[Run]:
     """Read the training runs of the simulation in `folder`, in ascending order of workers."""
     paths = {int(run.path.name.removeprefix("workers-")): run.path for run in SweepDirectory(folder).find_runs()}
-    return [read_run(paths[workers], counted(workers, "worker"), steps=False) for workers in sorted(paths)]
+    return [read_run(paths[workers], format_count(workers, "worker"), steps=False) for workers in sorted(paths)]
 
 
-def simulation_page(sweep: Sweep) -> Page:
+def build_simulation_page(sweep: Sweep) -> Page:
     """Build the report of a simulation."""
     sections: list[Section | None] = [
-        scaling_section(sweep),
-        time_section(sweep),
-        learning_section(sweep),
-        staleness_section(sweep.rows),
-        cluster_section(sweep.cluster),
-        setup_section(sweep.config, sweep.environment),
+        build_scaling_section(sweep),
+        build_time_section(sweep),
+        build_learning_section(sweep),
+        build_staleness_section(sweep.rows),
+        build_cluster_section(sweep.cluster),
+        build_config_section(sweep.config, sweep.environment),
     ]
-    headline = verdict(sweep.rows)
+    headline = format_headline(sweep.rows)
     title = f"{headline} · {sweep.folder.resolve().name}"
     return Page(
-        "Simulation", title, headline, lede(sweep), tiles(sweep), tuple(section for section in sections if section)
+        "Simulation", title, headline, format_introduction(sweep), build_tiles(sweep), tuple(section for section in sections if section)
     )
 
 
-def verdict(rows: Sequence[Row]) -> str:
+def format_headline(rows: Sequence[Row]) -> str:
     """Return the report's headline, which states the best speed-up and the speed-up with the most workers."""
     timed = [row for row in rows if row["speed_up"]]
-    base = base_workers(rows)
+    base = find_baseline_workers(rows)
     if not timed or base is None:
         return "No run finished"
     last, best = timed[-1], max(timed, key=lambda row: float(row["speed_up"]))
     if last["workers"] == base:
-        return f"{seconds_text(last['seconds_per_epoch'])} per epoch with {counted(base, 'worker')}{on(last)}"
-    largest = f"{digits(last['speed_up'])}× with {last['workers']:,} workers{on(last)}"
+        return f"{format_duration(last['seconds_per_epoch'])} per epoch with {format_count(base, 'worker')}{format_node_suffix(last)}"
+    largest = f"{format_three_digits(last['speed_up'])}× with {last['workers']:,} workers{format_node_suffix(last)}"
     if best["workers"] == base:
-        return f"Fastest with {counted(base, 'worker')}; the speed-up is {largest}"
+        return f"Fastest with {format_count(base, 'worker')}; the speed-up is {largest}"
     more = "" if best is last else f"; {largest}"
-    workers = f"{best['workers']:,} workers{on(best)}"
-    return f"{digits(best['speed_up'])}× speed-up over {counted(base, 'worker')} with {workers}{more}"
+    workers = f"{best['workers']:,} workers{format_node_suffix(best)}"
+    return f"{format_three_digits(best['speed_up'])}× speed-up over {format_count(base, 'worker')} with {workers}{more}"
 
 
-def on(row: Row) -> str:
+def format_node_suffix(row: Row) -> str:
     """Return a suffix such as " on 2 nodes", or "" if the row has a single worker or no node count."""
-    return f" on {counted(row['nodes'], 'node')}" if "nodes" in row and row["workers"] > 1 else ""
+    return f" on {format_count(row['nodes'], 'node')}" if "nodes" in row and row["workers"] > 1 else ""
 
 
-def lede(sweep: Sweep) -> str:
+def format_introduction(sweep: Sweep) -> str:
     """Return the report's introduction, which names the model, dataset, strategy and cluster."""
     name = sweep.cluster.get("name", "a cluster")
     if not sweep.config:
         return f"Simulated training on {name}. All times are virtual."
     model, data = sweep.config["model"]["model"], sweep.config["data"]["data"]
     timing_note = "" if sweep.runs else " This was a timing-only simulation, so no model was trained."
-    strategy, cluster = sweep.config["parallel"]["strategy"], place(sweep.rows, name)
+    strategy, cluster = sweep.config["parallel"]["strategy"], describe_nodes(sweep.rows, name)
     return (
         f"Simulated training of {model} on {data}, using {strategy} on {cluster}. All times are virtual.{timing_note}"
     )
 
 
-def tiles(sweep: Sweep) -> tuple[Tile, ...]:
+def build_tiles(sweep: Sweep) -> tuple[Tile, ...]:
     """Build the summary tiles: worker counts, finished runs, time per epoch, efficiency and error."""
     counts = ", ".join(str(row["workers"]) for row in sweep.rows)
     finished = sum(row["outcome"] == FINISHED for row in sweep.rows)
@@ -132,50 +132,50 @@ def tiles(sweep: Sweep) -> tuple[Tile, ...]:
     timed = [row for row in sweep.rows if row["speed_up"]]
     if timed:
         last = timed[-1]
-        with_workers = f"with {counted(last['workers'], 'worker')}"
+        with_workers = f"with {format_count(last['workers'], 'worker')}"
         summary_tiles.append(
-            Tile("Time per epoch", seconds_text(last["seconds_per_epoch"]), f"virtual time {with_workers}")
+            Tile("Time per epoch", format_duration(last["seconds_per_epoch"]), f"virtual time {with_workers}")
         )
         if last["efficiency"] is not None:
             summary_tiles.append(Tile("Parallel efficiency", f"{100 * last['efficiency']:.0f}%", with_workers))
     errors = [row["test_error"] for row in sweep.rows if row.get("test_error") is not None]
     if errors:
         highest = f"highest: {100 * max(errors):.2f}%"
-        summary_tiles.append(Tile(f"Lowest {held_out(sweep.runs)} error", f"{100 * min(errors):.2f}%", highest))
+        summary_tiles.append(Tile(f"Lowest {get_common_split(sweep.runs)} error", f"{100 * min(errors):.2f}%", highest))
     return tuple(summary_tiles)
 
 
-def scaling_section(sweep: Sweep) -> Section:
+def build_scaling_section(sweep: Sweep) -> Section:
     """Build the section that plots time per epoch, speed-up, efficiency and traffic against the worker count."""
     rows = sweep.rows
     efficiency = charts.efficiency_chart(rows)
     specs = [charts.epoch_time_chart(rows), charts.speed_up_chart(rows), charts.traffic_chart(rows)]
     if efficiency.values:
         specs.insert(2, efficiency)
-    text = [f"{line[:1].upper()}{line[1:].rstrip('.')}." for line in captions(rows, sweep.target)]
-    return Section("scaling", "Scaling", tuple(text), (*map(render_chart, specs), rows_table(sweep)))
+    text = [f"{line[:1].upper()}{line[1:].rstrip('.')}." for line in make_sweep_captions(rows, sweep.target)]
+    return Section("scaling", "Scaling", tuple(text), (*map(render_chart, specs), build_results_table(sweep)))
 
 
-def time_section(sweep: Sweep) -> Section:
+def build_time_section(sweep: Sweep) -> Section:
     """Build the section with the shares of computing, waiting and communicating, and the timeline of the ranks."""
     parts: list[Chart | Picture] = [render_chart(charts.time_shares_chart(sweep.rows))]
     path = sweep.folder / "timeline.png"
     text = []
     if path.is_file():
-        parts.append(time_line(path))
+        parts.append(load_timeline(path))
         text = ["To explore the timeline, open trace.json from the same directory at https://ui.perfetto.dev."]
     return Section("time", "Time breakdown", tuple(text), tuple(parts))
 
 
-def time_line(path: Path, subject: str = "The traced run with the most workers") -> Picture:
+def load_timeline(path: Path, subject: str = "The traced run with the most workers") -> Picture:
     """Load the timeline image at `path`. Its caption begins with `subject`."""
     note = f"{subject}. Blue is computing, yellow is waiting and orange is communicating."
     alt = "Timeline with one row of colored bars for each simulated rank"
     colors = ("computing", BLUE), ("waiting", YELLOW), ("communicating", VERMILLION)
-    return replace(drawn(path, "Timeline per rank", note, alt), colours=colors)
+    return replace(load_picture(path, "Timeline per rank", note, alt), colors=colors)
 
 
-def drawn(path: Path, title: str, note: str, alt: str) -> Picture:
+def load_picture(path: Path, title: str, note: str, alt: str) -> Picture:
     """Load the image at `path`, and limit its display size to the width of the report."""
     with Image.open(path) as image:
         width, height = image.size
@@ -183,24 +183,24 @@ def drawn(path: Path, title: str, note: str, alt: str) -> Picture:
     return Picture(title, note, alt, path.read_bytes(), size, wide=True, smooth=True)
 
 
-def learning_section(sweep: Sweep) -> Section | None:
+def build_learning_section(sweep: Sweep) -> Section | None:
     """Build the section that plots errors against workers, epochs and time. Return None if no model was trained."""
     if not sweep.runs:
         return None
-    split = held_out(sweep.runs)
+    split = get_common_split(sweep.runs)
     specs = charts.error_chart(sweep.rows, split), charts.time_to_target_chart(sweep.rows, split, sweep.target or 0.0)
     parts = [render_chart(spec) for spec in specs if spec.values]
-    parts += [*epoch_charts(sweep.runs), *test_error_charts(sweep.runs), *time_charts(sweep.runs)]
+    parts += [*build_epoch_charts(sweep.runs), *build_test_error_charts(sweep.runs), *build_time_charts(sweep.runs)]
     return Section("learning", "Learning curves", (), tuple(parts))
 
 
-def staleness_section(rows: Sequence[Row]) -> Section | None:
+def build_staleness_section(rows: Sequence[Row]) -> Section | None:
     """Build the section with the staleness histograms. Return None if training was synchronous."""
-    parts = staleness_charts(charts.staleness_histograms(rows))
+    parts = build_staleness_charts(charts.staleness_histograms(rows))
     return Section("staleness", "Staleness", (), tuple(parts)) if parts else None
 
 
-def cluster_section(cluster: Json) -> Section | None:
+def build_cluster_section(cluster: Json) -> Section | None:
     """Build the section that lists the simulated cluster's settings. Return None if `cluster` is empty."""
     if not cluster:
         return None
@@ -211,11 +211,11 @@ def cluster_section(cluster: Json) -> Section | None:
             groups[name] = value
         elif name != "about":
             groups["cluster"][name] = value
-    tables = [pairs(name, "setting", values) for name, values in groups.items() if values]
+    tables = [build_key_value_table(name, "setting", values) for name, values in groups.items() if values]
     return Section("cluster", "Simulated cluster", about, tuple(tables), dense=True)
 
 
-def rows_table(sweep: Sweep) -> Table:
+def build_results_table(sweep: Sweep) -> Table:
     """Build the table of simulation results, with one row per worker count."""
     columns: list[tuple[str, str, float]] = [
         ("nodes", "nodes", 1.0),
@@ -226,7 +226,7 @@ def rows_table(sweep: Sweep) -> Table:
         ("computing (%)", "computing", 100.0),
         ("waiting (%)", "waiting", 100.0),
         ("communicating (%)", "communicating", 100.0),
-        (f"{held_out(sweep.runs)} error (%)", "test_error", 100.0),
+        (f"{get_common_split(sweep.runs)} error (%)", "test_error", 100.0),
         ("time to target (s)", "seconds_to_target", 1.0),
         ("mean staleness", "mean_staleness", 1.0),
     ]

@@ -2,7 +2,7 @@
 
 import os
 
-PAGES = "ANABRANCH_PAGES"
+REPORTS_ENV_VAR = "ANABRANCH_PAGES"
 """Name of the environment variable that turns off automatic HTML reports when it is set to "none".
 
 `train`, `simulate` and `reproduce` then skip the report, which takes 5 MB. `simulate` also skips its plots, which take
@@ -10,6 +10,6 @@ longer than a small run. Experiments set the variable for their runs. `anabranch
 """
 
 
-def wanted() -> bool:
+def are_reports_enabled() -> bool:
     """Return whether commands should write an HTML report and plots when they finish."""
-    return os.environ.get(PAGES) != "none"
+    return os.environ.get(REPORTS_ENV_VAR) != "none"

@@ -7,7 +7,7 @@ In an RBM or a linear layer, a weight matrix [outputs, inputs] and a batch of n 
     across   [outputs, n] × [n, inputs]          RBM statistics, or the gradient of the weights
 """
 
-from anabranch.kernels.products.backends import PLAIN, MatmulBackends, in_force, using
+from anabranch.kernels.products.backends import PLAIN, MatmulBackends, get_matmul_backend, using_matmul_backend
 
 Ways = MatmulBackends  # deprecated
 
@@ -15,6 +15,6 @@ __all__ = [
     "PLAIN",
     "MatmulBackends",
     "Ways",  # deprecated
-    "in_force",
-    "using",
+    "get_matmul_backend",
+    "using_matmul_backend",
 ]

@@ -20,7 +20,7 @@ from torch.nn import functional as F
 
 from anabranch.errors import UsageError, flag
 from anabranch.utils.cores import using_threads
-from anabranch.utils.environment import processor
+from anabranch.utils.environment import get_processor_name
 from anabranch.utils.notices import notice
 
 PLAIN = "plain"
@@ -106,7 +106,7 @@ def _add(product: Tensor, out: Tensor, beta: float) -> None:
         out.copy_(product)
 
 
-def available(dtype: torch.dtype) -> dict[str, Multiply]:
+def get_available_backends(dtype: torch.dtype) -> dict[str, Multiply]:
     """Return this machine's matmul backends for `dtype` by name, in order of preference at equal speed."""
     if dtype == torch.bfloat16:
         return {"torch": _torch, "transposed": _transposed, "padded": _padded}
@@ -126,7 +126,7 @@ class MatmulBackends(NamedTuple):
     @classmethod
     def named(cls, name: str, dtype: torch.dtype) -> "MatmulBackends":
         """Look up the backends for `name`: one backend for all three matmuls, or three separated by commas."""
-        known, names = available(dtype), ["torch"] if name == PLAIN else name.split(",")
+        known, names = get_available_backends(dtype), ["torch"] if name == PLAIN else name.split(",")
         if len(names) not in (1, 3) or not known.keys() >= set(names):
             raise UsageError(
                 f"{flag('products')} {name} is not available for {str(dtype).removeprefix('torch.')} on this machine. "
@@ -141,13 +141,13 @@ Ways = MatmulBackends  # deprecated
 _CURRENT_BACKEND = ContextVar("products", default=PLAIN)
 
 
-def in_force() -> str:
+def get_matmul_backend() -> str:
     """Return the name of the current matmul backend, which newly created objectives will use."""
     return _CURRENT_BACKEND.get()
 
 
 @contextmanager
-def using(name: str) -> Iterator[None]:
+def using_matmul_backend(name: str) -> Iterator[None]:
     """Make `name` the current matmul backend inside the block, for this thread or simulated rank."""
     token = _CURRENT_BACKEND.set(name)
     try:
@@ -175,14 +175,14 @@ def select_backends(rows: int, inputs: int, outputs: int, dtype: torch.dtype) ->
     from anabranch.kernels.machine import get_target, has_fma  # imports Numba
 
     shape = min(rows, _MAX_ROWS), min(inputs, _MAX_WIDTH), min(outputs, _MAX_WIDTH)
-    hardware = f"{processor()} {torch.backends.cpu.get_cpu_capability()} {get_target()}"
+    hardware = f"{get_processor_name()} {torch.backends.cpu.get_cpu_capability()} {get_target()}"
     machine = hashlib.sha256(f"{hardware} {torch.__version__}".encode())
     path = user_cache_path("anabranch") / "products" / "-".join(map(str, (machine.hexdigest()[:12], dtype, *shape)))
     if cached := _read_cached_choice(path, dtype):
         return cached
-    kinds = zip(*(operands(*shape, dtype, density) for density in _DENSITIES), strict=True)
-    candidates = {name: backend for name, backend in available(dtype).items() if name != "tiled" or has_fma()}
-    names = [fastest(candidates, cases) for cases in kinds]
+    kinds = zip(*(make_operands(*shape, dtype, density) for density in _DENSITIES), strict=True)
+    candidates = {name: backend for name, backend in get_available_backends(dtype).items() if name != "tiled" or has_fma()}
+    names = [find_fastest_backend(candidates, cases) for cases in kinds]
     name = names[0] if len(set(names)) == 1 else ",".join(names)
     with suppress(OSError):
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -204,7 +204,7 @@ def _read_cached_choice(path: Path, dtype: torch.dtype) -> str | None:
     return None
 
 
-def operands(rows: int, inputs: int, outputs: int, dtype: torch.dtype, nonzero: float = 1.0) -> list[Operands]:
+def make_operands(rows: int, inputs: int, outputs: int, dtype: torch.dtype, nonzero: float = 1.0) -> list[Operands]:
     """Return random operands for a layer's three matmuls (up, down, across), with the memory layouts of training.
 
     `nonzero` is the fraction of activations that are not zero.
@@ -220,7 +220,7 @@ def operands(rows: int, inputs: int, outputs: int, dtype: torch.dtype, nonzero: 
     ]
 
 
-def fastest(
+def find_fastest_backend(
     backends: Mapping[str, Multiply], cases: Sequence[Operands], margin: float = _MARGIN, seconds: float = _SECONDS
 ) -> str:
     """Return the name of the first backend whose median time on `cases` is within a factor `margin` of the best.

@@ -23,7 +23,7 @@ from numba.extending import models, register_jitable, register_model
 from torch import Tensor
 
 from anabranch.kernels.kernel import Array
-from anabranch.kernels.machine import callback
+from anabranch.kernels.machine import compile_callback
 
 # Vector intrinsics. They address memory through raw pointers, without bounds checks.
 
@@ -221,7 +221,7 @@ def _find_openmp() -> Any:
 
 @cache
 def _compile_worker() -> Any:
-    return callback(_compute_blocks, types.void(types.CPointer(types.int64)))
+    return compile_callback(_compute_blocks, types.void(types.CPointer(types.int64)))
 
 
 def _compute_blocks(job: Any) -> None:

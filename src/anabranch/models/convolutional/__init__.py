@@ -8,11 +8,11 @@ from anabranch.models.convolutional.description import (
     Layer,
     Normalisation,
     Pool,
-    parse,
+    parse_layer,
 )
 from anabranch.models.convolutional.description import Shape as Shape
 from anabranch.models.convolutional.lenet5 import lenet5
-from anabranch.models.convolutional.network import ConvolutionalNetwork, network
+from anabranch.models.convolutional.network import ConvolutionalNetwork, build_cnn
 
 __all__ = [
     "Convolution",
@@ -25,6 +25,6 @@ __all__ = [
     "Pool",
     "Shape",
     "lenet5",
-    "network",
-    "parse",
+    "build_cnn",
+    "parse_layer",
 ]

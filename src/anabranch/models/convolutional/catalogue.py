@@ -7,7 +7,7 @@ from functools import partial
 from torch import nn
 
 from anabranch.models.convolutional.lenet5 import lenet5
-from anabranch.utils.fields import Usual
+from anabranch.utils.fields import DefaultFloat
 
 
 @dataclass(frozen=True)
@@ -24,9 +24,9 @@ class Architecture:
     training: Mapping[str, float | str]
 
 
-_SGD: dict[str, float | str] = {"learning_rate": Usual(0.05), "schedule": "cosine"}
+_SGD: dict[str, float | str] = {"learning_rate": DefaultFloat(0.05), "schedule": "cosine"}
 # The LeNet paper adapts each parameter's learning rate to the loss curvature. AdamW adapts it to the gradient's size.
-_ADAMW = _SGD | {"optimizer": "adamw", "learning_rate": Usual(0.002), "weight_decay": 0.05, "batch_size": 32}
+_ADAMW = _SGD | {"optimizer": "adamw", "learning_rate": DefaultFloat(0.002), "weight_decay": 0.05, "batch_size": 32}
 
 ARCHITECTURES = {
     "cnn": Architecture("", _SGD),

@@ -30,7 +30,7 @@ _MAX_SIZE = 999_999_999  # A larger layer would not fit in memory.
 class Layer(Protocol):
     """Description of one layer of a convolutional network."""
 
-    def after(self, shape: Shape) -> Shape:
+    def output_shape(self, shape: Shape) -> Shape:
         """Return the layer's output shape for the input `shape`.
 
         If the layer does not fit the input, raise a `UsageError` whose message gives the reason.
@@ -52,7 +52,7 @@ class Convolution:
         kind = "conv" if self.shared else "local"
         return f"{kind}{self.filters}@{self.size}{_format_options(p=self.padding, s=self.stride)}"
 
-    def after(self, shape: Shape) -> Shape:
+    def output_shape(self, shape: Shape) -> Shape:
         _, height, width = shape
         height, width = height + 2 * self.padding, width + 2 * self.padding
         _check_window("filters", self.size, height, width, padded=self.padding > 0)
@@ -70,10 +70,10 @@ class Pool:
     def __str__(self) -> str:
         return f"{self.kind}{self.size}{f's{self.stride}' if self.stride != self.size else ''}"
 
-    def after(self, shape: Shape) -> Shape:
+    def output_shape(self, shape: Shape) -> Shape:
         channels, height, width = shape
         _check_window("windows", self.size, height, width)
-        return channels, pooled(height, self.size, self.stride), pooled(width, self.size, self.stride)
+        return channels, compute_pooled_size(height, self.size, self.stride), compute_pooled_size(width, self.size, self.stride)
 
 
 @dataclass(frozen=True)
@@ -89,7 +89,7 @@ class Normalisation:
     def __str__(self) -> str:
         return f"norm{self.size}{f'a{self.alpha:g}' if self.alpha != _ALPHA else ''}"
 
-    def after(self, shape: Shape) -> Shape:
+    def output_shape(self, shape: Shape) -> Shape:
         return shape
 
 
@@ -102,7 +102,7 @@ class Dropout:
     def __str__(self) -> str:
         return f"dropout{self.probability:g}"
 
-    def after(self, shape: Shape) -> Shape:
+    def output_shape(self, shape: Shape) -> Shape:
         return shape
 
 
@@ -115,17 +115,17 @@ class FullyConnected:
     def __str__(self) -> str:
         return str(self.units)
 
-    def after(self, shape: Shape) -> Shape:  # noqa: ARG002
+    def output_shape(self, shape: Shape) -> Shape:  # noqa: ARG002
         return self.units, 1, 1
 
 
-def pooled(side: int, size: int, stride: int) -> int:
+def compute_pooled_size(side: int, size: int, stride: int) -> int:
     """Return the output length of pooling along a `side` of the image, as torch does with `ceil_mode=True`."""
     count = -(-(side - size) // stride) + 1
     return count - 1 if (count - 1) * stride >= side else count
 
 
-def parse(text: str) -> Layer:
+def parse_layer(text: str) -> Layer:
     """Parse the description of one layer, such as `conv32@5p2`."""
     match = _LAYER_PATTERN.fullmatch(text)
     if match is None:
@@ -235,10 +235,10 @@ class Convolutional:
         last = self.layers[-1] if self.layers else None
         return last.units if isinstance(last, FullyConnected) else None
 
-    def fitting(self, outputs: int) -> "Convolutional":
+    def with_default_layers(self, outputs: int) -> "Convolutional":
         """Return this description, adding default layers with `outputs` output units if it has no layers."""
         assert self.shape is not None  # The caller has resolved the shape.
-        return self if self.layers else replace(self, layers=usual_layers(self.shape, outputs))
+        return self if self.layers else replace(self, layers=build_default_layers(self.shape, outputs))
 
     def shapes(self) -> list[Shape]:
         """Return the input shape of each layer, followed by the network's output shape."""
@@ -252,7 +252,7 @@ class Convolutional:
                 )
             flat = flat or isinstance(layer, FullyConnected)
             try:
-                shapes.append(layer.after(shapes[-1]))
+                shapes.append(layer.output_shape(shapes[-1]))
             except UsageError as error:
                 raise UsageError(
                     f"Layer {number} ({layer}) of {self} does not fit. {error}. "
@@ -265,7 +265,7 @@ class Convolutional:
         return "-".join([*shape, *map(str, self.layers)])
 
 
-def usual_layers(shape: Shape, outputs: int) -> tuple[Layer, ...]:
+def build_default_layers(shape: Shape, outputs: int) -> tuple[Layer, ...]:
     """Return the default layers for images of `shape`.
 
     Convolution and pooling alternate until few pixels remain. A fully connected layer, dropout and the outputs follow.
@@ -282,7 +282,7 @@ def _parse_layers(parts: Sequence[str], offset: int) -> tuple[Layer, ...]:
     layers = []
     for number, part in enumerate(parts, 1 + offset):
         try:
-            layers.append(parse(part))
+            layers.append(parse_layer(part))
         except UsageError as error:
             raise UsageError(f"Cannot parse item {number} of the network description. {error}") from error
     return tuple(layers)

@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from anabranch.errors import UsageError
 from anabranch.models.convolutional.description import Shape
 from anabranch.models.convolutional.modules import Codes, Contrast, PartialConvolution, ScaledTanh, Subsampling
-from anabranch.models.flat import flat_parameters, without_values
+from anabranch.models.flat import flat_parameters, build_uninitialized
 
 SIDE, PADDED = 28, 32  # Side lengths in pixels of MNIST images and of the network's input.
 F6 = 84
@@ -70,9 +70,9 @@ def lenet5(
             f"LeNet-5 requires grayscale images of 28x28 or 32x32 pixels, but got shape {'x'.join(map(str, shape))}. "
             "Use the model cnn instead."
         )
-    if not softmax and classes != len(digits()):
+    if not softmax and classes != len(build_digit_codes()):
         raise UsageError(f"The model lenet5 requires 10 classes, but the data has {classes}. Use lenet5-softmax.")
-    network = without_values(lambda: _build_layers(shape, None if softmax else digits(), classes)).to(dtype)
+    network = build_uninitialized(lambda: _build_layers(shape, None if softmax else build_digit_codes(), classes)).to(dtype)
     with torch.no_grad():
         for module in network:
             _init_layer(module, generator)
@@ -80,7 +80,7 @@ def lenet5(
     return network
 
 
-def digits() -> Tensor:
+def build_digit_codes() -> Tensor:
     """Return the 7x12 bitmaps of the digits 0 to 9, the targets of layer F6, as a tensor [10, 84] of -1 and 1."""
     rows = [line.split() for line in _DIGITS.strip().splitlines()]
     ink = [[row[digit][column] == "#" for row in rows for column in range(7)] for digit in range(10)]
@@ -106,7 +106,7 @@ def _build_layers(shape: Shape, codes: Tensor | None, classes: int) -> nn.Sequen
 def _init_layer(module: nn.Module, generator: torch.Generator | None) -> None:
     """Initialize a layer: uniform weights with variance 1 / fan_in, zero biases, and subsampling that averages."""
     if isinstance(module, Codes):
-        module.codes.copy_(digits())
+        module.codes.copy_(build_digit_codes())
     bound = math.sqrt(3 / _fan_in(module))
     for name, parameter in module.named_parameters():
         if isinstance(module, Subsampling):

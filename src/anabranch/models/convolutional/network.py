@@ -19,8 +19,8 @@ from anabranch.models.convolutional.description import (
     Shape,
 )
 from anabranch.models.convolutional.modules import LocallyConnected
-from anabranch.models.flat import flat_parameters, without_values
-from anabranch.models.mlp import UNITS, Activation
+from anabranch.models.flat import flat_parameters, build_uninitialized
+from anabranch.models.mlp import ACTIVATION_MODULES, Activation
 
 _K, _BETA = 2.0, 0.75  # Constants of local response normalization.
 
@@ -29,7 +29,7 @@ class ConvolutionalNetwork(nn.Sequential):
     """Sequential CNN that maps flattened images [batch, pixels] to logits [batch, outputs]."""
 
 
-def network(
+def build_cnn(
     description: Convolutional,
     *,
     activation: Activation = "relu",
@@ -44,12 +44,12 @@ def network(
 
     A `UsageError` is raised if a layer does not fit its input, or if the last layer is not fully connected.
     """
-    model = ConvolutionalNetwork(*layers(description, activation=activation, generator=generator, dtype=dtype))
+    model = ConvolutionalNetwork(*iter_cnn_layers(description, activation=activation, generator=generator, dtype=dtype))
     flat_parameters(model)
     return model
 
 
-def layers(
+def iter_cnn_layers(
     description: Convolutional,
     *,
     activation: Activation = "relu",
@@ -70,7 +70,7 @@ def layers(
         if isinstance(layer, FullyConnected) and not flattened:
             yield nn.Flatten()
             flattened = True
-        module = without_values(partial(_build_module, layer, input_shape, shapes[number])).to(dtype)
+        module = build_uninitialized(partial(_build_module, layer, input_shape, shapes[number])).to(dtype)
         if isinstance(layer, Convolution | FullyConnected):
             _init_layer(module, _fan_in(layer, input_shape), 3 if is_last or activation != "relu" else 6, generator)
             if activation == "sigmoid":
@@ -78,7 +78,7 @@ def layers(
             after_activation = True
         yield module
         if isinstance(layer, Convolution | FullyConnected) and not is_last:
-            yield UNITS[activation]()
+            yield ACTIVATION_MODULES[activation]()
 
 
 def _build_module(layer: Layer, input_shape: Shape, output_shape: Shape) -> nn.Module:

@@ -13,12 +13,12 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.models.convolutional.modules import Contrast, LocallyConnected, ScaledTanh
-from anabranch.models.parallel.layout import ROWS, UNITS, Interval, Shape, is_picture
+from anabranch.models.parallel.layout import ROWS, UNITS, Interval, Shape, is_image_shape
 
-Pieces = Mapping[str, tuple[int, int, int]]
+SliceSpecs = Mapping[str, tuple[int, int, int]]
 """Mapping from the name of each sharded parameter to its slice (dimension, start, stop)."""
 
-ON_EACH_VALUE = (
+ELEMENTWISE_LAYERS = (
     *(nn.ReLU, nn.Sigmoid, nn.Tanh, nn.Identity, nn.GELU, nn.LeakyReLU, nn.ELU, nn.SELU, nn.SiLU, nn.Softplus),
     *(nn.Hardtanh, nn.ReLU6, nn.LogSigmoid, nn.Softsign, nn.Dropout, ScaledTanh, Contrast),
 )
@@ -39,7 +39,7 @@ class Divisible(Protocol):
         """Return the input range along `cut_axis` that outputs `start:stop` depend on, or None for all inputs."""
         ...
 
-    def pieces(self, start: int, stop: int) -> Pieces:
+    def pieces(self, start: int, stop: int) -> SliceSpecs:
         """Return the slice (dimension, start, stop) of each sharded parameter that outputs `start:stop` use.
 
         The keys are parameter names. Unlisted parameters are replicated on all ranks, and their gradients are summed.
@@ -64,7 +64,7 @@ class _UnitSharding:
     def needs(self, _start: int, _stop: int) -> Interval | None:
         return None
 
-    def pieces(self, start: int, stop: int) -> Pieces:
+    def pieces(self, start: int, stop: int) -> SliceSpecs:
         return dict.fromkeys(("weight", "bias"), (0, start, stop))
 
     def part(self, _start: int, _stop: int) -> nn.Module:
@@ -82,7 +82,7 @@ class _ChannelSharding:
     def needs(self, start: int, stop: int) -> Interval:
         return start, stop
 
-    def pieces(self, _start: int, _stop: int) -> Pieces:
+    def pieces(self, _start: int, _stop: int) -> SliceSpecs:
         return {}
 
     def part(self, _start: int, _stop: int) -> nn.Module:
@@ -115,7 +115,7 @@ class _RowSharding:
         first, last = self._compute_input_rows(start, stop)
         return min(max(0, first), self.height), max(0, min(self.height, last))
 
-    def pieces(self, start: int, stop: int) -> Pieces:
+    def pieces(self, start: int, stop: int) -> SliceSpecs:
         """Return the parameter slices of a locally connected layer. Convolution filters are replicated instead."""
         if not self.columns:
             return {}
@@ -151,7 +151,7 @@ class _Padded(nn.Module):
         return outputs
 
 
-def by_units(module: nn.Module, inputs: Shape) -> Divisible | None:
+def shard_by_units(module: nn.Module, inputs: Shape) -> Divisible | None:
     """Return a `Divisible` that shards `module` by units or channels, or None if that is unsupported.
 
     `inputs` is the input shape of one example.
@@ -160,19 +160,19 @@ def by_units(module: nn.Module, inputs: Shape) -> Divisible | None:
         return module if module.cut_axis == UNITS else None
     if type(module) is nn.Linear:
         return _UnitSharding(module, len(inputs))
-    if not is_picture(inputs):
+    if not is_image_shape(inputs):
         return None
     if type(module) is nn.Conv2d and module.groups == 1:
         return _UnitSharding(module)
     return _ChannelSharding(module) if type(module) in _CHANNELWISE else None
 
 
-def by_rows(module: nn.Module, inputs: Shape) -> Divisible | None:
+def shard_by_rows(module: nn.Module, inputs: Shape) -> Divisible | None:
     """Return a `Divisible` that shards `module` by image rows, or None if that is unsupported.
 
     `inputs` is the input shape of one example.
     """
-    if not is_picture(inputs):
+    if not is_image_shape(inputs):
         return None
     height = inputs[1]
     if isinstance(module, Divisible):
@@ -190,7 +190,7 @@ def by_rows(module: nn.Module, inputs: Shape) -> Divisible | None:
     return None
 
 
-def _copy_parameters(module: nn.Module, pieces: Pieces) -> list[tuple[str, nn.Parameter]]:
+def _copy_parameters(module: nn.Module, pieces: SliceSpecs) -> list[tuple[str, nn.Parameter]]:
     """Return named copies of the parameters of `module`, with those listed in `pieces` narrowed to their slices."""
     copies = []
     for name, parameter in module.named_parameters():
@@ -204,7 +204,7 @@ def _copy_parameters(module: nn.Module, pieces: Pieces) -> list[tuple[str, nn.Pa
     return copies
 
 
-def part_of(module: nn.Module, sharding: Divisible, interval: Interval) -> nn.Module:
+def build_layer_shard(module: nn.Module, sharding: Divisible, interval: Interval) -> nn.Module:
     """Build the shard of `module` that computes the outputs in `interval`, with its own copy of the parameters."""
     shard = sharding.part(*interval)
     parameters = dict(_copy_parameters(module, sharding.pieces(*interval)))

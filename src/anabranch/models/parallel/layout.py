@@ -25,7 +25,7 @@ Box = tuple[Interval, ...]
 EXAMPLES, UNITS, ROWS = 0, 1, 2
 """Indices of the batch axis, the unit (or channel) axis and the image row axis."""
 
-WORD = 4
+UNIT_ALIGNMENT = 4
 """Number of consecutive units that share one word of random bits, and must therefore be on the same rank."""
 
 
@@ -56,35 +56,35 @@ class Layout:
         return tuple(box)
 
 
-def is_picture(shape: Shape) -> bool:
+def is_image_shape(shape: Shape) -> bool:
     """Return whether `shape` is an image shape (channels, height, width)."""
     return len(shape) == 3
 
 
-def evenly(length: int, ranks: int, step: int = 1) -> tuple[Interval, ...]:
+def split_evenly(length: int, ranks: int, step: int = 1) -> tuple[Interval, ...]:
     """Split `length` indices into `ranks` nearly equal ranges whose inner boundaries are multiples of `step`."""
     blocks = -(-length // step)
     edges = [min(length, blocks * rank // ranks * step) for rank in range(ranks + 1)]
     return tuple(pairwise(edges))
 
 
-def given_to(length: int, ranks: Sequence[bool]) -> tuple[Interval, ...]:
+def make_full_intervals(length: int, ranks: Sequence[bool]) -> tuple[Interval, ...]:
     """Return the full range (0, `length`) for each true entry of `ranks`, and an empty range for the others."""
     return tuple((0, length if selected else 0) for selected in ranks)
 
 
-def overlap(a: Box, b: Box) -> Box | None:
+def intersect_boxes(a: Box, b: Box) -> Box | None:
     """Return the intersection of two tensor regions, or None if it is empty."""
     intersection = tuple((max(p, r), min(q, s)) for (p, q), (r, s) in zip(a, b, strict=True))
     return intersection if all(start < stop for start, stop in intersection) else None
 
 
-def within(inner: Box, outer: Box) -> tuple[slice, ...]:
+def get_relative_slices(inner: Box, outer: Box) -> tuple[slice, ...]:
     """Return the slices that select the region `inner` from a tensor that stores the region `outer`."""
     return tuple(slice(p - r, q - r) for (p, q), (r, _) in zip(inner, outer, strict=True))
 
 
-def lengths(box: Box) -> list[int]:
+def get_box_shape(box: Box) -> list[int]:
     """Return the shape of a tensor that stores the region `box`."""
     return [stop - start for start, stop in box]
 
@@ -113,7 +113,7 @@ class Exchange:
         self._transfers: dict[tuple[int, bool], _Transfers] = {}
         self._pending_sends: list[tuple[Request, Tensor]] = []  # Each tensor must stay alive until its send completes.
 
-    def window(self, x: Tensor, examples: int) -> Tensor:
+    def redistribute(self, x: Tensor, examples: int) -> Tensor:
         """Return this rank's slice in the target layout, from its source shard `x`. `examples` is the batch size."""
         return self._redistribute(x, self._get_transfers(examples, backward=False), torch.Tensor.copy_)
 
@@ -121,7 +121,7 @@ class Exchange:
         """Return the gradient of this rank's source shard, summed over ranks, from the gradient `x` of its slice."""
         return self._redistribute(x, self._get_transfers(examples, backward=True), torch.Tensor.add_)
 
-    def settle(self) -> None:
+    def wait_for_sends(self) -> None:
         """Block until all pending sends have completed."""
         while self._pending_sends:
             self._pending_sends.pop(0)[0].wait()
@@ -188,15 +188,15 @@ class _Transfers:
     def from_regions(cls, rank: int, sources: list[Box], targets: list[Box]) -> "_Transfers":
         """Compute the transfers of `rank` from every rank's source region and target region."""
         local_source, local_target = sources[rank], targets[rank]
-        outgoing = {other: overlap(local_source, target) for other, target in enumerate(targets)}
-        incoming = {other: overlap(source, local_target) for other, source in enumerate(sources)}
+        outgoing = {other: intersect_boxes(local_source, target) for other, target in enumerate(targets)}
+        incoming = {other: intersect_boxes(source, local_target) for other, source in enumerate(sources)}
         local_overlap = outgoing.pop(rank)
         return cls(
             rank,
-            lengths(local_target),
-            [(other, within(common, local_source)) for other, common in outgoing.items() if common],
-            [(other, within(common, local_target)) for other, common in incoming.items() if common],
-            within(local_overlap, local_source) if local_overlap else (),
+            get_box_shape(local_target),
+            [(other, get_relative_slices(common, local_source)) for other, common in outgoing.items() if common],
+            [(other, get_relative_slices(common, local_target)) for other, common in incoming.items() if common],
+            get_relative_slices(local_overlap, local_source) if local_overlap else (),
         )
 
     def get_meta_tensors(self, dtype: torch.dtype) -> tuple[PeerTensors, PeerTensors]:

@@ -19,13 +19,13 @@ from torch import Tensor, nn
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
 from anabranch.models.flat import trained_parameters
-from anabranch.models.parallel.layers import part_of
-from anabranch.models.parallel.layout import UNITS, Box, Exchange, Layout, given_to, lengths, within
-from anabranch.models.parallel.pieces import Pieces
+from anabranch.models.parallel.layers import build_layer_shard
+from anabranch.models.parallel.layout import UNITS, Box, Exchange, Layout, make_full_intervals, get_box_shape, get_relative_slices
+from anabranch.models.parallel.pieces import ParameterShards
 from anabranch.models.parallel.plan import SplitPlan, Stage
 from anabranch.seeding import global_generators
 
-Worked = Callable[[int, int, bool], None]
+StageCallback = Callable[[int, int, bool], None]
 """Callback that runs after each stage, with the stage index, the batch size and whether it was a backward pass."""
 
 Scope = Callable[[], AbstractContextManager[object]]
@@ -36,7 +36,7 @@ communication, because simulated ranks share one thread and therefore torch's gl
 _GeneratorStates = tuple[list[Tensor], dict[str, Any], tuple[Any, ...]]  # RNG states of torch, NumPy and Python.
 
 
-class Again:
+class ActivationCheckpoint:
     """Activation checkpoint that replays a stage's next forward pass with the same RNG state, buffers and precision.
 
     This saves memory as in GPipe (Huang et al. 2019, section 2.3). `torch.utils.checkpoint` is unsuitable: it would
@@ -54,12 +54,12 @@ class Again:
         device_type = "cpu" if inputs.is_meta else inputs.device.type
         self._precision = device_type, torch.get_autocast_dtype(device_type), torch.is_autocast_enabled(device_type)
 
-    def can(self) -> bool:
+    def is_valid(self) -> bool:
         """Return whether the saved input is unchanged. An in-place layer may have overwritten it."""
         return self._inputs._version == self._version
 
     @contextmanager
-    def outputs(self) -> Iterator[Tensor]:
+    def recompute(self) -> Iterator[Tensor]:
         """Recompute and yield the stage's outputs for the backward pass. RNG state and buffers are then restored."""
         rng_states, buffers = self._get_rng_states(), self._clone_buffers()
         self._set_rng_states(self._rng_states)
@@ -93,19 +93,19 @@ class Again:
 
 
 @dataclass
-class Passage:
+class ForwardState:
     """State that one forward pass saves for its backward pass.
 
     Attributes:
         examples: Batch size.
-        windows: Input of each stage, or None for a stage that only other ranks compute.
+        stage_inputs: Input of each stage, or None for a stage that only other ranks compute.
         saved: Output or activation checkpoint of each stage, or None for a stage that only other ranks compute.
         outputs: Full network outputs on the ranks that compute the loss, and None on the others.
     """
 
     examples: int
-    windows: list[Tensor | None]
-    saved: list[Tensor | Again | None]
+    stage_inputs: list[Tensor | None]
+    saved: list[Tensor | ActivationCheckpoint | None]
     outputs: Tensor | None
 
 
@@ -117,7 +117,7 @@ class SplitNetwork(nn.Module):
         comm: Communicator of the ranks of one model replica.
         microbatches: Number of microbatches per minibatch.
         recompute: Whether to recompute activations in the backward pass to save memory.
-        worked: Callback that runs after each forward or backward pass of a stage.
+        on_stage: Callback that runs after each forward or backward pass of a stage.
         values: Initialized layers in order, if `plan` was built from a meta-device model. Each layer is released before
             the next one is read.
     """
@@ -128,21 +128,21 @@ class SplitNetwork(nn.Module):
         comm: Communicator,
         microbatches: int = 1,
         recompute: bool = False,
-        worked: Worked | None = None,
+        on_stage: StageCallback | None = None,
         values: Iterable[nn.Module] = (),
     ) -> None:
         super().__init__()
-        self.plan, self.comm, self.worked = plan, comm, worked
+        self.plan, self.comm, self.on_stage = plan, comm, on_stage
         self.microbatches, self.recompute = microbatches, recompute
-        self.pieces = Pieces.of(plan)
-        shards = _build_layer_shards(plan, comm.rank, values or (planned.module for planned in plan.cells))
+        self.pieces = ParameterShards.from_plan(plan)
+        shards = _build_layer_shards(plan, comm.rank, values or (planned.module for planned in plan.layers))
         self.data = nn.Sequential(*(planned.module for planned in plan.data))
         self.stages = nn.ModuleList(_build_stage(stage, comm.rank, shards) for stage in plan.stages)
         between = zip(plan.stages[:-1], plan.stages[1:], strict=True)
-        self._exchanges = [Exchange(comm, below.held, above.wanted) for below, above in between]
+        self._exchanges = [Exchange(comm, below.output_layout, above.input_layout) for below, above in between]
         output_layout = plan.outputs
-        on_all_ranks = Layout(output_layout.shape, UNITS, given_to(output_layout.shape[0], [True] * plan.ranks))
-        on_loss_ranks = Layout(output_layout.shape, UNITS, given_to(output_layout.shape[0], plan.lookers))
+        on_all_ranks = Layout(output_layout.shape, UNITS, make_full_intervals(output_layout.shape[0], [True] * plan.ranks))
+        on_loss_ranks = Layout(output_layout.shape, UNITS, make_full_intervals(output_layout.shape[0], plan.computes_loss))
         self._to_loss_ranks, self._to_all_ranks = (
             Exchange(comm, output_layout, on_loss_ranks),
             Exchange(comm, output_layout, on_all_ranks),
@@ -152,40 +152,40 @@ class SplitNetwork(nn.Module):
         """Return the full outputs [batch, outputs] on every rank, without tracking gradients."""
         with torch.no_grad():
             _, local_outputs = self._run_stages(x)
-            outputs = self._to_all_ranks.window(local_outputs, len(x))
-        self.settle()
+            outputs = self._to_all_ranks.redistribute(local_outputs, len(x))
+        self.wait_for_sends()
         return outputs
 
-    def ahead(self, x: Tensor, scope: Scope = nullcontext, *, keep: bool = True) -> Passage:
+    def run_forward(self, x: Tensor, scope: Scope = nullcontext, *, keep: bool = True) -> ForwardState:
         """Run the forward pass for training, and return the state that the backward pass needs.
 
         The state has the full outputs on the ranks that compute the loss. With `keep=False`, only the stage inputs are
         saved, and the backward pass recomputes each stage.
         """
         state, local_outputs = self._run_stages(x, scope, keep=keep)
-        outputs = self._to_loss_ranks.window(local_outputs, state.examples)
-        if self.plan.lookers[self.comm.rank]:
+        outputs = self._to_loss_ranks.redistribute(local_outputs, state.examples)
+        if self.plan.computes_loss[self.comm.rank]:
             state.outputs = outputs.requires_grad_()
         return state
 
-    def back(self, state: Passage, scope: Scope = nullcontext) -> None:
+    def run_backward(self, state: ForwardState, scope: Scope = nullcontext) -> None:
         """Run the backward pass from the gradient of the saved outputs, and accumulate the parameter gradients."""
         n, rank = state.examples, self.comm.rank
         gradient = None if state.outputs is None else state.outputs.grad
         if gradient is not None:  # Every rank that computes the loss has the full output gradient.
-            gradient = gradient[within(self.plan.outputs.boxes(n)[rank], _get_full_region(gradient))]
+            gradient = gradient[get_relative_slices(self.plan.outputs.boxes(n)[rank], _get_full_region(gradient))]
         for index in reversed(range(len(self.stages))):
-            inputs, saved = state.windows[index], state.saved[index]
+            inputs, saved = state.stage_inputs[index], state.saved[index]
             if saved is not None and gradient is not None:
                 self._backward_stage(index, n, saved, gradient, scope)
             if index:
                 input_gradient = None if inputs is None else inputs.grad
                 if input_gradient is None:
-                    input_gradient = self._make_zeros(self.plan.stages[index].wanted, n)
+                    input_gradient = self._make_zeros(self.plan.stages[index].input_layout, n)
                 gradient = self._exchanges[index - 1].adjoint(input_gradient, n)
-            state.windows[index] = state.saved[index] = None  # Free the stage's activations.
+            state.stage_inputs[index] = state.saved[index] = None  # Free the stage's activations.
 
-    def own_layers(self) -> tuple[int, nn.Module, Callable[..., None]]:
+    def get_pipeline_stage(self) -> tuple[int, nn.Module, Callable[..., None]]:
         """Return the index, the layers and the timing callback of this rank's pipeline stage.
 
         The first stage includes the input layers. Raises UsageError unless the network uses pipeline parallelism.
@@ -198,76 +198,76 @@ class SplitNetwork(nn.Module):
         index, module = local_stages[0]
         return index, module if index else nn.Sequential(self.data, module), partial(self._report_pass, index)
 
-    def shared(self) -> list[nn.Parameter]:
+    def replicated_parameters(self) -> list[nn.Parameter]:
         """Return the parameters that are replicated on all ranks of the replica, whose gradients must be summed."""
         pairs = zip(trained_parameters(self), self.pieces.ranks[self.comm.rank], strict=True)
         return [parameter for parameter, piece in pairs if piece.shared]
 
-    def whole_buffers(self) -> dict[str, Tensor]:
+    def unsharded_buffers(self) -> dict[str, Tensor]:
         """Return the buffers of this rank's unsharded layers, keyed by their names in the full network."""
         return {
             f"{planned.name}.{name}": buffer
             for stage, module in zip(self.plan.stages, self.stages, strict=True)
-            for planned, layer in zip(stage.cells, module.children(), strict=False)  # An idle stage has no children.
-            if planned.way is None
+            for planned, layer in zip(stage.layers, module.children(), strict=False)  # An idle stage has no children.
+            if planned.sharding is None
             for name, buffer in layer.named_buffers()
         }
 
-    def squares(self, x: Tensor) -> Tensor:
+    def compute_squared_norm(self, x: Tensor) -> Tensor:
         """Return the squared L2 norm of a flat parameter vector [P], from this rank's shard `x`. Collective."""
         if x.is_meta:  # A timing-only run has no values, but must still send the message.
             self.comm.allreduce(torch.zeros(1, dtype=torch.float64))
             return x.new_zeros(())
         parameters = trained_parameters(self)
-        shared = {id(parameter) for parameter in self.shared()}
+        shared = {id(parameter) for parameter in self.replicated_parameters()}
         total = torch.zeros(1, dtype=torch.float64)
         for parameter, part in zip(parameters, torch.split(x, [p.numel() for p in parameters]), strict=True):
             total += part.square().sum(dtype=torch.float64).cpu() / (self.comm.size if id(parameter) in shared else 1)
         self.comm.allreduce(total)
         return total[0]
 
-    def settle(self) -> None:
+    def wait_for_sends(self) -> None:
         """Block until all of this rank's pending sends have completed."""
         for exchange in (*self._exchanges, self._to_loss_ranks, self._to_all_ranks):
-            exchange.settle()
+            exchange.wait_for_sends()
 
-    def _run_stages(self, x: Tensor, scope: Scope = nullcontext, *, keep: bool = True) -> tuple[Passage, Tensor]:
+    def _run_stages(self, x: Tensor, scope: Scope = nullcontext, *, keep: bool = True) -> tuple[ForwardState, Tensor]:
         """Run all stages, and return the saved state and this rank's detached shard of the outputs."""
         n, rank = len(x), self.comm.rank
         with scope():
             inputs = self.data(x)
-        state = Passage(n, [], [], None)
+        state = ForwardState(n, [], [], None)
         activations: Tensor | None = None
         for index, (module, stage) in enumerate(zip(self.stages, self.plan.stages, strict=True)):
             if activations is None:
-                stage_inputs = inputs[within(stage.wanted.boxes(n)[rank], _get_full_region(inputs))]
+                stage_inputs = inputs[get_relative_slices(stage.input_layout.boxes(n)[rank], _get_full_region(inputs))]
             else:
-                stage_inputs = self._exchanges[index - 1].window(activations, n)
+                stage_inputs = self._exchanges[index - 1].redistribute(activations, n)
                 stage_inputs.requires_grad_(torch.is_grad_enabled())
             if isinstance(module, _IdleStage):
-                saved, activations = None, self._make_zeros(stage.held, n)
+                saved, activations = None, self._make_zeros(stage.output_layout, n)
             else:
                 saved, activations = self._run_stage(module, stage_inputs, scope, keep=keep)
                 self._report_pass(index, n, back=False)
-            state.windows.append(None if saved is None else stage_inputs)
+            state.stage_inputs.append(None if saved is None else stage_inputs)
             state.saved.append(saved)
         assert activations is not None
         return state, activations
 
     def _run_stage(
         self, module: nn.Module, inputs: Tensor, scope: Scope, *, keep: bool
-    ) -> tuple[Tensor | Again, Tensor]:
+    ) -> tuple[Tensor | ActivationCheckpoint, Tensor]:
         """Run one stage, and return the value to save for the backward pass and the detached output to send."""
         with scope():
-            checkpoint = None if keep else Again(module, inputs)
+            checkpoint = None if keep else ActivationCheckpoint(module, inputs)
             outputs: Tensor = module(inputs)
-        can_recompute = checkpoint is not None and checkpoint.can() and outputs.requires_grad
+        can_recompute = checkpoint is not None and checkpoint.is_valid() and outputs.requires_grad
         return checkpoint if checkpoint and can_recompute else outputs, self._prepare_for_send(outputs)
 
-    def _backward_stage(self, index: int, examples: int, saved: Tensor | Again, gradient: Tensor, scope: Scope) -> None:
+    def _backward_stage(self, index: int, examples: int, saved: Tensor | ActivationCheckpoint, gradient: Tensor, scope: Scope) -> None:
         """Backpropagate `gradient` through one stage, first recomputing it if `saved` is an activation checkpoint."""
-        if isinstance(saved, Again):
-            with scope(), saved.outputs() as outputs:
+        if isinstance(saved, ActivationCheckpoint):
+            with scope(), saved.recompute() as outputs:
                 torch.autograd.backward(outputs, gradient.to(outputs.dtype))
             self._report_pass(index, examples, back=False)
         elif saved.requires_grad:
@@ -284,11 +284,11 @@ class SplitNetwork(nn.Module):
     def _make_zeros(self, layout: Layout, examples: int) -> Tensor:
         """Return zeros with the shape of this rank's slice in `layout`, for a stage that produced no values here."""
         like = next(self.parameters())
-        return like.detach().new_zeros(lengths(layout.boxes(examples)[self.comm.rank]))
+        return like.detach().new_zeros(get_box_shape(layout.boxes(examples)[self.comm.rank]))
 
     def _report_pass(self, index: int, examples: int, *, back: bool) -> None:
-        if self.worked:
-            self.worked(index, examples, back)
+        if self.on_stage:
+            self.on_stage(index, examples, back)
 
 
 class _IdleStage(nn.Module):
@@ -298,19 +298,19 @@ class _IdleStage(nn.Module):
 def _build_layer_shards(plan: SplitPlan, rank: int, layers: Iterable[nn.Module]) -> dict[str, nn.Module]:
     """Build the shard of each layer that `rank` computes, keyed by layer name."""
     shards = {}
-    for planned, layer in zip(plan.cells, layers, strict=True):
-        if planned.intervals and planned.is_of(rank):
-            sharding = planned.way
+    for planned, layer in zip(plan.layers, layers, strict=True):
+        if planned.intervals and planned.is_on_rank(rank):
+            sharding = planned.sharding
             shards[planned.name] = (
-                copy.deepcopy(layer) if sharding is None else part_of(layer, sharding, planned.intervals[rank])
+                copy.deepcopy(layer) if sharding is None else build_layer_shard(layer, sharding, planned.intervals[rank])
             )
     return shards
 
 
 def _build_stage(stage: Stage, rank: int, shards: dict[str, nn.Module]) -> nn.Module:
-    if not stage.cells[-1].is_of(rank):
+    if not stage.layers[-1].is_on_rank(rank):
         return _IdleStage()
-    return nn.Sequential(*(shards[planned.name] for planned in stage.cells))
+    return nn.Sequential(*(shards[planned.name] for planned in stage.layers))
 
 
 def _get_full_region(x: Tensor) -> Box:

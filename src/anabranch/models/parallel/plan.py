@@ -19,22 +19,22 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.errors import UsageError, flag
-from anabranch.models.modes import evaluating, hooked, hooked_weights
-from anabranch.models.parallel.layers import ON_EACH_VALUE, Divisible, by_rows, by_units
-from anabranch.models.parallel.layout import EXAMPLES, UNITS, Interval, Layout, Shape, evenly, given_to, is_picture
-from anabranch.utils.imports import raised
+from anabranch.models.modes import evaluating, has_hooks, has_gradient_hooks
+from anabranch.models.parallel.layers import ELEMENTWISE_LAYERS, Divisible, shard_by_rows, shard_by_units
+from anabranch.models.parallel.layout import EXAMPLES, UNITS, Interval, Layout, Shape, split_evenly, make_full_intervals, is_image_shape
+from anabranch.utils.imports import wrap_user_exception
 
 
 @dataclass(frozen=True, eq=False)
-class Cell:
+class PlannedLayer:
     """One layer of a network and its assignment to ranks.
 
     Attributes:
         number: Index of the layer, counted from the input.
         name: Name of the layer in the network.
         module: Unsharded layer, which may be on the meta device.
-        above: Output shape for one example.
-        way: Sharding scheme of the layer, or None if each rank that computes it holds all of it.
+        output_shape: Output shape for one example.
+        sharding: Sharding scheme of the layer, or None if each rank that computes it holds all of it.
         intervals: Output range of each rank. For an unsharded layer, an empty range means that the rank skips it.
         shared: Whether some of the layer's parameters are replicated across ranks.
     """
@@ -42,20 +42,20 @@ class Cell:
     number: int
     name: str
     module: nn.Module
-    above: Shape
-    way: Divisible | None = None
+    output_shape: Shape
+    sharding: Divisible | None = None
     intervals: tuple[Interval, ...] = ()
     shared: bool = False
 
-    def is_of(self, rank: int) -> bool:
+    def is_on_rank(self, rank: int) -> bool:
         """Return whether `rank` computes any part of this layer."""
         start, stop = self.intervals[rank]
         return start < stop
 
 
-def cells_of(network: nn.Module, inputs: Shape, option: str) -> Iterator[Cell]:
+def trace_layers(network: nn.Module, inputs: Shape, option: str) -> Iterator[PlannedLayer]:
     """Yield the layers of `network` in order, with their output shapes. Error messages suggest changing `option`."""
-    layers = list(leaves(network))
+    layers = list(iter_leaf_layers(network))
     if not layers:
         raise UsageError(
             f"Cannot partition {type(network).__name__}, because it is not a plain sequence of layers. Pass a "
@@ -66,7 +66,7 @@ def cells_of(network: nn.Module, inputs: Shape, option: str) -> Iterator[Cell]:
         dtype = torch.int64 if isinstance(module, nn.Embedding | nn.EmbeddingBag) else parameter.dtype
         zeros = parameter.new_zeros((1, *shape), dtype=dtype)
         shape = _infer_output_shape(module, shape) or _probe_output_shape(name, module, zeros, option)
-        yield Cell(number, name, module, shape)
+        yield PlannedLayer(number, name, module, shape)
 
 
 def _infer_output_shape(module: nn.Module, inputs: Shape) -> Shape | None:
@@ -74,7 +74,7 @@ def _infer_output_shape(module: nn.Module, inputs: Shape) -> Shape | None:
 
     Running a layer on the meta device makes torch import its compiler, which takes about a second.
     """
-    if type(module) in ON_EACH_VALUE:
+    if type(module) in ELEMENTWISE_LAYERS:
         return inputs
     return (module.out_features,) if type(module) is nn.Linear and inputs == (module.in_features,) else None
 
@@ -86,58 +86,58 @@ def _probe_output_shape(name: str, module: nn.Module, x: Tensor, option: str) ->
         with evaluating(module), torch.no_grad():
             outputs: object = module(x)
     except Exception as error:  # User code may raise anything.
-        raise raised(subject, error) from error
+        raise wrap_user_exception(subject, error) from error
     if isinstance(outputs, Tensor) and outputs.dim() > 1 and len(outputs) == len(x):
         return tuple(outputs.shape[1:])
     description = list(outputs.shape) if isinstance(outputs, Tensor) else type(outputs).__name__
     raise UsageError(
         f"{subject} returned {description}, but a partitioned network needs tensors of shape [batch, units, …]. "
-        f"Change the layer, or {fewer(option, 1)}."
+        f"Change the layer, or {format_rank_advice(option, 1)}."
     )
 
 
-def leaves(module: nn.Module, name: str = "") -> Iterator[tuple[str, nn.Module]]:
+def iter_leaf_layers(module: nn.Module, name: str = "") -> Iterator[tuple[str, nn.Module]]:
     """Yield (name, layer) for each layer of a possibly nested `nn.Sequential`. A reused layer is yielded each time."""
-    if isinstance(module, nn.Sequential) and type(module).forward is nn.Sequential.forward and not hooked(module):
+    if isinstance(module, nn.Sequential) and type(module).forward is nn.Sequential.forward and not has_hooks(module):
         for key, child in zip(module._modules, module, strict=True):
-            yield from leaves(child, f"{name}.{key}" if name else key)
+            yield from iter_leaf_layers(child, f"{name}.{key}" if name else key)
     elif name:
         yield name, module
 
 
-def check_own(layers: Sequence[Cell], option: str) -> None:
+def check_independent_weights(layers: Sequence[PlannedLayer], option: str) -> None:
     """Raise UsageError if layers share tensors or have gradient hooks, because each shard trains a separate copy."""
     owners = dict[int, str]()
     for layer in layers:
-        if any(map(hooked_weights, layer.module.modules())):
+        if any(map(has_gradient_hooks, layer.module.modules())):
             raise UsageError(
                 f"The weights of layer {layer.name} ({type(layer.module).__name__}) have hooks, which a partitioned "
-                f"network would not call. Remove the hooks, or {fewer(option, 1)}."
+                f"network would not call. Remove the hooks, or {format_rank_advice(option, 1)}."
             )
         for tensor in (*layer.module.parameters(), *layer.module.buffers()):
             if (other := owners.setdefault(id(tensor), layer.name)) != layer.name:
                 raise UsageError(
                     f"Layer {layer.name} ({type(layer.module).__name__}) shares weights with layer {other}, which a "
-                    f"partitioned network does not support. Untie the weights, or {fewer(option, 1)}."
+                    f"partitioned network does not support. Untie the weights, or {format_rank_advice(option, 1)}."
                 )
 
 
-def fewer(option: str, ranks: int) -> str:
+def format_rank_advice(option: str, ranks: int) -> str:
     """Return the error message fragment that advises setting `option` to at most `ranks`."""
     return f"use {flag(option)} {ranks} or less" if ranks > 1 else f"use {flag(option)} 1"
 
 
-def learns(layer: Cell) -> bool:
+def is_trainable_layer(layer: PlannedLayer) -> bool:
     """Return whether the layer has trainable parameters."""
     return any(parameter.requires_grad for parameter in layer.module.parameters())
 
 
-def work_of(layer: Cell) -> int:
+def estimate_layer_cost(layer: PlannedLayer) -> int:
     """Estimate a layer's relative compute cost: its parameter count, times its output positions for a convolution."""
     weights = sum(p.numel() for p in layer.module.parameters())
     positions = 1
     if isinstance(layer.module, nn.Conv2d):
-        positions = layer.above[1] * layer.above[2]
+        positions = layer.output_shape[1] * layer.output_shape[2]
     return weights * positions
 
 
@@ -151,14 +151,14 @@ class Stage:
     """Consecutive layers that ranks compute without communication.
 
     Attributes:
-        wanted: Slice of the inputs that each rank needs.
-        held: Slice of the outputs that each rank computes.
-        cells: Layers of the stage.
+        input_layout: Slice of the inputs that each rank needs.
+        output_layout: Slice of the outputs that each rank computes.
+        layers: Layers of the stage.
     """
 
-    wanted: Layout
-    held: Layout
-    cells: tuple[Cell, ...]
+    input_layout: Layout
+    output_layout: Layout
+    layers: tuple[PlannedLayer, ...]
 
 
 @dataclass(frozen=True, eq=False)
@@ -176,28 +176,28 @@ class SplitPlan:
     ranks: int
     cut: Cut
     inputs: Shape
-    data: tuple[Cell, ...]
+    data: tuple[PlannedLayer, ...]
     stages: tuple[Stage, ...]
 
     @property
-    def cells(self) -> list[Cell]:
+    def layers(self) -> list[PlannedLayer]:
         """All layers, in the network's order."""
-        layers = [*self.data, *(layer for stage in self.stages for layer in stage.cells)]
+        layers = [*self.data, *(layer for stage in self.stages for layer in stage.layers)]
         return sorted(layers, key=lambda layer: layer.number)
 
     @property
     def outputs(self) -> Layout:
         """Layout of the network's outputs across the ranks."""
-        return self.stages[-1].held
+        return self.stages[-1].output_layout
 
     @property
-    def lookers(self) -> list[bool]:
+    def computes_loss(self) -> list[bool]:
         """One flag per rank that is true if the rank computes some outputs, and so gathers them all for the loss."""
         return [start < stop for start, stop in self.outputs.intervals]
 
 
-def plan(
-    network: nn.Module, inputs: Shape, ranks: int, cut: Cut = "units", step: int = 1, *, alike: bool = False
+def build_split_plan(
+    network: nn.Module, inputs: Shape, ranks: int, cut: Cut = "units", step: int = 1, *, balance_by_count: bool = False
 ) -> SplitPlan:
     """Partition `network` over `ranks` ranks and return the model-parallel plan.
 
@@ -207,69 +207,69 @@ def plan(
         ranks: Number of ranks per replica.
         cut: Kind of parallelism: "units" (tensor), "layers" (pipeline) or "examples" (hybrid).
         step: Number of consecutive units that must stay on the same rank.
-        alike: Whether to balance pipeline stages by their number of layers instead of their compute cost.
+        balance_by_count: Whether to balance pipeline stages by their number of layers instead of their compute cost.
     """
-    option = "parts" if alike else "split"
-    layers = list(cells_of(network, inputs, option))
-    if not any(map(learns, layers)):
+    option = "parts" if balance_by_count else "split"
+    layers = list(trace_layers(network, inputs, option))
+    if not any(map(is_trainable_layer, layers)):
         raise UsageError("Cannot partition a network that has no trainable parameters. Unfreeze at least one layer.")
-    check_own(layers, option)
-    owners = _assign_pipeline_ranks(layers, ranks, option, alike=alike) if cut == "layers" else []
-    data, stages, reshapes = list[Cell](), list[Stage](), list[Cell]()
+    check_independent_weights(layers, option)
+    owners = _assign_pipeline_ranks(layers, ranks, option, balance_by_count=balance_by_count) if cut == "layers" else []
+    data, stages, reshapes = list[PlannedLayer](), list[Stage](), list[PlannedLayer]()
     input_shape = inputs
     for layer in layers:
-        if isinstance(layer.module, _RESHAPING) and not hooked(layer.module):
+        if isinstance(layer.module, _RESHAPING) and not has_hooks(layer.module):
             (reshapes if stages else data).append(layer)
-        elif type(layer.module) in ON_EACH_VALUE and not hooked(layer.module):
+        elif type(layer.module) in ELEMENTWISE_LAYERS and not has_hooks(layer.module):
             if stages:  # An elementwise layer commutes with reshaping, so it can join the previous stage.
                 last = stages[-1]
-                layer = replace(layer, intervals=last.cells[-1].intervals)
-                stages[-1] = replace(last, cells=(*last.cells, layer))
+                layer = replace(layer, intervals=last.layers[-1].intervals)
+                stages[-1] = replace(last, layers=(*last.layers, layer))
             else:
                 data.append(layer)
         else:
             stages = _append_stage(stages, _build_stage(layer, input_shape, ranks, cut, owners, step), reshapes)
             reshapes = []
-        input_shape = layer.above
+        input_shape = layer.output_shape
     if reshapes:
         stages = _append_stage(
-            stages, _build_single_rank_stage(reshapes, stages[-1].held.shape, ranks, owners[-1] if owners else 0), []
+            stages, _build_single_rank_stage(reshapes, stages[-1].output_layout.shape, ranks, owners[-1] if owners else 0), []
         )
     result = SplitPlan(ranks, cut, inputs, tuple(data), tuple(stages))
     if idle := sum(
-        not any(layer.is_of(rank) and learns(layer) for layer in result.cells[len(data) :]) for rank in range(ranks)
+        not any(layer.is_on_rank(rank) and is_trainable_layer(layer) for layer in result.layers[len(data) :]) for rank in range(ranks)
     ):
         raise UsageError(
             f"The network has too few units for {ranks} ranks, so {idle} of them would have nothing to train. "
-            f"Enlarge the network, or {fewer('split', ranks - idle)}."
+            f"Enlarge the network, or {format_rank_advice('split', ranks - idle)}."
         )
     return result
 
 
-def _build_stage(layer: Cell, input_shape: Shape, ranks: int, cut: Cut, owners: Sequence[int], step: int) -> Stage:
+def _build_stage(layer: PlannedLayer, input_shape: Shape, ranks: int, cut: Cut, owners: Sequence[int], step: int) -> Stage:
     """Build a stage that contains only `layer`."""
     if owners:
         return _build_single_rank_stage([layer], input_shape, ranks, owners[layer.number])
-    if any(map(hooked, layer.module.modules())):
+    if any(map(has_hooks, layer.module.modules())):
         raise UsageError(
             f"Layer {layer.name} ({type(layer.module).__name__}) has hooks, which would see only one shard. Use "
             f"{flag('cut', 'layers')}, which does not shard layers."
         )
-    if cut == "examples" and is_picture(input_shape) and is_picture(layer.above):
+    if cut == "examples" and is_image_shape(input_shape) and is_image_shape(layer.output_shape):
         _reject_batch_norm(layer)
         shares = tuple((rank, rank + 1) for rank in range(ranks))
         layer = replace(layer, intervals=shares, shared=True)
-        return Stage(Layout(input_shape, EXAMPLES, shares), Layout(layer.above, EXAMPLES, shares), (layer,))
-    sharding = by_rows(layer.module, input_shape)
-    if sharding is None or (layer.above[1] < ranks and work_of(layer)):
-        sharding = by_units(layer.module, input_shape) or sharding
+        return Stage(Layout(input_shape, EXAMPLES, shares), Layout(layer.output_shape, EXAMPLES, shares), (layer,))
+    sharding = shard_by_rows(layer.module, input_shape)
+    if sharding is None or (layer.output_shape[1] < ranks and estimate_layer_cost(layer)):
+        sharding = shard_by_units(layer.module, input_shape) or sharding
     if sharding is None:
         raise UsageError(
             f"Layer {layer.name} ({type(layer.module).__name__}) cannot be sharded. Use {flag('cut', 'layers')}, "
             "or implement anabranch.models.parallel.layers.Divisible in the layer."
         )
     axis = sharding.cut_axis
-    held = Layout(layer.above, axis, evenly(layer.above[axis - 1], ranks, step if axis == UNITS else 1))
+    held = Layout(layer.output_shape, axis, split_evenly(layer.output_shape[axis - 1], ranks, step if axis == UNITS else 1))
     needs = [sharding.needs(*interval) if interval[0] < interval[1] else (0, 0) for interval in held.intervals]
     if None in needs:
         wanted = _make_unsharded_layout(input_shape, [start < stop for start, stop in held.intervals])
@@ -278,40 +278,40 @@ def _build_stage(layer: Cell, input_shape: Shape, ranks: int, cut: Cut, owners: 
     pieces = sharding.pieces(*held.intervals[0])
     shared = any(name not in pieces for name, _ in layer.module.named_parameters())
     if shared and not all(start < stop for start, stop in held.intervals):
-        length = layer.above[axis - 1]
+        length = layer.output_shape[axis - 1]
         raise UsageError(
             f"Layer {layer.name} has only {length} output rows or units to divide over {ranks} ranks. "
-            f"Switch to {flag('cut', 'layers')}, or {fewer('split', length)}."
+            f"Switch to {flag('cut', 'layers')}, or {format_rank_advice('split', length)}."
         )
-    return Stage(wanted, held, (replace(layer, way=sharding, intervals=held.intervals, shared=shared),))
+    return Stage(wanted, held, (replace(layer, sharding=sharding, intervals=held.intervals, shared=shared),))
 
 
-def _build_single_rank_stage(layers: Sequence[Cell], input_shape: Shape, ranks: int, owner: int) -> Stage:
+def _build_single_rank_stage(layers: Sequence[PlannedLayer], input_shape: Shape, ranks: int, owner: int) -> Stage:
     """Build a stage that only the rank `owner` computes."""
     is_owner = [rank == owner for rank in range(ranks)]
-    assigned = tuple(replace(layer, intervals=given_to(1, is_owner)) for layer in layers)
+    assigned = tuple(replace(layer, intervals=make_full_intervals(1, is_owner)) for layer in layers)
     return Stage(
-        _make_unsharded_layout(input_shape, is_owner), _make_unsharded_layout(assigned[-1].above, is_owner), assigned
+        _make_unsharded_layout(input_shape, is_owner), _make_unsharded_layout(assigned[-1].output_shape, is_owner), assigned
     )
 
 
-def _append_stage(stages: list[Stage], new_stage: Stage, reshapes: Sequence[Cell]) -> list[Stage]:
+def _append_stage(stages: list[Stage], new_stage: Stage, reshapes: Sequence[PlannedLayer]) -> list[Stage]:
     """Return `stages` followed by the pending reshape layers and `new_stage`.
 
     The new stage is merged into the last one if every rank already holds the inputs that it needs.
     """
     if reshapes:
-        input_shape = stages[-1].held.shape
-        if wanted := _reshape_layout(new_stage.wanted, input_shape):
-            reshaping = tuple(replace(layer, intervals=new_stage.cells[0].intervals) for layer in reshapes)
-            new_stage = replace(new_stage, wanted=wanted, cells=(*reshaping, *new_stage.cells))
+        input_shape = stages[-1].output_layout.shape
+        if wanted := _reshape_layout(new_stage.input_layout, input_shape):
+            reshaping = tuple(replace(layer, intervals=new_stage.layers[0].intervals) for layer in reshapes)
+            new_stage = replace(new_stage, input_layout=wanted, layers=(*reshaping, *new_stage.layers))
         else:
             stages = _append_stage(
-                stages, _build_single_rank_stage(reshapes, input_shape, len(new_stage.held.intervals), 0), []
+                stages, _build_single_rank_stage(reshapes, input_shape, len(new_stage.output_layout.intervals), 0), []
             )
-    if stages and new_stage.wanted == stages[-1].held:
+    if stages and new_stage.input_layout == stages[-1].output_layout:
         *before_last, last = stages
-        return [*before_last, replace(last, held=new_stage.held, cells=(*last.cells, *new_stage.cells))]
+        return [*before_last, replace(last, output_layout=new_stage.output_layout, layers=(*last.layers, *new_stage.layers))]
     return [*stages, new_stage]
 
 
@@ -326,10 +326,10 @@ def _reshape_layout(wanted: Layout, shape: Shape) -> Layout | None:
 
 
 def _make_unsharded_layout(shape: Shape, selected: Sequence[bool]) -> Layout:
-    return Layout(shape, UNITS, given_to(shape[0], selected))
+    return Layout(shape, UNITS, make_full_intervals(shape[0], selected))
 
 
-def _reject_batch_norm(layer: Cell) -> None:
+def _reject_batch_norm(layer: PlannedLayer) -> None:
     """Raise UsageError for batch normalization, which cannot run on a part of the batch."""
     if isinstance(layer.module, nn.modules.batchnorm._BatchNorm):
         raise UsageError(
@@ -338,17 +338,17 @@ def _reject_batch_norm(layer: Cell) -> None:
         )
 
 
-def _assign_pipeline_ranks(layers: Sequence[Cell], ranks: int, option: str, *, alike: bool) -> list[int]:
+def _assign_pipeline_ranks(layers: Sequence[PlannedLayer], ranks: int, option: str, *, balance_by_count: bool) -> list[int]:
     """Return the pipeline rank of each layer, choosing consecutive runs that minimize the largest cost per rank."""
-    trained = [layer.number for layer in layers if learns(layer)]
+    trained = [layer.number for layer in layers if is_trainable_layer(layer)]
     if len(trained) < ranks:
         alternative = "" if option == "parts" else f", or switch to {flag('cut', 'units')}"
-        kind = "weights" if len(trained) == sum(work_of(layer) > 0 for layer in layers) else "trainable weights"
+        kind = "weights" if len(trained) == sum(estimate_layer_cost(layer) > 0 for layer in layers) else "trainable weights"
         raise UsageError(
             f"Each of the {ranks} ranks needs a layer with {kind}, but the network has only {len(trained)}. "
-            f"Add layers, or {fewer(option, len(trained))}{alternative}."
+            f"Add layers, or {format_rank_advice(option, len(trained))}{alternative}."
         )
-    costs = [min(work_of(layer), 1) if alike else work_of(layer) for layer in layers]
+    costs = [min(estimate_layer_cost(layer), 1) if balance_by_count else estimate_layer_cost(layer) for layer in layers]
     cumulative = [0, *accumulate(costs)]
     # Each trainable layer stays on the same rank as the non-trainable layers that follow it.
     sums = [0, *(cumulative[number] for number in trained[1:]), cumulative[-1]]
@@ -373,72 +373,72 @@ def _assign_pipeline_ranks(layers: Sequence[Cell], ranks: int, option: str, *, a
     return owners
 
 
-class Work(NamedTuple):
+class StageCost(NamedTuple):
     """Compute cost of one stage on one rank, per example of the replica's minibatch.
 
     Attributes:
-        ahead: Matmul FLOPs of the forward pass.
-        back: Matmul FLOPs of the backward pass. This is twice the forward count, except in the first layer, which needs
+        forward_flops: Matmul FLOPs of the forward pass.
+        backward_flops: Matmul FLOPs of the backward pass. This is twice the forward count, except in the first layer, which needs
             no input gradient.
         units: Number of activations computed.
     """
 
-    ahead: float
-    back: float
+    forward_flops: float
+    backward_flops: float
     units: float
 
 
-def work(plan: SplitPlan, rank: int) -> list[Work]:
+def compute_stage_costs(plan: SplitPlan, rank: int) -> list[StageCost]:
     """Return the compute cost of each stage on `rank`."""
     lowest = next(
-        layer for layer in plan.stages[0].cells if _list_parameter_names(layer, rank) or not layer.is_of(rank)
+        layer for layer in plan.stages[0].layers if _list_parameter_names(layer, rank) or not layer.is_on_rank(rank)
     )
     return [_compute_stage_cost(stage, rank, lowest) for stage in plan.stages]
 
 
-def _compute_stage_cost(stage: Stage, rank: int, lowest: Cell) -> Work:
-    parts = [(layer, *_compute_layer_cost(layer, stage, rank)) for layer in stage.cells if layer.is_of(rank)]
-    return Work(
+def _compute_stage_cost(stage: Stage, rank: int, lowest: PlannedLayer) -> StageCost:
+    parts = [(layer, *_compute_layer_cost(layer, stage, rank)) for layer in stage.layers if layer.is_on_rank(rank)]
+    return StageCost(
         sum(flop for _, flop, _ in parts),
         sum(flop if layer is lowest else 2 * flop for layer, flop, _ in parts),
         sum(units for _, _, units in parts),
     )
 
 
-def parameters(plan: SplitPlan, rank: int) -> int:
+def count_rank_parameters(plan: SplitPlan, rank: int) -> int:
     """Return the number of parameter elements that `rank` holds."""
     return sum(
         _count_shard_elements(layer, name, rank)
         for stage in plan.stages
-        for layer in stage.cells
+        for layer in stage.layers
         for name in _list_parameter_names(layer, rank)
     )
 
 
-def _compute_layer_cost(layer: Cell, stage: Stage, rank: int) -> tuple[float, float]:
+def _compute_layer_cost(layer: PlannedLayer, stage: Stage, rank: int) -> tuple[float, float]:
     """Return the forward FLOPs and the number of activations of one layer on `rank`, per example."""
     weights = sum(
         _count_shard_elements(layer, name, rank)
         for name in _list_parameter_names(layer, rank)
         if name.endswith("weight")
     )
-    positions, shape = 1, list(layer.above)
+    positions, shape = 1, list(layer.output_shape)
     start, stop = layer.intervals[rank]
-    share = (stop - start) / len(layer.intervals) if stage.held.axis == EXAMPLES else 1.0
-    if layer.way is not None:
-        shape[layer.way.cut_axis - 1] = stop - start
+    share = (stop - start) / len(layer.intervals) if stage.output_layout.axis == EXAMPLES else 1.0
+    if layer.sharding is not None:
+        shape[layer.sharding.cut_axis - 1] = stop - start
     if isinstance(layer.module, nn.Conv2d):
         positions = math.prod(shape[1:])
     return 2 * weights * positions * share, math.prod(shape) * share
 
 
-def _list_parameter_names(layer: Cell, rank: int) -> list[str]:
-    return [name for name, _ in layer.module.named_parameters()] if layer.is_of(rank) else []
+def _list_parameter_names(layer: PlannedLayer, rank: int) -> list[str]:
+    return [name for name, _ in layer.module.named_parameters()] if layer.is_on_rank(rank) else []
 
 
-def _count_shard_elements(layer: Cell, name: str, rank: int) -> int:
+def _count_shard_elements(layer: PlannedLayer, name: str, rank: int) -> int:
     parameter = layer.module.get_parameter(name)
-    slices = layer.way.pieces(*layer.intervals[rank]) if layer.way else {}
+    slices = layer.sharding.pieces(*layer.intervals[rank]) if layer.sharding else {}
     if name not in slices:
         return parameter.numel()
     axis, start, stop = slices[name]

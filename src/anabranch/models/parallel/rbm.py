@@ -7,9 +7,9 @@ its slice.
 
 from torch import Tensor, nn
 
-from anabranch.comm.base import Communicator, offstage
-from anabranch.models.parallel.layout import UNITS, WORD, Exchange, Layout, evenly, given_to
-from anabranch.models.parallel.pieces import Piece, Pieces
+from anabranch.comm.base import Communicator, get_untimed
+from anabranch.models.parallel.layout import UNITS, UNIT_ALIGNMENT, Exchange, Layout, split_evenly, make_full_intervals
+from anabranch.models.parallel.pieces import ParameterSlice, ParameterShards
 from anabranch.models.rbm import RBM
 
 
@@ -23,9 +23,9 @@ class SplitRBM(RBM):
 
     def __init__(self, rbm: RBM, comm: Communicator) -> None:
         nn.Module.__init__(self)
-        hidden, intervals = rbm.hidden, evenly(rbm.hidden, comm.size, WORD)
+        hidden, intervals = rbm.hidden, split_evenly(rbm.hidden, comm.size, UNIT_ALIGNMENT)
         start, stop = intervals[comm.rank]
-        self._own(
+        self._set_parameters(
             rbm.weight[start:stop].clone(),
             rbm.visible_bias.clone(),
             rbm.hidden_bias[start:stop].clone(),
@@ -33,14 +33,14 @@ class SplitRBM(RBM):
         )
         self.place, self._hidden, self.comm = (start, hidden - stop), hidden, comm
         self._sharded_layout = Layout((hidden,), UNITS, intervals)
-        self._full_layout = Layout((hidden,), UNITS, given_to(hidden, [True] * comm.size))
-        self.pieces = Pieces(
+        self._full_layout = Layout((hidden,), UNITS, make_full_intervals(hidden, [True] * comm.size))
+        self.pieces = ParameterShards(
             {name: parameter.shape for name, parameter in rbm.named_parameters()},
             tuple(
                 (
-                    Piece("weight", 0, *interval),
-                    Piece("visible_bias", 0, 0, rbm.visible, shared=True),
-                    Piece("hidden_bias", 0, *interval),
+                    ParameterSlice("weight", 0, *interval),
+                    ParameterSlice("visible_bias", 0, 0, rbm.visible, shared=True),
+                    ParameterSlice("hidden_bias", 0, *interval),
                 )
                 for interval in intervals
             ),
@@ -52,31 +52,31 @@ class SplitRBM(RBM):
         """Total number of hidden units over all ranks."""
         return self._hidden
 
-    def complete(self, x: Tensor) -> Tensor:
+    def reduce_visible_input(self, x: Tensor) -> Tensor:
         """Sum `x` [batch, visible] over all ranks in place, and return it."""
         self.comm.allreduce(x)
         return x
 
     def forward(self, v: Tensor, shift: Tensor | None = None) -> Tensor:
         """Return the probabilities of all hidden units [batch, hidden] on every rank."""
-        local = super().forward(v, None if shift is None else self.own(shift))
-        probabilities = self._exchange.window(local, len(v))
-        self._exchange.settle()
+        local = super().forward(v, None if shift is None else self.select_local_hidden(shift))
+        probabilities = self._exchange.redistribute(local, len(v))
+        self._exchange.wait_for_sends()
         return probabilities
 
     def visible_mean(self, h: Tensor) -> Tensor:
         """Return the mean of the visible units, given the states `h` [batch, hidden] of all hidden units."""
-        field = self.complete(self.own(h) @ self.weight) + self.visible_bias
+        field = self.reduce_visible_input(self.select_local_hidden(h) @ self.weight) + self.visible_bias
         return field.sigmoid_() if self.units == "bernoulli" else field
 
-    def joined(self, states: Tensor) -> Tensor:
+    def gather_hidden(self, states: Tensor) -> Tensor:
         """Gather each rank's hidden `states` into a tensor [rows, hidden] on every rank, at no simulated cost."""
-        exchange = Exchange(offstage(self.comm), self._sharded_layout, self._full_layout)
-        gathered = exchange.window(states, len(states))
-        exchange.settle()
+        exchange = Exchange(get_untimed(self.comm), self._sharded_layout, self._full_layout)
+        gathered = exchange.redistribute(states, len(states))
+        exchange.wait_for_sends()
         return gathered
 
-    def own(self, states: Tensor) -> Tensor:
+    def select_local_hidden(self, states: Tensor) -> Tensor:
         """Return the columns of `states` [rows, hidden] that belong to this rank's hidden units."""
         return states[:, slice(*self._interval)]
 

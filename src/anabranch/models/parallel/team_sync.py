@@ -12,14 +12,14 @@ from typing import Self, cast
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Done, Op, Request, Window
-from anabranch.comm.wrappers import Around
+from anabranch.comm.base import Communicator, CompletedRequest, Op, Request, Window
+from anabranch.comm.wrappers import CommunicatorWrapper
 from anabranch.errors import PeerLost, ReceiveTimeout, Unsupported, flag
 
 _TIMED_OUT, _PEER_LOST = -1, -2  # Codes that are broadcast instead of a source rank.
 
 
-class Concerted(Around):
+class LockstepCommunicator(CommunicatorWrapper):
     """Communicator wrapper that makes all ranks of a model-parallel replica observe the same message timing.
 
     The replica's first rank broadcasts each timing-dependent result. Rank failures are reported by any-source receives,
@@ -72,7 +72,7 @@ class Concerted(Around):
         try:
             return _LockstepRequest(self._comm.isend(x, to, tag), self._broadcast_from_first)
         except PeerLost:
-            return Done()
+            return CompletedRequest()
 
     def irecv(self, out: Tensor, source: int, tag: int = 0) -> Request:
         return _LockstepRequest(self._comm.irecv(out, source, tag), self._broadcast_from_first)

@@ -15,9 +15,9 @@ from anabranch.objectives import Outputs
 from anabranch.objectives.outputs import LOSSES
 from anabranch.types import Batch
 
-MOST_MISTAKES = 20
+MAX_MISTAKES = 20
 _SIGNIFICANCE_MARGIN = 2  # standard errors by which a classifier must beat the majority-class baseline
-MOST_CLASSES = 100  # with more classes, the confusion matrix, per-class scores and AUC are omitted
+MAX_CLASSES = 100  # with more classes, the confusion matrix, per-class scores and AUC are omitted
 
 
 @dataclass(frozen=True, order=True)
@@ -32,7 +32,7 @@ class Mistake:
         probability: Probability that the classifier assigned to the predicted class.
     """
 
-    own: float
+    true_probability: float
     row: int
     label: int
     predicted: int
@@ -40,7 +40,7 @@ class Mistake:
 
 
 @dataclass(frozen=True, eq=False)
-class Judgement:
+class ClassificationResult:
     """The results of evaluating a classifier on labeled examples.
 
     Attributes:
@@ -53,7 +53,7 @@ class Judgement:
     """
 
     counts: Tensor
-    taken: Counter[tuple[int, int]]
+    misclassified: Counter[tuple[int, int]]
     loss: float
     mistakes: tuple[Mistake, ...] = ()
     auc: float | None = None
@@ -66,7 +66,7 @@ class Judgement:
     @property
     def wrong(self) -> int:
         """The number of misclassified examples."""
-        return self.taken.total()
+        return self.misclassified.total()
 
     @property
     def error(self) -> float:
@@ -74,7 +74,7 @@ class Judgement:
         return self.wrong / self.examples
 
     @property
-    def no_better(self) -> str:
+    def baseline_warning(self) -> str:
         """A warning if the classifier does not significantly beat always predicting the most frequent class, or ""."""
         baseline_error = 1 - int(self.counts.max()) / self.examples
         if not baseline_error or self.error < baseline_error - _SIGNIFICANCE_MARGIN * math.sqrt(
@@ -87,7 +87,7 @@ class Judgement:
     def class_errors(self) -> list[float | None]:
         """The error rate of each class, or None for a class without examples."""
         wrong = Counter[int]()
-        for (label, _), count in self.taken.items():
+        for (label, _), count in self.misclassified.items():
             wrong[label] += count
         return [wrong[label] / n if n else None for label, n in enumerate(self.counts.tolist())]
 
@@ -95,7 +95,7 @@ class Judgement:
     def confusion(self) -> Tensor:
         """The confusion matrix, [classes, classes] int64, with true classes as rows and predictions as columns."""
         matrix = self.counts.diag()
-        for (label, predicted), count in self.taken.items():
+        for (label, predicted), count in self.misclassified.items():
             matrix[label, predicted] += count
             matrix[label, label] -= count
         return matrix
@@ -104,7 +104,7 @@ class Judgement:
     def scores(self) -> dict[str, list[float | None]]:
         """Precision, recall and F1 of each class. A score is None if its denominator is zero."""
         correct, predictions = self.counts.clone(), self.counts.clone()
-        for (label, predicted), count in self.taken.items():
+        for (label, predicted), count in self.misclassified.items():
             correct[label] -= count
             predictions[label] -= count
             predictions[predicted] += count
@@ -119,8 +119,8 @@ class Judgement:
         return {
             "examples": self.examples,
             "wrong": self.wrong,
-            "confusion": self.confusion.tolist() if len(self.counts) <= MOST_CLASSES else None,
-            "scores": self.scores if len(self.counts) <= MOST_CLASSES else None,
+            "confusion": self.confusion.tolist() if len(self.counts) <= MAX_CLASSES else None,
+            "scores": self.scores if len(self.counts) <= MAX_CLASSES else None,
             "auc": self.auc,
             "mistakes": [
                 {
@@ -128,7 +128,7 @@ class Judgement:
                     "label": mistake.label,
                     "predicted": mistake.predicted,
                     "probability": round(mistake.probability, 6),
-                    "own_probability": round(mistake.own, 6),
+                    "own_probability": round(mistake.true_probability, 6),
                 }
                 for mistake in self.mistakes
             ],
@@ -136,7 +136,7 @@ class Judgement:
 
 
 @torch.no_grad()
-def judge(network: nn.Module, batches: Iterable[Batch], outputs: Outputs = "softmax") -> Judgement:
+def evaluate_classifier(network: nn.Module, batches: Iterable[Batch], outputs: Outputs = "softmax") -> ClassificationResult:
     """Evaluate the classifier `network` in one pass over labeled batches.
 
     The network maps inputs [batch, features] to logits [batch, classes]. There must be at least one batch, and all
@@ -151,15 +151,15 @@ def judge(network: nn.Module, batches: Iterable[Batch], outputs: Outputs = "soft
             predicted = logits.argmax(dim=1)
             missed = (predicted != labels).nonzero()[:, 0]
             batch_mistakes = _find_worst_mistakes(logits, labels, predicted, missed, outputs, int(counts.sum()))
-            worst = heapq.nsmallest(MOST_MISTAKES, worst + batch_mistakes)
+            worst = heapq.nsmallest(MAX_MISTAKES, worst + batch_mistakes)
             misclassified.update(zip(labels[missed].tolist(), predicted[missed].tolist(), strict=True))
             batch_counts = labels.bincount(minlength=logits.shape[1])
             counts = batch_counts if len(counts) == 0 else counts + batch_counts
             loss += float(LOSSES[outputs](logits, labels)) * len(batch)
-            if logits.shape[1] <= MOST_CLASSES:
+            if logits.shape[1] <= MAX_CLASSES:
                 scored_batches.append((logits.double().log_softmax(1) if outputs == "softmax" else logits, labels))
     auc = _compute_auc(*map(torch.cat, zip(*scored_batches, strict=True))) if scored_batches else None
-    return Judgement(counts, misclassified, loss / int(counts.sum()), tuple(worst), auc)
+    return ClassificationResult(counts, misclassified, loss / int(counts.sum()), tuple(worst), auc)
 
 
 def _compute_auc(scores: Tensor, labels: Tensor) -> float | None:
@@ -188,7 +188,7 @@ def _find_worst_mistakes(
     missed_logits = logits[missed].double()
     probabilities = (missed_logits.softmax(dim=1) if outputs == "softmax" else missed_logits.sigmoid()).nan_to_num()
     true_probabilities, order = probabilities.gather(1, labels[missed, None])[:, 0].sort(stable=True)
-    true_probabilities, order = true_probabilities[:MOST_MISTAKES], order[:MOST_MISTAKES]
+    true_probabilities, order = true_probabilities[:MAX_MISTAKES], order[:MAX_MISTAKES]
     rows = missed[order]
     predicted_probabilities = probabilities[order].gather(1, predicted[rows, None])[:, 0]
     columns = (true_probabilities, rows + row_offset, labels[rows], predicted[rows], predicted_probabilities)
@@ -201,12 +201,12 @@ def _require_labels(batch: Batch) -> Tensor:
     return batch.y
 
 
-EARLY, STEPS = 3, 150  # warn after this number of epochs without progress, and this total number of steps
+WARN_AFTER_EPOCHS, WARN_AFTER_STEPS = 3, 150  # warn after this number of epochs without progress, and this total number of steps
 _MIN_IMPROVEMENT = 0.02  # a loss less than this fraction below the guessing loss counts as no progress
 _LEARNED_RATIO = 0.9  # a loss below this fraction of the guessing loss shows that the network has learned
 
 
-def loss_of_guessing(labels: Tensor, classes: int, outputs: Outputs) -> float:
+def compute_guessing_loss(labels: Tensor, classes: int, outputs: Outputs) -> float:
     """Return the cross-entropy of a baseline that ignores its input and predicts the class frequencies of `labels`.
 
     `labels` has shape [n], or [n, classes] for multilabel targets.
@@ -221,7 +221,7 @@ def loss_of_guessing(labels: Tensor, classes: int, outputs: Outputs) -> float:
     return float(entropy)
 
 
-class AgainstGuessing:
+class GuessingCheck:
     """A per-epoch check that warns when a classifier's training loss is no better than guessing.
 
     Args:
@@ -242,7 +242,7 @@ class AgainstGuessing:
         if loss < self._best_loss:
             self._best_loss, self._best_epoch = loss, epoch
         self._stalled_epochs = self._stalled_epochs + 1 if loss >= (1 - _MIN_IMPROVEMENT) * self._guessing_loss else 0
-        if self._stalled_epochs < EARLY or (steps < STEPS and not last):
+        if self._stalled_epochs < WARN_AFTER_EPOCHS or (steps < WARN_AFTER_STEPS and not last):
             return ""
         state = f"no better than guessing after epoch {epoch} (loss {loss:.3g})"
         if self._best_loss < _LEARNED_RATIO * self._guessing_loss:

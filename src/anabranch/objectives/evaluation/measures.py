@@ -13,14 +13,14 @@ from torch.nn import functional as F
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from anabranch.data import Examples
-from anabranch.data.lazy.lazy_dataset import Asked
+from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.models import DBN
 from anabranch.models.modes import evaluating
 from anabranch.models.rbm import bernoulli
 from anabranch.objectives import Loss, Outputs
 from anabranch.types import Batch
 
-MOST_BYTES = 2**29  # limit on the buffered outputs for a loss whose divisor is unknown
+MAX_OUTPUT_BYTES = 2**29  # limit on the buffered outputs for a loss whose divisor is unknown
 GROUP_BYTES = 2**24  # outputs are buffered up to this size for any loss
 
 Divisor = Callable[[Tensor], float]
@@ -36,7 +36,7 @@ class RunningLoss:
     outputs and are weighted by their number of examples.
     """
 
-    def __init__(self, loss: Loss, max_bytes: int = MOST_BYTES) -> None:
+    def __init__(self, loss: Loss, max_bytes: int = MAX_OUTPUT_BYTES) -> None:
         self._loss, self._max_bytes = loss, max_bytes
         self._outputs: list[Any] = []
         self._targets: list[Tensor] = []
@@ -82,11 +82,11 @@ class RunningLoss:
             self._join()
         groups = list(zip(self._outputs, self._targets, strict=True))
         try:
-            values = [self._value(*group) for group in groups]
+            values = [self._compute_loss(*group) for group in groups]
         except Exception:  # a user's loss may fail on many examples at once
             if len(groups) == len(batches):
                 raise
-            groups, values = batches, [self._value(*batch) for batch in batches]
+            groups, values = batches, [self._compute_loss(*batch) for batch in batches]
         checked = checked or (last and len(groups) == 1 and not self._groups)  # one group needs no weight
         for value, (output, y) in zip(values, groups, strict=True):
             if not checked and any(divisor(y) != len(y) for divisor in self._divisors or ()):
@@ -104,9 +104,9 @@ class RunningLoss:
             return
         halves = slice(count // 2), slice(count // 2, None)
         try:
-            joint = self._value(output, targets)
+            joint = self._compute_loss(output, targets)
             values = [
-                self._value(tree_map_only(Tensor, partial(_select_rows, half, count), output), targets[half])
+                self._compute_loss(tree_map_only(Tensor, partial(_select_rows, half, count), output), targets[half])
                 for half in halves
             ]
         except Exception:  # a user's loss may raise anything, which makes the test inconclusive
@@ -122,7 +122,7 @@ class RunningLoss:
 
         self._divisors = list(filter(fits, self._divisors))
 
-    def _value(self, output: Any, targets: Tensor) -> float:
+    def _compute_loss(self, output: Any, targets: Tensor) -> float:
         return float(self._loss(output, targets).detach())
 
 
@@ -191,7 +191,7 @@ def _sum_class_weights(weight: Tensor, ignored: int, targets: Tensor) -> float:
     return float(weight.flatten().to(targets.device)[classes].sum())
 
 
-CHUNK = 2000  # examples in one forward pass of a built-in model
+EVAL_BATCH_SIZE = 2000  # examples in one forward pass of a built-in model
 
 Metric = Callable[[Any, Tensor], Any]
 """Function that maps the outputs and targets of all examples to a number or a one-element tensor."""
@@ -223,7 +223,7 @@ class LayerFit:
 
 
 @torch.no_grad()
-def layer_fits(dbn: DBN, batches: Iterable[Batch], generator: torch.Generator | None) -> tuple[list[LayerFit], float]:
+def evaluate_layers(dbn: DBN, batches: Iterable[Batch], generator: torch.Generator | None) -> tuple[list[LayerFit], float]:
     """Return the metrics of each layer of `dbn`, lowest first, and the reconstruction error of the whole stack.
 
     The latter is the squared error per example of a pass up through all layers and back to the input. The
@@ -238,7 +238,7 @@ def layer_fits(dbn: DBN, batches: Iterable[Batch], generator: torch.Generator | 
             if generator is not None and rbm.units == "bernoulli":
                 likelihoods[number] += rbm.pseudo_likelihood(bernoulli(v, generator), generator).double().sum()
             v = rbm(v)
-        stack_error += float((batch.x - dbn.down_from(v, len(dbn.layers))).square().sum(dtype=torch.float64))
+        stack_error += float((batch.x - dbn.propagate_down(v, len(dbn.layers))).square().sum(dtype=torch.float64))
         total += len(batch)
     fits = [
         LayerFit(error / total, likelihood / total if generator is not None and rbm.units == "bernoulli" else None)
@@ -247,7 +247,7 @@ def layer_fits(dbn: DBN, batches: Iterable[Batch], generator: torch.Generator | 
     return fits, stack_error / total
 
 
-def mean_loss(network: nn.Module, loss: Loss, batches: Iterable[Batch], max_bytes: int = MOST_BYTES) -> float:
+def mean_loss(network: nn.Module, loss: Loss, batches: Iterable[Batch], max_bytes: int = MAX_OUTPUT_BYTES) -> float:
     """Return the `loss` of `network` over all batches that have targets, buffering about `max_bytes` of outputs."""
     running = RunningLoss(loss, max_bytes)
     with evaluating(network):
@@ -259,7 +259,7 @@ def mean_loss(network: nn.Module, loss: Loss, batches: Iterable[Batch], max_byte
         return running.value()
 
 
-def measured(network: nn.Module, metric: Metric, batches: Iterable[Batch]) -> float | None:
+def compute_metric(network: nn.Module, metric: Metric, batches: Iterable[Batch]) -> float | None:
     """Return `metric` of the network's outputs and the targets of all batches, or None if it is not finite.
 
     The metric is computed on the CPU.
@@ -304,18 +304,18 @@ def evaluation_batches(examples: Examples, dtype: torch.dtype, rows: Tensor | No
     """Iterate in order over `examples`, or over only the indices `rows`, in batches of at most `examples.max_batch`."""
     size = examples.max_batch
     if size is None and rows is None:
-        return examples.chunks(CHUNK, dtype)
+        return examples.chunks(EVAL_BATCH_SIZE, dtype)
     rows = torch.arange(len(examples)) if rows is None else rows
     if size is None:
-        return (examples.take(index, dtype) for index in torch.split(rows, CHUNK))
-    if isinstance(examples, Asked) and examples.loose:
+        return (examples.take(index, dtype) for index in torch.split(rows, EVAL_BATCH_SIZE))
+    if isinstance(examples, LazyExamples) and examples.variable_targets:
         return _iter_jointly_collated(examples, dtype, rows, size)
     return (examples.take(index, dtype) for index in _split_evenly(rows, size))
 
 
 def count_batches(examples: Examples) -> int:
     """Return the number of batches that `evaluation_batches` yields for array-backed `examples`."""
-    return -(-len(examples) // (examples.max_batch or CHUNK))
+    return -(-len(examples) // (examples.max_batch or EVAL_BATCH_SIZE))
 
 
 def _split_evenly(rows: Tensor, size: int) -> Sequence[Tensor]:
@@ -334,7 +334,7 @@ def _iter_jointly_collated(examples: Examples, dtype: torch.dtype, rows: Tensor,
     """
     first = examples.take(rows[:size], dtype)
     nbytes = sum(x.nbytes for x in _get_batch_tensors(first))
-    chunk_size = max(size, min(CHUNK, _COLLATED_BYTES // max(nbytes, 1) * size))
+    chunk_size = max(size, min(EVAL_BATCH_SIZE, _COLLATED_BYTES // max(nbytes, 1) * size))
     for chunk in _split_evenly(rows, chunk_size):
         batch = examples.take(chunk, dtype)
         if all(x.shape[:1] == chunk.shape for x in _get_batch_tensors(batch)):

@@ -30,14 +30,14 @@ from anabranch.kernels.units import sum_softplus
 from anabranch.models import DBN
 from anabranch.models.gibbs import Gibbs
 from anabranch.models.rbm import RBM, bernoulli
-from anabranch.objectives.evaluation.measures import CHUNK
+from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE
 from anabranch.seeding import generator
 from anabranch.utils.notices import notice
 from anabranch.utils.status import with_progress
 from anabranch.utils.torch_modes import with_default_modes
 
 RUNS, STEPS = 100, 10_000
-MOST_EXACT = 25  # Z is computed exactly if the smaller layer has at most this number of units
+MAX_EXACT_UNITS = 25  # Z is computed exactly if the smaller layer has at most this number of units
 _MAX_TERMS = 2**30  # limit on the terms of an exact sum for which there is no compiled kernel
 _BLOCK_UNITS = 10  # number of units whose states are summed at once
 _MAX_EXPONENT = 700.0  # exp() of a larger value is close to overflowing float64
@@ -118,7 +118,7 @@ def log_partition(
     runs: int = RUNS,
     steps: int = STEPS,
     seed: int = 0,
-    max_exact_units: int = MOST_EXACT,
+    max_exact_units: int = MAX_EXACT_UNITS,
     checked: bool = True,
     most_exact: int = MOST_EXACT,  # deprecated
 ) -> LogPartition:
@@ -153,7 +153,7 @@ def log_partition(
         >>> round(float(estimate), 1), estimate.runs
         (6.9, 100)
     """
-    if most_exact != MOST_EXACT:
+    if most_exact != MAX_EXACT_UNITS:
         max_exact_units = most_exact
     if runs < 3 or steps < 1:
         raise UsageError(
@@ -165,10 +165,10 @@ def log_partition(
     gibbs = Gibbs(rbm, seed)
     noise = rbm.random_visible(runs, gibbs.generator)
     examples = gibbs.run(noise, 100) if examples is None else examples.to(noise.dtype)
-    gibbs.base = rbm.field_for(examples.mean(0), least=0.01)
+    gibbs.base = rbm.field_from_mean(examples.mean(0), least=0.01)
     base_log_z = float(rbm.log_normaliser(gibbs.base[None].double())) + rbm.hidden * math.log(2)
     betas = np.interp(np.linspace(0, 14_500, steps + 1), (0, 500, 4_500, 14_500), (0, 0.5, 0.9, 1)).tolist()
-    log_weights, final_states = _anneal(gibbs, rbm.drawn_in(gibbs.base.expand(runs, -1), gibbs.generator), betas)
+    log_weights, final_states = _anneal(gibbs, rbm.sample_from_field(gibbs.base.expand(runs, -1), gibbs.generator), betas)
     weights = log_weights.softmax(0)
     estimate = (
         base_log_z + float(log_weights.logsumexp(0)) - math.log(runs),
@@ -202,7 +202,7 @@ def _anneal(gibbs: Gibbs, v: Tensor, betas: list[float]) -> tuple[Tensor, Tensor
     w, slope = torch.zeros(len(v), dtype=torch.float64), gibbs.rbm.bias_field - gibbs.base
     label = "reverse annealing" if betas[0] else "annealing"
     for previous_beta, beta in with_progress(pairwise(betas), len(betas) - 1, label):
-        activation = gibbs.activation(v)
+        activation = gibbs.hidden_logits(v)
         scaled_activation = beta * activation
         w += (
             F.softplus(scaled_activation)
@@ -210,14 +210,14 @@ def _anneal(gibbs: Gibbs, v: Tensor, betas: list[float]) -> tuple[Tensor, Tensor
             .sum(1)
             .addmv_(v, slope, alpha=beta - previous_beta)
         )
-        v = gibbs.visible(gibbs.binary(scaled_activation), beta)
+        v = gibbs.sample_visible(gibbs.sample_binary(scaled_activation), beta)
     return w, v
 
 
 def _compute_exact_log_z(rbm: RBM, max_units: int) -> float | None:
     """Compute log Z exactly by summing over all states of the smaller layer. Return None if there are too many."""
     if rbm.units == "bernoulli" and rbm.visible < rbm.hidden:
-        rbm = RBM.of(rbm.weight.t(), rbm.hidden_bias, rbm.visible_bias)
+        rbm = RBM.from_parameters(rbm.weight.t(), rbm.hidden_bias, rbm.visible_bias)
     patterns = math.prod(max(2, size) for size in rbm.groups)
     if rbm.groups and patterns <= min(2**max_units, 2**rbm.hidden, _MAX_TERMS // rbm.hidden):
         return _logsumexp_over_states(lambda v: -rbm.free_energy(v), rbm.groups, 2**_BLOCK_UNITS)
@@ -271,13 +271,13 @@ _BINARIZED_NOTICE = "The inputs are not all 0 or 1, so the likelihood is compute
 _TOLERANCE = 1e-6  # tolerance for recognizing 0 or 1 after scaling
 
 
-def top_partition(dbn: DBN, examples: Rows | None, **annealing: Any) -> LogPartition:
+def compute_top_log_partition(dbn: DBN, examples: Rows | None, **annealing: Any) -> LogPartition:
     """Return log Z of the top RBM of `dbn`, using a subset of `examples` to initialize the AIS estimate."""
     top = dbn.layers[-1]
     if examples is None:
         return log_partition(top, **annealing)
-    subset = examples.take(torch.arange(0, len(examples), -(-len(examples) // CHUNK)), top.weight.dtype).x
-    return log_partition(top, dbn.up_to(subset, len(dbn.layers) - 1), **annealing)
+    subset = examples.take(torch.arange(0, len(examples), -(-len(examples) // EVAL_BATCH_SIZE)), top.weight.dtype).x
+    return log_partition(top, dbn.propagate_up(subset, len(dbn.layers) - 1), **annealing)
 
 
 @torch.no_grad()
@@ -293,10 +293,10 @@ def log_likelihoods(dbn: DBN, examples: Rows, log_z: float) -> tuple[Tensor, boo
     """
     *lower, top = layers = copy.deepcopy(dbn).double().layers
     visible_rng, hidden_rng, chunks, binarized = generator(_STREAM), generator(_STREAM, 1), [], False
-    for batch in examples.chunks(CHUNK, torch.float64):
+    for batch in examples.chunks(EVAL_BATCH_SIZE, torch.float64):
         v = batch.x if layers[0].gaussian else bernoulli(batch.x, visible_rng)
         binarized = binarized or bool(((v - batch.x).abs() > _TOLERANCE).any())
-        total = possible(layers[0].groups, v).double().log()
+        total = is_valid_one_hot(layers[0].groups, v).double().log()
         for rbm in lower:
             h = bernoulli(q := rbm(v), hidden_rng)
             field = rbm.field(h)
@@ -307,16 +307,16 @@ def log_likelihoods(dbn: DBN, examples: Rows, log_z: float) -> tuple[Tensor, boo
     return torch.cat(chunks), binarized
 
 
-def scores(dbn: DBN, examples: Rows, log_z: LogPartition | None = None) -> Tensor:
+def score_examples(dbn: DBN, examples: Rows, log_z: LogPartition | None = None) -> Tensor:
     """Return the log-likelihood of each example, and warn if inputs were binarized or if log Z is unreliable."""
-    log_z = log_z or top_partition(dbn, examples)
+    log_z = log_z or compute_top_log_partition(dbn, examples)
     values, binarized = log_likelihoods(dbn, examples, log_z.value)
     for message in [_BINARIZED_NOTICE] * binarized + [str(log_z)] * bool(log_z.doubt):
         notice(message)
     return values
 
 
-def possible(groups: Sequence[int], v: Tensor) -> Tensor:
+def is_valid_one_hot(groups: Sequence[int], v: Tensor) -> Tensor:
     """Return a mask [n] of the rows of `v` in which each group of categorical (Potts) units is one-hot."""
     valid = torch.ones(len(v), dtype=torch.bool)
     for group in torch.split(v, list(groups), 1) if groups else ():
@@ -325,7 +325,7 @@ def possible(groups: Sequence[int], v: Tensor) -> Tensor:
     return valid
 
 
-def likelihood(dbn: DBN, parts: Mapping[str, Rows], **annealing: Any) -> dict[str, Any]:
+def summarize_likelihood(dbn: DBN, parts: Mapping[str, Rows], **annealing: Any) -> dict[str, Any]:
     """Return the mean log-likelihood of `dbn` on each dataset in `parts`, in the format of `summary.json`.
 
     For each dataset, "nats" is the mean, "interval" is the confidence interval that follows from the one of log Z, and
@@ -333,7 +333,7 @@ def likelihood(dbn: DBN, parts: Mapping[str, Rows], **annealing: Any) -> dict[st
     last dataset. The `annealing` options are passed to `log_partition`.
     """
     dbn = copy.deepcopy(dbn).cpu()
-    log_z = top_partition(dbn, next(iter(parts.values())), **annealing)
+    log_z = compute_top_log_partition(dbn, next(iter(parts.values())), **annealing)
     metrics, notes = dict[str, dict[str, Any]](), list[str]()
     for name, examples in parts.items():
         values, binarized = log_likelihoods(dbn, examples, log_z.value)

@@ -9,14 +9,14 @@ from torch import Tensor, nn
 
 from anabranch.data import Scaling
 from anabranch.models.modes import evaluating
-from anabranch.objectives.evaluation.classification import MOST_MISTAKES
+from anabranch.objectives.evaluation.classification import MAX_MISTAKES
 from anabranch.types import Batch
 
 _MAX_PLOTTED = 500  # maximum number of examples in the chart of predictions against targets
 
 
 @dataclass(frozen=True, eq=False)
-class Regression:
+class RegressionResult:
     """A regression model's predictions and the true targets, each a float64 tensor [n, outputs]."""
 
     targets: Tensor
@@ -44,7 +44,7 @@ class Regression:
         """
         pairs = torch.stack([self.targets, self.predictions.nan_to_num()], 2)
         errors, outputs = pairs.diff()[:, :, 0].abs().max(1)
-        worst = errors.topk(min(MOST_MISTAKES, len(errors))).indices.tolist()
+        worst = errors.topk(min(MAX_MISTAKES, len(errors))).indices.tolist()
         mistakes = [
             dict(zip(("row", "label", "predicted"), (row, *pairs[row, outputs[row]].tolist()), strict=True))
             for row in worst
@@ -54,8 +54,8 @@ class Regression:
 
 
 @torch.no_grad()
-def regress(network: nn.Module, batches: Iterable[Batch], scaling: Scaling) -> Regression:
+def evaluate_regressor(network: nn.Module, batches: Iterable[Batch], scaling: Scaling) -> RegressionResult:
     """Run `network` on the batches, and return its predictions and the targets with the target `scaling` undone."""
     with evaluating(network):
         pairs = [(batch.y.cpu(), batch.through(network).cpu()) for batch in batches if batch.y is not None]
-    return Regression(*(scaling.undone(torch.cat(parts)) for parts in zip(*pairs, strict=True)))
+    return RegressionResult(*(scaling.inverse_transform(torch.cat(parts)) for parts in zip(*pairs, strict=True)))

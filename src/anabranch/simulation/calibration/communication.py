@@ -14,15 +14,15 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator, Op
 from anabranch.comm.reduce import divide
-from anabranch.comm.tensors import share_text
+from anabranch.comm.tensors import broadcast_text
 from anabranch.comm.wrappers import Counting
 from anabranch.objectives import Precision
-from anabranch.simulation.calibration.compute import LEAST, Case, Shape, seconds_per_step
+from anabranch.simulation.calibration.compute import MIN_TIMED_STEPS, Case, Shape, measure_step_seconds
 from anabranch.simulation.calibration.fit import fit_terms
 from anabranch.simulation.cluster import Link, Measured
 
 SIZES = (8, 64, 512, 4096, 32_768, 262_144, 2_097_152, 16_777_216)  # bytes
-ADDED = 4_000_000  # bytes
+ADD_BENCHMARK_BYTES = 4_000_000  # bytes
 REPEATS = 50
 
 _BYTES_PER_SIZE = 30_000_000  # Approximate total bytes to send for each message size.
@@ -36,12 +36,12 @@ def ping_pong(comm: Communicator, first: int, second: int, sizes: Sequence[int] 
     samples = []
     for size in sizes:
         x = torch.zeros(size, dtype=torch.uint8)
-        times = [_time_round_trip(comm, x, first, second) for _ in range(repeats(size))]
+        times = [_time_round_trip(comm, x, first, second) for _ in range(get_repeat_count(size))]
         samples.append((size, statistics.median(times) / 2))
     return samples
 
 
-def repeats(size: int) -> int:
+def get_repeat_count(size: int) -> int:
     """Return how many times to repeat the timing of a message of `size` bytes."""
     return max(5, min(REPEATS, _BYTES_PER_SIZE // max(size, 1)))
 
@@ -52,15 +52,15 @@ def fit_link(samples: Sequence[Sample]) -> Link:
     return Link(latency, 1 / per_byte if per_byte else float("inf"))
 
 
-def add_bandwidth() -> float:
+def measure_add_bandwidth() -> float:
     """Measure the throughput of a vector addition on this core, in bytes of one operand per second."""
-    x, y = torch.zeros(ADDED // 4), torch.ones(ADDED // 4)
+    x, y = torch.zeros(ADD_BENCHMARK_BYTES // 4), torch.ones(ADD_BENCHMARK_BYTES // 4)
     times = []
     for _ in range(REPEATS):
         began = perf_counter()
         x.add_(y)
         times.append(perf_counter() - began)
-    return ADDED / statistics.median(times)
+    return ADD_BENCHMARK_BYTES / statistics.median(times)
 
 
 def _time_round_trip(comm: Communicator, x: torch.Tensor, first: int, second: int) -> float:
@@ -75,7 +75,7 @@ def _time_round_trip(comm: Communicator, x: torch.Tensor, first: int, second: in
 
 
 @dataclass(frozen=True)
-class Places:
+class RankHosts:
     """The machines on which the ranks of a calibration run.
 
     Attributes:
@@ -92,7 +92,7 @@ class Places:
         return len(set(self.hosts))
 
     @property
-    def most(self) -> int:
+    def max_per_node(self) -> int:
         """The largest number of ranks on one machine."""
         return max(Counter(self.hosts).values())
 
@@ -111,38 +111,38 @@ class Places:
         return next(((0, rank) for rank, host in enumerate(self.hosts) if host != self.hosts[0]), None)
 
 
-def places(comm: Communicator, cores: Sequence[int]) -> Places:
+def gather_hosts(comm: Communicator, cores: Sequence[int]) -> RankHosts:
     """Gather the host name and available cores of every rank. `cores` lists this rank's core IDs. Collective."""
     gathered = comm.gather([socket.gethostname(), list(cores)])
-    rank_info = json.loads(share_text(comm, json.dumps(gathered)))
+    rank_info = json.loads(broadcast_text(comm, json.dumps(gathered)))
     usable: dict[str, set[int]] = {}
     for host, rank_cores in rank_info:
         usable.setdefault(host, set()).update(rank_cores)
-    return Places(tuple(host for host, _ in rank_info), max(map(len, usable.values())))
+    return RankHosts(tuple(host for host, _ in rank_info), max(map(len, usable.values())))
 
 
 COLLECTIVE_SIZES = (4, 256, 4096, 65_536, 524_288, 2_097_152, 16_777_216)  # bytes per rank
-MOST_GATHERED = 64 << 20  # Limit in bytes on the output of a timed allgather, to save memory.
+MAX_GATHERED_BYTES = 64 << 20  # Limit in bytes on the output of a timed allgather, to save memory.
 CALLS = 500
 
 Table = dict[tuple[str, int], float]
 """Measured seconds, keyed by the name of the collective and the bytes per rank."""
 
 
-def collectives(comm: Communicator) -> Table:
+def measure_collectives(comm: Communicator) -> Table:
     """Measure the median time of a barrier, and of allreduce, broadcast and allgather at each size. Collective."""
     table = {("barrier", 0): operation_seconds(comm, comm.barrier, 0)}
     for size in COLLECTIVE_SIZES:
         x = torch.zeros(size // 4)
         table["allreduce", size] = operation_seconds(comm, lambda x=x: comm.allreduce(x), size)  # type: ignore[misc]
         table["broadcast", size] = operation_seconds(comm, lambda x=x: comm.broadcast(x, 0), size)  # type: ignore[misc]
-        if size * comm.size <= MOST_GATHERED:
+        if size * comm.size <= MAX_GATHERED_BYTES:
             out = torch.zeros(comm.size * len(x))
             table["allgather", size] = operation_seconds(comm, lambda x=x, out=out: comm.allgather(x, out), size)  # type: ignore[misc]
     return table
 
 
-def interface_latency(comm: Communicator) -> float:
+def measure_interface_latency(comm: Communicator) -> float:
     """Measure the median overhead of a communicator call, using an allreduce in a single-rank group. Collective."""
     alone, x = comm.split(comm.rank), torch.zeros(1)
     if alone is None:
@@ -155,7 +155,7 @@ def interface_latency(comm: Communicator) -> float:
     return statistics.median(times)
 
 
-def tables(seconds_by_size: Mapping[tuple[str, int], float], ranks: int) -> tuple[Measured, ...]:
+def to_measured_tables(seconds_by_size: Mapping[tuple[str, int], float], ranks: int) -> tuple[Measured, ...]:
     """Convert times keyed by (operation, bytes) into one `Measured` table per operation."""
     operations = sorted({operation for operation, _ in seconds_by_size})
     return tuple(_make_table(operation, seconds_by_size, ranks) for operation in operations)
@@ -170,7 +170,7 @@ def _make_table(operation: str, seconds_by_size: Mapping[tuple[str, int], float]
 def operation_seconds(comm: Communicator, operation: Callable[[], None], size: int) -> float:
     """Time a collective repeatedly, and return the median of the slowest rank's seconds. Collective."""
     operation()
-    times = torch.zeros(repeats(size), dtype=torch.float64)
+    times = torch.zeros(get_repeat_count(size), dtype=torch.float64)
     for number in range(len(times)):
         comm.barrier()
         began = comm.clock()
@@ -181,7 +181,7 @@ def operation_seconds(comm: Communicator, operation: Callable[[], None], size: i
 
 
 BATCH = 50
-MOST_STEPS = 300
+MAX_TIMED_STEPS = 300
 
 
 @dataclass(frozen=True)
@@ -215,19 +215,19 @@ class Contention:
         return self.lockstep - self.together
 
 
-def contention(comm: Communicator, shape: Shape, precision: Precision, seconds: float) -> Contention:
+def measure_contention(comm: Communicator, shape: Shape, precision: Precision, seconds: float) -> Contention:
     """Time a training step on one rank alone, on all ranks at once, and with an allreduce, for `seconds` each.
 
     The three timings run back to back so that they see the machine in the same state. Collective; all ranks return
     the same result.
     """
-    case, single_rank = Case(shape, BATCH, precision, fused=False), Alone(comm)
-    alone = while_others_rest(comm, [0], lambda: seconds_per_step(case, single_rank, seconds=seconds))
-    together = seconds_per_step(case, single_rank, seconds=seconds, meet=comm.barrier)
+    case, single_rank = Case(shape, BATCH, precision, fused=False), SingleRankCommunicator(comm)
+    alone = run_while_others_sleep(comm, [0], lambda: measure_step_seconds(case, single_rank, seconds=seconds))
+    together = measure_step_seconds(case, single_rank, seconds=seconds, meet=comm.barrier)
     times = torch.tensor([alone or 0.0, together / comm.size], dtype=torch.float64)
     comm.allreduce(times)
-    steps = max(LEAST, min(MOST_STEPS, int(seconds / float(times[1]))))
-    lockstep = torch.tensor([seconds_per_step(case, comm, steps=steps) / comm.size], dtype=torch.float64)
+    steps = max(MIN_TIMED_STEPS, min(MAX_TIMED_STEPS, int(seconds / float(times[1]))))
+    lockstep = torch.tensor([measure_step_seconds(case, comm, steps=steps) / comm.size], dtype=torch.float64)
     comm.allreduce(lockstep)
     return Contention(4 * shape.load.parameters, float(times[0]), float(times[1]), float(lockstep))
 
@@ -235,10 +235,10 @@ def contention(comm: Communicator, shape: Shape, precision: Precision, seconds: 
 T = TypeVar("T")
 
 TAG = 77  # Tag of the messages that wake up sleeping ranks.
-PATIENCE = 3600.0  # Maximum seconds that a rank sleeps.
+MAX_SLEEP_SECONDS = 3600.0  # Maximum seconds that a rank sleeps.
 
 
-class Alone(Counting):
+class SingleRankCommunicator(Counting):
     """A communicator that contains only this rank, for timing training steps without communication."""
 
     def __init__(self, comm: Communicator) -> None:
@@ -254,7 +254,7 @@ class Alone(Counting):
         """Do nothing, because the group has no other ranks."""
 
 
-def while_others_rest(comm: Communicator, workers: Sequence[int], work: Callable[[], T]) -> T | None:
+def run_while_others_sleep(comm: Communicator, workers: Sequence[int], work: Callable[[], T]) -> T | None:
     """Call `work` on the ranks in `workers` while the other ranks sleep. Return its result, or None on a sleeping rank.
 
     The other ranks poll for a wake-up message from the first worker and sleep in between. A barrier would busy-wait
@@ -262,7 +262,7 @@ def while_others_rest(comm: Communicator, workers: Sequence[int], work: Callable
     """
     wake_up, first = torch.zeros(1), workers[0]
     if comm.rank not in workers:
-        comm.recv(wake_up, first, TAG, PATIENCE)
+        comm.recv(wake_up, first, TAG, MAX_SLEEP_SECONDS)
         return None
     result = work()
     if comm.rank == first:

@@ -18,21 +18,21 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.data import Examples
 from anabranch.data.augmentation.description import Augmentation
-from anabranch.data.augmentation.rows import Augmented
+from anabranch.data.augmentation.rows import AugmentedExamples
 from anabranch.models import RBM, mlp
 from anabranch.objectives import BackPropagation, ContrastiveDivergence, Objective, Precision, SigmoidBackPropagation
-from anabranch.objectives.base import pattern_dtype, weight_dtype
+from anabranch.objectives.base import matmul_dtype, weight_dtype
 from anabranch.optim import Rule
 from anabranch.simulation.calibration.fit import fit_terms
 from anabranch.simulation.cluster import AugmentationSpeed, Load
 from anabranch.simulation.cluster.description import LoadKind
-from anabranch.simulation.loads import load_of
+from anabranch.simulation.loads import estimate_step_load
 from anabranch.strategies import Allreduce, Averaging, FixedEpochs, Shard, Task
-from anabranch.training.callbacks.recorder import WAITING, Recorder
-from anabranch.training.roofline import Products, back_propagation, contrastive_divergence
+from anabranch.training.callbacks.recorder import MAX_BUFFERED_STEPS, Recorder
+from anabranch.training.roofline import Matmuls, mlp_matmuls, contrastive_divergence_matmuls
 from anabranch.types import Step
 
-LONGEST = 2_000_000_000  # Maximum FLOPs of a timed step. Larger steps are slow to measure and dominated by matmuls.
+MAX_STEP_FLOPS = 2_000_000_000  # Maximum FLOPs of a timed step. Larger steps are slow to measure and dominated by matmuls.
 
 
 @dataclass(frozen=True)
@@ -48,17 +48,17 @@ class Shape:
     sizes: tuple[int, ...]
 
     @property
-    def products(self) -> Products:
+    def products(self) -> Matmuls:
         """The matmuls of one training step."""
         if self.kind == "contrastive":
             visible, hidden = self.sizes
-            return contrastive_divergence(visible, hidden, 1)
-        return back_propagation(self.sizes)
+            return contrastive_divergence_matmuls(visible, hidden, 1)
+        return mlp_matmuls(self.sizes)
 
     @property
     def load(self) -> Load:
         """The amount of computation in one training step."""
-        return load_of(self.products, self.kind)
+        return estimate_step_load(self.products, self.kind)
 
 
 @dataclass(frozen=True)
@@ -100,7 +100,7 @@ class Grid:
         return [
             Case(shape, batch, precision, fused)
             for shape, batch, fused in itertools.product(self.shapes, self.batches, (True, False))
-            if batch * shape.products.flop <= LONGEST
+            if batch * shape.products.flop <= MAX_STEP_FLOPS
         ]
 
 
@@ -136,11 +136,11 @@ GRADIENTS = tuple(
 """Networks with gradients of 9 kB to 16 MB, for measuring the allreduce during training."""
 
 
-WARM = 3  # Untimed warm-up steps, in which memory is allocated and kernels are selected.
-LEAST = 3  # Minimum number of timed steps.
+WARMUP_STEPS = 3  # Untimed warm-up steps, in which memory is allocated and kernels are selected.
+MIN_TIMED_STEPS = 3  # Minimum number of timed steps.
 EPOCH = 500  # Steps per epoch. The time of the end of an epoch is included in the mean.
 POOL_BYTES = 32 << 20  # The synthetic data exceeds a core's cache, so that loading a batch takes a realistic time.
-MOST_EXAMPLES = 60_000
+MAX_SYNTHETIC_EXAMPLES = 60_000
 CLASSES = 10
 
 _RULE = Rule(learning_rate=1e-4, momentum=0.5)
@@ -150,7 +150,7 @@ def _no_barrier() -> None:
     """Do nothing. This is the default barrier for a rank that measures alone."""
 
 
-def seconds_per_step(
+def measure_step_seconds(
     case: Case,
     comm: Communicator,
     *,
@@ -168,22 +168,22 @@ def seconds_per_step(
         meet: Called after the warm-up, so that several ranks can start timing together.
     """
     strategy = Averaging(_RULE) if case.fused else Allreduce(_RULE)
-    task = Task(objective(case.shape, case.precision), shard(case, comm), FixedEpochs(MOST_EXAMPLES))
+    task = Task(make_benchmark_objective(case.shape, case.precision), make_synthetic_shard(case, comm), FixedEpochs(MAX_SYNTHETIC_EXAMPLES))
     began = now = perf_counter()
     timed_steps = 0
     for step in strategy.run(task, comm):
         now = perf_counter()
-        timed_steps = step.index + 1 - WARM
+        timed_steps = step.index + 1 - WARMUP_STEPS
         if timed_steps <= 0:
             if timed_steps == 0:
                 meet()
             began = perf_counter()
-        elif (timed_steps >= LEAST and now - began >= seconds) or timed_steps == steps:
+        elif (timed_steps >= MIN_TIMED_STEPS and now - began >= seconds) or timed_steps == steps:
             break
     return (now - began) / timed_steps
 
 
-def objective(shape: Shape, precision: Precision) -> Objective:
+def make_benchmark_objective(shape: Shape, precision: Precision) -> Objective:
     """Create a randomly initialized network of the given `shape`, and return its training objective."""
     generator, dtype = torch.Generator().manual_seed(0), weight_dtype(precision)
     if shape.kind == "contrastive":
@@ -195,33 +195,33 @@ def objective(shape: Shape, precision: Precision) -> Objective:
     return BackPropagation(mlp(shape.sizes, generator=generator, dtype=dtype), precision=precision)
 
 
-def shard(case: Case, comm: Communicator) -> Shard:
+def make_synthetic_shard(case: Case, comm: Communicator) -> Shard:
     """Create a shard of synthetic training data with up to `EPOCH` batches for `case`."""
-    source = examples(case.shape.sizes[0])
+    source = make_synthetic_examples(case.shape.sizes[0])
     count = min(case.batch * EPOCH, len(source) // case.batch * case.batch)
     members = torch.randperm(len(source), generator=torch.Generator().manual_seed(comm.rank))[:count]
-    get_dtype = pattern_dtype if case.shape.kind == "contrastive" else weight_dtype
+    get_dtype = matmul_dtype if case.shape.kind == "contrastive" else weight_dtype
     return Shard(source, members, count * comm.size, comm.rank, comm.size, case.batch, 0, get_dtype(case.precision))
 
 
 @lru_cache(maxsize=16)
-def examples(width: int) -> Examples:
+def make_synthetic_examples(width: int) -> Examples:
     """Create labeled examples of `width` random bytes each, which stand in for images."""
-    n = min(MOST_EXAMPLES, POOL_BYTES // width)
+    n = min(MAX_SYNTHETIC_EXAMPLES, POOL_BYTES // width)
     generator = torch.Generator().manual_seed(width)
     pixels: Tensor = torch.randint(256, (n, width), dtype=torch.uint8, generator=generator)
     labels = torch.randint(CLASSES, (n,), generator=generator)
     return Examples(pixels, labels, torch.tensor(1 / 255, dtype=torch.float64))
 
 
-def recording_seconds() -> float:
+def measure_recording_seconds() -> float:
     """Measure the time to write one step to a run's log, which `measure_step_seconds` does not include."""
     with tempfile.TemporaryDirectory(prefix="anabranch-") as folder:
         recorder = Recorder(Path(folder) / "steps.jsonl")
         began = perf_counter()
-        for index in range(2 * WAITING):
+        for index in range(2 * MAX_BUFFERED_STEPS):
             recorder.on_step("layer 1 (784-500)", Step(index, 0, 27.123456789, 100))
-        return (perf_counter() - began) / (2 * WAITING)
+        return (perf_counter() - began) / (2 * MAX_BUFFERED_STEPS)
 
 
 SHAPES = ((1, 28, 28), (3, 32, 32), (1, 64, 64), (3, 64, 64))  # image shapes: channels, height, width
@@ -232,7 +232,7 @@ AugmentationCase = tuple[tuple[int, int, int], int, bool]
 """The image shape, the batch size, and whether an elastic deformation is applied."""
 
 
-def augmentation_speed(rounds: int, seconds: float) -> AugmentationSpeed:
+def measure_augmentation_speed(rounds: int, seconds: float) -> AugmentationSpeed:
     """Measure this core's image augmentation speed in `rounds` passes over all cases, timing each for `seconds`."""
     times: dict[AugmentationCase, list[float]] = defaultdict(list)
     for _ in range(rounds):
@@ -255,8 +255,8 @@ def augmentation_speed(rounds: int, seconds: float) -> AugmentationSpeed:
 
 def _time_batch_loading(shape: tuple[int, int, int], batch: int, ranges: Augmentation | None, seconds: float) -> float:
     """Measure the mean time to load a minibatch and augment it with `ranges`, or only to load it if that is None."""
-    source = examples(math.prod(shape))
-    rows = source if ranges is None else Augmented(source, ranges, shape, seed=0, epoch=0)
+    source = make_synthetic_examples(math.prod(shape))
+    rows = source if ranges is None else AugmentedExamples(source, ranges, shape, seed=0, epoch=0)
     order = torch.randperm(len(source), generator=torch.Generator().manual_seed(0))
     batches = cycle(torch.split(order[: len(order) // batch * batch], batch))
     rows.take(next(batches))

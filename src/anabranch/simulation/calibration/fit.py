@@ -12,12 +12,12 @@ from anabranch.objectives import Precision
 from anabranch.simulation.cluster import Load, Speed, step_seconds
 
 PASSES = 10  # Number of iterations of reweighted least squares.
-SMALL = 0.01  # Relative errors are clipped to at least this value when computing the weights.
-DUST = 1e-9  # A term with a smaller share of the time is rounding noise.
+MIN_RELATIVE_ERROR = 0.01  # Relative errors are clipped to at least this value when computing the weights.
+NEGLIGIBLE_SHARE = 1e-9  # A term with a smaller share of the time is rounding noise.
 
 
 @dataclass(frozen=True)
-class Row:
+class StepMeasurement:
     """The measured mean time of one kind of training step on an otherwise idle core."""
 
     load: Load
@@ -42,7 +42,7 @@ class FittedSpeed:
     worst_error: float
 
 
-def fit(rows: Sequence[Row]) -> FittedSpeed:
+def fit_speeds(rows: Sequence[StepMeasurement]) -> FittedSpeed:
     """Fit a `Speed` for each objective kind and precision in the measurements `rows`, and compute the fit's errors."""
     groups = list(dict.fromkeys((row.load.kind, row.precision) for row in rows))
     speeds = tuple(fit_speed([row for row in rows if (row.load.kind, row.precision) == group]) for group in groups)
@@ -52,7 +52,7 @@ def fit(rows: Sequence[Row]) -> FittedSpeed:
     return FittedSpeed(speeds, statistics.median(errors), max(errors))
 
 
-def fit_speed(rows: Sequence[Row]) -> Speed:
+def fit_speed(rows: Sequence[StepMeasurement]) -> Speed:
     """Fit a `Speed` to measured steps that all have the same objective kind and precision."""
     step_overhead, per_flop, per_activation, per_parameter, update_overhead, per_update = fit_terms(
         [_get_cost_terms(row) for row in rows], [row.seconds for row in rows]
@@ -82,13 +82,13 @@ def fit_terms(terms: Sequence[Sequence[float]], seconds: Sequence[float]) -> lis
     weights = ones
     for _ in range(PASSES):
         costs = nnls(matrix * weights[:, None], weights)[0]
-        weights = 1 / np.sqrt(np.maximum(np.abs(matrix @ costs - 1), SMALL))
-    costs[costs < DUST] = 0
+        weights = 1 / np.sqrt(np.maximum(np.abs(matrix @ costs - 1), MIN_RELATIVE_ERROR))
+    costs[costs < NEGLIGIBLE_SHARE] = 0
     unscaled: Any = costs / scale
     return [float(cost) for cost in unscaled]
 
 
-def _get_cost_terms(row: Row) -> tuple[float, ...]:
+def _get_cost_terms(row: StepMeasurement) -> tuple[float, ...]:
     load, unfused = row.load, 0.0 if row.fused else 1.0
     return 1.0, row.batch * load.flop, row.batch * load.activities, load.parameters, unfused, unfused * load.parameters
 

@@ -12,19 +12,19 @@ from anabranch.comm.base import Communicator
 from anabranch.errors import AnabranchError
 from anabranch.objectives import Precision
 from anabranch.simulation.calibration.communication import (
-    Alone,
+    SingleRankCommunicator,
     Contention,
-    Places,
+    RankHosts,
     Sample,
     Table,
-    collectives,
-    contention,
+    measure_collectives,
+    measure_contention,
     fit_link,
-    interface_latency,
+    measure_interface_latency,
     ping_pong,
-    places,
-    tables,
-    while_others_rest,
+    gather_hosts,
+    to_measured_tables,
+    run_while_others_sleep,
 )
 from anabranch.simulation.calibration.compute import (
     FULL,
@@ -32,10 +32,10 @@ from anabranch.simulation.calibration.compute import (
     QUICK,
     Grid,
     Shape,
-    recording_seconds,
-    seconds_per_step,
+    measure_recording_seconds,
+    measure_step_seconds,
 )
-from anabranch.simulation.calibration.fit import Row
+from anabranch.simulation.calibration.fit import StepMeasurement
 from anabranch.simulation.cluster import Link, Measured
 from anabranch.simulation.cluster.collectives import interpolate
 from anabranch.utils.cores import get_affinity
@@ -88,8 +88,8 @@ class Measurements:
             ) from error
 
 
-def summed_up(
-    hosts_info: Places,
+def combine_rounds(
+    hosts_info: RankHosts,
     latency: float,
     inside: Sequence[Sequence[Sample]],
     between: Sequence[Sequence[Sample]],
@@ -105,17 +105,17 @@ def summed_up(
     return Measurements(
         ranks=ranks,
         nodes=hosts_info.nodes,
-        most=hosts_info.most,
+        most=hosts_info.max_per_node,
         cores=hosts_info.cores,
         slowdown=statistics.median(ratios) if ratios else 1.0,
         interface_latency=latency,
-        inside=fit_link(averaged(inside)) if inside else None,
-        between=fit_link(averaged(between)) if between else None,
-        measured=measured(collective_times, contentions, ranks) if collective_times else (),
+        inside=fit_link(average_rounds(inside)) if inside else None,
+        between=fit_link(average_rounds(between)) if between else None,
+        measured=build_collective_tables(collective_times, contentions, ranks) if collective_times else (),
     )
 
 
-def averaged(rounds: Iterable[Iterable[tuple[K, float]]]) -> list[tuple[K, float]]:
+def average_rounds(rounds: Iterable[Iterable[tuple[K, float]]]) -> list[tuple[K, float]]:
     """Return the mean seconds for each key, given (key, seconds) pairs from several rounds of measurements."""
     times: dict[K, list[float]] = {}
     for points in rounds:
@@ -124,17 +124,17 @@ def averaged(rounds: Iterable[Iterable[tuple[K, float]]]) -> list[tuple[K, float
     return [(key, statistics.fmean(samples)) for key, samples in times.items()]
 
 
-def measured(collective_times: Sequence[Table], contentions: Sequence[Contention], ranks: int) -> tuple[Measured, ...]:
+def build_collective_tables(collective_times: Sequence[Table], contentions: Sequence[Contention], ranks: int) -> tuple[Measured, ...]:
     """Build the timing table of each collective from several rounds of measurements.
 
     For sizes in the range of the measured gradients, the time of an allreduce is the time that it adds to a training
     step, but at least its time in isolation.
     """
-    isolated = dict(averaged(table.items() for table in collective_times))
-    added = averaged([(each.gradient_bytes, each.allreduce)] for each in contentions)
+    isolated = dict(average_rounds(table.items() for table in collective_times))
+    added = average_rounds([(each.gradient_bytes, each.allreduce)] for each in contentions)
     if not added:
-        return tables(isolated, ranks)
-    isolated_allreduce = next(table for table in tables(isolated, ranks) if table.operation == "allreduce")
+        return to_measured_tables(isolated, ranks)
+    isolated_allreduce = next(table for table in to_measured_tables(isolated, ranks) if table.operation == "allreduce")
     smallest = min(size for size, _ in added)
     unchanged = {
         (name, size): seconds for (name, size), seconds in isolated.items() if name != "allreduce" or size < smallest
@@ -142,14 +142,14 @@ def measured(collective_times: Sequence[Table], contentions: Sequence[Contention
     during_training = {
         ("allreduce", size): max(seconds, interpolate(isolated_allreduce, size)) for size, seconds in added
     }
-    return tables(unchanged | during_training, ranks)
+    return to_measured_tables(unchanged | during_training, ranks)
 
 
 PROGRESS_SECONDS = 5.0  # Seconds between two progress messages.
 
 
 @dataclass(frozen=True)
-class Thoroughness:
+class CalibrationSettings:
     """The settings that trade the accuracy of a calibration against its duration.
 
     Attributes:
@@ -165,34 +165,34 @@ class Thoroughness:
     seconds: float
 
 
-THOROUGH = Thoroughness(FULL, GRADIENTS, rounds=4, seconds=0.1)
-COARSE = Thoroughness(QUICK, GRADIENTS[1::2], rounds=2, seconds=0.03)
+THOROUGH = CalibrationSettings(FULL, GRADIENTS, rounds=4, seconds=0.1)
+COARSE = CalibrationSettings(QUICK, GRADIENTS[1::2], rounds=2, seconds=0.03)
 
 
-def computing(settings: Thoroughness, precisions: Sequence[Precision], comm: Communicator) -> list[Row]:
+def time_training_steps(settings: CalibrationSettings, precisions: Sequence[Precision], comm: Communicator) -> list[StepMeasurement]:
     """Time each training step of the calibration grid on this rank alone, and return the medians over the rounds."""
     cases = [case for precision in precisions for case in settings.grid.cases(precision)]
     times: list[list[float]] = [[] for _ in cases]
-    single_rank, recording = Alone(comm), recording_seconds()
+    single_rank, recording = SingleRankCommunicator(comm), measure_recording_seconds()
     total, next_log_time = len(cases) * settings.grid.rounds, monotonic()
     for round_index in range(settings.grid.rounds):
         for number, case in enumerate(cases):
             if monotonic() >= next_log_time:
                 logger.info(f"timing training steps: {round_index * len(cases) + number + 1} of {total}")
                 next_log_time = monotonic() + PROGRESS_SECONDS
-            times[number].append(seconds_per_step(case, single_rank, seconds=settings.grid.seconds))
+            times[number].append(measure_step_seconds(case, single_rank, seconds=settings.grid.seconds))
     return [
-        Row(case.shape.load, case.batch, case.precision, case.fused, statistics.median(samples) + recording)
+        StepMeasurement(case.shape.load, case.batch, case.precision, case.fused, statistics.median(samples) + recording)
         for case, samples in zip(cases, times, strict=True)
     ]
 
 
-def talking(settings: Thoroughness, precision: Precision, comm: Communicator) -> Measurements | None:
+def time_communication(settings: CalibrationSettings, precision: Precision, comm: Communicator) -> Measurements | None:
     """Measure the links, collectives and compute contention between the ranks of `comm`.
 
     Collective. Rank 0 returns the measurements, and the other ranks return None.
     """
-    hosts_info, latency = places(comm, get_affinity()), interface_latency(comm)
+    hosts_info, latency = gather_hosts(comm, get_affinity()), measure_interface_latency(comm)
     inside: list[list[Sample]] = []
     between: list[list[Sample]] = []
     collective_times: list[Table] = []
@@ -203,18 +203,18 @@ def talking(settings: Thoroughness, precision: Precision, comm: Communicator) ->
         inside += _sample_link(comm, hosts_info.inside)
         between += _sample_link(comm, hosts_info.between)
         if hosts_info.nodes == 1:
-            collective_times.append(collectives(comm))
-        if hosts_info.most > 1:
-            contentions += [contention(comm, shape, precision, settings.seconds) for shape in settings.gradients]
+            collective_times.append(measure_collectives(comm))
+        if hosts_info.max_per_node > 1:
+            contentions += [measure_contention(comm, shape, precision, settings.seconds) for shape in settings.gradients]
     if comm.rank != 0:
         return None
-    return summed_up(hosts_info, latency, inside, between, collective_times, contentions)
+    return combine_rounds(hosts_info, latency, inside, between, collective_times, contentions)
 
 
 def _sample_link(comm: Communicator, pair: tuple[int, int] | None) -> list[list[Sample]]:
     """Run one ping-pong round between two ranks. Return [samples] on rank 0, and [] elsewhere or if `pair` is None."""
     if pair is None:
         return []
-    local_samples = while_others_rest(comm, pair, lambda: ping_pong(comm, *pair))
+    local_samples = run_while_others_sleep(comm, pair, lambda: ping_pong(comm, *pair))
     gathered = comm.gather(json.dumps(local_samples)) or []
     return [json.loads(str(gathered[pair[0]]))] if gathered else []

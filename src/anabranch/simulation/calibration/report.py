@@ -12,13 +12,13 @@ from anabranch.simulation.calibration.fit import FittedSpeed
 from anabranch.simulation.calibration.measurements import Measurements
 from anabranch.simulation.cluster import AugmentationSpeed, Cluster, Link, Network, Nodes, augmentation_seconds
 from anabranch.simulation.cluster.collectives import interpolate
-from anabranch.simulation.cluster.toml import from_tables
-from anabranch.utils.formatting import quoted
+from anabranch.simulation.cluster.toml import cluster_from_tables
+from anabranch.utils.formatting import shell_quote
 from anabranch.utils.toml import dump_dataclass
 
 
 @dataclass(frozen=True)
-class Computing:
+class ComputeCalibration:
     """The results of the single-process part of a calibration.
 
     Attributes:
@@ -34,8 +34,8 @@ class Computing:
     augmentation: AugmentationSpeed
 
 
-def cluster(
-    name: str, about: str, computing: Computing, measurements: Sequence[Measurements], fallback: Cluster
+def build_calibrated_cluster(
+    name: str, about: str, computing: ComputeCalibration, measurements: Sequence[Measurements], fallback: Cluster
 ) -> Cluster:
     """Build a cluster description from calibration results.
 
@@ -64,7 +64,7 @@ def cluster(
     measured = tuple(table for result in measurements for table in result.measured)
     speeds, augmentation = computing.fit.speeds, computing.augmentation
     calibrated = Cluster(name, nodes, network, speeds, about, measured=measured, augmentation=augmentation)
-    return from_tables(rounded(dump_dataclass(calibrated)), name)
+    return cluster_from_tables(round_floats(dump_dataclass(calibrated)), name)
 
 
 def _subtract_call_overhead(call_overhead: float, link: Link) -> Link:
@@ -72,31 +72,31 @@ def _subtract_call_overhead(call_overhead: float, link: Link) -> Link:
     return Link(max(0.0, link.latency - call_overhead), link.bandwidth)
 
 
-def rounded(value: Any) -> Any:
+def round_floats(value: Any) -> Any:
     """Round every float in nested dicts and lists to four significant digits."""
     if isinstance(value, dict):
-        return {name: rounded(each) for name, each in value.items()}
+        return {name: round_floats(each) for name, each in value.items()}
     if isinstance(value, list):
-        return [rounded(each) for each in value]
+        return [round_floats(each) for each in value]
     return float(f"{value:.4g}") if isinstance(value, float) else value
 
 
-TYPICAL = 1_600_000  # Bytes of the gradient of a 784 x 500 layer.
-PICTURES, PIXELS = 60_000, 28 * 28  # Size of the MNIST training set and of each image.
+TYPICAL_GRADIENT_BYTES = 1_600_000  # Bytes of the gradient of a 784 x 500 layer.
+MNIST_IMAGES, MNIST_PIXELS = 60_000, 28 * 28  # Size of the MNIST training set and of each image.
 
 
-def about(fit: FittedSpeed, measurements: Sequence[Measurements], fallback: Cluster, day: date) -> str:
+def describe_calibration(fit: FittedSpeed, measurements: Sequence[Measurements], fallback: Cluster, day: date) -> str:
     """Return the `about` text of a calibrated cluster, which records where, when and how accurately it was measured."""
     has_links = any(result.inside or result.between for result in measurements)
     links = (
         "" if has_links else f" The links were not measured; they are copied from the built-in cluster {fallback.name}."
     )
     return (
-        f"Measured by anabranch calibrate {__version__} on {platform.node()}, {day.isoformat()}. {errors(fit)}{links}\n"
+        f"Measured by anabranch calibrate {__version__} on {platform.node()}, {day.isoformat()}. {describe_fit_errors(fit)}{links}\n"
     )
 
 
-def errors(fit: FittedSpeed) -> str:
+def describe_fit_errors(fit: FittedSpeed) -> str:
     """Return a sentence with the median and maximum error of the fitted compute speeds."""
     return (
         f"The fitted speeds predict the measured training steps with a median error of {_percent(fit.median_error)} "
@@ -104,7 +104,7 @@ def errors(fit: FittedSpeed) -> str:
     )
 
 
-def sentences(computing: Computing, measurements: Sequence[Measurements], fallback: Cluster, path: Path) -> list[str]:
+def summarize_calibration(computing: ComputeCalibration, measurements: Sequence[Measurements], fallback: Cluster, path: Path) -> list[str]:
     """Return the lines of the summary that is printed after a calibration, formatted for 80 columns."""
     fit = computing.fit
     rates = [
@@ -113,7 +113,7 @@ def sentences(computing: Computing, measurements: Sequence[Measurements], fallba
         if speed.kind == "contrastive"
     ]
     moved, deformed = (
-        augmentation_seconds(computing.augmentation, PIXELS, PICTURES, elastic=elastic) for elastic in (False, True)
+        augmentation_seconds(computing.augmentation, MNIST_PIXELS, MNIST_IMAGES, elastic=elastic) for elastic in (False, True)
     )
     lines = [
         f"matmul throughput: {', '.join(rates)}",
@@ -124,7 +124,7 @@ def sentences(computing: Computing, measurements: Sequence[Measurements], fallba
         lines += _describe_measurements(result)
     if not measurements:
         lines.append(f"MPI was not found, so the links are copied from the built-in cluster {fallback.name}.")
-    return [*lines, f"Wrote {path}. To use it, run:", f"  anabranch simulate --cluster {quoted(path)}"]
+    return [*lines, f"Wrote {path}. To use it, run:", f"  anabranch simulate --cluster {shell_quote(path)}"]
 
 
 def _describe_measurements(measurements: Measurements) -> list[str]:
@@ -134,7 +134,7 @@ def _describe_measurements(measurements: Measurements) -> list[str]:
         if link
     ]
     parts += [
-        f"allreduce of {TYPICAL / 1e6:g} MB: {interpolate(table, TYPICAL) * 1e3:.2f} ms"
+        f"allreduce of {TYPICAL_GRADIENT_BYTES / 1e6:g} MB: {interpolate(table, TYPICAL_GRADIENT_BYTES) * 1e3:.2f} ms"
         for table in measurements.measured
         if table.operation == "allreduce"
     ]

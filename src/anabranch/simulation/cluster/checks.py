@@ -7,7 +7,7 @@ from itertools import pairwise
 from anabranch.errors import UsageError, unknown_name
 
 
-def at_least(label: str, value: float, minimum: float = 0, unit: str = "") -> None:
+def check_at_least(label: str, value: float, minimum: float = 0, unit: str = "") -> None:
     """Raise `UsageError` unless `value` is finite and at least `minimum`."""
     if not (value >= minimum and math.isfinite(value)):
         raise UsageError(
@@ -16,26 +16,26 @@ def at_least(label: str, value: float, minimum: float = 0, unit: str = "") -> No
         )
 
 
-def positive(label: str, value: float, unit: str = "") -> None:
+def check_positive(label: str, value: float, unit: str = "") -> None:
     """Raise `UsageError` unless `value` is positive. Infinity is allowed, so that a speed can be unlimited."""
     if not value > 0:
         raise UsageError(f"{label} must be greater than 0, got {_format_with_unit(value, unit)}.")
 
 
-def factor(label: str, value: float, minimum: float = 0.0) -> None:
+def check_factor(label: str, value: float, minimum: float = 0.0) -> None:
     """Raise `UsageError` unless the slowdown factor `value` is finite, positive and at least `minimum`."""
     if not (0 < value < math.inf and value >= minimum):
         bound = f"at least {minimum:g}" if minimum else "greater than 0"
         raise UsageError(f"{label} must be finite and {bound}, got {value}. A factor of 2 means twice as long.")
 
 
-def rising(label: str, values: Sequence[int], minimum: int) -> None:
+def check_increasing(label: str, values: Sequence[int], minimum: int) -> None:
     """Raise `UsageError` unless `values` are strictly increasing and at least `minimum`."""
     if (list(values[:1]) < [minimum] and values) or any(low >= high for low, high in pairwise(values)):
         raise UsageError(f"{label} must be strictly increasing and at least {minimum}, got {list(values)}.")
 
 
-def together(label: str, values: Sequence[object], other_label: str, other_values: Sequence[object]) -> None:
+def check_same_length(label: str, values: Sequence[object], other_label: str, other_values: Sequence[object]) -> None:
     """Raise `UsageError` if two lists differ in length."""
     if len(values) != len(other_values):
         raise UsageError(
@@ -43,20 +43,20 @@ def together(label: str, values: Sequence[object], other_label: str, other_value
         )
 
 
-def places(label: str, values: Sequence[int]) -> None:
+def check_indices(label: str, values: Sequence[int]) -> None:
     """Raise `UsageError` if a rank or node index is negative."""
     for value in values:
         if value < 0:
             raise UsageError(f"{label} must be indices of at least 0, got {value}.")
 
 
-def name(kind: str, value: str, known: Collection[str]) -> None:
+def check_name(kind: str, value: str, known: Collection[str]) -> None:
     """Raise `UsageError` if `value` is not one of the `known` names."""
     if value not in known:
         raise unknown_name(kind, value, known)
 
 
-def unused(label: str, options: Collection[str], supported: Collection[str]) -> None:
+def check_supported_options(label: str, options: Collection[str], supported: Collection[str]) -> None:
     """Raise `UsageError` if the user set an option that has no effect on a straggler model or failure.
 
     Args:

@@ -24,7 +24,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from anabranch.comm.costs import Price
+from anabranch.comm.costs import CollectiveCost
 from anabranch.errors import UsageError, unknown_name
 from anabranch.simulation.cluster.description import Allreduce, Cluster, Link, Measured, Network
 
@@ -42,16 +42,16 @@ class Shape(NamedTuple):
 
     ranks: int
     nodes: int
-    most: int
+    max_per_node: int
 
 
-def shape_of(ranks: Sequence[int], node: Callable[[int], int]) -> Shape:
+def get_group_shape(ranks: Sequence[int], node: Callable[[int], int]) -> Shape:
     """Return the layout of the group of world ranks `ranks`, where `node` maps a rank to its node."""
     counts = Counter(map(node, ranks))
     return Shape(len(ranks), len(counts), max(counts.values()))
 
 
-class Shapes:
+class ShapeCache:
     """A cache of group layouts, keyed by the identity of each group's tuple of ranks to avoid hashing large tuples."""
 
     def __init__(self, node: Callable[[int], int]) -> None:
@@ -62,7 +62,7 @@ class Shapes:
         """Return the layout of the group `ranks` on nodes. Only tuples are cached, because a list may change."""
         if (cached := self._known.get(id(ranks))) is not None:
             return cached[1]
-        shape = shape_of(ranks, self._node)
+        shape = get_group_shape(ranks, self._node)
         if isinstance(ranks, tuple):
             if len(self._known) >= _MAX_CACHED_SHAPES:
                 self._known.clear()
@@ -85,22 +85,22 @@ class Round(NamedTuple):
     inside: bool
 
 
-def seconds(network: Network, traffic: Round, size: float) -> float:
+def round_seconds(network: Network, traffic: Round, size: float) -> float:
     """Return the seconds that one round of a collective takes with messages of `size` bytes."""
-    inside = alone(network.inside, size) if traffic.inside else 0.0
+    inside = message_seconds(network.inside, size) if traffic.inside else 0.0
     if not traffic.streams:
         return inside
-    link = link_between(network)
+    link = get_internode_link(network)
     sharing = traffic.streams if network.shared_card else 1
     return max(inside, link.latency + sharing * size / link.bandwidth)
 
 
-def alone(link: Link, size: float) -> float:
+def message_seconds(link: Link, size: float) -> float:
     """Return the seconds that a message of `size` bytes takes on an otherwise idle link."""
     return link.latency + size / link.bandwidth
 
 
-def link_between(network: Network) -> Link:
+def get_internode_link(network: Network) -> Link:
     """Return the link between nodes, or raise `UsageError` if the cluster defines none."""
     if network.between is None:
         raise UsageError(
@@ -115,12 +115,12 @@ def distances(ranks: int) -> list[int]:
     return [1 << bit for bit in range((ranks - 1).bit_length())]
 
 
-def power_below(ranks: int) -> int:
+def floor_power_of_two(ranks: int) -> int:
     """Return the largest power of two that is at most `ranks`."""
     return 1 << (ranks.bit_length() - 1)
 
 
-def shift(shape: Shape, by: int) -> Round:
+def shift_round(shape: Shape, by: int) -> Round:
     """Return the traffic of a round in which each rank r sends to rank r + `by`, modulo the group size.
 
     The ring, pairwise exchange and dissemination algorithms consist of such rounds.
@@ -131,28 +131,28 @@ def shift(shape: Shape, by: int) -> Round:
 
 
 @lru_cache(maxsize=1024)
-def fold(shape: Shape) -> Round:
+def fold_round(shape: Shape) -> Round:
     """Return the traffic of the round that pairs surplus ranks with neighbors, to leave a power of two of ranks."""
-    rest = shape.ranks - power_below(shape.ranks)
+    rest = shape.ranks - floor_power_of_two(shape.ranks)
     even = 2 * np.arange(rest)
-    return _count_traffic(even, even + 1, shape.most)
+    return _count_traffic(even, even + 1, shape.max_per_node)
 
 
 @lru_cache(maxsize=1024)
-def exchange(shape: Shape, distance: int) -> Round:
+def exchange_round(shape: Shape, distance: int) -> Round:
     """Return the traffic of a recursive doubling or halving round, in which ranks `distance` apart swap data."""
-    power = power_below(shape.ranks)
+    power = floor_power_of_two(shape.ranks)
     rest = shape.ranks - power
     new = np.arange(power)
     old = np.where(new < rest, 2 * new + 1, new + rest)  # Only the second rank of a folded pair takes part.
-    return _count_traffic(old, old[new ^ distance], shape.most)
+    return _count_traffic(old, old[new ^ distance], shape.max_per_node)
 
 
 @lru_cache(maxsize=1024)
-def tree(shape: Shape, distance: int) -> Round:
+def tree_round(shape: Shape, distance: int) -> Round:
     """Return the traffic of a binomial tree round, which pairs each multiple r of 2 `distance` with r + `distance`."""
     parents = np.arange(0, shape.ranks - distance, 2 * distance)
-    return _count_traffic(parents, parents + distance, shape.most)
+    return _count_traffic(parents, parents + distance, shape.max_per_node)
 
 
 def _count_traffic(source: _Ranks, to: _Ranks, most: int) -> Round:
@@ -164,66 +164,66 @@ def _count_traffic(source: _Ranks, to: _Ranks, most: int) -> Round:
 
 # Allreduce algorithms.
 
-Algorithm = Callable[[Network, Shape, float], Price]
+Algorithm = Callable[[Network, Shape, float], CollectiveCost]
 
 
-def recursive_doubling(network: Network, shape: Shape, size: float) -> Price:
+def recursive_doubling(network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of an allreduce by recursive doubling, in which pairs swap and add full vectors log2 p times."""
-    ranks, power = shape.ranks, power_below(shape.ranks)
+    ranks, power = shape.ranks, floor_power_of_two(shape.ranks)
     add = size / network.add_bandwidth
     steps = distances(power)
-    spent = sum(seconds(network, exchange(shape, distance), size) + add for distance in steps)
+    spent = sum(round_seconds(network, exchange_round(shape, distance), size) + add for distance in steps)
     sent = (power * len(steps) + 2 * (ranks - power)) * size / ranks
-    return Price(spent + _folding_seconds(network, shape, size), sent, "recursive doubling")
+    return CollectiveCost(spent + _folding_seconds(network, shape, size), sent, "recursive doubling")
 
 
-def rabenseifner(network: Network, shape: Shape, size: float) -> Price:
+def rabenseifner(network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of Rabenseifner's allreduce: reduce-scatter by recursive halving, then allgather by doubling.
 
     The nearest pairs exchange first, so that the largest messages stay within a node.
     """
-    ranks, power = shape.ranks, power_below(shape.ranks)
+    ranks, power = shape.ranks, floor_power_of_two(shape.ranks)
     spent = 0.0
     for distance in distances(power):
         part = size / (2 * distance)
-        spent += 2 * seconds(network, exchange(shape, distance), part) + part / network.add_bandwidth
+        spent += 2 * round_seconds(network, exchange_round(shape, distance), part) + part / network.add_bandwidth
     sent = 2 * (power - 1 + ranks - power) * size / ranks
-    return Price(spent + _folding_seconds(network, shape, size), sent, "Rabenseifner")
+    return CollectiveCost(spent + _folding_seconds(network, shape, size), sent, "Rabenseifner")
 
 
-def ring(network: Network, shape: Shape, size: float) -> Price:
+def ring(network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of a ring allreduce: 2 (p - 1) rounds of n / p bytes, with one message leaving each node."""
     ranks = shape.ranks
     part = size / ranks
-    spent = (ranks - 1) * (2 * seconds(network, shift(shape, 1), part) + part / network.add_bandwidth)
-    return Price(spent, 2 * (ranks - 1) * part, "ring")
+    spent = (ranks - 1) * (2 * round_seconds(network, shift_round(shape, 1), part) + part / network.add_bandwidth)
+    return CollectiveCost(spent, 2 * (ranks - 1) * part, "ring")
 
 
-def trees(network: Network, shape: Shape, size: float) -> Price:
+def trees(network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of an allreduce as a binomial tree reduce and broadcast: 2 ceil(log2 p) rounds of n bytes."""
     add = size / network.add_bandwidth
-    spent = sum(2 * seconds(network, tree(shape, distance), size) + add for distance in distances(shape.ranks))
-    return Price(spent, 2 * (shape.ranks - 1) * size / shape.ranks, "trees")
+    spent = sum(2 * round_seconds(network, tree_round(shape, distance), size) + add for distance in distances(shape.ranks))
+    return CollectiveCost(spent, 2 * (shape.ranks - 1) * size / shape.ranks, "trees")
 
 
 NATIVE: tuple[Algorithm, ...] = (recursive_doubling, rabenseifner, ring, trees)
 
 
-def cheapest(network: Network, shape: Shape, size: float) -> Price:
+def cheapest(network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of the fastest allreduce algorithm, as an ideally tuned MPI library would choose it."""
-    return best(NATIVE, network, shape, size)
+    return pick_fastest(NATIVE, network, shape, size)
 
 
-def best(algorithms: tuple[Algorithm, ...], network: Network, shape: Shape, size: float) -> Price:
+def pick_fastest(algorithms: tuple[Algorithm, ...], network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of the fastest of `algorithms`. The first one wins a tie."""
     return min((algorithm(network, shape, size) for algorithm in algorithms), key=lambda price: price.seconds)
 
 
 def _folding_seconds(network: Network, shape: Shape, size: float) -> float:
     """Return the seconds of the two extra allreduce rounds that are needed if the group size is not a power of two."""
-    if shape.ranks == power_below(shape.ranks):
+    if shape.ranks == floor_power_of_two(shape.ranks):
         return 0.0
-    return 2 * seconds(network, fold(shape), size) + size / network.add_bandwidth
+    return 2 * round_seconds(network, fold_round(shape), size) + size / network.add_bandwidth
 
 
 # Other collectives.
@@ -231,102 +231,102 @@ def _folding_seconds(network: Network, shape: Shape, size: float) -> float:
 _METADATA_BYTES = 16  # Bytes for two integers per rank, such as a color and a key.
 
 
-def allgather_ring(network: Network, shape: Shape, size: float) -> Price:
+def allgather_ring(network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of a ring allgather: p - 1 rounds of `size` bytes, the contribution of one rank."""
     others = shape.ranks - 1
-    return Price(others * seconds(network, shift(shape, 1), size), others * size, "ring")
+    return CollectiveCost(others * round_seconds(network, shift_round(shape, 1), size), others * size, "ring")
 
 
-def bruck(network: Network, shape: Shape, size: float) -> Price:
+def bruck(network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of Bruck's allgather: ceil(log2 p) rounds of n, 2 n, 4 n, ... bytes, for any group size p."""
     ranks = shape.ranks
-    spent = sum(seconds(network, shift(shape, by), min(by, ranks - by) * size) for by in distances(ranks))
-    return Price(spent, (ranks - 1) * size, "Bruck")
+    spent = sum(round_seconds(network, shift_round(shape, by), min(by, ranks - by) * size) for by in distances(ranks))
+    return CollectiveCost(spent, (ranks - 1) * size, "Bruck")
 
 
-def allgather_doubling(network: Network, shape: Shape, size: float) -> Price:
+def allgather_doubling(network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of an allgather by recursive doubling, for a group size that is a power of two.
 
     The small messages stay within nodes, and the large ones cross between nodes.
     """
     ranks = shape.ranks
-    spent = sum(seconds(network, exchange(shape, distance), distance * size) for distance in distances(ranks))
-    return Price(spent, (ranks - 1) * size, "recursive doubling")
+    spent = sum(round_seconds(network, exchange_round(shape, distance), distance * size) for distance in distances(ranks))
+    return CollectiveCost(spent, (ranks - 1) * size, "recursive doubling")
 
 
-def allgather(network: Network, shape: Shape, size: float) -> Price:
+def allgather(network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of the fastest allgather algorithm for `size` bytes per rank."""
     is_power = shape.ranks.bit_count() == 1
     general: tuple[Algorithm, ...] = (bruck, allgather_ring)
-    return best((allgather_doubling, *general) if is_power else general, network, shape, size)
+    return pick_fastest((allgather_doubling, *general) if is_power else general, network, shape, size)
 
 
-def binomial(network: Network, shape: Shape, size: float) -> Price:
+def binomial(network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of a binomial tree broadcast: ceil(log2 p) rounds of `size` bytes."""
-    spent = sum(seconds(network, tree(shape, distance), size) for distance in distances(shape.ranks))
-    return Price(spent, (shape.ranks - 1) * size / shape.ranks, "binomial tree")
+    spent = sum(round_seconds(network, tree_round(shape, distance), size) for distance in distances(shape.ranks))
+    return CollectiveCost(spent, (shape.ranks - 1) * size / shape.ranks, "binomial tree")
 
 
-def scatter_allgather(network: Network, shape: Shape, size: float) -> Price:
+def scatter_allgather(network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of van de Geijn's broadcast: a binomial scatter of chunks, followed by a ring allgather."""
     chunk = size / shape.ranks
     parts, all_parts = _halving_tree(network, shape, chunk), allgather_ring(network, shape, chunk)
-    return Price(parts.seconds + all_parts.seconds, parts.sent + all_parts.sent, "scatter and ring")
+    return CollectiveCost(parts.seconds + all_parts.seconds, parts.sent + all_parts.sent, "scatter and ring")
 
 
-def broadcast(network: Network, shape: Shape, size: float) -> Price:
+def broadcast(network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of the fastest broadcast algorithm for a vector of `size` bytes."""
-    return best((binomial, scatter_allgather), network, shape, size)
+    return pick_fastest((binomial, scatter_allgather), network, shape, size)
 
 
-def gather(network: Network, shape: Shape, size: float) -> Price:
+def gather(network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of a binomial tree gather: ceil(log2 p) rounds of n, 2 n, 4 n, ... bytes."""
     return _halving_tree(network, shape, size)
 
 
-def barrier(network: Network, shape: Shape, size: float = 0) -> Price:  # noqa: ARG001
+def barrier(network: Network, shape: Shape, size: float = 0) -> CollectiveCost:  # noqa: ARG001
     """Return the cost of a dissemination barrier (Hensgen, Finkel & Manber 1988): ceil(log2 p) empty rounds."""
-    spent = sum(seconds(network, shift(shape, by), 0) for by in distances(shape.ranks))
-    return Price(spent, 0.0, "dissemination")
+    spent = sum(round_seconds(network, shift_round(shape, by), 0) for by in distances(shape.ranks))
+    return CollectiveCost(spent, 0.0, "dissemination")
 
 
-def split(network: Network, shape: Shape, size: float) -> Price:  # noqa: ARG001
+def split(network: Network, shape: Shape, size: float) -> CollectiveCost:  # noqa: ARG001
     """Return the cost of splitting a communicator, modeled as an allgather of each rank's color and key."""
     return allgather(network, shape, _METADATA_BYTES)
 
 
-def window(network: Network, shape: Shape, size: float) -> Price:  # noqa: ARG001
+def window(network: Network, shape: Shape, size: float) -> CollectiveCost:  # noqa: ARG001
     """Return the cost of opening or closing an MPI window, modeled as an allgather of addresses and a barrier."""
     addresses, synchronization = allgather(network, shape, _METADATA_BYTES), barrier(network, shape)
-    return Price(
+    return CollectiveCost(
         addresses.seconds + synchronization.seconds,
         addresses.sent,
         f"{addresses.algorithm} and {synchronization.algorithm}",
     )
 
 
-def shrink(network: Network, shape: Shape, size: float) -> Price:  # noqa: ARG001
+def shrink(network: Network, shape: Shape, size: float) -> CollectiveCost:  # noqa: ARG001
     """Return the cost of shrinking a communicator to its surviving ranks, modeled as three barriers.
 
     Agreeing on the failed ranks takes two passes over a tree (Herault et al. 2015, "Practical scalable consensus for
     pseudo-synchronous distributed systems"), and creating the new group takes a third. Using barriers for these passes
     is an approximation that does not come from the paper.
     """
-    return Price(3 * barrier(network, shape).seconds, 0.0, "agreement")
+    return CollectiveCost(3 * barrier(network, shape).seconds, 0.0, "agreement")
 
 
-def _halving_tree(network: Network, shape: Shape, chunk: float) -> Price:
+def _halving_tree(network: Network, shape: Shape, chunk: float) -> CollectiveCost:
     """Return the cost of a binomial tree gather or scatter of `chunk` bytes per rank.
 
     Each message carries the chunks of an entire subtree.
     """
     ranks = shape.ranks
     spent = sum(
-        seconds(network, tree(shape, distance), min(distance, ranks - distance) * chunk)
+        round_seconds(network, tree_round(shape, distance), min(distance, ranks - distance) * chunk)
         for distance in distances(ranks)
     )
     hops = sum(rank.bit_count() for rank in range(ranks))  # a rank's depth in the tree
-    return Price(spent, hops * chunk / ranks, "binomial tree")
+    return CollectiveCost(spent, hops * chunk / ranks, "binomial tree")
 
 
 SMALL = 256 * 1024  # Total bytes over all ranks. Must match the threshold in comm/reduce.py.
@@ -360,18 +360,18 @@ def _last_slope(table: Measured) -> float:
     return max(0.0, (times[-1] - times[-2]) / (sizes[-1] - sizes[-2]))
 
 
-def ordered(network: Network, shape: Shape, size: float) -> Price:
+def ordered(network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of Anabranch's deterministic allreduce, which adds in rank order (`anabranch.comm.reduce`)."""
     if shape.ranks <= 2:
         return cheapest(network, shape, size)
     if size * shape.ranks < SMALL:
         rows = allgather(network, shape, size)
         adding = (shape.ranks - 1) * size / network.add_bandwidth
-        return Price(rows.seconds + adding, rows.sent, f"ordered: {rows.algorithm}")
+        return CollectiveCost(rows.seconds + adding, rows.sent, f"ordered: {rows.algorithm}")
     return chunked(network, shape, size)
 
 
-def chunked(network: Network, shape: Shape, size: float) -> Price:
+def chunked(network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of the rank-ordered allreduce of a large vector, which is split into one chunk per rank.
 
     Each rank receives its chunk from all others by pairwise exchange and adds them, and a ring distributes the sums.
@@ -379,23 +379,23 @@ def chunked(network: Network, shape: Shape, size: float) -> Price:
     """
     ranks = shape.ranks
     chunk = size / ranks
-    swapping = sum(seconds(network, shift(shape, by), chunk) for by in range(1, ranks))
-    passing = seconds(network, shift(shape, 1), chunk) + chunk / network.add_bandwidth
-    return Price(swapping + (ranks - 1) * passing, 2 * (ranks - 1) * chunk, "ordered: chunks")
+    swapping = sum(round_seconds(network, shift_round(shape, by), chunk) for by in range(1, ranks))
+    passing = round_seconds(network, shift_round(shape, 1), chunk) + chunk / network.add_bandwidth
+    return CollectiveCost(swapping + (ranks - 1) * passing, 2 * (ranks - 1) * chunk, "ordered: chunks")
 
 
-def master(network: Network, shape: Shape, size: float) -> Price:
+def master(network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of an allreduce in which rank 0 receives and adds the vectors in turn, then broadcasts the sum.
 
     See De Filippo De Grazia, Stoianov & Zorzi 2012, "Parallelization of deep networks", Table 1, steps (4) to (6).
     """
     ranks, _, most = shape
     add = size / network.add_bandwidth
-    spent = (most - 1) * (alone(network.inside, size) + add)
+    spent = (most - 1) * (message_seconds(network.inside, size) + add)
     if ranks > most:
-        spent += (ranks - most) * (alone(link_between(network), size) + add)
+        spent += (ranks - most) * (message_seconds(get_internode_link(network), size) + add)
     back = binomial(network, shape, size)
-    return Price(spent + back.seconds, (ranks - 1) * size / ranks + back.sent, "master")
+    return CollectiveCost(spent + back.seconds, (ranks - 1) * size / ranks + back.sent, "master")
 
 
 MODES: dict[Allreduce, Algorithm] = {"ordered": ordered, "cheapest": cheapest, "master": master}
@@ -413,7 +413,7 @@ OPERATIONS: dict[str, Algorithm] = {
 }
 
 
-def price(cluster: Cluster, operation: str, size: float, shape: Shape) -> Price:
+def get_collective_cost(cluster: Cluster, operation: str, size: float, shape: Shape) -> CollectiveCost:
     """Return the cost of the collective `operation` on `size` bytes per rank, for a group with the layout `shape`.
 
     Measured times take precedence over the model, except for the "master" allreduce, which calibration does not
@@ -421,11 +421,11 @@ def price(cluster: Cluster, operation: str, size: float, shape: Shape) -> Price:
     """
     network = cluster.network
     if shape.ranks == 1:
-        return Price(network.interface_latency)
+        return CollectiveCost(network.interface_latency)
     modeled = _get_algorithm(network, operation)(network, shape, size)
     table = _find_measurements(cluster, operation, shape)
     if table is not None:
-        return Price(interpolate(table, size), modeled.sent, "measured")
+        return CollectiveCost(interpolate(table, size), modeled.sent, "measured")
     return modeled._replace(seconds=modeled.seconds + network.interface_latency)
 
 

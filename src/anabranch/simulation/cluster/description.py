@@ -57,14 +57,14 @@ class Straggling:
     nodes: tuple[int, ...] = ()
 
     def __post_init__(self) -> None:
-        checks.name("straggler law", self.law, get_args(Law))
-        checks.unused(f"The straggler law '{self.law}'", _get_non_default_options(self), _LAW_OPTIONS[self.law])
-        checks.factor(f"The factor of the straggler law '{self.law}'", self.factor)
-        checks.at_least("The sigma of a log-normal straggler law", self.sigma)
-        checks.positive("The mean time between pauses (every)", self.every, "s")
-        checks.at_least("The length of a pause (seconds)", self.seconds, 0, "s")
-        checks.places("The ranks of a straggler law", self.ranks)
-        checks.places("The nodes of a straggler law", self.nodes)
+        checks.check_name("straggler law", self.law, get_args(Law))
+        checks.check_supported_options(f"The straggler law '{self.law}'", _get_non_default_options(self), _LAW_OPTIONS[self.law])
+        checks.check_factor(f"The factor of the straggler law '{self.law}'", self.factor)
+        checks.check_at_least("The sigma of a log-normal straggler law", self.sigma)
+        checks.check_positive("The mean time between pauses (every)", self.every, "s")
+        checks.check_at_least("The length of a pause (seconds)", self.seconds, 0, "s")
+        checks.check_indices("The ranks of a straggler law", self.ranks)
+        checks.check_indices("The nodes of a straggler law", self.nodes)
         if self.law == "slow-node" and not self.nodes:
             raise UsageError(
                 "The straggler law 'slow-node' needs a list of nodes. Add one, such as nodes = [0], or use the law "
@@ -112,27 +112,27 @@ class Failure:
     times: int = 1
 
     def __post_init__(self) -> None:
-        checks.name("kind of failure", self.kind, get_args(FailureKind))
-        checks.unused(f"The failure '{self.kind}'", _get_non_default_options(self), _FAILURE_OPTIONS[self.kind])
+        checks.check_name("kind of failure", self.kind, get_args(FailureKind))
+        checks.check_supported_options(f"The failure '{self.kind}'", _get_non_default_options(self), _FAILURE_OPTIONS[self.kind])
         if (self.at is None) == (self.mean is None):
             options = "neither 'at' nor 'mean'" if self.at is None else f"both at = {self.at} and mean = {self.mean}"
             raise UsageError(
                 f"The failure '{self.kind}' has {options}. Set either 'at' for a fixed time or 'mean' for a random one."
             )
         if self.at is not None:
-            checks.at_least(f"The time of the failure '{self.kind}' (at)", self.at, 0, "s")
+            checks.check_at_least(f"The time of the failure '{self.kind}' (at)", self.at, 0, "s")
         if self.mean is not None:
-            checks.at_least(f"The mean time to the failure '{self.kind}'", self.mean, 0, "s")
-            checks.positive(f"The mean time to the failure '{self.kind}'", self.mean, "s")
-        checks.places(f"The ranks of the failure '{self.kind}'", () if self.rank is None else (self.rank,))
-        checks.factor(f"The factor of the failure '{self.kind}'", self.factor, 1.0)
-        checks.positive("The duration of a failure (seconds)", self.seconds, "s")
+            checks.check_at_least(f"The mean time to the failure '{self.kind}'", self.mean, 0, "s")
+            checks.check_positive(f"The mean time to the failure '{self.kind}'", self.mean, "s")
+        checks.check_indices(f"The ranks of the failure '{self.kind}'", () if self.rank is None else (self.rank,))
+        checks.check_factor(f"The factor of the failure '{self.kind}'", self.factor, 1.0)
+        checks.check_positive("The duration of a failure (seconds)", self.seconds, "s")
         if self.kind == "leave" and self.seconds == math.inf:
             raise UsageError(
                 "The failure 'leave' needs a finite duration. Set 'seconds' to the time until the worker returns, or "
                 "use the kind 'die'."
             )
-        checks.at_least("The number of consecutive message losses (times)", self.times, 1)
+        checks.check_at_least("The number of consecutive message losses (times)", self.times, 1)
 
 
 def _get_non_default_options(entry: Any) -> list[str]:
@@ -143,7 +143,7 @@ def _get_non_default_options(entry: Any) -> list[str]:
 Allreduce = Literal["ordered", "cheapest", "master"]
 LoadKind = Literal["contrastive", "backprop", "autograd"]
 
-MOST_RETRIES = 60  # The delay doubles with each retry, so more would exceed any realistic clock.
+MAX_RETRIES = 60  # The delay doubles with each retry, so more would exceed any realistic clock.
 
 
 @dataclass(frozen=True)
@@ -159,8 +159,8 @@ class Link:
     bandwidth: float
 
     def __post_init__(self) -> None:
-        checks.at_least("The latency of a link", self.latency, 0, "s")
-        checks.positive("The bandwidth of a link", self.bandwidth, "bytes/s")
+        checks.check_at_least("The latency of a link", self.latency, 0, "s")
+        checks.check_positive("The bandwidth of a link", self.bandwidth, "bytes/s")
 
 
 @dataclass(frozen=True)
@@ -181,12 +181,12 @@ class Nodes:
     slowdown: tuple[float, ...] = ()
 
     def __post_init__(self) -> None:
-        checks.at_least("The number of nodes (count)", self.count, 1)
-        checks.at_least("The number of cores per node", self.cores, 1)
-        checks.together("process counts", self.processes, "slowdowns", self.slowdown)
-        checks.rising("The process counts per node (processes)", self.processes, 1)
+        checks.check_at_least("The number of nodes (count)", self.count, 1)
+        checks.check_at_least("The number of cores per node", self.cores, 1)
+        checks.check_same_length("process counts", self.processes, "slowdowns", self.slowdown)
+        checks.check_increasing("The process counts per node (processes)", self.processes, 1)
         for processes, slowdown in zip(self.processes, self.slowdown, strict=True):
-            checks.factor(f"The slowdown of {processes} processes", slowdown)
+            checks.check_factor(f"The slowdown of {processes} processes", slowdown)
 
 
 @dataclass(frozen=True)
@@ -216,13 +216,13 @@ class Network:
     retries: int = 6
 
     def __post_init__(self) -> None:
-        checks.name("allreduce", self.allreduce, get_args(Allreduce))
-        checks.positive("The reduction bandwidth (add_bandwidth)", self.add_bandwidth, "bytes/s")
-        checks.at_least("The overhead of a call (interface_latency)", self.interface_latency, 0, "s")
-        checks.at_least("The retransmission timeout", self.retransmission, 0, "s")
-        checks.at_least("The number of retries", self.retries, 0)
-        if self.retries > MOST_RETRIES:
-            raise UsageError(f"The number of retries must be at most {MOST_RETRIES}, got {self.retries}. TCP uses 15.")
+        checks.check_name("allreduce", self.allreduce, get_args(Allreduce))
+        checks.check_positive("The reduction bandwidth (add_bandwidth)", self.add_bandwidth, "bytes/s")
+        checks.check_at_least("The overhead of a call (interface_latency)", self.interface_latency, 0, "s")
+        checks.check_at_least("The retransmission timeout", self.retransmission, 0, "s")
+        checks.check_at_least("The number of retries", self.retries, 0)
+        if self.retries > MAX_RETRIES:
+            raise UsageError(f"The number of retries must be at most {MAX_RETRIES}, got {self.retries}. TCP uses 15.")
 
 
 @dataclass(frozen=True)
@@ -253,14 +253,14 @@ class Speed:
 
     def __post_init__(self) -> None:
         if self.precision is not None:
-            checks.name("precision", self.precision, get_args(Precision))
+            checks.check_name("precision", self.precision, get_args(Precision))
         if self.kind is not None:
-            checks.name("kind of objective", self.kind, get_args(LoadKind))
-        checks.positive("The matmul throughput (flop_per_second)", self.flop_per_second, "FLOP/s")
+            checks.check_name("kind of objective", self.kind, get_args(LoadKind))
+        checks.check_positive("The matmul throughput (flop_per_second)", self.flop_per_second, "FLOP/s")
         for item in ("activities", "parameters", "updates"):
-            checks.positive(f"The throughput {item}_per_second", getattr(self, f"{item}_per_second"), f"{item}/s")
-        checks.at_least("The overhead of a step (step_seconds)", self.step_seconds, 0, "s")
-        checks.at_least("The overhead of an update (update_seconds)", self.update_seconds, 0, "s")
+            checks.check_positive(f"The throughput {item}_per_second", getattr(self, f"{item}_per_second"), f"{item}/s")
+        checks.check_at_least("The overhead of a step (step_seconds)", self.step_seconds, 0, "s")
+        checks.check_at_least("The overhead of an update (update_seconds)", self.update_seconds, 0, "s")
 
     @property
     def activations_per_second(self) -> float:
@@ -286,8 +286,8 @@ class AugmentationSpeed:
 
     def __post_init__(self) -> None:
         for option in ("pixels_per_second", "elastic_pixels_per_second"):
-            checks.positive(f"The augmentation throughput ({option})", getattr(self, option), "pixels/s")
-        checks.at_least("The augmentation overhead per minibatch (batch_seconds)", self.batch_seconds, 0, "s")
+            checks.check_positive(f"The augmentation throughput ({option})", getattr(self, option), "pixels/s")
+        checks.check_at_least("The augmentation overhead per minibatch (batch_seconds)", self.batch_seconds, 0, "s")
 
 
 @dataclass(frozen=True)
@@ -307,16 +307,16 @@ class Measured:
     seconds: tuple[float, ...]
 
     def __post_init__(self) -> None:
-        checks.at_least(f"The number of ranks of a measured {self.operation}", self.ranks, 1)
-        checks.together("sizes", self.bytes, f"times of a measured {self.operation}", self.seconds)
-        checks.rising(f"The sizes (bytes) of a measured {self.operation}", self.bytes, 0)
+        checks.check_at_least(f"The number of ranks of a measured {self.operation}", self.ranks, 1)
+        checks.check_same_length("sizes", self.bytes, f"times of a measured {self.operation}", self.seconds)
+        checks.check_increasing(f"The sizes (bytes) of a measured {self.operation}", self.bytes, 0)
         if not self.bytes:
             raise UsageError(
                 f"The [[measured]] entry for {self.operation} has an empty 'bytes' list. Add at least one message "
                 "size, or remove the entry."
             )
         for seconds in self.seconds:
-            checks.at_least(f"Each time of a measured {self.operation}", seconds, 0, "s")
+            checks.check_at_least(f"Each time of a measured {self.operation}", seconds, 0, "s")
 
 
 @dataclass(frozen=True)
@@ -353,8 +353,8 @@ class Cluster:
     augmentation: AugmentationSpeed | None = None
 
     def __post_init__(self) -> None:
-        checks.at_least("The time to detect a failed process (detection)", self.detection, 0, "s")
-        checks.at_least("The time to kill a hanging process (supervision)", self.supervision, 0, "s")
+        checks.check_at_least("The time to detect a failed process (detection)", self.detection, 0, "s")
+        checks.check_at_least("The time to kill a hanging process (supervision)", self.supervision, 0, "s")
         for node in (node for law in self.stragglers for node in law.nodes):
             if node >= self.nodes.count:
                 raise UsageError(

@@ -17,8 +17,8 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import Protocol
 
-from anabranch.comm.costs import Price, Transfer
-from anabranch.simulation.cluster.collectives import Shape, Shapes, link_between, price
+from anabranch.comm.costs import CollectiveCost, Transfer
+from anabranch.simulation.cluster.collectives import Shape, ShapeCache, get_internode_link, get_collective_cost
 from anabranch.simulation.cluster.description import Cluster, Link, Network
 
 
@@ -33,7 +33,7 @@ class Queue:
         self._begins: list[float] = []
         self._ends: list[float] = []
 
-    def take(self, at: float, seconds: float) -> float:
+    def reserve(self, at: float, seconds: float) -> float:
         """Reserve the first free interval of length `seconds` at or after time `at`, and return its start."""
         index = bisect_right(self._ends, at)
         begin = at
@@ -44,7 +44,7 @@ class Queue:
             self._book(index, begin, begin + seconds)
         return begin
 
-    def forget(self, now: float) -> None:
+    def drop_expired(self, now: float) -> None:
         """Drop the reservations that ended by `now`, because no later request can precede that time."""
         expired = bisect_right(self._ends, now)
         del self._begins[:expired], self._ends[:expired]
@@ -62,18 +62,18 @@ class Queue:
         self._ends.insert(index, end)
 
 
-ANSWERED = frozenset({"get", "fetch_add"})
-ADDING = frozenset({"accumulate", "get_accumulate", "fetch_add"})
+OPERATIONS_WITH_REPLY = frozenset({"get", "fetch_add"})
+ACCUMULATING_OPERATIONS = frozenset({"accumulate", "get_accumulate", "fetch_add"})
 
 
-class Leg:
+class OneWayTransfer:
     """The timing of a one-way transfer: when its first byte is sent and arrives, when it ends, and its queuing time."""
 
     __slots__ = ("came", "end", "queued", "sent")
 
     def __init__(self, ready: float, sent: float, latency: float, came: float, seconds: float) -> None:
         self.sent = sent
-        self.came = came
+        self.arrived = came
         self.end = came + seconds
         self.queued = (sent - ready) + (came - (sent + latency))
 
@@ -98,7 +98,7 @@ class NetworkState:
 
         The memory serves one operation at a time, until its last byte has been read, or written and added.
         """
-        adding = size / self._network.add_bandwidth if operation in ADDING else 0.0
+        adding = size / self._network.add_bandwidth if operation in ACCUMULATING_OPERATIONS else 0.0
         if caller == owner:
             return self._access_local_memory(operation, size, owner, now, ready, adding)
         link = self._link(caller, owner)
@@ -109,42 +109,42 @@ class NetworkState:
             leg = self._transmit(size, owner, caller, now, read)
             return _transfer(now, (read - request_arrival) + leg.queued, leg.end)
         leg = self._transmit(size, caller, owner, now, ready)
-        begin = self._serve(owner, now, leg.came, serving)
+        begin = self._serve(owner, now, leg.arrived, serving)
         if operation == "get_accumulate":  # The previous contents are sent back.
             back = self._transmit(size, owner, caller, now, begin + serving)
-            return _transfer(now, leg.queued + (begin - leg.came) + back.queued, back.end)
-        reply_latency = link.latency if operation in ANSWERED else 0.0
-        return _transfer(now, leg.queued + (begin - leg.came), begin + serving + reply_latency)
+            return _transfer(now, leg.queued + (begin - leg.arrived) + back.queued, back.end)
+        reply_latency = link.latency if operation in OPERATIONS_WITH_REPLY else 0.0
+        return _transfer(now, leg.queued + (begin - leg.arrived), begin + serving + reply_latency)
 
     def _access_local_memory(
         self, operation: str, size: int, owner: int, now: float, ready: float, adding: float
     ) -> Transfer:
-        serving = adding if operation in ADDING else size / self._network.inside.bandwidth
+        serving = adding if operation in ACCUMULATING_OPERATIONS else size / self._network.inside.bandwidth
         begin = self._serve(owner, now, ready, serving)
         return _transfer(now, begin - ready, begin + serving)
 
     def _serve(self, owner: int, now: float, at: float, seconds: float) -> float:
         return _take(self._memories[owner], now, at, seconds)
 
-    def _transmit(self, size: int, source: int, to: int, now: float, ready: float) -> Leg:
+    def _transmit(self, size: int, source: int, to: int, now: float, ready: float) -> OneWayTransfer:
         link = self._link(source, to)
         seconds = size / link.bandwidth
         if self._node(source) == self._node(to):
-            return Leg(ready, ready, link.latency, ready + link.latency, seconds)
+            return OneWayTransfer(ready, ready, link.latency, ready + link.latency, seconds)
         sent = _take(self._out[self._get_nic(source)], now, ready, seconds)
         came = _take(self._in[self._get_nic(to)], now, sent + link.latency, seconds)
-        return Leg(ready, sent, link.latency, came, seconds)
+        return OneWayTransfer(ready, sent, link.latency, came, seconds)
 
     def _link(self, source: int, to: int) -> Link:
-        return self._network.inside if self._node(source) == self._node(to) else link_between(self._network)
+        return self._network.inside if self._node(source) == self._node(to) else get_internode_link(self._network)
 
     def _get_nic(self, rank: int) -> int:
         return self._node(rank) if self._network.shared_card else rank
 
 
 def _take(queue: Queue, now: float, at: float, seconds: float) -> float:
-    queue.forget(now)
-    return queue.take(at, seconds)
+    queue.drop_expired(now)
+    return queue.reserve(at, seconds)
 
 
 def _transfer(now: float, queued: float, end: float) -> Transfer:
@@ -156,7 +156,7 @@ Losses = Mapping[int, Sequence[tuple[float, float]]]
 """The message losses of each rank: the time from which its next message is lost, and the resulting delay."""
 
 
-class Pending:
+class PendingLosses:
     """Scheduled message losses that have not occurred yet. Each delays the first communication at or after its time."""
 
     def __init__(self, losses: Losses) -> None:
@@ -164,7 +164,7 @@ class Pending:
         self._upcoming = sorted(rows, reverse=True)
         self._due: dict[int, float] = {}
 
-    def strike(self, ranks: Iterable[int], now: float) -> float:
+    def consume_delay(self, ranks: Iterable[int], now: float) -> float:
         """Consume the message losses of `ranks` that are due at time `now`, and return the resulting delay in seconds.
 
         The delays of one rank add up. The delays of different ranks overlap.
@@ -181,7 +181,7 @@ NO_LOSSES: Losses = MappingProxyType({})
 _MAX_CACHED_COSTS = 4096  # Bounds the cache, because gathered objects can have any size.
 
 
-class Places(Protocol):
+class NodeAssignment(Protocol):
     """The assignment of ranks to nodes, as `NetworkCosts` needs it."""
 
     @property
@@ -215,21 +215,21 @@ class NetworkCosts:
         UsageError: If the ranks are on several nodes and the cluster has no link between nodes.
     """
 
-    def __init__(self, cluster: Cluster, placement: Places, losses: Losses = NO_LOSSES, span: int = 1) -> None:
+    def __init__(self, cluster: Cluster, placement: NodeAssignment, losses: Losses = NO_LOSSES, span: int = 1) -> None:
         if placement.nodes_used > 1:
-            link_between(cluster.network)
+            get_internode_link(cluster.network)
         self.cluster = cluster
         self.placement = placement
         self.losses = losses
         self.span = span
-        self._shared = sharing_cards(cluster, min(span, placement.max_per_node)) if span > 1 else cluster
-        self._prices: dict[tuple[str, int, Shape, bool], Price] = {}
+        self._shared = with_shared_nics(cluster, min(span, placement.max_per_node)) if span > 1 else cluster
+        self._prices: dict[tuple[str, int, Shape, bool], CollectiveCost] = {}
 
     def links(self) -> "NetworkLinks":
         """Create idle links for a new simulation. They share only the cache of collective costs with earlier links."""
         return NetworkLinks(self)
 
-    def price(self, operation: str, size: int, shape: Shape, *, parts: bool = False) -> Price:
+    def price(self, operation: str, size: int, shape: Shape, *, parts: bool = False) -> CollectiveCost:
         """Return the cost of a collective on `size` bytes per rank, without message losses.
 
         Args:
@@ -243,7 +243,7 @@ class NetworkCosts:
         if (cost := self._prices.get(key)) is None:
             if len(self._prices) >= _MAX_CACHED_COSTS:
                 self._prices.clear()
-            cost = self._prices[key] = price(self._shared if parts else self.cluster, operation, size, shape)
+            cost = self._prices[key] = get_collective_cost(self._shared if parts else self.cluster, operation, size, shape)
         return cost
 
 
@@ -257,15 +257,15 @@ class NetworkLinks:
         self._costs = costs
         self._call = costs.cluster.network.interface_latency
         self._node = costs.placement.node
-        self._shapes = Shapes(self._node)
+        self._shapes = ShapeCache(self._node)
         self._state = NetworkState(costs.cluster.network, self._node)
-        self._losses = Pending(costs.losses)
+        self._losses = PendingLosses(costs.losses)
 
-    def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> Price:
+    def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> CollectiveCost:
         """Return the cost of the collective `operation` in the group `ranks`, including delays from lost messages."""
         shares_nic = len(ranks) > 1 and ranks[1] - ranks[0] >= self._costs.span > 1
         cost = self._costs.price(operation, size, self._shapes.find(ranks), parts=shares_nic)
-        delay = self._losses.strike(ranks, now) if len(ranks) > 1 else 0.0
+        delay = self._losses.consume_delay(ranks, now) if len(ranks) > 1 else 0.0
         return cost._replace(seconds=cost.seconds + delay) if delay else cost
 
     def same_node(self, one: int, other: int) -> bool:
@@ -274,13 +274,13 @@ class NetworkLinks:
 
     def transfer(self, operation: str, size: int, source: int, to: int, now: float) -> Transfer:
         """Simulate a message or one-sided operation of `size` bytes. A lost message leaves when it is retransmitted."""
-        ready = now + self._call + (self._losses.strike((source,), now) if source != to else 0.0)
+        ready = now + self._call + (self._losses.consume_delay((source,), now) if source != to else 0.0)
         if operation == "send":
             return self._state.message(size, source, to, now, ready)
         return self._state.one_sided(operation, size, source, to, now, ready)
 
 
-def sharing_cards(cluster: Cluster, groups: int) -> Cluster:
+def with_shared_nics(cluster: Cluster, groups: int) -> Cluster:
     """Return `cluster` with its inter-node bandwidth divided among `groups` groups that share each node's NIC."""
     network = cluster.network
     if network.between is None or not network.shared_card:

@@ -19,7 +19,7 @@ _IF_MISSING = 'add it, or inherit it from a built-in cluster with based_on, such
 _BUILTIN_DIRECTORY = resources.files("anabranch.simulation.cluster") / "examples"
 
 
-def shipped() -> list[str]:
+def list_builtin_clusters() -> list[str]:
     """Return the sorted names of the built-in clusters."""
     return sorted(
         entry.name.removesuffix(ENDING) for entry in _BUILTIN_DIRECTORY.iterdir() if entry.name.endswith(ENDING)
@@ -53,10 +53,10 @@ def load_cluster(name_or_path: str) -> Cluster:
         >>> faster = replace(cluster, network=replace(cluster.network, between=link))
     """
     source, content, folder = _read(name_or_path, Path())
-    return from_tables(_resolve_inheritance(content, source, folder, ()), source)
+    return cluster_from_tables(_resolve_inheritance(content, source, folder, ()), source)
 
 
-def from_tables(content: dict[str, Any], source: str) -> Cluster:
+def cluster_from_tables(content: dict[str, Any], source: str) -> Cluster:
     """Create a cluster from parsed TOML in which `based_on` is already resolved. Errors name `source`."""
     check_no_unit_strings(content, source)
     cluster = load_dataclass(Cluster, content, source, _IF_MISSING)
@@ -73,7 +73,7 @@ def to_toml(cluster: Cluster) -> str:
     return tomli_w.dumps(content, multiline_strings="\r" not in cluster.name + cluster.about)
 
 
-def is_kept(cluster: Cluster, path: Path, *, augmented: bool = True) -> bool:
+def matches_saved_cluster(cluster: Cluster, path: Path, *, augmented: bool = True) -> bool:
     """Return whether the cluster file that an earlier run saved at `path` describes `cluster`.
 
     If `augmented` is false, the run uses no augmentation, and the augmentation speed is not compared.
@@ -82,21 +82,21 @@ def is_kept(cluster: Cluster, path: Path, *, augmented: bool = True) -> bool:
         content = read_tables(path, "cluster")
     except UsageError as error:
         raise _make_unreadable_error(path) from error
-    return is_same(cluster, content, path, augmented=augmented)
+    return matches_saved_tables(cluster, content, path, augmented=augmented)
 
 
-def is_same(cluster: Cluster, content: dict[str, Any], path: Path, *, augmented: bool = True) -> bool:
+def matches_saved_tables(cluster: Cluster, content: dict[str, Any], path: Path, *, augmented: bool = True) -> bool:
     """Return whether the parsed TOML `content`, which an earlier run saved at `path`, describes `cluster`.
 
     The comparison is between `Cluster` objects, so options that are newer than the file take their defaults. `about`
     is ignored. The augmentation speed is ignored if `augmented` is false.
     """
     try:
-        stored = from_tables(content, str(path))
+        stored = cluster_from_tables(content, str(path))
     except (UsageError, TypeError) as error:
         raise _make_unreadable_error(path) from error
     # The round trip turns lists, which user code may have passed, into the tuples that files produce.
-    current = from_tables(dump_dataclass(cluster), cluster.name)
+    current = cluster_from_tables(dump_dataclass(cluster), cluster.name)
     augmentation = current.augmentation if augmented else stored.augmentation
     return replace(stored, about="") == replace(current, about="", augmentation=augmentation)
 
@@ -112,8 +112,8 @@ def _read(name: str, folder: Path) -> tuple[str, dict[str, Any], Path]:
     if name.lower().endswith(ENDING):
         path = folder / name
         return str(path), read_tables(path, "cluster"), path.parent
-    if name not in shipped():
-        raise unknown_name("cluster", name, shipped())
+    if name not in list_builtin_clusters():
+        raise unknown_name("cluster", name, list_builtin_clusters())
     text = (_BUILTIN_DIRECTORY / f"{name}{ENDING}").read_text(encoding="utf-8")
     return f"the built-in cluster {name}", tomllib.loads(text), folder
 
@@ -136,7 +136,7 @@ def _resolve_inheritance(
             f"{source} is based on {base}, which creates a cycle. Remove based_on from one of {', '.join(chain)}."
         )
     merged_base = _resolve_inheritance(base_content, base_source, base_folder, chain)
-    from_tables(
+    cluster_from_tables(
         merged_base, base_source
     )  # Validate the base on its own, so that an error names the file that contains it.
     return _merge_tables(merged_base, content)

@@ -7,7 +7,7 @@ from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.simulation.cluster.description import Link
-from anabranch.utils.formatting import seconds_text
+from anabranch.utils.formatting import format_duration
 
 # Values beyond these limits are valid, but were probably meant as Gbit/s, Mbit/s, milliseconds or microseconds.
 MIN_PLAUSIBLE_BANDWIDTH = 1e6  # bytes per second
@@ -47,7 +47,7 @@ def describe_links(links: Mapping[str, Link]) -> str:
     """Return one line with the bandwidth and latency of `links`, whose keys are "between" and "inside"."""
     descriptions = [
         f"{_LINK_LABELS[name]}: {format_bandwidth(link.bandwidth)}, {'' if index else 'latency '}"
-        f"{seconds_text(link.latency)}"
+        f"{format_duration(link.latency)}"
         for index, (name, link) in enumerate(links.items())
     ]
     return f"Link {'; '.join(descriptions)}"
@@ -64,7 +64,7 @@ def describe_implausible_values(links: Mapping[str, Link]) -> list[str]:
             )
         if link.latency >= MAX_PLAUSIBLE_LATENCY:
             notices.append(
-                f"A latency of {seconds_text(link.latency)} in [network.{name}] is unusually high. "
+                f"A latency of {format_duration(link.latency)} in [network.{name}] is unusually high. "
                 f"The unit is seconds: write {_LATENCY_EXAMPLE}."
             )
     return notices

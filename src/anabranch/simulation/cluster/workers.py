@@ -8,7 +8,7 @@ from functools import cached_property
 
 import numpy as np
 
-from anabranch.comm.costs import Fate
+from anabranch.comm.costs import ScheduledFailure
 from anabranch.errors import UsageError
 from anabranch.objectives import Precision
 from anabranch.seeding import numpy_generator
@@ -70,7 +70,7 @@ def step_seconds(compute: Sequence[Speed], load: Load, batch: int, precision: Pr
     Raises:
         UsageError: If no entry of `compute` matches.
     """
-    speed = fitting(compute, load.kind, precision)
+    speed = find_matching_speed(compute, load.kind, precision)
     fixed = speed.step_seconds + load.parameters / speed.parameters_per_second
     per_example = load.flop / speed.flop_per_second + load.activations / speed.activations_per_second
     update = 0.0 if fused else speed.update_seconds + load.parameters / speed.updates_per_second
@@ -83,7 +83,7 @@ def update_seconds(compute: Sequence[Speed], load: Load, weights: int, precision
     Raises:
         UsageError: If no entry of `compute` matches the objective and precision.
     """
-    speed = fitting(compute, load.kind, precision)
+    speed = find_matching_speed(compute, load.kind, precision)
     return speed.update_seconds + weights / speed.updates_per_second
 
 
@@ -98,7 +98,7 @@ def augmentation_seconds(speed: AugmentationSpeed, pixels: int, batch: int, *, e
     return speed.batch_seconds + batch * pixels * per_pixel
 
 
-def fitting(compute: Sequence[Speed], kind: LoadKind, precision: Precision) -> Speed:
+def find_matching_speed(compute: Sequence[Speed], kind: LoadKind, precision: Precision) -> Speed:
     """Return the first entry of `compute` that applies to the given kind of objective and precision."""
     for speed in compute:
         if speed.precision in (None, precision) and speed.kind in (None, kind):
@@ -129,20 +129,20 @@ def slowdown(nodes: Nodes, processes: int) -> float:
 
 
 _FAILURE_STREAM, _ABSENT = int.from_bytes(b"failure"), int.from_bytes(b"absent")
-Spell = tuple[float, float, float]
+SlowPeriod = tuple[float, float, float]
 """A period in which a worker is slow: its start and end in seconds, and the slowdown factor."""
 
 
-def schedule_failures(cluster: Cluster, workers: int) -> dict[int, Fate]:
+def schedule_failures(cluster: Cluster, workers: int) -> dict[int, ScheduledFailure]:
     """Return, for each rank that fails permanently, when it stops and when the other ranks can detect the failure.
 
     If `cluster.failures` has several fatal failures for one of the `workers` ranks, the earliest one is used.
     """
-    schedule: dict[int, Fate] = {}
+    schedule: dict[int, ScheduledFailure] = {}
     for failure, rank, at in _iter_failures(cluster, workers):
         delay = _get_detection_delay(cluster, failure)
         if delay is not None and (rank not in schedule or at < schedule[rank].stops):
-            schedule[rank] = Fate(at, at + delay)
+            schedule[rank] = ScheduledFailure(at, at + delay)
     return schedule
 
 
@@ -163,13 +163,13 @@ fates = schedule_failures  # deprecated
 losses = schedule_message_losses  # deprecated
 
 
-def slow_spells(cluster: Cluster, workers: int, rank: int) -> list[Spell]:
+def find_slow_periods(cluster: Cluster, workers: int, rank: int) -> list[SlowPeriod]:
     """Return the periods in which a "slow" failure slows down the worker `rank`."""
     events = _iter_failures(cluster, workers, only=rank)
     return [(at, at + failure.seconds, failure.factor) for failure, _, at in events if failure.kind == "slow"]
 
 
-def absences(cluster: Cluster, workers: int, rank: int, checkpoints: float) -> list[Spell]:
+def find_absences(cluster: Cluster, workers: int, rank: int, checkpoints: float) -> list[SlowPeriod]:
     """Return the periods in which the worker `rank` makes no progress because of a "leave" failure.
 
     A period includes the time to repeat the work since the last checkpoint. `checkpoints` is the checkpoint interval
@@ -233,10 +233,10 @@ class Placement:
     per_node: int | None = None
 
     def __post_init__(self) -> None:
-        checks.at_least("The number of workers", self.workers, 1)
+        checks.check_at_least("The number of workers", self.workers, 1)
         if self.per_node is None:
             return
-        checks.at_least("The number of workers per node", self.per_node, 1)
+        checks.check_at_least("The number of workers per node", self.per_node, 1)
         count, capacity = self.nodes.count, self.per_node * self.nodes.count
         if self.workers > capacity:
             raise UsageError(
@@ -313,8 +313,8 @@ class Pace:
         self._sigma = math.sqrt(sum(law.sigma**2 for law in laws))
         self._pauses = [law for law in laws if law.law == "pauses"]
         self._next: list[float] = []
-        self._spells = slow_spells(cluster, placement.workers, rank)
-        self._spells += absences(cluster, placement.workers, rank, checkpoints) if cluster.failures else []
+        self._spells = find_slow_periods(cluster, placement.workers, rank)
+        self._spells += find_absences(cluster, placement.workers, rank, checkpoints) if cluster.failures else []
         self._seed, self._rank = cluster.seed, rank
         self._chance = np.random.default_rng(0)
         self.start(0, 0.0)

@@ -1,8 +1,8 @@
 """Distributed batch optimization (Sandblaster L-BFGS), with a coordinator, shard servers and gradient workers."""
 
-from anabranch.strategies.batch.coordinator import coordinate
-from anabranch.strategies.batch.protocol import Minimisation
-from anabranch.strategies.batch.shards import hold_shard
-from anabranch.strategies.batch.worker import work
+from anabranch.strategies.batch.coordinator import run_coordinator
+from anabranch.strategies.batch.protocol import BatchPlan
+from anabranch.strategies.batch.shards import run_shard_server
+from anabranch.strategies.batch.worker import run_batch_worker
 
-__all__ = ["Minimisation", "coordinate", "hold_shard", "work"]
+__all__ = ["BatchPlan", "run_coordinator", "run_shard_server", "run_batch_worker"]

@@ -9,21 +9,21 @@ import torch
 
 from anabranch.comm.base import Communicator
 from anabranch.errors import PeerLost, ReceiveTimeout, flag
-from anabranch.optim.batch import GRADIENT, POINT, Minimiser
+from anabranch.optim.batch import GRADIENT, POINT, Minimizer
 from anabranch.strategies.batch.protocol import (
     END,
     SAVE,
     BatchTag,
-    Minimisation,
+    BatchPlan,
     OrderKind,
     ReportKind,
     WorkOrder,
     WorkReport,
 )
-from anabranch.strategies.batch.shards import Coordinated, Holder, check_servers
-from anabranch.strategies.parameter_server.epochs import Paces, Totals, share_ending
-from anabranch.strategies.parameter_server.messages import Final
-from anabranch.strategies.parameter_server.transport import FINISHED, SIGNALLED, Traffic, WorkerTotals, added
+from anabranch.strategies.batch.shards import DistributedVectors, ShardEndpoint, check_servers
+from anabranch.strategies.parameter_server.epochs import ThroughputMeter, WorkerProgress, broadcast_task_outcome
+from anabranch.strategies.parameter_server.messages import FinalHeader
+from anabranch.strategies.parameter_server.transport import FINISHED, SIGNALLED, Traffic, WorkerTotals, sum_worker_totals
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 
@@ -38,7 +38,7 @@ class _Assignment:
     workers: list[Hashable] = field(default_factory=list)
 
 
-class Portions:
+class PortionScheduler:
     """A scheduler that assigns the portions of one batch to idle workers, so that faster workers compute more of them.
 
     It follows Dean et al. 2012, section 4.2. Portions are much smaller than a worker's share of the batch. A worker
@@ -61,19 +61,19 @@ class Portions:
             until a portion has completed.
     """
 
-    def __init__(self, count: int, backups: int = 1, usual: float = inf) -> None:
-        self.copied, self.usual = 0, usual
+    def __init__(self, count: int, backups: int = 1, typical_seconds: float = inf) -> None:
+        self.duplicates, self.typical_seconds = 0, typical_seconds
         self._backups = backups
         self._free = set(range(count))
         self._assignments: dict[int, _Assignment] = {}
         self._last_portion: dict[Hashable, int] = {}  # each worker's most recent portion
 
     @property
-    def are_done(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether all portions of the batch have been computed."""
         return not self._free and not self._assignments
 
-    def take(self, worker: Hashable, now: float = 0.0) -> int | None:
+    def assign(self, worker: Hashable, now: float = 0.0) -> int | None:
         """Assign a portion of the batch to `worker` and return its index, or None if no work is available now."""
         if self._free:
             number = self._select_portion(worker)
@@ -91,12 +91,12 @@ class Portions:
             number = min(
                 overdue, key=lambda index: len(self._assignments[index].workers)
             )  # ties go to the oldest portion
-            self.copied += 1
+            self.duplicates += 1
         self._assignments[number].workers.append(worker)
         self._last_portion[worker] = number
         return number
 
-    def next_copy(self, workers: Collection[Hashable]) -> float | None:
+    def next_duplicate_time(self, workers: Collection[Hashable]) -> float | None:
         """Return the earliest time at which one of `workers` may duplicate an unfinished portion, or None if never."""
         deadlines = [
             self._get_deadline(assignment)
@@ -105,16 +105,16 @@ class Portions:
         ]
         return min(deadlines) if deadlines and min(deadlines) < inf else None
 
-    def done(self, number: int, now: float = 0.0) -> bool:
+    def mark_done(self, number: int, now: float = 0.0) -> bool:
         """Mark portion `number` as complete. Return False if it was already complete."""
         assignment = self._assignments.pop(number, None)
         if assignment is None:
             return False
         duration = now - assignment.start_time
-        self.usual = duration if self.usual == inf else 0.9 * self.usual + 0.1 * duration
+        self.typical_seconds = duration if self.typical_seconds == inf else 0.9 * self.typical_seconds + 0.1 * duration
         return True
 
-    def lost(self, worker: Hashable) -> None:
+    def remove_worker(self, worker: Hashable) -> None:
         """Remove a failed `worker`, and make its portions available again unless another worker is computing them."""
         for number, assignment in list(self._assignments.items()):
             if worker in assignment.workers:
@@ -124,7 +124,7 @@ class Portions:
                     self._free.add(number)
 
     def _get_deadline(self, assignment: _Assignment) -> float:
-        return assignment.start_time + _OVERDUE_FACTOR * self.usual
+        return assignment.start_time + _OVERDUE_FACTOR * self.typical_seconds
 
     def _can_duplicate(self, assignment: _Assignment, worker: Hashable) -> bool:
         return worker not in assignment.workers and len(assignment.workers) <= self._backups
@@ -150,18 +150,18 @@ class Portions:
 _REDRAW_EVERY = 2  # iterations; every new draw costs one more pass over the data
 
 
-def coordinate(task: Task, comm: Communicator, server_comm: Communicator, plan: Minimisation) -> Iterator[Step]:
+def run_coordinator(task: Task, comm: Communicator, server_comm: Communicator, plan: BatchPlan) -> Iterator[Step]:
     """Run the batch optimizer on the coordinator to minimize the mean loss, and yield one `Step` per iteration."""
     task.optimizer(plan.rule, torch.zeros(0))  # only so that the task can report the learning rate
     coordinator = _Coordinator(task, comm, server_comm, plan)
-    minimizer = Minimiser(coordinator.vectors, coordinator.evaluate, plan.direction(), plan.search())
-    if plan.warm_start and not coordinator.used:
+    minimizer = Minimizer(coordinator.vectors, coordinator.evaluate, plan.direction(), plan.search())
+    if plan.warm_start and not coordinator.examples_processed:
         yield coordinator.warm_up()
     stuck = False
-    while not (coordinator.ends or stuck):
-        examples_before, moved = coordinator.used, minimizer.step(anew=coordinator.draw_batch())
+    while not (coordinator.should_stop or stuck):
+        examples_before, moved = coordinator.examples_processed, minimizer.step(reevaluate=coordinator.draw_batch())
         assert minimizer.cost is not None
-        yield coordinator.account(minimizer.cost, coordinator.used - examples_before)
+        yield coordinator.record_iteration(minimizer.cost, coordinator.examples_processed - examples_before)
         stuck = plan.sample == 1 and not coordinator.is_random and minimizer.is_steepest and not moved
     coordinator.end()
 
@@ -174,40 +174,40 @@ class _Coordinator:
         is_random: Whether the loss depends on random draws, such as dropout masks or augmentation.
     """
 
-    def __init__(self, task: Task, comm: Communicator, server_comm: Communicator, plan: Minimisation) -> None:
+    def __init__(self, task: Task, comm: Communicator, server_comm: Communicator, plan: BatchPlan) -> None:
         self._task, self._comm, self._server_comm, self._plan = task, comm, server_comm, plan
-        self._endpoint = Holder(task, comm, server_comm, plan)
-        self.vectors = Coordinated(comm, plan.owners, self._endpoint.shard)
+        self._endpoint = ShardEndpoint(task, comm, server_comm, plan)
+        self.vectors = DistributedVectors(comm, plan.owners, self._endpoint.shard)
         self._example_count = torch.zeros(1, dtype=torch.float64)
         task.keep("used", self._example_count)
         task.advance(task.epoch)
         self._workers = set(range(plan.servers, comm.size))
         self._idle: list[int] = []
-        self._totals = {rank: Totals(0, 0.0) for rank in self._workers}
-        self._throughput, self._typical_seconds = Paces(comm.clock), inf
+        self._totals = {rank: WorkerProgress(0, 0.0) for rank in self._workers}
+        self._throughput, self._typical_seconds = ThroughputMeter(comm.clock), inf
         self._evaluation = self._batch = 0
-        self._scheduler, self._kind = Portions(0), OrderKind.COMPUTE
+        self._scheduler, self._kind = PortionScheduler(0), OrderKind.COMPUTE
         self._applied = self._duplicates = 0
         self.is_random = False
 
     @property
-    def used(self) -> int:
+    def examples_processed(self) -> int:
         """The number of examples processed by all loss evaluations since the task started."""
         return int(self._example_count[0])
 
     @property
-    def ends(self) -> bool:
+    def should_stop(self) -> bool:
         """Whether the task is done, or was asked to stop."""
-        return self._task.is_done or bool(self._task.signal())
+        return self._task.is_done or bool(self._task.stop_signal())
 
     def warm_up(self) -> Step:
         """Let one worker train alone, and use its weights as the starting point of the batch optimizer."""
-        self._kind, examples_before = OrderKind.WARM_UP, self.used
+        self._kind, examples_before = OrderKind.WARM_UP, self.examples_processed
         cost = self._compute_portions(1)
         self.vectors.finish(1)
         self.vectors.combine(POINT, {GRADIENT: 1.0})
         self._kind = OrderKind.COMPUTE
-        return self.account(cost, self.used - examples_before)
+        return self.record_iteration(cost, self.examples_processed - examples_before)
 
     def draw_batch(self) -> bool:
         """Select the examples and random draws of the next iteration; return whether they have changed.
@@ -228,16 +228,16 @@ class _Coordinator:
         self.vectors.finish(sum(map(len, rows)))
         return cost
 
-    def account(self, cost: float, examples: int) -> Step:
+    def record_iteration(self, cost: float, examples: int) -> Step:
         """Record an optimizer iteration that processed `examples` examples, and end any epochs that it completed."""
-        step = self._task.tally(cost, examples)
+        step = self._task.record_step(cost, examples)
         total, task = self._task.shard.total, self._task
-        completed_epochs = min(self.used // total, task.stopping.limit) - task.epoch
+        completed_epochs = min(self.examples_processed // total, task.stopping.limit) - task.epoch
         if completed_epochs > 0:
             checkpoint_due = task.checkpoint_due()
             self._gather_weights(SAVE if checkpoint_due else 0)
             worker_progress = {rank - self._plan.servers: self._totals[rank] for rank in sorted(self._workers)}
-            task.tell(self._throughput.since(worker_progress), None)
+            task.report_throughput(self._throughput.measure_throughput(worker_progress), None)
             for _ in range(completed_epochs):
                 if not task.is_done:
                     task.end_epoch(cost, total)
@@ -250,12 +250,12 @@ class _Coordinator:
         """Stop the workers, save a checkpoint, and send the final weights and the task's outcome to all ranks."""
         worker_totals = [self._stop_worker(rank) for rank in sorted(self._workers)]
         self._gather_weights(END)
-        task, stop = self._task, self._task.signal()
+        task, stop = self._task, self._task.stop_signal()
         task.check_finite()
         self._report_traffic([totals for totals in worker_totals if totals])
-        stop = share_ending(task, self._server_comm, stop)
+        stop = broadcast_task_outcome(task, self._server_comm, stop)
         task.save(self._server_comm)
-        final = Final(SIGNALLED + stop if stop else FINISHED, len(task.errors))
+        final = FinalHeader(SIGNALLED + stop if stop else FINISHED, len(task.errors))
         for rank in sorted(self._workers):
             self._send_result(rank, final)
         if not self._workers:
@@ -271,9 +271,9 @@ class _Coordinator:
         """Distribute `count` portions of work to the workers, wait for all results, and return the mean loss."""
         self._evaluation += 1
         self.vectors.begin(self._evaluation, count)
-        self._scheduler = Portions(count, self._plan.backups, self._typical_seconds)
+        self._scheduler = PortionScheduler(count, self._plan.backups, self._typical_seconds)
         losses, examples, slices_received = [0.0] * count, 0, Counter[int]()
-        while not self._scheduler.are_done:
+        while not self._scheduler.is_complete:
             self._assign_portions()
             if not self._workers:
                 raise PeerLost(range(self._plan.servers, self._comm.size))
@@ -282,12 +282,12 @@ class _Coordinator:
                 continue
             slices_received[report.portion] += 1
             if slices_received[report.portion] == len(self._plan.owners):
-                self._scheduler.done(report.portion, self._comm.clock())
+                self._scheduler.mark_done(report.portion, self._comm.clock())
                 losses[report.portion] = report.loss
                 examples += report.examples
                 self.is_random |= bool(report.vector)
-        self._typical_seconds = self._scheduler.usual if self._kind == OrderKind.COMPUTE else inf
-        self._duplicates += self._scheduler.copied
+        self._typical_seconds = self._scheduler.typical_seconds if self._kind == OrderKind.COMPUTE else inf
+        self._duplicates += self._scheduler.duplicates
         self._example_count += examples
         self._applied += examples
         return sum(losses) / examples
@@ -296,7 +296,7 @@ class _Coordinator:
         """Send a portion of the batch to each idle worker for which work is available."""
         now, still_idle = self._comm.clock(), list[int]()
         for rank in self._idle:
-            number = self._scheduler.take(rank, now)
+            number = self._scheduler.assign(rank, now)
             if number is None:
                 still_idle.append(rank)
             else:
@@ -308,16 +308,16 @@ class _Coordinator:
 
         Return None for any other message, or if a portion becomes overdue before a message arrives.
         """
-        deadline = self._scheduler.next_copy(self._idle)
+        deadline = self._scheduler.next_duplicate_time(self._idle)
         timeout = None if deadline is None else max(0.0, deadline - self._comm.clock())
         try:
-            source = self._comm.recv(buffer := WorkReport.room(), None, BatchTag.REPORT, timeout)
-            report = WorkReport.read(buffer)
+            source = self._comm.recv(buffer := WorkReport.new_buffer(), None, BatchTag.REPORT, timeout)
+            report = WorkReport.from_tensor(buffer)
             match report.kind:
                 case ReportKind.READY:
-                    self._totals[source] = Totals(report.examples, report.loss)
+                    self._totals[source] = WorkerProgress(report.examples, report.loss)
                     self._idle.append(source)
-                case ReportKind.LANDED:
+                case ReportKind.RECEIVED:
                     return report
                 case _:
                     return report if self._endpoint.serve(source, report) else None
@@ -329,7 +329,7 @@ class _Coordinator:
 
     def _send_order(self, rank: int, order: WorkOrder) -> None:
         try:
-            self._comm.send(order.tensor(), rank, BatchTag.ORDER)
+            self._comm.send(order.to_tensor(), rank, BatchTag.ORDER)
         except PeerLost as error:
             self._remove_failed_workers(error)
 
@@ -338,7 +338,7 @@ class _Coordinator:
         check_servers(error, self._plan.servers)
         for rank in error.ranks & self._workers:
             self._workers.discard(rank)
-            self._scheduler.lost(rank)
+            self._scheduler.remove_worker(rank)
 
     def _stop_worker(self, rank: int) -> WorkerTotals | None:
         """Stop worker `rank` once it is idle, and return its statistics, or None if it has failed."""
@@ -347,16 +347,16 @@ class _Coordinator:
         self._send_order(rank, WorkOrder(OrderKind.END))
         try:
             if rank in self._workers:
-                self._comm.recv(buffer := WorkerTotals.room(), rank, BatchTag.ENDING)
-                return WorkerTotals.read(buffer)
+                self._comm.recv(buffer := WorkerTotals.new_buffer(), rank, BatchTag.ENDING)
+                return WorkerTotals.from_tensor(buffer)
         except PeerLost as error:
             self._remove_failed_workers(error)
         return None
 
-    def _send_result(self, rank: int, final: Final) -> None:
+    def _send_result(self, rank: int, final: FinalHeader) -> None:
         """Send the final status, the per-epoch errors and the trained weights to worker `rank`."""
         try:
-            self._comm.send(final.tensor(), rank, BatchTag.ENDING)
+            self._comm.send(final.to_tensor(), rank, BatchTag.ENDING)
             if final.epochs:
                 self._comm.send(torch.tensor(self._task.errors, dtype=torch.float64), rank, BatchTag.ENDING)
             self._comm.send(self._task.objective.weights, rank, BatchTag.WEIGHTS)
@@ -364,13 +364,13 @@ class _Coordinator:
             self._remove_failed_workers(error)
 
     def _gather_weights(self, next_action: int) -> None:
-        self.vectors.tell(WorkReport(ReportKind.BRING, examples=next_action))
-        self._endpoint.bring()
+        self.vectors.send_command(WorkReport(ReportKind.GATHER_WEIGHTS, examples=next_action))
+        self._endpoint.gather_weights()
 
     def _report_traffic(self, worker_totals: list[WorkerTotals]) -> None:
-        totals, initial_workers = added(worker_totals), self._task.shard.size
+        totals, initial_workers = sum_worker_totals(worker_totals), self._task.shard.size
         alive = {rank - self._plan.servers for rank in self._workers}
         applied = self._applied
         dead = sorted(set(range(initial_workers)) - alive)
-        traffic = Traffic(max(totals.computed, applied), max(totals.pushed, applied), applied, dead=dead, labour=totals)
-        self._task.report(traffic.as_json(initial_workers) | {"copied_portions": self._duplicates})
+        traffic = Traffic(max(totals.computed, applied), max(totals.pushed, applied), applied, dead=dead, totals=totals)
+        self._task.report_traffic(traffic.as_json(initial_workers) | {"copied_portions": self._duplicates})

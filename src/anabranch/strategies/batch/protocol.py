@@ -16,14 +16,14 @@ from anabranch.data import sharding
 from anabranch.optim import Rule
 from anabranch.optim.batch import Direction, Search
 from anabranch.strategies.parameter_server.partition import Piece, contiguous
-from anabranch.strategies.parameter_server.transport import Numbers
+from anabranch.strategies.parameter_server.transport import NumericRecord
 from anabranch.strategies.shard import Shard
 
 _DEFAULT_PORTIONS = 128  # portions per batch if no portion size is set
 
 
 @dataclass(frozen=True)
-class Minimisation:
+class BatchPlan:
     """Configuration of a distributed batch optimizer, such as L-BFGS.
 
     Attributes:
@@ -62,7 +62,7 @@ class Minimisation:
         The result is the same on every rank.
         """
         total = shard.total
-        rows = torch.arange(total) if self.sample == 1 else sharding.drawn(total, self.sample, batch, 0, shard.seed)
+        rows = torch.arange(total) if self.sample == 1 else sharding.sample_indices(total, self.sample, batch, 0, shard.seed)
         default_size = max(shard.batch_size, math.ceil(len(rows) / _DEFAULT_PORTIONS))
         return list(torch.split(rows, self.portion or default_size))
 
@@ -86,16 +86,16 @@ class ReportKind(IntEnum):
     READY = 0  # worker to coordinator: request the next order
     FETCH = 1  # worker to server: request the server's slice of the current weights
     PUSH = 2  # worker to server: a slice of a portion's gradient follows
-    LANDED = 3  # server to coordinator: a slice of a portion's gradient has arrived
+    RECEIVED = 3  # server to coordinator: a slice of a portion's gradient has arrived
     BEGIN = 4  # coordinator to server: start summing a new gradient
     FINISH = 5  # coordinator to server: divide the summed gradient by the number of examples
     DOTS = 6  # coordinator to server: compute dot products of the vector pairs that follow
     COMBINE = 7  # coordinator to server: compute a linear combination of the terms that follow
-    BRING = 8  # coordinator to server: gather the weights on all servers, at the end of an epoch or of the task
+    GATHER_WEIGHTS = 8  # coordinator to server: gather the weights on all servers, at the end of an epoch or of the task
 
 
 @dataclass(frozen=True)
-class WorkReport(Numbers):
+class WorkReport(NumericRecord):
     """Header of a message to the coordinator or to a shard server. The meaning of the fields depends on `kind`.
 
     Attributes:
@@ -129,7 +129,7 @@ class OrderKind(IntEnum):
 
 
 @dataclass(frozen=True)
-class WorkOrder(Numbers):
+class WorkOrder(NumericRecord):
     """A message from the coordinator that assigns a worker its next piece of work.
 
     Attributes:

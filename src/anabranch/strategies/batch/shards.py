@@ -6,11 +6,11 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Request, over_parts
+from anabranch.comm.base import Communicator, Request, sum_over_shards
 from anabranch.errors import PeerLost
-from anabranch.optim.batch import GRADIENT, POINT, OneTensor, Terms
-from anabranch.strategies.batch.protocol import END, SAVE, BatchTag, Minimisation, ReportKind, WorkReport
-from anabranch.strategies.parameter_server.epochs import share_ending
+from anabranch.optim.batch import GRADIENT, POINT, LocalVectors, Terms
+from anabranch.strategies.batch.protocol import END, SAVE, BatchTag, BatchPlan, ReportKind, WorkReport
+from anabranch.strategies.parameter_server.epochs import broadcast_task_outcome
 from anabranch.strategies.task import Task
 
 _NAMED_VECTORS = (POINT, GRADIENT)  # servers know these vectors by name, and all others by an ID from the coordinator
@@ -25,7 +25,7 @@ class VectorShard:
 
     def __init__(self, point: Tensor) -> None:
         self.point = point.clone()
-        self._vectors = OneTensor({POINT: self.point})
+        self._vectors = LocalVectors({POINT: self.point})
         self._sum, self._evaluation = OrderedSum(1), 0
 
     def begin(self, evaluation: int, portions: int) -> None:
@@ -89,7 +89,7 @@ class OrderedSum:
         return self._partial_sums[len(self._widths) - 1, 0]
 
 
-class Coordinated:
+class DistributedVectors:
     """The coordinator's implementation of `Vectors`, which sends each vector operation to all shard servers.
 
     Args:
@@ -106,46 +106,46 @@ class Coordinated:
     def dots(self, pairs: Sequence[tuple[str, str]]) -> list[float]:
         """Return the dot product of each pair of named vectors, adding the servers' partial results in rank order."""
         vector_ids = [self._get_vector_id(name) for pair in pairs for name in pair]
-        self.tell(WorkReport(ReportKind.DOTS, portion=len(vector_ids)), torch.tensor(vector_ids, dtype=torch.float64))
+        self.send_command(WorkReport(ReportKind.DOTS, portion=len(vector_ids)), torch.tensor(vector_ids, dtype=torch.float64))
         total = torch.zeros(len(pairs), dtype=torch.float64)
         if self._local_shard:
             total += torch.tensor(self._local_shard.dots(pairs), dtype=torch.float64)
         for rank in self._remote_owners:
             self._comm.recv(partial_dots := torch.empty_like(total), rank, BatchTag.ANSWER)
             total += partial_dots
-        return over_parts(self._comm, total).tolist()
+        return sum_over_shards(self._comm, total).tolist()
 
     def combine(self, name: str, terms: Terms) -> None:
         operands = [operand for term, factor in terms.items() for operand in (self._get_vector_id(term), factor)]
         command = WorkReport(ReportKind.COMBINE, portion=len(operands), vector=self._get_vector_id(name))
-        self.tell(command, torch.tensor(operands, dtype=torch.float64))
+        self.send_command(command, torch.tensor(operands, dtype=torch.float64))
         if self._local_shard:
             self._local_shard.combine(name, terms)
 
     def begin(self, evaluation: int, portions: int) -> None:
         """Tell all shard servers to start summing a new gradient from `portions` partial gradients."""
-        self.tell(WorkReport(ReportKind.BEGIN, evaluation, portions))
+        self.send_command(WorkReport(ReportKind.BEGIN, evaluation, portions))
         if self._local_shard:
             self._local_shard.begin(evaluation, portions)
 
     def finish(self, examples: int) -> None:
         """Tell all shard servers to divide their summed gradient by the number of `examples`."""
-        self.tell(WorkReport(ReportKind.FINISH, examples))
+        self.send_command(WorkReport(ReportKind.FINISH, examples))
         if self._local_shard:
             self._local_shard.finish(examples)
 
     def _get_vector_id(self, name: str) -> int:
         return self._vector_ids.setdefault(name, len(self._vector_ids))
 
-    def tell(self, command: WorkReport, operands: Tensor | None = None) -> None:
+    def send_command(self, command: WorkReport, operands: Tensor | None = None) -> None:
         """Send a command, followed by its operands if any, to the shard servers on all other ranks."""
         for rank in self._remote_owners:
-            self._comm.send(command.tensor(), rank, BatchTag.REPORT)
+            self._comm.send(command.to_tensor(), rank, BatchTag.REPORT)
             if operands is not None:
                 self._comm.send(operands, rank, BatchTag.NUMBERS)
 
 
-def obey(comm: Communicator, shard: VectorShard, command: WorkReport) -> None:
+def execute_command(comm: Communicator, shard: VectorShard, command: WorkReport) -> None:
     """Apply a vector operation that the coordinator (rank 0) has sent to this server's `shard`."""
     match command.kind:
         case ReportKind.BEGIN:
@@ -173,7 +173,7 @@ def _vector_ids(comm: Communicator, count: int) -> list[float]:
     return buffer.tolist()
 
 
-class Holder:
+class ShardEndpoint:
     """A server rank's endpoint for its vector shard, which handles the workers' weight fetches and gradient pushes.
 
     Args:
@@ -186,7 +186,7 @@ class Holder:
         shard: This rank's vector shard, or None on a coordinator that stores none.
     """
 
-    def __init__(self, task: Task, comm: Communicator, server_comm: Communicator, plan: Minimisation) -> None:
+    def __init__(self, task: Task, comm: Communicator, server_comm: Communicator, plan: BatchPlan) -> None:
         self._task, self._comm, self._server_comm = task, comm, server_comm
         self._weights = task.objective.weights
         task.keep("weights", self._weights)
@@ -199,19 +199,19 @@ class Holder:
         """Handle a fetch or a push from the worker `source`. Return whether a pushed gradient was added to the sum."""
         assert self.shard is not None
         if report.kind == ReportKind.FETCH:
-            self.answer(self.shard.point.clone(), source, BatchTag.WEIGHTS)
+            self.start_send(self.shard.point.clone(), source, BatchTag.WEIGHTS)
             return False
         buffer = torch.empty_like(self.shard.point)
         self._comm.recv(buffer, source, BatchTag.GRADIENT)
         self._task.objective.applied(len(buffer))
         return self.shard.add(report.evaluation, report.portion, buffer)
 
-    def answer(self, x: Tensor, to: int, tag: int) -> None:
+    def start_send(self, x: Tensor, to: int, tag: int) -> None:
         """Start sending `x` to rank `to` without blocking, and keep the request until it completes."""
         self._pending_sends = [request for request in self._pending_sends if not _is_complete(request)]
         self._pending_sends.append(self._comm.isend(x, to, tag))
 
-    def bring(self) -> None:
+    def gather_weights(self) -> None:
         """Gather the current weights from all shards into the task's weight vector on every server. Collective."""
         for piece in self._pieces:
             shard_weights = self._weights[piece.start : piece.stop]
@@ -221,27 +221,27 @@ class Holder:
             self._server_comm.broadcast(shard_weights, root=piece.owner)
 
 
-def hold_shard(task: Task, comm: Communicator, server_comm: Communicator, plan: Minimisation) -> None:
+def run_shard_server(task: Task, comm: Communicator, server_comm: Communicator, plan: BatchPlan) -> None:
     """Run a shard server: handle the coordinator's commands and the workers' requests until the task ends."""
-    endpoint = Holder(task, comm, server_comm, plan)
+    endpoint = ShardEndpoint(task, comm, server_comm, plan)
     assert endpoint.shard is not None
     report = WorkReport(ReportKind.BEGIN)
-    while not (report.kind == ReportKind.BRING and report.examples == END):
+    while not (report.kind == ReportKind.GATHER_WEIGHTS and report.examples == END):
         try:
-            source = comm.recv(buffer := WorkReport.room(), None, BatchTag.REPORT)
-            report = WorkReport.read(buffer)
+            source = comm.recv(buffer := WorkReport.new_buffer(), None, BatchTag.REPORT)
+            report = WorkReport.from_tensor(buffer)
             if source >= plan.servers:
                 if endpoint.serve(source, report):
-                    endpoint.answer(_make_receipt(report).tensor(), 0, BatchTag.REPORT)
-            elif report.kind == ReportKind.BRING:
-                endpoint.bring()
+                    endpoint.start_send(_make_receipt(report).to_tensor(), 0, BatchTag.REPORT)
+            elif report.kind == ReportKind.GATHER_WEIGHTS:
+                endpoint.gather_weights()
                 if report.examples == SAVE:
                     task.save(server_comm)
             else:
-                obey(comm, endpoint.shard, report)
+                execute_command(comm, endpoint.shard, report)
         except PeerLost as error:
             check_servers(error, plan.servers)
-    stop = share_ending(task, server_comm, 0)
+    stop = broadcast_task_outcome(task, server_comm, 0)
     task.save(server_comm)
     if stop:
         raise task.interrupted(stop)
@@ -255,7 +255,7 @@ def check_servers(error: PeerLost, servers: int) -> None:
 
 
 def _make_receipt(report: WorkReport) -> WorkReport:
-    return replace(report, kind=ReportKind.LANDED)
+    return replace(report, kind=ReportKind.RECEIVED)
 
 
 def _is_complete(request: Request) -> bool:

@@ -4,12 +4,12 @@ from functools import cached_property
 
 import torch
 
-from anabranch.comm.base import Communicator, Every, Request
+from anabranch.comm.base import Communicator, RequestGroup, Request
 from anabranch.seeding import derive_seed
-from anabranch.strategies.batch.protocol import BatchTag, Minimisation, OrderKind, ReportKind, WorkOrder, WorkReport
-from anabranch.strategies.parameter_server.messages import Final
+from anabranch.strategies.batch.protocol import BatchTag, BatchPlan, OrderKind, ReportKind, WorkOrder, WorkReport
+from anabranch.strategies.parameter_server.messages import FinalHeader
 from anabranch.strategies.parameter_server.transport import SIGNALLED, WorkerTotals
-from anabranch.strategies.shard import Renewed, rows_in
+from anabranch.strategies.shard import EpochVaryingRows, get_epoch_rows
 from anabranch.strategies.task import Task
 
 _WARM_START_BATCH = -1  # batch index from which the warm start derives its seeds
@@ -18,16 +18,16 @@ _PROBE_EXAMPLES = (
 )
 
 
-def work(task: Task, comm: Communicator, plan: Minimisation) -> None:
+def run_batch_worker(task: Task, comm: Communicator, plan: BatchPlan) -> None:
     """Compute the gradients that the coordinator requests until the task ends, then receive the final weights."""
     worker = _Worker(task, comm, plan)
-    while (order := worker.next()).kind != OrderKind.END:
-        worker.obey(order)
+    while (order := worker.request_order()).kind != OrderKind.END:
+        worker.execute(order)
     worker.end()
 
 
 class _Worker:
-    def __init__(self, task: Task, comm: Communicator, plan: Minimisation) -> None:
+    def __init__(self, task: Task, comm: Communicator, plan: BatchPlan) -> None:
         self._task, self._comm, self._plan = task, comm, plan
         self._weights = task.objective.weights
         self._pieces = plan.pieces(len(self._weights))
@@ -36,18 +36,18 @@ class _Worker:
         self._spare_buffer = torch.zeros_like(self._weights)  # a second buffer, because the last push may be in flight
         self._result = torch.zeros_like(self._weights)
         task.objective.pieces_of(task.shard.batch_size)  # a portion may be smaller
-        self._pending_push: Request = Every(())
+        self._pending_push: Request = RequestGroup(())
 
-    def next(self) -> WorkOrder:
+    def request_order(self) -> WorkOrder:
         """Tell the coordinator that this worker is idle, and wait for its next order."""
         totals, wait_start = self._totals, self._comm.clock()
         ready = WorkReport(ReportKind.READY, examples=totals.computed, loss=totals.waiting)
-        self._comm.send(ready.tensor(), 0, BatchTag.REPORT)
-        self._comm.recv(buffer := WorkOrder.room(), 0, BatchTag.ORDER)
+        self._comm.send(ready.to_tensor(), 0, BatchTag.REPORT)
+        self._comm.recv(buffer := WorkOrder.new_buffer(), 0, BatchTag.ORDER)
         totals.waiting += self._comm.clock() - wait_start
-        return WorkOrder.read(buffer)
+        return WorkOrder.from_tensor(buffer)
 
-    def obey(self, order: WorkOrder) -> None:
+    def execute(self, order: WorkOrder) -> None:
         """Compute the gradient or the warm start that `order` requests, and push the result to the servers."""
         if order.evaluation != self._fetched_evaluation:
             self._fetch()
@@ -64,9 +64,9 @@ class _Worker:
         """Send this worker's statistics to the coordinator, and receive the final weights, errors and stop code."""
         self._pending_push.wait()
         self._totals.seconds = self._comm.clock() - self._start_time
-        self._comm.send(self._totals.tensor(), 0, BatchTag.ENDING)
-        self._comm.recv(buffer := Final.room(), 0, BatchTag.ENDING)
-        final = Final.read(buffer)
+        self._comm.send(self._totals.to_tensor(), 0, BatchTag.ENDING)
+        self._comm.recv(buffer := FinalHeader.new_buffer(), 0, BatchTag.ENDING)
+        final = FinalHeader.from_tensor(buffer)
         errors = torch.zeros(final.epochs, dtype=torch.float64)
         if final.epochs:
             self._comm.recv(errors, 0, BatchTag.ENDING)
@@ -78,7 +78,7 @@ class _Worker:
     def _fetch(self) -> None:
         wait_start = self._comm.clock()
         for piece in self._pieces:
-            self._comm.send(WorkReport(ReportKind.FETCH).tensor(), piece.owner, BatchTag.REPORT)
+            self._comm.send(WorkReport(ReportKind.FETCH).to_tensor(), piece.owner, BatchTag.REPORT)
         for piece in self._pieces:
             self._comm.recv(self._weights[piece.start : piece.stop], piece.owner, BatchTag.WEIGHTS)
         self._totals.waiting += self._comm.clock() - wait_start
@@ -95,7 +95,7 @@ class _Worker:
             self._batch = order.batch, self._plan.portions(shard, order.batch)
         # Seed by portion, so that the result does not depend on which worker computes it, or how often.
         task.objective.start_epoch(derive_seed(shard.seed, order.batch, order.portion))
-        rows, source = self._batch[1][order.portion], rows_in(order.batch, shard.whole or shard.source)
+        rows, source = self._batch[1][order.portion], get_epoch_rows(order.batch, shard.whole or shard.source)
         total_loss, rng_state = 0.0, self._get_rng_state() if order.portion == 0 else None
         self._result.zero_()
         for index in torch.split(rows, shard.batch_size):
@@ -115,7 +115,7 @@ class _Worker:
         """Whether data augmentation changes the inputs between epochs, tested on the first few examples."""
         shard = self._task.shard
         rows, index = shard.whole or shard.source, torch.arange(min(shard.total, _PROBE_EXAMPLES))
-        if not isinstance(rows, Renewed):
+        if not isinstance(rows, EpochVaryingRows):
             return False
         first, second = (rows.in_epoch(epoch).take(index, shard.dtype).x for epoch in (0, 1))
         return not torch.equal(first, second)
@@ -134,7 +134,7 @@ class _Worker:
             task.objective.start_epoch(seed)
             optimizer.advance(epoch)
             order = torch.randperm(shard.total, generator=torch.Generator().manual_seed(seed))[:remaining]
-            source = rows_in(epoch, shard.whole or shard.source)
+            source = get_epoch_rows(epoch, shard.whole or shard.source)
             for index in torch.split(order, shard.batch_size):
                 total_loss += task.objective.descend(source.take(index, shard.dtype), optimizer) * len(index)
             remaining, epoch = remaining - len(order), epoch + 1
@@ -147,9 +147,9 @@ class _Worker:
         self._totals.waiting += self._comm.clock() - wait_start
         requests: list[Request] = []
         for piece in self._pieces:
-            requests.append(self._comm.isend(report.tensor(), piece.owner, BatchTag.REPORT))
+            requests.append(self._comm.isend(report.to_tensor(), piece.owner, BatchTag.REPORT))
             requests.append(self._comm.isend(self._result[piece.start : piece.stop], piece.owner, BatchTag.GRADIENT))
-        self._pending_push = Every(requests)
+        self._pending_push = RequestGroup(requests)
         self._result, self._spare_buffer = self._spare_buffer, self._result
         self._totals.pushes += 1
         self._totals.pushed += report.examples

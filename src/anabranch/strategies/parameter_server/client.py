@@ -13,10 +13,10 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Every, Request, offstage
+from anabranch.comm.base import Communicator, RequestGroup, Request, get_untimed
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.strategies.parameter_server.encoder import Encoder, Mirror
-from anabranch.strategies.parameter_server.messages import Answer, Final, Kind, RequestHeader, Tag, packed
+from anabranch.strategies.parameter_server.messages import Answer, FinalHeader, Kind, RequestHeader, Tag, pack_buffers
 from anabranch.strategies.parameter_server.partition import Partition
 from anabranch.strategies.parameter_server.transport import PushInfo, TaskStatus, WorkerTotals
 
@@ -68,7 +68,7 @@ class PendingReply:
     def _read_answers(self) -> None:
         if self.versions:
             return
-        answers = [self._answer_type.read(header) for header in self._headers]
+        answers = [self._answer_type.from_tensor(header) for header in self._headers]
         self.versions = [answer.version for answer in answers]
         for mirror, message, destination in self._compressed.values():
             mirror.decode(message, destination)
@@ -107,7 +107,7 @@ class BaseClient(ABC):
 
     @abstractmethod
     def start_push(
-        self, x: Tensor, versions: Sequence[int], note: PushInfo, factors: Sequence[SufficientFactors] = ()
+        self, x: Tensor, versions: Sequence[int], info: PushInfo, factors: Sequence[SufficientFactors] = ()
     ) -> Request:
         """Start pushing `x` [P], which was computed from shards of these `versions`."""
 
@@ -119,16 +119,16 @@ class BaseClient(ABC):
         """
 
     @abstractmethod
-    def roster(self, workers: int) -> frozenset[int]:
+    def get_failed_workers(self, workers: int) -> frozenset[int]:
         """Return the indices, below `workers`, of the workers that are known to have failed."""
 
-    def wish(self, why: int) -> None:
+    def request_stop(self, stop_code: int) -> None:
         """Ask all workers to stop. The stop code is sent with the next request."""
-        self._stop_reason = why
+        self._stop_reason = stop_code
 
     def send_header(self, server: int, header: RequestHeader) -> Request:
         """Start sending the header of a request."""
-        return self._comm.isend(header.tensor(), server, Tag.REQUEST)
+        return self._comm.isend(header.to_tensor(), server, Tag.REQUEST)
 
     def _send_request(self, server: int, header: RequestHeader, body: Body) -> list[Request]:
         return [self.send_header(server, header), *(self._comm.isend(x, server, tag) for x, tag in body)]
@@ -138,7 +138,7 @@ class BaseClient(ABC):
         template: RequestHeader,
         x: Tensor,
         versions: Sequence[int],
-        note: PushInfo,
+        info: PushInfo,
         factors: Sequence[SufficientFactors],
     ) -> Iterator[tuple[RequestHeader, Body]]:
         """Yield the request that pushes each shard of `x` [P], and then count the push.
@@ -146,22 +146,22 @@ class BaseClient(ABC):
         Shards are encoded on demand, so the caller can send one while the next is encoded. The first shard's server
         counts the progress, so only that shard carries `info` and the model buffers.
         """
-        self._taken = max(self._taken, self._pushed_examples + note.examples)
-        self.encoder.price(note.worth)
-        factors = self.encoder.chosen(factors, self.shards, x.element_size())
+        self._taken = max(self._taken, self._pushed_examples + info.examples)
+        self.encoder.set_step_scale(info.step_scale)
+        factors = self.encoder.select_factors(factors, self.shards, x.element_size())
         for shard, (piece, version) in enumerate(zip(self.shards.pieces, versions, strict=True)):
-            cuts, payload = self.encoder.content(x, piece, factors)
+            cuts, payload = self.encoder.encode_shard(x, piece, factors)
             self.pushed_bytes += payload.nbytes
             header = replace(template, piece=shard, version=version, taken=self._taken, cuts=len(cuts))
-            body = [(torch.cat([cut.tensor() for cut in cuts]), Tag.CUTS)] if cuts else []
+            body = [(torch.cat([cut.to_tensor() for cut in cuts]), Tag.CUTS)] if cuts else []
             body.append((payload, Tag.PAYLOAD))
             if shard == 0:
-                header = replace(header, examples=note.examples, loss=note.loss, waiting=note.waiting)
+                header = replace(header, examples=info.examples, loss=info.loss, waiting=info.waiting)
                 if self._buffers:
-                    body.append((packed(self._buffers), Tag.BUFFERS))
+                    body.append((pack_buffers(self._buffers), Tag.BUFFERS))
             yield header, body
-        self._pushed_examples += note.examples
-        self.status = replace(self.status, examples=self.status.examples + note.examples)
+        self._pushed_examples += info.examples
+        self.status = replace(self.status, examples=self.status.examples + info.examples)
 
     def _receive_shard(
         self, shard: int, server: int, header: Tensor, out: Tensor, compressed: CompressedShards
@@ -170,7 +170,7 @@ class BaseClient(ABC):
         piece = self.shards.pieces[shard]
         message = destination = out[piece.start : piece.stop]
         if mirror := self._get_mirror(shard, server):
-            message = mirror.room(destination)
+            message = mirror.get_receive_buffer(destination)
             compressed[shard] = mirror, message, destination
         self.fetched_bytes += message.nbytes
         return [self._comm.irecv(header, server, Tag.ANSWER), self._comm.irecv(message, server, Tag.WEIGHTS)]
@@ -217,33 +217,33 @@ class Client(BaseClient):
             self.send_header(piece.owner, RequestHeader(Kind.FETCH, shard, taken=taken, stop=self._stop_reason))
             for shard, piece in enumerate(pieces)
         ]
-        headers, compressed = [self._answer_type.room() for _ in pieces], CompressedShards()
+        headers, compressed = [self._answer_type.new_buffer() for _ in pieces], CompressedShards()
         for shard, (header, piece) in enumerate(zip(headers, pieces, strict=True)):
             requests += self._receive_shard(shard, piece.owner, header, out, compressed)
-        return self._track_reply(Every(requests), headers, compressed)
+        return self._track_reply(RequestGroup(requests), headers, compressed)
 
     def start_push(
-        self, x: Tensor, versions: Sequence[int], note: PushInfo, factors: Sequence[SufficientFactors] = ()
+        self, x: Tensor, versions: Sequence[int], info: PushInfo, factors: Sequence[SufficientFactors] = ()
     ) -> Request:
         """Send every shard of `x` [P] to its owner. The servers do not acknowledge pushes."""
         requests: list[Request] = []
-        for header, body in self._encode_push(RequestHeader(Kind.PUSH), x, versions, note, factors):
+        for header, body in self._encode_push(RequestHeader(Kind.PUSH), x, versions, info, factors):
             requests += self._send_request(self.shards.pieces[header.piece].owner, header, body)
         fetched, self._fetched_since_push = self._fetched_since_push, False
-        return Every(requests) if fetched else self._request_status(requests)
+        return RequestGroup(requests) if fetched else self._request_status(requests)
 
     def await_end(self, epoch: int) -> Request:
         """Ask the first server to answer when `epoch` has ended."""
         return self._request_status([], Kind.WAIT, epoch)
 
-    def roster(self, workers: int) -> frozenset[int]:
+    def get_failed_workers(self, workers: int) -> frozenset[int]:
         """Ask the first server which workers have failed."""
         self.send_header(0, RequestHeader(Kind.ROSTER, taken=self._taken)).wait()
         dead = torch.zeros(workers, dtype=torch.int64)
         self._comm.recv(dead, 0, Tag.DEAD)
         return frozenset(dead.nonzero().view(-1).tolist())
 
-    def farewell(self, totals: WorkerTotals, out: Tensor, left_out: int = 0) -> tuple[Final, list[float]]:
+    def finish_task(self, totals: WorkerTotals, out: Tensor, left_out: int = 0) -> tuple[FinalHeader, list[float]]:
         """Report that this worker has finished, wait for the others, and receive the final parameters into `out` [P].
 
         `left_out` counts the examples that the worker skipped because a quorum ended the epoch.
@@ -251,12 +251,12 @@ class Client(BaseClient):
         """
         for server in range(self.shards.owners):
             self.send_header(server, RequestHeader(Kind.FINISH, examples=left_out, taken=self._taken)).wait()
-        self._comm.send(totals.tensor(), 0, Tag.PAYLOAD)
+        self._comm.send(totals.to_tensor(), 0, Tag.PAYLOAD)
         if self.encoder.codec:
-            offstage(self._comm).send(self.encoder.unsent, 0, Tag.UNSENT)
-        header = Final.room()
+            get_untimed(self._comm).send(self.encoder.unsent, 0, Tag.UNSENT)
+        header = FinalHeader.new_buffer()
         self._comm.recv(header, 0, Tag.FINAL)
-        final = Final.read(header)
+        final = FinalHeader.from_tensor(header)
         errors = torch.zeros(final.epochs, dtype=torch.float64)
         if final.epochs:
             self._comm.recv(errors, 0, Tag.FINAL)
@@ -266,7 +266,7 @@ class Client(BaseClient):
 
     def _request_status(self, requests: list[Request], kind: Kind = Kind.STATUS, epoch: int = 0) -> PendingReply:
         """Ask the first server for the task's status. The returned reply also waits for `requests`."""
-        answer = self._answer_type.room()
+        answer = self._answer_type.new_buffer()
         header = RequestHeader(kind, version=epoch, taken=self._taken, stop=self._stop_reason)
         requests += [self.send_header(0, header), self._comm.irecv(answer, 0, Tag.STATUS)]
-        return self._track_reply(Every(requests), [answer])
+        return self._track_reply(RequestGroup(requests), [answer])

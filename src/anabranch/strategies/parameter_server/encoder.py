@@ -13,20 +13,20 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.compression import Codec, room
+from anabranch.comm.compression import Codec, allocate_message
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.strategies.parameter_server.messages import Outbox, Tag
 from anabranch.strategies.parameter_server.partition import Partition, Piece
 from anabranch.strategies.parameter_server.vectors import (
     GRADIENTS,
-    Cut,
+    FactorSlice,
     Push,
-    chosen,
+    select_factors,
     decode,
-    effort,
+    estimate_multiply_cost,
     encode,
-    saves_for,
-    size,
+    make_size_test,
+    compute_message_size,
 )
 
 
@@ -54,17 +54,17 @@ class Encoder:
         self._charge, self._push = charge, push
         self.unsent, self._step_scale = torch.empty(0) if unsent is None else unsent, 1.0
 
-    def price(self, step_scale: float) -> None:
+    def set_step_scale(self, step_scale: float) -> None:
         """Set the weight change per unit of future pushes, and rescale the residual so that its effect is unchanged."""
         if step_scale and step_scale != self._step_scale:
             self.unsent.mul_(self._step_scale / step_scale)
             self._step_scale = step_scale
 
-    def chosen(self, factors: Sequence[SufficientFactors], shards: Partition, itemsize: int) -> list[SufficientFactors]:
+    def select_factors(self, factors: Sequence[SufficientFactors], shards: Partition, itemsize: int) -> list[SufficientFactors]:
         """Return the sufficient factors to send in place of dense gradients, whose elements have `itemsize` bytes."""
-        return chosen(factors, self._push, saves_for([(piece.start, piece.stop) for piece in shards.pieces], itemsize))
+        return select_factors(factors, self._push, make_size_test([(piece.start, piece.stop) for piece in shards.pieces], itemsize))
 
-    def content(self, x: Tensor, piece: Piece, factors: Sequence[SufficientFactors]) -> tuple[list[Cut], Tensor]:
+    def encode_shard(self, x: Tensor, piece: Piece, factors: Sequence[SufficientFactors]) -> tuple[list[FactorSlice], Tensor]:
         """Encode one shard of the update `x` [P]. Return the layout of its factor slices, and the payload."""
         cuts, message = encode(x, factors, piece.start, piece.stop) if factors else ([], x)
         return cuts, message if cuts else self._compress(x, piece)
@@ -73,7 +73,7 @@ class Encoder:
         part = slice(piece.start, piece.stop)
         if self.codec is None:
             return x[part]
-        message = room(self.codec, x[part])
+        message = allocate_message(self.codec, x[part])
         self.codec.encode(x[part], self.unsent[part], message)
         self._charge(round(self.codec.effort * piece.length))
         return message
@@ -94,14 +94,14 @@ class Mirror:
         if self._copy is None:
             self._copy = shard.clone()
             return self._copy.clone()
-        message = room(self._codec, shard)
+        message = allocate_message(self._codec, shard)
         self._codec.encode(difference := shard - self._copy, torch.zeros_like(shard), message)
         self._apply_delta(message, difference)
         return message
 
-    def room(self, out: Tensor) -> Tensor:
+    def get_receive_buffer(self, out: Tensor) -> Tensor:
         """Return the worker's receive buffer for the next fetch. The first fetch goes directly into `out` [n]."""
-        return out if self._copy is None else room(self._codec, out)
+        return out if self._copy is None else allocate_message(self._codec, out)
 
     def decode(self, message: Tensor, out: Tensor) -> None:
         """Reconstruct the shard in `out` [n] from a `message` that the worker has fetched."""
@@ -117,7 +117,7 @@ class Mirror:
 
 
 @dataclass(frozen=True)
-class Pushed:
+class ReceivedPush:
     """A push to one shard as a server has received it, before decoding.
 
     Attributes:
@@ -127,40 +127,40 @@ class Pushed:
     """
 
     message: Tensor
-    cuts: tuple[Cut, ...]
+    cuts: tuple[FactorSlice, ...]
     start: int
 
     @classmethod
     def receive(
         cls, comm: Communicator, source: int, cuts: int, start: int, out: Tensor, codec: Codec | None
-    ) -> "Pushed":
+    ) -> "ReceivedPush":
         """Receive a push to one shard from the rank `source`.
 
         `cuts` is the number of factor slices in the push. `out` [n] has the shard's size, and directly receives a dense
         uncompressed push.
         """
-        slices: tuple[Cut, ...] = ()
+        slices: tuple[FactorSlice, ...] = ()
         if cuts:
-            numbers = torch.zeros(cuts, len(Cut.room()), dtype=torch.float64)
+            numbers = torch.zeros(cuts, len(FactorSlice.new_buffer()), dtype=torch.float64)
             comm.recv(numbers.view(-1), source, Tag.CUTS)
-            slices = tuple(Cut.read(row) for row in numbers)
-            length = size(slices, start, start + len(out), out.element_size())
+            slices = tuple(FactorSlice.from_tensor(row) for row in numbers)
+            length = compute_message_size(slices, start, start + len(out), out.element_size())
             message = torch.empty(length, dtype=torch.uint8, device=out.device)
         else:
-            message = room(codec, out) if codec else out
+            message = allocate_message(codec, out) if codec else out
         comm.recv(message, source, Tag.PAYLOAD)
         return cls(message, slices, start)
 
     def send(self, outbox: Outbox, to: int) -> None:
         """Forward the push to the rank `to` without decoding it."""
         if self.cuts:
-            outbox.send(torch.cat([cut.tensor() for cut in self.cuts]), to, Tag.CUTS)
+            outbox.send(torch.cat([cut.to_tensor() for cut in self.cuts]), to, Tag.CUTS)
         outbox.send(self.message, to, Tag.PAYLOAD)
 
     @property
-    def effort(self) -> int:
+    def decode_cost(self) -> int:
         """The cost of multiplying the push's sufficient factors, in weight updates."""
-        return effort(self.cuts)
+        return estimate_multiply_cost(self.cuts)
 
     def decode(self, out: Tensor, weights: Tensor, codec: Codec | None) -> None:
         """Decode the push into `out` [n]. The shard's `weights` [n] are needed for the L2 term of factored pushes."""

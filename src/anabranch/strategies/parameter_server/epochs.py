@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, offstage
+from anabranch.comm.base import Communicator, get_untimed
 from anabranch.errors import PeerLost, flag
 from anabranch.strategies.monitor import Throughput
 from anabranch.strategies.parameter_server.messages import Tag
@@ -26,12 +26,12 @@ from anabranch.strategies.parameter_server.transport import (
     TaskStatus,
     Traffic,
     WorkerTotals,
-    added,
+    sum_worker_totals,
 )
 from anabranch.strategies.task import Task
 
 _COUNTED = ("stop", "used", "lost", "begun_by_dead", "applied_of_dead")
-Rest = Callable[[Callable[[], None], int, bool], None]
+EpochEndCallback = Callable[[Callable[[], None], int, bool], None]
 """The callback that ends epochs. Its arguments are a function to call while the task holds the global weights, the
 number of epochs that end, and whether to write a checkpoint afterwards."""
 
@@ -55,7 +55,7 @@ class EpochTracker(TaskTracker):
     """
 
     def __init__(
-        self, task: Task, on_epoch_end: Rest, failed_earlier: frozenset[int] = frozenset(), quorum: Quorum | None = None
+        self, task: Task, on_epoch_end: EpochEndCallback, failed_earlier: frozenset[int] = frozenset(), quorum: Quorum | None = None
     ) -> None:
         self.stop = FINISHED if task.is_done else 0
         self.dead = failed_earlier
@@ -73,12 +73,12 @@ class EpochTracker(TaskTracker):
         """Return the current progress and stop code of the task."""
         return TaskStatus(int(self._counts[0]), self.stop, len(self.dead), self._task.epoch)
 
-    def applied(self, examples: int, loss: float) -> None:
+    def record_push(self, examples: int, loss: float) -> None:
         """Add the `examples` and summed `loss` of an applied push to the totals."""
         self.used += examples
-        self.count(int(self._counts[0]) + examples, float(self._counts[1]) + loss)
+        self.update_totals(int(self._counts[0]) + examples, float(self._counts[1]) + loss)
 
-    def count(self, examples: int, loss: float) -> None:
+    def update_totals(self, examples: int, loss: float) -> None:
         """Set the example count and summed loss since the start of the task, and end any completed epochs.
 
         If several epochs end at once, the examples are divided equally among them.
@@ -87,39 +87,39 @@ class EpochTracker(TaskTracker):
         ended = min(examples // self._task.shard.total, self._task.stopping.limit) - self._task.epoch
         if ended > 0 and not self._quorum and not self._task.is_done:  # pending pushes count even after a signal
             self._end_epochs(ended)
-        if (signal_number := self._task.signal()) and not self.stop:
-            self.stopped(SIGNALLED + signal_number)
+        if (signal_number := self._task.stop_signal()) and not self.stop:
+            self.request_stop(SIGNALLED + signal_number)
 
-    def finished(self, worker: Worker, epoch: int) -> None:
+    def record_pass_end(self, worker: Worker, epoch: int) -> None:
         """Count `worker` toward the quorum for `epoch`, unless that epoch has already ended."""
         if self._quorum and epoch == self._task.epoch:
-            self._quorum.finished(worker.number)
+            self._quorum.record_pass_end(worker.number)
 
-    def settle(self) -> None:
+    def check_quorum(self) -> None:
         """End the epoch if a quorum of workers has finished it."""
         if self._quorum and self._quorum.reached and not self._task.is_done:
-            self._task.note({LEFT_OUT: self._quorum.end()})
+            self._task.log_metrics({LEFT_OUT: self._quorum.end_epoch()})
             self._end_epochs(1)
 
-    def stopped(self, why: int) -> None:
+    def request_stop(self, stop_code: int) -> None:
         """Set the stop code for all workers, unless one is already set."""
-        self.stop = self.stop or why
+        self.stop = self.stop or stop_code
 
-    def died(self, worker: Worker) -> None:
+    def record_failure(self, worker: Worker) -> None:
         """Record that `worker` has failed, and count its drawn but unapplied examples as lost."""
         self.dead |= {worker.number}
         if self._quorum:
-            self._quorum.died(worker.number)
+            self._quorum.record_failure(worker.number)
         self.lost += worker.taken - worker.applied
         self.begun_by_dead += worker.taken
         self.applied_of_dead += worker.applied
 
-    def traffic(self, worker_totals: Iterable[WorkerTotals], left_out: int) -> Traffic:
+    def build_traffic(self, worker_totals: Iterable[WorkerTotals], left_out: int) -> Traffic:
         """Combine the statistics of the surviving workers with the tracker's counts for the failed ones.
 
         `left_out` is the number of examples that the survivors skipped because a quorum ended the epoch.
         """
-        totals = added(worker_totals)
+        totals = sum_worker_totals(worker_totals)
         return Traffic(
             computed=totals.computed + self.begun_by_dead,
             pushed=totals.pushed + self.applied_of_dead,
@@ -127,31 +127,31 @@ class EpochTracker(TaskTracker):
             lost=self.lost,
             dead=sorted(self.dead),
             left_out=None if self._quorum is None else left_out,
-            labour=totals,
+            totals=totals,
         )
 
-    def account(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the tracker's counters, the quorum's state and the task's progress as JSON-compatible values."""
         return {name: getattr(self, name) for name in _COUNTED} | {
             "dead": sorted(self.dead),
             "counts": self._counts.tolist(),
-            "quorum": self._quorum.account() if self._quorum else None,
-            "task": self._task.account(),
+            "quorum": self._quorum.state_dict() if self._quorum else None,
+            "task": self._task.failover_state(),
         }
 
-    def succeed(self, account: dict[str, Any]) -> None:
+    def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the counters, the quorum and the task's progress from another tracker's state."""
         for name in _COUNTED:
-            setattr(self, name, account[name])
-        self.dead |= set(account["dead"])
-        self._counts.copy_(torch.tensor(account["counts"], dtype=torch.float64))
-        self._task.succeed(account["task"])
-        if self._quorum and account["quorum"] is not None:
-            self._quorum.succeed(account["quorum"])
+            setattr(self, name, state[name])
+        self.dead |= set(state["dead"])
+        self._counts.copy_(torch.tensor(state["counts"], dtype=torch.float64))
+        self._task.load_failover_state(state["task"])
+        if self._quorum and state["quorum"] is not None:
+            self._quorum.load_state_dict(state["quorum"])
 
-    def lead(self) -> None:
+    def become_leader(self) -> None:
         """Make this rank the task's leader in place of a failed server."""
-        self._task.lead()
+        self._task.take_over()
 
     def _end_epochs(self, epochs: int) -> None:
         examples, loss = (self._counts[:2] - self._counts[2:]).tolist()
@@ -167,7 +167,7 @@ class EpochTracker(TaskTracker):
 
 
 @dataclass(frozen=True)
-class Totals:
+class WorkerProgress:
     """One worker's cumulative progress since the start of the task.
 
     Attributes:
@@ -179,7 +179,7 @@ class Totals:
     waiting: float
 
 
-class Paces:
+class ThroughputMeter:
     """A meter that converts cumulative counters into throughput and mean staleness per interval.
 
     Args:
@@ -189,10 +189,10 @@ class Paces:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock, self._clock_time, self._wall_time = clock, clock(), time.monotonic()
-        self._previous: dict[int, Totals] = {}
+        self._previous: dict[int, WorkerProgress] = {}
         self._staleness_sum = self._pushes = 0
 
-    def since(self, totals: Mapping[int, Totals]) -> list[Throughput]:
+    def measure_throughput(self, totals: Mapping[int, WorkerProgress]) -> list[Throughput]:
         """Return each worker's throughput since the previous call, given cumulative `totals` by worker index."""
         clock_time, wall_time = self._clock(), time.monotonic()
         elapsed, clock_advanced = clock_time - self._clock_time, clock_time > self._clock_time
@@ -200,7 +200,7 @@ class Paces:
         self._clock_time, self._wall_time = clock_time, wall_time
         throughputs = []
         for number, current in sorted(totals.items()):
-            before = self._previous.get(number, Totals(0, 0.0))
+            before = self._previous.get(number, WorkerProgress(0, 0.0))
             waiting = min(max(current.waiting - before.waiting, 0.0), seconds) if clock_advanced else None
             throughputs.append(
                 Throughput(number, current.examples - before.examples, seconds - (waiting or 0.0), waiting)
@@ -208,7 +208,7 @@ class Paces:
         self._previous = dict(totals)
         return throughputs
 
-    def staleness(self, staleness_sum: int, pushes: int) -> float | None:
+    def measure_staleness(self, staleness_sum: int, pushes: int) -> float | None:
         """Return the mean staleness since the previous call, given the cumulative staleness sum and push count."""
         new_staleness, new_pushes = staleness_sum - self._staleness_sum, pushes - self._pushes
         self._staleness_sum, self._pushes = staleness_sum, pushes
@@ -222,7 +222,7 @@ The first rank saves them when a task stops or ends. A killed worker's residual 
 """
 
 
-def share_ending(task: Task, comm: Communicator, stop_code: int) -> int:
+def broadcast_task_outcome(task: Task, comm: Communicator, stop_code: int) -> int:
     """Broadcast rank 0's per-epoch errors into every rank's `task`, and return rank 0's stop code. Collective."""
     header = torch.tensor([stop_code, len(task.errors)])
     comm.broadcast(header, root=0)
@@ -234,7 +234,7 @@ def share_ending(task: Task, comm: Communicator, stop_code: int) -> int:
     return int(header[0])
 
 
-def without_workers(task: Task, ranks: Iterable[int]) -> PeerLost:
+def no_workers_error(task: Task, ranks: Iterable[int]) -> PeerLost:
     """Return the error to raise after all workers (`ranks`) have failed and the servers have written a checkpoint."""
     return PeerLost(
         ranks,
@@ -243,7 +243,7 @@ def without_workers(task: Task, ranks: Iterable[int]) -> PeerLost:
     )
 
 
-def handed_back(task: Task, comm: Communicator, worker_indices: Sequence[int]) -> Tensor:
+def scatter_residuals(task: Task, comm: Communicator, worker_indices: Sequence[int]) -> Tensor:
     """Distribute the compression residuals in rank 0's checkpoint, and return this worker's residual [P]. Collective.
 
     The checkpoint may come from a run with more or fewer workers. Without saved residuals, the result is zero.
@@ -253,8 +253,8 @@ def handed_back(task: Task, comm: Communicator, worker_indices: Sequence[int]) -
         comm: Communicator of all ranks. Rank 0 holds the checkpoint.
         worker_indices: Worker index of each rank. Negative for servers.
     """
-    comm, residual = offstage(comm), torch.zeros_like(task.objective.weights)
-    saved = task.kept(UNSENT).get("", residual[:0])  # [workers, P]
+    comm, residual = get_untimed(comm), torch.zeros_like(task.objective.weights)
+    saved = task.restored_tensors(UNSENT).get("", residual[:0])  # [workers, P]
     num_saved = torch.tensor([len(saved)])
     comm.broadcast(num_saved, root=0)
     workers = [rank for rank, number in enumerate(worker_indices) if number >= 0]
@@ -266,12 +266,12 @@ def handed_back(task: Task, comm: Communicator, worker_indices: Sequence[int]) -
     return residual
 
 
-def handed_in(comm: Communicator, workers: Sequence[int], residual: Tensor) -> list[Tensor]:
+def gather_residuals(comm: Communicator, workers: Sequence[int], residual: Tensor) -> list[Tensor]:
     """Gather the compression residuals [P] of `workers` on rank 0, which is a server. Collective.
 
     Returns an empty list on the other ranks.
     """
-    comm = offstage(comm)
+    comm = get_untimed(comm)
     if comm.rank in workers:
         comm.send(residual, 0, Tag.UNSENT)
     residuals = [torch.empty_like(residual) for _ in workers if comm.rank == 0]
@@ -280,7 +280,7 @@ def handed_in(comm: Communicator, workers: Sequence[int], residual: Tensor) -> l
     return residuals
 
 
-def keep_unsent(task: Task, residuals: Sequence[Tensor]) -> None:
+def register_residuals(task: Task, residuals: Sequence[Tensor]) -> None:
     """Include the workers' compression residuals [P] in the task's next checkpoints."""
     if residuals:
         task.keep_all("", {UNSENT: torch.stack(list(residuals))})

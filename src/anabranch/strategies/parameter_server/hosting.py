@@ -6,8 +6,8 @@ from typing import Any, Literal
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, of_node
-from anabranch.comm.compression import NONE, codec
+from anabranch.comm.base import Communicator, split_by_node
+from anabranch.comm.compression import NONE, make_codec
 from anabranch.errors import Unsupported, UsageError, flag
 from anabranch.strategies.parameter_server.onesided import check_one_sided
 from anabranch.strategies.parameter_server.partition import Placing
@@ -92,7 +92,7 @@ class Hosting:
         Raises:
             UsageError: If the combination is unsupported. The message names an alternative.
         """
-        codec(compress)
+        make_codec(compress)
         check_push(push, compress)
         if self.kind != "ranks":
             check_one_sided(update)
@@ -125,7 +125,7 @@ def check_replicas(workers: int, hosting: Hosting) -> None:
         )
 
 
-def find_neighbours(comm: Communicator, servers: int, group_size: int, initial_workers: int) -> Communicator | None:
+def find_replica_group(comm: Communicator, servers: int, group_size: int, initial_workers: int) -> Communicator | None:
     """Return a communicator of the workers that share this rank's model replica. Collective.
 
     Returns None on a server, and on a worker that has a replica to itself. The workers left over on a node share a
@@ -141,7 +141,7 @@ def find_neighbours(comm: Communicator, servers: int, group_size: int, initial_w
         return None
     workers, group = comm.split(None if comm.rank < servers else 0), None
     if workers is not None:
-        node = of_node(workers)
+        node = split_by_node(workers)
         group = node.split(node.rank // group_size)
     size = group.size if group else 0
     sizes = torch.zeros(comm.size, dtype=torch.int64)

@@ -9,10 +9,10 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator, Feature
-from anabranch.comm.tensors import share_tensors, share_text
+from anabranch.comm.tensors import broadcast_tensors, broadcast_text
 from anabranch.errors import PeerLost
-from anabranch.strategies.parameter_server.epochs import EpochTracker, handed_back
-from anabranch.strategies.parameter_server.hosting import find_neighbours
+from anabranch.strategies.parameter_server.epochs import EpochTracker, scatter_residuals
+from anabranch.strategies.parameter_server.hosting import find_replica_group
 from anabranch.strategies.parameter_server.plan import Plan
 from anabranch.strategies.parameter_server.replicated.messages import AllCopiesLost, Payload
 from anabranch.strategies.parameter_server.replicated.replication import Snapshot
@@ -40,10 +40,10 @@ class Membership:
 
     comm: Communicator
     numbers: list[int]
-    names: list[int]
-    account: dict[str, Any]
+    original_ranks: list[int]
+    tracker_state: dict[str, Any]
     snapshot: Snapshot
-    neighbours: Communicator | None
+    replica_group: Communicator | None
     unsent: Tensor | None
 
     @property
@@ -65,18 +65,18 @@ def rendezvous(task: Task, alive: Communicator, original_rank: int, plan: Plan) 
         raise PeerLost([], who="every worker" if servers else "every server")
     w = task.objective.weights
     if alive.rank == 0:
-        task.lead()  # another rank may have been the leader in the previous task
-    local_state = json.dumps(EpochTracker(task, lambda *_: None).account()) if alive.rank == 0 else ""
-    tracker_state, snapshot = json.loads(share_text(alive, local_state)), Snapshot(len(w), task.kept(SNAPSHOT))
+        task.take_over()  # another rank may have been the leader in the previous task
+    local_state = json.dumps(EpochTracker(task, lambda *_: None).state_dict()) if alive.rank == 0 else ""
+    tracker_state, snapshot = json.loads(broadcast_text(alive, local_state)), Snapshot(len(w), task.restored_tensors(SNAPSHOT))
     if tracker_state["task"]["steps"]:
-        share_tensors(alive, [w])
+        broadcast_tensors(alive, [w])
         snapshot = Snapshot(len(w), Payload.pack({}, snapshot.tensors, w.device).broadcast(alive).tensors())
-    replica_group = find_neighbours(alive, servers, plan.workers_per_replica, task.shard.size)
-    unsent = handed_back(task, alive, numbers) if plan.compresses else None
+    replica_group = find_replica_group(alive, servers, plan.workers_per_replica, task.shard.size)
+    unsent = scatter_residuals(task, alive, numbers) if plan.compresses else None
     return Membership(alive, numbers, original_ranks, tracker_state, snapshot, replica_group, unsent)
 
 
-def by_first(comm: Communicator, fn: Callable[[], T]) -> T | None:
+def run_on_first_survivor(comm: Communicator, fn: Callable[[], T]) -> T | None:
     """Call `fn` on the first surviving rank of `comm`, and return its result there and None elsewhere. Collective.
 
     If that rank fails during the call, the next survivor calls `fn` again.
@@ -87,11 +87,11 @@ def by_first(comm: Communicator, fn: Callable[[], T]) -> T | None:
         if alive.rank == 0 and not results:
             results.append(fn())
 
-    together(comm, call_on_first)
+    run_on_survivors(comm, call_on_first)
     return results[0] if results else None
 
 
-def together(comm: Communicator, fn: Callable[[Communicator], T]) -> T:
+def run_on_survivors(comm: Communicator, fn: Callable[[Communicator], T]) -> T:
     """Call `fn` on all surviving ranks of `comm`, retrying until no rank fails during the call. Collective.
 
     `fn` receives the communicator of the survivors, and its result is returned. A failure may let some ranks complete

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator, Request
 from anabranch.errors import PeerLost
-from anabranch.strategies.parameter_server.transport import Numbers, TaskStatus
+from anabranch.strategies.parameter_server.transport import NumericRecord, TaskStatus
 
 
 @unique
@@ -53,7 +53,7 @@ class Kind(IntEnum):
 
 
 @dataclass(frozen=True)
-class RequestHeader(Numbers):
+class RequestHeader(NumericRecord):
     """The first message of every request to a parameter server.
 
     Attributes:
@@ -80,7 +80,7 @@ class RequestHeader(Numbers):
 
 
 @dataclass(frozen=True)
-class Answer(Numbers):
+class Answer(NumericRecord):
     """The header of a server's answer.
 
     Attributes:
@@ -130,7 +130,7 @@ class EpochAnswer(Answer):
 
 
 @dataclass(frozen=True)
-class Final(Numbers):
+class FinalHeader(NumericRecord):
     """The header of a server's last answer to a worker: the stop code, and the number of epoch errors that follow."""
 
     stop: int
@@ -168,12 +168,12 @@ class Outbox:
         self._pending = pending
 
 
-def packed(buffers: Sequence[Tensor]) -> Tensor:
+def pack_buffers(buffers: Sequence[Tensor]) -> Tensor:
     """Copy `buffers` into one byte tensor, which stays unchanged while the worker continues."""
     return torch.cat([buffer.reshape(-1).view(torch.uint8) for buffer in buffers])
 
 
-def unpack(memory: Tensor, buffers: Sequence[Tensor]) -> None:
+def unpack_buffers(memory: Tensor, buffers: Sequence[Tensor]) -> None:
     """Copy the byte tensor `memory`, created by `pack_buffers`, back into `buffers`."""
     parts = memory.split_with_sizes([buffer.nbytes for buffer in buffers])
     for buffer, part in zip(buffers, parts, strict=True):

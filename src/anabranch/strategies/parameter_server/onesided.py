@@ -21,7 +21,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Done, Every, Feature, Request, Window, virtual_time
+from anabranch.comm.base import Communicator, CompletedRequest, RequestGroup, Feature, Request, Window, get_virtual_time
 from anabranch.errors import UsageError, flag
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.strategies.parameter_server.partition import Partition
@@ -30,7 +30,7 @@ from anabranch.strategies.parameter_server.update import Add, Descend, Put, Rate
 
 EPSILON = 1e-10  # the default of torch.optim.Adagrad
 EXAMPLES, STOP, VERSIONS = 0, 1, 2  # indices into the counters; the shard versions come last
-FIGURES = 5  # statistics that rank 0 holds for each rank
+STATS_PER_RANK = 5  # statistics that rank 0 holds for each rank
 
 
 def check_one_sided(update: Update) -> None:
@@ -84,7 +84,7 @@ class OneSided:
         self._shards, self._update = shards, update
         self._total, self._limit = total, limit
         self._weights, self._squares, self._counters, self._stats = weights, squares, counters, stats
-        self._ranks, self._stats_offset = ranks, rank * FIGURES
+        self._ranks, self._stats_offset = ranks, rank * STATS_PER_RANK
         self._first_shard = rank  # index of the shard that `Put` writes first
         self._unreported_staleness = [
             0.0,
@@ -97,7 +97,7 @@ class OneSided:
         """Start fetching the parameters into `out` [P]."""
         self.fetched_bytes += out.nbytes
         versions = self._versions(0)  # read first, so that the versions are never newer than the weights
-        gets = [self._weights.start_get(piece.owner, part, piece.offset) for piece, part in self._shards.cut(out)]
+        gets = [self._weights.start_get(piece.owner, part, piece.offset) for piece, part in self._shards.split(out)]
         self._sync_status(0)
         return _PendingFetch(gets, versions)
 
@@ -105,22 +105,22 @@ class OneSided:
         self,
         x: Tensor,
         versions: Sequence[int],
-        note: PushInfo,
+        info: PushInfo,
         factors: Sequence[SufficientFactors] = (),  # noqa: ARG002 - only servers can multiply factors
     ) -> Request:
         """Start applying the update `x` [P] directly to the shards in their owners' windows."""
         self.pushed_bytes += x.nbytes
         rate = self._get_learning_rate()  # read before counting these examples, which may end their epoch
-        if note.examples:
+        if info.examples:
             stats = torch.tensor(
-                [note.loss, note.examples, note.waiting, *self._unreported_staleness], dtype=torch.float64
+                [info.loss, info.examples, info.waiting, *self._unreported_staleness], dtype=torch.float64
             )
             self._stats.accumulate(0, stats, self._stats_offset)
             self._unreported_staleness = [0.0, 0.0]
-        self._sync_status(note.examples)
+        self._sync_status(info.examples)
         match self._update:
             case Put():
-                parts = deque(self._shards.cut(x))
+                parts = deque(self._shards.split(x))
                 if (
                     self._free_messages
                 ):  # workers run in lockstep, so without rotation the same one would overwrite all others
@@ -139,34 +139,34 @@ class OneSided:
 
     def snapshot(self, out: Tensor, squares: Tensor | None) -> None:
         """Read the current weights into `out` [P], and Adagrad's sums of squares, if any, into `squares`."""
-        for piece, part in self._shards.cut(out):
+        for piece, part in self._shards.split(out):
             self._read(self._weights, piece.owner, part, piece.offset)
             if self._squares is not None and squares is not None:
                 self._read(self._squares, piece.owner, squares[piece.start : piece.stop], piece.offset)
 
-    def used(self) -> tuple[int, float]:
+    def read_totals(self) -> tuple[int, float]:
         """Return the number of examples that all workers have processed, and their summed loss."""
-        loss = float(self.accounts()[:, 0].sum())
+        loss = float(self.read_stats()[:, 0].sum())
         examples = torch.empty(1, dtype=torch.int64)
         self._read(self._counters, 0, examples, EXAMPLES)
         return int(examples), loss
 
-    def accounts(self) -> Tensor:
+    def read_stats(self) -> Tensor:
         """Return the cumulative statistics of all ranks as a float64 tensor [ranks, 5].
 
         The columns are loss, examples, seconds blocked, summed staleness of shard pushes, and number of shard pushes.
         """
-        out = torch.zeros(self._ranks * FIGURES, dtype=torch.float64)
+        out = torch.zeros(self._ranks * STATS_PER_RANK, dtype=torch.float64)
         self._read(self._stats, 0, out, 0)
-        return out.view(-1, FIGURES)
+        return out.view(-1, STATS_PER_RANK)
 
-    def wish(self, why: int) -> None:
+    def request_stop(self, stop_code: int) -> None:
         """Ask all workers to stop. Concurrent stop codes are summed, so only a nonzero value is meaningful."""
         if not self.status.stop:
-            self._counters.fetch_add(0, STOP, why)
+            self._counters.fetch_add(0, STOP, stop_code)
             self._sync_status(0)
 
-    def landed(self, versions: Sequence[int]) -> None:
+    def record_completed_push(self, versions: Sequence[int]) -> None:
         """Increment the shard versions after a completed push, and record its staleness relative to `versions`."""
         staleness = [now - base for now, base in zip(self._versions(1), versions, strict=True)]
         self.staleness.update(staleness)
@@ -176,7 +176,7 @@ class OneSided:
         ]
 
     def _start_accumulate(self, x: Tensor) -> list[Request]:
-        return [self._weights.start_accumulate(piece.owner, part, piece.offset) for piece, part in self._shards.cut(x)]
+        return [self._weights.start_accumulate(piece.owner, part, piece.offset) for piece, part in self._shards.split(x)]
 
     def _compute_adagrad_step(self, x: Tensor, rate: float) -> Tensor:
         """Add the squared gradient `x` [P] to the global sums of squares, and return the Adagrad step in `x`."""
@@ -221,13 +221,13 @@ class OneSided:
         return counts
 
 
-class _PendingFetch(Every):
+class _PendingFetch(RequestGroup):
     def __init__(self, requests: Sequence[Request], versions: Sequence[int]) -> None:
         super().__init__(requests)
         self.versions = versions
 
 
-class _PendingPush(Every):
+class _PendingPush(RequestGroup):
     """A pending one-sided push, which increments the shard versions once it is seen to be complete."""
 
     def __init__(self, transport: OneSided, requests: Sequence[Request], versions: Sequence[int]) -> None:
@@ -246,11 +246,11 @@ class _PendingPush(Every):
     def _count(self) -> None:
         if not self._counted:
             self._counted = True
-            self._transport.landed(self._versions)
+            self._transport.record_completed_push(self._versions)
 
 
 @contextmanager
-def opened(
+def open_windows(
     comm: Communicator,
     shards: Partition,
     update: Update,
@@ -276,19 +276,19 @@ def opened(
     """
     check_one_sided(update)
     is_leader = comm.rank == 0
-    free_messages = (time := virtual_time(comm)) is not None and time.free_messages
+    free_messages = (time := get_virtual_time(comm)) is not None and time.free_messages
     counts = torch.zeros(
-        VERSIONS + len(shards.pieces if free_messages and is_leader else shards.of(comm.rank)), dtype=torch.int64
+        VERSIONS + len(shards.pieces if free_messages and is_leader else shards.owned_by(comm.rank)), dtype=torch.int64
     )
     counts[EXAMPLES] = used[0]
-    stats = torch.zeros(comm.size * FIGURES * is_leader, dtype=torch.float64)
+    stats = torch.zeros(comm.size * STATS_PER_RANK * is_leader, dtype=torch.float64)
     stats[:1] = used[1]
     with ExitStack() as stack:
         weights_window: Window
         if memory is None:
             weights_window = stack.enter_context(comm.window(_copy_local_shards(weights, shards, comm.rank)))
         else:
-            weights_window = Racing(memory)
+            weights_window = SharedMemoryWindow(memory)
         squares_window = None
         if squares is not None:
             squares_window = stack.enter_context(comm.window(_copy_local_shards(squares, shards, comm.rank)))
@@ -299,11 +299,11 @@ def opened(
 
 def _copy_local_shards(x: Tensor, shards: Partition, rank: int) -> Tensor:
     """Return a copy of the shards of `x` [P] that `rank` owns, concatenated in storage order."""
-    parts = [x[piece.start : piece.stop] for piece in shards.of(rank)]
+    parts = [x[piece.start : piece.stop] for piece in shards.owned_by(rank)]
     return torch.cat(parts) if parts else x[:0].clone()
 
 
-class Racing:
+class SharedMemoryWindow:
     """Lock-free shared memory `local` [n] with the interface of an MPI window, as used by Hogwild.
 
     Operations are not atomic, and are complete on return. An addition may be lost when two workers write to the same
@@ -332,11 +332,11 @@ class Racing:
 
     def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
         self.get(owner, out, start)
-        return Done()
+        return CompletedRequest()
 
     def start_accumulate(self, owner: int, x: Tensor, start: int = 0) -> Request:
         self.accumulate(owner, x, start)
-        return Done()
+        return CompletedRequest()
 
     def fetch_add(self, owner: int, index: int, by: int) -> int:
         """Raise `NotImplementedError`, because counters need atomic updates."""
@@ -346,10 +346,10 @@ class Racing:
         return self.local[start : start + x.numel()]
 
 
-BUSY = 0.1  # seconds for which the window's owner makes no MPI calls
-QUICK = BUSY / 4  # seconds within which the other ranks must complete their accesses
-LENGTH = 1 << 18  # float32 elements in one megabyte
-TRIES = 3  # a real stall occurs in every attempt, unlike a delay caused by another program on the same core
+PROBE_BUSY_SECONDS = 0.1  # seconds for which the window's owner makes no MPI calls
+PROBE_MAX_SECONDS = PROBE_BUSY_SECONDS / 4  # seconds within which the other ranks must complete their accesses
+PROBE_LENGTH = 1 << 18  # float32 elements in one megabyte
+PROBE_ATTEMPTS = 3  # a real stall occurs in every attempt, unlike a delay caused by another program on the same core
 
 
 @dataclass(frozen=True)
@@ -367,31 +367,31 @@ def probe(comm: Communicator) -> ProbeResult:
     if Feature.WINDOW not in comm.provides:
         return ProbeResult(False, "one-sided windows require MPI with all ranks on one node")
     seconds = float("inf")
-    for _ in range(TRIES):
+    for _ in range(PROBE_ATTEMPTS):
         seconds = min(seconds, _time_slowest_access(comm))
-        if seconds < QUICK:
+        if seconds < PROBE_MAX_SECONDS:
             break
-    reason = f"updating and reading 1 MB took {1e3 * seconds:.1f} ms while its owner was busy for {1e3 * BUSY:.0f} ms"
-    return ProbeResult(seconds < QUICK, reason)
+    reason = f"updating and reading 1 MB took {1e3 * seconds:.1f} ms while its owner was busy for {1e3 * PROBE_BUSY_SECONDS:.0f} ms"
+    return ProbeResult(seconds < PROBE_MAX_SECONDS, reason)
 
 
 def _time_slowest_access(comm: Communicator) -> float:
     """Time one window access on every rank, and return the longest time in seconds. Collective."""
-    slowest = torch.tensor(_try(comm), dtype=torch.float64)
+    slowest = torch.tensor(_time_access(comm), dtype=torch.float64)
     comm.allreduce(slowest, op="max")
     return float(slowest)
 
 
-def _try(comm: Communicator) -> float:
+def _time_access(comm: Communicator) -> float:
     """Return the seconds that this rank takes to update and read rank 0's window while rank 0 computes."""
-    x = torch.ones(LENGTH)
-    with comm.window(torch.zeros(LENGTH if comm.rank == 0 else 0)) as window:
+    x = torch.ones(PROBE_LENGTH)
+    with comm.window(torch.zeros(PROBE_LENGTH if comm.rank == 0 else 0)) as window:
         comm.barrier()
         start = time.perf_counter()
         if comm.rank == 0:
-            while time.perf_counter() - start < BUSY:
+            while time.perf_counter() - start < PROBE_BUSY_SECONDS:
                 torch.add(x, x, out=x)
             return 0.0
-        window.accumulate(0, torch.ones(LENGTH))
+        window.accumulate(0, torch.ones(PROBE_LENGTH))
         window.get(0, x)
         return time.perf_counter() - start

@@ -55,17 +55,17 @@ class Partition:
     pieces: tuple[Piece, ...]
     owners: int
 
-    def cut(self, x: Tensor) -> Iterator[tuple[Piece, Tensor]]:
+    def split(self, x: Tensor) -> Iterator[tuple[Piece, Tensor]]:
         """Return pairs of each shard and its slice of `x` [P]."""
         return zip(self.pieces, x.split_with_sizes([piece.length for piece in self.pieces]), strict=True)
 
-    def of(self, owner: int) -> list[Piece]:
+    def owned_by(self, owner: int) -> list[Piece]:
         """Return the shards that `owner` holds, in the order in which it stores them."""
         return [piece for piece in self.pieces if piece.owner == owner]
 
-    def held(self, owner: int) -> int:
+    def count_owned(self, owner: int) -> int:
         """Return the number of parameters that `owner` holds."""
-        return sum(piece.length for piece in self.of(owner))
+        return sum(piece.length for piece in self.owned_by(owner))
 
 
 def partition(parameters: int, owners: int, placing: Placing, itemsize: int = 4) -> Partition:

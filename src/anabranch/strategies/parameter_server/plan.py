@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from anabranch.comm.compression import NONE, Codec, codec, ready_for
+from anabranch.comm.compression import NONE, Codec, make_codec, prepare_codec
 from anabranch.optim import Rule
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.parameter_server.quorum import check_quorum
@@ -68,5 +68,5 @@ class Plan:
 
     def codec(self, weights: Tensor) -> Codec | None:
         """Return the codec for pushes and fetches, prepared for tensors like `weights`, or None without compression."""
-        selected = codec(self.compress)
-        return ready_for(selected, weights) if selected else None
+        selected = make_codec(self.compress)
+        return prepare_codec(selected, weights) if selected else None

@@ -31,7 +31,7 @@ def quorum_option(default: float | None = None) -> Any:
         default,
         "end an epoch when this fraction of the workers has made one pass over its data; requires server ranks. "
         "Without it, an epoch ends when all workers together have processed as many examples as the training set has",
-        usual="none" if default is None else f"{default:g}",
+        default_text="none" if default is None else f"{default:g}",
         metavar="FRACTION",
         above=0,
         most=1,
@@ -74,16 +74,16 @@ class Quorum:
         """Whether enough workers have finished to end the epoch."""
         return len(self._finished) >= self.needed
 
-    def finished(self, number: int) -> None:
+    def record_pass_end(self, number: int) -> None:
         """Record that the worker with index `number` has pushed all its examples for this epoch."""
         self._finished.add(number)
 
-    def died(self, number: int) -> None:
+    def record_failure(self, number: int) -> None:
         """Remove the failed worker with index `number` from the quorum."""
         self._survivors.pop(number, None)
         self._finished.discard(number)
 
-    def end(self) -> int:
+    def end_epoch(self) -> int:
         """Start the next epoch, and return the number of examples that surviving workers had not pushed in this one."""
         skipped = 0
         for number in self._survivors.keys() - self._finished:
@@ -93,15 +93,15 @@ class Quorum:
         self._start_epoch()
         return skipped
 
-    def account(self) -> list[tuple[int, int]]:
+    def state_dict(self) -> list[tuple[int, int]]:
         """Return each surviving worker's index and its count of applied examples at the start of the epoch."""
         return [(number, self._applied_at_start[number]) for number in self._survivors]
 
-    def succeed(self, state: Iterable[tuple[int, int]]) -> None:
+    def load_state_dict(self, state: Iterable[tuple[int, int]]) -> None:
         """Restore the quorum from another server's state. Waiting workers report again that they have finished."""
         before = dict(state)
         for number in self._survivors.keys() - before.keys():
-            self.died(number)
+            self.record_failure(number)
         self._start_epoch()
         self._applied_at_start = before
 
@@ -110,7 +110,7 @@ class Quorum:
         self._applied_at_start = {number: worker.applied for number, worker in self._survivors.items()}
 
 
-def pass_lengths(total: int, size: int, alive: Collection[int], *, reassign: bool) -> dict[int, int]:
+def compute_pass_lengths(total: int, size: int, alive: Collection[int], *, reassign: bool) -> dict[int, int]:
     """Return each surviving worker's number of examples per epoch, when `size` workers share `total` examples.
 
     With `reassign`, the examples of failed workers are divided among the survivors in the same way as in `Shard`.
@@ -122,14 +122,14 @@ def pass_lengths(total: int, size: int, alive: Collection[int], *, reassign: boo
     return lengths
 
 
-def quorum_of(fraction: float | None, workers: Iterable[Worker], shard: Shard, *, reassign: bool) -> Quorum | None:
+def build_quorum(fraction: float | None, workers: Iterable[Worker], shard: Shard, *, reassign: bool) -> Quorum | None:
     """Build the quorum of `workers` for the dataset that `shard` belongs to. Return None if `fraction` is None."""
     if fraction is None:
         return None
-    return Quorum(fraction, workers, partial(pass_lengths, shard.total, shard.size, reassign=reassign))
+    return Quorum(fraction, workers, partial(compute_pass_lengths, shard.total, shard.size, reassign=reassign))
 
 
-class Passes:
+class QuorumBatches:
     """One worker's source of batches when a quorum ends the epochs: at most one pass over its data per epoch.
 
     Args:
@@ -159,7 +159,7 @@ class Passes:
         number, epoch = 0, self._task.epoch
         while not self._transport.status.stop:
             remaining = len(self._task.shard)
-            for batch in self._task.one_pass(epoch):
+            for batch in self._task.iter_pass(epoch):
                 remaining -= len(batch)
                 self.at_end = remaining == 0
                 yield number, batch

@@ -9,14 +9,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Feature, Request, virtual_time
+from anabranch.comm.base import Communicator, Feature, Request, get_virtual_time
 from anabranch.errors import PeerLost, UsageError
 from anabranch.objectives import Objective
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.optim import clip
-from anabranch.strategies.parameter_server.quorum import Passes
+from anabranch.strategies.parameter_server.quorum import QuorumBatches
 from anabranch.strategies.parameter_server.transport import SIGNALLED, Fetch, PushInfo, Transport, WorkerTotals
-from anabranch.strategies.parameter_server.vectors import GRADIENTS, Push, without_factors
+from anabranch.strategies.parameter_server.vectors import GRADIENTS, Push, no_factors_error
 from anabranch.strategies.task import Task
 from anabranch.types import Batch, Step
 
@@ -37,10 +37,10 @@ class FactorCollector:
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
         """Return the loss and gradient [P] of `batch`, and collect the gradient's sufficient factors."""
-        self._earlier += [matrix.kept() for matrix in self._last]
+        self._earlier += [matrix.clone() for matrix in self._last]
         loss, gradient, factors = self._objective.gradient_and_factors(batch)
         if self._required and not factors:
-            raise without_factors()
+            raise no_factors_error()
         self._required = False  # a layer may lose its factors later, and is then pushed as a gradient
         starts = {matrix.start for matrix in factors}
         self._common_starts = starts if self._common_starts is None else self._common_starts & starts
@@ -110,7 +110,7 @@ class Replica:
         self.weights = task.objective.weights
         self.labour = WorkerTotals()  # deprecated: use `totals`
         self.parameters = self.weights
-        self._task, self._way, self._comm, self._workers = task, way, comm, workers
+        self._task, self._transport, self._comm, self._workers = task, way, comm, workers
         self._clock, self._overlap, self._adopt = comm.clock, overlap, adopt
         self._factors = None if push == GRADIENTS else FactorCollector(task.objective, required=push == "vectors")
         self._clip_norm = clip_norm
@@ -119,16 +119,16 @@ class Replica:
         self._versions = [0] * shards  # shard versions of the current weights
         self._base = self._versions  # shard versions from which the next push was computed
         self._fetching: Fetch | None = None
-        self._asked = 0.0  # start time of the latest fetch
+        self._fetch_start = 0.0  # start time of the latest fetch
         self._pushing: Request | None = None
-        self._note, self._taken, self._deaths = PushInfo(), 0, 0
-        self._told = 0.0  # seconds of blocked time that the server already knows about
+        self._push_info, self._taken, self._deaths = PushInfo(), 0, 0
+        self._reported_waiting = 0.0  # seconds of blocked time that the server already knows about
         self._began = comm.clock()
         self._budget: float = task.shard.total * task.stopping.limit
-        self._await_end, self._rested = await_end, False
-        self._passes: Passes | None = None
+        self._await_end, self._waited_for_epoch = await_end, False
+        self._passes: QuorumBatches | None = None
         if await_end:
-            self._passes, self._budget = Passes(task, way, self._wait_for_epoch_end), math.inf
+            self._passes, self._budget = QuorumBatches(task, way, self._wait_for_epoch_end), math.inf
 
     @property
     def totals(self) -> WorkerTotals:
@@ -138,7 +138,7 @@ class Replica:
     @property
     def epoch(self) -> int:
         """The current zero-based epoch, according to the progress of all workers together."""
-        status = self._way.status
+        status = self._transport.status
         epoch = status.epoch if self._passes else status.examples // self._task.shard.total
         return min(epoch, self._task.stopping.limit - 1)
 
@@ -175,11 +175,11 @@ class Replica:
             self._began = self._clock()
         solo_examples = warm_start if is_first else 0
         for number, batch in self._passes.batches(solo_examples) if self._passes else enumerate(self._task.passes()):
-            status = self._way.status
+            status = self._transport.status
             if warming_up and is_first and status.examples >= warm_start:
                 self._announce_warm_start_end()
                 warming_up = False
-            if status.stop or status.examples + self._note.examples >= self._budget:
+            if status.stop or status.examples + self._push_info.examples >= self._budget:
                 break
             self._taken += len(batch)
             yield number, batch
@@ -205,7 +205,7 @@ class Replica:
         """Record that `batch` was processed with the mean `loss`, and return the `Step` for the loop to yield."""
         self.totals.computed += len(batch)
         self._base = self._versions
-        self._note = PushInfo(self._note.examples + len(batch), self._note.loss + loss * len(batch))
+        self._push_info = PushInfo(self._push_info.examples + len(batch), self._push_info.loss + loss * len(batch))
         return self._task.step(loss, batch)
 
     def fetch(self, into: Tensor | None = None) -> None:
@@ -221,8 +221,8 @@ class Replica:
         No new fetch starts while one is pending. The call blocks if overlap is disabled, for the first fetch, and for
         the first fetch after waiting for the end of an epoch.
         """
-        if not self._overlap or not self.totals.fetches or self._rested:
-            self._rested = False
+        if not self._overlap or not self.totals.fetches or self._waited_for_epoch:
+            self._waited_for_epoch = False
             self.fetch()
         elif self._fetching is None:
             self._begin_fetch(self._incoming)
@@ -253,10 +253,10 @@ class Replica:
         scale = worth if step_scale is None else step_scale  # `worth` is deprecated
         self._wait(self._pushing)
         self.totals.pushes += 1
-        self.totals.pushed += self._note.examples
-        info = PushInfo(self._note.examples, self._note.loss, self.totals.waiting - self._told, scale)
-        self._pushing = self._way.start_push(x, self._base, info, self._factors.take() if self._factors else ())
-        self._note, self._told = PushInfo(), self.totals.waiting
+        self.totals.pushed += self._push_info.examples
+        info = PushInfo(self._push_info.examples, self._push_info.loss, self.totals.waiting - self._reported_waiting, scale)
+        self._pushing = self._transport.start_push(x, self._base, info, self._factors.take() if self._factors else ())
+        self._push_info, self._reported_waiting = PushInfo(), self.totals.waiting
         if not self._overlap:
             self._wait(self._pushing)
         spare, self._spare = self._spare, x
@@ -267,21 +267,21 @@ class Replica:
         self._wait(self._pushing)
         self._wait(self._fetching)
         self.totals.seconds = self._clock() - self._began
-        self.totals.fetched_bytes, self.totals.pushed_bytes = self._way.fetched_bytes, self._way.pushed_bytes
+        self.totals.fetched_bytes, self.totals.pushed_bytes = self._transport.fetched_bytes, self._transport.pushed_bytes
 
     def _wait_for_epoch_end(self, epoch: int) -> None:
         """Block until `epoch` has ended for all workers. The server measures this waiting time."""
         assert self._await_end is not None
-        if self._note.examples:
+        if self._push_info.examples:
             raise UsageError(
-                f"A worker reached the end of its data with {self._note.examples} examples not yet pushed. When a "
+                f"A worker reached the end of its data with {self._push_info.examples} examples not yet pushed. When a "
                 "quorum ends the epochs, call replica.push whenever replica.at_end_of_pass is true."
             )
         self._wait(self._pushing)
         before = self.totals.waiting
         self._wait(self._await_end(epoch))
-        self._told += self.totals.waiting - before
-        self._rested = True
+        self._reported_waiting += self.totals.waiting - before
+        self._waited_for_epoch = True
         self._check_signals_and_failures()
 
     def close(self) -> None:
@@ -308,12 +308,12 @@ class Replica:
         self.totals.fetches += 1
         self._into = into
         self._poll_push()
-        self._asked = self._clock()
-        self._fetching = self._way.start_fetch(into, self._taken)
+        self._fetch_start = self._clock()
+        self._fetching = self._transport.start_fetch(into, self._taken)
 
     def _is_clock_stopped(self) -> bool:
         """Return whether no simulated time has passed since the fetch began, so that it cannot have completed."""
-        return virtual_time(self._comm) is not None and self._clock() == self._asked
+        return get_virtual_time(self._comm) is not None and self._clock() == self._fetch_start
 
     def _poll_push(self) -> None:
         """Poll the pending push. With MPI windows, the sender increments the versions when it sees the push finish."""
@@ -333,10 +333,10 @@ class Replica:
             self.totals.waiting += self._clock() - start
 
     def _check_signals_and_failures(self) -> None:
-        if signal_number := self._task.signal():
-            self._way.wish(SIGNALLED + signal_number)
-        if self._adopt is not None and self._way.status.deaths != self._deaths:
-            self._deaths = self._way.status.deaths
+        if signal_number := self._task.stop_signal():
+            self._transport.request_stop(SIGNALLED + signal_number)
+        if self._adopt is not None and self._transport.status.deaths != self._deaths:
+            self._deaths = self._transport.status.deaths
             self._adopt()
 
 
@@ -379,19 +379,19 @@ class SharedParameters:
         self._versions.copy_(torch.tensor(versions))
         self._fetch_state[FETCHED] += 1
         self._seen_fetches = int(self._fetch_state[FETCHED])
-        self.give_up()
+        self.release_fetch()
 
-    def is_due(self) -> bool:
+    def should_fetch(self) -> bool:
         """Return whether this worker should fetch: no live worker is fetching, or has fetched since the last call."""
         fetcher, fetched = self._fetch_state.tolist()
         seen, self._seen_fetches = self._seen_fetches, fetched
         return fetched == seen and (not fetcher or fetcher - 1 in self._workers.failed())
 
-    def start(self) -> None:
+    def claim_fetch(self) -> None:
         """Announce to the other workers of the replica that this worker is fetching."""
         self._fetch_state[FETCHER] = self._workers.rank + 1
 
-    def give_up(self) -> None:
+    def release_fetch(self) -> None:
         """Withdraw this worker's announcement that it is fetching."""
         if int(self._fetch_state[FETCHER]) == self._workers.rank + 1:
             self._fetch_state[FETCHER] = 0
@@ -430,20 +430,20 @@ class SharedReplica(Replica):
 
     def refresh(self) -> None:
         """Start fetching the parameters for the whole replica, unless another of its workers has just done so."""
-        if not self.totals.fetches or self._shared.is_due():
+        if not self.totals.fetches or self._shared.should_fetch():
             super().refresh()
 
     def end(self) -> None:
         """Wait for the pending push and fetch, and let another worker of the replica take over fetching."""
         super().end()
-        self._shared.give_up()
+        self._shared.release_fetch()
 
     def close(self) -> None:
         """Free the replica's shared memory after all workers have finished."""
         self._shared.close()
 
     def _begin_fetch(self, into: Tensor) -> None:
-        self._shared.start()
+        self._shared.claim_fetch()
         super()._begin_fetch(into)
 
     def _complete_fetch(self) -> None:

@@ -9,21 +9,21 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator, Json
-from anabranch.strategies.judged import lent
-from anabranch.strategies.parameter_server.epochs import EpochTracker, Paces, Totals, share_ending
-from anabranch.strategies.parameter_server.onesided import OneSided, opened
+from anabranch.strategies.judged import swap_weights
+from anabranch.strategies.parameter_server.epochs import EpochTracker, ThroughputMeter, WorkerProgress, broadcast_task_outcome
+from anabranch.strategies.parameter_server.onesided import OneSided, open_windows
 from anabranch.strategies.parameter_server.partition import partition
 from anabranch.strategies.parameter_server.plan import Plan, Work
 from anabranch.strategies.parameter_server.replica import Replica
 from anabranch.strategies.parameter_server.replicated.run import run_replicated
-from anabranch.strategies.parameter_server.served import run_served
-from anabranch.strategies.parameter_server.transport import SIGNALLED, WorkerTotals, gathered
+from anabranch.strategies.parameter_server.served import run_with_servers
+from anabranch.strategies.parameter_server.transport import SIGNALLED, WorkerTotals, combine_traffic
 from anabranch.strategies.parameter_server.update import Descend
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 
 
-def windowed(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iterator[Step]:
+def run_one_sided(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iterator[Step]:
     """Run `task` with the parameters in the workers' MPI windows or in shared memory.
 
     Every rank is a worker. Rank 0 also tracks the epochs, between its own steps.
@@ -39,8 +39,8 @@ def windowed(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iterator
     def on_epoch_end(conclude: Callable[[], None], _epochs: int, save: bool) -> None:
         transport.snapshot(global_weights, squares)
         totals, staleness_sum, pushes = _read_progress(transport)
-        task.tell(meter.since(totals), meter.staleness(staleness_sum, pushes))
-        with lent(w, global_weights):
+        task.report_throughput(meter.measure_throughput(totals), meter.measure_staleness(staleness_sum, pushes))
+        with swap_weights(w, global_weights):
             conclude()
         task.advance(task.epoch)
         if save and tracker and not tracker.stop:
@@ -51,35 +51,35 @@ def windowed(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iterator
     w.copy_(global_weights)
     owners = 1 if plan.hosting.kind == "shared" else comm.size
     shards = partition(len(w), owners, plan.hosting.placing, w.element_size())
-    meter = Paces(comm.clock)
+    meter = ThroughputMeter(comm.clock)
     shared_memory = comm.shared(global_weights) if plan.hosting.kind == "shared" else nullcontext()
     length = task.shard.total, task.stopping.limit
     with (
         shared_memory as memory,
-        opened(comm, shards, plan.update, global_weights, squares, *length, totals, memory) as transport,
+        open_windows(comm, shards, plan.update, global_weights, squares, *length, totals, memory) as transport,
     ):
         shape = range(comm.size), len(shards.pieces)
         replica = Replica(task, transport, comm, *shape, overlap=plan.overlaps(comm.size), clip_norm=plan.clip_norm)
         for step in work(task, replica):
             if tracker:
-                tracker.count(*transport.used())
+                tracker.update_totals(*transport.read_totals())
                 if tracker.stop:
-                    transport.wish(tracker.stop)
+                    transport.request_stop(tracker.stop)
             yield step
         replica.end()
         comm.barrier()
         if tracker:
-            tracker.count(*transport.used())
+            tracker.update_totals(*transport.read_totals())
         transport.snapshot(global_weights, squares)
         comm.barrier()
     w.copy_(global_weights)
     _finish_task(task, comm, tracker, replica.totals, transport.staleness)
 
 
-def _read_progress(transport: OneSided) -> tuple[dict[int, Totals], int, int]:
+def _read_progress(transport: OneSided) -> tuple[dict[int, WorkerProgress], int, int]:
     """Return each worker's progress, the summed staleness of all shard pushes, and the number of these pushes."""
-    stats = transport.accounts()
-    progress = {number: Totals(int(row[1]), row[2]) for number, row in enumerate(stats.tolist())}
+    stats = transport.read_stats()
+    progress = {number: WorkerProgress(int(row[1]), row[2]) for number, row in enumerate(stats.tolist())}
     return progress, int(stats[:, 3].sum()), int(stats[:, 4].sum())
 
 
@@ -106,21 +106,21 @@ def _finish_task(
     """Gather the workers' statistics, write a checkpoint, and agree on whether a signal interrupted the task."""
     task.check_finite()
     record: Json = {
-        "totals": list(worker_totals.numbers()),
+        "totals": list(worker_totals.to_list()),
         "staleness": [[age, count] for age, count in staleness.items()],
-        "signal": task.signal(),
+        "signal": task.stop_signal(),
     }
     records = cast(list[dict[str, Any]] | None, comm.gather(record))
     signal_number = 0
     if tracker and records is not None:
-        traffic = gathered(
-            (WorkerTotals.of(entry["totals"]) for entry in records),
+        traffic = combine_traffic(
+            (WorkerTotals.from_list(entry["totals"]) for entry in records),
             (Counter(dict(entry["staleness"])) for entry in records),
         )
-        task.report(traffic.as_json(comm.size))
+        task.report_traffic(traffic.as_json(comm.size))
         signal_number = 0 if task.is_done else max(tracker.stop - SIGNALLED, *(entry["signal"] for entry in records), 0)
         task.save(comm.alone())
-    signal_number = share_ending(task, comm, signal_number)  # no rank raises before the checkpoint is written
+    signal_number = broadcast_task_outcome(task, comm, signal_number)  # no rank raises before the checkpoint is written
     if signal_number:
         raise task.interrupted(signal_number)
 
@@ -141,7 +141,7 @@ def asynchronous(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iter
         Interrupted: If a signal stopped the task. A checkpoint has been written.
         PeerLost: If a rank has failed and the task cannot continue without it.
     """
-    task.at_own_pace()
+    task.mark_asynchronous()
     if plan.hosting.copies > 1:
         return run_replicated(task, comm, plan, work)
-    return (run_served if plan.hosting.servers else windowed)(task, comm, plan, work)
+    return (run_with_servers if plan.hosting.servers else run_one_sided)(task, comm, plan, work)

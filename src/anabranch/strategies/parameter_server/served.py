@@ -19,18 +19,18 @@ from anabranch.strategies.parameter_server.client import BaseClient, Client
 from anabranch.strategies.parameter_server.encoder import Encoder
 from anabranch.strategies.parameter_server.epochs import (
     EpochTracker,
-    Paces,
-    Totals,
-    handed_back,
-    keep_unsent,
-    share_ending,
-    without_workers,
+    ThroughputMeter,
+    WorkerProgress,
+    scatter_residuals,
+    register_residuals,
+    broadcast_task_outcome,
+    no_workers_error,
 )
-from anabranch.strategies.parameter_server.hosting import find_neighbours
-from anabranch.strategies.parameter_server.messages import Answer, EpochAnswer, Final, Kind, RequestHeader
+from anabranch.strategies.parameter_server.hosting import find_replica_group
+from anabranch.strategies.parameter_server.messages import Answer, EpochAnswer, FinalHeader, Kind, RequestHeader
 from anabranch.strategies.parameter_server.partition import Partition, partition
 from anabranch.strategies.parameter_server.plan import Plan, Work
-from anabranch.strategies.parameter_server.quorum import quorum_of
+from anabranch.strategies.parameter_server.quorum import build_quorum
 from anabranch.strategies.parameter_server.replica import Replica, SharedReplica
 from anabranch.strategies.parameter_server.shard_server import RequestHandler, ShardServer, TaskTracker, Worker
 from anabranch.strategies.parameter_server.transport import SIGNALLED, Traffic
@@ -44,7 +44,7 @@ Histogram = list[tuple[int, int]]
 """Pairs of a staleness and the number of pushes that had it."""
 
 
-def survivors(comm: C, servers: int, *, copied: bool = False) -> C:
+def get_surviving_comm(comm: C, servers: int, *, replicated: bool = False) -> C:
     """Return a communicator of the live ranks, in order, or `comm` if it cannot survive failures. Collective.
 
     The first `servers` ranks are servers. `PeerLost` is raised if all workers have failed, or any server has. With
@@ -56,24 +56,24 @@ def survivors(comm: C, servers: int, *, copied: bool = False) -> C:
     failed = comm.failed()
     failed_servers = sum(rank < servers for rank in failed)
     if (
-        (failed_servers and not copied)
-        or (copied and failed_servers == servers)
+        (failed_servers and not replicated)
+        or (replicated and failed_servers == servers)
         or alive.size <= servers - failed_servers
     ):
         raise PeerLost(failed)
     return alive
 
 
-def run_served(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iterator[Step]:
+def run_with_servers(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iterator[Step]:
     """Run this rank's part of `task`, as a server or a worker, without shard replication."""
     servers, objective = plan.hosting.servers, task.objective
-    comm = survivors(comm, servers)
+    comm = get_surviving_comm(comm, servers)
     worker_indices = torch.zeros(comm.size, dtype=torch.int64)
     comm.allgather(torch.tensor([task.shard.rank]), worker_indices)
     server_group = comm.split(0 if comm.rank < servers else None) if servers > 1 else comm.alone()
-    replica_group = find_neighbours(comm, servers, plan.workers_per_replica, task.shard.size)
+    replica_group = find_replica_group(comm, servers, plan.workers_per_replica, task.shard.size)
     shards = partition(len(objective.weights), servers, plan.hosting.placing, objective.weights.element_size())
-    unsent = handed_back(task, comm, worker_indices.tolist()) if plan.compresses else None
+    unsent = scatter_residuals(task, comm, worker_indices.tolist()) if plan.compresses else None
     answer_type = Answer if plan.quorum is None else EpochAnswer
     if comm.rank < servers:
         assert server_group is not None
@@ -82,7 +82,7 @@ def run_served(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iterat
         return
     client = Client(comm, shards, objective.buffers(), build_encoder(task, plan, unsent), answer_type)
     replica = yield from run_worker(task, comm, plan, work, client, replica_group)
-    final, errors = client.farewell(replica.totals, replica.weights, replica.left_out)
+    final, errors = client.finish_task(replica.totals, replica.weights, replica.left_out)
     replica.close()
     task.errors[:] = errors
     if final.stop > SIGNALLED:
@@ -104,7 +104,7 @@ def run_worker(
     servers, initial_workers = client.shards.owners, task.shard.size
 
     def adopt_examples() -> None:
-        task.shard = task.shard.adopting(client.roster(initial_workers))
+        task.shard = task.shard.redistribute(client.get_failed_workers(initial_workers))
 
     build_replica = Replica if replica_group is None else partial(SharedReplica, replica_group)
     replica = build_replica(
@@ -121,13 +121,13 @@ def run_worker(
     )
     yield from work(task, replica)
     replica.end()
-    client.encoder.price(1)  # checkpoints store the residual in units of weight change
+    client.encoder.set_step_scale(1)  # checkpoints store the residual in units of weight change
     return replica
 
 
 def summarize_traffic(tracker: EpochTracker, server: RequestHandler[Any], histograms: Iterable[Histogram]) -> Traffic:
     """Combine the first server's counts with the staleness histograms of all servers."""
-    traffic = tracker.traffic(server.worker_totals.values(), sum(server.left_out.values()))
+    traffic = tracker.build_traffic(server.worker_totals.values(), sum(server.left_out.values()))
     for histogram in histograms:
         traffic.staleness.update(Counter(dict(histogram)))
     return traffic
@@ -145,15 +145,15 @@ class ServerRole(ABC):
         self, task: Task, comm: Communicator, plan: Plan, shards: Partition, workers: Iterable[Worker]
     ) -> None:
         self._task, self._shards = task, shards
-        self._workers, self._meter = list(workers), Paces(comm.clock)
+        self._workers, self._meter = list(workers), ThroughputMeter(comm.clock)
         task.optimizer(plan.rule, torch.zeros(0))  # only for the task to report the learning rate
         self._failed_earlier = frozenset(range(task.shard.size)) - {worker.number for worker in self._workers}
-        self._quorum = quorum_of(plan.quorum, self._workers, task.shard, reassign=plan.hosting.reassign)
+        self._quorum = build_quorum(plan.quorum, self._workers, task.shard, reassign=plan.hosting.reassign)
 
     def run(self) -> Iterator[Step]:
         """Serve until all workers have finished, and then give every rank the final weights."""
         for examples, loss in self._server.serve():
-            yield self._task.tally(loss / examples, examples)
+            yield self._task.record_step(loss / examples, examples)
         self._finish()
 
     def _build_tracker(self) -> EpochTracker:
@@ -161,8 +161,8 @@ class ServerRole(ABC):
 
     def _conclude_epochs(self, conclude: Callable[[], None], staleness: float | None) -> None:
         """Report the workers' throughput and start the next epoch. The task must have the current weights."""
-        totals = {worker.number: Totals(worker.applied, worker.waiting) for worker in self._workers}
-        self._task.tell(self._meter.since(totals), staleness)
+        totals = {worker.number: WorkerProgress(worker.applied, worker.waiting) for worker in self._workers}
+        self._task.report_throughput(self._meter.measure_throughput(totals), staleness)
         conclude()
         self._task.advance(self._task.epoch)
 
@@ -196,7 +196,7 @@ class _ShardServerRole(ServerRole):
         super().__init__(task, comm, plan, shards, workers.values())
         self._server_group, objective = server_group, task.objective
         self._store = ShardStore(
-            shards.of(comm.rank),
+            shards.owned_by(comm.rank),
             objective.weights,
             plan.update,
             lambda update, weights: task.optimizer(update.owner_rule, weights),
@@ -223,7 +223,7 @@ class _ShardServerRole(ServerRole):
         self._gather_weights()
         histogram = self._store.staleness  # of this server's shards only
         total_staleness = sum(age * pushes for age, pushes in histogram.items())
-        self._conclude_epochs(conclude, self._meter.staleness(total_staleness, histogram.total()))
+        self._conclude_epochs(conclude, self._meter.measure_staleness(total_staleness, histogram.total()))
         if save:
             self._task.save(self._server_group)
 
@@ -239,9 +239,9 @@ class _ShardServerRole(ServerRole):
         weights = self._task.objective.weights
         for owner in range(self._shards.owners):
             is_owner = owner == self._server_group.rank
-            memory = self._store.memory if is_owner else weights.new_empty(self._shards.held(owner))
+            memory = self._store.memory if is_owner else weights.new_empty(self._shards.count_owned(owner))
             self._server_group.broadcast(memory, root=owner)
-            for piece in self._shards.of(owner):
+            for piece in self._shards.owned_by(owner):
                 weights[piece.start : piece.stop] = memory[piece.offset : piece.offset + piece.length]
 
     def _finish(self) -> None:
@@ -251,12 +251,12 @@ class _ShardServerRole(ServerRole):
         self._gather_weights()
         task.check_finite()
         self._report_traffic()
-        keep_unsent(task, [unsent for _, unsent in sorted(self._server.unsent.items())])
+        register_residuals(task, [unsent for _, unsent in sorted(self._server.unsent.items())])
         task.save(group)
-        stop = share_ending(task, group, self._tracker.stop if self._tracker else 0)
-        self._server.dismiss(Final(stop, len(task.errors)), task.errors)
+        stop = broadcast_task_outcome(task, group, self._tracker.stop if self._tracker else 0)
+        self._server.send_final_results(FinalHeader(stop, len(task.errors)), task.errors)
         if self._tracker and not self._server.worker_totals:
-            raise without_workers(task, range(group.size, group.size + task.shard.size))
+            raise no_workers_error(task, range(group.size, group.size + task.shard.size))
         if stop > SIGNALLED:
             raise task.interrupted(stop - SIGNALLED)
 
@@ -264,4 +264,4 @@ class _ShardServerRole(ServerRole):
         histogram: Json = [[age, pushes] for age, pushes in sorted(self._store.staleness.items())]
         histograms = cast(list[Histogram] | None, self._server_group.gather(histogram))
         if self._tracker and histograms is not None:
-            self._task.report(summarize_traffic(self._tracker, self._server, histograms).as_json(self._task.shard.size))
+            self._task.report_traffic(summarize_traffic(self._tracker, self._server, histograms).as_json(self._task.shard.size))

@@ -12,18 +12,18 @@ from typing import Any, Generic, TypeVar
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Request, offstage
+from anabranch.comm.base import Communicator, Request, get_untimed
 from anabranch.comm.compression import Codec
 from anabranch.errors import PeerLost
-from anabranch.strategies.parameter_server.encoder import Mirror, Pushed
-from anabranch.strategies.parameter_server.messages import Answer, Final, Kind, RequestHeader, Tag, unpack
+from anabranch.strategies.parameter_server.encoder import Mirror, ReceivedPush
+from anabranch.strategies.parameter_server.messages import Answer, FinalHeader, Kind, RequestHeader, Tag, unpack_buffers
 from anabranch.strategies.parameter_server.partition import Partition
-from anabranch.strategies.parameter_server.transport import Numbers, TaskStatus, WorkerTotals
+from anabranch.strategies.parameter_server.transport import NumericRecord, TaskStatus, WorkerTotals
 from anabranch.strategies.parameter_server.update import ShardStore
 
 
 @dataclass
-class Worker(Numbers):
+class Worker(NumericRecord):
     """A server's record of one worker's progress.
 
     Attributes:
@@ -49,36 +49,36 @@ class TaskTracker:
         """Return the current progress and stop code of the task."""
         return TaskStatus()
 
-    def applied(self, examples: int, loss: float) -> None:
+    def record_push(self, examples: int, loss: float) -> None:
         """Record an applied push, with its number of `examples` and their summed `loss`."""
 
-    def stopped(self, why: int) -> None:
+    def request_stop(self, stop_code: int) -> None:
         """Record that a worker has received a signal and asks all ranks to stop."""
 
-    def died(self, worker: Worker) -> None:
+    def record_failure(self, worker: Worker) -> None:
         """Record that `worker` has failed."""
 
-    def finished(self, worker: Worker, epoch: int) -> None:
+    def record_pass_end(self, worker: Worker, epoch: int) -> None:
         """Record that `worker` has finished its data for `epoch` and is waiting for the epoch to end."""
 
-    def settle(self) -> None:
+    def check_quorum(self) -> None:
         """End the epoch if enough workers have finished it.
 
         Called after each request and each failure while any worker is waiting.
         """
 
-    def account(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return the state that another server needs to take over progress tracking."""
         return {}
 
-    def succeed(self, account: dict[str, Any]) -> None:
+    def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore progress from the state of the leading server's tracker."""
 
-    def lead(self) -> None:
+    def become_leader(self) -> None:
         """Take over progress tracking from a failed server."""
 
 
-class Waiting:
+class WaitingWorkers:
     """The workers that have finished their data and are waiting for the first server to end the epoch.
 
     Args:
@@ -94,16 +94,16 @@ class Waiting:
     def __len__(self) -> int:
         return len(self._since)
 
-    def join(self, rank: int, epoch: int) -> None:
+    def add(self, rank: int, epoch: int) -> None:
         """Register that the worker `rank` is waiting for `epoch` to end."""
         self._since[rank] = epoch, self._clock()
-        self._tracker.finished(self._workers[rank], epoch)
+        self._tracker.record_pass_end(self._workers[rank], epoch)
 
-    def leave(self, rank: int) -> bool:
+    def remove(self, rank: int) -> bool:
         """Remove the worker `rank` from the waiting workers, and return whether it was waiting."""
         return self._since.pop(rank, None) is not None
 
-    def settle(self) -> list[int]:
+    def poll(self) -> list[int]:
         """Update the waiting times, end the epoch if a quorum has finished, and return the ranks that can continue."""
         if not self._since:
             return []
@@ -111,7 +111,7 @@ class Waiting:
         for rank, (epoch, since) in self._since.items():
             self._workers[rank].waiting += now - since
             self._since[rank] = epoch, now
-        self._tracker.settle()
+        self._tracker.check_quorum()
         status = self._tracker.status()
         return [rank for rank, (epoch, _) in self._since.items() if status.stop or status.epoch > epoch]
 
@@ -160,7 +160,7 @@ class RequestHandler(ABC, Generic[HeaderT]):
         self._charge, self._buffers, self._codec = charge, buffers, codec
         self._header_type, self._device = header_type, device
         self._workers, self._working, self._initial_workers = workers, set(workers), initial_workers
-        self._waiting = Waiting(workers, tracker, comm.clock)
+        self._waiting = WaitingWorkers(workers, tracker, comm.clock)
         self._mirrors: dict[tuple[int, int], Mirror] = {}  # by worker rank and shard
         self._packed_buffers = torch.empty(sum(buffer.nbytes for buffer in buffers), dtype=torch.uint8, device=device)
 
@@ -169,18 +169,18 @@ class RequestHandler(ABC, Generic[HeaderT]):
 
         Yields the example count and summed loss of each applied push, before the tracker counts it.
         """
-        header = self._header_type.room()
+        header = self._header_type.new_buffer()
         while self._prepare_receive():
             try:
                 source = self._comm.recv(header, None, Tag.REQUEST)
-                yield from self._route_message(source, self._header_type.read(header))
+                yield from self._route_message(source, self._header_type.from_tensor(header))
             except PeerLost as error:
                 self._handle_failure(error)
 
     def _handle_request(self, source: int, header: HeaderT) -> PushReports:
         """Answer one request of the worker `source`."""
         if header.stop:
-            self._tracker.stopped(header.stop)
+            self._tracker.request_stop(header.stop)
         worker = self._workers[source]
         worker.taken = max(worker.taken, header.taken)
         match header.kind:
@@ -191,7 +191,7 @@ class RequestHandler(ABC, Generic[HeaderT]):
             case Kind.STATUS:
                 self._send_status(source, Tag.STATUS)
             case Kind.WAIT:
-                self._waiting.join(source, header.version)
+                self._waiting.add(source, header.version)
             case Kind.ROSTER:
                 alive = {self._workers[rank].number for rank in self._get_live_workers()}
                 dead = [number not in alive for number in range(self._initial_workers)]
@@ -209,7 +209,7 @@ class RequestHandler(ABC, Generic[HeaderT]):
         self._send(message, source, Tag.WEIGHTS)
 
     def _send_status(self, to: int, tag: int, version: int = 0) -> None:
-        self._send(self._build_answer(version).tensor(), to, tag)
+        self._send(self._build_answer(version).to_tensor(), to, tag)
 
     def _receive_buffers(self, source: int, header: HeaderT) -> None:
         """Receive the model buffers that follow a push to the first shard."""
@@ -219,18 +219,18 @@ class RequestHandler(ABC, Generic[HeaderT]):
     def _record_push(self, source: int, header: HeaderT) -> PushReports:
         """Count an applied push, and copy its model buffers if it comes from the first live worker."""
         if header.piece == 0 and self._buffers and source == min(self._get_live_workers()):
-            unpack(self._packed_buffers, self._buffers)
+            unpack_buffers(self._packed_buffers, self._buffers)
         worker = self._workers[source]
         worker.applied += header.examples
         worker.waiting += header.waiting
         if header.examples:
             yield header.examples, header.loss
-            self._tracker.applied(header.examples, header.loss)
+            self._tracker.record_push(header.examples, header.loss)
 
     def _receive_totals(self, source: int) -> WorkerTotals:
-        totals = WorkerTotals.room()
+        totals = WorkerTotals.new_buffer()
         self._comm.recv(totals, source, Tag.PAYLOAD)
-        return WorkerTotals.read(totals)
+        return WorkerTotals.from_tensor(totals)
 
     def _send_roster(self, to: int, dead: Tensor) -> None:
         self._send(dead, to, Tag.DEAD)
@@ -309,7 +309,7 @@ class ShardServer(RequestHandler[RequestHeader]):
         self._awaits_close = comm.rank != 0
         self._pending_sends: list[tuple[int, Request]] = []  # with the receiver's rank
 
-    def dismiss(self, final: Final, errors: list[float]) -> None:
+    def send_final_results(self, final: FinalHeader, errors: list[float]) -> None:
         """Send every finished worker the stop code, the error of each epoch and the final weights.
 
         All servers go through the workers in rank order. A worker receives its shards one after another from different
@@ -318,10 +318,10 @@ class ShardServer(RequestHandler[RequestHeader]):
         for rank in sorted(self._finished):
             try:
                 if self._comm.rank == 0:
-                    self._comm.send(final.tensor(), rank, Tag.FINAL)
+                    self._comm.send(final.to_tensor(), rank, Tag.FINAL)
                     if errors:
                         self._comm.send(torch.tensor(errors, dtype=torch.float64), rank, Tag.FINAL)
-                for piece in self._shards.of(self._comm.rank):
+                for piece in self._shards.owned_by(self._comm.rank):
                     self._comm.send(self._store.read(piece.slot), rank, Tag.WEIGHTS)
             except PeerLost as error:
                 self._handle_failure(error)
@@ -330,7 +330,7 @@ class ShardServer(RequestHandler[RequestHeader]):
     def notify_servers(self, kind: Kind, epoch: int) -> None:
         """Send GATHER, SAVE or CLOSE from the first server to the others. `epoch` is the one that starts next."""
         for server in range(1, self._shards.owners):
-            self._comm.send(RequestHeader(kind, version=epoch).tensor(), server, Tag.REQUEST)
+            self._comm.send(RequestHeader(kind, version=epoch).to_tensor(), server, Tag.REQUEST)
 
     def _prepare_receive(self) -> bool:
         while self._working or self._awaits_close:
@@ -344,8 +344,8 @@ class ShardServer(RequestHandler[RequestHeader]):
 
     def _release_waiting_workers(self) -> None:
         """End the epoch if a quorum has finished it, and answer the workers that are waiting for it to end."""
-        for rank in self._waiting.settle():
-            if self._waiting.leave(rank):  # it may have failed in the meantime
+        for rank in self._waiting.poll():
+            if self._waiting.remove(rank):  # it may have failed in the meantime
                 self._send_status(rank, Tag.STATUS)
 
     def _route_message(self, source: int, header: RequestHeader) -> PushReports:
@@ -358,11 +358,11 @@ class ShardServer(RequestHandler[RequestHeader]):
 
     def _handle_push(self, source: int, header: RequestHeader) -> PushReports:
         piece = self._shards.pieces[header.piece]
-        x = self._store.room(piece.slot)
-        pushed = Pushed.receive(self._comm, source, header.cuts, piece.start, x, self._codec)
+        x = self._store.get_receive_buffer(piece.slot)
+        pushed = ReceivedPush.receive(self._comm, source, header.cuts, piece.start, x, self._codec)
         pushed.decode(x, self._store.weights(piece.slot), self._codec)
         if pushed.cuts:
-            self._charge(pushed.effort)
+            self._charge(pushed.decode_cost)
         self._receive_buffers(source, header)
         self._store.apply(piece.slot, x, header.version)
         self._charge(piece.length)
@@ -374,7 +374,7 @@ class ShardServer(RequestHandler[RequestHeader]):
             totals = self._receive_totals(source)
             if self._codec:
                 unsent = self._store.memory.new_empty(sum(piece.length for piece in self._shards.pieces))
-                offstage(self._comm).recv(unsent, source, Tag.UNSENT)
+                get_untimed(self._comm).recv(unsent, source, Tag.UNSENT)
                 self.unsent[source] = unsent
             self.worker_totals[source] = totals
         self._working.discard(source)
@@ -386,8 +386,8 @@ class ShardServer(RequestHandler[RequestHeader]):
             raise PeerLost(servers) from error
         for rank in error.ranks & self._working:
             self._working.discard(rank)
-            self._waiting.leave(rank)
-            self._tracker.died(self._workers[rank])
+            self._waiting.remove(rank)
+            self._tracker.record_failure(self._workers[rank])
         self._finished = [rank for rank in self._finished if rank not in error.ranks]
         self._pending_sends = [(to, request) for to, request in self._pending_sends if to not in error.ranks]
 

@@ -23,18 +23,18 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Every, Request
-from anabranch.comm.compression import Codec, codec, ready_for, room
-from anabranch.comm.compression.codec import Whole
+from anabranch.comm.base import Communicator, RequestGroup, Request
+from anabranch.comm.compression import Codec, make_codec, prepare_codec, allocate_message
+from anabranch.comm.compression.codec import IdentityCodec
 from anabranch.errors import PeerLost, ReceiveTimeout, UsageError, flag
 from anabranch.optim import Rule
-from anabranch.strategies.parameter_server.epochs import EpochTracker, Paces, Totals, without_workers
+from anabranch.strategies.parameter_server.epochs import EpochTracker, ThroughputMeter, WorkerProgress, no_workers_error
 from anabranch.strategies.parameter_server.hosting import Hosting
-from anabranch.strategies.parameter_server.messages import packed, unpack
-from anabranch.strategies.parameter_server.served import survivors
+from anabranch.strategies.parameter_server.messages import pack_buffers, unpack_buffers
+from anabranch.strategies.parameter_server.served import get_surviving_comm
 from anabranch.strategies.parameter_server.shard_server import Worker
 from anabranch.strategies.parameter_server.transport import SIGNALLED, WorkerTotals
-from anabranch.strategies.sending import check_undivided
+from anabranch.strategies.sending import check_not_model_parallel
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import option
@@ -52,7 +52,7 @@ def grace_option(default: float) -> Any:
 
 def check_syncer(hosting: Hosting, compress: str) -> None:
     """Raise `UsageError` unless `compress` is valid and `hosting` is one server rank with default settings."""
-    codec(compress)
+    make_codec(compress)
     if hosting != SYNCER:
         raise UsageError(
             f"This strategy requires exactly one server rank with default settings. Use {flag('server')} ranks:1, and "
@@ -60,18 +60,18 @@ def check_syncer(hosting: Hosting, compress: str) -> None:
         )
 
 
-def joined(task: Task, comm: Communicator, fragments: Sequence[slice], rule: Rule, compress: str) -> "Syncer | Learner":
+def create_syncer_role(task: Task, comm: Communicator, fragments: Sequence[slice], rule: Rule, compress: str) -> "Syncer | Learner":
     """Broadcast rank 0's weights, and return a `Syncer` on rank 0 and a `Learner` on the other ranks. Collective.
 
     `fragments` are the slices of the weights that are synchronized separately.
     """
-    check_undivided(comm, "a strategy with a syncer")
-    task.at_own_pace()
-    comm, w = survivors(comm, 1), task.objective.weights
+    check_not_model_parallel(comm, "a strategy with a syncer")
+    task.mark_asynchronous()
+    comm, w = get_surviving_comm(comm, 1), task.objective.weights
     comm.allgather(torch.tensor([task.shard.rank]), worker_indices := torch.zeros(comm.size, dtype=torch.int64))
     task.keep("weights", w)
     comm.broadcast(w, root=0)
-    selected_codec = ready_for(codec(compress) or Whole(), w)
+    selected_codec = prepare_codec(make_codec(compress) or IdentityCodec(), w)
     return (
         Learner(task, comm, fragments, rule, selected_codec)
         if comm.rank
@@ -123,14 +123,14 @@ class Syncer:
         self._task, self._comm, self._codec, self.clock = task, comm, codec, comm.clock
         self._fragments = [task.objective.weights[fragment] for fragment in fragments]
         self._workers = {rank: Worker(number) for rank, number in enumerate(worker_indices.tolist()) if rank}
-        self.turn, self.known, self.farewells = 0, dict.fromkeys(self._workers, 0), list[Push]()
+        self.turn, self.learner_turns, self.final_pushes = 0, dict.fromkeys(self._workers, 0), list[Push]()
         self._pending_sends, self._worker_totals, self._staleness = (
             list[Request](),
             list[WorkerTotals](),
             Counter[int](),
         )
         task.optimizer(rule, torch.zeros(0)).advance(task.epoch)  # only for the task to report the learning rate
-        self._meter = Paces(comm.clock)
+        self._meter = ThroughputMeter(comm.clock)
         self._tracker = EpochTracker(
             task, self._end_epochs, frozenset(range(task.shard.size)) - set(worker_indices.tolist())
         )
@@ -138,20 +138,20 @@ class Syncer:
     def receive(self, until: float | None = None) -> Push | None:
         """Return the next push, or None if the deadline `until` passes or a learner finishes or fails first."""
         report = torch.empty(6 + 2 * len(self._fragments), dtype=torch.float64)
-        working = len(self.known)
+        working = len(self.learner_turns)
         self._pending_sends = [request for request in self._pending_sends if not self._is_send_done(request)]
-        if len(self.known) < working:
+        if len(self.learner_turns) < working:
             return None
         try:
             rank = self._comm.recv(report, None, _REPORT, None if until is None else max(0.0, until - self.clock()))
-            return self._receive_push(rank, report) if rank in self.known else None
+            return self._receive_push(rank, report) if rank in self.learner_turns else None
         except ReceiveTimeout:
             return None
         except PeerLost as error:
             self._remove_failed_learners(error)
             return None
 
-    def window(self, seconds: float) -> float:
+    def get_deadline(self, seconds: float) -> float:
         """Return the clock time `seconds` from now, for use as the deadline of `receive`."""
         return self.clock() + max(seconds, _MIN_GRACE)
 
@@ -159,9 +159,9 @@ class Syncer:
         """Return the number of steps that each remaining learner must take to reach the epoch limit, at least 1."""
         shard = self._task.shard
         examples = shard.total * self._task.stopping.limit - self._tracker.totals[0]
-        return max(1, -(-examples * shard.steps // (shard.total * len(self.known))))
+        return max(1, -(-examples * shard.steps // (shard.total * len(self.learner_turns))))
 
-    def call(self, rank: int) -> None:
+    def request_push(self, rank: int) -> None:
         """Ask the learner `rank` to push the fragment of the current turn."""
         self._send(rank, [torch.tensor([self.turn])], _CALL)
 
@@ -172,11 +172,11 @@ class Syncer:
         """
         yield from self._count_pushes(pushes)
         copies: dict[int, Tensor] = {}
-        for push in (push for push in pushes if push.rank in self.known):
+        for push in (push for push in pushes if push.rank in self.learner_turns):
             missed = _find_missed_fragments(push.turn, self.turn, len(self._fragments))
             copies |= {p: self._fragments[p].clone() for p in missed if p not in copies}
             header = torch.tensor([self.turn, steps(push), self._task.epoch, self._tracker.stop])
-            self.known[push.rank] = self.turn
+            self.learner_turns[push.rank] = self.turn
             self._staleness[self.turn - push.turn - 1] += 1
             self._send(push.rank, [header, *(copies[p] for p in missed)], _DOWN)
 
@@ -186,21 +186,21 @@ class Syncer:
         Raises `Interrupted` if a signal stopped the task, and `PeerLost` if all learners have failed.
         """
         task = self._task
-        yield from self._count_pushes(self.farewells)
+        yield from self._count_pushes(self.final_pushes)
         task.check_finite()
-        traffic = self._tracker.traffic(self._worker_totals, 0)
+        traffic = self._tracker.build_traffic(self._worker_totals, 0)
         traffic.staleness.update(self._staleness)
-        task.report(traffic.as_json(task.shard.size))
+        task.report_traffic(traffic.as_json(task.shard.size))
         task.save(self._comm.alone())
         stop, errors = self._tracker.stop, torch.tensor(task.errors, dtype=torch.float64)
-        for push in self.farewells:
+        for push in self.final_pushes:
             self._send(push.rank, [torch.tensor([_FINAL])], _CALL)
             self._send(push.rank, [torch.tensor([stop, len(errors)]), errors, task.objective.weights], _DOWN)
         for request in self._pending_sends:
             with suppress(PeerLost):
                 request.wait()
-        if not self.farewells:
-            raise without_workers(task, range(1, 1 + task.shard.size))
+        if not self.final_pushes:
+            raise no_workers_error(task, range(1, 1 + task.shard.size))
         if stop > SIGNALLED:
             raise task.interrupted(stop - SIGNALLED)
 
@@ -209,21 +209,21 @@ class Syncer:
         delta = torch.empty_like(
             objective.weights if turn == _FINAL else self._fragments[int(turn) % len(self._fragments)]
         )
-        self._comm.recv(message := room(self._codec, delta), rank, _UP)
+        self._comm.recv(message := allocate_message(self._codec, delta), rank, _UP)
         self._codec.decode(message, delta)
         objective.applied(len(delta))
         if buffers := objective.buffers():
-            self._comm.recv(memory := packed(buffers), rank, _UP)
-            if rank == min([*self.known, *(push.rank for push in self.farewells)]):
-                unpack(memory, buffers)
+            self._comm.recv(memory := pack_buffers(buffers), rank, _UP)
+            if rank == min([*self.learner_turns, *(push.rank for push in self.final_pushes)]):
+                unpack_buffers(memory, buffers)
         if signal_number:
-            self._tracker.stopped(SIGNALLED + int(signal_number))
+            self._tracker.request_stop(SIGNALLED + int(signal_number))
         push = Push(rank, int(turn), delta, report[6:].view(-1, 2).tolist(), pace, int(examples), loss)
         if turn == _FINAL:
-            self._comm.recv(totals := WorkerTotals.room(), rank, _UP)
-            self._worker_totals.append(WorkerTotals.read(totals))
-            self.farewells.append(push)
-            del self.known[rank]
+            self._comm.recv(totals := WorkerTotals.new_buffer(), rank, _UP)
+            self._worker_totals.append(WorkerTotals.from_tensor(totals))
+            self.final_pushes.append(push)
+            del self.learner_turns[rank]
         worker = self._workers[rank]
         worker.taken = worker.applied = worker.applied + push.examples
         worker.waiting = waiting
@@ -231,12 +231,12 @@ class Syncer:
 
     def _count_pushes(self, pushes: Sequence[Push]) -> Iterator[Step]:
         for push in (push for push in pushes if push.examples):
-            yield self._task.tally(push.loss / push.examples, push.examples)
-            self._tracker.applied(push.examples, push.loss)
+            yield self._task.record_step(push.loss / push.examples, push.examples)
+            self._tracker.record_push(push.examples, push.loss)
 
     def _end_epochs(self, conclude: Callable[[], None], _epochs: int, save: bool) -> None:
-        totals = {worker.number: Totals(worker.applied, worker.waiting) for worker in self._workers.values()}
-        self._task.tell(self._meter.since(totals), None)
+        totals = {worker.number: WorkerProgress(worker.applied, worker.waiting) for worker in self._workers.values()}
+        self._task.report_throughput(self._meter.measure_throughput(totals), None)
         conclude()
         self._task.advance(self._task.epoch)
         if save:
@@ -244,7 +244,7 @@ class Syncer:
 
     def _send(self, rank: int, messages: Sequence[Tensor], tag: int) -> None:
         try:
-            self._pending_sends.append(Every([self._comm.isend(x, rank, tag) for x in messages]))
+            self._pending_sends.append(RequestGroup([self._comm.isend(x, rank, tag) for x in messages]))
         except PeerLost as error:
             self._remove_failed_learners(error)
 
@@ -256,9 +256,9 @@ class Syncer:
             return True
 
     def _remove_failed_learners(self, error: PeerLost) -> None:
-        for rank in error.ranks & self.known.keys():
-            del self.known[rank]
-            self._tracker.died(self._workers[rank])
+        for rank in error.ranks & self.learner_turns.keys():
+            del self.learner_turns[rank]
+            self._tracker.record_failure(self._workers[rank])
 
 
 class Learner:
@@ -304,7 +304,7 @@ class Learner:
                     self._comm.irecv(self._call_buffer, 0, _CALL),
                 )
             overdue = self._steps >= self._steps_until_push or self._called_turn > self._turn
-            answer_ready = self._steps >= delay and (waits or not self._seconds or Every(self._answer).done())
+            answer_ready = self._steps >= delay and (waits or not self._seconds or RequestGroup(self._answer).done())
             if self._answer and (answer_ready or overdue):
                 self._apply_answer()
             if not (self._answer or self._stop) and (
@@ -325,7 +325,7 @@ class Learner:
             self._totals,
             self._global_weights[fragment] - self._w[fragment],
         )
-        self._codec.encode(delta, self._residual[fragment], message := room(self._codec, delta))
+        self._codec.encode(delta, self._residual[fragment], message := allocate_message(self._codec, delta))
         objective.applied(round(self._codec.effort * len(delta)))
         pace = self._seconds / max(self._steps, 1)
         report = [
@@ -334,20 +334,20 @@ class Learner:
             self._examples,
             float(self._loss),
             totals.waiting,
-            self._task.signal(),
+            self._task.stop_signal(),
             *self._counts.flat,
         ]
         totals.computed = totals.pushed = totals.pushed + self._examples
         totals.pushes, totals.pushed_bytes = totals.pushes + 1, totals.pushed_bytes + message.nbytes
         self._steps, self._examples, self._loss, self._seconds = 0, 0, 0.0, 0.0
-        contents = [message, packed(buffers)] if (buffers := objective.buffers()) else [message]
+        contents = [message, pack_buffers(buffers)] if (buffers := objective.buffers()) else [message]
         first = self._comm.isend(torch.tensor(report, dtype=torch.float64), 0, _REPORT)
         return [first, *(self._comm.isend(x, 0, _UP) for x in contents)]
 
     def _apply_answer(self) -> None:
         self._task.check_finite()  # the answer overwrites weights that the syncer may never have merged
         wait_start = self._comm.clock()
-        Every(self._answer).wait()
+        RequestGroup(self._answer).wait()
         turn, self._steps_until_push, epoch, self._stop = self._answer_header.tolist()
         for number, p in enumerate(_find_missed_fragments(self._turn, turn, len(self._fragments))):
             fragment = self._fragments[p]
@@ -362,9 +362,9 @@ class Learner:
 
     def _finish(self) -> None:
         comm, task = self._comm, self._task
-        Every(self._push(_FINAL, slice(None))).wait()
+        RequestGroup(self._push(_FINAL, slice(None))).wait()
         self._totals.seconds = comm.clock() - self._start_time
-        comm.send(self._totals.tensor(), 0, _UP)
+        comm.send(self._totals.to_tensor(), 0, _UP)
         self._call_request.wait()
         while int(self._call_buffer) != _FINAL:
             comm.recv(self._call_buffer, 0, _CALL)

@@ -14,34 +14,34 @@ from anabranch.objectives.factors import SufficientFactors
 FINISHED, SIGNALLED = 1, 128  # stop codes; the signal number is added to SIGNALLED
 
 
-class Numbers:
+class NumericRecord:
     """A mixin that converts a dataclass of int and float fields to and from a float64 tensor, for sending."""
 
     __dataclass_fields__: ClassVar[dict[str, Field[Any]]]
 
-    def numbers(self) -> list[float]:
+    def to_list(self) -> list[float]:
         """Return the field values as floats, in field order."""
         return [float(getattr(self, name)) for name in self.__dataclass_fields__]
 
     @classmethod
-    def of(cls, numbers: Iterable[float]) -> Self:
+    def from_list(cls, values: Iterable[float]) -> Self:
         """Build an instance from its field values, in field order."""
         kinds = [field.type for field in cls.__dataclass_fields__.values()]
-        return cls(*(value if kind is float else int(value) for kind, value in zip(kinds, numbers, strict=True)))
+        return cls(*(value if kind is float else int(value) for kind, value in zip(kinds, values, strict=True)))
 
-    def tensor(self) -> Tensor:
+    def to_tensor(self) -> Tensor:
         """Return the field values as a float64 tensor [fields]."""
-        return torch.tensor(self.numbers(), dtype=torch.float64)
+        return torch.tensor(self.to_list(), dtype=torch.float64)
 
     @classmethod
-    def room(cls) -> Tensor:
+    def new_buffer(cls) -> Tensor:
         """Return a zeroed float64 tensor [fields] into which one record can be received."""
         return torch.zeros(len(cls.__dataclass_fields__), dtype=torch.float64)
 
     @classmethod
-    def read(cls, x: Tensor) -> Self:
+    def from_tensor(cls, x: Tensor) -> Self:
         """Build an instance from a tensor of its field values."""
-        return cls.of(x.tolist())
+        return cls.from_list(x.tolist())
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,7 @@ class PushInfo:
     examples: int = 0
     loss: float = 0.0
     waiting: float = 0.0
-    worth: float = 1.0
+    step_scale: float = 1.0
 
 
 @dataclass(frozen=True)
@@ -105,7 +105,7 @@ class Transport(Protocol):
         ...
 
     def start_push(
-        self, x: Tensor, versions: Sequence[int], note: PushInfo, factors: Sequence[SufficientFactors] = ()
+        self, x: Tensor, versions: Sequence[int], info: PushInfo, factors: Sequence[SufficientFactors] = ()
     ) -> Request:
         """Start pushing the update `x` [P], which was computed from shards of these `versions`.
 
@@ -113,13 +113,13 @@ class Transport(Protocol):
         """
         ...
 
-    def wish(self, why: int) -> None:
+    def request_stop(self, stop_code: int) -> None:
         """Ask all workers to stop, with the given stop code."""
         ...
 
 
 @dataclass
-class WorkerTotals(Numbers):
+class WorkerTotals(NumericRecord):
     """One worker's self-reported statistics for a task.
 
     Attributes:
@@ -166,13 +166,13 @@ class Traffic:
     lost: int = 0
     dead: list[int] = field(default_factory=list)
     staleness: Counter[int] = field(default_factory=Counter)
-    labour: WorkerTotals = field(default_factory=WorkerTotals)
+    totals: WorkerTotals = field(default_factory=WorkerTotals)
     left_out: int | None = None
     dead_servers: list[int] | None = None
 
     def as_json(self, workers: int) -> dict[str, Any]:
         """Return the totals, rates and staleness histogram in the format of the run summary."""
-        totals, alive = self.labour, workers - len(self.dead)
+        totals, alive = self.totals, workers - len(self.dead)
         seconds = totals.seconds / alive if alive else 0.0
         examples = {"computed": self.computed, "pushed": self.pushed, "applied": self.applied, "lost": self.lost}
         return {
@@ -186,28 +186,28 @@ class Traffic:
             "bytes_per_second": _rate(totals.fetched_bytes + totals.pushed_bytes, seconds),
             "waiting": round(totals.waiting / totals.seconds, 6) if totals.seconds else None,
             "staleness": {str(age): self.staleness[age] for age in sorted(self.staleness)},
-            "mean_staleness": mean(self.staleness),
+            "mean_staleness": histogram_mean(self.staleness),
         }
 
 
-def gathered(worker_totals: Iterable[WorkerTotals], staleness: Iterable[Counter[int]]) -> Traffic:
+def combine_traffic(worker_totals: Iterable[WorkerTotals], staleness: Iterable[Counter[int]]) -> Traffic:
     """Combine per-worker statistics and staleness histograms, assuming that no worker failed and no push was lost."""
-    traffic = Traffic(labour=added(worker_totals))
+    traffic = Traffic(totals=sum_worker_totals(worker_totals))
     for histogram in staleness:
         traffic.staleness.update(histogram)
-    traffic.computed, traffic.pushed = traffic.labour.computed, traffic.labour.pushed
-    traffic.applied = traffic.labour.pushed
+    traffic.computed, traffic.pushed = traffic.totals.computed, traffic.totals.pushed
+    traffic.applied = traffic.totals.pushed
     return traffic
 
 
-def added(worker_totals: Iterable[WorkerTotals]) -> WorkerTotals:
+def sum_worker_totals(worker_totals: Iterable[WorkerTotals]) -> WorkerTotals:
     """Return the field-by-field sum of the workers' statistics."""
-    columns = zip(*(totals.numbers() for totals in worker_totals), strict=True)
+    columns = zip(*(totals.to_list() for totals in worker_totals), strict=True)
     sums = [sum(column) for column in columns]
-    return WorkerTotals.of(sums) if sums else WorkerTotals()
+    return WorkerTotals.from_list(sums) if sums else WorkerTotals()
 
 
-def mean(histogram: Counter[int]) -> float | None:
+def histogram_mean(histogram: Counter[int]) -> float | None:
     """Return the mean of a histogram that maps values to counts, or None if it is empty."""
     pushes = histogram.total()
     return round(sum(age * count for age, count in histogram.items()) / pushes, 6) if pushes else None

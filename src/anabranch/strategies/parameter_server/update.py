@@ -65,9 +65,9 @@ class RateSchedule:
         return self._optimizer.learning_rate
 
     @property
-    def worth(self) -> float:
+    def step_scale(self) -> float:
         """The current weight change per unit of gradient: the learning rate for SGD, and 1 for other optimizers."""
-        return self._optimizer.worth
+        return self._optimizer.step_scale
 
 
 class ShardStore:
@@ -105,7 +105,7 @@ class ShardStore:
         """Return the weights [n] of the shard in `slot`, without copying them."""
         return self._shard_weights[slot]
 
-    def room(self, slot: int) -> Tensor:
+    def get_receive_buffer(self, slot: int) -> Tensor:
         """Return the buffer that receives pushes to the shard in `slot`. The next push overwrites it."""
         return self._receive_buffers[slot]
 

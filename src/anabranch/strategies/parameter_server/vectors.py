@@ -20,11 +20,11 @@ from torch import Tensor
 from anabranch.comm.compression import NONE
 from anabranch.errors import UsageError, flag
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.strategies.parameter_server.transport import Numbers
+from anabranch.strategies.parameter_server.transport import NumericRecord
 
 Push = Literal["gradients", "vectors", "auto"]
 GRADIENTS: Push = "gradients"
-EFFORT = 1 / 40  # cost of one multiply-add of the factors, relative to updating one weight by SGD with momentum
+MULTIPLY_ADD_COST = 1 / 40  # cost of one multiply-add of the factors, relative to updating one weight by SGD with momentum
 _DTYPES = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}  # by element size in bytes
 
 
@@ -39,7 +39,7 @@ def check_push(push: Push, compress: str) -> None:
         )
 
 
-def without_factors() -> UsageError:
+def no_factors_error() -> UsageError:
     """Return the error to raise when sufficient factors are requested for a model that has none."""
     return UsageError(
         f"{flag('push', 'vectors')} requires a fully connected layer whose gradient is a single matmul, but this model "
@@ -48,14 +48,14 @@ def without_factors() -> UsageError:
 
 
 @dataclass(frozen=True)
-class Cut(Numbers):
+class FactorSlice(NumericRecord):
     """The layout of one weight matrix's sufficient factors in a message, restricted to a range of the flat weights.
 
     Attributes:
         start: Index of the range's first weight in the flat weights.
         stop: Index after the range's last weight.
         matrix: Index of the matrix's first element in the flat weights.
-        into: Number of columns (input features) of the matrix.
+        in_features: Number of columns (input features) of the matrix.
         first: First row of the matrix that overlaps the range.
         last: Row after the last one that overlaps the range.
         rows: Number of rows in each factor, typically the batch size.
@@ -67,7 +67,7 @@ class Cut(Numbers):
     start: int
     stop: int
     matrix: int
-    into: int
+    in_features: int
     first: int
     last: int
     rows: int
@@ -76,7 +76,7 @@ class Cut(Numbers):
     itemsize: int
 
     @classmethod
-    def out_of(cls, factors: SufficientFactors, start: int, stop: int) -> "Cut":
+    def from_factors(cls, factors: SufficientFactors, start: int, stop: int) -> "FactorSlice":
         """Return the layout of the part of `factors` that the weights from `start` to `stop` need."""
         start, stop, (rows, into) = max(start, factors.start), min(stop, factors.stop), factors.below.shape
         first, last = (start - factors.start) // into, -(-(stop - factors.start) // into)
@@ -86,10 +86,10 @@ class Cut(Numbers):
     @property
     def nbytes(self) -> int:
         """The size of both factor slices in bytes."""
-        return self.rows * (self.last - self.first + self.into) * self.itemsize
+        return self.rows * (self.last - self.first + self.in_features) * self.itemsize
 
 
-def chosen(
+def select_factors(
     factors: Iterable[SufficientFactors], push: Push, saves: Callable[[list[SufficientFactors]], bool]
 ) -> list[SufficientFactors]:
     """Return the sufficient factors to send in place of dense gradients, according to the push format.
@@ -107,7 +107,7 @@ def chosen(
     return selected
 
 
-def saves_for(shards: Sequence[tuple[int, int]], itemsize: int) -> Callable[[list[SufficientFactors]], bool]:
+def make_size_test(shards: Sequence[tuple[int, int]], itemsize: int) -> Callable[[list[SufficientFactors]], bool]:
     """Return a predicate that checks whether a matrix's sufficient factors are smaller than its dense gradient.
 
     `shards` contains the (start, stop) range of each shard, and `itemsize` is the gradient's element size in bytes.
@@ -117,7 +117,7 @@ def saves_for(shards: Sequence[tuple[int, int]], itemsize: int) -> Callable[[lis
     def saves(matrix_factors: list[SufficientFactors]) -> bool:
         start, stop = matrix_factors[0].start, matrix_factors[0].stop
         cuts = [
-            Cut.out_of(factor, *shard)
+            FactorSlice.from_factors(factor, *shard)
             for factor in matrix_factors
             for shard in shards
             if shard[0] < stop and shard[1] > start
@@ -127,61 +127,61 @@ def saves_for(shards: Sequence[tuple[int, int]], itemsize: int) -> Callable[[lis
     return saves
 
 
-def packed(factors: Iterable[SufficientFactors], start: int, stop: int) -> tuple[list[Cut], list[Tensor]]:
+def pack_factors(factors: Iterable[SufficientFactors], start: int, stop: int) -> tuple[list[FactorSlice], list[Tensor]]:
     """Return the layouts and byte tensors of the factor slices that the weights from `start` to `stop` need."""
     overlapping = [factor for factor in factors if factor.start < stop and factor.stop > start]
     overlapping.sort(
         key=lambda factor: (-factor.below.element_size(), factor.start)
     )  # widest first keeps every element aligned
-    cuts = [Cut.out_of(factor, start, stop) for factor in overlapping]
+    cuts = [FactorSlice.from_factors(factor, start, stop) for factor in overlapping]
     pairs = [
         (factor.above[:, cut.first : cut.last], factor.below) for factor, cut in zip(overlapping, cuts, strict=True)
     ]
     return cuts, [_as_bytes(part) for pair in pairs for part in pair]
 
 
-def in_order(cuts: Iterable[Cut]) -> list[Cut]:
+def sort_factor_slices(cuts: Iterable[FactorSlice]) -> list[FactorSlice]:
     """Sort the factor layouts of whole matrices into message order: by decreasing element size, then by position."""
     return sorted(cuts, key=lambda cut: (-cut.itemsize, cut.start))
 
 
-def encode(x: Tensor, factors: Iterable[SufficientFactors], start: int, stop: int) -> tuple[list[Cut], Tensor]:
+def encode(x: Tensor, factors: Iterable[SufficientFactors], start: int, stop: int) -> tuple[list[FactorSlice], Tensor]:
     """Encode the slice from `start` to `stop` of the gradient `x` [P]. Return the factor layouts and the message.
 
     The message contains the dense values of the ranges that `factors` do not cover, followed by the factors.
     """
-    cuts, vectors = packed(factors, start, stop)
-    return cuts, torch.cat([*(_as_bytes(x[begin:end]) for begin, end in uncut(cuts, start, stop)), *vectors])
+    cuts, vectors = pack_factors(factors, start, stop)
+    return cuts, torch.cat([*(_as_bytes(x[begin:end]) for begin, end in iter_dense_ranges(cuts, start, stop)), *vectors])
 
 
-def size(cuts: Sequence[Cut], start: int, stop: int, itemsize: int) -> int:
+def compute_message_size(cuts: Sequence[FactorSlice], start: int, stop: int, itemsize: int) -> int:
     """Return the size in bytes of a push to the weights from `start` to `stop` with the factor slices `cuts`."""
-    plain = sum(end - begin for begin, end in uncut(cuts, start, stop)) * itemsize
+    plain = sum(end - begin for begin, end in iter_dense_ranges(cuts, start, stop)) * itemsize
     return plain + sum(cut.nbytes for cut in cuts)
 
 
-def decode(message: Tensor, cuts: Sequence[Cut], start: int, weights: Tensor, out: Tensor) -> None:
+def decode(message: Tensor, cuts: Sequence[FactorSlice], start: int, weights: Tensor, out: Tensor) -> None:
     """Rebuild a shard's gradient in `out` [n] from a `message` of dense values and sufficient factors.
 
     `weights` [n] are the shard's weights, which begin at index `start` of the flat weights.
     """
     offset = 0
     out.zero_()
-    for begin, end in uncut(cuts, start, start + len(out)):
+    for begin, end in iter_dense_ranges(cuts, start, start + len(out)):
         nbytes = (end - begin) * out.element_size()
         out[begin - start : end - start] = message[offset : offset + nbytes].view(out.dtype)
         offset += nbytes
     add_products(message[offset:], cuts, start, weights, out)
 
 
-def add_products(message: Tensor, cuts: Iterable[Cut], start: int, weights: Tensor, out: Tensor) -> None:
+def add_products(message: Tensor, cuts: Iterable[FactorSlice], start: int, weights: Tensor, out: Tensor) -> None:
     """Multiply the sufficient factors in `message`, and add the resulting gradients and L2 terms to `out` [n].
 
     `out` and `weights` [n] begin at index `start` of the flat weights.
     """
     for cut in cuts:
         numbers = message[: cut.nbytes].view(_DTYPES[cut.itemsize])
-        above, below = torch.split(numbers, [cut.rows * (cut.last - cut.first), cut.rows * cut.into])
+        above, below = torch.split(numbers, [cut.rows * (cut.last - cut.first), cut.rows * cut.in_features])
         part = slice(cut.start - start, cut.stop - start)
         _multiply(above.view(cut.rows, -1), below.view(cut.rows, -1), cut, out[part])
         if cut.cost:
@@ -189,12 +189,12 @@ def add_products(message: Tensor, cuts: Iterable[Cut], start: int, weights: Tens
         message = message[cut.nbytes :]
 
 
-def effort(cuts: Iterable[Cut]) -> int:
+def estimate_multiply_cost(cuts: Iterable[FactorSlice]) -> int:
     """Return the cost of multiplying the sufficient factors described by `cuts`, in weight updates."""
-    return round(sum(EFFORT * cut.rows * (cut.stop - cut.start) for cut in cuts))
+    return round(sum(MULTIPLY_ADD_COST * cut.rows * (cut.stop - cut.start) for cut in cuts))
 
 
-def uncut(cuts: Iterable[Cut], start: int, stop: int) -> Iterator[tuple[int, int]]:
+def iter_dense_ranges(cuts: Iterable[FactorSlice], start: int, stop: int) -> Iterator[tuple[int, int]]:
     """Yield the (start, stop) ranges of weights that no factor slice covers, and that are therefore sent dense."""
     for begin, end in sorted({(cut.start, cut.stop) for cut in cuts}):
         if begin > start:
@@ -204,12 +204,12 @@ def uncut(cuts: Iterable[Cut], start: int, stop: int) -> Iterator[tuple[int, int
         yield start, stop
 
 
-def _multiply(above: Tensor, below: Tensor, cut: Cut, out: Tensor) -> None:
+def _multiply(above: Tensor, below: Tensor, cut: FactorSlice, out: Tensor) -> None:
     """Add the scaled product of two factors to `out` [n], which may begin or end in the middle of a matrix row."""
-    if above.dtype == out.dtype and len(out) == (cut.last - cut.first) * cut.into:
-        out.view(-1, cut.into).addmm_(above.t(), below, alpha=cut.scale)
+    if above.dtype == out.dtype and len(out) == (cut.last - cut.first) * cut.in_features:
+        out.view(-1, cut.in_features).addmm_(above.t(), below, alpha=cut.scale)
         return
-    offset = cut.start - cut.matrix - cut.first * cut.into
+    offset = cut.start - cut.matrix - cut.first * cut.in_features
     out.add_((above.t() @ below).view(-1)[offset : offset + len(out)], alpha=cut.scale)
 
 

@@ -13,17 +13,17 @@ from rich.text import Text
 from anabranch.strategies import Throughput
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo
 from anabranch.types import Step
-from anabranch.utils.formatting import COLUMNS, counted
+from anabranch.utils.formatting import COLUMNS, format_count
 from anabranch.utils.launch import TERMINAL
-from anabranch.utils.launch_info import on_terminal, started_ranks
-from anabranch.utils.output import safe_stdout, say
+from anabranch.utils.launch_info import is_user_terminal, count_mpi_ranks
+from anabranch.utils.output import safe_stdout, print_plain
 from anabranch.utils.status import logger
 
-LISTED = 8  # With more ranks than this, only the slowest are listed.
+MAX_LISTED_RANKS = 8  # With more ranks than this, only the slowest are listed.
 BAR_WIDTH = 30  # width in columns of the fastest rank's bar
 
 
-def rank_lines(throughputs: Sequence[Throughput]) -> list[str]:
+def format_rank_lines(throughputs: Sequence[Throughput]) -> list[str]:
     """Format each rank's throughput as a summary line and up to `MAX_LISTED_RANKS` bars of at most 79 columns.
 
     Rates are per second of working time, so that a slow rank stands out in synchronous training, too:
@@ -41,13 +41,13 @@ def rank_lines(throughputs: Sequence[Throughput]) -> list[str]:
         f"  {len(ordered)} rank{'s' * (len(ordered) > 1)}: fastest {fastest.rank} ({fastest.rate:,.0f}/s), "
         f"median {median_rate:,.0f}/s, slowest {slowest.rank} ({slowest.rate:,.0f}/s)"
     ]
-    shown = ordered if len(ordered) <= LISTED else ordered[-LISTED:]
+    shown = ordered if len(ordered) <= MAX_LISTED_RANKS else ordered[-MAX_LISTED_RANKS:]
     return lines + [_format_rank_line(entry, fastest.rate) for entry in sorted(shown, key=lambda entry: entry.rank)]
 
 
 def _format_rank_line(throughput: Throughput, max_rate: float) -> str:
     bar = "━" * max(round(BAR_WIDTH * throughput.rate / max_rate), 1) if max_rate else ""
-    waited = "" if throughput.share is None else f"  waited {throughput.share:4.0%}"
+    waited = "" if throughput.waiting_fraction is None else f"  waited {throughput.waiting_fraction:4.0%}"
     return f"    rank {throughput.rank:>4}  {bar:<{BAR_WIDTH}}  {throughput.rate:>10,.0f}/s{waited}"
 
 
@@ -58,7 +58,7 @@ FIRST_SECONDS = 2.0  # delay before the first line, so that short jobs print not
 T = TypeVar("T")
 
 
-def with_progress(items: Iterable[T], total: int, description: str) -> Iterator[T]:
+def log_progress(items: Iterable[T], total: int, description: str) -> Iterator[T]:
     """Yield `items`, and periodically log how many of `total` are done and the estimated time remaining.
 
     Nothing is logged during the first two seconds.
@@ -82,7 +82,7 @@ class Display(Callback):
 
     verbose = False
 
-    def say(self, text: str) -> None:
+    def print_status(self, text: str) -> None:
         """Print a status line."""
 
     def activate(self) -> "Display":
@@ -93,7 +93,7 @@ class Display(Callback):
         """Restore the terminal."""
 
 
-class Standby(Display):
+class StandbyDisplay(Display):
     """A display that shows nothing until its rank takes over from a failed leader."""
 
     def __init__(self) -> None:
@@ -103,16 +103,16 @@ class Standby(Display):
         self._active = self._active or make_display()
         return self._active
 
-    def say(self, text: str) -> None:
+    def print_status(self, text: str) -> None:
         if self._active:
-            self._active.say(text)
+            self._active.print_status(text)
 
     def close(self) -> None:
         if self._active:
             self._active.close()
 
 
-class Rate:
+class RateMeter:
     """A meter for the examples per second of all ranks together since `task` began or resumed."""
 
     def __init__(self, task: TaskInfo) -> None:
@@ -127,7 +127,7 @@ class Rate:
         return self._examples / max(time.monotonic() - self._began, 1e-9)
 
 
-class Plain(Display):
+class PlainDisplay(Display):
     """A display that prints a line per epoch, at most every few seconds, and one at the end of each task."""
 
     pause = PLAIN_SECONDS
@@ -136,11 +136,11 @@ class Plain(Display):
         self._console = console
 
     def on_task_begin(self, task: TaskInfo) -> None:
-        size = f"{counted(task.max_epochs, 'epoch')} of {counted(task.steps_per_epoch, 'step')}"
+        size = f"{format_count(task.max_epochs, 'epoch')} of {format_count(task.steps_per_epoch, 'step')}"
         done = f", resuming after epoch {task.completed_epochs}" if task.completed_epochs else ""
-        self.say(f"{task.name}: up to {size}{done}")
+        self.print_status(f"{task.name}: up to {size}{done}")
         self._task, self._began = task, time.monotonic()
-        self._rate, self._next = Rate(task), time.monotonic() + self.pause
+        self._rate, self._next = RateMeter(task), time.monotonic() + self.pause
 
     def on_epoch(self, epoch: Epoch) -> None:
         rate = self._rate.update(epoch.examples)
@@ -155,27 +155,27 @@ class Plain(Display):
         # Shorten or omit the throughput if the line would wrap.
         lines = [f"{status}{speed}, {ending}" for speed in (f", {rate:,.0f} samples/s", f", {rate:,.0f}/s", "")]
         self._print_progress(next((line for line in lines if len(line) <= COLUMNS), lines[-1]))
-        for line in rank_lines(epoch.workers if self.verbose else ()):
-            self.say(line)
+        for line in format_rank_lines(epoch.workers if self.verbose else ()):
+            self.print_status(line)
 
-    def say(self, text: str) -> None:
-        say(self._console, text)
+    def print_status(self, text: str) -> None:
+        print_plain(self._console, text)
         self._console.file.flush()
 
     def _print_progress(self, text: str) -> None:
-        self.say(text)
+        self.print_status(text)
 
 
-class Rewritten(Plain):
+class NotebookDisplay(PlainDisplay):
     """A notebook display that overwrites one progress line per task, because notebooks keep all printed output."""
 
     pause = NOTEBOOK_SECONDS
     _written = 0  # length of the progress line that the next one overwrites
 
-    def say(self, text: str) -> None:
+    def print_status(self, text: str) -> None:
         """Print a status line that is not overwritten."""
         self.close()
-        super().say(text)
+        super().print_status(text)
 
     def close(self) -> None:
         """End the current progress line, so that it is no longer overwritten."""
@@ -201,7 +201,7 @@ class _ProgressWithRanks(Progress):
             yield Text(line, no_wrap=True, overflow="crop")
 
 
-class Bars(Display):
+class BarDisplay(Display):
     """A terminal display with one progress bar per task, showing the epoch, error, throughput and time remaining."""
 
     def __init__(self, console: Console) -> None:
@@ -218,7 +218,7 @@ class Bars(Display):
 
     def on_task_begin(self, task: TaskInfo) -> None:
         self._progress.start()
-        self._max_epochs, self._rate = task.max_epochs, Rate(task)
+        self._max_epochs, self._rate = task.max_epochs, RateMeter(task)
         self._bar = self._progress.add_task(
             task.name,
             total=task.max_epochs * task.steps_per_epoch,
@@ -232,7 +232,7 @@ class Bars(Display):
         self._progress.advance(self._bar)
 
     def on_epoch(self, epoch: Epoch) -> None:
-        self._progress.ranks = rank_lines(epoch.workers if self.verbose else ())
+        self._progress.ranks = format_rank_lines(epoch.workers if self.verbose else ())
         self._progress.update(
             self._bar,
             epoch=f"epoch {epoch.number}/{self._max_epochs}",
@@ -242,9 +242,9 @@ class Bars(Display):
         if epoch.last:  # The task may converge before its maximum number of epochs.
             self._progress.update(self._bar, total=epoch.steps, completed=epoch.steps)
 
-    def say(self, text: str) -> None:
+    def print_status(self, text: str) -> None:
         """Print a line above the bars."""
-        say(self._progress.console, text)
+        print_plain(self._progress.console, text)
 
     def close(self) -> None:
         """Stop drawing the bars and restore the terminal."""
@@ -259,8 +259,8 @@ def make_display() -> Display:
     width = os.environ.get(TERMINAL)
     stream = safe_stdout()
     if width and width.isdigit():
-        return Bars(Console(file=stream, force_terminal=True, width=int(width)))
+        return BarDisplay(Console(file=stream, force_terminal=True, width=int(width)))
     if Console().is_jupyter:
-        return Rewritten(Console(file=stream, force_jupyter=False))
+        return NotebookDisplay(Console(file=stream, force_jupyter=False))
     console = Console(file=stream)
-    return Bars(console) if on_terminal(stream) and not started_ranks() else Plain(console)
+    return BarDisplay(console) if is_user_terminal(stream) and not count_mpi_ranks() else PlainDisplay(console)

@@ -23,14 +23,14 @@ from anabranch.types import Step
 from anabranch.utils.files import storage_error
 
 MAX_FAILOVER_STEPS = 32  # limit on buffered steps when they are sent to a standby rank after every step
-WAITING = 1000  # Steps are buffered up to this limit or the end of the epoch, because single writes are much slower.
+MAX_BUFFERED_STEPS = 1000  # Steps are buffered up to this limit or the end of the epoch, because single writes are much slower.
 _CHUNK_BYTES = 1 << 20
 _ALWAYS_RECORDED = ("error", "loss", "examples", "steps", "learning_rate", "last", "quantity")
 _RECORDED_IF_MEASURED = ("virtual_clock", "staleness", "test_error", "test_loss", "log_likelihood")
 
 
 @dataclass(frozen=True)
-class Extent:
+class LogPrefix:
     """The prefix of `steps.jsonl` that a checkpoint covers: its length in bytes and its SHA-256."""
 
     length: int
@@ -44,7 +44,7 @@ class Recorder(Callback):
     open only during writes, so no exception can leave it open.
     """
 
-    def __init__(self, path: Path, prefix: Extent | None = None) -> None:
+    def __init__(self, path: Path, prefix: LogPrefix | None = None) -> None:
         self._path, self._length = path, prefix.length if prefix else 0
         self._buffered: list[tuple[str, Step]] = []
         self._digest = _verify_prefix(path, prefix) if prefix else hashlib.sha256()
@@ -56,11 +56,11 @@ class Recorder(Callback):
 
     def on_step(self, task: str, step: Step) -> None:
         self._buffered.append((task, step))
-        if len(self._buffered) >= WAITING:
+        if len(self._buffered) >= MAX_BUFFERED_STEPS:
             self._write(to_disk=False)
 
     def on_epoch(self, epoch: Epoch) -> None:
-        self._write(_encode_line(epoch_line(epoch)), to_disk=False)
+        self._write(_encode_line(make_epoch_line(epoch)), to_disk=False)
 
     def on_train_end(self) -> None:
         self.flush()
@@ -72,7 +72,7 @@ class Recorder(Callback):
     def from_state(cls, path: Path, state: list[Any]) -> "Recorder":
         """Create a recorder from the last `state` of a failed rank's recorder, and discard any later lines."""
         length, digest, pending = state
-        recorder = cls(path, Extent(length, digest))
+        recorder = cls(path, LogPrefix(length, digest))
         recorder._buffered = [(task, Step(*step)) for task, *step in pending]
         return recorder
 
@@ -83,10 +83,10 @@ class Recorder(Callback):
         pending = [[task, *dataclasses.astuple(step)] for task, step in self._buffered]
         return [self._length, self._digest.hexdigest(), pending]
 
-    def flush(self) -> Extent:
+    def flush(self) -> LogPrefix:
         """Write the buffered steps, sync the file to disk, and return its length and checksum."""
         self._write(to_disk=True)
-        return Extent(self._length, self._digest.hexdigest())
+        return LogPrefix(self._length, self._digest.hexdigest())
 
     def _write(self, end: bytes = b"", *, to_disk: bool) -> None:
         """Append the buffered steps to the file, followed by the bytes `end`."""
@@ -104,7 +104,7 @@ class Recorder(Callback):
         self._digest.update(content)
 
 
-def epoch_line(epoch: Epoch) -> dict[str, Any]:
+def make_epoch_line(epoch: Epoch) -> dict[str, Any]:
     """Return the line of `steps.jsonl` for an epoch. Values that were not measured are omitted."""
     line: dict[str, Any] = {"kind": "epoch", "task": epoch.task, "epoch": epoch.number - 1}
     line |= {name: getattr(epoch, name) for name in _ALWAYS_RECORDED}
@@ -128,7 +128,7 @@ def _encode_line(line: dict[str, Any]) -> bytes:
     return json.dumps(line).encode() + b"\n"
 
 
-def _verify_prefix(path: Path, prefix: Extent) -> "hashlib._Hash":
+def _verify_prefix(path: Path, prefix: LogPrefix) -> "hashlib._Hash":
     digest, remaining = hashlib.sha256(), prefix.length
     try:
         with path.open("rb") as file:

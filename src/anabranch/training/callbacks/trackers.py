@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from anabranch.errors import Interrupted, UsageError, flag
 from anabranch.training.callbacks.base import Callback, Epoch
-from anabranch.training.callbacks.recorder import epoch_line
-from anabranch.training.config.schema import TERMS, Config
+from anabranch.training.callbacks.recorder import make_epoch_line
+from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
 from anabranch.training.run_directory import read_record
 from anabranch.utils.files import make_folder, storage_error
 from anabranch.utils.notices import notice
@@ -36,7 +36,7 @@ def check_tensorboard() -> None:
         )
 
 
-class EventFiles(Callback):
+class TensorBoardWriter(Callback):
     """A callback that writes each epoch's metrics to TensorBoard event files in `folder`.
 
     A resumed run rebuilds the event files from the step log at `record`, which ends at the checkpoint, so no epoch is
@@ -61,7 +61,7 @@ class EventFiles(Callback):
         self._origin = 0.0
 
     def on_epoch(self, epoch: Epoch) -> None:
-        self._write_line(epoch_line(epoch))
+        self._write_line(make_epoch_line(epoch))
 
     def on_traffic(self, task: str, traffic: dict[str, Any]) -> None:
         self._write_line({"kind": "traffic", "task": task} | traffic)
@@ -78,7 +78,7 @@ class EventFiles(Callback):
             return
         for name, value in scalars.items():
             if value is not None:
-                tag = f"{task_tag(line['task'])}/{name}"
+                tag = f"{make_task_tag(line['task'])}/{name}"
                 walltime = self._origin + self._elapsed if self._origin else None
                 self._writer.add_scalar(tag, value, self._epochs, walltime=walltime)
         self._writer.flush()
@@ -98,7 +98,7 @@ def _writer(folder: Path) -> "SummaryWriter":
     return SummaryWriter(str(folder))
 
 
-def task_tag(task: str) -> str:
+def make_task_tag(task: str) -> str:
     """Convert a task name to a valid TensorBoard tag, such as `layer_1_784-500` for 'layer 1 (784-500)'."""
     return re.sub(r"[^\w.-]+", "_", task).strip("_")
 
@@ -141,16 +141,16 @@ class Tracker(Callback):
             self._log_options(self._service, config)
 
     def _log_options(self, service: "_Service", config: Config) -> None:
-        options = {option: config[option] for option in TERMS if config[option] is not None}
+        options = {option: config[option] for option in OPTION_DECLARATIONS if config[option] is not None}
         try:
             service.log_options(_avoid_conflicts(options, service.get_options()))
         except Exception as error:
             notice(f"{self._name} did not store the options ({error!r}). Epochs are still logged.")
 
     def on_epoch(self, epoch: Epoch) -> None:
-        line = epoch_line(epoch)
+        line = make_epoch_line(epoch)
         scalars = line.get("metrics", {}) | {name: line.get(name) for name in (*LOGGED_KEYS, "seconds")}
-        tagged = {f"{task_tag(epoch.task)}/{name}": value for name, value in scalars.items() if value is not None}
+        tagged = {f"{make_task_tag(epoch.task)}/{name}": value for name, value in scalars.items() if value is not None}
         if self._service and not self._failed:
             with self._stop_on_error():
                 self._service.log_metrics(tagged, epoch.number)

@@ -13,11 +13,11 @@ import tyro
 from anabranch.errors import UsageError
 from anabranch.models.parallel.plan import Cut
 from anabranch.training.config.schema import Config, World
-from anabranch.training.config.settled import with_scale
-from anabranch.training.config.tables import PRESETS, preset, read_toml, updated, with_usual
+from anabranch.training.config.settled import with_default_scale
+from anabranch.training.config.tables import PRESETS, load_preset, read_toml, apply_tables, with_model_defaults
 from anabranch.training.resume import load_run_config
 from anabranch.training.run_directory import RunDirectory
-from anabranch.utils.launch_info import own_rank
+from anabranch.utils.launch_info import get_launcher_rank
 from anabranch.utils.option_names import standardize_arguments, to_standard_value
 
 
@@ -77,7 +77,7 @@ class SimulateArguments(Arguments):
 A = TypeVar("A", bound=Arguments)
 
 
-def parse(arguments: Sequence[str], command: str, description: str, kind: type[A], usual: Config | None = None) -> A:
+def parse(arguments: Sequence[str], command: str, description: str, kind: type[A], base: Config | None = None) -> A:
     """Parse command-line `arguments` into the options dataclass `kind`.
 
     `base` replaces the standard defaults. For an unknown option or a value of the wrong type, tyro prints a message and
@@ -85,10 +85,10 @@ def parse(arguments: Sequence[str], command: str, description: str, kind: type[A
     """
     arguments = _merge_repeated_option(standardize_arguments(arguments), "--ignore")
     _check_common_mistakes(arguments, kind)
-    defaults = _load_defaults(arguments, usual or Config())
+    defaults = _load_defaults(arguments, base or Config())
     default = kind(**{f.name: getattr(defaults, f.name) for f in dataclasses.fields(defaults)})
     # Under mpirun every rank parses the same options, so only rank 0 prints help and errors.
-    is_rank_zero = own_rank() == 0
+    is_rank_zero = get_launcher_rank() == 0
     return tyro.cli(
         kind, args=arguments, default=default, prog=command, description=description, console_outputs=is_rank_zero
     )
@@ -155,9 +155,9 @@ def _load_defaults(arguments: Sequence[str], base: Config) -> Config:
         known, _ = parser.parse_known_args(list(arguments))
     except argparse.ArgumentError:
         return base  # An option lacks its value, which the full parser reports.
-    base = base.changed(model="mlp") if known.target else base
+    base = base.with_options(model="mlp") if known.target else base
     model = known.model or _apply_config_sources(known, base).model.model
-    return _apply_config_sources(known, with_usual(base, model, known.target))
+    return _apply_config_sources(known, with_model_defaults(base, model, known.target))
 
 
 def _apply_config_sources(known: argparse.Namespace, config: Config) -> Config:
@@ -165,17 +165,17 @@ def _apply_config_sources(known: argparse.Namespace, config: Config) -> Config:
     if known.resume is not None and (folder := RunDirectory(Path(known.resume))).config.is_file():
         config = load_run_config(folder)  # The command itself reports a missing run.
     if known.preset is not None:
-        preset(known.preset)  # Rejects an unknown name.
-        config = updated(config, PRESETS[known.preset], f"preset {known.preset}")
+        load_preset(known.preset)  # Rejects an unknown name.
+        config = apply_tables(config, PRESETS[known.preset], f"preset {known.preset}")
     return config if known.config is None else read_toml(Path(known.config), config, with_out=False)
 
 
 def as_config(arguments: Arguments) -> Config:
     """Return the run's `Config` from parsed arguments, without the options that only concern the command."""
-    return with_scale(Config(**{f.name: getattr(arguments, f.name) for f in dataclasses.fields(Config)}))
+    return with_default_scale(Config(**{f.name: getattr(arguments, f.name) for f in dataclasses.fields(Config)}))
 
 
-def check_unread(folder: Path, marker: str, *files: tuple[str, str | None, str]) -> None:
+def check_inputs_not_overwritten(folder: Path, marker: str, *files: tuple[str, str | None, str]) -> None:
     """Reject an output directory in which a result would overwrite an input file.
 
     Args:

@@ -3,7 +3,7 @@
 from typing import Literal, get_args
 
 from anabranch.errors import UsageError, flag
-from anabranch.models.parallel.layout import WORD
+from anabranch.models.parallel.layout import UNIT_ALIGNMENT
 from anabranch.models.parallel.plan import Cut
 from anabranch.objectives import check_penalty
 from anabranch.optim import DEFAULT_RULE
@@ -11,9 +11,9 @@ from anabranch.strategies import Strategy
 from anabranch.strategies.catalogue import CATALOGUE, make_strategy
 from anabranch.strategies.declaration import capabilities_of
 from anabranch.training.config.model import ModelDescription
-from anabranch.training.config.phase import Draw, PhaseOptions, usual_momentum
-from anabranch.training.config.schema import TERMS, Config, TrainingOptions
-from anabranch.training.config.tables import with_usual
+from anabranch.training.config.phase import Draw, PhaseOptions, fixed_default_momentum
+from anabranch.training.config.schema import OPTION_DECLARATIONS, Config, TrainingOptions
+from anabranch.training.config.tables import with_model_defaults
 from anabranch.utils.option_names import to_standard_value
 
 Need = Literal[
@@ -54,10 +54,10 @@ def check_before_launch(config: Config) -> None:
             make_strategy(name, DEFAULT_RULE, config.strategy_options(name))
 
 
-def check_settled(config: Config, strategy: Strategy) -> None:
+def check_resolved_config(config: Config, strategy: Strategy) -> None:
     """Reject invalid combinations in a fully resolved config, whose first phase trains with `strategy`."""
     name, options = config.parallel.strategy, config.training
-    PhaseOptions.of(options).check_momenta()
+    PhaseOptions.of(options).check_momentum()
     if options.decay != "all" and options.optimizer != "adamw":
         raise UsageError(
             f"{flag('decay')} {options.decay} requires the adamw optimizer, not {options.optimizer}. Remove "
@@ -89,7 +89,7 @@ def check_pretraining(config: Config) -> None:
 
 def check_minimums(config: Config) -> None:
     """Reject values below their declared minimum, and too many threads."""
-    for name, option in TERMS.items():
+    for name, option in OPTION_DECLARATIONS.items():
         value, minimum = config[name], option.range.least
         if minimum is not None and isinstance(value, int | float) and not value >= minimum:  # NaN, too
             message = f"{flag(name)} must be {minimum} or more, not {value}."
@@ -104,12 +104,12 @@ def check_minimums(config: Config) -> None:
 def _check_needs(config: Config, *needs: Need, asynchronous: bool = False) -> None:
     """Reject options that were changed from their default although the run lacks a requirement in `needs`."""
     finetuning = config.capabilities(config.finetuning_strategy)
-    defaults = with_usual(Config(), config.model.model, config.data.target).changed(
-        momentum=usual_momentum(config.training.optimizer, config.capabilities()),
-        finetune_momentum=usual_momentum(config.finetuning.finetune_optimizer, finetuning),
+    defaults = with_model_defaults(Config(), config.model.model, config.data.target).with_options(
+        momentum=fixed_default_momentum(config.training.optimizer, config.capabilities()),
+        finetune_momentum=fixed_default_momentum(config.finetuning.finetune_optimizer, finetuning),
     )
     for need in needs:
-        changed = [name for name, option in TERMS.items() if need in option.needs and config[name] != defaults[name]]
+        changed = [name for name, option in OPTION_DECLARATIONS.items() if need in option.needs and config[name] != defaults[name]]
         changed_flags = [
             flag(name) if config[name] is True else f"{flag(name)} {to_standard_value(name, config[name])}"
             for name in changed
@@ -136,7 +136,7 @@ def _unmet_need_message(config: Config, need: Need, options: list[str], *, async
             return format_unused(f"an MLP, a CNN or a custom module, but the model is {model}")
         case "denoising" | "contrastive" if pretraining != need:
             return format_unused(f"{flag('pretraining')} {need}, but this run uses {pretraining}")
-        case "activation" if not model.activated:
+        case "activation" if not model.has_activation_option:
             return format_unused(f"an MLP or a CNN with a configurable activation, but the model is {model}")
         case "mlp" if model.kind != "mlp":
             return format_unused(f"an MLP, but the model is {model}")
@@ -268,7 +268,7 @@ def check_recomputing(cut: Cut, microbatches: int, *, recompute: bool) -> None:
 
 def _check_width(model: ModelDescription, ranks: int, option: str) -> None:
     """Reject a DBN so narrow that a rank would get no units. Hidden units are divided in groups of four."""
-    max_ranks = max(model.sizes[1:], default=0) // WORD if model.kind == "dbn" else ranks
+    max_ranks = max(model.sizes[1:], default=0) // UNIT_ALIGNMENT if model.kind == "dbn" else ranks
     if max_ranks < ranks:
         suggest_fewer = max_ranks > 1 or option == "parts"  # Removing --parts would not help, because its default is 2.
         remedy = f"Use {flag(option)} {max(max_ranks, 1)} or less" if suggest_fewer else f"Remove {flag(option)}"
@@ -325,11 +325,11 @@ def _check_data_servers(config: Config) -> None:
         )
     if config.layout.span > 1:
         raise UsageError(f"{option} requires one rank per worker, but each worker has {config.layout.span}. {remedy}.")
-    if not config.capabilities().foreseen:
+    if not config.capabilities().prefetchable:
         raise UsageError(
             f"{option} prepares minibatches in advance, which {flag('strategy')} {strategy} does not allow. {remedy}."
         )
-    if config.parallel.of_strategy().get("balance"):
+    if config.parallel.explicit_strategy_options().get("balance"):
         raise UsageError(
             f"{option} prepares minibatches in advance, but {flag('balance')} reassigns the examples at every step. "
             "Remove one of the two options."

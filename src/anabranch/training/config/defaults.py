@@ -43,19 +43,19 @@ from dataclasses import dataclass, field
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.optim import RuleName
 from anabranch.strategies.declaration import SIGNED_RULE, Capabilities
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 
 MIN_BATCH = 20  # Summed over workers. With smaller batches, the default rates leave many units dead or saturated.
 MIN_EPOCH_STEPS = 8  # Applies however small the dataset is.
-TRIAL = 100  # Smaller datasets are treated as smoke tests and get no warnings about training quality.
+SMOKE_TEST_EXAMPLES = 100  # Smaller datasets are treated as smoke tests and get no warnings about training quality.
 SMALL_MODULE = 100_000  # A custom module with fewer parameters is assumed not to be pretrained.
 FEW_STEPS = 5000  # A DBN with fewer single-process steps per layer counts as a short run.
-EAGER_STD, CAUTIOUS_RATE = 0.1, 0.2  # Initial weight scale and fine-tuning learning rate of a short DBN run.
-BOLD_STD = 0.3  # For short runs with persistent chains, which then mix better, or without a learning rate.
+SHORT_RUN_STD, SHORT_RUN_FINETUNE_RATE = 0.1, 0.2  # Initial weight scale and fine-tuning learning rate of a short DBN run.
+SHORT_RUN_LARGE_STD = 0.3  # For short runs with persistent chains, which then mix better, or without a learning rate.
 
-USUAL_BATCH = 100  # Hinton's guide, section 6
-USUAL_STEPS = 64  # Steps per epoch that the default batch size aims for on small datasets.
+DEFAULT_BATCH_SIZE = 100  # Hinton's guide, section 6
+TARGET_EPOCH_STEPS = 64  # Steps per epoch that the default batch size aims for on small datasets.
 MIN_LOCAL_BATCH = 5  # For a worker that takes local steps.
 _MOMENTUM = 0.9  # Hinton's guide, section 9
 _VARIANCE_MOMENTUM = 0.5  # For an RBM that learns its variances.
@@ -71,12 +71,12 @@ _MAX_ELASTIC_STEPS = 80  # Upper bound on the number of workers times the synchr
 _SAMPLE, _SAMPLERS = 0.9, 4  # Line searches: each of up to 4 workers samples this fraction of the data per batch.
 _WARM_STEPS, _WARM_MOMENTUM = 320, 0.5  # For a warm start, whose gradients are not clipped.
 
-MIN_WORKER_EXAMPLES = MIN_LOCAL_BATCH * USUAL_STEPS
+MIN_WORKER_EXAMPLES = MIN_LOCAL_BATCH * TARGET_EPOCH_STEPS
 """Number of examples per worker below which the batch size cannot shrink further, so that epochs have fewer steps."""
 
 
 @dataclass(frozen=True)
-class StepRules:
+class Heuristics:
     """Heuristics that choose default hyperparameters for a network trained by backpropagation.
 
     Attributes:
@@ -100,11 +100,11 @@ class StepRules:
     small_module: bool = field(default=False, kw_only=True)
 
     @property
-    def sluggish(self) -> bool:
+    def learns_slowly(self) -> bool:
         """Whether there are enough asynchronous or elastic workers that an epoch moves the weights only a little."""
         return self.workers > 2 * _ASYNC_WORKERS and self.entry.steps in ("late", "on springs")
 
-    def rate(self, rule: RuleName, base_rate: float, momentum: float) -> float:
+    def choose_learning_rate(self, rule: RuleName, base_rate: float, momentum: float) -> float:
         """Return the initial learning rate for the optimizer `rule`, starting from `base_rate`, the default for SGD."""
         high_momentum = rule == "sgd" and _MOMENTUM < momentum < 1  # An out-of-range momentum gets its own error later.
         rate = (
@@ -138,9 +138,9 @@ class StepRules:
 
     def _short_epoch_factor(self) -> float:
         """Return the factor by which fixed-length steps must grow to make up for an epoch with few steps."""
-        return max(1, USUAL_STEPS / max(MIN_EPOCH_STEPS, self.examples / self.workers / self.batch()))
+        return max(1, TARGET_EPOCH_STEPS / max(MIN_EPOCH_STEPS, self.examples / self.workers / self.choose_batch_size()))
 
-    def momentum(self, rule: RuleName) -> float:
+    def choose_momentum(self, rule: RuleName) -> float:
         """Return the default momentum for the optimizer `rule`, which is 0 for all but SGD."""
         if rule == "sgd" and self.entry.minimises:
             return _WARM_MOMENTUM
@@ -152,43 +152,43 @@ class StepRules:
         """Return the factor by which the strategy's outer momentum amplifies an update."""
         return (self.entry.gain or self.workers) if self.entry.steps == "in rounds" else 1
 
-    def clipping(self, batch: int) -> float | None:
+    def choose_clip_norm(self, batch: int) -> float | None:
         """Return the gradient clipping norm for the batch size `batch`, or None for no clipping."""
         if not self.entry.ruled or self.entry.signed or self.entry.steps == "otherwise":
             return None
-        steady = self.convolutional and batch >= USUAL_BATCH and self.entry.steps in ("together", "alone")
+        steady = self.convolutional and batch >= DEFAULT_BATCH_SIZE and self.entry.steps in ("together", "alone")
         return _CNN_CLIP_NORM if steady else _CLIP_NORM
 
-    def batch(self) -> int:
+    def choose_batch_size(self) -> int:
         """Return the default batch size per worker."""
         if self.entry.steps in ("together", "otherwise"):
             # Strategies that minimize a function split each batch themselves, so it is not divided here.
-            return fitting_batch(self.examples, 1 if self.entry.minimises else self.workers)
+            return default_batch_size(self.examples, 1 if self.entry.minimises else self.workers)
         return _batch_for_shard(self.examples // self.workers, MIN_BATCH if self.workers == 1 else MIN_LOCAL_BATCH)
 
-    def options(self, epochs: int, given: Collection[str]) -> dict[str, float | str]:
-        """Return better values, by option name, for strategy options that the user did not set (not in `given`)."""
+    def choose_strategy_options(self, epochs: int, user_options: Collection[str]) -> dict[str, float | str]:
+        """Return better values, by option name, for strategy options that the user did not set (not in `user_options`)."""
         chosen: dict[str, float | str] = {}
         if every := self._sync_interval():
             chosen["every"] = every
         if (
             self.entry.minimises
-            and (warm_epochs := min(epochs // 4, round(_WARM_STEPS * self.batch() / self.examples))) > 1
+            and (warm_epochs := min(epochs // 4, round(_WARM_STEPS * self.choose_batch_size() / self.examples))) > 1
         ):
             chosen["warm_start"] = float(warm_epochs)
-        if self.entry.steps == "otherwise" and "directions" in self.entry.takes and "directions" not in given:
+        if self.entry.steps == "otherwise" and "directions" in self.entry.takes and "directions" not in user_options:
             chosen["directions"] = "conjugate-gradient"
-            sample = max(_SAMPLE * _SAMPLERS / self.workers, USUAL_BATCH / self.examples)
-            if sample < _SAMPLE and "draws" not in given:
+            sample = max(_SAMPLE * _SAMPLERS / self.workers, DEFAULT_BATCH_SIZE / self.examples)
+            if sample < _SAMPLE and "draws" not in user_options:
                 chosen["sample"] = float(f"{sample:.2g}")
-        return {name: value for name, value in chosen.items() if name not in given}
+        return {name: value for name, value in chosen.items() if name not in user_options}
 
     def _sync_interval(self) -> int | None:
         """Return a shorter synchronization interval in steps if the strategy's default is too long, otherwise None."""
         default = self.entry.defaults.get("every")
         if not isinstance(default, int):
             return None
-        epoch_steps = -(-self.examples // self.workers // self.batch())
+        epoch_steps = -(-self.examples // self.workers // self.choose_batch_size())
         limit = {"in rounds": epoch_steps, "on springs": _MAX_ELASTIC_STEPS // self.workers}.get(
             self.entry.steps, default
         )
@@ -196,7 +196,7 @@ class StepRules:
 
 
 @dataclass(frozen=True)
-class RBMStepRules(StepRules):
+class RBMHeuristics(Heuristics):
     """Heuristics that choose default hyperparameters for pretraining a DBN layer: an RBM or a denoising autoencoder.
 
     Attributes:
@@ -212,9 +212,9 @@ class RBMStepRules(StepRules):
     served: bool = False
     learns_variance: bool = False
 
-    def rate(self, rule: RuleName, base_rate: float, momentum: float) -> float:
+    def choose_learning_rate(self, rule: RuleName, base_rate: float, momentum: float) -> float:
         """Return the initial learning rate of a DBN layer, at most `base_rate` because gradients are not clipped."""
-        rate = min(base_rate, super().rate(rule, base_rate, momentum))
+        rate = min(base_rate, super().choose_learning_rate(rule, base_rate, momentum))
         if not self.entry.ruled:
             return rate
         if self.served and self.entry.steps == "late":
@@ -225,23 +225,23 @@ class RBMStepRules(StepRules):
             rate *= min(1, (1 - min(momentum, _MOMENTUM)) / (1 - _VARIANCE_MOMENTUM) / self._outer_gain())
         return float(f"{rate / (2 if self.persistent else 1):.3g}")
 
-    def momentum(self, rule: RuleName) -> float:
+    def choose_momentum(self, rule: RuleName) -> float:
         """Return the default momentum of a DBN layer: 0 with persistent chains, at most 0.5 with learned variances."""
         if self.persistent:
             return 0.0
-        return min(super().momentum(rule), _VARIANCE_MOMENTUM if self.learns_variance else 1.0)
+        return min(super().choose_momentum(rule), _VARIANCE_MOMENTUM if self.learns_variance else 1.0)
 
-    def clipping(self, batch: int) -> float | None:
+    def choose_clip_norm(self, batch: int) -> float | None:
         """Return the gradient clipping norm of a DBN layer, or None unless the layer learns its variances."""
-        return _VARIANCE_CLIP_NORM if self.learns_variance and super().clipping(batch) else None
+        return _VARIANCE_CLIP_NORM if self.learns_variance and super().choose_clip_norm(batch) else None
 
-    def batch(self) -> int:
+    def choose_batch_size(self) -> int:
         """Return the default batch size per worker, raised for persistent chains so that there are enough chains."""
         min_chains = _batch_for_shard(self.examples // self.workers, MIN_BATCH) if self.persistent else 0
-        return max(super().batch(), min_chains)
+        return max(super().choose_batch_size(), min_chains)
 
 
-def fitting_batch(examples: int, workers: int, behavior: Behavior = CURRENT) -> int:
+def default_batch_size(examples: int, workers: int, behavior: Behavior = CURRENT) -> int:
     """Return the default per-worker batch size for `workers` that take every step together.
 
     The batch size is 100. For small datasets, the global batch is 1/64 of the examples but at least 20, or 1/8 of the
@@ -253,15 +253,15 @@ def fitting_batch(examples: int, workers: int, behavior: Behavior = CURRENT) -> 
 def _batch_for_shard(shard_size: int, minimum: int) -> int:
     """Return the batch size for a shard of `shard_size` examples: `minimum` or more, if that leaves enough steps."""
     return max(
-        min(USUAL_BATCH, max(shard_size // USUAL_STEPS, min(minimum, shard_size // MIN_EPOCH_STEPS))),
+        min(DEFAULT_BATCH_SIZE, max(shard_size // TARGET_EPOCH_STEPS, min(minimum, shard_size // MIN_EPOCH_STEPS))),
         min(2, shard_size),
         1,
     )
 
 
-def tell_idle(examples: int, workers: int, entry: Capabilities) -> None:
+def warn_of_excess_workers(examples: int, workers: int, entry: Capabilities) -> None:
     """Warn if fewer workers would train equally well, because the dataset is small or updates overwrite each other."""
-    if examples < TRIAL:
+    if examples < SMOKE_TEST_EXAMPLES:
         return
     useful_workers = max(1, examples // MIN_WORKER_EXAMPLES)
     if workers > 1 and entry.overwrites:
@@ -271,6 +271,6 @@ def tell_idle(examples: int, workers: int, entry: Capabilities) -> None:
         )
     elif workers > useful_workers:
         notice(
-            f"Each of the {workers} workers has only {counted(examples // workers, 'example')}. "
-            f"{counted(useful_workers, 'worker')} would train equally well in less time."
+            f"Each of the {workers} workers has only {format_count(examples // workers, 'example')}. "
+            f"{format_count(useful_workers, 'worker')} would train equally well in less time."
         )

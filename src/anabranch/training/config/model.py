@@ -6,9 +6,9 @@ from dataclasses import dataclass, field, replace
 from anabranch.errors import UsageError, flag
 from anabranch.models.convolutional import Convolutional
 from anabranch.models.convolutional.catalogue import ARCHITECTURES
-from anabranch.utils.imports import is_path
+from anabranch.utils.imports import is_import_path
 
-PROGRAM = "python:"
+PYTHON_OBJECT_PREFIX = "python:"
 """Prefix of an option value that stands for an object passed from Python, as in `python:MyModule`."""
 
 LAYERED = ("dbn", "mlp")
@@ -41,42 +41,42 @@ class ModelDescription:
             return cls(kind, _parse_sizes(text, rest) if rest else ())
         if kind in ARCHITECTURES:
             return cls(kind, network=_parse_network(text, rest))
-        if text.startswith(PROGRAM):
+        if text.startswith(PYTHON_OBJECT_PREFIX):
             return cls("object", name=rest)
         if kind == "rbm":
             raise UsageError(f"To train an RBM, use a DBN with one layer: {flag('model')} dbn:{rest or '784-500'}.")
-        if not is_path(text):
+        if not is_import_path(text):
             raise UsageError(_unknown_model_message(kind))
         return cls("function", name=text)
 
     @property
-    def layered(self) -> bool:
+    def is_built_in(self) -> bool:
         """Whether the model is a built-in architecture rather than a user's module."""
         return self.kind in (*LAYERED, *ARCHITECTURES)
 
     @property
-    def of_pictures(self) -> bool:
+    def is_convolutional(self) -> bool:
         """Whether the model is a built-in convolutional network."""
         return self.kind in ARCHITECTURES
 
     @property
-    def activated(self) -> bool:
+    def has_activation_option(self) -> bool:
         """Whether `--activation` sets the model's activation function."""
-        return self.kind == "mlp" or (self.of_pictures and isinstance(ARCHITECTURES[self.kind].layers, str))
+        return self.kind == "mlp" or (self.is_convolutional and isinstance(ARCHITECTURES[self.kind].layers, str))
 
     @property
     def outputs(self) -> int | None:
         """The number of output units of an MLP or a CNN, or None if the description does not specify it."""
         return self.sizes[-1] if self.kind == "mlp" and self.sizes else self.network.outputs
 
-    def means(self, other: "ModelDescription") -> bool:
+    def matches(self, other: "ModelDescription") -> bool:
         """Return whether this description matches the complete description `other`, ignoring unspecified sizes."""
         shape, layers = self.network.shape or other.network.shape, self.network.layers or other.network.layers
         return replace(self, sizes=self.sizes or other.sizes, network=Convolutional(shape, layers)) == other
 
     def __str__(self) -> str:
         if self.kind == "object":
-            return f"{PROGRAM}{self.name}"
+            return f"{PYTHON_OBJECT_PREFIX}{self.name}"
         layers = "-".join(map(str, self.sizes)) or str(self.network)
         return self.name or ":".join([self.kind, *([layers] if layers else [])])
 

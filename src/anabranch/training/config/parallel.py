@@ -77,7 +77,7 @@ def flag_help(options: Mapping[str, Option]) -> str:
         group = {name: declaration for name, declaration in options.items() if declaration.help == description}
         names_by_default: dict[str, list[str]] = {}
         for name, declaration in group.items():
-            names_by_default.setdefault(declaration.usual, []).append(name)
+            names_by_default.setdefault(declaration.default_text, []).append(name)
         defaults = ", ".join(f"{text} for {' and '.join(names)}" for text, names in names_by_default.items())
         default = next(iter(names_by_default)) if len(names_by_default) == 1 else defaults
         is_switch = all(declaration.default is False for declaration in group.values())
@@ -93,7 +93,7 @@ def _strategy_help() -> str:
     return "\n".join(["Distributed training algorithm.", *lines, _CUSTOM_STRATEGY_HELP])
 
 
-def plain_strategies() -> str:
+def format_momentum_free_strategies() -> str:
     """Return the strategies whose default momentum is 0, as text in the form "a, b and c"."""
     *names, last = [name for name, entry in CATALOGUE.items() if entry.plain and entry.ruled]
     return f"{', '.join(names)} and {last}"
@@ -199,7 +199,7 @@ class _Processes:
     """Recompute activations in the backward pass instead of storing them, to save memory with --microbatches."""
 
     @property
-    def span(self) -> int:
+    def model_parallel_size(self) -> int:
         """The number of ranks per worker. `split` must already be resolved from "auto"."""
         if self.split == "auto":
             raise UsageError(
@@ -213,7 +213,7 @@ class _Processes:
 class ParallelOptions(_Processes, StrategyOptions, _Workers):  # The fields of the last base class come first.
     """Distributed training: strategy, workers and backend."""
 
-    def of_strategy(self) -> dict[str, Any]:
+    def explicit_strategy_options(self) -> dict[str, Any]:
         """Return the strategy options that have been set, by option name."""
         declared = fields(StrategyOptions)  # type: ignore[arg-type] # It is a dataclass at run time.
         return {f.name: value for f in declared if (value := getattr(self, f.name)) != f.default}
@@ -247,9 +247,9 @@ class RankLayout:
     @classmethod
     def of(cls, options: ParallelOptions, entries: Collection[Capabilities]) -> "RankLayout":
         """Return the layout of a run with these `options`, whose strategies have the capabilities `entries`."""
-        strategy_options, copies = options.of_strategy(), options.copies
+        strategy_options, copies = options.explicit_strategy_options(), options.copies
         parts = next((strategy_options.get("parts", entry.parts) for entry in entries if entry.parts is not None), None)
-        span = parts or options.span
+        span = parts or options.model_parallel_size
         default_per_replica = max(entry.defaults.get("workers_per_replica", 1) for entry in entries)
         per_replica = strategy_options.get("workers_per_replica", default_per_replica)
         encoded = strategy_options.get("compress", NONE) != NONE or strategy_options.get("push", GRADIENTS) != GRADIENTS
@@ -289,7 +289,7 @@ class RankLayout:
         """The number of processes that the MPI or torch backend runs."""
         return self.carriers or self.ranks
 
-    def workers_among(self, started: int) -> int:
+    def count_workers(self, started: int) -> int:
         """Return the number of workers when a launcher has started `started` ranks, or raise if that cannot fit."""
         server_ranks = self.servers * self.span + self.data_servers
         if (started - server_ranks) % self.span:

@@ -14,11 +14,11 @@ from anabranch.optim import WEIGHT_DECAY, Decay, Rule, RuleName, Schedule
 from anabranch.strategies import Convergence, FixedEpochs, Patience, Stopping
 from anabranch.strategies.declaration import Capabilities
 from anabranch.training.config.defaults import (
-    StepRules,
-    fitting_batch,
+    Heuristics,
+    default_batch_size,
 )
-from anabranch.training.config.schema import FineTuningOptions, Kept, StopRule, TrainingOptions
-from anabranch.utils.fields import Usual
+from anabranch.training.config.schema import FineTuningOptions, KeepPolicy, StopRule, TrainingOptions
+from anabranch.utils.fields import DefaultFloat
 
 _MOMENTUM, _EARLY_MOMENTUM = 0.9, 0.5  # Hinton's guide, section 9
 
@@ -41,7 +41,7 @@ class PhaseOptions:
     early_momentum: float | None = 0.0
     early_epochs: int = 0
     patience: int | None = None
-    keep: Kept = "last"
+    keep: KeepPolicy = "last"
     warm_up: int = 0
     clip_norm: float | None = None
     accumulate: int = 1
@@ -53,41 +53,41 @@ class PhaseOptions:
         """Extract the phase options from the training or fine-tuning options `table`."""
         return cls(**{name: getattr(table, table_name) for name, table_name in _table_field_names(table).items()})
 
-    def within(self, table: Table) -> Table:
+    def apply_to(self, table: Table) -> Table:
         """Return a copy of the training or fine-tuning options `table` with this phase's values."""
         changes: dict[str, Any] = {
             table_name: getattr(self, name) for name, table_name in _table_field_names(table).items()
         }
         return replace(table, **changes)
 
-    def suited(self, heuristics: StepRules) -> "PhaseOptions":
+    def with_heuristic_defaults(self, heuristics: Heuristics) -> "PhaseOptions":
         """Return a copy whose unset hyperparameters are chosen by the heuristics."""
-        momentum = heuristics.momentum(self.optimizer) if self.momentum is None else self.momentum
-        batch = heuristics.batch() if self.batch_size is None else self.batch_size
-        is_rate_set = not isinstance(self.learning_rate, Usual)
+        momentum = heuristics.choose_momentum(self.optimizer) if self.momentum is None else self.momentum
+        batch = heuristics.choose_batch_size() if self.batch_size is None else self.batch_size
+        is_rate_set = not isinstance(self.learning_rate, DefaultFloat)
         return replace(
             self,
             learning_rate=self.learning_rate
             if is_rate_set
-            else heuristics.rate(self.optimizer, self.learning_rate, momentum),
+            else heuristics.choose_learning_rate(self.optimizer, self.learning_rate, momentum),
             momentum=momentum,
             early_momentum=_resolve_early_momentum(self.early_momentum, momentum),
             batch_size=batch,
-            clip_norm=heuristics.clipping(batch) if self.clip_norm is None else self.clip_norm,
+            clip_norm=heuristics.choose_clip_norm(batch) if self.clip_norm is None else self.clip_norm,
         )
 
-    def settled(
+    def with_fixed_defaults(
         self, strategy: Capabilities, workers: int, examples: int, behavior: Behavior = CURRENT
     ) -> "PhaseOptions":
         """Return a copy whose unset momentum and batch size have the fixed defaults of `--defaults plain`.
 
         The early momentum is at most the later one, so that `--momentum 0` disables momentum from the first epoch.
         """
-        default_momentum = usual_momentum(self.optimizer, strategy)
+        default_momentum = fixed_default_momentum(self.optimizer, strategy)
         momentum = default_momentum if self.momentum is None else self.momentum
         early = _resolve_early_momentum(self.early_momentum, momentum)
         batch_divisor = 1 if strategy.minimises else workers  # Such strategies split each batch themselves.
-        batch = fitting_batch(examples, batch_divisor, behavior) if self.batch_size is None else self.batch_size
+        batch = default_batch_size(examples, batch_divisor, behavior) if self.batch_size is None else self.batch_size
         return replace(self, momentum=momentum, early_momentum=early, batch_size=batch)
 
     @property
@@ -125,7 +125,7 @@ class PhaseOptions:
             return Patience(self.patience, self.epochs)
         return Convergence(self.tolerance, self.epochs) if self.stop == "convergence" else FixedEpochs(self.epochs)
 
-    def check_momenta(self) -> None:
+    def check_momentum(self) -> None:
         """Reject a momentum for any optimizer other than SGD."""
         momentum = self.momentum or self.early_momentum
         if momentum and self.optimizer != "sgd":
@@ -155,7 +155,7 @@ def _table_field_names(table: TrainingOptions | FineTuningOptions) -> dict[str, 
     }
 
 
-def usual_momentum(rule: RuleName, strategy: Capabilities) -> float:
+def fixed_default_momentum(rule: RuleName, strategy: Capabilities) -> float:
     """Return the fixed default momentum: 0.9 for SGD, or 0 for other optimizers or if the strategy's paper has none."""
     return _MOMENTUM if rule == "sgd" and not strategy.plain else 0.0
 

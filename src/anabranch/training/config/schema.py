@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, Self
 import torch
 import tyro
 
-from anabranch.data import TODAY, Rules, Scale
+from anabranch.data import CURRENT_RULES, Rules, Scale
 from anabranch.data.augmentation.description import Augmentation
 from anabranch.data.config import Behavior
 from anabranch.data.formats.content import Header
@@ -21,26 +21,26 @@ from anabranch.objectives.numerics import Numerics
 from anabranch.optim import WEIGHT_DECAY, Decay, RuleName, Schedule
 from anabranch.strategies.catalogue import Options, find
 from anabranch.strategies.declaration import Capabilities
-from anabranch.training.config.model import PROGRAM, ModelDescription
+from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.config.parallel import ParallelOptions as ParallelOptions
-from anabranch.training.config.parallel import RankLayout, plain_strategies
+from anabranch.training.config.parallel import RankLayout, format_momentum_free_strategies
 from anabranch.training.config.parallel import World as World
-from anabranch.utils.fields import Usual, option, options_of
-from anabranch.utils.formatting import separated
+from anabranch.utils.fields import DefaultFloat, option, options_of
+from anabranch.utils.formatting import split_names
 
 StopRule = Literal["epochs", "convergence"]
-Kept = Literal["last", "best"]
-Arithmetic = Literal["auto", Precision]
+KeepPolicy = Literal["last", "best"]
+DtypeOption = Literal["auto", Precision]
 Device = Literal["auto", "cpu", "cuda"]
-Steps = Literal["auto", "suited", "plain"]
+DefaultsMode = Literal["auto", "suited", "plain"]
 BiasStart = Literal["zero", "data"]
 LayerObjective = Literal["contrastive", "denoising"]
 
-USUAL_VALIDATION = 0.1
+DEFAULT_VALIDATION_FRACTION = 0.1
 _MOMENTUM_HELP = f"""\
 Momentum of SGD. 0 disables momentum in all epochs, including the early ones.
 Default: chosen by --defaults, 0.9 for one process.
-With --defaults plain it is 0 for {plain_strategies()}, as in their papers."""
+With --defaults plain it is 0 for {format_momentum_free_strategies()}, as in their papers."""
 
 
 @dataclass(frozen=True)
@@ -125,7 +125,7 @@ class ModelOptions:
     groups: Annotated[str | None, tyro.conf.arg(metavar="SIZES")] = option(None, needs=["dbn"])
     """Group sizes of Potts units, for data that is already one-hot encoded.
     Pass one size for all groups (21), or one size per group (3,2,5)."""
-    initial_std: float = option(Usual(0.01), needs=["dbn"])
+    initial_std: float = option(DefaultFloat(0.01), needs=["dbn"])
     """Standard deviation of the initial RBM weights.
     For a DBN that trains for few steps, the default is raised to 0.1 or 0.3."""
     activation: Activation = option("relu", needs=["activation"])
@@ -159,9 +159,9 @@ class TrainingOptions:
     optimizer: RuleName = option("sgd", needs=["optimizer"])
     """Optimizer, as in torch.optim. adamw uses --weight-decay.
     Convolutional networks have their own default optimizer, learning rate and schedule."""
-    learning_rate: float = option(Usual(0.1), needs=["optimizer"])
+    learning_rate: float = option(DefaultFloat(0.1), needs=["optimizer"])
     """Initial learning rate. Default: chosen by --defaults. Alias: --lr."""
-    steps: Annotated[Steps, tyro.conf.arg(name="defaults")] = option("auto", resumable=True)
+    steps: Annotated[DefaultsMode, tyro.conf.arg(name="defaults")] = option("auto", resumable=True)
     """How to choose the learning rate, momentum, batch size and gradient clipping if you do not set them.
     suited: adapt them to the optimizer, strategy, number of workers and data.
     plain: use fixed values.
@@ -230,11 +230,11 @@ class TrainingOptions:
     patience: Annotated[int | None, tyro.conf.arg(metavar="EPOCHS")] = option(None, needs=["network", "synchronous"])
     """Stop early after this many epochs without a new lowest validation loss.
     The validation set is held out of the training set (see --validation-fraction)."""
-    keep: Kept = option("last", needs=["network", "synchronous"])
+    keep: KeepPolicy = option("last", needs=["network", "synchronous"])
     """Which weights to keep: those of the last epoch, or of the epoch with the lowest validation loss (best)."""
     seed: int = 0
     """Random seed for the data split, initial weights, data order and noise."""
-    dtype: Arithmetic = "float32"
+    dtype: DtypeOption = "float32"
     """Floating-point precision of training.
     bf16-mixed: bfloat16 matmuls with float32 weights.
     tf32: float32, with matmul inputs rounded to a 10-bit mantissa on a GPU; plain float32 on the CPU.
@@ -256,21 +256,21 @@ class TrainingOptions:
         return self.dtype
 
     @property
-    def place(self) -> torch.device:
+    def torch_device(self) -> torch.device:
         """The `device` option as a `torch.device`. It must already be resolved from "auto"."""
         if self.device == "auto":
             raise ValueError("device is still 'auto'. Resolve it first with anabranch.training.device.")
         return torch.device(self.device)
 
     @property
-    def kept(self) -> torch.dtype:
+    def feature_dtype(self) -> torch.dtype:
         """The dtype of floating-point features in memory: float64 for a float64 run, otherwise float32."""
         return torch.float64 if self.dtype == "float64" else torch.float32
 
     @property
     def numerics(self) -> Numerics:
         """The precision, device and matmul implementation of the run. `dtype` and `device` must be resolved."""
-        return Numerics(self.precision, self.place, self.products)
+        return Numerics(self.precision, self.torch_device, self.products)
 
 
 @dataclass(frozen=True)
@@ -283,7 +283,7 @@ class FineTuningOptions:
     """Per-worker batch size for fine-tuning. Default: 100, or less for small datasets (see --batch-size)."""
     finetune_optimizer: RuleName = option("sgd", needs=["fine-tuning"])
     """Optimizer for fine-tuning."""
-    finetune_learning_rate: float = option(Usual(0.5), needs=["fine-tuning"])
+    finetune_learning_rate: float = option(DefaultFloat(0.5), needs=["fine-tuning"])
     """Initial learning rate for fine-tuning. Default: chosen by --defaults."""
     finetune_momentum: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = option(None, needs=["fine-tuning"])
     """Momentum of SGD for fine-tuning. Default: chosen by --defaults."""
@@ -331,7 +331,7 @@ class RunOptions:
     """Also write TensorBoard event files to the run directory."""
     verbose: bool = option(False, resumable=True)
     """After every epoch, print each rank's samples per second and the fraction of time that it spent waiting."""
-    rules: Rules = TODAY
+    rules: Rules = CURRENT_RULES
     """Version of the rules for reading and scaling data and for choosing defaults.
     2 is current. Older runs use 1 or 3, and keep that version when resumed (see docs/data.md)."""
 
@@ -358,9 +358,9 @@ class Config:
     def __getitem__(self, name: str) -> Any:
         return getattr(getattr(self, GROUP_OF[name]), name)
 
-    def changed(self, **options: Any) -> Self:
+    def with_options(self, **options: Any) -> Self:
         """Return a copy with new values for `options`, which may belong to any group."""
-        changes = {group: replace(getattr(self, group), **table) for group, table in grouped(options).items()}
+        changes = {group: replace(getattr(self, group), **table) for group, table in group_options(options).items()}
         return replace(self, **changes)
 
     @cached_property
@@ -401,15 +401,15 @@ class Config:
         """Return the options to pass to `strategy`, without those that only the run's other strategy accepts."""
         capabilities = self.capabilities(strategy)
         excluded = {name for other in self.all_capabilities for name in other.takes} - set(capabilities.takes)
-        values = {name: value for name, value in self.parallel.of_strategy().items() if name not in excluded}
+        values = {name: value for name, value in self.parallel.explicit_strategy_options().items() if name not in excluded}
         return Options(**values, hosting=self.layout.hosting if capabilities.hosted else None)
 
     @property
-    def reading(self) -> dict[str, Any]:
+    def load_arguments(self) -> dict[str, Any]:
         """The keyword arguments for `anabranch.data.load` that control how the data is read and split."""
         data = self.data
         has_classes = data.classes is not None or self.model.outputs == "logistic"
-        default_problem = "auto" if data.target else None if self.model.description.layered else "classification"
+        default_problem = "auto" if data.target else None if self.model.description.is_built_in else "classification"
         implied = (
             "regression" if self.model.outputs == "linear" else "classification" if has_classes else default_problem
         )
@@ -420,33 +420,33 @@ class Config:
             "seed": self.training.seed,
             "test_fraction": data.test_fraction,
             "problem": data.problem or implied,
-            "ignore": separated(data.ignore or ""),
-            "sample_weight": None if (data.sample_weight or "").startswith(PROGRAM) else data.sample_weight,
+            "ignore": split_names(data.ignore or ""),
+            "sample_weight": None if (data.sample_weight or "").startswith(PYTHON_OBJECT_PREFIX) else data.sample_weight,
             "categorical": self.model.units == "potts" and self.model.groups is None,
             "subsample": 1.0 if data.subsample is None else data.subsample,
         }
 
     @property
-    def watched_fraction(self) -> float:
+    def monitored_fraction(self) -> float:
         """The fraction of the training set held out for early stopping or best-epoch selection, or 0 for neither."""
         is_monitored = self.training.patience is not None or self.training.keep == "best"
-        return (self.data.validation_fraction or USUAL_VALIDATION) if is_monitored else 0.0
+        return (self.data.validation_fraction or DEFAULT_VALIDATION_FRACTION) if is_monitored else 0.0
 
     @property
-    def measured_on(self) -> Literal["test", "validation"]:
+    def evaluation_split(self) -> Literal["test", "validation"]:
         """The split on which the final result is measured. A validation set that guided training is never used."""
-        return "validation" if self.data.validation_fraction and not self.watched_fraction else "test"
+        return "validation" if self.data.validation_fraction and not self.monitored_fraction else "test"
 
 
 GROUPS = tuple(group.name for group in fields(Config) if group.name != "user_strategy")
 """The fields of `Config` that hold options. They are the tables of `config.toml`."""
 _OPTIONS = [(group, spec) for group in GROUPS for spec in options_of(type(getattr(Config(), group)), undeclared=True)]
 GROUP_OF = {spec.name: group for group, spec in _OPTIONS}
-TERMS = {spec.name: spec for _, spec in _OPTIONS}
+OPTION_DECLARATIONS = {spec.name: spec for _, spec in _OPTIONS}
 """The declaration of every option, in the order of `--help`."""
 
 
-def grouped(options: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+def group_options(options: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
     """Sort a flat mapping of option values into the tables of `config.toml`."""
     tables: dict[str, dict[str, Any]] = {}
     for name, value in options.items():

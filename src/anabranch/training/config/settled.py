@@ -4,23 +4,23 @@ from dataclasses import replace
 from typing import Any
 
 from anabranch.training.config.defaults import (
-    BOLD_STD,
-    CAUTIOUS_RATE,
-    EAGER_STD,
+    SHORT_RUN_LARGE_STD,
+    SHORT_RUN_FINETUNE_RATE,
+    SHORT_RUN_STD,
     FEW_STEPS,
     SMALL_MODULE,
-    USUAL_BATCH,
-    USUAL_STEPS,
-    RBMStepRules,
-    StepRules,
+    DEFAULT_BATCH_SIZE,
+    TARGET_EPOCH_STEPS,
+    RBMHeuristics,
+    Heuristics,
 )
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
-from anabranch.utils.fields import Usual
-from anabranch.utils.formatting import counted
+from anabranch.utils.fields import DefaultFloat
+from anabranch.utils.formatting import format_count
 
 
-def settled(
+def resolve_defaults(
     config: Config,
     examples: int,
     *,
@@ -42,10 +42,10 @@ def settled(
     if layerwise is None:
         layerwise = config.model.description.kind == "dbn"
     if config.data.deal.startswith("dirichlet") and config.parallel.dirichlet_prior is None:
-        config = config.changed(dirichlet_prior="frequencies")  # Stored, because runs without it load as uniform.
+        config = config.with_options(dirichlet_prior="frequencies")  # Stored, because runs without it load as uniform.
     common_arguments = config.capabilities(), config.parallel.workers, examples
     if layerwise:
-        heuristics: StepRules = RBMStepRules(
+        heuristics: Heuristics = RBMHeuristics(
             *common_arguments,
             persistent=config.training.persistent,
             variance=variance,
@@ -54,20 +54,20 @@ def settled(
         )
     else:
         model = config.model.description
-        sigmoid = model.activated and config.model.activation == "sigmoid"
-        small = not model.layered and parameters is not None and parameters < SMALL_MODULE
+        sigmoid = model.has_activation_option and config.model.activation == "sigmoid"
+        small = not model.is_built_in and parameters is not None and parameters < SMALL_MODULE
         # Filters see small patches of an image, so the offset of the full input does not matter to them.
-        heuristics = StepRules(
+        heuristics = Heuristics(
             *common_arguments,
-            0.0 if model.of_pictures else offset,
-            model.of_pictures,
+            0.0 if model.is_convolutional else offset,
+            model.is_convolutional,
             sigmoid=sigmoid,
             small_module=small,
         )
-    is_short_run = layerwise and config.training.epochs * max(USUAL_STEPS, examples // USUAL_BATCH) < FEW_STEPS
+    is_short_run = layerwise and config.training.epochs * max(TARGET_EPOCH_STEPS, examples // DEFAULT_BATCH_SIZE) < FEW_STEPS
     return replace(
         config,
-        data=replace(config.data, validation_fraction=config.watched_fraction or config.data.validation_fraction),
+        data=replace(config.data, validation_fraction=config.monitored_fraction or config.data.validation_fraction),
         model=_resolve_initial_std(config, heuristics) if is_short_run else config.model,
         parallel=_resolve_strategy_options(config, heuristics),
         training=_resolve_training(config, heuristics),
@@ -75,29 +75,29 @@ def settled(
     )
 
 
-def _resolve_training(config: Config, heuristics: StepRules) -> TrainingOptions:
+def _resolve_training(config: Config, heuristics: Heuristics) -> TrainingOptions:
     """Return the training options with default values for the unset hyperparameters."""
     phase = PhaseOptions.of(config.training)
     if _uses_heuristics(config, phase):
-        return phase.suited(heuristics).within(config.training)
+        return phase.with_heuristic_defaults(heuristics).apply_to(config.training)
     arguments = config.capabilities(), heuristics.workers, heuristics.examples
-    return phase.settled(*arguments, config.run.behavior).within(config.training)
+    return phase.with_fixed_defaults(*arguments, config.run.behavior).apply_to(config.training)
 
 
-def _resolve_initial_std(config: Config, heuristics: StepRules) -> ModelOptions:
+def _resolve_initial_std(config: Config, heuristics: Heuristics) -> ModelOptions:
     """Return the model options with larger initial weights for a DBN that trains for few steps."""
-    if not (isinstance(config.model.initial_std, Usual) and _uses_heuristics(config, PhaseOptions.of(config.training))):
+    if not (isinstance(config.model.initial_std, DefaultFloat) and _uses_heuristics(config, PhaseOptions.of(config.training))):
         return config.model
-    use_large_std = config.training.persistent or heuristics.sluggish or not heuristics.entry.ruled
-    return replace(config.model, initial_std=BOLD_STD if use_large_std else EAGER_STD)
+    use_large_std = config.training.persistent or heuristics.learns_slowly or not heuristics.entry.ruled
+    return replace(config.model, initial_std=SHORT_RUN_LARGE_STD if use_large_std else SHORT_RUN_STD)
 
 
-def _resolve_strategy_options(config: Config, heuristics: StepRules) -> ParallelOptions:
+def _resolve_strategy_options(config: Config, heuristics: Heuristics) -> ParallelOptions:
     """Return the parallel options with heuristic defaults for the strategy, if all phases use the same strategy."""
     options = config.parallel
     if config.finetuning_strategy != options.strategy or not _uses_heuristics(config, PhaseOptions.of(config.training)):
         return options
-    chosen: dict[str, Any] = heuristics.options(config.training.epochs, options.of_strategy())
+    chosen: dict[str, Any] = heuristics.choose_strategy_options(config.training.epochs, options.explicit_strategy_options())
     return replace(options, **chosen)
 
 
@@ -106,41 +106,41 @@ def _resolve_finetuning(config: Config, examples: int, *, layerwise: bool, few: 
     phase = PhaseOptions.of(config.finetuning)
     strategy, workers = config.capabilities(config.finetuning_strategy), config.finetuning_workers
     if not (layerwise and _uses_heuristics(config, phase)):
-        return phase.settled(strategy, workers, examples, config.run.behavior).within(config.finetuning)
-    heuristics = StepRules(strategy, workers, examples, pretrained=True)
-    if few and not heuristics.sluggish and isinstance(phase.learning_rate, Usual):
-        phase = replace(phase, learning_rate=Usual(CAUTIOUS_RATE))
-    return phase.suited(heuristics).within(config.finetuning)
+        return phase.with_fixed_defaults(strategy, workers, examples, config.run.behavior).apply_to(config.finetuning)
+    heuristics = Heuristics(strategy, workers, examples, pretrained=True)
+    if few and not heuristics.learns_slowly and isinstance(phase.learning_rate, DefaultFloat):
+        phase = replace(phase, learning_rate=DefaultFloat(SHORT_RUN_FINETUNE_RATE))
+    return phase.with_heuristic_defaults(heuristics).apply_to(config.finetuning)
 
 
-def chosen_steps(config: Config, resolved: Config) -> str:
+def describe_hyperparameters(config: Config, resolved: Config) -> str:
     """Return a log line with the hyperparameters that the heuristics chose for the first phase, or "" if none.
 
     The first argument holds the user's options, and the second the same config with its defaults resolved.
     """
     options, workers = PhaseOptions.of(resolved.training), resolved.parallel.workers
     if not (
-        isinstance(config.training.learning_rate, Usual) and _uses_heuristics(config, PhaseOptions.of(config.training))
+        isinstance(config.training.learning_rate, DefaultFloat) and _uses_heuristics(config, PhaseOptions.of(config.training))
     ):
         return ""
     optimizer_values = {"lr": options.learning_rate, "momentum": options.momentum, "batch": options.batch}
     chosen: dict[str, Any] = optimizer_values | {"clip": options.clip_norm} if resolved.capabilities().ruled else {}
-    user_options = config.parallel.of_strategy()
+    user_options = config.parallel.explicit_strategy_options()
     chosen |= {
         name.replace("_", " "): value
-        for name, value in resolved.parallel.of_strategy().items()
+        for name, value in resolved.parallel.explicit_strategy_options().items()
         if name not in user_options
     }
     summary = ", ".join(f"{name} {str(value).removesuffix('.0')}" for name, value in chosen.items() if value)
-    return summary and f"hyperparameters for {resolved.parallel.strategy} with {counted(workers, 'worker')}: {summary}"
+    return summary and f"hyperparameters for {resolved.parallel.strategy} with {format_count(workers, 'worker')}: {summary}"
 
 
-def with_scale(config: Config) -> Config:
+def with_default_scale(config: Config) -> Config:
     """Return `config` with standard scaling if it has Gaussian units and the user chose no scaling."""
     needs_scaling = config.model.units.endswith("gaussian") and config.data.scale == "auto"
     if not (needs_scaling and _uses_heuristics(config, PhaseOptions.of(config.training))):
         return config
-    return config.changed(scale="standard")
+    return config.with_options(scale="standard")
 
 
 def _uses_heuristics(config: Config, phase: PhaseOptions) -> bool:
@@ -148,4 +148,4 @@ def _uses_heuristics(config: Config, phase: PhaseOptions) -> bool:
     steps = config.training.steps
     if not config.run.behavior.suited_steps:
         return False
-    return steps == "suited" or (steps == "auto" and isinstance(phase.learning_rate, Usual))
+    return steps == "suited" or (steps == "auto" and isinstance(phase.learning_rate, DefaultFloat))

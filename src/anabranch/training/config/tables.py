@@ -48,15 +48,15 @@ PRESETS: dict[str, dict[str, Any]] = {
 }
 
 
-STORED = Config(training=TrainingOptions(steps="plain", products="plain"), run=RunOptions(rules=1))
+RELEASE_0_1_DEFAULTS = Config(training=TrainingOptions(steps="plain", products="plain"), run=RunOptions(rules=1))
 """The defaults of release 0.1.0, which apply to options that are missing from a stored `config.toml`."""
 
 
-def preset(name: str) -> Config:
+def load_preset(name: str) -> Config:
     """Return the config of the preset `name`."""
     if name not in PRESETS:
         raise unknown_name("preset", name, PRESETS)
-    return updated(Config(), PRESETS[name], f"preset {name}")
+    return apply_tables(Config(), PRESETS[name], f"preset {name}")
 
 
 def read_toml(path: Path, base: Config, *, with_out: bool = True) -> Config:
@@ -68,15 +68,15 @@ def read_toml(path: Path, base: Config, *, with_out: bool = True) -> Config:
     tables = read_tables(path, "configuration")
     is_stored_run = tables.keys() >= set(GROUPS)
     if is_stored_run and isinstance(run_table := tables["run"], dict) and "rules" not in run_table:
-        base = updated(base, {"run": {"rules": STORED.run.rules}}, str(path))
+        base = apply_tables(base, {"run": {"rules": RELEASE_0_1_DEFAULTS.run.rules}}, str(path))
     elif (
         is_stored_run and isinstance(run_table, dict) and run_table["rules"] == 2 and "steps" not in tables["training"]
     ):
         run_table["rules"] = 3  # Version 3 is what version 2 meant before the `steps` option existed.
     if is_stored_run:  # Runs that do not store `products` predate that option.
-        base = base.changed(products=STORED.training.products)
+        base = base.with_options(products=RELEASE_0_1_DEFAULTS.training.products)
     if is_stored_run and isinstance(data := tables["data"], dict) and str(data.get("deal")).startswith("dirichlet"):
-        base = base.changed(dirichlet_prior="uniform")  # Runs that do not store this option used a uniform prior.
+        base = base.with_options(dirichlet_prior="uniform")  # Runs that do not store this option used a uniform prior.
     if (
         is_stored_run
         and not with_out
@@ -84,15 +84,15 @@ def read_toml(path: Path, base: Config, *, with_out: bool = True) -> Config:
         and path.with_name("environment.json").exists()
     ):
         tables["run"].pop("out", None)
-    return updated(base, tables, str(path))
+    return apply_tables(base, tables, str(path))
 
 
 def stored_config(path: Path) -> Config:
     """Load the config of a stored run from its `config.toml` at `path`."""
-    return read_toml(path, STORED)
+    return read_toml(path, RELEASE_0_1_DEFAULTS)
 
 
-def updated(config: Config, tables: dict[str, Any], source: str) -> Config:
+def apply_tables(config: Config, tables: dict[str, Any], source: str) -> Config:
     """Return `config` with the values of `tables`, after checking every name and type. Errors name `source`."""
     changes = {}
     for name, table in tables.items():
@@ -103,17 +103,17 @@ def updated(config: Config, tables: dict[str, Any], source: str) -> Config:
     return dataclasses.replace(config, **changes)
 
 
-def tables(config: Config) -> dict[str, dict[str, Any]]:
+def to_toml_tables(config: Config) -> dict[str, dict[str, Any]]:
     """Return `config` as the tables of `config.toml`, omitting options that are None."""
     return {name: dump_dataclass(getattr(config, name)) for name in GROUPS}
 
 
-def with_usual(config: Config, model: str, target: str | None = None) -> Config:
+def with_model_defaults(config: Config, model: str, target: str | None = None) -> Config:
     """Return `config` with the default training options for a `--model` value and, if set, a `--target` column."""
     try:
         kind = ModelDescription.parse(model).kind
     except UsageError:
         return config  # The error is reported when the model is built.
     if target and kind == "mlp":
-        return config.changed(scale="standard", schedule="cosine")
-    return config.changed(**ARCHITECTURES[kind].training) if kind in ARCHITECTURES else config
+        return config.with_options(scale="standard", schedule="cosine")
+    return config.with_options(**ARCHITECTURES[kind].training) if kind in ARCHITECTURES else config

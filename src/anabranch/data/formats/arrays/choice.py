@@ -13,13 +13,13 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from anabranch.data.formats.arrays.stored import Arrays, Stored, listed, shapes
+from anabranch.data.formats.arrays.stored import Arrays, StoredArray, join_names, format_shapes
 from anabranch.data.ranges import is_square
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
 
 Role = Literal["x", "y"]
-Part = Literal["train", "test", "validation"]
+SplitName = Literal["train", "test", "validation"]
 
 _ROLES: dict[Role, tuple[str, ...]] = {
     "x": (
@@ -32,7 +32,7 @@ _ROLES: dict[Role, tuple[str, ...]] = {
         *("classes", "class", "outputs", "output", "t"),
     ),
 }
-_SPLITS: dict[Part, tuple[str, ...]] = {
+_SPLITS: dict[SplitName, tuple[str, ...]] = {
     "train": ("train", "training", "tr", "trn", "trainset", "trainingset"),
     "test": ("test", "testing", "te", "ts", "tst", "testset", "t10k"),
     "validation": ("val", "valid", "validation", "dev", "valset", "validset", "validationset"),
@@ -44,7 +44,7 @@ _IMAGE_KEYWORDS = {"images", "image", "imgs", "img", "pictures", "pixels", "digi
 _NON_DATA_WORD = re.compile(r"weights?|bias(es)?|kernel|gamma|beta|vars|optimizer|running|embeddings?|axis\d|block\d")
 
 
-class Meaning(NamedTuple):
+class NameInfo(NamedTuple):
     """The role and dataset split that the name of an array or file indicates, such as test labels for `y_test`.
 
     Attributes:
@@ -56,66 +56,66 @@ class Meaning(NamedTuple):
     """
 
     role: Role
-    part: Part
-    word: str = ""
-    strange: int = 0
-    before: str = ""
+    split: SplitName
+    keyword: str = ""
+    prefix_length: int = 0
+    prefix: str = ""
 
     @property
-    def weak(self) -> bool:
+    def is_ambiguous(self) -> bool:
         """Whether the name often has another meaning. For example, `t` may be time, and `test` may hold indices."""
-        return not self.word or self.word in _AMBIGUOUS_KEYWORDS
+        return not self.keyword or self.keyword in _AMBIGUOUS_KEYWORDS
 
     @property
-    def pictures(self) -> bool:
+    def is_images(self) -> bool:
         """Whether the name indicates that the array contains images."""
-        return self.word in _IMAGE_KEYWORDS
+        return self.keyword in _IMAGE_KEYWORDS
 
 
 @cache
-def _known_names() -> dict[str, Meaning]:
+def _known_names() -> dict[str, NameInfo]:
     """Return the role and split for every recognized array name, keyed by the normalized name."""
-    known_names: dict[str, Meaning] = {part: Meaning("x", key) for key, words in _SPLITS.items() for part in words[:2]}
+    known_names: dict[str, NameInfo] = {part: NameInfo("x", key) for key, words in _SPLITS.items() for part in words[:2]}
     for role, words in _ROLES.items():
         for word in words:
-            known_names[word] = Meaning(role, "train", word)
+            known_names[word] = NameInfo(role, "train", word)
         for (part, spellings), word in product(_SPLITS.items(), words):
             known_names |= {
-                name: Meaning(role, part, word) for spelling in spellings for name in (spelling + word, word + spelling)
+                name: NameInfo(role, part, word) for spelling in spellings for name in (spelling + word, word + spelling)
             }
     return known_names
 
 
-def plain(name: str) -> str:
+def normalize_array_name(name: str) -> str:
     """Return `name` in lowercase and without separators, for comparison with other names."""
-    return "".join(words(name))
+    return "".join(split_words(name))
 
 
-def words(name: str) -> list[str]:
+def split_words(name: str) -> list[str]:
     """Split an array or file name into lowercase words."""
     return [word for word in re.split(r"[\W_]+", name.lower()) if word]
 
 
-def meaning(name: str) -> Meaning | None:
+def parse_array_name(name: str) -> NameInfo | None:
     """Return the role (features or labels) and the split that an array name indicates, or None if unrecognized."""
-    tokens = words(name)
+    tokens = split_words(name)
     for start in range(len(tokens)):
         info = _known_names().get("".join(tokens[start:]))
         if info is not None:
-            return info._replace(strange=start, before="".join(tokens[:start]))
+            return info._replace(prefix_length=start, prefix="".join(tokens[:start]))
         if any(tokens[start] in spellings for spellings in _SPLITS.values()):
             return None  # Otherwise `test_10_images` would be treated as training data.
     return None
 
 
-def says_labels(text: str) -> bool:
+def is_label_keyword(text: str) -> bool:
     """Return whether `text`, in lowercase and without separators, is a standard name for a label array."""
     return text in _ROLES["y"]
 
 
-def never_guessed(name: str) -> bool:
+def is_non_data_name(name: str) -> bool:
     """Return whether an array name indicates model weights or pandas internals, which are never used as data."""
-    return any(_NON_DATA_WORD.fullmatch(word) for word in words(name))
+    return any(_NON_DATA_WORD.fullmatch(word) for word in split_words(name))
 
 
 NO_LABELS = "none"  # The value of the labels option for unlabeled data.
@@ -134,14 +134,14 @@ _MAX_CLASSES = 100  # Maximum number of classes in a column that is recognized a
 
 
 @dataclass(frozen=True)
-class Choice:
+class ArraySelection:
     """The array name selected for each role (x, y, x_test, y_test), with notes about guesses and unused arrays."""
 
     names: dict[str, str]
     notes: list[str] = field(default_factory=list)
 
 
-def choose(arrays: Arrays, path: Path, labels: str | None = None) -> Choice:
+def select_arrays(arrays: Arrays, path: Path, labels: str | None = None) -> ArraySelection:
     """Select the feature and label arrays of a file. `labels` is the name of the label array, or "none"."""
     label_name = None if labels in (None, NO_LABELS) else _resolve_label_name(arrays, path, labels)
     others = {name: array for name, array in arrays.items() if name != label_name}
@@ -158,15 +158,15 @@ def choose(arrays: Arrays, path: Path, labels: str | None = None) -> Choice:
     names = {role: name for role, name in selected.items() if name is not None}
     if "x_test" not in names:
         names.pop("y_test", None)
-    return Choice(names, _describe_unused(arrays, names, path, labels))
+    return ArraySelection(names, _describe_unused(arrays, names, path, labels))
 
 
 def _resolve_label_name(arrays: Arrays, path: Path, labels: str) -> str:
     """Return the name of the array that the user specified as `labels`, preferring an exact match."""
-    matches = [name for name in arrays if name == labels] or [name for name in arrays if plain(name) == plain(labels)]
+    matches = [name for name in arrays if name == labels] or [name for name in arrays if normalize_array_name(name) == normalize_array_name(labels)]
     if len(matches) != 1:
         raise UsageError(
-            f"{path} has no array '{labels}' to use as labels or targets. Choose one of {listed(arrays)}, or pass "
+            f"{path} has no array '{labels}' to use as labels or targets. Choose one of {join_names(arrays)}, or pass "
             f"{flag('labels', NO_LABELS)}."
         )
     return matches[0]
@@ -178,16 +178,16 @@ def _find_test_labels(arrays: Arrays, labels: str) -> str | None:
     return name if name in arrays and name != labels else None
 
 
-def _find_by_name(arrays: Arrays, path: Path, role: Role, part: Part, features: Stored | None = None) -> str | None:
+def _find_by_name(arrays: Arrays, path: Path, role: Role, part: SplitName, features: StoredArray | None = None) -> str | None:
     """Return the name of the array that best matches a role and split. Labels should match `features` in length."""
     candidates: dict[tuple[bool, int, bool], list[str]] = {}
     for name, array in arrays.items():
-        info = meaning(name)
-        if info is None or (info.role, info.part) != (role, part) or not array.shape:
+        info = parse_array_name(name)
+        if info is None or (info.role, info.split) != (role, part) or not array.shape:
             continue
-        fits = array.wide if role == "x" else features is None or _has_matching_length(array, features)
-        if fits or not (info.strange or info.weak):
-            candidates.setdefault((not fits, info.strange, info.weak), []).append(name)
+        fits = array.could_be_features if role == "x" else features is None or _has_matching_length(array, features)
+        if fits or not (info.prefix_length or info.is_ambiguous):
+            candidates.setdefault((not fits, info.prefix_length, info.is_ambiguous), []).append(name)
     if not candidates:
         return None
     best = candidates[min(candidates)]
@@ -197,17 +197,17 @@ def _find_by_name(arrays: Arrays, path: Path, role: Role, part: Part, features: 
     return best[0]
 
 
-def _has_matching_length(labels: Stored, x: Stored) -> bool:
+def _has_matching_length(labels: StoredArray, x: StoredArray) -> bool:
     """Return whether a dimension of `labels` equals the first or last dimension of the features `x`."""
     return any(size in x.shape[:1] + x.shape[-1:] for size in labels.shape)
 
 
-def _guess_arrays(arrays: Arrays, others: Arrays, path: Path, labels: str | None, label_name: str | None) -> Choice:
+def _guess_arrays(arrays: Arrays, others: Arrays, path: Path, labels: str | None, label_name: str | None) -> ArraySelection:
     """Guess which arrays are features and labels: by order if they are unnamed, and by shape otherwise."""
     unnamed = all(re.fullmatch(r"arr_\d+", name) for name in arrays)
     names = _assign_by_order(arrays) if unnamed and label_name is None else _assign_by_shape(others, labels)
     if names is None:
-        contents = f"found {shapes(arrays)}" if arrays else "found no arrays"
+        contents = f"found {format_shapes(arrays)}" if arrays else "found no arrays"
         raise DataError(
             f"Cannot identify the features in {path} ({contents}). Name the features x and the labels y, or select the "
             f"labels with {flag('labels')}."
@@ -216,7 +216,7 @@ def _guess_arrays(arrays: Arrays, others: Arrays, path: Path, labels: str | None
         names["y"] = label_name
     if labels == NO_LABELS:
         names = {role: name for role, name in names.items() if role in ("x", "x_test")}
-    return Choice(names, [_describe_guess(arrays, names, path), *_describe_unused(arrays, names, path, labels)])
+    return ArraySelection(names, [_describe_guess(arrays, names, path), *_describe_unused(arrays, names, path, labels)])
 
 
 def _describe_guess(arrays: Arrays, names: dict[str, str], path: Path) -> str:
@@ -227,11 +227,11 @@ def _describe_guess(arrays: Arrays, names: dict[str, str], path: Path) -> str:
 
 
 def _assign_by_order(arrays: Arrays) -> dict[str, str] | None:
-    order = in_order(list(arrays.values()))
+    order = infer_roles_by_order(list(arrays.values()))
     return None if order is None else dict(zip(order, arrays, strict=True))
 
 
-def in_order(arrays: Sequence[Stored]) -> tuple[str, ...] | None:
+def infer_roles_by_order(arrays: Sequence[StoredArray]) -> tuple[str, ...] | None:
     """Return the role (x, y, x_test, y_test) of each unnamed array, or None unless exactly one order fits."""
     matching = [
         order
@@ -241,7 +241,7 @@ def in_order(arrays: Sequence[Stored]) -> tuple[str, ...] | None:
     return matching[0] if len(matching) == 1 else None
 
 
-def _shapes_match_roles(arrays: dict[str, Stored]) -> bool:
+def _shapes_match_roles(arrays: dict[str, StoredArray]) -> bool:
     """Return whether the shapes and types of the arrays are consistent with their roles (x, y, x_test, y_test)."""
     x, x_test = arrays["x"], arrays.get("x_test")
     pairs = [(arrays[y], arrays[y.replace("y", "x")]) for y in ("y", "y_test") if y in arrays]
@@ -249,24 +249,24 @@ def _shapes_match_roles(arrays: dict[str, Stored]) -> bool:
         x.kind == "numbers"
         and len(x.shape) > 1
         and (x_test is None or (x_test.kind == "numbers" and x_test.shape[1:] == x.shape[1:]))
-        and all(y.kind != "objects" and rows_fit(y, features) for y, features in pairs)
+        and all(y.kind != "objects" and labels_match_features(y, features) for y, features in pairs)
     )
 
 
-def rows_fit(y: Stored, x: Stored) -> bool:
+def labels_match_features(y: StoredArray, x: StoredArray) -> bool:
     """Return whether `y` could be the labels of `x`: one label per row or column, or a one-hot row per row."""
-    return _has_matching_length(y, x) if y.lone else len(y.shape) == 2 and y.shape[:1] == x.shape[:1]
+    return _has_matching_length(y, x) if y.is_vector else len(y.shape) == 2 and y.shape[:1] == x.shape[:1]
 
 
 def _assign_by_shape(arrays: Arrays, labels: str | None) -> dict[str, str] | None:
     """Return the names of the feature and label arrays if their shapes identify them uniquely, and None otherwise."""
-    features = [name for name, array in arrays.items() if array.wide]
-    if len(features) != 1 or any(map(never_guessed, arrays)):
+    features = [name for name, array in arrays.items() if array.could_be_features]
+    if len(features) != 1 or any(map(is_non_data_name, arrays)):
         return None
     x = arrays[features[0]]
     if labels is not None:
         return {"x": features[0]}
-    vectors = {name: array for name, array in arrays.items() if array.lone and array.kind != "objects"}
+    vectors = {name: array for name, array in arrays.items() if array.is_vector and array.kind != "objects"}
     matching = [name for name, array in vectors.items() if max(array.shape) in (x.shape[0], x.shape[-1])]
     numeric_vectors = [name for name, array in vectors.items() if array.kind == "numbers" and max(array.shape) > 1]
     if len(matching) > 1 or set(numeric_vectors) - set(matching):
@@ -276,38 +276,38 @@ def _assign_by_shape(arrays: Arrays, labels: str | None) -> dict[str, str] | Non
 
 def _describe_unused(arrays: Arrays, names: dict[str, str], path: Path, labels: str | None) -> list[str]:
     unused = [name for name, array in arrays.items() if name not in names.values() and max(array.shape, default=1) > 1]
-    validation = [name for name in unused if (info := meaning(name)) is not None and info.part == "validation"]
+    validation = [name for name in unused if (info := parse_array_name(name)) is not None and info.split == "validation"]
     rest = [name for name in unused if name not in validation and not (labels == NO_LABELS and _indicates_labels(name))]
-    notes = [f"Array '{name}' in {path} {array.unread}." for name, array in arrays.items() if array.unread]
+    notes = [f"Array '{name}' in {path} {array.unreadable_reason}." for name, array in arrays.items() if array.unreadable_reason]
     if validation:
         notes.append(
-            f"Ignoring the validation set in {path} ({listed(validation)}). To use it, merge it into the training set."
+            f"Ignoring the validation set in {path} ({join_names(validation)}). To use it, merge it into the training set."
         )
     if rest:
         notes.append(
-            f"Ignoring unused arrays in {path}: {listed(rest)}. To use one, name it x, y, x_test or y_test, or "
+            f"Ignoring unused arrays in {path}: {join_names(rest)}. To use one, name it x, y, x_test or y_test, or "
             "select it with the labels option."
         )
     return notes
 
 
 def _indicates_labels(name: str) -> bool:
-    info = meaning(name)
+    info = parse_array_name(name)
     return info is not None and info.role == "y"
 
 
-def says_features(names: Iterable[str]) -> bool:
+def has_feature_name(names: Iterable[str]) -> bool:
     """Return whether any of the array names indicates training features."""
-    return any((info := meaning(name)) is not None and (info.role, info.part) == ("x", "train") for name in names)
+    return any((info := parse_array_name(name)) is not None and (info.role, info.split) == ("x", "train") for name in names)
 
 
-def is_column(labels: str | None, names: Iterable[str]) -> bool:
+def is_column_position(labels: str | None, names: Iterable[str]) -> bool:
     """Return whether `labels` is a column position ("first", "last" or a 1-based number) and not one of `names`."""
     is_position = labels is not None and (labels.lower() in _ENDS or labels.isdecimal())
-    return is_position and plain(str(labels)) not in map(plain, names)
+    return is_position and normalize_array_name(str(labels)) not in map(normalize_array_name, names)
 
 
-def parted(arrays: dict[str, Array], column: str, path: Path) -> dict[str, Array]:
+def split_label_column(arrays: dict[str, Array], column: str, path: Path) -> dict[str, Array]:
     """Split the label `column` off the feature arrays, and return the arrays by role (x, y, x_test, y_test)."""
     shape = arrays["x"].shape
     width = shape[1] if len(shape) == 2 else 0
@@ -329,7 +329,7 @@ def _drop_column(table: Array, index: int) -> Array:
     return ends[index] if index in ends else np.delete(table, index, axis=1)
 
 
-def doubtful_column(x: Array, path: Path) -> list[str]:
+def describe_possible_label_column(x: Array, path: Path) -> list[str]:
     """Return a note if the first or last column of unlabeled features looks like class labels."""
     if x.ndim != 2 or x.shape[1] < 3 or is_square(x.shape[1]) or x.dtype.kind not in "biuf":
         return []

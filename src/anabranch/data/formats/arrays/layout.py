@@ -13,15 +13,15 @@ import numpy as np
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.arrays.choice import (
     NO_LABELS,
-    choose,
-    doubtful_column,
-    is_column,
-    meaning,
-    never_guessed,
-    parted,
+    select_arrays,
+    describe_possible_label_column,
+    is_column_position,
+    parse_array_name,
+    is_non_data_name,
+    split_label_column,
 )
-from anabranch.data.formats.arrays.sidecars import Header, beside
-from anabranch.data.formats.arrays.stored import Arrays, Stored, fetch
+from anabranch.data.formats.arrays.sidecars import HeaderReader, find_sidecar_files
+from anabranch.data.formats.arrays.stored import Arrays, StoredArray, read_array
 from anabranch.data.formats.content import Content
 from anabranch.data.ranges import is_square
 from anabranch.data.tensors import Array
@@ -56,7 +56,7 @@ def examples_first(x: Array, y: Array | None, *, matlab: bool = False, like: Arr
     return np.moveaxis(x, -1, 0) if last else x
 
 
-def doubtful_layout(shape: tuple[int, ...], path: Path, *, matlab: bool, behavior: Behavior) -> list[str]:
+def describe_ambiguous_layout(shape: tuple[int, ...], path: Path, *, matlab: bool, behavior: Behavior) -> list[str]:
     """Return a note if unlabeled features may have their examples in columns, as is common in MATLAB."""
     if (
         matlab
@@ -98,19 +98,19 @@ def labels_first(y: Array, examples: int) -> Array:
     return y.T if y.ndim == 2 and y.shape[0] != examples == y.shape[1] else y
 
 
-def unbatched(array: Array) -> Array:
+def flatten_batches(array: Array) -> Array:
     """Flatten Hinton's batch layout [batch size, features, batches] to [n, features]. Leave other arrays unchanged."""
     return array.transpose(2, 0, 1).reshape(-1, array.shape[1]) if array.ndim == 3 else array
 
 
-def content_of(
+def content_from_arrays(
     arrays: Arrays,
     path: Path,
     labels: str | None = None,
     /,
     *,
     matlab: bool = False,
-    opened: Callable[[Path], Arrays] | None = None,
+    open_arrays: Callable[[Path], Arrays] | None = None,
     behavior: Behavior = CURRENT,
 ) -> Content:
     """Select the features, labels and test set among the arrays of a file, and read only those arrays.
@@ -118,28 +118,28 @@ def content_of(
     If the file contains only features, the labels and test set are looked up in neighboring files, which are opened
     with `open_arrays`.
     """
-    if opened is not None and _has_only_features(arrays) and behavior.find_sidecars:
+    if open_arrays is not None and _has_only_features(arrays) and behavior.find_sidecars:
         ((name, x),) = arrays.items()
-        return with_others(
+        return read_with_sidecars(
             x,
             path,
-            _single_array_opener(opened),
+            _single_array_opener(open_arrays),
             labels,
             matlab=matlab,
             images=_indicates_images(name),
             behavior=behavior,
         )
-    arrays, notes = joined(arrays, path)
-    choice = choose(arrays, path, NO_LABELS if is_column(labels, arrays) else labels)
+    arrays, notes = merge_class_arrays(arrays, path)
+    choice = select_arrays(arrays, path, NO_LABELS if is_column_position(labels, arrays) else labels)
     read = {role: _read(arrays, name, path) for role, name in choice.names.items()}
     images = _indicates_images(choice.names["x"])
-    return in_layout(read, path, notes + choice.notes, labels, matlab=matlab, images=images, behavior=behavior)
+    return to_standard_layout(read, path, notes + choice.notes, labels, matlab=matlab, images=images, behavior=behavior)
 
 
-def with_others(
-    x: Stored,
+def read_with_sidecars(
+    x: StoredArray,
     path: Path,
-    read_header: Header,
+    read_header: HeaderReader,
     labels: str | None,
     *,
     matlab: bool = False,
@@ -148,10 +148,10 @@ def with_others(
     behavior: Behavior = CURRENT,
 ) -> Content:
     """Read the only array in `path` as features, and the labels and test set from neighboring files."""
-    sidecars = beside(path, x, read_header, labels)
-    read = {role: fetch(read_header(file), "", file) for role, file in sidecars.files.items()}
-    return in_layout(
-        {"x": fetch(x, "", path)} | read,
+    sidecars = find_sidecar_files(path, x, read_header, labels)
+    read = {role: read_array(read_header(file), "", file) for role, file in sidecars.files.items()}
+    return to_standard_layout(
+        {"x": read_array(x, "", path)} | read,
         path,
         sidecars.notes,
         labels,
@@ -167,32 +167,32 @@ def _has_only_features(arrays: Arrays) -> bool:
     if len(arrays) != 1:
         return False
     ((name, array),) = arrays.items()
-    info = meaning(name)
-    return array.wide and not never_guessed(name) and (info is None or info.role == "x" != info.word[:5] == "batch")
+    info = parse_array_name(name)
+    return array.could_be_features and not is_non_data_name(name) and (info is None or info.role == "x" != info.keyword[:5] == "batch")
 
 
-def _single_array_opener(opened: Callable[[Path], Arrays]) -> Header:
+def _single_array_opener(opened: Callable[[Path], Arrays]) -> HeaderReader:
     """Return a cached function that opens a file's only array, or gives an empty placeholder if it has several."""
 
-    def header(path: Path) -> Stored:
+    def header(path: Path) -> StoredArray:
         arrays = list(opened(path).values())
-        return arrays[0] if len(arrays) == 1 else Stored((0,), "objects", 0, lambda: np.empty(0))
+        return arrays[0] if len(arrays) == 1 else StoredArray((0,), "objects", 0, lambda: np.empty(0))
 
     return cache(header)
 
 
 def _indicates_images(name: str) -> bool:
-    info = meaning(name)
-    return info is not None and info.pictures
+    info = parse_array_name(name)
+    return info is not None and info.is_images
 
 
 def _read(arrays: Arrays, name: str, path: Path) -> Array:
-    array = fetch(arrays[name], name, path)
-    info = meaning(name)
-    return unbatched(array) if info is not None and info.word.startswith("batch") else array
+    array = read_array(arrays[name], name, path)
+    info = parse_array_name(name)
+    return flatten_batches(array) if info is not None and info.keyword.startswith("batch") else array
 
 
-def in_layout(
+def to_standard_layout(
     arrays: dict[str, Array],
     path: Path,
     notes: list[str],
@@ -208,7 +208,7 @@ def in_layout(
     If `labels` is given but there is no label array, it selects a column of the features.
     """
     if labels not in (None, NO_LABELS) and "y" not in arrays:
-        arrays = parted(arrays, str(labels), path)
+        arrays = split_label_column(arrays, str(labels), path)
     x, x_test, y, y_test = (arrays.get(role) for role in ("x", "x_test", "y", "y_test"))
     assert x is not None  # for the type checker
     if x.ndim == 0:
@@ -217,7 +217,7 @@ def in_layout(
     if x is not original:
         notes = [*notes, f"{path} has shape {list(original.shape)}. Using the last axis as the example axis."]
     if y is None and labels is None:
-        notes = [*notes, *doubtful_column(x, path), *doubtful_layout(x.shape, path, matlab=matlab, behavior=behavior)]
+        notes = [*notes, *describe_possible_label_column(x, path), *describe_ambiguous_layout(x.shape, path, matlab=matlab, behavior=behavior)]
     if x_test is not None:
         x_test = examples_first(x_test, y_test, matlab=matlab, like=x)
     return Content(
@@ -234,7 +234,7 @@ def in_layout(
 _CLASS_ARRAY_NAME = re.compile(r"(train|test)_?(\d+)", re.IGNORECASE)
 
 
-def joined(arrays: Arrays, path: Path) -> tuple[Arrays, list[str]]:
+def merge_class_arrays(arrays: Arrays, path: Path) -> tuple[Arrays, list[str]]:
     """Merge per-class arrays (train0, train1, ..., test0, ...) into x_train, y_train, x_test and y_test.
 
     Returns the new arrays and a note for the user, or the unchanged arrays and no note if there is nothing to merge.
@@ -245,24 +245,24 @@ def joined(arrays: Arrays, path: Path) -> tuple[Arrays, list[str]]:
             splits.setdefault(match[1].lower(), {})[int(match[2])] = name
     per_class = {name for names in splits.values() for name in names.values()}
     widths = sorted({arrays[name].shape[1:] for name in per_class})
-    if len(splits.get("train", ())) < 2 or len(widths) != 1 or any(meaning(name) for name in arrays):
+    if len(splits.get("train", ())) < 2 or len(widths) != 1 or any(parse_array_name(name) for name in arrays):
         return arrays, []
-    merged: dict[str, Stored] = {name: array for name, array in arrays.items() if name not in per_class}
+    merged: dict[str, StoredArray] = {name: array for name, array in arrays.items() if name not in per_class}
     for split, names in splits.items():
         class_arrays = {number: arrays[name] for number, name in sorted(names.items())}
         rows = sum(array.shape[0] for array in class_arrays.values())
         size = sum(array.size for array in class_arrays.values())
-        merged[f"x_{split}"] = Stored(
+        merged[f"x_{split}"] = StoredArray(
             (rows, *widths[0]), "numbers", 2 * size, partial(_concatenate_classes, class_arrays, path)
         )
-        merged[f"y_{split}"] = Stored((rows,), "numbers", 8 * rows, partial(_repeat_class_labels, class_arrays))
+        merged[f"y_{split}"] = StoredArray((rows,), "numbers", 8 * rows, partial(_repeat_class_labels, class_arrays))
     first, last = (splits["train"][number] for number in (min(splits["train"]), max(splits["train"])))
     return merged, [f"{path} has one array per class, {first} to {last}. Using their numbers as labels."]
 
 
-def _concatenate_classes(class_arrays: dict[int, Stored], path: Path) -> Array:
-    return np.concatenate([fetch(array, f"class {number}", path) for number, array in class_arrays.items()])
+def _concatenate_classes(class_arrays: dict[int, StoredArray], path: Path) -> Array:
+    return np.concatenate([read_array(array, f"class {number}", path) for number, array in class_arrays.items()])
 
 
-def _repeat_class_labels(class_arrays: dict[int, Stored]) -> Array:
+def _repeat_class_labels(class_arrays: dict[int, StoredArray]) -> Array:
     return np.repeat(list(class_arrays), [array.shape[0] for array in class_arrays.values()])

@@ -13,9 +13,9 @@ from typing import IO, TYPE_CHECKING, Any
 import numpy as np
 
 from anabranch.data.config import CURRENT, Behavior
-from anabranch.data.formats.arrays.choice import NO_LABELS, says_features
-from anabranch.data.formats.arrays.layout import content_of
-from anabranch.data.formats.arrays.stored import Arrays, Kind, Stored, header, of_matlab, reading, stored
+from anabranch.data.formats.arrays.choice import NO_LABELS, has_feature_name
+from anabranch.data.formats.arrays.layout import content_from_arrays
+from anabranch.data.formats.arrays.stored import Arrays, Kind, StoredArray, array_from_header, matlab_object_placeholder, translate_read_errors, wrap_array
 from anabranch.data.formats.content import Content
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError
@@ -31,7 +31,7 @@ _BLOCK = 64 << 20
 
 def is_hdf5(path: Path) -> bool:
     """Return whether a file has the HDF5 signature, regardless of its extension."""
-    with reading(path), path.open("rb") as file:
+    with translate_read_errors(path), path.open("rb") as file:
         head = file.read(_MAGIC_OFFSETS[-1] + len(_MAGIC))
     return any(head[start:].startswith(_MAGIC) for start in _MAGIC_OFFSETS)
 
@@ -45,17 +45,17 @@ def read_hdf5(path: Path, labels: str | None = None, /, *, behavior: Behavior = 
         import h5py
     except ImportError as error:
         raise UsageError(f"Reading {path} requires h5py. Install it with: pip install 'anabranch[hdf5]'") from error
-    with reading(path), path.open("rb"):  # open() reports a permission error more clearly than h5py.
+    with translate_read_errors(path), path.open("rb"):  # open() reports a permission error more clearly than h5py.
         matlab = h5py.File(path, "r").visititems(lambda _, item: "MATLAB_class" in item.attrs or None)
     opened = partial(_open_hdf5, behavior=behavior)
-    return content_of(opened(path), path, labels, matlab=bool(matlab), opened=opened, behavior=behavior)
+    return content_from_arrays(opened(path), path, labels, matlab=bool(matlab), open_arrays=opened, behavior=behavior)
 
 
 def _open_hdf5(path: Path, behavior: Behavior) -> Arrays:
     """Return lazy handles to the arrays in an HDF5 file, which stays open while they are referenced."""
     import h5py
 
-    arrays: dict[str, Stored] = {}
+    arrays: dict[str, StoredArray] = {}
 
     def visit(name: str, item: Any) -> None:
         if name.startswith("#") or "MATLAB_sparse" in item.parent.attrs:
@@ -67,31 +67,31 @@ def _open_hdf5(path: Path, behavior: Behavior) -> Arrays:
         elif isinstance(item, h5py.Dataset) and item.shape is not None:
             arrays[name] = _wrap_dataset(item, path, behavior)
 
-    with reading(path):
+    with translate_read_errors(path):
         h5py.File(path, "r").visititems(visit)
     return arrays
 
 
-def _wrap_dataset(item: "h5py.Dataset", path: Path, behavior: Behavior) -> Stored:
+def _wrap_dataset(item: "h5py.Dataset", path: Path, behavior: Behavior) -> StoredArray:
     import h5py
 
     shape = item.shape
     kind = item.attrs.get("MATLAB_class", b"")
     if kind == b"cell":
-        return Stored(shape[::-1], "text", item.nbytes, lambda: _read_cells(item, behavior))
+        return StoredArray(shape[::-1], "text", item.nbytes, lambda: _read_cells(item, behavior))
     if "MATLAB_object_decode" in item.attrs:
-        return of_matlab(item.name.strip("/"), kind.decode())
+        return matlab_object_placeholder(item.name.strip("/"), kind.decode())
     if kind == b"char" and len(shape) == 2 and shape[1] > 1 and behavior.matlab_text_arrays:
-        return Stored(
+        return StoredArray(
             (shape[1],), "text", item.nbytes, lambda: np.array(["".join(map(chr, row)) for row in item[()].T])
         )
     if kind == b"char":
-        return Stored((), "text", item.nbytes, lambda: np.array(_read_text(item)))
+        return StoredArray((), "text", item.nbytes, lambda: np.array(_read_text(item)))
     if h5py.check_string_dtype(item.dtype) is not None:
-        return Stored(shape, "text", item.nbytes, lambda: np.asarray(item.asstr()[()]).astype(np.str_))
+        return StoredArray(shape, "text", item.nbytes, lambda: np.asarray(item.asstr()[()]).astype(np.str_))
     if kind:
-        return header(shape[::-1], item.dtype, lambda: _read_values(item, path).T)
-    return header(shape, item.dtype, lambda: _read_values(item, path))
+        return array_from_header(shape[::-1], item.dtype, lambda: _read_values(item, path).T)
+    return array_from_header(shape, item.dtype, lambda: _read_values(item, path))
 
 
 def _read_values(item: "h5py.Dataset", path: Path) -> Array:
@@ -108,7 +108,7 @@ def _read_values(item: "h5py.Dataset", path: Path) -> Array:
     return array
 
 
-def _wrap_sparse(group: "h5py.Group") -> Stored:
+def _wrap_sparse(group: "h5py.Group") -> StoredArray:
     """Return a lazy handle that reads a MATLAB sparse matrix (CSC format) as a dense array."""
     from scipy.sparse import csc_matrix
 
@@ -119,7 +119,7 @@ def _wrap_sparse(group: "h5py.Group") -> Stored:
             return np.zeros(shape)
         return np.asarray(csc_matrix((group["data"][()], group["ir"][()], group["jc"][()]), shape).toarray())
 
-    return Stored(shape, "numbers", 8 * shape[0] * shape[1], read)
+    return StoredArray(shape, "numbers", 8 * shape[0] * shape[1], read)
 
 
 def _read_cells(item: "h5py.Dataset", behavior: Behavior) -> Array:
@@ -149,25 +149,25 @@ def read_mat(path: Path, labels: str | None = None, /, *, behavior: Behavior = C
     if is_hdf5(path):  # MATLAB 7.3 or later
         return read_hdf5(path, labels, behavior=behavior)
     arrays = _open_mat(path, labels)
-    content = content_of(arrays, path, labels, matlab=True, opened=partial(_open_mat, labels=None), behavior=behavior)
+    content = content_from_arrays(arrays, path, labels, matlab=True, open_arrays=partial(_open_mat, labels=None), behavior=behavior)
     return _transpose_emnist(content, arrays, path)
 
 
 def _open_mat(path: Path, labels: str | None) -> Arrays:
-    with reading(path), path.open("rb") as file:
+    with translate_read_errors(path), path.open("rb") as file:
         variables, objects = _list_variables(file)
     arrays = {
         name: _wrap_variable(path, name, shape, kind) for name, shape, kind in variables if kind != "struct"
     } | objects
     structs = [name for name, _, kind in variables if kind == "struct"]
-    if not structs or (says_features(arrays) and labels in (None, NO_LABELS, *arrays)):
-        return arrays | {name: Stored((), "objects", 0, lambda: np.empty(0)) for name in structs}
-    with reading(path):
+    if not structs or (has_feature_name(arrays) and labels in (None, NO_LABELS, *arrays)):
+        return arrays | {name: StoredArray((), "objects", 0, lambda: np.empty(0)) for name in structs}
+    with translate_read_errors(path):
         fields = {name: array for struct in structs for name, array in _iter_fields(struct, _load(path, struct))}
-    return arrays | {name: stored(array) for name, array in fields.items()}
+    return arrays | {name: wrap_array(array) for name, array in fields.items()}
 
 
-def _list_variables(file: IO[bytes]) -> tuple[list[tuple[str, tuple[int, ...], str]], dict[str, Stored]]:
+def _list_variables(file: IO[bytes]) -> tuple[list[tuple[str, tuple[int, ...], str]], dict[str, StoredArray]]:
     """List the variables in a MATLAB file.
 
     Returns the name, shape and class of each nonempty variable, and separately placeholders for MATLAB objects, on
@@ -176,7 +176,7 @@ def _list_variables(file: IO[bytes]) -> tuple[list[tuple[str, tuple[int, ...], s
     import scipy.io  # slow to import, and only this format needs it
 
     try:
-        variables, objects = scipy.io.whosmat(file), dict[str, Stored]()
+        variables, objects = scipy.io.whosmat(file), dict[str, StoredArray]()
     except TypeError:
         file.seek(0)
         streams = scipy.io.matlab.varmats_from_mat(file)
@@ -185,14 +185,14 @@ def _list_variables(file: IO[bytes]) -> tuple[list[tuple[str, tuple[int, ...], s
             record for name, stream in streams if name == "None" for record in scipy.io.loadmat(stream)[name].flat
         ]
         names = [(record["s0"].decode(), record["s2"].decode()) for record in records]
-        objects = {name: of_matlab(name, kind) for name, kind in names}
+        objects = {name: matlab_object_placeholder(name, kind) for name, kind in names}
     return [variable for variable in variables if not variable[0].startswith("__") and 0 not in variable[1]], objects
 
 
-def _wrap_variable(path: Path, name: str, shape: tuple[int, ...], matlab_class: str) -> Stored:
+def _wrap_variable(path: Path, name: str, shape: tuple[int, ...], matlab_class: str) -> StoredArray:
     size = prod(shape) * _BYTES.get(matlab_class, 1)
     kind: Kind = "numbers" if matlab_class in _BYTES else "text" if matlab_class in _TEXT else "objects"
-    return Stored(tuple(shape), kind, size, lambda: _to_array(_load(path, name)))
+    return StoredArray(tuple(shape), kind, size, lambda: _to_array(_load(path, name)))
 
 
 def _load(path: Path, name: str) -> Any:

@@ -10,8 +10,8 @@ from typing import IO, Any
 import numpy as np
 
 from anabranch.data.config import CURRENT, Behavior
-from anabranch.data.formats.arrays.layout import content_of, with_others
-from anabranch.data.formats.arrays.stored import Arrays, Stored, header, reading
+from anabranch.data.formats.arrays.layout import content_from_arrays, read_with_sidecars
+from anabranch.data.formats.arrays.stored import Arrays, StoredArray, array_from_header, translate_read_errors
 from anabranch.data.formats.content import Content
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
@@ -27,12 +27,12 @@ def read_npz(path: Path, labels: str | None = None, /, *, behavior: Behavior = C
     """Read features, labels and an optional test set from a `.npz` file. Only the arrays selected by name are read."""
     if _starts_with(path, _NPY_MAGIC):
         return read_npy(path, labels)
-    return content_of(_open_npz(path), path, labels, opened=_open_npz, behavior=behavior)
+    return content_from_arrays(_open_npz(path), path, labels, open_arrays=_open_npz, behavior=behavior)
 
 
 def _open_npz(path: Path) -> Arrays:
     """Return lazy handles to the arrays in a `.npz` archive, which stays open while they are referenced."""
-    with reading(path):
+    with translate_read_errors(path):
         archive = zipfile.ZipFile(path)
     members = [name for name in archive.namelist() if name.endswith(".npy")]
     if {"format.npy", "shape.npy", "data.npy"} <= set(members):
@@ -44,20 +44,20 @@ def _open_npz(path: Path) -> Arrays:
 
 
 def _starts_with(path: Path, magic: bytes) -> bool:
-    with reading(path), path.open("rb") as file:
+    with translate_read_errors(path), path.open("rb") as file:
         return file.read(len(magic)) == magic
 
 
-def _wrap_member(archive: zipfile.ZipFile, name: str, path: Path) -> Stored:
+def _wrap_member(archive: zipfile.ZipFile, name: str, path: Path) -> StoredArray:
     def read() -> Array:
         with archive.open(name) as file:
             shape, fortran, dtype = _read_header(file)
             _check_not_truncated(path, prod(shape) * dtype.itemsize, archive.getinfo(name).file_size - file.tell())
             return _read_values(file, shape, fortran, dtype, f"reading {path.name}")
 
-    with reading(path), archive.open(name) as file:
+    with translate_read_errors(path), archive.open(name) as file:
         shape, _, dtype = _read_header(file)
-    return header(shape, dtype, read)
+    return array_from_header(shape, dtype, read)
 
 
 def _read_header(file: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
@@ -106,10 +106,10 @@ def read_npy(
     if _starts_with(path, _ZIP_MAGIC):
         return read_npz(path, labels, behavior=behavior)
     open_array = partial(_open_npy, map_above_bytes=map_above_bytes)
-    return with_others(open_array(path), path, open_array, labels, mapped=path.stat().st_size > map_above_bytes)
+    return read_with_sidecars(open_array(path), path, open_array, labels, mapped=path.stat().st_size > map_above_bytes)
 
 
-def _open_npy(path: Path, *, map_above_bytes: int) -> Stored:
+def _open_npy(path: Path, *, map_above_bytes: int) -> StoredArray:
     def read() -> Array:
         _check_not_truncated(path, prod(shape) * dtype.itemsize, actual_bytes)
         if path.stat().st_size > map_above_bytes:
@@ -120,7 +120,7 @@ def _open_npy(path: Path, *, map_above_bytes: int) -> Stored:
 
     if not _starts_with(path, _NPY_MAGIC):
         raise DataError(f"{path} is not a valid NumPy file. Save it again with numpy.save.")
-    with reading(path), path.open("rb") as file:
+    with translate_read_errors(path), path.open("rb") as file:
         shape, _, dtype = _read_header(file)
         actual_bytes = path.stat().st_size - file.tell()
-    return header(shape, dtype, read)
+    return array_from_header(shape, dtype, read)

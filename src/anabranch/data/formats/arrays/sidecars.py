@@ -4,11 +4,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from anabranch.data.formats.arrays.choice import NO_LABELS, Meaning, is_column, meaning, plain, rows_fit, says_labels
-from anabranch.data.formats.arrays.stored import Stored, listed
+from anabranch.data.formats.arrays.choice import NO_LABELS, NameInfo, is_column_position, parse_array_name, normalize_array_name, labels_match_features, is_label_keyword
+from anabranch.data.formats.arrays.stored import StoredArray, join_names
 from anabranch.errors import DataError, UsageError, flag
 
-Header = Callable[[Path], Stored]
+HeaderReader = Callable[[Path], StoredArray]
 
 
 @dataclass(frozen=True)
@@ -19,7 +19,7 @@ class Sidecars:
     notes: list[str] = field(default_factory=list)
 
 
-def beside(path: Path, x: Stored, read_header: Header, labels: str | None = None) -> Sidecars:
+def find_sidecar_files(path: Path, x: StoredArray, read_header: HeaderReader, labels: str | None = None) -> Sidecars:
     """Find the label and test files in the same folder as the feature file `path`.
 
     Args:
@@ -31,9 +31,9 @@ def beside(path: Path, x: Stored, read_header: Header, labels: str | None = None
     files: dict[str, Path] = {}
     notes: list[str] = []
     others = _sibling_files(path)
-    if is_column(labels, (file.stem for file in others)):
+    if is_column_position(labels, (file.stem for file in others)):
         labels = NO_LABELS
-    if (y := labels_beside(path, x, read_header, labels, notes)) is not None:
+    if (y := find_label_file(path, x, read_header, labels, notes)) is not None:
         files["y"] = y
     x_test = _find_test_file(path, x, others, read_header)
     if x_test is not None:
@@ -54,11 +54,11 @@ def beside(path: Path, x: Stored, read_header: Header, labels: str | None = None
     if guessed:
         notes.insert(0, f"Using {', '.join(guessed)} for {path}.")
     if validation := _find_validation_files(path, others):
-        notes.append(f"Ignoring the validation set next to {path} ({listed(validation)}).")
+        notes.append(f"Ignoring the validation set next to {path} ({join_names(validation)}).")
     return Sidecars(files, notes)
 
 
-def labels_beside(path: Path, x: Stored, read_header: Header, labels: str | None, notes: list[str]) -> Path | None:
+def find_label_file(path: Path, x: StoredArray, read_header: HeaderReader, labels: str | None, notes: list[str]) -> Path | None:
     """Return the label file for the features in `path`, or None. Files of the wrong shape are reported in `notes`."""
     if labels is None:
         return _guess_label_file(path, x, _sibling_files(path), read_header, notes)
@@ -75,7 +75,7 @@ def _resolve_label_file(path: Path, others: list[Path], labels: str) -> Path:
     if label_file is None:
         raise UsageError(
             f"Label file {path.parent / labels} does not exist. Pass the name of a file next to {path.name} "
-            f"(found: {listed(file.name for file in others) or 'no files'}), or {flag('labels', NO_LABELS)}."
+            f"(found: {join_names(file.name for file in others) or 'no files'}), or {flag('labels', NO_LABELS)}."
         )
     return label_file
 
@@ -84,25 +84,25 @@ def _default_label_path(path: Path) -> Path:
     return path.with_suffix(f".labels{path.suffix}")
 
 
-def _guess_label_file(path: Path, x: Stored, others: list[Path], read_header: Header, notes: list[str]) -> Path | None:
+def _guess_label_file(path: Path, x: StoredArray, others: list[Path], read_header: HeaderReader, notes: list[str]) -> Path | None:
     """Find the label file for `path` by name and shape: NAME.labels.npy, NAME_labels.npy, or y_train for x_train."""
     if _default_label_path(path) in others:
         return _default_label_path(path)
-    stem, split, prefix = plain(path.stem), *_split_and_prefix(path)
+    stem, split, prefix = normalize_array_name(path.stem), *_split_and_prefix(path)
     candidates: dict[tuple[int, bool], list[Path]] = {}
     for file in others:
-        info = meaning(file.stem)
+        info = parse_array_name(file.stem)
         if info is None or info.role != "y":
             continue
-        name = plain(file.stem)
-        if (name.startswith(stem) and says_labels(name.removeprefix(stem))) or name == _matching_label_name(
-            path, info.word
+        name = normalize_array_name(file.stem)
+        if (name.startswith(stem) and is_label_keyword(name.removeprefix(stem))) or name == _matching_label_name(
+            path, info.keyword
         ):
-            candidates.setdefault((0, info.weak), []).append(file)
-        elif info.part == split and info.before in ("", prefix):
-            candidates.setdefault((1 if info.before == prefix else 2, info.weak), []).append(file)
+            candidates.setdefault((0, info.is_ambiguous), []).append(file)
+        elif info.split == split and info.prefix in ("", prefix):
+            candidates.setdefault((1 if info.prefix == prefix else 2, info.is_ambiguous), []).append(file)
     for files in (candidates[rank] for rank in sorted(candidates)):
-        matching = [file for file in files if rows_fit(read_header(file), x)]
+        matching = [file for file in files if labels_match_features(read_header(file), x)]
         if len(matching) > 1:
             raise DataError(
                 f"Both {matching[0]} and {matching[1].name} could be the labels for {path.name}. Select one with "
@@ -119,38 +119,38 @@ def _guess_label_file(path: Path, x: Stored, others: list[Path], read_header: He
 
 def _matching_label_name(path: Path, word: str) -> str:
     """Return the normalized name of a feature file with `word` in place of its role: "ytrain" for `x_train` and "y"."""
-    info = meaning(path.stem)
-    return plain(path.stem).replace(info.word, word, 1) if info is not None and info.word else ""
+    info = parse_array_name(path.stem)
+    return normalize_array_name(path.stem).replace(info.keyword, word, 1) if info is not None and info.keyword else ""
 
 
-def _find_test_file(path: Path, x: Stored, others: list[Path], read_header: Header) -> Path | None:
+def _find_test_file(path: Path, x: StoredArray, others: list[Path], read_header: HeaderReader) -> Path | None:
     """Return the file with the test features for the training features in `path`, if exactly one file matches."""
-    info = meaning(path.stem)
-    if info is not None and info.part != "train":
+    info = parse_array_name(path.stem)
+    if info is not None and info.split != "train":
         return None
-    prefixes = {plain(path.stem)} if info is None else {plain(path.stem), info.before}
-    candidates = [file for file in others if _is_test(meaning(file.stem), prefixes)]
+    prefixes = {normalize_array_name(path.stem)} if info is None else {normalize_array_name(path.stem), info.prefix}
+    candidates = [file for file in others if _is_test(parse_array_name(file.stem), prefixes)]
     matching = [file for file in candidates if read_header(file).shape[1:] == x.shape[1:]]
     return matching[0] if len(matching) == 1 else None
 
 
 def _find_validation_files(path: Path, others: list[Path]) -> list[str]:
     """Return the names of the validation files that belong to the training file `path`."""
-    info = meaning(path.stem)
+    info = parse_array_name(path.stem)
     other_infos = (
-        {file.name: meaning(file.stem) for file in others} if info is not None and info.part == "train" else {}
+        {file.name: parse_array_name(file.stem) for file in others} if info is not None and info.split == "train" else {}
     )
-    prefix = info and info.before
+    prefix = info and info.prefix
     return [
-        name for name, other in other_infos.items() if other and (other.part, other.before) == ("validation", prefix)
+        name for name, other in other_infos.items() if other and (other.split, other.prefix) == ("validation", prefix)
     ]
 
 
-def _is_test(info: Meaning | None, prefixes: set[str]) -> bool:
-    return info is not None and (info.role, info.part) == ("x", "test") and info.before in prefixes
+def _is_test(info: NameInfo | None, prefixes: set[str]) -> bool:
+    return info is not None and (info.role, info.split) == ("x", "test") and info.prefix in prefixes
 
 
 def _split_and_prefix(path: Path) -> tuple[str, str]:
     """Return the dataset split and the prefix in a file name: ("train", "mnist") for `mnist_x_train`."""
-    info = meaning(path.stem)
-    return ("train", "") if info is None else (info.part, info.before)
+    info = parse_array_name(path.stem)
+    return ("train", "") if info is None else (info.split, info.prefix)

@@ -28,7 +28,7 @@ NO_MEMORY = ("alloc_cpu", "can't allocate memory", "Cannot allocate memory", "no
 
 
 @dataclass(frozen=True)
-class Stored:
+class StoredArray:
     """A lazy handle to an array in a file, whose shape and type are known before its values are read.
 
     Attributes:
@@ -43,55 +43,55 @@ class Stored:
     kind: Kind
     size: int
     read: Callable[[], Array]
-    unread: str = ""
+    unreadable_reason: str = ""
 
     @property
-    def lone(self) -> bool:
+    def is_vector(self) -> bool:
         """Whether the array has shape [n], [n, 1] or [1, n]."""
         return len(self.shape) == 1 or (len(self.shape) == 2 and 1 in self.shape)
 
     @property
-    def wide(self) -> bool:
+    def could_be_features(self) -> bool:
         """Whether the array could be features: it is numeric and has several values per example."""
-        return self.kind == "numbers" and len(self.shape) > 1 and not self.lone
+        return self.kind == "numbers" and len(self.shape) > 1 and not self.is_vector
 
 
-Arrays = Mapping[str, Stored]
+Arrays = Mapping[str, StoredArray]
 
 
-def of_matlab(name: str, kind: str) -> Stored:
+def matlab_object_placeholder(name: str, kind: str) -> StoredArray:
     """Return a placeholder for a MATLAB object, such as a table or string, whose format only MATLAB can read."""
     save = _MATLAB_CONVERSIONS.get(kind, "a numeric array or a cell array of text").format(name)
-    return Stored(
+    return StoredArray(
         (), "objects", 0, lambda: np.empty(0), f"is a MATLAB {kind}, which only MATLAB can read. Save {save} instead"
     )
 
 
-def stored(array: Array) -> Stored:
+def wrap_array(array: Array) -> StoredArray:
     """Wrap an array that is already in memory in a `StoredArray`."""
-    return Stored(array.shape, kind(array.dtype), array.nbytes, lambda: array)
+    return StoredArray(array.shape, classify_dtype(array.dtype), array.nbytes, lambda: array)
 
 
-def header(shape: Iterable[int], dtype: np.dtype[np.generic], read: Callable[[], Array]) -> Stored:
+def array_from_header(shape: Iterable[int], dtype: np.dtype[np.generic], read: Callable[[], Array]) -> StoredArray:
     """Create a lazy array handle from the shape and dtype in a file header, and a function that reads the values."""
     shape = tuple(shape)
-    return Stored(shape, kind(dtype), prod(shape) * dtype.itemsize, read)
+    return StoredArray(shape, classify_dtype(dtype), prod(shape) * dtype.itemsize, read)
 
 
-def kind(dtype: np.dtype[np.generic]) -> Kind:
+def classify_dtype(dtype: np.dtype[np.generic]) -> Kind:
     """Classify a NumPy dtype as "numbers", "text" or "objects"."""
     return "numbers" if dtype.kind in "biufc" else "text" if dtype.kind in "SU" else "objects"
 
 
-def fetch(array: Stored, name: str, path: Path) -> Array:
+def read_array(array: StoredArray, name: str, path: Path) -> Array:
     """Read the values of the array `name` in the file `path`, raising `DataError` unless they are numbers or text."""
     if array.kind != "objects":
-        with reading(path, name, array.size):
+        with translate_read_errors(path, name, array.size):
             values = array.read()
-        if kind(values.dtype) != "objects":
+        if classify_dtype(values.dtype) != "objects":
             return values
-    if array.unread:
-        raise DataError(f"{_describe_array(name, path)} {array.unread}.")
+    if array.unreadable_reason:
+        raise DataError(f"{_describe_array(name, path)} {array.unreadable_reason}.")
     raise DataError(
         f"Cannot read {_describe_array(name, path)}, because it contains objects, cells or records. Save it as an "
         "array of numbers or strings, for example with astype(str) in NumPy."
@@ -99,7 +99,7 @@ def fetch(array: Stored, name: str, path: Path) -> Array:
 
 
 @contextmanager
-def reading(path: Path, name: str = "", size: int | None = None) -> Iterator[None]:
+def translate_read_errors(path: Path, name: str = "", size: int | None = None) -> Iterator[None]:
     """Convert any exception raised while reading `path` to a `DataError` or `UsageError`.
 
     The array's `name` and its `size` in bytes are used in the out-of-memory message.
@@ -148,13 +148,13 @@ def _format_bytes(size: int) -> str:
     return f"{size / 1e9:.1f} GB" if size >= 1e9 else f"{max(1, round(size / 1e6))} MB"
 
 
-def listed(names: Iterable[str]) -> str:
+def join_names(names: Iterable[str]) -> str:
     """Join the first five names with commas, and summarize the rest as 'and N more'."""
     all_names = list(names)
     more = f" and {len(all_names) - _MAX_LISTED} more" if len(all_names) > _MAX_LISTED else ""
     return ", ".join(all_names[:_MAX_LISTED]) + more
 
 
-def shapes(arrays: Arrays) -> str:
+def format_shapes(arrays: Arrays) -> str:
     """Format the names and shapes of up to five arrays, as in 'a [4, 3], b [4]'."""
-    return listed(f"{name} {list(array.shape)}" for name, array in arrays.items())
+    return join_names(f"{name} {list(array.shape)}" for name, array in arrays.items())

@@ -15,10 +15,10 @@ from torch import Tensor
 from torch.utils.data import TensorDataset
 
 from anabranch.data.config import CURRENT, Behavior
-from anabranch.data.formats.arrays.choice import in_order
-from anabranch.data.formats.arrays.layout import content_of, with_others
+from anabranch.data.formats.arrays.choice import infer_roles_by_order
+from anabranch.data.formats.arrays.layout import content_from_arrays, read_with_sidecars
 from anabranch.data.formats.arrays.numpy_files import MAP_ABOVE_BYTES
-from anabranch.data.formats.arrays.stored import Arrays, Stored, reading, shapes, stored
+from anabranch.data.formats.arrays.stored import Arrays, StoredArray, translate_read_errors, format_shapes, wrap_array
 from anabranch.data.formats.content import Content
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
@@ -36,8 +36,8 @@ def read_torch(path: Path, labels: str | None = None, /, *, behavior: Behavior =
     arrays = _load_arrays(path)
     mapped = _should_mmap(path)
     if _SINGLE_TENSOR in arrays:
-        return with_others(arrays[_SINGLE_TENSOR], path, cache(_load_single_tensor), labels, mapped=mapped)
-    content = content_of(arrays, path, labels, opened=_load_arrays, behavior=behavior)
+        return read_with_sidecars(arrays[_SINGLE_TENSOR], path, cache(_load_single_tensor), labels, mapped=mapped)
+    content = content_from_arrays(arrays, path, labels, open_arrays=_load_arrays, behavior=behavior)
     return replace(_add_test_set(content, path, labels), mapped=mapped)
 
 
@@ -46,23 +46,23 @@ def read_safetensors(path: Path, labels: str | None = None, /) -> Content:
     from safetensors import safe_open
 
     large = _should_mmap(path)
-    with reading(path), path.open("rb"):  # open() reports a permission error as a PermissionError.
+    with translate_read_errors(path), path.open("rb"):  # open() reports a permission error as a PermissionError.
         file = safe_open(path, "pt")
 
-    def member(name: str) -> Stored:
+    def member(name: str) -> StoredArray:
         # The tensor is memory-mapped, so its values are not read until they are used.
         tensor: Tensor = file.get_tensor(name)  # type: ignore[no-untyped-call]
         return _wrap_tensor(tensor) if large else replace(_wrap_tensor(tensor), read=lambda: _to_numpy(tensor).copy())
 
     with file:
-        with reading(path):
+        with translate_read_errors(path):
             arrays = {name: member(name) for name in file.keys()}  # type: ignore[no-untyped-call] # noqa: SIM118
-        return replace(content_of(arrays, path, labels), mapped=large)
+        return replace(content_from_arrays(arrays, path, labels), mapped=large)
 
 
 def _should_mmap(path: Path) -> bool:
     """Return whether a tensor file is large enough to be memory-mapped, and in a format that allows it."""
-    with reading(path):
+    with translate_read_errors(path):
         return path.stat().st_size > MAP_ABOVE_BYTES and (path.suffix == ".safetensors" or zipfile.is_zipfile(path))
 
 
@@ -73,13 +73,13 @@ def _load_arrays(path: Path) -> Arrays:
     return dict(_iter_named_arrays(value, "", path))
 
 
-def _load_single_tensor(path: Path) -> Stored:
+def _load_single_tensor(path: Path) -> StoredArray:
     """Return the only tensor in `path`, or an empty placeholder if the file contains anything else."""
-    return _load_arrays(path).get(_SINGLE_TENSOR, Stored((0,), "objects", 0, lambda: np.empty(0)))
+    return _load_arrays(path).get(_SINGLE_TENSOR, StoredArray((0,), "objects", 0, lambda: np.empty(0)))
 
 
 def _load(path: Path) -> Any:
-    with reading(path), torch.serialization.safe_globals(_safe_globals()):
+    with translate_read_errors(path), torch.serialization.safe_globals(_safe_globals()):
         try:
             return torch.load(path, map_location="cpu", weights_only=True, mmap=_should_mmap(path))
         except UnpicklingError as error:
@@ -104,7 +104,7 @@ def _unpickling_error(path: Path, reason: str) -> DataError:
     )
 
 
-def _iter_named_arrays(value: Any, name: str, path: Path) -> Iterator[tuple[str, Stored]]:
+def _iter_named_arrays(value: Any, name: str, path: Path) -> Iterator[tuple[str, StoredArray]]:
     """Yield the arrays in nested dicts, tuples and lists with dotted names, such as `train.x`."""
     if isinstance(value, TensorDataset):
         value = value.tensors
@@ -117,18 +117,18 @@ def _iter_named_arrays(value: Any, name: str, path: Path) -> Iterator[tuple[str,
         yield from _iter_sequence_arrays(value, name, path)
 
 
-def _iter_sequence_arrays(value: tuple[Any, ...] | list[Any], name: str, path: Path) -> Iterator[tuple[str, Stored]]:
+def _iter_sequence_arrays(value: tuple[Any, ...] | list[Any], name: str, path: Path) -> Iterator[tuple[str, StoredArray]]:
     if all(isinstance(element, int | float | str) for element in value):
-        yield name, stored(np.array(value))
+        yield name, wrap_array(np.array(value))
         return
     if all(isinstance(element, tuple | list) and len(element) == 2 for element in value) and _is_scalar(value[0][1]):
         pairs = [(torch.as_tensor(x), torch.as_tensor(y)) for x, y in value]  # A list of (example, label) pairs.
         value = tuple(map(torch.stack, zip(*pairs, strict=True)))
     flat = [element for item in value for element in (item if isinstance(item, tuple | list) else [item])]
     arrays = [_wrap_tensor(element) for element in flat if isinstance(element, Tensor | np.ndarray)]
-    roles = in_order(arrays) if len(arrays) == len(flat) else None
+    roles = infer_roles_by_order(arrays) if len(arrays) == len(flat) else None
     if roles is None:
-        contents = shapes({str(number): array for number, array in enumerate(arrays)}) or "no tensors"
+        contents = format_shapes({str(number): array for number, array in enumerate(arrays)}) or "no tensors"
         raise DataError(
             f"Cannot identify the features and labels in the list in {path} (found {contents}). Save a dict with the "
             "keys x, y, x_test and y_test."
@@ -141,10 +141,10 @@ def _is_scalar(value: Any) -> bool:
     return isinstance(value, int | float) or (isinstance(value, Tensor) and value.ndim == 0)
 
 
-def _wrap_tensor(value: "Tensor | Array") -> Stored:
+def _wrap_tensor(value: "Tensor | Array") -> StoredArray:
     if isinstance(value, np.ndarray):
-        return stored(value)
-    return Stored(tuple(value.shape), "numbers", value.numel() * value.element_size(), lambda: _to_numpy(value))
+        return wrap_array(value)
+    return StoredArray(tuple(value.shape), "numbers", value.numel() * value.element_size(), lambda: _to_numpy(value))
 
 
 def _to_numpy(tensor: Tensor) -> Array:
@@ -160,7 +160,7 @@ def _add_test_set(content: Content, path: Path, labels: str | None) -> Content:
     if content.x_test is not None or name == path.stem or not file.is_file():
         return content
     try:
-        test = content_of(_load_arrays(file), file, labels)
+        test = content_from_arrays(_load_arrays(file), file, labels)
     except DataError:
         note = f"Ignoring {file.name} next to {path}, because it cannot be read as a test set."
         return replace(content, notes=(*content.notes, note))

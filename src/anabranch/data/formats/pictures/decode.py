@@ -16,8 +16,8 @@ from PIL import Image, ImageOps, UnidentifiedImageError
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.tensors import Array
 from anabranch.errors import AnabranchError, DataError, UsageError
-from anabranch.utils.cores import cores
-from anabranch.utils.formatting import quoted
+from anabranch.utils.cores import count_usable_cores
+from anabranch.utils.formatting import shell_quote
 from anabranch.utils.global_state import exclusive
 from anabranch.utils.status import with_progress
 
@@ -36,7 +36,7 @@ class _ImageHeader(NamedTuple):
     transparent: bool  # may have transparent pixels
 
 
-def read_pictures(files: Sequence[Path], folder: Path, *, behavior: Behavior = CURRENT) -> tuple[Array, list[str]]:
+def read_images(files: Sequence[Path], folder: Path, *, behavior: Behavior = CURRENT) -> tuple[Array, list[str]]:
     """Decode the image `files` in `folder` into one array, and return it with notes for the user.
 
     The shape is [n, h, w] if all images are grayscale, and [n, 3, h, w] otherwise. Values range from 0 to 255 and are
@@ -61,7 +61,7 @@ def read_pictures(files: Sequence[Path], folder: Path, *, behavior: Behavior = C
             pixels[index] = image
 
         def decode_all(background: str) -> None:
-            with ThreadPoolExecutor(cores()) as pool:
+            with ThreadPoolExecutor(count_usable_cores()) as pool:
                 map_fn = pool.map if size[0] * size[1] > _MIN_PIXELS_FOR_THREADS else map
                 results = map_fn(partial(decode, background=background), range(len(files)))
                 for _ in with_progress(results, len(files), "reading images"):
@@ -181,5 +181,5 @@ def _size_mismatch_error(
     first, second = (f"{files[index]} ({sizes[index][0]} x {sizes[index][1]})" for index in (0, other))
     return DataError(
         f"The images in {folder} have different sizes, such as {first} and {second}. Make resized copies with: "
-        f"cp -r {quoted(folder)} {quoted(copy)} && python -c {quoted(script)}"
+        f"cp -r {shell_quote(folder)} {shell_quote(copy)} && python -c {shell_quote(script)}"
     )

@@ -21,7 +21,7 @@ SUFFIXES = frozenset(
 
 
 @dataclass(frozen=True)
-class Pictures:
+class ImageListing:
     """The image files in a folder, with their class names.
 
     Attributes:
@@ -37,12 +37,12 @@ class Pictures:
     others: list[Path]
 
 
-def pictures_in(folder: Path) -> Pictures:
+def list_images(folder: Path) -> ImageListing:
     """List the images in the subfolders of `folder` recursively or, if there are none, those directly in `folder`."""
     files, classes, top_level, non_images = list[Path](), list[str](), list[Path](), list[Path]()
-    for entry in entries(folder):
-        descendants = sorted(_walk_files(entry), key=order) if entry.is_dir() else []
-        image_mask = [is_picture(file) for file in descendants]
+    for entry in list_entries(folder):
+        descendants = sorted(_walk_files(entry), key=path_sort_key) if entry.is_dir() else []
+        image_mask = [is_image_file(file) for file in descendants]
         if any(image_mask):
             images = list(compress(descendants, image_mask))
             files += images
@@ -51,17 +51,17 @@ def pictures_in(folder: Path) -> Pictures:
         else:
             top_level.append(entry)
     if files:
-        return Pictures(folder, files, classes, top_level + non_images)
-    flat = [entry for entry in top_level if is_picture(entry)]
-    return Pictures(folder, flat, None, [entry for entry in top_level if not is_picture(entry)])
+        return ImageListing(folder, files, classes, top_level + non_images)
+    flat = [entry for entry in top_level if is_image_file(entry)]
+    return ImageListing(folder, flat, None, [entry for entry in top_level if not is_image_file(entry)])
 
 
-def has_pictures(folder: Path) -> bool:
+def has_images(folder: Path) -> bool:
     """Return whether a folder or any of its descendants contains an image file."""
-    return any(map(is_picture, _walk_files(folder)))
+    return any(map(is_image_file, _walk_files(folder)))
 
 
-def is_picture(file: Path) -> bool:
+def is_image_file(file: Path) -> bool:
     """Return whether a file has the extension of a supported image format."""
     return file.suffix.lower() in SUFFIXES
 
@@ -75,29 +75,29 @@ def _walk_files(folder: Path) -> Iterator[Path]:
             folders.clear()
             continue
         seen.add(inode)
-        folders[:] = filter(is_seen, folders)
-        yield from (Path(directory, name) for name in names if is_seen(name))
+        folders[:] = filter(is_visible, folders)
+        yield from (Path(directory, name) for name in names if is_visible(name))
 
 
 _SYSTEM_FILES = {"thumbs.db", "desktop.ini", "__macosx"}  # Windows and macOS system files that do not start with a dot.
 
 
-def entries(folder: Path) -> list[Path]:
+def list_entries(folder: Path) -> list[Path]:
     """Return the sorted entries of a folder, excluding hidden files and operating system files."""
-    return sorted((entry for entry in folder.iterdir() if is_seen(entry.name)), key=order)
+    return sorted((entry for entry in folder.iterdir() if is_visible(entry.name)), key=path_sort_key)
 
 
-def subfolders(folder: Path) -> list[Path]:
+def list_subfolders(folder: Path) -> list[Path]:
     """Return the visible subfolders that the user may enter, which excludes folders such as lost+found."""
-    return [entry for entry in entries(folder) if entry.is_dir() and os.access(entry, os.R_OK | os.X_OK)]
+    return [entry for entry in list_entries(folder) if entry.is_dir() and os.access(entry, os.R_OK | os.X_OK)]
 
 
-def is_seen(name: str) -> bool:
+def is_visible(name: str) -> bool:
     """Return whether a file or folder name is neither hidden nor that of an operating system file."""
     return not name.startswith(".") and name.lower() not in _SYSTEM_FILES
 
 
-def order(path: Path) -> str:
+def path_sort_key(path: Path) -> str:
     """Return a sort key that orders paths identically on every file system."""
     name = str(path)
     return name if name.isascii() else unicodedata.normalize("NFC", name)  # macOS stores é as two code points.
@@ -106,7 +106,7 @@ def order(path: Path) -> str:
 _GZIP = b"\x1f\x8b"
 
 
-def unpacked(path: Path, kind: str) -> bytes:
+def read_decompressed(path: Path, kind: str) -> bytes:
     """Return a file's bytes, decompressed if it is gzipped. `kind` names the format in errors, as in "an IDX file"."""
     if not path.is_file():
         raise UsageError(f"File {path} does not exist. Pass the path of {kind}.")
@@ -122,7 +122,7 @@ def unpacked(path: Path, kind: str) -> bytes:
         raise DataError(f"The gzip file {path} is truncated or corrupt ({error}). Download it again.") from error
 
 
-def beginning(path: Path, length: int) -> bytes:
+def read_first_bytes(path: Path, length: int) -> bytes:
     """Return the first `length` bytes of a file after gzip decompression, or no bytes if it cannot be read."""
     try:
         with path.open("rb") as file:

@@ -18,16 +18,16 @@ import numpy as np
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Reader
 from anabranch.data.formats.pictures.files import (
-    Pictures,
-    beginning,
-    entries,
-    has_pictures,
-    is_picture,
-    pictures_in,
-    subfolders,
-    unpacked,
+    ImageListing,
+    read_first_bytes,
+    list_entries,
+    has_images,
+    is_image_file,
+    list_images,
+    list_subfolders,
+    read_decompressed,
 )
-from anabranch.data.formats.pictures.idx import idx_folders, read_idx_folder
+from anabranch.data.formats.pictures.idx import find_idx_folders, read_idx_folder
 from anabranch.data.tensors import Array, Origin
 from anabranch.errors import DataError, UsageError, flag
 
@@ -52,11 +52,11 @@ def is_cifar(file: Path) -> bool:
     return _CIFAR10_NAME.fullmatch(file.name) is not None and file.is_file()
 
 
-def cifar_folders(folder: Path) -> list[Path]:
+def find_cifar_folders(folder: Path) -> list[Path]:
     """Return `folder` if it contains binary or pickled CIFAR batches, and otherwise its subfolders that do."""
     if _list_batches(folder) or _is_pickled(folder):
         return [folder]
-    return [inner for inner in subfolders(folder) if _list_batches(inner) or _is_pickled(inner)]
+    return [inner for inner in list_subfolders(folder) if _list_batches(inner) or _is_pickled(inner)]
 
 
 def read_cifar_folder(path: Path, labels: str | None = None, /) -> Content:
@@ -83,7 +83,7 @@ def read_cifar_folder(path: Path, labels: str | None = None, /) -> Content:
 
 def read_cifar_file(path: Path, labels: str | None = None, /) -> Content:
     """Read a single CIFAR batch. For CIFAR-100, `labels` selects "fine" (the default) or "coarse" labels."""
-    if beginning(path, 1) == _PICKLE:
+    if read_first_bytes(path, 1) == _PICKLE:
         raise _pickled_cifar_error(path)
     return Content(*_read_batches([path], labels), images=True)
 
@@ -113,7 +113,7 @@ def _read_batches(files: Sequence[Path], kind: str | None) -> tuple[Array, Array
 
 def _read_records(file: Path) -> Array:
     """Read a CIFAR batch as a uint8 array with one row per image: the label bytes, followed by the pixels."""
-    content = unpacked(file, "a CIFAR batch")
+    content = read_decompressed(file, "a CIFAR batch")
     labels = (2, 1) if _CIFAR100_NAME.fullmatch(file.name) else (1, 2)
     length = next(
         (label_bytes + _PIXELS for label_bytes in labels if len(content) % (label_bytes + _PIXELS) == 0), None
@@ -135,7 +135,7 @@ def _to_class_names(labels: Array, file: Path) -> Array:
 
 
 def _is_pickled(folder: Path) -> bool:
-    return any(_PICKLED_NAME.fullmatch(f.name) and f.is_file() and beginning(f, 1) == _PICKLE for f in folder.iterdir())
+    return any(_PICKLED_NAME.fullmatch(f.name) and f.is_file() and read_first_bytes(f, 1) == _PICKLE for f in folder.iterdir())
 
 
 def _pickled_cifar_error(path: Path) -> UsageError:
@@ -153,24 +153,24 @@ _SPLITS = {
 _LISTED_UNUSED = 5  # Maximum number of unused files named in a note.
 
 
-def read_picture_folder(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
+def read_image_folder(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
     """Read a folder of images as [n, h, w] or [n, 3, h, w], with the names of their subfolders as labels.
 
     Images are sorted by path. They have no labels if they are directly in the folder or all in one subfolder.
     Subfolders named `train` and `test` define the splits. `val` is used as the test set if there is no usable `test`.
     """
-    from anabranch.data.formats.pictures.decode import read_pictures  # Pillow is slow to import and rarely needed.
+    from anabranch.data.formats.pictures.decode import read_images  # Pillow is slow to import and rarely needed.
 
     if labels is not None:
         raise UsageError(f"The images in {path} are labeled by their subfolders. Remove {flag('labels', labels)}.")
     top = _skip_wrapper_folders(path)
     splits = _find_split_folders(top)
-    train = pictures_in(splits.get("train", top))
+    train = list_images(splits.get("train", top))
     if not train.files:
         raise UsageError(f"Found no images in {train.folder}. Add images, in one subfolder per class.")
     test, notes = _select_test_set(train, splits)
     notes += _describe_unused(path, list(splits.values()) or [top], [*train.others, *(test.others if test else [])])
-    x, decode_notes = read_pictures([*train.files, *(test.files if test else [])], path, behavior=behavior)
+    x, decode_notes = read_images([*train.files, *(test.files if test else [])], path, behavior=behavior)
     y = _class_labels(train, notes)
     y_test = None if test is None or y is None else np.array(test.classes)
     n = len(train.files)
@@ -178,7 +178,7 @@ def read_picture_folder(path: Path, labels: str | None = None, /, *, behavior: B
     return replace(content, origin=_origin(train), origin_test=_origin(test) if test else None)
 
 
-def _origin(images: Pictures) -> Origin:
+def _origin(images: ImageListing) -> Origin:
     return Origin("file", np.array(list(map(str, images.files)), object))
 
 
@@ -189,7 +189,7 @@ def _describe_unused(top: Path, split_folders: list[Path], unused_inside: list[P
     """
     on_path = {folder for place in split_folders for folder in (place, *place.parents)}
     ancestors = sorted(folder for folder in on_path.difference(split_folders) if folder.is_relative_to(top))
-    unused = [entry for folder in ancestors for entry in entries(folder) if entry not in on_path] + unused_inside
+    unused = [entry for folder in ancestors for entry in list_entries(folder) if entry not in on_path] + unused_inside
     names = ", ".join(str(entry.relative_to(top)) for entry in unused[:_LISTED_UNUSED])
     more = f" and {len(unused) - _LISTED_UNUSED} more" if len(unused) > _LISTED_UNUSED else ""
     return [f"Ignoring {names}{more} in {top}."] if unused else []
@@ -197,9 +197,9 @@ def _describe_unused(top: Path, split_folders: list[Path], unused_inside: list[P
 
 def _skip_wrapper_folders(folder: Path) -> Path:
     """Descend through wrapper folders, as left by unpacking an archive, to the folder of the classes or splits."""
-    while not any(map(is_picture, entries(folder))):
-        inside = list(islice(filter(has_pictures, subfolders(folder)), 2))
-        if len(inside) != 1 or not any(map(has_pictures, subfolders(inside[0]))):
+    while not any(map(is_image_file, list_entries(folder))):
+        inside = list(islice(filter(has_images, list_subfolders(folder)), 2))
+        if len(inside) != 1 or not any(map(has_images, list_subfolders(inside[0]))):
             break
         folder = inside[0]
     return folder
@@ -212,17 +212,17 @@ def _find_split_folders(folder: Path) -> dict[str, Path]:
     validation folder is treated as a class, as in a dataset of vehicles.
     """
     by_prefix: dict[tuple[str, ...], dict[str, Path]] = {}
-    for entry in subfolders(folder):
+    for entry in list_subfolders(folder):
         words = re.split("[^a-z]+", entry.name.lower())
         for split in (_SPLITS[word] for word in words if word in _SPLITS):
             by_prefix.setdefault(tuple(word for word in words if word not in _SPLITS), {})[split] = entry
     for splits in by_prefix.values():
-        if "train" in splits and (len(splits) > 1 or subfolders(splits["train"])):
+        if "train" in splits and (len(splits) > 1 or list_subfolders(splits["train"])):
             return {split: _skip_wrapper_folders(inner) for split, inner in splits.items()}
     return {}
 
 
-def _select_test_set(train: Pictures, splits: dict[str, Path]) -> tuple[Pictures | None, list[str]]:
+def _select_test_set(train: ImageListing, splits: dict[str, Path]) -> tuple[ImageListing | None, list[str]]:
     """Return the images of the first usable folder among test and validation, and notes about the folders skipped."""
     test, notes = None, []
     for split in ("test", "validation"):
@@ -231,7 +231,7 @@ def _select_test_set(train: Pictures, splits: dict[str, Path]) -> tuple[Pictures
         if test:
             notes.append(f"Ignoring {splits[split]}, because there is already a test set.")
             continue
-        images = pictures_in(splits[split])
+        images = list_images(splits[split])
         if not images.files:
             notes.append(f"Ignoring {images.folder}, because it contains no images.")
         elif train.classes and not set(train.classes) & set(images.classes or []):
@@ -244,7 +244,7 @@ def _select_test_set(train: Pictures, splits: dict[str, Path]) -> tuple[Pictures
     return test, notes
 
 
-def _class_labels(images: Pictures, notes: list[str]) -> Array | None:
+def _class_labels(images: ImageListing, notes: list[str]) -> Array | None:
     """Return the class name of each image, or None if there are fewer than two classes. One class adds to `notes`."""
     if images.classes is None:
         return None
@@ -269,8 +269,8 @@ def read_folder(path: Path, labels: str | None = None, /, *, behavior: Behavior 
     if not os.access(path, os.R_OK | os.X_OK):
         raise UsageError(f"Cannot read the folder {path}. Check its permissions.")
     formats: tuple[tuple[Callable[[Path], list[Path]], Reader], ...] = (
-        (cifar_folders, read_cifar_folder),
-        (idx_folders, read_idx_folder),
+        (find_cifar_folders, read_cifar_folder),
+        (find_idx_folders, read_idx_folder),
     )
     datasets = [(folder, read) for find_folders, read in formats for folder in find_folders(path)]
     direct_readers = [read for folder, read in datasets if folder == path]
@@ -282,13 +282,13 @@ def read_folder(path: Path, labels: str | None = None, /, *, behavior: Behavior 
     if datasets:
         folder, read = datasets[0]
         return read(folder, labels)
-    if has_pictures(path):
-        return read_picture_folder(path, labels, behavior=behavior)
+    if has_images(path):
+        return read_image_folder(path, labels, behavior=behavior)
     raise _no_dataset_error(path)
 
 
 def _no_dataset_error(folder: Path) -> UsageError:
-    inside = entries(folder)
+    inside = list_entries(folder)
     arrays = [entry for entry in inside if _DATA_SUFFIXES & set(entry.suffixes) and entry.is_file()]
     if not arrays:
         problem = "contains no supported data" if inside else "is empty"

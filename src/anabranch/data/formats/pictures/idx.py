@@ -12,13 +12,13 @@ from typing import Literal
 import numpy as np
 
 from anabranch.data.formats.content import Content
-from anabranch.data.formats.pictures.files import beginning, subfolders, unpacked
+from anabranch.data.formats.pictures.files import read_first_bytes, list_subfolders, read_decompressed
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
 
-Part = Literal["train", "test", "validation"]
+SplitName = Literal["train", "test", "validation"]
 Role = Literal["images", "labels"]
-Files = dict[tuple[Part, Role], Path]
+Files = dict[tuple[SplitName, Role], Path]
 
 _STANDARD_NAME = re.compile(r"ubyte|idx\d[-.]int", re.IGNORECASE)
 _IGNORED_SUFFIXES = {
@@ -40,7 +40,7 @@ _WORDS = re.compile(
 _FILLER_WORDS = {"", "x", "y", "val", "data", "int", "gz", "bin", "dat"}
 
 
-def has_usual_names(folder: Path) -> bool:
+def has_standard_idx_names(folder: Path) -> bool:
     """Return whether a folder contains a file with a standard IDX name, without opening any file."""
     return any(_STANDARD_NAME.search(file.name) and _is_candidate(file) for file in folder.iterdir())
 
@@ -51,7 +51,7 @@ def is_idx(file: Path) -> bool:
         return False
     if _STANDARD_NAME.search(file.name):
         return True
-    start = beginning(file, 4)
+    start = read_first_bytes(file, 4)
     return len(start) == 4 and start[:2] == b"\0\0" and start[2] in _TYPES and 0 < start[3] < 6
 
 
@@ -59,26 +59,26 @@ def _is_candidate(file: Path) -> bool:
     return not file.name.startswith(".") and file.suffix.lower() not in _IGNORED_SUFFIXES and file.is_file()
 
 
-def data_sets(folder: Path) -> dict[str, Files]:
+def find_idx_datasets(folder: Path) -> dict[str, Files]:
     """Group the IDX files in a folder by dataset name, which is "" for MNIST's names such as `train-images-idx3-ubyte`.
 
     Among duplicates that differ only by `.gz` or a browser's "(1)", the file with the shortest name is used.
     """
     datasets: dict[str, Files] = {}
     for file in sorted(filter(is_idx, folder.iterdir()), key=lambda file: (len(file.name), file.name)):
-        datasets.setdefault(data_set_of(file), {}).setdefault((part_of(file), role_of(file)), file)
+        datasets.setdefault(infer_dataset_name(file), {}).setdefault((infer_split(file), infer_role(file)), file)
     all_files = [item for files in datasets.values() for item in files.items()]
-    if not any(map(is_whole, datasets.values())) and len(dict(all_files)) == len(all_files) > 0:
+    if not any(map(has_training_pair, datasets.values())) and len(dict(all_files)) == len(all_files) > 0:
         return {"": dict(all_files)}  # The names share no prefix, but each split and role has only one candidate.
     return datasets
 
 
-def is_whole(files: Files) -> bool:
+def has_training_pair(files: Files) -> bool:
     """Return whether an IDX dataset has both training images and training labels."""
     return ("train", "images") in files and ("train", "labels") in files
 
 
-def part_of(file: Path) -> Part:
+def infer_split(file: Path) -> SplitName:
     """Return the dataset split that an IDX file name indicates. Default: "train"."""
     name = file.name.lower()
     if "train" in name:
@@ -88,44 +88,44 @@ def part_of(file: Path) -> Part:
     return "validation" if re.search(r"(?<![a-z])val(?![a-z])|valid", name) else "train"
 
 
-def role_of(file: Path) -> Role:
+def infer_role(file: Path) -> Role:
     """Return whether an IDX file holds "images" or "labels", based on its name or its number of dimensions."""
     name = file.name.lower()
     if _LABELS.search(name):
         return "labels"
-    return "labels" if not _IMAGES.search(name) and beginning(file, 4)[3:] == b"\1" else "images"
+    return "labels" if not _IMAGES.search(name) and read_first_bytes(file, 4)[3:] == b"\1" else "images"
 
 
-def data_set_of(file: Path) -> str:
+def infer_dataset_name(file: Path) -> str:
     """Return the dataset name in an IDX file name, such as "emnist-letters"."""
     words = re.split(r"[^a-z0-9]+", _WORDS.sub(" ", file.name.lower()))
     return "-".join(word for word in words if word not in _FILLER_WORDS)
 
 
-def missing(files: Files) -> list[str]:
+def missing_file_names(files: Files) -> list[str]:
     """Return the expected names of the image and label files that are missing from an IDX dataset."""
-    parts: list[Part] = ["train", *(part for part, _ in files)]
+    parts: list[SplitName] = ["train", *(part for part, _ in files)]
     roles: list[Role] = ["images", "labels"]
     expected = dict.fromkeys((part, role) for part in parts for role in roles)
     return [_expected_name(files, part, role) for part, role in expected if (part, role) not in files]
 
 
-def _expected_name(files: Files, part: Part, role: Role) -> str:
+def _expected_name(files: Files, part: SplitName, role: Role) -> str:
     template = next((file for (file_split, _), file in files.items() if file_split == part), next(iter(files.values())))
     template_name = re.sub(r"\.gz$", "", template.name)
-    name = template_name if part_of(template) == part else re.sub("t10k|test", "train", template_name)
+    name = template_name if infer_split(template) == part else re.sub("t10k|test", "train", template_name)
     swapped = (("images", "labels"), ("idx3", "idx1"))
     for images, labels in swapped:
         name = name.replace(images, labels) if role == "labels" else name.replace(labels, images)
     return name if name != template_name else f"{role} for {template.name}"
 
 
-USUAL = ("train-images-idx3-ubyte", "train-labels-idx1-ubyte", "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte")
+MNIST_FILE_NAMES = ("train-images-idx3-ubyte", "train-labels-idx1-ubyte", "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte")
 
 
 def read_idx(path: Path) -> Array:
     """Read the array in an IDX file, in native byte order."""
-    content = unpacked(path, "an IDX file")
+    content = read_decompressed(path, "an IDX file")
     if not content:
         raise DataError(f"IDX file {path} is empty. Download it again.")
     if len(content) < 4:
@@ -162,18 +162,18 @@ def _parse_values(content: bytes, path: Path) -> Array:
 
 def has_idx_files(folder: Path) -> bool:
     """Return whether a folder contains any of the four MNIST files under its standard name."""
-    names = [name.replace("-idx", f"{separator}idx") for name in USUAL for separator in "-."]
+    names = [name.replace("-idx", f"{separator}idx") for name in MNIST_FILE_NAMES for separator in "-."]
     return any((folder / f"{name}{suffix}").is_file() for name in names for suffix in (".gz", ""))
 
 
-def idx_folders(folder: Path) -> list[Path]:
+def find_idx_folders(folder: Path) -> list[Path]:
     """Return `folder` if it contains IDX files, and otherwise its subfolders that do, such as MNIST/raw."""
-    if data_sets(folder):
+    if find_idx_datasets(folder):
         return [folder]
     candidates = [
-        candidate for inner in subfolders(folder) for candidate in (inner, inner / "raw") if candidate.is_dir()
+        candidate for inner in list_subfolders(folder) for candidate in (inner, inner / "raw") if candidate.is_dir()
     ]
-    return [candidate for candidate in candidates if has_usual_names(candidate)]
+    return [candidate for candidate in candidates if has_standard_idx_names(candidate)]
 
 
 def read_idx_folder(path: Path, labels: str | None = None, /) -> Content:
@@ -185,14 +185,14 @@ def read_idx_folder(path: Path, labels: str | None = None, /) -> Content:
             f"The label files in the folder {path} are identified by name. Remove {flag('labels', labels)}, "
             "or pass the path of the image file instead of the folder."
         )
-    folders = idx_folders(path)
+    folders = find_idx_folders(path)
     if not folders:
-        raise UsageError(f"Folder {path} is missing {', '.join(USUAL)} (with or without .gz). Add these files.")
+        raise UsageError(f"Folder {path} is missing {', '.join(MNIST_FILE_NAMES)} (with or without .gz). Add these files.")
     if len(folders) > 1:
         names = ", ".join(str(folder.relative_to(path)) for folder in folders)
         raise UsageError(f"{path} contains several datasets ({names}). Pass the path of one, such as {folders[0]}.")
-    files, notes = _select_dataset(data_sets(folders[0]), folders[0])
-    if names := ", ".join(missing(files)):
+    files, notes = _select_dataset(find_idx_datasets(folders[0]), folders[0])
+    if names := ", ".join(missing_file_names(files)):
         raise UsageError(f"Folder {folders[0]} is missing {names} (with or without .gz). Add the missing files.")
     return _read_dataset(files, notes)
 
@@ -202,7 +202,7 @@ def _select_dataset(datasets: dict[str, Files], folder: Path) -> tuple[Files, li
 
     Files with MNIST's standard names take precedence, so that `mnist` loads even if the folder has other datasets.
     """
-    names = sorted(name for name, files in datasets.items() if is_whole(files)) or sorted(datasets)
+    names = sorted(name for name, files in datasets.items() if has_training_pair(files)) or sorted(datasets)
     if has_idx_files(folder):
         others = ", ".join(name for name in names if name)
         note = f"Ignoring other datasets in {folder}: {others}. To use one, pass the path of its image file."
@@ -223,20 +223,20 @@ def read_idx_file(path: Path, labels: str | None = None, /) -> Content:
     """
     if not path.is_file():
         raise UsageError(f"File {path} does not exist. Pass the path of an IDX file.")
-    if role_of(path) == "labels":
+    if infer_role(path) == "labels":
         raise UsageError(f"{path} contains labels, not images. Pass the corresponding image file.")
-    part, datasets = part_of(path), data_sets(path.parent)
-    files = next((files for files in datasets.values() if path in files.values()), datasets.get(data_set_of(path), {}))
+    part, datasets = infer_split(path), find_idx_datasets(path.parent)
+    files = next((files for files in datasets.values() if path in files.values()), datasets.get(infer_dataset_name(path), {}))
     used: Files = {("train", "images"): path}
     if labels is not None:
         used["train", "labels"] = next(filter(Path.is_file, (path.parent / labels, Path(labels))), path.parent / labels)
     elif (part, "labels") in files:
         used["train", "labels"] = files[part, "labels"]
-    if not is_whole(used):
+    if not has_training_pair(used):
         return _read_dataset(used, [f"Found no label file next to {path}, so the images are read without labels."])
     if part != "train":
         return _read_dataset(used, [])
-    if missing_names := missing(files | used):
+    if missing_names := missing_file_names(files | used):
         return _read_dataset(
             used, [f"{path.parent} is missing {', '.join(missing_names)}, so only the training set is used."]
         )
@@ -246,7 +246,7 @@ def read_idx_file(path: Path, labels: str | None = None, /) -> Content:
 def _read_dataset(files: Files, notes: list[str]) -> Content:
     notes = list(notes)
     x, y = _read_split(files, "train", notes)
-    held_out: Part = "test" if ("test", "images") in files else "validation"
+    held_out: SplitName = "test" if ("test", "images") in files else "validation"
     if (held_out, "images") not in files:
         return Content(x, y, images=True, notes=tuple(notes))
     x_test, y_test = _read_split(files, held_out, notes)
@@ -257,14 +257,14 @@ def _read_dataset(files: Files, notes: list[str]) -> Content:
     return Content(x, y, x_test, y_test, images=True, notes=tuple(dict.fromkeys(notes)))
 
 
-def _read_split(files: Files, part: Part, notes: list[str]) -> tuple[Array, Array | None]:
+def _read_split(files: Files, part: SplitName, notes: list[str]) -> tuple[Array, Array | None]:
     """Read the images and labels of one split, check that they match, and append any notes to `notes`."""
     image_file, label_file = files[part, "images"], files.get((part, "labels"))
-    images, image_notes = upright(read_idx(image_file), image_file)
+    images, image_notes = transpose_emnist(read_idx(image_file), image_file)
     notes += image_notes
     if label_file is None:
         return images, None
-    labels, label_notes = classes(read_idx(label_file), label_file)
+    labels, label_notes = decode_idx_labels(read_idx(label_file), label_file)
     notes += label_notes
     if images.ndim < 2 or labels.ndim != 1:
         raise DataError(
@@ -279,27 +279,27 @@ def _read_split(files: Files, part: Part, notes: list[str]) -> tuple[Array, Arra
     return images, labels
 
 
-UPRIGHT = "EMNIST stores its images transposed. They were transposed back to be upright."
+EMNIST_NOTE = "EMNIST stores its images transposed. They were transposed back to be upright."
 _QMNIST = 8  # Label values per image in QMNIST: the class, followed by the writer and the position in NIST's data.
 
 
-def upright(images: Array, file: Path) -> tuple[Array, list[str]]:
+def transpose_emnist(images: Array, file: Path) -> tuple[Array, list[str]]:
     """Transpose the images if `file` belongs to EMNIST, which stores them transposed. Return them with any note."""
-    if "emnist" not in data_set_of(file) or images.ndim != 3:
+    if "emnist" not in infer_dataset_name(file) or images.ndim != 3:
         return images, []
-    return np.ascontiguousarray(images.transpose(0, 2, 1)), [UPRIGHT]
+    return np.ascontiguousarray(images.transpose(0, 2, 1)), [EMNIST_NOTE]
 
 
-def classes(labels: Array, file: Path) -> tuple[Array, list[str]]:
+def decode_idx_labels(labels: Array, file: Path) -> tuple[Array, list[str]]:
     """Return the class of each image, and notes for the user.
 
     For QMNIST, the class is the first of 8 label values. For EMNIST, it is a character if a mapping file exists.
     """
     if labels.ndim == 2 and labels.shape[1] == _QMNIST and labels.dtype == np.int32:
         return labels[:, 0], [f"{file.name} has {_QMNIST} values per image. Using the first as the label."]
-    if labels.ndim != 1 or "emnist" not in data_set_of(file):
+    if labels.ndim != 1 or "emnist" not in infer_dataset_name(file):
         return labels, []
-    names = _read_mapping(file.with_name(f"{data_set_of(file)}-mapping.txt"))
+    names = _read_mapping(file.with_name(f"{infer_dataset_name(file)}-mapping.txt"))
     distinct = np.unique(labels).tolist()
     if not names or not set(distinct) <= set(names) or all(names[number] == str(number) for number in distinct):
         return labels, []

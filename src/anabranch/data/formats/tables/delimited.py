@@ -18,30 +18,30 @@ import numpy as np
 import pandas as pd
 
 from anabranch.data.config import CURRENT, Behavior
-from anabranch.data.encoding import Words
+from anabranch.data.encoding import CategoryNames
 from anabranch.data.formats.content import Content, Header, Reader, Schema, TableReader
 from anabranch.data.formats.tables import roles
 from anabranch.data.formats.tables.detection import detect
 from anabranch.data.formats.tables.numerals import is_number
 from anabranch.data.formats.tables.roles import extract_with_sidecar
 from anabranch.data.formats.tables.svmlight import read_svmlight
-from anabranch.data.formats.tables.table import Table, shrunk
+from anabranch.data.formats.tables.table import Table, downcast_frame
 from anabranch.data.formats.tables.text import (
     BLOCK,
-    LEGACY,
+    FALLBACK_ENCODINGS,
     TableLayout,
-    blocks,
-    encoding_of,
-    lines_of,
-    reading,
-    records,
-    trimmed,
-    uncompressed,
+    iter_text_blocks,
+    detect_encoding,
+    split_lines,
+    translate_read_errors,
+    iter_records,
+    trim_empty_cells,
+    open_decompressed,
 )
-from anabranch.data.labels import places
+from anabranch.data.labels import find_name_indices
 from anabranch.data.tensors import Array, Origin
 from anabranch.errors import DataError
-from anabranch.utils.formatting import counted
+from anabranch.utils.formatting import format_count
 from anabranch.utils.status import with_progress
 
 _PIECE = 6 * BLOCK  # Characters parsed at a time. Each number takes eight bytes until its column is downcast.
@@ -68,31 +68,31 @@ def read_table(
     The separator, decimal mark, header and encoding are detected. Empty rows, titles, comments and footers are skipped.
     See `roles.extract_content` for how the label and feature columns are selected.
     """
-    with reading(path):
-        with uncompressed(path) as file:
-            declared = encoding_of(file, path)
+    with translate_read_errors(path):
+        with open_decompressed(path) as file:
+            declared = detect_encoding(file, path)
         for encoding in _candidate_encodings(declared):
             try:
                 parser = _TableParser(path, encoding, detect)
-                content = extract_with_sidecar(parser.table(), labels, schema, _open_table, behavior)
+                content = extract_with_sidecar(parser.parse_table(), labels, schema, _open_table, behavior)
             except UnicodeDecodeError:
                 continue
-            origin = Origin("line", parser.lines(len(content.x)))
+            origin = Origin("line", parser.line_numbers(len(content.x)))
             content = replace(content, notes=(*parser.notes, *content.notes), origin=origin)
-            return _check_label_encoding(content, path, encoding) if encoding in LEGACY else content
+            return _check_label_encoding(content, path, encoding) if encoding in FALLBACK_ENCODINGS else content
     name = declared.removesuffix("-sig").upper()
     raise DataError(f"{path} appears to be {name}, but contains bytes that are invalid in {name}. Save it as UTF-8.")
 
 
-def read_in_parts(path: Path, labels: str | None, schema: Schema, header: Header | None = None) -> Iterator[Content]:
+def read_table_chunks(path: Path, labels: str | None, schema: Schema, header: Header | None = None) -> Iterator[Content]:
     """Read a text table in chunks of a few megabytes.
 
     `schema` must fully determine the columns and their encoding, because no chunk sees all rows.
     """
-    with reading(path):
+    with translate_read_errors(path):
         parser = _TableParser(path, _encoding(path), partial(_detect_with_schema, schema, header))
-        for table, lines in parser.parts(schema):
-            content = roles.content(table, labels, schema)
+        for table, lines in parser.iter_chunks(schema):
+            content = roles.extract_content(table, labels, schema)
             yield replace(content, notes=(*parser.notes, *content.notes), origin=Origin("line", lines))
 
 
@@ -102,15 +102,15 @@ def _detect_with_schema(schema: Schema, header: Header | None, text: str) -> Tab
     With only a few rows, `schema` is needed to recognize a header and to tell a row of missing values from a footer.
     """
     with_names = detect(text, header or "yes")
-    names_match = schema.columns and None not in places(schema.columns, with_names.names or ())
+    names_match = schema.columns and None not in find_name_indices(schema.columns, with_names.names or ())
     layout = with_names if names_match or header else detect(text)
-    return replace(layout, first_words=tuple(_categories(schema, layout).get(0, ())))
+    return replace(layout, first_column_categories=tuple(_categories(schema, layout).get(0, ())))
 
 
-def _categories(schema: Schema, layout: TableLayout) -> Words:
+def _categories(schema: Schema, layout: TableLayout) -> CategoryNames:
     """Return the category names of each column that was categorical in training, by its index in this file."""
     indices = (
-        places(schema.columns, layout.names) if layout.names else range(layout.width * (layout.width == schema.width))
+        find_name_indices(schema.columns, layout.names) if layout.names else range(layout.width * (layout.width == schema.width))
     )
     columns = zip(indices, schema.encoding or (), strict=False)
     return {index: column.categories for index, column in columns if index is not None and column.categories}
@@ -118,28 +118,28 @@ def _categories(schema: Schema, layout: TableLayout) -> Words:
 
 def _encoding(path: Path) -> str:
     """Return the first candidate text encoding that decodes the entire file."""
-    with uncompressed(path) as file:
-        declared = encoding_of(file, path)
+    with open_decompressed(path) as file:
+        declared = detect_encoding(file, path)
     for encoding in _candidate_encodings(declared):
-        with suppress(UnicodeDecodeError), uncompressed(path) as file:
-            deque(blocks(file, encoding, path), 0)
+        with suppress(UnicodeDecodeError), open_decompressed(path) as file:
+            deque(iter_text_blocks(file, encoding, path), 0)
             return encoding
     raise DataError(f"{path} mixes several text encodings. Save it as UTF-8.")
 
 
-def with_header(header: Header, behavior: Behavior = CURRENT) -> TableReader:
+def make_reader_with_header(header: Header, behavior: Behavior = CURRENT) -> TableReader:
     """Return a text table reader that takes the presence of a header row from `header` instead of detecting it."""
     return partial(read_table, detect=partial(detect, header=header), behavior=behavior)
 
 
 def _candidate_encodings(declared: str) -> tuple[str, ...]:
-    return (declared, *(LEGACY if declared == "utf-8" else ()))
+    return (declared, *(FALLBACK_ENCODINGS if declared == "utf-8" else ()))
 
 
 def _open_table(path: Path) -> Table:
     """Parse a text table, such as a separate label file, without selecting features or labels."""
-    with reading(path):
-        return _TableParser(path, _encoding(path), detect).table()
+    with translate_read_errors(path):
+        return _TableParser(path, _encoding(path), detect).parse_table()
 
 
 def _check_label_encoding(content: Content, path: Path, encoding: str) -> Content:
@@ -188,7 +188,7 @@ def _read_head(text: Iterator[str]) -> list[str]:
     """Return the first lines of a file, with enough data rows to detect the table layout."""
     lines: list[str] = []
     rows = characters = 0
-    for line in chain.from_iterable(map(lines_of, text)):
+    for line in chain.from_iterable(map(split_lines, text)):
         lines.append(line)
         if line[:1] not in "#%@\n":  # Skip possible comments: reading extra lines is harmless, but too few rows is not.
             rows, characters = rows + 1, characters + len(line)
@@ -202,8 +202,8 @@ class _TableParser:
 
     def __init__(self, path: Path, encoding: str, detect: Callable[[str], TableLayout]) -> None:
         self._path, self._encoding = path, encoding
-        with uncompressed(path) as file:
-            lines = _read_head(blocks(file, encoding, path))
+        with open_decompressed(path) as file:
+            lines = _read_head(iter_text_blocks(file, encoding, path))
         rows = [line for line in lines if line.strip()]
         if len(rows) == 1 and len(rows[0]) > BLOCK:
             raise DataError(f"{path} is a single line of {len(rows[0]):,} characters. Put each row on its own line.")
@@ -216,25 +216,25 @@ class _TableParser:
         """Messages for the user about the detected layout and about skipped lines."""
         messages = list(self._layout.notes)
         if self._skipped:
-            messages.append(f"skipped {counted(len(self._skipped), 'line')} without data, such as '{self._skipped[0]}'")
+            messages.append(f"skipped {format_count(len(self._skipped), 'line')} without data, such as '{self._skipped[0]}'")
         return tuple(f"{self._path}: {note}." for note in messages)
 
     def _data_blocks(self, file: IO[bytes], starts: list[int] | None = None) -> Iterator[str]:
         """Yield the text below the header in blocks, with comments and the footer replaced by empty lines."""
         skipped = list(self._layout.titles)
-        below = self._layout.rows_of(self._blocks_below_header(file), skipped, starts)
+        below = self._layout.blank_skipped_lines(self._blocks_below_header(file), skipped, starts)
         last = next(below, "")
         for block in below:
             yield last
             last = block
-        last, footer = self._layout.without_footer(last)
+        last, footer = self._layout.split_footer(last)
         self._skipped = skipped + footer
         yield last
 
     def _blocks_below_header(self, file: IO[bytes]) -> Iterator[str]:
         """Yield all text below the header in blocks, unfiltered."""
-        text = blocks(file, self._encoding, self._path)
-        above = self._layout.before
+        text = iter_text_blocks(file, self._encoding, self._path)
+        above = self._layout.preamble_lines
         for block in text:
             lines = block.count("\n")
             if above <= lines:
@@ -246,21 +246,21 @@ class _TableParser:
             above -= lines
         yield from text
 
-    def table(self) -> Table:
+    def parse_table(self) -> Table:
         """Parse all rows of the file into a `Table`."""
         layout = self._layout
-        self.place(0)  # This raises if the rows are shorter than the header.
+        self.locate_row(0)  # This raises if the rows are shorter than the header.
         frames = list(self._parse_chunks({}))
         kinds = [[_dtype_category(dtype) for dtype in frame.dtypes.sort_index()] for frame in frames]
         mixed = [index for index, column_kinds in enumerate(zip(*kinds, strict=True)) if len(set(column_kinds)) > 1]
         if mixed:  # A column has numbers in one chunk and text in another. Parse it as text to keep the spelling.
             frames = list(self._parse_chunks({"dtype": dict.fromkeys(mixed, str)}))
-        return Table(self._path, frames, layout.names, self.place, self._decimal, partial(self.place, None))
+        return Table(self._path, frames, layout.names, self.locate_row, self._decimal, partial(self.locate_row, None))
 
-    def parts(self, schema: Schema) -> Iterator[tuple[Table, Array]]:
+    def iter_chunks(self, schema: Schema) -> Iterator[tuple[Table, Array]]:
         """Yield the file as one `Table` per chunk, each with the line numbers of its rows."""
-        self.place(0)
-        starts, check_rows = list[int](), cache(partial(self.place, None))
+        self.locate_row(0)
+        starts, check_rows = list[int](), cache(partial(self.locate_row, None))
         text_columns = [
             index
             for index, categories in _categories(schema, self._layout).items()
@@ -272,7 +272,7 @@ class _TableParser:
             del starts[: len(frame)]
 
             def locate(row: int, first: int = first) -> str:
-                return self.place(first + row)
+                return self.locate_row(first + row)
 
             yield Table(self._path, [frame], self._layout.names, locate, self._decimal, check_rows), lines
 
@@ -283,7 +283,7 @@ class _TableParser:
     def _parse_chunks(self, options: dict[str, Any], starts: list[int] | None = None) -> Iterator[pd.DataFrame]:
         layout = self._layout
         size = self._path.stat().st_size
-        with uncompressed(self._path) as file:
+        with open_decompressed(self._path) as file:
             feed = _TextFeed(self._count_lines(self._data_blocks(file, starts)))
             try:
                 chunks = pd.read_csv(
@@ -291,7 +291,7 @@ class _TableParser:
                     sep=layout.separator,
                     decimal=layout.decimal,
                     header=None,
-                    names=range(layout.cells + 1),  # The extra column reveals rows that are too long.
+                    names=range(layout.max_cells + 1),  # The extra column reveals rows that are too long.
                     index_col=False,
                     quotechar=layout.quote,
                     skipinitialspace=layout.separator != "\t",
@@ -302,10 +302,10 @@ class _TableParser:
                 )
                 for chunk in with_progress(chunks, -(-size // _PIECE), f"reading {self._path.name}"):
                     chunk = chunk.copy()  # Copying consolidates the columns of each dtype, which speeds up access.
-                    beyond = chunk[range(layout.width, layout.cells + 1)]
+                    beyond = chunk[range(layout.width, layout.max_cells + 1)]
                     if (long := (beyond != "").any(axis=1)).any():
-                        self.place(int(chunk.index[long.argmax()]))
-                    yield shrunk(chunk, layout.width)
+                        self.locate_row(int(chunk.index[long.argmax()]))
+                    yield downcast_frame(chunk, layout.width)
             except pd.errors.EmptyDataError:
                 return
             except pd.errors.ParserError as error:
@@ -313,7 +313,7 @@ class _TableParser:
                     raise feed.error from None
                 if "out of memory" in str(error):
                     raise MemoryError from error
-                self.place(None)
+                self.locate_row(None)
                 reason = str(error).strip().rstrip(".")
                 raise DataError(f"Cannot parse {self._path} as a table ({reason}). Save it again as CSV.") from error
 
@@ -323,30 +323,30 @@ class _TableParser:
             self._line_count += block.count("\n") + (not block.endswith("\n"))
             yield block
 
-    def lines(self, rows: int) -> Array:
+    def line_numbers(self, rows: int) -> Array:
         """Return the 1-based line number at which each of the `rows` data rows starts. Call `parse_table` first."""
-        first = self._layout.before + 1
+        first = self._layout.preamble_lines + 1
         if self._line_count == rows:  # There are no skipped lines and no multi-line rows.
             return np.arange(first, first + rows)
-        with uncompressed(self._path) as file:
-            lines = (line for text in self._data_blocks(file) for line in lines_of(text))
+        with open_decompressed(self._path) as file:
+            lines = (line for text in self._data_blocks(file) for line in split_lines(text))
             return np.array(
-                [first + offset for offset, _ in records(lines, self._layout.separator, self._layout.quote)]
+                [first + offset for offset, _ in iter_records(lines, self._layout.separator, self._layout.quote)]
             )
 
-    def place(self, row: int | None) -> str:
+    def locate_row(self, row: int | None) -> str:
         """Return the location of a data row, such as "line 7", raising `DataError` if it has the wrong number of cells.
 
         If `row` is None, check the number of cells in every row.
         """
         layout = self._layout
-        with uncompressed(self._path) as file:
-            lines = (line for text in self._data_blocks(file) for line in lines_of(text))
-            for index, (offset, cells) in enumerate(records(lines, layout.separator, layout.quote)):
-                line = layout.before + offset + 1
+        with open_decompressed(self._path) as file:
+            lines = (line for text in self._data_blocks(file) for line in split_lines(text))
+            for index, (offset, cells) in enumerate(iter_records(lines, layout.separator, layout.quote)):
+                line = layout.preamble_lines + offset + 1
                 if row not in (None, index):
                     continue
-                if (len(cells) < layout.width and not layout.ragged) or len(trimmed(cells)) > layout.width:
+                if (len(cells) < layout.width and not layout.ragged) or len(trim_empty_cells(cells)) > layout.width:
                     if any("\n" in cell for cell in cells):
                         raise DataError(f"{self._path} has an unmatched quote in line {line}. Add the closing quote.")
                     reference = "the header has" if layout.names and index == 0 else "other rows have"
@@ -375,8 +375,8 @@ def read_arff(
 
     SciPy's reader is not used, because it supports neither quoted class names nor line numbers in errors.
     """
-    with reading(path), uncompressed(path) as file:
-        lines = chain.from_iterable(map(lines_of, blocks(file, "latin-1", path)))
+    with translate_read_errors(path), open_decompressed(path) as file:
+        lines = chain.from_iterable(map(split_lines, iter_text_blocks(file, "latin-1", path)))
         if not any(_ARFF_DATA.match(line) for line in lines):
             raise DataError(f"{path} is not a valid ARFF file: it has no @data line. Save it again as ARFF or CSV.")
         if next((line for line in lines if _ARFF_ROW.match(line)), "").lstrip().startswith("{"):
@@ -391,7 +391,7 @@ _SVMLIGHT_LINE = re.compile(r"\s*[-+\d.,eE]+(?:\s+\d+:[-+\d.eE]+)+\s*(?:#.*)?")
 _SNIFFED_LINES = 20
 
 
-def read_unnamed(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content | None:
+def read_unknown_text(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content | None:
     """Read a file with an unknown extension as an SVMlight or delimited text table. Return None if it is neither."""
     if (reader := _sniff_reader(path, behavior)) is None:
         return None
@@ -401,12 +401,12 @@ def read_unnamed(path: Path, labels: str | None = None, /, *, behavior: Behavior
 
 def _sniff_reader(path: Path, behavior: Behavior) -> Reader | None:
     try:
-        with uncompressed(path) as file:
-            first = next(blocks(file, encoding_of(file, path), path), "")
+        with open_decompressed(path) as file:
+            first = next(iter_text_blocks(file, detect_encoding(file, path), path), "")
     except (DataError, UnicodeDecodeError):
         return None
-    lines = list(islice((line for line in lines_of(first) if line.strip()), _SNIFFED_LINES))
+    lines = list(islice((line for line in split_lines(first) if line.strip()), _SNIFFED_LINES))
     if lines and all(map(_SVMLIGHT_LINE.fullmatch, map(str.rstrip, lines))):
         return read_svmlight
     layout = detect("".join(lines))
-    return partial(read_table, behavior=behavior) if len(lines) > 2 and layout.width > 1 and layout.numeric else None
+    return partial(read_table, behavior=behavior) if len(lines) > 2 and layout.width > 1 and layout.numeric_first_column else None

@@ -14,44 +14,44 @@ from dataclasses import dataclass, replace
 from itertools import islice, pairwise
 
 from anabranch.data.formats.content import Header
-from anabranch.data.formats.tables.numerals import any_number, decimal_signs, is_date, is_missing, is_number
-from anabranch.data.formats.tables.text import BLANKS, COMMENT, SEPARATORS, TableLayout, lines_of, records, trimmed
+from anabranch.data.formats.tables.numerals import parse_any_number, infer_decimal_marks, is_date, is_missing, is_number
+from anabranch.data.formats.tables.text import WHITESPACE, COMMENT, SEPARATORS, TableLayout, split_lines, iter_records, trim_empty_cells
 
-MOST_ABOVE = 10  # Maximum number of rows with titles, column names and units.
+MAX_PREAMBLE_ROWS = 10  # Maximum number of rows with titles, column names and units.
 _SAMPLED_VALUES = 400  # Number of values checked for being integers.
 _MAX_SHOWN_CELLS = 5  # Maximum number of cells quoted in a note.
 _MIN_SEQUENCE_LENGTH = 4  # Fewer numbers than this can be evenly spaced by coincidence.
 
 
-class Column:
+class ColumnStats:
     """Statistics of the values in a table column, used to recognize cells that belong to a header."""
 
     def __init__(self, cells: Sequence[str]) -> None:
         present = [cell for cell in cells if not is_missing(cell)]
-        values = [number for cell in present if (number := any_number(cell)) is not None]
-        self.size, self.seen = len(present), Counter(present)
+        values = [number for cell in present if (number := parse_any_number(cell)) is not None]
+        self.size, self.value_counts = len(present), Counter(present)
         self.numeric = 2 * len(values) > len(present)
-        self.least, self.most = min(values, default=0), max(values, default=0)
-        self.whole = all(value == int(value) for value in values[:_SAMPLED_VALUES] if abs(value) < 1e15)
-        self.single = sum(count == 1 for count in self.seen.values()) / max(len(self.seen), 1)
+        self.minimum, self.maximum = min(values, default=0), max(values, default=0)
+        self.all_integers = all(value == int(value) for value in values[:_SAMPLED_VALUES] if abs(value) < 1e15)
+        self.singleton_fraction = sum(count == 1 for count in self.value_counts.values()) / max(len(self.value_counts), 1)
 
-    def strangeness(self, cell: str) -> float:
+    def anomaly_score(self, cell: str) -> float:
         """Score how unusual `cell` is for this column, from -1 (typical) through 0 (no evidence) to 1 (unusual)."""
         if is_missing(cell) or not self.size:
             return 0
         if not self.numeric:
-            recurs = self.size > 3 and len(self.seen) <= 0.7 * self.size
-            return -1 if self.seen[cell] else 1 - self.single if recurs else 0
-        if (value := any_number(cell)) is None:
+            recurs = self.size > 3 and len(self.value_counts) <= 0.7 * self.size
+            return -1 if self.value_counts[cell] else 1 - self.singleton_fraction if recurs else 0
+        if (value := parse_any_number(cell)) is None:
             return 1
-        margin = 2 * (self.most - self.least)
-        is_outlier = margin > 0 and not self.least - margin <= value <= self.most + margin
-        is_stray_integer = not self.whole and value != 0 and cell.isdecimal()  # For example, 1980 above 3.5 and 4.25.
+        margin = 2 * (self.maximum - self.minimum)
+        is_outlier = margin > 0 and not self.minimum - margin <= value <= self.maximum + margin
+        is_stray_integer = not self.all_integers and value != 0 and cell.isdecimal()  # For example, 1980 above 3.5 and 4.25.
         return 0.5 * (is_outlier + is_stray_integer) or -0.5
 
 
 def find_header(
-    rows: list[list[str]], column_indices: range, columns: list[Column], header: Header | None
+    rows: list[list[str]], column_indices: range, columns: list[ColumnStats], header: Header | None
 ) -> tuple[int, int | None, tuple[str, ...]]:
     """Locate the header of a text table.
 
@@ -64,19 +64,19 @@ def find_header(
     Returns:
         The index of the first data row, the index of the header row or None, and notes about uncertain decisions.
     """
-    sampled = [[cells[index] for index in column_indices] for cells in rows[: MOST_ABOVE + 2]]
+    sampled = [[cells[index] for index in column_indices] for cells in rows[: MAX_PREAMBLE_ROWS + 2]]
     begin = 0
-    while begin < len(sampled[: MOST_ABOVE + 1]) and _is_header_like(
+    while begin < len(sampled[: MAX_PREAMBLE_ROWS + 1]) and _is_header_like(
         sampled[begin], columns, last=begin == len(rows) - 1
     ):
         begin += 1
     # Titles may precede the header and units may follow it. Both have fewer distinct cells than the header.
     header_index = max(range(begin), key=lambda index: len({*rows[index]} - {""}), default=None)
-    if header_index is not None and not len(trimmed(rows[header_index])) == 1 < len(rows[header_index]):
+    if header_index is not None and not len(trim_empty_cells(rows[header_index])) == 1 < len(rows[header_index]):
         if header == "no":
             return header_index, None, ()
         has_numbers = any(
-            c.numeric and any_number(name) is not None for name, c in zip(sampled[header_index], columns, strict=True)
+            c.numeric and parse_any_number(name) is not None for name, c in zip(sampled[header_index], columns, strict=True)
         )
         title = (
             has_numbers and not header and _count_header_signs(sampled[header_index], columns) < 2
@@ -89,50 +89,50 @@ def find_header(
         "is treated as"
     )
     signs = _count_header_signs(sampled[begin], columns)
-    if signs > 1 or counts_columns(rows[begin], rows[begin + 1]):
+    if signs > 1 or is_range_header(rows[begin], rows[begin + 1]):
         return begin + 1, begin, (f"{first} the header. If it is data, use --header no",)
     return begin, None, (f"{first} data. If it is the header, use --header yes",) * signs
 
 
-def _is_header_like(cells: list[str], columns: list[Column], *, last: bool) -> bool:
+def _is_header_like(cells: list[str], columns: list[ColumnStats], *, last: bool) -> bool:
     """Return whether a row looks like a title or header, because it has text that is unusual for its columns.
 
     If the row is the `last` one, there is nothing to compare it with, so it qualifies if it contains no numbers.
     """
     if last:
-        return all(any_number(cell) is None for cell in cells)
-    if len(columns) > 2 and len(trimmed(cells)) == 1 and columns[0].strangeness(cells[0]) >= 0:
+        return all(parse_any_number(cell) is None for cell in cells)
+    if len(columns) > 2 and len(trim_empty_cells(cells)) == 1 and columns[0].anomaly_score(cells[0]) >= 0:
         return True  # a title
     pairs = list(zip(columns, cells, strict=True))
     if any(column.numeric for column in columns):
-        values = [any_number(cell) for column, cell in pairs if column.numeric and not is_missing(cell)]
+        values = [parse_any_number(cell) for column, cell in pairs if column.numeric and not is_missing(cell)]
         if values and None not in values:
             return False  # Even outliers are data, because tables are often sorted by value.
-        classes = [column.seen[cell] > 1 for column, cell in pairs if not column.numeric and column.size]
+        classes = [column.value_counts[cell] > 1 for column, cell in pairs if not column.numeric and column.size]
         if classes and all(classes):
             return False  # This is a data row with invalid values.
-    return sum(column.strangeness(cell) for column, cell in pairs) > 0
+    return sum(column.anomaly_score(cell) for column, cell in pairs) > 0
 
 
-def _count_header_signs(cells: list[str], columns: list[Column]) -> int:
+def _count_header_signs(cells: list[str], columns: list[ColumnStats]) -> int:
     """Count the signs (0 to 3) that a row of numbers is a header, such as a row of wavelengths or years.
 
     The signs are that the numbers increase, that they are unusual for their columns, and that the row's text cells
     never occur again.
     """
-    values = [value for cell in cells if (value := any_number(cell)) is not None]
+    values = [value for cell in cells if (value := parse_any_number(cell)) is not None]
     steps = {round(after - before, 6) for before, after in pairwise(values)}
-    scores = [(column.numeric, column.strangeness(cell)) for column, cell in zip(columns, cells, strict=True)]
+    scores = [(column.numeric, column.anomaly_score(cell)) for column, cell in zip(columns, cells, strict=True)]
     number_scores, text_scores = ([score for numeric, score in scores if numeric == kind] for kind in (True, False))
     if not number_scores or (text_scores and max(text_scores) < 0):
         return 0
-    rising, even, many = len(values) > 2 and min(steps) > 0, len(steps) == 1, columns[0].size >= MOST_ABOVE
+    rising, even, many = len(values) > 2 and min(steps) > 0, len(steps) == 1, columns[0].size >= MAX_PREAMBLE_ROWS
     unusual = max(number_scores) > 0 if rising and even else many and min(number_scores) >= 0 < sum(number_scores)
     unique = sum(text_scores) > 0 and (unusual or (rising and (even or many)))
     return unusual + unique + (rising and (unusual or (even and (unique or len(values) >= _MIN_SEQUENCE_LENGTH))))
 
 
-def counts_columns(cells: list[str], below: list[str]) -> bool:
+def is_range_header(cells: list[str], below: list[str]) -> bool:
     """Return whether a row is pandas' default header 0, 1, 2, ..., and the row `below` does not continue the count."""
     counted = [cell for cell in cells if is_number(cell)]
     if counted != [str(index) for index in range(len(counted))]:
@@ -142,29 +142,29 @@ def counts_columns(cells: list[str], below: list[str]) -> bool:
     return len(counted) > 1 and (named or fractions or (len(counted) > 3 and below[0] != str(len(counted))))
 
 
-def names_of_another_length(
+def parse_uneven_header(
     cells: list[str], rows: list[list[str]], separator: str
 ) -> tuple[tuple[str, ...] | None, tuple[str, ...]]:
     """Return the column names, or None, and any notes for a header line that differs in length from the data rows."""
-    names, width = tuple(trimmed(cells)), len(rows[0])
+    names, width = tuple(trim_empty_cells(cells)), len(rows[0])
     if len(names) < 2:
         return None, ()
     if len(names) == width - 1:  # R writes no header cell for the column of row names.
         first = [row[0] for row in rows]
-        if separator in ("\t", BLANKS) or len(set(first)) == len(first):
+        if separator in ("\t", WHITESPACE) or len(set(first)) == len(first):
             return ("", *names), ()
-    if separator == BLANKS:
+    if separator == WHITESPACE:
         return None, ("the header is ignored because its column names contain spaces",) if len(names) > width else ()
     return names, ()
 
 
-def names_in_comment(above: list[str], width: int) -> tuple[str, ...] | None:
+def parse_comment_header(above: list[str], width: int) -> tuple[str, ...] | None:
     """Return the column names from a NumPy-style comment ("# a,b") directly above the data rows, if there is one."""
     last = next((line.lstrip() for line in reversed(above) if line.strip()), "")
     if not (mark := COMMENT.match(last)):
         return None
     for separator in SEPARATORS:
-        _, names = next(records([last[mark.end() :]], separator), (0, list[str]()))
+        _, names = next(iter_records([last[mark.end() :]], separator), (0, list[str]()))
         if len(names) == width > 1 and not any(is_number(name) for name in names):
             return tuple(names)
     return None
@@ -175,7 +175,7 @@ _ARFF = re.compile(r"^@data\b", re.IGNORECASE | re.MULTILINE)
 _ATTRIBUTE = re.compile(r"@attribute\s+(?:'([^']*)'|\"([^\"]*)\"|([^\s{]+))", re.IGNORECASE)
 _SAMPLED_ROWS = 400  # Number of rows from which the layout is detected.
 _SAMPLED_COLUMNS = 200  # Wider tables are sampled at a stride that leaves at least this many columns.
-_SEPARATOR_NAMES = {BLANKS: "spaces", "\t": "tabs"}
+_SEPARATOR_NAMES = {WHITESPACE: "spaces", "\t": "tabs"}
 _MIN_IMPROVEMENT = 1.02  # A later separator must beat the best score by this factor.
 
 
@@ -189,12 +189,12 @@ class _Candidate:
 
     @property
     def numbers(self) -> int:
-        return sum(any_number(cell) is not None for cells in self.rows for cell in cells)
+        return sum(parse_any_number(cell) is not None for cells in self.rows for cell in cells)
 
 
 def detect(text: str, header: Header | None = None) -> TableLayout:
     """Detect the layout of a text table from its first lines. `header` overrides the detection of a header row."""
-    lines, names, quote = lines_of(text), tuple[str, ...](), '"'
+    lines, names, quote = split_lines(text), tuple[str, ...](), '"'
     if arff := _ARFF.search(text):
         begin = text.count("\n", 0, arff.end()) + 1
         names, quote = tuple(next(filter(None, layout)) for layout in _ATTRIBUTE.findall(text[: arff.start()])), "'"
@@ -202,8 +202,8 @@ def detect(text: str, header: Header | None = None) -> TableLayout:
     first = next((index for index, line in enumerate(lines) if line.strip()), 0)
     if excel_hint := _EXCEL.fullmatch(lines[first]) if lines else None:
         lines[first] = "\n"
-    best = _Candidate(TableLayout(quote=quote, before=len(lines)))
-    separators = [excel_hint[1].replace(" ", BLANKS)] if excel_hint else SEPARATORS
+    best = _Candidate(TableLayout(quote=quote, preamble_lines=len(lines)))
+    separators = [excel_hint[1].replace(" ", WHITESPACE)] if excel_hint else SEPARATORS
     candidates = [
         _try_separator(lines, TableLayout(separator, quote), "no" if arff else header) for separator in separators
     ]
@@ -215,7 +215,7 @@ def detect(text: str, header: Header | None = None) -> TableLayout:
     for candidate in candidates:
         if candidate.score > _MIN_IMPROVEMENT * best.score:
             best = candidate
-    decimal = "," if decimal_signs(cell for cells in best.rows for cell in cells) == {","} else "."
+    decimal = "," if infer_decimal_marks(cell for cells in best.rows for cell in cells) == {","} else "."
     layout = replace(best.layout, notes=(*best.layout.notes, *_describe_alternatives(best, candidates)))
     return replace(layout, decimal=decimal, names=names if len(names) == layout.width > 0 else layout.names)
 
@@ -234,44 +234,44 @@ def _describe_alternatives(best: _Candidate, candidates: Sequence[_Candidate]) -
             yield (
                 f"splitting at {selected_name} gives {selected.width} columns, but splitting at {other_name} would "
                 f"give {other.layout.width}. To split at {other_name}, add the first line "
-                f"'sep={other.layout.separator.replace(BLANKS, ' ')}'"
+                f"'sep={other.layout.separator.replace(WHITESPACE, ' ')}'"
             )
 
 
 def _try_separator(lines: list[str], layout: TableLayout, header: Header | None) -> _Candidate:
     """Parse the first lines of a table with the separator in `layout`, find the header, and score the result."""
-    all_rows = list(islice(records(lines, layout.separator, layout.quote), _SAMPLED_ROWS))
+    all_rows = list(islice(iter_records(lines, layout.separator, layout.quote), _SAMPLED_ROWS))
     width, ragged = _infer_width([cells for _, cells in all_rows])
     if ragged:
         all_rows = [
             (line, cells + [""] * (width - len(cells)) if len(cells) > 1 else cells) for line, cells in all_rows
         ]
-    rows = [row for row in all_rows if len(trimmed(row[1])) <= width <= len(row[1])]
+    rows = [row for row in all_rows if len(trim_empty_cells(row[1])) <= width <= len(row[1])]
     if not rows:
         return _Candidate(layout)
     column_indices = range(0, width, max(1, width // _SAMPLED_COLUMNS))
     columns = [
-        Column([cells[index] for _, cells in rows[min(MOST_ABOVE, len(rows) // 3) :]]) for index in column_indices
+        ColumnStats([cells[index] for _, cells in rows[min(MAX_PREAMBLE_ROWS, len(rows) // 3) :]]) for index in column_indices
     ]
     max_cells = max(len(cells) for _, cells in all_rows)
-    layout = replace(layout, width=width, cells=max_cells, ragged=ragged, numeric=columns[0].numeric)
+    layout = replace(layout, width=width, max_cells=max_cells, ragged=ragged, numeric_first_column=columns[0].numeric)
     all_rows = [row for row in all_rows if not layout.is_comment(row[1])]
     rows = [row for row in rows if not layout.is_comment(row[1])]
     above = [row for row in all_rows if row[0] < rows[0][0]] if rows else []
     # A line of text above the data may be the header even if it has a different number of cells.
-    text_row = above[-1][1] if above and all(any_number(cell) is None for cell in above[-1][1]) else []
-    header_hint = None if header == "yes" and len(trimmed(text_row)) > 1 else header
+    text_row = above[-1][1] if above and all(parse_any_number(cell) is None for cell in above[-1][1]) else []
+    header_hint = None if header == "yes" and len(trim_empty_cells(text_row)) > 1 else header
     begin, header_index, notes = find_header([cells[:width] for _, cells in rows], column_indices, columns, header_hint)
     names = None if header_index is None else tuple(rows[header_index][1][:width])
     titles = [*above, *(row for index, row in enumerate(rows[:begin]) if index != header_index)]
     if begin == 0 and text_row and header != "no":
-        names, header_notes = names_of_another_length(text_row, [cells for _, cells in rows], layout.separator)
+        names, header_notes = parse_uneven_header(text_row, [cells for _, cells in rows], layout.separator)
         notes, titles = (header_notes, titles[:-1]) if names or header_notes else (notes, titles)
     before = rows[begin][0] if begin < len(rows) else len(lines)
-    if names is None and above and sum(any_number(cell) is not None for cell in above[-1][1]) > 1:
+    if names is None and above and sum(parse_any_number(cell) is not None for cell in above[-1][1]) > 1:
         before = above[-1][0]  # This is a data row with too many or too few cells.
     if names is None:
-        names = names_in_comment(lines[:before], width)
+        names = parse_comment_header(lines[:before], width)
     values = tuple([cells[index] for index in column_indices] for _, cells in rows[begin:])
     unexplained = sum(line >= before for line, _ in all_rows) - len(values)
     explained = len(rows) / (len(rows) + 0.3 * len(above) + 2 * unexplained) * (1 if width > 1 else 0.01)
@@ -280,7 +280,7 @@ def _try_separator(lines: list[str], layout: TableLayout, header: Header | None)
     width = len(names or ()) or width  # Trailing empty columns may be omitted, or the rows may be malformed.
     skipped = tuple(lines[line].strip() for line, _ in titles if line < before)
     return _Candidate(
-        replace(layout, width=width, names=names, before=before, notes=notes, titles=skipped), values, score
+        replace(layout, width=width, names=names, preamble_lines=before, notes=notes, titles=skipped), values, score
     )
 
 
@@ -290,7 +290,7 @@ def _infer_width(rows: Sequence[list[str]]) -> tuple[int, bool]:
     The most common row length after the first third is used, because titles and headers may differ in length. If the
     header is longer than most rows but as long as some of them, its length is used instead.
     """
-    widths = [len(trimmed(cells)) for cells in rows]
+    widths = [len(trim_empty_cells(cells)) for cells in rows]
     below, overall = Counter(widths[len(rows) // 3 :]), Counter(widths)
     common = max(below, key=lambda width: (below[width], overall[width], width), default=0)
     header, longest = next((width for width in widths if width >= common), 0), max(widths, default=0)
@@ -308,7 +308,7 @@ def _mean_cell_score(rows: Sequence[Sequence[str]]) -> float:
 
 
 def _cell_score(cell: str) -> float:
-    if is_missing(cell) or any_number(cell) is not None or is_date(cell):
+    if is_missing(cell) or parse_any_number(cell) is not None or is_date(cell):
         return 1
     if not re.search(r"[^\W\d_]", cell):
         return 0.2  # "1;2", or half of "5,1"

@@ -7,7 +7,7 @@ from functools import lru_cache
 MISSING = frozenset(
     {"", "?", "na", "n/a", "#n/a", "nan", "-nan", "<na>", "null", "none", "nil", "missing", "-", "--", "."}
 )
-NO_CLASS = MISSING - {"none", "nil", "missing", "-", "--", "."}
+MISSING_LABELS = MISSING - {"none", "nil", "missing", "-", "--", "."}
 """The missing-value markers that are not accepted as class names. The others, such as "none", can be classes."""
 
 _SPACES = "' \u00a0\u202f\u2009’"  # Thousands separators that cannot be decimal marks.
@@ -55,13 +55,13 @@ def is_date(text: str) -> bool:
     return bool(_DATE.fullmatch(text))
 
 
-def is_measure(text: str) -> bool:
+def has_unit(text: str) -> bool:
     """Return whether `text` is a number with a unit, such as 12%, $5 or 5.1 cm."""
     match = re.fullmatch(rf"([$€£¥]?) ?([+-]?[\d.,]+) ?((?:{_UNIT})?)", text)
     return bool(match and (match[1] or match[3]) and is_number(match[2]))
 
 
-def number(text: str, decimal: str) -> float | int | None:
+def parse_number(text: str, decimal: str) -> float | int | None:
     """Parse `text` as a number with the decimal mark `decimal`. Return None if it is not a number."""
     text = text.replace("\u2212", "-")
     if _grouped_number_pattern(decimal).fullmatch(text):
@@ -72,19 +72,19 @@ def number(text: str, decimal: str) -> float | int | None:
     return int(text) if text.lstrip("+-").isdigit() else float(text)
 
 
-def any_number(text: str) -> float | int | None:
+def parse_any_number(text: str) -> float | int | None:
     """Parse `text` as a number with a decimal point or, failing that, a decimal comma. Return None if both fail."""
-    value = number(text, ".")
-    return number(text, ",") if value is None else value
+    value = parse_number(text, ".")
+    return parse_number(text, ",") if value is None else value
 
 
-def decimal_signs(texts: Iterable[str]) -> set[str]:
+def infer_decimal_marks(texts: Iterable[str]) -> set[str]:
     """Return the decimal marks that the strings require. "1,5" requires a comma, and the ambiguous "1,234" neither."""
     marks = set()
     for text in texts:
         if "." not in text and "," not in text:
             continue
-        point, comma = number(text, ".") is not None, number(text, ",") is not None
+        point, comma = parse_number(text, ".") is not None, parse_number(text, ",") is not None
         if point != comma:
             marks.add("." if point else ",")
     return marks

@@ -10,8 +10,8 @@ import pandas as pd
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Schema
 from anabranch.data.formats.tables.roles import extract_with_sidecar
-from anabranch.data.formats.tables.table import Table, shrunk
-from anabranch.data.formats.tables.text import reading
+from anabranch.data.formats.tables.table import Table, downcast_frame
+from anabranch.data.formats.tables.text import translate_read_errors
 from anabranch.errors import DataError, UsageError
 
 
@@ -41,7 +41,7 @@ def _open_table(path: Path, labels: str | None = None, dropped: list[str] | None
         raise UsageError(
             f"Reading {path} requires pyarrow. Install it with: pip install 'anabranch[parquet]'"
         ) from error
-    with reading(path):
+    with translate_read_errors(path):
         with path.open("rb") as file:
             is_parquet = file.read(4) == b"PAR1"
             file.seek(0)
@@ -74,4 +74,4 @@ def _from_arrow(path: Path, arrow_table: Any) -> Table:
         ignore_metadata=True
     )
     frame.columns = range(len(names))
-    return Table(path, [shrunk(frame, len(names))], names, lambda row: f"row {row + 1}", ".")
+    return Table(path, [downcast_frame(frame, len(names))], names, lambda row: f"row {row + 1}", ".")

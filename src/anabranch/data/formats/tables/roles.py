@@ -16,12 +16,12 @@ import pandas as pd
 
 from anabranch.data.config import Behavior
 from anabranch.data.formats.arrays.choice import NO_LABELS
-from anabranch.data.formats.arrays.sidecars import labels_beside
-from anabranch.data.formats.arrays.stored import Stored
+from anabranch.data.formats.arrays.sidecars import find_label_file
+from anabranch.data.formats.arrays.stored import StoredArray
 from anabranch.data.formats.content import Content, Schema
 from anabranch.data.formats.tables.numerals import is_date
 from anabranch.data.formats.tables.table import Table
-from anabranch.data.labels import places
+from anabranch.data.labels import find_name_indices
 from anabranch.data.tensors import Array
 from anabranch.errors import AnabranchError, DataError, UsageError, flag
 
@@ -41,7 +41,7 @@ _MAX_LISTED = 12
 _MISSING_SENTINELS = (-99, -999, -9999, -99999)
 
 
-def content(table: Table, labels: str | None, schema: Schema | None = None) -> Content:
+def extract_content(table: Table, labels: str | None, schema: Schema | None = None) -> Content:
     """Split a parsed table into features and labels.
 
     `labels` selects the label column by name, by 1-based number, or as "first" or "last". "none" means that the table
@@ -62,7 +62,7 @@ def content(table: Table, labels: str | None, schema: Schema | None = None) -> C
     if not len(table) or not table.columns:
         raise DataError(f"Found no data rows in {table.path}. Provide a table with at least one row.")
     expected = schema or Schema()
-    if any(position is not None for position in places(expected.columns, table.names or [])):
+    if any(position is not None for position in find_name_indices(expected.columns, table.names or [])):
         return _select_training_columns(table, labels, expected)
     if (
         expected.width
@@ -85,7 +85,7 @@ def content(table: Table, labels: str | None, schema: Schema | None = None) -> C
         )
     if len(table.columns) == 1 and labels is None:
         raise DataError(
-            f"Found only {table.called(table.columns[0])} in {table.path}, but a table needs features and labels. "
+            f"Found only {table.describe_column(table.columns[0])} in {table.path}, but a table needs features and labels. "
             "Separate the columns with commas, semicolons, tabs or spaces."
         )
     notes: list[str] = []
@@ -109,7 +109,7 @@ def content(table: Table, labels: str | None, schema: Schema | None = None) -> C
                 f"Ignoring {_describe_columns(table, duplicates)} of {table.path}: same information as the labels"
             )
         columns = [index for index in columns if index != label_index and index not in duplicates]
-    constant = [index for index in columns if table.is_text(index) and table.texts[index].one_word]
+    constant = [index for index in columns if table.is_text(index) and table.texts[index].is_constant_text]
     if constant and len(table) > 1:
         notes.append(f"Ignoring {_describe_columns(table, constant)} of {table.path}: same text in every row")
         columns = [index for index in columns if index not in constant]
@@ -144,7 +144,7 @@ def _describe_positional_match(table: Table, columns: list[int], schema: Schema)
 def _select_training_columns(table: Table, labels: str | None, schema: Schema) -> Content:
     """Select by name the feature columns that the model was trained on, and the label column if it is present."""
     names = table.names or []
-    indices = places(schema.columns, names)
+    indices = find_name_indices(schema.columns, names)
     for index, name in zip(indices, schema.columns, strict=True):
         if index is None or not (schema.encoding or index in table.columns):
             problem, remedy = ("missing from", "Add it") if index is None else ("empty in", "Fill in its values")
@@ -162,7 +162,7 @@ def _select_training_columns(table: Table, labels: str | None, schema: Schema) -
             f"Ignoring {_describe_columns(table, unused[:_MAX_LISTED])}{more} of {table.path}: not used in training"
         )
     if label_index is not None and schema.width is not None:
-        texts, codes = table.written(label_index)
+        texts, codes = table.factorize(label_index)
         return _build_content(table, label_index, np.array(texts, object)[codes], columns, notes, schema)
     return _build_content(
         table, label_index, None if label_index is None else table.values(label_index), columns, notes, schema
@@ -178,7 +178,7 @@ def _find_training_label(table: Table, others: list[int], name: str | None) -> t
     if name == "":
         return None, ""
     if name is not None:
-        if (position := places([name], names)[0]) is not None:
+        if (position := find_name_indices([name], names)[0]) is not None:
             return others[position], ""
         others = [index for index, other in zip(others, names, strict=True) if _normalize_column_name(other) in _LABELS]
     with suppress(UsageError, DataError):
@@ -196,11 +196,11 @@ def _build_content(
     names = tuple(table.names[index] for index in columns) if table.names else ()
     if schema.encoding is None:
         categorical = [index for index in columns if table.has_categories(index)]
-        numeric_only = not (categorical or table.has_gaps(columns))
+        numeric_only = not (categorical or table.has_missing_values(columns))
     else:
         categorical = [index for index, column in zip(columns, schema.encoding, strict=False) if column.categories]
         numeric_only = not schema.encoding
-    x, categories = (table.features(columns), None) if numeric_only else table.coded(columns, categorical)
+    x, categories = (table.features(columns), None) if numeric_only else table.encode_features(columns, categorical)
     if sentinels := _find_sentinels(x):
         values = " and ".join(map(str, sorted(set(sentinels.values()))))
         notes.append(
@@ -223,7 +223,7 @@ def has_labels(table: Table) -> bool:
     return has_label_name or (any(map(table.is_text, table.columns)) and not _is_unlabeled(table, []))
 
 
-def numbering(table: Table) -> list[int]:
+def find_id_columns(table: Table) -> list[int]:
     """Return the indices of the columns that only contain row numbers or IDs."""
     return [index for index in table.columns if _is_id_column(table, index)]
 
@@ -311,7 +311,7 @@ def _guess_label_column(table: Table, columns: list[int], *, numeric_only: bool 
     if len(texts) == 1 and _has_repeated_values(table, texts[0]):
         return texts[0], _describe_label_choice(table, texts[0], "because it is the only text column")
     # Report invalid text columns first, because they must be fixed whichever column holds the labels.
-    table.check_texts([index for index in texts if numeric_only or not table.has_categories(index)])
+    table.check_numeric([index for index in texts if numeric_only or not table.has_categories(index)])
     if not any(re.search("[a-z]", name) for name in names) and len(columns) > 1:
         ends = [
             index
@@ -329,7 +329,7 @@ def _guess_label_column(table: Table, columns: list[int], *, numeric_only: bool 
 
 
 def _describe_label_choice(table: Table, index: int, reason: str) -> str:
-    return f"Using {table.called(index)} of {table.path} as the labels, {reason}"
+    return f"Using {table.describe_column(index)} of {table.path} as the labels, {reason}"
 
 
 def _normalize_column_name(name: str) -> str:
@@ -377,12 +377,12 @@ def _is_free_text(table: Table, index: int) -> bool:
     texts = table.texts.get(index)
     if (
         texts is None
-        or 10 * texts.odd[1] < len(table) - texts.missing[1]
-        or (texts.words and not table.has_categories(index))
+        or 10 * texts.non_numeric[1] < len(table) - texts.missing[1]
+        or (texts.is_mostly_text and not table.has_categories(index))
     ):
         return False
     distinct_texts = sum(number is None for number in texts.numbers)
-    return distinct_texts > max(_MAX_LISTED, texts.odd[1] // 2)
+    return distinct_texts > max(_MAX_LISTED, texts.non_numeric[1] // 2)
 
 
 def _distinct_fraction(table: Table, index: int) -> float:
@@ -430,7 +430,7 @@ def _describe_choices(table: Table) -> str:
 
 
 def _describe_columns(table: Table, columns: list[int]) -> str:
-    return " and ".join([", ".join(map(table.called, columns[:-1])), table.called(columns[-1])][len(columns) == 1 :])
+    return " and ".join([", ".join(map(table.describe_column, columns[:-1])), table.describe_column(columns[-1])][len(columns) == 1 :])
 
 
 Opener = Callable[[Path], Table]
@@ -458,7 +458,7 @@ def extract_with_sidecar(
         raise DataError(
             f"Label file {file} has several columns. Keep only the column with the labels for {table.path}."
         )
-    extracted = content(table, labels if y is None else NO_LABELS, schema)
+    extracted = extract_content(table, labels if y is None else NO_LABELS, schema)
     return replace(extracted, y=extracted.y if y is None else y, notes=(*extracted.notes, *notes))
 
 
@@ -467,7 +467,7 @@ def _sidecar_labels(label_table: Table, table: Table) -> Array | None:
 
     Raises `DataError` if both tables have row IDs and these differ.
     """
-    table_ids, label_ids = numbering(table), numbering(label_table)
+    table_ids, label_ids = find_id_columns(table), find_id_columns(label_table)
     if len(label_table.columns) != len(label_ids) + 1:
         return None
     if table_ids and label_ids and not np.array_equal(table.values(table_ids[0]), label_table.values(label_ids[0])):
@@ -487,16 +487,16 @@ def _find_sidecar(
     if (schema is not None and (schema.label_column or schema.width)) or has_labels(table):
         return None
 
-    def read_header(path: Path) -> Stored:
+    def read_header(path: Path) -> StoredArray:
         try:
             return _shape_placeholder(open_table(path))
         except AnabranchError:  # The file is not a readable table, so it cannot be the label file.
-            return Stored((0,), "objects", 0, lambda: np.empty(0))
+            return StoredArray((0,), "objects", 0, lambda: np.empty(0))
 
-    return labels_beside(table.path, _shape_placeholder(table), read_header, None, notes)
+    return find_label_file(table.path, _shape_placeholder(table), read_header, None, notes)
 
 
-def _shape_placeholder(table: Table) -> Stored:
+def _shape_placeholder(table: Table) -> StoredArray:
     """Return a placeholder array with the shape of `table`, excluding its ID columns."""
-    width = len(table.columns) - len(numbering(table))
-    return Stored((len(table), width), "numbers", 0, lambda: np.empty(0))
+    width = len(table.columns) - len(find_id_columns(table))
+    return StoredArray((len(table), width), "numbers", 0, lambda: np.empty(0))

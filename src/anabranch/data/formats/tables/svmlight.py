@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from anabranch.data.formats.content import Content
-from anabranch.data.formats.tables.text import reading, uncompressed
+from anabranch.data.formats.tables.text import translate_read_errors, open_decompressed
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
 
@@ -25,9 +25,9 @@ def read_svmlight(path: Path, labels: str | None = None, /) -> Content:
         )
     from sklearn.datasets import load_svmlight_file  # scikit-learn is slow to import.
 
-    with reading(path):
+    with translate_read_errors(path):
         try:
-            with uncompressed(path) as file:
+            with open_decompressed(path) as file:
                 sparse, y = load_svmlight_file(file)
         except ValueError as error:
             raise DataError(_describe_parse_error(path, str(error))) from error
@@ -58,7 +58,7 @@ def _check_memory(path: Path, rows: int, columns: int, itemsize: int) -> None:
 
 
 def _describe_parse_error(path: Path, reason: str) -> str:
-    with uncompressed(path) as file:
+    with open_decompressed(path) as file:
         for number, line in enumerate(file, 1):
             if not _LINE.fullmatch(line):
                 shown = line.strip().decode("latin-1")

@@ -11,15 +11,15 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from anabranch.data.encoding import Words
+from anabranch.data.encoding import CategoryNames
 from anabranch.data.formats.tables.numerals import (
-    NO_CLASS,
-    decimal_signs,
+    MISSING_LABELS,
+    infer_decimal_marks,
     is_date,
-    is_measure,
+    has_unit,
     is_missing,
     is_number,
-    number,
+    parse_number,
 )
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, flag
@@ -34,7 +34,7 @@ _MAX_SHOWN_CHARS = 60  # Maximum number of characters of a cell that are quoted 
 _INTEGER_DTYPES: tuple[type[np.integer[Any]], ...] = (np.uint8, np.int16, np.int32)
 
 
-def shrunk(frame: pd.DataFrame, width: int) -> pd.DataFrame:
+def downcast_frame(frame: pd.DataFrame, width: int) -> pd.DataFrame:
     """Return the first `width` columns of `frame`, with each integer column cast to the smallest dtype that fits."""
     if not len(frame):
         return frame[range(width)]
@@ -54,13 +54,13 @@ def shrunk(frame: pd.DataFrame, width: int) -> pd.DataFrame:
     return pd.concat(parts, axis=1) if len(parts) > 1 else parts[0]
 
 
-def kinds_of(frame: pd.DataFrame) -> dict[int, np.dtype[Any]]:
+def column_dtypes(frame: pd.DataFrame) -> dict[int, np.dtype[Any]]:
     """Return the dtypes of all columns at once, which is much faster than querying a DataFrame column by column."""
     return dict(zip(frame.columns.tolist(), frame.dtypes.array, strict=True))
 
 
 @dataclass
-class Texts:
+class TextColumn:
     """A text column of a table, stored as its distinct strings and one code per row.
 
     Attributes:
@@ -73,7 +73,7 @@ class Texts:
     numbers: list[float | int | None]
     codes: npt.NDArray[np.int64]
 
-    def first(self, mask: Iterable[bool]) -> tuple[int, int]:
+    def find_rows(self, mask: Iterable[bool]) -> tuple[int, int]:
         """Return the first row (-1 if none) and the number of rows whose string is flagged in `mask`.
 
         `mask` has one flag per distinct string.
@@ -84,25 +84,25 @@ class Texts:
     @cached_property
     def missing(self) -> tuple[int, int]:
         """The index of the first row with a missing value, and the number of such rows."""
-        return self.first(is_missing(value) for value in self.values)
+        return self.find_rows(is_missing(value) for value in self.values)
 
     @cached_property
-    def odd(self) -> tuple[int, int]:
+    def non_numeric(self) -> tuple[int, int]:
         """The index of the first row that is neither numeric nor missing, and the number of such rows."""
         pairs = zip(self.values, self.numbers, strict=True)
-        return self.first(parsed is None and not is_missing(value) for value, parsed in pairs)
+        return self.find_rows(parsed is None and not is_missing(value) for value, parsed in pairs)
 
     @property
-    def words(self) -> bool:
+    def is_mostly_text(self) -> bool:
         """Whether most non-missing values are text, as opposed to a numeric column with a few invalid cells."""
-        return 2 * self.odd[1] > len(self.codes) - self.missing[1]
+        return 2 * self.non_numeric[1] > len(self.codes) - self.missing[1]
 
     @property
-    def one_word(self) -> bool:
+    def is_constant_text(self) -> bool:
         """Whether every row has the same string, and that string contains no digits."""
         return len(self.values) == 1 and not any(sign.isdigit() for sign in self.values[0])
 
-    def array(self) -> Array:
+    def to_numbers(self) -> Array:
         """Convert the column to an int64 or float64 array. Every value must be a number."""
         all_integers = all(isinstance(value, int) and abs(value) < 2**63 for value in self.numbers)
         return np.asarray(self.numbers, dtype=np.int64 if all_integers else np.float64)[self.codes]
@@ -126,19 +126,19 @@ class Table:
     path: Path
     frames: list[pd.DataFrame]
     names: Sequence[str] | None
-    place: Callable[[int], str]
+    locate_row: Callable[[int], str]
     decimal: str | None = None
     check_rows: Callable[[], object] = tuple
-    texts: dict[int, Texts] = field(init=False)
+    texts: dict[int, TextColumn] = field(init=False)
     columns: list[int] = field(init=False)
 
     def __post_init__(self) -> None:
-        self._dtypes = list(map(kinds_of, self.frames))
+        self._dtypes = list(map(column_dtypes, self.frames))
         all_columns = sorted(self._dtypes[0]) if self._dtypes else []
         raw = {index: self._factorize_raw(index) for index in all_columns if self._dtypes[0][index].kind not in "biuf"}
         decimal = self.decimal or self._infer_decimal_mark(raw)
         self.texts = {
-            index: Texts(values, [number(value, decimal) for value in values], codes)
+            index: TextColumn(values, [parse_number(value, decimal) for value in values], codes)
             for index, (values, codes) in raw.items()
             if any(values)  # A trailing separator on each line produces an empty column.
         }
@@ -160,24 +160,24 @@ class Table:
         """Infer the decimal mark of the table, raising `DataError` if a value such as "1,234" remains ambiguous."""
         if any(kind.kind == "f" for kinds in self._dtypes for kind in kinds.values()):
             return "."
-        marks = decimal_signs(value for values, _ in raw.values() for value in values)
+        marks = infer_decimal_marks(value for values, _ in raw.values() for value in values)
         for index, (values, codes) in raw.items():
             for code, value in enumerate(values):
-                if not marks and "," in value and number(value, ".") != number(value, ","):
+                if not marks and "," in value and parse_number(value, ".") != parse_number(value, ","):
                     row = int(np.argmax(codes == code))
                     raise DataError(
-                        f"The value '{value}' in {self.place(row)}, {self.called(index)} of {self.path} is ambiguous. "
-                        f"Write it as either {number(value, '.')} or {number(value, ',')}."
+                        f"The value '{value}' in {self.locate_row(row)}, {self.describe_column(index)} of {self.path} is ambiguous. "
+                        f"Write it as either {parse_number(value, '.')} or {parse_number(value, ',')}."
                     )
         return "," if marks == {","} else "."
 
-    def called(self, index: int) -> str:
+    def describe_column(self, index: int) -> str:
         """Describe a column for messages, as "column 'age'" or, if it has no name, "column 3"."""
         return f"column '{self.names[index]}'" if self.names and self.names[index] else f"column {index + 1}"
 
     def is_text(self, index: int) -> bool:
         """Return whether a column contains mostly non-numeric text."""
-        return index in self.texts and self.texts[index].words
+        return index in self.texts and self.texts[index].is_mostly_text
 
     def values(self, index: int) -> Array:
         """Return one column as an array of numbers or strings, for use as labels. Missing values raise `DataError`."""
@@ -189,18 +189,18 @@ class Table:
                 return array.astype(np.str_)
             wide = {"f": np.float64, "i": np.int64, "u": np.uint64 if array.dtype == np.uint64 else np.int64}
             return array.astype(wide[array.dtype.kind])
-        if texts.odd[1] == 0:
-            self.check_texts([index])
-            return texts.array()
-        row, count = texts.first(value.lower() in NO_CLASS for value in texts.values)
+        if texts.non_numeric[1] == 0:
+            self.check_numeric([index])
+            return texts.to_numbers()
+        row, count = texts.find_rows(value.lower() in MISSING_LABELS for value in texts.values)
         if count:
             raise self._missing_value_error(index, row, count)
         return np.asarray(texts.values, dtype=np.str_)[texts.codes]
 
     def features(self, columns: list[int]) -> Array:
         """Return numeric columns as one array [rows, columns] of the smallest dtype that fits, emptying the table."""
-        self.check_texts(columns)
-        from_text = {index: self.texts[index].array() for index in columns if index in self.texts}
+        self.check_numeric(columns)
+        from_text = {index: self.texts[index].to_numbers() for index in columns if index in self.texts}
         native = {index: position for position, index in enumerate(columns) if index not in from_text}
         kinds = {array.dtype for array in from_text.values()}
         kinds |= {kind for kinds in self._dtypes for index, kind in kinds.items() if index in native}
@@ -220,7 +220,7 @@ class Table:
             begin += len(frame)
         return _downcast(result) if from_text else result
 
-    def has_gaps(self, columns: list[int]) -> bool:
+    def has_missing_values(self, columns: list[int]) -> bool:
         """Return whether any of the columns has a missing value."""
         wanted = set(columns)
         if not wanted <= set(self.columns) or any(self.texts[index].missing[1] for index in wanted & self.texts.keys()):
@@ -237,39 +237,39 @@ class Table:
             value for value, n in zip(texts.values, texts.numbers, strict=True) if n is None and not is_missing(value)
         ]
         return not all(
-            is_date(value) or is_measure(value) or all(map(is_number, value.split())) for value in non_numeric
+            is_date(value) or has_unit(value) or all(map(is_number, value.split())) for value in non_numeric
         )
 
-    def written(self, index: int) -> tuple[list[str], npt.NDArray[np.int64]]:
+    def factorize(self, index: int) -> tuple[list[str], npt.NDArray[np.int64]]:
         """Return the distinct values of a column as strings, with "" for missing values, and the code of each row."""
         values, codes = (
             (self.texts[index].values, self.texts[index].codes) if index in self.texts else self._factorize_raw(index)
         )
         values = [value if index in self.texts else value.removesuffix(".0") for value in values]
         merged, distinct = pd.factorize(
-            np.array(["" if value.lower() in NO_CLASS else value for value in values], object)
+            np.array(["" if value.lower() in MISSING_LABELS else value for value in values], object)
         )
         return distinct.tolist(), merged[codes]
 
-    def coded(self, columns: list[int], categorical: Container[int]) -> tuple[Array, Words]:
+    def encode_features(self, columns: list[int], categorical: Container[int]) -> tuple[Array, CategoryNames]:
         """Return columns as one float array, with NaN for missing values and codes for the `categorical` columns.
 
         The second result maps the position of each categorical column to its category names. Raises `DataError` if
         another column contains text or an infinite value, or if a row is too short.
         """
-        if self.has_gaps(self.columns[-1:]):
+        if self.has_missing_values(self.columns[-1:]):
             self.check_rows()
         x, categories = np.full((len(self), len(columns)), np.nan), dict[int, list[str]]()
         for position, index in enumerate(columns):
             if index in categorical:
-                categories[position], x[:, position] = self.written(index)
+                categories[position], x[:, position] = self.factorize(index)
             elif texts := self.texts.get(index):
                 booleans = [_BOOLEANS.get(value.lower()) for value in texts.values]
                 is_boolean = all(
                     n is not None or is_missing(value) for value, n in zip(texts.values, booleans, strict=True)
                 )
-                if texts.odd[1] and not is_boolean:
-                    self.check_texts([index])
+                if texts.non_numeric[1] and not is_boolean:
+                    self.check_numeric([index])
                 x[:, position] = np.array(booleans if is_boolean else texts.numbers, np.float64)[texts.codes]
             elif index in self.columns:
                 x[:, position] = np.concatenate([frame[index].to_numpy() for frame in self.frames])
@@ -282,28 +282,28 @@ class Table:
             if np.isnan(part[row, position]):
                 raise self._missing_value_error(columns[position], begin + int(row), int(np.isnan(part).sum()))
             raise DataError(
-                f"Found an infinite value in {self.place(begin + int(row))}, {self.called(columns[position])} of "
+                f"Found an infinite value in {self.locate_row(begin + int(row))}, {self.describe_column(columns[position])} of "
                 f"{self.path}. Correct it or remove that row."
             )
 
-    def check_texts(self, columns: list[int]) -> None:
+    def check_numeric(self, columns: list[int]) -> None:
         """Raise `DataError` if any of the columns contains non-numeric text or missing values."""
         text_columns = [index for index in columns if index in self.texts]
         for index in text_columns:
             texts = self.texts[index]
-            row, count = texts.odd
+            row, count = texts.non_numeric
             value = texts.values[texts.codes[row]]
-            if texts.words and not is_measure(value) and not is_number(value):
+            if texts.is_mostly_text and not has_unit(value) and not is_number(value):
                 several = len(parts := value.split()) > 1 and all(map(is_number, parts))
                 remedy = _LIST_REMEDY if several else _DATE_REMEDY if is_date(value) else _TEXT_REMEDY
                 shown = value if len(value) <= _MAX_SHOWN_CHARS else f"{value[:_MAX_SHOWN_CHARS]}…"
                 raise DataError(
-                    f"Found {'several numbers per cell' if several else 'text'} in {self.called(index)} of {self.path} "
-                    f"('{shown}' in {self.place(row)}). {'Split it' if several else 'Convert the column'} {remedy}"
+                    f"Found {'several numbers per cell' if several else 'text'} in {self.describe_column(index)} of {self.path} "
+                    f"('{shown}' in {self.locate_row(row)}). {'Split it' if several else 'Convert the column'} {remedy}"
                 )
             if count:
                 raise DataError(
-                    f"Expected a number in {self.place(row)}, {self.called(index)} of {self.path}, but found "
+                    f"Expected a number in {self.locate_row(row)}, {self.describe_column(index)} of {self.path}, but found "
                     f"'{value}'. {_remedy(value)}."
                 )
         incomplete = [index for index in text_columns if self.texts[index].missing[1]]
@@ -319,12 +319,12 @@ class Table:
         shown = f" ('{value}')" if value else ""
         more = f", and {count - 1} more elsewhere" if count > 1 else ""
         return DataError(
-            f"Found a missing value{shown} in {self.place(row)}, {self.called(index)} of {self.path}{more}. "
+            f"Found a missing value{shown} in {self.locate_row(row)}, {self.describe_column(index)} of {self.path}{more}. "
             "Fill in the missing values or remove those rows."
         )
 
 
-def of_frame(frame: pd.DataFrame) -> Table:
+def table_from_frame(frame: pd.DataFrame) -> Table:
     """Convert a pandas DataFrame to a `Table`, ignoring its index."""
     names = None if isinstance(frame.columns, pd.RangeIndex) else tuple(map(str, frame.columns))
     columns = {
@@ -335,7 +335,7 @@ def of_frame(frame: pd.DataFrame) -> Table:
 
 
 def _remedy(value: str) -> str:
-    if is_measure(value):
+    if has_unit(value):
         return "Remove the unit from every value in the column"
     if is_number(value):
         return "Use the same decimal mark throughout the table"

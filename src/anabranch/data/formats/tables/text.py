@@ -15,12 +15,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, cast
 
-from anabranch.data.formats.tables.numerals import any_number, is_number
+from anabranch.data.formats.tables.numerals import parse_any_number, is_number
 from anabranch.errors import DataError, UsageError
 
 BLOCK = 1 << 20
-LONGEST = 32 * BLOCK  # Maximum number of characters per line, enough for several million cells.
-LEGACY = ("cp1252", "latin-1")  # Tried in order if a file is not UTF-8. Latin-1 can decode any byte.
+MAX_LINE_LENGTH = 32 * BLOCK  # Maximum number of characters per line, enough for several million cells.
+FALLBACK_ENCODINGS = ("cp1252", "latin-1")  # Tried in order if a file is not UTF-8. Latin-1 can decode any byte.
 
 _BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF8, "utf-8-sig"),
@@ -34,7 +34,7 @@ _WORKBOOK = "is an Excel workbook, despite its extension. Export it from Excel a
 
 
 @contextmanager
-def reading(path: Path) -> Iterator[None]:
+def translate_read_errors(path: Path) -> Iterator[None]:
     """Convert memory, decompression and OS errors raised while reading `path` to user-facing errors."""
     try:
         yield
@@ -57,7 +57,7 @@ def reading(path: Path) -> Iterator[None]:
 
 
 @contextmanager
-def uncompressed(path: Path) -> Iterator[IO[bytes]]:
+def open_decompressed(path: Path) -> Iterator[IO[bytes]]:
     """Open a file as a decompressed binary stream. Compression is detected by content, as extensions can be wrong."""
     with ExitStack() as stack:
         raw = stack.enter_context(path.open("rb"))
@@ -90,7 +90,7 @@ def _only_member(archive: zipfile.ZipFile, path: Path) -> zipfile.ZipInfo:
     return files[0]
 
 
-def encoding_of(file: IO[bytes], path: Path) -> str:
+def detect_encoding(file: IO[bytes], path: Path) -> str:
     """Detect the text encoding from the first bytes of `file`, defaulting to UTF-8, and rewind the file."""
     start = file.read(4096)
     file.seek(0)
@@ -106,7 +106,7 @@ def encoding_of(file: IO[bytes], path: Path) -> str:
     raise DataError(f"{path} is not a text table: it contains null bytes. Save it as CSV.")
 
 
-def blocks(file: IO[bytes], encoding: str, path: Path) -> Iterator[str]:
+def iter_text_blocks(file: IO[bytes], encoding: str, path: Path) -> Iterator[str]:
     """Decode a binary stream and yield blocks of complete lines, with all line endings converted to LF."""
     decoder = io.IncrementalNewlineDecoder(codecs.getincrementaldecoder(encoding)(), translate=True)
     rest, line = list[str](), 1
@@ -117,17 +117,17 @@ def blocks(file: IO[bytes], encoding: str, path: Path) -> Iterator[str]:
             yield block
             rest, line = [], line + block.count("\n")
         rest.append(text[end:])
-        if len(rest) > LONGEST // BLOCK:
+        if len(rest) > MAX_LINE_LENGTH // BLOCK:
             raise DataError(
-                f"Line {line} of {path} has more than {LONGEST >> 20} million characters. Put each row on its own "
+                f"Line {line} of {path} has more than {MAX_LINE_LENGTH >> 20} million characters. Put each row on its own "
                 "line, and check for an unmatched quote."
             )
     if last := "".join((*rest, decoder.decode(b"", final=True))):
         yield last
 
 
-BLANKS = r"\s+"
-SEPARATORS = (",", ";", "\t", "|", BLANKS)
+WHITESPACE = r"\s+"
+SEPARATORS = (",", ";", "\t", "|", WHITESPACE)
 COMMENT = re.compile(r"(?:#|%|//|@)[ \t]*")  # Text cells and Excel errors such as #N/A can also start this way.
 
 Row = tuple[int, list[str]]
@@ -158,14 +158,14 @@ class TableLayout:
     quote: str = '"'
     decimal: str = "."
     width: int = 0
-    cells: int = 0
+    max_cells: int = 0
     names: tuple[str, ...] | None = None
-    before: int = 0
+    preamble_lines: int = 0
     ragged: bool = False
-    numeric: bool = False
+    numeric_first_column: bool = False
     notes: tuple[str, ...] = ()
     titles: tuple[str, ...] = ()
-    first_words: tuple[str, ...] = ()
+    first_column_categories: tuple[str, ...] = ()
 
     def is_comment(self, cells: Sequence[str]) -> bool:
         """Return whether a line's cells are a comment: they start with a comment marker and do not match the width.
@@ -174,31 +174,31 @@ class TableLayout:
         """
         if not (mark := COMMENT.match(cells[0])):
             return False
-        return len(trimmed(cells)) != self.width or (self.numeric and is_number(cells[0][mark.end() :]))
+        return len(trim_empty_cells(cells)) != self.width or (self.numeric_first_column and is_number(cells[0][mark.end() :]))
 
-    def is_idle(self, line: str) -> bool:
+    def is_skippable(self, line: str) -> bool:
         """Return whether a line contains no data: it is empty, has only separators, or is a comment."""
-        separator = "" if self.separator == BLANKS else self.separator
+        separator = "" if self.separator == WHITESPACE else self.separator
         stripped = line.strip(f" \t{self.quote}{separator}")
         if not stripped or not COMMENT.match(stripped):
             return not stripped
-        cells = next(records([line], self.separator, self.quote), (0, []))[1]
+        cells = next(iter_records([line], self.separator, self.quote), (0, []))[1]
         return not cells or self.is_comment(cells)
 
-    def rows_of(self, blocks: Iterable[str], passed: list[str], starts: list[int] | None = None) -> Iterator[str]:
+    def blank_skipped_lines(self, blocks: Iterable[str], skipped: list[str], starts: list[int] | None = None) -> Iterator[str]:
         """Yield the text blocks with lines that contain no data blanked out, except inside multi-line cells.
 
         Skipped comments are appended to `skipped`, and the 1-based line number of each data row to `starts`.
         """
         first_chars = {"#", "%", "/", "@", " ", "\t", self.quote, self.separator}  # A fast first check for most lines.
-        separator = self.separator if self.separator == BLANKS else re.escape(self.separator)
+        separator = self.separator if self.separator == WHITESPACE else re.escape(self.separator)
         opening, in_quotes = re.compile(rf"(?:^|{separator}) *{self.quote}"), False
-        first = self.before + 1
+        first = self.preamble_lines + 1
         for block in blocks:
             lines = block.split("\n")
             for index, line in enumerate(lines):
-                if not in_quotes and line[:1] in first_chars and self.is_idle(line):
-                    passed += [line.strip()] if COMMENT.match(line.lstrip()) else []
+                if not in_quotes and line[:1] in first_chars and self.is_skippable(line):
+                    skipped += [line.strip()] if COMMENT.match(line.lstrip()) else []
                     lines[index] = ""
                     continue
                 if starts is not None and line and not in_quotes:
@@ -208,30 +208,30 @@ class TableLayout:
             first += len(lines) - 1
             yield "\n".join(lines)
 
-    def without_footer(self, block: str) -> tuple[str, list[str]]:
+    def split_footer(self, block: str) -> tuple[str, list[str]]:
         """Blank out the footer, such as a source note, in a file's last text block. Return the block and the footer."""
         lines, footer = block.split("\n"), list[str]()
         for index in reversed(range(len(lines))):
-            cells = next(records([lines[index]], self.separator, self.quote), (0, []))[1]
+            cells = next(iter_records([lines[index]], self.separator, self.quote), (0, []))[1]
             in_quotes = lines[index].count(self.quote) % 2  # The line is part of a multi-line cell.
             # In a two-column table, a line with one cell may be a data row that lacks its second cell.
             may_be_footer = self.width > 2 or index == 0 or not lines[index - 1].strip()
-            is_data = cells and (not may_be_footer or any_number(cells[0]) is not None or cells[0] in self.first_words)
-            if in_quotes or len(trimmed(cells)) > 1 or is_data:
+            is_data = cells and (not may_be_footer or parse_any_number(cells[0]) is not None or cells[0] in self.first_column_categories)
+            if in_quotes or len(trim_empty_cells(cells)) > 1 or is_data:
                 break
             footer += [lines[index].strip()] if cells else []
             lines[index] = ""
         return "\n".join(lines), footer[::-1]
 
 
-def lines_of(text: str) -> list[str]:
+def split_lines(text: str) -> list[str]:
     """Split text at LF only, unlike `str.splitlines`, which also splits at characters that can occur in cells."""
     return io.StringIO(text).readlines()
 
 
-def records(lines: Iterable[str], separator: str, quote: str = '"') -> Iterator[Row]:
+def iter_records(lines: Iterable[str], separator: str, quote: str = '"') -> Iterator[Row]:
     """Split lines into cells, and yield each nonempty row with the 0-based line number at which it starts."""
-    if separator == BLANKS:
+    if separator == WHITESPACE:
         for index, line in enumerate(lines):
             if cells := re.findall(r'"[^"]*"|\S+', line):
                 yield index, [cell.strip('"') for cell in cells]
@@ -245,7 +245,7 @@ def records(lines: Iterable[str], separator: str, quote: str = '"') -> Iterator[
             start = reader.line_num
 
 
-def trimmed(cells: Sequence[str]) -> list[str]:
+def trim_empty_cells(cells: Sequence[str]) -> list[str]:
     """Return a row without its trailing empty cells, which spreadsheets often add."""
     end = len(cells)
     while end and not cells[end - 1]:

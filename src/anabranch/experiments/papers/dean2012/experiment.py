@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Picture, whole
+from anabranch.experiments.findings import Comparison, Entry, Findings, ResultFigure, collect_available
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.experiments.papers.dean2012 import model_parallelism, warm_start
 from anabranch.objectives import Precision
@@ -60,7 +60,7 @@ class Method:
     machines: tuple[int, ...]
     quick_machines: tuple[int, ...]
 
-    def of(self, *, quick: bool) -> tuple[int, ...]:
+    def get_machine_counts(self, *, quick: bool) -> tuple[int, ...]:
         """Return the machine counts of the quick or the full experiment."""
         return self.quick_machines if quick else self.machines
 
@@ -100,7 +100,7 @@ SANDBLASTER = Method(
 METHODS = (SGD, DOWNPOUR, ADAGRAD, SANDBLASTER)
 
 
-def run(method: Method, machines: int) -> Cell:
+def make_training_cell(method: Method, machines: int) -> Cell:
     """Return the run that trains with `method` from the warm start until a few epochs past the target error."""
     rate = next((rate for max_machines, rate in method.rates.items() if machines <= max_machines), None)
     arguments = (*method.options, *(() if rate is None else ("--learning-rate", str(rate))))
@@ -138,23 +138,23 @@ class Dean2012:
     """Reproduction of Dean et al. 2012: Downpour SGD, Sandblaster L-BFGS and model parallelism."""
 
     title: str = "Dean et al. 2012, Large scale distributed deep networks"
-    cuts: tuple[str, ...] = ("Downpour only on 4 machines, and with Adagrad only on 4 and 16",)
+    quick_differences: tuple[str, ...] = ("Downpour only on 4 machines, and with Adagrad only on 4 and 16",)
     repeats: Repeats | None = None
     fixed_dtype: Precision | None = "float32"
 
     def cells(self, scope: Scope) -> list[Cell]:
         """Return a training run for each method and machine count, and the model-parallel timing runs."""
-        runs = [run(method, machines) for method in METHODS for machines in method.of(quick=scope.quick)]
-        return [*runs, *(benchmark.cell for benchmark in model_parallelism.SHARED)]
+        runs = [make_training_cell(method, machines) for method in METHODS for machines in method.get_machine_counts(quick=scope.quick)]
+        return [*runs, *(benchmark.cell for benchmark in model_parallelism.BENCHMARKS)]
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
         """Build the tables and figures of method ranking, time to the target error and model-parallel speed-up."""
         builder = _ResultBuilder(outcomes, scope.quick)
-        tables = whole(
-            lambda: [builder.order()], lambda: [builder.times()], lambda: [model_parallelism.speed_ups(outcomes)]
+        tables = collect_available(
+            lambda: [builder.build_ranking_table()], lambda: [builder.build_time_table()], lambda: [model_parallelism.build_speed_up_table(outcomes)]
         )
-        pictures = whole(
-            lambda: [builder.curves()], lambda: [builder.machines()], lambda: [model_parallelism.picture(outcomes)]
+        pictures = collect_available(
+            lambda: [builder.build_error_figure()], lambda: [builder.build_time_figure()], lambda: [model_parallelism.build_speed_up_figure(outcomes)]
         )
         return Findings(tuple(tables), tuple(pictures), NOTES)
 
@@ -166,7 +166,7 @@ class _ResultBuilder:
     outcomes: Mapping[str, Outcome]
     quick: bool
 
-    def order(self) -> Comparison:
+    def build_ranking_table(self) -> Comparison:
         """Build the table that ranks the methods by time to the target error. Methods that miss it get no rank."""
         times = [self._time(method, machines) for _, method, machines in ORDER]
         reached = sorted(time for time in times if time is not None)
@@ -182,11 +182,11 @@ class _ResultBuilder:
         ]
         return Comparison("Order", f"Ranking by time to {GOAL} test error", "place", tuple(entries), digits=0)
 
-    def times(self) -> Comparison:
+    def build_time_table(self) -> Comparison:
         """Build the table of seconds to the target error for every method and machine count."""
         entries = []
         for method in METHODS:
-            for machines in method.of(quick=self.quick):
+            for machines in method.get_machine_counts(quick=self.quick):
                 time = self._time(method, machines)
                 ours = () if time is None else (time,)
                 entries.append(
@@ -196,7 +196,7 @@ class _ResultBuilder:
                 )
         return Comparison("Time against machines", f"Seconds to a test error of {GOAL}", "s", tuple(entries))
 
-    def curves(self) -> Picture:
+    def build_error_figure(self) -> ResultFigure:
         """Build the figure of test error against simulated time."""
         lines = []
         for _, method, machines in reversed(ORDER):
@@ -209,19 +209,19 @@ class _ResultBuilder:
             Axis("seconds since the warm start", log=True),
             Axis("test error (%)", log=True, from_zero=True),
         )
-        return Picture("error-against-time", "Test error against time", (panel,))
+        return ResultFigure("error-against-time", "Test error against time", (panel,))
 
-    def machines(self) -> Picture:
+    def build_time_figure(self) -> ResultFigure:
         """Build the figure of time to the target error against the number of machines."""
         lines = []
         for method in METHODS:
-            times = {machines: self._time(method, machines) for machines in method.of(quick=self.quick)}
+            times = {machines: self._time(method, machines) for machines in method.get_machine_counts(quick=self.quick)}
             reached = {machines: time for machines, time in times.items() if time is not None}
             lines.append(Series(method.name, tuple(reached), tuple(reached.values())))
         panel = ChartSpec(
             tuple(lines), Axis("worker machines", log=True), Axis(f"seconds to {GOAL}", log=True, from_zero=True)
         )
-        return Picture("time-against-machines", f"Time to a test error of {GOAL}", (panel,))
+        return ResultFigure("time-against-machines", f"Time to a test error of {GOAL}", (panel,))
 
     def _describe_progress(self, method: Method, machines: int) -> str:
         """Return a table note with the epoch that reached the target error, or the final error if none did."""
@@ -232,11 +232,11 @@ class _ResultBuilder:
         return f"simulated, reached in epoch {reached}"
 
     def _time(self, method: Method, machines: int) -> float | None:
-        seconds: float | None = self.outcomes[run(method, machines).name].rows[0]["seconds_to_target"]
+        seconds: float | None = self.outcomes[make_training_cell(method, machines).name].rows[0]["seconds_to_target"]
         return seconds
 
     def _epochs(self, method: Method, machines: int) -> list[dict[str, float]]:
-        return self.outcomes[run(method, machines).name].epochs[str(machines)]
+        return self.outcomes[make_training_cell(method, machines).name].epochs[str(machines)]
 
 
 def _format_run_label(method: Method, machines: int) -> str:

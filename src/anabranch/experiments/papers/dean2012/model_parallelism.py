@@ -7,8 +7,8 @@ the speech network matches the paper's speed-up on 8 machines. The speed-ups of 
 from collections.abc import Mapping
 
 from anabranch.experiments.cell import Outcome
-from anabranch.experiments.findings import Comparison, Picture
-from anabranch.experiments.model_parallelism import Shared
+from anabranch.experiments.findings import Comparison, ResultFigure
+from anabranch.experiments.model_parallelism import ScalingBenchmark
 from anabranch.utils.charts import Axis, ChartSpec, Series
 
 CLUSTER_ARGUMENTS = ("--cluster", "distbelief-2012", "--tasks-per-node", "1")
@@ -16,14 +16,14 @@ CLUSTER_ARGUMENTS = ("--cluster", "distbelief-2012", "--tasks-per-node", "1")
 
 def _make_image_benchmark(
     name: str, folder: str, filters: int, paper: Mapping[int, float], remarks: Mapping[int, str]
-) -> Shared:
+) -> ScalingBenchmark:
     """Return the benchmark for three layers with 81 rows each, which divide evenly over 3, 9, 27 and 81 machines."""
     above = f"local{filters}@9p4"
     model = f"cnn:3x180x180-local{filters}@20s2-{above}-{above}-avg9-100"
-    return Shared(name, folder, model, CLUSTER_ARGUMENTS, (1, 3, 9, 27, 81), "machine", 8, paper, remarks)
+    return ScalingBenchmark(name, folder, model, CLUSTER_ARGUMENTS, (1, 3, 9, 27, 81), "machine", 8, paper, remarks)
 
 
-SPEECH = Shared(
+SPEECH = ScalingBenchmark(
     "speech, 42 million weights",
     "shared-speech",
     "mlp:440-2560-2560-2560-2560-8192",
@@ -34,19 +34,19 @@ SPEECH = Shared(
     {8: 2.2},
     {8: "2.2, used to fit the machine speed", 16: "slower than on 8", 32: "slower than on 8"},
 )
-PICTURES = _make_image_benchmark("images, 1.7 billion weights", "shared-pictures", 36, {81: 12.0}, {81: "above 12"})
-FEWER = _make_image_benchmark("images, 0.13 billion weights", "shared-fewer-weights", 8, {}, {})
-SHARED = (SPEECH, PICTURES, FEWER)
+IMAGE_MODEL = _make_image_benchmark("images, 1.7 billion weights", "shared-pictures", 36, {81: 12.0}, {81: "above 12"})
+SMALL_IMAGE_MODEL = _make_image_benchmark("images, 0.13 billion weights", "shared-fewer-weights", 8, {}, {})
+BENCHMARKS = (SPEECH, IMAGE_MODEL, SMALL_IMAGE_MODEL)
 
 
-def speed_ups(outcomes: Mapping[str, Outcome]) -> Comparison:
+def build_speed_up_table(outcomes: Mapping[str, Outcome]) -> Comparison:
     """Build the table of model-parallel speed-ups for every network and machine count."""
-    entries = [entry for benchmark in SHARED for entry in benchmark.entries(outcomes)]
+    entries = [entry for benchmark in BENCHMARKS for entry in benchmark.entries(outcomes)]
     return Comparison("Model parallelism", "Speed-up of one replica on several machines", "times", tuple(entries), 1)
 
 
-def picture(outcomes: Mapping[str, Outcome]) -> Picture:
+def build_speed_up_figure(outcomes: Mapping[str, Outcome]) -> ResultFigure:
     """Build the figure of model-parallel speed-up against the number of machines."""
-    lines: list[Series] = [line for benchmark in SHARED for line in benchmark.lines(outcomes)]
+    lines: list[Series] = [line for benchmark in BENCHMARKS for line in benchmark.lines(outcomes)]
     panel = ChartSpec(tuple(lines), Axis("machines per replica", log=True), Axis("speed-up", log=True, from_zero=True))
-    return Picture("model-parallelism", "Speed-up of one replica on several machines", (panel,))
+    return ResultFigure("model-parallelism", "Speed-up of one replica on several machines", (panel,))

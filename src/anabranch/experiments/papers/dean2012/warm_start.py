@@ -20,11 +20,11 @@ BATCH, RATE = 50, 0.3
 
 def network() -> nn.Module:
     """Return a new copy of the warm-started network. Stored command lines pass this function as `--model`."""
-    return deepcopy(_trained())
+    return deepcopy(_train_warm_start())
 
 
 @cache
-def _trained() -> nn.Module:
+def _train_warm_start() -> nn.Module:
     start = mlp(SIZES, activation="sigmoid", generator=torch.Generator().manual_seed(0))
     return fit(
         start,

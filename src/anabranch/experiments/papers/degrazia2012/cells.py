@@ -15,7 +15,7 @@ from anabranch.experiments.cell import Cell, Outcome
 from anabranch.objectives import Precision
 
 EPOCHS = 50  # Epochs per layer under the fixed-length stopping criterion.
-MANY = 40  # One worker on each core of the paper's cluster.
+MAX_WORKERS = 40  # One worker on each core of the paper's cluster.
 FINE_TUNING_COST = 0.4  # Cost of a fine-tuning epoch, relative to a pretraining epoch of all three layers.
 FIRST_LAYER_COST = 0.25  # Cost of the first layer, relative to all three.
 STEP_COST = 20.0  # Fixed cost of the weight update in each step, in examples.
@@ -36,7 +36,7 @@ class Recipe:
     name: str
     options: tuple[str, ...]
     batch: int
-    workers: int = MANY
+    workers: int = MAX_WORKERS
 
     @property
     def slug(self) -> str:
@@ -55,7 +55,7 @@ class Recipe:
 
 
 @dataclass(frozen=True)
-class Extent:
+class ExperimentSize:
     """Size of the experiment: worker counts, repetitions and training lengths.
 
     Attributes:
@@ -78,53 +78,53 @@ class Extent:
     networks: int
     epochs: int
     finetuning: int
-    converging: tuple[int, ...]
-    converged: tuple[str, ...]
-    limit: int
+    convergence_counts: tuple[int, ...]
+    convergence_arguments: tuple[str, ...]
+    max_epochs: int
     batches: tuple[int, ...]
-    spread: tuple[int, ...]
+    follow_up_counts: tuple[int, ...]
     repeats: int
     recipes: tuple[Recipe, ...]
     dtype: Precision = "float32"
     measured: bool = True
 
 
-def all_cells(extent: Extent) -> list[Cell]:
+def all_cells(extent: ExperimentSize) -> list[Cell]:
     """Return all runs of the experiment."""
-    cells = [timing(extent)]
+    cells = [make_timing_cell(extent)]
     for network in range(extent.networks):
-        cells += [fixed(extent, workers, network) for workers in extent.counts]
-        cells += [converging(extent, workers, network) for workers in extent.converging]
-        cells += [improved(extent, recipe, network) for recipe in extent.recipes]
+        cells += [make_fixed_epochs_cell(extent, workers, network) for workers in extent.counts]
+        cells += [make_convergence_cell(extent, workers, network) for workers in extent.convergence_counts]
+        cells += [make_recipe_cell(extent, recipe, network) for recipe in extent.recipes]
     for network in range(extent.repeats):
-        cells += [first_layer(extent, b, n, network) for b in extent.batches for n in extent.spread]
-    cells += [improved_timing(recipe) for recipe in extent.recipes]
-    return [*cells, measured(1), measured(2)] if extent.measured else cells
+        cells += [make_first_layer_cell(extent, b, n, network) for b in extent.batches for n in extent.follow_up_counts]
+    cells += [make_recipe_timing_cell(recipe) for recipe in extent.recipes]
+    return [*cells, make_mpi_cell(1), make_mpi_cell(2)] if extent.measured else cells
 
 
-def fixed(extent: Extent, workers: int, network: int) -> Cell:
+def make_fixed_epochs_cell(extent: ExperimentSize, workers: int, network: int) -> Cell:
     """Return a run for the paper's Figure 1, which trains for a fixed number of epochs."""
     options = (*_make_finetuning_arguments(extent, network), "--workers", str(workers), "--epochs", str(extent.epochs))
     return Cell(f"fixed-{workers}-network-{network}", options, extent.epochs + _finetuning_cost(extent))
 
 
-def converging(extent: Extent, workers: int, network: int) -> Cell:
+def make_convergence_cell(extent: ExperimentSize, workers: int, network: int) -> Cell:
     """Return a run for the paper's Figure 2, which trains until convergence."""
-    options = (*_make_finetuning_arguments(extent, network), "--workers", str(workers), "--epochs", str(extent.limit))
-    cost = min(extent.limit, EPOCHS) + _finetuning_cost(extent)
-    return Cell(f"convergence-{workers}-network-{network}", (*options, *extent.converged), cost)
+    options = (*_make_finetuning_arguments(extent, network), "--workers", str(workers), "--epochs", str(extent.max_epochs))
+    cost = min(extent.max_epochs, EPOCHS) + _finetuning_cost(extent)
+    return Cell(f"convergence-{workers}-network-{network}", (*options, *extent.convergence_arguments), cost)
 
 
-def first_layer(extent: Extent, batch: int, workers: int, network: int) -> Cell:
+def make_first_layer_cell(extent: ExperimentSize, batch: int, workers: int, network: int) -> Cell:
     """Return a run of the follow-up study, which trains only the first layer until convergence."""
-    size = ("--workers", str(workers), "--batch-size", str(batch), "--epochs", str(extent.limit))
+    size = ("--workers", str(workers), "--batch-size", str(batch), "--epochs", str(extent.max_epochs))
     single_layer = ("--model", "dbn:784-500", "--finetune-epochs", "0", "--seed", str(network))
-    cost = min(extent.limit, EPOCHS) * FIRST_LAYER_COST * _estimate_epoch_cost(batch)
+    cost = min(extent.max_epochs, EPOCHS) * FIRST_LAYER_COST * _estimate_epoch_cost(batch)
     name = f"first-layer-{batch}x{workers}-network-{network}"
-    return Cell(name, (*_make_training_arguments(extent), *single_layer, *size, *extent.converged), cost)
+    return Cell(name, (*_make_training_arguments(extent), *single_layer, *size, *extent.convergence_arguments), cost)
 
 
-def improved(extent: Extent, recipe: Recipe, network: int) -> Cell:
+def make_recipe_cell(extent: ExperimentSize, recipe: Recipe, network: int) -> Cell:
     """Return a run that trains with the settings of `recipe` for the same number of epochs as in Figure 1."""
     size = ("--workers", str(recipe.workers), "--epochs", str(extent.epochs))
     options = (*_make_finetuning_arguments(extent, network), *size, *recipe.options)
@@ -132,37 +132,37 @@ def improved(extent: Extent, recipe: Recipe, network: int) -> Cell:
     return Cell(f"recipe-{recipe.slug}-network-{network}", options, cost)
 
 
-def timing(extent: Extent) -> Cell:
+def make_timing_cell(extent: ExperimentSize) -> Cell:
     """Return the timing-only run that simulates the epoch time of each layer on the paper's cluster."""
-    counts = ",".join(str(workers) for workers in sorted({*extent.counts, *extent.converging, 2}))
+    counts = ",".join(str(workers) for workers in sorted({*extent.counts, *extent.convergence_counts, 2}))
     return Cell("time", ("simulate", *PRESET, *TIMING, "--workers", counts))
 
 
-def improved_timing(recipe: Recipe) -> Cell:
+def make_recipe_timing_cell(recipe: Recipe) -> Cell:
     """Return the timing-only run that simulates the epoch time of each layer with the settings of `recipe`."""
     options = ("simulate", *PRESET, *TIMING, "--workers", str(recipe.workers), *recipe.options)
     return Cell(f"recipe-{recipe.slug}-time", options)
 
 
-def measured(workers: int) -> Cell:
+def make_mpi_cell(workers: int) -> Cell:
     """Return a run that is timed with MPI on this machine. It uses float32, which is fast on every processor."""
     world = ("--world", "mpi", "--workers", str(workers))
     length = ("--epochs", "2", "--finetune-epochs", "0", "--seed", "0")
     options = ("train", *PRESET, *world, *length, "--dtype", "float32", "--threads", "1")
-    return Cell(f"measured-{workers}", options, 2 / workers, alone=True)
+    return Cell(f"measured-{workers}", options, 2 / workers, exclusive=True)
 
 
-def _make_finetuning_arguments(extent: Extent, network: int) -> tuple[str, ...]:
+def _make_finetuning_arguments(extent: ExperimentSize, network: int) -> tuple[str, ...]:
     length = ("--finetune-epochs", str(extent.finetuning), "--seed", str(network))
     return (*_make_training_arguments(extent), *length)
 
 
-def _make_training_arguments(extent: Extent) -> tuple[str, ...]:
+def _make_training_arguments(extent: ExperimentSize) -> tuple[str, ...]:
     arguments = ("--world", "simulated", "--dtype", extent.dtype, "--threads", "1", "--checkpoint-seconds", "60")
     return ("train", *PRESET, *arguments)
 
 
-def _finetuning_cost(extent: Extent) -> float:
+def _finetuning_cost(extent: ExperimentSize) -> float:
     return FINE_TUNING_COST * extent.finetuning
 
 
@@ -170,12 +170,12 @@ def _estimate_epoch_cost(batch: int) -> float:
     return (1 + STEP_COST / batch) / (1 + STEP_COST / 125)
 
 
-def percent_wrong(outcome: Outcome) -> float:
+def get_test_error_percent(outcome: Outcome) -> float:
     """Return the test error of a run in percent."""
     return 100 * float(outcome.summary["test_error"])
 
 
-def epochs_of_layers(outcome: Outcome) -> tuple[int, ...]:
+def get_layer_epochs(outcome: Outcome) -> tuple[int, ...]:
     """Return the number of epochs for which each layer was trained."""
     return tuple(int(task["epochs"]) for task in _layers(outcome.summary))
 
@@ -198,7 +198,7 @@ def virtual_seconds(outcome: Outcome) -> dict[int, tuple[float, ...]]:
     }
 
 
-def exponent(x: Sequence[float], y: Sequence[float]) -> float:
+def fit_power_law_exponent(x: Sequence[float], y: Sequence[float]) -> float:
     """Fit the power law y = c * x**p by least squares on the logarithms, and return p."""
     return linear_regression([math.log(value) for value in x], [math.log(value) for value in y]).slope
 

@@ -10,11 +10,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Findings, Known, whole
+from anabranch.experiments.findings import Findings, PartialResults, collect_available
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.experiments.papers.degrazia2012 import tables as tables
-from anabranch.experiments.papers.degrazia2012.cells import EPOCHS, Extent, Recipe, all_cells, epochs_of_layers
-from anabranch.experiments.papers.degrazia2012.tables import all_pictures
+from anabranch.experiments.papers.degrazia2012.cells import EPOCHS, ExperimentSize, Recipe, all_cells, get_layer_epochs
+from anabranch.experiments.papers.degrazia2012.tables import build_figures
 from anabranch.objectives import Precision
 
 COSINE_DECAY = ("--schedule", "cosine")  # Decays the learning rate to zero.
@@ -32,29 +32,29 @@ settings that were tried."""
 
 NETWORKS = Repeats(5, "networks")
 
-FULL = Extent(
+FULL = ExperimentSize(
     counts=(1, 2, 4, 8, 16, 20, 40),
     networks=NETWORKS.count,
     epochs=EPOCHS,
     finetuning=30,
-    converging=(1, 2, 4, 8, 16, 20, 40),
-    converged=("--stop", "convergence"),
-    limit=200,
+    convergence_counts=(1, 2, 4, 8, 16, 20, 40),
+    convergence_arguments=("--stop", "convergence"),
+    max_epochs=200,
     batches=(25, 100, 400),
-    spread=(1, 4, 16),
+    follow_up_counts=(1, 4, 16),
     repeats=3,
     recipes=RECIPES,
 )
-QUICK = Extent(
+QUICK = ExperimentSize(
     counts=(1, 40),
     networks=1,
     epochs=5,
     finetuning=3,
-    converging=(1, 40),
-    converged=("--stop", "convergence", "--tolerance", "0.2"),
-    limit=6,
+    convergence_counts=(1, 40),
+    convergence_arguments=("--stop", "convergence", "--tolerance", "0.2"),
+    max_epochs=6,
     batches=(100, 400),
-    spread=(1, 4),
+    follow_up_counts=(1, 4),
     repeats=1,
     recipes=(BEST,),
 )
@@ -78,7 +78,7 @@ class DeGrazia2012:
     """Reproduction of De Filippo De Grazia et al. 2012: data-parallel training of a deep belief network."""
 
     title: str = "De Filippo De Grazia, Stoianov & Zorzi 2012, Parallelization of deep networks"
-    cuts: tuple[str, ...] = (
+    quick_differences: tuple[str, ...] = (
         "one network instead of five",
         "5 pretraining and 3 fine-tuning epochs instead of 50 and 30 (times are still reported for 50)",
         "1 and 40 workers instead of seven worker counts",
@@ -96,31 +96,31 @@ class DeGrazia2012:
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
         """Build the tables and figures for the paper's Figures 1 and 2, the follow-up study and the recipes."""
         extent = _extent(scope)
-        comparisons = whole(
-            lambda: tables.figure_1(outcomes, extent),
-            lambda: tables.figure_2(outcomes, extent),
-            lambda: tables.follow_up(outcomes, extent),
-            lambda: tables.improved(outcomes, extent),
-            lambda: tables.two_workers(outcomes, measured=extent.measured),
+        comparisons = collect_available(
+            lambda: tables.build_figure_1_tables(outcomes, extent),
+            lambda: tables.build_figure_2_tables(outcomes, extent),
+            lambda: tables.build_follow_up_tables(outcomes, extent),
+            lambda: tables.build_recipe_tables(outcomes, extent),
+            lambda: tables.build_two_worker_tables(outcomes, measured=extent.measured),
         )
-        by_name = Known((table.name, table) for table in comparisons)
-        comparisons += whole(lambda: [tables.exponents(by_name, extent)])
-        return Findings(tuple(comparisons), all_pictures(by_name, extent), (*NOTES, *_describe_runs(outcomes, extent)))
+        by_name = PartialResults((table.name, table) for table in comparisons)
+        comparisons += collect_available(lambda: [tables.build_exponent_table(by_name, extent)])
+        return Findings(tuple(comparisons), build_figures(by_name, extent), (*NOTES, *_describe_runs(outcomes, extent)))
 
 
-def _describe_runs(outcomes: Mapping[str, Outcome], extent: Extent) -> list[str]:
+def _describe_runs(outcomes: Mapping[str, Outcome], extent: ExperimentSize) -> list[str]:
     """Return notes on the training precision and on layers that reached the epoch limit before converging."""
     runs = [run for name, run in outcomes.items() if run.summary and not name.startswith("measured")]
     dtype_counts = Counter(str(run.summary["dtype"]) for run in runs)
     notes = [f"Training precision: {', '.join(f'{name} ({count} runs)' for name, count in dtype_counts.items())}."]
     stopped = [run for name, run in outcomes.items() if name.startswith(("convergence", "first-layer"))]
-    layers = [epochs for run in stopped for epochs in epochs_of_layers(run)]
-    if at_limit := sum(epochs >= extent.limit for epochs in layers):
-        notes.append(f"{at_limit} of {len(layers)} layers reached the limit of {extent.limit} epochs.")
+    layers = [epochs for run in stopped for epochs in get_layer_epochs(run)]
+    if at_limit := sum(epochs >= extent.max_epochs for epochs in layers):
+        notes.append(f"{at_limit} of {len(layers)} layers reached the limit of {extent.max_epochs} epochs.")
     return notes
 
 
-def _extent(scope: Scope) -> Extent:
+def _extent(scope: Scope) -> ExperimentSize:
     extent = QUICK if scope.quick else FULL
     networks = scope.repeats or extent.networks
     repeats = min(networks, extent.repeats)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from anabranch.experiments.cell import MODULE, Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Picture, whole
+from anabranch.experiments.findings import Comparison, Entry, Findings, ResultFigure, collect_available
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.objectives import Precision
 from anabranch.utils.charts import Axis, ChartSpec, Series
@@ -74,7 +74,7 @@ class Douillard2025:
     """Reproduction of Streaming DiLoCo (Douillard et al. 2025): training time, network traffic and test loss."""
 
     title: str = "Douillard et al. 2025, Streaming DiLoCo with overlapping communication"
-    cuts: tuple[str, ...] = ("256 transformer steps instead of 1,024, with one seed",)
+    quick_differences: tuple[str, ...] = ("256 transformer steps instead of 1,024, with one seed",)
     repeats: Repeats | None = SEEDS
     fixed_dtype: Precision | None = "float32"
 
@@ -95,7 +95,7 @@ class Douillard2025:
             )
             return Comparison(f"Table 1, {unit}", f"Total {unit} to train a billion weights", unit, tuple(entries))
 
-        tables = whole(
+        tables = collect_available(
             lambda: list(map(table, _TABLE_2025)), lambda: _build_loss_tables(_TRAINED_2025, outcomes, scope)
         )
         notes = (
@@ -132,7 +132,7 @@ _TRAINED_2026 = {
 }
 
 
-def fitted_pause(row: tuple[int, ...]) -> int:
+def fit_downtime(row: tuple[int, ...]) -> int:
     """Fit the downtime per failure, in integer seconds, to a single-learner row of the paper's goodput table.
 
     The model is goodput = m / (m + c), where m is the mean time between failures and c is the downtime.
@@ -148,7 +148,7 @@ class Douillard2026:
     """Reproduction of Decoupled DiLoCo (Douillard et al. 2026): goodput under hardware failures, and test loss."""
 
     title: str = "Douillard et al. 2026, Decoupled DiLoCo for resilient distributed pre-training"
-    cuts: tuple[str, ...] = (*Douillard2025.cuts, "goodput over 8,000 steps instead of 80,000")
+    quick_differences: tuple[str, ...] = (*Douillard2025.quick_differences, "goodput over 8,000 steps instead of 80,000")
     repeats: Repeats | None = SEEDS
     fixed_dtype: Precision | None = "float32"
 
@@ -180,22 +180,22 @@ class Douillard2026:
             ]
             return [Comparison("Table 1", "Goodput when each chip fails once a year", "%", tuple(entries), 0)]
 
-        def picture() -> list[Picture]:
+        def picture() -> list[ResultFigure]:
             plotted, millions = ("1 learner", "4 learners", "16 learners"), tuple(chips / 1e6 for chips in CHIPS)
             lines = [Series(label, millions, ours(label)) for label in plotted]
             lines += [Series(f"{label}, paper", millions, _TABLE_2026[label][1], reference=True) for label in plotted]
             chart = ChartSpec(tuple(lines), Axis("million chips"), Axis("goodput (%)", from_zero=True))
-            return [Picture("goodput", "Goodput under failures", (chart,))]
+            return [ResultFigure("goodput", "Goodput under failures", (chart,))]
 
         fit_note = (
-            f"Each failure pauses its learner for {fitted_pause(_ELASTIC)} s, fitted to the paper's row for 1 learner "
-            f"({fitted_pause(_RIGID)} s for the rigid row). The other rows are predicted by running the strategy with "
+            f"Each failure pauses its learner for {fit_downtime(_ELASTIC)} s, fitted to the paper's row for 1 learner "
+            f"({fit_downtime(_RIGID)} s for the rigid row). The other rows are predicted by running the strategy with "
             "2 s steps and no communication cost. The paper's longer outages of individual slices are not modeled."
         )
-        tables = whole(table, lambda: _build_loss_tables(_TRAINED_2026, outcomes, scope))
-        return Findings(tuple(tables), tuple(whole(picture)), (fit_note, _TRANSFORMER_NOTE))
+        tables = collect_available(table, lambda: _build_loss_tables(_TRAINED_2026, outcomes, scope))
+        return Findings(tuple(tables), tuple(collect_available(picture)), (fit_note, _TRANSFORMER_NOTE))
 
     def _make_goodput_cell(self, label: str, scope: Scope) -> Cell:
-        pause, steps = fitted_pause(_RIGID if label == "rigid" else _ELASTIC), 8000 if scope.quick else 80_000
+        pause, steps = fit_downtime(_RIGID if label == "rigid" else _ELASTIC), 8000 if scope.quick else 80_000
         settings = {"learners": _TABLE_2026[label][0], "between": _FAILURE_INTERVALS, "pause": pause, "steps": steps}
         return _make_cell(f"{label} {steps}", "goodput", steps / 2000, **settings)

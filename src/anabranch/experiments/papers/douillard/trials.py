@@ -23,8 +23,8 @@ from anabranch.api.fit import fit
 from anabranch.comm.simulated import SimulatedCommunicator, SimulatedWorld
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.simulation.cluster import Cluster, Failure, Link, NetworkCosts, Pace, Placement, Straggling, load_cluster
-from anabranch.simulation.cost_wrappers import Charged, Uncomputed
-from anabranch.simulation.timing import Lengths
+from anabranch.simulation.cost_wrappers import ChargedObjective, TimingOnlyObjective
+from anabranch.simulation.timing import PlaceholderRows
 from anabranch.strategies import FixedEpochs, Shard, Task, strategy
 from anabranch.strategies.declaration import capabilities_of
 from anabranch.training.run_directory import SweepDirectory
@@ -94,7 +94,7 @@ SPLITS = ("train", "validation", "test")
 
 
 @cache
-def sources(split: str) -> Tensor:
+def load_stdlib_corpus(split: str) -> Tensor:
     """Return the "train", "validation" or "test" split of Python's standard library source as a uint8 tensor.
 
     This corpus needs no download. Files are concatenated in name order. Nine of every ten files are used for training,
@@ -126,16 +126,16 @@ class Windows(Dataset[tuple[Tensor, Tensor]]):
         if not 0 <= index < self._count:
             raise IndexError(index)
         start = int(torch.randint(len(self._text) - self._length, ()))
-        return pair(self._text[start : start + self._length + 1])
+        return split_inputs_and_targets(self._text[start : start + self._length + 1])
 
 
-def spread(text: Tensor, count: int, length: int) -> tuple[Tensor, Tensor]:
+def make_even_windows(text: Tensor, count: int, length: int) -> tuple[Tensor, Tensor]:
     """Return `count` evenly spaced windows of `text` as (input bytes, next bytes), each of shape [count, length]."""
     starts: Sequence[int] = torch.linspace(0, len(text) - length - 1, count).long().tolist()
-    return pair(torch.stack([text[start : start + length + 1] for start in starts]))
+    return split_inputs_and_targets(torch.stack([text[start : start + length + 1] for start in starts]))
 
 
-def pair(window: Tensor) -> tuple[Tensor, Tensor]:
+def split_inputs_and_targets(window: Tensor) -> tuple[Tensor, Tensor]:
     """Split windows [..., length + 1] into int64 inputs and next-byte targets, each of shape [..., length]."""
     return window[..., :-1].long(), window[..., 1:].long()
 
@@ -183,8 +183,8 @@ def loss(name: str, options: dict[str, Any], epochs: int, seed: int, away: float
     sites, rule = load_cluster("sites-1g"), Rule("adamw", 1.2e-3, schedule="cosine", epochs=epochs, warm_up=1)
     trained = fit(
         Decoder(128, 2, 4, LENGTH),
-        Windows(sources("train"), WORKERS * BATCH * STEPS, LENGTH),
-        test=spread(sources("test"), 256, LENGTH),
+        Windows(load_stdlib_corpus("train"), WORKERS * BATCH * STEPS, LENGTH),
+        test=make_even_windows(load_stdlib_corpus("test"), 256, LENGTH),
         loss=cross_entropy,
         strategy=strategy(name, rule, options),
         workers=WORKERS,
@@ -213,8 +213,8 @@ def _simulate_timing(
 
     def program(comm: SimulatedCommunicator) -> list[float]:
         pace = Pace(sites if comm.rank >= servers else replace(sites, stragglers=()), placement, comm.rank)
-        objective = Charged(Uncomputed(weights, torch.float32), comm, pace, lambda *_: seconds, lambda _: 0.0)
-        task = Task(objective, Shard.at(Lengths(steps * workers), comm, servers, 1, 0), FixedEpochs(1))
+        objective = ChargedObjective(TimingOnlyObjective(weights, torch.float32), comm, pace, lambda *_: seconds, lambda _: 0.0)
+        task = Task(objective, Shard.with_servers(PlaceholderRows(steps * workers), comm, servers, 1, 0), FixedEpochs(1))
         return [comm.clock() for _ in instance.run(task, comm)]
 
     world = SimulatedWorld(servers + workers, NetworkCosts(sites, placement))

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, Picture, whole
+from anabranch.experiments.findings import Comparison, Entry, Findings, ResultFigure, collect_available
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.experiments.papers.ma2014 import runs as runs
 from anabranch.experiments.papers.ma2014.runs import MA, NODES, TARGET, TASKS, Method
@@ -67,7 +67,7 @@ class Ma2014:
     """Reproduction of Ma 2014: scaling of asynchronous SGD with a one-sided parameter server."""
 
     title: str = "Ma 2014, Parallel implementation of deep learning using MPI"
-    cuts: tuple[str, ...] = (
+    quick_differences: tuple[str, ...] = (
         "4, 16 and 32 cores instead of eight core counts",
         "only 4 and 32 cores on two nodes",
         "only the fastest alternative strategy, with and without momentum",
@@ -78,33 +78,33 @@ class Ma2014:
     def cells(self, scope: Scope) -> list[Cell]:
         """Return the single-core baseline, the runs of both tables, the other strategies and the timing runs."""
         quick = scope.quick
-        cells = [runs.learning(MA, TASKS, 1)]
-        cells += [runs.learning(MA, layout, cores) for layout in TABLES for cores in runs.cores(MA, layout, quick)]
-        for method in runs.others(quick):
-            cells += [runs.learning(method, TASKS, cores) for cores in runs.cores(method, TASKS, quick)]
-        cells += [runs.shared(), *([runs.measured(1), runs.measured(2)] if scope.measured else [])]
+        cells = [runs.make_training_cell(MA, TASKS, 1)]
+        cells += [runs.make_training_cell(MA, layout, cores) for layout in TABLES for cores in runs.get_core_counts(MA, layout, quick)]
+        for method in runs.select_other_methods(quick):
+            cells += [runs.make_training_cell(method, TASKS, cores) for cores in runs.get_core_counts(method, TASKS, quick)]
+        cells += [runs.make_timing_cell(), *([runs.make_measured_cell(1), runs.make_measured_cell(2)] if scope.measured else [])]
         return list({cell.name: cell for cell in cells}.values())  # two nodes with two tasks each are in both tables
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
         """Build the time and speed-up tables and figures for Ma's algorithm and the other strategies."""
         builder = _ResultBuilder(outcomes, scope.quick, scope.measured)
-        others = runs.others(scope.quick)
-        tables = whole(
-            lambda: [builder.iterations()],
-            lambda: builder.both("Table 1", "Two nodes", builder.rows(MA, NODES)),
-            lambda: builder.both("Table 2", "Two tasks per node", builder.rows(MA, TASKS)),
-            lambda: builder.both(
+        others = runs.select_other_methods(scope.quick)
+        tables = collect_available(
+            lambda: [builder.build_fixed_work_table()],
+            lambda: builder.build_time_and_speed_up_tables("Table 1", "Two nodes", builder.rows(MA, NODES)),
+            lambda: builder.build_time_and_speed_up_tables("Table 2", "Two tasks per node", builder.rows(MA, TASKS)),
+            lambda: builder.build_time_and_speed_up_tables(
                 "Beyond 20 cores",
                 "Other strategies, two tasks per node",
                 [row for method in others for row in builder.rows(method, TASKS)],
             ),
         )
-        pictures = whole(
-            lambda: [builder.hundred()],
-            lambda: [builder.curves("fixed-nodes", "Time to 90% accuracy, two nodes", (NODES,))],
-            lambda: [builder.curves("fixed-tasks-per-node", "Time to 90% accuracy, two tasks per node", (TASKS,))],
-            lambda: [builder.curves("all", "Time to 90% accuracy, both node layouts", tuple(TABLES))],
-            lambda: [builder.strategies()],
+        pictures = collect_available(
+            lambda: [builder.build_fixed_work_figure()],
+            lambda: [builder.build_scaling_figure("fixed-nodes", "Time to 90% accuracy, two nodes", (NODES,))],
+            lambda: [builder.build_scaling_figure("fixed-tasks-per-node", "Time to 90% accuracy, two tasks per node", (TASKS,))],
+            lambda: [builder.build_scaling_figure("all", "Time to 90% accuracy, both node layouts", tuple(TABLES))],
+            lambda: [builder.build_strategy_figure()],
         )
         return Findings(tuple(tables), tuple(pictures), NOTES)
 
@@ -114,7 +114,7 @@ class _Row:
     """Table row: the configuration of a run, and the time and speed-up that the slides report for it."""
 
     method: Method
-    fixed: str
+    layout: str
     cores: int
     seconds: float | None
     speed_up: float | None
@@ -128,7 +128,7 @@ class _ResultBuilder:
     quick: bool
     measured: bool
 
-    def iterations(self) -> Comparison:
+    def build_fixed_work_table(self) -> Comparison:
         """Build the table of speed-up by core count for a fixed amount of work."""
         entries = []
         if self.measured:
@@ -146,14 +146,14 @@ class _ResultBuilder:
         published = TABLES[layout] if method is MA else {}
         return [
             _Row(method, layout, cores, *published.get(cores, (None, None)))
-            for cores in runs.cores(method, layout, self.quick)
+            for cores in runs.get_core_counts(method, layout, self.quick)
         ]
 
-    def both(self, name: str, title: str, rows: Sequence[_Row]) -> tuple[Comparison, Comparison]:
+    def build_time_and_speed_up_tables(self, name: str, title: str, rows: Sequence[_Row]) -> tuple[Comparison, Comparison]:
         """Build two tables from `rows`: the time to 90% accuracy, and the speed-up over one core."""
         seconds, speed_ups = [], []
         for row in rows:
-            label, series, key = f"{row.cores} cores", row.method.name, (row.method, row.fixed, row.cores)
+            label, series, key = f"{row.cores} cores", row.method.name, (row.method, row.layout, row.cores)
             seconds.append(
                 Entry(label, series, row.seconds, _to_tuple(self._time(*key)), self._describe_progress(*key))
             )
@@ -163,9 +163,9 @@ class _ResultBuilder:
             Comparison(f"{name}, speed-up", f"{title}: speed-up over one core", "times", tuple(speed_ups)),
         )
 
-    def hundred(self) -> Picture:
+    def build_fixed_work_figure(self) -> ResultFigure:
         """Build the figure of time and speed-up against cores for a fixed amount of work."""
-        rows = self.outcomes[runs.shared().name].rows
+        rows = self.outcomes[runs.make_timing_cell().name].rows
         cores = tuple(row["workers"] for row in rows)
         time = Series("simulated", cores, tuple(ITERATIONS * row["virtual_seconds"] for row in rows))
         ours = self._compute_fixed_work_speed_ups()
@@ -179,9 +179,9 @@ class _ResultBuilder:
             ChartSpec((time,), Axis("cores"), Axis("seconds", from_zero=True)),
             ChartSpec(tuple(lines), Axis("cores"), Axis("speed-up", from_zero=True)),
         )
-        return Picture("hundred-iterations", f"{ITERATIONS} iterations", panels)
+        return ResultFigure("hundred-iterations", f"{ITERATIONS} iterations", panels)
 
-    def curves(self, name: str, title: str, layouts: tuple[str, ...]) -> Picture:
+    def build_scaling_figure(self, name: str, title: str, layouts: tuple[str, ...]) -> ResultFigure:
         """Build the figure of time to 90% accuracy and speed-up against cores.
 
         Published and reproduced times get separate panels because they are not comparable.
@@ -194,14 +194,14 @@ class _ResultBuilder:
             ours.append(self._build_time_series(MA, layout, f"ours, {label}"))
             speed_ups.append(Series(f"Ma, {label}", cores, tuple(up for _, up in values), reference=True))
             speed_ups.append(self._build_speed_up_series(MA, layout, f"ours, {label}"))
-        return Picture(name, title, (_time(published), *_panels(ours, speed_ups)))
+        return ResultFigure(name, title, (_time(published), *_panels(ours, speed_ups)))
 
-    def strategies(self) -> Picture:
+    def build_strategy_figure(self) -> ResultFigure:
         """Build the figure that compares Ma's algorithm with the other strategies."""
-        methods = (MA, *runs.others(self.quick))
+        methods = (MA, *runs.select_other_methods(self.quick))
         times = [self._build_time_series(method, TASKS, method.name) for method in methods]
         speed_ups = [self._build_speed_up_series(method, TASKS, method.name) for method in methods]
-        return Picture("beyond-20-cores", "Other strategies, two tasks per node", _panels(times, speed_ups))
+        return ResultFigure("beyond-20-cores", "Other strategies, two tasks per node", _panels(times, speed_ups))
 
     def _speed_up(self, method: Method, layout: str, cores: int) -> float | None:
         """Return the speed-up over serial SGD on one core, or None if either run missed the target accuracy."""
@@ -219,27 +219,27 @@ class _ResultBuilder:
         return f"simulated, {progress}"
 
     def _build_time_series(self, method: Method, layout: str, name: str) -> Series:
-        return _build_series(name, {n: self._time(method, layout, n) for n in runs.cores(method, layout, self.quick)})
+        return _build_series(name, {n: self._time(method, layout, n) for n in runs.get_core_counts(method, layout, self.quick)})
 
     def _build_speed_up_series(self, method: Method, layout: str, name: str) -> Series:
         return _build_series(
-            name, {n: self._speed_up(method, layout, n) for n in runs.cores(method, layout, self.quick)}
+            name, {n: self._speed_up(method, layout, n) for n in runs.get_core_counts(method, layout, self.quick)}
         )
 
     def _run(self, method: Method, layout: str, cores: int) -> Outcome:
-        return self.outcomes[runs.learning(method, layout, cores).name]
+        return self.outcomes[runs.make_training_cell(method, layout, cores).name]
 
     def _time(self, method: Method, layout: str, cores: int) -> float | None:
         seconds: float | None = self._run(method, layout, cores).rows[0]["seconds_to_target"]
         return seconds
 
     def _compute_fixed_work_speed_ups(self) -> dict[int, float]:
-        rows = self.outcomes[runs.shared().name].rows
+        rows = self.outcomes[runs.make_timing_cell().name].rows
         return {row["workers"]: rows[0]["virtual_seconds"] / row["virtual_seconds"] for row in rows}
 
     def _compute_measured_speed_up(self) -> float:
         one_worker, two_workers = (
-            self.outcomes[runs.measured(workers).name].summary["tasks"][0]["seconds"] for workers in (1, 2)
+            self.outcomes[runs.make_measured_cell(workers).name].summary["tasks"][0]["seconds"] for workers in (1, 2)
         )
         return float(one_worker / two_workers)
 

@@ -68,7 +68,7 @@ OTHERS = (
 """Alternatives to Ma's method, each with momentum 0.9 and without. The fastest in preliminary runs comes first."""
 
 
-def learning(method: Method, layout: str, cores: int) -> Cell:
+def make_training_cell(method: Method, layout: str, cores: int) -> Cell:
     """Return the run that trains to 90% accuracy on `cores` cores. `layout` is two nodes or two tasks per node."""
     nodes = 2 if layout == NODES else -(-cores // 2)
     name = f"{method.name.replace(', ', '-').replace(' ', '-')}-{cores}-on-{nodes}"
@@ -78,7 +78,7 @@ def learning(method: Method, layout: str, cores: int) -> Cell:
     return Cell(name, ("simulate", *placement, *NETWORK, *LEARNING, *training), 1 + passes)
 
 
-def shared() -> Cell:
+def make_timing_cell() -> Cell:
     """Return the timing-only run that divides one epoch over 1 to 32 cores."""
     counts = ",".join(map(str, SHARED_CORES))
     placement = (*CLUSTER, "--workers", counts, "--tasks-per-node", "2", "--timing-only")
@@ -86,20 +86,20 @@ def shared() -> Cell:
     return Cell("iterations-simulated", ("simulate", *placement, *NETWORK, *training), 4)
 
 
-def measured(workers: int) -> Cell:
+def make_measured_cell(workers: int) -> Cell:
     """Return the run that times a few pretraining epochs with `workers` workers on this machine."""
     placement = ("--world", "mpi" if workers > 1 else "single", "--workers", str(workers))
     training = ("--strategy", MA.strategy, *HASHED, "--epochs", str(MEASURED_EPOCHS), "--finetune-epochs", "0")
-    return Cell(f"iterations-measured-{workers}", ("train", *placement, *NETWORK, *training), 2, alone=True)
+    return Cell(f"iterations-measured-{workers}", ("train", *placement, *NETWORK, *training), 2, exclusive=True)
 
 
-def cores(method: Method, layout: str, quick: bool) -> tuple[int, ...]:
+def get_core_counts(method: Method, layout: str, quick: bool) -> tuple[int, ...]:
     """Return the core counts at which `method` is run with the given node layout."""
     if not quick:
         return method.cores
     return method.quick_cores if layout == TASKS else (method.quick_cores[0], method.quick_cores[-1])
 
 
-def others(quick: bool) -> tuple[Method, ...]:
+def select_other_methods(quick: bool) -> tuple[Method, ...]:
     """Return the methods to compare with Ma's. The quick version has only the fastest, with and without momentum."""
     return OTHERS[:2] if quick else OTHERS

@@ -14,7 +14,7 @@ from anabranch.strategies.parameter_server.client import BaseClient, Body, Compr
 from anabranch.strategies.parameter_server.encoder import Encoder
 from anabranch.strategies.parameter_server.messages import EpochAnswer, Kind, Tag
 from anabranch.strategies.parameter_server.partition import Partition
-from anabranch.strategies.parameter_server.replicated.messages import FIRST, Holders, ReplicatedHeader
+from anabranch.strategies.parameter_server.replicated.messages import LEADER_SHARD, Holders, ReplicatedHeader
 from anabranch.strategies.parameter_server.transport import PushInfo, WorkerTotals
 
 SendRequest = Callable[[int, int], Iterator[Request]]
@@ -120,7 +120,7 @@ class ReplicatedClient(BaseClient):
     def start_fetch(self, out: Tensor, taken: int) -> PendingReply:
         """Start fetching every shard from its primary server into the flat weight vector `out` [P]."""
         self._taken = taken
-        answers, compressed = [self._answer_type.room() for _ in self.shards.pieces], CompressedShards()
+        answers, compressed = [self._answer_type.new_buffer() for _ in self.shards.pieces], CompressedShards()
 
         def send(server: int, shard: int) -> Iterator[Request]:
             self.send_header(server, ReplicatedHeader(Kind.FETCH, shard, taken=self._taken, stop=self._stop_reason))
@@ -129,7 +129,7 @@ class ReplicatedClient(BaseClient):
         return self._track_reply(self._request_all_shards(send), answers, compressed)
 
     def start_push(
-        self, x: Tensor, versions: Sequence[int], note: PushInfo, factors: Sequence[SufficientFactors] = ()
+        self, x: Tensor, versions: Sequence[int], info: PushInfo, factors: Sequence[SufficientFactors] = ()
     ) -> Request:
         """Start sending every shard of the update `x` [P] to its primary server.
 
@@ -137,8 +137,8 @@ class ReplicatedClient(BaseClient):
         """
         self._pushes += 1
         template = ReplicatedHeader(Kind.PUSH, number=self._pushes, stop=self._stop_reason)
-        encoded = list(self._encode_push(template, x, versions, note, factors))
-        answers = [self._answer_type.room() for _ in encoded]
+        encoded = list(self._encode_push(template, x, versions, info, factors))
+        answers = [self._answer_type.new_buffer() for _ in encoded]
 
         def send(server: int, shard: int) -> Iterator[Request]:
             self._send_request(server, *encoded[shard])
@@ -149,10 +149,10 @@ class ReplicatedClient(BaseClient):
     def await_end(self, epoch: int) -> Request:
         """Return a request that completes when the leader server reports that `epoch` has ended."""
         header = ReplicatedHeader(Kind.WAIT, version=epoch, taken=self._taken, stop=self._stop_reason)
-        answer = self._answer_type.room()
+        answer = self._answer_type.new_buffer()
         return self._track_reply(self._request_leader(header, answer, Tag.STATUS), [answer])
 
-    def roster(self, workers: int) -> frozenset[int]:
+    def get_failed_workers(self, workers: int) -> frozenset[int]:
         """Ask the leader server which workers have failed, and return their indices."""
         dead = torch.zeros(workers, dtype=torch.int64)
         self._request_leader(ReplicatedHeader(Kind.ROSTER, taken=self._taken), dead, Tag.DEAD).wait()
@@ -164,8 +164,8 @@ class ReplicatedClient(BaseClient):
         `left_out` is the number of examples that the worker skipped because a quorum ended an epoch early.
         """
         header = ReplicatedHeader(Kind.FINISH, examples=left_out, taken=self._taken)
-        answer = self._answer_type.room()
-        request = self._request_leader(header, answer, Tag.FINAL, [(totals.tensor(), Tag.PAYLOAD)])
+        answer = self._answer_type.new_buffer()
+        request = self._request_leader(header, answer, Tag.FINAL, [(totals.to_tensor(), Tag.PAYLOAD)])
         self._track_reply(request, [answer]).wait()
 
     def _request_all_shards(self, send: SendRequest) -> RetryingRequest:
@@ -178,4 +178,4 @@ class ReplicatedClient(BaseClient):
             self._send_request(server, header, body)
             yield self._comm.irecv(answer, server, tag)
 
-        return RetryingRequest(self._comm, self._holders, [FIRST], send)
+        return RetryingRequest(self._comm, self._holders, [LEADER_SHARD], send)

@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.tensors import share_text
+from anabranch.comm.tensors import broadcast_text
 from anabranch.errors import PeerLost, flag
-from anabranch.strategies.parameter_server.messages import Outbox, RequestHeader, packed, unpack
+from anabranch.strategies.parameter_server.messages import Outbox, RequestHeader, pack_buffers, unpack_buffers
 from anabranch.strategies.parameter_server.partition import Partition, Piece
 
 
@@ -66,7 +66,7 @@ class Payload:
         """Build a payload with a copy of `tensors` on `device`."""
         shapes = {name: [str(tensor.dtype).removeprefix("torch."), *tensor.shape] for name, tensor in tensors.items()}
         moved = [tensor.to(device) for tensor in tensors.values()]
-        return cls(metadata | {"tensors": shapes}, packed(moved) if moved else torch.empty(0, dtype=torch.uint8))
+        return cls(metadata | {"tensors": shapes}, pack_buffers(moved) if moved else torch.empty(0, dtype=torch.uint8))
 
     def tensors(self) -> dict[str, Tensor]:
         """Unpack the tensors, on the device of `content`."""
@@ -75,7 +75,7 @@ class Payload:
             for name, (dtype, *shape) in self.metadata["tensors"].items()
         }
         if tensors:
-            unpack(self.content, list(tensors.values()))
+            unpack_buffers(self.content, list(tensors.values()))
         return tensors
 
     def send(self, outbox: Outbox, to: int, tag: int) -> None:
@@ -100,18 +100,18 @@ class Payload:
 
     def broadcast(self, comm: Communicator) -> Self:
         """Return rank 0's payload on every rank. Collective."""
-        metadata = json.loads(share_text(comm, json.dumps(self.metadata | {"size": len(self.content)})))
+        metadata = json.loads(broadcast_text(comm, json.dumps(self.metadata | {"size": len(self.content)})))
         content = self.content if comm.rank == 0 else self.content.new_empty(metadata["size"])
         if metadata["size"]:
             comm.broadcast(content, root=0)
         return type(self)(metadata, content)
 
 
-FIRST = 0
+LEADER_SHARD = 0
 """Index of the shard whose primary server is the leader, which tracks the task's progress for all servers."""
 
 
-def order(piece: Piece, servers: int) -> tuple[int, ...]:
+def get_server_priority(piece: Piece, servers: int) -> tuple[int, ...]:
     """Return the ranks of all `servers` servers, in order of their priority for storing the shard `piece`.
 
     The shard's owner comes first. The other servers follow in a rotation that differs between the owner's shards, so
@@ -129,9 +129,9 @@ def order(piece: Piece, servers: int) -> tuple[int, ...]:
     return piece.owner, *others[first:], *others[:first]
 
 
-def holders(piece: Piece, servers: int, copies: int, dead: Collection[int]) -> tuple[int, ...]:
+def select_holders(piece: Piece, servers: int, copies: int, dead: Collection[int]) -> tuple[int, ...]:
     """Return the ranks of up to `copies` surviving servers that store the shard `piece`, with the primary first."""
-    return tuple([server for server in order(piece, servers) if server not in dead][:copies])
+    return tuple([server for server in get_server_priority(piece, servers) if server not in dead][:copies])
 
 
 class AllCopiesLost(PeerLost):
@@ -163,7 +163,7 @@ class Holders:
         self._shards, self._copies = shards, copies
         self._holders_by_shard = self._assign_holders()
 
-    def of(self, shard: int) -> tuple[int, ...]:
+    def get_holders(self, shard: int) -> tuple[int, ...]:
         """Return the ranks of the servers that store `shard`, with the primary first."""
         return self._holders_by_shard[shard]
 
@@ -171,7 +171,7 @@ class Holders:
         """Return the rank of the primary server of `shard`, which handles the workers' requests for it."""
         return self._holders_by_shard[shard][0]
 
-    def led_by(self, server: int) -> list[int]:
+    def get_primary_shards(self, server: int) -> list[int]:
         """Return the indices of the shards whose primary is `server`."""
         return [shard for shard, servers in enumerate(self._holders_by_shard) if servers[0] == server]
 
@@ -186,10 +186,10 @@ class Holders:
         self._holders_by_shard = self._assign_holders()
         return True
 
-    def before(self, shard: int, server: int) -> frozenset[int]:
+    def get_predecessors(self, shard: int, server: int) -> frozenset[int]:
         """Return the servers that must have failed for `server` to be the primary of `shard`."""
-        priority = order(self._shards.pieces[shard], self.servers)
+        priority = get_server_priority(self._shards.pieces[shard], self.servers)
         return frozenset(priority[: priority.index(server)])
 
     def _assign_holders(self) -> list[tuple[int, ...]]:
-        return [holders(piece, self.servers, self._copies, self.dead) for piece in self._shards.pieces]
+        return [select_holders(piece, self.servers, self._copies, self.dead) for piece in self._shards.pieces]

@@ -14,11 +14,11 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import Codec
 from anabranch.optim import FlatOptimizer
-from anabranch.strategies.parameter_server.encoder import Pushed
+from anabranch.strategies.parameter_server.encoder import ReceivedPush
 from anabranch.strategies.parameter_server.messages import Outbox, Tag
 from anabranch.strategies.parameter_server.partition import Partition, Piece
 from anabranch.strategies.parameter_server.replicated.messages import (
-    FIRST,
+    LEADER_SHARD,
     AllCopiesLost,
     Holders,
     Payload,
@@ -69,7 +69,7 @@ class ShardCopy:
         """The staleness histogram of the applied pushes."""
         return self._store.staleness
 
-    def has(self, worker: int, number: int) -> bool:
+    def has_applied(self, worker: int, number: int) -> bool:
         """Return whether the push with this `number` from rank `worker` has already been applied."""
         return self._last_push.get(worker, 0) >= number
 
@@ -249,9 +249,9 @@ class Replication:
         self._comm, self._outbox, self._holders, self._shards = comm, outbox, holders, shards
         self._weights, self._update, self._codec, self._charge = weights, update, codec, charge
         self._export_leader_state = export_leader_state
-        held = [shard for shard in range(len(shards.pieces)) if comm.rank in holders.of(shard)]
+        held = [shard for shard in range(len(shards.pieces)) if comm.rank in holders.get_holders(shard)]
         self._copies = {shard: self._build_copy(shard) for shard in held}
-        self._backups = {shard: Backups(holders.of(shard)[1:]) for shard in holders.led_by(comm.rank)}
+        self._backups = {shard: Backups(holders.get_holders(shard)[1:]) for shard in holders.get_primary_shards(comm.rank)}
         self._unreplicated: int | None = None  # the shard between `apply_if_new` and `replicate`
 
     def __getitem__(self, shard: int) -> ShardCopy:
@@ -268,34 +268,34 @@ class Replication:
         for shard, copy in self._copies.items():
             copy.resume(snapshot.state(self._shards.pieces[shard]))
 
-    def receive_push(self, source: int, header: ReplicatedHeader) -> Pushed:
+    def receive_push(self, source: int, header: ReplicatedHeader) -> ReceivedPush:
         """Receive from rank `source` the pushed update that `header` announces."""
         piece, weights = self._shards.pieces[header.piece], self._copies[header.piece].weights
-        return Pushed.receive(self._comm, source, header.cuts, piece.start, torch.empty_like(weights), self._codec)
+        return ReceivedPush.receive(self._comm, source, header.cuts, piece.start, torch.empty_like(weights), self._codec)
 
-    def apply_if_new(self, header: ReplicatedHeader, pushed: Pushed) -> bool:
+    def apply_if_new(self, header: ReplicatedHeader, pushed: ReceivedPush) -> bool:
         """Apply a push on the primary server unless it is a duplicate, and return whether it was applied.
 
         If it was, the caller must call `replicate` next.
         """
         copy = self._copies[header.piece]
-        if copy.has(header.worker, header.number):
+        if copy.has_applied(header.worker, header.number):
             return False
         self._unreplicated = header.piece
         self._apply(copy, header, pushed)
         return True
 
-    def replicate(self, header: ReplicatedHeader, pushed: Pushed | None = None) -> None:
+    def replicate(self, header: ReplicatedHeader, pushed: ReceivedPush | None = None) -> None:
         """Send the shard's next log entry to its backups. If `pushed` is None, the entry has only the leader state."""
         shard, copy = header.piece, self._copies[header.piece]
         copy.sequence += 1
         self._unreplicated = None
-        leader_state = self._export_leader_state() if shard == FIRST else None
+        leader_state = self._export_leader_state() if shard == LEADER_SHARD else None
         entry = replace(header, kind=ServerKind.ENTRY, sequence=copy.sequence)
-        for server in self._holders.of(shard)[1:]:
+        for server in self._holders.get_holders(shard)[1:]:
             if server not in self._backups[shard]:
                 continue  # it gets the complete shard below
-            self._outbox.send(entry.tensor(), server, Tag.REQUEST)
+            self._outbox.send(entry.to_tensor(), server, Tag.REQUEST)
             if pushed:
                 pushed.send(self._outbox, server)
             if leader_state:
@@ -318,7 +318,7 @@ class Replication:
         """Return the sequence number of the last log entry of `shard` that would survive a failure of its primary."""
         return self._backups[shard].get_committed(self._copies[shard].sequence)
 
-    def follow(self, source: int, header: ReplicatedHeader) -> None:
+    def apply_from_primary(self, source: int, header: ReplicatedHeader) -> None:
         """Receive a log entry or a full shard copy from the primary server `source`, apply it, and acknowledge it.
 
         If the primary fails while sending, the local copy is left unchanged.
@@ -326,7 +326,7 @@ class Replication:
         shard, device = header.piece, self._weights.device
         full_copy = Payload.receive(self._comm, source, Tag.COPY, device) if header.kind == ServerKind.COPY else None
         pushed = self.receive_push(source, header) if header.number and not full_copy else None
-        if shard == FIRST:
+        if shard == LEADER_SHARD:
             self.leader_state = Payload.receive(self._comm, source, Tag.LEADER_STATE, device)
         if full_copy:
             self._copies[shard] = self._build_copy(shard)
@@ -335,7 +335,7 @@ class Replication:
             self._apply(self._copies[shard], header, pushed)
         self._copies[shard].sequence = header.sequence
         ack = ReplicatedHeader(ServerKind.ACK, shard, sequence=header.sequence)
-        self._outbox.send(ack.tensor(), source, Tag.REQUEST)
+        self._outbox.send(ack.to_tensor(), source, Tag.REQUEST)
 
     def acknowledge(self, server: int, header: ReplicatedHeader) -> None:
         """Record an acknowledgment from the backup `server`."""
@@ -348,28 +348,28 @@ class Replication:
         """
         for backups in self._backups.values():
             backups.remove_failed(ranks)
-        for shard in self._holders.led_by(self._comm.rank):
+        for shard in self._holders.get_primary_shards(self._comm.rank):
             self._backups.setdefault(shard, Backups())
             if shard != self._unreplicated:
                 self._initialize_backups(shard)
 
     def _initialize_backups(self, shard: int) -> None:
         """Send a full copy of `shard` to each backup that lacks one, or that was updated by a previous primary."""
-        for server in self._holders.of(shard)[1:]:
+        for server in self._holders.get_holders(shard)[1:]:
             if server not in self._backups[shard]:
                 copy = self[shard]
                 self._backups[shard].add(server)
                 header = ReplicatedHeader(ServerKind.COPY, shard, sequence=copy.sequence)
-                self._outbox.send(header.tensor(), server, Tag.REQUEST)
+                self._outbox.send(header.to_tensor(), server, Tag.REQUEST)
                 copy.export().send(self._outbox, server, Tag.COPY)
-                if shard == FIRST:
+                if shard == LEADER_SHARD:
                     self._export_leader_state().send(self._outbox, server, Tag.LEADER_STATE)
 
-    def _apply(self, copy: ShardCopy, header: ReplicatedHeader, pushed: Pushed) -> None:
+    def _apply(self, copy: ShardCopy, header: ReplicatedHeader, pushed: ReceivedPush) -> None:
         x = torch.empty_like(copy.weights)  # the message itself must reach the backups unchanged
         pushed.decode(x, copy.weights, self._codec)
         if pushed.cuts:
-            self._charge(pushed.effort)
+            self._charge(pushed.decode_cost)
         copy.apply(x, header.version, header.worker, header.number, header.epoch)
         self._charge(len(x))
 

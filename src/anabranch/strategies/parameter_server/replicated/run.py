@@ -14,14 +14,14 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.tensors import share_text
-from anabranch.strategies.parameter_server.epochs import EpochTracker, handed_in, keep_unsent, without_workers
-from anabranch.strategies.parameter_server.meeting import SNAPSHOT, Membership, rendezvous, together
+from anabranch.comm.tensors import broadcast_text
+from anabranch.strategies.parameter_server.epochs import EpochTracker, gather_residuals, register_residuals, no_workers_error
+from anabranch.strategies.parameter_server.meeting import SNAPSHOT, Membership, rendezvous, run_on_survivors
 from anabranch.strategies.parameter_server.messages import Outbox, Tag
 from anabranch.strategies.parameter_server.partition import Partition, partition
 from anabranch.strategies.parameter_server.plan import Plan, Work
 from anabranch.strategies.parameter_server.replicated.client import ReplicatedClient
-from anabranch.strategies.parameter_server.replicated.messages import AllCopiesLost, Payload, holders
+from anabranch.strategies.parameter_server.replicated.messages import AllCopiesLost, Payload, select_holders
 from anabranch.strategies.parameter_server.replicated.replication import WEIGHTS, Snapshot, extract_optimizer_state
 from anabranch.strategies.parameter_server.replicated.server import ReplicatedServer
 from anabranch.strategies.parameter_server.served import (
@@ -41,14 +41,14 @@ def run_replicated(task: Task, comm: Communicator, plan: Plan, work: Work) -> It
     """Train `task` with replicated parameter shards, with this rank acting as either a server or a worker."""
     weights, copies = task.objective.weights, plan.hosting.copies
     task.keep("weights", weights)
-    members = together(comm, lambda alive: rendezvous(task, alive, comm.rank, plan))
+    members = run_on_survivors(comm, lambda alive: rendezvous(task, alive, comm.rank, plan))
     shards = partition(len(weights), members.servers, plan.hosting.placing, weights.element_size())
     if members.comm.rank < members.servers:
         yield from _ReplicatedServerRole(task, comm, plan, members, shards).run()
         return
     encoder = build_encoder(task, plan, members.unsent)
     client = ReplicatedClient(members.comm, shards, copies, task.objective.buffers(), encoder)
-    replica = yield from run_worker(task, members.comm, plan, work, client, members.neighbours)
+    replica = yield from run_worker(task, members.comm, plan, work, client, members.replica_group)
     client.finish(replica.labour, replica.left_out)
     replica.close()
     _Shutdown(task, members, shards, copies).run(comm)
@@ -67,7 +67,7 @@ class _ReplicatedServerRole(ServerRole):
         super().__init__(task, comm, plan, shards, workers.values())
         self._comm, self._members, self._copies = comm, members, plan.hosting.copies
         self._tracker = self._build_tracker()
-        self._tracker.succeed(members.account | {"dead": sorted(self._failed_earlier)})
+        self._tracker.load_state_dict(members.tracker_state | {"dead": sorted(self._failed_earlier)})
         task.advance(task.epoch)
         objective = task.objective
         self._server = ReplicatedServer(
@@ -128,8 +128,8 @@ class _Shutdown:
         This is a collective call. `comm` must include all ranks that started the task.
         """
         task = self.task
-        outcome = together(comm, self._share_result)
-        task.succeed(outcome["task"])
+        outcome = run_on_survivors(comm, self._share_result)
+        task.load_failover_state(outcome["task"])
         saved = False
 
         def save_on_first(alive: Communicator) -> str:
@@ -139,16 +139,16 @@ class _Shutdown:
             """
             nonlocal saved
             if alive.rank == 0 and not saved:
-                task.lead()
+                task.take_over()
                 task.check_finite()
-                task.report(outcome["traffic"])
+                task.report_traffic(outcome["traffic"])
                 task.save(comm.alone())
                 saved = True
-            return share_text(alive, json.dumps(task.account()))
+            return broadcast_text(alive, json.dumps(task.failover_state()))
 
-        task.succeed(json.loads(together(comm, save_on_first)))
+        task.load_failover_state(json.loads(run_on_survivors(comm, save_on_first)))
         if not outcome["workers"]:
-            raise without_workers(task, range(self.members.servers, self.members.comm.size))
+            raise no_workers_error(task, range(self.members.servers, self.members.comm.size))
         if outcome["stop"] > SIGNALLED:
             raise task.interrupted(outcome["stop"] - SIGNALLED)
 
@@ -163,11 +163,11 @@ class _Shutdown:
             raise AllCopiesLost(range(members.servers))
         if self.server:
             self.server.remove_failed(dead)
-        primaries = [holders(piece, members.servers, self.copies, dead)[0] for piece in self.shards.pieces]
+        primaries = [select_holders(piece, members.servers, self.copies, dead)[0] for piece in self.shards.pieces]
         snapshot = self._broadcast_shards(alive, [present.index(server) for server in primaries])
         if members.unsent is not None:
             workers = [index for index, rank in enumerate(present) if rank >= members.servers]
-            keep_unsent(self.task, handed_in(alive, workers, members.unsent))
+            register_residuals(self.task, gather_residuals(alive, workers, members.unsent))
         own_shards = [shard for shard, server in enumerate(primaries) if server == members.comm.rank]
         staleness = self.server.count_staleness(own_shards) if self.server else Counter[int]()
         histograms = cast(list[Histogram] | None, alive.gather([[age, pushes] for age, pushes in staleness.items()]))
@@ -175,7 +175,7 @@ class _Shutdown:
         if histograms is not None:
             self.task.keep_all(SNAPSHOT, snapshot.tensors)
             outcome = json.dumps(self._describe_outcome(histograms, dead))
-        return cast(dict[str, Any], json.loads(share_text(alive, outcome)))
+        return cast(dict[str, Any], json.loads(broadcast_text(alive, outcome)))
 
     def _broadcast_shards(self, alive: Communicator, roots: list[int]) -> Snapshot:
         """Broadcast each shard's weights from its rank in `roots`, and collect its optimizer state on rank 0."""
@@ -204,9 +204,9 @@ class _Shutdown:
         assert self.server is not None
         assert self.tracker is not None
         traffic = summarize_traffic(self.tracker, self.server, histograms)
-        traffic.dead_servers = [self.members.names[rank] for rank in sorted(dead) if rank < self.members.servers]
+        traffic.dead_servers = [self.members.original_ranks[rank] for rank in sorted(dead) if rank < self.members.servers]
         return {
-            "task": self.task.account(),
+            "task": self.task.failover_state(),
             "stop": self.tracker.stop,
             "workers": len(self.server.worker_totals),
             "traffic": traffic.as_json(self.task.shard.size),

@@ -12,7 +12,7 @@ from anabranch.errors import PeerLost
 from anabranch.strategies.parameter_server.messages import EpochAnswer, Outbox, Tag
 from anabranch.strategies.parameter_server.partition import Partition
 from anabranch.strategies.parameter_server.replicated.messages import (
-    FIRST,
+    LEADER_SHARD,
     AllCopiesLost,
     Holders,
     Payload,
@@ -72,7 +72,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
     @property
     def is_leader(self) -> bool:
         """Whether this server is the leader, that is, the primary of the first shard."""
-        return self._holders.primary(FIRST) == self._comm.rank
+        return self._holders.primary(LEADER_SHARD) == self._comm.rank
 
     def count_staleness(self, shards: Iterable[int]) -> Counter[int]:
         """Return the staleness histogram of the pushes to `shards`."""
@@ -90,7 +90,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
             if server == self._comm.rank:
                 yield shard, self.copies[shard].export(with_optimizer=with_optimizer)
             elif requested_from.get(shard) != server:
-                self._send(replace(request, piece=shard).tensor(), server, Tag.REQUEST)
+                self._send(replace(request, piece=shard).to_tensor(), server, Tag.REQUEST)
                 requested_from[shard] = server
                 remaining.append(shard)
             else:
@@ -112,15 +112,15 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
         self._holders.remove_failed(newly_dead)
         self._working -= newly_dead
         for rank in newly_dead:
-            self._waiting.leave(rank)
+            self._waiting.remove(rank)
         if self.is_leader and not was_leader:
             if state := self.copies.leader_state:  # None if the failed leader had replicated nothing
                 self._restore_leader_state(state)
-            self._tracker.lead()
+            self._tracker.become_leader()
         if self.is_leader:
             for rank in sorted((self._dead & self._workers.keys()) - self._counted_dead - self.worker_totals.keys()):
                 self._counted_dead.add(rank)
-                self._tracker.died(self._workers[rank])
+                self._tracker.record_failure(self._workers[rank])
         if self._open:  # after the end, the survivors share the weights instead of making new copies
             self.copies.remove_failed(newly_dead)
         if self.is_leader and not was_leader:
@@ -136,7 +136,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
             if not self._outbox.lost - self._dead:
                 break
             self.remove_failed(self._outbox.lost)
-        if self._open and self.is_leader and not self._working and not self.copies.has_deferred_replies(FIRST):
+        if self._open and self.is_leader and not self._working and not self.copies.has_deferred_replies(LEADER_SHARD):
             self._close()
         return self._open
 
@@ -148,13 +148,13 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
         if not self._waiting:
             return
         epoch = self._tracker.status().epoch
-        ready = self._waiting.settle()
+        ready = self._waiting.poll()
         if self._tracker.status().epoch != epoch:
             self.copies.replicate(ReplicatedHeader(ServerKind.ENTRY))
             self._queue_status()
         for rank in ready:
-            if self._waiting.leave(rank):
-                self.copies.defer_reply(FIRST, rank, Tag.STATUS)
+            if self._waiting.remove(rank):
+                self.copies.defer_reply(LEADER_SHARD, rank, Tag.STATUS)
 
     def _close(self) -> None:
         """Notify all servers and workers that the task has finished.
@@ -169,7 +169,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
     def _notify_servers(self, header: ReplicatedHeader) -> None:
         for server in range(self._shards.owners):
             if server != self._comm.rank and server not in self._dead:
-                self._send(header.tensor(), server, Tag.REQUEST)
+                self._send(header.to_tensor(), server, Tag.REQUEST)
 
     def _route_message(self, source: int, header: ReplicatedHeader) -> PushReports:
         if source in self._dead:
@@ -194,14 +194,14 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
                 payload.send(self._outbox, source, Tag.GATHERED)
             case _:
                 self._accept_primary(header.piece, source)
-                self.copies.follow(source, header)
+                self.copies.apply_from_primary(source, header)
 
     def _accept_primary(self, shard: int, server: int) -> None:
         """Mark all servers that precede `server` in the priority order of `shard` as failed.
 
         A message that treats `server` as the shard's primary implies these failures.
         """
-        self.remove_failed(self._holders.before(shard, server))
+        self.remove_failed(self._holders.get_predecessors(shard, server))
 
     def _handle_push(self, source: int, header: ReplicatedHeader) -> PushReports:
         pushed = self.copies.receive_push(source, header)
@@ -210,7 +210,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
         if self.copies.apply_if_new(header, pushed):
             yield from self._record_push(source, header)
             self.copies.replicate(header, pushed)
-            if header.piece == FIRST:
+            if header.piece == LEADER_SHARD:
                 self._queue_status()
         self.copies.defer_reply(header.piece, source, Tag.DONE)
 
@@ -219,7 +219,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
         self.left_out[source] = header.examples
         self._working.discard(source)
         self.copies.replicate(header)
-        self.copies.defer_reply(FIRST, source, Tag.FINAL)
+        self.copies.defer_reply(LEADER_SHARD, source, Tag.FINAL)
 
     def _handle_failure(self, error: PeerLost) -> None:
         if isinstance(error, AllCopiesLost):
@@ -238,10 +238,10 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
 
         A worker exits when it learns that the task has ended, so a server failure must not undo that status.
         """
-        self._pending_statuses.append((self.copies[FIRST].sequence, self._tracker.status()))
+        self._pending_statuses.append((self.copies[LEADER_SHARD].sequence, self._tracker.status()))
 
     def _build_answer(self, version: int) -> EpochAnswer:
-        while self._pending_statuses and self._pending_statuses[0][0] <= self.copies.get_committed(FIRST):
+        while self._pending_statuses and self._pending_statuses[0][0] <= self.copies.get_committed(LEADER_SHARD):
             self._committed_status = self._pending_statuses.popleft()[1]
         current = self._tracker.status()
         stop = current.stop if current.stop >= SIGNALLED else self._committed_status.stop
@@ -253,10 +253,10 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
     def _export_leader_state(self) -> Payload:
         """Serialize the training progress and the model buffers, which a server needs to take over as leader."""
         metadata = {  # sent as JSON, so simulated times depend on the lengths of these keys
-            "task": self._tracker.account(),
+            "task": self._tracker.state_dict(),
             "epoch": self._epoch,
-            "workers": [[rank, *worker.numbers()] for rank, worker in self._workers.items()],
-            "labours": [[rank, *totals.numbers()] for rank, totals in self.worker_totals.items()],
+            "workers": [[rank, *worker.to_list()] for rank, worker in self._workers.items()],
+            "labours": [[rank, *totals.to_list()] for rank, totals in self.worker_totals.items()],
             "left_out": list(self.left_out.items()),
             "mourned": sorted(self._counted_dead),
         }
@@ -265,14 +265,14 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
     def _restore_leader_state(self, state: Payload) -> None:
         metadata = state.metadata
         for rank, *numbers in metadata["workers"]:
-            worker, saved = self._workers[rank], Worker.of(numbers)
+            worker, saved = self._workers[rank], Worker.from_list(numbers)
             worker.taken, worker.applied = max(worker.taken, saved.taken), saved.applied
             worker.waiting = saved.waiting
-        self.worker_totals = {rank: WorkerTotals.of(numbers) for rank, *numbers in metadata["labours"]}
+        self.worker_totals = {rank: WorkerTotals.from_list(numbers) for rank, *numbers in metadata["labours"]}
         self.left_out = dict(metadata["left_out"])
         self._working -= self.worker_totals.keys()
         self._epoch = max(self._epoch, metadata["epoch"])
         self._counted_dead = set(metadata["mourned"])
         for buffer, saved_buffer in zip(self._buffers, state.tensors().values(), strict=True):
             buffer.copy_(saved_buffer)
-        self._tracker.succeed(metadata["task"])
+        self._tracker.load_state_dict(metadata["task"])
