@@ -24,7 +24,7 @@ from torch.nn import functional as F
 import anabranch
 from anabranch.models.convolutional import Convolutional, build_cnn
 from anabranch.objectives import Precision
-from anabranch.training.roofline import trace_matmuls, time_matmuls
+from anabranch.training.roofline import time_matmuls, trace_matmuls
 from harness.candidate import PRECISIONS
 
 NETWORK = "1x28x28-conv32@5-max2-conv64@5-max2-512-256-10"

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from anabranch.training.roofline import mlp_matmuls, contrastive_divergence_matmuls
+from anabranch.training.roofline import contrastive_divergence_matmuls, mlp_matmuls
 from harness import report
 from harness.candidate import PRECISIONS, Candidate, Entry, pick_cores, run_rounds, start_candidates
 from harness.data import write_data

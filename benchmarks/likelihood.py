@@ -33,8 +33,10 @@ def coverage(_):
     x, counts = (load_digits().data > 8).astype(np.float32), Counter()
     for seed in range(100):
         trained = anabranch.BernoulliRBM(16, n_iter=20, algorithm=("pcd", "cd")[seed % 2], random_state=seed).fit(x)
-        rbm = RBM.from_parameters(*map(torch.tensor, (trained.components_, trained.intercept_visible_, trained.intercept_hidden_)))
-        sampled = anabranch.log_partition(rbm, torch.tensor(x), steps=2000, seed=seed, most_exact=0)
+        rbm = RBM.from_parameters(
+            *map(torch.tensor, (trained.components_, trained.intercept_visible_, trained.intercept_hidden_))
+        )
+        sampled = anabranch.log_partition(rbm, torch.tensor(x), steps=2000, seed=seed, max_exact_units=0)
         covered = sampled.interval[0] <= trained.log_partition().value <= sampled.interval[1]
         counts["covered" if covered else "not covered", sampled.doubt or "bounds agree"] += 1
     print(counts)

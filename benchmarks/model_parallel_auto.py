@@ -19,7 +19,7 @@ import torch
 from anabranch import Epoch
 from anabranch.data import Dataset, Examples
 from anabranch.simulation.cluster import load_cluster
-from anabranch.simulation.planner import PlanningProblem, ParallelPlan, generate_plan_candidates, choose_plan
+from anabranch.simulation.planner import ParallelPlan, PlanningProblem, choose_plan, generate_plan_candidates
 from anabranch.simulation.replica import build_meta_network
 from anabranch.simulation.stage import ClusterBackend, make_simulation_context
 from anabranch.simulation.timing import TimingTrainer

@@ -16,7 +16,7 @@ from unittest.mock import patch
 import anabranch
 from anabranch.training.journal import RunJournal
 from anabranch.utils.launch import find_mpirun, mpirun_command
-from anabranch.utils.launch_info import get_launcher_rank, count_mpi_ranks
+from anabranch.utils.launch_info import count_mpi_ranks, get_launcher_rank
 from harness.networks import build, digits
 
 FIT_OPTIONS = {"threads": 1, "progress": False}

@@ -51,9 +51,9 @@ from anabranch.strategies import (
     EpochReport,
     FixedEpochs,
     Hosting,
+    NullJournal,
     Sandblaster,
     Shard,
-    NullJournal,
     Strategy,
     Task,
 )

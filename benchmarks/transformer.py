@@ -35,7 +35,13 @@ from torch import Tensor
 
 import anabranch
 from anabranch.comm.base import VirtualTime, get_virtual_time
-from anabranch.experiments.papers.douillard.trials import Decoder, Windows, cross_entropy, load_stdlib_corpus, make_even_windows
+from anabranch.experiments.papers.douillard.trials import (
+    Decoder,
+    Windows,
+    cross_entropy,
+    load_stdlib_corpus,
+    make_even_windows,
+)
 from anabranch.simulation.cluster import Cluster, Link, load_cluster
 from anabranch.strategies import Hosting
 from anabranch.strategies.catalogue import find, strategy
@@ -285,7 +291,9 @@ def _options() -> argparse.Namespace:
     parser.add_argument(
         "--target", type=float, help="Target bits per byte. Default: the lowest that all strategies reach."
     )
-    parser.add_argument("--threads", type=int, default=count_usable_cores(), help="Threads on this machine. Default: one per core.")
+    parser.add_argument(
+        "--threads", type=int, default=count_usable_cores(), help="Threads on this machine. Default: one per core."
+    )
     parser.add_argument("--out", type=Path, help="Directory for transformer.json and .md. Default: no files.")
     options = parser.parse_args()
     requested = [name.strip() for name in options.strategies.split(",")]

@@ -22,7 +22,7 @@ from anabranch.models import DBN, RBM
 from anabranch.objectives import ContrastiveDivergence, Objective, Precision, back_propagation
 from anabranch.objectives.base import matmul_dtype
 from anabranch.optim import Rule
-from anabranch.strategies import Averaging, FixedEpochs, Shard, NullJournal, Task, run_task
+from anabranch.strategies import Averaging, FixedEpochs, NullJournal, Shard, Task, run_task
 from harness.data import BYTES
 from harness.worker import Float32, Settings, Train, Trained, serve
 

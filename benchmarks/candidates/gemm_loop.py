@@ -4,7 +4,7 @@ import torch
 
 from anabranch.kernels.products import using_matmul_backend
 from anabranch.objectives import Precision
-from anabranch.training.roofline import mlp_matmuls, contrastive_divergence_matmuls, make_matmul_step
+from anabranch.training.roofline import contrastive_divergence_matmuls, make_matmul_step, mlp_matmuls
 from harness.worker import Settings, Train, Trained, serve
 
 

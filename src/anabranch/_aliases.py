@@ -43,6 +43,7 @@ ALIASES = {
     "server.update": "anabranch.strategies.parameter_server.update",
     "split": "anabranch.models.parallel",
     "split.layers": "anabranch.models.parallel.layers",
+    "strategies.judged": "anabranch.strategies.evaluation_weights",
     "strategies.own_pace": "anabranch.strategies.parameter_server",
     "strategies.own_pace.hosting": "anabranch.strategies.parameter_server.hosting",
     "strategies.own_pace.plan": "anabranch.strategies.parameter_server.plan",

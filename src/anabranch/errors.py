@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from anabranch.utils.formatting import shell_quote, escape_unprintable
+from anabranch.utils.formatting import escape_unprintable, shell_quote
 from anabranch.utils.option_names import to_standard_name, to_standard_value
 
 _OPTION = re.compile("\0([a-z_]+)(?:=([^\0]*))?\0")  # written by `flag`; paths and arguments cannot contain NUL

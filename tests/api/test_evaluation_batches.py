@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import anabranch
 from anabranch.objectives.evaluation import measures
-from anabranch.objectives.evaluation.measures import mean_loss, compute_metric
+from anabranch.objectives.evaluation.measures import compute_metric, mean_loss
 from anabranch.types import Batch
 
 X = torch.randn(61, 4, generator=torch.Generator().manual_seed(0))

@@ -495,7 +495,8 @@ def test_what_was_decided_stays_when_a_run_goes_on(data: str, tmp_path: Path, mo
     def fitted(threads: int, dtype: str, out: str, last: int, **more: Any) -> anabranch.Fit:
         monkeypatch.setattr("anabranch.training.resolve.choose_thread_count", Mock(return_value=threads))
         monkeypatch.setattr(
-            "anabranch.training.resolve.resolve_cpu_precision", Mock(side_effect={"auto": dtype, "float32": "float32"}.get)
+            "anabranch.training.resolve.resolve_cpu_precision",
+            Mock(side_effect={"auto": dtype, "float32": "float32"}.get),
         )
 
         def stop(epoch: Epoch) -> None:

@@ -3,12 +3,16 @@ import io
 import torch
 from matplotlib import image
 
-from anabranch.api.sampling import SPACING_BRIGHTNESS, make_mosaic, encode_png
+from anabranch.api.sampling import SPACING_BRIGHTNESS, encode_png, make_mosaic
 
 
 def test_tiles_stand_row_by_row_with_gaps_between() -> None:
     whole = make_mosaic(torch.tensor([[[0.0]], [[1.0]], [[0.25]]]), columns=2)
-    assert whole.tolist() == [[0, SPACING_BRIGHTNESS, 1], [SPACING_BRIGHTNESS, SPACING_BRIGHTNESS, SPACING_BRIGHTNESS], [0.25, SPACING_BRIGHTNESS, SPACING_BRIGHTNESS]]
+    assert whole.tolist() == [
+        [0, SPACING_BRIGHTNESS, 1],
+        [SPACING_BRIGHTNESS, SPACING_BRIGHTNESS, SPACING_BRIGHTNESS],
+        [0.25, SPACING_BRIGHTNESS, SPACING_BRIGHTNESS],
+    ]
 
 
 def test_a_single_tile_has_no_gaps() -> None:

@@ -10,8 +10,18 @@ import pytest
 import scipy.io
 import torch
 
-from anabranch.api.selection import SplitName, Selection, load_other_split, load_run_split
-from anabranch.data import CURRENT_RULES, Examples, DataRecord, Rules, Scale, load, load_unscaled, compute_fingerprint, with_validation_split
+from anabranch.api.selection import Selection, SplitName, load_other_split, load_run_split
+from anabranch.data import (
+    CURRENT_RULES,
+    DataRecord,
+    Examples,
+    Rules,
+    Scale,
+    compute_fingerprint,
+    load,
+    load_unscaled,
+    with_validation_split,
+)
 from anabranch.data.legacy.arrays import fit_legacy_scaling
 from anabranch.errors import DataError, UsageError
 from anabranch.training.config.schema import Config
@@ -163,7 +173,9 @@ def test_a_run_keeps_the_scaling_of_release_0_1_0(tmp_path: Path) -> None:
     assert values(load_run_split(run, "train")).max() == 1
     assert values(load_run_split(run, "train", data_note=noted)).max() == np.float32(1 / 255)
     other = written(tmp_path, "b.npz", bits[:4])
-    assert torch.allclose(values(load_other_split(run, other, data_note=noted)), torch.from_numpy(bits[:4] / np.float32(255)))
+    assert torch.allclose(
+        values(load_other_split(run, other, data_note=noted)), torch.from_numpy(bits[:4] / np.float32(255))
+    )
 
 
 @pytest.mark.parametrize(
@@ -293,7 +305,9 @@ def test_what_a_run_has_noted_is_enough(tmp_path: Path) -> None:
     """Its own data may be gone."""
     run = config(written(tmp_path, "a.npz"))
     dataset = load(run.data.data, seed=3)
-    noted = DataRecord.from_json(DataRecord(compute_fingerprint(dataset.train, dataset.test, dataset.classes), dataset.preparation).as_json())
+    noted = DataRecord.from_json(
+        DataRecord(compute_fingerprint(dataset.train, dataset.test, dataset.classes), dataset.preparation).as_json()
+    )
     other = written(tmp_path, "b.npz", X[::-1])
     expected = values(load_other_split(run, other))
     Path(run.data.data).unlink()

@@ -20,7 +20,10 @@ def found() -> anabranch.Fit:
 
 def test_a_line_says_how_good_it_is_and_what_was_done(found: anabranch.Fit) -> None:
     error, seconds = f"{found.test_error:.2%}", f"{found.seconds:.1f}"
-    assert repr(found) == f"Fit: test error {error}; 3 epochs in {seconds} s; 2 workers (averaging); {found.data_description}"
+    assert (
+        repr(found)
+        == f"Fit: test error {error}; 3 epochs in {seconds} s; 2 workers (averaging); {found.data_description}"
+    )
     squares = anabranch.fit(nn.Linear(4, 1), (X, X[:, :1]), loss=F.mse_loss, epochs=1, progress=False)
     assert repr(squares).startswith(f"Fit: test loss {squares.test_loss:.4g}; 1 epoch in ")
     assert "; 1 worker; " in repr(squares)

@@ -70,7 +70,9 @@ def waits(waited: Callable[[], int]) -> dict[str, int]:
     objectives = {
         "contrastive divergence": build_contrastive_divergence(RBM(16, 8).to(device), k=2, precision="bf16-mixed"),
         "persistent chains": build_contrastive_divergence(RBM(16, 8).to(device), chains=5, sampled=True),
-        "denoising": build_denoising_autoencoder(RBM(16, 8).to(device), corruption=0.3, weight_cost=0.1, precision="float32"),
+        "denoising": build_denoising_autoencoder(
+            RBM(16, 8).to(device), corruption=0.3, weight_cost=0.1, precision="float32"
+        ),
         "back-propagation": back_propagation(mlp([16, 8, 3], dropout=0.5).to(device), penalty=0.1),
     }
     for name, objective in objectives.items():
@@ -100,7 +102,9 @@ def fit_tokens(device: str) -> dict[str, float | None]:
     module, y = Tokens(device).to(device), torch.arange(40) % 2
     data, weights = (y[:, None].byte().to(device), y.to(device)), torch.ones(40).to(device)
     dataset, _ = as_dataset(data, own_module=True, weights=weights, find_ids=make_id_finder(lambda: module, None))
-    config = resolve_backend(apply_tables(Config(), {"model": {"model": "python:Tokens"}, "training": {"epochs": 1}}, "a test"))
+    config = resolve_backend(
+        apply_tables(Config(), {"model": {"model": "python:Tokens"}, "training": {"epochs": 1}}, "a test")
+    )
     config = replace(config, training=replace(config.training, device=cast(Device, device)))
     objects = UserObjects(lambda *_: module, metrics={"accuracy": lambda x, y: (x.argmax(1) == y).double().mean()})
     return dict(Trainer(resolve(config, dataset, 1, objects)).train()["metrics"])

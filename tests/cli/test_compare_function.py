@@ -14,7 +14,7 @@ import pytest
 import anabranch
 from anabranch.cli.main import main
 from anabranch.errors import DataError, Interrupted, UsageError
-from anabranch.experiments.runner import ExperimentProgress, DurationEstimator
+from anabranch.experiments.runner import DurationEstimator, ExperimentProgress
 
 Captured = pytest.CaptureFixture[str]
 X = np.random.default_rng(0).random((200, 3))

@@ -187,20 +187,26 @@ def test_stopped_by_ctrl_c_it_does_not_speak_of_checkpoints(
 
 
 def test_many_classes_are_listed_by_their_confusions() -> None:
-    lines = format_classification_table(ClassificationResult(torch.full((40,), 1234), Counter({(3, 5): 7, (20, 0): 9}), 0.5), integer_class_names(0, 40))
+    lines = format_classification_table(
+        ClassificationResult(torch.full((40,), 1234), Counter({(3, 5): 7, (20, 0): 9}), 0.5), integer_class_names(0, 40)
+    )
     assert max(map(len, lines)) <= 80
     assert lines[-3:] == [
         "the most frequent confusions (--json writes all):",
         "  20 taken for 0: 9 times",
         "  3 taken for 5: 7 times",
     ]
-    wide = format_classification_table(ClassificationResult(torch.full((10,), 1_000), Counter(), 0.5), integer_class_names(0, 10))
+    wide = format_classification_table(
+        ClassificationResult(torch.full((10,), 1_000), Counter(), 0.5), integer_class_names(0, 10)
+    )
     assert max(map(len, wide)) <= 80
     assert wide[3].split() == ["0", "1,000", "0.00", "%", "1000", *"·" * 9]
 
 
 def test_names_of_classes_keep_the_table_in_its_lines() -> None:
-    lines = format_classification_table(ClassificationResult(torch.tensor([8, 9]), Counter({(0, 1): 1}), 0.5), ["two\nlines", "\x1b[1m"])
+    lines = format_classification_table(
+        ClassificationResult(torch.tensor([8, 9]), Counter({(0, 1): 1}), 0.5), ["two\nlines", "\x1b[1m"]
+    )
     assert [line.split()[0] for line in lines[3:]] == [r"two\nlines", r"\x1b[1m"]
     assert len({len(line) for line in lines[2:]}) == 1
 

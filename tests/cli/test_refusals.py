@@ -59,7 +59,9 @@ def test_what_is_no_refusal() -> None:
     assert translate_system_error(ValueError("a bug")) is None
     assert translate_system_error(OSError(errno.EIO, "Input/output error")) is None
     assert isinstance(translate_system_error(MemoryError()), AnabranchError)
-    assert isinstance(translate_system_error(RuntimeError("DefaultCPUAllocator: not enough memory: you tried")), AnabranchError)
+    assert isinstance(
+        translate_system_error(RuntimeError("DefaultCPUAllocator: not enough memory: you tried")), AnabranchError
+    )
 
 
 @pytest.mark.parametrize("option", ["--out", "--data", "--resume"])

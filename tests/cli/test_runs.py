@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from anabranch.cli.main import main
-from anabranch.training.listing import delete_run_files, describe_run, list_files, find_deletable_files
+from anabranch.training.listing import delete_run_files, describe_run, find_deletable_files, list_files
 from anabranch.training.run_directory import RunDirectory
 
 Captured = pytest.CaptureFixture[str]

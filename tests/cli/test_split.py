@@ -7,7 +7,7 @@ import pytest
 from cli_helpers import write_slow_cluster
 
 from anabranch.cli.main import main
-from anabranch.experiments.report.wanted import REPORTS_ENV_VAR
+from anabranch.experiments.report.enabled import REPORTS_ENV_VAR
 
 MODEL = "mlp:16-1500-3"
 SLOW = ["--cluster", "slow.toml"]

@@ -11,7 +11,7 @@ import torch
 
 import anabranch
 from anabranch.comm.base import Communicator
-from anabranch.strategies.parameter_server.meeting import run_on_survivors
+from anabranch.strategies.parameter_server.membership import run_on_survivors
 
 SECONDS = 1.0
 

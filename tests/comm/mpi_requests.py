@@ -220,9 +220,9 @@ def check_what_is_added_lives_until_it_is_flushed(comm: Communicator) -> None:
         Fetch_and_op=lambda origin, *_: given.append(weakref.ref(origin)),
         Flush=lambda _: alive.append(given[0]() is not None),
     )
-    MpiWindow(cast(MPI.Win, lazy), torch.zeros(1, dtype=torch.int64), [1], FailureTracker(MPI.COMM_SELF, False)).fetch_add(
-        0, 0, 5
-    )
+    MpiWindow(
+        cast(MPI.Win, lazy), torch.zeros(1, dtype=torch.int64), [1], FailureTracker(MPI.COMM_SELF, False)
+    ).fetch_add(0, 0, 5)
     assert alive == [True]
 
 

@@ -3,7 +3,7 @@
 from typing import Any
 
 from anabranch.comm import Account, Communicator, Counting, SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.base import split_by_node, get_untimed, get_time_spent_fn, get_virtual_time
+from anabranch.comm.base import get_time_spent_fn, get_untimed, get_virtual_time, split_by_node
 from anabranch.comm.costs import ZeroCosts
 
 

@@ -8,7 +8,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from anabranch.comm import Account, Ledger, CollectiveCost, SimulatedCommunicator, SimulatedWorld, Span, Transfer
+from anabranch.comm import Account, CollectiveCost, Ledger, SimulatedCommunicator, SimulatedWorld, Span, Transfer
 from anabranch.errors import PeerLost, ReceiveTimeout, Unsupported
 
 

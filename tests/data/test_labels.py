@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from anabranch.data.labels import to_class_indices, describe_classes, encode_labels, integer_class_names, parse_labels
+from anabranch.data.labels import describe_classes, encode_labels, integer_class_names, parse_labels, to_class_indices
 from anabranch.errors import DataError
 from anabranch.utils.notices import Notice
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 import torch
 
-from anabranch.data import DataRecord, load, compute_fingerprint
+from anabranch.data import DataRecord, compute_fingerprint, load
 
 FORMER = '{"examples": 3, "test_examples": 1, "features": 2, "classes": 2, "values": [[0.5, 1.0, 2.0], [0.0]]}'
 

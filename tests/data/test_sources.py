@@ -15,7 +15,7 @@ from data_helpers import write_idx_folder
 from sklearn.datasets import load_digits
 
 from anabranch.data import SOURCES, Rules, check_unit_interval, load
-from anabranch.data.sources import report_out_of_memory, load_unscaled
+from anabranch.data.sources import load_unscaled, report_out_of_memory
 from anabranch.errors import DataError, UsageError
 from anabranch.utils.notices import Notice
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from anabranch.data import Dataset, Examples, load
-from anabranch.data.magnitude import warn_unseen_classes, warn_large_targets, warn_if_regression
+from anabranch.data.magnitude import warn_if_regression, warn_large_targets, warn_unseen_classes
 from anabranch.utils.notices import Notice
 
 

@@ -221,7 +221,9 @@ def test_workers_are_those_of_the_strategies() -> None:
 
     def program(comm: Communicator) -> RBM:
         model = RBM.from_parameters(start, torch.zeros(12, dtype=torch.float64), torch.zeros(5, dtype=torch.float64))
-        objective = ContrastiveDivergence(model, chains=10, sampled=True, track_reconstruction=False, precision="float64")
+        objective = ContrastiveDivergence(
+            model, chains=10, sampled=True, track_reconstruction=False, precision="float64"
+        )
         shard = Shard.for_rank(Examples(torch.from_numpy(PATTERNS)), comm, 10, seed, torch.float64)
         task = Task(objective, shard, FixedEpochs(2), seed=derive_seed(seed, comm.rank))
         for _ in Averaging(Rule(learning_rate=0.2)).run(task, comm):

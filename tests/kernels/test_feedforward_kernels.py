@@ -7,7 +7,7 @@ from kernel_types import ROUNDING, TYPES, array, assert_near, normal, number, we
 from torch import Tensor
 from torch.nn import functional as F
 
-from anabranch.kernels import Noise, sigmoid_forward, sigmoid_backward, softmax_delta
+from anabranch.kernels import Noise, sigmoid_backward, sigmoid_forward, softmax_delta
 
 ROWS, UNITS = 29, 19
 

@@ -9,7 +9,9 @@ from anabranch.kernels.products import MatmulBackends, backends
 from anabranch.kernels.products.backends import get_available_backends
 from anabranch.utils.cores import using_threads
 
-WAYS = [(dtype, name) for dtype in (torch.float32, torch.float64, torch.bfloat16) for name in get_available_backends(dtype)]
+WAYS = [
+    (dtype, name) for dtype in (torch.float32, torch.float64, torch.bfloat16) for name in get_available_backends(dtype)
+]
 SHAPES = [(1, 1, 1), (1, 9, 70), (70, 1, 5), (5, 7, 1), (37, 129, 67), (66, 250, 131), (1030, 9, 35), (35, 64, 1100)]
 TILED = get_available_backends(torch.float32)["tiled"]
 

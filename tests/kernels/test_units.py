@@ -11,8 +11,8 @@ from anabranch.kernels import (
     hidden_mean,
     mean_difference,
     reconstruct,
-    sample_hidden,
     sample_binary_states,
+    sample_hidden,
     visible_mean,
 )
 

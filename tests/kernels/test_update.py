@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from kernel_types import TYPES, array, assert_near, normal, number, weight_type
 from torch import Tensor
 
-from anabranch.kernels import momentum_step, finish_momentum_step
+from anabranch.kernels import finish_momentum_step, momentum_step
 
 STEPS = 4
 

@@ -5,7 +5,7 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.errors import UsageError
-from anabranch.models.convolutional import Convolutional, lenet5, build_cnn
+from anabranch.models.convolutional import Convolutional, build_cnn, lenet5
 from anabranch.models.convolutional.modules import Codes, LocallyConnected, PartialConvolution, Subsampling
 
 ALL_KINDS = "3x12x10-conv4@3p1-max3s2-norm3a0.01-local5@3s2-avg2-dropout0.25-8-10"

@@ -18,7 +18,7 @@ from anabranch.objectives import (
 )
 from anabranch.objectives.base import weight_dtype
 from anabranch.objectives.layerwise import build_contrastive_divergence, build_denoising_autoencoder
-from anabranch.objectives.numerics import ModuleNoise, Numerics, KernelSampler, TorchSampler
+from anabranch.objectives.numerics import KernelSampler, ModuleNoise, Numerics, TorchSampler
 from anabranch.objectives.plain import PlainDenoisingAutoencoder
 from anabranch.optim import Rule
 from anabranch.types import Batch
@@ -86,7 +86,10 @@ def test_what_is_computed_stays_on_the_device(kind: str, device: str) -> None:
 
 def test_the_cpu_has_the_fast_ones_and_others_the_plain_ones() -> None:
     assert type(build_contrastive_divergence(rbm())) is ContrastiveDivergence
-    assert type(build_denoising_autoencoder(rbm(), corruption=0.3, weight_cost=0, precision="float32")) is DenoisingAutoencoder
+    assert (
+        type(build_denoising_autoencoder(rbm(), corruption=0.3, weight_cost=0, precision="float32"))
+        is DenoisingAutoencoder
+    )
     network = mlp([4, 5, 3], activation="sigmoid")
     assert type(back_propagation(network)) is not BackPropagation
     assert type(back_propagation(network.to("meta"))) is BackPropagation

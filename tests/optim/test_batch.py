@@ -9,12 +9,12 @@ from scipy import optimize
 from torch import Tensor
 
 from anabranch.optim.batch import (
+    LBFGS,
     Backtracking,
     ConjugateGradients,
     Direction,
-    LBFGS,
-    Minimizer,
     LocalVectors,
+    Minimizer,
     Search,
     StrongWolfe,
 )

@@ -14,7 +14,17 @@ from anabranch.errors import AnabranchError, PeerLost
 from anabranch.optim import Rule
 from anabranch.simulation.cluster import Cluster, Failure, Link, Load, Network, Nodes, Speed
 from anabranch.simulation.stage import SimulationContext
-from anabranch.strategies import Downpour, Elastic, EpochReport, FetchAdd, FixedEpochs, Hosting, NullJournal, Strategy, Task
+from anabranch.strategies import (
+    Downpour,
+    Elastic,
+    EpochReport,
+    FetchAdd,
+    FixedEpochs,
+    Hosting,
+    NullJournal,
+    Strategy,
+    Task,
+)
 from anabranch.strategies.shard import SERVER_RANK
 from anabranch.testing.tasks import make_shard, rbm
 

@@ -8,7 +8,7 @@ from anabranch.models import RBM, mlp
 from anabranch.models.flat import flat_parameters
 from anabranch.simulation.cluster import Load
 from anabranch.simulation.loads import count_module_load, estimate_step_load
-from anabranch.training.roofline import mlp_matmuls, contrastive_divergence_matmuls, denoising_matmuls, backprop_matmuls
+from anabranch.training.roofline import backprop_matmuls, contrastive_divergence_matmuls, denoising_matmuls, mlp_matmuls
 
 
 def dataset(width: int) -> Dataset:
@@ -21,11 +21,16 @@ def test_contrastive_divergence_by_hand() -> None:
     load = estimate_step_load(contrastive_divergence_matmuls(784, 500, k=1), "contrastive")
     assert load == Load("contrastive", 784 * 500 + 784 + 500, 5 * 2 * 784 * 500, 500 + 784 + 500)
     assert load.parameters == len(flat_parameters(RBM(784, 500)))
-    assert estimate_step_load(contrastive_divergence_matmuls(784, 500, k=3), "contrastive").activities == 3 * (500 + 784) + 500
+    assert (
+        estimate_step_load(contrastive_divergence_matmuls(784, 500, k=3), "contrastive").activities
+        == 3 * (500 + 784) + 500
+    )
 
 
 def test_a_denoising_step_asks_what_one_of_contrastive_divergence_does() -> None:
-    assert estimate_step_load(denoising_matmuls(784, 500), "contrastive") == estimate_step_load(contrastive_divergence_matmuls(784, 500, k=1), "contrastive")
+    assert estimate_step_load(denoising_matmuls(784, 500), "contrastive") == estimate_step_load(
+        contrastive_divergence_matmuls(784, 500, k=1), "contrastive"
+    )
 
 
 def test_back_propagation_by_hand() -> None:

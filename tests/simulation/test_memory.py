@@ -23,7 +23,12 @@ def test_what_is_no_size_is_refused(text: str) -> None:
 
 
 def test_what_is_kept_of_a_weight() -> None:
-    assert (count_values_per_weight("sgd", 0.0), count_values_per_weight("sgd", 0.9), count_values_per_weight("sgd"), count_values_per_weight("adam")) == (2, 3, 3, 4)
+    assert (
+        count_values_per_weight("sgd", 0.0),
+        count_values_per_weight("sgd", 0.9),
+        count_values_per_weight("sgd"),
+        count_values_per_weight("adam"),
+    ) == (2, 3, 3, 4)
 
 
 def test_a_container_may_have_less_than_the_machine(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from PIL import Image
 
 from anabranch.comm.costs import KINDS, Span
-from anabranch.simulation.pictures import describe_truncation, draw_sweep, draw_timeline, merge_spans, truncate_spans
+from anabranch.simulation.plots import describe_truncation, draw_sweep, draw_timeline, merge_spans, truncate_spans
 from anabranch.simulation.sweep import add_speed_ups
 
 
@@ -163,7 +163,7 @@ def test_a_timeline_ends_where_spans_are_missing() -> None:
 
 @pytest.mark.processes
 def test_matplotlib_is_loaded_when_something_is_drawn_and_no_sooner() -> None:
-    code = "import sys, anabranch.simulation.pictures; sys.exit('matplotlib' in sys.modules)"
+    code = "import sys, anabranch.simulation.plots; sys.exit('matplotlib' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 

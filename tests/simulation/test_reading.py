@@ -11,7 +11,7 @@ from anabranch.data import Dataset, Examples
 from anabranch.seeding import generator
 from anabranch.simulation.cluster import AugmentationSpeed, Cluster, Link, Network, Nodes, Speed
 from anabranch.simulation.rows import make_timing_row
-from anabranch.simulation.stage import ClusterBackend, make_simulation_context, describe_unmodeled_costs
+from anabranch.simulation.stage import ClusterBackend, describe_unmodeled_costs, make_simulation_context
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import apply_tables
 from anabranch.training.resolve import resolve

@@ -8,7 +8,7 @@ import pytest
 from test_charged import stage
 
 from anabranch.comm.costs import Account
-from anabranch.simulation.rows import make_training_row, find_seconds_to_target, make_timing_row
+from anabranch.simulation.rows import find_seconds_to_target, make_timing_row, make_training_row
 from anabranch.simulation.sweep import FINISHED
 
 ACCOUNTS = [Account(10.0, 6.0, 1.0, 3.0, 100.0), Account(9.0, 4.0, 2.0, 3.0, 300.0)]

@@ -8,7 +8,14 @@ from torch import Tensor, nn
 
 from anabranch.errors import UsageError
 from anabranch.simulation.cluster import Straggling, load_cluster
-from anabranch.simulation.planner import MARGIN, PlanningProblem, generate_plan_candidates, choose_plan, describe_choice, estimate_plan_cost
+from anabranch.simulation.planner import (
+    MARGIN,
+    PlanningProblem,
+    choose_plan,
+    describe_choice,
+    estimate_plan_cost,
+    generate_plan_candidates,
+)
 from anabranch.simulation.replica import build_meta_network
 from anabranch.training.config.schema import ModelOptions
 
@@ -17,7 +24,9 @@ SMALL_CNN = "cnn:1x12x12-conv4@3-max2-conv8@3-200-10"
 
 def job(model: str, cluster: str, processes: int = 4, batch: int = 40) -> PlanningProblem:
     network, width = build_meta_network(ModelOptions(model=model))
-    return PlanningProblem(network, width, batch, processes, load_cluster(cluster), processes if cluster == "laptop" else 1)
+    return PlanningProblem(
+        network, width, batch, processes, load_cluster(cluster), processes if cluster == "laptop" else 1
+    )
 
 
 @pytest.mark.slow
@@ -65,7 +74,9 @@ def test_averages_of_different_parts_share_the_card_of_their_node() -> None:
     task = replace(job("mlp:64-2000-2000-10", "ethernet-1g", 8), per_node=4)
     found = {each.plan.layout.ranks: each for each in generate_plan_candidates(task) if each.plan.layout.cut == "units"}
     alone = replace(task, per_node=1)
-    apart = {each.plan.layout.ranks: each for each in generate_plan_candidates(alone) if each.plan.layout.cut == "units"}
+    apart = {
+        each.plan.layout.ranks: each for each in generate_plan_candidates(alone) if each.plan.layout.cut == "units"
+    }
     assert found[4].exchange == pytest.approx(4 * apart[4].exchange, rel=0.02)
 
 
@@ -94,7 +105,9 @@ def test_ways_without_memory_are_left_out() -> None:
 def test_memory_by_hand() -> None:
     """Weights, gradient and momentum: of all, or of half of each layer."""
     task = job("mlp:64-30-10", "laptop", 2)
-    needed = {each.plan.layout.cut if each.cut else "": task.estimate_memory(each) for each in generate_plan_candidates(task)}
+    needed = {
+        each.plan.layout.cut if each.cut else "": task.estimate_memory(each) for each in generate_plan_candidates(task)
+    }
     assert needed[""] == 4 * 3 * (64 * 30 + 30 + 30 * 10 + 10)
     assert needed["units"] == 4 * 3 * (64 * 15 + 15 + 30 * 5 + 5)
 

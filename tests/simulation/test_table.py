@@ -8,8 +8,14 @@ import pytest
 from rich.console import Console
 
 from anabranch.cli.simulate import timing_table
-from anabranch.simulation.sweep import OVERSUBSCRIBED, make_sweep_captions, fit_scaling_exponent, describe_nodes, add_speed_ups
-from anabranch.utils.formatting import format_three_digits, format_duration
+from anabranch.simulation.sweep import (
+    OVERSUBSCRIBED,
+    add_speed_ups,
+    describe_nodes,
+    fit_scaling_exponent,
+    make_sweep_captions,
+)
+from anabranch.utils.formatting import format_duration, format_three_digits
 
 
 def made(workers: int, seconds: float | None, **changes: Any) -> dict[str, Any]:
@@ -113,7 +119,9 @@ def test_all_columns_have_room_in_80_letters() -> None:
 
 
 def test_a_row_shows_its_figures_and_dashes() -> None:
-    rows = add_speed_ups([made(1, 6.0), made(4, 3.0), made(8, None, computing=None, outcome="rank 3 was lost at 12.3 s")])
+    rows = add_speed_ups(
+        [made(1, 6.0), made(4, 3.0), made(8, None, computing=None, outcome="rank 3 was lost at 12.3 s")]
+    )
     table = lines(rows)
     assert table[0].strip() == "title [of a table]"
     assert "target" not in table[2]

@@ -15,7 +15,7 @@ from anabranch.comm.mpi import MpiCommunicator
 from anabranch.data import Examples, shard
 from anabranch.objectives import Objective
 from anabranch.optim import Rule
-from anabranch.strategies import FixedEpochs, Hosting, Shard, NullJournal, Task
+from anabranch.strategies import FixedEpochs, Hosting, NullJournal, Shard, Task
 from anabranch.strategies.parameter_server.client import Client
 from anabranch.strategies.parameter_server.messages import Kind, RequestHeader
 from anabranch.strategies.parameter_server.plan import Plan

@@ -11,7 +11,14 @@ import anabranch
 from anabranch.errors import UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import ADMM, Allreduce
-from anabranch.strategies.admm_parts import DISTANCE, PenaltySchedule, Tie, estimate_copy_bytes, proximal_step, get_visit
+from anabranch.strategies.admm_parts import (
+    DISTANCE,
+    PenaltySchedule,
+    Tie,
+    estimate_copy_bytes,
+    get_visit,
+    proximal_step,
+)
 from anabranch.training.summary import weights_sha256
 
 BETA, STRIDE = 0.7, 0.3

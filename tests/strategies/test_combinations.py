@@ -20,7 +20,7 @@ from anabranch.objectives import BackPropagation
 from anabranch.optim import Rule
 from anabranch.seeding import derive_seed, generator
 from anabranch.strategies import CATALOGUE, FixedEpochs, Hosting, Shard, Strategy, TaskState, strategy
-from anabranch.testing.asynchronous import is_asynchronous, count_servers
+from anabranch.testing.asynchronous import count_servers, is_asynchronous
 from anabranch.testing.tasks import CLASSES, FEATURES, RankResult, StoppingJournal, make_shard, train_on
 
 DRAWS, GROUPS, EPOCHS = int(os.environ.get("ANABRANCH_COMBINATIONS", "24")), 4, 4

@@ -159,7 +159,9 @@ def test_large_dirichlet_concentration_gives_every_worker_the_class_frequencies(
 
 def test_dirichlet_prior_makes_no_difference_for_equal_classes():
     labels = torch.arange(600) % 6
-    assert torch.equal(*(order_for_partition(labels, "dirichlet:0.3", 4, 1, uniform_prior=one) for one in (False, True)))
+    assert torch.equal(
+        *(order_for_partition(labels, "dirichlet:0.3", 4, 1, uniform_prior=one) for one in (False, True))
+    )
 
 
 class Shifted:

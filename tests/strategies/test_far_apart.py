@@ -8,7 +8,7 @@ import torch
 from scipy.fft import dctn, idctn
 
 import anabranch
-from anabranch.comm.compression import make_codec, allocate_message
+from anabranch.comm.compression import allocate_message, make_codec
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data.sharding import order_for_partition, shard
 from anabranch.errors import UsageError

@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from anabranch.comm.compression import make_codec, allocate_message
+from anabranch.comm.compression import allocate_message, make_codec
 from anabranch.errors import DivergedError, UsageError
 from anabranch.models import mlp
 from anabranch.objectives import BackPropagation

@@ -52,7 +52,11 @@ class Tiny:
         line = Series("ours", (1.0, 2.0), tuple(errors))
         return Findings(
             (table,),
-            (ResultFigure("figure-1", "Errors", (ChartSpec((line,), Axis("epoch"), Axis("error, %", from_zero=True)),)),),
+            (
+                ResultFigure(
+                    "figure-1", "Errors", (ChartSpec((line,), Axis("epoch"), Axis("error, %", from_zero=True)),)
+                ),
+            ),
             ("A note.",),
         )
 

@@ -5,7 +5,7 @@ import pytest
 from anabranch.objectives import Precision
 from anabranch.training import device
 from anabranch.training.config.schema import TrainingOptions
-from anabranch.training.device import MatmulRates, resolve_cpu_precision, measure_matmul_rates
+from anabranch.training.device import MatmulRates, measure_matmul_rates, resolve_cpu_precision
 from anabranch.utils.status import printing_status
 
 

@@ -12,7 +12,7 @@ from anabranch.data import Dataset, Examples
 from anabranch.data.legacy.rules import translate_rules
 from anabranch.models import flat_parameters
 from anabranch.objectives.numerics import FLOAT32, Numerics
-from anabranch.training.build import build_model, resolve_model, build_for_shapes
+from anabranch.training.build import build_for_shapes, build_model, resolve_model
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import ModelOptions
 

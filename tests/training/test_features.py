@@ -7,8 +7,8 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.data import Examples
-from anabranch.models.convolutional import Convolutional, lenet5, build_cnn
-from anabranch.training.gallery import MAX_LAYERS, MAX_MAPS, MAX_PIXELS, record_feature_maps
+from anabranch.models.convolutional import Convolutional, build_cnn, lenet5
+from anabranch.training.report_assets import MAX_LAYERS, MAX_MAPS, MAX_PIXELS, record_feature_maps
 
 ROWS = Examples(torch.arange(1.0, 19.0).view(2, 9))  # the first example is 1 to 9
 
@@ -22,7 +22,9 @@ def convolution(*filters: list[list[float]]) -> nn.Conv2d:
 
 def test_maps_are_what_known_filters_make_of_the_first_example() -> None:
     below = convolution([[1.0, 0.0], [0.0, -1.0]], [[0.0, 0.0], [0.0, 1.0]])  # always -4; and the pixel below right
-    seen = record_feature_maps(nn.Sequential(nn.Unflatten(1, (1, 3, 3)), below, nn.ReLU(inplace=True)), ROWS, torch.float32)
+    seen = record_feature_maps(
+        nn.Sequential(nn.Unflatten(1, (1, 3, 3)), below, nn.ReLU(inplace=True)), ROWS, torch.float32
+    )
     (layer,) = seen.layers
     assert (layer.layer, layer.modules, layer.shape) == (1, ("Conv2d", "ReLU"), (2, 2, 2))
     assert layer.maps == [1, 0]  # the most active first
@@ -52,7 +54,9 @@ def test_large_maps_become_means_and_many_layers_some() -> None:
         each.weight.data.fill_(1.0)
     side = 2 * MAX_PIXELS
     picture = torch.arange(float(side)).repeat(side, 1)  # each row is 0, 1, 2, …
-    seen = record_feature_maps(nn.Sequential(*same), Examples(picture.view(1, -1), shape=(1, side, side)), torch.float32)
+    seen = record_feature_maps(
+        nn.Sequential(*same), Examples(picture.view(1, -1), shape=(1, side, side)), torch.float32
+    )
     layers = [layer.layer for layer in seen.layers]
     assert (len(layers), layers[0], layers[-1]) == (MAX_LAYERS, 1, 2 * MAX_LAYERS)
     assert seen.layers[0].shape == (1, side, side)

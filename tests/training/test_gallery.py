@@ -15,7 +15,13 @@ from anabranch.experiments.report.layers import read_layer_weights
 from anabranch.experiments.report.records import Run
 from anabranch.models import DBN
 from anabranch.objectives.evaluation.classification import evaluate_classifier
-from anabranch.training.gallery import SHOWN_EXAMPLES, to_uint8_images, make_layer_images, get_display_range, write_report_assets
+from anabranch.training.report_assets import (
+    SHOWN_EXAMPLES,
+    get_display_range,
+    make_layer_images,
+    to_uint8_images,
+    write_report_assets,
+)
 from anabranch.training.run_directory import RunDirectory
 
 
@@ -99,7 +105,9 @@ def test_pictures_in_colour(tmp_path: Path) -> None:
 def test_pixels_with_a_scale_of_their_own_are_shown_as_they_were_stored(dataset: Dataset, tmp_path: Path) -> None:
     for scale in ("auto", "standard"):
         (tmp_path / scale).mkdir()
-        write_report_assets(RunDirectory(tmp_path / scale), load("digits", scale=scale), DBN([64, 2]), None, torch.float32, 0)
+        write_report_assets(
+            RunDirectory(tmp_path / scale), load("digits", scale=scale), DBN([64, 2]), None, torch.float32, 0
+        )
     plain, standard = (
         load_file(tmp_path / scale / "pictures.safetensors")["originals"] for scale in ("auto", "standard")
     )

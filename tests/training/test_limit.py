@@ -12,11 +12,11 @@ from anabranch.objectives import ContrastiveDivergence, DenoisingAutoencoder, Ob
 from anabranch.training import roofline
 from anabranch.training.roofline import (
     Matmuls,
-    mlp_matmuls,
     contrastive_divergence_matmuls,
     denoising_matmuls,
-    median_seconds,
     make_matmul_step,
+    median_seconds,
+    mlp_matmuls,
     time_matmuls,
 )
 from anabranch.types import Batch

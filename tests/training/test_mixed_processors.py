@@ -26,7 +26,9 @@ def test_tiled_needs_fma_on_every_rank(fma, chosen, expected, monkeypatch):
 @pytest.mark.parametrize(("slowest", "expected"), [(1.0, "float32"), (1000.0, "auto")])
 def test_bfloat16_must_be_fast_on_every_processor(slowest, expected, monkeypatch):
     monkeypatch.setattr(setup, "get_processor_name", iter(["new", "old"]).__next__)
-    monkeypatch.setattr(setup, "measure_matmul_rates", iter([MatmulRates(100, 1000), MatmulRates(100, slowest)]).__next__)
+    monkeypatch.setattr(
+        setup, "measure_matmul_rates", iter([MatmulRates(100, 1000), MatmulRates(100, slowest)]).__next__
+    )
     config = Config().with_options(dtype="auto", device="cpu")
     configs = SimulatedWorld(2).run(lambda comm: setup._with_common_dtype(config, comm))
     assert [config.training.dtype for config in configs] == [expected] * 2

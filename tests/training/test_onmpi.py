@@ -45,7 +45,9 @@ def test_the_first_rank_decides_and_the_others_follow(monkeypatch: pytest.Monkey
     Path("by-0").mkdir()
     part = Examples(torch.rand(90, 6), torch.arange(90) % 3)
     config = apply_tables(Config(), {"training": {"dtype": "auto"}, "parallel": {"workers": 3, "threads": 1}}, "a test")
-    monkeypatch.setattr("anabranch.training.resolve.resolve_cpu_precision", lambda asked: "float64" if asked == "auto" else asked)
+    monkeypatch.setattr(
+        "anabranch.training.resolve.resolve_cpu_precision", lambda asked: "float64" if asked == "auto" else asked
+    )
     loaded: list[tuple[int, str]] = []
 
     def program(comm: SimulatedCommunicator) -> tuple[str, Path]:

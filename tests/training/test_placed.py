@@ -10,7 +10,7 @@ from anabranch.data import Examples
 from anabranch.strategies.shard import Shard
 from anabranch.testing import tasks
 from anabranch.training import placed as module
-from anabranch.training.placed import TransferredRows, DeviceExamples, place_on_device
+from anabranch.training.placed import DeviceExamples, TransferredRows, place_on_device
 from anabranch.types import Batch
 
 N, WIDTH = 60, 6
@@ -49,7 +49,10 @@ def assert_same(found: Batch, expected: Batch, device: str, near: float = 0.0) -
 def test_batches_are_those_of_the_cpu(kind: str, dtype: torch.dtype, device: str) -> None:
     rows = examples(kind)
     rounded = {torch.float32: 1e-6, torch.float64: 1e-14, torch.bfloat16: 8e-3}[dtype] if kind == "bytes" else 0.0
-    for there in (DeviceExamples.from_examples(rows, torch.device(device)), TransferredRows(rows, torch.device(device))):
+    for there in (
+        DeviceExamples.from_examples(rows, torch.device(device)),
+        TransferredRows(rows, torch.device(device)),
+    ):
         shard = Shard(rows, torch.randperm(N), N, 0, 1, 7, seed=3, dtype=dtype)
         other = replace(shard, source=there)
         for epoch in range(2):

@@ -56,7 +56,12 @@ def assert_same(found: Sequence[Batch], expected: Sequence[Batch]) -> None:
 
 
 def fed(
-    workers: int, data_servers: int, *, labelled: bool = True, left: int = N, fates: Mapping[int, ScheduledFailure] | None = None
+    workers: int,
+    data_servers: int,
+    *,
+    labelled: bool = True,
+    left: int = N,
+    fates: Mapping[int, ScheduledFailure] | None = None,
 ) -> list[int]:
     """Have workers take `left` minibatches of each epoch, as they would be without data servers; who made them."""
     made: list[int] = []

@@ -51,7 +51,9 @@ def test_it_is_never_wider_or_longer(rows: list[tuple[int, float, float | None]]
 
 
 @pytest.mark.parametrize("kind", [PlainDisplay, BarDisplay])
-def test_it_stands_below_the_epoch(kind: type[PlainDisplay] | type[BarDisplay], capsys: pytest.CaptureFixture[str]) -> None:
+def test_it_stands_below_the_epoch(
+    kind: type[PlainDisplay] | type[BarDisplay], capsys: pytest.CaptureFixture[str]
+) -> None:
     display = kind(Console(force_terminal=kind is BarDisplay, width=80))
     display.verbose = True
     display.on_task_begin(TaskInfo("training", 1, 5))

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from anabranch.errors import CheckpointError, UsageError
-from anabranch.experiments.report.draw import build_page
+from anabranch.experiments.report.render import build_page
 from anabranch.training.config.schema import Config
 from anabranch.training.listing import find_entries
 from anabranch.training.resume import find_changed_settings, inherit_settings

@@ -15,11 +15,11 @@ from anabranch.training.resolve import resolve
 from anabranch.training.roofline import (
     Matmuls,
     StepWork,
-    mlp_matmuls,
     contrastive_divergence_matmuls,
     denoising_matmuls,
-    with_speeds,
     get_work_by_task,
+    mlp_matmuls,
+    with_speeds,
 )
 from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
 

@@ -15,7 +15,7 @@ from anabranch.objectives import ContrastiveDivergence, Objective, back_propagat
 from anabranch.optim import Rule
 from anabranch.seeding import generator
 from anabranch.strategies import Averaging, FixedEpochs, Shard, Task
-from anabranch.training.roofline import Matmuls, contrastive_divergence_matmuls, median_seconds, make_matmul_step
+from anabranch.training.roofline import Matmuls, contrastive_divergence_matmuls, make_matmul_step, median_seconds
 from anabranch.training.roofline import mlp_matmuls as its_products
 
 BATCH, EXAMPLES, CLASSES = 125, 1250, 10

@@ -11,11 +11,11 @@ import torch
 import anabranch
 from anabranch.data.augmentation.rows import prefetch_map
 from anabranch.utils.cores import (
+    choose_thread_count,
     get_affinity,
     read_cpu_quotas,
     read_memory_limit,
     set_threads,
-    choose_thread_count,
     using_threads,
 )
 from anabranch.utils.environment import get_processor_name

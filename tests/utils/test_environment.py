@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from anabranch import __version__
-from anabranch.utils.environment import get_git_commit, collect_environment
+from anabranch.utils.environment import collect_environment, get_git_commit
 
 pytestmark = pytest.mark.processes
 

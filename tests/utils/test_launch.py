@@ -13,8 +13,8 @@ import pytest
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.comm.tensors import broadcast_text
 from anabranch.errors import RunLost
-from anabranch.utils.cores import compute_core_share, choose_thread_count
-from anabranch.utils.launch import MpirunResult, ExitReport, mpirun_command, run_local, supervise, report_run_directory
+from anabranch.utils.cores import choose_thread_count, compute_core_share
+from anabranch.utils.launch import ExitReport, MpirunResult, mpirun_command, report_run_directory, run_local, supervise
 
 
 def test_short_steps_get_one_thread_and_long_ones_all_cores(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,7 +5,13 @@ import signal
 
 import pytest
 
-from anabranch.utils.signals import LAUNCHER_KILL_MESSAGE, SLURM_STOP_MESSAGE, SAVING_MESSAGE, format_stop_message, format_stop_advice
+from anabranch.utils.signals import (
+    LAUNCHER_KILL_MESSAGE,
+    SAVING_MESSAGE,
+    SLURM_STOP_MESSAGE,
+    format_stop_advice,
+    format_stop_message,
+)
 
 MPIRUN = {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_RANK": "0"}
 OURS = MPIRUN | {"ANABRANCH_REPORT": "/dev/shm/anabranch-1/report"}

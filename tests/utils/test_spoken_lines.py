@@ -10,7 +10,12 @@ from anabranch.utils.output import print_plain
 
 
 @pytest.mark.parametrize(
-    "saying", [print_plain, lambda console, text: PlainDisplay(console).print_status(text), lambda c, text: BarDisplay(c).print_status(text)]
+    "saying",
+    [
+        print_plain,
+        lambda console, text: PlainDisplay(console).print_status(text),
+        lambda c, text: BarDisplay(c).print_status(text),
+    ],
 )
 def test_nothing_in_a_line_acts(saying) -> None:
     shown = io.StringIO()

@@ -12,11 +12,11 @@ import anabranch
 from anabranch.errors import UsageError
 from anabranch.utils.launch_info import (
     count_joinable_ranks,
+    count_mpi_ranks,
+    count_torchrun_ranks,
     detach_from_slurm_step,
     get_launcher_rank,
     reject_torchrun,
-    count_mpi_ranks,
-    count_torchrun_ranks,
 )
 
 THE_TASK = str(os.getpgrp())  # as if this process were what srun started, or ran in its script

@@ -18,10 +18,17 @@ from anabranch.data.encoding import Column, Encoder
 from anabranch.data.formats.content import Content
 from anabranch.data.program.frames import is_frame
 from anabranch.data.tensors import Array
-from anabranch.errors import UsageError, using_python_option_names, unknown_name
+from anabranch.errors import UsageError, unknown_name, using_python_option_names
 from anabranch.models import DBN
 from anabranch.models.gibbs import Gibbs, impute_by_gibbs_sampling, sample_tempered_states
-from anabranch.objectives.evaluation.partition import RUNS, STEPS, LogPartition, is_valid_one_hot, score_examples, compute_top_log_partition
+from anabranch.objectives.evaluation.partition import (
+    RUNS,
+    STEPS,
+    LogPartition,
+    compute_top_log_partition,
+    is_valid_one_hot,
+    score_examples,
+)
 from anabranch.training.config.schema import Config
 from anabranch.utils.global_state import exclusive
 from anabranch.utils.notices import Notice
@@ -65,7 +72,9 @@ class Density:
     def load(cls, folder: str | os.PathLike[str]) -> Self:
         """Load the RBMs of the finished run in the run directory `folder`, as they were before any fine-tuning."""
         trained = load_trained_run(Path(folder))
-        return cls(replace(Predictor.from_trained(trained), model=require_generative_model(trained.dbn, trained.config)))
+        return cls(
+            replace(Predictor.from_trained(trained), model=require_generative_model(trained.dbn, trained.config))
+        )
 
     @with_default_modes
     def log_partition(self, rows: Any = None, *, runs: int = RUNS, steps: int = STEPS, seed: int = 0) -> LogPartition:

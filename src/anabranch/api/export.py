@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.api.loading import TrainedRun
-from anabranch.data import Examples, DataRecord, Preparation
+from anabranch.data import DataRecord, Examples, Preparation
 from anabranch.data.encoding import Encoder
 from anabranch.errors import AnabranchError, UsageError, flag
 from anabranch.models.convolutional import modules
@@ -128,7 +128,9 @@ def _check_packages() -> None:
         import onnx  # noqa: F401
         import onnxscript  # noqa: F401
     except ImportError as error:
-        raise UsageError(f"ONNX export requires the package {error.name}. Install it with: {ONNX_INSTALL_COMMAND}") from error
+        raise UsageError(
+            f"ONNX export requires the package {error.name}. Install it with: {ONNX_INSTALL_COMMAND}"
+        ) from error
 
 
 def _build_encoder(trained: TrainedRun) -> nn.Sequential:

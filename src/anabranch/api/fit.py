@@ -25,7 +25,7 @@ from anabranch.optim import Decay, RuleName, Schedule
 from anabranch.simulation.cluster import Cluster
 from anabranch.training.callbacks.base import Callback, Epoch, collect_callbacks
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
-from anabranch.training.config.schema import GROUP_OF, DtypeOption, BiasStart, Device, KeepPolicy, DefaultsMode, World
+from anabranch.training.config.schema import GROUP_OF, BiasStart, DefaultsMode, Device, DtypeOption, KeepPolicy, World
 from anabranch.utils.fields import to_stored_options
 from anabranch.utils.formatting import quote_csv_field
 from anabranch.utils.option_names import to_stored_name
@@ -323,7 +323,9 @@ def _storable_options(arguments: dict[str, Any], inputs: FitInputs) -> dict[str,
         options["ignore"] = ",".join(quote_csv_field(str(name)) for name in options["ignore"])
     # These two options are only recorded. Training reads the weights from `inputs`.
     if inputs.class_weight is not None:
-        options["class_weight"] = ",".join(quote_csv_field(f"{name}={weight}") for name, weight in inputs.class_weight.items())
+        options["class_weight"] = ",".join(
+            quote_csv_field(f"{name}={weight}") for name, weight in inputs.class_weight.items()
+        )
     if inputs.weights is not None:
         options["sample_weight"] = f"{PYTHON_OBJECT_PREFIX}weights"
     return options

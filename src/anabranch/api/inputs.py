@@ -14,13 +14,13 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
-from anabranch.api.folder import LegacyBehavior, infer_legacy_behavior, warn_broadcast_targets
-from anabranch.api.module import converted_in_place, bundle_with_loss, make_replicas
+from anabranch.api.module import bundle_with_loss, converted_in_place, make_replicas
+from anabranch.api.run_directory import LegacyBehavior, infer_legacy_behavior, warn_broadcast_targets
 from anabranch.api.targets import align_targets
 from anabranch.comm.base import Communicator
 from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.comm.tensors import all_gather_object
-from anabranch.data import Dataset, DataRecord, Source, as_dataset
+from anabranch.data import DataRecord, Dataset, Source, as_dataset
 from anabranch.data.division import FindIds
 from anabranch.data.lazy.lazy_dataset import ArraySource, LazyArray
 from anabranch.data.magnitude import MAX_INPUT_RMS
@@ -39,13 +39,18 @@ from anabranch.strategies.catalogue import UserStrategy, check_is_strategy, insp
 from anabranch.strategies.declaration import capabilities_of, rule_of
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.config.phase import PhaseOptions
+from anabranch.training.config.resolution import with_default_scale
 from anabranch.training.config.schema import Config, group_options
-from anabranch.training.config.settled import with_default_scale
 from anabranch.training.config.tables import apply_tables, with_model_defaults
-from anabranch.training.data import make_config_id_finder, log_dataset, with_validation
+from anabranch.training.data import log_dataset, make_config_id_finder, with_validation
 from anabranch.training.input_types import InputTrace, make_id_finder
-from anabranch.training.model_checks import reshape_for_module, limit_trial_batch, check_user_module
-from anabranch.training.partitions import with_partition_info, check_partitioned, check_one_worker_per_process, pool_partitions
+from anabranch.training.model_checks import check_user_module, limit_trial_batch, reshape_for_module
+from anabranch.training.partitions import (
+    check_one_worker_per_process,
+    check_partitioned,
+    pool_partitions,
+    with_partition_info,
+)
 from anabranch.training.plans import strategy_factory
 from anabranch.training.resolve import SCALE_INSENSITIVE_MODULES, resolve
 from anabranch.training.run import ResolvedRun, UserObjects
@@ -182,7 +187,11 @@ class FitInputs:
         if isinstance(self.model, DBN):
             return dataset, UserObjects(lambda *_: module)
         trial_module, loss = make_replicas(module, self.loss, 1 + has_copies)[-1]
-        dataset = reshape_for_module(trial_module, dataset, _get_numerics(config)) if shape is None else dataset.with_shape(shape)
+        dataset = (
+            reshape_for_module(trial_module, dataset, _get_numerics(config))
+            if shape is None
+            else dataset.with_shape(shape)
+        )
         if (
             aligned_dataset := align_targets(dataset, trial_module, loss, _get_numerics(config))
         ) is not dataset and self.legacy.class_targets:
@@ -210,7 +219,9 @@ class FitInputs:
         if comm is None or find is None:
             return find
         # The ranks' partitions may be stored in different dtypes, but all ranks must prepare them alike.
-        return lambda *part: max(all_gather_object(comm, find(*part)), key=lambda ids: (ids is not None, ids == "int64"))
+        return lambda *part: max(
+            all_gather_object(comm, find(*part)), key=lambda ids: (ids is not None, ids == "int64")
+        )
 
     def _compute_epoch_length(self, config: Config, workers: int) -> int | None:
         """Return the number of examples that all `workers` read from an `IterableDataset` in an epoch, or None."""
@@ -268,7 +279,9 @@ def _get_numerics(config: Config) -> Numerics:
 
 def build_fit_config(inputs: FitInputs, options: dict[str, Any]) -> Config:
     """Build and validate the `Config` for the arguments of `fit`. Options that are None keep their defaults."""
-    tables = group_options({name: value for name, value in (options | inputs.to_options()).items() if value is not None})
+    tables = group_options(
+        {name: value for name, value in (options | inputs.to_options()).items() if value is not None}
+    )
     config = apply_tables(with_model_defaults(Config(), inputs.name, options["target"]), tables, "fit")
     if inputs.strategy is not None:
         config = dataclasses.replace(config, user_strategy=inspect_strategy(inputs.strategy))

@@ -9,7 +9,7 @@ from typing import TypeVar
 import torch
 from torch import Tensor, nn
 
-from anabranch.data import DataSplits, DataRecord, Preparation, Scale, Scaling, fit, load_unscaled, compute_fingerprint
+from anabranch.data import DataRecord, DataSplits, Preparation, Scale, Scaling, compute_fingerprint, fit, load_unscaled
 from anabranch.data.legacy.arrays import fit_legacy_scaling
 from anabranch.data.ranges import compute_ranges
 from anabranch.data.scaling import affine
@@ -212,7 +212,8 @@ def _describe_data_change(run_data: DataSplits, scaling: Scaling, data_note: Dat
         return f"{run_data.train.width:,} features instead of {len(scaling.scale):,}"
     train = scaling.apply(run_data.train)
     differences = [
-        data_note.sketch.difference(compute_fingerprint(train, scaling.apply(part), run_data.classes)) for part in held_out
+        data_note.sketch.difference(compute_fingerprint(train, scaling.apply(part), run_data.classes))
+        for part in held_out
     ]
     return None if None in differences else differences[0]
 
@@ -225,7 +226,10 @@ def choose_scaling(new_data: DataSplits, run_scaling: Scaling, method: Scale) ->
     """
     if method != "auto" or run_scaling.span is None:
         return run_scaling
-    value_range, trained_on_unit_range = compute_ranges(new_data.train), run_scaling.span[0] >= 0 and run_scaling.span[1] <= 1
+    value_range, trained_on_unit_range = (
+        compute_ranges(new_data.train),
+        run_scaling.span[0] >= 0 and run_scaling.span[1] <= 1,
+    )
     if trained_on_unit_range and value_range.maximum > _UNIT_RANGE_LIMIT:
         if new_data.kind == "table" or value_range.minimum < 0:
             raise UsageError(

@@ -13,14 +13,14 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from anabranch.api.loading import TrainedRun, load_preprocessing, get_input_image_shape, load_trained_run
+from anabranch.api.loading import TrainedRun, get_input_image_shape, load_preprocessing, load_trained_run
 from anabranch.data import Examples, Preparation
 from anabranch.data.dataset import warn_if_reshaped
 from anabranch.data.encoding import Column, encode_examples
 from anabranch.data.examples import check_finite
 from anabranch.data.formats.content import Content, Schema
 from anabranch.data.sources import iter_prediction_chunks
-from anabranch.data.tensors import Array, Origin, feature_tensor, example_shape_of
+from anabranch.data.tensors import Array, Origin, example_shape_of, feature_tensor
 from anabranch.errors import UsageError, using_python_option_names
 from anabranch.models import DBN
 from anabranch.models.modes import eval_mode, evaluating
@@ -95,7 +95,10 @@ class Predictor:
     @classmethod
     def from_trained(cls, trained: TrainedRun) -> Self:
         """Create a predictor from a finished run that has already been loaded."""
-        data_note, model = trained.folder.read_data_record(), trained.dbn if trained.network is None else trained.network
+        data_note, model = (
+            trained.folder.read_data_record(),
+            trained.dbn if trained.network is None else trained.network,
+        )
         assert model is not None
         try:
             preparation = load_preprocessing(trained.config, data_note)
@@ -237,7 +240,9 @@ class Predictor:
         examples = replace(examples, max_batch=evaluation_batch_size(self.config))
         if self.shape is not None or self.config.model.description.is_built_in:
             return replace(examples, shape=self.shape)
-        return replace(examples, shape=find_input_shape(self.model, examples, example_shape_of(content.x), self._weight.dtype))
+        return replace(
+            examples, shape=find_input_shape(self.model, examples, example_shape_of(content.x), self._weight.dtype)
+        )
 
     def examples(self, content: Content, *, drawn: bool = False) -> Examples:  # deprecated
         """Encode and scale a chunk of rows. This is the deprecated name of `preprocess`."""
@@ -308,7 +313,9 @@ def write_predictions(predictor: Predictor, data: str, file: TextIO) -> int:
 
 
 def _make_text_column(values: Array) -> tuple[str, list[Any]]:
-    return "%s", values.tolist() if values.dtype.kind in "biuf" else list(map(cache(quote_csv_field), map(str, values.tolist())))
+    return "%s", values.tolist() if values.dtype.kind in "biuf" else list(
+        map(cache(quote_csv_field), map(str, values.tolist()))
+    )
 
 
 @torch.no_grad()

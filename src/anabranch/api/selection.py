@@ -11,9 +11,9 @@ import torch
 from torch import nn
 
 from anabranch.api.density import require_generative_model
-from anabranch.api.loading import TrainedRun, get_output_class_names, load_preprocessing, load_run_data, choose_scaling
+from anabranch.api.loading import TrainedRun, choose_scaling, get_output_class_names, load_preprocessing, load_run_data
 from anabranch.api.predictor import format_predictions_csv
-from anabranch.data import DataSplits, Examples, DataRecord, Preparation, Scale, Scaling, fit, load_unscaled
+from anabranch.data import DataRecord, DataSplits, Examples, Preparation, Scale, Scaling, fit, load_unscaled
 from anabranch.data.formats.catalogue import format_suffix
 from anabranch.data.scaling import check_unscaled
 from anabranch.errors import DataError, UsageError, flag
@@ -22,11 +22,11 @@ from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE, count_batc
 from anabranch.objectives.evaluation.partition import summarize_likelihood
 from anabranch.training.callbacks.progress import log_progress
 from anabranch.training.config.schema import Config
-from anabranch.training.model_checks import run_trial_forward, find_input_shape, trial_rows
+from anabranch.training.model_checks import find_input_shape, run_trial_forward, trial_rows
 from anabranch.training.plans import evaluation_batch_size
 from anabranch.training.resume import is_data_missing
 from anabranch.types import Batch
-from anabranch.utils.cores import count_usable_cores, choose_thread_count
+from anabranch.utils.cores import choose_thread_count, count_usable_cores
 from anabranch.utils.files import make_folder, write_text
 from anabranch.utils.status import logger
 
@@ -222,7 +222,9 @@ def iterate_batches(trained: TrainedRun, selection: Selection) -> Iterator[Batch
     """Iterate over the selected examples in batches of the run's dtype, and log the progress."""
     examples = selection.examples
     batches = evaluation_batches(examples, weight_dtype(trained.config.training.precision))
-    return log_progress(batches, count_batches(examples), f"chunks of {examples.max_batch or EVAL_BATCH_SIZE:,} examples")
+    return log_progress(
+        batches, count_batches(examples), f"chunks of {examples.max_batch or EVAL_BATCH_SIZE:,} examples"
+    )
 
 
 def estimate_likelihood(
@@ -240,7 +242,9 @@ def estimate_likelihood(
     """
     dbn, parts = require_generative_model(trained.dbn, trained.config), {name: examples}
     if with_training:
-        parts = {"training": load_run_split(trained.config, "train", data_note=trained.folder.read_data_record()).examples} | parts
+        parts = {
+            "training": load_run_split(trained.config, "train", data_note=trained.folder.read_data_record()).examples
+        } | parts
     torch.set_num_threads(choose_thread_count(dbn.layers[-1].weight.numel(), runs, count_usable_cores()))
     return summarize_likelihood(dbn, parts, runs=runs, steps=steps)
 
@@ -259,7 +263,9 @@ def write_predictions(trained: TrainedRun, selection: Selection, path: Path) -> 
     outputs = count_outputs(trained.network, selection, trained.config)
     names = get_output_class_names(trained.folder.read_data_record(), selection.class_names, outputs)
     batches = iterate_batches(trained, selection)
-    text = format_predictions_csv(trained.network, batches, names, trained.config.model.outputs, selection.examples.origin)
+    text = format_predictions_csv(
+        trained.network, batches, names, trained.config.model.outputs, selection.examples.origin
+    )
     make_folder(path.parent)
     write_text(path, text)
     logger.info(f"Predictions written to {path}")

@@ -11,12 +11,12 @@ from typing import Any
 import torch
 from torch import nn
 
-from anabranch.api.folder import inherit_stored_settings, open_fit_directory
 from anabranch.api.inputs import FitInputs, load_fit_data, resolve_fit_run
 from anabranch.api.interruption import catching_ctrl_c, make_interruptible
 from anabranch.api.module import broadcast_module, select_result_model
 from anabranch.api.predictor import Predictor
 from anabranch.api.result import Fit, History, build_fit
+from anabranch.api.run_directory import inherit_stored_settings, open_fit_directory
 from anabranch.comm.base import Communicator
 from anabranch.comm.multiplexed import get_process_ranks
 from anabranch.comm.processes import PROCESS_BACKENDS, open_session
@@ -27,27 +27,38 @@ from anabranch.errors import UsageError
 from anabranch.models import DBN
 from anabranch.objectives.sharing import share_module_tensors
 from anabranch.simulation.cluster import Cluster
-from anabranch.simulation.stage import ClusterBackend, SimulationContext, make_simulation_context, describe_unmodeled_costs
+from anabranch.simulation.stage import (
+    ClusterBackend,
+    SimulationContext,
+    describe_unmodeled_costs,
+    make_simulation_context,
+)
 from anabranch.training.backend import make_backend
 from anabranch.training.callbacks.base import Callback
 from anabranch.training.callbacks.progress import Display, make_display
 from anabranch.training.checkpoint import load_virtual_times
 from anabranch.training.config.schema import Config
-from anabranch.training.device import using_device, resolve_device
+from anabranch.training.device import resolve_device, using_device
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.setup import set_up
 from anabranch.training.trainer import Trainer
-from anabranch.training.world import check_same_options, check_ranks_launched, is_standalone, count_process_cores, resolve_backend
+from anabranch.training.world import (
+    check_ranks_launched,
+    check_same_options,
+    count_process_cores,
+    is_standalone,
+    resolve_backend,
+)
 from anabranch.utils import gpus
 from anabranch.utils.cores import using_threads
 from anabranch.utils.formatting import format_count
 from anabranch.utils.launch_info import (
-    count_process_group_ranks,
-    may_be_restarted,
-    ignoring_launcher,
     count_mpi_ranks,
+    count_process_group_ranks,
     count_torchrun_ranks,
+    ignoring_launcher,
+    may_be_restarted,
 )
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger, printing_status
@@ -71,7 +82,10 @@ def execute_fit(
             "cluster cannot be combined with training your own module on a GPU, because the module is timed on the "
             "CPU. Remove device or cluster."
         )
-    with using_device(device, module), ignoring_launcher(is_standalone(backend) or _simulates_despite_group(config, cluster)):
+    with (
+        using_device(device, module),
+        ignoring_launcher(is_standalone(backend) or _simulates_despite_group(config, cluster)),
+    ):
         resume = resume or (config.run.out is not None and may_be_restarted())
         if resume and config.run.out is not None:
             inputs, config = inputs.for_resuming(RunDirectory(Path(config.run.out))), inherit_stored_settings(config)
@@ -95,7 +109,12 @@ def _simulates_despite_group(config: Config, cluster: Cluster | None) -> bool:
 
     This is the case if `workers` does not match the size of the group or `cluster` is set. A notice tells the user.
     """
-    if config.parallel.world != "auto" or not (size := count_process_group_ranks()) or count_torchrun_ranks() or count_mpi_ranks():
+    if (
+        config.parallel.world != "auto"
+        or not (size := count_process_group_ranks())
+        or count_torchrun_ranks()
+        or count_mpi_ranks()
+    ):
         return False
     if cluster is None and (config.parallel.workers == 1 or config.layout.ranks == size):
         return False
@@ -138,7 +157,9 @@ def _set_up_and_train(
             partitioned_data = load_fit_data(config, inputs, comm)
 
         def resolve(final_config: Config) -> ResolvedRun:
-            return resolve_fit_run(final_config, inputs, *(partitioned_data or load_fit_data(final_config, inputs)), cores)
+            return resolve_fit_run(
+                final_config, inputs, *(partitioned_data or load_fit_data(final_config, inputs)), cores
+            )
 
         run, folder = set_up(config, comm, resolve, open_folder)
         return _train(run, folder, display, comm, get_stage(run), inputs, callbacks)

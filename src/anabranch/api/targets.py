@@ -15,7 +15,7 @@ from anabranch.data.tensors import batch_to_device
 from anabranch.errors import UsageError
 from anabranch.objectives import Loss
 from anabranch.objectives.numerics import Numerics
-from anabranch.training.model_checks import run_trial_forward, preserving_module_and_rng
+from anabranch.training.model_checks import preserving_module_and_rng, run_trial_forward
 from anabranch.types import Batch
 from anabranch.utils.global_state import exclusive
 from anabranch.utils.notices import notice
@@ -33,9 +33,13 @@ def align_targets(dataset: Dataset, module: nn.Module, loss: Loss | None, numeri
     """
     if loss is None or dataset.train.labels is None or len(dataset.train) < 2:
         return dataset
-    if isinstance(dataset.train, LazyExamples) and dataset.train.variable_targets:  # the user's collate_fn builds the batches
+    if (
+        isinstance(dataset.train, LazyExamples) and dataset.train.variable_targets
+    ):  # the user's collate_fn builds the batches
         return dataset
-    batch = batch_to_device(dataset.train.take(_pick_trial_rows(dataset.train.labels), numerics.weight_dtype), numerics.device)
+    batch = batch_to_device(
+        dataset.train.take(_pick_trial_rows(dataset.train.labels), numerics.weight_dtype), numerics.device
+    )
     if batch.y is None or (output := _try_forward(module, batch, dataset.train.max_batch)) is None:
         return dataset
     if isinstance(output, Tensor) and _needs_reshape(output, batch.y, loss):
@@ -108,7 +112,12 @@ def _iter_target_formats(targets: Tensor) -> Iterator[tuple[torch.Size, torch.dt
 def _accepts_targets(module: nn.Module, loss: Loss, output: Any, targets: Tensor) -> bool:
     """Return whether `loss` and its backward pass run on `output` and `targets` without an error."""
     leaves = tree_map_only(Tensor, lambda x: x.detach().requires_grad_(x.is_floating_point()), output)
-    with preserving_module_and_rng(module), preserving_module_and_rng(_as_module(loss)), torch.enable_grad(), exclusive(warnings.catch_warnings()):
+    with (
+        preserving_module_and_rng(module),
+        preserving_module_and_rng(_as_module(loss)),
+        torch.enable_grad(),
+        exclusive(warnings.catch_warnings()),
+    ):
         warnings.simplefilter("ignore")
         try:
             value: object = loss(leaves, targets)

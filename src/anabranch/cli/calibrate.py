@@ -18,8 +18,8 @@ from anabranch.simulation.calibration.communication import run_while_others_slee
 from anabranch.simulation.calibration.measurements import (
     COARSE,
     THOROUGH,
-    Measurements,
     CalibrationSettings,
+    Measurements,
 )
 from anabranch.simulation.calibration.procedure import measure_communication, measure_computation, write_cluster_file
 from anabranch.simulation.calibration.report import ComputeCalibration
@@ -27,7 +27,7 @@ from anabranch.utils.cores import LoadMonitor, count_usable_cores
 from anabranch.utils.files import make_writable_folder
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.launch import ABORTED_WITHOUT_OUTPUT, find_mpirun, run_mpirun
-from anabranch.utils.launch_info import get_launcher_rank, count_mpi_ranks
+from anabranch.utils.launch_info import count_mpi_ranks, get_launcher_rank
 from anabranch.utils.output import print_line
 
 DESCRIPTION = """\
@@ -93,7 +93,9 @@ def _check_options(options: CalibrateArguments) -> list[int]:
     if options.findings is not None and not started:
         raise UsageError("--findings only works under mpirun or srun. Remove it, or use one of these launchers.")
     if path.suffix.lower() != ".toml":
-        raise UsageError(f"The cluster file {path} must end in .toml. Use --out {shell_quote(path.with_suffix('.toml'))}.")
+        raise UsageError(
+            f"The cluster file {path} must end in .toml. Use --out {shell_quote(path.with_suffix('.toml'))}."
+        )
     if started and options.ranks is not None:
         raise UsageError(
             f"--ranks cannot be used under a launcher, whose {started} ranks are measured. Remove --ranks."
@@ -130,7 +132,9 @@ def _calibrate_standalone(options: CalibrateArguments, thoroughness: Calibration
             path = Path(folder) / f"{ranks}.json"
             print_line(f"starting {ranks} ranks …")
             quick = ["--quick"] * options.quick
-            code = run_mpirun(ranks, ["calibrate", "--findings", str(path), *quick], abort_message=ABORTED_WITHOUT_OUTPUT)
+            code = run_mpirun(
+                ranks, ["calibrate", "--findings", str(path), *quick], abort_message=ABORTED_WITHOUT_OUTPUT
+            )
             if code:
                 return code
             measurements.append(Measurements.read(path))
@@ -163,7 +167,10 @@ def _has_mpi() -> bool:
 
 
 def _write_results(
-    options: CalibrateArguments, computed: ComputeCalibration, measurements: Sequence[Measurements], background_load: float
+    options: CalibrateArguments,
+    computed: ComputeCalibration,
+    measurements: Sequence[Measurements],
+    background_load: float,
 ) -> None:
     for line in write_cluster_file(Path(options.out), options.name, computed, measurements, background_load):
         print_line(line)

@@ -10,14 +10,20 @@ from rich.console import Console
 from rich.text import Text
 
 from anabranch import __version__
-from anabranch.cli.diagnostics.checks import STATE_WIDTH, summarize_findings, run_checks, format_finding, run_self_test_checks
-from anabranch.cli.diagnostics.facts import Finding, SelfTest, MachineFacts
+from anabranch.cli.diagnostics.checks import (
+    STATE_WIDTH,
+    format_finding,
+    run_checks,
+    run_self_test_checks,
+    summarize_findings,
+)
+from anabranch.cli.diagnostics.facts import Finding, MachineFacts, SelfTest
 from anabranch.cli.diagnostics.inspection import (
-    inspect_environment,
-    inspect_numba,
     inspect_cores,
+    inspect_environment,
     inspect_installation,
     inspect_mpi,
+    inspect_numba,
     inspect_storage,
     inspect_torch,
 )

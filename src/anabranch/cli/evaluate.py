@@ -10,17 +10,17 @@ import tyro
 
 from anabranch.api.loading import TrainedRun, get_output_class_names, load_trained_run
 from anabranch.api.selection import (
-    SplitName,
     Selection,
+    SplitName,
     count_outputs,
     estimate_likelihood,
-    reshape_for_network,
     iterate_batches,
     load_other_split,
     load_run_split,
+    reshape_for_network,
     write_predictions,
 )
-from anabranch.cli.finished import check_single_process, check_not_overwriting, use_threads
+from anabranch.cli.finished import check_not_overwriting, check_single_process, use_threads
 from anabranch.data import Scale, check_unit_interval
 from anabranch.data.dataset import warn_if_reshaped
 from anabranch.errors import UsageError
@@ -30,10 +30,18 @@ from anabranch.objectives.evaluation.measures import LayerFit, evaluate_layers
 from anabranch.objectives.evaluation.partition import RUNS, STEPS
 from anabranch.objectives.evaluation.regression import evaluate_regressor
 from anabranch.seeding import generator
-from anabranch.training.gallery import annotate_mistakes
 from anabranch.training.pretrain import layer_name
+from anabranch.training.report_assets import annotate_mistakes
 from anabranch.utils.files import make_folder, write_json
-from anabranch.utils.formatting import COLUMNS, format_amount, format_count, format_likelihood_lines, format_regression_metrics, escape_unprintable, wrap_lines
+from anabranch.utils.formatting import (
+    COLUMNS,
+    escape_unprintable,
+    format_amount,
+    format_count,
+    format_likelihood_lines,
+    format_regression_metrics,
+    wrap_lines,
+)
 from anabranch.utils.output import print_line
 
 _MAX_NAME_WIDTH, _MAX_HEADER_WIDTH = 20, 7  # Characters of a class name in row labels and in column headers.
@@ -98,7 +106,9 @@ def format_mistakes(mistakes: Sequence[dict[str, Any]], names: Sequence[str]) ->
     lines = []
     for mistake in mistakes:
         location = next(f"{kind} {mistake[kind]}" for kind in ("file", "line", "index", "row") if kind in mistake)
-        actual, predicted = (names[mistake[key]] if names else format_amount(mistake[key]) for key in ("label", "predicted"))
+        actual, predicted = (
+            names[mistake[key]] if names else format_amount(mistake[key]) for key in ("label", "predicted")
+        )
         confidence = f" ({100 * mistake['probability']:.1f}%)" if names else ""
         cells = escape_unprintable(", ".join(f"{name}={text}" for name, text in mistake.get("cells", {}).items()))
         lines.append(f"  {location}: true {actual}, predicted {predicted}{confidence}")
@@ -273,7 +283,10 @@ def _evaluate(trained: TrainedRun, selection: Selection, options: Arguments) -> 
         count_outputs(trained.network, selection, config)
         result = evaluate_classifier(trained.network, batches, config.model.outputs)
         names = get_output_class_names(data_note, selection.class_names, len(result.counts))
-        metrics, (error, *table) = classification_metrics_json(result, names), format_classification_table(result, names)
+        metrics, (error, *table) = (
+            classification_metrics_json(result, names),
+            format_classification_table(result, names),
+        )
         return [*table, *format_class_scores(result, names), *format_worst(metrics["mistakes"], names), error], metrics
     if trained.dbn is None:
         raise UsageError(
@@ -310,4 +323,6 @@ def _select_examples(options: Arguments, trained: TrainedRun) -> Selection:
                 f"{name} {value} requires --data, because the run's own dataset is always split and scaled as in "
                 f"training. Add --data, or remove {name}."
             )
-    return load_run_split(trained.config, options.part, width=trained.inputs, data_note=trained.folder.read_data_record())
+    return load_run_split(
+        trained.config, options.part, width=trained.inputs, data_note=trained.folder.read_data_record()
+    )

@@ -8,7 +8,13 @@ from typing import Annotated, Literal
 
 import tyro
 
-from anabranch.api.export import ONNX_INSTALL_COMMAND, METADATA_KEY, export_onnx, get_exportable_network, generate_loading_code
+from anabranch.api.export import (
+    METADATA_KEY,
+    ONNX_INSTALL_COMMAND,
+    export_onnx,
+    generate_loading_code,
+    get_exportable_network,
+)
 from anabranch.api.loading import TrainedRun, load_preprocessing, load_trained_run
 from anabranch.cli.finished import check_single_process, resolve_output_path
 from anabranch.data import Preparation, Scale

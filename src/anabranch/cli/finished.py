@@ -28,7 +28,9 @@ def use_threads(config: Config) -> None:
     torch.set_num_threads(min(config.parallel.threads or 1, count_usable_cores()))
 
 
-def resolve_output_path(out: str | None, trained: TrainedRun, default: str, *extra_suffixes: str, data: str | None = None) -> Path:
+def resolve_output_path(
+    out: str | None, trained: TrainedRun, default: str, *extra_suffixes: str, data: str | None = None
+) -> Path:
     """Validate and return the output path: the value of --out, or the file `default` in the run directory.
 
     Args:
@@ -41,7 +43,9 @@ def resolve_output_path(out: str | None, trained: TrainedRun, default: str, *ext
     path, suffix = Path(out) if out is not None else trained.folder.path / default, Path(default).suffix
     check_file_name("--out", path)
     if path.suffix != suffix:
-        raise UsageError(f"The output file {path} must end in {suffix}. Use --out {shell_quote(path.with_suffix(suffix))}.")
+        raise UsageError(
+            f"The output file {path} must end in {suffix}. Use --out {shell_quote(path.with_suffix(suffix))}."
+        )
     check_not_overwriting(trained, "--out", path, *extra_suffixes, data=data)
     return path
 
@@ -52,7 +56,9 @@ def check_file_name(option: str, path: Path) -> None:
         raise UsageError(f"{option} '{path}' is not a file name. Pass the path of a file to write.")
 
 
-def check_not_overwriting(trained: TrainedRun, option: str, path: Path, *extra_suffixes: str, data: str | None = None) -> None:
+def check_not_overwriting(
+    trained: TrainedRun, option: str, path: Path, *extra_suffixes: str, data: str | None = None
+) -> None:
     """Reject an output `path` that would overwrite a file of the run, its training data or the current input data.
 
     Args:

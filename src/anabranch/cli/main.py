@@ -21,10 +21,17 @@ from anabranch import __version__
 from anabranch.errors import AnabranchError, Interrupted, PeerLost, RunLost, UsageError, flag, unknown_name
 from anabranch.experiments.failure import record_failure
 from anabranch.utils.launch import ABORTED_RESUMABLE, ABORTED_WITHOUT_OUTPUT, ExitReport
-from anabranch.utils.launch_info import SINGLE_PROCESS_BACKENDS, detach_from_slurm_step, ignoring_launcher, get_launcher_rank, count_mpi_ranks, count_torchrun_ranks
+from anabranch.utils.launch_info import (
+    SINGLE_PROCESS_BACKENDS,
+    count_mpi_ranks,
+    count_torchrun_ranks,
+    detach_from_slurm_step,
+    get_launcher_rank,
+    ignoring_launcher,
+)
 from anabranch.utils.notices import Notice
 from anabranch.utils.option_names import standardize_arguments
-from anabranch.utils.output import print_line, silence_stdout, escape_unencodable_output
+from anabranch.utils.output import escape_unencodable_output, print_line, silence_stdout
 
 REPEAT_SECONDS = 0.5
 COMMANDS = (

@@ -12,7 +12,7 @@ import tyro
 
 from anabranch.api.loading import load_trained_run
 from anabranch.api.predictor import Predictor, write_predictions
-from anabranch.cli.finished import check_single_process, check_not_overwriting, use_threads
+from anabranch.cli.finished import check_not_overwriting, check_single_process, use_threads
 from anabranch.utils.files import make_folder, replacing
 from anabranch.utils.formatting import COLUMNS
 from anabranch.utils.output import print_line

@@ -8,7 +8,7 @@ from typing import Annotated
 import tyro
 
 from anabranch.errors import UsageError
-from anabranch.experiments.report.draw import REPORT_FILE, render_report, write_multi_run_report
+from anabranch.experiments.report.render import REPORT_FILE, render_report, write_multi_run_report
 from anabranch.utils.formatting import escape_unprintable
 
 DESCRIPTION = """\
@@ -50,6 +50,10 @@ def main(arguments: Sequence[str]) -> int:
         raise UsageError(f"Cannot write to --out {out}. Pass a file in an existing directory, such as {REPORT_FILE}.")
     if out is not None and out.suffix != ".html":
         raise UsageError(f"--out {out} must end in .html. Pass a file name such as {REPORT_FILE}.")
-    path = render_report(folders[0], out) if len(folders) == 1 else write_multi_run_report(folders, out or Path(REPORT_FILE))
+    path = (
+        render_report(folders[0], out)
+        if len(folders) == 1
+        else write_multi_run_report(folders, out or Path(REPORT_FILE))
+    )
     print(f"{escape_unprintable(str(path))} ({path.stat().st_size / 1e6:.1f} MB): open it in a browser")
     return 0

@@ -15,7 +15,7 @@ from anabranch.errors import AnabranchError, Interrupted, UsageError, unknown_na
 from anabranch.experiments.catalogue import PAPERS
 from anabranch.experiments.findings import TEXT_COLUMNS, Comparison, Findings, summarize_differences
 from anabranch.experiments.output import make_text_table, write_html_report
-from anabranch.experiments.paper import Paper, Scope, BackendChoice, get_mpi_skip_reason, resolve_scope_dtype
+from anabranch.experiments.paper import BackendChoice, Paper, Scope, get_mpi_skip_reason, resolve_scope_dtype
 from anabranch.experiments.reproduction import Reproduction
 from anabranch.experiments.results import has_complete_results, list_omissions
 from anabranch.training.config.schema import DtypeOption

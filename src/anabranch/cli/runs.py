@@ -11,19 +11,19 @@ from rich.cells import cell_len, set_cell_size
 
 from anabranch.errors import UsageError
 from anabranch.training.listing import (
-    LIKELIHOOD_PREFIX,
     INACTIVE_MINUTES,
-    Entry,
+    LIKELIHOOD_PREFIX,
     DeletableFiles,
+    Entry,
     delete_run_files,
-    list_files,
-    find_entries,
     find_deletable_files,
+    find_entries,
     get_start_time,
+    list_files,
     stat_existing,
 )
 from anabranch.training.measure import UNRELIABLE_MARK
-from anabranch.utils.formatting import COLUMNS, format_count, format_three_digits, format_duration, escape_unprintable
+from anabranch.utils.formatting import COLUMNS, escape_unprintable, format_count, format_duration, format_three_digits
 
 DESCRIPTION_WIDTH = 42
 DESCRIPTION = """\
@@ -77,7 +77,9 @@ def _print_runs(entries: Sequence[Entry], folder: Path) -> None:
         duration = "-" if entry.seconds is None else format_duration(entry.seconds)
         print(_format_row(entry.description, entry.result or "-", duration, _format_size(size), entry.state))
     if any(entry.result.startswith(LIKELIHOOD_PREFIX) for entry in entries):
-        print(f"{LIKELIHOOD_PREFIX}: log-likelihood in nats, higher is better; ≥ lower bound; {UNRELIABLE_MARK} unreliable")
+        print(
+            f"{LIKELIHOOD_PREFIX}: log-likelihood in nats, higher is better; ≥ lower bound; {UNRELIABLE_MARK} unreliable"
+        )
     print(f"{format_count(len(entries), 'run')}, {_format_size(sum(sizes))}")
 
 
@@ -106,7 +108,9 @@ def _total_bytes(files: Iterable[Path]) -> int:
 
 def _format_size(count: int) -> str:
     units = (("TB", 1e12), ("GB", 1e9), ("MB", 1e6), ("kB", 1e3))
-    return next((f"{format_three_digits(count / unit)} {name}" for name, unit in units if count >= 0.9995 * unit), f"{count} B")
+    return next(
+        (f"{format_three_digits(count / unit)} {name}" for name, unit in units if count >= 0.9995 * unit), f"{count} B"
+    )
 
 
 def _clean(entries: Sequence[Entry], *, asking: bool) -> None:

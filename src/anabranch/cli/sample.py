@@ -13,11 +13,11 @@ from anabranch.api.loading import TrainedRun, load_trained_run
 from anabranch.api.sampling import (
     LEARNING_STEPS,
     Clamping,
+    choose_image_shape,
     find_classes,
     learn_clamping,
-    choose_image_shape,
-    sample,
     make_progress_wrapper,
+    sample,
     write_samples,
 )
 from anabranch.api.selection import Selection, load_run_split

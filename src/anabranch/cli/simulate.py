@@ -12,23 +12,23 @@ from rich.text import Text
 
 from anabranch.errors import Interrupted, UsageError
 from anabranch.experiments.output import write_html_report
-from anabranch.experiments.report.wanted import are_reports_enabled
+from anabranch.experiments.report.enabled import are_reports_enabled
 from anabranch.experiments.runner import DurationEstimator
 from anabranch.simulation.auto_split import is_auto_parallel, resolve_auto_for_simulation
 from anabranch.simulation.cluster import Cluster, load_cluster
-from anabranch.simulation.pictures import draw_sweep
+from anabranch.simulation.plots import draw_sweep
 from anabranch.simulation.runner import Sweep
-from anabranch.simulation.stage import SimulationContext, describe_unused_faults, describe_unmodeled_costs
+from anabranch.simulation.stage import SimulationContext, describe_unmodeled_costs, describe_unused_faults
 from anabranch.simulation.sweep import (
     Row,
-    summarize_sweep,
-    make_sweep_captions,
-    get_evaluation_split,
-    parse_counts,
-    describe_nodes,
     add_speed_ups,
     choose_traced_count,
+    describe_nodes,
     describe_unused_network,
+    get_evaluation_split,
+    make_sweep_captions,
+    parse_counts,
+    summarize_sweep,
 )
 from anabranch.training.config.arguments import SimulateArguments, as_config, check_inputs_not_overwritten, parse
 from anabranch.training.config.checks import check_before_launch
@@ -36,7 +36,7 @@ from anabranch.training.config.schema import Config
 from anabranch.training.listing import format_result
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, SweepDirectory, default_run_path
-from anabranch.utils.formatting import format_count, format_three_digits, format_duration, escape_unprintable
+from anabranch.utils.formatting import escape_unprintable, format_count, format_duration, format_three_digits
 from anabranch.utils.launch_info import count_mpi_ranks
 from anabranch.utils.output import print_plain
 from anabranch.utils.status import logger

@@ -7,8 +7,8 @@ import tyro
 from rich.console import Console
 
 from anabranch.experiments.output import write_html_report
-from anabranch.experiments.report.sharing import PLANS_FILE
-from anabranch.experiments.report.wanted import are_reports_enabled
+from anabranch.experiments.report.enabled import are_reports_enabled
+from anabranch.experiments.report.model_parallel import PLANS_FILE
 from anabranch.experiments.split_study import (
     SplitArguments,
     check_partitionable,

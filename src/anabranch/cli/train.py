@@ -9,8 +9,8 @@ from typing import Any
 from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.errors import UsageError
 from anabranch.experiments.output import write_html_report
-from anabranch.experiments.report.wanted import are_reports_enabled
-from anabranch.simulation.auto_split import make_planned_arguments, is_auto_parallel, resolve_auto_for_training
+from anabranch.experiments.report.enabled import are_reports_enabled
+from anabranch.simulation.auto_split import is_auto_parallel, make_planned_arguments, resolve_auto_for_training
 from anabranch.simulation.planner import broadcast_plan, get_plan_options
 from anabranch.strategies.catalogue import find
 from anabranch.training.config.arguments import TrainArguments, as_config, parse
@@ -96,7 +96,9 @@ def main(arguments: Sequence[str]) -> int:
     if options.resume is not None:
         folder = RunDirectory(Path(options.resume))
         saved = load_run_config(folder)
-        config = resume_config(folder, saved, config.with_options(**get_plan_options(saved)) if auto_parallel else config)
+        config = resume_config(
+            folder, saved, config.with_options(**get_plan_options(saved)) if auto_parallel else config
+        )
         config = use_current_processes(config, arguments)
     elif auto_parallel:
         config = resolve_auto_for_training(config, options.cluster)

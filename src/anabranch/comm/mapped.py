@@ -84,7 +84,9 @@ def _list_directories() -> list[Path]:
 def _create_file(size: int, ranks: int) -> str:
     """Create a file with `size` allocated bytes and return its path, or "" if no folder has room."""
     # Prefer a folder that keeps room for MPI, whose sparse files would otherwise end the ranks with SIGBUS.
-    for folder in sorted(_list_directories(), key=lambda folder: get_free_bytes(folder) < size + ranks * MPI_BYTES_PER_RANK):
+    for folder in sorted(
+        _list_directories(), key=lambda folder: get_free_bytes(folder) < size + ranks * MPI_BYTES_PER_RANK
+    ):
         with suppress(OSError):
             handle, path = tempfile.mkstemp(prefix="anabranch-", dir=folder)
             try:

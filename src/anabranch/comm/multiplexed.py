@@ -59,7 +59,9 @@ class Multiplexer:
     def __init__(self, processes: Communicator, size: int) -> None:
         self.processes, self.size = processes, size
         self.ranks = get_process_ranks(processes.rank, processes.size, size)
-        self.process_of = [process for process in range(processes.size) for _ in get_process_ranks(process, processes.size, size)]
+        self.process_of = [
+            process for process in range(processes.size) for _ in get_process_ranks(process, processes.size, size)
+        ]
         self.scheduler = Scheduler(len(self.ranks))
         if processes.size > 1:
             self.scheduler.on_idle = self._receive_remote
@@ -183,7 +185,11 @@ class MultiplexedWorld:
 
         If a rank raises an exception, the first one is re-raised.
         """
-        multiplexer, results, interruptions = Multiplexer(self.processes, self.size), dict[int, T](), list[Interrupted]()
+        multiplexer, results, interruptions = (
+            Multiplexer(self.processes, self.size),
+            dict[int, T](),
+            list[Interrupted](),
+        )
 
         def run_rank(rank: int) -> None:
             try:
@@ -303,7 +309,9 @@ class MultiplexedCommunicator:
     def time_spent(self) -> TimeSpent:
         """Return the real seconds for which this rank has been running. The waiting time is unknown."""
         scheduler = self._multiplexer.scheduler
-        return TimeSpent(scheduler.turn_seconds(scheduler.coroutines[self._global_rank - self._multiplexer.ranks.start]), None)
+        return TimeSpent(
+            scheduler.turn_seconds(scheduler.coroutines[self._global_rank - self._multiplexer.ranks.start]), None
+        )
 
     def failed(self) -> frozenset[int]:
         """Return an empty set, because a process failure ends the whole group. The survivors may start a new one."""
@@ -326,7 +334,10 @@ class MultiplexedCommunicator:
 
     def _start_receive(self, out: Tensor | None, source: int | None, tag: int) -> "_Receiving":
         return _Receiving(
-            self._multiplexer, self._global_rank, self._multiplexer.post_receive(source, self._address(self.rank, tag)), out
+            self._multiplexer,
+            self._global_rank,
+            self._multiplexer.post_receive(source, self._address(self.rank, tag)),
+            out,
         )
 
     def _gather_bytes(self, x: Tensor, root: int) -> list[Tensor]:

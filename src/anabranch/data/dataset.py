@@ -197,7 +197,11 @@ class Dataset:
         """
         if not self.classes:
             return self
-        if outputs != self.classes + 1 or self.preparation is None or self.class_names != integer_class_names(1, self.classes):
+        if (
+            outputs != self.classes + 1
+            or self.preparation is None
+            or self.class_names != integer_class_names(1, self.classes)
+        ):
             return self
         preparation = replace(self.preparation, class_names=integer_class_names(0, outputs))
         train, test = _increment_labels(self.train), _increment_labels(self.test)

@@ -9,7 +9,7 @@ from torch import Tensor
 
 from anabranch.data.config import DataConfig
 from anabranch.data.dataset import Dataset, check_split
-from anabranch.data.encoding import Encoding, CategoryNames, describe_encoding, encode_examples, fit_encoding
+from anabranch.data.encoding import CategoryNames, Encoding, describe_encoding, encode_examples, fit_encoding
 from anabranch.data.examples import Examples, IdType
 from anabranch.data.labels import check_classes, check_plausible_classes, describe_classes, integer_class_names
 from anabranch.data.lazy.lazy_dataset import LazyExamples
@@ -303,7 +303,9 @@ def _count_classes(parts: RawSplits, classes: int | None, name: str) -> int:
         return 0
     if names := parts.class_names:
         if classes not in (None, len(names)):
-            raise UsageError(f"Got classes={classes}, but {name} has {describe_classes(names)}. Correct or remove the option.")
+            raise UsageError(
+                f"Got classes={classes}, but {name} has {describe_classes(names)}. Correct or remove the option."
+            )
         return len(names)
     return classes if classes is not None else max(1, max(int(label.max()) for label in labels) + 1)
 

@@ -9,7 +9,7 @@ import numpy as np
 
 from anabranch.data.formats.arrays.matlab import read_mat
 from anabranch.data.formats.content import Content
-from anabranch.data.formats.pictures.idx import has_idx_files
+from anabranch.data.formats.images.idx import has_idx_files
 from anabranch.errors import DataError, UsageError
 
 # The mirrors are tried in this order. Both host the original files.

@@ -42,7 +42,9 @@ class Column:
 Encoding = tuple[Column, ...]
 
 
-def fit_encoding(train: Examples, category_names: CategoryNames, names: Sequence[str], *, categorical: bool = False) -> Encoding:
+def fit_encoding(
+    train: Examples, category_names: CategoryNames, names: Sequence[str], *, categorical: bool = False
+) -> Encoding:
     """Fit an encoding for each column of the training examples.
 
     Missing values must be NaN, and text columns must hold indices into their category names. With `categorical`,

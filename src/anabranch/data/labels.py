@@ -100,7 +100,9 @@ def encode_labels(
         return EncodedLabels(tuple(map(torch.from_numpy, parsed)), integer_class_names(0, classes))
     if low in (0, 1) or (own_numbers and low > 0):
         first = 0 if own_numbers else low
-        return EncodedLabels(tuple(torch.from_numpy(x - first) for x in parsed), integer_class_names(first, high + 1 - first))
+        return EncodedLabels(
+            tuple(torch.from_numpy(x - first) for x in parsed), integer_class_names(first, high + 1 - first)
+        )
     distinct = np.unique(all_labels)
     if len(distinct) > PLAUSIBLE_CLASSES and 2 * len(distinct) > len(all_labels):
         raise DataError(
@@ -108,7 +110,9 @@ def encode_labels(
             f"for classification. Select the label column or array with {flag('labels')}, or use "
             f"{flag('problem', 'regression')}."
         )
-    return EncodedLabels(tuple(torch.from_numpy(np.searchsorted(distinct, x)) for x in parsed), tuple(map(str, distinct)))
+    return EncodedLabels(
+        tuple(torch.from_numpy(np.searchsorted(distinct, x)) for x in parsed), tuple(map(str, distinct))
+    )
 
 
 def check_plausible_classes(classes: int, examples: int, high: int, name: str) -> None:
@@ -170,7 +174,11 @@ def _shifted_class_names(values: Array, names: Sequence[str]) -> tuple[str, ...]
         return None
     other = 1 - int(first)
     edge = other * count  # 0 or K: the label that occurs only in the shifted numbering
-    return integer_class_names(other, count) if edge in values and other <= values.min() and values.max() < other + count else None
+    return (
+        integer_class_names(other, count)
+        if edge in values and other <= values.min() and values.max() < other + count
+        else None
+    )
 
 
 def integer_class_names(first: int, count: int) -> tuple[str, ...]:

@@ -64,7 +64,7 @@ def _sample_features(rows: Rows) -> Tensor | None:
 def sample_rows(rows: Rows) -> Tensor:
     """Return the indices of up to 100 evenly spaced examples, or of the first examples of a stream."""
     count = min(_SAMPLE_ROWS, len(rows))
-    last = count if getattr(rows, "in_turn", False) else len(rows)  # a stream would have to be read to its end
+    last = count if getattr(rows, "is_stream", False) else len(rows)  # a stream would have to be read to its end
     return torch.linspace(0, last - 1, count, dtype=torch.float64).long()
 
 

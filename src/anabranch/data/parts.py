@@ -10,15 +10,15 @@ from anabranch.data.config import DataConfig
 from anabranch.data.division import RawSplits
 from anabranch.data.examples import FLOAT32_LIMIT_BYTES, Examples
 from anabranch.data.formats.content import Content
-from anabranch.data.labels import is_regression, encode_known_labels, encode_labels, parse_labels, weight_tensor
+from anabranch.data.labels import encode_known_labels, encode_labels, is_regression, parse_labels, weight_tensor
 from anabranch.data.lazy.lazy_dataset import LazyArray
-from anabranch.data.ranges import Kind, Ranges, infer_data_kind, compute_ranges
+from anabranch.data.ranges import Kind, Ranges, compute_ranges, infer_data_kind
 from anabranch.data.scaling import BRIGHT_PIXEL
 from anabranch.data.tensors import (
     Array,
     ImageShape,
-    feature_tensor,
     example_shape_of,
+    feature_tensor,
     label_tensor,
     looks_like_classes,
     target_tensor,
@@ -49,7 +49,9 @@ def from_arrays(
     if x_test is None:
         _reject_test_labels(y_test, data_name)
     test = None if x_test is None else _convert_split(x_test, y_test, data_name, "test ", mapped, regression)[0]
-    return RawSplits(data_name, train, test, validation=None, classes=0, image_shape=image_shape, shape=example_shape_of(x))
+    return RawSplits(
+        data_name, train, test, validation=None, classes=0, image_shape=image_shape, shape=example_shape_of(x)
+    )
 
 
 def _reject_test_labels(y_test: Array | None, data_name: str) -> None:
@@ -163,7 +165,9 @@ def _as_column_vector(targets: Array, features: Array | None) -> Array:
     return targets.T if is_row_vector else targets
 
 
-def normalize_dtypes(train: Examples, test: Examples | None, kind: Kind, data_name: str) -> tuple[Examples, Examples | None]:
+def normalize_dtypes(
+    train: Examples, test: Examples | None, kind: Kind, data_name: str
+) -> tuple[Examples, Examples | None]:
     """Convert features to a dtype that depends on their values rather than on how the file stored them.
 
     Equal values must give bitwise identical inputs, because rounding differences change the trained model. Images with
@@ -192,7 +196,10 @@ def _as_type(part: Examples, dtype: torch.dtype) -> Examples:
 
 def _check_same_scale(all_bounds: Sequence[Ranges], data_name: str) -> None:
     """Raise `DataError` if only one of the training and test sets is already scaled to [0, 1]."""
-    if any(bounds.in_unit_interval for bounds in all_bounds) and max(bounds.maximum for bounds in all_bounds) >= BRIGHT_PIXEL:
+    if (
+        any(bounds.in_unit_interval for bounds in all_bounds)
+        and max(bounds.maximum for bounds in all_bounds) >= BRIGHT_PIXEL
+    ):
         spans = [f"{bounds.minimum:g} to {bounds.maximum:g}" for bounds in all_bounds]
         raise DataError(
             f"The training set of {data_name} ranges from {spans[0]}, but the test set from {spans[1]}. "

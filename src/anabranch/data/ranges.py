@@ -61,7 +61,11 @@ def infer_data_kind(train: Examples, *, pictures: bool, names: Sequence[str] = (
     if train.features.dtype == torch.uint8:
         return "pictures"
     bounds = compute_ranges(train)
-    return "pictures" if bounds.in_unit_interval or (bounds.all_integers and bounds.minimum >= 0 and bounds.maximum <= 255) else "table"
+    return (
+        "pictures"
+        if bounds.in_unit_interval or (bounds.all_integers and bounds.minimum >= 0 and bounds.maximum <= 255)
+        else "table"
+    )
 
 
 def is_square(width: int) -> bool:

@@ -156,7 +156,9 @@ SHUFFLED = "shuffled"
 _STREAM = int.from_bytes(b"deal")
 
 
-def order_for_partition(labels: Tensor, partition: str, workers: int, seed: int, *, uniform_prior: bool = False) -> Tensor:
+def order_for_partition(
+    labels: Tensor, partition: str, workers: int, seed: int, *, uniform_prior: bool = False
+) -> Tensor:
     """Return a permutation [n] of the examples after which `shard` yields a non-IID partition by class.
 
     Shard sizes are unchanged. Two partitions from federated learning are supported:

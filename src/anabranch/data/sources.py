@@ -16,15 +16,15 @@ from anabranch.data.dataset import Dataset
 from anabranch.data.division import DataSplits, FindIds, RawSplits, assemble, split_and_encode
 from anabranch.data.downloads import load_coursera_digits, mnist_folder
 from anabranch.data.formats.arrays.stored import NO_MEMORY
-from anabranch.data.formats.catalogue import FORMATS, TABLE_SUFFIXES, TEXT_SUFFIXES, read_content, format_suffix
+from anabranch.data.formats.catalogue import FORMATS, TABLE_SUFFIXES, TEXT_SUFFIXES, format_suffix, read_content
 from anabranch.data.formats.content import Content, Header, Schema
-from anabranch.data.formats.pictures.files import is_image_file
-from anabranch.data.formats.pictures.idx import read_idx_folder
+from anabranch.data.formats.images.files import is_image_file
+from anabranch.data.formats.images.idx import read_idx_folder
 from anabranch.data.labels import Problem
 from anabranch.data.lazy.samples import array_of
 from anabranch.data.legacy.arrays import SUFFIXES, read_legacy_arrays
 from anabranch.data.legacy.rules import CURRENT_RULES, Rules, translate_rules
-from anabranch.data.parts import widen_integers, from_arrays, from_content
+from anabranch.data.parts import from_arrays, from_content, widen_integers
 from anabranch.data.preparation import Preparation
 from anabranch.data.program.frames import frame_content, is_frame
 from anabranch.data.scaling import Binary, Scale
@@ -301,7 +301,7 @@ def _read_rows(name: str, labels: str | None, schema: Schema, header: Header | N
 
         yield from read_table_chunks(path, labels, schema, header)
     elif is_image_file(path):
-        from anabranch.data.formats.pictures.decode import read_images
+        from anabranch.data.formats.images.decode import read_images
 
         x, notes = read_images([path], path.parent)
         yield Content(x, origin=Origin("file", np.array([name])), notes=tuple(notes))

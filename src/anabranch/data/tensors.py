@@ -113,7 +113,10 @@ def batch_to_device(batch: Batch, device: torch.device) -> Batch:
     inputs = batch.inputs
     if inputs is not None:
         args, kwargs = inputs
-        inputs = tuple(tensor_to_device(x, device) for x in args), {name: tensor_to_device(x, device) for name, x in kwargs.items()}
+        inputs = (
+            tuple(tensor_to_device(x, device) for x in args),
+            {name: tensor_to_device(x, device) for name, x in kwargs.items()},
+        )
     first = tensor_to_device(batch.x, device) if inputs is None else next(iter((*inputs[0], *inputs[1].values())))
     return Batch(first, None if batch.y is None else tensor_to_device(batch.y, device), inputs)
 

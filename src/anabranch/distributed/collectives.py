@@ -77,11 +77,15 @@ class Collectives:
 
     def gather(self, x: Tensor, out: Tensor | None, counts: Sequence[int], root: int) -> None:
         """Concatenate every rank's `x` into `out` on rank `root`. The other ranks pass `out=None`."""
-        self._wait(self._comm.Igatherv(as_raw_array(x), None if out is None else _chunked_buffer(out, counts), root), "gather")
+        self._wait(
+            self._comm.Igatherv(as_raw_array(x), None if out is None else _chunked_buffer(out, counts), root), "gather"
+        )
 
     def scatter(self, x: Tensor | None, counts: Sequence[int], out: Tensor, root: int) -> None:
         """Send one chunk of `x` from rank `root` to each rank's `out`. The other ranks pass `x=None`."""
-        self._wait(self._comm.Iscatterv(None if x is None else _chunked_buffer(x, counts), as_raw_array(out), root), "scatter")
+        self._wait(
+            self._comm.Iscatterv(None if x is None else _chunked_buffer(x, counts), as_raw_array(out), root), "scatter"
+        )
 
     def alltoall(self, x: Tensor, counts: Sequence[int], out: Tensor, out_counts: Sequence[int]) -> None:
         """Send one chunk of `x` to each rank, and concatenate the received chunks into `out`."""

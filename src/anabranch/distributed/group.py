@@ -13,8 +13,16 @@ from torch.distributed import ProcessGroup, ReduceOp, Work
 from anabranch.comm.checks import describe_tensor
 from anabranch.comm.mpi import MpiCommunicator
 from anabranch.comm.mpi.library import MPI
-from anabranch.distributed.collectives import OPS, Collectives, GroupReducer, check_dense_cpu, check_reduction, flatten_contiguous, copy_back
-from anabranch.distributed.work import AnySourceQueue, CollectiveWork, MessageWork, CollectiveQueue, skip_compile
+from anabranch.distributed.collectives import (
+    OPS,
+    Collectives,
+    GroupReducer,
+    check_dense_cpu,
+    check_reduction,
+    copy_back,
+    flatten_contiguous,
+)
+from anabranch.distributed.work import AnySourceQueue, CollectiveQueue, CollectiveWork, MessageWork, skip_compile
 from anabranch.errors import UsageError
 
 

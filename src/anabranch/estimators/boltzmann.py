@@ -131,7 +131,9 @@ class _RBMWorkload(EstimatorWorkload):
         self._learner, self._phase, self._start = learner, phase, start
 
     def _make_phases(self, comm: Communicator, journal: RunJournal) -> RankPhases:
-        rbm = RBM.from_parameters(self._start.weight, self._start.visible_bias, self._start.hidden_bias).to(self.numerics.device)
+        rbm = RBM.from_parameters(self._start.weight, self._start.visible_bias, self._start.hidden_bias).to(
+            self.numerics.device
+        )
         objective = self._learner.make_objective(rbm)
         if comm.rank == self.workers.first_local_rank:
             self.rbm, self.objective = rbm, objective

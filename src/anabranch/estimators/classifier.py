@@ -16,8 +16,8 @@ from anabranch.errors import UsageError
 from anabranch.estimators.inputs import Matrix
 from anabranch.estimators.network import NetworkEstimator
 from anabranch.estimators.parameters import (
-    sklearn_error_handling,
     get_rate_parameter_name,
+    sklearn_error_handling,
 )
 from anabranch.estimators.workers import Workers, open_workers
 from anabranch.kernels import Array
@@ -104,7 +104,9 @@ class NetworkClassifier(ClassifierMixin, NetworkEstimator):
                     "class_weight as a dict."
                 )
             x, y = self._validate_inputs(X, y, reset=first)
-            known = resolve_partial_fit_classes(y, classes) if first or classes is not None or y.ndim > 1 else self.classes_
+            known = (
+                resolve_partial_fit_classes(y, classes) if first or classes is not None or y.ndim > 1 else self.classes_
+            )
             self._set_or_check_classes(y, known, "" if first else "The first call to partial_fit")
             return self._fit_one_epoch(x, encode_labels(y, self.classes_), sample_weight, workers, first=first)
 

@@ -11,9 +11,23 @@ from anabranch.data.augmentation.rows import AugmentedExamples, check_translatio
 from anabranch.data.examples import Rows
 from anabranch.errors import UsageError
 from anabranch.estimators.classifier import NetworkClassifier
-from anabranch.estimators.inputs import ImageShape, Matrix, SparseRows, flatten_images, as_tensor, resolve_image_shape, warn_if_unscaled
+from anabranch.estimators.inputs import (
+    ImageShape,
+    Matrix,
+    SparseRows,
+    as_tensor,
+    flatten_images,
+    resolve_image_shape,
+    warn_if_unscaled,
+)
 from anabranch.estimators.network import Auto, ClassWeight
-from anabranch.estimators.parameters import Arithmetic, RandomState, sklearn_error_handling, make_training_options, get_activation
+from anabranch.estimators.parameters import (
+    Arithmetic,
+    RandomState,
+    get_activation,
+    make_training_options,
+    sklearn_error_handling,
+)
 from anabranch.estimators.workers import Workers
 from anabranch.models import Activation
 from anabranch.models.convolutional import Convolutional, FullyConnected, Shape
@@ -23,7 +37,7 @@ from anabranch.optim import RuleName, Schedule
 from anabranch.strategies import Strategy
 from anabranch.training.build import build_cnn_model
 from anabranch.training.config.model import ModelDescription
-from anabranch.training.config.schema import Config, DataOptions, Device, ModelOptions, DefaultsMode, World
+from anabranch.training.config.schema import Config, DataOptions, DefaultsMode, Device, ModelOptions, World
 from anabranch.training.plans import TRAINING, plan_training
 from anabranch.utils.notices import notice
 
@@ -190,10 +204,16 @@ class CNNClassifier(NetworkClassifier):
 
     def _make_config(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
         options = make_training_options(
-            self, x, schedule=schedule, batch_size=self._get_batch_size(x.shape[0], workers), tolerance=self._get_tolerance()
+            self,
+            x,
+            schedule=schedule,
+            batch_size=self._get_batch_size(x.shape[0], workers),
+            tolerance=self._get_tolerance(),
         )
         model = ModelOptions(model=self._describe_model(), activation=get_activation(self), outputs=self._outputs)
-        return Config(data=self._make_data_options(), model=model, parallel=self._make_parallel_options(workers), training=options)
+        return Config(
+            data=self._make_data_options(), model=model, parallel=self._make_parallel_options(workers), training=options
+        )
 
     def _make_data_options(self) -> DataOptions:
         """Validate `augment`, and return the data options that hold it."""
@@ -230,7 +250,9 @@ class CNNClassifier(NetworkClassifier):
     def _forward(self, rows: Rows) -> Tensor:
         network = self._rebuild_network()
         with eval_mode(network):
-            return torch.cat([network(batch.x) for batch in rows.chunks(EVAL_BATCH_SIZE, next(network.parameters()).dtype)])
+            return torch.cat(
+                [network(batch.x) for batch in rows.chunks(EVAL_BATCH_SIZE, next(network.parameters()).dtype)]
+            )
 
     def _check_same_architecture(self, config: Config) -> None:
         if config.model.model != self.model_:

@@ -17,15 +17,15 @@ from anabranch.estimators.parameters import (
     Arithmetic,
     RandomState,
     get_choice_parameter,
-    resolve_estimator_strategy,
-    get_learning_rate,
-    resolve_estimator_precision,
     get_float_parameter,
-    get_optional_float_parameter,
-    random_state_to_seed,
-    get_solver,
-    get_rate_parameter,
     get_int_parameter,
+    get_learning_rate,
+    get_optional_float_parameter,
+    get_rate_parameter,
+    get_solver,
+    random_state_to_seed,
+    resolve_estimator_precision,
+    resolve_estimator_strategy,
 )
 from anabranch.estimators.rbm import BernoulliRBM
 from anabranch.estimators.workers import Workers
@@ -39,11 +39,11 @@ from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import (
     Config,
+    DefaultsMode,
     Device,
     FineTuningOptions,
     LayerObjective,
     ModelOptions,
-    DefaultsMode,
     TrainingOptions,
     World,
 )
@@ -299,10 +299,15 @@ class DBNClassifier(LayeredClassifier):
         layers = None
         if config.training.epochs:
             layers = plan_pretraining(config)
-            layers = replace(layers, plan=replace(layers.plan, strategy=resolve_estimator_strategy(self.strategy, layers.plan.strategy)))
+            layers = replace(
+                layers,
+                plan=replace(layers.plan, strategy=resolve_estimator_strategy(self.strategy, layers.plan.strategy)),
+            )
 
         def make_classifier(dbn: DBN) -> nn.Module:
-            return build_dbn_classifier(dbn, len(self.classes_), config.finetuning.finetune_dropout, config.training.seed)
+            return build_dbn_classifier(
+                dbn, len(self.classes_), config.finetuning.finetune_dropout, config.training.seed
+            )
 
         return NetworkPlan(partial(self._build_model, config), layers, phase, make_classifier)
 

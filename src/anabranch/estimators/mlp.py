@@ -14,13 +14,20 @@ from anabranch.errors import UsageError
 from anabranch.estimators.classifier import NetworkClassifier
 from anabranch.estimators.inputs import CHUNK, as_tensor
 from anabranch.estimators.network import Auto, ClassWeight, NetworkEstimator
-from anabranch.estimators.parameters import Arithmetic, RandomState, check_unsupported_parameters, get_float_parameter, make_training_options, get_activation
+from anabranch.estimators.parameters import (
+    Arithmetic,
+    RandomState,
+    check_unsupported_parameters,
+    get_activation,
+    get_float_parameter,
+    make_training_options,
+)
 from anabranch.estimators.workers import Workers
 from anabranch.models import Activation, mlp
 from anabranch.optim import Rule, RuleName, Schedule
 from anabranch.strategies import Strategy
 from anabranch.training.config.model import ModelDescription
-from anabranch.training.config.schema import Config, Device, ModelOptions, DefaultsMode, World
+from anabranch.training.config.schema import Config, DefaultsMode, Device, ModelOptions, World
 from anabranch.training.plans import TRAINING, plan_training
 
 _ACTIVATIONS: dict[Activation, Callable[[Tensor], Tensor]] = {
@@ -39,7 +46,9 @@ class LayeredEstimator(NetworkEstimator):
 
     def _build_empty_network(self, dtype: torch.dtype) -> nn.Module:
         sizes = [*(len(weights) for weights in self.coefs_), len(self.intercepts_[-1])]
-        return mlp(sizes, activation=get_activation(self), dropout=self.dropout, generator=torch.Generator(), dtype=dtype)
+        return mlp(
+            sizes, activation=get_activation(self), dropout=self.dropout, generator=torch.Generator(), dtype=dtype
+        )
 
     def _forward(self, rows: Rows) -> Tensor:
         layers = [(as_tensor(w), as_tensor(b)) for w, b in zip(self.coefs_, self.intercepts_, strict=True)]
@@ -166,7 +175,11 @@ class BaseMLP(LayeredEstimator):
     def _make_config(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
         check_unsupported_parameters(self, _UNSUPPORTED_PARAMETERS)
         options = make_training_options(
-            self, x, schedule=schedule, batch_size=self._get_batch_size(x.shape[0], workers), tolerance=self._get_tolerance()
+            self,
+            x,
+            schedule=schedule,
+            batch_size=self._get_batch_size(x.shape[0], workers),
+            tolerance=self._get_tolerance(),
         )
         model = ModelDescription(
             "mlp", (*self._get_layer_sizes(x), len(self.classes_) if hasattr(self, "classes_") else self.n_outputs_)

@@ -18,23 +18,31 @@ from anabranch.data.examples import Rows
 from anabranch.data.labels import weight_tensor
 from anabranch.errors import UsageError
 from anabranch.estimators.holdout import BestWeights, EarlyStopping, ValidationSet, split_validation_indices
-from anabranch.estimators.inputs import LabeledRows, Matrix, as_tensor, assign_weights, wrap_rows, warn_if_unscaled, extract_weights
+from anabranch.estimators.inputs import (
+    LabeledRows,
+    Matrix,
+    as_tensor,
+    assign_weights,
+    extract_weights,
+    warn_if_unscaled,
+    wrap_rows,
+)
 from anabranch.estimators.parameters import (
     Arithmetic,
     RandomState,
+    clip_batch_size,
     get_accepted_dtypes,
     get_choice_parameter,
-    resolve_estimator_strategy,
-    get_schedule,
-    clip_batch_size,
-    get_parameter,
-    sklearn_error_handling,
-    get_rate_parameter_name,
     get_float_parameter,
-    get_optional_float_parameter,
-    get_strategy_name,
     get_int_parameter,
+    get_optional_float_parameter,
+    get_parameter,
+    get_rate_parameter_name,
+    get_schedule,
+    get_strategy_name,
     replace_optimizer_settings,
+    resolve_estimator_strategy,
+    sklearn_error_handling,
 )
 from anabranch.estimators.persistence import SaveLoadMixin
 from anabranch.estimators.workers import Workers, open_workers
@@ -59,8 +67,8 @@ from anabranch.training.build import build_network
 from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.checkpoint import MemoryCheckpoints
 from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES, warn_of_excess_workers
+from anabranch.training.config.resolution import resolve_defaults
 from anabranch.training.config.schema import Config, Device, ParallelOptions, World
-from anabranch.training.config.settled import resolve_defaults
 from anabranch.training.device import resolve_device
 from anabranch.training.plans import Phase
 from anabranch.training.supervise import Supervision
@@ -176,7 +184,9 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
             weights = self._compute_sample_weights(labels, sample_weight)
             if self.early_stopping:
                 fraction = get_float_parameter(self, "validation_fraction", below=1)
-                train_indices, validation_indices = split_validation_indices(labels, fraction, workers.sync_seed(self.random_state))
+                train_indices, validation_indices = split_validation_indices(
+                    labels, fraction, workers.sync_seed(self.random_state)
+                )
                 validation = ValidationSet(wrap_rows(x[validation_indices], labels[validation_indices]), self._outputs)
                 x, labels, weights = (
                     x[train_indices],
@@ -212,9 +222,13 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
         offset = float(np.square(np.asarray(x.mean(axis=0), np.float64)).sum()) if x.ndim == 2 else 0.0
         examples, options = workers.count_examples(x.shape[0]), self._make_config(x, schedule, workers)
         options = options.with_options(seed=workers.all_gather_object(options.training.seed)[0])
-        config = resolve_defaults(options, examples, offset=fmean(workers.all_gather_object(offset)) if workers.sizes else offset)
+        config = resolve_defaults(
+            options, examples, offset=fmean(workers.all_gather_object(offset)) if workers.sizes else offset
+        )
         warn_of_excess_workers(examples, config.parallel.workers, find(config.parallel.strategy))
-        config = config.with_options(device=get_choice_parameter(self, "device", Device), products=str(get_parameter(self, "products")))
+        config = config.with_options(
+            device=get_choice_parameter(self, "device", Device), products=str(get_parameter(self, "products"))
+        )
         with printing_status(print if self.verbose else None):
             return resolve_device(config)
 
@@ -228,11 +242,16 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
                 "sample_weight and class_weight cannot be combined with partitioned=True, because the weights are "
                 "normalized over the full dataset. Remove the weights, or pass all data to every rank."
             )
-        return replace(phase, plan=phase.plan.with_weighted_loss()), wrap_rows(x, append_sample_weights(labels, weights))
+        return replace(phase, plan=phase.plan.with_weighted_loss()), wrap_rows(
+            x, append_sample_weights(labels, weights)
+        )
 
     def _fit_one_epoch(self, x: Any, labels: Tensor, sample_weight: Any, workers: Workers, *, first: bool) -> Self:
         workers = workers.bind_data(x, labels, partitioned=self.partitioned)
-        config, weights = self._resolve_config(x, "constant", workers), self._compute_sample_weights(labels, sample_weight)
+        config, weights = (
+            self._resolve_config(x, "constant", workers),
+            self._compute_sample_weights(labels, sample_weight),
+        )
         phase, rows = self._apply_sample_weights(self._make_phase(config), x, labels, weights, workers)
         setup = f"{type(phase.plan.strategy).__name__}, {self.solver}, {workers.count}" + (
             " processes" if workers.comm else ""
@@ -265,7 +284,11 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
     ) -> NetworkWorkload:
         workers.check_strategy(phase.plan.strategy)
         too_few = len(rows) < SMOKE_TEST_EXAMPLES or workers.sizes  # a partition may have only a few of the classes
-        watch = None if too_few or phase.plan.loss or rows.labels is None else self._make_monitor(config, rows.labels, phase)
+        watch = (
+            None
+            if too_few or phase.plan.loss or rows.labels is None
+            else self._make_monitor(config, rows.labels, phase)
+        )
         plan = self._make_plan(config, replace(phase, plan=replace(phase.plan, progress_check=watch)), warm=warm)
         return NetworkWorkload(plan, workers, config, self._prepare_training_rows(rows, config), early_stopping)
 
@@ -293,8 +316,12 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
     def _make_phase(self, config: Config) -> Phase[Supervision]:
         """Return the supervised training phase, with the estimator's strategy and stopping criterion."""
         phase = type(self)._PHASE(config)
-        strategy = resolve_estimator_strategy(self.strategy, replace_optimizer_settings(phase.plan.strategy, self._extend_optimizer_settings))
-        return replace(phase, plan=replace(phase.plan, strategy=strategy, stopping=self._make_stopping(phase.plan.stopping)))
+        strategy = resolve_estimator_strategy(
+            self.strategy, replace_optimizer_settings(phase.plan.strategy, self._extend_optimizer_settings)
+        )
+        return replace(
+            phase, plan=replace(phase.plan, strategy=strategy, stopping=self._make_stopping(phase.plan.stopping))
+        )
 
     def _extend_optimizer_settings(self, rule: Rule) -> Rule:
         """Return `rule` with the optimizer settings that only estimators have, such as Nesterov momentum."""
@@ -304,7 +331,11 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
         """Return the stopping criterion: `default`, adjusted for `early_stopping` and `n_iter_no_change`."""
         requested, tol = self.n_iter_no_change, get_optional_float_parameter(self, "tol")
         patience = (
-            default.limit if requested == inf else None if requested is None else get_int_parameter(self, "n_iter_no_change", 1)
+            default.limit
+            if requested == inf
+            else None
+            if requested is None
+            else get_int_parameter(self, "n_iter_no_change", 1)
         )
         if self.early_stopping:
             return Patience(patience or _PATIENCE, default.limit, _TOLERANCE if tol is None else tol)
@@ -312,7 +343,11 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
 
     def _get_tolerance(self) -> float | None:
         """Return the tolerance of the convergence check on the RMS training error, or None if the check is disabled."""
-        return get_optional_float_parameter(self, "tol") if self.n_iter_no_change is None or self.tol is not None else _TOLERANCE
+        return (
+            get_optional_float_parameter(self, "tol")
+            if self.n_iter_no_change is None or self.tol is not None
+            else _TOLERANCE
+        )
 
     def _rebuild_network(self) -> nn.Module:
         """Return a network with the fitted weights."""
@@ -327,7 +362,9 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
         return self._forward(wrap_rows(x))
 
     def _validate_inputs(self, X: Matrix, y: Any, *, reset: bool) -> Any:
-        dtypes = get_accepted_dtypes(get_choice_parameter(self, "dtype", Arithmetic)) if reset else [self.coefs_[0].dtype]
+        dtypes = (
+            get_accepted_dtypes(get_choice_parameter(self, "dtype", Arithmetic)) if reset else [self.coefs_[0].dtype]
+        )
         x, targets = validate_data(self, X, y, accept_sparse="csr", dtype=dtypes, reset=reset, multi_output=True)
         if reset:
             self._warn_if_unscaled(x)
@@ -346,7 +383,9 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
 
     def _get_batch_size(self, examples: int, workers: Workers) -> int | None:
         requested = None if self.batch_size == "auto" else get_int_parameter(self, "batch_size", 1)
-        return None if requested is None else clip_batch_size(requested, workers.count_examples(examples), workers.count)
+        return (
+            None if requested is None else clip_batch_size(requested, workers.count_examples(examples), workers.count)
+        )
 
     def _describe_epoch(self, epoch: Epoch, seconds: float) -> str:
         result = f"{epoch.task}, epoch {epoch.number}: {epoch.quantity} {epoch.error:.4g}"

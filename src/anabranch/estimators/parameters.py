@@ -40,7 +40,9 @@ def get_int_parameter(estimator: Any, name: str, minimum: int) -> int:
     return int(check_scalar(getattr(estimator, name), name, Integral, min_val=minimum))
 
 
-def get_float_parameter(estimator: Any, name: str, minimum: float = 0.0, below: float = inf, *, positive: bool = False) -> float:
+def get_float_parameter(
+    estimator: Any, name: str, minimum: float = 0.0, below: float = inf, *, positive: bool = False
+) -> float:
     """Return the estimator's parameter `name`, after checking that it is a number in [minimum, below).
 
     With `positive`, the lower bound is exclusive.
@@ -237,7 +239,9 @@ def get_schedule(estimator: Any) -> Schedule:
 
 def get_activation(estimator: Any) -> Activation:
     """Return the activation of the hidden layers, translating scikit-learn's "logistic" to "sigmoid"."""
-    activation = "sigmoid" if estimator.activation == "logistic" else get_choice_parameter(estimator, "activation", Activation)
+    activation = (
+        "sigmoid" if estimator.activation == "logistic" else get_choice_parameter(estimator, "activation", Activation)
+    )
     return cast(Activation, activation)
 
 

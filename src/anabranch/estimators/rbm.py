@@ -15,36 +15,42 @@ from torch import Tensor
 
 from anabranch.errors import UsageError
 from anabranch.estimators.boltzmann import RBMLearner
-from anabranch.estimators.inputs import CHUNK, Matrix, as_tensor, wrap_rows, warn_if_unscaled
+from anabranch.estimators.inputs import CHUNK, Matrix, as_tensor, warn_if_unscaled, wrap_rows
 from anabranch.estimators.parameters import (
     Arithmetic,
     RandomState,
+    clip_batch_size,
+    draw_seed,
     get_accepted_dtypes,
     get_choice_parameter,
-    resolve_estimator_strategy,
-    draw_seed,
-    clip_batch_size,
-    get_parameter,
-    sklearn_error_handling,
-    resolve_estimator_precision,
     get_float_parameter,
-    random_state_to_seed,
-    get_strategy_name,
     get_int_parameter,
+    get_parameter,
+    get_strategy_name,
+    random_state_to_seed,
+    resolve_estimator_precision,
+    resolve_estimator_strategy,
+    sklearn_error_handling,
 )
 from anabranch.estimators.persistence import SaveLoadMixin
 from anabranch.estimators.workers import Workers, open_workers
 from anabranch.kernels import Array
 from anabranch.models import DBN, RBM
 from anabranch.models.gibbs import Gibbs, impute_by_gibbs_sampling, sample_tempered_states
-from anabranch.objectives.evaluation.partition import RUNS, STEPS, LogPartition, score_examples, compute_top_log_partition
+from anabranch.objectives.evaluation.partition import (
+    RUNS,
+    STEPS,
+    LogPartition,
+    compute_top_log_partition,
+    score_examples,
+)
 from anabranch.objectives.likelihood import init_biases_from_mean
 from anabranch.optim import Rule
 from anabranch.strategies import SampledAveraging, Strategy, strategy
 from anabranch.strategies.catalogue import Options
 from anabranch.training.callbacks.base import Epoch
 from anabranch.training.config.schema import BiasStart, Config, Device, TrainingOptions, World
-from anabranch.training.device import using_device, resolve_device
+from anabranch.training.device import resolve_device, using_device
 from anabranch.utils.cores import using_threads
 from anabranch.utils.launch_info import SINGLE_PROCESS_BACKENDS
 from anabranch.utils.status import printing_status
@@ -191,7 +197,9 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
             ValueError: A parameter or X is invalid, or training diverged.
         """
         with sklearn_error_handling(self, "learning_rate"), open_workers(self) as workers:
-            x = self._validate_inputs(X, get_accepted_dtypes(get_choice_parameter(self, "dtype", Arithmetic)), reset=True)
+            x = self._validate_inputs(
+                X, get_accepted_dtypes(get_choice_parameter(self, "dtype", Arithmetic)), reset=True
+            )
             workers = workers.bind_data(x, None, partitioned=self.partitioned)
             learner, epochs = self._make_learner(x.shape[0], x.dtype, workers), get_int_parameter(self, "n_iter", 0)
             rng = check_random_state(workers.sync_seed(self.random_state))
@@ -219,7 +227,11 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
         """
         first = not hasattr(self, "components_")
         with sklearn_error_handling(self, "learning_rate"), using_device(self.device):
-            dtypes = get_accepted_dtypes(get_choice_parameter(self, "dtype", Arithmetic)) if first else [self.components_.dtype]
+            dtypes = (
+                get_accepted_dtypes(get_choice_parameter(self, "dtype", Arithmetic))
+                if first
+                else [self.components_.dtype]
+            )
             x = self._validate_inputs(X, dtypes, reset=first)
             if self.partitioned or get_parameter(self, "world") not in (None, *SINGLE_PROCESS_BACKENDS):
                 raise UsageError("partial_fit runs on a single worker. Remove backend and partitioned, or use fit.")
@@ -298,7 +310,9 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
         """
         rows = None if X is None else wrap_rows(self._validate_for_inference(X))
         with self._sampling(runs) as gibbs:
-            return compute_top_log_partition(DBN.from_rbms([gibbs.rbm]), rows, runs=runs, steps=steps, seed=random_state_to_seed(self.random_state))
+            return compute_top_log_partition(
+                DBN.from_rbms([gibbs.rbm]), rows, runs=runs, steps=steps, seed=random_state_to_seed(self.random_state)
+            )
 
     @with_default_modes
     def impute(self, X: Matrix, *, steps: int = 500) -> Array:
@@ -308,7 +322,9 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
         """
         with self._sampling(len(X)) as gibbs:
             x = validate_data(self, X, ensure_all_finite="allow-nan", dtype=self.components_.dtype, reset=False)
-            return torch.cat([impute_by_gibbs_sampling(gibbs, part, steps) for part in torch.split(as_tensor(x), CHUNK)]).numpy()
+            return torch.cat(
+                [impute_by_gibbs_sampling(gibbs, part, steps) for part in torch.split(as_tensor(x), CHUNK)]
+            ).numpy()
 
     @with_default_modes
     def sample(self, n_samples: int = 1, *, steps: int = 1000, temperatures: int = 10) -> Array:
@@ -320,7 +336,11 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
             temperatures: Number of temperatures per sample.
         """
         with self._sampling(n_samples * temperatures) as gibbs:
-            return gibbs.sample_visible(sample_tempered_states(gibbs, n_samples, temperatures, range(steps))).bool().numpy()
+            return (
+                gibbs.sample_visible(sample_tempered_states(gibbs, n_samples, temperatures, range(steps)))
+                .bool()
+                .numpy()
+            )
 
     @contextmanager
     def _sampling(self, chains: int) -> Iterator[Gibbs]:
@@ -343,19 +363,27 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
         return torch.cat([rbm.pseudo_likelihood_at(batch.x, unit) for batch, unit in parts]).numpy()
 
     def _describe_epoch(self, x: Any, rbm: RBM, epoch: Epoch, seconds: float) -> str:
-        score = float(self._compute_pseudo_likelihood(RBM.from_parameters(*(p.cpu() for p in rbm.parameters())), x).mean())
+        score = float(
+            self._compute_pseudo_likelihood(RBM.from_parameters(*(p.cpu() for p in rbm.parameters())), x).mean()
+        )
         name = type(self).__name__
         return f"[{name}] Iteration {epoch.number}, pseudo-likelihood = {score:.2f}, time = {seconds:.2f}s"
 
     def _make_learner(self, examples: int, dtype: np.dtype[Any], workers: Workers) -> RBMLearner:
         name, batch = get_strategy_name(self.strategy), get_int_parameter(self, "batch_size", 1)
-        rule = Rule("sgd", get_float_parameter(self, "learning_rate", positive=True), get_float_parameter(self, "momentum", below=1))
+        rule = Rule(
+            "sgd",
+            get_float_parameter(self, "learning_rate", positive=True),
+            get_float_parameter(self, "momentum", below=1),
+        )
         configured = strategy(name, rule, Options())
         if isinstance(configured, SampledAveraging):
             raise UsageError(
                 f"Strategy {name} needs a loss to minimize, but contrastive divergence has none. Use another strategy."
             )
-        options = TrainingOptions(dtype=resolve_estimator_precision(self.dtype, dtype), device=get_choice_parameter(self, "device", Device))
+        options = TrainingOptions(
+            dtype=resolve_estimator_precision(self.dtype, dtype), device=get_choice_parameter(self, "device", Device)
+        )
         config = Config(training=options).with_options(products=str(get_parameter(self, "products")))
         with printing_status(print if self.verbose else None):
             config = resolve_device(config)

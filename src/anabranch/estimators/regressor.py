@@ -10,7 +10,11 @@ from torch import Tensor, nn
 from anabranch.errors import UsageError
 from anabranch.estimators.inputs import Matrix
 from anabranch.estimators.mlp import BaseMLP
-from anabranch.estimators.parameters import check_unsupported_parameters, sklearn_error_handling, get_rate_parameter_name
+from anabranch.estimators.parameters import (
+    check_unsupported_parameters,
+    get_rate_parameter_name,
+    sklearn_error_handling,
+)
 from anabranch.estimators.workers import Workers, open_workers
 from anabranch.kernels import Array
 from anabranch.utils.torch_modes import with_default_modes
@@ -129,7 +133,9 @@ class MLPRegressor(RegressorMixin, BaseMLP):
         first = not hasattr(self, "coefs_")
         with sklearn_error_handling(self, get_rate_parameter_name(self)), open_workers(self) as workers:
             x, y = self._validate_inputs(X, y, reset=first)
-            return self._fit_one_epoch(x, self._encode_targets(y, workers, warm=not first), sample_weight, workers, first=first)
+            return self._fit_one_epoch(
+                x, self._encode_targets(y, workers, warm=not first), sample_weight, workers, first=first
+            )
 
     @with_default_modes
     def predict(self, X: Matrix) -> Array:
@@ -137,11 +143,15 @@ class MLPRegressor(RegressorMixin, BaseMLP):
         return self._predict_logits(X).squeeze(1).double().numpy()
 
     def _encode_targets(self, y: Any, workers: Workers, *, warm: bool) -> Tensor:
-        check_unsupported_parameters(self, {"class_weight": "applies only to classifiers. Pass sample_weight to fit instead"})
+        check_unsupported_parameters(
+            self, {"class_weight": "applies only to classifiers. Pass sample_weight to fit instead"}
+        )
         y = np.asarray(y, np.float64).reshape(len(y), -1)
         if not warm:
             moments = [y.mean(0).tolist(), y.var(0).tolist()]
-            means, variances = np.array(workers.all_gather_object(moments) if self.partitioned else [moments]).swapaxes(0, 1)
+            means, variances = np.array(workers.all_gather_object(moments) if self.partitioned else [moments]).swapaxes(
+                0, 1
+            )
             deviation = np.sqrt(variances.mean(0) + means.var(0))
             self.target_mean_, self.target_scale_ = means.mean(0), np.where(deviation > 0, deviation, 1.0)
             self.n_outputs_, self.out_activation_ = y.shape[1], "linear"
@@ -150,7 +160,9 @@ class MLPRegressor(RegressorMixin, BaseMLP):
         return torch.from_numpy((y - self.target_mean_) / self.target_scale_)
 
     def _set_fitted_attributes(self, network: nn.Module, losses: list[float], epochs: int) -> Self:
-        return super()._set_fitted_attributes(_rescale_outputs(network, self.target_scale_, self.target_mean_), losses, epochs)
+        return super()._set_fitted_attributes(
+            _rescale_outputs(network, self.target_scale_, self.target_mean_), losses, epochs
+        )
 
     def _rebuild_network(self) -> nn.Module:
         return _rescale_outputs(

@@ -18,15 +18,21 @@ from anabranch.data.examples import Rows
 from anabranch.data.sketch import ROWS, Fingerprint, compute_fingerprint
 from anabranch.errors import DataError, UsageError
 from anabranch.estimators.inputs import wrap_rows
-from anabranch.estimators.parameters import RandomState, get_parameter, random_state_to_seed, get_int_parameter
+from anabranch.estimators.parameters import RandomState, get_int_parameter, get_parameter, random_state_to_seed
 from anabranch.strategies import Shard, Strategy
 from anabranch.strategies.declaration import capabilities_of
 from anabranch.training.config.schema import Config, ParallelOptions, World
 from anabranch.training.device import using_device
-from anabranch.training.partitions import check_partitioned, check_one_worker_per_process, gather_partition_sizes
-from anabranch.training.world import check_ranks_launched, is_standalone, count_process_cores, resolve_backend
+from anabranch.training.partitions import check_one_worker_per_process, check_partitioned, gather_partition_sizes
+from anabranch.training.world import check_ranks_launched, count_process_cores, is_standalone, resolve_backend
 from anabranch.utils.cores import choose_thread_count
-from anabranch.utils.launch_info import count_process_group_ranks, is_in_mpi_pool, ignoring_launcher, count_mpi_ranks, count_torchrun_ranks
+from anabranch.utils.launch_info import (
+    count_mpi_ranks,
+    count_process_group_ranks,
+    count_torchrun_ranks,
+    ignoring_launcher,
+    is_in_mpi_pool,
+)
 from anabranch.utils.notices import notice
 
 R = TypeVar("R")
@@ -103,7 +109,9 @@ class Workers:
             torch.linspace(0, x.shape[0] - 1, ROWS, dtype=torch.float64).long(), torch.float64
         )
         fingerprint = replace(compute_fingerprint(rows := Examples(sample.x, sample.y), rows, 0), examples=x.shape[0])
-        if difference := Fingerprint.from_json(self.all_gather_object(fingerprint.as_json())[0]).difference(fingerprint):
+        if difference := Fingerprint.from_json(self.all_gather_object(fingerprint.as_json())[0]).difference(
+            fingerprint
+        ):
             raise DataError(
                 f"X and y differ from the data on rank 0 ({difference}). Pass the same data on all ranks, or set "
                 "partitioned=True."

@@ -156,7 +156,11 @@ class _NetworkPhases(RankPhases):
             phase and replace(phase, workers=comm.size, servers=0) for phase in (plan.training, plan.finetuning)
         )
         super().__init__(comm, training, finetuning)
-        self._workload, self._journal, self._is_first = workload, journal, comm.rank == workload.workers.first_local_rank
+        self._workload, self._journal, self._is_first = (
+            workload,
+            journal,
+            comm.rank == workload.workers.first_local_rank,
+        )
         self._model = plan.make_model().to(workload.numerics.device)
 
     def train(self, name: str, phase: Phase[Any], comm: Communicator) -> None:

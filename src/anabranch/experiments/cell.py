@@ -22,7 +22,7 @@ from typing import Any, get_args
 
 from anabranch.errors import AnabranchError, DivergedError, Interrupted, UsageError
 from anabranch.experiments.failure import FAILURE_FILE, has_failed_with
-from anabranch.experiments.report.wanted import REPORTS_ENV_VAR
+from anabranch.experiments.report.enabled import REPORTS_ENV_VAR
 from anabranch.objectives import Precision
 from anabranch.training.resume import load_run_config
 from anabranch.training.run_directory import RunDirectory, SweepDirectory, read_json, unreadable_error
@@ -56,7 +56,11 @@ class CellProcess:
         _start_fork_server()
         child_end, self._alive = _context.Pipe(duplex=False)
         self._stderr_path, self._ended = stderr_path, threading.Event()
-        environment = os.environ | SINGLE_THREAD_ENV | {REPORTS_ENV_VAR: "none", FAILURE_FILE: str(failure.absolute()) if failure else ""}
+        environment = (
+            os.environ
+            | SINGLE_THREAD_ENV
+            | {REPORTS_ENV_VAR: "none", FAILURE_FILE: str(failure.absolute()) if failure else ""}
+        )
         run_arguments = (list(arguments), environment, Path.cwd(), stderr_path.absolute(), child_end)
         self._process = _context.Process(target=_run, args=run_arguments, daemon=True)
         with _hide_main_module():
@@ -271,7 +275,9 @@ def is_cell_locked(cell: Cell, folder: Path) -> bool:
     return any(run.is_locked() for run in (RunDirectory(path), *SweepDirectory(path).find_runs()))
 
 
-def finalize_cell(cell: Cell, folder: Path, exit_code: int, stderr: str, seconds: float, others: float = 0.0) -> Outcome:
+def finalize_cell(
+    cell: Cell, folder: Path, exit_code: int, stderr: str, seconds: float, others: float = 0.0
+) -> Outcome:
     """Read the results of a cell whose process has exited, store them in `result.json` and return them.
 
     A cell that was stopped by a signal raises `Interrupted`, and a failed cell raises `AnabranchError`.

@@ -39,7 +39,9 @@ class ScalingBenchmark:
     def cell(self) -> Cell:
         """Experiment cell that times the network at every rank count."""
         counts = ",".join(map(str, self.ranks))
-        return Cell(self.folder, ("split", "--model", self.model, *self.cluster_arguments, "--ranks", counts), self.cost)
+        return Cell(
+            self.folder, ("split", "--model", self.model, *self.cluster_arguments, "--ranks", counts), self.cost
+        )
 
     def entries(self, outcomes: Mapping[str, Outcome]) -> list[Entry]:
         """Return a table row with the speed-up for each rank count above 1."""

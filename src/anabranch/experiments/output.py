@@ -11,8 +11,8 @@ from rich.table import Table
 from rich.text import Text
 
 from anabranch.errors import AnabranchError
-from anabranch.experiments.report.wanted import are_reports_enabled
-from anabranch.utils.formatting import shell_quote, escape_unprintable
+from anabranch.experiments.report.enabled import are_reports_enabled
+from anabranch.utils.formatting import escape_unprintable, shell_quote
 from anabranch.utils.status import logger
 
 
@@ -23,7 +23,10 @@ def write_html_report(folder: Path) -> None:
     """
     if not are_reports_enabled():
         return
-    from anabranch.experiments.report.draw import REPORT_FILE, render_report  # Imported late because it is slow to load.
+    from anabranch.experiments.report.render import (  # Imported late because it is slow to load.
+        REPORT_FILE,
+        render_report,
+    )
 
     try:
         render_report(folder)

@@ -39,11 +39,15 @@ class Reproduction:
     def run(self, jobs: int, console: Console) -> dict[str, Outcome]:
         """Run the unfinished cells, `jobs` at a time, and return the outcomes of all cells."""
         with StopFlag().listening(announce=False) as flag:
-            return Runner(self.folder / "cells", jobs, ExperimentProgress(console, sample=jobs), flag, PLAIN_DEFAULTS).run(self.cells)
+            return Runner(
+                self.folder / "cells", jobs, ExperimentProgress(console, sample=jobs), flag, PLAIN_DEFAULTS
+            ).run(self.cells)
 
     def read_finished(self) -> PartialResults[Outcome]:
         """Return the outcomes of the cells that have finished so far."""
-        return PartialResults({cell.name: outcome for cell in self.cells if (outcome := load_outcome(cell, self.folder / "cells"))})
+        return PartialResults(
+            {cell.name: outcome for cell in self.cells if (outcome := load_outcome(cell, self.folder / "cells"))}
+        )
 
     def make_findings(self, outcomes: Mapping[str, Outcome]) -> Findings:
         """Return the tables, charts and notes that can be built from `outcomes`."""

@@ -11,7 +11,15 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
 from anabranch.errors import AnabranchError, Interrupted
-from anabranch.experiments.cell import Cell, CellProcess, Outcome, finalize_cell, load_outcome, is_cell_locked, start_cell
+from anabranch.experiments.cell import (
+    Cell,
+    CellProcess,
+    Outcome,
+    finalize_cell,
+    is_cell_locked,
+    load_outcome,
+    start_cell,
+)
 from anabranch.utils.cores import LoadMonitor, format_load_warning
 from anabranch.utils.files import make_folder
 from anabranch.utils.formatting import format_count
@@ -118,7 +126,9 @@ class DurationEstimator:
         self._durations.append(duration)
         total = now - self._start_time + self._left * sum(self._durations) / len(self._durations)
         if self._left and total >= NOTABLE_SECONDS:
-            self._log(f"{format_count(self._left, 'run')} remaining. Estimated total time: {format_rough_duration(total)}.")
+            self._log(
+                f"{format_count(self._left, 'run')} remaining. Estimated total time: {format_rough_duration(total)}."
+            )
 
 
 def format_rough_duration(seconds: float) -> str:
@@ -234,7 +244,9 @@ class Runner:
             with self._lock:
                 self._running.discard(process)
         background_load = watch.measure_other_load() if cell.exclusive else 0.0
-        return finalize_cell(cell, self._folder, code, process.read_stderr(), time.monotonic() - start_time, background_load)
+        return finalize_cell(
+            cell, self._folder, code, process.read_stderr(), time.monotonic() - start_time, background_load
+        )
 
     def _wait_until_unlocked(self, cell: Cell) -> None:
         """Wait until no other process locks the cell's run directory.

@@ -12,20 +12,20 @@ from rich.table import Table
 
 from anabranch.comm.costs import KINDS
 from anabranch.errors import UsageError, flag
-from anabranch.experiments.report.sharing import PLANS_FILE
-from anabranch.experiments.report.wanted import are_reports_enabled
+from anabranch.experiments.report.enabled import are_reports_enabled
+from anabranch.experiments.report.model_parallel import PLANS_FILE
 from anabranch.models.parallel.plan import build_split_plan
 from anabranch.objectives import Precision
 from anabranch.simulation.cluster import Placement, load_cluster, to_toml
-from anabranch.simulation.pictures import draw_partition, draw_timeline
-from anabranch.simulation.planner import PlanChoice, PlanCost, PlanningProblem, ParallelPlan, describe_choice
+from anabranch.simulation.planner import ParallelPlan, PlanChoice, PlanCost, PlanningProblem, describe_choice
+from anabranch.simulation.plots import draw_partition, draw_timeline
 from anabranch.simulation.replica import ReplicaLayout, StepTime, build_meta_network, parse_memory, simulate_step_time
 from anabranch.simulation.trace import write_trace
 from anabranch.training.config.checks import check_recomputing
 from anabranch.training.config.parallel import CutArgument
 from anabranch.training.config.schema import ModelOptions
 from anabranch.utils.files import make_folder, write_json, write_text
-from anabranch.utils.formatting import format_count, format_three_digits, format_duration
+from anabranch.utils.formatting import format_count, format_duration, format_three_digits
 from anabranch.utils.status import logger
 
 Row = dict[str, Any]
@@ -131,7 +131,10 @@ def make_job(options: SplitArguments, ranks: int) -> PlanningProblem:
         raise UsageError(f"--microbatches must be at least 1, got {options.microbatches}.")
     check_recomputing(options.cut, options.microbatches, recompute=options.recompute)
     memory = math.inf if options.memory is None else parse_memory(options.memory)
-    cluster, (network, width) = load_cluster(options.cluster), build_meta_network(ModelOptions(options.model), options.dtype)
+    cluster, (network, width) = (
+        load_cluster(options.cluster),
+        build_meta_network(ModelOptions(options.model), options.dtype),
+    )
     cores, per_node = cluster.nodes.cores, options.tasks_per_node
     if ranks > (total_cores := cluster.nodes.count * cores):
         raise UsageError(
@@ -163,7 +166,9 @@ def time_step(options: SplitArguments, job: PlanningProblem, ranks: int) -> Step
     return timing
 
 
-def write_results(folder: Path, options: SplitArguments, job: PlanningProblem, timings: Sequence[StepTime], choice: PlanChoice) -> None:
+def write_results(
+    folder: Path, options: SplitArguments, job: PlanningProblem, timings: Sequence[StepTime], choice: PlanChoice
+) -> None:
     """Write the results to `folder` and plot the best parallel plan.
 
     If the best plan uses no model parallelism, the largest rank count is plotted instead.

@@ -13,8 +13,8 @@ from torch import Tensor
 
 Array = np.ndarray[Any, Any]
 
-P = ParamSpec("Given")
-R = TypeVar("Found")
+P = ParamSpec("P")
+R = TypeVar("R")
 Function = TypeVar("Function", bound=Callable[..., Any])
 
 HELPERS: list[Callable[..., Any]] = []

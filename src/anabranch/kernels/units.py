@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from anabranch.kernels.kernel import Array, compiled, kernel_helper, load, sigmoid, store
-from anabranch.kernels.noise import count_words64, sfc64, draw_shard_words
+from anabranch.kernels.noise import count_words64, draw_shard_words, sfc64
 
 _WORDS = np.float32(65536)
 _MIDDLE = np.float32(0.5)

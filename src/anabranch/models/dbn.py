@@ -49,7 +49,9 @@ class DBN(nn.Module):
         if len(sizes) < 2:
             raise UsageError(f"A DBN needs an input size and at least one hidden size, but got sizes {list(sizes)}.")
         super().__init__()
-        self.rbms = nn.ModuleList(iter_rbms(sizes, units=units, groups=groups, std=std, generator=generator, dtype=dtype))
+        self.rbms = nn.ModuleList(
+            iter_rbms(sizes, units=units, groups=groups, std=std, generator=generator, dtype=dtype)
+        )
 
     @classmethod
     def from_rbms(cls, rbms: Sequence[RBM]) -> "DBN":

@@ -77,7 +77,11 @@ class Gibbs:
             field = self.rbm.field(h)
         if beta is not None:
             field.lerp_(self.base, 1 - beta)
-        return self.sample_binary(field) if self.rbm.units == "bernoulli" else self.rbm.sample_from_field(field, self.generator)
+        return (
+            self.sample_binary(field)
+            if self.rbm.units == "bernoulli"
+            else self.rbm.sample_from_field(field, self.generator)
+        )
 
     def run(self, v: Tensor, steps: int) -> Tensor:
         """Run `steps` full Gibbs steps from the visible states `v`, and return the final visible states."""
@@ -119,7 +123,9 @@ def sample_tempered_states(gibbs: Gibbs, count: int, temperatures: int, steps: I
     """
     if min(count, temperatures) < 1:
         raise UsageError(f"Cannot draw {count} samples at {temperatures} temperatures. Both must be at least 1.")
-    h = gibbs.sample_binary(gibbs.rbm.weight.new_zeros(temperatures * count, gibbs.rbm.hidden)).view(temperatures, count, -1)
+    h = gibbs.sample_binary(gibbs.rbm.weight.new_zeros(temperatures * count, gibbs.rbm.hidden)).view(
+        temperatures, count, -1
+    )
     for _ in steps:
         gibbs.run_tempering_step(h)
     return h[0]

@@ -60,7 +60,9 @@ def mlp(
         torch.Size([8, 10])
     """
     init = init or start  # deprecated
-    modules = iter_mlp_layers(sizes, activation=activation, dropout=dropout, init=init, generator=generator, dtype=dtype)
+    modules = iter_mlp_layers(
+        sizes, activation=activation, dropout=dropout, init=init, generator=generator, dtype=dtype
+    )
     network = nn.Sequential(*modules)
     flat_parameters(network)
     return network

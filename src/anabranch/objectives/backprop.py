@@ -12,10 +12,20 @@ from torch.utils._pytree import tree_map_only
 
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError
-from anabranch.models.flat import FlatParameters, trained_parameters, split_into_views
+from anabranch.models.flat import FlatParameters, split_into_views, trained_parameters
 from anabranch.models.modes import evaluating
 from anabranch.models.state import CurrentBuffers, ModuleState
-from anabranch.objectives.base import OutputLoss, Objective, NetworkPart, Precision, GradientReadyCallback, Shape, LossAndGradients, RandomStream, loss_to_scalar
+from anabranch.objectives.base import (
+    GradientReadyCallback,
+    LossAndGradients,
+    NetworkPart,
+    Objective,
+    OutputLoss,
+    Precision,
+    RandomStream,
+    Shape,
+    loss_to_scalar,
+)
 from anabranch.objectives.factors import LinearFactors, SufficientFactors
 from anabranch.objectives.numerics import ModuleNoise
 from anabranch.objectives.sharing import share_state
@@ -210,7 +220,9 @@ class BackPropagation(Objective):
         """Return the whole module as a single group of layers, for strategies that train such groups separately."""
         return LocalNetworkPart(self, self._module)
 
-    def differentiate(self, outputs: Callable[[], Tensor], cost: OutputLoss | None, y: Tensor | None) -> tuple[float, Tensor]:
+    def differentiate(
+        self, outputs: Callable[[], Tensor], cost: OutputLoss | None, y: Tensor | None
+    ) -> tuple[float, Tensor]:
         """Call `outputs()` to run a forward pass, and return the loss of the result and its gradient [P].
 
         The loss is `cost(result)` or, if `cost` is None, the objective's loss with the targets `y`.

@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.autograd.function import once_differentiable
 from torch.nn import functional as F
 
-from anabranch.kernels import INACTIVE, Array, Memory, max_pool_relu, max_pool_relu_backward, im2col
+from anabranch.kernels import INACTIVE, Array, Memory, im2col, max_pool_relu, max_pool_relu_backward
 from anabranch.models.convolutional import ConvolutionalNetwork
 from anabranch.models.convolutional.description import compute_pooled_size
 from anabranch.models.modes import has_hooks
@@ -159,7 +159,9 @@ class _BiasReluPool(torch.autograd.Function):
         """Add `bias` to `x` [n, channels, height, width], then apply max pooling and ReLU."""
         rows, columns = (compute_pooled_size(side, size, stride) for side in x.shape[2:])
         out, ctx.chosen = (_empty_images(len(x), rows, columns, len(bias), dtype) for dtype in (x.dtype, torch.uint8))
-        max_pool_relu(_channels_last_array(x), Memory(bias).array, size, stride, Memory(out).array, Memory(ctx.chosen).array)
+        max_pool_relu(
+            _channels_last_array(x), Memory(bias).array, size, stride, Memory(out).array, Memory(ctx.chosen).array
+        )
         ctx.shape, ctx.bias, ctx.window = x.shape, bias, (size, stride)
         return out.permute(0, 3, 1, 2)
 

@@ -18,7 +18,7 @@ error is halved; and an L2 penalty is optional.
 import torch
 
 from anabranch.errors import UsageError, flag
-from anabranch.kernels import Memory, sigmoid_forward, corrupt, sigmoid_backward, visible_delta
+from anabranch.kernels import Memory, corrupt, sigmoid_backward, sigmoid_forward, visible_delta
 from anabranch.models.rbm import RBM
 from anabranch.objectives.base import Precision, check_width
 from anabranch.objectives.layer import RBMObjective

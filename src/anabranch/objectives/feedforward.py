@@ -16,10 +16,10 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.errors import UsageError
-from anabranch.kernels import Memory, Noise, sigmoid_forward, sigmoid_backward, softmax_delta
-from anabranch.kernels.feedforward import relu_backward, relu_forward, tanh_forward, tanh_backward
+from anabranch.kernels import Memory, Noise, sigmoid_backward, sigmoid_forward, softmax_delta
+from anabranch.kernels.feedforward import relu_backward, relu_forward, tanh_backward, tanh_forward
 from anabranch.models.modes import has_hooks
-from anabranch.objectives.base import FlatObjective, Precision, GradientReadyCallback, check_width
+from anabranch.objectives.base import FlatObjective, GradientReadyCallback, Precision, check_width
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.objectives.layer import Layer
 from anabranch.optim import FlatOptimizer
@@ -177,7 +177,11 @@ class _Workspace:
 
 def is_sigmoid_mlp(network: nn.Module) -> bool:
     """Return whether `SigmoidBackPropagation` can train `network`."""
-    return find_fused_activation(network) is nn.Sigmoid and isinstance(next(network.children()), nn.Linear) and is_on_cpu(network)
+    return (
+        find_fused_activation(network) is nn.Sigmoid
+        and isinstance(next(network.children()), nn.Linear)
+        and is_on_cpu(network)
+    )
 
 
 def is_on_cpu(network: nn.Module) -> bool:

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from anabranch.errors import UsageError
-from anabranch.kernels import Memory, Noise, momentum_step, finish_momentum_step
+from anabranch.kernels import Memory, Noise, finish_momentum_step, momentum_step
 from anabranch.kernels.products import MatmulBackends, get_matmul_backend
 from anabranch.models.rbm import RBM
 from anabranch.objectives.base import FlatObjective, Precision

@@ -31,7 +31,13 @@ def build_contrastive_divergence(
         )
     if rbm.weight.device.type == "cpu":
         return ContrastiveDivergence(
-            rbm, k=k, chains=chains, sampled=sampled, track_reconstruction=track_reconstruction, weight_cost=weight_cost, precision=precision
+            rbm,
+            k=k,
+            chains=chains,
+            sampled=sampled,
+            track_reconstruction=track_reconstruction,
+            weight_cost=weight_cost,
+            precision=precision,
         )
     return PlainContrastiveDivergence(
         rbm,

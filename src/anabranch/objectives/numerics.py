@@ -12,7 +12,7 @@ from anabranch.kernels import Noise, sample_binary_states
 from anabranch.kernels.noise import ALL_UNITS, UnitOffsets
 from anabranch.kernels.products import PLAIN, using_matmul_backend
 from anabranch.models.rbm import bernoulli
-from anabranch.objectives.base import Precision, SeedableStream, RandomStream, matmul_dtype, weight_dtype
+from anabranch.objectives.base import Precision, RandomStream, SeedableStream, matmul_dtype, weight_dtype
 from anabranch.seeding import global_generators, private_generators
 from anabranch.utils.torch_modes import allowing_tf32
 

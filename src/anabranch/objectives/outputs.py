@@ -10,10 +10,16 @@ from torch.nn import functional as F
 from anabranch.kernels.products import PLAIN, get_matmul_backend
 from anabranch.models.parallel.network import SplitNetwork
 from anabranch.objectives.backprop import BackPropagation, Loss
-from anabranch.objectives.base import Objective, Precision, GradientReadyCallback, RandomStream
+from anabranch.objectives.base import GradientReadyCallback, Objective, Precision, RandomStream
 from anabranch.objectives.convolutional import build_fast_forward
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.objectives.feedforward import FusedBackPropagation, SigmoidBackPropagation, is_sigmoid_mlp, is_on_cpu, find_fused_activation
+from anabranch.objectives.feedforward import (
+    FusedBackPropagation,
+    SigmoidBackPropagation,
+    find_fused_activation,
+    is_on_cpu,
+    is_sigmoid_mlp,
+)
 from anabranch.objectives.split import SplitBackPropagation
 from anabranch.objectives.wrapped import Penalised, Wrapped
 from anabranch.optim import FlatOptimizer
@@ -145,4 +151,6 @@ def _should_fuse(network: nn.Module) -> bool:
     The fused kernels always apply dropout, so they are not used if only some submodules are in evaluation mode.
     """
     one_mode = len({module.training for module in network.modules()}) == 1
-    return get_matmul_backend() != PLAIN and one_mode and find_fused_activation(network) is not None and is_on_cpu(network)
+    return (
+        get_matmul_backend() != PLAIN and one_mode and find_fused_activation(network) is not None and is_on_cpu(network)
+    )

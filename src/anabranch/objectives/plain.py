@@ -15,7 +15,7 @@ from anabranch.models.flat import split_into_views
 from anabranch.models.rbm import RBM
 from anabranch.objectives.base import FlatObjective, Precision, loss_to_scalar
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.objectives.numerics import KernelSampler, BinarySampler
+from anabranch.objectives.numerics import BinarySampler, KernelSampler
 from anabranch.types import Batch
 
 

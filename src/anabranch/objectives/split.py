@@ -18,7 +18,7 @@ from torch.nn import functional as F
 from anabranch.errors import UsageError
 from anabranch.models.parallel.network import SplitNetwork
 from anabranch.objectives.backprop import BackPropagation, LocalNetworkPart, Loss
-from anabranch.objectives.base import Objective, NetworkPart, Precision, GradientReadyCallback, loss_to_scalar
+from anabranch.objectives.base import GradientReadyCallback, NetworkPart, Objective, Precision, loss_to_scalar
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.seeding import derive_seed
 from anabranch.types import Batch
@@ -87,7 +87,9 @@ class SplitBackPropagation(BackPropagation):
         """Return the layers of this rank's pipeline stage."""
         index, module, on_pass = self.network.get_pipeline_stage()
         stage = self.network.plan.stages[index]
-        return LocalNetworkPart(self, module, index, self.network.comm, (stage.input_layout.shape, stage.output_layout.shape), on_pass)
+        return LocalNetworkPart(
+            self, module, index, self.network.comm, (stage.input_layout.shape, stage.output_layout.shape), on_pass
+        )
 
     def _differentiate(self, batch: Batch) -> float:
         """Run all microbatches forward and backward, leave the gradients in `.grad`, and return the mean loss."""

@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError
 from anabranch.models import trained_parameters
-from anabranch.objectives.base import Objective, NetworkPart, GradientReadyCallback, RandomStream, loss_to_scalar
+from anabranch.objectives.base import GradientReadyCallback, NetworkPart, Objective, RandomStream, loss_to_scalar
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.optim import Shapes
 from anabranch.types import Batch

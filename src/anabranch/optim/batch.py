@@ -171,7 +171,9 @@ class ConjugateGradients:
 
     def update(self, vectors: Vectors, length: float) -> None:  # noqa: ARG002
         """Compute β while the current and the previous gradient are both stored."""
-        gg, g_previous, previous_previous = vectors.dots([(GRADIENT, GRADIENT), (GRADIENT, PREVIOUS_GRADIENT), (PREVIOUS_GRADIENT, PREVIOUS_GRADIENT)])
+        gg, g_previous, previous_previous = vectors.dots(
+            [(GRADIENT, GRADIENT), (GRADIENT, PREVIOUS_GRADIENT), (PREVIOUS_GRADIENT, PREVIOUS_GRADIENT)]
+        )
         self._beta = max(0.0, (gg - g_previous) / previous_previous)
 
     def reset(self) -> None:

@@ -131,7 +131,9 @@ class Rule:
         """The length of the learning rate schedule in epochs, at least 1."""
         return max(1, self.epochs or 1, self.warm_up)
 
-    def build(self, weights: Tensor, shapes: Shapes | None = None, length: NormFunction | None = None) -> "FlatOptimizer":
+    def build(
+        self, weights: Tensor, shapes: Shapes | None = None, length: NormFunction | None = None
+    ) -> "FlatOptimizer":
         """Create an optimizer with these settings that updates `weights` in place.
 
         Args:
@@ -174,7 +176,9 @@ class Momentum:
 class FlatOptimizer:
     """A torch optimizer over one flat tensor, with its schedules. See `Rule.build` for the arguments."""
 
-    def __init__(self, rule: Rule, weights: Tensor, shapes: Shapes | None = None, length: NormFunction | None = None) -> None:
+    def __init__(
+        self, rule: Rule, weights: Tensor, shapes: Shapes | None = None, length: NormFunction | None = None
+    ) -> None:
         if shapes is None and rule.decay == "weights" and len(weights):
             raise UsageError(
                 "Rule(decay='weights') needs the parameter shapes to distinguish weights from biases. "

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from anabranch.errors import UsageError, flag
 from anabranch.simulation.cluster import Cluster, load_cluster
-from anabranch.simulation.planner import format_plan_arguments, choose_plan_for_config, apply_plan, describe_choice
+from anabranch.simulation.planner import apply_plan, choose_plan_for_config, describe_choice, format_plan_arguments
 from anabranch.training.config.schema import Config
 from anabranch.utils.cores import CGROUPS, count_usable_cores, read_memory_limit
 from anabranch.utils.formatting import COLUMNS, format_count, wrap_lines

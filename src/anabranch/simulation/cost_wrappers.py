@@ -12,7 +12,7 @@ from anabranch.models.parallel.layout import UNIT_ALIGNMENT, split_evenly
 from anabranch.models.parallel.network import SplitNetwork, StageCallback
 from anabranch.models.parallel.plan import compute_stage_costs
 from anabranch.objectives import Objective, Ready, Wrapped
-from anabranch.objectives.base import OutputLoss, NetworkPart, LossAndGradients
+from anabranch.objectives.base import LossAndGradients, NetworkPart, OutputLoss
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.objectives.split import SplitBackPropagation
 from anabranch.optim import FlatOptimizer

@@ -19,7 +19,9 @@ from anabranch.training.pretrain import layer_name
 from anabranch.training.roofline import Matmuls, get_work_by_task
 from anabranch.training.run import ResolvedRun
 
-FLOP_COUNT_BATCH_SIZE = 2  # Batch size for counting the FLOPs of a custom module. Batch normalization needs two examples.
+FLOP_COUNT_BATCH_SIZE = (
+    2  # Batch size for counting the FLOPs of a custom module. Batch normalization needs two examples.
+)
 
 
 def estimate_step_load(products: Matmuls, kind: LoadKind) -> Load:
@@ -70,7 +72,9 @@ def estimate_task_loads(run: ResolvedRun, model: nn.Module, network: nn.Module |
 
 def count_module_load(module: nn.Module, dataset: Dataset, loss: Loss | None = None) -> Load:
     """Measure the FLOPs and activations per example of an arbitrary module by running a forward and backward pass."""
-    batch = dataset.train.take(torch.arange(min(FLOP_COUNT_BATCH_SIZE, len(dataset.train))), next(module.parameters()).dtype)
+    batch = dataset.train.take(
+        torch.arange(min(FLOP_COUNT_BATCH_SIZE, len(dataset.train))), next(module.parameters()).dtype
+    )
     units = 0
 
     def count(_module: nn.Module, _inputs: object, output: object) -> None:

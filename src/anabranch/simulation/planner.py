@@ -20,7 +20,7 @@ from torch import nn
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import broadcast_text
 from anabranch.errors import UsageError, flag
-from anabranch.models.parallel.plan import CUTS, SplitPlan, count_rank_parameters, build_split_plan, compute_stage_costs
+from anabranch.models.parallel.plan import CUTS, SplitPlan, build_split_plan, compute_stage_costs, count_rank_parameters
 from anabranch.objectives import Precision
 from anabranch.objectives.feedforward import is_sigmoid_mlp
 from anabranch.simulation.cluster import Cluster, Load, NetworkCosts, Placement, slowdown, step_seconds
@@ -28,11 +28,11 @@ from anabranch.simulation.cluster.collectives import get_group_shape
 from anabranch.simulation.cluster.network import with_shared_nics
 from anabranch.simulation.cluster.workers import find_matching_speed
 from anabranch.simulation.loads import estimate_step_load
-from anabranch.simulation.replica import ReplicaLayout, count_values_per_weight, build_meta_network, simulate_step_time
+from anabranch.simulation.replica import ReplicaLayout, build_meta_network, count_values_per_weight, simulate_step_time
 from anabranch.training.config.checks import check_minimums
 from anabranch.training.config.schema import Config, ParallelOptions
 from anabranch.training.roofline import trace_matmuls
-from anabranch.utils.formatting import format_count, format_memory_size, format_duration
+from anabranch.utils.formatting import format_count, format_duration, format_memory_size
 from anabranch.utils.option_names import to_standard_value
 
 MICROBATCHES = (1, 2, 4, 8, 16)
@@ -232,14 +232,19 @@ def choose_plan(job: PlanningProblem) -> PlanChoice:
         estimate_plan_cost(job, candidate) for candidate in within_memory if candidate.cut is None
     ]  # closed form, without a simulation
     for candidate in sorted(
-        (candidate for candidate in within_memory if candidate.cut is not None), key=lambda candidate: candidate.min_seconds
+        (candidate for candidate in within_memory if candidate.cut is not None),
+        key=lambda candidate: candidate.min_seconds,
     ):
         if costs and costs[-1].plan.layout.ranks > 1 and candidate.min_seconds >= _get_tie_threshold(costs):
             break
         costs.append(estimate_plan_cost(job, candidate))
     costs.sort(key=lambda cost: cost.seconds)
     too_large = next(
-        (job.estimate_memory(candidate) for candidate in feasible if candidate.cut is None and candidate not in within_memory),
+        (
+            job.estimate_memory(candidate)
+            for candidate in feasible
+            if candidate.cut is None and candidate not in within_memory
+        ),
         None,
     )
     can_partition = any(candidate.cut is not None for candidate in feasible)
@@ -285,7 +290,10 @@ def estimate_plan_cost(job: PlanningProblem, candidate: PlanCandidate) -> PlanCo
     """Return the predicted cost of a candidate plan, simulating one replica's step if it is model parallel."""
     parallel_plan, step = candidate.plan, candidate.step
     if candidate.cut is not None:
-        examples, (cluster, per_node) = job.get_replica_batch_size(parallel_plan.replicas), job.get_replica_cluster(parallel_plan.layout.ranks)
+        examples, (cluster, per_node) = (
+            job.get_replica_batch_size(parallel_plan.replicas),
+            job.get_replica_cluster(parallel_plan.layout.ranks),
+        )
         step = simulate_step_time(
             job.network, job.width, examples, parallel_plan.layout, cluster, per_node, job.precision
         ).seconds
@@ -294,25 +302,44 @@ def estimate_plan_cost(job: PlanningProblem, candidate: PlanCandidate) -> PlanCo
 
 def _make_data_parallel_candidate(job: PlanningProblem) -> PlanCandidate:
     """Return the purely data-parallel candidate, whose step time has a closed form."""
-    load = estimate_step_load(trace_matmuls(job.network, job.width), "backprop" if is_sigmoid_mlp(job.network) else "autograd")
+    load = estimate_step_load(
+        trace_matmuls(job.network, job.width), "backprop" if is_sigmoid_mlp(job.network) else "autograd"
+    )
     load = replace(load, parameters=job.parameter_count)
-    seconds = step_seconds(job.cluster.compute, load, job.get_replica_batch_size(job.processes), job.precision, fused=False)
+    seconds = step_seconds(
+        job.cluster.compute, load, job.get_replica_batch_size(job.processes), job.precision, fused=False
+    )
     parallel_plan = ParallelPlan(job.processes, ReplicaLayout(1))
-    return PlanCandidate(parallel_plan, None, job.max_slowdown * seconds, estimate_allreduce_seconds(job, 1, [load.parameters]), load.parameters)
+    return PlanCandidate(
+        parallel_plan,
+        None,
+        job.max_slowdown * seconds,
+        estimate_allreduce_seconds(job, 1, [load.parameters]),
+        load.parameters,
+    )
 
 
-def _make_model_parallel_candidate(job: PlanningProblem, parallel_plan: ParallelPlan, split_plan: SplitPlan) -> PlanCandidate:
+def _make_model_parallel_candidate(
+    job: PlanningProblem, parallel_plan: ParallelPlan, split_plan: SplitPlan
+) -> PlanCandidate:
     shard_sizes = [count_rank_parameters(split_plan, rank) for rank in range(split_plan.ranks)]
     speed = find_matching_speed(job.cluster.compute, "autograd", job.precision)
     examples, computing = job.get_replica_batch_size(parallel_plan.replicas), 0.0
     for rank, weights in enumerate(shard_sizes):
         works = compute_stage_costs(split_plan, rank)
-        flop, units = sum(each.forward_flops + each.backward_flops for each in works), 2 * sum(each.units for each in works)
+        flop, units = (
+            sum(each.forward_flops + each.backward_flops for each in works),
+            2 * sum(each.units for each in works),
+        )
         fixed = step_seconds(job.cluster.compute, Load("autograd", weights, 0, 0), 0, job.precision, fused=False)
         each = flop / speed.flop_per_second + units / speed.activities_per_second
         computing = max(computing, fixed + examples * each)
     return PlanCandidate(
-        parallel_plan, split_plan, job.max_slowdown * computing, estimate_allreduce_seconds(job, split_plan.ranks, shard_sizes), max(shard_sizes)
+        parallel_plan,
+        split_plan,
+        job.max_slowdown * computing,
+        estimate_allreduce_seconds(job, split_plan.ranks, shard_sizes),
+        max(shard_sizes),
     )
 
 
@@ -324,7 +351,9 @@ def estimate_allreduce_seconds(job: PlanningProblem, ranks: int, shard_sizes: li
     costs = job.make_network_costs(ranks)
     groups = (tuple(range(first, job.processes, ranks)) for first in range(ranks))
     return max(
-        costs.price("allreduce", job.bytes_per_weight * weights, get_group_shape(group, job.placement.node), parts=ranks > 1).seconds
+        costs.price(
+            "allreduce", job.bytes_per_weight * weights, get_group_shape(group, job.placement.node), parts=ranks > 1
+        ).seconds
         for weights, group in zip(shard_sizes, groups, strict=True)
     )
 
@@ -352,14 +381,18 @@ def _describe_cost(cost: PlanCost) -> str:
     if cost.plan.replicas == 1:
         return f"{format_duration(cost.seconds)} per step"
     weights = f"{cost.parameters / 1e6:.3g} million" if cost.parameters >= 1e6 else f"{cost.parameters:,}"
-    parts = f"{format_duration(cost.step)} in each replica, {format_duration(cost.exchange)} to average {weights} weights"
+    parts = (
+        f"{format_duration(cost.step)} in each replica, {format_duration(cost.exchange)} to average {weights} weights"
+    )
     return f"{format_duration(cost.seconds)} per step ({parts})"
 
 
 _STRATEGY = "allreduce"  # The only strategy whose communication the planner models.
 
 
-def choose_plan_for_config(config: Config, processes: int, cluster: Cluster, per_node: int | None, memory: float | None) -> PlanChoice:
+def choose_plan_for_config(
+    config: Config, processes: int, cluster: Cluster, per_node: int | None, memory: float | None
+) -> PlanChoice:
     """Choose the fastest parallelism plan for a run, with a global batch of `processes` times `--batch-size`.
 
     Args:
@@ -376,11 +409,15 @@ def choose_plan_for_config(config: Config, processes: int, cluster: Cluster, per
         network, width = build_meta_network(config.model, precision)
     except UsageError as error:
         raise UsageError(f"{error.marked.rstrip('.')}. Alternatively, set {flag('split')} to a number.") from error
-    memory_limit = {} if memory is None else {"memory": memory / Placement(cluster.nodes, processes, per_node).max_per_node}
+    memory_limit = (
+        {} if memory is None else {"memory": memory / Placement(cluster.nodes, processes, per_node).max_per_node}
+    )
     values_per_weight = count_values_per_weight(options.optimizer, options.momentum)
     batch = processes * (options.batch_size or 0)
     return choose_plan(
-        PlanningProblem(network, width, batch, processes, cluster, per_node, precision, copies=values_per_weight, **memory_limit)
+        PlanningProblem(
+            network, width, batch, processes, cluster, per_node, precision, copies=values_per_weight, **memory_limit
+        )
     )
 
 
@@ -409,7 +446,9 @@ def broadcast_plan(config: Config, comm: Communicator) -> Config:
 
 def format_plan_arguments(config: Config) -> list[str]:
     """Return the options that the parallelism planner sets in `config` as command-line arguments."""
-    options = {f"--{name.replace('_', '-')}": value for name, value in get_plan_options(config).items() if value is not None}
+    options = {
+        f"--{name.replace('_', '-')}": value for name, value in get_plan_options(config).items() if value is not None
+    }
     return [str(argument) for pair in options.items() for argument in pair]
 
 

@@ -12,7 +12,7 @@ from anabranch.comm.costs import KINDS, Ledger
 from anabranch.comm.simulated import SimulatedCommunicator
 from anabranch.errors import UsageError, flag
 from anabranch.models.parallel.network import SplitNetwork
-from anabranch.models.parallel.plan import Cut, SplitPlan, count_rank_parameters, build_split_plan
+from anabranch.models.parallel.plan import Cut, SplitPlan, build_split_plan, count_rank_parameters
 from anabranch.objectives import Precision
 from anabranch.objectives.numerics import Numerics
 from anabranch.objectives.split import SplitBackPropagation
@@ -88,7 +88,9 @@ def simulate_step_time(
     """
     split_plan = build_split_plan(network, (width,), layout.ranks, layout.cut)
     reliable_cluster = replace(cluster, failures=())  # Failures are irrelevant to the time of a single step.
-    context = SimulationContext(reliable_cluster, 1, per_node, {_TASK: Load("autograd", 0, 0, 0)}, precision, split=layout.ranks)
+    context = SimulationContext(
+        reliable_cluster, 1, per_node, {_TASK: Load("autograd", 0, 0, 0)}, precision, split=layout.ranks
+    )
     world = context.make_world(spans=_SPANS)
 
     def run_steps(comm: SimulatedCommunicator) -> tuple[float, float]:

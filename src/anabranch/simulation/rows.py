@@ -12,7 +12,9 @@ from anabranch.strategies.parameter_server.transport import histogram_mean
 from anabranch.training.run_directory import read_record
 
 
-def make_timing_row(context: SimulationContext, accounts: Sequence[Account], tasks: Sequence[dict[str, Any]], outcome: str) -> Row:
+def make_timing_row(
+    context: SimulationContext, accounts: Sequence[Account], tasks: Sequence[dict[str, Any]], outcome: str
+) -> Row:
     """Return the timing and traffic metrics of a simulated run.
 
     Args:

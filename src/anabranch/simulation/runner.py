@@ -15,8 +15,8 @@ from anabranch.errors import Interrupted, PeerLost, UsageError, flag
 from anabranch.simulation.cluster import Cluster, to_toml
 from anabranch.simulation.cluster.toml import matches_saved_cluster
 from anabranch.simulation.cluster.units import describe_implausible_values, describe_links
-from anabranch.simulation.pictures import draw_timeline
-from anabranch.simulation.rows import make_training_row, find_seconds_to_target, make_timing_row
+from anabranch.simulation.plots import draw_timeline
+from anabranch.simulation.rows import find_seconds_to_target, make_timing_row, make_training_row
 from anabranch.simulation.stage import ClusterBackend, SimulationContext, make_simulation_context
 from anabranch.simulation.sweep import (
     FINISHED,
@@ -53,7 +53,9 @@ class SweepResult:
     ledger: Ledger | None
 
 
-def run_timing_only(run: ResolvedRun, context: SimulationContext, *, traced: bool, progress: bool = True) -> SweepResult:
+def run_timing_only(
+    run: ResolvedRun, context: SimulationContext, *, traced: bool, progress: bool = True
+) -> SweepResult:
     """Simulate the timing of `run` without computing gradients or updating weights."""
     logger.info(f"{format_count(context.workers, 'simulated worker')}, timing only")
     backend = ClusterBackend(context, spans=MAX_TIMELINE_SPANS if traced else 0)
@@ -70,7 +72,9 @@ def run_timing_only(run: ResolvedRun, context: SimulationContext, *, traced: boo
     )
 
 
-def run_simulated_training(run: ResolvedRun, context: SimulationContext, folder: Path, *, traced: bool, target: float | None) -> SweepResult:
+def run_simulated_training(
+    run: ResolvedRun, context: SimulationContext, folder: Path, *, traced: bool, target: float | None
+) -> SweepResult:
     """Train on the simulated cluster in the run directory `folder`, resuming an earlier run if there is one.
 
     A finished run is not repeated: its stored result is returned. A rank failure that aborts the run is recorded in
@@ -92,7 +96,9 @@ def run_simulated_training(run: ResolvedRun, context: SimulationContext, folder:
     try:
         with printing_status(display.print_status):
             summary = Trainer(run, backend, directory, display, test_each_epoch=target is not None).train()
-        row = make_timing_row(context, backend.ledger.accounts(), summary["tasks"], FINISHED) | make_training_row(summary)
+        row = make_timing_row(context, backend.ledger.accounts(), summary["tasks"], FINISHED) | make_training_row(
+            summary
+        )
     except PeerLost as lost:
         row = make_timing_row(context, backend.ledger.accounts(), [], _describe_failure(lost, backend.ledger))
     except Interrupted as error:
@@ -171,17 +177,23 @@ class Sweep:
                 result = run_timing_only(run, context, traced=run.workers == traced)
             else:
                 path = self.directory.get_run(run.workers).path
-                result = run_simulated_training(run, context, path, traced=run.workers == traced, target=self.target_error)
+                result = run_simulated_training(
+                    run, context, path, traced=run.workers == traced, target=self.target_error
+                )
             rows.append(result.row)
             write_json(self.directory.results, add_speed_ups(rows))
             yield result.row
             if result.ledger:
                 self._write_timeline(result.ledger, context)
 
-    def _resolve_runs(self, config: Config, counts: Sequence[int], dataset: Dataset) -> list[tuple[ResolvedRun, SimulationContext]]:
+    def _resolve_runs(
+        self, config: Config, counts: Sequence[int], dataset: Dataset
+    ) -> list[tuple[ResolvedRun, SimulationContext]]:
         runs = []
         for workers in counts:
-            run = resolve(config.with_options(workers=workers, world="simulated", out=""), dataset, count_usable_cores())
+            run = resolve(
+                config.with_options(workers=workers, world="simulated", out=""), dataset, count_usable_cores()
+            )
             config = config.with_options(dtype=run.numerics.precision)  # All runs must use the same precision.
             context = make_simulation_context(run, self.cluster, self.tasks_per_node)
             if self.timing_only:
@@ -238,7 +250,9 @@ class Sweep:
 
     def _write_timeline(self, ledger: Ledger, context: SimulationContext) -> None:
         placement, cluster = context.placement, context.cluster.name
-        title = f"{format_count(context.workers, 'worker')} on {format_count(placement.nodes_used, 'node')} of {cluster}"
+        title = (
+            f"{format_count(context.workers, 'worker')} on {format_count(placement.nodes_used, 'node')} of {cluster}"
+        )
         write_trace(self.directory.trace, ledger.spans, context.ranks, placement.node, cluster, ledger.cut)
         draw_timeline(ledger.spans, context.ranks, title, self.folder / "timeline", ledger.cut)
 

@@ -30,7 +30,14 @@ from anabranch.simulation.cluster import (
     update_seconds,
 )
 from anabranch.simulation.cluster.workers import find_matching_speed
-from anabranch.simulation.cost_wrappers import ChargedObjective, StepCostFunction, UpdateCostFunction, find_split_network, get_remaining_load, make_stage_charger
+from anabranch.simulation.cost_wrappers import (
+    ChargedObjective,
+    StepCostFunction,
+    UpdateCostFunction,
+    find_split_network,
+    get_remaining_load,
+    make_stage_charger,
+)
 from anabranch.simulation.loads import estimate_task_loads
 from anabranch.strategies.shard import EpochVaryingRows, get_epoch_rows, iter_row_batches
 from anabranch.training.backend import Backend, R
@@ -102,9 +109,13 @@ class SimulationContext:
         network = find_split_network(objective)
         if network or self.split > 1:
             if network:
-                network.on_stage = make_stage_charger(network, time, pace, find_matching_speed(self.cluster.compute, "autograd", self.precision))
+                network.on_stage = make_stage_charger(
+                    network, time, pace, find_matching_speed(self.cluster.compute, "autograd", self.precision)
+                )
             load, backward_fraction = get_remaining_load(load, objective), 0.0
-        return ChargedObjective(objective, time, pace, self.make_step_cost(name, load), self.make_update_cost(name), backward_fraction)
+        return ChargedObjective(
+            objective, time, pace, self.make_step_cost(name, load), self.make_update_cost(name), backward_fraction
+        )
 
     def wrap_rows(self, rows: Rows, comm: Communicator) -> Rows:
         """Wrap `rows` so that augmenting them advances this rank's virtual clock, if augmentation has a cost."""
@@ -209,7 +220,7 @@ class ChargedRows:
     @property
     def is_stream(self) -> bool:
         """Whether the examples can only be read sequentially, as from a stream."""
-        return isinstance(self.rows, EpochVaryingRows) and self.rows.in_turn
+        return isinstance(self.rows, EpochVaryingRows) and self.rows.is_stream
 
     def in_epoch(self, epoch: int) -> "ChargedRows":
         """Return the examples as they are augmented in `epoch`, with charging turned on."""

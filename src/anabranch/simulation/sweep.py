@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 
 from anabranch.errors import UsageError, flag
-from anabranch.utils.formatting import format_count, format_three_digits, format_duration
+from anabranch.utils.formatting import format_count, format_duration, format_three_digits
 
 Row = dict[str, Any]
 FINISHED = "finished"
@@ -42,7 +42,11 @@ def describe_nodes(rows: Sequence[Row], cluster: str) -> str:
     nodes = sorted({row["nodes"] for row in rows if "nodes" in row})
     if not nodes:
         return cluster
-    return f"{nodes[0]} to {nodes[-1]} nodes of {cluster}" if nodes[1:] else f"{format_count(nodes[0], 'node')} of {cluster}"
+    return (
+        f"{nodes[0]} to {nodes[-1]} nodes of {cluster}"
+        if nodes[1:]
+        else f"{format_count(nodes[0], 'node')} of {cluster}"
+    )
 
 
 def describe_unused_network(workers: int, cluster: str) -> list[str]:
@@ -76,7 +80,9 @@ def make_sweep_captions(rows: Sequence[Row], target: float | None = None) -> lis
     if (power := fit_scaling_exponent(rows)) is not None:
         lines.append(f"power-law fit: time per epoch is proportional to workers^{round(power, 2) + 0.0:.2f}")
     if target is not None:
-        lines.append(f"time to target: time to reach {100 * target:.2f}% {get_evaluation_split(rows)} error (-: not reached)")
+        lines.append(
+            f"time to target: time to reach {100 * target:.2f}% {get_evaluation_split(rows)} error (-: not reached)"
+        )
     if staleness := [f"{row['mean_staleness']:.3g} ({row['workers']})" for row in rows if "mean_staleness" in row]:
         lines.append(f"mean staleness (workers): {', '.join(staleness)}")
     if any(row["oversubscribed"] for row in rows):
@@ -121,13 +127,19 @@ def summarize_sweep(rows: Sequence[Row], target: float | None = None) -> list[st
     if not timed:
         return ["No run finished."]
     base, best = timed[0], min(timed, key=lambda row: row["seconds_per_epoch"])
-    gain = "" if best is base else f", speed-up {format_three_digits(best['speed_up'])} over {format_count(base['workers'], 'worker')}"
+    gain = (
+        ""
+        if best is base
+        else f", speed-up {format_three_digits(best['speed_up'])} over {format_count(base['workers'], 'worker')}"
+    )
     epoch = f"{format_count(best['workers'], 'worker')}: {format_duration(best['seconds_per_epoch'])} per epoch"
     lines = [f"{'Fastest with' if timed[1:] else 'With'} {epoch}{gain}."]
     if best.get("test_error") is not None:
         baseline = format_count(base["workers"], "worker")
         comparison = "" if best is base else f", compared with {100 * base['test_error']:.2f}% for {baseline}"
-        lines.append(f"The {get_evaluation_split(rows)} error of that run is {100 * best['test_error']:.2f}%{comparison}.")
+        lines.append(
+            f"The {get_evaluation_split(rows)} error of that run is {100 * best['test_error']:.2f}%{comparison}."
+        )
     if target is None:
         return lines
     goal = f"{100 * target:.2f}% {get_evaluation_split(rows)} error"

@@ -24,7 +24,7 @@ from anabranch.strategies.shard import EpochVaryingRows, Shard, get_epoch_rows, 
 from anabranch.training.build import build_for_shapes
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo
 from anabranch.training.callbacks.progress import Display
-from anabranch.training.data_servers import Prefetcher, with_prefetching, run_with_data_servers
+from anabranch.training.data_servers import Prefetcher, run_with_data_servers, with_prefetching
 from anabranch.training.model_phases import ResolvedPhases
 from anabranch.training.plans import FINE_TUNING, Phase
 from anabranch.training.pretrain import CHUNK, Pretraining, layer_name, layer_seed
@@ -235,7 +235,9 @@ class TimingPhases(ResolvedPhases):
 
     def __init__(self, workload: TimingWorkload, comm: Communicator, prefetcher: Prefetcher | None) -> None:
         run = workload.run
-        self._replica, data_parallel_comm = split_into_replicas(comm, run.model_parallel_size) if run.model_parallel_size > 1 else (comm.alone(), comm)
+        self._replica, data_parallel_comm = (
+            split_into_replicas(comm, run.model_parallel_size) if run.model_parallel_size > 1 else (comm.alone(), comm)
+        )
         super().__init__(run, data_parallel_comm)
         self._backend, self._make_rows, self._prefetcher = workload.backend, workload.make_rows, prefetcher
         self.timekeeper = TimingMonitor(comm, self._replica, workload.display if comm.rank == 0 else Display())
@@ -259,7 +261,9 @@ class TimingPhases(ResolvedPhases):
             return make_timing_only_shard(self._run, task, self._replica)
         load, numerics = self._backend.context.loads[task], self._run.numerics
         vectors = matmul_dtype(numerics.precision)
-        return TimingOnlyObjective(load.parameters, numerics.weight_dtype, load.buffers, load.matrices, vectors, load.shapes)
+        return TimingOnlyObjective(
+            load.parameters, numerics.weight_dtype, load.buffers, load.matrices, vectors, load.shapes
+        )
 
 
 @dataclass(frozen=True)

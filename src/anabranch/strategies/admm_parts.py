@@ -87,7 +87,9 @@ class Tie:
 
     def update_copy(self, rows: Tensor, x: Tensor, gradient: Tensor, penalty: float, stride: float) -> Tensor:
         """Return the activation copy `x` of the examples `rows` after one proximal step."""
-        return proximal_step(x, gradient, select_rows(self.y, rows), select_rows(self.multiplier, rows), penalty, stride)
+        return proximal_step(
+            x, gradient, select_rows(self.y, rows), select_rows(self.multiplier, rows), penalty, stride
+        )
 
     def update_multiplier(self, rows: Tensor, y: Tensor, penalty: float) -> Tensor:
         """Apply λ ← λ + β (x − y) to `rows`, and return the sums of (x − y)² and of x², as a tensor [2]."""

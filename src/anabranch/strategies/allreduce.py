@@ -80,7 +80,9 @@ class Allreduce:
             yield from train_synchronous_epoch(task, averager, optimizer, balancer.batches() if balancer else batches)
 
 
-def train_synchronous_epoch(task: Task, averager: Averager, optimizer: FlatOptimizer, batches: Iterator[Batch]) -> Iterator[Step]:
+def train_synchronous_epoch(
+    task: Task, averager: Averager, optimizer: FlatOptimizer, batches: Iterator[Batch]
+) -> Iterator[Step]:
     """Train for one epoch, averaging the gradients over all ranks at every step."""
     for batch in batches:
         averager.set_step_size(optimizer.step_scale)

@@ -22,7 +22,14 @@ from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.outer import momentum_option, rate_option
 from anabranch.strategies.parameter_server import Hosting
-from anabranch.strategies.parameter_server.syncer import SYNCER, Push, Syncer, check_syncer, grace_option, create_syncer_role
+from anabranch.strategies.parameter_server.syncer import (
+    SYNCER,
+    Push,
+    Syncer,
+    check_syncer,
+    create_syncer_role,
+    grace_option,
+)
 from anabranch.strategies.sending import compress_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
@@ -61,7 +68,9 @@ class AsyncLocal:
         steps_left = task.shard.steps * (
             task.stopping.limit - task.epoch
         )  # steps of all workers that are not yet pushed
-        assigned = dict.fromkeys(syncer.learner_turns, min(self.every, steps_left // n))  # steps of each worker's current round
+        assigned = dict.fromkeys(
+            syncer.learner_turns, min(self.every, steps_left // n)
+        )  # steps of each worker's current round
         while syncer.learner_turns:
             deadline = None
             while syncer.learner_turns.keys() - arrived.keys():

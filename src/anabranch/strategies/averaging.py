@@ -34,7 +34,7 @@ from anabranch.objectives import Objective
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
 from anabranch.strategies.balance import LoadBalancer
 from anabranch.strategies.declaration import declared
-from anabranch.strategies.judged import mean_of
+from anabranch.strategies.evaluation_weights import mean_of
 from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import Averager, balance_option, compress_option
 from anabranch.strategies.task import Task
@@ -57,7 +57,9 @@ class Averaging:
     """
 
     rule: Rule = option(DEFAULT_RULE, "optimizer of each worker", flag=None)
-    every: int | None = option(None, "local steps between synchronizations", default_text="one epoch", least=1, paper="H")
+    every: int | None = option(
+        None, "local steps between synchronizations", default_text="one epoch", least=1, paper="H"
+    )
     compress: str = compress_option()
     balance: bool = balance_option()
     take_part: float = option(1.0, "fraction of the workers that train in each round", above=0, most=1, paper="C")
@@ -93,7 +95,8 @@ class Averaging:
         if gain > 1:
             task.pool_statistics()
             rounds = replace(
-                rounds, is_selected=lru_cache(1)(lambda n: task.random_permutation(comm.size, n)[comm.rank] < n_selected)
+                rounds,
+                is_selected=lru_cache(1)(lambda n: task.random_permutation(comm.size, n)[comm.rank] < n_selected),
             )
         if self.proximal:
             rounds = replace(rounds, descend=partial(self._proximal_step, task.objective, optimizer, common))

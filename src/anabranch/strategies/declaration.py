@@ -19,12 +19,12 @@ from anabranch.utils.option_names import STANDARD_NAMES, STANDARD_VALUES, to_sto
 
 SIGNED_RULE = Rule(learning_rate=0.001)
 S = TypeVar("S", bound=Strategy)
-Steps = Literal["together", "alone", "on springs", "in rounds", "late", "otherwise"]
+Steps = Literal["together", "alone", "elastic", "in rounds", "late", "otherwise"]
 """The ways in which workers take their steps, which determine the default learning rate.
 
 - "together": All workers take every step jointly.
 - "alone": Workers take local steps between synchronizations.
-- "on springs": Local steps with an elastic pull towards a center, which is weak for many workers.
+- "elastic": Local steps with an elastic pull towards a center, which is weak for many workers.
 - "in rounds": Local steps, with an outer momentum at each synchronization.
 - "late": Each step starts from stale weights.
 - "otherwise": None of these.

@@ -31,9 +31,16 @@ from anabranch.errors import unknown_name
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.fragments import Fragments, delay_option, fragments_option
-from anabranch.strategies.outer import momentum_option, make_outer_rule, rate_option
+from anabranch.strategies.outer import make_outer_rule, momentum_option, rate_option
 from anabranch.strategies.parameter_server import Hosting
-from anabranch.strategies.parameter_server.syncer import SYNCER, Push, Syncer, check_syncer, grace_option, create_syncer_role
+from anabranch.strategies.parameter_server.syncer import (
+    SYNCER,
+    Push,
+    Syncer,
+    check_syncer,
+    create_syncer_role,
+    grace_option,
+)
 from anabranch.strategies.sending import compress_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
@@ -52,7 +59,12 @@ class DecoupledDiLoCo:
     fragments: int | None = fragments_option()
     delay: int | None = delay_option()
     quorum: float | None = option(
-        None, "fraction of the workers that a merge waits for", default_text="one worker", above=0, most=1, paper="K / M"
+        None,
+        "fraction of the workers that a merge waits for",
+        default_text="one worker",
+        above=0,
+        most=1,
+        paper="K / M",
     )
     grace: float = grace_option(1.0)
     merge: Merge = option(
@@ -121,7 +133,9 @@ class DecoupledDiLoCo:
         weighted = [(delta, examples**2 / steps) for delta, steps, examples in updates if steps]  # 15
         if weighted and not weighted[0][0].is_meta:
             deltas = torch.stack([delta for delta, _ in weighted])
-            outer.step(merge_updates(deltas, deltas.new_tensor([weight for _, weight in weighted]), self.merge))  # 18, 21
+            outer.step(
+                merge_updates(deltas, deltas.new_tensor([weight for _, weight in weighted]), self.merge)
+            )  # 18, 21
 
 
 def merge_updates(deltas: Tensor, weights: Tensor, how: Merge) -> Tensor:

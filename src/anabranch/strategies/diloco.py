@@ -24,7 +24,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
-from anabranch.strategies.outer import momentum_option, make_outer_rule, rate_option, train_in_rounds
+from anabranch.strategies.outer import make_outer_rule, momentum_option, rate_option, train_in_rounds
 from anabranch.strategies.sending import compress_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step

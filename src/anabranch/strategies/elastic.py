@@ -42,7 +42,7 @@ from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
 
-@declared("easgd", "asynchronous elastic averaging SGD", steps="on springs")
+@declared("easgd", "asynchronous elastic averaging SGD", steps="elastic")
 @dataclass(frozen=True)
 class Elastic:
     """Asynchronous elastic averaging SGD: workers are pulled towards shared center weights (Zhang et al. 2015)."""
@@ -83,7 +83,7 @@ class Elastic:
             replica.push(apply_elastic_force(w, optimizer.without_look_ahead(), center, alpha, out=e))
 
 
-@declared("easgd-sync", "synchronous elastic averaging SGD", steps="on springs", self_contained=True)
+@declared("easgd-sync", "synchronous elastic averaging SGD", steps="elastic", self_contained=True)
 @dataclass(frozen=True)
 class ElasticSync:
     """Synchronous elastic averaging SGD: workers are pulled towards shared center weights (Zhang et al. 2015)."""

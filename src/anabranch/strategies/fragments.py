@@ -13,7 +13,9 @@ _FRAGMENTS, _DELAY = 4, 2
 def fragments_option() -> Any:
     """Declare the `fragments` field of a strategy."""
     default = f"{_FRAGMENTS} (fewer if --every is small)"
-    return option(None, "number of equal weight fragments, synchronized in turn", default_text=default, least=1, paper="P")
+    return option(
+        None, "number of equal weight fragments, synchronized in turn", default_text=default, least=1, paper="P"
+    )
 
 
 def delay_option() -> Any:

@@ -20,7 +20,7 @@ from anabranch.comm.base import Communicator, RequestGroup
 from anabranch.errors import unknown_name
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
-from anabranch.strategies.judged import mean_of
+from anabranch.strategies.evaluation_weights import mean_of
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option

@@ -21,7 +21,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.compression import NONE
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies.averaging import average_updates
-from anabranch.strategies.judged import mean_of
+from anabranch.strategies.evaluation_weights import mean_of
 from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import Averager
 from anabranch.strategies.task import Task

@@ -32,8 +32,8 @@ from typing import Literal
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
 from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.optim.batch import Backtracking, ConjugateGradients, Direction, LBFGS, Search, StrongWolfe
-from anabranch.strategies.batch import BatchPlan, run_coordinator, run_shard_server, run_batch_worker
+from anabranch.optim.batch import LBFGS, Backtracking, ConjugateGradients, Direction, Search, StrongWolfe
+from anabranch.strategies.batch import BatchPlan, run_batch_worker, run_coordinator, run_shard_server
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.strategies.parameter_server.served import get_surviving_comm

@@ -21,12 +21,12 @@ from anabranch.strategies.parameter_server.vectors import (
     FactorSlice,
     Push,
     add_products,
-    select_factors,
     estimate_multiply_cost,
-    sort_factor_slices,
-    pack_factors,
     iter_dense_ranges,
     no_factors_error,
+    pack_factors,
+    select_factors,
+    sort_factor_slices,
 )
 from anabranch.strategies.task import Task
 from anabranch.types import Batch
@@ -56,7 +56,8 @@ class FactorMean:
         if self._offsets is None:
             self._offsets = self._select_matrices(factors)
         layouts = self._gather_layouts(
-            {factor.start: FactorSlice.from_factors(factor, factor.start, factor.stop) for factor in factors}, self._offsets
+            {factor.start: FactorSlice.from_factors(factor, factor.start, factor.stop) for factor in factors},
+            self._offsets,
         )
         sent = {cut.start for cut in layouts[0]}
         cuts, vectors = pack_factors([factor for factor in factors if factor.start in sent], 0, len(gradient))
@@ -98,7 +99,9 @@ class FactorMean:
             return [[]]
         size, width = self._comm.size, len(FactorSlice.new_buffer())
         numbers = torch.zeros(size * len(offsets) * width, dtype=torch.float64)
-        encoded = [local_cuts[offset].to_tensor() if offset in local_cuts else FactorSlice.new_buffer() for offset in offsets]
+        encoded = [
+            local_cuts[offset].to_tensor() if offset in local_cuts else FactorSlice.new_buffer() for offset in offsets
+        ]
         self._comm.allgather(torch.cat(encoded), numbers)
         layouts = [[FactorSlice.from_tensor(row) for row in rows] for rows in numbers.view(size, -1, width)]
         common = [all(cut.rows for cut in cuts) for cuts in zip(*layouts, strict=True)]

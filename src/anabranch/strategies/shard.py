@@ -55,7 +55,7 @@ def get_epoch_rows(epoch: int, rows: Rows) -> Rows:
 
 
 def _is_stream(rows: Rows) -> bool:
-    return isinstance(rows, EpochVaryingRows) and rows.in_turn
+    return isinstance(rows, EpochVaryingRows) and rows.is_stream
 
 
 def _assign_examples(rows: Rows, total: int, rank: int, size: int, seed: int) -> Tensor:

@@ -68,7 +68,9 @@ class SlowMo:
         def final_weights(ranks: Communicator) -> Tensor:
             ranks.allreduce(update := x - w, "mean")
             return (
-                self._apply_outer_step(x.clone(), u.clone(), update, optimizer.learning_rate) if rounds.is_mid_round else x
+                self._apply_outer_step(x.clone(), u.clone(), update, optimizer.learning_rate)
+                if rounds.is_mid_round
+                else x
             )
 
         task.evaluate_with(final_weights)

@@ -27,7 +27,7 @@ from anabranch.comm.compression import BucketedMean, make_codec
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.fragments import Fragments, delay_option, fragments_option
-from anabranch.strategies.outer import momentum_option, make_outer_rule, rate_option
+from anabranch.strategies.outer import make_outer_rule, momentum_option, rate_option
 from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import check_not_model_parallel, compress_option
 from anabranch.strategies.task import Task
@@ -115,7 +115,9 @@ class _Fragment:
 
     def __init__(self, task: Task, comm: Communicator, options: StreamingDiLoCo, p: int, w: Tensor) -> None:
         self._w, self._common, self._delta = w, w.clone(), torch.zeros_like(w)
-        self._mean = BucketedMean(comm, w, make_codec(options.compress) if comm.size > 1 else None, task.objective.applied)
+        self._mean = BucketedMean(
+            comm, w, make_codec(options.compress) if comm.size > 1 else None, task.objective.applied
+        )
         self._outer = task.optimizer(make_outer_rule(options), self._common)
         self._pending, self._is_in_flight = torch.zeros(1, dtype=torch.uint8), False
         self._keep = partial(task.keep_all, "")

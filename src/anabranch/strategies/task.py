@@ -20,8 +20,16 @@ from anabranch.errors import DivergedError, Interrupted, UsageError
 from anabranch.objectives.base import Objective
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.seeding import derive_seed, generator
-from anabranch.strategies.judged import EvaluationWeights, swap_weights
-from anabranch.strategies.monitor import EpochReport, Monitor, NullJournal, TaskState, Throughput, ProgressCheck, get_hook
+from anabranch.strategies.evaluation_weights import EvaluationWeights, swap_weights
+from anabranch.strategies.monitor import (
+    EpochReport,
+    Monitor,
+    NullJournal,
+    ProgressCheck,
+    TaskState,
+    Throughput,
+    get_hook,
+)
 from anabranch.strategies.shard import Shard
 from anabranch.strategies.stopping import EpochLog, Stopping
 from anabranch.strategies.task_state import CheckpointState, Tally

@@ -10,7 +10,7 @@ from torch import nn
 
 from anabranch.data import Dataset
 from anabranch.data.config import CURRENT, Behavior
-from anabranch.data.dataset import check_channels_first, warn_if_reshaped, infer_image_shape
+from anabranch.data.dataset import check_channels_first, infer_image_shape, warn_if_reshaped
 from anabranch.data.encoding import Encoding
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError, flag
@@ -24,7 +24,7 @@ from anabranch.objectives.numerics import FLOAT32, Numerics
 from anabranch.seeding import derive_seed, generator, private_generators
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import ModelOptions
-from anabranch.training.model_checks import reshape_for_module, check_user_module
+from anabranch.training.model_checks import check_user_module, reshape_for_module
 from anabranch.utils.imports import ImportOption, import_callable, wrap_user_exception
 from anabranch.utils.torch_modes import default_modes
 

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator, get_untimed
 from anabranch.comm.tensors import broadcast_text
-from anabranch.data import Dataset, Examples, DataRecord, Fingerprint, load, compute_fingerprint, with_validation_split
+from anabranch.data import DataRecord, Dataset, Examples, Fingerprint, compute_fingerprint, load, with_validation_split
 from anabranch.data.division import FindIds
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.legacy.arrays import apply_legacy_scaling
@@ -124,10 +124,16 @@ def _match_fingerprint(expected: Fingerprint, dataset: Dataset) -> tuple[Dataset
 
 
 def _get_fingerprint(dataset: Dataset) -> Fingerprint:
-    return dataset.partitions.sketch if dataset.partitions else compute_fingerprint(dataset.train, dataset.test, dataset.classes)
+    return (
+        dataset.partitions.sketch
+        if dataset.partitions
+        else compute_fingerprint(dataset.train, dataset.test, dataset.classes)
+    )
 
 
-def apply_class_weights(dataset: Dataset, class_weight: str | Mapping[Any, float] | None, *, builtin_loss: bool) -> Dataset:
+def apply_class_weights(
+    dataset: Dataset, class_weight: str | Mapping[Any, float] | None, *, builtin_loss: bool
+) -> Dataset:
     """Multiply the weights of the training and validation examples by the weights of their classes.
 
     `class_weight` is a mapping, or the value of `--class-weight`. Weights are rejected if the run would ignore them,

@@ -145,7 +145,7 @@ class PrefetchedRows:
     @property
     def is_stream(self) -> bool:
         """Whether the examples can only be read sequentially, as from a stream."""
-        return isinstance(self.rows, EpochVaryingRows) and self.rows.in_turn
+        return isinstance(self.rows, EpochVaryingRows) and self.rows.is_stream
 
     def in_epoch(self, epoch: int) -> "PrefetchedRows":
         """Return a view of the same examples with the augmentation of `epoch`."""

@@ -12,9 +12,9 @@ from anabranch.models import DBN, RBM
 from anabranch.objectives import Precision
 from anabranch.objectives.feedforward import find_fused_activation
 from anabranch.objectives.numerics import Numerics
-from anabranch.training.config.schema import DtypeOption, Config
+from anabranch.training.config.schema import Config, DtypeOption
 from anabranch.training.config.tables import stored_config
-from anabranch.training.roofline import Matmuls, median_seconds, make_matmul_step
+from anabranch.training.roofline import Matmuls, make_matmul_step, median_seconds
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils import gpus
 from anabranch.utils.launch_info import local_rank
@@ -101,13 +101,17 @@ def measure_matmul_rates() -> MatmulRates:
     return MatmulRates(float32, bfloat16)
 
 
-def resolve_matmul(numerics: Numerics, network: nn.Module, examples: int, batch: int, *, fused: bool = True) -> Numerics:
+def resolve_matmul(
+    numerics: Numerics, network: nn.Module, examples: int, batch: int, *, fused: bool = True
+) -> Numerics:
     """Return `numerics` with matmul "auto" replaced by the fastest backends for the largest layer of `network`.
 
     An explicit choice is validated and kept. `fused` is whether the loss and the parallelism allow the built-in fused
     forward and backward passes of a dense network.
     """
-    supported = numerics.device.type == "cpu" and (isinstance(network, DBN | RBM) or (fused and find_fused_activation(network)))
+    supported = numerics.device.type == "cpu" and (
+        isinstance(network, DBN | RBM) or (fused and find_fused_activation(network))
+    )
     if numerics.products != "auto":
         MatmulBackends.named(numerics.products, numerics.matmul_dtype)
         if not supported and numerics.products != PLAIN:

@@ -15,15 +15,15 @@ from anabranch.models import DBN
 from anabranch.models.state import ModuleState
 from anabranch.objectives import Loss
 from anabranch.objectives.evaluation.classification import ClassificationResult, evaluate_classifier
-from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE, evaluation_batches, mean_loss, compute_metric
+from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE, compute_metric, evaluation_batches, mean_loss
 from anabranch.objectives.evaluation.partition import summarize_likelihood
 from anabranch.objectives.evaluation.regression import RegressionResult, evaluate_regressor
 from anabranch.objectives.outputs import LOSSES
 from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES
-from anabranch.training.gallery import write_report_assets
 from anabranch.training.journal import RunJournal
-from anabranch.training.roofline import with_speeds, get_work_by_task
+from anabranch.training.report_assets import write_report_assets
+from anabranch.training.roofline import get_work_by_task, with_speeds
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.summary import restore_finished, write_results
@@ -71,7 +71,11 @@ class Evaluator:
         config, dataset = self.run.config, self.run.dataset
         if not (isinstance(model, DBN) and config.training.likelihood_each):
             return {}
-        return {"likelihood": summarize_likelihood(model, {"training": dataset.train, config.evaluation_split: dataset.test})}
+        return {
+            "likelihood": summarize_likelihood(
+                model, {"training": dataset.train, config.evaluation_split: dataset.test}
+            )
+        }
 
     def compute_loss(self, network: nn.Module, loss: Loss) -> dict[str, float | None]:
         """Return the custom `loss` on the test set as {"test_loss": value}.
@@ -104,7 +108,9 @@ class Evaluator:
         if loss is None or math.isfinite(loss):
             return
         run, examples = self.run, self.run.dataset.train
-        index_batches = torch.split(torch.arange(min(EVAL_BATCH_SIZE, len(examples))), examples.max_batch or run.training.batch)
+        index_batches = torch.split(
+            torch.arange(min(EVAL_BATCH_SIZE, len(examples))), examples.max_batch or run.training.batch
+        )
         batches = _move_to_network_device(
             network, (examples.take(rows, run.numerics.weight_dtype) for rows in index_batches)
         )
@@ -114,7 +120,9 @@ class Evaluator:
         logger.info(f"The test loss is {loss}. Check the test set for extreme values or missing targets.")
 
     def _batches(self, network: nn.Module) -> Iterator[Batch]:
-        return _move_to_network_device(network, evaluation_batches(self.run.dataset.test, self.run.numerics.weight_dtype))
+        return _move_to_network_device(
+            network, evaluation_batches(self.run.dataset.test, self.run.numerics.weight_dtype)
+        )
 
 
 class EpochEvaluation(Callback):
@@ -180,8 +188,14 @@ def conclude_run(
     if classification and classification.baseline_warning and len(run.dataset.train) >= SMOKE_TEST_EXAMPLES:
         journal.finished[-1].setdefault("remark", classification.baseline_warning)
     # The roofline is measured on the CPU, by one process that holds the full network.
-    task_work = get_work_by_task(run, model, network) if run.numerics.device.type == "cpu" and run.model_parallel_size == 1 else {}
-    counted_work = {task: task_cost for task, task_cost in task_work.items() if run.get_phase(task).capabilities.counted}
+    task_work = (
+        get_work_by_task(run, model, network)
+        if run.numerics.device.type == "cpu" and run.model_parallel_size == 1
+        else {}
+    )
+    counted_work = {
+        task: task_cost for task, task_cost in task_work.items() if run.get_phase(task).capabilities.counted
+    }
     tasks = with_speeds(journal.finished, counted_work, run.numerics.precision)
     seconds = time.monotonic() - began
     scores = {"regression": regression.scores} if regression else {"auc": classification.auc} if classification else {}

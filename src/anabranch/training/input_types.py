@@ -16,7 +16,7 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
-from anabranch.data import Examples, DataRecord, Scale
+from anabranch.data import DataRecord, Examples, Scale
 from anabranch.data.division import FindIds
 from anabranch.data.examples import IdType
 from anabranch.data.magnitude import sample_rows

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, Json, TimeSpent, get_untimed, get_time_spent_fn, get_virtual_time
+from anabranch.comm.base import Communicator, Json, TimeSpent, get_time_spent_fn, get_untimed, get_virtual_time
 from anabranch.errors import UsageError
 from anabranch.strategies import EpochReport, NullJournal, TaskState, Throughput
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo, end_callbacks
@@ -269,7 +269,9 @@ class RunJournal(NullJournal):
         # Do not poll in a simulation, where waiting for the other ranks would add to the virtual time.
         if self._checkpoints.folder is None or self._clock or not self._polls.is_due():
             return 0, False
-        requests = torch.tensor([self.stop_signal(), self.checkpoint_due(), self._polls.is_long_epoch, -self._polls.propose_interval()])
+        requests = torch.tensor(
+            [self.stop_signal(), self.checkpoint_due(), self._polls.is_long_epoch, -self._polls.propose_interval()]
+        )
         self._reduce_requests(requests, comm)
         signal_number, due, interruptible, interval = requests.tolist()
         self._polls.interval = -interval

@@ -11,7 +11,7 @@ from typing import Any
 from anabranch.comm.base import Communicator
 from anabranch.comm.processes import PROCESS_BACKENDS, load_backend
 from anabranch.errors import AnabranchError, Interrupted, PeerLost, RunLost, UsageError
-from anabranch.strategies.parameter_server.meeting import run_on_first_survivor
+from anabranch.strategies.parameter_server.membership import run_on_first_survivor
 from anabranch.training.backend import make_backend
 from anabranch.training.callbacks.progress import Display, StandbyDisplay, make_display
 from anabranch.training.config.arguments import TrainArguments
@@ -29,13 +29,13 @@ from anabranch.utils.formatting import shell_quote
 from anabranch.utils.launch import ExitReport, has_mpirun, run_local, run_mpirun
 from anabranch.utils.launch_info import (
     count_env_init_ranks,
-    count_unlaunched_slurm_tasks,
     count_joinable_ranks,
-    is_launched_by_anabranch,
-    may_be_restarted,
-    is_restarted,
     count_mpi_ranks,
     count_torchrun_ranks,
+    count_unlaunched_slurm_tasks,
+    is_launched_by_anabranch,
+    is_restarted,
+    may_be_restarted,
 )
 from anabranch.utils.notices import notice
 from anabranch.utils.option_names import standardize_arguments

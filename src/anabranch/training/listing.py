@@ -220,4 +220,6 @@ def _uses_python_objects(run: RunDirectory) -> bool:
 
 def _is_inactive(run: RunDirectory, files: Iterable[Path]) -> bool:
     with run.try_shared_lock() as acquired:
-        return bool(acquired) and all(time.time() - stat.st_mtime > 60 * INACTIVE_MINUTES for stat in stat_existing(files))
+        return bool(acquired) and all(
+            time.time() - stat.st_mtime > 60 * INACTIVE_MINUTES for stat in stat_existing(files)
+        )

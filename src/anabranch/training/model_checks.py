@@ -55,7 +55,9 @@ def check_user_module(
         raise UsageError(
             f"{name} needs labels, but {dataset.name} has none. Provide labeled data, or use {flag('model')} dbn."
         )
-    batch = batch_to_device(dataset.train.take(_pick_trial_indices(dataset.train.labels), numerics.weight_dtype), numerics.device)
+    batch = batch_to_device(
+        dataset.train.take(_pick_trial_indices(dataset.train.labels), numerics.weight_dtype), numerics.device
+    )
     try:
         output = run_trial_forward(module, batch, dataset.train.max_batch)
     except Exception as error:  # User code may raise anything.
@@ -104,7 +106,9 @@ def find_input_shape(
     """
     for candidate in candidate_shapes(shape, ids=examples.ids is not None):
         with suppress(Exception):  # User code may raise anything.
-            run_trial_forward(module, replace(examples, shape=candidate).take(trial_rows(examples), dtype), examples.max_batch)
+            run_trial_forward(
+                module, replace(examples, shape=candidate).take(trial_rows(examples), dtype), examples.max_batch
+            )
             return candidate
     return None
 

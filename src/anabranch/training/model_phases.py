@@ -30,15 +30,15 @@ from anabranch.training.callbacks.trackers import TensorBoardWriter, TimeLimit, 
 from anabranch.training.checkpoint import CheckpointManager
 from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES
 from anabranch.training.config.phase import PhaseOptions
-from anabranch.training.data import pack_sample_weights, check_same_data
-from anabranch.training.data_servers import Prefetcher, make_training_rows, with_prefetching, run_with_data_servers
+from anabranch.training.data import check_same_data, pack_sample_weights
+from anabranch.training.data_servers import Prefetcher, make_training_rows, run_with_data_servers, with_prefetching
 from anabranch.training.evaluator import EpochEvaluation, Evaluator, conclude_run, move_to_cpu
 from anabranch.training.journal import RunJournal
 from anabranch.training.placed import place_on_device
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase
 from anabranch.training.pretrain import LikelihoodMonitor, pretrain
-from anabranch.training.replica import ShardedReplica, ModelReplica, SingleRankReplica
-from anabranch.training.run import ResolvedRun, get_surviving_ranks, run_on_leader, count_surviving_servers
+from anabranch.training.replica import ModelReplica, ShardedReplica, SingleRankReplica
+from anabranch.training.run import ResolvedRun, count_surviving_servers, get_surviving_ranks, run_on_leader
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.summary import describe_ranks
 from anabranch.training.supervise import Supervision, supervise
@@ -76,7 +76,9 @@ class ModelWorkload:
         train = partial(workload._train_rank, callbacks, run_phases)
         try:
             with run.numerics.activate():
-                return run_with_data_servers(wrap_for_device(comm, run.numerics.device), run, workload._make_rows, train)
+                return run_with_data_servers(
+                    wrap_for_device(comm, run.numerics.device), run, workload._make_rows, train
+                )
         except torch.OutOfMemoryError as error:
             raise AnabranchError(
                 f"Out of memory on {gpus.name(run.numerics.device)}. Use a smaller {flag('batch_size')}, or fewer "
@@ -89,7 +91,9 @@ class ModelWorkload:
         """Train and evaluate the model, and write the results. Return the summary on the leader, and None elsewhere."""
         start_time, run = time.monotonic(), self.run
         replica: ModelReplica = (
-            SingleRankReplica(comm, run) if run.model_parallel_size == 1 else ShardedReplica(comm, run, self.folder.path if self.folder else None)
+            SingleRankReplica(comm, run)
+            if run.model_parallel_size == 1
+            else ShardedReplica(comm, run, self.folder.path if self.folder else None)
         )
         journal = self._create_journal(comm, replica, callbacks)
         try:
@@ -150,7 +154,9 @@ class ModelWorkload:
         run = self.run
         rows = place_on_device(with_prefetching(self._make_rows(comm), prefetcher), run.numerics.device)
         if run.dataset.partitions:
-            return Shard.from_local_data(rows, comm, run.dataset.partitions.sizes, phase.batch, run.seed, run.numerics.weight_dtype)
+            return Shard.from_local_data(
+                rows, comm, run.dataset.partitions.sizes, phase.batch, run.seed, run.numerics.weight_dtype
+            )
         return Shard.with_servers(rows, comm, phase.servers, phase.batch, run.seed, run.numerics.weight_dtype)
 
 
@@ -163,7 +169,9 @@ class ResolvedPhases(RankPhases):
 
     def regroup(self, finetuning: Phase[Any]) -> tuple[Phase[Any], Communicator]:
         survivors = get_surviving_ranks(self._run, self.team, self._run.servers)
-        return replace(finetuning, servers=count_surviving_servers(self._run, survivors, self.team, finetuning.servers)), survivors
+        return replace(
+            finetuning, servers=count_surviving_servers(self._run, survivors, self.team, finetuning.servers)
+        ), survivors
 
 
 class ModelPhases(ResolvedPhases):
@@ -226,7 +234,11 @@ class ModelPhases(ResolvedPhases):
         has_metrics = self._evaluator.classifies or dataset.targets or run.user_objects.metrics
         if has_metrics and (self._workload.test_each_epoch or run.config.run.test_each_epoch):
             evaluation = EpochEvaluation(self._evaluator, self._replica.get_full_model(network))
-        if phase.capabilities.parts is not None and isinstance(network, SplitNetwork) and comm.rank == network.comm.rank == 0:
+        if (
+            phase.capabilities.parts is not None
+            and isinstance(network, SplitNetwork)
+            and comm.rank == network.comm.rank == 0
+        ):
             logger.info(_describe_layer_copies(run, network))
         plan = replace(
             phase.plan,
@@ -253,7 +265,12 @@ class ModelPhases(ResolvedPhases):
         run = self._run
         # A rank's own partition of the training data may have only a few of the classes.
         labels = run.dataset.test.labels if run.dataset.partitions else run.dataset.train.labels
-        if labels is None or len(labels) < SMOKE_TEST_EXAMPLES or run.user_objects.loss is not None or not self._evaluator.classifies:
+        if (
+            labels is None
+            or len(labels) < SMOKE_TEST_EXAMPLES
+            or run.user_objects.loss is not None
+            or not self._evaluator.classifies
+        ):
             return None
         options = run.config.finetuning if name == FINE_TUNING else run.config.training
         guessing_loss = compute_guessing_loss(labels, run.dataset.classes, run.config.model.outputs)
@@ -263,7 +280,9 @@ class ModelPhases(ResolvedPhases):
     def share_state(self) -> None:
         """Copy the workers' module state, such as buffers, to all ranks. Parameter servers never update their own."""
         run, network, team = self._run, self.network, self._replica.team
-        if network is None or (run.model.is_built_in and next(self._replica.get_full_model(network).buffers(), None) is None):
+        if network is None or (
+            run.model.is_built_in and next(self._replica.get_full_model(network).buffers(), None) is None
+        ):
             return
         last_phase, survivors = run.finetuning or run.training, get_surviving_ranks(run, get_untimed(team), run.servers)
         is_worker = survivors.rank >= count_surviving_servers(run, survivors, team, last_phase.servers)
@@ -275,7 +294,13 @@ class ModelPhases(ResolvedPhases):
 def _describe_hardware(run: ResolvedRun) -> str:
     options, device = run.config.parallel, run.numerics.device
     ranks = describe_ranks(
-        run.workers, run.servers, options.world, torch.get_num_threads(), run.model_parallel_size, run.data_servers, options.processes
+        run.workers,
+        run.servers,
+        options.world,
+        torch.get_num_threads(),
+        run.model_parallel_size,
+        run.data_servers,
+        options.processes,
     )
     return f"{ranks}, {run.numerics.precision}" + ("" if device.type == "cpu" else f", on {gpus.name(device)}")
 

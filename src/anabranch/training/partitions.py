@@ -11,13 +11,13 @@ import numpy as np
 import torch
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.tensors import all_gather_rows, all_gather_object
-from anabranch.data import Dataset, Examples, Scale, Fingerprint, compute_fingerprint
+from anabranch.comm.tensors import all_gather_object, all_gather_rows
+from anabranch.data import Dataset, Examples, Fingerprint, Scale, compute_fingerprint
 from anabranch.data.dataset import Partitions
 from anabranch.data.division import DataSplits
 from anabranch.data.labels import encode_labels
 from anabranch.data.lazy.lazy_dataset import LazyExamples
-from anabranch.data.magnitude import squared_mean_norm, mean_feature_variance
+from anabranch.data.magnitude import mean_feature_variance, squared_mean_norm
 from anabranch.data.ranges import compute_ranges, iter_feature_chunks
 from anabranch.data.scaling import Scaling, fit
 from anabranch.errors import DataError, UsageError
@@ -107,7 +107,9 @@ def _fit_global_scaling(comm: Communicator, splits: DataSplits, scale: Scale) ->
     count, origin = sum(all_gather_object(comm, len(train))), extremes[0].double()
 
     def moment(center: torch.Tensor, power: int) -> torch.Tensor:
-        comm.allreduce(total := torch.stack([(x.double() - center).pow(power).sum(0) for x in iter_feature_chunks(train)]).sum(0))
+        comm.allreduce(
+            total := torch.stack([(x.double() - center).pow(power).sum(0) for x in iter_feature_chunks(train)]).sum(0)
+        )
         return total.div_(count)
 
     mean = origin + moment(origin, 1)
@@ -141,12 +143,15 @@ def with_partition_info(dataset: Dataset, comm: Communicator) -> Dataset:
     train, sizes = dataset.train, gather_partition_sizes(comm, len(dataset.train))
     logger.info(f"{sum(sizes):,} training examples in the partitions of all ranks")
     fingerprints = [
-        Fingerprint.from_json(entry) for entry in all_gather_object(comm, compute_fingerprint(train, dataset.test, dataset.classes).as_json())
+        Fingerprint.from_json(entry)
+        for entry in all_gather_object(comm, compute_fingerprint(train, dataset.test, dataset.classes).as_json())
     ]
     combined = replace(
         fingerprints[0], examples=sum(sizes), values=tuple(row for entry in fingerprints for row in entry.values)
     )
-    offset, variance = (weighted_mean_over_ranks(comm, measure(train), sizes) for measure in (squared_mean_norm, mean_feature_variance))
+    offset, variance = (
+        weighted_mean_over_ranks(comm, measure(train), sizes) for measure in (squared_mean_norm, mean_feature_variance)
+    )
     validation = None if dataset.validation is None else _gather_held_out(comm, dataset.validation)
     return replace(dataset, validation=validation, partitions=Partitions(sizes, offset, variance, combined))
 

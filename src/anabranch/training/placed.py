@@ -105,7 +105,7 @@ class TransferredRows:
     @property
     def is_stream(self) -> bool:
         """Whether the wrapped rows are a stream, which can only be read sequentially."""
-        return isinstance(self.rows, EpochVaryingRows) and self.rows.in_turn
+        return isinstance(self.rows, EpochVaryingRows) and self.rows.is_stream
 
     def in_epoch(self, epoch: int) -> "TransferredRows":
         """Return a wrapper of the rows for `epoch`, which can differ between epochs, as with augmentation."""

@@ -52,7 +52,7 @@ class Phase(Generic[Plan]):
 
     def with_new_strategy(self) -> "Phase[Plan]":
         """Return a copy of the phase with a new strategy instance for one rank. User strategies may be stateful."""
-        return replace(self, plan=replace(self.plan, strategy=self.make()))
+        return replace(self, plan=replace(self.plan, strategy=self.strategy_factory()))
 
 
 def plan_pretraining(config: Config, user_strategy: UserStrategy | None = None) -> Phase[Pretraining]:

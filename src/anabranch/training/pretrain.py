@@ -32,8 +32,8 @@ from anabranch.objectives.likelihood import init_biases_from_mean
 from anabranch.seeding import derive_seed
 from anabranch.strategies import (
     Journal,
-    Shard,
     ObjectiveWrapper,
+    Shard,
     Stopping,
     Strategy,
     Task,
@@ -49,7 +49,7 @@ from anabranch.training.placed import place_on_device
 from anabranch.types import Batch
 from anabranch.utils.status import logger
 
-_QUICK_ESTIMATE_OPTIONS = {"steps": 1000, "most_exact": 20, "checked": False}
+_QUICK_ESTIMATE_OPTIONS = {"steps": 1000, "max_exact_units": 20, "checked": False}
 
 
 class LikelihoodMonitor(Callback):
@@ -92,9 +92,9 @@ class LikelihoodMonitor(Callback):
         return epoch in (1, self._epochs) or epoch % self._interval == 0
 
     def _estimate_log_likelihood(self, examples: Examples) -> float:
-        estimate = summarize_likelihood(DBN.from_rbms(self._dbn.layers[: self._n_layers]), {"": examples}, **_QUICK_ESTIMATE_OPTIONS)[
-            "log_likelihood"
-        ]
+        estimate = summarize_likelihood(
+            DBN.from_rbms(self._dbn.layers[: self._n_layers]), {"": examples}, **_QUICK_ESTIMATE_OPTIONS
+        )["log_likelihood"]
         return math.nan if estimate is None else float(estimate)
 
 
@@ -170,7 +170,9 @@ def pretrain(
         if not journal.is_finished(name):
             restored = journal.restored(name)
             if plan.init_bias_from_data and restored is None:
-                init_biases_from_mean(rbm, _estimate_feature_means(shard.whole or shard.source).to(rbm.weight), centred=plan.centred)
+                init_biases_from_mean(
+                    rbm, _estimate_feature_means(shard.whole or shard.source).to(rbm.weight), centred=plan.centred
+                )
             measure = likelihood_monitor.begin(number, restored, leads=comm.rank == 0) if likelihood_monitor else None
             task = Task(
                 wrap_objective(_build_objective(rbm, plan), name, comm),
@@ -222,7 +224,9 @@ def propagate(shard: Shard, rbm: RBM, rows: Tensor | None = None, seed: int | No
     """
     all_activations = HiddenActivations(shard.whole or shard.source, rbm, seed)
     if isinstance(shard.source, EpochVaryingRows) or (isinstance(shard.source, Examples) and shard.source.mapped):
-        return replace(shard, source=HiddenActivations(shard.source, rbm, seed), whole=all_activations if shard.whole else None)
+        return replace(
+            shard, source=HiddenActivations(shard.source, rbm, seed), whole=all_activations if shard.whole else None
+        )
     out = torch.empty(len(shard), rbm.hidden, dtype=shard.dtype)
     row_indices = shard.members if rows is None else rows
     for number, batch in enumerate(shard.in_order(CHUNK, rbm.weight.dtype)):
@@ -287,7 +291,9 @@ def _build_objective(rbm: RBM, plan: Pretraining) -> Objective:
 
 def _build_minibatch_objective(rbm: RBM, plan: Pretraining) -> Objective:
     if plan.corruption is not None:
-        return build_denoising_autoencoder(rbm, corruption=plan.corruption, weight_cost=plan.weight_cost, precision=plan.precision)
+        return build_denoising_autoencoder(
+            rbm, corruption=plan.corruption, weight_cost=plan.weight_cost, precision=plan.precision
+        )
     return build_contrastive_divergence(
         rbm,
         k=plan.k,

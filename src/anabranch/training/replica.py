@@ -17,10 +17,10 @@ from typing import Any, Protocol, cast
 import torch
 from torch import Tensor, nn
 
-from anabranch.comm.base import Communicator, Feature, kill_this_rank, get_untimed
+from anabranch.comm.base import Communicator, Feature, get_untimed, kill_this_rank
 from anabranch.errors import PeerLost, UsageError
 from anabranch.models import DBN, RBM
-from anabranch.models.flat import flat_parameters, allocate_flat_parameters
+from anabranch.models.flat import allocate_flat_parameters, flat_parameters
 from anabranch.models.parallel.layout import UNIT_ALIGNMENT, split_evenly
 from anabranch.models.parallel.network import SplitNetwork
 from anabranch.models.parallel.pieces import ParameterShards
@@ -29,7 +29,7 @@ from anabranch.models.parallel.rbm import SplitRBM
 from anabranch.models.parallel.team_sync import LockstepCommunicator
 from anabranch.models.state import is_not_a_parameter, load_state_tensors, state_tensors
 from anabranch.strategies import EpochReport, TaskState
-from anabranch.training.build import iter_classifier_layers, iter_model_layers, build_for_shapes
+from anabranch.training.build import build_for_shapes, iter_classifier_layers, iter_model_layers
 from anabranch.training.journal import RunJournal
 from anabranch.training.plans import FINE_TUNING, TRAINING
 from anabranch.training.pretrain import layer_name

@@ -12,12 +12,12 @@ from anabranch.data.augmentation.rows import augment_training_set
 from anabranch.data.encoding import MAX_CATEGORIES
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.magnitude import (
+    mean_feature_variance,
     squared_mean_norm,
-    warn_unseen_classes,
+    warn_if_regression,
     warn_large_inputs,
     warn_large_targets,
-    warn_if_regression,
-    mean_feature_variance,
+    warn_unseen_classes,
 )
 from anabranch.data.sharding import SHUFFLED, order_for_partition
 from anabranch.errors import UsageError, flag
@@ -28,20 +28,20 @@ from anabranch.objectives.evaluation.partition import is_valid_one_hot
 from anabranch.objectives.feedforward import find_fused_activation
 from anabranch.objectives.numerics import FLOAT32
 from anabranch.training import plans
-from anabranch.training.build import resolve_model, build_for_shapes
+from anabranch.training.build import build_for_shapes, resolve_model
 from anabranch.training.callbacks.trackers import check_tensorboard, check_tracker
 from anabranch.training.config.checks import check_minimums, check_resolved_config
 from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES, warn_of_excess_workers
 from anabranch.training.config.phase import PhaseOptions
+from anabranch.training.config.resolution import describe_hyperparameters, resolve_defaults
 from anabranch.training.config.schema import Config
-from anabranch.training.config.settled import describe_hyperparameters, resolve_defaults
 from anabranch.training.data import apply_class_weights
-from anabranch.training.device import resolve_cpu_precision, resolve_gpu_precision, resolve_device, resolve_matmul
-from anabranch.training.model_checks import reshape_for_module, limit_trial_batch, check_single_example
+from anabranch.training.device import resolve_cpu_precision, resolve_device, resolve_gpu_precision, resolve_matmul
+from anabranch.training.model_checks import check_single_example, limit_trial_batch, reshape_for_module
 from anabranch.training.plans import Phase
 from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
 from anabranch.training.supervise import Supervision
-from anabranch.utils.cores import set_threads, choose_thread_count
+from anabranch.utils.cores import choose_thread_count, set_threads
 from anabranch.utils.formatting import COLUMNS, wrap_lines
 from anabranch.utils.status import logger, logging_after
 
@@ -82,7 +82,11 @@ def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObje
     if isinstance(run.training.plan, Supervision) and not run.model.is_built_in:
         _check_smallest_batch(run, meta_model)
     run = _prepare_kernels(run, meta_model)
-    return replace(run, has_spare_cores=cores > threads and config.parallel.world != "simulated", reordered_dataset=_partition_by_class(run))
+    return replace(
+        run,
+        has_spare_cores=cores > threads and config.parallel.world != "simulated",
+        reordered_dataset=_partition_by_class(run),
+    )
 
 
 def _fit_model_to_data(
@@ -156,7 +160,9 @@ def _warn_about_data(run: ResolvedRun, meta_model: nn.Module) -> None:
 def _prepare_kernels(run: ResolvedRun, meta_model: nn.Module) -> ResolvedRun:
     """Choose the matmul backend, and compile the kernels that the run needs."""
     config, dataset = run.config, run.dataset
-    plain_softmax = run.user_objects.loss is None and config.model.outputs == "softmax" and dataset.train.weights is None
+    plain_softmax = (
+        run.user_objects.loss is None and config.model.outputs == "softmax" and dataset.train.weights is None
+    )
     fused, batch = plain_softmax and run.model_parallel_size == 1, PhaseOptions.of(config.training).batch
     with _announce_compiling():
         numerics = resolve_matmul(run.numerics, meta_model, dataset.examples, batch, fused=fused)
@@ -230,7 +236,9 @@ def _plan_run(
     check_sharding(examples, config.parallel.workers, options.batch)
     _check_accumulated(options, examples // config.parallel.workers)
     training = (
-        plans.plan_pretraining(config, user_objects.strategy) if layerwise else plans.plan_training(config, user_objects.strategy)
+        plans.plan_pretraining(config, user_objects.strategy)
+        if layerwise
+        else plans.plan_training(config, user_objects.strategy)
     )
     check_resolved_config(config, training.plan.strategy)
     augment_training_set(dataset, config.data.augmentation, config.training.seed)  # rejects data that are not images

@@ -47,7 +47,9 @@ def inherit_settings(config: C, stored: Config | Mapping[str, Any], names: Itera
 def _should_inherit(name: str, value: Any) -> bool:
     if name == "rules":  # a resumed run always keeps the version of the defaults that it started with
         return True
-    return value is None or isinstance(value, DefaultFloat) or (name in (*_RESOLVED_AT_START, "steps") and value == "auto")
+    return (
+        value is None or isinstance(value, DefaultFloat) or (name in (*_RESOLVED_AT_START, "steps") and value == "auto")
+    )
 
 
 def find_changed_settings(
@@ -81,7 +83,9 @@ def resume_config(directory: RunDirectory, stored: Config, requested: Config) ->
             f"{flag('out')} {out} cannot be combined with {flag('resume', directory.path)}, because a resumed run "
             f"writes to its original directory. Remove {flag('out')}."
         )
-    config = stored.with_options(**{name: requested[name] for name, terms in OPTION_DECLARATIONS.items() if terms.resumable})
+    config = stored.with_options(
+        **{name: requested[name] for name, terms in OPTION_DECLARATIONS.items() if terms.resumable}
+    )
     return config.with_options(data=requested.data.data, steps=stored.training.steps, out=str(directory.path))
 
 

@@ -107,7 +107,10 @@ def make_matmul_step(matmuls: Matmuls, batch: int, precision: Precision) -> Call
 
     Each matmul uses the fastest available backend, or torch if the `plain` matmul backend is active.
     """
-    operands, candidates = _allocate_operands(matmuls, batch, _DTYPES[precision]), get_available_backends(_DTYPES[precision])
+    operands, candidates = (
+        _allocate_operands(matmuls, batch, _DTYPES[precision]),
+        get_available_backends(_DTYPES[precision]),
+    )
     candidates = {"torch": candidates["torch"]} if get_matmul_backend() == PLAIN else candidates
     distinct = dict(zip(matmuls.calls, operands, strict=True))
     best = {
@@ -223,9 +226,7 @@ def get_work_by_task(run: ResolvedRun, model: nn.Module, network: nn.Module | No
             for number, rbm in enumerate(model.layers)
         }
         if network is not None and run.finetuning is not None:
-            work_by_task[FINE_TUNING] = _make_step_work(
-                run, run.finetuning, mlp_matmuls(_get_layer_sizes(network))
-            )
+            work_by_task[FINE_TUNING] = _make_step_work(run, run.finetuning, mlp_matmuls(_get_layer_sizes(network)))
         return work_by_task
     if run.model.kind == "mlp":
         return {TRAINING: _make_step_work(run, run.training, mlp_matmuls(_get_layer_sizes(model)))}
@@ -239,11 +240,14 @@ def with_speeds(
 ) -> list[dict[str, Any]]:
     """Return the task summaries with throughput metrics added. This process measures the matmul limits now."""
     return [
-        task | compute_speed_metrics(task["examples"], task["seconds"], work_by_task.get(task["task"]), precision) for task in tasks
+        task | compute_speed_metrics(task["examples"], task["seconds"], work_by_task.get(task["task"]), precision)
+        for task in tasks
     ]
 
 
-def compute_speed_metrics(examples: int, seconds: float, work: StepWork | None, precision: Precision) -> dict[str, float | None]:
+def compute_speed_metrics(
+    examples: int, seconds: float, work: StepWork | None, precision: Precision
+) -> dict[str, float | None]:
     """Return the throughput metrics of a task that processed `examples` in `seconds`.
 
     Unknown metrics are None. GFLOP/s requires `work`, and the matmul limit also requires a task that ran long enough.
@@ -271,7 +275,11 @@ def _make_step_work(run: ResolvedRun, phase: Phase[Pretraining] | Phase[Supervis
     batch = -(-shard_length(examples, 0, workers) // (steps * phase.plan.accumulate))
     parallel = run.config.parallel
     return StepWork(
-        matmuls, batch, min(workers * run.model_parallel_size, run.config.layout.processes) if parallel.world in PROCESS_BACKENDS else 1
+        matmuls,
+        batch,
+        min(workers * run.model_parallel_size, run.config.layout.processes)
+        if parallel.world in PROCESS_BACKENDS
+        else 1,
     )
 
 

@@ -18,10 +18,10 @@ from anabranch.objectives.evaluation.measures import Metric
 from anabranch.objectives.numerics import Numerics
 from anabranch.strategies import Hosting
 from anabranch.strategies.catalogue import UserStrategy
-from anabranch.strategies.parameter_server.meeting import run_on_first_survivor
+from anabranch.strategies.parameter_server.membership import run_on_first_survivor
 from anabranch.strategies.parameter_server.served import get_surviving_comm
 from anabranch.training import plans
-from anabranch.training.build import ModelBuilder, build_model, build_dbn_classifier
+from anabranch.training.build import ModelBuilder, build_dbn_classifier, build_model
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import Config
 from anabranch.training.plans import Phase
@@ -182,7 +182,12 @@ class ResolvedRun:
     def for_rank(self, rank: int) -> "ResolvedRun":
         """Return a copy of the run with separate module and strategy objects for `rank`."""
         finetuning = self.finetuning.with_new_strategy() if self.finetuning else None
-        return replace(self, user_objects=self.user_objects.for_rank(rank), training=self.training.with_new_strategy(), finetuning=finetuning)
+        return replace(
+            self,
+            user_objects=self.user_objects.for_rank(rank),
+            training=self.training.with_new_strategy(),
+            finetuning=finetuning,
+        )
 
 
 def get_surviving_ranks(run: ResolvedRun, comm: C, servers: int) -> C:

@@ -13,7 +13,7 @@ from anabranch.training.device import measure_matmul_rates, warn_if_device_chang
 from anabranch.training.resume import recover_checkpoints, update_time_limit
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, claim_run_path
-from anabranch.training.world import run_and_sync_errors, check_same_options, check_shared_directory, resolve_server
+from anabranch.training.world import check_same_options, check_shared_directory, resolve_server, run_and_sync_errors
 from anabranch.utils.cores import using_threads
 from anabranch.utils.environment import get_processor_name
 from anabranch.utils.launch import report_run_directory
@@ -58,7 +58,9 @@ def set_up(
         if leader_run and products != leader_run.numerics.products:
             logger.info(f"matmul backend: {products}, because one rank's CPU lacks fused multiply-add")
             numerics = replace(leader_run.numerics, products=products)
-            leader_run = replace(leader_run, config=leader_run.config.with_options(products=products), numerics=numerics)
+            leader_run = replace(
+                leader_run, config=leader_run.config.with_options(products=products), numerics=numerics
+            )
     leader_result = run_and_sync_errors(comm, lambda: with_folder(leader_run) if leader_run else None, expected_error)
     choices, path = json.loads(
         broadcast_text(comm, json.dumps(_get_leader_choices(*leader_result) if leader_result else None))

@@ -18,7 +18,14 @@ from anabranch.strategies import Hosting
 from anabranch.strategies.parameter_server.quorum import LEFT_OUT
 from anabranch.training.config.schema import Config
 from anabranch.training.run_directory import RunDirectory
-from anabranch.utils.formatting import COLUMNS, format_count, format_likelihood_lines, shell_quote, format_regression_metrics, wrap_lines
+from anabranch.utils.formatting import (
+    COLUMNS,
+    format_count,
+    format_likelihood_lines,
+    format_regression_metrics,
+    shell_quote,
+    wrap_lines,
+)
 from anabranch.utils.tensorfile import deserialize_tensors, write_tensors
 
 
@@ -202,7 +209,9 @@ def describe_ranks(
     details += f" of {split} ranks" if split > 1 else ""
     details += f", {format_count(data_servers, 'data server')}" if data_servers else ""
     details += f" on {processes} process{'es' * (processes > 1)}" if processes else ""
-    return f"{format_count(workers, 'worker')}{details}, {world} backend, {format_count(threads, 'thread')}{per_process}"
+    return (
+        f"{format_count(workers, 'worker')}{details}, {world} backend, {format_count(threads, 'thread')}{per_process}"
+    )
 
 
 def _format_strategy_metrics(task: dict[str, Any]) -> list[str]:
@@ -227,7 +236,9 @@ def _format_traffic(task: dict[str, Any]) -> list[str]:
         rates = f"{traffic['fetches_per_second']:,.0f} fetches/s, {traffic['pushes_per_second']:,.0f} pushes/s"
         lines.append(f"{rates}, {traffic['bytes_per_second'] / 1e6:,.0f} MB/s")
         lines.append(f"workers waited {traffic['waiting']:.1%} of the time")
-    lines.append(f"{examples['computed']:,} examples computed, {examples['applied']:,} applied{_format_failures(traffic)}")
+    lines.append(
+        f"{examples['computed']:,} examples computed, {examples['applied']:,} applied{_format_failures(traffic)}"
+    )
     if "left_out" in examples:
         lines.append(f"{examples['left_out']:,} skipped because a quorum ended epochs early")
     return [f"  {task['task']:<22} {line}" for line in lines]

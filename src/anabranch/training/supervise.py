@@ -16,10 +16,15 @@ from anabranch.data import Examples
 from anabranch.data.tensors import batch_to_device
 from anabranch.models.parallel.network import SplitNetwork
 from anabranch.objectives import Accumulated, Loss, Outputs, Precision, back_propagation
-from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE, evaluation_batches, mean_loss, squared_output_error
+from anabranch.objectives.evaluation.measures import (
+    EVAL_BATCH_SIZE,
+    evaluation_batches,
+    mean_loss,
+    squared_output_error,
+)
 from anabranch.objectives.outputs import LOSSES, weighted_loss
 from anabranch.seeding import derive_seed
-from anabranch.strategies import Journal, Shard, ObjectiveWrapper, Stopping, Strategy, Task, identity_wrapper, run_task
+from anabranch.strategies import Journal, ObjectiveWrapper, Shard, Stopping, Strategy, Task, identity_wrapper, run_task
 from anabranch.strategies.monitor import ProgressCheck
 from anabranch.strategies.task import Measure
 

@@ -10,7 +10,7 @@ import torch
 
 from anabranch.comm.base import Communicator, Feature
 from anabranch.errors import Interrupted, PeerLost
-from anabranch.strategies.parameter_server.meeting import run_on_survivors
+from anabranch.strategies.parameter_server.membership import run_on_survivors
 from anabranch.training.backend import Backend, ProcessBackend
 from anabranch.training.callbacks.base import Callback, TaskInfo, end_callbacks
 from anabranch.training.callbacks.progress import Display

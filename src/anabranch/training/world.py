@@ -20,7 +20,7 @@ from anabranch.strategies.parameter_server.onesided import ProbeResult, probe
 from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.schema import OPTION_DECLARATIONS, Config, World
 from anabranch.utils import gpus
-from anabranch.utils.cores import CpuLimits, get_cpu_limits, compute_cores_per_rank, estimate_standalone_cores
+from anabranch.utils.cores import CpuLimits, compute_cores_per_rank, estimate_standalone_cores, get_cpu_limits
 from anabranch.utils.fields import DefaultFloat
 from anabranch.utils.files import write_text
 from anabranch.utils.formatting import format_count
@@ -28,18 +28,20 @@ from anabranch.utils.launch import has_mpirun
 from anabranch.utils.launch_info import (
     SINGLE_PROCESS_BACKENDS,
     count_env_init_ranks,
-    count_process_group_ranks,
-    is_in_mpi_pool,
     count_joinable_ranks,
+    count_mpi_ranks,
+    count_process_group_ranks,
+    count_torchrun_ranks,
+    is_in_mpi_pool,
     local_rank,
     reject_torchrun,
-    count_mpi_ranks,
-    count_torchrun_ranks,
 )
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
 
-SHARED_MEMORY_FEATURES = frozenset({Feature.SHARED, Feature.WINDOW})  # needed by workers that share parameters and atomic counters
+SHARED_MEMORY_FEATURES = frozenset(
+    {Feature.SHARED, Feature.WINDOW}
+)  # needed by workers that share parameters and atomic counters
 SERVER_REQUIRED = ProbeResult(False, "the strategy or one of its options requires a server")
 
 _FILE_VISIBILITY_TIMEOUT = 10.0  # how long to wait for a network file system to show a new file
@@ -76,7 +78,9 @@ def resolve_backend(config: Config) -> Config:
             f"The single backend supports only one worker, but the run needs {format_count(workers, 'worker')}"
             f"{servers_text}. Use {flag('world')} simulated or {flag('world')} mpi."
         )
-    if backend in PROCESS_BACKENDS and (count := n_launched if backend == launcher_backend and n_launched else processes):
+    if backend in PROCESS_BACKENDS and (
+        count := n_launched if backend == launcher_backend and n_launched else processes
+    ):
         if processes not in (None, count):
             raise UsageError(
                 f"Got {flag('processes')} {processes}, but the launcher started {count}. Remove {flag('processes')}."
@@ -126,7 +130,9 @@ def detect_launched_ranks(requested: World) -> tuple[World, int]:
 
 def is_standalone(requested: World) -> bool:
     """Return whether the `requested` backend trains within this process, ignoring any other launched ranks."""
-    return requested in SINGLE_PROCESS_BACKENDS or (requested == "auto" and not count_process_group_ranks() and is_in_mpi_pool())
+    return requested in SINGLE_PROCESS_BACKENDS or (
+        requested == "auto" and not count_process_group_ranks() and is_in_mpi_pool()
+    )
 
 
 def check_ranks_launched(backend: World, ranks: int) -> None:
@@ -138,7 +144,11 @@ def check_ranks_launched(backend: World, ranks: int) -> None:
         raise unknown_name("backend", str(backend), get_args(World))
     if backend == "mpi":
         reject_torchrun("python script.py")
-    if backend in SINGLE_PROCESS_BACKENDS or count_mpi_ranks() or (backend != "mpi" and (count_process_group_ranks() or count_torchrun_ranks())):
+    if (
+        backend in SINGLE_PROCESS_BACKENDS
+        or count_mpi_ranks()
+        or (backend != "mpi" and (count_process_group_ranks() or count_torchrun_ranks()))
+    ):
         return
     if backend != "mpi" and (world_size := count_env_init_ranks()):
         message = (
@@ -203,7 +213,9 @@ def _check_features(config: Config, comm: Communicator) -> None:
 
 def check_same_options(config: Config, comm: Communicator) -> None:
     """Raise on all ranks if any rank's options differ from rank 0's. Collective."""
-    local_options = {name: _format_option_value(config[name]) for name, terms in OPTION_DECLARATIONS.items() if not terms.local}
+    local_options = {
+        name: _format_option_value(config[name]) for name, terms in OPTION_DECLARATIONS.items() if not terms.local
+    }
     leader_options: dict[str, str] = json.loads(broadcast_text(comm, json.dumps(local_options)))
 
     def compare() -> None:

@@ -132,7 +132,9 @@ def check_ranges(record: Any) -> None:
             continue
         label = declaration.name if declaration.flag is None else flag(declaration.flag)
         field_name = "" if declaration.flag in (None, declaration.name) else f" ({declaration.name})"
-        raise UsageError(f"{label}{field_name} must be {declaration.range}, not {value}. Default: {declaration.default_text}.")
+        raise UsageError(
+            f"{label}{field_name} must be {declaration.range}, not {value}. Default: {declaration.default_text}."
+        )
 
 
 def to_stored_options(options: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> dict[str, Any]:
@@ -161,7 +163,7 @@ def _find_declaration(cls: Any, member: Field[Any]) -> Option | None:
         return declaration
     base_fields = (vars(base).get("__dataclass_fields__", {}).get(member.name) for base in cls.__mro__)
     inherited = next((f.metadata[_KEY] for f in base_fields if f is not None and _KEY in f.metadata), None)
-    return replace(inherited, usual="") if inherited else None
+    return replace(inherited, default_text="") if inherited else None
 
 
 def _bind(declaration: Option, member: Field[Any]) -> Option:
@@ -169,5 +171,9 @@ def _bind(declaration: Option, member: Field[Any]) -> Option:
     default_text = f"{member.default:g}" if isinstance(member.default, float) else str(member.default)
     flag = member.name if declaration.flag == "" else declaration.flag
     return replace(
-        declaration, name=member.name, default=member.default, flag=flag, default_text=declaration.default_text or default_text
+        declaration,
+        name=member.name,
+        default=member.default,
+        flag=flag,
+        default_text=declaration.default_text or default_text,
     )

@@ -129,7 +129,11 @@ def is_in_mpi_pool() -> bool:
 def count_unlaunched_slurm_tasks(environment: Mapping[str, str] = os.environ) -> int:
     """Return the task count of a multi-task Slurm job if this process was started in it without srun; else 0."""
     tasks = _read_first_int(environment, ("SLURM_NTASKS", "SLURM_NPROCS")) or 0
-    return tasks if tasks > 1 and _read_rank_and_size(environment) is None and not is_launched_by_anabranch(environment) else 0
+    return (
+        tasks
+        if tasks > 1 and _read_rank_and_size(environment) is None and not is_launched_by_anabranch(environment)
+        else 0
+    )
 
 
 def is_restarted(environment: Mapping[str, str] = os.environ) -> bool:

@@ -83,4 +83,6 @@ def with_progress(items: Iterable[T], total: int, description: str) -> Iterator[
     from tqdm import tqdm  # imported lazily, because it is slow to import and rarely needed
 
     # disable=None hides the bar unless stderr is a terminal, so ranks started by mpirun never show it.
-    yield from tqdm(items, desc=escape_unprintable(description), total=total, delay=_BAR_DELAY, leave=False, disable=None)
+    yield from tqdm(
+        items, desc=escape_unprintable(description), total=total, delay=_BAR_DELAY, leave=False, disable=None
+    )

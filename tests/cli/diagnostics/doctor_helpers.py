@@ -1,16 +1,16 @@
 """A machine on which all is well, as the doctor sees it; tests make it ill by `dataclasses.replace`."""
 
 from anabranch.cli.diagnostics.facts import (
-    NumbaStatus,
     Cores,
+    HostEnvironment,
     Installation,
     Library,
+    MachineFacts,
     Mpi,
     Mpirun,
+    NumbaStatus,
     SelfTest,
-    MachineFacts,
     Storage,
-    HostEnvironment,
     Torch,
 )
 

@@ -20,15 +20,21 @@ from doctor_helpers import (
 from hypothesis import given
 from hypothesis import strategies as st
 
-from anabranch.cli.diagnostics.checks import COLUMNS, summarize_findings, run_checks, format_finding, run_self_test_checks
+from anabranch.cli.diagnostics.checks import (
+    COLUMNS,
+    format_finding,
+    run_checks,
+    run_self_test_checks,
+    summarize_findings,
+)
 from anabranch.cli.diagnostics.facts import (
     Finding,
+    HostEnvironment,
     Library,
+    MachineFacts,
     Mpi,
     Mpirun,
     SelfTest,
-    MachineFacts,
-    HostEnvironment,
     note,
     ok,
     problem,

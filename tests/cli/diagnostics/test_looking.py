@@ -11,13 +11,13 @@ import pytest
 from anabranch.cli.diagnostics.inspection import (
     CommandResult,
     count_pci_gpus,
-    parse_mpirun_version,
-    inspect_environment,
-    inspect_numba,
     inspect_cores,
+    inspect_environment,
     inspect_mpi,
+    inspect_numba,
     inspect_storage,
     inspect_torch,
+    parse_mpirun_version,
     run_with_timeout,
 )
 from anabranch.utils.cores import read_cpu_quotas

@@ -102,7 +102,9 @@ def test_an_mpirun_that_fails_is_quoted(tmp_path: Path) -> None:
 @pytest.mark.processes
 def test_ranks_that_do_not_find_each_other_say_so(tmp_path: Path) -> None:
     """An mpirun of another kind starts processes, each of which is alone."""
-    found = run_self_test(fake_mpirun(tmp_path, 'while [ "$1" != -m ]; do python="$1"; shift; done; exec "$python" "$@"'))
+    found = run_self_test(
+        fake_mpirun(tmp_path, 'while [ "$1" != -m ]; do python="$1"; shift; done; exec "$python" "$@"')
+    )
     assert found.error.startswith("2 ranks were started, but Open MPI")
     assert "sees 1: start them with the mpirun of that library" in found.error
 
@@ -111,4 +113,6 @@ def test_what_the_end_of_mpirun_comes_to() -> None:
     content = {"operations": RIGHT, "latency": 1e-6, "allreduce_seconds": 0.01}
     assert parse_self_test(CommandResult(0, "", ""), content).operations == RIGHT
     assert "computed all, but mpirun did not end" in parse_self_test(CommandResult(None, "", ""), content).error
-    assert parse_self_test(CommandResult(0, "", ""), None) == SelfTest(error="mpirun ended with exit code 0: it said nothing")
+    assert parse_self_test(CommandResult(0, "", ""), None) == SelfTest(
+        error="mpirun ended with exit code 0: it said nothing"
+    )

@@ -8,7 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from anabranch.data.formats.pictures.folder import is_cifar, read_cifar_file, read_cifar_folder
+from anabranch.data.formats.images.folder import is_cifar, read_cifar_file, read_cifar_folder
 from anabranch.errors import DataError, UsageError
 
 

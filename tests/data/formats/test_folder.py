@@ -7,7 +7,7 @@ import pytest
 from data_helpers import write_idx_folder
 from PIL import Image
 
-from anabranch.data.formats.pictures.folder import read_folder
+from anabranch.data.formats.images.folder import read_folder
 from anabranch.errors import UsageError
 
 

@@ -7,7 +7,7 @@ import pytest
 from data_helpers import CODES, idx_bytes, write_idx_folder
 from idx_checks import check_digits
 
-from anabranch.data.formats.pictures.idx import has_idx_files, read_idx, read_idx_folder
+from anabranch.data.formats.images.idx import has_idx_files, read_idx, read_idx_folder
 from anabranch.errors import DataError, UsageError
 
 GOOD = idx_bytes(np.arange(6, dtype=np.uint8).reshape(2, 3))

@@ -9,7 +9,7 @@ import pytest
 from data_helpers import digits_like, idx_bytes, write_idx_folder
 from idx_checks import check_digits
 
-from anabranch.data.formats.pictures.idx import read_idx_file, read_idx_folder
+from anabranch.data.formats.images.idx import read_idx_file, read_idx_folder
 from anabranch.errors import UsageError
 
 

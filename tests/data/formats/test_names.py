@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from anabranch.data.formats.arrays.choice import select_arrays, parse_array_name
+from anabranch.data.formats.arrays.choice import parse_array_name, select_arrays
 from anabranch.data.formats.arrays.layout import content_from_arrays
 from anabranch.data.formats.arrays.stored import Arrays, wrap_array
 from anabranch.errors import DataError, UsageError

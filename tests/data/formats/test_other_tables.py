@@ -218,4 +218,6 @@ def test_text_whose_name_does_not_tell_its_format(tmp_path: Path, name: str, tex
 
 def test_text_that_is_no_table(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="has no known file type"):
-        read_content(written(tmp_path / "letter.doc", "Dear all,\n\nthe data, as promised, are here.\nBye, Anna\n"), None)
+        read_content(
+            written(tmp_path / "letter.doc", "Dear all,\n\nthe data, as promised, are here.\nBye, Anna\n"), None
+        )

@@ -13,9 +13,9 @@ import numpy.typing as npt
 import pytest
 from PIL import Image
 
-from anabranch.data.formats.pictures import decode
-from anabranch.data.formats.pictures.decode import read_images
-from anabranch.data.formats.pictures.files import SUFFIXES
+from anabranch.data.formats.images import decode
+from anabranch.data.formats.images.decode import read_images
+from anabranch.data.formats.images.files import SUFFIXES
 from anabranch.data.legacy.rules import translate_rules
 from anabranch.errors import DataError, UsageError
 

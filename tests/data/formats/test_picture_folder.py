@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from PIL import Image
 
-from anabranch.data.formats.pictures.folder import read_image_folder
+from anabranch.data.formats.images.folder import read_image_folder
 from anabranch.errors import UsageError
 
 

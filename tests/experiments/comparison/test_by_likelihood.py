@@ -56,7 +56,11 @@ def test_higher_is_better(level: float) -> None:
 @pytest.mark.processes
 def test_who_diverges_is_last_and_the_files_say_so(tmp_path: Path) -> None:
     study = studied(lost=["allreduce-seed-1", "averaging-every-8-seed-0"])
-    assert [(place.number, place.name == BASELINE_NAME) for place in study.places] == [(1, True), (2, False), (2, False)]
+    assert [(place.number, place.name == BASELINE_NAME) for place in study.places] == [
+        (1, True),
+        (2, False),
+        (2, False),
+    ]
     write_comparison(study, tmp_path)
     first, lost, _ = json.loads((tmp_path / "comparison.json").read_text())["results"]["allreduce"]["runs"]
     assert (first["after_epochs"], first["quotable"], lost["final"]) == ([1, 5], False, None)

@@ -11,13 +11,13 @@ from anabranch.experiments.comparison.curves import LearningCurve
 from anabranch.experiments.comparison.ranking import (
     Place,
     Result,
-    format_recommendation,
     default_target,
-    differ_significantly,
     describe_best_within_time,
+    differ_significantly,
+    format_recommendation,
+    format_verdict,
     rank_candidates,
     speed_up,
-    format_verdict,
 )
 from anabranch.experiments.comparison.terms import BASELINE_NAME, Candidate
 
@@ -69,7 +69,10 @@ def test_one_seed_tells_nothing() -> None:
 
 def test_verdicts() -> None:
     fast, also = result("fast", [5, 5.1, 4.9]), result("also", [5.2, 4.9, 5.0])
-    assert format_verdict(rank_candidates([SLOW, fast], 0.06), 0.06) == "fast reaches 6.00 % first, 2 times as fast as one process."
+    assert (
+        format_verdict(rank_candidates([SLOW, fast], 0.06), 0.06)
+        == "fast reaches 6.00 % first, 2 times as fast as one process."
+    )
     shared = format_verdict(rank_candidates([SLOW, fast, also], 0.06), 0.06)
     assert (
         shared

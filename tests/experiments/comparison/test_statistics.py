@@ -4,7 +4,13 @@ import math
 
 import pytest
 
-from anabranch.experiments.comparison.ranking import Interval, find_significant, confidence_interval, paired_difference, paired_ratio
+from anabranch.experiments.comparison.ranking import (
+    Interval,
+    confidence_interval,
+    find_significant,
+    paired_difference,
+    paired_ratio,
+)
 
 
 def test_a_mean_of_three() -> None:
@@ -30,8 +36,12 @@ def test_equal_values_are_certain() -> None:
 
 
 def test_a_coarse_measure_has_a_least_spread() -> None:
-    assert confidence_interval([2.0, 2.0], min_std=0.5).half_width == pytest.approx(12.706 * 0.5 / math.sqrt(2), rel=1e-4)
-    assert confidence_interval([1.0, 3.0], min_std=0.5) == confidence_interval([1.0, 3.0])  # which is less than they have
+    assert confidence_interval([2.0, 2.0], min_std=0.5).half_width == pytest.approx(
+        12.706 * 0.5 / math.sqrt(2), rel=1e-4
+    )
+    assert confidence_interval([1.0, 3.0], min_std=0.5) == confidence_interval(
+        [1.0, 3.0]
+    )  # which is less than they have
 
 
 def test_pairs_see_what_seeds_hide() -> None:
@@ -53,7 +63,11 @@ def test_an_example_more_with_each_of_two_seeds_is_no_proof() -> None:
 def test_the_chance_is_that_of_the_interval() -> None:
     at_the_edge = [value + 4.30265 / math.sqrt(3) for value in (-1.0, 0.0, 1.0)]  # t of two degrees of freedom, 0.975
     assert confidence_interval(at_the_edge).p_value == pytest.approx(0.05, rel=1e-4)
-    assert (confidence_interval([5.0]).p_value, confidence_interval([2.0, 2.0]).p_value, confidence_interval([0.0, 0.0]).p_value) == (1, 0, 1)
+    assert (
+        confidence_interval([5.0]).p_value,
+        confidence_interval([2.0, 2.0]).p_value,
+        confidence_interval([0.0, 0.0]).p_value,
+    ) == (1, 0, 1)
 
 
 def test_of_several_the_first_must_be_the_surest() -> None:

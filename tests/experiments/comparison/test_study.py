@@ -13,9 +13,9 @@ from anabranch.errors import AnabranchError
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.comparison.ranking import format_verdict
 from anabranch.experiments.comparison.study import Study, run_study
-from anabranch.experiments.comparison.tables import make_result_tables, format_markdown
+from anabranch.experiments.comparison.tables import format_markdown, make_result_tables
 from anabranch.experiments.comparison.terms import BASELINE_NAME, parse_candidates
-from anabranch.experiments.comparison.writing import study_to_json, make_comparison_notes, write_comparison
+from anabranch.experiments.comparison.writing import make_comparison_notes, study_to_json, write_comparison
 
 BEST = {"one-process": 0.1, "allreduce": 0.3, "averaging-every-8": 0.03}
 SECONDS = {"one-process": 8.0, "allreduce": 4.0, "averaging-every-8": 2.0}
@@ -78,7 +78,11 @@ def test_the_test_part_is_not_looked_at_before_the_end() -> None:
 
 
 def test_places_and_equal_time(study: Study) -> None:
-    assert [place.result.candidate.name for place in study.places] == ["averaging --every 8", "allreduce", BASELINE_NAME]
+    assert [place.result.candidate.name for place in study.places] == [
+        "averaging --every 8",
+        "allreduce",
+        BASELINE_NAME,
+    ]
     assert [place.number for place in study.places] == [1, 2, 3]
     assert study.equal_seconds == 2 * 1.02  # of the slowest of the first's three seeds
     (first, *_) = study.places

@@ -12,10 +12,10 @@ from anabranch.experiments.comparison.terms import (
     Candidate,
     ComparisonSettings,
     check_candidate_options,
-    parse_candidates,
     make_final_run,
-    to_shared_arguments,
     make_tuning_run,
+    parse_candidates,
+    to_shared_arguments,
 )
 from anabranch.training.config.arguments import SimulateArguments, as_config, parse
 from anabranch.training.config.schema import Config

@@ -7,7 +7,13 @@ from typing import Any
 import pytest
 from matplotlib.figure import Figure
 
-from anabranch.experiments.findings import Comparison, Entry, ResultFigure, compute_means_and_stds, format_markdown_table
+from anabranch.experiments.findings import (
+    Comparison,
+    Entry,
+    ResultFigure,
+    compute_means_and_stds,
+    format_markdown_table,
+)
 from anabranch.experiments.results import save_result_figure
 from anabranch.utils.charts import Axis, ChartSpec, Series
 from anabranch.utils.plotting import draw_chart

@@ -10,7 +10,15 @@ from anabranch.cli.simulate import extract_worker_counts
 from anabranch.experiments.cell import Cell, Outcome
 from anabranch.experiments.paper import Scope
 from anabranch.experiments.papers.dean2012 import warm_start
-from anabranch.experiments.papers.dean2012.experiment import ADAGRAD, METHODS, ORDER, SANDBLASTER, TARGET, Dean2012, make_training_cell
+from anabranch.experiments.papers.dean2012.experiment import (
+    ADAGRAD,
+    METHODS,
+    ORDER,
+    SANDBLASTER,
+    TARGET,
+    Dean2012,
+    make_training_cell,
+)
 from anabranch.experiments.papers.dean2012.model_parallelism import BENCHMARKS
 from anabranch.simulation.cluster import load_cluster
 from anabranch.training.config.arguments import SimulateArguments, parse

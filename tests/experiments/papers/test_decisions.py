@@ -11,7 +11,7 @@ import tomli_w
 from anabranch.errors import CheckpointError, UsageError
 from anabranch.experiments import paper
 from anabranch.experiments.catalogue import PAPERS
-from anabranch.experiments.paper import Scope, BackendChoice, check_mpi_launch, get_mpi_skip_reason, resolve_scope_dtype
+from anabranch.experiments.paper import BackendChoice, Scope, check_mpi_launch, get_mpi_skip_reason, resolve_scope_dtype
 from anabranch.training import device
 from anabranch.training.config.schema import DtypeOption
 from anabranch.training.device import MatmulRates

@@ -15,7 +15,7 @@ from anabranch.experiments.results import save_result_figure
 from anabranch.simulation.cluster import load_cluster
 from anabranch.strategies import CATALOGUE
 from anabranch.training.config.arguments import Arguments, SimulateArguments, as_config, parse
-from anabranch.training.config.settled import resolve_defaults
+from anabranch.training.config.resolution import resolve_defaults
 
 NEVER = "fetch-put-drawn-32-on-16"
 
@@ -44,7 +44,10 @@ def test_cells_are_commands_of_ours(quick: bool) -> None:
 def test_strategies_are_compared_on_equal_terms() -> None:
     """Rate and minibatch are the same for all; a momentum is in the name, and there is Ma's algorithm with it, too."""
     said = {method.name: make_training_cell(method, TASKS, 16).arguments for method in (MA, *OTHERS)}
-    momenta = {name: parse([*extract_worker_counts(a[1:])[1], *PLAIN_DEFAULTS], "", "", SimulateArguments) for name, a in said.items()}
+    momenta = {
+        name: parse([*extract_worker_counts(a[1:])[1], *PLAIN_DEFAULTS], "", "", SimulateArguments)
+        for name, a in said.items()
+    }
     for name, found in momenta.items():
         assert found.finetuning.finetune_learning_rate == momenta[MA.name].finetuning.finetune_learning_rate == 0.3
         assert found.training.batch_size == found.finetuning.finetune_batch_size == 20
@@ -109,8 +112,9 @@ def test_what_never_reached_the_target_is_missing() -> None:
     last = tables["Table 2"].entries[-1]
     assert (last.paper, last.ours, last.note) == (856, (), "simulated, 80.0 % after epoch 2")
     assert tables["Table 2, speed-up"].entries[-1].ours == ()
-    assert "| 32 cores | fetch-put, drawn | 856.00 |  |  |  |  | simulated, 80.0 % after epoch 2 |" in format_markdown_table(
-        tables["Table 2"]
+    assert (
+        "| 32 cores | fetch-put, drawn | 856.00 |  |  |  |  | simulated, 80.0 % after epoch 2 |"
+        in format_markdown_table(tables["Table 2"])
     )
     pictures = {picture.name: picture for picture in found.figures}
     paper, ours = pictures["fixed-tasks-per-node"].panels[-1].series

@@ -36,7 +36,9 @@ def names(found: Findings) -> set[str]:
 
 def test_the_whole_of_what_is_known() -> None:
     known = PartialResults({"a": 1, "b": 2})
-    assert collect_available(lambda: [known["a"]], lambda: [known["c"], known["a"]], lambda: [known["b"], known["a"]]) == [1, 2, 1]
+    assert collect_available(
+        lambda: [known["a"]], lambda: [known["c"], known["a"]], lambda: [known["b"], known["a"]]
+    ) == [1, 2, 1]
     with pytest.raises(ResultPendingError, match="c"):
         _ = known["c"]
     with pytest.raises(KeyError):  # of what claims to be whole, a lack is a mistake

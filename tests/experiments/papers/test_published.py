@@ -13,7 +13,11 @@ from anabranch.experiments.findings import Comparison, Entry
 from anabranch.experiments.paper import Scope
 from anabranch.experiments.papers.degrazia2012.cells import fit_power_law_exponent
 from anabranch.experiments.papers.degrazia2012.experiment import FULL
-from anabranch.experiments.papers.degrazia2012.tables import build_figure_1_tables, build_figure_2_tables, build_follow_up_tables
+from anabranch.experiments.papers.degrazia2012.tables import (
+    build_figure_1_tables,
+    build_figure_2_tables,
+    build_follow_up_tables,
+)
 
 ROOT = Path(__file__).parents[3]
 RESULTS = ROOT / "benchmarks/results"
@@ -44,7 +48,9 @@ def test_the_page_of_degrazia2012_says_what_is_in_them() -> None:
     whole = [n for n in range(FULL.networks) if is_whole(found, n)]
     assert whole == list(range(len(whole)))
     extent = replace(FULL, networks=len(whole))
-    fixed, times = (next(table for table in build_figure_1_tables(found, extent) if table.unit == unit) for unit in ("%", "s"))
+    fixed, times = (
+        next(table for table in build_figure_1_tables(found, extent) if table.unit == unit) for unit in ("%", "s")
+    )
     error, seconds, _, epochs = build_figure_2_tables(found, extent)
     assert f"| seconds, 50 epochs a layer | {row(times, '{:,.0f}')} |" in page
     for table, name in ((fixed, "50 epochs a layer"), (error, "until convergence")):
@@ -73,7 +79,9 @@ def test_the_page_of_degrazia2012_says_what_the_follow_up_has_found() -> None:
 
 def follows_up(found: dict[str, Outcome], network: int) -> bool:
     """Whether all minibatches and numbers of workers of the follow-up are there for that network."""
-    return all(f"first-layer-{batch}x{n}-network-{network}" in found for batch in FULL.batches for n in FULL.follow_up_counts)
+    return all(
+        f"first-layer-{batch}x{n}-network-{network}" in found for batch in FULL.batches for n in FULL.follow_up_counts
+    )
 
 
 def is_whole(found: dict[str, Outcome], network: int) -> bool:

@@ -115,7 +115,10 @@ def test_a_cell_whose_last_process_goes_on_is_waited_for(tmp_path: Path, finishe
 
 def test_a_busy_machine_is_told_once() -> None:
     said = io.StringIO()
-    course, timed = ExperimentProgress(Console(file=said, width=200)), [Cell(name, (), exclusive=True) for name in ("one", "other")]
+    course, timed = (
+        ExperimentProgress(Console(file=said, width=200)),
+        [Cell(name, (), exclusive=True) for name in ("one", "other")],
+    )
     course.begin(timed, 0)
     for cell in timed:
         course.on_cell_finished(cell, Outcome(1.0, others=0.3))

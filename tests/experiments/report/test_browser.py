@@ -10,7 +10,7 @@ from selenium.webdriver.common.by import By
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.support.ui import WebDriverWait
 
-from anabranch.experiments.report.draw import render_report, write_multi_run_report
+from anabranch.experiments.report.render import render_report, write_multi_run_report
 
 pytestmark = pytest.mark.browser
 

@@ -8,7 +8,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 from plotly import graph_objects
 
-from anabranch.experiments.report.charts import DASHES, MARKERS, PATTERNS, THEMES, build_line_chart, render_chart, to_json_values
+from anabranch.experiments.report.charts import (
+    DASHES,
+    MARKERS,
+    PATTERNS,
+    THEMES,
+    build_line_chart,
+    render_chart,
+    to_json_values,
+)
 from anabranch.experiments.report.page import DARK, LIGHT, Chart
 from anabranch.experiments.report.run import build_confusion_chart
 from anabranch.utils.charts import Axis, ChartKind, ChartSpec, Series, format_value, thin_log_ticks

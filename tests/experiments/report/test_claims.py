@@ -12,7 +12,9 @@ from anabranch.experiments.report.reproduction import CLAIMS, evaluate_claims, f
 
 
 def heading(title: str, *tables: Comparison) -> str:
-    return format_headline(evaluate_claims({"paper": title, "tables": [table.to_json() for table in tables]}), shorter=False)
+    return format_headline(
+        evaluate_claims({"paper": title, "tables": [table.to_json() for table in tables]}), shorter=False
+    )
 
 
 def test_every_paper_has_its_claims() -> None:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from anabranch.experiments.report.charts import build_line_chart, build_bar_chart
-from anabranch.experiments.report.page import BLUE, YELLOW, Page, Picture, Section, get_color, assign_colors
+from anabranch.experiments.report.charts import build_bar_chart, build_line_chart
+from anabranch.experiments.report.page import BLUE, YELLOW, Page, Picture, Section, assign_colors, get_color
 from anabranch.utils.charts import Axis, Series
 
 
@@ -14,7 +14,11 @@ def test_charts_share_colours_by_name_and_leave_those_of_pictures_alone() -> Non
         build_bar_chart("b", "", "", [Series("seconds", ["two", "one"], [1.0, 2.0], neutral=True)], *axes),
         Picture("", "", "", b"", (1, 1), colors=(("computing", BLUE), ("waiting", YELLOW))),
     )
-    assert assign_colors(Page("", "", "", "", (), (Section("s", "", (), parts),))) == {"one": 1, "waiting": YELLOW, "two": 2}
+    assert assign_colors(Page("", "", "", "", (), (Section("s", "", (), parts),))) == {
+        "one": 1,
+        "waiting": YELLOW,
+        "two": 2,
+    }
 
 
 @pytest.mark.parametrize("theme", ["light", "dark"])

@@ -22,12 +22,12 @@ from report_helpers import (
 )
 
 from anabranch.errors import CheckpointError, UsageError
-from anabranch.experiments.report.draw import build_page
-from anabranch.experiments.report.layers import tile_images, encode_png, colorize_by_sign
+from anabranch.experiments.report.layers import colorize_by_sign, encode_png, tile_images
+from anabranch.experiments.report.multi_run import build_multi_run_page, make_unique_names, read_runs
 from anabranch.experiments.report.page import Chart, Page, Part, Section, Table
 from anabranch.experiments.report.records import bin_losses, read_run
+from anabranch.experiments.report.render import build_page
 from anabranch.experiments.report.sections import build_staleness_charts, build_task_time_chart
-from anabranch.experiments.report.several import make_unique_names, read_runs, build_multi_run_page
 from anabranch.simulation.charts import staleness_bins
 
 

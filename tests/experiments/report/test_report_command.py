@@ -87,6 +87,6 @@ def test_a_page_that_fails_does_not_fail_the_run(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("ANABRANCH_PAGES")
-    monkeypatch.setattr("anabranch.experiments.report.draw.render_html", lambda page: 1 / 0)
+    monkeypatch.setattr("anabranch.experiments.report.render.render_html", lambda page: 1 / 0)
     assert main(["train", *TINY, "--model", "mlp", "--out", str(tmp_path / "run")]) == 0
     assert "no report.html: unforeseen ZeroDivisionError" in capsys.readouterr().out

@@ -5,7 +5,16 @@ import torch
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
-from anabranch.models.parallel.layout import EXAMPLES, ROWS, UNITS, Exchange, Layout, split_evenly, make_full_intervals, get_relative_slices
+from anabranch.models.parallel.layout import (
+    EXAMPLES,
+    ROWS,
+    UNITS,
+    Exchange,
+    Layout,
+    get_relative_slices,
+    make_full_intervals,
+    split_evenly,
+)
 
 SHAPE, EXAMPLE_COUNT = (4, 9, 5), 7
 HELD = {

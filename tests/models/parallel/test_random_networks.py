@@ -34,7 +34,9 @@ def gradient_in_parts(whole: nn.Sequential, batch: Batch, ranks: int, cut: Cut, 
 
     def program(comm: Communicator) -> torch.Tensor | None:
         own = SplitNetwork(cuts, comm)
-        return own.pieces.gather_full(comm, back_propagation(own, penalty=penalty, precision="float64").gradient(batch)[1])
+        return own.pieces.gather_full(
+            comm, back_propagation(own, penalty=penalty, precision="float64").gradient(batch)[1]
+        )
 
     found = SimulatedWorld(ranks).run(program)[0]
     assert found is not None

@@ -6,7 +6,12 @@ import torch
 from torch import nn
 
 from anabranch.models import DBN
-from anabranch.objectives.evaluation.measures import classification_error, evaluate_layers, mean_loss, squared_output_error
+from anabranch.objectives.evaluation.measures import (
+    classification_error,
+    evaluate_layers,
+    mean_loss,
+    squared_output_error,
+)
 from anabranch.seeding import generator
 from anabranch.types import Batch
 

@@ -65,7 +65,9 @@ def test_losses_and_errors_of_the_classes_by_hand() -> None:
 
 
 def test_the_loss_of_logistic_outputs_by_hand() -> None:
-    found = evaluate_classifier(nn.Identity(), batches(torch.tensor([[0.0, math.log(3)]]), torch.tensor([0]), 1), "logistic")
+    found = evaluate_classifier(
+        nn.Identity(), batches(torch.tensor([[0.0, math.log(3)]]), torch.tensor([0]), 1), "logistic"
+    )
     assert found.loss == pytest.approx(math.log(2) + math.log(4), rel=1e-6)  # -log σ(0) - log(1 - 3/4)
     assert found.class_errors == [1.0, None]  # of a class without examples nothing is known
 

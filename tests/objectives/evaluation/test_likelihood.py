@@ -55,7 +55,9 @@ def test_log_z_is_the_sum_over_all_states(rbm):
 
 
 def test_a_missed_mode_is_found_out():
-    rbm = RBM.from_parameters(torch.full((12, 12), 4.0), torch.full([12], -22.0), torch.full([12], -24.0))  # all off, or all on
+    rbm = RBM.from_parameters(
+        torch.full((12, 12), 4.0), torch.full([12], -22.0), torch.full([12], -24.0)
+    )  # all off, or all on
     examples = torch.zeros(50, 12)
     found = log_partition(rbm, examples, steps=50, most_exact=0)
     assert found.value < log_partition(rbm).value - 10
@@ -70,7 +72,9 @@ def test_the_bound_of_a_dbn(units):
     given = -lower.visible_energy(v) + h @ lower.weight @ v[0] - lower.log_normaliser(lower.field(h))
     q = (h @ (lower.hidden_bias + lower.weight @ v[0])).log_softmax(0)
     bound = (q.exp() * (given + prior.log_softmax(0) - q)).sum()
-    found = log_likelihoods(DBN.from_rbms([lower, top]), Examples(v.expand(20_000, 3)), log_partition(top).value)[0].mean()
+    found = log_likelihoods(DBN.from_rbms([lower, top]), Examples(v.expand(20_000, 3)), log_partition(top).value)[
+        0
+    ].mean()
     assert float(found) == pytest.approx(float(bound), abs=0.04)
     assert found < (given + prior.log_softmax(0)).logsumexp(0)
 
@@ -107,5 +111,7 @@ def test_tempering_weighs_modes_that_one_chain_never_leaves():
 def test_a_gap_gets_its_conditional_mean():
     rbm = machine()
     v, weights = by_hand(rbm)
-    found = impute_by_gibbs_sampling(Gibbs(rbm), torch.tensor([[1, math.nan, math.nan]]).double().expand(100, 3), 100).mean(0)
+    found = impute_by_gibbs_sampling(
+        Gibbs(rbm), torch.tensor([[1, math.nan, math.nan]]).double().expand(100, 3), 100
+    ).mean(0)
     assert found.tolist() == pytest.approx((weights[4:].softmax(0) @ v[4:]).tolist(), abs=0.01)

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from anabranch.simulation.calibration.compute import FULL
-from anabranch.simulation.calibration.fit import StepMeasurement, fit_speeds, fit_speed, fit_terms
+from anabranch.simulation.calibration.fit import StepMeasurement, fit_speed, fit_speeds, fit_terms
 from anabranch.simulation.cluster import Speed, step_seconds
 
 TRUE = Speed(

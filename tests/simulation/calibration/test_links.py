@@ -5,17 +5,17 @@ import pytest
 from anabranch.comm.base import Communicator
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.simulation.calibration.communication import (
-    SingleRankCommunicator,
     RankHosts,
+    SingleRankCommunicator,
     Table,
-    measure_collectives,
     fit_link,
-    measure_interface_latency,
-    ping_pong,
     gather_hosts,
     get_repeat_count,
-    to_measured_tables,
+    measure_collectives,
+    measure_interface_latency,
+    ping_pong,
     run_while_others_sleep,
+    to_measured_tables,
 )
 from anabranch.simulation.calibration.fit import FittedSpeed
 from anabranch.simulation.calibration.measurements import Measurements

@@ -9,8 +9,19 @@ import pytest
 from anabranch.errors import AnabranchError
 from anabranch.simulation.calibration.communication import Contention, RankHosts
 from anabranch.simulation.calibration.fit import FittedSpeed
-from anabranch.simulation.calibration.measurements import Measurements, average_rounds, build_collective_tables, combine_rounds
-from anabranch.simulation.calibration.report import ComputeCalibration, describe_calibration, build_calibrated_cluster, round_floats, summarize_calibration
+from anabranch.simulation.calibration.measurements import (
+    Measurements,
+    average_rounds,
+    build_collective_tables,
+    combine_rounds,
+)
+from anabranch.simulation.calibration.report import (
+    ComputeCalibration,
+    build_calibrated_cluster,
+    describe_calibration,
+    round_floats,
+    summarize_calibration,
+)
 from anabranch.simulation.cluster import AugmentationSpeed, Link, Measured, Speed, load_cluster, slowdown, to_toml
 
 COMPUTING = ComputeCalibration(
@@ -90,7 +101,9 @@ def test_several_nodes() -> None:
 
 
 def test_the_file_is_read_back(tmp_path: Path) -> None:
-    made = build_calibrated_cluster("mine", describe_calibration(COMPUTING.fit, [TWO], LAPTOP, date(2026, 1, 2)), COMPUTING, [TWO], LAPTOP)
+    made = build_calibrated_cluster(
+        "mine", describe_calibration(COMPUTING.fit, [TWO], LAPTOP, date(2026, 1, 2)), COMPUTING, [TWO], LAPTOP
+    )
     path = tmp_path / "mine.toml"
     path.write_text(to_toml(made))
     assert load_cluster(str(path)) == made

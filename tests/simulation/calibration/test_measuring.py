@@ -15,10 +15,10 @@ from anabranch.simulation.calibration.compute import (
     Grid,
     Shape,
     make_synthetic_examples,
-    measure_step_seconds,
     make_synthetic_shard,
+    measure_step_seconds,
 )
-from anabranch.simulation.calibration.measurements import CalibrationSettings, time_training_steps, time_communication
+from anabranch.simulation.calibration.measurements import CalibrationSettings, time_communication, time_training_steps
 from anabranch.simulation.cluster import Cluster, Link, Network, NetworkCosts, Nodes, Placement
 from anabranch.utils.status import printing_status
 

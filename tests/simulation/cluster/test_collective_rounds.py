@@ -15,10 +15,10 @@ from anabranch.simulation.cluster.collectives import (
     ShapeCache,
     distances,
     exchange_round,
-    fold_round,
     floor_power_of_two,
-    round_seconds,
+    fold_round,
     get_group_shape,
+    round_seconds,
     shift_round,
     tree_round,
 )

@@ -13,8 +13,8 @@ from anabranch.simulation.cluster.collectives import (
     allgather_ring,
     binomial,
     bruck,
-    interpolate,
     get_collective_cost,
+    interpolate,
     scatter_allgather,
 )
 from anabranch.simulation.cluster.description import Allreduce, Measured
@@ -55,7 +55,9 @@ def test_three_ranks() -> None:
     net = network()
     assert bruck(net, flat(3), 64)[:2] == (2 * 1 + 2 * 4, 128)
     assert allgather_ring(net, flat(3), 64).seconds == 2 * 5
-    assert get_collective_cost(cluster(net), "allgather", 64, flat(3)).algorithm == "Bruck"  # there is no doubling of three
+    assert (
+        get_collective_cost(cluster(net), "allgather", 64, flat(3)).algorithm == "Bruck"
+    )  # there is no doubling of three
     assert binomial(net, flat(3), 48)[:2] == (2 * (1 + 3), 32)
     # The scatter sends 16 bytes twice, each chunk one hop; the ring does 2 rounds of 16.
     assert scatter_allgather(net, flat(3), 48)[:2] == (2 * (1 + 1) + 2 * (1 + 1), 2 * 16 / 3 + 32)
@@ -94,11 +96,18 @@ TABLE = Measured("allreduce", 4, (100, 10_000, 20_000), (1.0, 100.0, 300.0))
 
 def test_measurements_go_before_the_model() -> None:
     measured = cluster(network(call=0.5), TABLE)
-    assert get_collective_cost(measured, "allreduce", 100, flat(4)) == (1.0, 300, "measured")  # all of it, the call included
+    assert get_collective_cost(measured, "allreduce", 100, flat(4)) == (
+        1.0,
+        300,
+        "measured",
+    )  # all of it, the call included
     assert get_collective_cost(measured, "allreduce", 100, flat(5)).algorithm != "measured"
     assert get_collective_cost(measured, "allreduce", 100, block(4, 2)).algorithm != "measured"
     assert get_collective_cost(measured, "allgather", 100, flat(4)).algorithm != "measured"
-    assert get_collective_cost(cluster(network(allreduce="master"), TABLE), "allreduce", 100, flat(4)).algorithm == "master"
+    assert (
+        get_collective_cost(cluster(network(allreduce="master"), TABLE), "allreduce", 100, flat(4)).algorithm
+        == "master"
+    )
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,16 @@ import math
 import pytest
 
 from anabranch.comm import ScheduledFailure
-from anabranch.simulation.cluster import Cluster, Failure, Link, Network, Nodes, Speed, schedule_failures, schedule_message_losses
+from anabranch.simulation.cluster import (
+    Cluster,
+    Failure,
+    Link,
+    Network,
+    Nodes,
+    Speed,
+    schedule_failures,
+    schedule_message_losses,
+)
 from anabranch.simulation.cluster.workers import find_slow_periods
 
 

@@ -23,7 +23,7 @@ from anabranch.simulation.cluster import (
     load_cluster,
     to_toml,
 )
-from anabranch.simulation.cluster.toml import cluster_from_tables, matches_saved_cluster, list_builtin_clusters
+from anabranch.simulation.cluster.toml import cluster_from_tables, list_builtin_clusters, matches_saved_cluster
 
 positive = st.floats(1e-9, 1e15)
 links = st.builds(Link, st.floats(0, 10), positive)

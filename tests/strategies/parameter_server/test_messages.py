@@ -48,7 +48,17 @@ def test_the_last_word_comes_back(final: FinalHeader) -> None:
 
 
 def test_fields_have_their_places() -> None:
-    assert RequestHeader(Kind.PUSH, 2, 3, 4, 0.5, 6, 7, 0.25, 8).to_tensor().tolist() == [1, 2, 3, 4, 0.5, 6, 7, 0.25, 8]
+    assert RequestHeader(Kind.PUSH, 2, 3, 4, 0.5, 6, 7, 0.25, 8).to_tensor().tolist() == [
+        1,
+        2,
+        3,
+        4,
+        0.5,
+        6,
+        7,
+        0.25,
+        8,
+    ]
     assert Answer(1, 2, 3, 4).to_tensor().tolist() == [1, 2, 3, 4]
     assert RequestHeader(Kind.GATHER, version=3).to_tensor().tolist() == [4, 0, 3, 0, 0, 0, 0, 0, 0]
 

@@ -13,7 +13,7 @@ from anabranch.comm.costs import Costs, ScheduledFailure, Transfer, ZeroCosts
 from anabranch.errors import PeerLost, ReceiveTimeout
 from anabranch.objectives import Objective
 from anabranch.optim import Rule
-from anabranch.strategies import Downpour, EpochReport, FixedEpochs, Hosting, Shard, NullJournal, Task
+from anabranch.strategies import Downpour, EpochReport, FixedEpochs, Hosting, NullJournal, Shard, Task
 from anabranch.strategies.parameter_server.client import Client
 from anabranch.strategies.parameter_server.messages import FinalHeader, Kind, RequestHeader, Tag
 from anabranch.strategies.parameter_server.partition import Partition, Piece, hashed

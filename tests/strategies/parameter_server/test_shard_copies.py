@@ -17,8 +17,8 @@ from anabranch.strategies.parameter_server.replicated.messages import (
     Payload,
     ReplicatedHeader,
     ServerKind,
-    select_holders,
     get_server_priority,
+    select_holders,
 )
 from anabranch.strategies.parameter_server.replicated.replication import Backups, Replication, ShardCopy, Snapshot
 from anabranch.strategies.parameter_server.update import Add, Descend

@@ -6,7 +6,13 @@ from dataclasses import fields
 from hypothesis import given
 from hypothesis import strategies as st
 
-from anabranch.strategies.parameter_server.transport import Traffic, WorkerTotals, sum_worker_totals, combine_traffic, histogram_mean
+from anabranch.strategies.parameter_server.transport import (
+    Traffic,
+    WorkerTotals,
+    combine_traffic,
+    histogram_mean,
+    sum_worker_totals,
+)
 
 EXACT = st.integers(0, 2**53)
 SECONDS = st.floats(0, 1e9)

@@ -5,7 +5,15 @@ import torch
 
 from anabranch.errors import UsageError
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.strategies.parameter_server.vectors import check_push, select_factors, decode, estimate_multiply_cost, encode, make_size_test, compute_message_size
+from anabranch.strategies.parameter_server.vectors import (
+    check_push,
+    compute_message_size,
+    decode,
+    encode,
+    estimate_multiply_cost,
+    make_size_test,
+    select_factors,
+)
 
 
 def factors(start, out, into, rows, dtype=torch.float32, **more):

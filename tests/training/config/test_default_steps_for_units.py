@@ -8,13 +8,15 @@ import anabranch
 from anabranch.models.convolutional.description import Convolutional
 from anabranch.models.convolutional.network import build_cnn
 from anabranch.seeding import generator
+from anabranch.training.config.resolution import resolve_defaults
 from anabranch.training.config.schema import Config
-from anabranch.training.config.settled import resolve_defaults
 from anabranch.training.config.tables import with_model_defaults
 
 
 def resolve(model, examples=6400, variance=None, **options):
-    return resolve_defaults(with_model_defaults(Config(), model).with_options(model=model, **options), examples, variance=variance)
+    return resolve_defaults(
+        with_model_defaults(Config(), model).with_options(model=model, **options), examples, variance=variance
+    )
 
 
 @pytest.mark.parametrize(

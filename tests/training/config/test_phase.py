@@ -9,8 +9,8 @@ from anabranch.errors import UsageError
 from anabranch.optim import Rule
 from anabranch.strategies import Convergence, FixedEpochs
 from anabranch.training.config.phase import PhaseOptions, default_batch_size
+from anabranch.training.config.resolution import resolve_defaults
 from anabranch.training.config.schema import Config, FineTuningOptions, ParallelOptions, TrainingOptions
-from anabranch.training.config.settled import resolve_defaults
 from anabranch.training.config.tables import apply_tables
 
 
@@ -54,7 +54,9 @@ def test_other_rules_than_sgd_have_no_momentum() -> None:
     ],
 )
 def test_batch_sizes_that_are_left_open(examples: int, asked: dict[str, Any], found: tuple[int, int]) -> None:
-    made = resolve_defaults(Config(parallel=ParallelOptions(workers=4), finetuning=FineTuningOptions(**asked)), examples)
+    made = resolve_defaults(
+        Config(parallel=ParallelOptions(workers=4), finetuning=FineTuningOptions(**asked)), examples
+    )
     assert (made.training.batch_size, made.finetuning.finetune_batch_size) == found
 
 

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from anabranch.strategies import CATALOGUE
+from anabranch.training.config.resolution import resolve_defaults, with_default_scale
 from anabranch.training.config.schema import Config, FineTuningOptions
-from anabranch.training.config.settled import resolve_defaults, with_default_scale
-from anabranch.training.config.tables import to_toml_tables, apply_tables
+from anabranch.training.config.tables import apply_tables, to_toml_tables
 
 MLP = {"model": {"model": "mlp:64-50-10"}}
 DIGITS = 1437
@@ -66,7 +66,10 @@ def test_steps_suit_strategy_and_workers(
 )
 def test_line_searches_make_the_most_of_few_steps(strategy, workers, examples, given, added) -> None:
     groups = MLP | {"parallel": {"strategy": strategy, "workers": workers} | given}
-    assert resolve_defaults(apply_tables(Config(), groups, "a test"), examples).parallel.explicit_strategy_options() == given | added
+    assert (
+        resolve_defaults(apply_tables(Config(), groups, "a test"), examples).parallel.explicit_strategy_options()
+        == given | added
+    )
 
 
 @pytest.mark.parametrize(
@@ -88,7 +91,12 @@ def test_dozens_of_late_or_elastic_workers_begin_a_dbn_boldly(strategy, workers,
     ],
 )
 def test_rbms_around_a_server_learn_more_slowly(strategy, server, workers, rate) -> None:
-    assert resolve_defaults(Config().with_options(strategy=strategy, server=server, workers=workers), DIGITS)["learning_rate"] == rate
+    assert (
+        resolve_defaults(Config().with_options(strategy=strategy, server=server, workers=workers), DIGITS)[
+            "learning_rate"
+        ]
+        == rate
+    )
 
 
 def test_filters_on_full_minibatches_are_hardly_clipped() -> None:
@@ -135,7 +143,9 @@ def test_what_is_given_holds() -> None:
 @pytest.mark.parametrize("model", ["dbn:64-50", "mlp:64-50-10"])
 def test_what_was_chosen_is_not_chosen_again(strategy: str, model: str) -> None:
     """A run goes on with what its config.toml says."""
-    config = apply_tables(Config(), {"model": {"model": model}, "parallel": {"strategy": strategy, "workers": 3}}, "a test")
+    config = apply_tables(
+        Config(), {"model": {"model": model}, "parallel": {"strategy": strategy, "workers": 3}}, "a test"
+    )
     once = resolve_defaults(config, DIGITS)
     assert resolve_defaults(apply_tables(Config(), to_toml_tables(once), "config.toml"), DIGITS) == once
 

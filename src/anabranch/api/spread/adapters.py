@@ -81,7 +81,9 @@ class UserLoop(Objective):
             if self.finishing:
                 raise GreenletExit
         gradient = torch.empty_like(self.weights)
-        for parameter, part in zip(self._flat.parameters, split_into_views(gradient, self._flat.parameters), strict=True):
+        for parameter, part in zip(
+            self._flat.parameters, split_into_views(gradient, self._flat.parameters), strict=True
+        ):
             if parameter.grad is None or self.overflow:
                 part.zero_()
             else:

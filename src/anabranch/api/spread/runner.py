@@ -17,10 +17,10 @@ from torch.optim import Optimizer
 
 from anabranch.api.spread.adapters import (
     CheckedCommunicator,
-    WeightEditDetector,
+    ScalerStep,
     UserLoop,
     UserLoopTask,
-    ScalerStep,
+    WeightEditDetector,
     find_sparse_parameters,
     watching_scaler,
 )
@@ -93,7 +93,9 @@ class Runner:
         self.edits = WeightEditDetector(self.flat, {id(p) for p in self._iter_optimized()})
         # FedProx asks for a gradient only to add its own term, and must not communicate for that.
         agree = None if isinstance(strategy, Averaging) else self._sync_before_gradient
-        self._loop = UserLoop(self.flat, self._optimizer, find_sparse_parameters(setup.module, self.flat.parameters), agree)
+        self._loop = UserLoop(
+            self.flat, self._optimizer, find_sparse_parameters(setup.module, self.flat.parameters), agree
+        )
         self._agreement: _GroupStatus | None = None
         self._shared_frozen: set[int] = set()
         self._lockstep = self._prepared = False

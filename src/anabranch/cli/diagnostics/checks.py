@@ -6,17 +6,17 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from anabranch.cli.diagnostics.facts import (
-    NumbaStatus,
     Cores,
     Finding,
+    HostEnvironment,
     Installation,
     Library,
+    MachineFacts,
     Mpi,
     Mpirun,
+    NumbaStatus,
     SelfTest,
-    MachineFacts,
     Storage,
-    HostEnvironment,
     Torch,
     note,
     ok,

@@ -15,16 +15,16 @@ from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
 
-from anabranch.cli.diagnostics.checks import REQUIRED, OPTIONAL
+from anabranch.cli.diagnostics.checks import OPTIONAL, REQUIRED
 from anabranch.cli.diagnostics.facts import (
-    NumbaStatus,
     Cores,
+    HostEnvironment,
     Installation,
     Library,
     Mpi,
     Mpirun,
+    NumbaStatus,
     Storage,
-    HostEnvironment,
     Torch,
 )
 from anabranch.errors import UsageError
@@ -55,7 +55,9 @@ class CommandResult:
         return next((line[:200] for line in lines if line.strip("-=*\0 ")), "no output")
 
 
-def run_with_timeout(command: Sequence[str], seconds: float, environment: Mapping[str, str] = os.environ) -> CommandResult:
+def run_with_timeout(
+    command: Sequence[str], seconds: float, environment: Mapping[str, str] = os.environ
+) -> CommandResult:
     """Run `command` with a timeout of `seconds`, and return its exit code and output.
 
     On a timeout or an interrupt, the command's whole process group is terminated, which may take a little longer.
@@ -198,8 +200,8 @@ def inspect_storage() -> Storage:
 
 def _find_datasets(home: Path | None) -> dict[str, str] | None:
     try:
-        from anabranch.data.downloads import mnist_cache_dir, find_coursera_digits, find_mnist
-        from anabranch.data.formats.pictures.idx import has_idx_files
+        from anabranch.data.downloads import find_coursera_digits, find_mnist, mnist_cache_dir
+        from anabranch.data.formats.images.idx import has_idx_files
     except Exception:  # torch is broken, which another check reports
         return None
     cached = mnist_cache_dir() if has_idx_files(mnist_cache_dir()) else None

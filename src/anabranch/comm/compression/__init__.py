@@ -4,7 +4,7 @@
 rank of the approximation).
 """
 
-from anabranch.comm.compression.codec import NONE, Codec, check_compression, make_codec, prepare_codec, allocate_message
+from anabranch.comm.compression.codec import NONE, Codec, allocate_message, check_compression, make_codec, prepare_codec
 from anabranch.comm.compression.mean import BucketedMean
 
-__all__ = ["NONE", "Codec", "BucketedMean", "check_compression", "make_codec", "prepare_codec", "allocate_message"]
+__all__ = ["NONE", "BucketedMean", "Codec", "allocate_message", "check_compression", "make_codec", "prepare_codec"]

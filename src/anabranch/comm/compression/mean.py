@@ -18,8 +18,8 @@ from itertools import pairwise
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, RequestGroup, Request
-from anabranch.comm.compression.codec import Codec, IdentityCodec, prepare_codec, allocate_message
+from anabranch.comm.base import Communicator, Request, RequestGroup
+from anabranch.comm.compression.codec import Codec, IdentityCodec, allocate_message, prepare_codec
 from anabranch.comm.reduce import divide
 from anabranch.seeding import generator
 
@@ -118,7 +118,9 @@ class _Bucket:
             chunk = self._chunks[rank]
             self._codec.encode(x[chunk], error[chunk], self._sent[rank])
             self._sending.append(self._comm.isend(self._sent[rank], rank, _TO_SERVER))
-        self._row_receives = RequestGroup([self._comm.irecv(self._rows[rank], rank, _TO_SERVER) for rank in self._peers])
+        self._row_receives = RequestGroup(
+            [self._comm.irecv(self._rows[rank], rank, _TO_SERVER) for rank in self._peers]
+        )
 
     def try_serve(self) -> bool:
         """Average and send this rank's chunk if all contributions have arrived. Return whether it has been sent."""

@@ -17,7 +17,7 @@ from anabranch.comm.mapped import open_shared
 from anabranch.comm.mpi.buffers import as_mpi_buffer
 from anabranch.comm.mpi.failures import Alarm, FailureTracker, is_ulfm_enabled
 from anabranch.comm.mpi.library import MPI
-from anabranch.comm.mpi.messages import ReceiveQueues, Receiver, BlockedTime, start_sending
+from anabranch.comm.mpi.messages import BlockedTime, ReceiveQueues, Receiver, start_sending
 from anabranch.comm.mpi.window import open_window
 from anabranch.comm.reduce import BinaryOp, OrderedReducer, SharedReducer, divide
 from anabranch.errors import Unsupported
@@ -137,7 +137,7 @@ class MpiCommunicator:
         """
         return TimeSpent(self.clock() - self._blocked_time.seconds, self._blocked_time.seconds)
 
-    def spent(self) -> Spent:  # deprecated
+    def spent(self) -> TimeSpent:  # deprecated
         """Call `time_spent`, of which this is a deprecated alias."""
         return self.time_spent()
 
@@ -191,7 +191,9 @@ class MpiCommunicator:
         gathered = bytearray(int(sizes.sum()))
         self._comm.Gatherv(as_mpi_buffer(data), [gathered, sizes.tolist(), MPI.BYTE], root)
         ends = sizes.cumsum(0).tolist()
-        return [records.decode_record(gathered[end - size : end]) for size, end in zip(sizes.tolist(), ends, strict=True)]
+        return [
+            records.decode_record(gathered[end - size : end]) for size, end in zip(sizes.tolist(), ends, strict=True)
+        ]
 
     @_translate_errors
     def send(self, x: Tensor, to: int, tag: int = 0) -> None:

@@ -4,7 +4,7 @@ import os
 
 from anabranch.errors import no_mpi_library
 from anabranch.utils.files import DEV_SHM, choose_mpi_folder
-from anabranch.utils.launch_info import detach_from_slurm_step, count_local_ranks
+from anabranch.utils.launch_info import count_local_ranks, detach_from_slurm_step
 
 detach_from_slurm_step()
 

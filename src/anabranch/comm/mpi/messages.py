@@ -48,7 +48,9 @@ class MpiRequest:
     After a failure, every call raises the same error.
     """
 
-    def __init__(self, transfer: _Transfer, lock: threading.Lock, failures: FailureTracker, blocked_time: BlockedTime) -> None:
+    def __init__(
+        self, transfer: _Transfer, lock: threading.Lock, failures: FailureTracker, blocked_time: BlockedTime
+    ) -> None:
         self._transfer, self._blocked_time = transfer, blocked_time
         self._lock = lock  # MPI forbids two threads to test one request at the same time.
         self._failures = failures
@@ -195,12 +197,16 @@ class ReceiveQueues:
             self._queues.pop((source, tag), None)
 
 
-def start_sending(comm: MPI.Comm, x: Tensor, to: int, tag: int, failures: FailureTracker, blocked_time: BlockedTime) -> MpiRequest:
+def start_sending(
+    comm: MPI.Comm, x: Tensor, to: int, tag: int, failures: FailureTracker, blocked_time: BlockedTime
+) -> MpiRequest:
     """Start a non-blocking send of `x` to rank `to`."""
     return MpiRequest(_PendingSend(comm, x, to, tag), threading.Lock(), failures, blocked_time)
 
 
-def get_receive_buffer(status: MPI.Status, source: int, out: Tensor) -> tuple[NDArray[Any] | None, CommunicationError | None]:
+def get_receive_buffer(
+    status: MPI.Status, source: int, out: Tensor
+) -> tuple[NDArray[Any] | None, CommunicationError | None]:
     """Return the receive buffer for a probed message, and an error if its size differs from that of `out`.
 
     A mismatched message is received into a scratch buffer, because its sender would otherwise block forever. The
@@ -235,7 +241,11 @@ class Receiver:
         """
         status = MPI.Status()
         self._failures.check_alarm()
-        if source is not None and timeout is None and not (self._failures.alarm or self._expected.has_waiting_receive(source, tag)):
+        if (
+            source is not None
+            and timeout is None
+            and not (self._failures.alarm or self._expected.has_waiting_receive(source, tag))
+        ):
             message = self._comm.Mprobe(source, tag, status)
         else:
             message = self._wait_for_message(source, tag, timeout, status)

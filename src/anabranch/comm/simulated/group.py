@@ -7,7 +7,7 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 
 from anabranch.comm.costs import CollectiveCost, Ledger, Links
-from anabranch.comm.simulated.scheduler import Scheduler, RankCoroutine, format_ranks
+from anabranch.comm.simulated.scheduler import RankCoroutine, Scheduler, format_ranks
 from anabranch.errors import CommunicationError, PeerLost
 
 P = TypeVar("P")
@@ -121,7 +121,9 @@ def run_collective(
     """
     if lost := group.failed_ranks():
         raise PeerLost(lost)
-    collective = _join(group.collectives.get(("all", number)) or Collective(group, call, number), "all", rank, call, payload)
+    collective = _join(
+        group.collectives.get(("all", number)) or Collective(group, call, number), "all", rank, call, payload
+    )
     collective.size = max(collective.size, size)
     if len(collective.payloads) == group.size:
         _finish(collective, "all", combine)

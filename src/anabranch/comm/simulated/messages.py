@@ -96,7 +96,10 @@ class Mailbox:
             if wait is receive:
                 group.scheduler.wake(receiver, message.arrival[0])
         elif (
-            isinstance(wait, PendingReceive) and wait.mailbox is self and wait.tag == message.tag and wait.accepts(message)
+            isinstance(wait, PendingReceive)
+            and wait.mailbox is self
+            and wait.tag == message.tag
+            and wait.accepts(message)
         ):
             group.scheduler.wake(receiver, message.arrival[0])
 
@@ -170,7 +173,9 @@ class Mailbox:
             group.scheduler.wake(sender, coroutine.clock)
         return message
 
-    def _wait_for_message(self, receive: PendingReceive, timeout: float | None, known_failures: frozenset[int]) -> Message:
+    def _wait_for_message(
+        self, receive: PendingReceive, timeout: float | None, known_failures: frozenset[int]
+    ) -> Message:
         """Block until a message that matches `receive` has arrived, and return it without dequeuing it."""
         group, coroutine = receive.group, receive.group.get_coroutine(receive.to)
         deadline = math.inf if timeout is None else coroutine.clock + timeout
@@ -226,7 +231,9 @@ def _get_delivery_time(message: Message) -> float:
     return message.arrival[0] if expected else math.inf
 
 
-def _record_blocked_time(name: str, ledger: Ledger, coroutine: RankCoroutine, since: float, message: Message | None) -> None:
+def _record_blocked_time(
+    name: str, ledger: Ledger, coroutine: RankCoroutine, since: float, message: Message | None
+) -> None:
     """Record a rank's blocked time in the ledger: as communicating while `message` was in flight, else as waiting."""
     begin, end = message.transfer if message else (math.inf, math.inf)
     begin, end = (min(max(at, since), coroutine.clock) for at in (begin, end))
@@ -267,7 +274,9 @@ class SendRequest:
 class ReceiveRequest:
     """The request of a non-blocking receive. If the receive fails, every later call raises the same error."""
 
-    def __init__(self, mailbox: Mailbox, receive: PendingReceive, read: ReadMessage, on_failure: FailureCallback) -> None:
+    def __init__(
+        self, mailbox: Mailbox, receive: PendingReceive, read: ReadMessage, on_failure: FailureCallback
+    ) -> None:
         self._mailbox, self._receive, self._read, self._on_failure, self._finished = (
             mailbox,
             receive,

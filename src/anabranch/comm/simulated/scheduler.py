@@ -96,7 +96,9 @@ class Scheduler:
         self, size: int, failures: Mapping[int, ScheduledFailure] = NO_FAILURES, clocks: Sequence[float] = ()
     ) -> None:
         starts = clocks or [0.0] * size
-        self.coroutines = [RankCoroutine(rank, failures.get(rank, ScheduledFailure()), starts[rank]) for rank in range(size)]
+        self.coroutines = [
+            RankCoroutine(rank, failures.get(rank, ScheduledFailure()), starts[rank]) for rank in range(size)
+        ]
         self.dead = 0
         self.switches = 0
         self.on_stop: Callable[[RankCoroutine], None] = lambda _: None

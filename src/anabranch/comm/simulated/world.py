@@ -21,17 +21,17 @@ from anabranch.comm.reduce import reduce_in_order
 from anabranch.comm.simulated.group import (
     Call,
     Group,
-    notify_failure,
     group_by_color,
     group_by_node,
+    leave_collective,
+    notify_failure,
+    revoke,
     run_collective,
     run_survivor_collective,
-    revoke,
-    leave_collective,
 )
-from anabranch.comm.simulated.messages import PendingReceive, Mailbox, Message, ReceiveRequest, SendRequest
-from anabranch.comm.simulated.scheduler import NO_FAILURES, Scheduler, RankCoroutine
-from anabranch.comm.simulated.window import WindowMemory, SimulatedWindow
+from anabranch.comm.simulated.messages import Mailbox, Message, PendingReceive, ReceiveRequest, SendRequest
+from anabranch.comm.simulated.scheduler import NO_FAILURES, RankCoroutine, Scheduler
+from anabranch.comm.simulated.window import SimulatedWindow, WindowMemory
 from anabranch.errors import PeerLost, UsageError
 
 T = TypeVar("T")
@@ -346,7 +346,9 @@ class SimulatedCommunicator:
         """Open a one-sided window, initialized from each rank's `local` [n]. Collective to open and to close."""
         checks.check_window(local)
         call = Call("window", dtype=local.dtype)  # The shape is omitted, because it may differ between ranks.
-        yield SimulatedWindow(self._group, self.rank, self._run_collective(call, local.clone(), WindowMemory, local.nbytes))
+        yield SimulatedWindow(
+            self._group, self.rank, self._run_collective(call, local.clone(), WindowMemory, local.nbytes)
+        )
         self._run_collective(Call("window's close"), None, lambda _: None)
 
     def split(self, color: int | None, key: int = 0) -> "SimulatedCommunicator | None":

@@ -19,8 +19,16 @@ from anabranch.comm.base import CompletedRequest, Feature, Json, Op, Request, Ti
 from anabranch.comm.checks import check_fetch_add, check_get_accumulate, check_rank, check_slice
 from anabranch.comm.mapped import get_machine_id, open_shared
 from anabranch.comm.reduce import SharedReducer, reduce_in_order
-from anabranch.comm.torch.group import GlooReducer, ProcessGroup, Rendezvous, as_bytes, disconnect, make_group, run_rendezvous
-from anabranch.comm.torch.messages import Group, MessageRouter, GlooSendRequest
+from anabranch.comm.torch.group import (
+    GlooReducer,
+    ProcessGroup,
+    Rendezvous,
+    as_bytes,
+    disconnect,
+    make_group,
+    run_rendezvous,
+)
+from anabranch.comm.torch.messages import GlooSendRequest, Group, MessageRouter
 from anabranch.errors import ReceiveTimeout, Unsupported, flag
 
 
@@ -108,7 +116,10 @@ def _translate_errors(
 
     @wraps(method)
     def wrapper(self: "TorchCommunicator", /, *args: P.args, **kwargs: P.kwargs) -> R:
-        start_time, blocked_before = time.monotonic(), self._process.blocked_seconds  # Nested operations must not count twice.
+        start_time, blocked_before = (
+            time.monotonic(),
+            self._process.blocked_seconds,
+        )  # Nested operations must not count twice.
         try:
             return method(self, *args, **kwargs)
         except RuntimeError as error:
@@ -196,7 +207,7 @@ class TorchCommunicator:
         """
         return TimeSpent(self.clock() - self._process.blocked_seconds, self._process.blocked_seconds)
 
-    def spent(self) -> Spent:  # deprecated
+    def spent(self) -> TimeSpent:  # deprecated
         """Call `time_spent`, of which this is a deprecated alias."""
         return self.time_spent()
 

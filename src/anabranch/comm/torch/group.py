@@ -25,7 +25,7 @@ from anabranch.comm.base import Op
 from anabranch.comm.processes import await_ranks
 from anabranch.comm.reduce import BinaryOp, OrderedReducer, divide
 from anabranch.errors import UsageError
-from anabranch.utils.launch_info import STORE, count_process_group_ranks, is_single_node, count_torchrun_ranks
+from anabranch.utils.launch_info import STORE, count_process_group_ranks, count_torchrun_ranks, is_single_node
 
 LOOPBACK = "127.0.0.1"
 _MAX_LISTED_RANKS = 8  # Maximum number of missing ranks listed in a message.

@@ -25,7 +25,11 @@ class TorchSession:
     """Gloo implementation of `anabranch.comm.processes.Session`. It leaves torch's default process group untouched."""
 
     def __init__(self) -> None:
-        self.comm = TorchCommunicator.world() if count_process_group_ranks() or count_torchrun_ranks() else TorchCommunicator.single()
+        self.comm = (
+            TorchCommunicator.world()
+            if count_process_group_ranks() or count_torchrun_ranks()
+            else TorchCommunicator.single()
+        )
         self.close, self.fail = self.comm.close, self.comm.fail
 
 
@@ -54,4 +58,8 @@ def end_all(code: int) -> None:
 
 @cache
 def _get_world_communicator() -> TorchCommunicator:
-    return TorchCommunicator.world() if count_process_group_ranks() or count_torchrun_ranks() else TorchCommunicator.single()
+    return (
+        TorchCommunicator.world()
+        if count_process_group_ranks() or count_torchrun_ranks()
+        else TorchCommunicator.single()
+    )

@@ -193,8 +193,8 @@ class AugmentedExamples:
         return down * np.float32(self.ranges.elastic), np.ascontiguousarray(across.T)
 
 
-ItemT = TypeVar("Given")
-ResultT = TypeVar("Made")
+ItemT = TypeVar("ItemT")
+ResultT = TypeVar("ResultT")
 
 
 def prefetch_map(make: Callable[[ItemT], ResultT], items: Iterable[ItemT], depth: int = 2) -> Iterator[ResultT]:

@@ -10,8 +10,8 @@ from anabranch.data.formats.arrays.matlab import read_hdf5, read_mat
 from anabranch.data.formats.arrays.numpy_files import read_npy, read_npz
 from anabranch.data.formats.arrays.torch_files import read_safetensors, read_torch
 from anabranch.data.formats.content import Content, Header, Reader, Schema, TableReader
-from anabranch.data.formats.pictures.folder import is_cifar, read_cifar_file, read_folder
-from anabranch.data.formats.pictures.idx import is_idx, read_idx_file
+from anabranch.data.formats.images.folder import is_cifar, read_cifar_file, read_folder
+from anabranch.data.formats.images.idx import is_idx, read_idx_file
 from anabranch.errors import UsageError, flag
 
 _PANDAS = "pandas.{reader}({{name!r}}).to_csv('data.csv', index=False)"

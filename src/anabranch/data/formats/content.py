@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, Protocol
 
-from anabranch.data.encoding import Encoding, CategoryNames
+from anabranch.data.encoding import CategoryNames, Encoding
 from anabranch.data.tensors import Array, Origin
 
 Header = Literal["yes", "no"]

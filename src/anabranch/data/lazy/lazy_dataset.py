@@ -42,7 +42,12 @@ class LazyArray(np.ndarray[Any, Any]):
         """Return the lazy examples behind this placeholder. `empty` [0, features] gives their width and dtype."""
         features = empty.new_empty(()).expand(len(self), empty.shape[1])
         return LazyExamples(
-            features, labels, mapped=True, source=self.source, reads_targets=labels is not None, variable_targets=self.variable_targets
+            features,
+            labels,
+            mapped=True,
+            source=self.source,
+            reads_targets=labels is not None,
+            variable_targets=self.variable_targets,
         )
 
 

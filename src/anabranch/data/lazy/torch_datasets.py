@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from anabranch.data.lazy.samples import Sample, check_same_structure, sample_of, merge_samples
+from anabranch.data.lazy.samples import Sample, check_same_structure, merge_samples, sample_of
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError
 from anabranch.seeding import derive_seed, private_generators, seed_global_generators

@@ -13,14 +13,14 @@ from torch.utils.data import Dataset as TorchDataset
 
 from anabranch.data.config import CURRENT, DataConfig
 from anabranch.data.dataset import Dataset
-from anabranch.data.division import FindIds, RawSplits, Pool, assemble
+from anabranch.data.division import FindIds, Pool, RawSplits, assemble
 from anabranch.data.examples import Examples
 from anabranch.data.formats.arrays.numpy_files import MAP_ABOVE_BYTES
 from anabranch.data.formats.content import Content, Header
 from anabranch.data.labels import Problem, is_regression, weight_tensor
-from anabranch.data.lazy.lazy_dataset import ArraySource, LazyArray, scan_items, make_placeholder
+from anabranch.data.lazy.lazy_dataset import ArraySource, LazyArray, make_placeholder, scan_items
 from anabranch.data.lazy.lazy_dataset import Source as LazySource
-from anabranch.data.lazy.samples import Sample, array_of, sample_of, merge_samples
+from anabranch.data.lazy.samples import Sample, array_of, merge_samples, sample_of
 from anabranch.data.lazy.torch_datasets import ItemSource, StreamSource
 from anabranch.data.legacy.rules import CURRENT_RULES, Rules
 from anabranch.data.parts import from_arrays, from_content
@@ -162,7 +162,9 @@ def match_input_form(x: Array, y: Array | None, others: Array | None) -> tuple[A
         return x, y
     # The width of a collated batch is up to the collate function, so the width of the other split is used.
     reference = others if _is_collated(x) or (_is_collated(others) and not _has_multiple_inputs(x)) else x
-    placeholder = LazyArray.of(_unscaled_source(x, y), (int(np.prod(reference.shape[1:])),), np.float32, multi_input=True)
+    placeholder = LazyArray.of(
+        _unscaled_source(x, y), (int(np.prod(reference.shape[1:])),), np.float32, multi_input=True
+    )
     placeholder.variable_targets = any(isinstance(part, LazyArray) and part.variable_targets for part in (x, others))
     return placeholder, np.zeros(len(x), np.float32) if placeholder.variable_targets and y is not None else y
 

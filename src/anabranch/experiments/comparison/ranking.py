@@ -125,7 +125,9 @@ class Result:
 
         A time that is known only to within an epoch of length q is uniformly distributed, with deviation q / sqrt(12).
         """
-        fractions = [run.time_resolution_at(target) / seconds for run in self.runs if (seconds := run.seconds_to(target))]
+        fractions = [
+            run.time_resolution_at(target) / seconds for run in self.runs if (seconds := run.seconds_to(target))
+        ]
         return math.fsum(fractions) / len(fractions) / math.sqrt(12) if fractions else 0.0
 
     def error_sampling_std(self, errors: Sequence[float]) -> float:
@@ -225,7 +227,9 @@ def _compute_lead(first: Result, second: Result, target: float) -> Interval:
     """Return the advantage of `first` over `second`: in time to `target` if both reach it, else in final error."""
     times, others = first.times_to(target), second.times_to(target)
     if first.measure.raced and times is not None and others is not None:
-        return paired_ratio(others, times, min_std=math.hypot(first.time_resolution_std(target), second.time_resolution_std(target)))
+        return paired_ratio(
+            others, times, min_std=math.hypot(first.time_resolution_std(target), second.time_resolution_std(target))
+        )
     return _compare_errors(first, first.errors, second, second.errors)
 
 
@@ -284,9 +288,7 @@ def _describe_final_values(first: Sequence[Place], baseline: Place, target: floa
     """Name the candidate with the best final value, and the first-placed candidate with the highest speed-up."""
     best, measure = min(first, key=lambda place: place.error.mean), baseline.result.measure
     bound = "at least " if any(run.estimate and run.estimate.bound for run in best.result.runs) else ""
-    summary = (
-        f"{_as_subject(best.name)} had the best final test {measure.name}: {bound}{measure.format_error(best.error.mean)}."
-    )
+    summary = f"{_as_subject(best.name)} had the best final test {measure.name}: {bound}{measure.format_error(best.error.mean)}."
     if len(baseline.result.runs) == 1:
         return f"{summary} {_SINGLE_SEED}"
     summary += _describe_ties([place.name for place in first if place is not best], best.name)
@@ -367,7 +369,10 @@ def describe_best_within_time(results: Sequence[Result], seconds: float) -> str 
     if (best, BASELINE_NAME) not in beaten:
         return None
     measure = results[0].measure
-    best_error, baseline_error = f"{measure.format_error(means[best])} test {measure.name}", measure.format_error(means[BASELINE_NAME])
+    best_error, baseline_error = (
+        f"{measure.format_error(means[best])} test {measure.name}",
+        measure.format_error(means[BASELINE_NAME]),
+    )
     ties = _describe_ties([name for name in known if name in others and (best, name) not in beaten], best)
     limit = f"With a time limit of {seconds:.3g} s"
     return f"{limit}, {best} is best: {best_error}, against {baseline_error} for one process.{ties}"

@@ -7,11 +7,11 @@ from statistics import fmean
 
 from anabranch.experiments.comparison.ranking import Place, format_recommendation, speed_up
 from anabranch.experiments.comparison.study import Study
-from anabranch.experiments.comparison.tables import ResultTable, make_result_tables, format_plain_text
+from anabranch.experiments.comparison.tables import ResultTable, format_plain_text, make_result_tables
 from anabranch.experiments.comparison.terms import BASELINE_NAME
 from anabranch.simulation.sweep import FINISHED, Row
 from anabranch.training.measure import ERROR
-from anabranch.utils.formatting import format_three_digits, format_duration
+from anabranch.utils.formatting import format_duration, format_three_digits
 
 
 @dataclass(frozen=True)
@@ -72,7 +72,10 @@ def make_comparison(study: Study, folder: Path) -> Comparison:
     """Build the `Comparison` for a finished `study` whose files are in `folder`."""
     recommendation = format_recommendation(study.places, study.target, study.equal_seconds)
     return Comparison(
-        [_make_standing(place, study) for place in study.places], recommendation, folder, format_plain_text(make_result_tables(study)[0])
+        [_make_standing(place, study) for place in study.places],
+        recommendation,
+        folder,
+        format_plain_text(make_result_tables(study)[0]),
     )
 
 

@@ -25,18 +25,18 @@ from anabranch.experiments.comparison.study import Study, run_study
 from anabranch.experiments.comparison.tables import ResultTable, make_progress_table
 from anabranch.experiments.comparison.terms import (
     ComparisonSettings,
-    parse_candidates,
     make_final_run,
-    to_shared_arguments,
     make_tuning_run,
+    parse_candidates,
+    to_shared_arguments,
 )
 from anabranch.experiments.comparison.writing import write_comparison
 from anabranch.experiments.output import make_text_table
-from anabranch.experiments.runner import ExperimentProgress, DurationEstimator, Runner
+from anabranch.experiments.runner import DurationEstimator, ExperimentProgress, Runner
 from anabranch.simulation.cluster import load_cluster
 from anabranch.simulation.cluster.toml import cluster_from_tables, matches_saved_tables
 from anabranch.simulation.runner import run_timing_only
-from anabranch.simulation.stage import make_simulation_context, describe_unmodeled_costs
+from anabranch.simulation.stage import describe_unmodeled_costs, make_simulation_context
 from anabranch.simulation.sweep import Row, describe_unused_network
 from anabranch.training.config.arguments import as_config
 from anabranch.training.config.checks import check_before_launch
@@ -147,7 +147,9 @@ def _make_terms(options: CompareArguments, folder: Path | None) -> tuple[Compari
             "dtype": arguments[arguments.index("--dtype") + 1] if "--dtype" in arguments else Config().training.dtype
         }
     config = as_config(inherit_settings(options, inherited, ["steps", "dtype"]))
-    config = apply_tables(config, {"run": {"rules": inherited["rules"]}}, str((folder or Path()) / TERMS))  # Validates it.
+    config = apply_tables(
+        config, {"run": {"rules": inherited["rules"]}}, str((folder or Path()) / TERMS)
+    )  # Validates it.
     precision = resolve_cpu_precision(config.training.dtype)
     terms = ComparisonSettings(
         candidates=parse_candidates(options.strategies, options.parallel.workers),
@@ -263,7 +265,9 @@ def _warn_of_unused_network(options: CompareArguments) -> None:
 def _estimate_costs(terms: ComparisonSettings) -> list[float]:
     """Return the relative cost of each planned run, estimated before any run has started."""
     counts = {candidate: (terms.budget if candidate.tuned else 1) + terms.seeds for candidate in terms.candidates}
-    return [make_tuning_run(terms, candidate, terms.rate).cost for candidate, count in counts.items() for _ in range(count)]
+    return [
+        make_tuning_run(terms, candidate, terms.rate).cost for candidate, count in counts.items() for _ in range(count)
+    ]
 
 
 def to_terminal_table(sheet: ResultTable) -> Table:

@@ -51,7 +51,9 @@ class Study:
 
         Candidates with a diverged run count only if every candidate has one.
         """
-        durations = {result: [run.total_seconds for run in result.runs if not run.diverged] for result in self.results.values()}
+        durations = {
+            result: [run.total_seconds for run in result.runs if not run.diverged] for result in self.results.values()
+        }
         converged = [seconds for result, seconds in durations.items() if len(seconds) == len(result.runs)]
         return min(max(seconds) for seconds in converged or durations.values() if seconds)
 
@@ -64,7 +66,9 @@ def run_study(terms: ComparisonSettings, target: float | None, run: Runs) -> Stu
     trials = _tune(terms, run)
     cells = {
         candidate.name: [
-            make_final_run(terms, candidate, trials[candidate.name].rate, seed, _get_epoch_factor(terms, candidate, trials))
+            make_final_run(
+                terms, candidate, trials[candidate.name].rate, seed, _get_epoch_factor(terms, candidate, trials)
+            )
             for seed in range(terms.seeds)
         ]
         for candidate in terms.candidates
@@ -120,7 +124,9 @@ def _summarize_trials(tried: Mapping[float, LearningCurve]) -> Trials:
     return Trials(errors, tried[best_rate(errors)], frozenset(rate for rate, run in tried.items() if run.is_unreliable))
 
 
-def _propose_rates(terms: ComparisonSettings, candidate: Candidate, tried: Mapping[float, LearningCurve]) -> list[float]:
+def _propose_rates(
+    terms: ComparisonSettings, candidate: Candidate, tried: Mapping[float, LearningCurve]
+) -> list[float]:
     budget = terms.budget if candidate.tuned else 1
     first = min(terms.rate, _SIGNED_RATE) if find(candidate.strategy).signed else terms.rate
     return next_rates(_get_errors(tried), budget, first)
@@ -132,7 +138,10 @@ def _get_errors(tried: Mapping[float, LearningCurve]) -> dict[float, float]:
 
 def _get_epoch_factor(terms: ComparisonSettings, candidate: Candidate, trials: Mapping[str, Trials]) -> float:
     """Return the factor that scales the candidate's epochs: 1, or with `--equal time` its speed-up over one process."""
-    seconds, baseline_seconds = trials[candidate.name].best.total_seconds, trials[terms.candidates[0].name].best.total_seconds
+    seconds, baseline_seconds = (
+        trials[candidate.name].best.total_seconds,
+        trials[terms.candidates[0].name].best.total_seconds,
+    )
     return baseline_seconds / seconds if terms.equal == "time" and seconds and baseline_seconds else 1.0
 
 

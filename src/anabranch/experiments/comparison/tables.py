@@ -43,7 +43,9 @@ def format_plain_text(sheet: ResultTable) -> str:
     return "\n".join("  ".join([name.ljust(first), *map(str.rjust, cells, widths)]).rstrip() for name, *cells in rows)
 
 
-def make_progress_table(candidates: Sequence[Candidate], outcomes: Mapping[str, Outcome], measure: Measure) -> ResultTable:
+def make_progress_table(
+    candidates: Sequence[Candidate], outcomes: Mapping[str, Outcome], measure: Measure
+) -> ResultTable:
     """Tabulate the finished runs of an interrupted comparison, without ranking them. `outcomes` is keyed by name."""
 
     def runs(prefix: str) -> list[LearningCurve]:
@@ -99,12 +101,15 @@ def _format_time_to_target(place: Place, target: float) -> str:
 def _format_error(error: Interval, result: Result) -> str:
     if math.isinf(error.mean):
         return "diverged"
-    return _format_interval(error.scale(result.measure.to_display_value(1)), "{:.2f}") + UNRELIABLE_MARK * result.is_unreliable
+    return (
+        _format_interval(error.scale(result.measure.to_display_value(1)), "{:.2f}")
+        + UNRELIABLE_MARK * result.is_unreliable
+    )
 
 
 def _format_interval(value: Interval, template: str) -> str:
     mean = template.format(value.mean)
-    return mean if value.half_width is None else f"{mean} ± {template.format(value.half)}"
+    return mean if value.half_width is None else f"{mean} ± {template.format(value.half_width)}"
 
 
 def _format_error_at(place: Place, seconds: float) -> str:

@@ -8,7 +8,7 @@ from typing import Any
 from anabranch.experiments.comparison.curves import LearningCurve
 from anabranch.experiments.comparison.ranking import format_recommendation
 from anabranch.experiments.comparison.study import Study, Trials
-from anabranch.experiments.comparison.tables import make_result_tables, format_markdown
+from anabranch.experiments.comparison.tables import format_markdown, make_result_tables
 from anabranch.experiments.comparison.terms import BASELINE_NAME
 from anabranch.experiments.report.comparison import build_curve_specs
 from anabranch.training.measure import UNRELIABLE_MARK, Measure
@@ -85,9 +85,13 @@ def _describe_estimates(study: Study) -> list[str]:
     for name, estimates in estimates_by_name.items():
         if explanations := [item.says for item in estimates if not item.quotable]:
             seeds = f"{len(explanations)} of {format_count(study.terms.seeds, 'seed')}"
-            lines.append(f"The estimate for {name} is unreliable ({UNRELIABLE_MARK}) with {seeds}. First case: {explanations[0]}")
+            lines.append(
+                f"The estimate for {name} is unreliable ({UNRELIABLE_MARK}) with {seeds}. First case: {explanations[0]}"
+            )
     if names := ", ".join(name for name, trials in study.trials.items() if trials.unreliable_rates):
-        lines.append(f"Tuning estimates for {names} are unreliable ({UNRELIABLE_MARK}), so another learning rate may be better.")
+        lines.append(
+            f"Tuning estimates for {names} are unreliable ({UNRELIABLE_MARK}), so another learning rate may be better."
+        )
     return lines
 
 
@@ -117,7 +121,10 @@ def _place_to_json(number: int, name: str) -> dict[str, Any]:
 
 def _run_to_json(run: LearningCurve, measure: Measure) -> dict[str, Any]:
     """Convert a learning curve to JSON data, with the measure's own key and sign."""
-    fields = asdict(run) | {"errors": tuple(map(measure.to_recorded_value, run.errors)), "final": measure.to_recorded_value(run.final)}
+    fields = asdict(run) | {
+        "errors": tuple(map(measure.to_recorded_value, run.errors)),
+        "final": measure.to_recorded_value(run.final),
+    }
     fields |= fields.pop("estimate") or {}
     stored_keys = {"errors": f"{measure.key}s", "total_seconds": "whole"}
     return {stored_keys.get(name, name): value for name, value in fields.items()}

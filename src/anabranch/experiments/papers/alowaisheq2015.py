@@ -9,7 +9,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, PartialResults, ResultFigure, compute_means_and_stds, collect_available
+from anabranch.experiments.findings import (
+    Comparison,
+    Entry,
+    Findings,
+    PartialResults,
+    ResultFigure,
+    collect_available,
+    compute_means_and_stds,
+)
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.objectives import Precision
 from anabranch.utils.charts import Axis, ChartSpec, Series

@@ -12,7 +12,14 @@ from dataclasses import dataclass
 from scipy.stats import ttest_1samp
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, ResultFigure, compute_means_and_stds, collect_available
+from anabranch.experiments.findings import (
+    Comparison,
+    Entry,
+    Findings,
+    ResultFigure,
+    collect_available,
+    compute_means_and_stds,
+)
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.objectives import Precision
 from anabranch.utils.charts import Axis, ChartSpec, Series
@@ -63,7 +70,9 @@ class Chilimbi2014:
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
         """Build the tables of test errors and speed-ups, and the figure of test error per epoch."""
-        tables = collect_available(lambda: [_build_error_table(outcomes, scope)], lambda: [_build_speed_up_table(outcomes)])
+        tables = collect_available(
+            lambda: [_build_error_table(outcomes, scope)], lambda: [_build_speed_up_table(outcomes)]
+        )
         return Findings(tuple(tables), tuple(collect_available(lambda: [_build_error_figure(outcomes, scope)])), NOTES)
 
 
@@ -143,6 +152,9 @@ def _build_speed_up_table(outcomes: Mapping[str, Outcome]) -> Comparison:
 def _build_error_figure(outcomes: Mapping[str, Outcome], scope: Scope) -> ResultFigure:
     epochs = tuple(float(number) for number in range(1, _epochs(scope) + 1))
     runs = {method: _test_errors(outcomes, method, scope) for method in METHODS}
-    lines = tuple(Series(method, epochs, *compute_means_and_stds(list(zip(*errors, strict=True)))) for method, errors in runs.items())
+    lines = tuple(
+        Series(method, epochs, *compute_means_and_stds(list(zip(*errors, strict=True))))
+        for method, errors in runs.items()
+    )
     panel = ChartSpec(lines, Axis("epochs"), Axis("test error (%)", log=True))
     return ResultFigure("errors", "Test error after each epoch", (panel,))

@@ -14,7 +14,14 @@ from functools import partial
 from torch import nn
 
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.findings import Comparison, Entry, Findings, ResultFigure, compute_means_and_stds, collect_available
+from anabranch.experiments.findings import (
+    Comparison,
+    Entry,
+    Findings,
+    ResultFigure,
+    collect_available,
+    compute_means_and_stds,
+)
 from anabranch.experiments.paper import Repeats, Scope
 from anabranch.models import mlp
 from anabranch.objectives import Precision

@@ -83,8 +83,12 @@ def build_theme_template(
 
 
 THEMES = {
-    "light": build_theme_template("#1F2428", "#6B747D", "#E4E7EA", "#FFFFFF", LIGHT, ("#EBE0FB", "#BBA0E8", "#55299E", "#E3E6E8")),
-    "dark": build_theme_template("#E7EAED", "#98A2AC", "#2E353C", "#1B2025", DARK, ("#30244D", "#6A48B0", "#CDB8FF", "#333B43")),
+    "light": build_theme_template(
+        "#1F2428", "#6B747D", "#E4E7EA", "#FFFFFF", LIGHT, ("#EBE0FB", "#BBA0E8", "#55299E", "#E3E6E8")
+    ),
+    "dark": build_theme_template(
+        "#E7EAED", "#98A2AC", "#2E353C", "#1B2025", DARK, ("#30244D", "#6A48B0", "#CDB8FF", "#333B43")
+    ),
 }
 
 

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import mean, stdev
 
-from anabranch.experiments.report.charts import build_line_chart, build_bar_chart, render_chart
+from anabranch.experiments.report.charts import build_bar_chart, build_line_chart, render_chart
 from anabranch.experiments.report.learning import build_epoch_axis
 from anabranch.experiments.report.page import Chart, Page, Section, Table, Tile
 from anabranch.experiments.report.records import Json
@@ -48,7 +48,12 @@ def build_comparison_page(folder: Path) -> Page:
     environment = folder / "environment.json"
     curves = [render_chart(spec) for spec in build_curve_specs(comparison, measure) if spec.series]
     sections = [
-        Section("ranking", "Ranking", (), (*map(convert_table, comparison["tables"]), *build_speed_up_charts(comparison["tables"][0]))),
+        Section(
+            "ranking",
+            "Ranking",
+            (),
+            (*map(convert_table, comparison["tables"]), *build_speed_up_charts(comparison["tables"][0])),
+        ),
         Section("curves", "Learning curves", (), tuple(curves)),
         build_learning_rate_section(comparison["trials"], measure),
         Section("notes", "Notes", tuple(comparison["notes"])),
@@ -66,7 +71,9 @@ def build_tiles(comparison: Json, measure: Measure) -> tuple[Tile, ...]:
     n_runs = sum(len(result["runs"]) for result in comparison["results"].values())
     return (
         Tile("Ranked first", ", ".join(winners), "tied" if len(winners) > 1 else ""),
-        Tile("Target", measure.format_error(measure.sign * comparison[f"target_{measure.key}"]), f"test {measure.name}"),
+        Tile(
+            "Target", measure.format_error(measure.sign * comparison[f"target_{measure.key}"]), f"test {measure.name}"
+        ),
         Tile("Candidates", str(len(comparison["results"]))),
         Tile("Ranked runs", str(n_runs), f"{format_count(comparison['terms']['seeds'], 'seed')} per candidate"),
     )

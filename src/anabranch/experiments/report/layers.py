@@ -20,7 +20,11 @@ Values = NDArray[Any]
 
 TILE_SPACING = 1  # pixels between the tiles of a grid
 MAX_GRID_WIDTH = 340  # Maximum display width of a grid, in CSS pixels.
-NEGATIVE_COLOR, ZERO_COLOR, POSITIVE_COLOR = (0, 114, 178), (250, 250, 250), (213, 94, 0)  # Okabe and Ito's blue and vermillion
+NEGATIVE_COLOR, ZERO_COLOR, POSITIVE_COLOR = (
+    (0, 114, 178),
+    (250, 250, 250),
+    (213, 94, 0),
+)  # Okabe and Ito's blue and vermillion
 STRIP_COLUMNS, STRIP_WIDTH = 8, 480  # Images per row of the input examples, and the row's width in CSS pixels.
 
 
@@ -125,7 +129,12 @@ def _plot_images(title: str, note: str, tiles: Values, columns: int, *, wide: bo
     picture = tile_images(tiles, columns)
     alt = f"{len(tiles)} images: {title[:1].lower()}{title[1:]}"
     return Picture(
-        title, note, alt, encode_png(picture), compute_display_size(picture, STRIP_WIDTH if wide else MAX_GRID_WIDTH), wide=wide
+        title,
+        note,
+        alt,
+        encode_png(picture),
+        compute_display_size(picture, STRIP_WIDTH if wide else MAX_GRID_WIDTH),
+        wide=wide,
     )
 
 
@@ -201,7 +210,11 @@ def _plot_example(image: Values, split: str) -> Picture:
     picture = tile_images(image, 1)
     note = f"The first example of the {split} set. The feature maps show each layer's activations for this input."
     return Picture(
-        f"{split.capitalize()} example", note, f"The first {split} example", encode_png(picture), compute_display_size(picture)
+        f"{split.capitalize()} example",
+        note,
+        f"The first {split} example",
+        encode_png(picture),
+        compute_display_size(picture),
     )
 
 

@@ -47,7 +47,9 @@ def build_epoch_charts(runs: Sequence[Run]) -> list[Chart]:
     """Plot the monitored metrics per epoch: one line per task for a single run, otherwise one line per run."""
     charts = []
     for number, (title, curves) in enumerate(group_epoch_records(runs).items(), 1):
-        series = [Series(name, get_epoch_numbers(records), [line["error"] for line in records]) for name, records in curves]
+        series = [
+            Series(name, get_epoch_numbers(records), [line["error"] for line in records]) for name, records in curves
+        ]
         quantity = curves[0][1][0]["quantity"]
         heading = f"{title[:1].upper()}{title[1:]} per epoch"
         axes = build_epoch_axis(series), Axis(quantity)
@@ -97,18 +99,28 @@ def build_loss_charts(runs: Sequence[Run]) -> list[Chart]:
             )
             if len(runs) == 1:
                 series.append(
-                    Series("training loss", get_epoch_numbers(records), [line["loss"] for line in records], reference=True)
+                    Series(
+                        "training loss", get_epoch_numbers(records), [line["loss"] for line in records], reference=True
+                    )
                 )
     if not series:
         return []
     note = f"If the {split} loss rises while the training loss falls, the model is overfitting."
-    return [build_line_chart("test-loss", f"{split.capitalize()} loss per epoch", note, series, build_epoch_axis(series), Axis("loss"))]
+    return [
+        build_line_chart(
+            "test-loss", f"{split.capitalize()} loss per epoch", note, series, build_epoch_axis(series), Axis("loss")
+        )
+    ]
 
 
 def build_likelihood_charts(runs: Sequence[Run]) -> list[Chart]:
     """Plot the held-out log-likelihood per epoch. Return an empty list if no run recorded it."""
     series = [
-        Series(task if len(runs) == 1 else run.name, get_epoch_numbers(records), [line["log_likelihood"] for line in records])
+        Series(
+            task if len(runs) == 1 else run.name,
+            get_epoch_numbers(records),
+            [line["log_likelihood"] for line in records],
+        )
         for run in runs
         for task in run.tasks
         if (records := [line for line in run.get_epochs(task) if "log_likelihood" in line])
@@ -160,10 +172,18 @@ def build_time_charts(runs: Sequence[Run]) -> list[Chart]:
     virtual = all("virtual_clock" in line for run in started for line in run.epochs)
     series = []
     for run in started:
-        records = [e for e in run.epochs if ("test_error" in e if has_test_error else is_last_task_record(run, e, quantity))]
+        records = [
+            e for e in run.epochs if ("test_error" in e if has_test_error else is_last_task_record(run, e, quantity))
+        ]
         errors = get_error_percentages(records) if has_test_error else [line["error"] for line in records]
         series += (
-            [Series(run.name if len(runs) > 1 else records[-1]["task"], compute_epoch_end_times(run, records, virtual=virtual), errors)]
+            [
+                Series(
+                    run.name if len(runs) > 1 else records[-1]["task"],
+                    compute_epoch_end_times(run, records, virtual=virtual),
+                    errors,
+                )
+            ]
             if records
             else []
         )
@@ -173,7 +193,14 @@ def build_time_charts(runs: Sequence[Run]) -> list[Chart]:
     note = "Time on the simulated cluster since the run began." if virtual else "Wall-clock time since training began."
     title = f"{quantity[:1].upper()}{quantity[1:]} vs. time"
     return [
-        build_line_chart("against-time", title, note, series, time_axis, build_error_axis(split) if has_test_error else Axis(quantity))
+        build_line_chart(
+            "against-time",
+            title,
+            note,
+            series,
+            time_axis,
+            build_error_axis(split) if has_test_error else Axis(quantity),
+        )
     ]
 
 

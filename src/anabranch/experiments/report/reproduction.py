@@ -109,7 +109,9 @@ CLAIMS: dict[str, tuple[Claim, ...]] = {
             check_at_most,
         ),
         Claim("Low test error after convergence", "Figure 2a, error", check_at_most),
-        Claim("40 workers have a higher error than one", "Figure 1, error", partial(check_order, "1 worker", "40 workers")),
+        Claim(
+            "40 workers have a higher error than one", "Figure 1, error", partial(check_order, "1 worker", "40 workers")
+        ),
         Claim("Time to convergence", "Figure 2a, time"),
     ),
     "Alowaisheq & Dhami 2015": (
@@ -131,7 +133,9 @@ CLAIMS: dict[str, tuple[Claim, ...]] = {
             partial(check_order, "streaming", "data-parallel"),
         ),
     ),
-    "Douillard et al. 2026": (Claim("Goodput with 2 to 16 learners", "Table 1", check_relative_tolerance, "predicted"),),
+    "Douillard et al. 2026": (
+        Claim("Goodput with 2 to 16 learners", "Table 1", check_relative_tolerance, "predicted"),
+    ),
     "Ma 2014": (
         Claim("Speed-up on two nodes", "Table 1, speed-up"),
         Claim("Speed-up with two tasks per node", "Table 2, speed-up"),
@@ -269,7 +273,9 @@ def format_headline(findings: Sequence[Finding], *, shorter: bool) -> str:
     (count, first), suffix = counts[0], " in a reduced experiment" if shorter else ""
     if len(counts) == 1:
         return f"{first.capitalize()}{suffix}: {count} of {format_count(count, 'finding')}"
-    return ", ".join([f"{format_count(count, 'finding')} {first}{suffix}", *(f"{n} {outcome}" for n, outcome in counts[1:])])
+    return ", ".join(
+        [f"{format_count(count, 'finding')} {first}{suffix}", *(f"{n} {outcome}" for n, outcome in counts[1:])]
+    )
 
 
 def build_findings_section(findings: Sequence[Finding]) -> Section:
@@ -283,7 +289,9 @@ def build_findings_section(findings: Sequence[Finding]) -> Section:
 
 def format_introduction(results: Json) -> str:
     """Return the report's introduction, which says whether the experiment was reduced or is unfinished."""
-    missing = f" Not finished: {format_count(len(results['missing']), 'run')} remaining." if results.get("missing") else ""
+    missing = (
+        f" Not finished: {format_count(len(results['missing']), 'run')} remaining." if results.get("missing") else ""
+    )
     if results["left_out"]:
         return f"A reduced version of the paper's experiment: {'; '.join(results['left_out'])}.{missing}"
     return f"A rerun of the paper's experiment, compared with the {_get_source(results)}'s values.{missing}"

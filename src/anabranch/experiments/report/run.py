@@ -6,12 +6,18 @@ from pathlib import Path
 from anabranch.experiments.report.charts import build_layout, build_line_chart, escape_markup
 from anabranch.experiments.report.layers import build_layers_section, encode_png
 from anabranch.experiments.report.learning import build_learning_section
-from anabranch.experiments.report.page import Thumbnail, Chart, Figure, Page, Section, Table, Gallery, Tile
+from anabranch.experiments.report.page import Chart, Figure, Gallery, Page, Section, Table, Thumbnail, Tile
 from anabranch.experiments.report.records import Json, Run, read_tensors
 from anabranch.experiments.report.sections import build_asynchrony_section, build_config_section, build_time_section
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.charts import Axis, Series, format_value
-from anabranch.utils.formatting import format_amount, format_count, format_likelihood_lines, format_regression_metrics, format_duration
+from anabranch.utils.formatting import (
+    format_amount,
+    format_count,
+    format_duration,
+    format_likelihood_lines,
+    format_regression_metrics,
+)
 
 # Column headers for the keys by which `data.origin` locates an example.
 ORIGIN_HEADERS = {"file": "file", "line": "line in the file", "index": "dataset index"}

@@ -9,7 +9,7 @@ from anabranch.experiments.report.page import Chart, Section, Table
 from anabranch.experiments.report.records import Json, Run
 from anabranch.simulation.charts import staleness_chart, time_shares_chart
 from anabranch.utils.charts import Axis, Series, format_value
-from anabranch.utils.formatting import format_three_digits, format_duration
+from anabranch.utils.formatting import format_duration, format_three_digits
 from anabranch.utils.option_names import to_standard_name, to_standard_value
 
 ENVIRONMENT_LABELS = {
@@ -110,7 +110,9 @@ def build_task_time_chart(summary: Json) -> Chart:
     note = "Overhead is setup, evaluation and file I/O. Data loading is not included."
     note += " The run was resumed, so the overhead covers only the time since the last resume." if earlier else ""
     series = [Series("seconds", names, seconds, neutral=True)]
-    return build_bar_chart("task-seconds", "Time per task", note, series, Axis("task"), Axis("time (s)", from_zero=True))
+    return build_bar_chart(
+        "task-seconds", "Time per task", note, series, Axis("task"), Axis("time (s)", from_zero=True)
+    )
 
 
 def build_task_table(tasks: Sequence[Json]) -> Table:

@@ -11,12 +11,19 @@ from anabranch.experiments.report.charts import render_chart
 from anabranch.experiments.report.learning import build_epoch_charts, build_test_error_charts, build_time_charts
 from anabranch.experiments.report.page import BLUE, VERMILLION, YELLOW, Chart, Page, Picture, Section, Table, Tile
 from anabranch.experiments.report.records import Json, Run, get_common_split, read_run
-from anabranch.experiments.report.sections import build_key_value_table, build_config_section, build_staleness_charts
+from anabranch.experiments.report.sections import build_config_section, build_key_value_table, build_staleness_charts
 from anabranch.simulation import charts
-from anabranch.simulation.sweep import FINISHED, Row, find_baseline_workers, make_sweep_captions, describe_nodes, add_speed_ups
+from anabranch.simulation.sweep import (
+    FINISHED,
+    Row,
+    add_speed_ups,
+    describe_nodes,
+    find_baseline_workers,
+    make_sweep_captions,
+)
 from anabranch.training.run_directory import SweepDirectory, read_json, read_toml
 from anabranch.utils.charts import format_value
-from anabranch.utils.formatting import format_count, format_three_digits, format_duration
+from anabranch.utils.formatting import format_count, format_duration, format_three_digits
 
 MAX_IMAGE_WIDTH = 1072  # Width of the report's content, in CSS pixels.
 
@@ -84,7 +91,12 @@ def build_simulation_page(sweep: Sweep) -> Page:
     headline = format_headline(sweep.rows)
     title = f"{headline} · {sweep.folder.resolve().name}"
     return Page(
-        "Simulation", title, headline, format_introduction(sweep), build_tiles(sweep), tuple(section for section in sections if section)
+        "Simulation",
+        title,
+        headline,
+        format_introduction(sweep),
+        build_tiles(sweep),
+        tuple(section for section in sections if section),
     )
 
 

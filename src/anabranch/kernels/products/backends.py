@@ -181,7 +181,9 @@ def select_backends(rows: int, inputs: int, outputs: int, dtype: torch.dtype) ->
     if cached := _read_cached_choice(path, dtype):
         return cached
     kinds = zip(*(make_operands(*shape, dtype, density) for density in _DENSITIES), strict=True)
-    candidates = {name: backend for name, backend in get_available_backends(dtype).items() if name != "tiled" or has_fma()}
+    candidates = {
+        name: backend for name, backend in get_available_backends(dtype).items() if name != "tiled" or has_fma()
+    }
     names = [find_fastest_backend(candidates, cases) for cases in kinds]
     name = names[0] if len(set(names)) == 1 else ",".join(names)
     with suppress(OSError):

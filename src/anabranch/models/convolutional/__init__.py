@@ -24,7 +24,7 @@ __all__ = [
     "Normalisation",
     "Pool",
     "Shape",
-    "lenet5",
     "build_cnn",
+    "lenet5",
     "parse_layer",
 ]

@@ -73,7 +73,11 @@ class Pool:
     def output_shape(self, shape: Shape) -> Shape:
         channels, height, width = shape
         _check_window("windows", self.size, height, width)
-        return channels, compute_pooled_size(height, self.size, self.stride), compute_pooled_size(width, self.size, self.stride)
+        return (
+            channels,
+            compute_pooled_size(height, self.size, self.stride),
+            compute_pooled_size(width, self.size, self.stride),
+        )
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,7 @@ from torch import Tensor, nn
 from anabranch.errors import UsageError
 from anabranch.models.convolutional.description import Shape
 from anabranch.models.convolutional.modules import Codes, Contrast, PartialConvolution, ScaledTanh, Subsampling
-from anabranch.models.flat import flat_parameters, build_uninitialized
+from anabranch.models.flat import build_uninitialized, flat_parameters
 
 SIDE, PADDED = 28, 32  # Side lengths in pixels of MNIST images and of the network's input.
 F6 = 84
@@ -72,7 +72,9 @@ def lenet5(
         )
     if not softmax and classes != len(build_digit_codes()):
         raise UsageError(f"The model lenet5 requires 10 classes, but the data has {classes}. Use lenet5-softmax.")
-    network = build_uninitialized(lambda: _build_layers(shape, None if softmax else build_digit_codes(), classes)).to(dtype)
+    network = build_uninitialized(lambda: _build_layers(shape, None if softmax else build_digit_codes(), classes)).to(
+        dtype
+    )
     with torch.no_grad():
         for module in network:
             _init_layer(module, generator)

@@ -19,7 +19,7 @@ from anabranch.models.convolutional.description import (
     Shape,
 )
 from anabranch.models.convolutional.modules import LocallyConnected
-from anabranch.models.flat import flat_parameters, build_uninitialized
+from anabranch.models.flat import build_uninitialized, flat_parameters
 from anabranch.models.mlp import ACTIVATION_MODULES, Activation
 
 _K, _BETA = 2.0, 0.75  # Constants of local response normalization.

@@ -20,7 +20,15 @@ from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
 from anabranch.models.flat import trained_parameters
 from anabranch.models.parallel.layers import build_layer_shard
-from anabranch.models.parallel.layout import UNITS, Box, Exchange, Layout, make_full_intervals, get_box_shape, get_relative_slices
+from anabranch.models.parallel.layout import (
+    UNITS,
+    Box,
+    Exchange,
+    Layout,
+    get_box_shape,
+    get_relative_slices,
+    make_full_intervals,
+)
 from anabranch.models.parallel.pieces import ParameterShards
 from anabranch.models.parallel.plan import SplitPlan, Stage
 from anabranch.seeding import global_generators
@@ -141,8 +149,12 @@ class SplitNetwork(nn.Module):
         between = zip(plan.stages[:-1], plan.stages[1:], strict=True)
         self._exchanges = [Exchange(comm, below.output_layout, above.input_layout) for below, above in between]
         output_layout = plan.outputs
-        on_all_ranks = Layout(output_layout.shape, UNITS, make_full_intervals(output_layout.shape[0], [True] * plan.ranks))
-        on_loss_ranks = Layout(output_layout.shape, UNITS, make_full_intervals(output_layout.shape[0], plan.computes_loss))
+        on_all_ranks = Layout(
+            output_layout.shape, UNITS, make_full_intervals(output_layout.shape[0], [True] * plan.ranks)
+        )
+        on_loss_ranks = Layout(
+            output_layout.shape, UNITS, make_full_intervals(output_layout.shape[0], plan.computes_loss)
+        )
         self._to_loss_ranks, self._to_all_ranks = (
             Exchange(comm, output_layout, on_loss_ranks),
             Exchange(comm, output_layout, on_all_ranks),
@@ -264,7 +276,9 @@ class SplitNetwork(nn.Module):
         can_recompute = checkpoint is not None and checkpoint.is_valid() and outputs.requires_grad
         return checkpoint if checkpoint and can_recompute else outputs, self._prepare_for_send(outputs)
 
-    def _backward_stage(self, index: int, examples: int, saved: Tensor | ActivationCheckpoint, gradient: Tensor, scope: Scope) -> None:
+    def _backward_stage(
+        self, index: int, examples: int, saved: Tensor | ActivationCheckpoint, gradient: Tensor, scope: Scope
+    ) -> None:
         """Backpropagate `gradient` through one stage, first recomputing it if `saved` is an activation checkpoint."""
         if isinstance(saved, ActivationCheckpoint):
             with scope(), saved.recompute() as outputs:
@@ -302,7 +316,9 @@ def _build_layer_shards(plan: SplitPlan, rank: int, layers: Iterable[nn.Module])
         if planned.intervals and planned.is_on_rank(rank):
             sharding = planned.sharding
             shards[planned.name] = (
-                copy.deepcopy(layer) if sharding is None else build_layer_shard(layer, sharding, planned.intervals[rank])
+                copy.deepcopy(layer)
+                if sharding is None
+                else build_layer_shard(layer, sharding, planned.intervals[rank])
             )
     return shards
 

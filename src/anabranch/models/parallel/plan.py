@@ -19,9 +19,18 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.errors import UsageError, flag
-from anabranch.models.modes import evaluating, has_hooks, has_gradient_hooks
+from anabranch.models.modes import evaluating, has_gradient_hooks, has_hooks
 from anabranch.models.parallel.layers import ELEMENTWISE_LAYERS, Divisible, shard_by_rows, shard_by_units
-from anabranch.models.parallel.layout import EXAMPLES, UNITS, Interval, Layout, Shape, split_evenly, make_full_intervals, is_image_shape
+from anabranch.models.parallel.layout import (
+    EXAMPLES,
+    UNITS,
+    Interval,
+    Layout,
+    Shape,
+    is_image_shape,
+    make_full_intervals,
+    split_evenly,
+)
 from anabranch.utils.imports import wrap_user_exception
 
 
@@ -233,11 +242,14 @@ def build_split_plan(
         input_shape = layer.output_shape
     if reshapes:
         stages = _append_stage(
-            stages, _build_single_rank_stage(reshapes, stages[-1].output_layout.shape, ranks, owners[-1] if owners else 0), []
+            stages,
+            _build_single_rank_stage(reshapes, stages[-1].output_layout.shape, ranks, owners[-1] if owners else 0),
+            [],
         )
     result = SplitPlan(ranks, cut, inputs, tuple(data), tuple(stages))
     if idle := sum(
-        not any(layer.is_on_rank(rank) and is_trainable_layer(layer) for layer in result.layers[len(data) :]) for rank in range(ranks)
+        not any(layer.is_on_rank(rank) and is_trainable_layer(layer) for layer in result.layers[len(data) :])
+        for rank in range(ranks)
     ):
         raise UsageError(
             f"The network has too few units for {ranks} ranks, so {idle} of them would have nothing to train. "
@@ -246,7 +258,9 @@ def build_split_plan(
     return result
 
 
-def _build_stage(layer: PlannedLayer, input_shape: Shape, ranks: int, cut: Cut, owners: Sequence[int], step: int) -> Stage:
+def _build_stage(
+    layer: PlannedLayer, input_shape: Shape, ranks: int, cut: Cut, owners: Sequence[int], step: int
+) -> Stage:
     """Build a stage that contains only `layer`."""
     if owners:
         return _build_single_rank_stage([layer], input_shape, ranks, owners[layer.number])
@@ -269,7 +283,9 @@ def _build_stage(layer: PlannedLayer, input_shape: Shape, ranks: int, cut: Cut, 
             "or implement anabranch.models.parallel.layers.Divisible in the layer."
         )
     axis = sharding.cut_axis
-    held = Layout(layer.output_shape, axis, split_evenly(layer.output_shape[axis - 1], ranks, step if axis == UNITS else 1))
+    held = Layout(
+        layer.output_shape, axis, split_evenly(layer.output_shape[axis - 1], ranks, step if axis == UNITS else 1)
+    )
     needs = [sharding.needs(*interval) if interval[0] < interval[1] else (0, 0) for interval in held.intervals]
     if None in needs:
         wanted = _make_unsharded_layout(input_shape, [start < stop for start, stop in held.intervals])
@@ -291,7 +307,9 @@ def _build_single_rank_stage(layers: Sequence[PlannedLayer], input_shape: Shape,
     is_owner = [rank == owner for rank in range(ranks)]
     assigned = tuple(replace(layer, intervals=make_full_intervals(1, is_owner)) for layer in layers)
     return Stage(
-        _make_unsharded_layout(input_shape, is_owner), _make_unsharded_layout(assigned[-1].output_shape, is_owner), assigned
+        _make_unsharded_layout(input_shape, is_owner),
+        _make_unsharded_layout(assigned[-1].output_shape, is_owner),
+        assigned,
     )
 
 
@@ -311,7 +329,10 @@ def _append_stage(stages: list[Stage], new_stage: Stage, reshapes: Sequence[Plan
             )
     if stages and new_stage.input_layout == stages[-1].output_layout:
         *before_last, last = stages
-        return [*before_last, replace(last, output_layout=new_stage.output_layout, layers=(*last.layers, *new_stage.layers))]
+        return [
+            *before_last,
+            replace(last, output_layout=new_stage.output_layout, layers=(*last.layers, *new_stage.layers)),
+        ]
     return [*stages, new_stage]
 
 
@@ -338,12 +359,18 @@ def _reject_batch_norm(layer: PlannedLayer) -> None:
         )
 
 
-def _assign_pipeline_ranks(layers: Sequence[PlannedLayer], ranks: int, option: str, *, balance_by_count: bool) -> list[int]:
+def _assign_pipeline_ranks(
+    layers: Sequence[PlannedLayer], ranks: int, option: str, *, balance_by_count: bool
+) -> list[int]:
     """Return the pipeline rank of each layer, choosing consecutive runs that minimize the largest cost per rank."""
     trained = [layer.number for layer in layers if is_trainable_layer(layer)]
     if len(trained) < ranks:
         alternative = "" if option == "parts" else f", or switch to {flag('cut', 'units')}"
-        kind = "weights" if len(trained) == sum(estimate_layer_cost(layer) > 0 for layer in layers) else "trainable weights"
+        kind = (
+            "weights"
+            if len(trained) == sum(estimate_layer_cost(layer) > 0 for layer in layers)
+            else "trainable weights"
+        )
         raise UsageError(
             f"Each of the {ranks} ranks needs a layer with {kind}, but the network has only {len(trained)}. "
             f"Add layers, or {format_rank_advice(option, len(trained))}{alternative}."

@@ -8,8 +8,8 @@ its slice.
 from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator, get_untimed
-from anabranch.models.parallel.layout import UNITS, UNIT_ALIGNMENT, Exchange, Layout, split_evenly, make_full_intervals
-from anabranch.models.parallel.pieces import ParameterSlice, ParameterShards
+from anabranch.models.parallel.layout import UNIT_ALIGNMENT, UNITS, Exchange, Layout, make_full_intervals, split_evenly
+from anabranch.models.parallel.pieces import ParameterShards, ParameterSlice
 from anabranch.models.rbm import RBM
 
 

@@ -136,7 +136,9 @@ class ClassificationResult:
 
 
 @torch.no_grad()
-def evaluate_classifier(network: nn.Module, batches: Iterable[Batch], outputs: Outputs = "softmax") -> ClassificationResult:
+def evaluate_classifier(
+    network: nn.Module, batches: Iterable[Batch], outputs: Outputs = "softmax"
+) -> ClassificationResult:
     """Evaluate the classifier `network` in one pass over labeled batches.
 
     The network maps inputs [batch, features] to logits [batch, classes]. There must be at least one batch, and all
@@ -201,7 +203,10 @@ def _require_labels(batch: Batch) -> Tensor:
     return batch.y
 
 
-WARN_AFTER_EPOCHS, WARN_AFTER_STEPS = 3, 150  # warn after this number of epochs without progress, and this total number of steps
+WARN_AFTER_EPOCHS, WARN_AFTER_STEPS = (
+    3,
+    150,
+)  # warn after this number of epochs without progress, and this total number of steps
 _MIN_IMPROVEMENT = 0.02  # a loss less than this fraction below the guessing loss counts as no progress
 _LEARNED_RATIO = 0.9  # a loss below this fraction of the guessing loss shows that the network has learned
 

@@ -223,7 +223,9 @@ class LayerFit:
 
 
 @torch.no_grad()
-def evaluate_layers(dbn: DBN, batches: Iterable[Batch], generator: torch.Generator | None) -> tuple[list[LayerFit], float]:
+def evaluate_layers(
+    dbn: DBN, batches: Iterable[Batch], generator: torch.Generator | None
+) -> tuple[list[LayerFit], float]:
     """Return the metrics of each layer of `dbn`, lowest first, and the reconstruction error of the whole stack.
 
     The latter is the squared error per example of a pass up through all layers and back to the input. The

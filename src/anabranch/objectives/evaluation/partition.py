@@ -120,7 +120,7 @@ def log_partition(
     seed: int = 0,
     max_exact_units: int = MAX_EXACT_UNITS,
     checked: bool = True,
-    most_exact: int = MOST_EXACT,  # deprecated
+    most_exact: int = MAX_EXACT_UNITS,  # deprecated
 ) -> LogPartition:
     """Compute the log partition function (log Z) of an RBM, exactly if the RBM is small and otherwise by sampling.
 
@@ -165,10 +165,12 @@ def log_partition(
     gibbs = Gibbs(rbm, seed)
     noise = rbm.random_visible(runs, gibbs.generator)
     examples = gibbs.run(noise, 100) if examples is None else examples.to(noise.dtype)
-    gibbs.base = rbm.field_from_mean(examples.mean(0), least=0.01)
+    gibbs.base = rbm.field_from_mean(examples.mean(0), min_probability=0.01)
     base_log_z = float(rbm.log_normaliser(gibbs.base[None].double())) + rbm.hidden * math.log(2)
     betas = np.interp(np.linspace(0, 14_500, steps + 1), (0, 500, 4_500, 14_500), (0, 0.5, 0.9, 1)).tolist()
-    log_weights, final_states = _anneal(gibbs, rbm.sample_from_field(gibbs.base.expand(runs, -1), gibbs.generator), betas)
+    log_weights, final_states = _anneal(
+        gibbs, rbm.sample_from_field(gibbs.base.expand(runs, -1), gibbs.generator), betas
+    )
     weights = log_weights.softmax(0)
     estimate = (
         base_log_z + float(log_weights.logsumexp(0)) - math.log(runs),

@@ -29,10 +29,12 @@ from anabranch.simulation.cluster.description import LoadKind
 from anabranch.simulation.loads import estimate_step_load
 from anabranch.strategies import Allreduce, Averaging, FixedEpochs, Shard, Task
 from anabranch.training.callbacks.recorder import MAX_BUFFERED_STEPS, Recorder
-from anabranch.training.roofline import Matmuls, mlp_matmuls, contrastive_divergence_matmuls
+from anabranch.training.roofline import Matmuls, contrastive_divergence_matmuls, mlp_matmuls
 from anabranch.types import Step
 
-MAX_STEP_FLOPS = 2_000_000_000  # Maximum FLOPs of a timed step. Larger steps are slow to measure and dominated by matmuls.
+MAX_STEP_FLOPS = (
+    2_000_000_000  # Maximum FLOPs of a timed step. Larger steps are slow to measure and dominated by matmuls.
+)
 
 
 @dataclass(frozen=True)
@@ -168,7 +170,11 @@ def measure_step_seconds(
         meet: Called after the warm-up, so that several ranks can start timing together.
     """
     strategy = Averaging(_RULE) if case.fused else Allreduce(_RULE)
-    task = Task(make_benchmark_objective(case.shape, case.precision), make_synthetic_shard(case, comm), FixedEpochs(MAX_SYNTHETIC_EXAMPLES))
+    task = Task(
+        make_benchmark_objective(case.shape, case.precision),
+        make_synthetic_shard(case, comm),
+        FixedEpochs(MAX_SYNTHETIC_EXAMPLES),
+    )
     began = now = perf_counter()
     timed_steps = 0
     for step in strategy.run(task, comm):

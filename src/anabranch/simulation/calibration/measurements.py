@@ -12,19 +12,19 @@ from anabranch.comm.base import Communicator
 from anabranch.errors import AnabranchError
 from anabranch.objectives import Precision
 from anabranch.simulation.calibration.communication import (
-    SingleRankCommunicator,
     Contention,
     RankHosts,
     Sample,
+    SingleRankCommunicator,
     Table,
+    fit_link,
+    gather_hosts,
     measure_collectives,
     measure_contention,
-    fit_link,
     measure_interface_latency,
     ping_pong,
-    gather_hosts,
-    to_measured_tables,
     run_while_others_sleep,
+    to_measured_tables,
 )
 from anabranch.simulation.calibration.compute import (
     FULL,
@@ -124,7 +124,9 @@ def average_rounds(rounds: Iterable[Iterable[tuple[K, float]]]) -> list[tuple[K,
     return [(key, statistics.fmean(samples)) for key, samples in times.items()]
 
 
-def build_collective_tables(collective_times: Sequence[Table], contentions: Sequence[Contention], ranks: int) -> tuple[Measured, ...]:
+def build_collective_tables(
+    collective_times: Sequence[Table], contentions: Sequence[Contention], ranks: int
+) -> tuple[Measured, ...]:
     """Build the timing table of each collective from several rounds of measurements.
 
     For sizes in the range of the measured gradients, the time of an allreduce is the time that it adds to a training
@@ -169,7 +171,9 @@ THOROUGH = CalibrationSettings(FULL, GRADIENTS, rounds=4, seconds=0.1)
 COARSE = CalibrationSettings(QUICK, GRADIENTS[1::2], rounds=2, seconds=0.03)
 
 
-def time_training_steps(settings: CalibrationSettings, precisions: Sequence[Precision], comm: Communicator) -> list[StepMeasurement]:
+def time_training_steps(
+    settings: CalibrationSettings, precisions: Sequence[Precision], comm: Communicator
+) -> list[StepMeasurement]:
     """Time each training step of the calibration grid on this rank alone, and return the medians over the rounds."""
     cases = [case for precision in precisions for case in settings.grid.cases(precision)]
     times: list[list[float]] = [[] for _ in cases]
@@ -205,7 +209,9 @@ def time_communication(settings: CalibrationSettings, precision: Precision, comm
         if hosts_info.nodes == 1:
             collective_times.append(measure_collectives(comm))
         if hosts_info.max_per_node > 1:
-            contentions += [measure_contention(comm, shape, precision, settings.seconds) for shape in settings.gradients]
+            contentions += [
+                measure_contention(comm, shape, precision, settings.seconds) for shape in settings.gradients
+            ]
     if comm.rank != 0:
         return None
     return combine_rounds(hosts_info, latency, inside, between, collective_times, contentions)

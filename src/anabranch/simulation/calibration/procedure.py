@@ -11,12 +11,17 @@ from anabranch.simulation.calibration.communication import measure_add_bandwidth
 from anabranch.simulation.calibration.compute import measure_augmentation_speed
 from anabranch.simulation.calibration.fit import fit_speeds
 from anabranch.simulation.calibration.measurements import (
-    Measurements,
     CalibrationSettings,
-    time_training_steps,
+    Measurements,
     time_communication,
+    time_training_steps,
 )
-from anabranch.simulation.calibration.report import ComputeCalibration, describe_calibration, build_calibrated_cluster, summarize_calibration
+from anabranch.simulation.calibration.report import (
+    ComputeCalibration,
+    build_calibrated_cluster,
+    describe_calibration,
+    summarize_calibration,
+)
 from anabranch.simulation.cluster import load_cluster, to_toml
 from anabranch.training.device import measure_matmul_rates
 from anabranch.training.resolve import compile_all_kernels
@@ -35,13 +40,18 @@ def measure_computation(settings: CalibrationSettings, comm: Communicator) -> Co
         compile_all_kernels(precision, augmented=True)
     rows = time_training_steps(settings, precisions, comm)
     return ComputeCalibration(
-        fit_speeds(rows), measure_add_bandwidth(), count_usable_cores(), measure_augmentation_speed(settings.grid.rounds, settings.grid.seconds)
+        fit_speeds(rows),
+        measure_add_bandwidth(),
+        count_usable_cores(),
+        measure_augmentation_speed(settings.grid.rounds, settings.grid.seconds),
     )
 
 
 def measure_communication(settings: CalibrationSettings, comm: Communicator) -> Measurements | None:
     """Measure the communication between the ranks of `comm`. Collective; only rank 0 gets the result."""
-    precision: Precision = "bf16-mixed" if broadcast_text(comm, measure_matmul_rates().choice) == "bf16-mixed" else "float32"
+    precision: Precision = (
+        "bf16-mixed" if broadcast_text(comm, measure_matmul_rates().choice) == "bf16-mixed" else "float32"
+    )
     compile_all_kernels(precision)
     return time_communication(settings, precision, comm)
 

@@ -91,9 +91,7 @@ def describe_calibration(fit: FittedSpeed, measurements: Sequence[Measurements],
     links = (
         "" if has_links else f" The links were not measured; they are copied from the built-in cluster {fallback.name}."
     )
-    return (
-        f"Measured by anabranch calibrate {__version__} on {platform.node()}, {day.isoformat()}. {describe_fit_errors(fit)}{links}\n"
-    )
+    return f"Measured by anabranch calibrate {__version__} on {platform.node()}, {day.isoformat()}. {describe_fit_errors(fit)}{links}\n"
 
 
 def describe_fit_errors(fit: FittedSpeed) -> str:
@@ -104,7 +102,9 @@ def describe_fit_errors(fit: FittedSpeed) -> str:
     )
 
 
-def summarize_calibration(computing: ComputeCalibration, measurements: Sequence[Measurements], fallback: Cluster, path: Path) -> list[str]:
+def summarize_calibration(
+    computing: ComputeCalibration, measurements: Sequence[Measurements], fallback: Cluster, path: Path
+) -> list[str]:
     """Return the lines of the summary that is printed after a calibration, formatted for 80 columns."""
     fit = computing.fit
     rates = [
@@ -113,7 +113,8 @@ def summarize_calibration(computing: ComputeCalibration, measurements: Sequence[
         if speed.kind == "contrastive"
     ]
     moved, deformed = (
-        augmentation_seconds(computing.augmentation, MNIST_PIXELS, MNIST_IMAGES, elastic=elastic) for elastic in (False, True)
+        augmentation_seconds(computing.augmentation, MNIST_PIXELS, MNIST_IMAGES, elastic=elastic)
+        for elastic in (False, True)
     )
     lines = [
         f"matmul throughput: {', '.join(rates)}",

@@ -202,7 +202,9 @@ def ring(network: Network, shape: Shape, size: float) -> CollectiveCost:
 def trees(network: Network, shape: Shape, size: float) -> CollectiveCost:
     """Return the cost of an allreduce as a binomial tree reduce and broadcast: 2 ceil(log2 p) rounds of n bytes."""
     add = size / network.add_bandwidth
-    spent = sum(2 * round_seconds(network, tree_round(shape, distance), size) + add for distance in distances(shape.ranks))
+    spent = sum(
+        2 * round_seconds(network, tree_round(shape, distance), size) + add for distance in distances(shape.ranks)
+    )
     return CollectiveCost(spent, 2 * (shape.ranks - 1) * size / shape.ranks, "trees")
 
 
@@ -250,7 +252,9 @@ def allgather_doubling(network: Network, shape: Shape, size: float) -> Collectiv
     The small messages stay within nodes, and the large ones cross between nodes.
     """
     ranks = shape.ranks
-    spent = sum(round_seconds(network, exchange_round(shape, distance), distance * size) for distance in distances(ranks))
+    spent = sum(
+        round_seconds(network, exchange_round(shape, distance), distance * size) for distance in distances(ranks)
+    )
     return CollectiveCost(spent, (ranks - 1) * size, "recursive doubling")
 
 

@@ -58,7 +58,9 @@ class Straggling:
 
     def __post_init__(self) -> None:
         checks.check_name("straggler law", self.law, get_args(Law))
-        checks.check_supported_options(f"The straggler law '{self.law}'", _get_non_default_options(self), _LAW_OPTIONS[self.law])
+        checks.check_supported_options(
+            f"The straggler law '{self.law}'", _get_non_default_options(self), _LAW_OPTIONS[self.law]
+        )
         checks.check_factor(f"The factor of the straggler law '{self.law}'", self.factor)
         checks.check_at_least("The sigma of a log-normal straggler law", self.sigma)
         checks.check_positive("The mean time between pauses (every)", self.every, "s")
@@ -113,7 +115,9 @@ class Failure:
 
     def __post_init__(self) -> None:
         checks.check_name("kind of failure", self.kind, get_args(FailureKind))
-        checks.check_supported_options(f"The failure '{self.kind}'", _get_non_default_options(self), _FAILURE_OPTIONS[self.kind])
+        checks.check_supported_options(
+            f"The failure '{self.kind}'", _get_non_default_options(self), _FAILURE_OPTIONS[self.kind]
+        )
         if (self.at is None) == (self.mean is None):
             options = "neither 'at' nor 'mean'" if self.at is None else f"both at = {self.at} and mean = {self.mean}"
             raise UsageError(

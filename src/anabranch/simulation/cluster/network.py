@@ -18,7 +18,7 @@ from types import MappingProxyType
 from typing import Protocol
 
 from anabranch.comm.costs import CollectiveCost, Transfer
-from anabranch.simulation.cluster.collectives import Shape, ShapeCache, get_internode_link, get_collective_cost
+from anabranch.simulation.cluster.collectives import Shape, ShapeCache, get_collective_cost, get_internode_link
 from anabranch.simulation.cluster.description import Cluster, Link, Network
 
 
@@ -69,7 +69,7 @@ ACCUMULATING_OPERATIONS = frozenset({"accumulate", "get_accumulate", "fetch_add"
 class OneWayTransfer:
     """The timing of a one-way transfer: when its first byte is sent and arrives, when it ends, and its queuing time."""
 
-    __slots__ = ("came", "end", "queued", "sent")
+    __slots__ = ("arrived", "end", "queued", "sent")
 
     def __init__(self, ready: float, sent: float, latency: float, came: float, seconds: float) -> None:
         self.sent = sent
@@ -243,7 +243,9 @@ class NetworkCosts:
         if (cost := self._prices.get(key)) is None:
             if len(self._prices) >= _MAX_CACHED_COSTS:
                 self._prices.clear()
-            cost = self._prices[key] = get_collective_cost(self._shared if parts else self.cluster, operation, size, shape)
+            cost = self._prices[key] = get_collective_cost(
+                self._shared if parts else self.cluster, operation, size, shape
+            )
         return cost
 
 

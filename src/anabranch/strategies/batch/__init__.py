@@ -5,4 +5,4 @@ from anabranch.strategies.batch.protocol import BatchPlan
 from anabranch.strategies.batch.shards import run_shard_server
 from anabranch.strategies.batch.worker import run_batch_worker
 
-__all__ = ["BatchPlan", "run_coordinator", "run_shard_server", "run_batch_worker"]
+__all__ = ["BatchPlan", "run_batch_worker", "run_coordinator", "run_shard_server"]

@@ -13,8 +13,8 @@ from anabranch.optim.batch import GRADIENT, POINT, Minimizer
 from anabranch.strategies.batch.protocol import (
     END,
     SAVE,
-    BatchTag,
     BatchPlan,
+    BatchTag,
     OrderKind,
     ReportKind,
     WorkOrder,
@@ -23,7 +23,13 @@ from anabranch.strategies.batch.protocol import (
 from anabranch.strategies.batch.shards import DistributedVectors, ShardEndpoint, check_servers
 from anabranch.strategies.parameter_server.epochs import ThroughputMeter, WorkerProgress, broadcast_task_outcome
 from anabranch.strategies.parameter_server.messages import FinalHeader
-from anabranch.strategies.parameter_server.transport import FINISHED, SIGNALLED, Traffic, WorkerTotals, sum_worker_totals
+from anabranch.strategies.parameter_server.transport import (
+    FINISHED,
+    SIGNALLED,
+    Traffic,
+    WorkerTotals,
+    sum_worker_totals,
+)
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 

@@ -62,7 +62,11 @@ class BatchPlan:
         The result is the same on every rank.
         """
         total = shard.total
-        rows = torch.arange(total) if self.sample == 1 else sharding.sample_indices(total, self.sample, batch, 0, shard.seed)
+        rows = (
+            torch.arange(total)
+            if self.sample == 1
+            else sharding.sample_indices(total, self.sample, batch, 0, shard.seed)
+        )
         default_size = max(shard.batch_size, math.ceil(len(rows) / _DEFAULT_PORTIONS))
         return list(torch.split(rows, self.portion or default_size))
 
@@ -91,7 +95,9 @@ class ReportKind(IntEnum):
     FINISH = 5  # coordinator to server: divide the summed gradient by the number of examples
     DOTS = 6  # coordinator to server: compute dot products of the vector pairs that follow
     COMBINE = 7  # coordinator to server: compute a linear combination of the terms that follow
-    GATHER_WEIGHTS = 8  # coordinator to server: gather the weights on all servers, at the end of an epoch or of the task
+    GATHER_WEIGHTS = (
+        8  # coordinator to server: gather the weights on all servers, at the end of an epoch or of the task
+    )
 
 
 @dataclass(frozen=True)

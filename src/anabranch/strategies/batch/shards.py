@@ -9,7 +9,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator, Request, sum_over_shards
 from anabranch.errors import PeerLost
 from anabranch.optim.batch import GRADIENT, POINT, LocalVectors, Terms
-from anabranch.strategies.batch.protocol import END, SAVE, BatchTag, BatchPlan, ReportKind, WorkReport
+from anabranch.strategies.batch.protocol import END, SAVE, BatchPlan, BatchTag, ReportKind, WorkReport
 from anabranch.strategies.parameter_server.epochs import broadcast_task_outcome
 from anabranch.strategies.task import Task
 
@@ -106,7 +106,9 @@ class DistributedVectors:
     def dots(self, pairs: Sequence[tuple[str, str]]) -> list[float]:
         """Return the dot product of each pair of named vectors, adding the servers' partial results in rank order."""
         vector_ids = [self._get_vector_id(name) for pair in pairs for name in pair]
-        self.send_command(WorkReport(ReportKind.DOTS, portion=len(vector_ids)), torch.tensor(vector_ids, dtype=torch.float64))
+        self.send_command(
+            WorkReport(ReportKind.DOTS, portion=len(vector_ids)), torch.tensor(vector_ids, dtype=torch.float64)
+        )
         total = torch.zeros(len(pairs), dtype=torch.float64)
         if self._local_shard:
             total += torch.tensor(self._local_shard.dots(pairs), dtype=torch.float64)

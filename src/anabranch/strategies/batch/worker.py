@@ -4,9 +4,9 @@ from functools import cached_property
 
 import torch
 
-from anabranch.comm.base import Communicator, RequestGroup, Request
+from anabranch.comm.base import Communicator, Request, RequestGroup
 from anabranch.seeding import derive_seed
-from anabranch.strategies.batch.protocol import BatchTag, BatchPlan, OrderKind, ReportKind, WorkOrder, WorkReport
+from anabranch.strategies.batch.protocol import BatchPlan, BatchTag, OrderKind, ReportKind, WorkOrder, WorkReport
 from anabranch.strategies.parameter_server.messages import FinalHeader
 from anabranch.strategies.parameter_server.transport import SIGNALLED, WorkerTotals
 from anabranch.strategies.shard import EpochVaryingRows, get_epoch_rows

@@ -13,7 +13,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, RequestGroup, Request, get_untimed
+from anabranch.comm.base import Communicator, Request, RequestGroup, get_untimed
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.strategies.parameter_server.encoder import Encoder, Mirror
 from anabranch.strategies.parameter_server.messages import Answer, FinalHeader, Kind, RequestHeader, Tag, pack_buffers

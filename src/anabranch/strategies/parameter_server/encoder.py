@@ -21,12 +21,12 @@ from anabranch.strategies.parameter_server.vectors import (
     GRADIENTS,
     FactorSlice,
     Push,
-    select_factors,
-    decode,
-    estimate_multiply_cost,
-    encode,
-    make_size_test,
     compute_message_size,
+    decode,
+    encode,
+    estimate_multiply_cost,
+    make_size_test,
+    select_factors,
 )
 
 
@@ -60,11 +60,17 @@ class Encoder:
             self.unsent.mul_(self._step_scale / step_scale)
             self._step_scale = step_scale
 
-    def select_factors(self, factors: Sequence[SufficientFactors], shards: Partition, itemsize: int) -> list[SufficientFactors]:
+    def select_factors(
+        self, factors: Sequence[SufficientFactors], shards: Partition, itemsize: int
+    ) -> list[SufficientFactors]:
         """Return the sufficient factors to send in place of dense gradients, whose elements have `itemsize` bytes."""
-        return select_factors(factors, self._push, make_size_test([(piece.start, piece.stop) for piece in shards.pieces], itemsize))
+        return select_factors(
+            factors, self._push, make_size_test([(piece.start, piece.stop) for piece in shards.pieces], itemsize)
+        )
 
-    def encode_shard(self, x: Tensor, piece: Piece, factors: Sequence[SufficientFactors]) -> tuple[list[FactorSlice], Tensor]:
+    def encode_shard(
+        self, x: Tensor, piece: Piece, factors: Sequence[SufficientFactors]
+    ) -> tuple[list[FactorSlice], Tensor]:
         """Encode one shard of the update `x` [P]. Return the layout of its factor slices, and the payload."""
         cuts, message = encode(x, factors, piece.start, piece.stop) if factors else ([], x)
         return cuts, message if cuts else self._compress(x, piece)

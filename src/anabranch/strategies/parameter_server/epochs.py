@@ -55,7 +55,11 @@ class EpochTracker(TaskTracker):
     """
 
     def __init__(
-        self, task: Task, on_epoch_end: EpochEndCallback, failed_earlier: frozenset[int] = frozenset(), quorum: Quorum | None = None
+        self,
+        task: Task,
+        on_epoch_end: EpochEndCallback,
+        failed_earlier: frozenset[int] = frozenset(),
+        quorum: Quorum | None = None,
     ) -> None:
         self.stop = FINISHED if task.is_done else 0
         self.dead = failed_earlier

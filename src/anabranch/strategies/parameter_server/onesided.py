@@ -21,7 +21,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, CompletedRequest, RequestGroup, Feature, Request, Window, get_virtual_time
+from anabranch.comm.base import Communicator, CompletedRequest, Feature, Request, RequestGroup, Window, get_virtual_time
 from anabranch.errors import UsageError, flag
 from anabranch.objectives.factors import SufficientFactors
 from anabranch.strategies.parameter_server.partition import Partition
@@ -176,7 +176,9 @@ class OneSided:
         ]
 
     def _start_accumulate(self, x: Tensor) -> list[Request]:
-        return [self._weights.start_accumulate(piece.owner, part, piece.offset) for piece, part in self._shards.split(x)]
+        return [
+            self._weights.start_accumulate(piece.owner, part, piece.offset) for piece, part in self._shards.split(x)
+        ]
 
     def _compute_adagrad_step(self, x: Tensor, rate: float) -> Tensor:
         """Add the squared gradient `x` [P] to the global sums of squares, and return the Adagrad step in `x`."""

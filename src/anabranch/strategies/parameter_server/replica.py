@@ -254,7 +254,9 @@ class Replica:
         self._wait(self._pushing)
         self.totals.pushes += 1
         self.totals.pushed += self._push_info.examples
-        info = PushInfo(self._push_info.examples, self._push_info.loss, self.totals.waiting - self._reported_waiting, scale)
+        info = PushInfo(
+            self._push_info.examples, self._push_info.loss, self.totals.waiting - self._reported_waiting, scale
+        )
         self._pushing = self._transport.start_push(x, self._base, info, self._factors.take() if self._factors else ())
         self._push_info, self._reported_waiting = PushInfo(), self.totals.waiting
         if not self._overlap:
@@ -267,7 +269,10 @@ class Replica:
         self._wait(self._pushing)
         self._wait(self._fetching)
         self.totals.seconds = self._clock() - self._began
-        self.totals.fetched_bytes, self.totals.pushed_bytes = self._transport.fetched_bytes, self._transport.pushed_bytes
+        self.totals.fetched_bytes, self.totals.pushed_bytes = (
+            self._transport.fetched_bytes,
+            self._transport.pushed_bytes,
+        )
 
     def _wait_for_epoch_end(self, epoch: int) -> None:
         """Block until `epoch` has ended for all workers. The server measures this waiting time."""

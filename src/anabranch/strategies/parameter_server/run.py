@@ -9,8 +9,13 @@ import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator, Json
-from anabranch.strategies.judged import swap_weights
-from anabranch.strategies.parameter_server.epochs import EpochTracker, ThroughputMeter, WorkerProgress, broadcast_task_outcome
+from anabranch.strategies.evaluation_weights import swap_weights
+from anabranch.strategies.parameter_server.epochs import (
+    EpochTracker,
+    ThroughputMeter,
+    WorkerProgress,
+    broadcast_task_outcome,
+)
 from anabranch.strategies.parameter_server.onesided import OneSided, open_windows
 from anabranch.strategies.parameter_server.partition import partition
 from anabranch.strategies.parameter_server.plan import Plan, Work

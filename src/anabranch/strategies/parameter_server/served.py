@@ -21,10 +21,10 @@ from anabranch.strategies.parameter_server.epochs import (
     EpochTracker,
     ThroughputMeter,
     WorkerProgress,
-    scatter_residuals,
-    register_residuals,
     broadcast_task_outcome,
     no_workers_error,
+    register_residuals,
+    scatter_residuals,
 )
 from anabranch.strategies.parameter_server.hosting import find_replica_group
 from anabranch.strategies.parameter_server.messages import Answer, EpochAnswer, FinalHeader, Kind, RequestHeader
@@ -264,4 +264,6 @@ class _ShardServerRole(ServerRole):
         histogram: Json = [[age, pushes] for age, pushes in sorted(self._store.staleness.items())]
         histograms = cast(list[Histogram] | None, self._server_group.gather(histogram))
         if self._tracker and histograms is not None:
-            self._task.report_traffic(summarize_traffic(self._tracker, self._server, histograms).as_json(self._task.shard.size))
+            self._task.report_traffic(
+                summarize_traffic(self._tracker, self._server, histograms).as_json(self._task.shard.size)
+            )

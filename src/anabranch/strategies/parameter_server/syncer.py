@@ -23,8 +23,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator, RequestGroup, Request
-from anabranch.comm.compression import Codec, make_codec, prepare_codec, allocate_message
+from anabranch.comm.base import Communicator, Request, RequestGroup
+from anabranch.comm.compression import Codec, allocate_message, make_codec, prepare_codec
 from anabranch.comm.compression.codec import IdentityCodec
 from anabranch.errors import PeerLost, ReceiveTimeout, UsageError, flag
 from anabranch.optim import Rule
@@ -60,7 +60,9 @@ def check_syncer(hosting: Hosting, compress: str) -> None:
         )
 
 
-def create_syncer_role(task: Task, comm: Communicator, fragments: Sequence[slice], rule: Rule, compress: str) -> "Syncer | Learner":
+def create_syncer_role(
+    task: Task, comm: Communicator, fragments: Sequence[slice], rule: Rule, compress: str
+) -> "Syncer | Learner":
     """Broadcast rank 0's weights, and return a `Syncer` on rank 0 and a `Learner` on the other ranks. Collective.
 
     `fragments` are the slices of the weights that are synchronized separately.

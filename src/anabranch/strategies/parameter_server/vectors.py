@@ -24,7 +24,9 @@ from anabranch.strategies.parameter_server.transport import NumericRecord
 
 Push = Literal["gradients", "vectors", "auto"]
 GRADIENTS: Push = "gradients"
-MULTIPLY_ADD_COST = 1 / 40  # cost of one multiply-add of the factors, relative to updating one weight by SGD with momentum
+MULTIPLY_ADD_COST = (
+    1 / 40
+)  # cost of one multiply-add of the factors, relative to updating one weight by SGD with momentum
 _DTYPES = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}  # by element size in bytes
 
 
@@ -151,7 +153,9 @@ def encode(x: Tensor, factors: Iterable[SufficientFactors], start: int, stop: in
     The message contains the dense values of the ranges that `factors` do not cover, followed by the factors.
     """
     cuts, vectors = pack_factors(factors, start, stop)
-    return cuts, torch.cat([*(_as_bytes(x[begin:end]) for begin, end in iter_dense_ranges(cuts, start, stop)), *vectors])
+    return cuts, torch.cat(
+        [*(_as_bytes(x[begin:end]) for begin, end in iter_dense_ranges(cuts, start, stop)), *vectors]
+    )
 
 
 def compute_message_size(cuts: Sequence[FactorSlice], start: int, stop: int, itemsize: int) -> int:

@@ -15,8 +15,8 @@ from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo
 from anabranch.types import Step
 from anabranch.utils.formatting import COLUMNS, format_count
 from anabranch.utils.launch import TERMINAL
-from anabranch.utils.launch_info import is_user_terminal, count_mpi_ranks
-from anabranch.utils.output import safe_stdout, print_plain
+from anabranch.utils.launch_info import count_mpi_ranks, is_user_terminal
+from anabranch.utils.output import print_plain, safe_stdout
 from anabranch.utils.status import logger
 
 MAX_LISTED_RANKS = 8  # With more ranks than this, only the slowest are listed.

@@ -23,7 +23,9 @@ from anabranch.types import Step
 from anabranch.utils.files import storage_error
 
 MAX_FAILOVER_STEPS = 32  # limit on buffered steps when they are sent to a standby rank after every step
-MAX_BUFFERED_STEPS = 1000  # Steps are buffered up to this limit or the end of the epoch, because single writes are much slower.
+MAX_BUFFERED_STEPS = (
+    1000  # Steps are buffered up to this limit or the end of the epoch, because single writes are much slower.
+)
 _CHUNK_BYTES = 1 << 20
 _ALWAYS_RECORDED = ("error", "loss", "examples", "steps", "learning_rate", "last", "quantity")
 _RECORDED_IF_MEASURED = ("virtual_clock", "staleness", "test_error", "test_loss", "log_likelihood")

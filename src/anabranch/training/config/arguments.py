@@ -12,9 +12,9 @@ import tyro
 
 from anabranch.errors import UsageError
 from anabranch.models.parallel.plan import Cut
+from anabranch.training.config.resolution import with_default_scale
 from anabranch.training.config.schema import Config, World
-from anabranch.training.config.settled import with_default_scale
-from anabranch.training.config.tables import PRESETS, load_preset, read_toml, apply_tables, with_model_defaults
+from anabranch.training.config.tables import PRESETS, apply_tables, load_preset, read_toml, with_model_defaults
 from anabranch.training.resume import load_run_config
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.launch_info import get_launcher_rank

@@ -109,7 +109,11 @@ def _check_needs(config: Config, *needs: Need, asynchronous: bool = False) -> No
         finetune_momentum=fixed_default_momentum(config.finetuning.finetune_optimizer, finetuning),
     )
     for need in needs:
-        changed = [name for name, option in OPTION_DECLARATIONS.items() if need in option.needs and config[name] != defaults[name]]
+        changed = [
+            name
+            for name, option in OPTION_DECLARATIONS.items()
+            if need in option.needs and config[name] != defaults[name]
+        ]
         changed_flags = [
             flag(name) if config[name] is True else f"{flag(name)} {to_standard_value(name, config[name])}"
             for name in changed

@@ -51,7 +51,10 @@ MIN_EPOCH_STEPS = 8  # Applies however small the dataset is.
 SMOKE_TEST_EXAMPLES = 100  # Smaller datasets are treated as smoke tests and get no warnings about training quality.
 SMALL_MODULE = 100_000  # A custom module with fewer parameters is assumed not to be pretrained.
 FEW_STEPS = 5000  # A DBN with fewer single-process steps per layer counts as a short run.
-SHORT_RUN_STD, SHORT_RUN_FINETUNE_RATE = 0.1, 0.2  # Initial weight scale and fine-tuning learning rate of a short DBN run.
+SHORT_RUN_STD, SHORT_RUN_FINETUNE_RATE = (
+    0.1,
+    0.2,
+)  # Initial weight scale and fine-tuning learning rate of a short DBN run.
 SHORT_RUN_LARGE_STD = 0.3  # For short runs with persistent chains, which then mix better, or without a learning rate.
 
 DEFAULT_BATCH_SIZE = 100  # Hinton's guide, section 6
@@ -102,7 +105,7 @@ class Heuristics:
     @property
     def learns_slowly(self) -> bool:
         """Whether there are enough asynchronous or elastic workers that an epoch moves the weights only a little."""
-        return self.workers > 2 * _ASYNC_WORKERS and self.entry.steps in ("late", "on springs")
+        return self.workers > 2 * _ASYNC_WORKERS and self.entry.steps in ("late", "elastic")
 
     def choose_learning_rate(self, rule: RuleName, base_rate: float, momentum: float) -> float:
         """Return the initial learning rate for the optimizer `rule`, starting from `base_rate`, the default for SGD."""
@@ -138,7 +141,9 @@ class Heuristics:
 
     def _short_epoch_factor(self) -> float:
         """Return the factor by which fixed-length steps must grow to make up for an epoch with few steps."""
-        return max(1, TARGET_EPOCH_STEPS / max(MIN_EPOCH_STEPS, self.examples / self.workers / self.choose_batch_size()))
+        return max(
+            1, TARGET_EPOCH_STEPS / max(MIN_EPOCH_STEPS, self.examples / self.workers / self.choose_batch_size())
+        )
 
     def choose_momentum(self, rule: RuleName) -> float:
         """Return the default momentum for the optimizer `rule`, which is 0 for all but SGD."""
@@ -189,9 +194,7 @@ class Heuristics:
         if not isinstance(default, int):
             return None
         epoch_steps = -(-self.examples // self.workers // self.choose_batch_size())
-        limit = {"in rounds": epoch_steps, "on springs": _MAX_ELASTIC_STEPS // self.workers}.get(
-            self.entry.steps, default
-        )
+        limit = {"in rounds": epoch_steps, "elastic": _MAX_ELASTIC_STEPS // self.workers}.get(self.entry.steps, default)
         return max(1, limit) if limit < default else None
 
 

@@ -401,7 +401,9 @@ class Config:
         """Return the options to pass to `strategy`, without those that only the run's other strategy accepts."""
         capabilities = self.capabilities(strategy)
         excluded = {name for other in self.all_capabilities for name in other.takes} - set(capabilities.takes)
-        values = {name: value for name, value in self.parallel.explicit_strategy_options().items() if name not in excluded}
+        values = {
+            name: value for name, value in self.parallel.explicit_strategy_options().items() if name not in excluded
+        }
         return Options(**values, hosting=self.layout.hosting if capabilities.hosted else None)
 
     @property
@@ -421,7 +423,9 @@ class Config:
             "test_fraction": data.test_fraction,
             "problem": data.problem or implied,
             "ignore": split_names(data.ignore or ""),
-            "sample_weight": None if (data.sample_weight or "").startswith(PYTHON_OBJECT_PREFIX) else data.sample_weight,
+            "sample_weight": None
+            if (data.sample_weight or "").startswith(PYTHON_OBJECT_PREFIX)
+            else data.sample_weight,
             "categorical": self.model.units == "potts" and self.model.groups is None,
             "subsample": 1.0 if data.subsample is None else data.subsample,
         }

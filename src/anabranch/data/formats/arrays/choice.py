@@ -13,7 +13,7 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
-from anabranch.data.formats.arrays.stored import Arrays, StoredArray, join_names, format_shapes
+from anabranch.data.formats.arrays.stored import Arrays, StoredArray, format_shapes, join_names
 from anabranch.data.ranges import is_square
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
@@ -75,13 +75,17 @@ class NameInfo(NamedTuple):
 @cache
 def _known_names() -> dict[str, NameInfo]:
     """Return the role and split for every recognized array name, keyed by the normalized name."""
-    known_names: dict[str, NameInfo] = {part: NameInfo("x", key) for key, words in _SPLITS.items() for part in words[:2]}
+    known_names: dict[str, NameInfo] = {
+        part: NameInfo("x", key) for key, words in _SPLITS.items() for part in words[:2]
+    }
     for role, words in _ROLES.items():
         for word in words:
             known_names[word] = NameInfo(role, "train", word)
         for (part, spellings), word in product(_SPLITS.items(), words):
             known_names |= {
-                name: NameInfo(role, part, word) for spelling in spellings for name in (spelling + word, word + spelling)
+                name: NameInfo(role, part, word)
+                for spelling in spellings
+                for name in (spelling + word, word + spelling)
             }
     return known_names
 
@@ -163,7 +167,9 @@ def select_arrays(arrays: Arrays, path: Path, labels: str | None = None) -> Arra
 
 def _resolve_label_name(arrays: Arrays, path: Path, labels: str) -> str:
     """Return the name of the array that the user specified as `labels`, preferring an exact match."""
-    matches = [name for name in arrays if name == labels] or [name for name in arrays if normalize_array_name(name) == normalize_array_name(labels)]
+    matches = [name for name in arrays if name == labels] or [
+        name for name in arrays if normalize_array_name(name) == normalize_array_name(labels)
+    ]
     if len(matches) != 1:
         raise UsageError(
             f"{path} has no array '{labels}' to use as labels or targets. Choose one of {join_names(arrays)}, or pass "
@@ -178,7 +184,9 @@ def _find_test_labels(arrays: Arrays, labels: str) -> str | None:
     return name if name in arrays and name != labels else None
 
 
-def _find_by_name(arrays: Arrays, path: Path, role: Role, part: SplitName, features: StoredArray | None = None) -> str | None:
+def _find_by_name(
+    arrays: Arrays, path: Path, role: Role, part: SplitName, features: StoredArray | None = None
+) -> str | None:
     """Return the name of the array that best matches a role and split. Labels should match `features` in length."""
     candidates: dict[tuple[bool, int, bool], list[str]] = {}
     for name, array in arrays.items():
@@ -202,7 +210,9 @@ def _has_matching_length(labels: StoredArray, x: StoredArray) -> bool:
     return any(size in x.shape[:1] + x.shape[-1:] for size in labels.shape)
 
 
-def _guess_arrays(arrays: Arrays, others: Arrays, path: Path, labels: str | None, label_name: str | None) -> ArraySelection:
+def _guess_arrays(
+    arrays: Arrays, others: Arrays, path: Path, labels: str | None, label_name: str | None
+) -> ArraySelection:
     """Guess which arrays are features and labels: by order if they are unnamed, and by shape otherwise."""
     unnamed = all(re.fullmatch(r"arr_\d+", name) for name in arrays)
     names = _assign_by_order(arrays) if unnamed and label_name is None else _assign_by_shape(others, labels)
@@ -276,9 +286,15 @@ def _assign_by_shape(arrays: Arrays, labels: str | None) -> dict[str, str] | Non
 
 def _describe_unused(arrays: Arrays, names: dict[str, str], path: Path, labels: str | None) -> list[str]:
     unused = [name for name, array in arrays.items() if name not in names.values() and max(array.shape, default=1) > 1]
-    validation = [name for name in unused if (info := parse_array_name(name)) is not None and info.split == "validation"]
+    validation = [
+        name for name in unused if (info := parse_array_name(name)) is not None and info.split == "validation"
+    ]
     rest = [name for name in unused if name not in validation and not (labels == NO_LABELS and _indicates_labels(name))]
-    notes = [f"Array '{name}' in {path} {array.unreadable_reason}." for name, array in arrays.items() if array.unreadable_reason]
+    notes = [
+        f"Array '{name}' in {path} {array.unreadable_reason}."
+        for name, array in arrays.items()
+        if array.unreadable_reason
+    ]
     if validation:
         notes.append(
             f"Ignoring the validation set in {path} ({join_names(validation)}). To use it, merge it into the training set."
@@ -298,7 +314,9 @@ def _indicates_labels(name: str) -> bool:
 
 def has_feature_name(names: Iterable[str]) -> bool:
     """Return whether any of the array names indicates training features."""
-    return any((info := parse_array_name(name)) is not None and (info.role, info.split) == ("x", "train") for name in names)
+    return any(
+        (info := parse_array_name(name)) is not None and (info.role, info.split) == ("x", "train") for name in names
+    )
 
 
 def is_column_position(labels: str | None, names: Iterable[str]) -> bool:

@@ -13,11 +13,11 @@ import numpy as np
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.arrays.choice import (
     NO_LABELS,
-    select_arrays,
     describe_possible_label_column,
     is_column_position,
-    parse_array_name,
     is_non_data_name,
+    parse_array_name,
+    select_arrays,
     split_label_column,
 )
 from anabranch.data.formats.arrays.sidecars import HeaderReader, find_sidecar_files
@@ -168,7 +168,11 @@ def _has_only_features(arrays: Arrays) -> bool:
         return False
     ((name, array),) = arrays.items()
     info = parse_array_name(name)
-    return array.could_be_features and not is_non_data_name(name) and (info is None or info.role == "x" != info.keyword[:5] == "batch")
+    return (
+        array.could_be_features
+        and not is_non_data_name(name)
+        and (info is None or info.role == "x" != info.keyword[:5] == "batch")
+    )
 
 
 def _single_array_opener(opened: Callable[[Path], Arrays]) -> HeaderReader:
@@ -217,7 +221,11 @@ def to_standard_layout(
     if x is not original:
         notes = [*notes, f"{path} has shape {list(original.shape)}. Using the last axis as the example axis."]
     if y is None and labels is None:
-        notes = [*notes, *describe_possible_label_column(x, path), *describe_ambiguous_layout(x.shape, path, matlab=matlab, behavior=behavior)]
+        notes = [
+            *notes,
+            *describe_possible_label_column(x, path),
+            *describe_ambiguous_layout(x.shape, path, matlab=matlab, behavior=behavior),
+        ]
     if x_test is not None:
         x_test = examples_first(x_test, y_test, matlab=matlab, like=x)
     return Content(

@@ -15,7 +15,15 @@ import numpy as np
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.arrays.choice import NO_LABELS, has_feature_name
 from anabranch.data.formats.arrays.layout import content_from_arrays
-from anabranch.data.formats.arrays.stored import Arrays, Kind, StoredArray, array_from_header, matlab_object_placeholder, translate_read_errors, wrap_array
+from anabranch.data.formats.arrays.stored import (
+    Arrays,
+    Kind,
+    StoredArray,
+    array_from_header,
+    matlab_object_placeholder,
+    translate_read_errors,
+    wrap_array,
+)
 from anabranch.data.formats.content import Content
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError
@@ -149,7 +157,9 @@ def read_mat(path: Path, labels: str | None = None, /, *, behavior: Behavior = C
     if is_hdf5(path):  # MATLAB 7.3 or later
         return read_hdf5(path, labels, behavior=behavior)
     arrays = _open_mat(path, labels)
-    content = content_from_arrays(arrays, path, labels, matlab=True, open_arrays=partial(_open_mat, labels=None), behavior=behavior)
+    content = content_from_arrays(
+        arrays, path, labels, matlab=True, open_arrays=partial(_open_mat, labels=None), behavior=behavior
+    )
     return _transpose_emnist(content, arrays, path)
 
 

@@ -4,7 +4,15 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from anabranch.data.formats.arrays.choice import NO_LABELS, NameInfo, is_column_position, parse_array_name, normalize_array_name, labels_match_features, is_label_keyword
+from anabranch.data.formats.arrays.choice import (
+    NO_LABELS,
+    NameInfo,
+    is_column_position,
+    is_label_keyword,
+    labels_match_features,
+    normalize_array_name,
+    parse_array_name,
+)
 from anabranch.data.formats.arrays.stored import StoredArray, join_names
 from anabranch.errors import DataError, UsageError, flag
 
@@ -58,7 +66,9 @@ def find_sidecar_files(path: Path, x: StoredArray, read_header: HeaderReader, la
     return Sidecars(files, notes)
 
 
-def find_label_file(path: Path, x: StoredArray, read_header: HeaderReader, labels: str | None, notes: list[str]) -> Path | None:
+def find_label_file(
+    path: Path, x: StoredArray, read_header: HeaderReader, labels: str | None, notes: list[str]
+) -> Path | None:
     """Return the label file for the features in `path`, or None. Files of the wrong shape are reported in `notes`."""
     if labels is None:
         return _guess_label_file(path, x, _sibling_files(path), read_header, notes)
@@ -84,7 +94,9 @@ def _default_label_path(path: Path) -> Path:
     return path.with_suffix(f".labels{path.suffix}")
 
 
-def _guess_label_file(path: Path, x: StoredArray, others: list[Path], read_header: HeaderReader, notes: list[str]) -> Path | None:
+def _guess_label_file(
+    path: Path, x: StoredArray, others: list[Path], read_header: HeaderReader, notes: list[str]
+) -> Path | None:
     """Find the label file for `path` by name and shape: NAME.labels.npy, NAME_labels.npy, or y_train for x_train."""
     if _default_label_path(path) in others:
         return _default_label_path(path)
@@ -138,7 +150,9 @@ def _find_validation_files(path: Path, others: list[Path]) -> list[str]:
     """Return the names of the validation files that belong to the training file `path`."""
     info = parse_array_name(path.stem)
     other_infos = (
-        {file.name: parse_array_name(file.stem) for file in others} if info is not None and info.split == "train" else {}
+        {file.name: parse_array_name(file.stem) for file in others}
+        if info is not None and info.split == "train"
+        else {}
     )
     prefix = info and info.prefix
     return [

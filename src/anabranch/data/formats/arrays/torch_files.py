@@ -18,7 +18,7 @@ from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.arrays.choice import infer_roles_by_order
 from anabranch.data.formats.arrays.layout import content_from_arrays, read_with_sidecars
 from anabranch.data.formats.arrays.numpy_files import MAP_ABOVE_BYTES
-from anabranch.data.formats.arrays.stored import Arrays, StoredArray, translate_read_errors, format_shapes, wrap_array
+from anabranch.data.formats.arrays.stored import Arrays, StoredArray, format_shapes, translate_read_errors, wrap_array
 from anabranch.data.formats.content import Content
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
@@ -117,7 +117,9 @@ def _iter_named_arrays(value: Any, name: str, path: Path) -> Iterator[tuple[str,
         yield from _iter_sequence_arrays(value, name, path)
 
 
-def _iter_sequence_arrays(value: tuple[Any, ...] | list[Any], name: str, path: Path) -> Iterator[tuple[str, StoredArray]]:
+def _iter_sequence_arrays(
+    value: tuple[Any, ...] | list[Any], name: str, path: Path
+) -> Iterator[tuple[str, StoredArray]]:
     if all(isinstance(element, int | float | str) for element in value):
         yield name, wrap_array(np.array(value))
         return

@@ -30,13 +30,13 @@ from anabranch.data.formats.tables.text import (
     BLOCK,
     FALLBACK_ENCODINGS,
     TableLayout,
-    iter_text_blocks,
     detect_encoding,
+    iter_records,
+    iter_text_blocks,
+    open_decompressed,
     split_lines,
     translate_read_errors,
-    iter_records,
     trim_empty_cells,
-    open_decompressed,
 )
 from anabranch.data.labels import find_name_indices
 from anabranch.data.tensors import Array, Origin
@@ -84,7 +84,9 @@ def read_table(
     raise DataError(f"{path} appears to be {name}, but contains bytes that are invalid in {name}. Save it as UTF-8.")
 
 
-def read_table_chunks(path: Path, labels: str | None, schema: Schema, header: Header | None = None) -> Iterator[Content]:
+def read_table_chunks(
+    path: Path, labels: str | None, schema: Schema, header: Header | None = None
+) -> Iterator[Content]:
     """Read a text table in chunks of a few megabytes.
 
     `schema` must fully determine the columns and their encoding, because no chunk sees all rows.
@@ -110,7 +112,9 @@ def _detect_with_schema(schema: Schema, header: Header | None, text: str) -> Tab
 def _categories(schema: Schema, layout: TableLayout) -> CategoryNames:
     """Return the category names of each column that was categorical in training, by its index in this file."""
     indices = (
-        find_name_indices(schema.columns, layout.names) if layout.names else range(layout.width * (layout.width == schema.width))
+        find_name_indices(schema.columns, layout.names)
+        if layout.names
+        else range(layout.width * (layout.width == schema.width))
     )
     columns = zip(indices, schema.encoding or (), strict=False)
     return {index: column.categories for index, column in columns if index is not None and column.categories}
@@ -216,7 +220,9 @@ class _TableParser:
         """Messages for the user about the detected layout and about skipped lines."""
         messages = list(self._layout.notes)
         if self._skipped:
-            messages.append(f"skipped {format_count(len(self._skipped), 'line')} without data, such as '{self._skipped[0]}'")
+            messages.append(
+                f"skipped {format_count(len(self._skipped), 'line')} without data, such as '{self._skipped[0]}'"
+            )
         return tuple(f"{self._path}: {note}." for note in messages)
 
     def _data_blocks(self, file: IO[bytes], starts: list[int] | None = None) -> Iterator[str]:
@@ -409,4 +415,8 @@ def _sniff_reader(path: Path, behavior: Behavior) -> Reader | None:
     if lines and all(map(_SVMLIGHT_LINE.fullmatch, map(str.rstrip, lines))):
         return read_svmlight
     layout = detect("".join(lines))
-    return partial(read_table, behavior=behavior) if len(lines) > 2 and layout.width > 1 and layout.numeric_first_column else None
+    return (
+        partial(read_table, behavior=behavior)
+        if len(lines) > 2 and layout.width > 1 and layout.numeric_first_column
+        else None
+    )

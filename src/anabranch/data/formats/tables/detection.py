@@ -14,8 +14,16 @@ from dataclasses import dataclass, replace
 from itertools import islice, pairwise
 
 from anabranch.data.formats.content import Header
-from anabranch.data.formats.tables.numerals import parse_any_number, infer_decimal_marks, is_date, is_missing, is_number
-from anabranch.data.formats.tables.text import WHITESPACE, COMMENT, SEPARATORS, TableLayout, split_lines, iter_records, trim_empty_cells
+from anabranch.data.formats.tables.numerals import infer_decimal_marks, is_date, is_missing, is_number, parse_any_number
+from anabranch.data.formats.tables.text import (
+    COMMENT,
+    SEPARATORS,
+    WHITESPACE,
+    TableLayout,
+    iter_records,
+    split_lines,
+    trim_empty_cells,
+)
 
 MAX_PREAMBLE_ROWS = 10  # Maximum number of rows with titles, column names and units.
 _SAMPLED_VALUES = 400  # Number of values checked for being integers.
@@ -33,7 +41,9 @@ class ColumnStats:
         self.numeric = 2 * len(values) > len(present)
         self.minimum, self.maximum = min(values, default=0), max(values, default=0)
         self.all_integers = all(value == int(value) for value in values[:_SAMPLED_VALUES] if abs(value) < 1e15)
-        self.singleton_fraction = sum(count == 1 for count in self.value_counts.values()) / max(len(self.value_counts), 1)
+        self.singleton_fraction = sum(count == 1 for count in self.value_counts.values()) / max(
+            len(self.value_counts), 1
+        )
 
     def anomaly_score(self, cell: str) -> float:
         """Score how unusual `cell` is for this column, from -1 (typical) through 0 (no evidence) to 1 (unusual)."""
@@ -46,7 +56,9 @@ class ColumnStats:
             return 1
         margin = 2 * (self.maximum - self.minimum)
         is_outlier = margin > 0 and not self.minimum - margin <= value <= self.maximum + margin
-        is_stray_integer = not self.all_integers and value != 0 and cell.isdecimal()  # For example, 1980 above 3.5 and 4.25.
+        is_stray_integer = (
+            not self.all_integers and value != 0 and cell.isdecimal()
+        )  # For example, 1980 above 3.5 and 4.25.
         return 0.5 * (is_outlier + is_stray_integer) or -0.5
 
 
@@ -76,7 +88,8 @@ def find_header(
         if header == "no":
             return header_index, None, ()
         has_numbers = any(
-            c.numeric and parse_any_number(name) is not None for name, c in zip(sampled[header_index], columns, strict=True)
+            c.numeric and parse_any_number(name) is not None
+            for name, c in zip(sampled[header_index], columns, strict=True)
         )
         title = (
             has_numbers and not header and _count_header_signs(sampled[header_index], columns) < 2
@@ -251,7 +264,8 @@ def _try_separator(lines: list[str], layout: TableLayout, header: Header | None)
         return _Candidate(layout)
     column_indices = range(0, width, max(1, width // _SAMPLED_COLUMNS))
     columns = [
-        ColumnStats([cells[index] for _, cells in rows[min(MAX_PREAMBLE_ROWS, len(rows) // 3) :]]) for index in column_indices
+        ColumnStats([cells[index] for _, cells in rows[min(MAX_PREAMBLE_ROWS, len(rows) // 3) :]])
+        for index in column_indices
     ]
     max_cells = max(len(cells) for _, cells in all_rows)
     layout = replace(layout, width=width, max_cells=max_cells, ragged=ragged, numeric_first_column=columns[0].numeric)

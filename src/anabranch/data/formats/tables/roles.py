@@ -430,7 +430,9 @@ def _describe_choices(table: Table) -> str:
 
 
 def _describe_columns(table: Table, columns: list[int]) -> str:
-    return " and ".join([", ".join(map(table.describe_column, columns[:-1])), table.describe_column(columns[-1])][len(columns) == 1 :])
+    return " and ".join(
+        [", ".join(map(table.describe_column, columns[:-1])), table.describe_column(columns[-1])][len(columns) == 1 :]
+    )
 
 
 Opener = Callable[[Path], Table]

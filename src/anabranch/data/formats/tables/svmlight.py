@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from anabranch.data.formats.content import Content
-from anabranch.data.formats.tables.text import translate_read_errors, open_decompressed
+from anabranch.data.formats.tables.text import open_decompressed, translate_read_errors
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
 

@@ -14,9 +14,9 @@ import pandas as pd
 from anabranch.data.encoding import CategoryNames
 from anabranch.data.formats.tables.numerals import (
     MISSING_LABELS,
+    has_unit,
     infer_decimal_marks,
     is_date,
-    has_unit,
     is_missing,
     is_number,
     parse_number,
@@ -236,9 +236,7 @@ class Table:
         non_numeric = [
             value for value, n in zip(texts.values, texts.numbers, strict=True) if n is None and not is_missing(value)
         ]
-        return not all(
-            is_date(value) or has_unit(value) or all(map(is_number, value.split())) for value in non_numeric
-        )
+        return not all(is_date(value) or has_unit(value) or all(map(is_number, value.split())) for value in non_numeric)
 
     def factorize(self, index: int) -> tuple[list[str], npt.NDArray[np.int64]]:
         """Return the distinct values of a column as strings, with "" for missing values, and the code of each row."""

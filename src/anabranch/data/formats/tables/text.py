@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, cast
 
-from anabranch.data.formats.tables.numerals import parse_any_number, is_number
+from anabranch.data.formats.tables.numerals import is_number, parse_any_number
 from anabranch.errors import DataError, UsageError
 
 BLOCK = 1 << 20
@@ -174,7 +174,9 @@ class TableLayout:
         """
         if not (mark := COMMENT.match(cells[0])):
             return False
-        return len(trim_empty_cells(cells)) != self.width or (self.numeric_first_column and is_number(cells[0][mark.end() :]))
+        return len(trim_empty_cells(cells)) != self.width or (
+            self.numeric_first_column and is_number(cells[0][mark.end() :])
+        )
 
     def is_skippable(self, line: str) -> bool:
         """Return whether a line contains no data: it is empty, has only separators, or is a comment."""
@@ -185,7 +187,9 @@ class TableLayout:
         cells = next(iter_records([line], self.separator, self.quote), (0, []))[1]
         return not cells or self.is_comment(cells)
 
-    def blank_skipped_lines(self, blocks: Iterable[str], skipped: list[str], starts: list[int] | None = None) -> Iterator[str]:
+    def blank_skipped_lines(
+        self, blocks: Iterable[str], skipped: list[str], starts: list[int] | None = None
+    ) -> Iterator[str]:
         """Yield the text blocks with lines that contain no data blanked out, except inside multi-line cells.
 
         Skipped comments are appended to `skipped`, and the 1-based line number of each data row to `starts`.
@@ -216,7 +220,9 @@ class TableLayout:
             in_quotes = lines[index].count(self.quote) % 2  # The line is part of a multi-line cell.
             # In a two-column table, a line with one cell may be a data row that lacks its second cell.
             may_be_footer = self.width > 2 or index == 0 or not lines[index - 1].strip()
-            is_data = cells and (not may_be_footer or parse_any_number(cells[0]) is not None or cells[0] in self.first_column_categories)
+            is_data = cells and (
+                not may_be_footer or parse_any_number(cells[0]) is not None or cells[0] in self.first_column_categories
+            )
             if in_quotes or len(trim_empty_cells(cells)) > 1 or is_data:
                 break
             footer += [lines[index].strip()] if cells else []

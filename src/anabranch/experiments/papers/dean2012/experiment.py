@@ -144,17 +144,25 @@ class Dean2012:
 
     def cells(self, scope: Scope) -> list[Cell]:
         """Return a training run for each method and machine count, and the model-parallel timing runs."""
-        runs = [make_training_cell(method, machines) for method in METHODS for machines in method.get_machine_counts(quick=scope.quick)]
+        runs = [
+            make_training_cell(method, machines)
+            for method in METHODS
+            for machines in method.get_machine_counts(quick=scope.quick)
+        ]
         return [*runs, *(benchmark.cell for benchmark in model_parallelism.BENCHMARKS)]
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
         """Build the tables and figures of method ranking, time to the target error and model-parallel speed-up."""
         builder = _ResultBuilder(outcomes, scope.quick)
         tables = collect_available(
-            lambda: [builder.build_ranking_table()], lambda: [builder.build_time_table()], lambda: [model_parallelism.build_speed_up_table(outcomes)]
+            lambda: [builder.build_ranking_table()],
+            lambda: [builder.build_time_table()],
+            lambda: [model_parallelism.build_speed_up_table(outcomes)],
         )
         pictures = collect_available(
-            lambda: [builder.build_error_figure()], lambda: [builder.build_time_figure()], lambda: [model_parallelism.build_speed_up_figure(outcomes)]
+            lambda: [builder.build_error_figure()],
+            lambda: [builder.build_time_figure()],
+            lambda: [model_parallelism.build_speed_up_figure(outcomes)],
         )
         return Findings(tuple(tables), tuple(pictures), NOTES)
 

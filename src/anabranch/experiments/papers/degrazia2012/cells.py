@@ -110,7 +110,13 @@ def make_fixed_epochs_cell(extent: ExperimentSize, workers: int, network: int) -
 
 def make_convergence_cell(extent: ExperimentSize, workers: int, network: int) -> Cell:
     """Return a run for the paper's Figure 2, which trains until convergence."""
-    options = (*_make_finetuning_arguments(extent, network), "--workers", str(workers), "--epochs", str(extent.max_epochs))
+    options = (
+        *_make_finetuning_arguments(extent, network),
+        "--workers",
+        str(workers),
+        "--epochs",
+        str(extent.max_epochs),
+    )
     cost = min(extent.max_epochs, EPOCHS) + _finetuning_cost(extent)
     return Cell(f"convergence-{workers}-network-{network}", (*options, *extent.convergence_arguments), cost)
 

@@ -9,15 +9,15 @@ from dataclasses import replace
 from statistics import mean
 
 from anabranch.experiments.cell import Outcome
-from anabranch.experiments.findings import Comparison, Entry, ResultFigure, compute_means_and_stds, collect_available
+from anabranch.experiments.findings import Comparison, Entry, ResultFigure, collect_available, compute_means_and_stds
 from anabranch.experiments.papers.degrazia2012 import cells as cells
 from anabranch.experiments.papers.degrazia2012.cells import (
     EPOCHS,
     LAYERS,
     MAX_WORKERS,
     ExperimentSize,
-    get_layer_epochs,
     fit_power_law_exponent,
+    get_layer_epochs,
     get_test_error_percent,
     reconstruction_errors,
     virtual_seconds,
@@ -60,7 +60,9 @@ def build_figure_2_tables(outcomes: Mapping[str, Outcome], extent: ExperimentSiz
         errors.append(Entry(format_count(n, "worker"), "error", CONVERGED_ERROR.get(n), test_errors, TRAINED))
         layer_seconds = [[c * s for c, s in zip(get_layer_epochs(run), seconds[n], strict=True)] for run in runs]
         times.append(
-            Entry(format_count(n, "worker"), "time", CONVERGED_SECONDS.get(n), tuple(map(sum, layer_seconds)), SIMULATED)
+            Entry(
+                format_count(n, "worker"), "time", CONVERGED_SECONDS.get(n), tuple(map(sum, layer_seconds)), SIMULATED
+            )
         )
         for index, layer in enumerate(LAYERS):
             label = "" if index else format_count(n, "worker")
@@ -97,7 +99,9 @@ def build_exponent_table(tables: Mapping[str, Comparison], extent: ExperimentSiz
     entries = []
     for name, counts, paper in (("Figure 1", extent.counts, EXPONENT), ("Figure 2a", extent.convergence_counts, None)):
         means = [mean(entry.ours) for entry in tables[f"{name}, time"].entries]
-        entries.append(Entry(f"{name}: time against workers", "", paper, (fit_power_law_exponent(counts, means),), SIMULATED))
+        entries.append(
+            Entry(f"{name}: time against workers", "", paper, (fit_power_law_exponent(counts, means),), SIMULATED)
+        )
     means = [mean(entry.ours) for entry in tables["Follow-up, epochs"].entries]
     global_batches = [batch * n for batch, n in list_follow_up_settings(extent)]
     label = "Follow-up: epochs against batch size x workers"
@@ -122,12 +126,16 @@ def build_two_worker_tables(outcomes: Mapping[str, Outcome], *, measured: bool) 
 def build_recipe_tables(outcomes: Mapping[str, Outcome], extent: ExperimentSize) -> list[Comparison]:
     """Build the tables of each recipe's test error, error increase over one worker and time per epoch."""
     baseline, seconds = fixed_errors(outcomes, extent, 1), virtual_seconds(outcomes["time"])
-    errors_by_recipe = {f"preset, {format_count(n, 'worker')}": fixed_errors(outcomes, extent, n) for n in (1, MAX_WORKERS)}
+    errors_by_recipe = {
+        f"preset, {format_count(n, 'worker')}": fixed_errors(outcomes, extent, n) for n in (1, MAX_WORKERS)
+    }
     virtual = dict(zip(errors_by_recipe, (sum(seconds[n]) for n in (1, MAX_WORKERS)), strict=True))
     for recipe in extent.recipes:
         runs = [outcomes[cells.make_recipe_cell(extent, recipe, seed).name] for seed in range(extent.networks)]
         errors_by_recipe[recipe.label] = tuple(get_test_error_percent(run) for run in runs)
-        virtual[recipe.label] = sum(virtual_seconds(outcomes[cells.make_recipe_timing_cell(recipe).name])[recipe.workers])
+        virtual[recipe.label] = sum(
+            virtual_seconds(outcomes[cells.make_recipe_timing_cell(recipe).name])[recipe.workers]
+        )
     errors = [Entry(name, "error", None, ours, TRAINED) for name, ours in errors_by_recipe.items()]
     increases = {
         name: tuple(error - baseline_error for error, baseline_error in zip(ours, baseline, strict=True))
@@ -181,7 +189,9 @@ def build_figures(tables: Mapping[str, Comparison], extent: ExperimentSize) -> t
         collect_available(
             lambda: [_build_error_and_time_figure("figure-1", title_1, tables, "Figure 1", extent.counts, paper_1)],
             lambda: [
-                _build_error_and_time_figure("figure-2a", title_2, tables, "Figure 2a", extent.convergence_counts, paper_2)
+                _build_error_and_time_figure(
+                    "figure-2a", title_2, tables, "Figure 2a", extent.convergence_counts, paper_2
+                )
             ],
             lambda: [_build_layer_figure(tables, extent)],
             lambda: [_build_follow_up_figure(tables, extent)],
@@ -230,7 +240,9 @@ def _build_follow_up_figure(tables: Mapping[str, Comparison], extent: Experiment
         for n in extent.follow_up_counts:
             global_batches = [batch * workers for batch, workers in list_follow_up_settings(extent) if workers == n]
             series.append(
-                _build_series(format_count(n, "worker"), global_batches, _select_entries(table, format_count(n, "worker")))
+                _build_series(
+                    format_count(n, "worker"), global_batches, _select_entries(table, format_count(n, "worker"))
+                )
             )
         return tuple(series)
 

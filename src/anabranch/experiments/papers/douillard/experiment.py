@@ -148,7 +148,10 @@ class Douillard2026:
     """Reproduction of Decoupled DiLoCo (Douillard et al. 2026): goodput under hardware failures, and test loss."""
 
     title: str = "Douillard et al. 2026, Decoupled DiLoCo for resilient distributed pre-training"
-    quick_differences: tuple[str, ...] = (*Douillard2025.quick_differences, "goodput over 8,000 steps instead of 80,000")
+    quick_differences: tuple[str, ...] = (
+        *Douillard2025.quick_differences,
+        "goodput over 8,000 steps instead of 80,000",
+    )
     repeats: Repeats | None = SEEDS
     fixed_dtype: Precision | None = "float32"
 

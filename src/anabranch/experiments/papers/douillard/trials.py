@@ -213,8 +213,12 @@ def _simulate_timing(
 
     def program(comm: SimulatedCommunicator) -> list[float]:
         pace = Pace(sites if comm.rank >= servers else replace(sites, stragglers=()), placement, comm.rank)
-        objective = ChargedObjective(TimingOnlyObjective(weights, torch.float32), comm, pace, lambda *_: seconds, lambda _: 0.0)
-        task = Task(objective, Shard.with_servers(PlaceholderRows(steps * workers), comm, servers, 1, 0), FixedEpochs(1))
+        objective = ChargedObjective(
+            TimingOnlyObjective(weights, torch.float32), comm, pace, lambda *_: seconds, lambda _: 0.0
+        )
+        task = Task(
+            objective, Shard.with_servers(PlaceholderRows(steps * workers), comm, servers, 1, 0), FixedEpochs(1)
+        )
         return [comm.clock() for _ in instance.run(task, comm)]
 
     world = SimulatedWorld(servers + workers, NetworkCosts(sites, placement))

@@ -79,10 +79,19 @@ class Ma2014:
         """Return the single-core baseline, the runs of both tables, the other strategies and the timing runs."""
         quick = scope.quick
         cells = [runs.make_training_cell(MA, TASKS, 1)]
-        cells += [runs.make_training_cell(MA, layout, cores) for layout in TABLES for cores in runs.get_core_counts(MA, layout, quick)]
+        cells += [
+            runs.make_training_cell(MA, layout, cores)
+            for layout in TABLES
+            for cores in runs.get_core_counts(MA, layout, quick)
+        ]
         for method in runs.select_other_methods(quick):
-            cells += [runs.make_training_cell(method, TASKS, cores) for cores in runs.get_core_counts(method, TASKS, quick)]
-        cells += [runs.make_timing_cell(), *([runs.make_measured_cell(1), runs.make_measured_cell(2)] if scope.measured else [])]
+            cells += [
+                runs.make_training_cell(method, TASKS, cores) for cores in runs.get_core_counts(method, TASKS, quick)
+            ]
+        cells += [
+            runs.make_timing_cell(),
+            *([runs.make_measured_cell(1), runs.make_measured_cell(2)] if scope.measured else []),
+        ]
         return list({cell.name: cell for cell in cells}.values())  # two nodes with two tasks each are in both tables
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
@@ -102,7 +111,11 @@ class Ma2014:
         pictures = collect_available(
             lambda: [builder.build_fixed_work_figure()],
             lambda: [builder.build_scaling_figure("fixed-nodes", "Time to 90% accuracy, two nodes", (NODES,))],
-            lambda: [builder.build_scaling_figure("fixed-tasks-per-node", "Time to 90% accuracy, two tasks per node", (TASKS,))],
+            lambda: [
+                builder.build_scaling_figure(
+                    "fixed-tasks-per-node", "Time to 90% accuracy, two tasks per node", (TASKS,)
+                )
+            ],
             lambda: [builder.build_scaling_figure("all", "Time to 90% accuracy, both node layouts", tuple(TABLES))],
             lambda: [builder.build_strategy_figure()],
         )
@@ -149,7 +162,9 @@ class _ResultBuilder:
             for cores in runs.get_core_counts(method, layout, self.quick)
         ]
 
-    def build_time_and_speed_up_tables(self, name: str, title: str, rows: Sequence[_Row]) -> tuple[Comparison, Comparison]:
+    def build_time_and_speed_up_tables(
+        self, name: str, title: str, rows: Sequence[_Row]
+    ) -> tuple[Comparison, Comparison]:
         """Build two tables from `rows`: the time to 90% accuracy, and the speed-up over one core."""
         seconds, speed_ups = [], []
         for row in rows:
@@ -219,7 +234,9 @@ class _ResultBuilder:
         return f"simulated, {progress}"
 
     def _build_time_series(self, method: Method, layout: str, name: str) -> Series:
-        return _build_series(name, {n: self._time(method, layout, n) for n in runs.get_core_counts(method, layout, self.quick)})
+        return _build_series(
+            name, {n: self._time(method, layout, n) for n in runs.get_core_counts(method, layout, self.quick)}
+        )
 
     def _build_speed_up_series(self, method: Method, layout: str, name: str) -> Series:
         return _build_series(

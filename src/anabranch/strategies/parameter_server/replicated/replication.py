@@ -251,7 +251,9 @@ class Replication:
         self._export_leader_state = export_leader_state
         held = [shard for shard in range(len(shards.pieces)) if comm.rank in holders.get_holders(shard)]
         self._copies = {shard: self._build_copy(shard) for shard in held}
-        self._backups = {shard: Backups(holders.get_holders(shard)[1:]) for shard in holders.get_primary_shards(comm.rank)}
+        self._backups = {
+            shard: Backups(holders.get_holders(shard)[1:]) for shard in holders.get_primary_shards(comm.rank)
+        }
         self._unreplicated: int | None = None  # the shard between `apply_if_new` and `replicate`
 
     def __getitem__(self, shard: int) -> ShardCopy:
@@ -271,7 +273,9 @@ class Replication:
     def receive_push(self, source: int, header: ReplicatedHeader) -> ReceivedPush:
         """Receive from rank `source` the pushed update that `header` announces."""
         piece, weights = self._shards.pieces[header.piece], self._copies[header.piece].weights
-        return ReceivedPush.receive(self._comm, source, header.cuts, piece.start, torch.empty_like(weights), self._codec)
+        return ReceivedPush.receive(
+            self._comm, source, header.cuts, piece.start, torch.empty_like(weights), self._codec
+        )
 
     def apply_if_new(self, header: ReplicatedHeader, pushed: ReceivedPush) -> bool:
         """Apply a push on the primary server unless it is a duplicate, and return whether it was applied.

@@ -15,8 +15,13 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import broadcast_text
-from anabranch.strategies.parameter_server.epochs import EpochTracker, gather_residuals, register_residuals, no_workers_error
-from anabranch.strategies.parameter_server.meeting import SNAPSHOT, Membership, rendezvous, run_on_survivors
+from anabranch.strategies.parameter_server.epochs import (
+    EpochTracker,
+    gather_residuals,
+    no_workers_error,
+    register_residuals,
+)
+from anabranch.strategies.parameter_server.membership import SNAPSHOT, Membership, rendezvous, run_on_survivors
 from anabranch.strategies.parameter_server.messages import Outbox, Tag
 from anabranch.strategies.parameter_server.partition import Partition, partition
 from anabranch.strategies.parameter_server.plan import Plan, Work
@@ -204,7 +209,9 @@ class _Shutdown:
         assert self.server is not None
         assert self.tracker is not None
         traffic = summarize_traffic(self.tracker, self.server, histograms)
-        traffic.dead_servers = [self.members.original_ranks[rank] for rank in sorted(dead) if rank < self.members.servers]
+        traffic.dead_servers = [
+            self.members.original_ranks[rank] for rank in sorted(dead) if rank < self.members.servers
+        ]
         return {
             "task": self.task.failover_state(),
             "stop": self.tracker.stop,

@@ -6,10 +6,15 @@ from typing import Any
 
 from anabranch.errors import UsageError
 from anabranch.experiments.report.charts import build_bar_chart
-from anabranch.experiments.report.learning import build_error_axis, build_learning_section, strip_layer_sizes, build_time_charts
+from anabranch.experiments.report.learning import (
+    build_error_axis,
+    build_learning_section,
+    build_time_charts,
+    strip_layer_sizes,
+)
 from anabranch.experiments.report.page import Chart, Page, Section, Table, Tile
 from anabranch.experiments.report.records import Run, get_common_split, read_run
-from anabranch.experiments.report.sections import format_flag, build_staleness_charts, format_option_value
+from anabranch.experiments.report.sections import build_staleness_charts, format_flag, format_option_value
 from anabranch.experiments.report.simulation import is_simulation
 from anabranch.training.run_directory import RunDirectory, SweepDirectory
 from anabranch.utils.charts import Axis, Series, format_value
@@ -78,7 +83,9 @@ def build_tiles(runs: Sequence[Run]) -> tuple[Tile, ...]:
     errors = sorted((100 * value, run.name) for run in finished if (value := get_test_error(run)) is not None)
     if errors:
         summary_tiles.append(Tile(f"Lowest {get_common_split(finished)} error", f"{errors[0][0]:.2f}%", errors[0][1]))
-        summary_tiles.append(Tile(f"Highest {get_common_split(finished)} error", f"{errors[-1][0]:.2f}%", errors[-1][1]))
+        summary_tiles.append(
+            Tile(f"Highest {get_common_split(finished)} error", f"{errors[-1][0]:.2f}%", errors[-1][1])
+        )
     fastest = min(((run.summary["seconds"], run.name) for run in finished if run.summary), default=None)
     if fastest:
         summary_tiles.append(Tile("Shortest training time", format_duration(fastest[0]), fastest[1]))
@@ -151,7 +158,9 @@ def build_training_time_charts(runs: Sequence[Run]) -> list[Chart]:
     run_names = [name for name, _ in finished]
     series = [
         Series(
-            task, run_names, [sum(t["seconds"] for t in s["tasks"] if strip_layer_sizes(t["task"]) == task) for _, s in finished]
+            task,
+            run_names,
+            [sum(t["seconds"] for t in s["tasks"] if strip_layer_sizes(t["task"]) == task) for _, s in finished],
         )
         for task in tasks
     ]

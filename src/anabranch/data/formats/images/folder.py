@@ -17,17 +17,17 @@ import numpy as np
 
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Reader
-from anabranch.data.formats.pictures.files import (
+from anabranch.data.formats.images.files import (
     ImageListing,
-    read_first_bytes,
-    list_entries,
     has_images,
     is_image_file,
+    list_entries,
     list_images,
     list_subfolders,
     read_decompressed,
+    read_first_bytes,
 )
-from anabranch.data.formats.pictures.idx import find_idx_folders, read_idx_folder
+from anabranch.data.formats.images.idx import find_idx_folders, read_idx_folder
 from anabranch.data.tensors import Array, Origin
 from anabranch.errors import DataError, UsageError, flag
 
@@ -135,7 +135,9 @@ def _to_class_names(labels: Array, file: Path) -> Array:
 
 
 def _is_pickled(folder: Path) -> bool:
-    return any(_PICKLED_NAME.fullmatch(f.name) and f.is_file() and read_first_bytes(f, 1) == _PICKLE for f in folder.iterdir())
+    return any(
+        _PICKLED_NAME.fullmatch(f.name) and f.is_file() and read_first_bytes(f, 1) == _PICKLE for f in folder.iterdir()
+    )
 
 
 def _pickled_cifar_error(path: Path) -> UsageError:
@@ -159,7 +161,7 @@ def read_image_folder(path: Path, labels: str | None = None, /, *, behavior: Beh
     Images are sorted by path. They have no labels if they are directly in the folder or all in one subfolder.
     Subfolders named `train` and `test` define the splits. `val` is used as the test set if there is no usable `test`.
     """
-    from anabranch.data.formats.pictures.decode import read_images  # Pillow is slow to import and rarely needed.
+    from anabranch.data.formats.images.decode import read_images  # Pillow is slow to import and rarely needed.
 
     if labels is not None:
         raise UsageError(f"The images in {path} are labeled by their subfolders. Remove {flag('labels', labels)}.")

@@ -12,7 +12,7 @@ from typing import Literal
 import numpy as np
 
 from anabranch.data.formats.content import Content
-from anabranch.data.formats.pictures.files import read_first_bytes, list_subfolders, read_decompressed
+from anabranch.data.formats.images.files import list_subfolders, read_decompressed, read_first_bytes
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
 
@@ -120,7 +120,12 @@ def _expected_name(files: Files, part: SplitName, role: Role) -> str:
     return name if name != template_name else f"{role} for {template.name}"
 
 
-MNIST_FILE_NAMES = ("train-images-idx3-ubyte", "train-labels-idx1-ubyte", "t10k-images-idx3-ubyte", "t10k-labels-idx1-ubyte")
+MNIST_FILE_NAMES = (
+    "train-images-idx3-ubyte",
+    "train-labels-idx1-ubyte",
+    "t10k-images-idx3-ubyte",
+    "t10k-labels-idx1-ubyte",
+)
 
 
 def read_idx(path: Path) -> Array:
@@ -187,7 +192,9 @@ def read_idx_folder(path: Path, labels: str | None = None, /) -> Content:
         )
     folders = find_idx_folders(path)
     if not folders:
-        raise UsageError(f"Folder {path} is missing {', '.join(MNIST_FILE_NAMES)} (with or without .gz). Add these files.")
+        raise UsageError(
+            f"Folder {path} is missing {', '.join(MNIST_FILE_NAMES)} (with or without .gz). Add these files."
+        )
     if len(folders) > 1:
         names = ", ".join(str(folder.relative_to(path)) for folder in folders)
         raise UsageError(f"{path} contains several datasets ({names}). Pass the path of one, such as {folders[0]}.")
@@ -226,7 +233,9 @@ def read_idx_file(path: Path, labels: str | None = None, /) -> Content:
     if infer_role(path) == "labels":
         raise UsageError(f"{path} contains labels, not images. Pass the corresponding image file.")
     part, datasets = infer_split(path), find_idx_datasets(path.parent)
-    files = next((files for files in datasets.values() if path in files.values()), datasets.get(infer_dataset_name(path), {}))
+    files = next(
+        (files for files in datasets.values() if path in files.values()), datasets.get(infer_dataset_name(path), {})
+    )
     used: Files = {("train", "images"): path}
     if labels is not None:
         used["train", "labels"] = next(filter(Path.is_file, (path.parent / labels, Path(labels))), path.parent / labels)

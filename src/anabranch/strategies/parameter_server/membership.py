@@ -67,7 +67,10 @@ def rendezvous(task: Task, alive: Communicator, original_rank: int, plan: Plan) 
     if alive.rank == 0:
         task.take_over()  # another rank may have been the leader in the previous task
     local_state = json.dumps(EpochTracker(task, lambda *_: None).state_dict()) if alive.rank == 0 else ""
-    tracker_state, snapshot = json.loads(broadcast_text(alive, local_state)), Snapshot(len(w), task.restored_tensors(SNAPSHOT))
+    tracker_state, snapshot = (
+        json.loads(broadcast_text(alive, local_state)),
+        Snapshot(len(w), task.restored_tensors(SNAPSHOT)),
+    )
     if tracker_state["task"]["steps"]:
         broadcast_tensors(alive, [w])
         snapshot = Snapshot(len(w), Payload.pack({}, snapshot.tensors, w.device).broadcast(alive).tensors())

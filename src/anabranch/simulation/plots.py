@@ -19,8 +19,8 @@ from anabranch.comm.costs import KINDS, Span
 from anabranch.models.parallel.layout import ROWS, is_image_shape
 from anabranch.models.parallel.plan import PlannedLayer, SplitPlan
 from anabranch.simulation import charts
-from anabranch.simulation.sweep import OVERSUBSCRIBED, Row, make_sweep_captions, get_evaluation_split
-from anabranch.utils.formatting import format_duration, choose_time_unit
+from anabranch.simulation.sweep import OVERSUBSCRIBED, Row, get_evaluation_split, make_sweep_captions
+from anabranch.utils.formatting import choose_time_unit, format_duration
 from anabranch.utils.plotting import BLUE, VERMILLION, YELLOW, draw_chart, save_figure, styled_figure, wrap_text
 
 if TYPE_CHECKING:
@@ -59,7 +59,10 @@ def draw_sweep(rows: Sequence[Row], title: str, path: Path) -> list[Path]:
 
 
 def _sweep_notes(rows: Sequence[Row]) -> list[str]:
-    notes = [line.replace("*", "hollow markers:", 1) if line == OVERSUBSCRIBED else line for line in make_sweep_captions(rows)]
+    notes = [
+        line.replace("*", "hollow markers:", 1) if line == OVERSUBSCRIBED else line
+        for line in make_sweep_captions(rows)
+    ]
     omitted = len(notes) - MAX_NOTES
     return notes if omitted <= 0 else [*notes[:MAX_NOTES], f"and {omitted} more that did not finish"]
 
@@ -181,5 +184,9 @@ def _layer_label(cell: PlannedLayer) -> str:
     if cell.sharding is None:
         partition = "split by examples" if cell.shared else "not split"
     else:
-        partition = "split by rows" if is_image_shape(cell.output_shape) and cell.sharding.cut_axis == ROWS else "split by units"
+        partition = (
+            "split by rows"
+            if is_image_shape(cell.output_shape) and cell.sharding.cut_axis == ROWS
+            else "split by units"
+        )
     return f"{kind} {' x '.join(map(str, cell.output_shape))}, {partition}"

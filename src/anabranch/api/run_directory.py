@@ -26,7 +26,9 @@ def inherit_stored_settings(config: Config) -> Config:
     """Return `config` with the automatically chosen settings of the stored run that it resumes, if there is one."""
     if config.run.out is None or not (directory := RunDirectory(Path(config.run.out))).config.is_file():
         return config
-    names = [name for name in OPTION_DECLARATIONS if GROUP_OF[name] != "data" and name not in ("processes", "max_seconds")]
+    names = [
+        name for name in OPTION_DECLARATIONS if GROUP_OF[name] != "data" and name not in ("processes", "max_seconds")
+    ]
     return inherit_settings(config, directory.read_config(), names).with_options(steps="plain")
 
 
@@ -57,7 +59,11 @@ def open_fit_directory(config: Config, cluster: Cluster | None = None, *, resume
 
 def _check_cluster(folder: RunDirectory, cluster: Cluster | None, *, augmented: bool) -> None:
     stored = folder.cluster.exists()
-    same = matches_saved_cluster(cluster, folder.cluster, augmented=augmented) if cluster and stored else not (cluster or stored)
+    same = (
+        matches_saved_cluster(cluster, folder.cluster, augmented=augmented)
+        if cluster and stored
+        else not (cluster or stored)
+    )
     if not same:
         origin = f"on a different simulated cluster (see {folder.cluster})" if stored else "without a simulated cluster"
         raise UsageError(
@@ -82,7 +88,9 @@ class LegacyBehavior:
 def infer_legacy_behavior(folder: RunDirectory, module: nn.Module) -> LegacyBehavior:
     """Infer from the stored run in `folder`, if there is one, which legacy behavior it used to train `module`."""
     note = folder.read_data_record()
-    return LegacyBehavior(_read_tensor_names(folder) == set(state_tensors(module)), note is not None and note.sketch.classes > 0)
+    return LegacyBehavior(
+        _read_tensor_names(folder) == set(state_tensors(module)), note is not None and note.sketch.classes > 0
+    )
 
 
 def _read_tensor_names(folder: RunDirectory) -> set[str]:

@@ -18,13 +18,22 @@ from anabranch import __version__
 from anabranch.errors import UsageError
 from anabranch.experiments.report.charts import THEMES, apply_page_styles
 from anabranch.experiments.report.comparison import build_comparison_page, is_comparison
-from anabranch.experiments.report.page import Chart, Finding, Page, Picture, Table, Gallery, assign_colors, get_trace_colors
+from anabranch.experiments.report.model_parallel import build_model_parallel_page, is_split_study
+from anabranch.experiments.report.multi_run import build_multi_run_page, read_runs
+from anabranch.experiments.report.page import (
+    Chart,
+    Finding,
+    Gallery,
+    Page,
+    Picture,
+    Table,
+    assign_colors,
+    get_trace_colors,
+)
 from anabranch.experiments.report.records import read_run
-from anabranch.experiments.report.reproduction import is_reproduction, read_results, build_reproduction_page
+from anabranch.experiments.report.reproduction import build_reproduction_page, is_reproduction, read_results
 from anabranch.experiments.report.run import build_run_page
-from anabranch.experiments.report.several import read_runs, build_multi_run_page
-from anabranch.experiments.report.sharing import is_split_study, build_model_parallel_page
-from anabranch.experiments.report.simulation import is_simulation, read_sweep, build_simulation_page
+from anabranch.experiments.report.simulation import build_simulation_page, is_simulation, read_sweep
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.files import write_text
 from anabranch.utils.formatting import escape_unprintable
@@ -112,7 +121,9 @@ def to_data_uri(png: bytes) -> str:
 
 
 def _chart_data(chart: Chart, color_indices: dict[str, int]) -> dict[str, Any]:
-    colors = {theme: [get_trace_colors(trace, color_indices, theme) for trace in chart.figure["data"]] for theme in THEMES}
+    colors = {
+        theme: [get_trace_colors(trace, color_indices, theme) for trace in chart.figure["data"]] for theme in THEMES
+    }
     return {"id": chart.name, "figure": apply_page_styles(chart.figure, color_indices), "colors": colors}
 
 

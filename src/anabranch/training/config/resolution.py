@@ -4,15 +4,15 @@ from dataclasses import replace
 from typing import Any
 
 from anabranch.training.config.defaults import (
-    SHORT_RUN_LARGE_STD,
-    SHORT_RUN_FINETUNE_RATE,
-    SHORT_RUN_STD,
-    FEW_STEPS,
-    SMALL_MODULE,
     DEFAULT_BATCH_SIZE,
+    FEW_STEPS,
+    SHORT_RUN_FINETUNE_RATE,
+    SHORT_RUN_LARGE_STD,
+    SHORT_RUN_STD,
+    SMALL_MODULE,
     TARGET_EPOCH_STEPS,
-    RBMHeuristics,
     Heuristics,
+    RBMHeuristics,
 )
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
@@ -64,7 +64,9 @@ def resolve_defaults(
             sigmoid=sigmoid,
             small_module=small,
         )
-    is_short_run = layerwise and config.training.epochs * max(TARGET_EPOCH_STEPS, examples // DEFAULT_BATCH_SIZE) < FEW_STEPS
+    is_short_run = (
+        layerwise and config.training.epochs * max(TARGET_EPOCH_STEPS, examples // DEFAULT_BATCH_SIZE) < FEW_STEPS
+    )
     return replace(
         config,
         data=replace(config.data, validation_fraction=config.monitored_fraction or config.data.validation_fraction),
@@ -86,7 +88,10 @@ def _resolve_training(config: Config, heuristics: Heuristics) -> TrainingOptions
 
 def _resolve_initial_std(config: Config, heuristics: Heuristics) -> ModelOptions:
     """Return the model options with larger initial weights for a DBN that trains for few steps."""
-    if not (isinstance(config.model.initial_std, DefaultFloat) and _uses_heuristics(config, PhaseOptions.of(config.training))):
+    if not (
+        isinstance(config.model.initial_std, DefaultFloat)
+        and _uses_heuristics(config, PhaseOptions.of(config.training))
+    ):
         return config.model
     use_large_std = config.training.persistent or heuristics.learns_slowly or not heuristics.entry.ruled
     return replace(config.model, initial_std=SHORT_RUN_LARGE_STD if use_large_std else SHORT_RUN_STD)
@@ -97,7 +102,9 @@ def _resolve_strategy_options(config: Config, heuristics: Heuristics) -> Paralle
     options = config.parallel
     if config.finetuning_strategy != options.strategy or not _uses_heuristics(config, PhaseOptions.of(config.training)):
         return options
-    chosen: dict[str, Any] = heuristics.choose_strategy_options(config.training.epochs, options.explicit_strategy_options())
+    chosen: dict[str, Any] = heuristics.choose_strategy_options(
+        config.training.epochs, options.explicit_strategy_options()
+    )
     return replace(options, **chosen)
 
 
@@ -120,7 +127,8 @@ def describe_hyperparameters(config: Config, resolved: Config) -> str:
     """
     options, workers = PhaseOptions.of(resolved.training), resolved.parallel.workers
     if not (
-        isinstance(config.training.learning_rate, DefaultFloat) and _uses_heuristics(config, PhaseOptions.of(config.training))
+        isinstance(config.training.learning_rate, DefaultFloat)
+        and _uses_heuristics(config, PhaseOptions.of(config.training))
     ):
         return ""
     optimizer_values = {"lr": options.learning_rate, "momentum": options.momentum, "batch": options.batch}
@@ -132,7 +140,10 @@ def describe_hyperparameters(config: Config, resolved: Config) -> str:
         if name not in user_options
     }
     summary = ", ".join(f"{name} {str(value).removesuffix('.0')}" for name, value in chosen.items() if value)
-    return summary and f"hyperparameters for {resolved.parallel.strategy} with {format_count(workers, 'worker')}: {summary}"
+    return (
+        summary
+        and f"hyperparameters for {resolved.parallel.strategy} with {format_count(workers, 'worker')}: {summary}"
+    )
 
 
 def with_default_scale(config: Config) -> Config:

@@ -181,7 +181,10 @@ def write_report_assets(
     content |= evaluation.as_json() if evaluation else {"examples": len(dataset.test)}
     annotate_mistakes(content.get("mistakes", []), dataset.test, dataset.preparation)
     if dataset.classes:
-        names, outputs = dataset.class_names, len(evaluation.counts) if isinstance(evaluation, ClassificationResult) else 0
+        names, outputs = (
+            dataset.class_names,
+            len(evaluation.counts) if isinstance(evaluation, ClassificationResult) else 0,
+        )
         content["class_names"] = [*names, *map(str, range(len(names), outputs))]  # Outputs may outnumber classes.
     write_json(folder.evaluation, content)
     tensors = recording.tensors()
@@ -190,7 +193,9 @@ def write_report_assets(
         if isinstance(model, DBN):
             images |= make_layer_images(model, images["originals"], seed, sampled=sampled)
         unscaled = _undo_pixel_scaling(images, dataset)
-        tensors |= to_uint8_images(unscaled or images, shape, (0.0, 1.0) if unscaled else get_display_range(images["originals"]))
+        tensors |= to_uint8_images(
+            unscaled or images, shape, (0.0, 1.0) if unscaled else get_display_range(images["originals"])
+        )
     if tensors:
         write_bytes(folder.images, serialize_tensors(tensors))
 
@@ -257,7 +262,9 @@ def make_layer_images(dbn: DBN, originals: Tensor, seed: int, *, sampled: bool =
         if sampled:
             rng = generator(_STREAM, seed, number)
             visible = rbm.sample(len(layer_input), steps=GIBBS_STEPS - 1, generator=rng, start=layer_input)
-            images[f"samples.{number}"] = dbn.propagate_down(rbm.visible_mean(rbm.sample_hidden(visible, rng)), number - 1)
+            images[f"samples.{number}"] = dbn.propagate_down(
+                rbm.visible_mean(rbm.sample_hidden(visible, rng)), number - 1
+            )
         layer_input = rbm(layer_input)
         images[f"reconstructions.{number}"] = dbn.propagate_down(layer_input, number)
     return images
@@ -269,7 +276,9 @@ def get_display_range(originals: Tensor) -> tuple[float, float]:
     return (0.0, 1.0) if low >= 0 and high <= 1 else (low, high)
 
 
-def to_uint8_images(images: dict[str, Tensor], shape: tuple[int, ...], limits: tuple[float, float]) -> dict[str, Tensor]:
+def to_uint8_images(
+    images: dict[str, Tensor], shape: tuple[int, ...], limits: tuple[float, float]
+) -> dict[str, Tensor]:
     """Convert flat images [n, values] to uint8 [n, height, width], or to [n, height, width, 3] if `shape` is RGB.
 
     Values outside `limits` are clipped.

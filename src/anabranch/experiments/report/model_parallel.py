@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from anabranch.experiments.report.charts import build_line_chart, build_bar_chart
+from anabranch.experiments.report.charts import build_bar_chart, build_line_chart
 from anabranch.experiments.report.page import GREEN, VIOLET, Chart, Page, Picture, Section, Table, Tile
 from anabranch.experiments.report.records import Json
 from anabranch.experiments.report.simulation import build_cluster_section, load_picture, load_timeline
@@ -28,13 +28,22 @@ def build_model_parallel_page(folder: Path) -> Page:
         headline = f"Fastest plan: {best['way']}, {format_duration(best['seconds'])} per step"
         processes, examples = format_count(content["processes"], "rank"), f"{content['batch']:,} examples per update"
         lede = f"Simulated {content['model']} on {processes} of {cluster.get('name', 'a cluster')}, with {examples}."
-        sections = [build_plans_section(content), build_ranks_section(content["ranks"]), build_partition_section(folder, content)]
+        sections = [
+            build_plans_section(content),
+            build_ranks_section(content["ranks"]),
+            build_partition_section(folder, content),
+        ]
     except (KeyError, TypeError) as error:
         raise unreadable_error(folder / PLANS_FILE) from error
     all_sections = (*sections, build_cluster_section(cluster))
     title = f"{headline} · {folder.resolve().name}"
     return Page(
-        "Model parallelism", title, headline, lede, build_tiles(best), tuple(section for section in all_sections if section)
+        "Model parallelism",
+        title,
+        headline,
+        lede,
+        build_tiles(best),
+        tuple(section for section in all_sections if section),
     )
 
 
@@ -92,7 +101,9 @@ def build_ranks_section(rows: Sequence[Json]) -> Section:
     )
     parts: list[Chart | Table] = [Table("Results by number of ranks", headers, table_rows)]
     if rows[1:]:
-        parts.insert(0, build_line_chart("speed-up", "Speed-up", "The dashed line is linear speed-up.", [ideal, simulated], x, y))
+        parts.insert(
+            0, build_line_chart("speed-up", "Speed-up", "The dashed line is linear speed-up.", [ideal, simulated], x, y)
+        )
     return Section("ranks", "Scaling of one replica", (), tuple(parts))
 
 
