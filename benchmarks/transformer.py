@@ -187,7 +187,7 @@ def main() -> int:
 def build_row(candidate: Candidate, options: argparse.Namespace) -> dict[str, Any]:
     """Train with one strategy and return its loss, virtual time and traffic as a table row."""
     began = perf_counter()
-    history = train(candidate, candidate.rate, "judging", options)
+    history = train(candidate, candidate.rate, "test", options)
     assert history.time is not None
     workers = history.time.accounts()[-options.workers :]  # Servers come first.
     return {
@@ -205,7 +205,9 @@ def build_row(candidate: Candidate, options: argparse.Namespace) -> dict[str, An
 
 def tune_learning_rate(candidate: Candidate, options: argparse.Namespace) -> dict[str, Any]:
     """Return the final bits per byte for each learning rate factor in `TUNED`."""
-    result = {f"{factor}": train(candidate, factor * candidate.rate, "tuning", options).bits[-1] for factor in TUNED}
+    result = {
+        f"{factor}": train(candidate, factor * candidate.rate, "validation", options).bits[-1] for factor in TUNED
+    }
     return {"name": candidate.name, "rate": candidate.rate * options.size.rate} | result
 
 
@@ -216,7 +218,7 @@ def train(candidate: Candidate, rate: float, part: str, options: argparse.Namesp
     history = History()
     anabranch.fit(
         build_network(size),
-        Windows(load_stdlib_corpus("learnt"), options.workers * size.batch * size.steps, size.length),
+        Windows(load_stdlib_corpus("train"), options.workers * size.batch * size.steps, size.length),
         test=make_even_windows(load_stdlib_corpus(part), size.test_windows, size.length),
         loss=cross_entropy,
         strategy=TimedStrategy(strategy(candidate.strategy, rule, candidate.options), history),

@@ -53,8 +53,8 @@ def train(name: str, options: dict) -> None:
     rule, marks = anabranch.Rule("adamw", 1.2e-3, schedule="cosine", epochs=EPOCHS, warm_up=1), []
     trained = anabranch.fit(
         Decoder(128, 2, 4, LENGTH),
-        Windows(load_stdlib_corpus("learnt"), 2 * BATCH * STEPS, LENGTH),
-        test=make_even_windows(load_stdlib_corpus("judging"), 128, LENGTH),
+        Windows(load_stdlib_corpus("train"), 2 * BATCH * STEPS, LENGTH),
+        test=make_even_windows(load_stdlib_corpus("test"), 128, LENGTH),
         loss=cross_entropy,
         strategy=strategy(name.split()[0], rule, options),
         epochs=EPOCHS,

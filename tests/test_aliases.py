@@ -35,6 +35,7 @@ FORMER_NAMES = {
     "options.parallel": "ParallelOptions",
     "server.update": "Add Descend Put",
     "split.layers": "Divisible",
+    "strategies.judged": "mean_of",
     "strategies.own_pace": "asynchronous",
     "strategies.own_pace.hosting": "Hosting",
     "strategies.own_pace.plan": "Plan",

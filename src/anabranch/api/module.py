@@ -226,14 +226,15 @@ def broadcast_module(comm: Communicator, module: nn.Module) -> None:
     """Broadcast the parameters, buffers and extra state of `module` from rank 0. Collective."""
     if any(map(is_lazy, module.parameters())):
         raise UsageError(
-            f"{get_module_name(module)} has uninitialized lazy layers. Run one forward pass before training to initialize them."
+            f"{get_module_name(module)} has uninitialized lazy layers. Run one forward pass before training to "
+            "initialize them."
         )
     entries = [[name, str(x.dtype), list(x.shape)] for name, x in module.named_parameters()]
     layout = json.dumps([entries, list(module.state_dict())])
     if broadcast_text(comm, layout) != layout:
         raise UsageError(
-            f"The tensors of {get_module_name(module)} differ from those on rank 0 in name, shape or dtype. Create the same "
-            "model on all ranks."
+            f"The tensors of {get_module_name(module)} differ from those on rank 0 in name, shape or dtype. Create the "
+            "same model on all ranks."
         )
     comm.barrier()  # no tensor is sent until every rank has passed the check
     share_module_tensors(comm, module)

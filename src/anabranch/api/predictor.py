@@ -30,6 +30,7 @@ from anabranch.training.config.schema import Config
 from anabranch.training.model_checks import find_input_shape
 from anabranch.training.plans import evaluation_batch_size
 from anabranch.types import Batch
+from anabranch.utils.deprecation import with_deprecated_names
 from anabranch.utils.formatting import quote_csv_field
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import default_modes, with_default_modes
@@ -39,6 +40,7 @@ _SCALE_MISMATCH_FACTOR = (
 )
 
 
+@with_deprecated_names()
 @dataclass(frozen=True, eq=False, repr=False)
 class Predictor:
     """A trained model together with its fitted preprocessing, for making predictions on unscaled data.

@@ -119,7 +119,8 @@ def _simulates_despite_group(config: Config, cluster: Cluster | None) -> bool:
     if cluster is None and (config.parallel.workers == 1 or config.layout.ranks == size):
         return False
     notice(
-        f"Each of the {size} processes in the process group simulates {format_count(config.parallel.workers, 'worker')} "
+        f"Each of the {size} processes in the process group simulates "
+        f"{format_count(config.parallel.workers, 'worker')} "
         'independently. Remove workers and cluster to train together, or pass backend="simulated" to confirm.'
     )
     return True

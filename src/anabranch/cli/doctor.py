@@ -119,10 +119,13 @@ def _print_findings(results: Sequence[Finding], console: Console) -> None:
 
 def _write_report(path: Path, results: Sequence[Finding], diagnostics: MachineFacts, test: SelfTest) -> None:
     make_folder(path.parent)
+    facts = asdict(diagnostics)
+    facts["surroundings"] = facts.pop("environment")  # the keys that users' scripts read
+    facts["storage"]["found"] = facts["storage"].pop("datasets")
     content = {
         "anabranch": __version__,
         "problems": sum(finding.state == "problem" for finding in results),
         "findings": [asdict(finding) for finding in results],
-        "seen": asdict(diagnostics) | {"self_test": asdict(test)},
+        "seen": facts | {"self_test": asdict(test)},
     }
     write_json(path, content)

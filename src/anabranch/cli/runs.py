@@ -78,7 +78,8 @@ def _print_runs(entries: Sequence[Entry], folder: Path) -> None:
         print(_format_row(entry.description, entry.result or "-", duration, _format_size(size), entry.state))
     if any(entry.result.startswith(LIKELIHOOD_PREFIX) for entry in entries):
         print(
-            f"{LIKELIHOOD_PREFIX}: log-likelihood in nats, higher is better; ≥ lower bound; {UNRELIABLE_MARK} unreliable"
+            f"{LIKELIHOOD_PREFIX}: log-likelihood in nats, higher is better; ≥ lower bound; {UNRELIABLE_MARK} "
+            "unreliable"
         )
     print(f"{format_count(len(entries), 'run')}, {_format_size(sum(sizes))}")
 

@@ -32,8 +32,8 @@ def check_tensor(x: Tensor, operation: str) -> None:
     """Raise UsageError unless `x` is contiguous and does not require grad. Meta tensors are accepted."""
     if not x.is_contiguous():
         raise UsageError(
-            f"{operation}() requires a contiguous tensor, but got {describe_tensor(x)} with strides {list(x.stride())}. "
-            "Pass x.contiguous()."
+            f"{operation}() requires a contiguous tensor, but got {describe_tensor(x)} with strides "
+            f"{list(x.stride())}. Pass x.contiguous()."
         )
     if x.requires_grad:
         raise UsageError(f"{operation}() got a tensor that requires grad ({describe_tensor(x)}). Pass x.detach().")

@@ -15,6 +15,7 @@ from anabranch.data.ranges import is_square
 from anabranch.data.scaling import Scaling
 from anabranch.data.sketch import Fingerprint
 from anabranch.errors import DataError, UsageError, flag
+from anabranch.utils.deprecation import with_deprecated_names
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 
@@ -115,6 +116,7 @@ class Partitions:
     sketch: Fingerprint
 
 
+@with_deprecated_names()
 @dataclass(frozen=True, eq=False)
 class Dataset:
     """A training set and a test set with the same features, validated on construction.

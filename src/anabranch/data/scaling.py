@@ -21,6 +21,7 @@ from anabranch.data.examples import Examples, IdType, in_memory
 from anabranch.data.ranges import Kind, Ranges, compute_ranges, iter_feature_chunks
 from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.seeding import generator
+from anabranch.utils.deprecation import with_deprecated_names
 
 Scale = Literal["auto", "none", "minmax", "standard"]
 Binary = Literal["threshold", "inverted", "sampled"]
@@ -29,6 +30,7 @@ _BINARY_STREAM = int.from_bytes(b"binary")
 BRIGHT_PIXEL = 64  # Images whose brightest pixel reaches this value are assumed to use the range 0 to 255.
 
 
+@with_deprecated_names()
 @dataclass(frozen=True, eq=False)
 class Scaling:
     """A fitted feature scaling, `features * scale + shift`, with optional binarization.
@@ -194,8 +196,8 @@ def _fit_by_dtype(train: Examples) -> Scaling:
     bounds = compute_ranges(train)
     if bounds.minimum < 0:
         raise UsageError(
-            f"{flag('scale')} auto does not support negative integers, but the features range from {bounds.minimum:g} to "
-            f"{bounds.maximum:g}. Use {flag('scale')} minmax, standard or none."
+            f"{flag('scale')} auto does not support negative integers, but the features range from {bounds.minimum:g} "
+            f"to {bounds.maximum:g}. Use {flag('scale')} minmax, standard or none."
         )
     return _divide_by(bounds.maximum or 1.0)
 

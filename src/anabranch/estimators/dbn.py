@@ -264,8 +264,9 @@ class DBNClassifier(LayeredClassifier):
         if self.hidden_layer_sizes == _IMAGE_LAYERS and not is_square(x.shape[1]):
             sizes = x.shape[1], *TABULAR_HIDDEN_SIZES
             notice(
-                f"The default hidden_layer_sizes={_IMAGE_LAYERS} is meant for images. Using {TABULAR_HIDDEN_SIZES} instead, "
-                "because tabular features barely activate the upper layers. Set hidden_layer_sizes to override this."
+                f"The default hidden_layer_sizes={_IMAGE_LAYERS} is meant for images. Using {TABULAR_HIDDEN_SIZES} "
+                "instead, because tabular features barely activate the upper layers. Set hidden_layer_sizes to "
+                "override this."
             )
         model = ModelOptions(model=str(ModelDescription("dbn", sizes)), outputs=self._outputs)
         config = Config(

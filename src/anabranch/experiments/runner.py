@@ -86,7 +86,8 @@ class ExperimentProgress:
             self._warned_about_load = True  # Warn only once.
             self._print(f"{cell.name}: {load_warning}")
         self._print(
-            f"{number} {cell.name}{_format_metric(cell, outcome)}, {format_rough_duration(outcome.seconds)}; {remaining_text}"
+            f"{number} {cell.name}{_format_metric(cell, outcome)}, {format_rough_duration(outcome.seconds)}; "
+            f"{remaining_text}"
         )
         can_estimate = self._sample is not None and self._finished_count >= self._sample
         if (

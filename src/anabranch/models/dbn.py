@@ -8,8 +8,10 @@ from torch import Tensor, nn
 from anabranch.errors import UsageError
 from anabranch.models.mlp import mlp
 from anabranch.models.rbm import RBM, VisibleUnits
+from anabranch.utils.deprecation import with_deprecated_names
 
 
+@with_deprecated_names()
 class DBN(nn.Module):
     """Deep belief network: a stack of restricted Boltzmann machines (RBMs).
 

@@ -24,6 +24,7 @@ from torch.nn import functional as F
 
 from anabranch.errors import UsageError
 from anabranch.models.flat import flat_parameters
+from anabranch.utils.deprecation import with_deprecated_names
 
 
 class PottsGroups:
@@ -66,6 +67,7 @@ VisibleUnits = Literal["bernoulli", "gaussian", "learnt-gaussian", "potts"]
 MIN_VARIANCE = 0.01  # Without a lower bound on the learned variance, a constant column has infinite likelihood.
 
 
+@with_deprecated_names(complete="reduce_visible_input", field_for="field_from_mean")
 class RBM(nn.Module):
     """Restricted Boltzmann machine with binary hidden units and Bernoulli, Gaussian or Potts visible units.
 
@@ -155,7 +157,7 @@ class RBM(nn.Module):
 
     def complete(self, x: Tensor) -> Tensor:  # deprecated
         """Call `reduce_visible_input`, of which this method is a deprecated alias."""
-        return self.reduce_visible_input(x)
+        return RBM.reduce_visible_input(self, x)
 
     @property
     def visible(self) -> int:
@@ -199,7 +201,7 @@ class RBM(nn.Module):
 
     def field_for(self, mean: Tensor, least: float = 0.001) -> Tensor:  # deprecated
         """Call `field_from_mean`, of which this method is a deprecated alias."""
-        return self.field_from_mean(mean, least)
+        return RBM.field_from_mean(self, mean, least)
 
     def mean_from_field(self, field: Tensor) -> Tensor:
         """Return the expected values of the visible units, given their total input `field` [batch, visible]."""

@@ -16,6 +16,7 @@ from anabranch.errors import UsageError, unknown_name
 from anabranch.kernels import Memory
 from anabranch.kernels.products import PLAIN, get_matmul_backend
 from anabranch.kernels.update import momentum_step_without_decay
+from anabranch.utils.deprecation import with_deprecated_names
 from anabranch.utils.global_state import exclusive
 
 RuleName = Literal["sgd", "adagrad", "adam", "adamw"]
@@ -173,6 +174,7 @@ class Momentum:
     coefficient: float
 
 
+@with_deprecated_names()
 class FlatOptimizer:
     """A torch optimizer over one flat tensor, with its schedules. See `Rule.build` for the arguments."""
 

@@ -224,9 +224,9 @@ def choose_plan(job: PlanningProblem) -> PlanChoice:
     if not within_memory:
         smallest = min(feasible, key=job.estimate_memory)
         raise UsageError(
-            f"No parallelism plan fits into {format_memory_size(job.memory)} per process. The smallest, {smallest.plan}, needs "
-            f"{format_memory_size(job.estimate_memory(smallest))} for weights, gradients and optimizer state. Give each process more "
-            "memory, or use a smaller network."
+            f"No parallelism plan fits into {format_memory_size(job.memory)} per process. The smallest, "
+            f"{smallest.plan}, needs {format_memory_size(job.estimate_memory(smallest))} for weights, gradients and "
+            "optimizer state. Give each process more memory, or use a smaller network."
         )
     costs = [
         estimate_plan_cost(job, candidate) for candidate in within_memory if candidate.cut is None
@@ -373,7 +373,10 @@ def describe_choice(choice: PlanChoice) -> str:
     if other:
         return f"{sentence}; {other.plan}: {_describe_cost(other)}"
     if choice.too_large:
-        return f"{sentence}; the full network would need {format_memory_size(choice.too_large)} per process and does not fit"
+        return (
+            f"{sentence}; the full network would need {format_memory_size(choice.too_large)} per process and does not "
+            "fit"
+        )
     return f"{sentence}; the network cannot be partitioned: {choice.uncut.rstrip('.')}" if choice.uncut else sentence
 
 

@@ -267,8 +267,9 @@ def make_simulation_context(run: ResolvedRun, cluster: Cluster, per_node: int | 
     )
     if run.shared_memory_strategy and (used := context.placement.nodes_used) > 1:
         raise UsageError(
-            f"{flag('strategy')} {run.shared_memory_strategy} needs all workers on one node to share memory, but they span {used} "
-            f"nodes of {cluster.name}. Use fewer workers, a larger {flag('tasks_per_node')}, or another strategy."
+            f"{flag('strategy')} {run.shared_memory_strategy} needs all workers on one node to share memory, but they "
+            f"span {used} nodes of {cluster.name}. Use fewer workers, a larger {flag('tasks_per_node')}, or another "
+            "strategy."
         )
     for name in task_loads:
         context.make_step_cost(name)(1, True)

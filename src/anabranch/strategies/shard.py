@@ -12,6 +12,7 @@ from anabranch.data import sharding
 from anabranch.data.examples import Rows
 from anabranch.errors import UsageError, flag
 from anabranch.types import Batch
+from anabranch.utils.deprecation import with_deprecated_names
 
 Draws = Literal["same", "own", "shard"]
 """The ways to sample random minibatches: identically on all ranks, independently from all data, or from each shard."""
@@ -63,6 +64,7 @@ def _assign_examples(rows: Rows, total: int, rank: int, size: int, seed: int) ->
     return torch.arange(rank, total, size) if _is_stream(rows) else sharding.shard(total, rank, size, seed)
 
 
+@with_deprecated_names()
 @dataclass(frozen=True)
 class Shard:
     """One rank's share of the training examples. Every worker's shard yields the same number of batches per epoch.

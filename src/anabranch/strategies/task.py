@@ -34,6 +34,7 @@ from anabranch.strategies.shard import Shard
 from anabranch.strategies.stopping import EpochLog, Stopping
 from anabranch.strategies.task_state import CheckpointState, Tally
 from anabranch.types import Batch, Step
+from anabranch.utils.deprecation import with_deprecated_names
 
 _PERMUTATION_SEED = int.from_bytes(b"workers")
 _STOP = 2  # a stop request outranks a checkpoint request (1) in the max-allreduce
@@ -42,6 +43,7 @@ Measure = Callable[[], tuple[float, int]]
 """A function that returns this rank's share of the monitored error, as (sum over examples, number of examples)."""
 
 
+@with_deprecated_names(tell="report_throughput", succeed="load_failover_state")
 class Task:
     """One rank's view of a training phase: the objective, its batches, checkpoint state and stopping criterion.
 
@@ -397,11 +399,11 @@ class Task:
 
     def tell(self, each: Sequence[Throughput], staleness: float | None) -> None:  # deprecated
         """Call `report_throughput`. This name is deprecated."""
-        self.report_throughput(each, staleness)
+        Task.report_throughput(self, each, staleness)
 
     def succeed(self, account: dict[str, Any]) -> None:  # deprecated
         """Call `load_failover_state`. This name is deprecated."""
-        self.load_failover_state(account)
+        Task.load_failover_state(self, account)
 
     account = failover_state  # deprecated
     at_own_pace = mark_asynchronous  # deprecated

@@ -73,7 +73,8 @@ def check_user_module(
     elif dataset.targets:
         if outputs != dataset.outputs:
             raise UsageError(
-                f"{name} returns {shape}, but {dataset.name} has {dataset.target_description}. Return one output per target."
+                f"{name} returns {shape}, but {dataset.name} has {dataset.target_description}. Return one output per "
+                "target."
             )
     elif not dataset.classes:
         raise UsageError(f"{dataset.name} has regression targets, but no loss was specified for {name}. Pass a loss.")

@@ -65,7 +65,7 @@ class FeatureRecording:
 
     Attributes:
         pixels: Number of values in the example.
-        image_shape: Shape (channels, height, width) in which the example reached the first convolution, or None if unknown.
+        image_shape: Shape (channels, height, width) of the input to the first convolution, or None if unknown.
         layers: Feature maps of the convolutional layers, in call order.
         convolutions: Number of convolutions called. A convolution with 1x1 output has no entry in `layers`.
         first: First module called that has a weight matrix or filters.

@@ -125,8 +125,8 @@ def check_same_workers(directory: RunDirectory, config: Config) -> None:
     stored, requested = directory.read_config().parallel.workers, config.parallel.workers
     if stored != requested:
         raise UsageError(
-            f"The run in {directory.path} was started with {format_count(stored, 'worker')}, and cannot be resumed with "
-            f"{requested}. Use the same number of workers, or start a new run."
+            f"The run in {directory.path} was started with {format_count(stored, 'worker')}, and cannot be resumed "
+            f"with {requested}. Use the same number of workers, or start a new run."
         )
 
 

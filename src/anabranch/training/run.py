@@ -90,7 +90,7 @@ class ResolvedRun:
         training: The first phase: layer-wise pretraining of a DBN, or supervised training of another model.
         finetuning: The phase that fine-tunes a DBN as a classifier, if there is one.
         has_spare_cores: Whether this process has more cores than threads, and the backend is not simulated.
-        reordered_dataset: The dataset reordered so that the workers' shards follow `--partition`, or None for random shards.
+        reordered_dataset: The dataset in the order that `--partition` requires, or None for random shards.
     """
 
     config: Config

@@ -18,7 +18,7 @@ GIT_SECONDS = 5.0  # a repository on a slow network must not hold up a run
 def collect_environment() -> dict[str, Any]:
     """Return the package versions, hardware and git commit to record in `environment.json` and `results.json`.
 
-    Unknown values are None. `mpi` is the name and version of the MPI library, if this process has loaded one. `get_git_commit`
+    Unknown values are None. `mpi` is the name and version of the loaded MPI library, if any. `commit`
     is that of the working directory, and ends in "-dirty" if tracked files have uncommitted changes.
     """
     return {

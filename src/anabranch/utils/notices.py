@@ -5,7 +5,7 @@ import warnings
 from contextlib import nullcontext
 from pathlib import Path
 
-from anabranch.utils.formatting import escape_unprintable
+from anabranch.errors import AnabranchError
 from anabranch.utils.global_state import exclusive
 
 _PACKAGE_DIR = str(Path(__file__).parents[1])
@@ -17,8 +17,10 @@ class Notice(UserWarning):
 
 def notice(message: str) -> None:
     """Issue a `Notice` warning, attributed to the line of user code that called Anabranch."""
+    text = str(AnabranchError(message))  # spells out `flag` markers and escapes control characters
     level, frame = 2, sys._getframe(1)
     while frame.f_back is not None and frame.f_code.co_filename.startswith(_PACKAGE_DIR):
-        level, frame = level + 1, frame.f_back
+        text = str(AnabranchError(message))  # spells out `flag` markers and escapes control characters
+    level, frame = level + 1, frame.f_back
     with exclusive(nullcontext()):  # another thread may be ignoring or recording warnings
-        warnings.warn(escape_unprintable(message), Notice, stacklevel=level)
+        warnings.warn(text, Notice, stacklevel=level)

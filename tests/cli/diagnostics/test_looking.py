@@ -129,8 +129,8 @@ def test_this_machine(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("ANABRANCH_DATA", str(tmp_path))
     storage = inspect_storage()
     assert storage.is_folder
-    assert storage.found is not None
-    assert storage.found["coursera-digits"].endswith("ex4data1.mat")
+    assert storage.datasets is not None
+    assert storage.datasets["coursera-digits"].endswith("ex4data1.mat")
     assert storage.free > 0
 
 

@@ -163,7 +163,7 @@ class Storage:
     Attributes:
         variable: Value of ANABRANCH_DATA, or None if it is not set.
         is_folder: Whether ANABRANCH_DATA names a directory.
-        found: Path of each dataset that was found, or None if the search was impossible because torch is broken.
+        datasets: Path of each dataset that was found, or None if the search was impossible because torch is broken.
         folder: Working directory.
         writable: Whether the working directory is writable.
         free: Free bytes in the working directory.
@@ -171,7 +171,7 @@ class Storage:
 
     variable: str | None
     is_folder: bool
-    found: dict[str, str] | None
+    datasets: dict[str, str] | None
     folder: str
     writable: bool
     free: int
@@ -210,7 +210,7 @@ class MachineFacts:
     torch: Torch
     compiled: NumbaStatus
     cores: Cores
-    surroundings: HostEnvironment
+    environment: HostEnvironment
     storage: Storage
     mpi: Mpi
 

@@ -184,8 +184,8 @@ def make_group(connection: Rendezvous, name: str, rank: int, size: int) -> Proce
     except RuntimeError as error:
         reason = re.sub(r"\[[^]]*:\d+\] ", "", str(error).splitlines()[0])  # Strip Gloo's source locations.
         raise UsageError(
-            f"The ranks cannot connect through {interfaces or connection.address or 'their host names'} ({reason}). Set "
-            f"{INTERFACES} to a network interface that all machines share."
+            f"The ranks cannot connect through {interfaces or connection.address or 'their host names'} ({reason}). "
+            f"Set {INTERFACES} to a network interface that all machines share."
         ) from error
 
 

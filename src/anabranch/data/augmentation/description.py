@@ -79,7 +79,8 @@ def _parse_term(text: str, term: str) -> dict[str, Any]:
     if not name or name == "flip":
         raise _parse_error(
             text,
-            f"cannot parse '{term}'. Use {', '.join(AUGMENT_PRESETS)}, or transforms such as {', '.join(_EXAMPLE_TERMS)}",
+            f"cannot parse '{term}'. Use {', '.join(AUGMENT_PRESETS)}, or transforms such as "
+            f"{', '.join(_EXAMPLE_TERMS)}",
         )
     raise unknown_name(f"{flag('augment')} transform", name, [*AUGMENT_PRESETS, "flip", "crop", *_LIMITS])
 

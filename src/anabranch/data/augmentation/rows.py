@@ -106,7 +106,7 @@ def augment_training_set(
 ) -> "Examples | AugmentedExamples":
     """Return the training examples of `dataset` with random augmentation within `ranges`, or unchanged for None.
 
-    With `prefetch`, a background thread prefetches batches. Lazily read datasets are never prefetched, because user code
+    With `prefetch`, a thread prefetches batches. Lazily read datasets are never prefetched, because user code
     produces their items and may use shared state.
     """
     if ranges is None:
@@ -233,8 +233,8 @@ def check_translation_range(ranges: Augmentation, height: int, width: int) -> No
     """Raise `UsageError` if the translation could move an image of this size completely out of the frame."""
     if ranges.max_translation >= min(height, width):
         raise UsageError(
-            f"{flag('augment')} would shift images of {height} x {width} pixels by up to {ranges.max_translation:g} pixels, "
-            "completely out of the frame. Use a smaller shift or crop."
+            f"{flag('augment')} would shift images of {height} x {width} pixels by up to {ranges.max_translation:g} "
+            "pixels, completely out of the frame. Use a smaller shift or crop."
         )
 
 

@@ -288,7 +288,10 @@ def _describe_final_values(first: Sequence[Place], baseline: Place, target: floa
     """Name the candidate with the best final value, and the first-placed candidate with the highest speed-up."""
     best, measure = min(first, key=lambda place: place.error.mean), baseline.result.measure
     bound = "at least " if any(run.estimate and run.estimate.bound for run in best.result.runs) else ""
-    summary = f"{_as_subject(best.name)} had the best final test {measure.name}: {bound}{measure.format_error(best.error.mean)}."
+    summary = (
+        f"{_as_subject(best.name)} had the best final test {measure.name}: "
+        f"{bound}{measure.format_error(best.error.mean)}."
+    )
     if len(baseline.result.runs) == 1:
         return f"{summary} {_SINGLE_SEED}"
     summary += _describe_ties([place.name for place in first if place is not best], best.name)

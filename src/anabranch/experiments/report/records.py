@@ -108,7 +108,7 @@ def _group_record(
 
 
 def bin_losses(losses: Sequence[float]) -> list[tuple[float, float]]:
-    """Average `losses` in up to `MAX_LOSS_POINTS` bins of about equal size, and return (last step, mean loss) for each bin."""
+    """Return (last step, mean loss) for each of up to `MAX_LOSS_POINTS` bins of about equal size."""
     bins = np.array_split(np.asarray(losses, dtype=np.float64), min(MAX_LOSS_POINTS, len(losses)) or 1)
     ends = np.cumsum([len(values) for values in bins])
     return [(float(end), float(values.mean())) for end, values in zip(ends, bins, strict=True) if len(values)]

@@ -77,7 +77,10 @@ def build_regression_section(evaluation: Json, split: str) -> Section:
         Table("Largest errors", (ORIGIN_HEADERS.get(origin_key, origin_key), "target", "prediction"), rows),
         evaluation["mistakes"],
     )
-    text = f"Results on {evaluation['examples']:,} {split} examples: {format_regression_metrics(evaluation['regression'])}."
+    text = (
+        f"Results on {evaluation['examples']:,} {split} examples: "
+        f"{format_regression_metrics(evaluation['regression'])}."
+    )
     return Section("mistakes", "Evaluation", (text,), (chart, table))
 
 

@@ -108,7 +108,10 @@ def format_headline(rows: Sequence[Row]) -> str:
         return "No run finished"
     last, best = timed[-1], max(timed, key=lambda row: float(row["speed_up"]))
     if last["workers"] == base:
-        return f"{format_duration(last['seconds_per_epoch'])} per epoch with {format_count(base, 'worker')}{format_node_suffix(last)}"
+        return (
+            f"{format_duration(last['seconds_per_epoch'])} per epoch with "
+            f"{format_count(base, 'worker')}{format_node_suffix(last)}"
+        )
     largest = f"{format_three_digits(last['speed_up'])}× with {last['workers']:,} workers{format_node_suffix(last)}"
     if best["workers"] == base:
         return f"Fastest with {format_count(base, 'worker')}; the speed-up is {largest}"

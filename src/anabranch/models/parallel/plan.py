@@ -405,7 +405,7 @@ class StageCost(NamedTuple):
 
     Attributes:
         forward_flops: Matmul FLOPs of the forward pass.
-        backward_flops: Matmul FLOPs of the backward pass. This is twice the forward count, except in the first layer, which needs
+        backward_flops: Backward matmul FLOPs: twice the forward count, except in the first layer, which needs
             no input gradient.
         units: Number of activations computed.
     """

@@ -165,7 +165,7 @@ def log_partition(
     gibbs = Gibbs(rbm, seed)
     noise = rbm.random_visible(runs, gibbs.generator)
     examples = gibbs.run(noise, 100) if examples is None else examples.to(noise.dtype)
-    gibbs.base = rbm.field_from_mean(examples.mean(0), min_probability=0.01)
+    gibbs.base = rbm.field_from_mean(examples.mean(0), 0.01)
     base_log_z = float(rbm.log_normaliser(gibbs.base[None].double())) + rbm.hidden * math.log(2)
     betas = np.interp(np.linspace(0, 14_500, steps + 1), (0, 500, 4_500, 14_500), (0, 0.5, 0.9, 1)).tolist()
     log_weights, final_states = _anneal(
@@ -342,7 +342,7 @@ def summarize_likelihood(dbn: DBN, parts: Mapping[str, Rows], **annealing: Any) 
         if binarized:
             notes.append(_BINARIZED_NOTICE)
         if impossible := int(values.isneginf().sum()):
-            notes.append(f"{impossible:,} {name} examples were excluded because the model lacks their categories.")
+            notes.append(f"Excluded {impossible:,} {name} examples because the model lacks their categories.")
         values = values[~values.isneginf()]
         mean = float(values.mean())
         metrics[name] = {

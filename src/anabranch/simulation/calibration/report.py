@@ -91,7 +91,10 @@ def describe_calibration(fit: FittedSpeed, measurements: Sequence[Measurements],
     links = (
         "" if has_links else f" The links were not measured; they are copied from the built-in cluster {fallback.name}."
     )
-    return f"Measured by anabranch calibrate {__version__} on {platform.node()}, {day.isoformat()}. {describe_fit_errors(fit)}{links}\n"
+    return (
+        f"Measured by anabranch calibrate {__version__} on {platform.node()}, {day.isoformat()}. "
+        f"{describe_fit_errors(fit)}{links}\n"
+    )
 
 
 def describe_fit_errors(fit: FittedSpeed) -> str:

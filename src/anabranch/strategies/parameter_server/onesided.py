@@ -373,7 +373,10 @@ def probe(comm: Communicator) -> ProbeResult:
         seconds = min(seconds, _time_slowest_access(comm))
         if seconds < PROBE_MAX_SECONDS:
             break
-    reason = f"updating and reading 1 MB took {1e3 * seconds:.1f} ms while its owner was busy for {1e3 * PROBE_BUSY_SECONDS:.0f} ms"
+    reason = (
+        f"updating and reading 1 MB took {1e3 * seconds:.1f} ms while its owner was busy for "
+        f"{1e3 * PROBE_BUSY_SECONDS:.0f} ms"
+    )
     return ProbeResult(seconds < PROBE_MAX_SECONDS, reason)
 
 

@@ -172,7 +172,7 @@ class Heuristics:
         return _batch_for_shard(self.examples // self.workers, MIN_BATCH if self.workers == 1 else MIN_LOCAL_BATCH)
 
     def choose_strategy_options(self, epochs: int, user_options: Collection[str]) -> dict[str, float | str]:
-        """Return better values, by option name, for strategy options that the user did not set (not in `user_options`)."""
+        """Return better values, by option name, for the strategy options that are not in `user_options`."""
         chosen: dict[str, float | str] = {}
         if every := self._sync_interval():
             chosen["every"] = every

@@ -297,7 +297,8 @@ def _describe_unused(arrays: Arrays, names: dict[str, str], path: Path, labels: 
     ]
     if validation:
         notes.append(
-            f"Ignoring the validation set in {path} ({join_names(validation)}). To use it, merge it into the training set."
+            f"Ignoring the validation set in {path} ({join_names(validation)}). To use it, merge it into the training "
+            "set."
         )
     if rest:
         notes.append(

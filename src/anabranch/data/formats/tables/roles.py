@@ -85,8 +85,8 @@ def extract_content(table: Table, labels: str | None, schema: Schema | None = No
         )
     if len(table.columns) == 1 and labels is None:
         raise DataError(
-            f"Found only {table.describe_column(table.columns[0])} in {table.path}, but a table needs features and labels. "
-            "Separate the columns with commas, semicolons, tabs or spaces."
+            f"Found only {table.describe_column(table.columns[0])} in {table.path}, but a table needs features and "
+            "labels. Separate the columns with commas, semicolons, tabs or spaces."
         )
     notes: list[str] = []
     label_index = None if labels is None else _resolve_column(table, labels)

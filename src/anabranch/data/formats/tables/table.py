@@ -166,8 +166,8 @@ class Table:
                 if not marks and "," in value and parse_number(value, ".") != parse_number(value, ","):
                     row = int(np.argmax(codes == code))
                     raise DataError(
-                        f"The value '{value}' in {self.locate_row(row)}, {self.describe_column(index)} of {self.path} is ambiguous. "
-                        f"Write it as either {parse_number(value, '.')} or {parse_number(value, ',')}."
+                        f"The value '{value}' in {self.locate_row(row)}, {self.describe_column(index)} of {self.path} "
+                        f"is ambiguous. Write it as either {parse_number(value, '.')} or {parse_number(value, ',')}."
                     )
         return "," if marks == {","} else "."
 
@@ -280,8 +280,8 @@ class Table:
             if np.isnan(part[row, position]):
                 raise self._missing_value_error(columns[position], begin + int(row), int(np.isnan(part).sum()))
             raise DataError(
-                f"Found an infinite value in {self.locate_row(begin + int(row))}, {self.describe_column(columns[position])} of "
-                f"{self.path}. Correct it or remove that row."
+                f"Found an infinite value in {self.locate_row(begin + int(row))}, "
+                f"{self.describe_column(columns[position])} of {self.path}. Correct it or remove that row."
             )
 
     def check_numeric(self, columns: list[int]) -> None:
@@ -296,13 +296,14 @@ class Table:
                 remedy = _LIST_REMEDY if several else _DATE_REMEDY if is_date(value) else _TEXT_REMEDY
                 shown = value if len(value) <= _MAX_SHOWN_CHARS else f"{value[:_MAX_SHOWN_CHARS]}…"
                 raise DataError(
-                    f"Found {'several numbers per cell' if several else 'text'} in {self.describe_column(index)} of {self.path} "
-                    f"('{shown}' in {self.locate_row(row)}). {'Split it' if several else 'Convert the column'} {remedy}"
+                    f"Found {'several numbers per cell' if several else 'text'} in {self.describe_column(index)} of "
+                    f"{self.path} ('{shown}' in {self.locate_row(row)}). "
+                    f"{'Split it' if several else 'Convert the column'} {remedy}"
                 )
             if count:
                 raise DataError(
-                    f"Expected a number in {self.locate_row(row)}, {self.describe_column(index)} of {self.path}, but found "
-                    f"'{value}'. {_remedy(value)}."
+                    f"Expected a number in {self.locate_row(row)}, {self.describe_column(index)} of {self.path}, but "
+                    f"found '{value}'. {_remedy(value)}."
                 )
         incomplete = [index for index in text_columns if self.texts[index].missing[1]]
         if incomplete:
@@ -317,8 +318,8 @@ class Table:
         shown = f" ('{value}')" if value else ""
         more = f", and {count - 1} more elsewhere" if count > 1 else ""
         return DataError(
-            f"Found a missing value{shown} in {self.locate_row(row)}, {self.describe_column(index)} of {self.path}{more}. "
-            "Fill in the missing values or remove those rows."
+            f"Found a missing value{shown} in {self.locate_row(row)}, {self.describe_column(index)} of "
+            f"{self.path}{more}. Fill in the missing values or remove those rows."
         )
 
 

@@ -119,8 +119,8 @@ def iter_text_blocks(file: IO[bytes], encoding: str, path: Path) -> Iterator[str
         rest.append(text[end:])
         if len(rest) > MAX_LINE_LENGTH // BLOCK:
             raise DataError(
-                f"Line {line} of {path} has more than {MAX_LINE_LENGTH >> 20} million characters. Put each row on its own "
-                "line, and check for an unmatched quote."
+                f"Line {line} of {path} has more than {MAX_LINE_LENGTH >> 20} million characters. Put each row on its "
+                "own line, and check for an unmatched quote."
             )
     if last := "".join((*rest, decoder.decode(b"", final=True))):
         yield last

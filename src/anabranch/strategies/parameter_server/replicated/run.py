@@ -54,7 +54,7 @@ def run_replicated(task: Task, comm: Communicator, plan: Plan, work: Work) -> It
     encoder = build_encoder(task, plan, members.unsent)
     client = ReplicatedClient(members.comm, shards, copies, task.objective.buffers(), encoder)
     replica = yield from run_worker(task, members.comm, plan, work, client, members.replica_group)
-    client.finish(replica.labour, replica.left_out)
+    client.finish(replica.totals, replica.left_out)
     replica.close()
     _Shutdown(task, members, shards, copies).run(comm)
 

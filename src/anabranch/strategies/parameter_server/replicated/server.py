@@ -256,9 +256,9 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
             "task": self._tracker.state_dict(),
             "epoch": self._epoch,
             "workers": [[rank, *worker.to_list()] for rank, worker in self._workers.items()],
-            "labours": [[rank, *totals.to_list()] for rank, totals in self.worker_totals.items()],
+            "summary": [[rank, *totals.to_list()] for rank, totals in self.worker_totals.items()],
             "left_out": list(self.left_out.items()),
-            "mourned": sorted(self._counted_dead),
+            "counted": sorted(self._counted_dead),
         }
         return Payload.pack(metadata, {str(index): buffer for index, buffer in enumerate(self._buffers)}, self._device)
 
@@ -268,11 +268,11 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
             worker, saved = self._workers[rank], Worker.from_list(numbers)
             worker.taken, worker.applied = max(worker.taken, saved.taken), saved.applied
             worker.waiting = saved.waiting
-        self.worker_totals = {rank: WorkerTotals.from_list(numbers) for rank, *numbers in metadata["labours"]}
+        self.worker_totals = {rank: WorkerTotals.from_list(numbers) for rank, *numbers in metadata["summary"]}
         self.left_out = dict(metadata["left_out"])
         self._working -= self.worker_totals.keys()
         self._epoch = max(self._epoch, metadata["epoch"])
-        self._counted_dead = set(metadata["mourned"])
+        self._counted_dead = set(metadata["counted"])
         for buffer, saved_buffer in zip(self._buffers, state.tensors().values(), strict=True):
             buffer.copy_(saved_buffer)
         self._tracker.load_state_dict(metadata["task"])
