@@ -42,13 +42,14 @@ FORMER_NAMES = {
     "strategies.own_pace.replica": "Replica",
     "testing.checks": "BrokenContract",
 }
+RENAMED = {"_Unsynchronised": "NoSyncHook", "Fate": "ScheduledFailure", "Usual": "DefaultFloat"}  # deprecated: current
 
 
 @pytest.mark.parametrize("module", FORMER_NAMES)
 def test_pickles_find_classes_and_functions_at_their_former_paths(module):
     for name in FORMER_NAMES[module].split():
         loaded = pickle.loads(f"canabranch.{module}\n{name}\n.".encode())  # a pickle of only that reference
-        assert loaded.__name__ == {"_Unsynchronised": "NoSyncHook"}.get(name, name)
+        assert loaded.__name__ == RENAMED.get(name, name)
         assert loaded is getattr(importlib.import_module(loaded.__module__), loaded.__name__)
 
 

@@ -121,7 +121,8 @@ def _format_likelihood(estimate: dict[str, Any]) -> str:
     if nats is None:
         return ""
     number = f"{nats:.4g}" if abs(nats) < 1000 else f"{nats:.0f}" if abs(nats) < 1e6 else f"{nats:.0e}"
-    return f"{LIKELIHOOD_PREFIX}{'≥' if estimate['bound'] else ' '}{number}{'' if estimate['quotable'] else UNRELIABLE_MARK}"
+    mark = "" if estimate["quotable"] else UNRELIABLE_MARK
+    return f"{LIKELIHOOD_PREFIX}{'≥' if estimate['bound'] else ' '}{number}{mark}"
 
 
 def stat_existing(paths: Iterable[Path]) -> Iterator[os.stat_result]:
