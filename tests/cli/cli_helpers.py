@@ -1,6 +1,7 @@
-"""Tiny data, tiny runs and what they leave behind, for the tests of the command line."""
+"""Small datasets, short training runs and readers of run directories for the command-line tests."""
 
 import json
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,13 +13,16 @@ import pytest
 from anabranch.cli.main import main
 from anabranch.training.journal import RunJournal
 
-EXAMPLES, WIDTH, CLASSES = 60, 16, 3  # 48 of them train
+EXAMPLES, WIDTH, CLASSES = 60, 16, 3  # 48 of the examples form the training set.
 SIZES = ["--batch-size", "8", "--finetune-batch-size", "8", "--threads", "1"]
 TINY = ["--model", "dbn:16-8-6", "--epochs", "3", "--finetune-epochs", "3", *SIZES]
 
 
 def write_data(folder: Path, name: str = "tiny.npz", **arrays: Any) -> str:
-    """An .npz file of 60 examples in three classes that can be told apart; `arrays` replace its own."""
+    """Write an .npz file with 60 examples in three separable classes, and return its path.
+
+    `arrays` add to or replace the arrays `x` and `y`. A value of None removes the array.
+    """
     rng = np.random.default_rng(0)
     labels = np.arange(EXAMPLES) % CLASSES
     patterns = rng.random((CLASSES, WIDTH)) < 0.5
@@ -30,13 +34,13 @@ def write_data(folder: Path, name: str = "tiny.npz", **arrays: Any) -> str:
 
 
 def write_pictures(folder: Path) -> str:
-    """The same, as pictures of 4 x 4."""
+    """Write the dataset of `write_data` as 4 x 4 images, and return its path."""
     x = np.load(write_data(folder))["x"]
     return write_data(folder, "pictures.npz", x=x.reshape(EXAMPLES, 4, 4))
 
 
 def write_slow_cluster(folder: Path) -> None:
-    """`max_slowdown.toml`: machines with one core each, on gigabit Ethernet."""
+    """Write `slow.toml`, a cluster of single-core machines on gigabit Ethernet."""
     (folder / "slow.toml").write_text(
         'based_on = "ethernet-1g"\nname = "slow"\n[nodes]\ncores = 1\nprocesses = []\nslowdown = []\n'
     )
@@ -56,7 +60,7 @@ def summary(folder: Path) -> dict[str, Any]:
 
 
 def record(folder: Path) -> list[dict[str, Any]]:
-    """The lines of steps.jsonl without the seconds, which differ from run to run."""
+    """Return the lines of steps.jsonl without the timings, which differ from run to run."""
     lines = [json.loads(line) for line in (folder / "steps.jsonl").read_text().splitlines()]
     return [{key: value for key, value in line.items() if key != "seconds"} for line in lines]
 
@@ -68,15 +72,15 @@ def assert_same_result(one: Path, other: Path) -> None:
 
 
 def sentence(captured: pytest.CaptureFixture[str], code: int, *arguments: str) -> str:
-    """The one sentence that a command fails with, and nothing else on standard error."""
+    """Run a command, assert that it exits with `code` and prints one expected error line, and return the message."""
     captured.readouterr()
     assert main(list(arguments)) == code
-    said = captured.readouterr().err.strip()
-    assert said.startswith("anabranch: "), said
-    assert "\n" not in said
-    assert "Traceback" not in said
-    assert "unforeseen" not in said
-    return said.removeprefix("anabranch: ")
+    stderr = captured.readouterr().err.strip()
+    assert stderr.startswith("anabranch: "), stderr
+    assert "\n" not in stderr
+    assert "Traceback" not in stderr
+    assert not re.search(r"Unexpected \w+ in .*, line \d+", stderr), stderr
+    return stderr.removeprefix("anabranch: ")
 
 
 def checkpoints(folder: Path) -> list[Path]:
@@ -85,22 +89,22 @@ def checkpoints(folder: Path) -> list[Path]:
 
 @contextmanager
 def broken_off(monkeypatch: pytest.MonkeyPatch, *, steps: int = 0, saves: int = 0) -> Iterator[None]:
-    """Break runs off, as a second Ctrl-C does, at rank 0's n-th step or after its n-th checkpoint."""
-    left = {"on_step": steps, "save": saves}
+    """Interrupt training, as a second Ctrl-C does, after rank 0 has run `steps` steps or saved `saves` checkpoints."""
+    remaining = {"on_step": steps, "save": saves}
 
-    def breaking(name: str) -> Any:
+    def make_interrupting(name: str) -> Any:
         original = getattr(RunJournal, name)
 
-        def replaced(self: RunJournal, *arguments: Any) -> None:
+        def interrupting(self: RunJournal, *arguments: Any) -> None:
             original(self, *arguments)
             if self._is_leader:
-                left[name] -= 1
-                if left[name] == 0:
+                remaining[name] -= 1
+                if remaining[name] == 0:
                     raise KeyboardInterrupt
 
-        return replaced
+        return interrupting
 
     with monkeypatch.context() as patch:
-        patch.setattr(RunJournal, "on_step", breaking("on_step"))
-        patch.setattr(RunJournal, "save", breaking("save"))
+        patch.setattr(RunJournal, "on_step", make_interrupting("on_step"))
+        patch.setattr(RunJournal, "save", make_interrupting("save"))
         yield
