@@ -20,7 +20,6 @@ def notice(message: str) -> None:
     text = str(AnabranchError(message))  # spells out `flag` markers and escapes control characters
     level, frame = 2, sys._getframe(1)
     while frame.f_back is not None and frame.f_code.co_filename.startswith(_PACKAGE_DIR):
-        text = str(AnabranchError(message))  # spells out `flag` markers and escapes control characters
-    level, frame = level + 1, frame.f_back
+        level, frame = level + 1, frame.f_back
     with exclusive(nullcontext()):  # another thread may be ignoring or recording warnings
         warnings.warn(text, Notice, stacklevel=level)
