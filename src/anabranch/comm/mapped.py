@@ -18,6 +18,7 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.checks import describe_tensor
 from anabranch.errors import CommunicationError
 from anabranch.utils.files import DEV_SHM, MPI_BYTES_PER_RANK, get_free_bytes, reserve_space
+from anabranch.utils.formatting import format_count
 
 _BOOT = Path("/proc/sys/kernel/random/boot_id")
 _TEXT_BYTES = 256  # Fixed message size for a path or a tensor description.
@@ -70,8 +71,8 @@ def allocate_shared(comm: Communicator, local: Tensor) -> Tensor:
     if memory is None or not int(all_mapped):
         folders = " or ".join(map(str, _list_directories()))
         raise SharedMemoryUnavailable(
-            f"Could not allocate {local.nbytes:,} bytes of shared memory for {comm.size} ranks. Check that {folders} "
-            "has enough free space and is the same directory for all ranks on the machine."
+            f"Could not allocate {local.nbytes:,} bytes of shared memory for {format_count(comm.size, 'rank')}. "
+            f"Check that {folders} has enough free space and is the same directory for all ranks on the machine."
         )
     return memory
 
