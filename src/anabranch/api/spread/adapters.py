@@ -59,7 +59,7 @@ class UserLoop(Objective):
         return self._flat.weights
 
     @property
-    def worth(self) -> float:
+    def step_scale(self) -> float:
         return self.learning_rate if isinstance(self._optimizer, SGD) else 1.0
 
     @property
