@@ -1,1 +1,1 @@
-"""Makes `data_helpers` a module that the tests in `formats/` can import, too."""
+"""Puts `data_helpers` on the import path of the tests in `formats/`."""

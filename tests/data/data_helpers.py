@@ -1,4 +1,4 @@
-"""Small files of the supported formats, and a local web server, for the tests of `anabranch.data`."""
+"""Writers of small data files and a local web server for the tests of `anabranch.data`."""
 
 import gzip
 import struct
@@ -23,7 +23,7 @@ def idx_bytes(array: Array) -> bytes:
 
 
 def digits_like(n: int, seed: int = 0, side: int = 4) -> tuple[Array, Array]:
-    """Random images [n, side, side] uint8 and labels [n] uint8 from 0 to 9."""
+    """Return random uint8 images [n, side, side] and uint8 labels [n] from 0 to 9."""
     rng = np.random.default_rng(seed)
     return rng.integers(0, 256, (n, side, side), np.uint8), (np.arange(n) % 10).astype(np.uint8)
 
@@ -40,15 +40,15 @@ def write_idx_folder(folder: Path, *, n: int = 30, separator: str = "-", compres
     return folder
 
 
-class _Quiet(SimpleHTTPRequestHandler):
+class _QuietHandler(SimpleHTTPRequestHandler):
     def log_message(self, format: str, *args: object) -> None:
         pass
 
 
 @contextmanager
-def served(folder: Path) -> Iterator[str]:
-    """The address of a local web server for this folder."""
-    server = ThreadingHTTPServer(("127.0.0.1", 0), partial(_Quiet, directory=str(folder)))
+def serve_directory(folder: Path) -> Iterator[str]:
+    """Serve `folder` on a local web server and yield its URL."""
+    server = ThreadingHTTPServer(("127.0.0.1", 0), partial(_QuietHandler, directory=str(folder)))
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02})
     thread.start()
     try:

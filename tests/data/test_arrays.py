@@ -1,4 +1,4 @@
-"""Arrays from files all the way to a data set."""
+"""Loading of array files into a dataset, end to end."""
 
 import re
 from functools import partial
@@ -18,7 +18,9 @@ Y = np.array([0, 1, 2, 1])
 
 
 @pytest.mark.parametrize("validation", [0.0, 0.3])
-def test_mapped_and_read_data_agree(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, validation: float) -> None:
+def test_memory_mapped_and_in_memory_loading_give_the_same_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, validation: float
+) -> None:
     path = tmp_path / "a.npy"
     np.save(path, np.random.default_rng(0).normal(3, 2, (50, 4)))
     np.save(tmp_path / "a.labels.npy", np.arange(50) % 3)
@@ -35,37 +37,40 @@ def test_mapped_and_read_data_agree(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize(
-    ("arrays", "sentence"),
+    ("arrays", "message"),
     [
         (
             {"x": X[0]},
-            "the feature array of {path} has shape [3]: features must be [n, features] or [n, height, width]",
+            "shape [n, features] or [n, height, width], but the feature array of {path} has shape [3]",
         ),
-        ({"x": X.astype(complex)}, "the feature array of {path} holds values of type complex128: it must hold real"),
-        ({"x": X.astype(str)}, "the feature array of {path} holds values of type <U32: it must hold real numbers."),
+        ({"x": X.astype(complex)}, "Unsupported dtype complex128 in the feature array of {path}. Convert"),
+        ({"x": X.astype(str)}, "Unsupported dtype <U32 in the feature array of {path}. Convert the values to real"),
         (
             {"x": X, "y": Y + 0.5},
-            "row 0 of the label array of {path} has the label 0.5: labels must be whole numbers; for a "
+            "Row 0 of the label array of {path} has the label 0.5, but labels must be integers. For a "
             "regression, use --problem regression.",
         ),
         (
             {"x": X, "y": np.array([0, 1, np.nan, 2])},
-            "row 2 of the label array of {path} has the label nan: labels must be whole numbers.",
+            "Row 2 of the label array of {path} has the label nan, but labels must be integers.",
         ),
-        ({"x": np.array([[2**63]], np.uint64)}, "holds the value 9223372036854775808: integers must be below 2^63."),
-        ({"x": X, "y": Y[:2]}, "{path} has 4 rows of features but 2 labels: each row needs exactly one label."),
-        ({"x": X[:0], "y": Y[:0]}, "{path} is empty (shape [0, 3])"),
-        ({"x": X[:, :0], "y": Y}, "{path} is empty (shape [4, 0])"),
-        ({"x": X[:1], "y": Y[:1]}, "the data has 1 example: a training and a test part need at least 2."),
-        ({"x": X, "y": Y, "x_test": X}, "the training part of {path} has labels but the test part has none"),
-        ({"x": X, "x_test": X[:, 1:]}, "{path} has 3 features in its training part but 2 in its test part"),
-        ({"x": X, "x_test": X[:0]}, "the test part of {path} is empty (shape [0, 3])"),
-        ({"x": np.where(X == 7, np.nan, X), "y": Y}, "row 2 of {path} holds the value nan"),
-        ({"x": np.where(X == 4, np.inf, X)}, "row 1 of {path} holds the value inf"),
+        (
+            {"x": np.array([[2**63]], np.uint64)},
+            "9223372036854775808 in the feature array of {path} is too large. Integers must be below 2^63.",
+        ),
+        ({"x": X, "y": Y[:2]}, "Found 4 rows of features but 2 labels in {path}. Provide one label per row."),
+        ({"x": X[:0], "y": Y[:0]}, "No data in {path} (shape [0, 3])"),
+        ({"x": X[:, :0], "y": Y}, "No data in {path} (shape [4, 0])"),
+        ({"x": X[:1], "y": Y[:1]}, "Cannot split 1 example into a training and a test set. Provide at least 2"),
+        ({"x": X, "y": Y, "x_test": X}, "The training set of {path} has labels, but the test set has none"),
+        ({"x": X, "x_test": X[:, 1:]}, "The training set of {path} has 3 features, but the test set has 2"),
+        ({"x": X, "x_test": X[:0]}, "No data in the test set of {path} (shape [0, 3])"),
+        ({"x": np.where(X == 7, np.nan, X), "y": Y}, "Row 2 of {path} contains nan"),
+        ({"x": np.where(X == 4, np.inf, X)}, "Row 1 of {path} contains inf"),
     ],
 )
-def test_content_that_does_not_fit_together(tmp_path: Path, arrays: dict[str, Any], sentence: str) -> None:
+def test_invalid_or_inconsistent_arrays_raise_data_error(tmp_path: Path, arrays: dict[str, Any], message: str) -> None:
     path = tmp_path / "a.npz"
     np.savez(path, **arrays)
-    with pytest.raises(DataError, match=re.escape(sentence.format(path=path))):
+    with pytest.raises(DataError, match=re.escape(message.format(path=path))):
         load(str(path))

@@ -15,10 +15,15 @@ from anabranch.data.config import DataConfig
     [
         (load, {"name_or_path", "narrow", "find_ids"}),
         (load_unscaled, {"name_or_path", "names", "columns", "label_column", "known"}),
-        (as_dataset, {"data", "test", "anew", "length", "as_pictures", "pool", "weights", "find_ids"}),
+        (
+            as_dataset,
+            {"data", "test", "reload_each_epoch", "anew", "length", "as_pictures", "pool", "weights", "find_ids"},
+        ),
     ],
 )
-def test_every_option_has_a_field_of_the_same_name(function: Callable[..., object], used_directly: set[str]) -> None:
+def test_every_loader_argument_has_a_data_config_field_of_the_same_name(
+    function: Callable[..., object], used_directly: set[str]
+) -> None:
     """`build_config` matches by name, so renaming a field would silently drop its option."""
     unmatched = set(inspect.signature(function).parameters) - {field.name for field in fields(DataConfig)}
     assert unmatched == used_directly | {"ignore", "sample_weight", "rules"}

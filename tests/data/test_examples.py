@@ -39,7 +39,7 @@ def test_take_without_scaling_is_a_copy() -> None:
     assert torch.equal(data.features, FEATURES.float())
 
 
-def test_rows_select_stored_rows() -> None:
+def test_rows_argument_restricts_examples_to_the_selected_rows() -> None:
     part = Examples(FEATURES, LABELS[[1, 3]], rows=torch.tensor([1, 3]))
     assert len(part) == 2
     assert part.take(torch.tensor([1, 0])).x.tolist() == [[9, 10, 11], [3, 4, 5]]
@@ -48,7 +48,7 @@ def test_rows_select_stored_rows() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 3, 4, 100])
-def test_chunks_are_everything_in_order(size: int) -> None:
+def test_chunks_yield_all_examples_in_order(size: int) -> None:
     batches = list(scaled().chunks(size, torch.float64))
     everything = scaled().take(torch.arange(4), torch.float64)
     assert all(len(batch) <= size for batch in batches)
@@ -56,7 +56,7 @@ def test_chunks_are_everything_in_order(size: int) -> None:
     assert [label for batch in batches if batch.y is not None for label in batch.y.tolist()] == LABELS.tolist()
 
 
-def test_subset_materialises_the_same_values() -> None:
+def test_subset_keeps_values_labels_and_storage_dtype() -> None:
     part = scaled().subset(INDEX)
     assert part.features.dtype == torch.uint8
     assert torch.equal(part.take(torch.arange(3)).x, scaled().take(INDEX).x)
@@ -65,7 +65,7 @@ def test_subset_materialises_the_same_values() -> None:
     assert part.width == 3
 
 
-def test_in_memory_scales_once() -> None:
+def test_in_memory_applies_scaling_up_front() -> None:
     features = FEATURES.to(torch.int32)
     data = in_memory(features, LABELS, torch.tensor(0.5, dtype=torch.float64), torch.tensor([1.0, 2.0, 3.0]))
     assert data.features.dtype == torch.float32
@@ -74,12 +74,12 @@ def test_in_memory_scales_once() -> None:
     assert data.shift.item() == 0
 
 
-def test_in_memory_takes_ready_values_as_they_are() -> None:
+def test_in_memory_does_not_copy_float32_features_that_need_no_scaling() -> None:
     features = FEATURES.float()
     assert in_memory(features, None, torch.tensor(1.0), torch.tensor(0.0)).features is features
 
 
-def test_in_memory_leaves_narrow_types_beyond_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_in_memory_keeps_int16_features_when_float32_exceeds_the_memory_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(examples, "FLOAT32_LIMIT_BYTES", 47)
     half, features = torch.tensor(0.5, dtype=torch.float64), FEATURES.to(torch.int16)
     data = in_memory(features, LABELS, half, half)
@@ -88,7 +88,7 @@ def test_in_memory_leaves_narrow_types_beyond_the_limit(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
-def test_bytes_stay_bytes_and_are_scaled_as_they_are_read(dtype: torch.dtype) -> None:
+def test_uint8_features_are_stored_as_bytes_and_scaled_on_read(dtype: torch.dtype) -> None:
     features = torch.randint(256, (50, 33), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
     scale, shift = torch.tensor(1 / 255, dtype=torch.float64), torch.linspace(-1, 1, 33, dtype=torch.float64)
     data = in_memory(features, None, scale, shift)
@@ -102,26 +102,26 @@ def test_bytes_stay_bytes_and_are_scaled_as_they_are_read(dtype: torch.dtype) ->
 
 
 @pytest.mark.parametrize("index", [-1, 4])
-def test_rows_that_do_not_exist(index: int) -> None:
+def test_out_of_range_index_raises_index_error(index: int) -> None:
     for data in (scaled(), Examples(FEATURES.float())):
         with pytest.raises(IndexError):
             data.take(torch.tensor([0, index]))
 
 
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), float("-inf")])
-def test_mapped_values_are_checked_as_they_are_used(tmp_path: Path, bad: float) -> None:
+def test_non_finite_memory_mapped_values_raise_when_read(tmp_path: Path, bad: float) -> None:
     data = mapped(tmp_path, [[1, 2], [3, 4], [5, bad], [7, 8]])
     assert data.take(torch.tensor([3, 0])).x.tolist() == [[7, 8], [1, 2]]
-    sentence = f"row 2 of the mapped data holds the value {bad}: every feature must be a finite float32 number"
-    with pytest.raises(DataError, match=sentence):
+    message = f"Row 2 of the memory-mapped data contains {bad}, but all values must be finite float32 numbers"
+    with pytest.raises(DataError, match=message):
         data.take(torch.tensor([0, 2]))
-    with pytest.raises(DataError, match=sentence):
+    with pytest.raises(DataError, match=message):
         list(data.chunks(2))
-    with pytest.raises(DataError, match=sentence):
+    with pytest.raises(DataError, match=message):
         data.subset(torch.tensor([3, 2]))
 
 
-def test_a_mapped_subset_lies_in_memory(tmp_path: Path) -> None:
+def test_subset_of_memory_mapped_examples_is_loaded_into_memory(tmp_path: Path) -> None:
     part = mapped(tmp_path, [[1, 2], [3, 4]]).subset(torch.tensor([1]))
     assert not part.mapped
     assert part.features.tolist() == [[3, 4]]

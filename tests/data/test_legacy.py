@@ -36,28 +36,28 @@ def write_array(path: Path, name: str, array: np.ndarray) -> None:
 
 
 @pytest.mark.parametrize("suffix", [".npz", ".mat", ".pt", ".h5", ".parquet", ".csv", ".tra"])
-def test_only_current_rules_find_labels_in_another_file(tmp_path: Path, suffix: str) -> None:
+def test_only_the_current_loader_version_finds_a_separate_label_file(tmp_path: Path, suffix: str) -> None:
     write_array(path := tmp_path / f"x_train{suffix}", "array", X)
     write_array(tmp_path / f"y_train{suffix}", "y", Y)
     assert load_unscaled(str(path)).classes == 3
     assert load_unscaled(str(path), rules=3).classes == 0
 
 
-def test_earlier_rules_ignore_a_label_file_when_the_header_is_given(tmp_path: Path) -> None:
+def test_legacy_loader_ignores_a_label_file_when_the_header_is_given(tmp_path: Path) -> None:
     write_array(path := tmp_path / "x_train.csv", "x", X)
     write_array(tmp_path / "y_train.csv", "y", Y)
     assert load_unscaled(str(path), header="no").classes == 3
     assert load_unscaled(str(path), header="no", rules=3).classes == 0
 
 
-def test_earlier_rules_accept_an_unclear_matlab_layout(tmp_path: Path) -> None:
+def test_legacy_loader_accepts_an_ambiguous_matlab_layout(tmp_path: Path) -> None:
     write_array(path := tmp_path / "a.mat", "x", np.random.default_rng(0).random((6, 50, 2)))
     assert len(load_unscaled(str(path), rules=3).train) == 6
-    with pytest.raises(DataError, match="not clear where"):
+    with pytest.raises(DataError, match="Cannot determine which axis"):
         load_unscaled(str(path))
 
 
-def test_earlier_rules_round_a_folder_of_16_bit_images_to_bytes(tmp_path: Path) -> None:
+def test_legacy_loader_rounds_16_bit_images_to_bytes(tmp_path: Path) -> None:
     for index in range(2):
         Image.fromarray(np.full((4, 4), 1000 + index, np.uint16)).save(tmp_path / f"{index}.png")
     assert load_unscaled(str(tmp_path)).train.features.dtype == torch.float32

@@ -12,15 +12,15 @@ from anabranch.errors import UsageError
 BYTES = torch.tensor([[0, 51], [255, 102]], dtype=torch.uint8)
 
 
-def values(rule: Scale, train: Tensor, test: Tensor | None = None, *, mapped: bool = False) -> Tensor:
-    scaling = fit(rule, Examples(train, mapped=mapped))
+def scaled_values(method: Scale, train: Tensor, test: Tensor | None = None, *, mapped: bool = False) -> Tensor:
+    scaling = fit(method, Examples(train, mapped=mapped))
     part = Examples(train if test is None else test, mapped=mapped)
     return torch.cat([batch.x for batch in scaling.apply(part).chunks()])
 
 
 @pytest.mark.parametrize("mapped", [False, True])
 @pytest.mark.parametrize(
-    ("rule", "train", "expected"),
+    ("method", "train", "expected"),
     [
         ("auto", BYTES, [[0, 0.2], [1, 0.4]]),
         ("auto", torch.tensor([[0, 8], [16, 4]]), [[0, 0.5], [1, 0.25]]),
@@ -37,10 +37,12 @@ def values(rule: Scale, train: Tensor, test: Tensor | None = None, *, mapped: bo
         ("standard", BYTES[:, :1], [[-1], [1]]),
     ],
 )
-def test_rules_by_hand(rule: Scale, train: Tensor, expected: list[list[float]], mapped: bool) -> None:
-    found = values(rule, train, mapped=mapped)
-    assert found.dtype == torch.float32
-    assert torch.allclose(found, torch.tensor(expected, dtype=torch.float32), atol=1e-6)
+def test_scaling_methods_give_the_expected_values(
+    method: Scale, train: Tensor, expected: list[list[float]], mapped: bool
+) -> None:
+    result = scaled_values(method, train, mapped=mapped)
+    assert result.dtype == torch.float32
+    assert torch.allclose(result, torch.tensor(expected, dtype=torch.float32), atol=1e-6)
 
 
 TABLE = torch.tensor([[1.0, 100, 5], [3, 300, 5], [2, 150, 5]])
@@ -49,7 +51,7 @@ PIXELS = torch.arange(64 * 3).view(3, 64)
 
 @pytest.mark.parametrize("dtype", [torch.uint8, torch.int16, torch.int64, torch.float32, torch.float64])
 @pytest.mark.parametrize("mapped", [False, True])
-def test_auto_goes_by_the_numbers_and_not_by_their_type(dtype: torch.dtype, mapped: bool) -> None:
+def test_auto_scaling_depends_on_values_not_dtype(dtype: torch.dtype, mapped: bool) -> None:
     def scaled(stored: Tensor, *, pictures: bool = False) -> Tensor:
         train = Examples(stored.to(dtype), mapped=mapped)
         scaling = fit("auto", train, infer_data_kind(train, pictures=pictures))
@@ -65,7 +67,7 @@ def test_auto_goes_by_the_numbers_and_not_by_their_type(dtype: torch.dtype, mapp
     assert torch.allclose(scaled(PIXELS[:, :3], pictures=True), PIXELS[:, :3] / 255)
 
 
-def test_what_is_a_picture() -> None:
+def test_data_kind_is_inferred_as_images_only_for_square_rows_of_pixel_values() -> None:
     assert infer_data_kind(Examples(PIXELS), pictures=False) == "pictures"
     assert infer_data_kind(Examples(PIXELS / 255), pictures=False) == "pictures"
     for table in (PIXELS[:, :63], PIXELS + 200, PIXELS + 0.5, PIXELS - 1, PIXELS[:, :49]):
@@ -74,57 +76,57 @@ def test_what_is_a_picture() -> None:
 
 
 @pytest.mark.parametrize(
-    ("word", "first", "kind"), [("", 0, "pictures"), ("pixel", 1, "pictures"), ("", 400.5, "table")]
+    ("prefix", "first", "kind"), [("", 0, "pictures"), ("pixel", 1, "pictures"), ("", 400.5, "table")]
 )
-def test_names_tell_pictures_from_spectra(word: str, first: float, kind: str) -> None:
-    names = [f"{word}{first + at}" for at in range(64)]
+def test_column_names_distinguish_images_from_spectra(prefix: str, first: float, kind: str) -> None:
+    names = [f"{prefix}{first + i}" for i in range(64)]
     assert infer_data_kind(Examples(PIXELS), pictures=False, names=names) == kind
 
 
-def test_minmax_of_a_table_is_by_column() -> None:
+def test_minmax_scales_tables_per_column_and_images_globally() -> None:
     assert fit("minmax", Examples(TABLE), "table").apply(Examples(TABLE)).features.tolist()[2] == [0.5, 0.25, 0]
     assert fit("minmax", Examples(TABLE), "pictures").scale.ndim == 0
 
 
-def test_fitted_to_the_training_part_alone() -> None:
+def test_scaling_is_fitted_on_the_training_set_only() -> None:
     train, test = torch.tensor([[0.0], [2.0]]), torch.tensor([[3.0], [-1.0]])
-    assert values("minmax", train, test).tolist() == [[1.5], [-0.5]]
-    assert values("auto", train.short(), test.short()).tolist() == [[1.5], [-0.5]]
+    assert scaled_values("minmax", train, test).tolist() == [[1.5], [-0.5]]
+    assert scaled_values("auto", train.short(), test.short()).tolist() == [[1.5], [-0.5]]
 
 
-def test_all_bytes_stay_in_the_unit_interval() -> None:
+def test_auto_scaling_maps_the_byte_range_exactly_to_the_unit_interval() -> None:
     everything = torch.arange(256, dtype=torch.uint8).view(-1, 1)
     for mapped in (False, True):
-        found = values("auto", everything, mapped=mapped)
-        assert found.min() == 0
-        assert found.max() == 1
+        result = scaled_values("auto", everything, mapped=mapped)
+        assert result.min() == 0
+        assert result.max() == 1
 
 
 @pytest.mark.parametrize("offset", [0.0, 1e6])
-def test_standard_over_many_chunks(offset: float) -> None:
+def test_standardization_is_accurate_across_chunks_and_with_large_offsets(offset: float) -> None:
     x = torch.randn(9000, 3, generator=torch.Generator().manual_seed(1), dtype=torch.float64) * 2 + offset
     x[:, 2] = offset + 0.1  # constant, and no binary fraction
-    found = values("standard", x).double()
-    assert torch.allclose(found.mean(0), torch.zeros(3, dtype=torch.float64), atol=1e-6)
-    assert torch.allclose(found.var(0, correction=0), torch.tensor([1.0, 1, 0], dtype=torch.float64), atol=1e-5)
-    assert bool((found[:, 2] == 0).all())
+    result = scaled_values("standard", x).double()
+    assert torch.allclose(result.mean(0), torch.zeros(3, dtype=torch.float64), atol=1e-6)
+    assert torch.allclose(result.var(0, correction=0), torch.tensor([1.0, 1, 0], dtype=torch.float64), atol=1e-5)
+    assert bool((result[:, 2] == 0).all())
 
 
-def test_negative_integers_need_a_choice() -> None:
-    with pytest.raises(UsageError, match="integer features run from -3 to 7, and --scale auto takes no negative"):
+def test_auto_scaling_rejects_negative_integers() -> None:
+    with pytest.raises(UsageError, match=r"--scale auto does not support negative integers, .* from -3 to 7"):
         fit("auto", Examples(torch.tensor([[-3, 7]])))
 
 
-def test_unknown_rule() -> None:
-    with pytest.raises(UsageError, match=r"unknown scale 'min-max': did you mean 'minmax'\?"):
+def test_unknown_scaling_method_raises_with_a_suggestion() -> None:
+    with pytest.raises(UsageError, match=r"Unknown scale 'min-max'\. Did you mean 'minmax'\?"):
         fit(cast(Scale, "min-max"), Examples(BYTES))
 
 
-def test_brightness_is_that_of_the_stored_values() -> None:
+def test_display_brightness_undoes_per_feature_scaling() -> None:
     train = torch.tensor([[0.0, 100, 7], [20, 200, 7]])
-    for rule in ("standard", "minmax"):
-        scaling = fit(cast(Scale, rule), Examples(train), "table")
-        seen = scaling.brightness(next(iter(scaling.apply(Examples(train)).chunks())).x)
-        assert seen is not None
-        assert torch.allclose(seen, train.double() / 200, atol=1e-6)
-    assert fit("minmax", Examples(train)).brightness(train) is None  # one scale for all
+    for method in ("standard", "minmax"):
+        scaling = fit(cast(Scale, method), Examples(train), "table")
+        brightness = scaling.brightness(next(iter(scaling.apply(Examples(train)).chunks())).x)
+        assert brightness is not None
+        assert torch.allclose(brightness, train.double() / 200, atol=1e-6)
+    assert fit("minmax", Examples(train)).brightness(train) is None  # all features share one scale

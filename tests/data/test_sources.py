@@ -28,25 +28,25 @@ def save(path: Path, n: int = 10) -> str:
     return str(path)
 
 
-@pytest.mark.parametrize("found", [True, False])
-def test_digits_are_scikit_learns(found: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Wherever its file lies."""
-    if not found:
+@pytest.mark.parametrize("file_located", [True, False])
+def test_digits_equal_scikit_learn_digits(file_located: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The data are the same whether or not scikit-learn's data file can be located directly."""
+    if not file_located:
         monkeypatch.setattr("importlib.util.find_spec", Mock(return_value=None))
-    parts, theirs = SOURCES["digits"](), load_digits()
-    assert parts.train.features.tolist() == theirs.data.tolist()
+    parts, reference = SOURCES["digits"](), load_digits()
+    assert parts.train.features.tolist() == reference.data.tolist()
     assert parts.train.labels is not None
-    assert parts.train.labels.tolist() == theirs.target.tolist()
+    assert parts.train.labels.tolist() == reference.target.tolist()
     assert parts.image_shape == (8, 8)
 
 
 @pytest.mark.processes
-def test_digits_do_not_wait_for_scikit_learn() -> None:
+def test_loading_digits_does_not_import_scikit_learn() -> None:
     code = "import sys; from anabranch.data import load; load('digits'); sys.exit('sklearn' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
-def test_digits() -> None:
+def test_digits_are_split_and_scaled_to_the_unit_interval() -> None:
     dataset = load("digits")
     assert (len(dataset.train), len(dataset.test), dataset.classes) == (1438, 359, 10)
     assert dataset.image_shape == (8, 8)
@@ -56,7 +56,7 @@ def test_digits() -> None:
     check_unit_interval(dataset.train, "digits")
 
 
-def test_the_split_depends_on_the_seed_alone(tmp_path: Path) -> None:
+def test_train_test_split_is_determined_by_the_seed(tmp_path: Path) -> None:
     path = save(tmp_path / "a.npz", 50)
     one, again, other = (load(path, seed=seed, scale="none") for seed in (1, 1, 2))
     assert torch.equal(one.test.features, again.test.features)
@@ -66,60 +66,64 @@ def test_the_split_depends_on_the_seed_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("n", "fraction", "held_out"), [(10, 0.2, 2), (2, 0.001, 1), (2, 0.999, 1), (7, 0.5, 4)])
-def test_both_parts_have_examples(tmp_path: Path, n: int, fraction: float, held_out: int) -> None:
+def test_training_and_test_sets_are_nonempty_for_any_test_fraction(
+    tmp_path: Path, n: int, fraction: float, held_out: int
+) -> None:
     dataset = load(save(tmp_path / "a.npz", n), test_fraction=fraction)
     assert len(dataset.test) == held_out
     assert len(dataset.train) == n - held_out
 
 
-def test_the_validation_part_is_of_the_training_part(tmp_path: Path) -> None:
+def test_validation_set_is_split_from_the_training_set(tmp_path: Path) -> None:
     path = save(tmp_path / "a.npz", 50)
-    whole, held = (load(path, seed=1, scale="none", validation_fraction=part) for part in (0, 0.25))
-    assert (len(held.train), len(held.test)) == (30, 10)
-    both = torch.cat([held.train.features, held.test.features])
-    assert both.sort(0).values.tolist() == whole.train.features.sort(0).values.tolist()
+    full, validated = (load(path, seed=1, scale="none", validation_fraction=part) for part in (0, 0.25))
+    assert (len(validated.train), len(validated.test)) == (30, 10)
+    both = torch.cat([validated.train.features, validated.test.features])
+    assert both.sort(0).values.tolist() == full.train.features.sort(0).values.tolist()
     again, other = (load(path, seed=seed, scale="none", validation_fraction=0.25) for seed in (1, 2))
-    assert torch.equal(held.test.features, again.test.features)
-    assert not torch.equal(held.test.features, other.test.features)
+    assert torch.equal(validated.test.features, again.test.features)
+    assert not torch.equal(validated.test.features, other.test.features)
 
 
-def test_a_source_with_a_test_part_has_a_validation_part_too(tmp_path: Path) -> None:
-    whole = load(str(write_idx_folder(tmp_path)))
-    held = load(str(tmp_path), validation_fraction=0.2)
-    assert (len(held.train), len(held.test)) == (24, 6)
-    rows = [row.tolist() for row in held.test.features]
-    assert all(row in whole.train.features.tolist() for row in rows)
+def test_validation_set_is_split_from_training_data_even_with_a_predefined_test_set(tmp_path: Path) -> None:
+    full = load(str(write_idx_folder(tmp_path)))
+    validated = load(str(tmp_path), validation_fraction=0.2)
+    assert (len(validated.train), len(validated.test)) == (24, 6)
+    rows = [row.tolist() for row in validated.test.features]
+    assert all(row in full.train.features.tolist() for row in rows)
 
 
-def test_classes(tmp_path: Path) -> None:
+def test_class_count_is_inferred_and_can_be_overridden(tmp_path: Path) -> None:
     path = save(tmp_path / "a.npz")
     assert load(path).classes == 2
     assert load(path, classes=5).classes == 5
 
 
 @pytest.mark.parametrize(
-    ("highest", "n", "believed"), [(999, 10, True), (1000, 10, False), (2_000_000_000, 10, False), (2025, 2026, True)]
+    ("highest", "n", "accepted"), [(999, 10, True), (1000, 10, False), (2_000_000_000, 10, False), (2025, 2026, True)]
 )
-def test_labels_that_are_years_or_keys_are_no_classes(tmp_path: Path, highest: int, n: int, believed: bool) -> None:
+def test_implausibly_large_labels_require_an_explicit_class_count(
+    tmp_path: Path, highest: int, n: int, accepted: bool
+) -> None:
     y = np.zeros(n, int)
     y[n // 2] = highest
     np.savez(tmp_path / "a.npz", x=np.zeros((n, 2)), y=y)
     path = str(tmp_path / "a.npz")
-    if believed:
+    if accepted:
         assert load(path).classes == highest + 1
     else:
-        said = f"up to {highest:,}, but only 10 examples: number the classes from 0, or say how many .*: --classes"
-        with pytest.raises(DataError, match=said):
+        message = f"up to {highest:,}, but there are only 10 examples. Number the classes from 0, .* --classes"
+        with pytest.raises(DataError, match=message):
             load(path)
     assert load(path, classes=highest + 1).classes == highest + 1
     assert load(path, regression=True).classes == highest + 1
-    assert load_unscaled(path).classes == highest + 1  # of a few examples of many classes, to be judged
+    assert load_unscaled(path).classes == highest + 1  # evaluation data may have few examples
 
 
 @pytest.mark.parametrize(
-    ("y", "kept", "classes"),
+    ("y", "expected", "classes"),
     [
-        (np.array([3, 0, 2, 1]), [3, 0, 2, 1], 4),  # could number classes
+        (np.array([3, 0, 2, 1]), [3, 0, 2, 1], 4),  # these could be class indices
         (np.array([3, 0, -2, 1]), [3.0, 0.0, -2.0, 1.0], 0),
         (np.array([[3, 0], [0, 1], [2, 2], [1, 0]]), [[3.0, 0.0], [0.0, 1.0], [2.0, 2.0], [1.0, 0.0]], 0),
         (np.array([3.0, 0.0, 2.0, 1.0]), [3.0, 0.0, 2.0, 1.0], 0),
@@ -127,7 +131,9 @@ def test_labels_that_are_years_or_keys_are_no_classes(tmp_path: Path, highest: i
     ],
 )
 @pytest.mark.parametrize("kind", ["npz", "npy"])
-def test_targets_of_a_regression(tmp_path: Path, kind: str, y: Any, kept: list[Any], classes: int) -> None:
+def test_regression_targets_keep_their_values_and_shape(
+    tmp_path: Path, kind: str, y: Any, expected: list[Any], classes: int
+) -> None:
     x = np.arange(8.0).reshape(4, 2)
     if kind == "npz":
         np.savez(tmp_path / "a.npz", x=x, y=y, x_test=x, y_test=y)
@@ -139,23 +145,23 @@ def test_targets_of_a_regression(tmp_path: Path, kind: str, y: Any, kept: list[A
     labels = dataset.train.labels
     assert labels is not None
     assert labels.is_floating_point() == (y.dtype.kind == "f")
-    found = labels.tolist()
-    assert found == kept if kind == "npz" else all(row in kept for row in found)
+    loaded = labels.tolist()
+    assert loaded == expected if kind == "npz" else all(row in expected for row in loaded)
 
 
-def test_labels_that_are_not_used_are_told_of() -> None:
-    with pytest.warns(Notice, match="digits has labels of its own: 'last' is not used"):
+def test_labels_option_for_a_builtin_dataset_is_ignored_with_a_warning() -> None:
+    with pytest.warns(Notice, match="Ignoring labels 'last', because the dataset digits has fixed labels"):
         load("digits", labels="last")
 
 
-def test_test_targets_are_of_the_kind_of_the_others(tmp_path: Path) -> None:
+def test_float_test_targets_make_integer_training_targets_float(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=np.eye(3), y=[1, 2, 0], x_test=np.eye(3), y_test=[0.5, 1, 2])
     dataset = load(str(tmp_path / "a.npz"), regression=True)
     assert dataset.train.labels is not None
     assert dataset.train.labels.is_floating_point()
 
 
-def test_folder_of_idx_files(tmp_path: Path) -> None:
+def test_idx_folder_is_loaded_and_scaled_by_255(tmp_path: Path) -> None:
     dataset = load(str(write_idx_folder(tmp_path)))
     assert (len(dataset.train), len(dataset.test), dataset.image_shape) == (30, 10, (4, 4))
     assert next(dataset.train.chunks()).x.max() <= 1
@@ -164,14 +170,18 @@ def test_folder_of_idx_files(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", ["", "mnist"])
-def test_mnist_in_the_data_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str) -> None:
+def test_mnist_is_loaded_from_the_anabranch_data_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, folder: str
+) -> None:
     write_idx_folder(tmp_path / folder)
     monkeypatch.setenv("ANABRANCH_DATA", str(tmp_path))
     assert len(load("mnist").train) == 30
 
 
 @pytest.mark.parametrize("name", ["ex4data1.mat", "coursera_digits/ex4data1_u8.mat"])
-def test_coursera_digits_in_the_data_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+def test_coursera_digits_are_loaded_from_the_anabranch_data_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
     (tmp_path / name).parent.mkdir(exist_ok=True)
     scipy.io.savemat(tmp_path / name, {"X": np.zeros((20, 400)), "y": np.arange(20) % 10 + 1})
     monkeypatch.setenv("ANABRANCH_DATA", str(tmp_path))
@@ -180,120 +190,132 @@ def test_coursera_digits_in_the_data_folder(tmp_path: Path, monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("is_set", [True, False])
-def test_coursera_digits_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_set: bool) -> None:
+def test_missing_coursera_digits_raise_with_setup_instructions(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_set: bool
+) -> None:
     monkeypatch.setenv("ANABRANCH_DATA", str(tmp_path) if is_set else "")
     where = f"there is no ex4data1.mat in {tmp_path}" if is_set else "ANABRANCH_DATA is not set"
-    with pytest.raises(UsageError, match=re.escape(f"no licensed mirror, and {where}: set ANABRANCH_DATA to a folder")):
+    with pytest.raises(
+        UsageError, match=re.escape(f"{where}, and the file has no licensed mirror to download from. Set")
+    ):
         load("coursera-digits")
 
 
 @pytest.mark.parametrize("name", ["mnist", "coursera-digits"])
-def test_data_folder_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+def test_nonexistent_anabranch_data_directory_raises_usage_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
     gone = tmp_path / "gone"
     monkeypatch.setenv("ANABRANCH_DATA", str(gone))
-    with pytest.raises(UsageError, match=re.escape(f"ANABRANCH_DATA is set to {gone}, which is no folder: create it")):
+    with pytest.raises(UsageError, match=re.escape(f"ANABRANCH_DATA is {gone}, which is not a directory. Create it")):
         load(name)
 
 
 @pytest.mark.parametrize(
-    ("name", "sentence"),
+    ("name", "message"),
     [
-        ("mnits", "unknown data set 'mnits': did you mean 'mnist'?"),
-        ("digit", "unknown data set 'digit': did you mean 'digits'?"),
-        ("zzzz", "unknown data set 'zzzz': choose one of: coursera-digits, digits, mnist."),
-        ("", "unknown data set '': choose one of: coursera-digits, digits, mnist."),
-        ("gone.npz", "there is no data at gone.npz: give the path of an existing file or folder."),
-        ("./gone", "there is no data at gone: give the path of an existing file or folder."),
-        ("a.doc", "a.doc has no known file type: use .csv, .tsv, .tab, "),
-        ("folder", "the folder folder is empty: give one with IDX files "),
+        ("mnits", "Unknown dataset 'mnits'. Did you mean 'mnist'?"),
+        ("digit", "Unknown dataset 'digit'. Did you mean 'digits'?"),
+        ("zzzz", "Unknown dataset 'zzzz'. Choose one of: coursera-digits, digits, mnist."),
+        ("", "Unknown dataset ''. Choose one of: coursera-digits, digits, mnist."),
+        ("gone.npz", "Data path gone.npz does not exist. Pass an existing file or directory."),
+        ("./gone", "Data path gone does not exist. Pass an existing file or directory."),
+        ("a.doc", "Cannot determine the file type of a.doc. Use one of .csv, .tsv, .tab, "),
+        ("folder", "Folder folder is empty. Pass a folder with IDX files "),
     ],
 )
-def test_unknown_names_and_paths(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, sentence: str) -> None:
+def test_unknown_dataset_name_or_unusable_path_raises_usage_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, message: str
+) -> None:
     monkeypatch.chdir(tmp_path)
     Path("a.doc").touch()
     Path("folder").mkdir()
-    with pytest.raises(UsageError, match=f"^{re.escape(sentence)}"):
+    with pytest.raises(UsageError, match=f"^{re.escape(message)}"):
         load(name)
 
 
 @pytest.mark.parametrize(
-    ("options", "sentence"),
+    ("options", "message"),
     [
-        ({"test_fraction": 0.0}, "the test fraction is 0.0: it must be above 0 and below 1."),
-        ({"test_fraction": 1.0}, "the test fraction is 1.0: it must be above 0 and below 1."),
-        ({"test_fraction": float("nan")}, "the test fraction is nan: it must be above 0 and below 1."),
-        ({"validation_fraction": 1.5}, "the validation fraction is 1.5: it must be above 0 and below 1."),
-        ({"scale": "standart"}, "unknown scale 'standart': did you mean 'standard'?"),
-        ({"classes": 0}, "the number of classes is 0: it must be 1 or more."),
+        ({"test_fraction": 0.0}, "The test fraction must be above 0 and below 1, got 0.0."),
+        ({"test_fraction": 1.0}, "The test fraction must be above 0 and below 1, got 1.0."),
+        ({"test_fraction": float("nan")}, "The test fraction must be above 0 and below 1, got nan."),
+        ({"validation_fraction": 1.5}, "The validation fraction must be above 0 and below 1, got 1.5."),
+        ({"scale": "standart"}, "Unknown scale 'standart'. Did you mean 'standard'?"),
+        ({"classes": 0}, "The number of classes must be at least 1, got 0."),
     ],
 )
-def test_wrong_options(tmp_path: Path, options: dict[str, Any], sentence: str) -> None:
-    with pytest.raises(UsageError, match=f"^{re.escape(sentence)}$"):
+def test_invalid_load_options_raise_usage_error(tmp_path: Path, options: dict[str, Any], message: str) -> None:
+    with pytest.raises(UsageError, match=f"^{re.escape(message)}$"):
         load(save(tmp_path / "a.npz"), **options)
 
 
 @pytest.mark.parametrize("kind", ["i8", "u1"])
-def test_pictures_of_whole_numbers_are_floating_point_for_a_program(tmp_path: Path, kind: str) -> None:
-    pictures = np.arange(40 * 16).reshape(40, 4, 4) % 241
-    np.savez(tmp_path / "a.npz", x=pictures.astype(kind), y=np.arange(40) % 2)
-    found, narrow = (load(str(tmp_path / "a.npz"), narrow=narrow).train for narrow in (False, True))
-    assert found.features.dtype == (torch.uint8 if kind == "u1" else torch.float32)
+def test_int64_images_become_float32_unless_narrow_storage_is_requested(tmp_path: Path, kind: str) -> None:
+    images = np.arange(40 * 16).reshape(40, 4, 4) % 241
+    np.savez(tmp_path / "a.npz", x=images.astype(kind), y=np.arange(40) % 2)
+    loaded, narrow = (load(str(tmp_path / "a.npz"), narrow=narrow).train for narrow in (False, True))
+    assert loaded.features.dtype == (torch.uint8 if kind == "u1" else torch.float32)
     assert narrow.features.dtype == torch.uint8
-    assert float(found.take(torch.arange(32)).x.max()) == (1 if kind == "i8" else pytest.approx(240 / 255))
+    assert float(loaded.take(torch.arange(32)).x.max()) == (1 if kind == "i8" else pytest.approx(240 / 255))
 
 
-def test_float64_stay_as_precise_as_they_are(tmp_path: Path) -> None:
+def test_float64_features_are_loaded_without_loss_of_precision(tmp_path: Path) -> None:
     x = np.random.default_rng(0).random((30, 3))
     np.savez(tmp_path / "a.npz", x=x, y=np.arange(30) % 2)
-    found = load(str(tmp_path / "a.npz"), scale="none", dtype=torch.float64).train.take(torch.arange(24), torch.float64)
-    assert {tuple(row) for row in found.x.tolist()} < {tuple(row) for row in x.tolist()}
+    loaded = load(str(tmp_path / "a.npz"), scale="none", dtype=torch.float64).train.take(
+        torch.arange(24), torch.float64
+    )
+    assert {tuple(row) for row in loaded.x.tolist()} < {tuple(row) for row in x.tolist()}
 
 
 @pytest.mark.parametrize(("rules", "n"), [(3, 10), (2, 40)])
-def test_runs_go_on_with_the_rows_that_they_had(tmp_path: Path, rules: Rules, n: int) -> None:
-    """Rows that begin with the sign of a comment were passed over once."""
-    rows = "".join(f"{'A#%@'[at % 4]},{at / 8}\n" for at in range(40))
+def test_loader_version_decides_whether_rows_starting_with_a_comment_character_are_kept(
+    tmp_path: Path, rules: Rules, n: int
+) -> None:
+    """Earlier releases skipped these rows, and their runs must resume with the same data."""
+    rows = "".join(f"{'A#%@'[i % 4]},{i / 8}\n" for i in range(40))
     (tmp_path / "signs.csv").write_text(f"sign,ink\n{rows}")
     with pytest.warns(Notice):
-        found = load(str(tmp_path / "signs.csv"), labels="none" if rules == 3 else None, rules=rules)
-    assert len(found.train) + len(found.test) == n
+        loaded = load(str(tmp_path / "signs.csv"), labels="none" if rules == 3 else None, rules=rules)
+    assert len(loaded.train) + len(loaded.test) == n
 
 
 @pytest.mark.parametrize(
     ("names", "rules", "kind"),
     [("pixel{}", 2, "pictures"), ("{}x7", 2, "pictures"), ("question {}", 3, "pictures"), ("question {}", 2, "table")],
 )
-def test_a_square_number_of_columns_is_a_picture_if_they_are_called_so(
+def test_square_column_count_means_images_only_with_pixel_names_or_the_legacy_loader(
     tmp_path: Path, names: str, rules: Rules, kind: str
 ) -> None:
     x = np.random.default_rng(0).integers(0, 2, (40, 64)) * np.array([[80, *[1] * 63]])
     head = ",".join(["age" if names.startswith("q") else names.format(0), *map(names.format, range(1, 64)), "label"])
     np.savetxt(tmp_path / "a.csv", np.column_stack([x, np.arange(40) % 2]), "%d", ",", header=head, comments="")
-    found = load(str(tmp_path / "a.csv"), rules=rules)
-    assert found.preparation is not None
-    assert found.preparation.kind == kind
+    loaded = load(str(tmp_path / "a.csv"), rules=rules)
+    assert loaded.preparation is not None
+    assert loaded.preparation.kind == kind
 
 
-def test_a_run_is_no_data(tmp_path: Path) -> None:
+def test_run_directory_passed_as_data_raises_usage_error(tmp_path: Path) -> None:
     for name in ("config.toml", "steps.jsonl", "samples.png"):
         (tmp_path / name).touch()
-    with pytest.raises(UsageError, match=r"is the folder of a run, which holds no data: .* anabranch export "):
+    with pytest.raises(UsageError, match=r"is a run directory\. .* anabranch export "):
         load(str(tmp_path))
 
 
-def test_classes_without_labels(tmp_path: Path) -> None:
+def test_classes_option_for_unlabeled_data_raises_usage_error(tmp_path: Path) -> None:
     np.save(tmp_path / "a.npy", np.zeros((4, 2)))
     assert load(str(tmp_path / "a.npy")).classes == 0
-    with pytest.raises(UsageError, match=r"3 classes were asked for, but .* has no labels: leave classes out"):
+    with pytest.raises(UsageError, match=r"classes=3, but .* has no class labels\. Remove the classes option"):
         load(str(tmp_path / "a.npy"), classes=3)
 
 
-def test_the_catalogue_is_complete() -> None:
+def test_builtin_datasets_are_coursera_digits_digits_and_mnist() -> None:
     assert sorted(SOURCES) == ["coursera-digits", "digits", "mnist"]
 
 
 @needs_real_data
-def test_real_mnist() -> None:
+def test_real_mnist_has_the_known_sizes_labels_and_mean() -> None:
     dataset = load("mnist")
     assert (len(dataset.train), len(dataset.test), dataset.classes) == (60_000, 10_000, 10)
     assert dataset.image_shape == (28, 28)
@@ -304,18 +326,18 @@ def test_real_mnist() -> None:
 
 
 @needs_real_data
-def test_real_coursera_digits() -> None:
+def test_real_coursera_digits_are_balanced_and_upright() -> None:
     dataset = load("coursera-digits")
     assert (len(dataset.train), len(dataset.test), dataset.classes) == (4000, 1000, 10)
     labels = torch.cat([part.labels for part in (dataset.train, dataset.test) if part.labels is not None])
     assert labels.bincount().tolist() == [500] * 10
-    # A written one is taller than wide: only upright images of it have more ink in the middle columns than rows.
+    # The digit 1 is taller than wide, so an upright image has more ink in its middle columns than in its middle rows.
     ones = dataset.train.features[dataset.train.labels == 1].mean(0).view(20, 20)
     assert ones[:, 8:12].sum() > 1.5 * ones[8:12].sum()
 
 
-@pytest.mark.parametrize("take", [torch.empty, np.empty])
-def test_data_that_are_too_large_are_said_to_be(take: Callable[[int], object]) -> None:
-    said = "^there is not enough memory to read pictures: use a machine"
-    with pytest.raises(UsageError, match=said), report_out_of_memory("pictures"):
-        take(10**15)
+@pytest.mark.parametrize("allocate", [torch.empty, np.empty])
+def test_allocation_failure_is_reported_as_usage_error(allocate: Callable[[int], object]) -> None:
+    message = "^Not enough memory to read photos. Use a machine"
+    with pytest.raises(UsageError, match=message), report_out_of_memory("photos"):
+        allocate(10**15)

@@ -25,8 +25,8 @@ class Items(Dataset[Any]):
         return self.items[index]
 
 
-class Picture:
-    """Like a PIL image: numpy can read it, and it is nothing else."""
+class FakeImage:
+    """Stand-in for a PIL image, which supports only conversion to a NumPy array."""
 
     def __init__(self, value: int) -> None:
         self.pixels = np.full((2, 3), value, np.uint8)
@@ -42,10 +42,10 @@ class Stream(IterableDataset[Any]):
 
 class NoLoop(TensorDataset):
     def __getitem__(self, index: int) -> Any:
-        raise AssertionError("tensors must be taken whole")
+        raise AssertionError("the tensors must be used directly, without indexing")
 
 
-def test_tensors_are_taken_whole() -> None:
+def test_tensor_dataset_is_converted_without_indexing_items() -> None:
     dataset = from_torch(NoLoop(X, Y), NoLoop(X[:2], Y[:2]))
     assert torch.equal(dataset.train.features, X)
     assert dataset.train.labels is not None
@@ -53,7 +53,7 @@ def test_tensors_are_taken_whole() -> None:
     assert (len(dataset.test), dataset.classes, dataset.name) == (2, 3, "custom")
 
 
-def test_without_labels_and_test_part() -> None:
+def test_unlabeled_dataset_is_split_by_test_fraction() -> None:
     dataset = from_torch(TensorDataset(X), test_fraction=0.5)
     assert (len(dataset.train), len(dataset.test), dataset.classes) == (3, 3, 0)
 
@@ -67,21 +67,21 @@ def test_without_labels_and_test_part() -> None:
         [(x.bfloat16().requires_grad_(), y) for x, y in zip(X, Y, strict=True)],
     ],
 )
-def test_items_of_many_kinds(items: list[Any]) -> None:
+def test_tensor_array_and_list_items_give_the_same_data(items: list[Any]) -> None:
     dataset = from_torch(Items(*items), Items(*items))
     assert torch.equal(dataset.train.features, X)
     assert dataset.test.labels is not None
     assert torch.equal(dataset.test.labels, Y)
 
 
-def test_pictures_are_scaled_and_keep_their_shape() -> None:
-    dataset = from_torch(Items((Picture(204), 0), (Picture(51), 1)), Items((Picture(255), 1)), name="pictures")
+def test_image_items_are_scaled_and_keep_their_shape() -> None:
+    dataset = from_torch(Items((FakeImage(204), 0), (FakeImage(51), 1)), Items((FakeImage(255), 1)), name="pictures")
     assert dataset.image_shape == (2, 3)
     assert torch.allclose(next(dataset.train.chunks()).x, torch.tensor([[0.8], [0.2]]).expand(2, 6))
     assert next(dataset.test.chunks()).x.tolist() == [[1.0] * 6]
 
 
-def test_single_items_and_subsets() -> None:
+def test_unlabeled_items_and_subsets_are_supported() -> None:
     assert from_torch(Items(*X)).classes == 0
     assert from_torch(Items(*((x,) for x in X))).classes == 0
     part = from_torch(Subset(TensorDataset(X, Y), [4, 1]), TensorDataset(X, Y))
@@ -89,34 +89,36 @@ def test_single_items_and_subsets() -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "kind", "sentence"),
+    ("data", "kind", "message"),
     [
-        (Stream(), UsageError, "the training part of toy is a Stream without a length: use a map-style data set."),
-        (Items(), DataError, "the training part of toy is empty: it needs at least one example."),
-        (TensorDataset(X[:0], Y[:0]), DataError, "toy is empty (shape [0, 4])"),
+        (Stream(), UsageError, "Cannot use Stream as the training set of toy, because it has no fixed length."),
+        (Items(), DataError, "No examples in the training set of toy. Provide at least one."),
+        (TensorDataset(X[:0], Y[:0]), DataError, "No data in toy (shape [0, 4])"),
         (
             TensorDataset(X, Y, Y),
             DataError,
-            "the training part of toy holds 3 tensors: it must hold features, or features and labels.",
+            "Expected a TensorDataset of (x) or (x, y), but the training set of toy has 3 tensors.",
         ),
         (
             Items((X[0], 1), (X[0, :3], 1)),
             DataError,
-            "item 1 of the training part of toy has shape [3] but item 0 has [4]: all items need the same shape.",
+            "Item 1 of the training set of toy has shape [3], but item 0 has shape [4].",
         ),
-        (Items((X[0], 1), X[1]), DataError, "the training part of toy has 2 items but 1 labels: label every item"),
+        (Items((X[0], 1), X[1]), DataError, "Only 1 of the 2 items in the training set of toy have labels."),
         (
             Items((X[0], 1, 2)),
             DataError,
-            "item 0 of the training part of toy has 3 fields: items must be x or (x, y).",
+            "Item 0 of the training set of toy has 3 fields. Items must be x or (x, y).",
         ),
-        (Items((X[0], "cat"), (X[1], "dog")), DataError, "the label array of toy holds values of type <U3"),
-        (Items((X[0], 0.5), (X[1], 1.0)), DataError, "row 0 of the label array of toy has the label 0.5"),
-        (Items((X[0], Y), (X[1], Y)), DataError, "the label array of toy has shape [2, 6]: labels must be [n]"),
-        (Items(1.0, 2.0), DataError, "the feature array of toy has shape [2]: features must be [n, features]"),
-        (Items((X[0], -1), (X[1], 1)), DataError, "row 0 of toy has the label -1"),
+        (Items((X[0], "cat"), (X[1], "dog")), DataError, "Unsupported dtype <U3 in the label array of toy"),
+        (Items((X[0], 0.5), (X[1], 1.0)), DataError, "Row 0 of the label array of toy has the label 0.5"),
+        (Items((X[0], Y), (X[1], Y)), DataError, "[n], one per row, but the label array of toy has shape [2, 6]"),
+        (Items(1.0, 2.0), DataError, "[n, features] or [n, height, width], but the feature array of toy has shape [2]"),
+        (Items((X[0], -1), (X[1], 1)), DataError, "Row 0 of toy has the label -1"),
     ],
 )
-def test_data_sets_that_cannot_be_used(data: Dataset[Any], kind: type[Exception], sentence: str) -> None:
-    with pytest.raises(kind, match=re.escape(sentence)):
+def test_unsupported_or_malformed_torch_dataset_is_rejected(
+    data: Dataset[Any], kind: type[Exception], message: str
+) -> None:
+    with pytest.raises(kind, match=re.escape(message)):
         from_torch(data, name="toy")

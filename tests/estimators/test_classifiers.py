@@ -1,4 +1,4 @@
-"""`MLPClassifier` and `DBNClassifier`: what they learn, that they are `anabranch train`, and how they go on."""
+"""`MLPClassifier` and `DBNClassifier`: accuracy, equivalence with `anabranch train`, and `partial_fit`."""
 
 import copy
 from pathlib import Path
@@ -24,9 +24,11 @@ DBN = DBNClassifier((8, 6), pretrain_iter=2, max_iter=4, batch_size=5, random_st
 both = pytest.mark.parametrize("classifier", [MLP, DBN], ids=["MLP", "DBN"])
 
 
-def assert_same_bits(one: Classifier, other: Classifier) -> None:
-    for mine, its in zip([*one.coefs_, *one.intercepts_], [*other.coefs_, *other.intercepts_], strict=True):
-        np.testing.assert_array_equal(mine, its)
+def assert_bitwise_equal(first: Classifier, second: Classifier) -> None:
+    for actual, reference in zip(
+        [*first.coefs_, *first.intercepts_], [*second.coefs_, *second.intercepts_], strict=True
+    ):
+        np.testing.assert_array_equal(actual, reference)
 
 
 @pytest.mark.slow
@@ -41,7 +43,7 @@ def assert_same_bits(one: Classifier, other: Classifier) -> None:
     ],
     ids=lambda each: repr(each).replace("\n", ""),
 )
-def test_labels_of_any_type_are_learnt(classifier: Classifier) -> None:
+def test_classifiers_learn_string_labels_and_give_consistent_probabilities(classifier: Classifier) -> None:
     fitted = clone(classifier).fit(CLOUDS, NAMES)
     assert fitted.classes_.tolist() == ["ape", "bear", "cat"]
     assert fitted.score(CLOUDS, NAMES) > 0.95
@@ -52,7 +54,7 @@ def test_labels_of_any_type_are_learnt(classifier: Classifier) -> None:
 
 
 @both
-def test_what_was_learnt_is_where_scikit_learn_has_it(classifier: Classifier) -> None:
+def test_fitted_attributes_follow_scikit_learn_conventions(classifier: Classifier) -> None:
     fitted = clone(classifier).fit(CLOUDS, NUMBERS)
     hidden = list(fitted.hidden_layer_sizes)
     assert [w.shape for w in fitted.coefs_] == list(zip([12, *hidden], [*hidden, 3], strict=True))
@@ -68,15 +70,26 @@ def as_array(rows: Any) -> Array:
 
 
 COMMON = ["--data", "digits", "--batch-size", "50", "--seed", "7", "--threads", "1"]
-ONE = ["--model", "mlp:64-12-10", "--epochs", "2", "--early-epochs", "0", "--learning-rate", "0.2", "--penalty", "0.1"]
-TWO = ["--model", "dbn:64-12-9", "--epochs", "2", "--finetune-epochs", "2", "--finetune-dropout", "0.2"]
-TWO += ["--finetune-batch-size", "50"]
-THREE = [*TWO, "--pretraining", "denoising", "--corruption", "0.2"]
+MLP_ARGS = [
+    "--model",
+    "mlp:64-12-10",
+    "--epochs",
+    "2",
+    "--early-epochs",
+    "0",
+    "--learning-rate",
+    "0.2",
+    "--penalty",
+    "0.1",
+]
+DBN_ARGS = ["--model", "dbn:64-12-9", "--epochs", "2", "--finetune-epochs", "2", "--finetune-dropout", "0.2"]
+DBN_ARGS += ["--finetune-batch-size", "50"]
+DENOISING_ARGS = [*DBN_ARGS, "--pretraining", "denoising", "--corruption", "0.2"]
 RUNS: list[tuple[list[str], Classifier]] = [
-    (ONE, MLPClassifier((12,), max_iter=2, learning_rate=0.2, alpha=0.1)),
-    ([*TWO, "--persistent"], DBNClassifier((12, 9), pretrain_iter=2, max_iter=2, dropout=0.2, persistent=True)),
+    (MLP_ARGS, MLPClassifier((12,), max_iter=2, learning_rate=0.2, alpha=0.1)),
+    ([*DBN_ARGS, "--persistent"], DBNClassifier((12, 9), pretrain_iter=2, max_iter=2, dropout=0.2, persistent=True)),
     (
-        THREE,
+        DENOISING_ARGS,
         DBNClassifier((12, 9), pretrain_iter=2, max_iter=2, dropout=0.2, pretraining="denoising", corruption=0.2),
     ),
 ]
@@ -84,7 +97,9 @@ RUNS: list[tuple[list[str], Classifier]] = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("options", "classifier"), RUNS, ids=["MLP", "DBN", "denoising"])
-def test_they_are_the_same_training_as_the_command(options: list[str], classifier: Classifier, tmp_path: Path) -> None:
+def test_fit_gives_the_same_weights_as_the_train_command(
+    options: list[str], classifier: Classifier, tmp_path: Path
+) -> None:
     parallel = ["--workers", "2", "--strategy", "averaging", "--every", "4"]
     assert main(["train", *COMMON, *options, *parallel, "--out", str(tmp_path / "run")]) == 0
     data = load("digits", seed=7)
@@ -92,11 +107,11 @@ def test_they_are_the_same_training_as_the_command(options: list[str], classifie
     fitted = clone(classifier).set_params(workers=2, strategy=Averaging(every=4), batch_size=50, random_state=7)
     fitted.fit(as_array(data.train), labels)
     tensors = load_file(tmp_path / "run" / "model.safetensors")
-    kept = [tensor.numpy() for name, tensor in tensors.items() if "rbms" not in name]
-    learnt = [*(w.T for w in fitted.coefs_), *fitted.intercepts_]
-    assert len(kept) >= len(learnt)
-    for mine in learnt:
-        assert any(np.array_equal(mine, its) for its in kept)
+    saved = [tensor.numpy() for name, tensor in tensors.items() if "rbms" not in name]
+    fitted_weights = [*(w.T for w in fitted.coefs_), *fitted.intercepts_]
+    assert len(saved) >= len(fitted_weights)
+    for actual in fitted_weights:
+        assert any(np.array_equal(actual, reference) for reference in saved)
 
 
 @pytest.mark.slow
@@ -113,18 +128,18 @@ def test_they_are_the_same_training_as_the_command(options: list[str], classifie
     ids=str,
 )
 @both
-def test_partial_fits_give_the_bits_of_a_fit(classifier: Classifier, options: dict[str, Any]) -> None:
-    whole = clone(classifier).set_params(schedule="constant", **options).fit(CLOUDS, NAMES)
-    parts = clone(classifier).set_params(**options)
+def test_repeated_partial_fit_is_bitwise_identical_to_fit(classifier: Classifier, options: dict[str, Any]) -> None:
+    full_fit = clone(classifier).set_params(schedule="constant", **options).fit(CLOUDS, NAMES)
+    incremental = clone(classifier).set_params(**options)
     for number in range(4):
-        parts.partial_fit(CLOUDS, NAMES, classes=None if number else ["cat", "bear", "ape"])
-    assert_same_bits(whole, parts)
-    assert parts.loss_curve_ == whole.loss_curve_
-    assert parts.n_iter_ == 4
+        incremental.partial_fit(CLOUDS, NAMES, classes=None if number else ["cat", "bear", "ape"])
+    assert_bitwise_equal(full_fit, incremental)
+    assert incremental.loss_curve_ == full_fit.loss_curve_
+    assert incremental.n_iter_ == 4
 
 
 @both
-def test_partial_fit_goes_on_after_a_fit_and_takes_other_data(classifier: Classifier) -> None:
+def test_partial_fit_continues_after_fit_on_different_data(classifier: Classifier) -> None:
     fitted = clone(classifier).set_params(max_iter=40).fit(CLOUDS, NAMES)
     before = [w.copy() for w in fitted.coefs_]
     fitted.set_params(learning_rate=0.1).partial_fit(CLOUDS[:17], NAMES[:17]).partial_fit(csr_matrix(CLOUDS), NAMES)
@@ -134,7 +149,7 @@ def test_partial_fit_goes_on_after_a_fit_and_takes_other_data(classifier: Classi
 
 
 @pytest.mark.parametrize(("first", "then"), [("float32", "float64"), ("float64", "bf16-mixed"), ("input", "float32")])
-def test_partial_fits_keep_the_type_of_the_weights(first: Arithmetic, then: Arithmetic) -> None:
+def test_partial_fit_keeps_the_dtype_of_the_weights(first: Arithmetic, then: Arithmetic) -> None:
     classifier = MLPClassifier((5,), dtype=first, random_state=0).partial_fit(CLOUDS, NAMES, classes=np.unique(NAMES))
     (kind,) = {array.dtype for array in (*classifier.coefs_, *classifier.intercepts_)}
     before = [array.copy() for array in classifier.coefs_]
@@ -144,26 +159,27 @@ def test_partial_fits_keep_the_type_of_the_weights(first: Arithmetic, then: Arit
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_other_workers_than_before_begin_without_momentum(workers: int) -> None:
-    """And the same ones with it."""
-    one = clone(MLP).set_params(momentum=0.9).partial_fit(CLOUDS, NAMES, classes=NAMES)
-    forgetful = copy.deepcopy(one)
-    forgetful._going_on = None
-    for each in (one, forgetful):
+def test_partial_fit_resets_momentum_only_when_the_worker_count_changes(workers: int) -> None:
+    first = clone(MLP).set_params(momentum=0.9).partial_fit(CLOUDS, NAMES, classes=NAMES)
+    without_state = copy.deepcopy(first)
+    without_state._going_on = None  # the attribute name is stored in pickles
+    for each in (first, without_state):
         each.set_params(workers=workers).partial_fit(CLOUDS, NAMES)
-    same = all(np.array_equal(mine, its) for mine, its in zip(one.coefs_, forgetful.coefs_, strict=True))
+    same = all(
+        np.array_equal(actual, reference) for actual, reference in zip(first.coefs_, without_state.coefs_, strict=True)
+    )
     assert same == (workers == 2)
 
 
 @both
-def test_sparse_rows_give_the_same_bits(classifier: Classifier) -> None:
+def test_sparse_and_dense_input_give_bitwise_identical_results(classifier: Classifier) -> None:
     sparse = np.where(CLOUDS > 0.5, CLOUDS, 0)
     dense, rows = (clone(classifier).fit(x, NAMES) for x in (sparse, csr_matrix(sparse)))
-    assert_same_bits(dense, rows)
+    assert_bitwise_equal(dense, rows)
     np.testing.assert_array_equal(dense.predict_proba(csr_matrix(sparse)), rows.predict_proba(sparse))
 
 
-def test_pretrained_machines_are_estimators() -> None:
+def test_pretrained_dbn_layers_are_usable_bernoulli_rbm_estimators() -> None:
     fitted = clone(DBN).set_params(max_iter=1, learning_rate=1e-9).fit(CLOUDS, NAMES)
     first, second = fitted.rbms_
     assert isinstance(first, BernoulliRBM)
@@ -177,15 +193,15 @@ def test_pretrained_machines_are_estimators() -> None:
     assert fitted.pretrain_curves_[0][1] < fitted.pretrain_curves_[0][0]
 
 
-def test_a_tolerance_ends_training() -> None:
+def test_tol_stops_training_when_the_error_stops_improving() -> None:
     fitted = clone(MLP).set_params(max_iter=50, tol=0.9).fit(CLOUDS, NAMES)
     assert fitted.n_iter_ == 4  # three epochs in which the error did not fall to a tenth
-    other = clone(DBN).set_params(max_iter=50, tol=0.9).fit(CLOUDS, NAMES)
-    assert other.n_iter_ == 4
+    second = clone(DBN).set_params(max_iter=50, tol=0.9).fit(CLOUDS, NAMES)
+    assert second.n_iter_ == 4
 
 
-def test_a_tolerance_watches_the_network_without_dropout(capsys: pytest.CaptureFixture[str]) -> None:
-    """A randomly thinned one has another error each time, drawn from a stream that nobody seeds."""
+def test_tol_monitors_the_error_without_dropout(capsys: pytest.CaptureFixture[str]) -> None:
+    """With dropout, the monitored error would depend on an unseeded RNG and differ between fits."""
     epochs = []
     for _ in range(2):
         fitted = clone(DBN).set_params(dropout=0.5, max_iter=8, tol=0.05, verbose=1).fit(CLOUDS, NAMES)
@@ -196,7 +212,7 @@ def test_a_tolerance_watches_the_network_without_dropout(capsys: pytest.CaptureF
 
 
 @both
-def test_verbose_prints_a_line_an_epoch(classifier: Classifier, capsys: pytest.CaptureFixture[str]) -> None:
+def test_verbose_prints_one_line_per_epoch(classifier: Classifier, capsys: pytest.CaptureFixture[str]) -> None:
     fitted = clone(classifier).set_params(verbose=1, workers=2).fit(CLOUDS, NAMES)
     lines = capsys.readouterr().out.splitlines()
     name, layers = type(fitted).__name__, len(getattr(fitted, "rbms_", []))
@@ -206,14 +222,14 @@ def test_verbose_prints_a_line_an_epoch(classifier: Classifier, capsys: pytest.C
 
 
 @both
-def test_no_file_is_written(classifier: Classifier, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fitting_writes_no_files(classifier: Classifier, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     clone(classifier).fit(CLOUDS, NAMES).partial_fit(CLOUDS, NAMES)
     assert list(tmp_path.iterdir()) == []
 
 
 @both
-def test_the_global_generators_are_left_alone(classifier: Classifier) -> None:
+def test_fit_and_predict_do_not_change_global_rng_state(classifier: Classifier) -> None:
     before, stream = torch.random.get_rng_state(), np.random.get_state(legacy=False)
     clone(classifier).fit(CLOUDS, NAMES).partial_fit(CLOUDS, NAMES).predict(CLOUDS)
     assert torch.equal(torch.random.get_rng_state(), before)

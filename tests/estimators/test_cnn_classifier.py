@@ -1,4 +1,4 @@
-"""`CNNClassifier`: pictures in every form, the bits of `anabranch train --model cnn`, and how it goes on."""
+"""`CNNClassifier`: input forms, equivalence with `anabranch train --model cnn`, and continued training."""
 
 from pathlib import Path
 from typing import Any
@@ -18,19 +18,19 @@ from anabranch.data import load
 from anabranch.strategies import Averaging
 from anabranch.utils.notices import Notice
 
-_CHANCE = np.random.RandomState(3)
+_RNG = np.random.RandomState(3)
 NUMBERS = np.arange(90) % 3
-PICTURES = np.clip(_CHANCE.normal(0.3, 0.1, (90, 8, 8)), 0, 1).astype(np.float32)
-for _number, _picture in zip(NUMBERS, PICTURES, strict=True):
-    _picture[2 * _number + 1 : 2 * _number + 3, 1:7] += 0.4  # a bar, lower from class to class
-ROWS = PICTURES.reshape(90, 64)
+IMAGES = np.clip(_RNG.normal(0.3, 0.1, (90, 8, 8)), 0, 1).astype(np.float32)
+for _number, _image in zip(NUMBERS, IMAGES, strict=True):
+    _image[2 * _number + 1 : 2 * _number + 3, 1:7] += 0.4  # a bar whose height depends on the class
+ROWS = IMAGES.reshape(90, 64)
 NAMES = np.array(["high", "middle", "low"])[NUMBERS]
 CNN = CNNClassifier("conv4@3-max2-8", max_iter=4, batch_size=10, random_state=5)
 
 
-def assert_same_bits(one: CNNClassifier, other: CNNClassifier) -> None:
-    for mine, its in zip([*one.coefs_, *one.intercepts_], [*other.coefs_, *other.intercepts_], strict=True):
-        np.testing.assert_array_equal(mine, its)
+def assert_bitwise_equal(one: CNNClassifier, other: CNNClassifier) -> None:
+    for actual, reference in zip([*one.coefs_, *one.intercepts_], [*other.coefs_, *other.intercepts_], strict=True):
+        np.testing.assert_array_equal(actual, reference)
 
 
 @pytest.mark.parametrize(
@@ -43,28 +43,28 @@ def assert_same_bits(one: CNNClassifier, other: CNNClassifier) -> None:
     ],
     ids=str,
 )
-def test_it_tells_pictures_apart(options: dict[str, Any]) -> None:
-    fitted = clone(CNN).set_params(max_iter=15, **options).fit(PICTURES, NAMES)
-    assert fitted.score(PICTURES, NAMES) > 0.95
-    np.testing.assert_allclose(fitted.predict_proba(PICTURES).sum(1), 1, atol=1e-6)
+def test_cnn_learns_to_classify_images_with_various_layers(options: dict[str, Any]) -> None:
+    fitted = clone(CNN).set_params(max_iter=15, **options).fit(IMAGES, NAMES)
+    assert fitted.score(IMAGES, NAMES) > 0.95
+    np.testing.assert_allclose(fitted.predict_proba(IMAGES).sum(1), 1, atol=1e-6)
 
 
-def test_pictures_in_every_form_are_the_same_pictures() -> None:
+def test_flat_tensor_list_and_sparse_images_give_identical_weights() -> None:
     fitted = clone(CNN).fit(ROWS, NAMES)
     assert (fitted.image_shape_, fitted.n_features_in_) == ((1, 8, 8), 64)
     assert fitted.model_ == "cnn:1x8x8-conv4@3-max2-8-3"
     assert [each.shape for each in fitted.coefs_] == [(4, 1, 3, 3), (36, 8), (8, 3)]
-    for x in (PICTURES, PICTURES[:, None], torch.from_numpy(PICTURES), PICTURES.tolist(), csr_matrix(ROWS)):
-        assert_same_bits(fitted, clone(CNN).fit(x, NAMES))
+    for x in (IMAGES, IMAGES[:, None], torch.from_numpy(IMAGES), IMAGES.tolist(), csr_matrix(ROWS)):
+        assert_bitwise_equal(fitted, clone(CNN).fit(x, NAMES))
         np.testing.assert_allclose(fitted.predict_proba(x), fitted.predict_proba(ROWS), atol=1e-6)
 
 
-def test_shapes_are_said_where_nothing_tells_them() -> None:
+def test_image_shape_parameter_equals_passing_reshaped_images() -> None:
     wide = clone(CNN).set_params(image_shape=(4, 16)).fit(ROWS, NAMES)
     assert wide.image_shape_ == (1, 4, 16)
-    assert_same_bits(wide, clone(CNN).fit(ROWS.reshape(90, 4, 16), NAMES))
-    colour = clone(CNN).fit(ROWS.reshape(90, 4, 4, 4), NAMES)
-    assert_same_bits(colour, clone(CNN).set_params(image_shape=(-1, 4, 4)).fit(ROWS, NAMES))
+    assert_bitwise_equal(wide, clone(CNN).fit(ROWS.reshape(90, 4, 16), NAMES))
+    color = clone(CNN).fit(ROWS.reshape(90, 4, 4, 4), NAMES)
+    assert_bitwise_equal(color, clone(CNN).set_params(image_shape=(-1, 4, 4)).fit(ROWS, NAMES))
 
 
 def as_array(rows: Any) -> Array:
@@ -83,7 +83,7 @@ def as_array(rows: Any) -> Array:
     ],
     ids=["one worker", "augmented, two workers"],
 )
-def test_it_is_the_same_training_as_the_command(
+def test_fit_gives_the_same_weights_as_the_train_command(
     layers: str, options: list[str], parameters: dict[str, Any], tmp_path: Path
 ) -> None:
     common = ["--data", "digits", "--batch-size", "50", "--seed", "7", "--threads", "1", "--early-epochs", "0"]
@@ -94,91 +94,93 @@ def test_it_is_the_same_training_as_the_command(
     strategy = Averaging(every=4) if "workers" in parameters else "averaging"
     fitted = CNNClassifier(layers, max_iter=2, batch_size=50, random_state=7, strategy=strategy, **parameters)
     fitted.fit(as_array(data.train), labels)
-    kept = load_file(tmp_path / "run" / "model.safetensors")
-    learnt = [*(w.T if w.ndim == 2 else w for w in fitted.coefs_), *fitted.intercepts_]
-    assert len(kept) == len(learnt)
-    for mine in learnt:
-        assert any(np.array_equal(mine, its) for its in kept.values())
+    saved = load_file(tmp_path / "run" / "model.safetensors")
+    fitted_weights = [*(w.T if w.ndim == 2 else w for w in fitted.coefs_), *fitted.intercepts_]
+    assert len(saved) == len(fitted_weights)
+    for actual in fitted_weights:
+        assert any(np.array_equal(actual, reference) for reference in saved.values())
 
 
-def test_partial_fits_give_the_bits_of_a_fit() -> None:
+def test_repeated_partial_fit_is_bitwise_identical_to_fit() -> None:
     augmented = clone(CNN).set_params(augment="shift=1", schedule="constant", workers=2)
-    whole, parts = clone(augmented).fit(PICTURES, NAMES), clone(augmented)
+    full_fit, incremental = clone(augmented).fit(IMAGES, NAMES), clone(augmented)
     for _ in range(4):
-        parts.partial_fit(PICTURES, NAMES, classes=np.unique(NAMES))
-    assert_same_bits(whole, parts)
+        incremental.partial_fit(IMAGES, NAMES, classes=np.unique(NAMES))
+    assert_bitwise_equal(full_fit, incremental)
 
 
-def test_sparse_pictures_are_augmented_alike() -> None:
+def test_sparse_and_dense_images_are_augmented_identically() -> None:
     augmented = clone(CNN).set_params(augment="digits,shift=1")
-    assert_same_bits(clone(augmented).fit(ROWS, NAMES), clone(augmented).fit(csr_matrix(ROWS), NAMES))
+    assert_bitwise_equal(clone(augmented).fit(ROWS, NAMES), clone(augmented).fit(csr_matrix(ROWS), NAMES))
     assert not np.array_equal(clone(augmented).fit(ROWS, NAMES).coefs_[0], clone(CNN).fit(ROWS, NAMES).coefs_[0])
 
 
-def test_a_file_keeps_it(tmp_path: Path) -> None:
-    fitted = clone(CNN).fit(PICTURES, NAMES)
+def test_saved_and_loaded_cnn_predicts_and_trains_identically(tmp_path: Path) -> None:
+    fitted = clone(CNN).fit(IMAGES, NAMES)
     fitted.save(tmp_path / "cnn.safetensors")
     again = CNNClassifier.load(tmp_path / "cnn.safetensors")
-    np.testing.assert_array_equal(again.predict_proba(PICTURES), fitted.predict_proba(PICTURES))
-    assert_same_bits(fitted.partial_fit(PICTURES, NAMES), again.partial_fit(PICTURES, NAMES))
+    np.testing.assert_array_equal(again.predict_proba(IMAGES), fitted.predict_proba(IMAGES))
+    assert_bitwise_equal(fitted.partial_fit(IMAGES, NAMES), again.partial_fit(IMAGES, NAMES))
 
 
-def test_it_goes_on_and_stops_early() -> None:
+def test_warm_start_continues_with_early_stopping_and_rejects_changed_layers() -> None:
     fitted = clone(CNN).set_params(warm_start=True, early_stopping=True, validation_fraction=0.2)
-    first = fitted.fit(PICTURES, NAMES).best_validation_score_
-    assert fitted.fit(PICTURES, NAMES).best_validation_score_ >= first
+    first = fitted.fit(IMAGES, NAMES).best_validation_score_
+    assert fitted.fit(IMAGES, NAMES).best_validation_score_ >= first
     assert len(fitted.loss_curve_) == 8
-    with pytest.raises(ValueError, match=r"goes on with cnn:1x8x8-conv4@3-max2-8-3, not cnn:1x8x8-4-3: leave layers"):
-        fitted.set_params(layers="4").fit(PICTURES, NAMES)
+    with pytest.raises(ValueError, match=r"fitted model cnn:1x8x8-conv4@3-max2-8-3, got cnn:1x8x8-4-3\. Restore"):
+        fitted.set_params(layers="4").fit(IMAGES, NAMES)
 
 
-def test_several_labels_and_searches() -> None:
-    several = np.stack([NUMBERS == 0, NUMBERS > 0], axis=1).astype(int)
-    assert clone(CNN).set_params(max_iter=15).fit(PICTURES, several).score(PICTURES, several) > 0.9
+def test_cnn_supports_multilabel_targets_and_cross_validation() -> None:
+    multilabel = np.stack([NUMBERS == 0, NUMBERS > 0], axis=1).astype(int)
+    assert clone(CNN).set_params(max_iter=15).fit(IMAGES, multilabel).score(IMAGES, multilabel) > 0.9
     wider = clone(CNN).set_params(layers="conv8@3-max2-32", max_iter=20)
-    assert cross_val_score(wider, PICTURES, NAMES, cv=2).min() > 0.9
+    assert cross_val_score(wider, IMAGES, NAMES, cv=2).min() > 0.9
 
 
-WRONG: list[tuple[dict[str, Any], tuple[int, ...], str]] = [
-    ({}, (576, 10), r"rows of 10 features, and .* give image_shape=\(height, width\) or \(channels.*, or use MLPC"),
-    ({}, (30, 192), r"give image_shape=\(3, 8, 8\), or"),
-    ({}, (90, 8, 8, 1), "but those of X are 8 x 8 x 1: move the channels to the front, as numpy.moveaxis"),
-    ({}, (90, 2, 2, 4, 4), r"X has 5 dimensions: give \[n, height, width\] or"),
-    ({"image_shape": (8, 9)}, (90, 64), r"image_shape is \(8, 9\), but X has 64 features: give the shape"),
-    ({"image_shape": (4, 16)}, (90, 8, 8), r"image_shape is \(4, 16\), but X has pictures \(1, 8, 8\): leave"),
-    ({"image_shape": 8}, (90, 64), r"image_shape is 8: give \(height, width\) or"),
-    ({"layers": (8, 8)}, (90, 64), r"layers is \(8, 8\): give a text, such as 'conv"),
-    ({"layers": "conv8"}, (90, 64), r"layers is 'conv8': part 1, 'conv8' is no layer: write conv32@5, "),
-    ({"layers": "8x8-conv8@3"}, (90, 64), r"the shape of the pictures goes into image_shape\."),
-    ({"layers": "conv8@9"}, (90, 64), r"conv8@9, has filters of 9 by 9 pixels, but what it gets is 8 by 8: use"),
-    ({"augment": "shift=8"}, (90, 64), r"augment would move pictures of 8 x 8 pixels by up to 8, out of sight: use"),
-    ({"augment": "shft=1"}, (90, 64), r"unknown term of augment 'shft': did you mean 'shift'\?"),
-    ({"augment": True}, (90, 64), r"augment is True: give a text, such as 'digits'"),
+INVALID: list[tuple[dict[str, Any], tuple[int, ...], str]] = [
+    ({}, (576, 10), r"from 10 features\. Pass image_shape=\(height, width\) or \(channels.*, or use MLPC"),
+    ({}, (30, 192), r"Pass image_shape=\(3, 8, 8\), or"),
+    ({}, (90, 8, 8, 1), "images of X are 8 x 8 x 1. Move the channels first, for example with numpy.moveaxis"),
+    ({}, (90, 2, 2, 4, 4), r"X has 5 dimensions\. Pass images of shape \[n, height, width\] or"),
+    ({"image_shape": (8, 9)}, (90, 64), r"image_shape=\(8, 9\) does not match the 64 features of X"),
+    ({"image_shape": (4, 16)}, (90, 8, 8), r"image_shape is \(4, 16\), but X has images of shape \(1, 8, 8\)"),
+    ({"image_shape": 8}, (90, 64), r"image_shape must be \(height, width\) or .*, got 8"),
+    ({"layers": (8, 8)}, (90, 64), r"layers must be a string such as 'conv.*, got \(8, 8\)"),
+    ({"layers": "conv8"}, (90, 64), r"Invalid layers 'conv8': .*1.*'conv8'.* conv32@5, "),
+    ({"layers": "8x8-conv8@3"}, (90, 64), r"includes an image shape\. Pass the shape as image_shape"),
+    ({"layers": "conv8@9"}, (90, 64), r"conv8@9.* 9 x 9.* 8 x 8"),
+    ({"augment": "shift=8"}, (90, 64), r"augment would shift images of 8 x 8 pixels by up to 8 pixels, completely out"),
+    ({"augment": "shft=1"}, (90, 64), r"Unknown augment transform 'shft'\. Did you mean 'shift'\?"),
+    ({"augment": True}, (90, 64), r"augment must be a string such as 'digits'.*, got True"),
 ]
 
 
-@pytest.mark.parametrize(("parameters", "shape", "sentence"), WRONG, ids=lambda each: str(each)[:40])
-def test_what_cannot_be_is_one_sentence(parameters: dict[str, Any], shape: tuple[int, ...], sentence: str) -> None:
-    x = np.resize(PICTURES, shape)
-    with pytest.raises(ValueError, match=sentence) as caught:
+@pytest.mark.parametrize(("parameters", "shape", "message"), INVALID, ids=lambda each: str(each)[:40])
+def test_invalid_parameter_or_input_shape_raises_one_line_value_error(
+    parameters: dict[str, Any], shape: tuple[int, ...], message: str
+) -> None:
+    x = np.resize(IMAGES, shape)
+    with pytest.raises(ValueError, match=message) as caught:
         clone(CNN).set_params(**parameters).fit(x, np.resize(NAMES, len(x)))
     assert "\n" not in str(caught.value)
     assert "--" not in str(caught.value)
 
 
-def test_pictures_of_another_shape_are_not_what_it_has_learnt() -> None:
-    fitted = clone(CNN).fit(PICTURES, NAMES)
-    with pytest.raises(ValueError, match=r"X has pictures \(1, 4, 16\), but fit saw \(1, 8, 8\): give the same"):
-        fitted.predict(PICTURES.reshape(90, 4, 16))
-    with pytest.raises(ValueError, match=r"X has pictures \(1, 4, 16\), but fit saw \(1, 8, 8\): give the same"):
+def test_image_shape_different_from_fit_raises_value_error() -> None:
+    fitted = clone(CNN).fit(IMAGES, NAMES)
+    with pytest.raises(ValueError, match=r"X has images of shape \(1, 4, 16\), but .* fitted on shape \(1, 8, 8\)"):
+        fitted.predict(IMAGES.reshape(90, 4, 16))
+    with pytest.raises(ValueError, match=r"X has images of shape \(1, 4, 16\), but .* fitted on shape \(1, 8, 8\)"):
         fitted.set_params(warm_start=True, image_shape=(4, 16)).fit(ROWS, NAMES)
 
 
-def test_outputs_among_the_layers_are_told() -> None:
-    with pytest.warns(Notice, match="layers ends with 3 units, as many as there are classes: the outputs come after"):
-        clone(CNN).set_params(layers="conv4@3-3").fit(PICTURES, NAMES)
+def test_last_hidden_layer_with_one_unit_per_class_triggers_a_warning() -> None:
+    with pytest.warns(Notice, match="layers ends with 3 units, which equals the number of classes"):
+        clone(CNN).set_params(layers="conv4@3-3").fit(IMAGES, NAMES)
 
 
-def test_bytes_are_to_be_scaled_as_pictures() -> None:
-    with pytest.warns(Notice, match=r"^X runs from 0 to 255, .*: bring all pixels to \[0, 1\] alike, as X / 255 does"):
-        clone(CNN).fit((PICTURES / PICTURES.max() * 255).astype(np.uint8), NAMES)
+def test_unscaled_uint8_images_trigger_a_warning() -> None:
+    with pytest.warns(Notice, match=r"^The values of X range from 0 to 255, .*: scale all pixels .* X / 255"):
+        clone(CNN).fit((IMAGES / IMAGES.max() * 255).astype(np.uint8), NAMES)

@@ -1,4 +1,4 @@
-"""Early stopping: what is held out, when training ends, and which weights are kept."""
+"""Early stopping: the validation split, the stopping epoch and the restored weights."""
 
 from typing import Any
 
@@ -16,12 +16,12 @@ from anabranch.strategies import Averaging
 
 MLP = MLPClassifier((8,), max_iter=60, batch_size=5, random_state=5, early_stopping=True, validation_fraction=0.25)
 DBN = DBNClassifier((8,), pretrain_iter=2, max_iter=60, batch_size=5, random_state=5, early_stopping=True)
-HELD = train_test_split(np.arange(60), test_size=15, random_state=5, stratify=NUMBERS)[1]
-"""What `MLP` holds out."""
+VALIDATION_ROWS = train_test_split(np.arange(60), test_size=15, random_state=5, stratify=NUMBERS)[1]
+"""Indices of the examples that `MLP` holds out for validation."""
 
-# Labels that nobody can learn, but for the examples themselves: scores go up and down.
+# Random labels can only be memorized, so the validation score fluctuates.
 NOISE = np.random.RandomState(2).randint(0, 3, 60)
-NOISY_HELD = train_test_split(np.arange(60), test_size=15, random_state=5, stratify=NOISE)[1]
+NOISE_VALIDATION_ROWS = train_test_split(np.arange(60), test_size=15, random_state=5, stratify=NOISE)[1]
 
 
 @pytest.mark.slow
@@ -38,52 +38,52 @@ NOISY_HELD = train_test_split(np.arange(60), test_size=15, random_state=5, strat
     ],
     ids=str,
 )
-def test_the_best_weights_are_kept(options: dict[str, Any]) -> None:
+def test_weights_of_the_best_validation_epoch_are_restored(options: dict[str, Any]) -> None:
     fitted = clone(MLP).set_params(**options).fit(CLOUDS, NOISE)
     scores = fitted.validation_scores_
     assert len(scores) == fitted.n_iter_ == len(fitted.loss_curve_)
     assert fitted.best_validation_score_ == max(scores)
-    assert fitted.score(CLOUDS[NOISY_HELD], NOISE[NOISY_HELD]) == pytest.approx(max(scores))
+    assert fitted.score(CLOUDS[NOISE_VALIDATION_ROWS], NOISE[NOISE_VALIDATION_ROWS]) == pytest.approx(max(scores))
     assert fitted.best_loss_ is None
 
 
-def test_training_ends_when_the_score_no_longer_rises() -> None:
-    for patience, given in ((10, None), (4, 4)):
-        fitted = clone(MLP).set_params(n_iter_no_change=given).fit(CLOUDS, NOISE)
+def test_training_stops_n_iter_no_change_epochs_after_the_best_score() -> None:
+    for patience, n_iter_no_change in ((10, None), (4, 4)):
+        fitted = clone(MLP).set_params(n_iter_no_change=n_iter_no_change).fit(CLOUDS, NOISE)
         scores = fitted.validation_scores_
         assert fitted.n_iter_ == scores.index(max(scores)) + 1 + patience < 60
     assert clone(MLP).set_params(n_iter_no_change=np.inf, max_iter=30).fit(CLOUDS, NOISE).n_iter_ == 30
 
 
-def test_a_small_rise_does_not_count() -> None:
+def test_improvement_below_tol_does_not_reset_patience() -> None:
     assert clone(MLP).set_params(n_iter_no_change=3, tol=1.0).fit(CLOUDS, NAMES).n_iter_ == 4
 
 
-def test_what_is_held_out_is_not_trained_on() -> None:
-    """Nothing changes if those examples are others, as long as their classes are right or wrong as before."""
+def test_validation_examples_are_not_used_for_training() -> None:
+    """Changing the validation examples changes the validation scores but not the training loss."""
     other = CLOUDS.copy()
-    other[HELD] = 0.5
+    other[VALIDATION_ROWS] = 0.5
     options = {"max_iter": 3, "n_iter_no_change": np.inf}
     one, two = (clone(MLP).set_params(**options).fit(x, NAMES) for x in (CLOUDS, other))
     assert one.loss_curve_ == two.loss_curve_
     assert one.validation_scores_ != two.validation_scores_
 
 
-def test_every_class_is_held_out_in_its_share() -> None:
+def test_validation_split_is_stratified() -> None:
     labels = torch.tensor([0] * 80 + [1] * 20)
-    trained, held = split_validation_indices(labels, 0.1, 0)
-    assert np.bincount(labels[held]).tolist() == [8, 2]
-    assert sorted([*trained, *held]) == list(range(100))
+    train, validation = split_validation_indices(labels, 0.1, 0)
+    assert np.bincount(labels[validation]).tolist() == [8, 2]
+    assert sorted([*train, *validation]) == list(range(100))
 
 
-@pytest.mark.parametrize("labels", [[0] * 30 + [1], list(range(10)) * 3], ids=["one of a kind", "many classes"])
-def test_few_examples_are_held_out_by_chance(labels: list[int]) -> None:
-    trained, held = split_validation_indices(torch.tensor(labels), 0.1, 0)
-    assert len(held) == (4 if len(labels) == 31 else 3)
-    assert len(trained) + len(held) == len(labels)
+@pytest.mark.parametrize("labels", [[0] * 30 + [1], list(range(10)) * 3], ids=["singleton class", "many classes"])
+def test_validation_split_has_the_requested_size_when_stratification_is_impossible(labels: list[int]) -> None:
+    train, validation = split_validation_indices(torch.tensor(labels), 0.1, 0)
+    assert len(validation) == (4 if len(labels) == 31 else 3)
+    assert len(train) + len(validation) == len(labels)
 
 
-def test_a_dbn_and_sparse_rows() -> None:
+def test_dbn_stops_early_with_dense_and_sparse_input() -> None:
     fitted = clone(DBN).fit(CLOUDS, NAMES)
     assert fitted.best_validation_score_ == max(fitted.validation_scores_) == 1
     assert fitted.n_iter_ < 60
@@ -91,7 +91,7 @@ def test_a_dbn_and_sparse_rows() -> None:
     np.testing.assert_array_equal(sparse.coefs_[0], fitted.coefs_[0])
 
 
-def test_a_warm_start_ends_no_worse_than_it_began() -> None:
+def test_warm_start_keeps_previous_weights_when_the_score_does_not_improve() -> None:
     fitted = clone(MLP).set_params(warm_start=True).fit(CLOUDS, NAMES)
     before, scores = fitted.coefs_[0].copy(), fitted.validation_scores_
     assert fitted.best_validation_score_ == 1
@@ -101,7 +101,7 @@ def test_a_warm_start_ends_no_worse_than_it_began() -> None:
     assert len(fitted.validation_scores_) == len(scores) + 2
 
 
-def test_without_it_there_are_no_scores() -> None:
+def test_validation_scores_are_none_without_early_stopping_and_after_partial_fit() -> None:
     fitted = clone(MLP).set_params(early_stopping=False, max_iter=3).fit(CLOUDS, NAMES)
     assert (fitted.validation_scores_, fitted.best_validation_score_) == (None, None)
     assert fitted.best_loss_ == min(fitted.loss_curve_)
@@ -109,8 +109,8 @@ def test_without_it_there_are_no_scores() -> None:
     assert again.validation_scores_ is None
 
 
-def test_patience_without_early_stopping() -> None:
-    """`tol` then watches the RMS error, for three epochs unless more are asked for."""
+def test_n_iter_no_change_applies_to_training_error_without_early_stopping() -> None:
+    """`tol` then monitors the RMS error, with a default patience of three epochs."""
     options = {"early_stopping": False, "tol": 0.9}
     assert clone(MLP).set_params(**options).fit(CLOUDS, NAMES).n_iter_ == 4
     assert clone(MLP).set_params(**options, n_iter_no_change=6).fit(CLOUDS, NAMES).n_iter_ == 7

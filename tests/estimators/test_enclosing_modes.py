@@ -1,4 +1,4 @@
-"""Estimators give the same bits under the program's torch modes, and in threads."""
+"""Estimators give bitwise identical results under the caller's torch modes and in threads."""
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -34,7 +34,9 @@ def expected() -> list[Any]:
 
 
 @pytest.mark.parametrize("mode", [torch.inference_mode, partial(torch.autocast, "cpu"), partial(torch.device, "meta")])
-def test_enclosing_mode_does_not_change_predictions(mode: Callable[[], Any], expected: list[Any]) -> None:
+def test_inference_mode_autocast_and_default_device_do_not_change_predictions(
+    mode: Callable[[], Any], expected: list[Any]
+) -> None:
     with mode():
         assert [fit_and_predict(make) for make in ESTIMATORS] == expected
 

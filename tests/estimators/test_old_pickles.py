@@ -40,7 +40,7 @@ def load_without_newer_attributes(estimator):
     ],
     ids=lambda estimator: type(estimator).__name__,
 )
-def test_missing_attributes_are_restored(estimator, tmp_path):
+def test_attributes_missing_from_an_old_pickle_are_restored(estimator, tmp_path):
     attributes, parameters = set(vars(estimator.fit(X, Y))), estimator.get_params()
     loaded = load_without_newer_attributes(estimator)
     assert set(vars(loaded)) == attributes
@@ -49,7 +49,7 @@ def test_missing_attributes_are_restored(estimator, tmp_path):
     loaded.partial_fit(X, Y).set_params(verbose=0).fit(X, Y).save(tmp_path / "saved")
 
 
-def test_subclass_gets_the_parameters_of_its_base():
+def test_old_pickle_of_a_subclass_gets_the_missing_base_class_parameters():
     assert load_without_newer_attributes(Subclass()).fit(X, Y).steps == "plain"
 
 
@@ -57,7 +57,7 @@ def test_current_pickle_keeps_its_parameters():
     assert pickle.loads(pickle.dumps(MLPClassifier())).steps == "auto"
 
 
-def test_strategy_and_rule_without_newer_fields_get_their_defaults():
+def test_old_pickled_strategy_and_optimizer_get_defaults_for_new_fields():
     strategy = Averaging(Rule("sgd", 0.1), every=2)
     del vars(strategy)["take_part"], vars(strategy.rule)["clip_norm"]
     loaded = load_without_newer_attributes(MLPClassifier((4,), max_iter=1, workers=2, strategy=strategy))

@@ -1,4 +1,4 @@
-"""Files of estimators: the same bits after a round trip, no pickle, and one sentence for what is no such file."""
+"""Saving and loading estimators: exact round trips without pickle, and clear errors for invalid files."""
 
 import json
 import pickle
@@ -27,13 +27,13 @@ MLP = MLPClassifier((6,), max_iter=2, random_state=3, workers=2, strategy=Averag
 DBN = DBNClassifier([6, 5], pretrain_iter=1, max_iter=2, random_state=3)
 
 
-def there_and_back(estimator: Any, path: Path) -> Any:
+def save_and_load(estimator: Any, path: Path) -> Any:
     estimator.save(path)
     return type(estimator).load(path)
 
 
 def assert_equal(one: Any, other: Any) -> None:
-    """To the bit, types included."""
+    """Assert recursively that values and types are identical."""
     assert type(one) is type(other)
     match one:
         case np.ndarray():
@@ -44,8 +44,8 @@ def assert_equal(one: Any, other: Any) -> None:
             assert torch.equal(one, other)
         case list() | tuple():
             assert len(one) == len(other)
-            for mine, its in zip(one, other, strict=True):
-                assert_equal(mine, its)
+            for actual, reference in zip(one, other, strict=True):
+                assert_equal(actual, reference)
         case dict():
             assert one.keys() == other.keys()
             for key in one:
@@ -61,115 +61,115 @@ def assert_equal(one: Any, other: Any) -> None:
 
 
 STREAM = np.random.RandomState(5)
-LEARNT: dict[str, Callable[[], Any]] = {
+FACTORIES: dict[str, Callable[[], Any]] = {
     "RBM": lambda: clone(RBM).fit(PATTERNS),
-    "RBM in parts": lambda: clone(RBM).set_params(random_state=STREAM).partial_fit(PATTERNS).partial_fit(PATTERNS),
+    "RBM partial_fit": lambda: clone(RBM).set_params(random_state=STREAM).partial_fit(PATTERNS).partial_fit(PATTERNS),
     "MLP": lambda: clone(MLP).fit(CLOUDS, NAMES),
-    "MLP in parts": lambda: clone(MLP).partial_fit(CLOUDS, NAMES.astype(object), classes=NAMES.astype(object)),
-    "MLP of bools": lambda: clone(MLP).fit(CLOUDS, NUMBERS == 1),
+    "MLP partial_fit": lambda: clone(MLP).partial_fit(CLOUDS, NAMES.astype(object), classes=NAMES.astype(object)),
+    "MLP boolean labels": lambda: clone(MLP).fit(CLOUDS, NUMBERS == 1),
     "DBN": lambda: clone(DBN).fit(CLOUDS, NUMBERS.astype(np.float32)),
-    "nothing learnt": lambda: clone(DBN),
+    "unfitted": lambda: clone(DBN),
 }
 
 
-@pytest.mark.parametrize("learnt", LEARNT.values(), ids=LEARNT)
-def test_all_that_an_estimator_has_comes_back(learnt: Callable[[], Any], tmp_path: Path) -> None:
-    estimator = learnt()
-    again = there_and_back(estimator, tmp_path / "kept")
-    assert again is not estimator
-    assert_equal(vars(again), vars(estimator))
+@pytest.mark.parametrize("make_estimator", FACTORIES.values(), ids=FACTORIES)
+def test_save_and_load_restore_all_attributes(make_estimator: Callable[[], Any], tmp_path: Path) -> None:
+    estimator = make_estimator()
+    loaded = save_and_load(estimator, tmp_path / "kept")
+    assert loaded is not estimator
+    assert_equal(vars(loaded), vars(estimator))
     assert [path.name for path in tmp_path.iterdir()] == ["kept"]
 
 
-def test_predictions_are_the_same_bits(tmp_path: Path) -> None:
+def test_loaded_classifier_gives_bitwise_identical_predictions(tmp_path: Path) -> None:
     for classifier in (clone(MLP), clone(DBN)):
-        again = there_and_back(classifier.fit(CLOUDS, NAMES), tmp_path / "kept")
-        np.testing.assert_array_equal(again.predict_proba(CLOUDS), classifier.predict_proba(CLOUDS))
-        np.testing.assert_array_equal(again.predict(CLOUDS), classifier.predict(CLOUDS))
+        loaded = save_and_load(classifier.fit(CLOUDS, NAMES), tmp_path / "kept")
+        np.testing.assert_array_equal(loaded.predict_proba(CLOUDS), classifier.predict_proba(CLOUDS))
+        np.testing.assert_array_equal(loaded.predict(CLOUDS), classifier.predict(CLOUDS))
 
 
-def test_what_goes_on_after_loading_is_what_would_have_gone_on(tmp_path: Path) -> None:
+def test_partial_fit_after_loading_equals_partial_fit_without_saving(tmp_path: Path) -> None:
     rbm = clone(RBM).partial_fit(PATTERNS)
-    again = there_and_back(rbm, tmp_path / "kept")
-    for one in (rbm, again):
+    loaded = save_and_load(rbm, tmp_path / "kept")
+    for one in (rbm, loaded):
         one.partial_fit(PATTERNS)
-    np.testing.assert_array_equal(again.components_, rbm.components_)
-    np.testing.assert_array_equal(again.gibbs(PATTERNS), rbm.gibbs(PATTERNS))
+    np.testing.assert_array_equal(loaded.components_, rbm.components_)
+    np.testing.assert_array_equal(loaded.gibbs(PATTERNS), rbm.gibbs(PATTERNS))
     mlp = clone(MLP).partial_fit(CLOUDS, NAMES, classes=NAMES)
-    other = there_and_back(mlp, tmp_path / "kept")
+    other = save_and_load(mlp, tmp_path / "kept")
     for each in (mlp, other):
         each.partial_fit(CLOUDS, NAMES)
     assert_equal(other.coefs_, mlp.coefs_)
 
 
-def test_the_file_is_safetensors_with_json(tmp_path: Path) -> None:
+def test_saved_file_is_safetensors_with_json_metadata(tmp_path: Path) -> None:
     clone(RBM).fit(PATTERNS).save(tmp_path / "rbm.safetensors")
     with safe_open(tmp_path / "rbm.safetensors", framework="np") as file:
         assert {"components_", "intercept_hidden_", "intercept_visible_", "h_samples_"} == set(file.keys())
-        held = json.loads(file.metadata()["anabranch"])
-    assert held["format"] == 1
-    assert held["estimator"]["of"]["n_components"] == 5
+        metadata = json.loads(file.metadata()["anabranch"])
+    assert metadata["format"] == 1
+    assert metadata["estimator"]["of"]["n_components"] == 5
 
 
-def test_files_that_hold_something_else(tmp_path: Path) -> None:
+def test_load_rejects_missing_truncated_and_unrelated_files(tmp_path: Path) -> None:
     path = tmp_path / "file"
     with pytest.raises(FileNotFoundError):
         BernoulliRBM.load(path)
-    with pytest.raises(IsADirectoryError, match=r"is a folder: give a file that BernoulliRBM.save has written"):
+    with pytest.raises(IsADirectoryError, match=r"is a directory\. Pass a file written by BernoulliRBM\.save"):
         BernoulliRBM.load(tmp_path)
     clone(MLP).save(path)
-    with pytest.raises(ValueError, match=r"was saved by MLPClassifier: read it with MLPClassifier\.load\."):
+    with pytest.raises(ValueError, match=r"was saved by MLPClassifier\. Load it with MLPClassifier\.load\."):
         BernoulliRBM.load(path)
     content = path.read_bytes()
     path.write_bytes(content[: len(content) // 2])
-    with pytest.raises(ValueError, match=r"is no file of BernoulliRBM\.save, or is damaged"):
+    with pytest.raises(ValueError, match=r"is damaged or was not written by BernoulliRBM\.save"):
         BernoulliRBM.load(path)
     for metadata in ({}, {"anabranch": "[1]"}, {"anabranch": "{}"}):
         save_file({"w": torch.zeros(1)}, path, metadata)
-        with pytest.raises(ValueError, match="holds no estimator"):
+        with pytest.raises(ValueError, match="does not contain an estimator"):
             BernoulliRBM.load(path)
 
 
 @pytest.mark.parametrize(
-    ("change", "sentence"),
+    ("change", "message"),
     [
-        ({"format": 2, "version": "9.0"}, r"was saved by Anabranch 9\.0, in a format that this one cannot read"),
+        ({"format": 2, "version": "9.0"}, r"was saved by Anabranch 9\.0 in a format that this version cannot read"),
         ({"estimator": {"is": "BernoulliRBM", "of": {"w": {"is": "array", "of": "v"}}}}, "is damaged"),
         ({"estimator": {"is": "BernoulliRBM"}}, "is damaged"),
-        ({"estimator": 3}, "holds no estimator"),
+        ({"estimator": 3}, "does not contain an estimator"),
         ({"estimator": {"is": "BernoulliRBM", "of": {"w": {"is": "Rule", "of": {"momentum": 2}}}}}, "is damaged"),
         ({"estimator": {"is": "BernoulliRBM", "of": {"w": {"is": "os.system", "of": {}}}}}, "is damaged"),
     ],
 )
-def test_files_of_other_versions_and_damaged_ones(change: dict[str, Any], sentence: str, tmp_path: Path) -> None:
-    held = {"format": 1, "version": "0.1.0", "estimator": {"is": "BernoulliRBM", "of": {}}}
-    save_file({"w": torch.zeros(1)}, tmp_path / "file", {"anabranch": json.dumps(held | change)})
-    with pytest.raises(ValueError, match=sentence):
+def test_load_rejects_newer_formats_and_invalid_metadata(change: dict[str, Any], message: str, tmp_path: Path) -> None:
+    metadata = {"format": 1, "version": "0.1.0", "estimator": {"is": "BernoulliRBM", "of": {}}}
+    save_file({"w": torch.zeros(1)}, tmp_path / "file", {"anabranch": json.dumps(metadata | change)})
+    with pytest.raises(ValueError, match=message):
         BernoulliRBM.load(tmp_path / "file")
 
 
 @dataclass(frozen=True)
-class Own(Averaging):
-    """A strategy that is in no catalogue."""
+class CustomStrategy(Averaging):
+    """A user-defined strategy that is not registered."""
 
 
-def test_what_has_no_form_is_refused_and_the_old_file_stays(tmp_path: Path) -> None:
+def test_failed_save_raises_and_keeps_the_existing_file(tmp_path: Path) -> None:
     path = tmp_path / "file"
     clone(MLP).save(path)
     before = path.read_bytes()
-    with pytest.raises(TypeError, match=r"strategy is Own.*, which a file has no form for"):
-        clone(MLP).set_params(strategy=Own()).save(path)
-    with pytest.raises(OSError, match=r"cannot save to .*: No such file or directory"):
+    with pytest.raises(TypeError, match=r"Cannot save .*strategy=CustomStrategy.*: its type is not supported"):
+        clone(MLP).set_params(strategy=CustomStrategy()).save(path)
+    with pytest.raises(OSError, match=r"Cannot save the estimator to .*: No such file or directory"):
         clone(MLP).save(tmp_path / "nowhere" / "file")
     assert path.read_bytes() == before
 
 
 @pytest.mark.parametrize("estimator", [RBM, MLP, DBN], ids=["RBM", "MLP", "DBN"])
-def test_scikit_learns_own_ways_pickle_them(estimator: BaseEstimator) -> None:
+def test_pickled_estimator_gives_identical_outputs(estimator: BaseEstimator) -> None:
     fitted = clone(estimator).fit(CLOUDS, NAMES)
-    again = pickle.loads(pickle.dumps(fitted))
+    loaded = pickle.loads(pickle.dumps(fitted))
     method = "transform" if isinstance(fitted, BernoulliRBM) else "predict_proba"
-    np.testing.assert_array_equal(getattr(again, method)(CLOUDS), getattr(fitted, method)(CLOUDS))
+    np.testing.assert_array_equal(getattr(loaded, method)(CLOUDS), getattr(fitted, method)(CLOUDS))
 
 
 numbers = st.one_of(st.none(), st.booleans(), st.integers(), st.floats(allow_nan=False), st.text())
@@ -192,7 +192,7 @@ values = st.recursive(
 @pytest.mark.slow
 @settings(max_examples=50)
 @given(values)
-def test_any_value_comes_back(value: Any) -> None:
+def test_pack_and_unpack_round_trip_nested_values(value: Any) -> None:
     packer = Packer()
     packed = json.loads(json.dumps(packer.pack(value, "value")))
     assert_equal(unpack(packed, packer.tensors), value)

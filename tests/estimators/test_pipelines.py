@@ -1,4 +1,4 @@
-"""Estimators among scikit-learn's own: pipelines, searches, clones; and how they are imported."""
+"""Estimators in scikit-learn pipelines and searches, and their lazy import."""
 
 import subprocess
 import sys
@@ -18,20 +18,20 @@ from anabranch import BernoulliRBM, DBNClassifier, MLPClassifier, estimators
 from anabranch.strategies import Allreduce, Averaging
 
 
-def features() -> Pipeline:
+def make_rbm_pipeline() -> Pipeline:
     rbm = BernoulliRBM(16, learning_rate=0.1, n_iter=100, random_state=0)
     return make_pipeline(MinMaxScaler(), rbm, LogisticRegression(C=100))
 
 
-def test_a_pipeline_learns_from_the_hidden_units() -> None:
-    pipeline = features().fit(CLOUDS, NAMES)
+def test_rbm_features_feed_a_classifier_in_a_pipeline() -> None:
+    pipeline = make_rbm_pipeline().fit(CLOUDS, NAMES)
     assert pipeline.score(CLOUDS, NAMES) > 0.9
     assert pipeline[:-1].get_feature_names_out().tolist() == [f"bernoullirbm{n}" for n in range(16)]
 
 
-def test_a_search_goes_through_parameters_of_a_pipeline() -> None:
+def test_grid_search_tunes_rbm_parameters_in_a_pipeline() -> None:
     grid = {"bernoullirbm__n_components": np.array([4, 16])}
-    search = GridSearchCV(features(), grid, cv=2).fit(CLOUDS, NAMES)
+    search = GridSearchCV(make_rbm_pipeline(), grid, cv=2).fit(CLOUDS, NAMES)
     assert search.best_score_ > 0.8
     assert search.best_params_ == {"bernoullirbm__n_components": 16}
 
@@ -41,18 +41,20 @@ SEARCHED = [MLPClassifier((8,), activation="sigmoid"), DBNClassifier((8,), pretr
 
 @pytest.mark.slow
 @pytest.mark.parametrize("classifier", SEARCHED, ids=type)
-def test_a_search_goes_through_strategies(classifier: MLPClassifier | DBNClassifier) -> None:
+def test_threaded_grid_search_over_strategies_equals_sequential_search(
+    classifier: MLPClassifier | DBNClassifier,
+) -> None:
     grid = {"strategy": ["averaging", Averaging(every=2), Allreduce()], "workers": [2]}
-    usual = clone(classifier).set_params(random_state=0, max_iter=10, batch_size=5)
+    estimator = clone(classifier).set_params(random_state=0, max_iter=10, batch_size=5)
     with parallel_backend("threading"):
-        search = GridSearchCV(usual, grid, cv=2, n_jobs=2).fit(CLOUDS, NAMES)
-    alone = GridSearchCV(usual, grid, cv=2).fit(CLOUDS, NAMES)
-    np.testing.assert_array_equal(search.cv_results_["mean_test_score"], alone.cv_results_["mean_test_score"])
-    np.testing.assert_array_equal(search.predict_proba(CLOUDS), alone.predict_proba(CLOUDS))
+        search = GridSearchCV(estimator, grid, cv=2, n_jobs=2).fit(CLOUDS, NAMES)
+    sequential = GridSearchCV(estimator, grid, cv=2).fit(CLOUDS, NAMES)
+    np.testing.assert_array_equal(search.cv_results_["mean_test_score"], sequential.cv_results_["mean_test_score"])
+    np.testing.assert_array_equal(search.predict_proba(CLOUDS), sequential.predict_proba(CLOUDS))
 
 
 @pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
-def test_failures_of_a_search_can_be_read() -> None:
+def test_divergence_error_propagates_through_cross_validation() -> None:
     with pytest.raises(ValueError, match="MLPClassifier diverged"):
         cross_val_score(
             MLPClassifier((4,), learning_rate=1e30, max_iter=2), CLOUDS * 1e30, NAMES, cv=2, error_score="raise"
@@ -60,12 +62,12 @@ def test_failures_of_a_search_can_be_read() -> None:
 
 
 @pytest.mark.processes
-def test_the_package_has_them_and_imports_them_only_when_asked() -> None:
+def test_package_exports_estimators_and_imports_them_lazily() -> None:
     names = ["BernoulliRBM", "CNNClassifier", "DBNClassifier", "MLPClassifier", "MLPRegressor"]
     assert estimators.__all__ == names
     assert all(getattr(anabranch, name) is getattr(estimators, name) for name in names)
     with pytest.raises(AttributeError, match="module 'anabranch' has no attribute 'BernouliRBM'"):
         anabranch.BernouliRBM  # noqa: B018
     code = "import sys, anabranch; print({'torch', 'sklearn', 'numpy'} & set(sys.modules))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "set()"
+    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert result.stdout.strip() == "set()"

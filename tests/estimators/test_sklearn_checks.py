@@ -1,4 +1,4 @@
-"""scikit-learn's own checks of an estimator, for all of them."""
+"""scikit-learn's estimator checks, applied to every estimator."""
 
 from collections.abc import Callable
 from functools import partial
@@ -32,15 +32,15 @@ EXPECTED_FAILURES = {
 }
 WEIGHTS = dict.fromkeys(
     (f"check_sample_weight_equivalence_on_{kind}_data" for kind in ("dense", "sparse")),
-    "repeated rows make other minibatches than weighted ones; test_regressor.py compares them on whole batches.",
+    "repeating rows changes the minibatches, unlike weighting them; test_regressor.py compares both on full batches.",
 )
 SKIPPED = {
     "check_array_api_input": "runs only where SCIPY_ARRAY_API is set before scipy is imported; it is for estimators "
     "that compute with any array library, and these compute with torch.",
     "check_classifiers_multilabel_output_format_decision_function": "there is no decision_function; "
     "scikit-learn's own MLPClassifier has none.",
-    "check_classifier_data_not_an_array": "its first half, with objects that turn into arrays, has run; the second "
-    "wants pandas, which is no dependency of ours.",
+    "check_classifier_data_not_an_array": "the first half, with objects that convert to arrays, has run; the second "
+    "requires pandas, which is not a dependency.",
 }
 
 
@@ -49,9 +49,9 @@ def expected_failures(estimator: BaseEstimator) -> dict[str, str]:
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")  # their data are not scaled
+@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")  # the checks use unscaled data
 @parametrize_with_checks(SMALL, expected_failed_checks=expected_failures)  # type: ignore[untyped-decorator]
-def test_it_passes(estimator: BaseEstimator, check: Callable[[BaseEstimator], Any]) -> None:
+def test_estimator_passes_scikit_learn_check(estimator: BaseEstimator, check: Callable[[BaseEstimator], Any]) -> None:
     try:
         check(estimator)
     except SkipTest:

@@ -1,4 +1,4 @@
-"""Estimators leave torch's threads alone, but for steps that are too short to share."""
+"""Estimators keep torch's thread count, unless a step is too small to benefit from several threads."""
 
 from collections.abc import Iterator
 
@@ -19,17 +19,19 @@ def two_threads() -> Iterator[None]:
 
 
 @pytest.mark.parametrize(("units", "used"), [(10, 1), (3000, 2)])
-def test_small_networks_train_on_one_thread(units: int, used: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_small_networks_train_on_one_thread_and_the_thread_count_is_restored(
+    units: int, used: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
-    seen: list[int] = []
+    thread_counts: list[int] = []
     on_epoch = LossCurves.on_epoch
 
-    def noted(curves: LossCurves, *args: object) -> None:
-        seen.append(torch.get_num_threads())
+    def record_threads(curves: LossCurves, *args: object) -> None:
+        thread_counts.append(torch.get_num_threads())
         on_epoch(curves, *args)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(LossCurves, "on_epoch", noted)
+    monkeypatch.setattr(LossCurves, "on_epoch", record_threads)
     x, y = np.random.default_rng(0).random((100, 50)), np.arange(100) % 2
     MLPClassifier((units,), batch_size=100, random_state=0).partial_fit(x, y, classes=[0, 1])
-    assert seen == [used]
+    assert thread_counts == [used]
     assert torch.get_num_threads() == 2

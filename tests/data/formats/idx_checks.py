@@ -1,4 +1,4 @@
-"""What the tests of IDX files expect of `write_idx_folder`'s."""
+"""Shared assertions for the tests of IDX files."""
 
 import numpy as np
 from data_helpers import digits_like
@@ -7,7 +7,7 @@ from anabranch.data.formats.content import Content
 
 
 def check_digits(content: Content, *, tested: bool = True, notes: tuple[str, ...] = ()) -> None:
-    """What `write_idx_folder` has written."""
+    """Assert that `content` holds the data written by `write_idx_folder`."""
     assert content.images
     assert np.array_equal(content.x, digits_like(30, seed=30)[0])
     assert content.y is not None

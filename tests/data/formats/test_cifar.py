@@ -1,4 +1,4 @@
-"""CIFAR's binary batches, in small: pixels and labels come back in the order of the files."""
+"""Small CIFAR binary batches, whose pixels and labels must be read in file order."""
 
 import gzip
 import pickle
@@ -13,13 +13,13 @@ from anabranch.errors import DataError, UsageError
 
 
 def record(*labels: int) -> bytes:
-    """A picture whose channels are the last label, that plus 1, and plus 2; but for its first pixel, which is 9."""
+    """Return a record whose channels are filled with the last label plus 0, 1 and 2. The first pixel is 9."""
     planes = b"".join(bytes([labels[-1] + channel]) * 1024 for channel in range(3))
     return bytes(labels) + b"\x09" + planes[1:]
 
 
 @pytest.fixture
-def ten(tmp_path: Path) -> Path:
+def cifar10(tmp_path: Path) -> Path:
     for number in range(1, 6):
         (tmp_path / f"data_batch_{number}.bin").write_bytes(record(number) + record(0))
     (tmp_path / "test_batch.bin").write_bytes(record(3))
@@ -27,8 +27,8 @@ def ten(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_cifar_10(ten: Path) -> None:
-    content = read_cifar_folder(ten)
+def test_cifar10_folder_yields_images_and_labels_in_file_order(cifar10: Path) -> None:
+    content = read_cifar_folder(cifar10)
     assert content.images
     assert (content.x.shape, content.x.dtype) == ((10, 3, 32, 32), np.uint8)
     assert content.y is not None
@@ -40,29 +40,29 @@ def test_cifar_10(ten: Path) -> None:
     assert content.notes == ()
 
 
-def test_names_of_classes_and_missing_batches(ten: Path) -> None:
-    (ten / "batches.meta.txt").write_text("plane\ncar\nbird\ncat\ndeer\ndog\n\n")
-    (ten / "data_batch_2.bin").unlink()
-    (ten / "test_batch.bin").unlink()
-    (ten / "data_batch_3.bin").write_bytes(gzip.compress((ten / "data_batch_3.bin").read_bytes()))
-    content = read_cifar_folder(ten)
+def test_cifar10_uses_class_names_and_reports_missing_batches(cifar10: Path) -> None:
+    (cifar10 / "batches.meta.txt").write_text("plane\ncar\nbird\ncat\ndeer\ndog\n\n")
+    (cifar10 / "data_batch_2.bin").unlink()
+    (cifar10 / "test_batch.bin").unlink()
+    (cifar10 / "data_batch_3.bin").write_bytes(gzip.compress((cifar10 / "data_batch_3.bin").read_bytes()))
+    content = read_cifar_folder(cifar10)
     assert content.y is not None
     assert content.y.tolist() == ["car", "plane", "cat", "plane", "deer", "plane", "dog", "plane"]
     assert content.x_test is None
-    assert content.notes == (f"{ten} has no data_batch_2.bin: the training part is that much smaller.",)
+    assert content.notes == (f"{cifar10} is missing data_batch_2.bin, so the training set is incomplete.",)
 
 
-def test_one_batch(ten: Path) -> None:
-    packed = ten / "data_batch_4.bin.gz"
-    packed.write_bytes(gzip.compress((ten / "data_batch_4.bin").read_bytes()))
-    assert is_cifar(packed)
-    labels = read_cifar_file(packed).y
+def test_gzipped_batch_is_readable_and_not_counted_twice(cifar10: Path) -> None:
+    compressed = cifar10 / "data_batch_4.bin.gz"
+    compressed.write_bytes(gzip.compress((cifar10 / "data_batch_4.bin").read_bytes()))
+    assert is_cifar(compressed)
+    labels = read_cifar_file(compressed).y
     assert labels is not None
     assert labels.tolist() == [4, 0]
-    assert len(read_cifar_folder(ten).x) == 10  # the same batch in two files counts once
+    assert len(read_cifar_folder(cifar10).x) == 10  # the same batch in two files counts once
 
 
-def test_cifar_100(tmp_path: Path) -> None:
+def test_cifar100_selects_fine_or_coarse_labels(tmp_path: Path) -> None:
     (tmp_path / "train.bin").write_bytes(record(1, 2) + record(0, 1))
     (tmp_path / "test.bin").write_bytes(record(1, 0))
     (tmp_path / "fine_label_names.txt").write_text("apple\nbaby\nbear\n")
@@ -72,33 +72,35 @@ def test_cifar_100(tmp_path: Path) -> None:
         assert content.y is not None
         assert content.y.tolist() == expected
         assert (content.x[0, 0, 1, 1], content.notes) == (2, ())
-    with pytest.raises(UsageError, match="has no labels for --labels long: choose coarse or fine"):
+    with pytest.raises(UsageError, match=r"--labels long is not valid .* Choose coarse or fine"):
         read_cifar_folder(tmp_path, "long")
 
 
-def test_other_files_with_plain_names(tmp_path: Path) -> None:
+def test_unrelated_train_bin_file_is_not_detected_as_cifar(tmp_path: Path) -> None:
     (tmp_path / "train.bin").write_bytes(bytes(5000))
     assert not is_cifar(tmp_path / "train.bin")
 
 
-def test_refusals(ten: Path) -> None:
-    with pytest.raises(UsageError, match="has no labels for --labels fine: leave it out"):
-        read_cifar_folder(ten, "fine")
-    path = ten / "data_batch_1.bin"
+def test_invalid_label_option_and_truncated_or_missing_batches_raise(cifar10: Path) -> None:
+    with pytest.raises(UsageError, match=r"--labels fine is not valid .* Remove the option"):
+        read_cifar_folder(cifar10, "fine")
+    path = cifar10 / "data_batch_1.bin"
     path.write_bytes(bytes(4000))
-    with pytest.raises(DataError, match=re.escape(f"{path} is cut off, or no batch of CIFAR: its 4,000 bytes are no")):
-        read_cifar_folder(ten)
-    for file in ten.glob("data*"):
+    with pytest.raises(DataError, match=re.escape(f"{path} is truncated or is not a CIFAR batch: its 4,000 bytes")):
+        read_cifar_folder(cifar10)
+    for file in cifar10.glob("data*"):
         file.unlink()
     with pytest.raises(UsageError, match=r"has no data_batch_1\.bin"):
-        read_cifar_folder(ten)
+        read_cifar_folder(cifar10)
 
 
-def test_the_version_for_python_is_not_opened(tmp_path: Path) -> None:
+def test_pickled_python_version_of_cifar_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "data_batch_1"
     path.write_bytes(pickle.dumps({b"data": [0], b"labels": [0]}))
-    says = "is CIFAR's version for Python, in pickles, which can run any program when they are opened: fetch the binary"
-    with pytest.raises(UsageError, match=re.escape(f"{tmp_path} {says}")):
+    message = (
+        "is the Python version of CIFAR, whose pickles can execute arbitrary code when loaded. Download the binary"
+    )
+    with pytest.raises(UsageError, match=re.escape(f"{tmp_path} {message}")):
         read_cifar_folder(tmp_path)
-    with pytest.raises(UsageError, match=re.escape(f"{path} {says}")):
+    with pytest.raises(UsageError, match=re.escape(f"{path} {message}")):
         read_cifar_file(path)

@@ -1,4 +1,4 @@
-"""IDX files under the names that data sets, browsers and people give them."""
+"""Discovery of IDX files under the names that datasets, browsers and users give them."""
 
 import gzip
 import re
@@ -13,7 +13,7 @@ from anabranch.data.formats.images.idx import read_idx_file, read_idx_folder
 from anabranch.errors import UsageError
 
 
-def renamed(folder: Path, pattern: str, replacement: str) -> None:
+def rename_files(folder: Path, pattern: str, replacement: str) -> None:
     for file in sorted(folder.iterdir()):
         file.rename(folder / re.sub(pattern, replacement, file.name))
 
@@ -21,11 +21,11 @@ def renamed(folder: Path, pattern: str, replacement: str) -> None:
 # --- names
 
 
-def test_gzip_is_known_by_its_first_bytes(tmp_path: Path) -> None:
-    """Browsers unpack a file and leave `.gz` in its name, and people take `.gz` from a name without unpacking."""
-    renamed(write_idx_folder(tmp_path / "unpacked", compress=False), "$", ".gz")
+def test_gzip_is_detected_by_content_not_by_suffix(tmp_path: Path) -> None:
+    """Browsers decompress a file but keep its `.gz` suffix, and users remove the suffix without decompressing."""
+    rename_files(write_idx_folder(tmp_path / "unpacked", compress=False), "$", ".gz")
     check_digits(read_idx_folder(tmp_path / "unpacked"))
-    renamed(write_idx_folder(tmp_path / "packed"), r"\.gz$", "")
+    rename_files(write_idx_folder(tmp_path / "packed"), r"\.gz$", "")
     check_digits(read_idx_folder(tmp_path / "packed"))
 
 
@@ -39,13 +39,13 @@ def test_gzip_is_known_by_its_first_bytes(tmp_path: Path) -> None:
         ("^(train|t10k)-(images|labels).*", r"\2.\1"),
     ],
 )
-def test_names_that_people_give(tmp_path: Path, pattern: str, replacement: str) -> None:
+def test_common_variants_of_idx_file_names_are_recognized(tmp_path: Path, pattern: str, replacement: str) -> None:
     folder = write_idx_folder(tmp_path)
-    renamed(folder, pattern, replacement)
+    rename_files(folder, pattern, replacement)
     check_digits(read_idx_folder(folder))
 
 
-def test_names_as_variables(tmp_path: Path) -> None:
+def test_idx_files_named_xtrain_and_ytrain_are_recognized(tmp_path: Path) -> None:
     write_idx_folder(tmp_path)
     for old, new in (
         ("train-images-idx3", "Xtrain"),
@@ -57,7 +57,7 @@ def test_names_as_variables(tmp_path: Path) -> None:
     check_digits(read_idx_folder(tmp_path))
 
 
-def test_unfinished_downloads_and_copies_are_left_alone(tmp_path: Path) -> None:
+def test_partial_downloads_and_duplicate_files_are_ignored(tmp_path: Path) -> None:
     write_idx_folder(tmp_path)
     (tmp_path / "train-images-idx3-ubyte.gz.crdownload").write_bytes(b"half")
     (tmp_path / "._train-images-idx3-ubyte").write_bytes(b"what macOS adds to archives")
@@ -65,50 +65,52 @@ def test_unfinished_downloads_and_copies_are_left_alone(tmp_path: Path) -> None:
     check_digits(read_idx_folder(tmp_path))
 
 
-def test_training_files_alone(tmp_path: Path) -> None:
+def test_folder_with_only_training_files_has_no_test_set(tmp_path: Path) -> None:
     write_idx_folder(tmp_path)
     for file in tmp_path.glob("t10k*"):
         file.unlink()
     check_digits(read_idx_folder(tmp_path), tested=False)
 
 
-def test_test_files_alone(tmp_path: Path) -> None:
+def test_folder_with_only_test_files_raises_usage_error(tmp_path: Path) -> None:
     write_idx_folder(tmp_path)
     for file in tmp_path.glob("train*"):
         file.unlink()
-    with pytest.raises(UsageError, match=r"has no train-images-idx3-ubyte, train-labels-idx1-ubyte \(with"):
+    with pytest.raises(UsageError, match=r"is missing train-images-idx3-ubyte, train-labels-idx1-ubyte \(with"):
         read_idx_folder(tmp_path)
 
 
-def test_a_validation_part(tmp_path: Path) -> None:
+def test_validation_files_are_used_only_when_there_is_no_test_set(tmp_path: Path) -> None:
     write_idx_folder(tmp_path)
-    renamed(tmp_path, "t10k", "val")
-    check_digits(read_idx_folder(tmp_path), notes=("val-images-idx3-ubyte.gz is used as the test part.",))
+    rename_files(tmp_path, "t10k", "val")
+    check_digits(read_idx_folder(tmp_path), notes=("Using val-images-idx3-ubyte.gz as the test set.",))
     for file in sorted(tmp_path.glob("val*")):
         (tmp_path / file.name.replace("val", "test")).write_bytes(file.read_bytes())
-    check_digits(read_idx_folder(tmp_path), notes=("val-images-idx3-ubyte.gz is not used.",))
+    check_digits(
+        read_idx_folder(tmp_path), notes=("Ignoring val-images-idx3-ubyte.gz, because there is already a test set.",)
+    )
 
 
-# --- several data sets, and their folders
+# --- folders with several datasets
 
 
-def test_the_folders_of_torchvision(tmp_path: Path) -> None:
+def test_torchvision_root_is_read_unless_several_datasets_are_present(tmp_path: Path) -> None:
     write_idx_folder(tmp_path / "MNIST" / "raw", compress=False)
     (tmp_path / "MNIST" / "processed").mkdir()
     check_digits(read_idx_folder(tmp_path))
     check_digits(read_idx_folder(tmp_path / "MNIST"))
     write_idx_folder(tmp_path / "FashionMNIST" / "raw")
-    sentence = (
-        f"{tmp_path} has several data sets (FashionMNIST/raw, MNIST/raw): give the path of one, "
+    message = (
+        f"{tmp_path} contains several datasets (FashionMNIST/raw, MNIST/raw). Pass the path of one, "
         f"such as {tmp_path}/FashionMNIST/raw."
     )
-    with pytest.raises(UsageError, match=f"^{re.escape(sentence)}$"):
+    with pytest.raises(UsageError, match=f"^{re.escape(message)}$"):
         read_idx_folder(tmp_path)
 
 
 @pytest.fixture
 def emnist(tmp_path: Path) -> Path:
-    """Two of EMNIST's six data sets; letters have the labels 1 to 3."""
+    """Write two of the six EMNIST datasets. The letters have the labels 1 to 3."""
     for name in ("letters", "balanced"):
         for part, count in (("train", 9), ("test", 3)):
             images = np.arange(count * 6, dtype=np.uint8).reshape(count, 2, 3)
@@ -121,16 +123,16 @@ def emnist(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_several_data_sets_in_a_folder(emnist: Path) -> None:
-    sentence = (
-        f"{emnist} has several data sets (emnist-balanced, emnist-letters): give the file of training images of one, "
+def test_several_datasets_in_one_folder_raise_usage_error(emnist: Path) -> None:
+    message = (
+        f"{emnist} contains several datasets (emnist-balanced, emnist-letters). Pass the training image file of one, "
         f"such as {emnist}/emnist-balanced-train-images-idx3-ubyte.gz."
     )
-    with pytest.raises(UsageError, match=f"^{re.escape(sentence)}$"):
+    with pytest.raises(UsageError, match=f"^{re.escape(message)}$"):
         read_idx_folder(emnist)
 
 
-def test_pictures_of_emnist_are_turned_and_its_letters_named(emnist: Path) -> None:
+def test_emnist_images_are_transposed_and_labels_mapped_to_letters(emnist: Path) -> None:
     content = read_idx_file(emnist / "emnist-letters-train-images-idx3-ubyte.gz")
     assert content.x[0].tolist() == [[0, 3], [1, 4], [2, 5]]
     assert content.y is not None
@@ -139,7 +141,7 @@ def test_pictures_of_emnist_are_turned_and_its_letters_named(emnist: Path) -> No
     assert content.x_test.shape == (3, 3, 2)
     assert content.y_test is not None
     assert content.y_test.tolist() == ["A", "B", "C"]
-    assert content.notes == ("EMNIST's pictures are stored transposed: they were turned upright.",)
+    assert content.notes == ("EMNIST stores its images transposed. They were transposed back to be upright.",)
     digits = read_idx_file(emnist / "emnist-balanced-train-images-idx3-ubyte.gz").y
     assert digits is not None
     assert digits.tolist() == [1, 2, 3] * 3
@@ -149,20 +151,23 @@ def test_pictures_of_emnist_are_turned_and_its_letters_named(emnist: Path) -> No
     assert numbers.tolist() == [1, 2, 3]
 
 
-def test_mnist_is_read_beside_others(emnist: Path) -> None:
+def test_mnist_is_preferred_over_other_datasets_in_the_folder(emnist: Path) -> None:
     write_idx_folder(emnist)
-    note = f"Not used of {emnist}: emnist-balanced, emnist-letters. Give the file of its images to learn from one."
+    note = (
+        f"Ignoring other datasets in {emnist}: emnist-balanced, emnist-letters. "
+        "To use one, pass the path of its image file."
+    )
     check_digits(read_idx_folder(emnist), notes=(note,))
 
 
-def test_no_other_data_set_stands_in_for_an_unfinished_mnist(emnist: Path) -> None:
+def test_incomplete_mnist_raises_instead_of_falling_back_to_another_dataset(emnist: Path) -> None:
     write_idx_folder(emnist)
     (emnist / "train-labels-idx1-ubyte.gz").unlink()
-    with pytest.raises(UsageError, match=r"has no train-labels-idx1-ubyte \(with or without"):
+    with pytest.raises(UsageError, match=r"is missing train-labels-idx1-ubyte \(with or without"):
         read_idx_folder(emnist)
 
 
-def test_the_long_labels_of_qmnist(tmp_path: Path) -> None:
+def test_first_column_of_qmnist_labels_is_used_as_the_class(tmp_path: Path) -> None:
     images = np.zeros((5, 4, 4), np.uint8)
     labels = np.arange(40, dtype=np.int32).reshape(5, 8)
     (tmp_path / "qmnist-train-images-idx3-ubyte").write_bytes(idx_bytes(images))
@@ -170,14 +175,14 @@ def test_the_long_labels_of_qmnist(tmp_path: Path) -> None:
     content = read_idx_folder(tmp_path)
     assert content.y is not None
     assert content.y.tolist() == [0, 8, 16, 24, 32]
-    note = "qmnist-train-labels-idx2-int has 8 numbers for each picture: the first is its label."
+    note = "qmnist-train-labels-idx2-int has 8 values per image. Using the first as the label."
     assert content.notes == (note,)
 
 
 # --- one file
 
 
-def test_a_file_of_images_finds_what_belongs_to_it(tmp_path: Path) -> None:
+def test_reading_an_image_file_finds_its_labels_and_test_set(tmp_path: Path) -> None:
     write_idx_folder(tmp_path)
     check_digits(read_idx_file(tmp_path / "train-images-idx3-ubyte.gz"))
     held_out = read_idx_file(tmp_path / "t10k-images-idx3-ubyte.gz")
@@ -185,41 +190,41 @@ def test_a_file_of_images_finds_what_belongs_to_it(tmp_path: Path) -> None:
     assert (held_out.y.tolist(), held_out.x_test) == (list(range(10)), None)
 
 
-def test_an_unfinished_test_part(tmp_path: Path) -> None:
+def test_test_images_without_labels_are_skipped_with_a_note(tmp_path: Path) -> None:
     write_idx_folder(tmp_path)
     (tmp_path / "t10k-labels-idx1-ubyte.gz").unlink()
-    note = f"{tmp_path} has no t10k-labels-idx1-ubyte: what belongs to it is not used."
+    note = f"{tmp_path} is missing t10k-labels-idx1-ubyte, so only the training set is used."
     check_digits(read_idx_file(tmp_path / "train-images-idx3-ubyte.gz"), tested=False, notes=(note,))
 
 
-def test_a_file_of_images_without_labels(tmp_path: Path) -> None:
+def test_image_file_without_label_file_is_read_as_unlabeled(tmp_path: Path) -> None:
     path = tmp_path / "scans"
     path.write_bytes(idx_bytes(digits_like(7)[0]))
     content = read_idx_file(path)
     assert (content.x.shape, content.y, content.x_test) == ((7, 4, 4), None, None)
-    assert content.notes == (f"{path} has no file of labels beside it: its images are read without labels.",)
+    assert content.notes == (f"Found no label file next to {path}, so the images are read without labels.",)
 
 
-def test_labels_by_their_name(tmp_path: Path) -> None:
+def test_labels_option_selects_a_label_file_by_name_or_path(tmp_path: Path) -> None:
     images = tmp_path / "scans"
     images.write_bytes(idx_bytes(digits_like(7)[0]))
     (tmp_path / "who").write_bytes(idx_bytes(np.arange(7, dtype=np.uint8)))
     for name in ("who", str(tmp_path / "who")):
-        found = read_idx_file(images, name).y
-        assert found is not None
-        assert found.tolist() == list(range(7))
+        labels = read_idx_file(images, name).y
+        assert labels is not None
+        assert labels.tolist() == list(range(7))
     images.rename(tmp_path / ".scans")
     assert read_idx_file(tmp_path / ".scans", "who").y is not None
     (tmp_path / ".scans").rename(images)
-    with pytest.raises(UsageError, match=r"there is no file .*when: give"):
+    with pytest.raises(UsageError, match=r"File .*when does not exist"):
         read_idx_file(images, "when")
-    with pytest.raises(UsageError, match="whose files of labels are known by their names: leave out --labels who"):
+    with pytest.raises(UsageError, match=r"are identified by name. Remove --labels who"):
         read_idx_folder(tmp_path, "who")
 
 
-def test_a_file_of_labels_is_no_file_of_images(tmp_path: Path) -> None:
+def test_label_file_or_missing_file_passed_as_images_raises_usage_error(tmp_path: Path) -> None:
     write_idx_folder(tmp_path)
-    with pytest.raises(UsageError, match="is a file of labels: give the file of their images"):
+    with pytest.raises(UsageError, match="contains labels, not images"):
         read_idx_file(tmp_path / "train-labels-idx1-ubyte.gz")
-    with pytest.raises(UsageError, match="there is no file"):
+    with pytest.raises(UsageError, match=r"File .*gone does not exist"):
         read_idx_file(tmp_path / "gone")

@@ -1,4 +1,4 @@
-"""Which axis is which."""
+"""Detection of the example axis and the channel axis of an array."""
 
 from pathlib import Path
 
@@ -17,17 +17,19 @@ from anabranch.errors import DataError
         ((5, 8, 9, 3), (5, 3, 8, 9)),
         ((5, 3, 8, 9), (5, 3, 8, 9)),
         ((5, 1, 8, 9), (5, 1, 8, 9)),
-        ((5, 3, 8, 3), (5, 3, 8, 3)),  # a picture three pixels wide
-        ((5, 64, 1, 1), (5, 64, 1, 1)),  # what a network gives behind its last pooling
+        ((5, 3, 8, 3), (5, 3, 8, 3)),  # an image three pixels wide
+        ((5, 64, 1, 1), (5, 64, 1, 1)),  # the output of a network's last pooling layer
         ((5, 8, 9), (5, 8, 9)),
     ],
 )
-def test_channels_first(shape: tuple[int, ...], expected: tuple[int, ...]) -> None:
+def test_channel_axis_is_moved_first_only_for_channels_last_images(
+    shape: tuple[int, ...], expected: tuple[int, ...]
+) -> None:
     x = np.arange(np.prod(shape)).reshape(shape)
-    found = channels_first(x)
-    assert found.shape == expected
+    converted = channels_first(x)
+    assert converted.shape == expected
     if shape != expected:
-        assert np.array_equal(found[3, 0], x[3, :, :, 0])
+        assert np.array_equal(converted[3, 0], x[3, :, :, 0])
 
 
 @pytest.mark.parametrize(
@@ -54,27 +56,31 @@ def test_channels_first(shape: tuple[int, ...], expected: tuple[int, ...]) -> No
         ((64, 1797), None, True, False),
     ],
 )
-def test_examples_first(shape: tuple[int, ...], labels: tuple[int, ...] | None, matlab: bool, last: bool) -> None:
+def test_example_axis_is_inferred_from_label_shape_or_matlab_convention(
+    shape: tuple[int, ...], labels: tuple[int, ...] | None, matlab: bool, last: bool
+) -> None:
     x = np.arange(np.prod(shape)).reshape(shape)
-    found = examples_first(x, None if labels is None else np.zeros(labels), matlab=matlab)
-    assert np.array_equal(found[1], x[..., 1] if last else x[1])
+    converted = examples_first(x, None if labels is None else np.zeros(labels), matlab=matlab)
+    assert np.array_equal(converted[1], x[..., 1] if last else x[1])
 
 
-def test_columns_with_labels_in_columns() -> None:
-    """A test part without labels lies as the training part does."""
+def test_column_wise_features_and_one_hot_labels_are_transposed() -> None:
+    """An unlabeled test set is assumed to have the layout of the training set."""
     x, labels = np.arange(12).reshape(3, 4), np.eye(5)[:, [0, 1, 4, 2]]
-    found = to_standard_layout({"x": x, "y": labels, "x_test": x[:, :3], "y_test": labels[:1]}, Path("a.mat"), ["told"])
-    assert found.x.tolist() == x.T.tolist()
-    assert found.y is not None
-    assert found.y.argmax(1).tolist() == [0, 1, 4, 2]
-    assert found.notes == ("told", "a.mat holds its examples along the last axis, [3, 4]: they were turned.")
-    unlabelled = to_standard_layout({"x": x, "y": labels, "x_test": x[:, :2]}, Path("a.mat"), [])
-    assert unlabelled.x_test is not None
-    assert unlabelled.x_test.tolist() == x.T[:2].tolist()
+    converted = to_standard_layout(
+        {"x": x, "y": labels, "x_test": x[:, :3], "y_test": labels[:1]}, Path("a.mat"), ["note"]
+    )
+    assert converted.x.tolist() == x.T.tolist()
+    assert converted.y is not None
+    assert converted.y.argmax(1).tolist() == [0, 1, 4, 2]
+    assert converted.notes == ("note", "a.mat has shape [3, 4]. Using the last axis as the example axis.")
+    unlabeled = to_standard_layout({"x": x, "y": labels, "x_test": x[:, :2]}, Path("a.mat"), [])
+    assert unlabeled.x_test is not None
+    assert unlabeled.x_test.tolist() == x.T[:2].tolist()
 
 
 @pytest.mark.parametrize(
-    ("shape", "matlab", "told"),
+    ("shape", "matlab", "warns"),
     [
         ((4096, 400), True, True),  # faces in columns
         ((784, 5000), True, True),
@@ -87,17 +93,17 @@ def test_columns_with_labels_in_columns() -> None:
         ((20, 28, 20), True, False),
     ],
 )
-def test_examples_that_may_lie_in_columns(shape: tuple[int, ...], matlab: bool, told: bool) -> None:
+def test_unlabeled_array_that_may_be_transposed_gets_a_note(shape: tuple[int, ...], matlab: bool, warns: bool) -> None:
     x = np.broadcast_to(np.uint8(0), shape)
     notes = to_standard_layout({"x": x}, Path("a"), [], matlab=matlab).notes
-    assert [note.endswith("save it transposed.") for note in notes] == [True] * told
+    assert [note.endswith("save it transposed.") for note in notes] == [True] * warns
     assert to_standard_layout({"x": x}, Path("a"), [], "none", matlab=matlab).notes == ()
 
 
-def test_neither_a_table_nor_pictures() -> None:
-    """Digits of ten classes, as a public file has them: features, examples, classes."""
+def test_matlab_array_with_ambiguous_example_axis_raises_data_error() -> None:
+    """A public digits file has this layout: [features, examples, classes]."""
     x = np.broadcast_to(np.uint8(0), (256, 1100, 10))
-    with pytest.raises(DataError, match=r"not clear where a\.mat has its examples, for its array \[256, 1100, 10\] is"):
+    with pytest.raises(DataError, match=r"Cannot determine which axis of the array \[256, 1100, 10\] in a\.mat"):
         to_standard_layout({"x": x}, Path("a.mat"), [], matlab=True)
     assert to_standard_layout({"x": x}, Path("a.mat"), [], matlab=True, behavior=translate_rules(3)).x.shape == x.shape
-    assert to_standard_layout({"x": x}, Path("a.npy"), []).x.shape == x.shape  # a series of each example
+    assert to_standard_layout({"x": x}, Path("a.npy"), []).x.shape == x.shape  # one sequence per example

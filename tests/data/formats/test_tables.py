@@ -1,4 +1,4 @@
-"""Tables of text come back as they are, in whatever way people saved them; or a sentence says where they are wrong."""
+"""Text tables are read correctly in many dialects, or rejected with the location of the error."""
 
 import bz2
 import gzip
@@ -20,14 +20,14 @@ X = [[1.5, 2.0], [0.25, 1000.0], [-3.0, 4.5]]
 Y = ["a", "b", "a"]
 
 
-def saved(folder: Path, text: str | bytes, name: str = "table.csv") -> Path:
+def write_table(folder: Path, text: str | bytes, name: str = "table.csv") -> Path:
     path = folder / name
     path.write_bytes(text.encode() if isinstance(text, str) else text)
     return path
 
 
-def lists(found: Content) -> tuple[object, object]:
-    return found.x.tolist(), None if found.y is None else found.y.tolist()
+def as_lists(content: Content) -> tuple[object, object]:
+    return content.x.tolist(), None if content.y is None else content.y.tolist()
 
 
 PLAIN = "u,v,label\n1.5,2,a\n.25,1e3,b\n-3,+4.5,a\n"
@@ -84,85 +84,96 @@ BLANKS = "  u   v label\n 1.5 2   a\n0.25 1e3 b\n-3 4.5 a\n"
         lzma.compress(PLAIN.encode()),
     ],
 )
-def test_the_same_table_in_every_dress(tmp_path: Path, text: str | bytes) -> None:
-    found = read_table(saved(tmp_path, text))
-    assert lists(found) == (X, Y)
-    assert found.x.dtype == np.float64
+def test_separator_encoding_and_compression_variants_give_the_same_table(tmp_path: Path, text: str | bytes) -> None:
+    content = read_table(write_table(tmp_path, text))
+    assert as_lists(content) == (X, Y)
+    assert content.x.dtype == np.float64
 
 
-def test_zip_archives(tmp_path: Path) -> None:
+def test_zip_archive_must_contain_exactly_one_table(tmp_path: Path) -> None:
     path = tmp_path / "table.zip"
     with zipfile.ZipFile(path, "w") as archive:
         archive.writestr("folder/table.csv", PLAIN)
         archive.writestr("__MACOSX/._table.csv", b"\0")
-    assert lists(read_table(path)) == (X, Y)
+    assert as_lists(read_table(path)) == (X, Y)
     with zipfile.ZipFile(path, "a") as archive:
         archive.writestr("other.csv", PLAIN)
-    with pytest.raises(DataError, match=r"holds 2 files \(folder/table.csv, other.csv\): unpack it"):
+    with pytest.raises(DataError, match=r"contains 2 files \(folder/table.csv, other.csv\)\. Extract it"):
         read_table(path)
 
 
 @pytest.mark.parametrize(
-    ("text", "sentence"),
+    ("text", "message"),
     [
-        ("a,b,label\n1,2,x\n1,,y\n", "no value in line 3, column 'b': fill it in"),
-        ("a,b,label\n1,?,x\n?,2,y\n", r"no value \('\?'\) in line 3, column 'a', and 1 more such cell: fill it in"),
-        ("a,b,label\n\n1,NaN,x\n1,2,y\n", r"no value \('NaN'\) in line 3, column 'b'"),
-        ("a,b,label\n1,2,x\n1,2,\n", "no value in line 3, column 'label'"),
-        ("a,b,label\n1,2,x\n1,2,NA\n", r"no value \('NA'\) in line 3, column 'label'"),
-        ("a,b,label\n1,2,x\n1,2\n", "has 2 cells in line 3, but 3 in others"),
-        ("a,b,label\n1,2,x\n1,2,x\n1,2,3,x\n", "has 4 cells in line 4, but 3 in others"),
-        ("1,2,3\n1,2,3\n1,2,3,4,5\n", "has 5 cells in line 3, but 3 in others"),
-        ("1,2,3,4\n1,2,3\n1,2,3\n", "has 4 cells in line 1, but 3 in others"),
-        ('a,b,label\n1,2,x\n1,"2,y\n1,2,y\n', "has a lone quotation mark in line 3: add the second one"),
-        ("a,b,label\n1,2,x\n1,l2,y\n3,4,x\n", "'l2' in line 3, column 'b', where a number belongs: correct it"),
-        ("a,b,label\n1,2%,x\n1,3%,y\n", "'2%' in line 2, column 'b', where a number belongs: leave out the unit"),
-        ("a,b,label\n1,$5,x\n1,$6,y\n", "leave out the unit"),
-        ("a,b,label\n#DIV/0!,2,x\n1,2,y\n2,2,y\n", "'#DIV/0!' in line 2, column 'a', where a number belongs"),
-        ("a,b,label\n1,1st,x\n1,2nd,y\n", r"text in column 'b' \('1st' in line 2\).*get_dummies"),
+        ("a,b,label\n1,2,x\n1,,y\n", "missing value in line 3, column 'b' of .* Fill in"),
+        (
+            "a,b,label\n1,?,x\n?,2,y\n",
+            r"missing value \('\?'\) in line 3, column 'a' .*, and 1 more elsewhere\. Fill in",
+        ),
+        ("a,b,label\n\n1,NaN,x\n1,2,y\n", r"missing value \('NaN'\) in line 3, column 'b'"),
+        ("a,b,label\n1,2,x\n1,2,\n", "missing value in line 3, column 'label'"),
+        ("a,b,label\n1,2,x\n1,2,NA\n", r"missing value \('NA'\) in line 3, column 'label'"),
+        ("a,b,label\n1,2,x\n1,2\n", "Line 3 of .* has 2 cells, but other rows have 3"),
+        ("a,b,label\n1,2,x\n1,2,x\n1,2,3,x\n", "Line 4 of .* has 4 cells, but other rows have 3"),
+        ("1,2,3\n1,2,3\n1,2,3,4,5\n", "Line 3 of .* has 5 cells, but other rows have 3"),
+        ("1,2,3,4\n1,2,3\n1,2,3\n", "Line 1 of .* has 4 cells, but other rows have 3"),
+        ('a,b,label\n1,2,x\n1,"2,y\n1,2,y\n', "has an unmatched quote in line 3. Add the closing quote"),
+        ("a,b,label\n1,2,x\n1,l2,y\n3,4,x\n", "Expected a number in line 3, column 'b' .* found 'l2'. Correct it"),
+        ("a,b,label\n1,2%,x\n1,3%,y\n", "Expected a number in line 2, column 'b' .* found '2%'. Remove the unit"),
+        ("a,b,label\n1,$5,x\n1,$6,y\n", "Remove the unit"),
+        ("a,b,label\n#DIV/0!,2,x\n1,2,y\n2,2,y\n", "Expected a number in line 2, column 'a' .* found '#DIV/0!'"),
+        ("a,b,label\n1,1st,x\n1,2nd,y\n", r"text in column 'b' .* \('1st' in line 2\).*get_dummies"),
         ("a,b,label\n1,2005 Jan,x\n1,2005 Jan,y\n", r"text in column 'b' .* such as the month or the days"),
         ("a,b,label\n1,inf,x\n1,3,y\n", "infinite value in line 2, column 'b'"),
-        ("a;b;label\n1,5;2.5;x\n1,5;3.5;y\n", "'1,5' in line 2, column 'a', where .*: use one decimal sign"),
-        ('a,b,label\n1,"1,234",x\n1,5,y\n', "'1,234' in line 2, column 'b', which may be 1234 or 1.234"),
-        ("a,colour,label\n1,red,x\n1,blue,y\n", r"text in column 'colour' \('red' in line 2\).*get_dummies.*--labels"),
-        ("u,w,1\nv,w,2\nu,x,3\n", r"text in column 1 \('u' in line 1\)"),
-        ("a,b,label\n", "no rows of values"),
-        ("", "no rows of values"),
-        ("label\n1\n2\n", "has a single column, column 'label': a table has features beside"),
-        ("id,label\n1,5\n2,6\n", "no column of features beside column 'id' and column 'label'"),
-        ("a,b,c,label\n1,2,x\n3,4,y\n", "has 3 cells in line 2, but 4 in the header"),
-        ("a,b,label\n1,200,5,x\n1,300,6,y\n", "has 4 cells in line 2, but 3 in the header"),
+        ("a;b;label\n1,5;2.5;x\n1,5;3.5;y\n", "line 2, column 'a' .* found '1,5'. Use the same decimal mark"),
+        ('a,b,label\n1,"1,234",x\n1,5,y\n', "'1,234' in line 2, column 'b' .* ambiguous.* either 1234 or 1.234"),
+        (
+            "a,colour,label\n1,red,x\n1,blue,y\n",
+            r"text in column 'colour' .* \('red' in line 2\).*get_dummies.*--labels",
+        ),
+        ("u,w,1\nv,w,2\nu,x,3\n", r"text in column 1 .* \('u' in line 1\)"),
+        ("a,b,label\n", "no data rows"),
+        ("", "no data rows"),
+        ("label\n1\n2\n", "Found only column 'label' in .*, but a table needs features and labels"),
+        ("id,label\n1,5\n2,6\n", "no usable features in .*, which has only column 'id' and column 'label'"),
+        ("a,b,c,label\n1,2,x\n3,4,y\n", "Line 2 of .* has 3 cells, but the header has 4"),
+        ("a,b,label\n1,200,5,x\n1,300,6,y\n", "Line 2 of .* has 4 cells, but the header has 3"),
         (
             "a,b,label\n01.02.2024,1,x\n01.02.2024,2,y\n",
-            r"text in column 'a' \('01.02.2024' in line 2\).* days since",
+            r"text in column 'a' .* \('01.02.2024' in line 2\).* days since",
         ),
-        (PLAIN.encode("utf-16")[:-1], "marked as UTF-16, and has other letters too: save it again as UTF-8"),
-        (PLAIN.encode("utf-8-sig") + b"1,2,M\xfcller", "marked as UTF-8, and has other letters too"),
-        (b"\0\1\2\3" * 9, "no table of text"),
-        (b"PK\3\4 and then nothing", "is damaged"),
-        (gzip.compress(PLAIN.encode(), mtime=0)[:30], "is damaged"),
-        (b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1" * 9, "is an Excel workbook, whatever its name says: save it as CSV"),
+        (PLAIN.encode("utf-16")[:-1], "appears to be UTF-16, but contains bytes that are invalid.* Save it as UTF-8"),
+        (PLAIN.encode("utf-8-sig") + b"1,2,M\xfcller", "appears to be UTF-8, but contains bytes that are invalid"),
+        (b"\0\1\2\3" * 9, "not a text table"),
+        (b"PK\3\4 and then nothing", "is corrupt"),
+        (gzip.compress(PLAIN.encode(), mtime=0)[:30], "is corrupt"),
+        (
+            b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1" * 9,
+            "is an Excel workbook, despite its extension. Export it from Excel as CSV",
+        ),
     ],
 )
-def test_faults_are_named_where_they_are(tmp_path: Path, text: str | bytes, sentence: str) -> None:
-    path = saved(tmp_path, text)
-    with pytest.raises(DataError, match=sentence) as caught:
+def test_malformed_table_error_names_the_file_and_location(tmp_path: Path, text: str | bytes, message: str) -> None:
+    path = write_table(tmp_path, text)
+    with pytest.raises(DataError, match=message) as caught:
         read_table(path)
-    assert str(caught.value).startswith(str(path))
+    assert str(path) in str(caught.value)
     assert "\n" not in str(caught.value)
 
 
-def test_lines_that_are_too_long_for_rows(tmp_path: Path) -> None:
-    with pytest.raises(DataError, match=r"more than 32 million letters in line 5: .* lone quotation mark"):
-        read_table(saved(tmp_path, 'u,v\n1,2\n1,3\n\n"' + "x" * (34 << 20), "quote.csv"))
-    with pytest.raises(DataError, match=r"row\.csv has its 2,000,000 letters in one line"):
-        read_table(saved(tmp_path, "1,2," * 500_000, "row.csv"))
+def test_extremely_long_line_raises_data_error(tmp_path: Path) -> None:
+    with pytest.raises(DataError, match=r"Line 5 of .* more than 32 million characters\. .* unmatched quote"):
+        read_table(write_table(tmp_path, 'u,v\n1,2\n1,3\n\n"' + "x" * (34 << 20), "quote.csv"))
+    with pytest.raises(DataError, match=r"row\.csv is a single line of 2,000,000 characters"):
+        read_table(write_table(tmp_path, "1,2," * 500_000, "row.csv"))
 
 
-def test_files_that_cannot_be_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(UsageError, match="there is no file"):
+def test_missing_unreadable_or_too_large_file_raises_usage_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(UsageError, match=r"none\.csv does not exist"):
         read_table(tmp_path / "none.csv")
-    with pytest.raises(UsageError, match="is a folder: give the path of a file in it"):
+    with pytest.raises(UsageError, match=r"is a folder. Pass the path of a file in it"):
         read_table(tmp_path)
 
     def full(*_: object, **__: object) -> None:
@@ -171,12 +182,12 @@ def test_files_that_cannot_be_read(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     def locked(*_: object, **__: object) -> None:
         raise PermissionError(13, "Permission denied")
 
-    path = saved(tmp_path, PLAIN)
+    path = write_table(tmp_path, PLAIN)
     monkeypatch.setattr(delimited.pd, "read_csv", full)
-    with pytest.raises(UsageError, match="there is not enough memory for"):
+    with pytest.raises(UsageError, match=r"Not enough memory to read .*table\.csv"):
         read_table(path)
     monkeypatch.setattr(Path, "open", locked)
-    with pytest.raises(UsageError, match=r"cannot be read \(Permission denied\): check its permissions"):
+    with pytest.raises(UsageError, match=r"Cannot read .* \(Permission denied\)\. Check its permissions"):
         read_table(path)
 
 
@@ -208,53 +219,60 @@ def test_files_that_cannot_be_read(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         ("t.csv", "a,b,label\n5,2,True\n6,3,False\n", None, ["True", "False"], 2),
     ],
 )
-def test_labels_are_found(
+def test_label_column_is_detected_or_selected_by_option(
     tmp_path: Path, name: str, text: str, labels: str | None, y: list[object] | None, width: int
 ) -> None:
-    path = saved(tmp_path, text, name)
+    path = write_table(tmp_path, text, name)
     if not width:
         with pytest.raises(DataError, match="text in column 'kind'"):
             read_table(path, labels)
         return
-    found = read_table(path, labels)
-    assert lists(found)[1] == y
-    assert found.x.shape[1] == width
+    content = read_table(path, labels)
+    assert as_lists(content)[1] == y
+    assert content.x.shape[1] == width
 
 
 @pytest.mark.parametrize(
-    ("text", "labels", "sentence"),
+    ("text", "labels", "message"),
     [
-        ("a,b,c\n1,2,9\n3,4,8\n", None, "not clear which .* by --labels; its columns are a, b, c; none says"),
-        ("1,2,9\n3,4,8\n", None, "not clear which .* a number from 1 to 3, first or last"),
-        ("a,b,c\n1,2,9\n3,4,8\n", "d", "no column 'd' for --labels: its columns are a, b, c"),
+        (
+            "a,b,c\n1,2,9\n3,4,8\n",
+            None,
+            "Cannot determine which .* with --labels. The columns are a, b, c. Pass 'none'",
+        ),
+        ("1,2,9\n3,4,8\n", None, "Cannot determine which .* a number from 1 to 3, 'first' or 'last'"),
+        ("a,b,c\n1,2,9\n3,4,8\n", "d", "no column 'd' in .* The columns are a, b, c"),
         ("a,b,c\n1,2,9\n3,4,8\n", "4", "no column '4'"),
-        ("Age,Outcome,c\n1,2,9\n3,4,8\n", "outcom", r"no column 'outcom' for --labels: did you mean 'Outcome'\?"),
-        ("a,a,c\n1,2,9\n3,4,8\n", "a", "2 columns called 'a': choose one by its number, as in --labels 1"),
-        ("a,class,target\n1,2,9\n3,4,8\n4,2,8\n", None, "column 'class' and column 'target' .* may hold the labels"),
+        ("Age,Outcome,c\n1,2,9\n3,4,8\n", "outcom", r"no column 'outcom' in .* Did you mean 'Outcome'\?"),
+        ("a,a,c\n1,2,9\n3,4,8\n", "a", "2 columns named 'a' .* Select one by its number instead, such as 1"),
+        ("a,class,target\n1,2,9\n3,4,8\n4,2,8\n", None, "could contain the labels: column 'class' and column 'target'"),
     ],
 )
-def test_unclear_labels_are_asked_for(tmp_path: Path, text: str, labels: str | None, sentence: str) -> None:
-    with pytest.raises(UsageError, match=sentence):
-        read_table(saved(tmp_path, text), labels)
+def test_ambiguous_or_unknown_label_column_raises_usage_error(
+    tmp_path: Path, text: str, labels: str | None, message: str
+) -> None:
+    with pytest.raises(UsageError, match=message):
+        read_table(write_table(tmp_path, text), labels)
 
 
-def test_decisions_are_told(tmp_path: Path) -> None:
-    path = saved(tmp_path, "1,0.5,u\n2,0.7,v\n3,0.9,u\n")
+def test_ignored_columns_and_guessed_labels_and_encodings_are_reported(tmp_path: Path) -> None:
+    path = write_table(tmp_path, "1,0.5,u\n2,0.7,v\n3,0.9,u\n")
     assert read_table(path).notes == (
-        f"column 1 of {path} only numbers the rows, and is left out.",
-        f"column 3 of {path}, the only one of words, is taken for the labels.",
+        f"Ignoring column 1 of {path}: row numbers or IDs.",
+        f"Using column 3 of {path} as the labels, because it is the only text column.",
     )
-    path = saved(tmp_path, "a,remarks,label\n1,,2\n2,,3\n")
-    assert read_table(path).notes == (f"column 'remarks' of {path} is empty, and left out.",)
-    path = saved(tmp_path, "a,label\n1,M\u00fcller\n2,x\n".encode("cp1252"))
-    found = read_table(path)
-    assert found.y is not None
-    assert found.y.tolist() == ["M\u00fcller", "x"]
-    assert found.notes == (
-        f"{path} is not UTF-8, and its labels are read as cp1252 ('M\u00fcller'): save it as UTF-8 if they look wrong.",
+    path = write_table(tmp_path, "a,remarks,label\n1,,2\n2,,3\n")
+    assert read_table(path).notes == (f"Ignoring column 'remarks' of {path}: no values.",)
+    path = write_table(tmp_path, "a,label\n1,M\u00fcller\n2,x\n".encode("cp1252"))
+    content = read_table(path)
+    assert content.y is not None
+    assert content.y.tolist() == ["M\u00fcller", "x"]
+    assert content.notes == (
+        f"{path} is not UTF-8, so its labels were decoded as cp1252 ('M\u00fcller'). "
+        "If they look wrong, save it as UTF-8.",
     )
-    path = saved(tmp_path, "a,label\n1,M\u00fcller\n2,".encode() + b"M\xfcller\n")
-    with pytest.raises(DataError, match=r"letters of two encodings, UTF-8 \(as in 'M\u00fcller'\)"):
+    path = write_table(tmp_path, "a,label\n1,M\u00fcller\n2,".encode() + b"M\xfcller\n")
+    with pytest.raises(DataError, match=r"mixes UTF-8 \(as in 'M\u00fcller'\) with another text encoding"):
         read_table(path)
 
 
@@ -268,18 +286,17 @@ def test_decisions_are_told(tmp_path: Path) -> None:
         ("31-Jan-24", "1 February 2024", "Feb 2, 2024"),
     ],
 )
-def test_dates_of_the_rows_are_left_out(tmp_path: Path, dates: tuple[str, ...]) -> None:
-    rows = "".join(f'"{date}",{at + 0.5},{at % 2}\n' for at, date in enumerate(dates))
-    path = saved(tmp_path, f"when,load,label\n{rows}")
-    found = read_table(path)
-    assert lists(found) == ([[0.5], [1.5], [2.5]], [0, 1, 0])
-    assert found.notes == (
-        f"column 'when' of {path} has the dates of the rows, and is left out: add a "
-        "column of numbers, such as the month, if they matter.",
+def test_date_column_is_ignored_with_a_note(tmp_path: Path, dates: tuple[str, ...]) -> None:
+    rows = "".join(f'"{date}",{i + 0.5},{i % 2}\n' for i, date in enumerate(dates))
+    path = write_table(tmp_path, f"when,load,label\n{rows}")
+    content = read_table(path)
+    assert as_lists(content) == ([[0.5], [1.5], [2.5]], [0, 1, 0])
+    assert content.notes == (
+        f"Ignoring column 'when' of {path}: dates. If they matter, add a numeric column, such as the month.",
     )
 
 
-ROWS = "".join(f"{at % 3 + at / 64},{at % 5 / 4},{'uvw'[at % 3]}\n" for at in range(30))
+ROWS = "".join(f"{i % 3 + i / 64},{i % 5 / 4},{'uvw'[i % 3]}\n" for i in range(30))
 
 
 @pytest.mark.parametrize(
@@ -289,7 +306,7 @@ ROWS = "".join(f"{at % 3 + at / 64},{at % 5 / 4},{'uvw'[at % 3]}\n" for at in ra
         (f"length,width,label\n{ROWS}\nSource: the garden\n", 2),
         ("# by hand\nlength,width,label\n" + ROWS.replace("v\n", "v\n# the same garden, later\n"), 2),
         (f"length,width,label\n{ROWS}#9.5,1,u\n", 2),
-        ("length,width,label\n" + "".join(f'"row{at}",{row}\n' for at, row in enumerate(ROWS.split())), 2),
+        ("length,width,label\n" + "".join(f'"row{i}",{row}\n' for i, row in enumerate(ROWS.split())), 2),
         (f"Flowers of 2020,,\n,,\nlength,width,label\n{ROWS}", 2),
         ("label,400,404\n" + "".join(f"{row[-1]},{row[:-2]}\n" for row in ROWS.split()), 2),
         ("length,width,label\n" + ROWS.replace("u\n", '"u\n"\n'), 2),
@@ -297,163 +314,167 @@ ROWS = "".join(f"{at % 3 + at / 64},{at % 5 / 4},{'uvw'[at % 3]}\n" for at in ra
         ("length,width,label,2019,2020,2021\n" + ROWS.replace("\n", ",,,\n"), 2),
     ],
     ids=[
-        *("keys and values above", "a source below", "comments between", "a row commented out", "names of rows"),
+        *("metadata preamble", "source footer", "interleaved comments", "commented-out row", "row names"),
         *("a title", "wavelengths", "line breaks in cells", "an empty column", "years without values"),
     ],
 )
-def test_what_is_above_below_and_between_the_rows(tmp_path: Path, text: str, width: int) -> None:
-    found = read_table(saved(tmp_path, text))
-    assert found.x.shape == (30, width)
-    assert found.x[:4].tolist() == [[at % 3 + at / 64, at % 5 / 4] for at in range(4)]
-    assert found.y is not None
-    assert found.y.tolist() == list("uvw" * 10)
+def test_preambles_footers_comments_and_empty_columns_are_skipped(tmp_path: Path, text: str, width: int) -> None:
+    content = read_table(write_table(tmp_path, text))
+    assert content.x.shape == (30, width)
+    assert content.x[:4].tolist() == [[i % 3 + i / 64, i % 5 / 4] for i in range(4)]
+    assert content.y is not None
+    assert content.y.tolist() == list("uvw" * 10)
 
 
-def test_a_first_row_of_a_rare_class_is_no_header(tmp_path: Path) -> None:
-    found = read_table(saved(tmp_path, "5.5,rare\n" + "".join(f"{at / 8},{'uv'[at % 2]}\n" for at in range(40))))
-    assert found.x.shape == (41, 1)
+def test_first_row_with_a_rare_class_is_not_mistaken_for_a_header(tmp_path: Path) -> None:
+    content = read_table(write_table(tmp_path, "5.5,rare\n" + "".join(f"{i / 8},{'uv'[i % 2]}\n" for i in range(40))))
+    assert content.x.shape == (41, 1)
 
 
-def test_a_row_of_numbers_is_none_either(tmp_path: Path) -> None:
-    assert read_table(saved(tmp_path, "0.0 1.0 1.0 c0\n1.0 0.0 0.0 c1\n1.0 0.0 0.0 c0\n")).x.shape == (3, 3)
+def test_first_row_with_unique_numbers_is_not_mistaken_for_a_header(tmp_path: Path) -> None:
+    assert read_table(write_table(tmp_path, "0.0 1.0 1.0 c0\n1.0 0.0 0.0 c1\n1.0 0.0 0.0 c0\n")).x.shape == (3, 3)
     zeros = "1,1,u\n" + "0,0,u\n0,0,v\n" * 20
-    assert read_table(saved(tmp_path, zeros)).x.shape == (41, 2)
+    assert read_table(write_table(tmp_path, zeros)).x.shape == (41, 2)
 
 
-def test_rows_may_begin_with_the_sign_of_a_comment(tmp_path: Path) -> None:
-    text = "sign,ink\n" + "".join(f"{'A#%@'[at % 4]},{at / 8}\n" for at in range(40))
-    found = read_table(saved(tmp_path, text))
-    assert found.y is not None
-    assert found.y.tolist() == list("A#%@" * 10)
+def test_data_rows_may_start_with_a_comment_character(tmp_path: Path) -> None:
+    text = "sign,ink\n" + "".join(f"{'A#%@'[i % 4]},{i / 8}\n" for i in range(40))
+    content = read_table(write_table(tmp_path, text))
+    assert content.y is not None
+    assert content.y.tolist() == list("A#%@" * 10)
 
 
-def test_a_cell_of_many_numbers_is_not_parted(tmp_path: Path) -> None:
-    text = "emotion,pixels\n" + "".join(f"{at % 3},{at} {at + 7} {at * 2} 170\n" for at in range(40))
-    with pytest.raises(DataError, match=r"several numbers in each cell of column 'pixels' \('0 7 0 170' in line 2\)"):
-        read_table(saved(tmp_path, text))
+def test_cell_with_several_numbers_raises_data_error(tmp_path: Path) -> None:
+    text = "emotion,pixels\n" + "".join(f"{i % 3},{i} {i + 7} {i * 2} 170\n" for i in range(40))
+    with pytest.raises(DataError, match=r"several numbers per cell in column 'pixels' .* \('0 7 0 170' in line 2\)"):
+        read_table(write_table(tmp_path, text))
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected_note"),
     [
-        ("a,b,label\n1,-999,0\n2,5,1\n3,-7.5,0\n", "column 'b' of {path} has -999, far below all else"),
-        ("a,b,label\n-9999,-99,0\n2,5,1\n3,0,0\n", "column 'a' and column 'b' of {path} has -9999 and -99, far below"),
+        ("a,b,label\n1,-999,0\n2,5,1\n3,-7.5,0\n", "Found -999 in column 'b' of {path}, far below all other values"),
+        ("a,b,label\n-9999,-99,0\n2,5,1\n3,0,0\n", "Found -9999 and -99 in column 'a' and column 'b' of {path}, far"),
         ("a,b,label\n1,-99,0\n2,-50,1\n3,-30,0\n", ""),
         ("a,b,label\n1,255,0\n2,0,1\n3,99,0\n", ""),
     ],
 )
-def test_codes_of_missing_values_are_told(tmp_path: Path, text: str, told: str) -> None:
-    path = saved(tmp_path, text)
+def test_likely_missing_value_sentinels_are_reported(tmp_path: Path, text: str, expected_note: str) -> None:
+    path = write_table(tmp_path, text)
     notes = read_table(path).notes
-    assert len(notes) == bool(told)
-    assert "".join(notes).startswith(told.format(path=path))
+    assert len(notes) == bool(expected_note)
+    assert "".join(notes).startswith(expected_note.format(path=path))
 
 
-def test_cells_of_several_lines(tmp_path: Path) -> None:
+def test_multiline_cells_are_read_and_counted_in_line_numbers(tmp_path: Path) -> None:
     text = 'a,b,label\n1,2,"two\nlines"\n3,4,"a, b"\n'
-    assert lists(read_table(saved(tmp_path, text))) == ([[1, 2], [3, 4]], ["two\nlines", "a, b"])
+    assert as_lists(read_table(write_table(tmp_path, text))) == ([[1, 2], [3, 4]], ["two\nlines", "a, b"])
     with pytest.raises(DataError, match="in line 5, column 'b'"):
-        read_table(saved(tmp_path, text + "5,,x\n"))
+        read_table(write_table(tmp_path, text + "5,,x\n"))
 
 
-def test_tables_of_r(tmp_path: Path) -> None:
+def test_r_table_with_row_names_is_read(tmp_path: Path) -> None:
     for separator in " \t":
         text = "mpg cyl am\nMazda 21.5 6 1\nFiat 32 4 1\nDatsun 22 4 0\n".replace(" ", separator)
-        assert lists(read_table(saved(tmp_path, text), "am")) == ([[21.5, 6], [32, 4], [22, 4]], [1, 1, 0])
+        assert as_lists(read_table(write_table(tmp_path, text), "am")) == ([[21.5, 6], [32, 4], [22, 4]], [1, 1, 0])
 
 
-def test_columns_that_pandas_leaves_as_texts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Their room in the array holds anything, even what is no number, until they are written there."""
+def test_columns_parsed_as_text_do_not_expose_uninitialized_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The array holds arbitrary values, even NaN, in these columns until they are converted."""
 
     def full(shape: tuple[int, ...], dtype: object = float, **_: object) -> np.ndarray:
         return np.full(shape, np.nan if np.dtype(dtype).kind == "f" else 0, dtype)
 
     monkeypatch.setattr(np, "empty", full)
     text = 'a,b,label\n0.5,"1 000",u\n0.25,7,v\n'
-    assert lists(read_table(saved(tmp_path, text))) == ([[0.5, 1000], [0.25, 7]], ["u", "v"])
+    assert as_lists(read_table(write_table(tmp_path, text))) == ([[0.5, 1000], [0.25, 7]], ["u", "v"])
 
 
-def test_points_between_thousands(tmp_path: Path) -> None:
-    found = read_table(saved(tmp_path, "a;b;label\n1.234.567;2;x\n12.345;3;y\n"))
-    assert found.x.tolist() == [[1234567, 2], [12345, 3]]
+def test_dots_are_parsed_as_thousands_separators(tmp_path: Path) -> None:
+    content = read_table(write_table(tmp_path, "a;b;label\n1.234.567;2;x\n12.345;3;y\n"))
+    assert content.x.tolist() == [[1234567, 2], [12345, 3]]
 
 
 @pytest.mark.parametrize("above", [",a,b,kind\n", ",a,b,kind\n-,cm,cm,\n"])
 @pytest.mark.parametrize("number", ["{}", "{}.0"])
-def test_an_index_however_it_is_written(above: str, number: str, tmp_path: Path) -> None:
-    rows = [f"{number.format(at)},{at % 4}.5,{at % 3}.25,{'xy'[at % 2]}\n" for at in range(12)]
+def test_integer_or_float_index_column_is_dropped(above: str, number: str, tmp_path: Path) -> None:
+    rows = [f"{number.format(i)},{i % 4}.5,{i % 3}.25,{'xy'[i % 2]}\n" for i in range(12)]
     (tmp_path / "a.csv").write_text(above + "".join(rows))
-    found = read_table(tmp_path / "a.csv")
-    assert (found.columns, found.x[1].tolist()) == (("a", "b"), [1.5, 1.25])
+    content = read_table(tmp_path / "a.csv")
+    assert (content.columns, content.x[1].tolist()) == (("a", "b"), [1.5, 1.25])
 
 
-def test_names_that_pandas_gives(tmp_path: Path) -> None:
+def test_default_pandas_column_numbers_are_read_as_a_header(tmp_path: Path) -> None:
     values = np.random.default_rng(0).random((9, 3))
     for index in (True, False):
         pd.DataFrame(values).to_csv(tmp_path / "table.csv", index=index)
-        found = read_table(tmp_path / "table.csv", "none")
-        assert np.array_equal(found.x, values)
-        assert found.notes[0] == (
-            f"{tmp_path / 'table.csv'}: the first row ({', ' * index}0, 1, 2) is taken for the columns' names: "
-            "if it is an example, use --header no."
+        content = read_table(tmp_path / "table.csv", "none")
+        assert np.array_equal(content.x, values)
+        assert content.notes[0] == (
+            f"{tmp_path / 'table.csv'}: the first row ({', ' * index}0, 1, 2) is treated as the header. "
+            "If it is data, use --header no."
         )
 
 
 @pytest.mark.parametrize(
-    ("most", "least", "kind"),
+    ("maximum", "minimum", "kind"),
     [(255, 0, "uint8"), (256, 0, "int16"), (9, -1, "int16"), (40000, 0, "int32"), (2**40, 0, "int64")],
 )
-def test_whole_numbers_take_little_room(tmp_path: Path, most: int, least: int, kind: str) -> None:
-    found = read_table(saved(tmp_path, f"a,b,label\n{most},0,1\n{least},7,2\n"))
-    assert found.x.dtype == kind
-    assert found.x.tolist() == [[most, 0], [least, 7]]
+def test_integer_tables_use_the_smallest_sufficient_dtype(
+    tmp_path: Path, maximum: int, minimum: int, kind: str
+) -> None:
+    content = read_table(write_table(tmp_path, f"a,b,label\n{maximum},0,1\n{minimum},7,2\n"))
+    assert content.x.dtype == kind
+    assert content.x.tolist() == [[maximum, 0], [minimum, 7]]
 
 
-def test_tables_of_many_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Types differ between the pieces; what was a number in one may be a word in all."""
+def test_column_types_are_merged_across_read_chunks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A column that is numeric in one chunk may be text in the full table."""
     monkeypatch.setattr(delimited, "_PIECE", 3000)
     values = np.arange(2000) % 7 * np.where(np.arange(2000) > 1000, 1000, 1)
     names = np.where(np.arange(2000) < 1500, "07", "x")
     text = "".join(f"{value},{value / 8},{name}\n" for value, name in zip(values, names, strict=True))
-    found = read_table(saved(tmp_path, f"a,b,label\n{text}"))
-    assert np.array_equal(found.x, np.stack([values, values / 8], axis=1))
-    assert found.y is not None
-    assert np.array_equal(found.y, names)
-    with pytest.raises(DataError, match="has 4 cells in line 2002, but 3 in others"):
-        read_table(saved(tmp_path, f"a,b,label\n{text}1,2,3,4\n"))
+    content = read_table(write_table(tmp_path, f"a,b,label\n{text}"))
+    assert np.array_equal(content.x, np.stack([values, values / 8], axis=1))
+    assert content.y is not None
+    assert np.array_equal(content.y, names)
+    with pytest.raises(DataError, match=r"Line 2002 of .* has 4 cells, but other rows have 3"):
+        read_table(write_table(tmp_path, f"a,b,label\n{text}1,2,3,4\n"))
 
 
-def test_public_tables_as_they_come(tmp_path: Path) -> None:
+def test_iris_wine_cancer_and_digits_files_load_without_options(tmp_path: Path) -> None:
     iris, wine, cancer, digits = load_iris(), load_wine(), load_breast_cancer(), load_digits()
     path = tmp_path / "table.data"
 
     pd.DataFrame(iris.data).assign(y=iris.target_names[iris.target]).to_csv(path, header=False, index=False)
-    path.write_text(path.read_text() + "\n")  # as iris.data ends
-    found = read_table(path)
-    assert np.array_equal(found.x, iris.data)
-    assert np.array_equal(found.y, iris.target_names[iris.target])
+    path.write_text(path.read_text() + "\n")  # the original iris.data ends with a blank line
+    content = read_table(path)
+    assert np.array_equal(content.x, iris.data)
+    assert np.array_equal(content.y, iris.target_names[iris.target])
 
     table = pd.DataFrame(wine.data).astype({12: int})
     table.insert(0, "class", wine.target + 1)
     table.to_csv(path, header=False, index=False)
-    found = read_table(path)
-    assert np.array_equal(found.x, wine.data)
-    assert np.array_equal(found.y, wine.target + 1)
+    content = read_table(path)
+    assert np.array_equal(content.x, wine.data)
+    assert np.array_equal(content.y, wine.target + 1)
 
     table = pd.DataFrame(cancer.data)
     table.insert(0, "diagnosis", np.where(cancer.target == 0, "M", "B"))
     table.insert(0, "id", np.random.default_rng(0).permutation(900000)[: len(table)])
     table.to_csv(path, header=False, index=False)
-    found = read_table(path)
-    assert np.array_equal(found.x, cancer.data)
-    assert np.array_equal(found.y, table["diagnosis"])
+    content = read_table(path)
+    assert np.array_equal(content.x, cancer.data)
+    assert np.array_equal(content.y, table["diagnosis"])
 
     table = pd.DataFrame(digits.data.astype(int)).add_prefix("pixel")
     table.to_csv(tmp_path / "test.csv", index=False)
     table.insert(0, "label", digits.target)
     table.to_csv(tmp_path / "train.csv", index=False)
-    found = read_table(tmp_path / "train.csv")
-    assert found.x.dtype == np.uint8
-    assert np.array_equal(found.x, digits.data)
-    assert np.array_equal(found.y, digits.target)
+    content = read_table(tmp_path / "train.csv")
+    assert content.x.dtype == np.uint8
+    assert np.array_equal(content.x, digits.data)
+    assert np.array_equal(content.y, digits.target)
     assert read_table(tmp_path / "test.csv").y is None

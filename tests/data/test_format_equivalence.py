@@ -1,4 +1,4 @@
-"""One table, saved in every format that keeps the order of its rows, is one data set to the last bit."""
+"""A table saved in any format that preserves row order loads as a bitwise identical dataset."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -18,7 +18,7 @@ from anabranch.data import Dataset, load
 Array = np.ndarray[Any, Any]
 
 
-def arff(x: Array, y: Array, file: Path) -> None:
+def save_arff(x: Array, y: Array, file: Path) -> None:
     names = "".join(f"@attribute f{n} numeric\n" for n in range(x.shape[1]))
     rows = "\n".join(",".join(map(repr, [*row, int(label)])) for row, label in zip(x.tolist(), y, strict=True))
     file.write_text(f"@relation table\n{names}@attribute class {{0,1,2,3,4,5,6,7,8,9}}\n@data\n{rows}\n")
@@ -28,24 +28,24 @@ def frame(x: Array, y: Array) -> pd.DataFrame:
     return pd.DataFrame(x, columns=[f"f{n}" for n in range(x.shape[1])]).assign(label=y)
 
 
-def hdf5(x: Array, y: Array, file: Path) -> None:
+def save_hdf5(x: Array, y: Array, file: Path) -> None:
     with h5py.File(file, "w") as content:
         content["x"], content["y"] = x, y
 
 
-SAVED: dict[str, Callable[[Array, Array, Path], Any]] = {
+WRITERS: dict[str, Callable[[Array, Array, Path], Any]] = {
     "csv": lambda x, y, file: frame(x, y).to_csv(file, index=False),
     "german.csv": lambda x, y, file: frame(x, y).to_csv(file, index=False, sep=";", decimal=","),
     "utf16.tsv": lambda x, y, file: frame(x, y).to_csv(file, index=False, sep="\t", encoding="utf-16"),
     "csv.gz": lambda x, y, file: frame(x, y).to_csv(file, index=False),
     "parquet": lambda x, y, file: frame(x, y).to_parquet(file),
-    "arff": arff,
+    "arff": save_arff,
     "svmlight": lambda x, y, file: dump_svmlight_file(x, y, str(file), zero_based=False),
     "npz": lambda x, y, file: np.savez(file, x=x, y=y),
     "f8.npz": lambda x, y, file: np.savez(file, train_x=x.astype(float), train_y=np.eye(10)[y]),
     "npy": lambda x, y, file: (np.save(file, x), np.save(file.with_suffix(".labels.npy"), y)),
     "mat": lambda x, y, file: scipy.io.savemat(file, {"X": x.T, "gnd": y}),
-    "h5": hdf5,
+    "h5": save_hdf5,
     "pt": lambda x, y, file: torch.save((torch.from_numpy(x), torch.from_numpy(y)), file),
     "safetensors": lambda x, y, file: save_file({"x": x, "labels": y}, file),
 }
@@ -58,20 +58,20 @@ def table(request: pytest.FixtureRequest) -> tuple[Array, Array]:
     return x, y[: len(x)]
 
 
-def bits(dataset: Dataset) -> list[Any]:
+def dataset_values(dataset: Dataset) -> list[Any]:
     parts = (dataset.train, dataset.test)
     assert all(part.labels is not None for part in parts)
     return [x.tolist() for part in parts for x in (part.take(torch.arange(len(part))).x, part.labels) if x is not None]
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")  # MATLAB's order was turned
-@pytest.mark.parametrize("kind", [kind for kind in SAVED if kind != "csv"])
-def test_every_format_has_the_same_bits(kind: str, table: tuple[Array, Array], tmp_path: Path) -> None:
+@pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")  # the MATLAB array is transposed, with a notice
+@pytest.mark.parametrize("kind", [kind for kind in WRITERS if kind != "csv"])
+def test_every_format_loads_bitwise_identically_to_csv(kind: str, table: tuple[Array, Array], tmp_path: Path) -> None:
     for name in ("csv", kind):
-        SAVED[name](*table, tmp_path / f"data.{name}")
+        WRITERS[name](*table, tmp_path / f"data.{name}")
     one, other = (load(str(tmp_path / f"data.{name}"), seed=1) for name in ("csv", kind))
-    assert bits(one) == bits(other)
+    assert dataset_values(one) == dataset_values(other)
     assert one.preparation is not None
     assert other.preparation is not None
     assert one.preparation.says == other.preparation.says

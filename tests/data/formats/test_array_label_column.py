@@ -1,4 +1,4 @@
-"""A whole table that was saved as one array: its labels are one of its columns."""
+"""Tables saved as a single array, with the labels in one of its columns."""
 
 from pathlib import Path
 from typing import Any
@@ -25,49 +25,49 @@ SAVE: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("suffix", SAVE)
-def test_a_column_of_every_array(tmp_path: Path, suffix: str) -> None:
+def test_label_column_can_be_selected_in_every_array_format(tmp_path: Path, suffix: str) -> None:
     path = tmp_path / f"table{suffix}"
     SAVE[suffix](path, TABLE)
-    (doubt,) = FORMATS[suffix](path).notes
-    assert "the last of its 5 columns looks like classes: if these are the labels, say so" in doubt
+    (note,) = FORMATS[suffix](path).notes
+    assert "the last of its 5 columns looks like class labels. To use that column, set the labels option" in note
     assert FORMATS[suffix](path, "none").notes == ()
     for labels in ("last", "5"):
-        found = FORMATS[suffix](path, labels)
-        assert found.y is not None
-        assert (found.x.tolist(), found.y.tolist(), found.notes) == (X.tolist(), Y.tolist(), ())
+        content = FORMATS[suffix](path, labels)
+        assert content.y is not None
+        assert (content.x.tolist(), content.y.tolist(), content.notes) == (X.tolist(), Y.tolist(), ())
     SAVE[suffix](path, np.roll(TABLE, 2, axis=1))
     inner = FORMATS[suffix](path, "2")
     assert inner.y is not None
     assert (inner.x.tolist(), inner.y.tolist()) == (np.roll(X, 1, axis=1).tolist(), Y.tolist())
 
 
-def test_the_test_part_has_the_same_column(tmp_path: Path) -> None:
+def test_label_column_is_also_split_from_the_test_set(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", train=TABLE, test=TABLE[:9])
-    found = load(str(tmp_path / "a.npz"), labels="last")
-    assert (found.train.width, len(found.test), found.classes) == (4, 9, 3)
+    content = load(str(tmp_path / "a.npz"), labels="last")
+    assert (content.train.width, len(content.test), content.classes) == (4, 9, 3)
 
 
-def test_an_array_or_a_file_of_that_name_comes_first(tmp_path: Path) -> None:
+def test_array_or_file_named_last_takes_precedence_over_the_last_column(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=TABLE, last=Y[::-1])
     np.save(tmp_path / "x.npy", TABLE)
     np.save(tmp_path / "last.npy", Y[::-1])
-    for found in (read_npz(tmp_path / "a.npz", "last"), read_npy(tmp_path / "x.npy", "last")):
-        assert found.y is not None
-        assert (found.x.shape, found.y.tolist()) == ((40, 5), Y[::-1].tolist())
+    for content in (read_npz(tmp_path / "a.npz", "last"), read_npy(tmp_path / "x.npy", "last")):
+        assert content.y is not None
+        assert (content.x.shape, content.y.tolist()) == ((40, 5), Y[::-1].tolist())
 
 
-def test_no_such_column(tmp_path: Path) -> None:
+def test_nonexistent_label_column_raises_usage_error(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=TABLE)
     np.savez(tmp_path / "pictures.npz", x=np.zeros((4, 8, 8)))
     for labels in ("0", "6"):
-        with pytest.raises(UsageError, match=rf"a\.npz has 5 columns of features, and none for --labels {labels}: "):
+        with pytest.raises(UsageError, match=rf"--labels {labels}, because the features in .*a\.npz have 5 columns"):
             read_npz(tmp_path / "a.npz", labels)
-    with pytest.raises(UsageError, match=r"has features of shape \[4, 8, 8\], which have no columns, and none for"):
+    with pytest.raises(UsageError, match=r"--labels last, because .*pictures\.npz have shape \[4, 8, 8\]"):
         read_npz(tmp_path / "pictures.npz", "last")
 
 
 @pytest.mark.parametrize("table", [TABLE[:, :4], abs(TABLE).round(), np.zeros((40, 5)), np.tile(Y[:, None], 64)])
-def test_columns_that_are_no_classes(tmp_path: Path, table: Any) -> None:
-    """Measures, counts, nothing, and pictures, whose last pixel may have few greys."""
+def test_columns_that_do_not_look_like_classes_are_not_suggested_as_labels(tmp_path: Path, table: Any) -> None:
+    """The cases are measurements, counts, zeros, and images whose last pixel has few distinct values."""
     np.save(tmp_path / "x.npy", table)
     assert read_npy(tmp_path / "x.npy").notes == ()

@@ -1,4 +1,4 @@
-"""A program written for scikit-learn's `MLPClassifier`: its parameters mean here what they mean there."""
+"""Compatibility of `MLPClassifier` with the parameters of scikit-learn's."""
 
 from typing import Any
 
@@ -7,7 +7,7 @@ import pytest
 from estimators_data import CLOUDS, NAMES
 from sklearn.base import clone
 from sklearn.model_selection import GridSearchCV
-from sklearn.neural_network import MLPClassifier as Theirs
+from sklearn.neural_network import MLPClassifier as SklearnMLP
 
 from anabranch import DBNClassifier, MLPClassifier
 
@@ -34,32 +34,32 @@ for load, sizes in (load_breast_cancer, (5, 2)), (load_breast_cancer, (100,)), (
 def scores(program: str) -> list[float]:
     names: dict[str, Any] = {}
     exec(program, names)
-    found: list[float] = names["scores"]
-    return found
+    result: list[float] = names["scores"]
+    return result
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings(
     "ignore::anabranch.utils.notices.Notice"
-)  # pixels that are hardly ever set are large when scaled
-def test_a_program_runs_with_only_its_import_changed() -> None:
+)  # standardization gives large values for pixels that are rarely set
+def test_scikit_learn_script_scores_as_well_with_only_the_import_changed() -> None:
     theirs, ours = scores(PROGRAM), scores(PROGRAM.replace("sklearn.neural_network", "anabranch"))
-    assert all(mine >= its - 0.015 for mine, its in zip(ours, theirs, strict=True)), (ours, theirs)
-    assert min(ours) > 0.9  # the first of theirs is a guess
+    assert all(actual >= reference - 0.015 for actual, reference in zip(ours, theirs, strict=True)), (ours, theirs)
+    assert min(ours) > 0.9  # scikit-learn's first score is at chance level
 
 
 @pytest.mark.slow
-def test_all_parameters_of_scikit_learn_are_taken() -> None:
-    given = Theirs(random_state=0).get_params()
-    assert set(given) <= set(MLPClassifier().get_params())
-    fitted = MLPClassifier(**given).fit(CLOUDS, NAMES)
+def test_all_scikit_learn_mlp_parameters_are_accepted() -> None:
+    parameters = SklearnMLP(random_state=0).get_params()
+    assert set(parameters) <= set(MLPClassifier().get_params())
+    fitted = MLPClassifier(**parameters).fit(CLOUDS, NAMES)
     assert fitted.score(CLOUDS, NAMES) > 0.95
-    again = MLPClassifier(**given | {"solver": "sgd", "learning_rate_init": 0.1}).fit(CLOUDS, NAMES)
+    again = MLPClassifier(**parameters | {"solver": "sgd", "learning_rate_init": 0.1}).fit(CLOUDS, NAMES)
     assert again.score(CLOUDS, NAMES) > 0.95
 
 
 MLP = MLPClassifier((8,), max_iter=4, batch_size=5, random_state=5)
-SAME: list[tuple[dict[str, Any], dict[str, Any]]] = [
+EQUIVALENT: list[tuple[dict[str, Any], dict[str, Any]]] = [
     ({"learning_rate_init": 0.2}, {"learning_rate": 0.2}),
     ({"learning_rate_init": 0.2, "learning_rate": "constant"}, {"learning_rate": 0.2}),
     ({"learning_rate_init": 0.2, "learning_rate": 0.2}, {"learning_rate": 0.2}),
@@ -68,7 +68,7 @@ SAME: list[tuple[dict[str, Any], dict[str, Any]]] = [
     ({"solver": "adam", "learning_rate": 0.01, "momentum": 0.9}, {"solver": "adam", "learning_rate": 0.01}),
     ({"solver": "adam", "learning_rate": 0.01, "beta_1": 0.9}, {"solver": "adam", "learning_rate": 0.01}),
 ]
-OTHER: list[tuple[dict[str, Any], dict[str, Any]]] = [
+DIFFERENT: list[tuple[dict[str, Any], dict[str, Any]]] = [
     ({"nesterovs_momentum": True}, {}),
     ({"shuffle": False}, {}),
     ({"activation": "identity"}, {}),
@@ -82,23 +82,27 @@ OTHER: list[tuple[dict[str, Any], dict[str, Any]]] = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("one", "other", "same"), [(*pair, True) for pair in SAME] + [(*pair, False) for pair in OTHER], ids=str
+    ("one", "other", "same"), [(*pair, True) for pair in EQUIVALENT] + [(*pair, False) for pair in DIFFERENT], ids=str
 )
-def test_a_name_does_what_it_says(one: dict[str, Any], other: dict[str, Any], same: bool) -> None:
+def test_parameter_aliases_give_equal_weights_and_changed_values_do_not(
+    one: dict[str, Any], other: dict[str, Any], same: bool
+) -> None:
     first, second = (clone(MLP).set_params(**options).fit(CLOUDS, NAMES) for options in (one, other))
     assert np.array_equal(first.coefs_[0], second.coefs_[0]) == same
     assert np.isfinite(first.predict_proba(CLOUDS)).all()
 
 
-def test_the_constant_course_of_a_dbn() -> None:
+def test_dbn_learning_rate_constant_equals_schedule_constant() -> None:
     dbn = DBNClassifier((8,), pretrain_iter=1, max_iter=4, batch_size=5, random_state=5)
     options: list[dict[str, Any]] = [{"learning_rate": "constant"}, {"schedule": "constant"}, {}]
-    worded, named, cosine = (clone(dbn).set_params(**each).fit(CLOUDS, NAMES).coefs_[0] for each in options)
-    np.testing.assert_array_equal(worded, named)
-    assert not np.array_equal(worded, cosine)
+    via_learning_rate, via_schedule, cosine = (
+        clone(dbn).set_params(**each).fit(CLOUDS, NAMES).coefs_[0] for each in options
+    )
+    np.testing.assert_array_equal(via_learning_rate, via_schedule)
+    assert not np.array_equal(via_learning_rate, cosine)
 
 
-def test_units_that_do_nothing_are_a_linear_model() -> None:
+def test_identity_activation_gives_a_linear_model() -> None:
     fitted = clone(MLP).set_params(activation="identity", hidden_layer_sizes=(8, 7)).fit(CLOUDS, NAMES)
     logits = CLOUDS
     for weights, biases in zip(fitted.coefs_, fitted.intercepts_, strict=True):
@@ -106,42 +110,41 @@ def test_units_that_do_nothing_are_a_linear_model() -> None:
     np.testing.assert_array_equal(fitted.predict(CLOUDS), fitted.classes_[logits.argmax(1)])
 
 
-def test_without_shuffling_minibatches_are_in_the_order_of_the_data() -> None:
-    """So that an epoch is as many calls with one of them each."""
+def test_unshuffled_epoch_equals_partial_fit_on_consecutive_minibatches() -> None:
     ordered = clone(MLP).set_params(shuffle=False, batch_size=20)
-    whole, parts = clone(ordered).set_params(max_iter=1).fit(CLOUDS, NAMES), clone(ordered)
+    full_fit, incremental = clone(ordered).set_params(max_iter=1).fit(CLOUDS, NAMES), clone(ordered)
     for start in (0, 20, 40):
-        parts.partial_fit(CLOUDS[start : start + 20], NAMES[start : start + 20], classes=np.unique(NAMES))
-    np.testing.assert_array_equal(parts.coefs_[0], whole.coefs_[0])
+        incremental.partial_fit(CLOUDS[start : start + 20], NAMES[start : start + 20], classes=np.unique(NAMES))
+    np.testing.assert_array_equal(incremental.coefs_[0], full_fit.coefs_[0])
 
 
 class Derived(MLPClassifier):
-    """With parameters of its own."""
+    """A subclass with its own constructor parameters."""
 
     def __init__(self, units: int = 8) -> None:
         super().__init__((units,), max_iter=2, learning_rate_init=0.2, random_state=0)
         self.units = units
 
 
-def test_a_class_derived_from_ours_may_leave_parameters_out() -> None:
+def test_subclass_may_omit_base_class_parameters() -> None:
     theirs = MLPClassifier((8,), max_iter=2, learning_rate_init=0.2, random_state=0).fit(CLOUDS, NAMES)
     np.testing.assert_array_equal(Derived().fit(CLOUDS, NAMES).coefs_[0], theirs.coefs_[0])
 
 
-def test_adam_has_a_rate_of_its_own_unless_one_is_given() -> None:
+def test_adam_learning_rate_defaults_to_0_001() -> None:
     adam = clone(MLP).set_params(solver="adam")
-    suited = clone(adam).set_params(learning_rate_init=0.001).fit(CLOUDS, NAMES)
-    plain = adam.fit(CLOUDS, NAMES)
-    # What is given is not clipped: so they are alike, and not the same.
-    np.testing.assert_allclose(plain.coefs_[0], suited.coefs_[0], atol=0.02)
+    explicit = clone(adam).set_params(learning_rate_init=0.001).fit(CLOUDS, NAMES)
+    default = adam.fit(CLOUDS, NAMES)
+    # Clipping is off when the rate is explicit, so the weights are close but not identical.
+    np.testing.assert_allclose(default.coefs_[0], explicit.coefs_[0], atol=0.02)
 
 
-def test_the_rate_that_diverged_is_named_as_it_was_given() -> None:
-    with pytest.raises(ValueError, match=r"lower learning_rate_init \(now 1e\+30\)"):
+def test_divergence_error_names_learning_rate_init_when_that_alias_was_used() -> None:
+    with pytest.raises(ValueError, match=r"Lower learning_rate_init \(now 1e\+30\)"):
         clone(MLP).set_params(learning_rate_init=1e30).fit(CLOUDS, NAMES)
 
 
-def test_a_search_goes_through_the_names() -> None:
+def test_grid_search_works_with_scikit_learn_parameter_names() -> None:
     grid = {"learning_rate_init": [1e-6, 0.1], "activation": ["logistic", "relu"], "early_stopping": [False, True]}
     search = GridSearchCV(clone(MLP).set_params(max_iter=20), grid, cv=2).fit(CLOUDS, NAMES)
     assert search.best_params_["learning_rate_init"] == 0.1
@@ -151,7 +154,7 @@ def test_a_search_goes_through_the_names() -> None:
 @pytest.mark.parametrize(
     "classifier", [MLP, DBNClassifier((8,), pretrain_iter=1, max_iter=4, batch_size=5, random_state=5)], ids=type
 )
-def test_a_warm_start_goes_on_from_the_last_fit(classifier: MLPClassifier | DBNClassifier) -> None:
+def test_warm_start_continues_from_the_previous_fit(classifier: MLPClassifier | DBNClassifier) -> None:
     warm = clone(classifier).set_params(warm_start=True).fit(CLOUDS, NAMES)
     np.testing.assert_array_equal(warm.coefs_[0], clone(classifier).fit(CLOUDS, NAMES).coefs_[0])
     before, losses = warm.coefs_[0].copy(), warm.loss_curve_
@@ -162,9 +165,9 @@ def test_a_warm_start_goes_on_from_the_last_fit(classifier: MLPClassifier | DBNC
     assert warm.best_loss_ == min(warm.loss_curve_)
 
 
-def test_a_warm_start_wants_the_same_classes_and_layers() -> None:
+def test_warm_start_rejects_changed_classes_or_layers() -> None:
     warm = clone(MLP).set_params(warm_start=True).fit(CLOUDS, NAMES)
-    with pytest.raises(ValueError, match=r"warm_start goes on, had other classes, \['ape', 'bear', 'cat'\]: give the"):
+    with pytest.raises(ValueError, match=r"warm_start continues used the classes \['ape', 'bear', 'cat'\], but"):
         warm.fit(CLOUDS, np.where(NAMES == "cat", "bear", NAMES))
-    with pytest.raises(ValueError, match=r"goes on with hidden layers of \(8,\), not \(9, 2\): leave hidden_layer_siz"):
+    with pytest.raises(ValueError, match=r"fitted hidden layers \(8,\), got \(9, 2\)\. Restore .* hidden_layer_sizes"):
         warm.set_params(hidden_layer_sizes=(9, 2)).fit(CLOUDS, NAMES)
