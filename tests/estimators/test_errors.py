@@ -26,7 +26,7 @@ INVALID: list[tuple[BaseEstimator, dict[str, Any], type[Exception], str]] = [
     (RBM, {"n_components": 2.5}, TypeError, "n_components must be an instance of int, not float."),
     (RBM, {"n_iter": -1}, ValueError, "n_iter == -1, must be >= 0."),
     (RBM, {"learning_rate": 0}, ValueError, "learning_rate == 0, must be > 0"),
-    (RBM, {"learning_rate": np.nan}, ValueError, "learning rate must be a positive number, got nan."),
+    (RBM, {"learning_rate": np.nan}, ValueError, "learning rate must be a positive number, but got nan."),
     (RBM, {"momentum": 1.0}, ValueError, "momentum == 1.0, must be < 1."),
     (RBM, {"algorithm": "sml"}, ValueError, "Unknown algorithm 'sml'. Choose one of: cd, pcd."),
     (RBM, {"dtype": "float16"}, ValueError, "Unknown dtype 'float16'. Did you mean 'float64'?"),
