@@ -87,10 +87,15 @@ def check_same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory |
     matched, difference = _match_fingerprint(expected, dataset)
     if difference:
         raise DataError(
-            f"The copy of {dataset.name} on rank {comm.rank} differs from the one on rank 0 ({difference}). Give all "
+            f"{_describe(dataset)} on rank {comm.rank} differs from the one on rank 0 ({difference}). Give all "
             "ranks the same data, or call anabranch.fit with partitioned=True to train on one partition per rank."
         )
     return matched
+
+
+def _describe(dataset: Dataset) -> str:
+    """Return the subject of an error message about `dataset`. In-memory data have no name of their own."""
+    return "The dataset" if dataset.name == "the data" else f"The dataset {dataset.name}"
 
 
 def check_data_unchanged(dataset: Dataset, folder: RunDirectory) -> None:
@@ -98,7 +103,7 @@ def check_data_unchanged(dataset: Dataset, folder: RunDirectory) -> None:
     data_note = folder.read_data_record()
     if data_note is not None and (difference := _match_fingerprint(data_note.sketch, dataset)[1]):
         raise DataError(
-            f"The content of {dataset.name} has changed since the run in {folder.path} started ({difference}). "
+            f"{_describe(dataset)} has changed since the run in {folder.path} started ({difference}). "
             f"Restore the original data, pass its new location with {flag('data')}, or start a new run."
         )
 
