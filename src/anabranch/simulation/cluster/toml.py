@@ -93,7 +93,7 @@ def matches_saved_tables(cluster: Cluster, content: dict[str, Any], path: Path, 
     """
     try:
         stored = cluster_from_tables(content, str(path))
-    except (UsageError, TypeError) as error:
+    except (UsageError, TypeError, AttributeError) as error:  # A damaged file may hold a list instead of a table.
         raise _make_unreadable_error(path) from error
     # The round trip turns lists, which user code may have passed, into the tuples that files produce.
     current = cluster_from_tables(dump_dataclass(cluster), cluster.name)

@@ -278,9 +278,7 @@ def _resolve_column(table: Table, labels: str, option: str = "labels") -> int | 
     hint = next(
         (f"Did you mean '{name}'?" for name in names if name.lower() in close_matches), f"{_describe_choices(table)}."
     )
-    # The label column can come from either the labels or the target option, so neither is named.
-    purpose = "" if option == "labels" else f" for {flag(option)}"
-    raise UsageError(f"Found no column '{labels}'{purpose} in {table.path}. {hint}")
+    raise UsageError(f"Found no column '{labels}' in {table.path} for {flag(option)}. {hint}")
 
 
 def _guess_label_column(table: Table, columns: list[int], *, numeric_only: bool = True) -> tuple[int | None, str]:
