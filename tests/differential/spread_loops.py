@@ -117,7 +117,7 @@ def load_weights_inside(strategy, when, how):
     """Train, load other weights, and continue at a learning rate of 0."""
     module, other = network(), network(seed=1)
     with spread(module, optimizer := sgd(module, 0.01), strategy), warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "the weights were replaced")
+        warnings.filterwarnings("ignore", "The weights were replaced")
         train(module, optimizer, slice(when))
         if how == "load_state_dict":
             module.load_state_dict(other.state_dict())
@@ -140,10 +140,10 @@ def evaluate_other_weights(evaluates):
         for x, y in batches():
             step(module, optimizer, x, y)
             if evaluates and dist.get_rank() == 0:
-                own = copy.deepcopy(module.state_dict())
+                saved = copy.deepcopy(module.state_dict())
                 module.load_state_dict(network(seed=1).state_dict())
                 replica.state_dict()
-                module.load_state_dict(own)
+                module.load_state_dict(saved)
     return weights(module)
 
 
@@ -164,11 +164,11 @@ def load_on_one_rank(module, strategy):
 
 
 def omit_an_optimizer(module, strategy):
-    given, omitted = sgd(module[0]), sgd(module[2])
-    with spread(module, given, strategy):
+    passed, omitted = sgd(module[0]), sgd(module[2])
+    with spread(module, passed, strategy):
         for x, y in batches():
             step(module, omitted, x, y)
-            given.step()
+            passed.step()
 
 
 def bypass_step(module, strategy):

@@ -1,4 +1,4 @@
-"""Module state in `fit` beyond the four comparisons: callbacks, asynchronous strategies, statistics and files."""
+"""Module state in `fit`: callbacks, asynchronous strategies, batch norm statistics and stored files."""
 
 import json
 import signal
@@ -34,21 +34,22 @@ def assert_same(name, actual, expected):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("strategy", "take_part"), [("allreduce", 1), ("diloco", 1), ("downpour", 1), ("easgd", 1), ("averaging", 0.75)]
+    ("strategy", "client_fraction"),
+    [("allreduce", 1), ("diloco", 1), ("downpour", 1), ("easgd", 1), ("averaging", 0.75)],
 )
-def test_batch_norm_statistics_are_those_of_all_workers(strategy, take_part):
+def test_batch_norm_statistics_combine_data_of_all_workers(strategy, client_fraction):
     """Each worker sees one class. The first layer normalizes the inputs, whose statistics are known."""
     y = torch.arange(1600) % 4
     x = torch.randn(1600, 2, generator=torch.Generator().manual_seed(0)) + torch.stack([4 * y, 0 * y], 1)
     module = nn.Sequential(norm := nn.BatchNorm1d(2), nn.Linear(2, 4))
-    chosen = anabranch.Averaging(every=2, take_part=take_part) if take_part < 1 else strategy
-    fit(module, (x, y), strategy=chosen, workers=4, deal="sorted", batch_size=5, epochs=2)
+    chosen = anabranch.Averaging(every=2, client_fraction=client_fraction) if client_fraction < 1 else strategy
+    fit(module, (x, y), strategy=chosen, workers=4, partition="sorted", batch_size=5, epochs=2)
     # The first worker alone would give a mean of 0 and a variance of 1, and the mean of the variances is 1, too.
     assert norm.running_mean.tolist() == pytest.approx([6, 0], abs=0.6)
     assert norm.running_var.tolist() == pytest.approx([21, 1], rel=0.2)
 
 
-def test_statistics_of_a_frozen_batch_norm_keep_their_bits():
+def test_statistics_of_batch_norm_in_eval_mode_stay_bitwise_identical():
     module = nn.Sequential(norm := nn.BatchNorm1d(8), nn.Linear(8, 3))
     before = [buffer.uniform_(1, 2).clone() for buffer in (norm.running_mean, norm.running_var)]
     norm.eval()
@@ -56,10 +57,10 @@ def test_statistics_of_a_frozen_batch_norm_keep_their_bits():
     assert all(map(torch.equal, before, (norm.running_mean, norm.running_var)))
 
 
-def test_buffers_come_from_a_worker_that_has_trained():
+def test_buffers_come_from_a_worker_that_trained_when_few_clients_participate():
     for seed in range(4):
         module = ZOO["reassigned_buffer"].build()
-        fit(module, strategy=anabranch.Averaging(take_part=0.1), workers=12, epochs=1, batch_size=2, seed=seed)
+        fit(module, strategy=anabranch.Averaging(client_fraction=0.1), workers=12, epochs=1, batch_size=2, seed=seed)
         module.verify()
 
 
@@ -79,31 +80,32 @@ def test_layer_frozen_by_a_callback_stays_fixed_also_after_resuming(strategy, te
         fit(module, strategy=strategy, on_epoch=on_epoch, test_each_epoch=tested, **options)
         return module
 
-    whole, stopped = train(ZOO["plain"].build()), ZOO["plain"].build()
-    assert torch.equal(whole.hidden.weight, when_frozen[0])
+    uninterrupted, stopped = train(ZOO["plain"].build()), ZOO["plain"].build()
+    assert torch.equal(uninterrupted.hidden.weight, when_frozen[0])
     for name, resumed in {"same": stopped, "new": ZOO["plain"].build(1)}.items():
         with pytest.raises(Interrupted):
             train(stopped if name == "same" else ZOO["plain"].build(), stop=2, out=tmp_path / name)
-        assert_same("plain", train(resumed, out=tmp_path / name, resume=True), whole)
+        assert_same("plain", train(resumed, out=tmp_path / name, resume=True), uninterrupted)
 
 
 @pytest.mark.parametrize(
-    ("options", "text"), [({"strategy": "downpour"}, "asynchronous"), ({"split": 2, "workers": 1}, "split")]
+    ("options", "text"),
+    [({"strategy": "downpour"}, "asynchronous"), ({"model_parallel": 2, "workers": 1}, "model.parallel")],
 )
-def test_freezing_that_workers_would_miss_is_rejected(options, text):
+def test_freezing_in_callback_is_rejected_for_asynchronous_and_model_parallel_training(options, text):
     module = nn.Sequential(nn.Linear(8, 8), nn.Softsign(), nn.Linear(8, 3))
     with pytest.raises(UsageError, match=text):
         fit(module, on_epoch=lambda _: module[0].requires_grad_(False) and None, **options)
 
 
-def test_freezing_a_plain_stack_of_layers_by_a_callback():
+def test_layer_frozen_by_a_callback_stays_fixed_in_plain_sequential_model():
     """Such a stack trains in fused kernels, which do not look at `requires_grad`."""
     module, when_frozen = nn.Sequential(nn.Linear(8, 8), nn.Sigmoid(), nn.Linear(8, 3)), []
     fit(module, on_epoch=lambda _: when_frozen.append(module[0].requires_grad_(False).weight.clone()))
     assert torch.equal(module[0].weight, when_frozen[0])
 
 
-def test_unfreezing_a_layer_that_is_not_trained_is_rejected():
+def test_unfreezing_an_initially_frozen_layer_in_callback_is_rejected():
     module = ZOO["frozen_from_start"].build()
     with pytest.raises(UsageError, match=r"hidden\.weight was unfrozen"):
         fit(module, on_epoch=lambda _: module.requires_grad_(True) and None)
@@ -131,7 +133,7 @@ def test_buffer_changed_by_a_callback_reaches_all_workers():
 @pytest.mark.parametrize(
     "name", ["reassigned_buffer", "growing_buffer", "none_buffer", "dict_extra_state", "shared_transposed", "clamped"]
 )
-def test_asynchronous_strategies_return_trained_state(name, strategy, tmp_path):
+def test_asynchronous_strategies_return_trained_parameters_and_buffers(name, strategy, tmp_path):
     module, initial = ZOO[name].build(), snapshot(ZOO[name], ZOO[name].build())
     fit(module, strategy=strategy, test_each_epoch=True, out=tmp_path / "run")
     trained = snapshot(ZOO[name], module)
@@ -144,7 +146,7 @@ def test_asynchronous_strategies_return_trained_state(name, strategy, tmp_path):
 
 
 @pytest.mark.parametrize("name", ["reassigned_buffer", "growing_buffer", "tensor_extra_state", "frozen_midway"])
-def test_best_epoch_is_restored_with_its_state(name):
+def test_keep_best_restores_buffers_and_extra_state_of_best_epoch(name):
     x, y = DATA
     noise, best, shorter = (x, y.roll(1)), ZOO[name].build(), ZOO[name].build()
     options = {"keep": "best", "validation_fraction": 0.25, "learning_rate": 1.0}
@@ -168,7 +170,7 @@ def test_resuming_a_finished_run_keeps_the_stored_model(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["growing_buffer", "tensor_extra_state", "shared_transposed", "hard_coded_casts"])
-def test_divergence_restores_all_state(name):
+def test_divergence_restores_initial_module_state(name):
     module = ZOO[name].build()
     with pytest.raises(DivergedError):
         fit(module, loss=lambda outputs, _: (1e30 * outputs).square().mean(), learning_rate=1e30)
@@ -183,7 +185,7 @@ def test_extra_state_that_needs_pickle_is_rejected_before_training():
         fit(module)
 
 
-def test_sparse_buffer_is_trained_with_and_stored(tmp_path):
+def test_module_with_sparse_buffer_can_be_trained_and_resumed(tmp_path):
     class Graph(module_zoo.MLP):
         def __init__(self):
             super().__init__()
@@ -199,7 +201,7 @@ def test_sparse_buffer_is_trained_with_and_stored(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["TiedWeights", "GrowingBuffer", "NoneBuffer", "DictExtraState"])
-def test_exported_module_loads_with_the_printed_lines(name, tmp_path, monkeypatch, capsys):
+def test_code_printed_by_export_loads_the_exported_module(name, tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     torch.save({"x": DATA[0], "y": DATA[1]}, "data.pt")
     assert main(["train", "--model", f"module_zoo:{name}", "--data", "data.pt", "--epochs", "2", "--out", "run"]) == 0
@@ -210,7 +212,7 @@ def test_exported_module_loads_with_the_printed_lines(name, tmp_path, monkeypatc
     torch.testing.assert_close(state_tensors(scope["model"]), stored, rtol=0, atol=0)
 
 
-def test_state_of_the_loss_is_checkpointed(tmp_path):
+def test_buffers_of_loss_module_are_restored_on_resume(tmp_path):
     class Centered(nn.Module):
         def __init__(self):
             super().__init__()
@@ -229,7 +231,7 @@ def test_state_of_the_loss_is_checkpointed(tmp_path):
     assert_same("plain", train(out=tmp_path / "run", resume=True), train())
 
 
-def test_test_data_do_not_reach_buffers_that_change_in_evaluation():
+def test_test_data_does_not_leak_into_buffers_updated_during_evaluation():
     class Observed(module_zoo.MLP):
         def __init__(self):
             super().__init__()

@@ -94,7 +94,7 @@ def select(state: Snapshot, kind: str) -> Snapshot:
 
 # With one worker, averaging and allreduce are the same algorithm, but reach the optimizer by different code.
 @pytest.mark.parametrize(("name", "method", "rule"), cases(1, ["averaging", "allreduce"], ["sgd", "momentum", "adamw"]))
-def test_one_worker_equals_plain_loop(ranks: RankPair, name: str, method: str, rule: str) -> None:
+def test_single_worker_fit_equals_plain_pytorch_loop(ranks: RankPair, name: str, method: str, rule: str) -> None:
     fitted, expected = ranks.run_on_first(runs.run_fit_and_plain_loop, name, METHODS[method], rule)
     # Momentum and AdamW use fused kernels in `fit`, which round in another order.
     assert_same(fitted, expected, "fit against the plain loop", bitwise=rule == "sgd" and ZOO[name].bitwise)
@@ -115,9 +115,9 @@ def test_spread_allreduce_equals_ddp(ranks: RankPair, name: str, rule: str) -> N
 
 @pytest.mark.parametrize(("name", "setting"), cases(3, RESUME_SETTINGS))
 def test_resumed_fit_equals_uninterrupted(ranks: RankPair, name: str, setting: str, tmp_path: Path) -> None:
-    method, world = RESUME_SETTINGS[setting]
-    call = runs.run_fit_with_restarts, name, METHODS[method], choose_rule(name, method), world, tmp_path / "run"
-    results = ranks.run(*call) if world == "torch" else [ranks.run_on_first(*call)]
+    method, backend = RESUME_SETTINGS[setting]
+    call = runs.run_fit_with_restarts, name, METHODS[method], choose_rule(name, method), backend, tmp_path / "run"
+    results = ranks.run(*call) if backend == "torch" else [ranks.run_on_first(*call)]
     first = results[0]
     expected = first["uninterrupted"]
     assert_trained(name, expected)
@@ -129,7 +129,7 @@ def test_resumed_fit_equals_uninterrupted(ranks: RankPair, name: str, setting: s
 
 
 @pytest.mark.parametrize(("name", "method"), cases(4, METHODS))
-def test_spread_ranks_end_equal_and_resume_exactly(ranks: RankPair, name: str, method: str) -> None:
+def test_spread_gives_identical_state_on_all_ranks_and_resumes_exactly(ranks: RankPair, name: str, method: str) -> None:
     results = ranks.run(runs.run_spread_with_restart, name, METHODS[method], choose_rule(name, method))
     (first, _), (second, _) = results
     assert_trained(name, first)
@@ -142,7 +142,7 @@ def test_spread_ranks_end_equal_and_resume_exactly(ranks: RankPair, name: str, m
 
 
 @pytest.mark.parametrize(("name", "method"), cases(5, FIT_METHODS))
-def test_fit_ranks_end_equal_and_match_simulation(ranks: RankPair, name: str, method: str) -> None:
+def test_fit_gives_identical_state_on_all_ranks_and_in_simulation(ranks: RankPair, name: str, method: str) -> None:
     call = runs.run_fit, name, FIT_METHODS[method], choose_rule(name, method)
     first, second = ranks.run(*call, "torch")
     assert_trained(name, first)
@@ -154,7 +154,7 @@ def test_fit_ranks_end_equal_and_match_simulation(ranks: RankPair, name: str, me
 
 
 @pytest.mark.parametrize("name", ZOO)
-def test_plain_loop_trains_module(name: str) -> None:
+def test_reference_training_loop_updates_every_test_module(name: str) -> None:
     assert_trained(name, runs.run_plain_loop(name, "adamw", []), exact_gradients=True)
 
 
@@ -163,7 +163,9 @@ def test_plain_loop_trains_module(name: str) -> None:
     [(int, "x", "ValueError"), (time.sleep, 600, "no answer"), (signal.raise_signal, signal.SIGKILL, "died")],
     ids=["exception", "hang", "crash"],
 )
-def test_failed_ranks_are_replaced(ranks: RankPair, function: Any, argument: Any, message: str) -> None:
+def test_rank_pair_restarts_its_processes_after_exception_hang_or_crash(
+    ranks: RankPair, function: Any, argument: Any, message: str
+) -> None:
     ranks.run(dist.barrier)
     with pytest.raises(RankError, match=message):
         ranks.run(function, argument, timeout=0.5 if function is time.sleep else 60)

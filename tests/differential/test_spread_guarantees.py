@@ -44,32 +44,32 @@ def test_every_strategy_survives_an_overflow_on_one_rank(ranks, strategy, fused)
 
 
 @pytest.mark.parametrize("alternating", [False, True])
-def test_two_optimizers_equal_ddp(ranks, alternating):
+def test_spread_with_two_optimizers_equals_ddp(ranks, alternating):
     expected, _ = ranks.run(loops.train_with_two_optimizers, "DDP", alternating)
     assert_equal([expected, *ranks.run(loops.train_with_two_optimizers, "allreduce", alternating)])
 
 
 @pytest.mark.parametrize("strategy", loops.OPTIONS)
-def test_two_optimizers_end_equal_and_resume_exactly(ranks, strategy):
-    whole = ranks.run(loops.train_with_two_optimizers, strategy, False)
-    assert_equal([*whole, *ranks.run(loops.train_with_two_optimizers, strategy, False, 9)])
+def test_two_optimizers_give_identical_weights_on_all_ranks_and_resume_exactly(ranks, strategy):
+    uninterrupted = ranks.run(loops.train_with_two_optimizers, strategy, False)
+    assert_equal([*uninterrupted, *ranks.run(loops.train_with_two_optimizers, strategy, False, 9)])
 
 
 @pytest.mark.parametrize("strategy", ["allreduce", "signsgd", "demo", "diloco"])
-def test_ranks_that_use_different_parameters_end_equal(ranks, strategy):
+def test_ranks_that_use_different_parameters_end_with_identical_weights(ranks, strategy):
     assert_equal(ranks.run(loops.train_heads_by_turns, strategy))
 
 
 @pytest.mark.parametrize("how", ["load_state_dict", "submodules", "copy", "replace_data"])
 @pytest.mark.parametrize("when", [0, 7, loops.STEPS])
 @pytest.mark.parametrize("strategy", ["diloco", "easgd-sync", "streaming-diloco"])
-def test_loaded_weights_are_kept(ranks, strategy, when, how):
+def test_weights_loaded_inside_spread_block_are_not_overwritten(ranks, strategy, when, how):
     loaded = loops.weights(loops.network(seed=1))
     assert_equal([loaded, *ranks.run(loops.load_weights_inside, strategy, when, how)])
 
 
 @pytest.mark.parametrize("strategy", loops.OPTIONS)
-def test_every_strategy_keeps_weights_loaded_within_a_round(ranks, strategy):
+def test_every_strategy_keeps_weights_loaded_between_synchronizations(ranks, strategy):
     loaded = loops.weights(loops.network(seed=1))
     assert_equal([loaded, *ranks.run(loops.load_weights_inside, strategy, 7, "load_state_dict")])
 
@@ -93,9 +93,9 @@ def test_swapping_weights_for_an_evaluation_on_one_rank_changes_nothing(ranks):
     ("loop", "strategy", "text"),
     [
         (loops.load_on_one_rank, "allreduce", "loaded different weights"),
-        (loops.load_on_one_rank, "diloco", "only some ranks have loaded"),
+        (loops.load_on_one_rank, "diloco", "Only some ranks have loaded"),
         (loops.omit_an_optimizer, "allreduce", "Pass all optimizers"),
-        (loops.bypass_step, "diloco", "has never been called"),
+        (loops.bypass_step, "diloco", "step() was never called"),
         (loops.use_different_rates, "allreduce", "learning rates differ"),
         (loops.edit_on_one_rank, "signsgd", "changed them differently"),
         (loops.unfreeze_later, "diloco", "unfrozen or added"),
@@ -105,16 +105,16 @@ def test_swapping_weights_for_an_evaluation_on_one_rank_changes_nothing(ranks):
         (loops.shard_optimizer, "diloco", "ZeroRedundancyOptimizer"),
     ],
 )
-def test_every_rank_is_given_the_cause(ranks, loop, strategy, text):
+def test_misuse_of_spread_raises_usage_error_with_the_cause_on_every_rank(ranks, loop, strategy, text):
     assert_errors(ranks.run(loops.error_of, loop, strategy), "UsageError", text)
 
 
 @pytest.mark.parametrize("strategy", loops.OPTIONS)
-def test_nan_gradient_on_one_rank_raises_on_all(ranks, strategy):
+def test_nan_gradient_on_one_rank_raises_on_all_ranks(ranks, strategy):
     assert_errors(ranks.run(loops.error_of, loops.poison_gradient, strategy), "DivergedError", "NaN")
 
 
-def test_rounding_differences_are_reported_and_removed(ranks):
+def test_rounding_differences_between_ranks_are_reported_and_removed(ranks):
     results = ranks.run(loops.round_differently)
     assert all("differed by rounding" in notice for _, notice in results)
     assert_equal([weights for weights, _ in results])
@@ -146,21 +146,21 @@ def test_layer_frozen_within_a_round_stays_fixed_under_outer_momentum(ranks):
     assert_equal([sum(when_frozen) / 2, *final])
 
 
-def test_freezing_after_the_last_step_keeps_the_last_round(ranks):
+def test_freezing_a_layer_after_the_last_step_does_not_change_final_weights(ranks):
     assert_equal([*ranks.run(loops.freeze_at_the_end, True), *ranks.run(loops.freeze_at_the_end, False)])
 
 
 @pytest.mark.parametrize("custom", [False, True])
-def test_ranks_may_load_the_weights_that_one_of_them_already_has(ranks, custom):
+def test_loading_weights_of_rank_0_on_all_ranks_keeps_those_weights(ranks, custom):
     (loaded, first), (_, second) = ranks.run(loops.load_first_ranks_weights, custom)
     assert_equal([loaded, first, second])
 
 
-def test_frozen_parameters_that_change_end_equal(ranks):
+def test_manually_updated_frozen_parameters_end_identical_on_all_ranks(ranks):
     assert_equal(ranks.run(loops.train_with_teacher))
 
 
-def test_ddp_around_compiled_code_does_not_average(ranks):
+def test_ddp_wrapper_around_compiled_module_does_not_average_gradients_inside_spread(ranks):
     assert_equal([*ranks.run(loops.train_compiled, True), *ranks.run(loops.train_compiled, False)])
 
 
@@ -173,7 +173,7 @@ def test_pruned_half_precision_weights_stay_zero():
     assert not module[0].weight.any()
 
 
-def test_module_can_be_saved_with_safetensors_inside_the_block():
+def test_module_can_be_saved_with_safetensors_inside_spread_block():
     module = loops.network()
     with loops.spread(module, optimizer := loops.sgd(module), "diloco"):
         loops.train(module, optimizer, rank=0)
@@ -182,7 +182,7 @@ def test_module_can_be_saved_with_safetensors_inside_the_block():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("saved", "loaded"), [("diloco", "allreduce"), ("diloco", "averaging"), ("bmuf", "diloco")])
-def test_state_of_another_strategy_is_rejected(saved, loaded):
+def test_loading_state_dict_of_another_strategy_is_rejected(saved, loaded):
     module = loops.network()
     optimizer = torch.optim.SGD(module.parameters(), 0.1)
     with loops.spread(module, optimizer, saved) as replica:
@@ -197,7 +197,7 @@ def test_state_of_another_strategy_is_rejected(saved, loaded):
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_state_of_format_1_is_loaded(dtype):
+def test_state_dict_in_legacy_format_1_can_be_loaded(dtype):
     module = loops.network().to(dtype)
     optimizer = torch.optim.SGD(module.parameters(), 0.0)
     size = len(loops.weights(module))
@@ -208,7 +208,7 @@ def test_state_of_format_1_is_loaded(dtype):
     assert_equal([loops.weights(module), torch.full((size,), 0.75, dtype=dtype)])  # 1 - momentum² · 1
 
 
-def test_outer_updates_below_half_precision_add_up():
+def test_outer_updates_smaller_than_bfloat16_resolution_accumulate():
     module = nn.Linear(1, 1, bias=False).bfloat16()
     nn.init.ones_(module.weight)
     optimizer = torch.optim.SGD(module.parameters(), 2**-7)
@@ -231,7 +231,7 @@ def test_hooks_and_flags_are_removed_after_an_exception():
 
 
 @pytest.mark.slow
-def test_default_device_is_honored():
+def test_spread_gives_same_weights_when_default_device_is_meta():
     module, expected = loops.network(), loops.network()
     with loops.spread(expected, optimizer := torch.optim.SGD(expected.parameters(), 0.1), "signsgd"):
         loops.train(expected, optimizer, rank=0)

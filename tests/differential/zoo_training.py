@@ -121,20 +121,22 @@ def make_optimizer(parameters: Any, rule: Rule) -> torch.optim.Optimizer:
 # --- fit
 
 
-def fit(specimen: Specimen, module: nn.Module, method: Method, rule: str, world: str, **options: Any) -> anabranch.Fit:
+def fit(
+    specimen: Specimen, module: nn.Module, method: Method, rule: str, backend: str, **options: Any
+) -> anabranch.Fit:
     """Train on one worker ("single"), two simulated ones ("simulated") or both ranks ("torch")."""
-    workers, data = 1 if world == "single" else 2, specimen.data()
+    workers, data = 1 if backend == "single" else 2, specimen.data()
     strategy = catalogue.strategy(method.strategy, RULES[rule], method.options)
-    options |= {"epochs": EPOCHS, "batch_size": batch_size(workers), "products": "plain", "threads": 1}
+    options |= {"epochs": EPOCHS, "batch_size": batch_size(workers), "matmul": "plain", "threads": 1}
     return anabranch.fit(
-        module, data, test=data, strategy=strategy, world=world, workers=workers, progress=False, **options
+        module, data, test=data, strategy=strategy, backend=backend, workers=workers, progress=False, **options
     )
 
 
-def run_fit(name: str, method: Method, rule: str, world: str) -> Snapshot:
+def run_fit(name: str, method: Method, rule: str, backend: str) -> Snapshot:
     specimen = ZOO[name]
     module = specimen.build(dist.get_rank())
-    fit(specimen, module, method, rule, world)
+    fit(specimen, module, method, rule, backend)
     return verified_snapshot(specimen, module, lockstep=method.lockstep)
 
 
@@ -183,14 +185,14 @@ def run_plain_loop(name: str, rule: str, generator_states: list[Any]) -> Snapsho
     return state | {key: state[key].to(value.dtype) for key, value in initial.items() if torch.is_tensor(value)}
 
 
-def run_fit_with_restarts(name: str, method: Method, rule: str, world: str, folder: Path) -> dict[str, Any]:
+def run_fit_with_restarts(name: str, method: Method, rule: str, backend: str, folder: Path) -> dict[str, Any]:
     """Train without a stop; then with a stop and a restart; then restart the finished run."""
     specimen, rank = ZOO[name], dist.get_rank()
     model_file = folder / "model.safetensors"
 
     def train(seed: int, **options: Any) -> tuple[Snapshot, int]:
         module = specimen.build(seed + rank)
-        epochs = fit(specimen, module, method, rule, world, **options).epochs
+        epochs = fit(specimen, module, method, rule, backend, **options).epochs
         return verified_snapshot(specimen, module, lockstep=method.lockstep), len(epochs)
 
     def stop(epoch: anabranch.Epoch) -> None:

@@ -11,14 +11,16 @@ DIVERGING = ("train", "--model", "mlp:64-16-10", "--epochs", "2", "--learning-ra
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("world", [("--world", "single"), ("--world", "mpi", "--workers", "2")], ids=["single", "mpi"])
-def test_divergence_is_an_outcome_whatever_the_message(world: tuple[str, ...], tmp_path: Path) -> None:
-    cell = Cell("steep", (*DIVERGING, *world), may_diverge=True)
+@pytest.mark.parametrize(
+    "backend", [("--backend", "single"), ("--backend", "mpi", "--workers", "2")], ids=["single", "mpi"]
+)
+def test_diverging_run_is_recorded_as_diverged_instead_of_raising(backend: tuple[str, ...], tmp_path: Path) -> None:
+    cell = Cell("steep", (*DIVERGING, *backend), may_diverge=True)
     code = start_cell(cell, tmp_path).wait()
     assert finalize_cell(cell, tmp_path, code, "", 1.0).diverged
 
 
-def test_a_message_that_mentions_the_learning_rate_is_not_divergence(tmp_path: Path) -> None:
+def test_error_message_that_mentions_learning_rate_is_not_treated_as_divergence(tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     with pytest.raises(AnabranchError, match="other failed with exit code 1"):
         finalize_cell(Cell("other", ("train",), may_diverge=True), tmp_path, 1, DivergedError.remedy, 1.0)

@@ -1,4 +1,4 @@
-"""Comparisons of DBNs that learn no labels."""
+"""Comparisons of unsupervised DBNs, which are ranked by log-likelihood."""
 
 import json
 import math
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from test_terms import terms
+from test_terms import make_settings
 
 import anabranch
 from anabranch.cli.main import main
@@ -18,17 +18,21 @@ from anabranch.experiments.comparison.terms import BASELINE_NAME, make_final_run
 from anabranch.experiments.comparison.writing import write_comparison
 from anabranch.experiments.report.comparison import build_comparison_page
 
-TERMS = terms(seeds=3, finetuning=0)
+SETTINGS = make_settings(seeds=3, finetuning=0)
 
 
-def studied(level: float = -20.0, lost: Sequence[str] = ()) -> Study:
-    """All do best at a rate of 0.316. Allreduce ends highest, slowly and in doubt; averaging lowest."""
+def run_fake_study(level: float = -20.0, lost: Sequence[str] = ()) -> Study:
+    """Return a study with synthetic outcomes, in which the runs named in `lost` diverge.
+
+    The best learning rate is always 0.316. Allreduce ends highest, but is slowest and has unreliable estimates.
+    Averaging ends lowest.
+    """
 
     def outcome(cell: Cell) -> Outcome:
         rate, seed = (float(cell.arguments[cell.arguments.index(name) + 1]) for name in ("--learning-rate", "--seed"))
         lead = {"one": 0, "allreduce": 1, "averaging": -1}[cell.name.split("-")[0]]
         nats = level + lead - abs(rate - 0.316) + 0.01 * (seed - 1)
-        end = {"log_likelihood": nats, "quotable": lead < 1, "bound": True, "says": "So it was found."}
+        end = {"log_likelihood": nats, "quotable": lead < 1, "bound": True, "says": "An explanation."}
         row = {"virtual_seconds": 9.0 + lead, "likelihood": end, "bytes_per_worker": 1.0, "waiting": 0.0}
         lines = [
             {"task": task, "epoch": epoch, "virtual_clock": 1.0 + epoch, "log_likelihood": nats - 4 + epoch}
@@ -36,26 +40,26 @@ def studied(level: float = -20.0, lost: Sequence[str] = ()) -> Study:
         ]
         return Outcome(1.0, diverged=True) if cell.name in lost else Outcome(1.0, rows=[row], epochs={"4": lines})
 
-    return run_study(TERMS, None, lambda cells: {cell.name: outcome(cell) for cell in cells})
+    return run_study(SETTINGS, None, lambda cells: {cell.name: outcome(cell) for cell in cells})
 
 
-@pytest.mark.parametrize("level", [-20.0, 20.0])  # a density may be above 1
-def test_higher_is_better(level: float) -> None:
-    found = make_comparison(studied(level), Path())
-    assert [one.log_likelihood for one in found.ranking] == pytest.approx([level + 1, level, level - 1])
-    assert [(one.place, one.quotable) for one in found.ranking] == [(1, False), (2, True), (3, True)]
-    assert {(one.learning_rate, one.test_error) for one in found.ranking} == {(0.316, None)}
-    assert found.ranking[1].seconds_to_target == 9
-    assert f"{level + 1:.2f} ± 0.02?" in found.table
-    assert found.answer == (
-        f"allreduce ends in the best test log-likelihood, at least {level + 1:.2f} nats. "
-        "Do not quote this ranking: the estimates of allreduce are in doubt."
+@pytest.mark.parametrize("level", [-20.0, 20.0])  # A density may exceed 1.
+def test_highest_log_likelihood_ranks_first_and_unreliable_estimate_is_flagged(level: float) -> None:
+    comparison = make_comparison(run_fake_study(level), Path())
+    assert [entry.log_likelihood for entry in comparison.ranking] == pytest.approx([level + 1, level, level - 1])
+    assert [(entry.place, entry.quotable) for entry in comparison.ranking] == [(1, False), (2, True), (3, True)]
+    assert {(entry.learning_rate, entry.test_error) for entry in comparison.ranking} == {(0.316, None)}
+    assert comparison.ranking[1].seconds_to_target == 9
+    assert f"{level + 1:.2f} ± 0.02?" in comparison.table
+    assert comparison.answer == (
+        f"allreduce had the best final test log-likelihood: at least {level + 1:.2f} nats. "
+        "Do not rely on this ranking: the estimates for allreduce are unreliable."
     )
 
 
 @pytest.mark.processes
-def test_who_diverges_is_last_and_the_files_say_so(tmp_path: Path) -> None:
-    study = studied(lost=["allreduce-seed-1", "averaging-every-8-seed-0"])
+def test_diverged_candidates_rank_last_and_output_files_flag_unreliable_estimates(tmp_path: Path) -> None:
+    study = run_fake_study(lost=["allreduce-seed-1", "averaging-every-8-seed-0"])
     assert [(place.number, place.name == BASELINE_NAME) for place in study.places] == [
         (1, True),
         (2, False),
@@ -66,22 +70,24 @@ def test_who_diverges_is_last_and_the_files_say_so(tmp_path: Path) -> None:
     assert (first["after_epochs"], first["quotable"], lost["final"]) == ([1, 5], False, None)
     assert first["log_likelihoods"] == pytest.approx([-23.01, -19.01])
     for text in ((tmp_path / "comparison.md").read_text(), str(build_comparison_page(tmp_path))):
-        assert "allreduce is not quotable (?) with 2 of 3 seeds" in text
+        assert "allreduce is unreliable (?) with 2 of 3 seeds" in text
         assert "-19.01?*" in text
         assert "test error" not in text.lower()
 
 
-def test_equal_time_adds_no_fine_tuning() -> None:
-    assert "--finetune-epochs" not in make_final_run(TERMS, TERMS.candidates[1], 0.1, 0, 2.0).arguments
+def test_equal_time_budget_does_not_add_fine_tuning_to_unsupervised_run() -> None:
+    assert "--finetune-epochs" not in make_final_run(SETTINGS, SETTINGS.candidates[1], 0.1, 0, 2.0).arguments
 
 
 @pytest.mark.processes
-def test_coins_without_labels_and_their_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_compare_on_unlabeled_random_bits_reports_their_known_log_likelihood(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     x = np.random.default_rng(0).integers(2, size=(300, 6))
-    found = anabranch.compare(
+    comparison = anabranch.compare(
         x, "allreduce", workers=2, out=tmp_path, model="dbn:6-3", epochs=2, seeds=1, budget=1, jobs=1
     )
-    assert [one.log_likelihood for one in found.ranking] == pytest.approx([-6 * math.log(2)] * 2, abs=0.3)
+    assert [entry.log_likelihood for entry in comparison.ranking] == pytest.approx([-6 * math.log(2)] * 2, abs=0.3)
     assert "validation log-likelihood -4." in capsys.readouterr().out
     assert main(["runs", str(tmp_path / "cells/allreduce-seed-0/run/workers-2")]) == 0
     assert " LL -4." in capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""Times and errors of a run, from what its cell has left."""
+"""Learning curves that are extracted from the outcome of a run."""
 
 import pytest
 
@@ -8,14 +8,14 @@ from anabranch.experiments.comparison.curves import LearningCurve, extract_learn
 RUN = LearningCurve((1.0, 2.0, 3.0), (0.5, 0.2, 0.3), 3, 3.5, 0.1)
 
 
-def test_the_first_time_at_a_target() -> None:
+def test_seconds_to_returns_first_time_at_which_target_error_is_reached() -> None:
     assert RUN.seconds_to(0.5) == 1
     assert RUN.seconds_to(0.2) == 2
-    assert RUN.seconds_to(0.1) == 3.5  # what the run ends in counts, and not its last epoch
+    assert RUN.seconds_to(0.1) == 3.5  # Only the final evaluation reaches 0.1, not the last epoch.
     assert RUN.seconds_to(0.05) is None
 
 
-def test_the_error_at_a_time() -> None:
+def test_error_at_returns_error_of_last_epoch_completed_by_given_time() -> None:
     assert RUN.error_at(0.9) is None
     assert RUN.error_at(2.5) == 0.2
     assert RUN.error_at(3.2) == 0.2
@@ -27,14 +27,14 @@ def epoch(task: str, seconds: float, error: float | None = None) -> dict[str, ob
     return line if error is None else line | {"test_error": error}
 
 
-def test_virtual_time_is_the_records_own_clock() -> None:
+def test_simulated_curve_takes_times_from_virtual_clock() -> None:
     row = {"virtual_seconds": 31.0, "test_error": 0.2, "bytes_per_worker": 5.0, "waiting": 0.25, "mean_staleness": 1.5}
     lines = [epoch("layer 1", 1), epoch("fine-tuning", 2, 0.4), epoch("fine-tuning", 3, 0.3)]
     run = extract_learning_curve(Outcome(9.0, rows=[row], epochs={"4": lines}))
     assert run == LearningCurve((20.0, 30.0), (0.4, 0.3), 3, 31.0, 0.2, 5.0, 0.25, 1.5)
 
 
-def test_real_time_counts_the_tasks_before() -> None:
+def test_wall_clock_curve_includes_time_of_earlier_training_phases() -> None:
     tasks = [{"task": "layer 1", "seconds": 5.0}, {"task": "fine-tuning", "seconds": 2.0, "traffic": None}]
     summary = {"tasks": tasks, "seconds": 7.0, "test_error": 0.2}
     lines = [epoch("layer 1", 5), epoch("fine-tuning", 1, 0.4), epoch("fine-tuning", 2, 0.3)]
@@ -43,7 +43,7 @@ def test_real_time_counts_the_tasks_before() -> None:
     )
 
 
-def test_a_diverged_run_never_arrives() -> None:
+def test_diverged_run_never_reaches_target_error() -> None:
     run = extract_learning_curve(Outcome(1.0, diverged=True))
     assert run.diverged
     assert run.final == 1
@@ -51,6 +51,6 @@ def test_a_diverged_run_never_arrives() -> None:
     assert run.error_at(1e9) is None
 
 
-def test_one_number_of_workers_a_cell() -> None:
+def test_outcome_with_several_worker_counts_raises_value_error() -> None:
     with pytest.raises(ValueError, match="too many"):
         extract_learning_curve(Outcome(1.0, rows=[{}], epochs={"1": [], "2": []}))

@@ -1,4 +1,4 @@
-"""Intervals against numbers from a table of Student's t."""
+"""Confidence intervals and significance tests, checked against a table of Student's t distribution."""
 
 import math
 
@@ -13,15 +13,15 @@ from anabranch.experiments.comparison.ranking import (
 )
 
 
-def test_a_mean_of_three() -> None:
-    found = confidence_interval([1.0, 2.0, 3.0])
-    assert found.mean == 2
-    assert found.half_width == pytest.approx(4.3027 / math.sqrt(3), rel=1e-4)  # t of two degrees of freedom, 0.975
-    assert found.low == pytest.approx(2 - 2.4841, rel=1e-3)
-    assert not found.excludes_zero
+def test_confidence_interval_of_three_values_matches_t_table() -> None:
+    interval = confidence_interval([1.0, 2.0, 3.0])
+    assert interval.mean == 2
+    assert interval.half_width == pytest.approx(4.3027 / math.sqrt(3), rel=1e-4)  # 97.5% quantile, 2 degrees of freedom
+    assert interval.low == pytest.approx(2 - 2.4841, rel=1e-3)
+    assert not interval.excludes_zero
 
 
-def test_one_value_has_no_interval_and_tells_nothing() -> None:
+def test_single_value_has_no_confidence_interval_and_empty_input_raises() -> None:
     assert confidence_interval([5.0]) == Interval(5.0, None, None)
     assert not confidence_interval([5.0]).excludes_zero
     assert confidence_interval([5.0]).half_width is None
@@ -29,39 +29,37 @@ def test_one_value_has_no_interval_and_tells_nothing() -> None:
         confidence_interval([])
 
 
-def test_equal_values_are_certain() -> None:
+def test_identical_values_give_zero_width_interval() -> None:
     assert confidence_interval([2.0, 2.0]) == Interval(2.0, 2.0, 2.0)
     assert confidence_interval([2.0, 2.0]).excludes_zero
     assert not confidence_interval([0.0, 0.0]).excludes_zero
 
 
-def test_a_coarse_measure_has_a_least_spread() -> None:
+def test_min_std_is_a_lower_bound_on_the_standard_deviation() -> None:
     assert confidence_interval([2.0, 2.0], min_std=0.5).half_width == pytest.approx(
         12.706 * 0.5 / math.sqrt(2), rel=1e-4
     )
-    assert confidence_interval([1.0, 3.0], min_std=0.5) == confidence_interval(
-        [1.0, 3.0]
-    )  # which is less than they have
+    assert confidence_interval([1.0, 3.0], min_std=0.5) == confidence_interval([1.0, 3.0])
 
 
-def test_pairs_see_what_seeds_hide() -> None:
+def test_paired_difference_detects_small_shift_despite_large_variation_between_seeds() -> None:
     one, other = [1.0, 5.0, 9.0], [1.1, 5.2, 9.1]
     assert not confidence_interval([*one, *[-value for value in other]]).excludes_zero
     difference = paired_difference(one, other)
     assert difference.mean == pytest.approx(-0.4 / 3)
-    assert not difference.excludes_zero  # -0.133 and a half of 4.3027 * 0.0577 / sqrt(3) = 0.143
+    assert not difference.excludes_zero  # mean -0.133, half-width 4.3027 * 0.0577 / sqrt(3) = 0.143
     assert paired_difference(one, [1.11, 5.12, 9.11]).excludes_zero
     with pytest.raises(ValueError, match="zip"):
         paired_difference([1.0], [1.0, 2.0])
 
 
-def test_an_example_more_with_each_of_two_seeds_is_no_proof() -> None:
+def test_one_extra_misclassified_example_with_two_seeds_is_not_significant() -> None:
     assert not paired_difference([1 / 360, 2 / 360], [2 / 360, 3 / 360]).excludes_zero
     assert paired_difference([1 / 360, 2 / 360, 1 / 360], [5 / 360, 6 / 360, 5 / 360]).excludes_zero
 
 
-def test_the_chance_is_that_of_the_interval() -> None:
-    at_the_edge = [value + 4.30265 / math.sqrt(3) for value in (-1.0, 0.0, 1.0)]  # t of two degrees of freedom, 0.975
+def test_p_value_is_five_percent_when_confidence_interval_touches_zero() -> None:
+    at_the_edge = [value + 4.30265 / math.sqrt(3) for value in (-1.0, 0.0, 1.0)]  # 97.5% quantile of t with 2 d.o.f.
     assert confidence_interval(at_the_edge).p_value == pytest.approx(0.05, rel=1e-4)
     assert (
         confidence_interval([5.0]).p_value,
@@ -70,22 +68,22 @@ def test_the_chance_is_that_of_the_interval() -> None:
     ) == (1, 0, 1)
 
 
-def test_of_several_the_first_must_be_the_surest() -> None:
-    """Holm's steps: 0.05 over 3, over 2, over 1; who fails ends it."""
+def test_find_significant_applies_holm_correction() -> None:
+    """The thresholds are 0.05 / 3, 0.05 / 2 and 0.05. The procedure stops at the first p-value that is too large."""
 
-    def certain(*chances: float) -> set[int]:
-        return find_significant({at: Interval(1.0, 0.5, 1.5, chance) for at, chance in enumerate(chances)})
+    def significant(*p_values: float) -> set[int]:
+        return find_significant({at: Interval(1.0, 0.5, 1.5, p_value) for at, p_value in enumerate(p_values)})
 
-    assert certain(0.04, 0.01, 0.02) == {0, 1, 2}
-    assert certain(0.04, 0.01, 0.03) == {1}
-    assert certain(0.02, 0.02, 0.02) == set()
+    assert significant(0.04, 0.01, 0.02) == {0, 1, 2}
+    assert significant(0.04, 0.01, 0.03) == {1}
+    assert significant(0.02, 0.02, 0.02) == set()
 
 
-def test_ratios_are_logarithms() -> None:
+def test_paired_ratio_is_on_a_log_scale() -> None:
     assert paired_ratio([2.0, 8.0], [1.0, 4.0]).mean == pytest.approx(math.log(2))
     assert paired_ratio([2.0, 8.0], [1.0, 4.0]).excludes_zero
 
 
-def test_units() -> None:
+def test_interval_scale_multiplies_mean_and_bounds() -> None:
     assert Interval(1.0, 0.5, 1.5).scale(100) == Interval(100.0, 50.0, 150.0)
     assert Interval(1.0, None, None).scale(2) == Interval(2.0, None, None)

@@ -1,4 +1,4 @@
-"""Who takes part, and how their runs are said on the command line."""
+"""The candidates and settings of a comparison, and the command lines of its runs."""
 
 import dataclasses
 from pathlib import Path
@@ -22,9 +22,9 @@ from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import apply_tables
 
 
-def terms(**changes: Any) -> ComparisonSettings:
-    usual: dict[str, Any] = {
-        "contenders": parse_candidates("allreduce,averaging --every 8", 4),
+def make_settings(**changes: Any) -> ComparisonSettings:
+    defaults: dict[str, Any] = {
+        "candidates": parse_candidates("allreduce,averaging --every 8", 4),
         "world": "simulated",
         "place": ("--cluster", "ethernet-1g"),
         "options": ("--model", "mlp", "--threads", "1"),
@@ -35,10 +35,10 @@ def terms(**changes: Any) -> ComparisonSettings:
         "seeds": 2,
         "equal": "examples",
     }
-    return ComparisonSettings(**(usual | changes))
+    return ComparisonSettings(**(defaults | changes))
 
 
-def test_one_process_comes_first_and_options_stay_with_their_strategy() -> None:
+def test_parse_candidates_puts_baseline_first_and_keeps_per_strategy_options() -> None:
     assert parse_candidates("allreduce, averaging --every 8", 4) == (
         Candidate(BASELINE_NAME, "averaging", 1),
         Candidate("allreduce", "allreduce", 4),
@@ -47,11 +47,11 @@ def test_one_process_comes_first_and_options_stay_with_their_strategy() -> None:
     assert [one.slug for one in parse_candidates("averaging --every 8", 4)] == ["one-process", "averaging-every-8"]
 
 
-def test_line_searches_are_not_tuned() -> None:
+def test_line_search_strategies_skip_learning_rate_tuning() -> None:
     assert [one.tuned for one in parse_candidates("sampled-averaging,bmuf", 2)] == [True, False, True]
 
 
-def test_strategies_of_a_users_own_are_tuned_if_they_have_a_rule(
+def test_custom_strategy_is_tuned_only_if_it_has_optimizer_settings(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "tuned_or_not.py").write_text(
@@ -64,71 +64,71 @@ def test_strategies_of_a_users_own_are_tuned_if_they_have_a_rule(
 
 
 @pytest.mark.parametrize(
-    ("text", "sentence"),
+    ("text", "message"),
     [
-        ("", "'' is no list of strategies: write names with commas, as in allreduce,averaging."),
-        ("bmuf,,easgd", "'bmuf,,easgd' is no list of strategies"),
-        ("allreduc", "unknown strategy 'allreduc': did you mean 'allreduce'?"),
-        ("bmuf,bmuf", "bmuf is named twice in --strategies"),
-        ("averaging '--every", "cannot be read: No closing quotation"),
+        ("", "strategy list '' has an empty entry. Separate names with commas"),
+        ("bmuf,,easgd", "'bmuf,,easgd' has an empty entry"),
+        ("allreduc", "Unknown strategy 'allreduc'. Did you mean 'allreduce'?"),
+        ("bmuf,bmuf", "bmuf appears twice in --strategies"),
+        ("averaging '--every", "'averaging '--every': No closing quotation"),
     ],
 )
-def test_wrong_lists(text: str, sentence: str) -> None:
+def test_invalid_strategy_list_raises_usage_error(text: str, message: str) -> None:
     with pytest.raises(UsageError) as caught:
         parse_candidates(text, 2)
-    assert sentence in str(caught.value)
+    assert message in str(caught.value)
 
 
 @pytest.mark.parametrize(
-    ("change", "sentence"),
+    ("change", "message"),
     [
-        ({"budget": 0}, "--budget must be 1 or more, not 0."),
-        ({"seeds": 0}, "--seeds must be 1 or more, not 0."),
-        ({"epochs": 0}, "--epochs must be 1 or more, not 0."),
-        ({"validation": 0.0}, "--validation-fraction is 0.0"),
+        ({"budget": 0}, "--budget must be at least 1, got 0"),
+        ({"seeds": 0}, "--seeds must be at least 1, got 0"),
+        ({"epochs": 0}, "--epochs must be at least 1, got 0"),
+        ({"validation": 0.0}, "--validation-fraction must be above 0.*got 0.0"),
     ],
 )
-def test_wrong_terms(change: dict[str, Any], sentence: str) -> None:
-    with pytest.raises(UsageError, match=sentence):
-        terms(**change)
+def test_out_of_range_comparison_setting_raises_usage_error(change: dict[str, Any], message: str) -> None:
+    with pytest.raises(UsageError, match=message):
+        make_settings(**change)
 
 
-def test_cells_are_commands_of_ours() -> None:
-    them = terms()
-    cell = make_tuning_run(them, them.candidates[2], 0.0316)
+def test_tuning_and_final_run_commands_parse_to_expected_config() -> None:
+    settings = make_settings()
+    cell = make_tuning_run(settings, settings.candidates[2], 0.0316)
     assert cell.name == "averaging-every-8-rate-0.0316"
     assert cell.arguments[0] == "simulate"
     config = as_config(parse(cell.arguments[1:], "anabranch simulate", "", SimulateArguments))
     assert (config.parallel.strategy, config.parallel.every, config.parallel.workers) == ("averaging", 8, 4)
     assert (config.data.validation_fraction, config.training.learning_rate, config.training.epochs) == (0.1, 0.0316, 3)
-    final = make_final_run(them, them.candidates[1], 0.3, 7, 1.6)
+    final = make_final_run(settings, settings.candidates[1], 0.3, 7, 1.6)
     config = as_config(parse(final.arguments[1:], "anabranch simulate", "", SimulateArguments))
     assert (config.data.validation_fraction, config.training.seed, config.training.epochs) == (0.0, 7, 5)
     assert config.run.test_each_epoch
     assert cell.may_diverge
 
 
-def test_a_line_search_is_told_of_no_update_rule() -> None:
-    """A run refuses it; the others hear of it all the same."""
+def test_optimizer_options_are_not_passed_to_line_search_strategy() -> None:
+    """A line-search run would reject these options. The other candidates still get them."""
     shared = ("--model", "mlp:64-10", "--optimizer", "adam", "--test-fraction", "0.3", "--schedule", "cosine")
-    them = terms(contenders=parse_candidates("sampled-averaging,allreduce", 4), options=shared)
-    searching, stepping = (make_tuning_run(them, one, 0.1).arguments for one in them.candidates[1:])
+    settings = make_settings(candidates=parse_candidates("sampled-averaging,allreduce", 4), options=shared)
+    searching, stepping = (make_tuning_run(settings, one, 0.1).arguments for one in settings.candidates[1:])
     assert not {"--optimizer", "adam", "--schedule", "cosine", "--learning-rate"} & set(searching)
     assert searching[searching.index("--test-fraction") + 1] == "0.3"
     assert searching[searching.index("--model") + 1] == "mlp:64-10"
     assert {"--optimizer", "adam", "--schedule", "cosine", "--learning-rate"} <= set(stepping)
 
 
-def test_on_mpi_nothing_runs_beside() -> None:
-    them = terms(world="mpi", place=())
-    alone, other = (make_final_run(them, one, 0.1, 0, 3) for one in them.candidates[:2])
-    assert alone.arguments[:3] == ("train", "--world", "single")
+def test_mpi_runs_are_marked_exclusive() -> None:
+    settings = make_settings(world="mpi", place=())
+    baseline, other = (make_final_run(settings, one, 0.1, 0, 3) for one in settings.candidates[:2])
+    assert baseline.arguments[:3] == ("train", "--world", "single")
     assert other.arguments[:3] == ("train", "--world", "mpi")
-    assert alone.exclusive
+    assert baseline.exclusive
     assert other.exclusive
 
 
-def test_options_beyond_the_defaults_come_back() -> None:
+def test_non_default_options_round_trip_through_command_line_arguments() -> None:
     config = Config()
     config = dataclasses.replace(
         config,
@@ -136,15 +136,15 @@ def test_options_beyond_the_defaults_come_back() -> None:
         data=dataclasses.replace(config.data, data="mnist"),
     )
     config = apply_tables(config, {"parallel": {"overlap": True, "workers": 8}}, "test")
-    words = to_shared_arguments(config)
-    assert words == ("--data", "mnist", "--overlap", "--momentum", "0.5", "--persistent")
-    back = as_config(parse(words, "anabranch simulate", "", SimulateArguments))
-    assert to_shared_arguments(back) == words
+    arguments = to_shared_arguments(config)
+    assert arguments == ("--data", "mnist", "--overlap", "--momentum", "0.5", "--persistent")
+    parsed = as_config(parse(arguments, "anabranch simulate", "", SimulateArguments))
+    assert to_shared_arguments(parsed) == arguments
     assert to_shared_arguments(Config()) == ()
 
 
 @pytest.mark.parametrize(
-    ("words", "flag"),
+    ("strategy", "flag"),
     [
         ("averaging --epochs 20", "--epochs"),
         ("allreduce --workers 16", "--workers"),
@@ -155,15 +155,15 @@ def test_options_beyond_the_defaults_come_back() -> None:
         ("averaging --no-test-each-epoch", "--no-test-each-epoch"),
     ],
 )
-def test_what_is_the_same_for_all_is_nobodys_own(words: str, flag: str) -> None:
-    (_, one) = parse_candidates(words, 4)
+def test_shared_option_given_to_a_single_strategy_is_rejected(strategy: str, flag: str) -> None:
+    (_, candidate) = parse_candidates(strategy, 4)
     with pytest.raises(UsageError) as caught:
-        check_candidate_options(one.options, one.name)
-    assert str(caught.value) == f"{flag} is the same for all: give it to anabranch compare, and not to {words} alone."
+        check_candidate_options(candidate.options, candidate.name)
+    assert str(caught.value).startswith(f"{flag} must be the same for all strategies. Remove it from '{strategy}'")
 
 
-def test_ones_own_are_free() -> None:
-    (_, one) = parse_candidates(
+def test_strategy_specific_options_are_accepted_for_a_single_strategy() -> None:
+    (_, candidate) = parse_candidates(
         "downpour --push-every 4 --momentum 0.5 --batch-size 20 --server ranks:1 --optimizer adagrad", 4
     )
-    check_candidate_options(one.options, one.name)
+    check_candidate_options(candidate.options, candidate.name)

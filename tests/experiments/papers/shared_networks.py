@@ -1,4 +1,4 @@
-"""What papers' cells of `anabranch split` are, and outcomes for them without running any."""
+"""Helpers for the papers' `anabranch split` runs: parsed options, synthetic outcomes and parameter counts."""
 
 from math import prod
 
@@ -17,14 +17,14 @@ from anabranch.training.config.schema import ModelOptions
 
 
 def options_of(cell: Cell) -> SplitArguments:
-    """As the command understands them."""
-    command, *words = cell.arguments
+    """Parse the arguments of `cell` as `anabranch split` does."""
+    command, *arguments = cell.arguments
     assert command == "split"
-    return tyro.cli(SplitArguments, args=words)
+    return tyro.cli(SplitArguments, args=arguments)
 
 
 def outcome_of(cell: Cell) -> Outcome:
-    """On n ranks a step takes 100 / n s, but half as long again on more than 8."""
+    """Return a synthetic outcome: a step takes 100 / n s on n ranks, and 50% longer on more than 8."""
     rows = []
     for ranks in parse_counts(options_of(cell).ranks):
         seconds = 100 / ranks * (1.5 if ranks > 8 else 1)
@@ -33,11 +33,9 @@ def outcome_of(cell: Cell) -> Outcome:
 
 
 def weights_of(cell: Cell) -> tuple[int, list[float]]:
-    """Of the network, and the share of the rank that has the most, for each number of ranks.
+    """Return the parameter count, and for each number of ranks the largest fraction that one rank holds.
 
-    Raises:
-        AssertionError: the cluster has no room for them.
-        UsageError: the network cannot be shared out so.
+    Fails if the cluster is too small for the ranks, or if the network cannot be partitioned among them.
     """
     options = options_of(cell)
     nodes, counts = load_cluster(options.cluster).nodes, parse_counts(options.ranks)
@@ -47,6 +45,6 @@ def weights_of(cell: Cell) -> tuple[int, list[float]]:
     model = ModelOptions(model=options.model)
     with torch.device("meta"):
         network = build_network(model, 0, Numerics("float32"))
-    whole = sum(parameter.numel() for parameter in network.parameters())
+    total = sum(parameter.numel() for parameter in network.parameters())
     width = model.description.sizes[0] if model.description.sizes else prod(model.description.network.shape or ())
-    return whole, [count_max_rank_parameters(build_split_plan(network, (width,), ranks)) / whole for ranks in counts]
+    return total, [count_max_rank_parameters(build_split_plan(network, (width,), ranks)) / total for ranks in counts]

@@ -1,4 +1,4 @@
-"""The cells of Alowaisheq & Dhami 2015, and what is made of their outcomes."""
+"""The runs that reproduce Alowaisheq & Dhami 2015, and the tables and figures built from their outcomes."""
 
 import pytest
 
@@ -10,25 +10,28 @@ from anabranch.training.config.arguments import Arguments, SimulateArguments, pa
 
 
 @pytest.mark.parametrize("quick", [False, True])
-def test_cells_are_commands_of_ours(quick: bool) -> None:
+def test_run_commands_parse_and_use_the_papers_settings(quick: bool) -> None:
     cells = Alowaisheq2015().cells(Scope(quick=quick))
     assert len({cell.name for cell in cells}) == len(cells) == (2 * (1 + 2 + 1) if quick else 10 * (1 + 3 + 4)) + 2
     assert not any("/" in cell.name for cell in cells)
-    of_each_kind = {cell.name.rsplit("-split-")[0]: cell for cell in cells}  # parsing takes long
+    of_each_kind = {cell.name.rsplit("-split-")[0]: cell for cell in cells}  # Parsing is slow.
     for cell in of_each_kind.values():
         command, *rest = cell.arguments
         if command == "simulate":
             counts, rest = extract_worker_counts(rest)
             assert len(counts) == 1
         options = parse(rest, "anabranch", "", SimulateArguments if command == "simulate" else Arguments)
-        assert options.training.epochs == (40 if quick else 100)  # rounds of five of the paper's epochs
+        assert options.training.epochs == (40 if quick else 100)  # One round is five of the paper's epochs.
         assert options.training.penalty == 0.6987
         assert options.data.test_fraction == 0.3
         assert cell.exclusive == cell.name.startswith("timed")
 
 
 def outcome_of(cell: Cell) -> Outcome:
-    """Accuracy 50 % + a point every 50 epochs, and one more of the second split; a second an epoch and worker."""
+    """Return a synthetic outcome.
+
+    Accuracy is 50%, plus one point per 50 epochs and one per split index. An epoch takes one second per worker.
+    """
     rounds = int(cell.arguments[cell.arguments.index("--epochs") + 1])
     workers = cell.arguments[cell.arguments.index("--workers") + 1] if "--workers" in cell.arguments else "1"
     split = int(cell.arguments[cell.arguments.index("--seed") + 1])
@@ -39,11 +42,11 @@ def outcome_of(cell: Cell) -> Outcome:
     return Outcome(1.0, epochs={workers: lines})
 
 
-def test_findings_by_hand() -> None:
+def test_tables_match_hand_computed_values() -> None:
     paper = Alowaisheq2015()
     outcomes = {cell.name: outcome_of(cell) for cell in paper.cells(Scope(quick=True))}
-    accuracy, readings, seconds = paper.findings(outcomes, Scope(quick=True)).tables
-    assert [(one.label, one.series, one.paper) for one in accuracy.entries] == [
+    accuracy, variants, seconds = paper.findings(outcomes, Scope(quick=True)).tables
+    assert [(entry.label, entry.series, entry.paper) for entry in accuracy.entries] == [
         ("100 epochs", "sequential", 80.67),
         ("", "parallel (2)", 84.06),
         ("", "parallel (4)", 84.06),
@@ -53,7 +56,7 @@ def test_findings_by_hand() -> None:
     ]
     assert accuracy.entries[0].ours == pytest.approx((52.0, 53.0))
     assert accuracy.entries[3].ours == pytest.approx((54.0, 55.0))
-    assert [one.series for one in readings.entries] == ["weights from 0 to 1"] * 2
+    assert [entry.series for entry in variants.entries] == ["weights from 0 to 1"] * 2
     measured, two, four = seconds.entries[:3]
     assert (measured.note, two.note) == ("measured on MPI", "simulated")
     assert measured.ours == (1.0,)
@@ -62,31 +65,31 @@ def test_findings_by_hand() -> None:
 
 
 @pytest.mark.parametrize("quick", [False, True])
-def test_without_mpi_the_simulated_rows_are_left(quick: bool) -> None:
+def test_without_mpi_only_measured_rows_are_omitted(quick: bool) -> None:
     paper, scope = Alowaisheq2015(), Scope(quick, measured=False)
-    cells, whole = paper.cells(scope), paper.cells(Scope(quick))
-    assert [cell.name for cell in whole if cell not in cells] == ["timed-1", "timed-2"]
-    with_mpi = paper.findings({cell.name: outcome_of(cell) for cell in whole}, Scope(quick))
+    cells, all_cells = paper.cells(scope), paper.cells(Scope(quick))
+    assert [cell.name for cell in all_cells if cell not in cells] == ["timed-1", "timed-2"]
+    with_mpi = paper.findings({cell.name: outcome_of(cell) for cell in all_cells}, Scope(quick))
     without = paper.findings({cell.name: outcome_of(cell) for cell in cells}, scope)
     assert without.tables[:2] == with_mpi.tables[:2]
     assert without.figures == with_mpi.figures
     entries, before = without.tables[2].entries, with_mpi.tables[2].entries
-    assert [one.ours for one in entries] == [one.ours for one in before if one.note == "simulated"]
-    labels = [one.label for one in before if one.label]
-    assert [one.label for one in entries if one.label] == labels
+    assert [entry.ours for entry in entries] == [entry.ours for entry in before if entry.note == "simulated"]
+    labels = [entry.label for entry in before if entry.label]
+    assert [entry.label for entry in entries if entry.label] == labels
     assert (entries[0].label, entries[0].series) == ("100 epochs", "parallel (2)")
 
 
-def test_fewer_splits_are_some_of_the_runs_of_all() -> None:
+def test_fewer_repeats_use_a_subset_of_the_train_test_splits() -> None:
     paper, scope = Alowaisheq2015(), Scope(repeats=3)
-    some = paper.cells(scope)
-    left_out = {cell.name for cell in paper.cells(Scope())} - {cell.name for cell in some}
+    subset = paper.cells(scope)
+    left_out = {cell.name for cell in paper.cells(Scope())} - {cell.name for cell in subset}
     assert {name.rsplit("-", 1)[1] for name in left_out} == set("3456789")
-    found = paper.findings({cell.name: outcome_of(cell) for cell in some}, scope)
-    assert {len(entry.ours) for table in found.tables for entry in table.entries if "MPI" not in entry.note} == {3}
+    findings = paper.findings({cell.name: outcome_of(cell) for cell in subset}, scope)
+    assert {len(entry.ours) for table in findings.tables for entry in table.entries if "MPI" not in entry.note} == {3}
 
 
-def test_pictures_have_a_curve_for_each_series() -> None:
+def test_figures_have_one_curve_per_series() -> None:
     paper = Alowaisheq2015()
     outcomes = {cell.name: outcome_of(cell) for cell in paper.cells(Scope())}
     figure, times = paper.findings(outcomes, Scope()).figures

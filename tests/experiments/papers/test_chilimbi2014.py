@@ -1,4 +1,4 @@
-"""The cells of Chilimbi et al. 2014, and what is made of their outcomes."""
+"""The runs that reproduce Chilimbi et al. 2014, and the tables and figures built from their outcomes."""
 
 import pytest
 
@@ -11,21 +11,24 @@ from anabranch.training.config.arguments import SimulateArguments, parse
 PAPER = Chilimbi2014()
 
 
-def test_the_cells_have_options_that_are_there() -> None:
+def test_run_commands_parse_and_have_unique_names() -> None:
     cells = [*PAPER.cells(Scope()), *PAPER.cells(Scope(quick=True))]
     assert len({cell.name for cell in cells}) == len(set(cells)) == 2 * 5 + 2 + len(SERVERS)
     for cell in cells:
-        command, *words = cell.arguments
-        counts, rest = extract_worker_counts(words)
+        command, *arguments = cell.arguments
+        counts, rest = extract_worker_counts(arguments)
         options = parse(rest, "anabranch", "", SimulateArguments)
         assert command == "simulate"
         assert counts == (list(WORKERS) if options.timing_only else [MACHINES])
-        if "--warm-up" in words:
-            assert float(words[words.index("--warm-up") + 1]) < int(words[words.index("--epochs") + 1])
+        if "--warm-up" in arguments:
+            assert float(arguments[arguments.index("--warm-up") + 1]) < int(arguments[arguments.index("--epochs") + 1])
 
 
 def outcome_of(cell: Cell) -> Outcome:
-    """Errors that fall to 0.4 %, and to 0.5 % in step, by another 0.01 for each seed; a quarter of the time with 4."""
+    """Return a synthetic outcome.
+
+    The error falls to 0.4% (asynchronous) or 0.5% (synchronous), plus 0.01 * seed ** 2. The speed-up is capped at 4.
+    """
     if cell.name.startswith("servers"):
         return Outcome(1.0, rows=[{"workers": n, "seconds_per_epoch": 8.0 / min(n, 4)} for n in WORKERS])
     last = (0.4 if cell.name.startswith("asynchronous") else 0.5) + 0.01 * int(cell.name[-1]) ** 2
@@ -33,24 +36,24 @@ def outcome_of(cell: Cell) -> Outcome:
     return Outcome(1.0, epochs={str(MACHINES): errors})
 
 
-def test_tables_by_hand() -> None:
+def test_tables_match_hand_computed_values() -> None:
     outcomes = {cell.name: outcome_of(cell) for cell in PAPER.cells(Scope())}
-    found = PAPER.findings(outcomes, Scope())
-    errors, speed_ups = found.tables
-    asynchronous, in_step, difference = errors.entries
+    findings = PAPER.findings(outcomes, Scope())
+    errors, speed_ups = findings.tables
+    asynchronous, synchronous, difference = errors.entries
     assert asynchronous.mean == pytest.approx(0.4 + 0.01 * (0 + 1 + 4 + 9 + 16) / 5)
-    assert in_step.mean == pytest.approx(asynchronous.mean + 0.1)
+    assert synchronous.mean == pytest.approx(asynchronous.mean + 0.1)
     assert difference.ours == pytest.approx([-0.1] * 5)
     assert [entry.mean for entry in speed_ups.entries] == [1.0, 4.0, 4.0, 4.0] * len(SERVERS)
-    assert [line.y[-1] for line in found.figures[0].panels[0].series] == pytest.approx([0.46, 0.56])
+    assert [line.y[-1] for line in findings.figures[0].panels[0].series] == pytest.approx([0.46, 0.56])
 
 
-def test_the_interval_is_that_of_pairs() -> None:
-    """Differences 0, 0.1 and 0.2: 0.1 ± 4.303 · 0.1 / √3."""
+def test_confidence_interval_of_error_difference_is_paired_by_seed() -> None:
+    """The differences are 0, 0.1 and 0.2, so the interval is 0.1 ± 4.303 · 0.1 / √3."""
     scope = Scope(repeats=3)
-    apart = {"asynchronous": (0.5, 0.5, 0.5), "in": (0.5, 0.4, 0.3)}
+    final_errors = {"asynchronous": (0.5, 0.5, 0.5), "in": (0.5, 0.4, 0.3)}
     outcomes = {cell.name: outcome_of(cell) for cell in PAPER.cells(scope)}
     for cell in PAPER.cells(scope)[:6]:
-        last = apart[cell.name.split("-")[0]][int(cell.name[-1])]
+        last = final_errors[cell.name.split("-")[0]][int(cell.name[-1])]
         outcomes[cell.name] = Outcome(1.0, epochs={str(MACHINES): [{"test_error": last / 100}] * EPOCHS})
-    assert PAPER.findings(outcomes, scope).tables[0].entries[2].note == "95 % interval: -0.15 to +0.35"
+    assert PAPER.findings(outcomes, scope).tables[0].entries[2].note == "95% CI: -0.15 to +0.35"

@@ -1,4 +1,4 @@
-"""The cells of Coates et al. 2013, and what is made of their outcomes."""
+"""The runs that reproduce Coates et al. 2013, and the tables and figures built from their outcomes."""
 
 import pytest
 import shared_networks
@@ -11,49 +11,49 @@ from anabranch.simulation.cluster import load_cluster
 from anabranch.training.config.arguments import SimulateArguments, parse
 
 
-def test_the_quick_form_is_part_of_the_full_one() -> None:
+def test_quick_runs_are_a_subset_of_full_experiment() -> None:
     assert set(Coates2013().cells(Scope(quick=True))) < set(Coates2013().cells(Scope()))
 
 
-def test_what_is_trained_differs_in_its_ranks_alone() -> None:
-    found = set()
+def test_training_runs_of_a_network_differ_only_in_model_parallel_size() -> None:
+    commands = set()
     for kind in TRAINED:
         for ranks in RANKS:
-            command, *words = make_training_cell(kind, ranks).arguments
+            command, *arguments = make_training_cell(kind, ranks).arguments
             assert command == "simulate"
-            counts, rest = extract_worker_counts(words)
+            counts, rest = extract_worker_counts(arguments)
             options = parse(rest, "anabranch", "", SimulateArguments)
             assert (counts, options.parallel.split) == ([1], ranks)
             assert load_cluster(options.cluster).nodes.cores >= ranks
-            at = words.index("--split")
-            found.add((*words[:at], *words[at + 2 :]))
-    assert len(found) == len(TRAINED)
+            at = arguments.index("--split")
+            commands.add((*arguments[:at], *arguments[at + 2 :]))
+    assert len(commands) == len(TRAINED)
 
 
 def outcome_of(cell: Cell) -> Outcome:
-    """As of `shared_networks`; of what is trained an error of 10 %."""
+    """Return a synthetic outcome. Training runs end with 10% test error."""
     if cell.arguments[0] == "split":
         return shared_networks.outcome_of(cell)
     return Outcome(1.0, rows=[{"workers": 1, "test_error": 0.1}])
 
 
-def test_tables_by_hand() -> None:
+def test_tables_match_hand_computed_values() -> None:
     paper = Coates2013()
     outcomes = {cell.name: outcome_of(cell) for cell in paper.cells(Scope())}
     speed_ups, work, errors = paper.findings(outcomes, Scope()).tables
     (known,) = [entry for entry in speed_ups.entries if entry.paper is not None]
     assert (known.label, known.series, known.paper) == ("64 GPUs", "11 billion weights", 47)
     assert known.mean == pytest.approx(64 / 1.5)
-    # 81 machines take 100 / 81 * 1.5 s for a step, 12 GPUs 100 / 12 * 1.5: the work of 12 machines.
+    # 81 machines take 100 / 81 * 1.5 s per step and 12 GPUs 100 / 12 * 1.5 s, so the GPUs equal 12 machines.
     assert work.entries[0].mean == pytest.approx(12)
     assert [entry.ours for entry in errors.entries] == [(10.0,)] * 6
-    assert [entry.label for entry in errors.entries] == ["unsplit", "2 ranks", "4 ranks"] * 2
+    assert [entry.label for entry in errors.entries] == ["1 rank", "2 ranks", "4 ranks"] * 2
 
 
-def test_the_picture() -> None:
+def test_speed_up_figure_has_two_curves_in_quick_mode_and_four_in_full_mode() -> None:
     paper = Coates2013()
-    for quick, curves in ((True, 2), (False, 4)):  # with the paper's
+    for quick, curves in ((True, 2), (False, 4)):  # The counts include the paper's curve.
         scope = Scope(quick=quick)
         outcomes = {cell.name: outcome_of(cell) for cell in paper.cells(scope)}
-        (picture,) = paper.findings(outcomes, scope).figures
-        assert len(picture.panels[0].series) == curves
+        (figure,) = paper.findings(outcomes, scope).figures
+        assert len(figure.panels[0].series) == curves

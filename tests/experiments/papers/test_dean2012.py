@@ -1,4 +1,4 @@
-"""The cells of Dean et al. 2012, their warm start, and what is made of their outcomes."""
+"""The runs that reproduce Dean et al. 2012, their warm start, and the tables and figures built from their outcomes."""
 
 from collections.abc import Iterator
 
@@ -28,7 +28,7 @@ NEVER = "sandblaster-l-bfgs-16"
 
 @pytest.fixture
 def on_digits(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """The warm start of a smaller network, on data that are always there."""
+    """Make the warm start train a smaller network on the built-in digits dataset."""
     monkeypatch.setattr(warm_start, "DATA", "digits")
     monkeypatch.setattr(warm_start, "SIZES", (64, 20, 10))
     monkeypatch.setattr(warm_start, "EPOCHS", 20)
@@ -38,10 +38,10 @@ def on_digits(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("on_digits")
-def test_all_begin_with_the_same_trained_weights() -> None:
+def test_warm_start_returns_independent_networks_with_identical_weights() -> None:
     one, other = warm_start.network(), warm_start.network()
     warm_start._train_warm_start.cache_clear()
-    elsewhere = warm_start.network()  # as another process makes it
+    elsewhere = warm_start.network()  # Trained again, as in another process.
     weights = [torch.cat([p.flatten() for p in network.parameters()]) for network in (one, other, elsewhere)]
     assert torch.equal(weights[0], weights[1])
     assert torch.equal(weights[0], weights[2])
@@ -51,31 +51,31 @@ def test_all_begin_with_the_same_trained_weights() -> None:
 
 
 @pytest.mark.parametrize("quick", [False, True])
-def test_cells_are_commands_of_ours(quick: bool) -> None:
+def test_run_commands_parse_and_fit_on_the_cluster(quick: bool) -> None:
     cells = Dean2012().cells(Scope(quick=quick))
     assert len({cell.name for cell in cells}) == len(cells)
     assert {make_training_cell(method, machines).name for _, method, machines in ORDER} <= {cell.name for cell in cells}
-    shared = {one.cell for one in BENCHMARKS}
-    assert shared < set(cells)
-    for cell in set(cells) - shared:
+    benchmarks = {one.cell for one in BENCHMARKS}
+    assert benchmarks < set(cells)
+    for cell in set(cells) - benchmarks:
         command, *rest = cell.arguments
         assert command == "simulate"
         (machines,), rest = extract_worker_counts(rest)
-        found = parse(rest, "anabranch", "", SimulateArguments)
-        servers = int((found.parallel.server.partition(":")[2]) or 0)
-        assert machines + servers <= load_cluster(found.cluster).nodes.count
-        assert (found.tasks_per_node, found.target_error) == (1, TARGET)
-        assert found.model.model == "anabranch.experiments.papers.dean2012.warm_start:network"
-        assert not found.parallel.warm_start  # of its own
-        plain = found.training.optimizer == "sgd" and found.parallel.strategy != "sandblaster"
-        assert found.training.momentum == (0 if plain else None)
+        options = parse(rest, "anabranch", "", SimulateArguments)
+        servers = int((options.parallel.server.partition(":")[2]) or 0)
+        assert machines + servers <= load_cluster(options.cluster).nodes.count
+        assert (options.tasks_per_node, options.target_error) == (1, TARGET)
+        assert options.model.model == "anabranch.experiments.papers.dean2012.warm_start:network"
+        assert not options.parallel.warm_start  # The model is already warm-started.
+        plain = options.training.optimizer == "sgd" and options.parallel.strategy != "sandblaster"
+        assert options.training.momentum == (0 if plain else None)
 
 
-def test_the_quick_form_is_part_of_the_full_one() -> None:
+def test_quick_runs_are_a_subset_of_full_experiment() -> None:
     assert set(Dean2012().cells(Scope(quick=True))) < set(Dean2012().cells(Scope()))
 
 
-def test_machines_differ_in_speed() -> None:
+def test_mixed_speeds_cluster_has_expected_slowdown_per_node() -> None:
     laws = [law for law in load_cluster("mixed-speeds").stragglers if law.nodes]
     slower = {node: law.factor for law in laws for node in law.nodes}
     assert len(slower) == sum(len(law.nodes) for law in laws) == 66
@@ -83,7 +83,7 @@ def test_machines_differ_in_speed() -> None:
 
 
 def outcome_of(cell: Cell) -> Outcome:
-    """Of n machines an epoch takes 100 / n s; the second one reaches the target, but that of `NEVER`."""
+    """Return a synthetic outcome: an epoch takes 100 / n s on n machines. All but `NEVER` reach the target."""
     if cell.arguments[0] == "split":
         return shared_networks.outcome_of(cell)
     (machines,), _ = extract_worker_counts(cell.arguments[1:])
@@ -93,26 +93,26 @@ def outcome_of(cell: Cell) -> Outcome:
     return Outcome(1.0, rows=[row], epochs={str(machines): lines})
 
 
-def test_the_order_by_hand() -> None:
+def test_tables_match_hand_computed_values() -> None:
     paper = Dean2012()
     outcomes = {cell.name: outcome_of(cell) for cell in paper.cells(Scope())}
     order, times, shared = paper.findings(outcomes, Scope()).tables
     assert [entry.paper for entry in order.entries] == [1, 2, 3, 4, 5]
-    # 16, 64, 4, 4 and 1 machines; what takes equally long shares a place.
+    # The methods use 16, 64, 4, 4 and 1 machines. Equal times share a place.
     assert [entry.ours for entry in order.entries] == [(2,), (1,), (3,), (3,), (5,)]
     assert order.entries[0].note == "simulated, 12.5 s"
     assert [entry.series for entry in times.entries] == [one.name for one in METHODS for _ in one.machines]
     never = next(entry for entry in times.entries if not entry.ours)
     assert (never.series, never.label) == (SANDBLASTER.name, "16 machines")
-    assert never.note == "simulated, 5.0 % after epoch 3"
+    assert never.note == "simulated, 5.0% after epoch 3"
     known = {(entry.series.split(",")[0], entry.label): entry.paper for entry in shared.entries if entry.paper}
-    assert known == {("speech", "8 machines"): 2.2, ("pictures", "81 machines"): 12}
+    assert known == {("speech", "8 machines"): 2.2, ("images", "81 machines"): 12}
 
 
-def test_pictures() -> None:
+def test_figures_have_expected_curves_and_omit_runs_that_miss_the_target() -> None:
     paper, scope = Dean2012(), Scope(quick=True)
     outcomes = {cell.name: outcome_of(cell) for cell in paper.cells(scope)}
-    curves, machines, shared = (picture.panels[0].series for picture in paper.findings(outcomes, scope).figures)
+    curves, machines, shared = (figure.panels[0].series for figure in paper.findings(outcomes, scope).figures)
     assert [line.name for line in shared if not line.reference] == [one.name for one in BENCHMARKS]
     assert [line.name for line in curves][::4] == ["SGD, 1 machine", "Downpour, Adagrad, 16 machines"]
     assert (curves[0].x, curves[0].y) == ((100, 200, 300), (10, 4, 2))

@@ -1,4 +1,4 @@
-"""What is decided before the first cell: whether MPI is used, and the arithmetic."""
+"""Choices that an experiment makes before its first run: whether to use MPI, and the dtype."""
 
 import json
 import sys
@@ -23,7 +23,7 @@ FAST = MatmulRates(float32=100.0, bfloat16=200.0)
 
 @pytest.fixture
 def mpirun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A little program in mpirun's place."""
+    """An empty executable that replaces mpirun."""
     path = tmp_path / "mpirun"
     path.touch(mode=0o755)
     monkeypatch.setattr(paper, "find_mpirun", lambda: str(path))
@@ -33,93 +33,98 @@ def mpirun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 # --- MPI
 
 
-@pytest.mark.parametrize("world", ["auto", "mpi"])
-def test_where_mpi_works_it_is_used(world: BackendChoice, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("backend", ["auto", "mpi"])
+def test_mpi_runs_are_not_skipped_when_mpi_works(backend: BackendChoice, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(paper, "count_usable_cores", lambda: 2)
-    assert get_mpi_skip_reason(world) == ""
+    assert get_mpi_skip_reason(backend) == ""
 
 
-def test_simulated_starts_nothing(mpirun: Path) -> None:
+def test_simulated_backend_does_not_start_mpirun(mpirun: Path) -> None:
     mpirun.write_text(f"#!/bin/sh\ntouch {mpirun}.started\n")
-    assert get_mpi_skip_reason("simulated") == "--world simulated"
+    assert get_mpi_skip_reason("simulated") == "--backend simulated"
     assert not mpirun.with_name("mpirun.started").exists()
 
 
-def test_one_core_measures_where_it_must(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_single_core_skips_mpi_runs_unless_mpi_backend_is_requested(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(paper, "count_usable_cores", lambda: 1)
     monkeypatch.setattr(paper, "check_mpi_launch", lambda: None)
-    assert get_mpi_skip_reason("auto") == "one core cannot show what two workers gain"
+    assert "needs at least two cores" in get_mpi_skip_reason("auto")
     assert get_mpi_skip_reason("mpi") == ""
 
 
-def test_without_mpirun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_mpirun_skips_mpi_runs_with_auto_backend_and_raises_with_mpi_backend(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
     monkeypatch.setattr(paper, "count_usable_cores", lambda: 2)
-    said = "no mpirun found: load your cluster's MPI module, or install one with  pip install 'anabranch[mpi]'"
-    assert get_mpi_skip_reason("auto") == said
+    reason = get_mpi_skip_reason("auto")
+    assert "mpirun" in reason
+    assert "pip install 'anabranch[mpi]'" in reason
     with pytest.raises(UsageError) as caught:
         get_mpi_skip_reason("mpi")
-    assert str(caught.value) == f"{said}."
+    assert str(caught.value) == f"{reason}."
 
 
-def test_without_a_library(mpirun: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_mpi_library_raises_usage_error(mpirun: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MPI4PY_LIBMPI", "/nowhere/libmpi.so")
-    with pytest.raises(UsageError, match=r"^no MPI library found: load your cluster's MPI module"):
+    with pytest.raises(UsageError, match=r"MPI library.*MPI module"):
         check_mpi_launch()
 
 
-@pytest.mark.parametrize("program", ['shift 2\nexec "$@"', "exit 1"], ids=["another MPI's", "broken"])
-def test_ranks_that_do_not_meet(program: str, mpirun: Path) -> None:
+@pytest.mark.parametrize("program", ['shift 2\nexec "$@"', "exit 1"], ids=["mismatched-mpirun", "broken-mpirun"])
+def test_mpi_ranks_that_cannot_connect_raise_usage_error(program: str, mpirun: Path) -> None:
     mpirun.write_text(f'#!/bin/sh\n[ "$1" = --version ] && exit\n{program}\n')
-    with pytest.raises(UsageError, match=rf"^two ranks started with {mpirun} did not meet: .* set MPI4PY_LIBMPI "):
+    with pytest.raises(UsageError, match=rf"started with {mpirun} could not connect.* set MPI4PY_LIBMPI "):
         check_mpi_launch()
 
 
-def test_a_trial_that_hangs_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(paper, "PATIENCE_SECONDS", 0.1)
+def test_hanging_mpi_check_times_out_and_counts_as_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(paper, "MPI_TIMEOUT_SECONDS", 0.1)
     assert not paper._succeeds(["sleep", "60"])
 
 
-# --- arithmetic
+# --- dtype
 
 
-def decide(folder: Path, asked: DtypeOption) -> tuple[str, list[str]]:
-    said: list[str] = []
-    with printing_status(said.append):
-        return resolve_scope_dtype(QUICK, asked, PAPER, folder).dtype, said
+def resolve_dtype(folder: Path, requested: DtypeOption) -> tuple[str, list[str]]:
+    messages: list[str] = []
+    with printing_status(messages.append):
+        return resolve_scope_dtype(QUICK, requested, PAPER, folder).dtype, messages
 
 
-def finish(folder: Path, name: str, arguments: Sequence[str]) -> Path:
+def write_result(folder: Path, name: str, arguments: Sequence[str]) -> Path:
     (folder / name).mkdir(parents=True)
     path = folder / name / "result.json"
     path.write_text(json.dumps({"arguments": arguments, "seconds": 1.0}))
     return path
 
 
-def test_auto_is_what_this_machine_computes_fast(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_auto_dtype_selects_bf16_when_it_is_faster_on_this_machine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(device, "measure_matmul_rates", lambda: FAST)
-    assert decide(tmp_path, "auto") == ("bf16-mixed", [FAST.message])
-    assert decide(tmp_path, "float64") == ("float64", [])
+    assert resolve_dtype(tmp_path, "auto") == ("bf16-mixed", [FAST.message])
+    assert resolve_dtype(tmp_path, "float64") == ("float64", [])
 
 
-def test_auto_stays_what_finished_cells_have(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_auto_dtype_matches_dtype_of_finished_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(device, "measure_matmul_rates", lambda: FAST)
     cells = {cell.name: cell for cell in PAPER.cells(QUICK)}
-    for name in ("time", "measured-2"):  # float64 and float32 whatever is asked
-        finish(tmp_path, name, cells[name].arguments)
-    assert decide(tmp_path, "auto")[0] == "bf16-mixed"
-    path = finish(tmp_path, "fixed-40-network-0", cells["fixed-40-network-0"].arguments)
-    assert decide(tmp_path, "auto") == ("float32", ["dtype auto: float32, as in the runs that are there"])
-    assert decide(tmp_path, "float64") == ("float64", [])
+    for name in ("time", "measured-2"):  # These always use float64 and float32.
+        write_result(tmp_path, name, cells[name].arguments)
+    assert resolve_dtype(tmp_path, "auto")[0] == "bf16-mixed"
+    path = write_result(tmp_path, "fixed-40-network-0", cells["fixed-40-network-0"].arguments)
+    assert resolve_dtype(tmp_path, "auto") == ("float32", ["--dtype auto: using float32 to match the existing runs."])
+    assert resolve_dtype(tmp_path, "float64") == ("float64", [])
     path.write_text("{")
-    with pytest.raises(CheckpointError, match="cannot be read: delete its folder"):
-        decide(tmp_path, "auto")
+    with pytest.raises(CheckpointError, match=r"Cannot read .*result\.json\. Delete the directory"):
+        resolve_dtype(tmp_path, "auto")
 
 
-def test_auto_stays_what_a_broken_off_cell_has(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_auto_dtype_matches_dtype_of_interrupted_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(device, "measure_matmul_rates", lambda: FAST)
     run = tmp_path / "recipe-batch-12-rate-falling-network-0/run"
     run.mkdir(parents=True)
     (run / "config.toml").write_text(tomli_w.dumps({"training": {"dtype": "float32"}}))
-    assert decide(tmp_path, "auto")[0] == "float32"
+    assert resolve_dtype(tmp_path, "auto")[0] == "float32"

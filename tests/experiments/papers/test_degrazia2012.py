@@ -1,4 +1,4 @@
-"""De Filippo De Grazia et al. 2012: its cells are commands of ours, and its findings are what was computed by hand."""
+"""The runs that reproduce De Filippo De Grazia et al. 2012, and the tables and figures built from their outcomes."""
 
 import math
 from pathlib import Path
@@ -17,8 +17,8 @@ from anabranch.training.config.arguments import Arguments, SimulateArguments, as
 from anabranch.training.config.schema import Config
 
 PAPER = PAPERS["degrazia2012"]
-SHARES = (2.0, 1.0, 5.0)  # virtual seconds of an epoch of each layer on one worker
-EPOCHS = (3, 2, 6)  # until convergence; 6 is the quick form's limit
+SHARES = (2.0, 1.0, 5.0)  # virtual seconds per epoch of each layer on one worker
+EPOCHS = (3, 2, 6)  # epochs until convergence; quick mode stops at 6
 ERRORS = {"fixed-1": 0.0125, "fixed-40": 0.0197, "recipe": 0.0135}
 
 
@@ -26,12 +26,12 @@ def config_of(cell: Cell) -> Config:
     command, *arguments = cell.arguments
     if command == "train":
         return as_config(parse(arguments, "anabranch train", "", Arguments))
-    at = arguments.index("--workers")  # of a sweep: a list, which its command takes by itself
+    at = arguments.index("--workers")  # In a sweep this is a list, which the command parses separately.
     return as_config(parse([*arguments[:at], *arguments[at + 2 :]], "anabranch simulate", "", SimulateArguments))
 
 
 def outcome_of(cell: Cell) -> Outcome:
-    """What such a cell might have found."""
+    """Return a plausible synthetic outcome for `cell`."""
     workers = cell.arguments[cell.arguments.index("--workers") + 1]
     if cell.arguments[0] == "simulate":
         counts = workers.split(",")
@@ -60,8 +60,8 @@ def findings() -> Findings:
 
 
 def table(findings: Findings, name: str) -> Comparison:
-    (found,) = [one for one in findings.tables if one.name == name]
-    return found
+    (match,) = [candidate for candidate in findings.tables if candidate.name == name]
+    return match
 
 
 def ours(findings: Findings, name: str) -> list[tuple[float, ...]]:
@@ -69,19 +69,24 @@ def ours(findings: Findings, name: str) -> list[tuple[float, ...]]:
 
 
 @pytest.mark.parametrize("quick", [True, False])
-def test_cells_have_names_and_options_of_their_own(quick: bool) -> None:
+def test_runs_have_unique_names_and_arguments(quick: bool) -> None:
     cells = PAPER.cells(Scope(quick=quick))
     assert len({cell.name for cell in cells}) == len({cell.arguments for cell in cells}) == len(cells)
     assert all(set(cell.name) <= set("abcdefghijklmnopqrstuvwxyz0123456789-.") for cell in cells)
     assert all(cell.cost > 0 for cell in cells)
 
 
-def test_the_full_form_is_the_papers() -> None:
+def test_full_experiment_uses_the_papers_settings() -> None:
     cells = {cell.name: cell for cell in PAPER.cells(Scope())}
     configs = {name: config_of(cells[name]) for name in ("fixed-40-network-4", "convergence-8-network-0", "time")}
-    one = configs["fixed-40-network-4"]
-    assert (one.parallel.workers, one.training.seed, one.training.epochs, one.training.batch_size) == (40, 4, 50, 125)
-    assert (one.model.model, one.finetuning.finetune_workers) == ("dbn:784-500-500-2000", "one")
+    config = configs["fixed-40-network-4"]
+    assert (config.parallel.workers, config.training.seed, config.training.epochs, config.training.batch_size) == (
+        40,
+        4,
+        50,
+        125,
+    )
+    assert (config.model.model, config.finetuning.finetune_workers) == ("dbn:784-500-500-2000", "one")
     assert configs["convergence-8-network-0"].training.stop == "convergence"
     assert configs["convergence-8-network-0"].training.tolerance == 0.003
     assert configs["time"].training.dtype == "float64"
@@ -90,7 +95,7 @@ def test_the_full_form_is_the_papers() -> None:
 
 
 @pytest.mark.parametrize("quick", [True, False])
-def test_every_cell_is_a_command_of_ours(quick: bool) -> None:
+def test_run_commands_parse_and_train_on_mnist(quick: bool) -> None:
     of_each_kind = {cell.name.rsplit("-network-")[0]: cell for cell in PAPER.cells(Scope(quick=quick))}
     for cell in of_each_kind.values():
         config = config_of(cell)
@@ -98,26 +103,26 @@ def test_every_cell_is_a_command_of_ours(quick: bool) -> None:
         assert config.run.out is None
 
 
-def test_a_recipe_changes_what_it_says_alone() -> None:
+def test_improved_recipes_change_batch_size_but_keep_epochs_and_fine_tuning() -> None:
     cells = {cell.name: cell for cell in PAPER.cells(Scope())}
     preset = config_of(cells["fixed-40-network-0"])
     for recipe in FULL.recipes:
-        one = config_of(cells[f"recipe-{recipe.slug}-network-0"])
-        assert one.training.batch_size == recipe.batch
-        assert (one.training.epochs, one.finetuning) == (preset.training.epochs, preset.finetuning)
-        assert one.parallel.workers == recipe.workers
+        config = config_of(cells[f"recipe-{recipe.slug}-network-0"])
+        assert config.training.batch_size == recipe.batch
+        assert (config.training.epochs, config.finetuning) == (preset.training.epochs, preset.finetuning)
+        assert config.parallel.workers == recipe.workers
     assert [recipe.workers for recipe in FULL.recipes] == [40, 40, 40, 1]
     assert set(QUICK.recipes) <= set(FULL.recipes)
 
 
-def test_what_is_measured_runs_alone() -> None:
-    alone = [cell for cell in PAPER.cells(Scope()) if cell.exclusive]
-    assert [config_of(cell).parallel.world for cell in alone] == ["mpi", "mpi"]
-    assert [config_of(cell).parallel.workers for cell in alone] == [1, 2]
+def test_only_timed_mpi_runs_are_marked_exclusive() -> None:
+    exclusive = [cell for cell in PAPER.cells(Scope()) if cell.exclusive]
+    assert [config_of(cell).parallel.world for cell in exclusive] == ["mpi", "mpi"]
+    assert [config_of(cell).parallel.workers for cell in exclusive] == [1, 2]
 
 
 @pytest.mark.parametrize("quick", [True, False])
-def test_another_arithmetic_is_that_of_the_training_alone(quick: bool) -> None:
+def test_dtype_option_affects_only_untimed_training_runs(quick: bool) -> None:
     for plain, mixed in zip(PAPER.cells(Scope(quick)), PAPER.cells(Scope(quick, dtype="bf16-mixed")), strict=True):
         changes = [pair for pair in zip(plain.arguments, mixed.arguments, strict=True) if len(set(pair)) > 1]
         assert (plain.name, plain.cost, plain.exclusive) == (mixed.name, mixed.cost, mixed.exclusive)
@@ -125,8 +130,8 @@ def test_another_arithmetic_is_that_of_the_training_alone(quick: bool) -> None:
         assert changes == ([("float32", "bf16-mixed")] if trains else [])
 
 
-def test_the_arguments_of_a_run_that_lasts_for_hours() -> None:
-    """Results that are there are known by these words: they must not change."""
+def test_command_line_of_long_run_is_stable_so_stored_results_stay_valid() -> None:
+    """Stored results are identified by their command line."""
     (cell,) = (one for one in PAPER.cells(Scope(dtype="bf16-mixed")) if one.name == "fixed-40-network-0")
     assert cell.command == (
         "anabranch train --data mnist --preset degrazia --world simulated --dtype bf16-mixed --threads 1 "
@@ -134,59 +139,59 @@ def test_the_arguments_of_a_run_that_lasts_for_hours() -> None:
     )
 
 
-def test_the_exponent_by_hand() -> None:
-    """Logarithms 0, 1, 2 and 0, -1, -1: covariance -1, variance 2."""
+def test_power_law_exponent_matches_hand_computed_value() -> None:
+    """The logarithms are (0, 1, 2) and (0, -1, -1), with covariance -1 and variance 2."""
     assert math.isclose(fit_power_law_exponent([1, math.e, math.e**2], [1, 1 / math.e, 1 / math.e]), -0.5)
     assert math.isclose(fit_power_law_exponent([1, 10, 100], [5, 0.5, 0.05]), -1)
 
 
-def test_figure_1(findings: Findings) -> None:
+def test_figure_1_tables_match_hand_computed_errors_and_times(findings: Findings) -> None:
     assert ours(findings, "Figure 1, error") == [(1.25,), (1.97,)]
     assert [entry.paper for entry in table(findings, "Figure 1, error").entries] == [1.14, 1.62]
     assert ours(findings, "Figure 1, time") == [(400,), (10,)]  # 50 · 8 s, shared by the workers
     assert [entry.paper for entry in table(findings, "Figure 1, time").entries] == [16_500, 900]
 
 
-def test_until_convergence_the_time_is_each_layers_epochs_times_its_seconds(findings: Findings) -> None:
+def test_time_to_convergence_sums_epochs_times_epoch_time_over_layers(findings: Findings) -> None:
     assert ours(findings, "Figure 2a, time") == [(38,), (0.95,)]  # 3 · 2 + 2 · 1 + 6 · 5
     assert ours(findings, "Figure 2b")[:3] == [(6,), (2,), (30,)]
     assert ours(findings, "Figure 2b, epochs")[3:] == [(3,), (2,), (6,)]
-    assert "2 of 10 layers went on to the limit of 6 epochs" in findings.notes[-1]
+    assert "2 of 10 layers reached the limit of 6 epochs" in findings.notes[-1]
 
 
-def test_the_follow_up_is_against_the_product(findings: Findings) -> None:
+def test_follow_up_rows_are_labeled_with_batch_size_times_workers(findings: Findings) -> None:
     labels = [entry.label for entry in table(findings, "Follow-up, epochs").entries]
     assert labels == ["100 x 1 = 100", "400 x 1 = 400", "100 x 4 = 400", "400 x 4 = 1600"]
     assert set(ours(findings, "Follow-up, epochs")) == {(3,)}
 
 
-def test_exponents(findings: Findings) -> None:
-    found = [one for (one,) in ours(findings, "Exponents")]
-    assert found == [pytest.approx(-1), pytest.approx(-1), pytest.approx(0)]
+def test_scaling_exponent_table_matches_hand_computed_values(findings: Findings) -> None:
+    exponents = [value for (value,) in ours(findings, "Exponents")]
+    assert exponents == [pytest.approx(-1), pytest.approx(-1), pytest.approx(0)]
     assert [entry.paper for entry in table(findings, "Exponents").entries] == [-0.86, None, None]
 
 
-def test_two_workers_measured_beside_simulated(findings: Findings) -> None:
-    assert ours(findings, "Measured") == [(12,), (6,)]  # 4 s an epoch and layer, shared
+def test_two_worker_table_shows_measured_and_simulated_speed_up(findings: Findings) -> None:
+    assert ours(findings, "Measured") == [(12,), (6,)]  # 4 s per epoch and layer, divided among the workers
     assert ours(findings, "Two workers") == [(2,), (2,)]
     assert "measured" in table(findings, "Two workers").entries[0].note
     assert "simulated" in table(findings, "Two workers").entries[1].note
 
 
-def test_without_mpi_the_simulated_rows_are_left(findings: Findings) -> None:
+def test_without_mpi_only_measured_rows_are_omitted(findings: Findings) -> None:
     scope = Scope(quick=True, measured=False)
     cells = PAPER.cells(scope)
     left_out = set(PAPER.cells(Scope(quick=True))) - set(cells)
     assert {cell.name for cell in left_out} == {"measured-1", "measured-2"}
-    found = PAPER.findings({cell.name: outcome_of(cell) for cell in cells}, scope)
-    changed = [one for one in findings.tables if one not in found.tables]
+    without_mpi = PAPER.findings({cell.name: outcome_of(cell) for cell in cells}, scope)
+    changed = [one for one in findings.tables if one not in without_mpi.tables]
     assert [one.name for one in changed] == ["Measured", "Two workers"]
-    (entry,) = table(found, "Two workers").entries
+    (entry,) = table(without_mpi, "Two workers").entries
     assert (entry.label, entry.series, entry.ours) == ("2 workers", "the paper's cluster", (2,))
-    assert (found.figures, found.notes) == (findings.figures, findings.notes)
+    assert (without_mpi.figures, without_mpi.notes) == (findings.figures, findings.notes)
 
 
-def test_a_recipe_is_judged_against_one_worker(findings: Findings) -> None:
+def test_recipe_accuracy_loss_is_relative_to_one_worker(findings: Findings) -> None:
     preset, recipe = table(findings, "Improved recipe, loss").entries
     assert (preset.label, preset.note) == ("preset, 40 workers", "more than 0.1 points")
     assert preset.ours == pytest.approx((0.72,))
@@ -195,44 +200,46 @@ def test_a_recipe_is_judged_against_one_worker(findings: Findings) -> None:
     assert ours(findings, "Improved recipe, time") == [(8,), (0.2,), (0.2,)]
 
 
-def test_a_missing_figure_leaves_its_column_empty(findings: Findings) -> None:
+def test_missing_value_leaves_markdown_cell_empty(findings: Findings) -> None:
     lines = format_markdown_table(table(findings, "Figure 1, error")).splitlines()
     assert lines[4].startswith("| 1 worker | error | 1.14 | 1.25 |  | 1 | +0.11 | trained")
     lines = format_markdown_table(table(findings, "Figure 2b, epochs")).splitlines()
     assert lines[4].startswith("| 1 worker | layer 1 (784-500) |  | 3.0 |  | 1 |  | trained")
 
 
-def test_several_networks_have_a_deviation() -> None:
+def test_full_experiment_reports_std_over_five_networks() -> None:
     cells = PAPER.cells(Scope())
     outcomes = {cell.name: outcome_of(cell) for cell in cells}
     assert not outcomes["fixed-1-network-0"].epochs
-    found = PAPER.findings(outcomes, Scope())
-    rows = table(found, "Figure 1, error").format_rows()[1]
+    full = PAPER.findings(outcomes, Scope())
+    rows = table(full, "Figure 1, error").format_rows()[1]
     assert rows[0][:6] == ["1 worker", "error", "1.14", "1.25", "0.00", "5"]
-    assert not [note for note in found.notes if "to the limit of" in note]
+    assert not [note for note in full.notes if "reached the limit of" in note]
 
 
-def test_fewer_networks_are_some_of_the_runs_of_all() -> None:
-    whole = PAPER.cells(Scope())
-    some = PAPER.cells(Scope(repeats=4))
-    assert [cell for cell in whole if cell not in some] == [cell for cell in whole if cell.name.endswith("network-4")]
-    one = Scope(repeats=1)
-    found = PAPER.findings({cell.name: outcome_of(cell) for cell in PAPER.cells(one)}, one)
-    assert len(PAPER.cells(one)) == 7 + 7 + 4 + 9 + 1 + 4 + 2  # both criteria, recipes, follow-up, times, measured
-    assert {len(values) for values in ours(found, "Figure 1, error") + ours(found, "Follow-up, epochs")} == {1}
+def test_fewer_repeats_use_a_subset_of_the_runs() -> None:
+    all_cells = PAPER.cells(Scope())
+    subset = PAPER.cells(Scope(repeats=4))
+    assert [cell for cell in all_cells if cell not in subset] == [
+        cell for cell in all_cells if cell.name.endswith("network-4")
+    ]
+    scope = Scope(repeats=1)
+    reduced = PAPER.findings({cell.name: outcome_of(cell) for cell in PAPER.cells(scope)}, scope)
+    assert len(PAPER.cells(scope)) == 7 + 7 + 4 + 9 + 1 + 4 + 2  # both criteria, recipes, follow-up, times, measured
+    assert {len(values) for values in ours(reduced, "Figure 1, error") + ours(reduced, "Follow-up, epochs")} == {1}
 
 
-def test_the_notes_say_which_arithmetic(findings: Findings) -> None:
-    assert "Arithmetic of the training: float32 (9 runs)." in findings.notes
+def test_notes_state_the_training_dtype(findings: Findings) -> None:
+    assert "Training precision: float32 (9 runs)." in findings.notes
 
 
-def test_pictures_can_be_drawn(findings: Findings, tmp_path: Path) -> None:
-    names = [picture.name for picture in findings.figures]
+def test_all_figures_can_be_saved(findings: Findings, tmp_path: Path) -> None:
+    names = [figure.name for figure in findings.figures]
     assert names == ["figure-1", "figure-2a", "figure-2b", "follow-up", "improved-recipe"]
-    for picture in findings.figures:
-        assert all(path.exists() for path in save_result_figure(picture, tmp_path))
+    for figure in findings.figures:
+        assert all(path.exists() for path in save_result_figure(figure, tmp_path))
 
 
-def test_the_quick_form_says_what_it_left_out() -> None:
+def test_quick_mode_has_fewer_runs_and_lists_its_differences() -> None:
     assert "one network instead of five" in PAPER.quick_differences
     assert len(PAPER.cells(Scope(quick=True))) < len(PAPER.cells(Scope())) / 5

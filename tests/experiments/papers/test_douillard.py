@@ -6,7 +6,7 @@ from anabranch.experiments.papers.douillard.experiment import Douillard2025
 from anabranch.experiments.papers.douillard.trials import goodput
 
 
-def test_the_cell_of_diloco_takes_the_hours_that_arithmetic_gives(tmp_path):
+def test_simulated_diloco_hours_and_traffic_match_analytic_estimate(tmp_path):
     cell = Douillard2025().cells(Scope())[1]
     process = start_cell(cell, tmp_path)
     (row,) = finalize_cell(cell, tmp_path, process.wait(), process.read_stderr(), 0.0).rows
@@ -14,5 +14,5 @@ def test_the_cell_of_diloco_takes_the_hours_that_arithmetic_gives(tmp_path):
 
 
 @pytest.mark.parametrize(("learners", "percent"), [(1, 50), (4, 80)])
-def test_a_failure_stops_one_learner_alone(learners, percent):
+def test_goodput_rises_with_learner_count_because_a_failure_stops_only_one_learner(learners, percent):
     assert goodput(learners, [20.0], 20.0, 2000)[0]["goodput"] == pytest.approx(percent, abs=5)

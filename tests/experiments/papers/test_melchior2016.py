@@ -1,4 +1,4 @@
-"""The cells of Melchior et al. 2016, and what is made of their outcomes."""
+"""The runs that reproduce Melchior et al. 2016, and the tables and figures built from their outcomes."""
 
 import pytest
 
@@ -12,7 +12,7 @@ from anabranch.training.config.arguments import Arguments, parse
 PAPER = Melchior2016()
 
 
-def test_the_cells_are_what_their_names_say() -> None:
+def test_run_options_match_run_names() -> None:
     assert len({cell.name for cell in PAPER.cells(Scope())}) == 20
     for cell in PAPER.cells(Scope(quick=True)):
         options = parse(cell.arguments[1:], "anabranch", "", Arguments)
@@ -21,18 +21,18 @@ def test_the_cells_are_what_their_names_say() -> None:
 
 
 @pytest.mark.parametrize(("off", "holds"), [(1.9, [True, True]), (-2.5, [False, True]), (3.1, [False, False])])
-def test_table_curves_and_claims(off: float, holds: list[bool]) -> None:
+def test_claims_are_reproduced_only_if_log_likelihood_is_close_to_reference(off: float, holds: list[bool]) -> None:
     outcomes = {}
-    for cell, theirs in zip(PAPER.cells(Scope()), [*PYDEEP.values()] * 5, strict=True):
-        end = {"log_likelihood": theirs + off + int(cell.name[-1]) - 2}
+    for cell, reference in zip(PAPER.cells(Scope()), [*PYDEEP.values()] * 5, strict=True):
+        end = {"log_likelihood": reference + off + int(cell.name[-1]) - 2}
         outcomes[cell.name] = Outcome(1.0, {"likelihood": end}, epochs={"1": [{"epoch": 0}, {"epoch": 1, **end}]})
-    found = PAPER.findings(outcomes, Scope())
-    claims = evaluate_claims({"paper": PAPER.title, "tables": [found.tables[0].to_json()]})
+    findings = PAPER.findings(outcomes, Scope())
+    claims = evaluate_claims({"paper": PAPER.title, "tables": [findings.tables[0].to_json()]})
     assert [claim.outcome == REPRODUCED for claim in claims] == holds * 2
-    assert f"from the reference by up to {abs(off):.2f} nats" in summarize_differences(found)[0]
-    line = found.figures[0].panels[1].series[1]
+    assert f"from the reference by up to {abs(off):.2f} nats" in summarize_differences(findings)[0]
+    line = findings.figures[0].panels[1].series[1]
     assert (*line.x, *line.y) == pytest.approx((2, -183.36 + off))
 
 
-def test_nothing_is_found_without_runs() -> None:
+def test_no_tables_are_built_without_finished_runs() -> None:
     assert not PAPER.findings(PartialResults(), Scope()).tables

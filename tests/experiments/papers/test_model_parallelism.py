@@ -1,4 +1,4 @@
-"""One network on several ranks, as papers measured it: the command, what it leaves, and what is made of that."""
+"""The papers' model-parallel scaling benchmarks: the command, its output, and the tables built from it."""
 
 from pathlib import Path
 
@@ -23,7 +23,7 @@ SMALL = ScalingBenchmark(
 )
 
 
-def test_what_the_command_leaves_is_what_the_tables_are_made_of(tmp_path: Path) -> None:
+def test_speed_up_table_is_built_from_output_of_split_command(tmp_path: Path) -> None:
     cell = SMALL.cell
     assert main([*cell.arguments, "--out", str(tmp_path / cell.name / "run")]) == 0
     outcome = finalize_cell(cell, tmp_path, 0, "", 1.0)
@@ -34,10 +34,10 @@ def test_what_the_command_leaves_is_what_the_tables_are_made_of(tmp_path: Path) 
     assert [entry.ours for entry in entries] == [(seconds[0] / each,) for each in seconds[1:]]
 
 
-def test_rows_and_curves_by_hand() -> None:
+def test_rows_and_curves_match_hand_computed_values() -> None:
     outcomes = {"small": shared_networks.outcome_of(SMALL.cell)}
     two, sixteen = SMALL.entries(outcomes)
-    assert (two.paper, two.ours, two.note) == (None, (2.0,), "simulated; the paper: hardly faster")
+    assert (two.paper, two.ours, two.note) == (None, (2.0,), "simulated; paper: hardly faster")
     assert (sixteen.paper, sixteen.note) == (3.0, "simulated")
     assert sixteen.mean == pytest.approx(16 / 1.5)
     paper, ours = SMALL.lines(outcomes)
@@ -59,9 +59,9 @@ def test_rows_and_curves_by_hand() -> None:
     ],
     ids=lambda one: one.name if isinstance(one, Cell) else "",
 )
-def test_networks_are_as_large_as_they_are_called_and_cut_evenly(cell: Cell, weights: float) -> None:
-    whole, shares = shared_networks.weights_of(cell)
-    assert whole == pytest.approx(weights, rel=0.04)
+def test_benchmark_networks_have_stated_parameter_count_and_partition_evenly(cell: Cell, weights: float) -> None:
+    total, shares = shared_networks.weights_of(cell)
+    assert total == pytest.approx(weights, rel=0.04)
     counts = [int(count) for count in shared_networks.options_of(cell).ranks.split(",")]
     for count, share in zip(counts, shares, strict=True):
         assert 1 <= share * count < 1.1, count

@@ -1,4 +1,4 @@
-"""Of an experiment that was broken off, what lacks no run is there; of a whole one nothing is left out in silence."""
+"""Partial results: an interrupted experiment reports all that its finished runs allow, and a complete one omits nothing."""
 
 from collections.abc import Callable
 
@@ -25,23 +25,23 @@ QUICK = Scope(quick=True)
 
 
 def outcomes_of(paper: str, without: str = "nothing") -> dict[str, Outcome]:
-    """Of the quick form, but for cells whose names begin so."""
+    """Return synthetic outcomes of the quick runs, except those whose names start with `without`."""
     cells = PAPERS[paper].cells(QUICK)
     return {cell.name: MAKERS[paper](cell) for cell in cells if not cell.name.startswith(without)}
 
 
-def names(found: Findings) -> set[str]:
-    return {table.name for table in found.tables} | {picture.name for picture in found.figures}
+def names(findings: Findings) -> set[str]:
+    return {table.name for table in findings.tables} | {figure.name for figure in findings.figures}
 
 
-def test_the_whole_of_what_is_known() -> None:
+def test_collect_available_skips_builders_that_need_a_pending_result() -> None:
     known = PartialResults({"a": 1, "b": 2})
     assert collect_available(
         lambda: [known["a"]], lambda: [known["c"], known["a"]], lambda: [known["b"], known["a"]]
     ) == [1, 2, 1]
     with pytest.raises(ResultPendingError, match="c"):
         _ = known["c"]
-    with pytest.raises(KeyError):  # of what claims to be whole, a lack is a mistake
+    with pytest.raises(KeyError):  # In complete results, a missing key is a bug.
         collect_available(lambda: [{"a": 1}["c"]])
 
 
@@ -66,10 +66,12 @@ def test_the_whole_of_what_is_known() -> None:
         ("coates2013", "twelve-gpus", {"Work"}),
         ("coates2013", "fully-connected-4", {"Errors"}),
         ("alowaisheq2015", "timed-1", {"Table 2", "figures-4-and-5"}),
-        ("alowaisheq2015", "weights-from-0-to-1", {"Table 1, other readings"}),
+        ("alowaisheq2015", "weights-from-0-to-1", {"Table 1, variants"}),
     ],
 )
-def test_what_is_missing_takes_along_what_needs_it(paper: str, without: str, lost: set[str]) -> None:
+def test_missing_run_removes_only_tables_and_figures_that_depend_on_it(
+    paper: str, without: str, lost: set[str]
+) -> None:
     complete = PAPERS[paper].findings(outcomes_of(paper), QUICK)
     some = outcomes_of(paper, without)
     partial = PAPERS[paper].findings(PartialResults(some), QUICK)
@@ -81,15 +83,15 @@ def test_what_is_missing_takes_along_what_needs_it(paper: str, without: str, los
 
 
 @pytest.mark.parametrize("paper", MAKERS)
-def test_nothing_is_made_of_nothing(paper: str) -> None:
-    found = PAPERS[paper].findings(PartialResults[Outcome](), QUICK)
-    assert (found.tables, found.figures) == ((), ())
+def test_no_tables_or_figures_are_built_without_finished_runs(paper: str) -> None:
+    findings = PAPERS[paper].findings(PartialResults[Outcome](), QUICK)
+    assert (findings.tables, findings.figures) == ((), ())
 
 
 @pytest.mark.parametrize(
-    ("paper", "tables", "pictures"),
+    ("paper", "tables", "figures"),
     [("degrazia2012", 14, 5), ("ma2014", 7, 5), ("alowaisheq2015", 3, 2), ("dean2012", 3, 3), ("coates2013", 3, 1)],
 )
-def test_a_whole_experiment_has_all_of_its_figures(paper: str, tables: int, pictures: int) -> None:
-    found = PAPERS[paper].findings(outcomes_of(paper), QUICK)
-    assert (len(found.tables), len(found.figures)) == (tables, pictures)
+def test_complete_experiment_has_all_tables_and_figures(paper: str, tables: int, figures: int) -> None:
+    findings = PAPERS[paper].findings(outcomes_of(paper), QUICK)
+    assert (len(findings.tables), len(findings.figures)) == (tables, figures)

@@ -1,4 +1,4 @@
-"""The published results of full experiments: today's command goes on from them, and the pages say what is in them."""
+"""The published results of the full experiments: the current commands reuse them, and the docs agree with them."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -24,34 +24,39 @@ RESULTS = ROOT / "benchmarks/results"
 PUBLISHED = sorted(path.name for path in RESULTS.iterdir() if path.is_dir())
 
 
+def read_docs(paper: str) -> str:
+    """Return the documentation page of `paper`, without spaces before percent signs."""
+    return (ROOT / f"docs/{paper}.md").read_text(encoding="utf-8").replace(" %", "%")
+
+
 def outcomes(paper: str) -> dict[str, Outcome]:
-    """Of the cells that are there, known by today's arguments."""
+    """Load the published outcomes whose arguments match the current runs."""
     folder = RESULTS / paper / "cells"
     cells = PAPERS[paper].cells(Scope(dtype="float32"))
-    return {cell.name: found for cell in cells if (found := load_outcome(cell, folder))}
+    return {cell.name: published for cell in cells if (published := load_outcome(cell, folder))}
 
 
 @pytest.mark.parametrize("paper", PUBLISHED)
-def test_todays_command_goes_on_from_them(paper: str) -> None:
+def test_published_results_match_current_run_arguments(paper: str) -> None:
     folders = {path.parent.name for path in (RESULTS / paper / "cells").glob("*/result.json")}
     assert folders
     assert set(outcomes(paper)) == folders
 
 
 def row(table: Comparison, shape: str) -> str:
-    """Means of all counts of workers, as a row of the page has them."""
+    """Format the means for all worker counts as a table row of the docs."""
     return " | ".join(shape.format(entry.mean) for entry in table.entries)
 
 
-def test_the_page_of_degrazia2012_says_what_is_in_them() -> None:
-    found, page = outcomes("degrazia2012"), (ROOT / "docs/degrazia2012.md").read_text(encoding="utf-8")
-    whole = [n for n in range(FULL.networks) if is_whole(found, n)]
-    assert whole == list(range(len(whole)))
-    extent = replace(FULL, networks=len(whole))
+def test_degrazia2012_docs_match_published_results() -> None:
+    published, page = outcomes("degrazia2012"), read_docs("degrazia2012")
+    complete = [n for n in range(FULL.networks) if is_complete(published, n)]
+    assert complete == list(range(len(complete)))
+    extent = replace(FULL, networks=len(complete))
     fixed, times = (
-        next(table for table in build_figure_1_tables(found, extent) if table.unit == unit) for unit in ("%", "s")
+        next(table for table in build_figure_1_tables(published, extent) if table.unit == unit) for unit in ("%", "s")
     )
-    error, seconds, _, epochs = build_figure_2_tables(found, extent)
+    error, seconds, _, epochs = build_figure_2_tables(published, extent)
     assert f"| seconds, 50 epochs a layer | {row(times, '{:,.0f}')} |" in page
     for table, name in ((fixed, "50 epochs a layer"), (error, "until convergence")):
         rises = [last - first for first, last in zip(table.entries[0].ours, table.entries[-1].ours, strict=True)]
@@ -59,35 +64,39 @@ def test_the_page_of_degrazia2012_says_what_is_in_them() -> None:
         assert f"{min(rises):.2f} to {max(rises):.2f}" in page, name
     for table in (times, seconds):
         assert f"{fit_power_law_exponent(FULL.counts, [mean(entry.ours) for entry in table.entries]):.2f}" in page
-    assert f"| test error, 50 epochs a layer | {row(fixed, '{:.2f} %')} |" in page
-    assert f"| test error, until convergence | {row(error, '{:.2f} %')} |" in page
+    assert f"| test error, 50 epochs a layer | {row(fixed, '{:.2f}%')} |" in page
+    assert f"| test error, until convergence | {row(error, '{:.2f}%')} |" in page
     assert f"| seconds until convergence | {row(seconds, '{:,.0f}')} |" in page
     lengths = [[mean(entry.ours) for entry in epochs.entries[at : at + 3]] for at in range(0, len(epochs.entries), 3)]
     text = " | ".join(", ".join(f"{length:.0f}" for length in layers) for layers in lengths)
     assert f"| epochs of the three layers | {text} |" in page
 
 
-def test_the_page_of_degrazia2012_says_what_the_follow_up_has_found() -> None:
-    found, page = outcomes("degrazia2012"), (ROOT / "docs/degrazia2012.md").read_text(encoding="utf-8")
-    whole = [n for n in range(FULL.repeats) if follows_up(found, n)]
-    assert whole == list(range(len(whole)))
-    epochs, errors = (table.entries for table in build_follow_up_tables(found, replace(FULL, repeats=len(whole))))
+def test_degrazia2012_follow_up_docs_match_published_results() -> None:
+    published, page = outcomes("degrazia2012"), read_docs("degrazia2012")
+    complete = [n for n in range(FULL.repeats) if has_follow_up(published, n)]
+    assert complete == list(range(len(complete)))
+    epochs, errors = (
+        table.entries for table in build_follow_up_tables(published, replace(FULL, repeats=len(complete)))
+    )
     cells = [f"{epoch.mean:.0f} epochs, {error.mean:.2f}" for epoch, error in zip(epochs, errors, strict=True)]
     for at, batch in enumerate(FULL.batches):
         assert f"| {batch} | {' | '.join(cells[at :: len(FULL.batches)])} |" in page
 
 
-def follows_up(found: dict[str, Outcome], network: int) -> bool:
-    """Whether all minibatches and numbers of workers of the follow-up are there for that network."""
+def has_follow_up(published: dict[str, Outcome], network: int) -> bool:
+    """Return whether the follow-up runs of `network` exist for all batch sizes and worker counts."""
     return all(
-        f"first-layer-{batch}x{n}-network-{network}" in found for batch in FULL.batches for n in FULL.follow_up_counts
+        f"first-layer-{batch}x{n}-network-{network}" in published
+        for batch in FULL.batches
+        for n in FULL.follow_up_counts
     )
 
 
-def is_whole(found: dict[str, Outcome], network: int) -> bool:
-    """Whether both figures have all counts of workers of that network."""
+def is_complete(published: dict[str, Outcome], network: int) -> bool:
+    """Return whether the runs of `network` exist for all worker counts of both figures."""
     kinds = [("fixed", FULL.counts), ("convergence", FULL.convergence_counts)]
-    return all(f"{kind}-{n}-network-{network}" in found for kind, counts in kinds for n in counts)
+    return all(f"{kind}-{n}-network-{network}" in published for kind, counts in kinds for n in counts)
 
 
 MA_SERIES = (
@@ -101,19 +110,19 @@ MA_SERIES = (
 
 
 def ma2014() -> dict[str, Comparison]:
-    """The tables of the published runs; what is measured on MPI is not among them."""
-    found = PAPERS["ma2014"].findings(outcomes("ma2014"), Scope(dtype="float32", measured=False))
-    return {table.name: table for table in found.tables}
+    """Return the tables of the published runs, which exclude the timings on MPI."""
+    published = PAPERS["ma2014"].findings(outcomes("ma2014"), Scope(dtype="float32", measured=False))
+    return {table.name: table for table in published.tables}
 
 
 def reached(entry: Entry) -> str:
-    """Seconds until 90 %, and in which epoch of fine-tuning; or how far it went."""
+    """Format the time and fine-tuning epoch at which 90% accuracy was reached, or else the final accuracy."""
     note = entry.note.removeprefix("simulated, ")
-    return f"{entry.ours[0]:.1f} s, {note.removeprefix('in epoch ')}" if entry.ours else note
+    return f"{entry.ours[0]:.1f} s, {note.removeprefix('reached in epoch ')}" if entry.ours else note
 
 
 def ma_rows() -> list[str]:
-    """Of his tables: cores, then for each table his time and speed-up, ours, and the epochs that ours took."""
+    """Return the rows for Ma's tables: cores, then per table the paper's time and speed-up, ours, and our epochs."""
     tables, rows = ma2014(), dict[str, list[str]]()
     for name in ("Table 1", "Table 2"):
         for time, speed_up in zip(tables[name].entries, tables[f"{name}, speed-up"].entries, strict=True):
@@ -125,7 +134,7 @@ def ma_rows() -> list[str]:
 
 
 def other_rows() -> list[str]:
-    """Of the strategies: cores, then time and epochs of each; empty where none was run."""
+    """Return the rows for the other strategies: cores, then each strategy's time and epochs, if it was run."""
     tables = ma2014()
     entries = [*tables["Table 2"].entries, *tables["Beyond 20 cores"].entries]
     known = {(entry.label, entry.series): reached(entry) for entry in entries}
@@ -136,45 +145,45 @@ def other_rows() -> list[str]:
     ]
 
 
-def test_the_page_of_ma2014_says_what_is_in_them() -> None:
-    page = (ROOT / "docs/ma2014.md").read_text(encoding="utf-8")
+def test_ma2014_docs_match_published_results() -> None:
+    page = read_docs("ma2014")
     for row in (*ma_rows(), *other_rows()):
         assert row in page
 
 
 def alowaisheq2015() -> dict[str, Comparison]:
-    """As `ma2014`."""
-    found = PAPERS["alowaisheq2015"].findings(outcomes("alowaisheq2015"), Scope(measured=False))
-    return {table.name: table for table in found.tables}
+    """Return the tables of the published runs, which exclude the timings on MPI."""
+    published = PAPERS["alowaisheq2015"].findings(outcomes("alowaisheq2015"), Scope(measured=False))
+    return {table.name: table for table in published.tables}
 
 
 def accuracy(entry: Entry) -> str:
-    """Mean and standard deviation over the splits."""
-    return f"{entry.mean:.2f} ± {entry.deviation:.2f} %"
+    """Format the mean and standard deviation over the splits."""
+    return f"{entry.mean:.2f} ± {entry.deviation:.2f}%"
 
 
 def accuracy_rows() -> list[str]:
-    """Of Table 1, by epochs: sequential, then 2, 4 and 8 workers; the paper's figures, ours, differences."""
+    """Return the rows of Table 1: epochs, then the paper's and our accuracies for 1, 2, 4 and 8 workers."""
     entries, rows = alowaisheq2015()["Table 1"].entries, []
     for sequential, *parallel in batched(entries, 4):
         epochs = sequential.label.removesuffix(" epochs")
         rows.append(
-            f"| {epochs} | {sequential.paper:.2f} % | {accuracy(sequential)} | {sequential.difference:+.2f} "
-            f"| {parallel[0].paper:.2f} % | {' | '.join(map(accuracy, parallel))} "
+            f"| {epochs} | {sequential.paper:.2f}% | {accuracy(sequential)} | {sequential.difference:+.2f} "
+            f"| {parallel[0].paper:.2f}% | {' | '.join(map(accuracy, parallel))} "
             f"| {'; '.join(f'{one.difference:+.2f}' for one in parallel)} |"
         )
     return rows
 
 
-def readings() -> list[str]:
-    """Of other readings: accuracies at the four numbers of epochs."""
-    entries = alowaisheq2015()["Table 1, other readings"].entries
+def variant_rows() -> list[str]:
+    """Return the rows for the variants of Table 1: the accuracies at the four epoch counts."""
+    entries = alowaisheq2015()["Table 1, variants"].entries
     return [f"| {' | '.join(map(accuracy, group))} |" for group in batched(entries, 4)]
 
 
-def test_the_page_of_alowaisheq2015_says_what_is_in_them() -> None:
-    page = (ROOT / "docs/alowaisheq2015.md").read_text(encoding="utf-8")
-    for row in (*accuracy_rows(), *readings()):
+def test_alowaisheq2015_docs_match_published_results() -> None:
+    page = read_docs("alowaisheq2015")
+    for row in (*accuracy_rows(), *variant_rows()):
         assert row in page
     for group in batched(alowaisheq2015()["Table 2"].entries, 3):
         epochs, ratios = group[0].label.removesuffix(" epochs"), " / ".join(f"{one.mean:.2f}" for one in group)

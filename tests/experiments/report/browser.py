@@ -1,7 +1,6 @@
-"""A real browser for the tests of the report: Debian's Chromium without a window, driven by its own driver.
+"""A headless Chromium, controlled through chromedriver, for the tests of the HTML reports.
 
-Without one the tests are left out; but where the environment variable ANABRANCH_BROWSER is "required", as `.ci/run` has
-it, they fail.
+The tests are skipped if Chromium is missing. With ANABRANCH_BROWSER=required, which `.ci/run` sets, they fail instead.
 """
 
 import base64
@@ -24,7 +23,7 @@ OPTIONS = (
     "--disable-gpu",
     "--disable-dev-shm-usage",
     "--hide-scrollbars",
-    # A page needs nothing from a network, and the browser shall not call its maker.
+    # Reports need no network, and the browser must not contact its vendor.
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-quic",
@@ -32,16 +31,16 @@ OPTIONS = (
     "--no-first-run",
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
 )
-INSIDE = ("data:", "blob:")
+EMBEDDED_SCHEMES = ("data:", "blob:")
 ALL_DRAWN = "return [...document.querySelectorAll('.chart')].every((chart) => chart.querySelector('.main-svg'))"
 
 
-def programs() -> tuple[str, str]:
-    """Chromium and its driver."""
-    found = shutil.which("chromium"), shutil.which("chromedriver")
-    if found[0] and found[1]:
-        return found[0], found[1]
-    reason = "no chromium and chromedriver: apt-get install chromium chromium-driver"
+def find_executables() -> tuple[str, str]:
+    """Return the paths of Chromium and chromedriver."""
+    paths = shutil.which("chromium"), shutil.which("chromedriver")
+    if paths[0] and paths[1]:
+        return paths[0], paths[1]
+    reason = "Chromium or chromedriver is missing. Run `apt-get install chromium chromium-driver`."
     if os.environ.get("ANABRANCH_BROWSER") == "required":
         pytest.fail(reason)
     pytest.skip(reason)
@@ -49,12 +48,12 @@ def programs() -> tuple[str, str]:
 
 @dataclass(frozen=True)
 class Browser:
-    """A browser, and what may be asked of it."""
+    """A browser window, with the queries that the tests need."""
 
     driver: Chrome
 
     def open(self, page: Path, width: int = 1280, height: int = 900, theme: str = "light") -> None:
-        """Show a page and wait for its charts; `width` and `height` in CSS pixels."""
+        """Open a page and wait for its charts. `width` and `height` are in CSS pixels."""
         self.driver.execute_cdp_cmd(
             "Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": theme}]}
         )
@@ -63,34 +62,34 @@ class Browser:
         self.driver.get(page.as_uri())
         WebDriverWait(self.driver, 20).until(lambda driver: driver.execute_script(ALL_DRAWN), "a chart is not drawn")
 
-    def ask(self, script: str, *arguments: Any) -> Any:
-        """The value of an expression."""
+    def evaluate(self, script: str, *arguments: Any) -> Any:
+        """Return the value of a JavaScript expression."""
         return self.driver.execute_script(f"return ({script})", *arguments)
 
-    def said(self) -> list[str]:
-        """Warnings and errors in the console, since the last time."""
+    def console_errors(self) -> list[str]:
+        """Return the console warnings and errors since the last call."""
         return [entry["message"] for entry in self._log("browser") if entry["level"] in ("WARNING", "SEVERE")]
 
-    def fetched(self) -> list[str]:
-        """What was asked for since the last time, but for what is inside the page."""
+    def requested_urls(self) -> list[str]:
+        """Return the URLs requested since the last call, except those of embedded data."""
         messages = [json.loads(entry["message"])["message"] for entry in self._log("performance")]
         urls = [m["params"]["request"]["url"] for m in messages if m["method"] == "Network.requestWillBeSent"]
-        return [url for url in urls if not url.startswith(INSIDE)]
+        return [url for url in urls if not url.startswith(EMBEDDED_SCHEMES)]
 
     def _log(self, kind: str) -> list[dict[str, Any]]:
         entries: list[dict[str, Any]] = self.driver.get_log(kind)  # type: ignore[no-untyped-call]
         return entries
 
     def pdf(self) -> bytes:
-        """The page on A4."""
+        """Print the page to an A4 PDF."""
         size = {"paperWidth": 8.27, "paperHeight": 11.69, "printBackground": True}
         return base64.b64decode(self.driver.execute_cdp_cmd("Page.printToPDF", size)["data"])
 
 
 @contextmanager
 def browser() -> Iterator[Browser]:
-    """A browser, until the end of the block."""
-    chromium, chromedriver = programs()
+    """Start a browser, and quit it at the end of the block."""
+    chromium, chromedriver = find_executables()
     options = ChromeOptions()
     options.binary_location = chromium
     for option in OPTIONS:

@@ -1,4 +1,4 @@
-"""Records as runs, simulations and reproductions leave them, made by hand: the pages are made from these alone."""
+"""Hand-written output directories of runs, simulations, comparisons and reproductions, as input for HTML reports."""
 
 import json
 from pathlib import Path
@@ -83,7 +83,7 @@ def evaluation() -> dict[str, Any]:
 
 
 def write_run(folder: Path, *, strategy: str = "averaging", data: str = "digits") -> Path:
-    """A finished run, with all that a run leaves."""
+    """Write all files of a finished run."""
     folder.mkdir(parents=True, exist_ok=True)
     rng = np.random.default_rng(0)
     (folder / "config.toml").write_text(tomli_w.dumps(config(str(folder), strategy, data)))
@@ -101,7 +101,7 @@ def write_run(folder: Path, *, strategy: str = "averaging", data: str = "digits"
 
 
 def write_old_run(folder: Path) -> Path:
-    """A run as earlier versions left it."""
+    """Write a run as earlier versions did, without the files that were added later."""
     write_run(folder)
     for name in ("evaluation.json", "environment.json", "pictures.safetensors"):
         (folder / name).unlink()
@@ -125,12 +125,12 @@ def row(workers: int, seconds: float | None, **more: Any) -> dict[str, Any]:
 
 
 def write_sweep(folder: Path, *, runs: bool = True) -> Path:
-    """A simulation on 1, 4 and 16 workers, of which the last was broken off."""
+    """Write a simulation with 1, 4 and 16 workers, the last of which was aborted."""
     folder.mkdir(parents=True, exist_ok=True)
     rows = [row(1, 8.0, test_error=0.2), row(4, 2.5, test_error=0.1, staleness={"0": 1, "2": 3}), row(16, None)]
     (folder / "sweep.json").write_text(json.dumps(rows))
     (folder / "simulation.json").write_text(json.dumps({"tasks_per_node": None, "target_error": None}))
-    cluster = {"name": "ours", "about": "Two nodes.", "nodes": {"count": 2}, "compute": [{"flop_per_second": 1e9}]}
+    cluster = {"name": "lab", "about": "Two nodes.", "nodes": {"count": 2}, "compute": [{"flop_per_second": 1e9}]}
     (folder / "cluster.toml").write_text(tomli_w.dumps(cluster))
     (folder / "options.toml").write_text(tomli_w.dumps(config()))
     for workers in (1, 4) if runs else ():
@@ -139,10 +139,10 @@ def write_sweep(folder: Path, *, runs: bool = True) -> Path:
 
 
 def write_comparison(folder: Path) -> Path:
-    """A comparison of one strategy with one process, two seeds each; a rate of the strategy diverged."""
+    """Write a comparison of one strategy with one process, with two seeds each. One learning rate diverged."""
     folder.mkdir(parents=True, exist_ok=True)
     runs = [{"seconds": [1.0, 2.0], "errors": [0.2, 0.1]}, {"seconds": [3.0, 4.0], "errors": [0.4, 0.1]}]
-    found = [{"learning_rate": 0.3, "error": 0.25}, {"learning_rate": 0.1, "error": 0.5}]
+    trials = [{"learning_rate": 0.3, "error": 0.25}, {"learning_rate": 0.1, "error": 0.5}]
     content = {
         "heading": "1 strategy on 4 workers, and one process",
         "verdict": "allreduce is 2 times as fast",
@@ -155,7 +155,7 @@ def write_comparison(folder: Path) -> Path:
             "cluster": {"augmentation": {"elastic_pixels_per_second": 1.9e7}},
         },
         "ranking": [{"place": 1, "name": "allreduce"}, {"place": 1, "name": "one process"}],
-        "trials": {"allreduce": [*found, {"learning_rate": 1.0, "error": None}]},
+        "trials": {"allreduce": [*trials, {"learning_rate": 1.0, "error": None}]},
         "results": {
             "one process": {"learning_rate": 0.1, "runs": [{"seconds": [], "errors": []}]},
             "allreduce": {"learning_rate": 0.3, "runs": runs},
@@ -174,7 +174,7 @@ def write_comparison(folder: Path) -> Path:
 
 
 def write_reproduction(folder: Path) -> Path:
-    """A reproduction of a paper with a table and a figure."""
+    """Write the reproduction of a paper with one table and one figure."""
     folder.mkdir(parents=True, exist_ok=True)
     both = {"label": "2 workers", "series": "error", "paper": 5.0, "ours": 4.5, "deviation": None, "runs": [4.5]}
     ours = {"label": "4 workers", "series": "error", "paper": None, "ours": 4.0, "deviation": 0.1, "runs": [3.9, 4.1]}

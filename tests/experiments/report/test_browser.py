@@ -1,4 +1,4 @@
-"""Pages in a real browser: they are drawn, answer to a click, fetch nothing, and fit phones, paper and both grounds."""
+"""HTML reports in a real browser: rendering, interaction, offline use, narrow screens, printing and both themes."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -24,33 +24,33 @@ DRAWN = """
     .filter((shape) => shape.getBoundingClientRect().width > 0 || shape.getBoundingClientRect().height > 0).length,
 }))
 """
-COLOURS = """
+THEME_COLORS = """
 (() => {
   const chart = document.querySelector('.chart');
   return {
-    ground: getComputedStyle(document.body).backgroundColor,
-    ink: getComputedStyle(document.body).color,
+    background: getComputedStyle(document.body).backgroundColor,
+    foreground: getComputedStyle(document.body).color,
     text: getComputedStyle(chart.querySelector('.xtick text, .ytick text')).fill,
     line: getComputedStyle(chart.querySelector('.scatterlayer path.js-line, .barlayer path')).stroke,
   };
 })()
 """
-CUT = """
+CLIPPED_TEXT = """
 [...document.querySelectorAll('.chart .main-svg text, .chart .main-svg .legend')].filter((text) => {
   const box = text.getBoundingClientRect(), chart = text.closest('.chart').getBoundingClientRect();
   return box.width && (box.left < chart.left - 1 || box.right > chart.right + 1 || box.top < chart.top - 1
     || box.bottom > chart.bottom + 1);
 }).map((text) => text.textContent)
 """
-PAINTS = """
+TRACE_COLORS = """
 [...document.querySelectorAll('.chart .scatterlayer .trace, .chart .barlayer .trace')].flatMap((drawn) => {
   const trace = drawn.__data__[0].trace, line = drawn.querySelector('.js-line');
-  const colours = [line ? line.style.stroke : trace.marker.color].flat();
-  const rgb = (colour) => Object.assign(new Option().style, { color: colour }).color;
-  return trace.meta ? [trace.meta].flat().map((name, n) => [name, rgb(colours[n])]) : [];
+  const colors = [line ? line.style.stroke : trace.marker.color].flat();
+  const rgb = (color) => Object.assign(new Option().style, { color }).color;
+  return trace.meta ? [trace.meta].flat().map((name, n) => [name, rgb(colors[n])]) : [];
 })
 """
-HIDDEN = """
+OVERFLOWING_TABLES = """
 [...document.querySelectorAll('.columns .words')].filter((table) => {
   const frame = table.parentElement;
   return frame.scrollWidth > frame.clientWidth + 1;
@@ -60,8 +60,8 @@ HIDDEN = """
 
 @pytest.fixture(scope="module")
 def window() -> Iterator[Browser]:
-    with browser() as found:
-        yield found
+    with browser() as instance:
+        yield instance
 
 
 @pytest.fixture(scope="module")
@@ -79,75 +79,71 @@ def pages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 @pytest.mark.parametrize("width", [1280, 390])
 @pytest.mark.parametrize("kind", KINDS)
-def test_every_chart_is_drawn_and_nothing_is_amiss(
+def test_charts_render_without_clipping_console_errors_or_network_requests(
     window: Browser, pages: dict[str, Path], kind: str, width: int
 ) -> None:
-    window.said(), window.fetched()
+    window.console_errors(), window.requested_urls()
     window.open(pages[kind], width, theme="dark" if width == 390 else "light")
-    charts = window.ask(DRAWN)
+    charts = window.evaluate(DRAWN)
     assert charts
     for chart in charts:
         assert chart["traces"] > 0, chart
         assert chart["shapes"] > 0, chart
         assert 200 < chart["width"] <= width, chart
-    assert window.ask("document.querySelectorAll('.xtitle, .ytitle').length") == 2 * len(charts)
-    paints = {tuple(pair) for pair in window.ask(PAINTS)}
-    assert len(paints) == len({name for name, _ in paints}) == len({colour for _, colour in paints}) > 0
-    assert window.ask(CUT) == []
-    assert window.ask(HIDDEN) == []
-    assert window.ask("document.documentElement.scrollWidth") <= width
-    assert window.ask("[...document.images].every((image) => image.complete && image.naturalWidth > 0)")
-    assert window.said() == []
-    assert window.fetched() == [pages[kind].as_uri()]
+    assert window.evaluate("document.querySelectorAll('.xtitle, .ytitle').length") == 2 * len(charts)
+    colors = {tuple(pair) for pair in window.evaluate(TRACE_COLORS)}
+    assert len(colors) == len({name for name, _ in colors}) == len({color for _, color in colors}) > 0
+    assert window.evaluate(CLIPPED_TEXT) == []
+    assert window.evaluate(OVERFLOWING_TABLES) == []
+    assert window.evaluate("document.documentElement.scrollWidth") <= width
+    assert window.evaluate("[...document.images].every((image) => image.complete && image.naturalWidth > 0)")
+    assert window.console_errors() == []
+    assert window.requested_urls() == [pages[kind].as_uri()]
 
 
-def test_a_click_on_the_legend_takes_a_line_away_and_back(window: Browser, pages: dict[str, Path]) -> None:
+def test_clicking_legend_entry_toggles_its_line(window: Browser, pages: dict[str, Path]) -> None:
     window.open(pages["run"])
     shown = "document.querySelectorAll('#steps .scatterlayer .trace').length"
-    assert window.ask(shown) == 2
+    assert window.evaluate(shown) == 2
     toggle = window.driver.find_element(By.CSS_SELECTOR, "#steps .legend .traces:nth-of-type(2) .legendtoggle")
     toggle.click()
     wait_for(window, f"{shown} === 1")
-    assert window.ask("document.getElementById('steps').data[1].visible") == "legendonly"
+    assert window.evaluate("document.getElementById('steps').data[1].visible") == "legendonly"
     window.driver.find_element(By.CSS_SELECTOR, "#steps .legend .traces:nth-of-type(2) .legendtoggle").click()
     wait_for(window, f"{shown} === 2")
-    assert window.said() == []
+    assert window.console_errors() == []
 
 
-def test_the_button_turns_page_and_charts_dark_and_keeps_what_was_chosen(
-    window: Browser, pages: dict[str, Path]
-) -> None:
+def test_theme_button_switches_page_and_charts_to_dark(window: Browser, pages: dict[str, Path]) -> None:
     window.open(pages["run"])
-    light = window.ask(COLOURS)
+    light = window.evaluate(THEME_COLORS)
     button = window.driver.find_element(By.ID, "theme")
-    assert (button.text, button.get_attribute("aria-label")) == ("Dark", "Show the page in dark colours")
-    button.send_keys(Keys.ENTER)  # the keyboard will do
+    assert (button.text, button.get_attribute("aria-label")) == ("Dark", "Switch to the dark theme")
+    button.send_keys(Keys.ENTER)  # The button must work with the keyboard.
     wait_for(window, "document.documentElement.dataset.theme === 'dark'")
-    dark = window.ask(COLOURS)
+    dark = window.evaluate(THEME_COLORS)
     assert button.text == "Light"
     assert all(light[name] != dark[name] for name in light), (light, dark)
     window.open(pages["run"], theme="dark")
-    assert window.ask(COLOURS) == dark
-    assert window.said() == []
+    assert window.evaluate(THEME_COLORS) == dark
+    assert window.console_errors() == []
 
 
-def test_the_system_s_change_of_theme_is_followed(window: Browser, pages: dict[str, Path]) -> None:
+def test_page_follows_change_of_system_theme(window: Browser, pages: dict[str, Path]) -> None:
     window.open(pages["run"])
-    light = window.ask(COLOURS)
+    light = window.evaluate(THEME_COLORS)
     media = {"features": [{"name": "prefers-color-scheme", "value": "dark"}]}
     window.driver.execute_cdp_cmd("Emulation.setEmulatedMedia", media)
     wait_for(window, "document.getElementById('theme').textContent === 'Light'")
-    assert window.ask(COLOURS)["text"] != light["text"]
+    assert window.evaluate(THEME_COLORS)["text"] != light["text"]
 
 
-def test_numbers_unfold_by_keyboard_and_the_skip_link_leads_to_the_content(
-    window: Browser, pages: dict[str, Path]
-) -> None:
+def test_skip_link_and_chart_data_tables_work_with_keyboard(window: Browser, pages: dict[str, Path]) -> None:
     window.open(pages["run"])
     window.driver.find_element(By.TAG_NAME, "body").send_keys(Keys.TAB)
-    assert window.ask("document.activeElement.className") == "skip"
+    assert window.evaluate("document.activeElement.className") == "skip"
     window.driver.switch_to.active_element.send_keys(Keys.ENTER)
-    assert window.ask("document.activeElement.id") == "main"
+    assert window.evaluate("document.activeElement.id") == "main"
     table = "#curve-1 + details table"
     assert not window.driver.find_element(By.CSS_SELECTOR, table).is_displayed()
     window.driver.find_element(By.CSS_SELECTOR, "#curve-1 + details summary").send_keys(Keys.ENTER)
@@ -155,7 +151,7 @@ def test_numbers_unfold_by_keyboard_and_the_skip_link_leads_to_the_content(
 
 
 @pytest.mark.parametrize("kind", ["run", "simulation"])
-def test_on_paper_it_is_light_and_charts_are_as_wide_as_the_page(
+def test_charts_are_resized_to_paper_width_for_printing_and_restored_afterwards(
     window: Browser, pages: dict[str, Path], kind: str
 ) -> None:
     window.open(pages[kind], theme="dark")
@@ -165,15 +161,17 @@ def test_on_paper_it_is_light_and_charts_are_as_wide_as_the_page(
     document = window.pdf()
     assert document.startswith(b"%PDF")
     assert document.count(b"/Type /Page\n") + document.count(b"/Type /Page ") > 1
-    printed = window.ask("window.printed")
+    printed = window.evaluate("window.printed")
     assert printed
-    assert set(printed) == {640}  # A4 less its margins is 672 pixels wide
+    assert set(printed) == {640}  # A4 without its margins is 672 pixels wide.
     wait_for(window, "[...document.querySelectorAll('.chart')].every((chart) => chart.layout.autosize)")
-    assert window.ask(DRAWN)[0]["width"] != 640
-    assert window.said() == []
+    assert window.evaluate(DRAWN)[0]["width"] != 640
+    assert window.console_errors() == []
 
 
-def test_a_browser_that_cannot_unpack_shows_the_numbers(window: Browser, pages: dict[str, Path]) -> None:
+def test_browser_without_decompression_stream_shows_data_tables_instead_of_charts(
+    window: Browser, pages: dict[str, Path]
+) -> None:
     old = pages["run"].with_name("old.html")
     old.write_bytes(pages["run"].read_bytes().replace(b"new DecompressionStream", b"new Unknown"))
     window.driver.get(old.as_uri())
@@ -181,5 +179,5 @@ def test_a_browser_that_cannot_unpack_shows_the_numbers(window: Browser, pages: 
 
 
 def wait_for(window: Browser, condition: str) -> None:
-    """Wait until a condition holds in the page; a chart is drawn anew by and by."""
-    WebDriverWait(window.driver, 20).wait_until(lambda _: window.ask(condition))
+    """Wait until a JavaScript condition holds. Charts are redrawn asynchronously."""
+    WebDriverWait(window.driver, 20).until(lambda _: window.evaluate(condition))

@@ -1,4 +1,4 @@
-"""Reproduced or not: from the figures alone."""
+"""Whether the claims of a paper count as reproduced, which depends only on the result tables."""
 
 from pathlib import Path
 
@@ -17,8 +17,8 @@ def heading(title: str, *tables: Comparison) -> str:
     )
 
 
-def test_every_paper_has_its_claims() -> None:
-    ours = [one for one in PAPERS.values() if one.__module__.startswith("anabranch.")]  # other tests add theirs
+def test_every_built_in_paper_has_claims_to_check() -> None:
+    ours = [one for one in PAPERS.values() if one.__module__.startswith("anabranch.")]  # Tests register other papers.
     assert {paper.title.rpartition(", ")[0] for paper in ours} == set(CLAIMS)
 
 
@@ -30,7 +30,7 @@ def test_every_paper_has_its_claims() -> None:
         ("degrazia2012", "3 findings reproduced, 1 not reproduced"),
     ],
 )
-def test_the_stored_experiments(name: str, expected: str) -> None:
+def test_headline_counts_reproduced_findings_of_published_results(name: str, expected: str) -> None:
     paper, scope = PAPERS[name], Scope(False, None, measured=False)
     folder = Path(__file__).parents[3] / "benchmarks" / "results" / name / "cells"
     known = PartialResults({cell.name: done for cell in paper.cells(scope) if (done := load_outcome(cell, folder))})
@@ -38,18 +38,23 @@ def test_the_stored_experiments(name: str, expected: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("ours", "said"), [((11.0,), "Reproduced"), ((8.9,), "Not reproduced"), ((), "Not reproduced")]
+    ("ours", "verdict"), [((11.0,), "Reproduced"), ((8.9,), "Not reproduced"), ((), "Not reproduced")]
 )
-def test_a_figure_must_be_reached_and_near(ours: tuple[float, ...], said: str) -> None:
-    assert heading("Any", Comparison("T", "", "s", (Entry("a", "", 10.0, ours),))) == f"{said}: the one finding"
+def test_result_counts_as_reproduced_only_if_present_and_close_to_paper_value(
+    ours: tuple[float, ...], verdict: str
+) -> None:
+    assert heading("Any", Comparison("T", "", "s", (Entry("a", "", 10.0, ours),))) == f"{verdict}: 1 of 1 finding"
 
 
-@pytest.mark.parametrize(("ours", "said"), [((0.2, 0.3), "Reproduced"), ((0.39, 0.49), "Not reproduced")])
-def test_an_order_must_exceed_the_noise(ours: tuple[float, ...], said: str) -> None:
-    entries = Entry("asynchronous", "", 0.37, ours), Entry("in step", "", 0.61, (0.4, 0.5))
-    assert heading(PAPERS["chilimbi2014"].title, Comparison("Errors", "", "%", entries)).startswith(said)
+@pytest.mark.parametrize("label", ["synchronous", "in step"], ids=["current-label", "earlier-label"])
+@pytest.mark.parametrize(("ours", "verdict"), [((0.2, 0.3), "Reproduced"), ((0.39, 0.49), "Not reproduced")])
+def test_claimed_ordering_is_reproduced_only_if_difference_exceeds_noise(
+    ours: tuple[float, ...], verdict: str, label: str
+) -> None:
+    entries = Entry("asynchronous", "", 0.37, ours), Entry(label, "", 0.61, (0.4, 0.5))
+    assert heading(PAPERS["chilimbi2014"].title, Comparison("Errors", "", "%", entries)).startswith(verdict)
 
 
-def test_what_is_missing_is_not_judged() -> None:
-    assert heading(PAPERS["ma2014"].title) == "Not judged: 3 of 3 findings"
+def test_claims_without_results_are_reported_as_not_evaluated() -> None:
+    assert heading(PAPERS["ma2014"].title) == "Not evaluated: 3 of 3 findings"
     assert heading(PAPERS["dziwulski2016"].title).startswith("Nothing to reproduce")

@@ -1,4 +1,4 @@
-"""A colour means one thing on a page."""
+"""Each color has one meaning within an HTML report."""
 
 import pytest
 
@@ -7,7 +7,7 @@ from anabranch.experiments.report.page import BLUE, YELLOW, Page, Picture, Secti
 from anabranch.utils.charts import Axis, Series
 
 
-def test_charts_share_colours_by_name_and_leave_those_of_pictures_alone() -> None:
+def test_charts_share_colors_by_series_name_and_avoid_colors_used_by_images() -> None:
     axes = Axis("x"), Axis("y")
     parts = (
         build_line_chart("a", "", "", [Series(name, [1], [1.0]) for name in ("one", "waiting")], *axes),
@@ -22,5 +22,5 @@ def test_charts_share_colours_by_name_and_leave_those_of_pictures_alone() -> Non
 
 
 @pytest.mark.parametrize("theme", ["light", "dark"])
-def test_colours_do_not_run_out(theme: str) -> None:
+def test_one_hundred_series_get_distinct_colors(theme: str) -> None:
     assert len({get_color(number, theme) for number in range(100)}) == 100

@@ -1,4 +1,4 @@
-"""`anabranch report`, and the pages with which other commands end."""
+"""`anabranch report`, and the HTML reports that other commands write when they finish."""
 
 from pathlib import Path
 
@@ -15,20 +15,20 @@ def title(path: Path) -> str:
     return path.read_text().partition("<title>")[2].partition("</title>")[0]
 
 
-def sentence(captured: Captured, *arguments: str) -> str:
+def usage_error(captured: Captured, *arguments: str) -> str:
     captured.readouterr()
     assert main(list(arguments)) == 2
-    said = captured.readouterr().err.strip()
-    assert said.startswith("anabranch: ")
-    assert "\n" not in said
-    return said
+    message = captured.readouterr().err.strip()
+    assert message.startswith("anabranch: ")
+    assert "\n" not in message
+    return message
 
 
-def test_one_folder_gets_its_page(tmp_path: Path, capsys: Captured) -> None:
+def test_report_command_writes_reproducible_html_to_run_directory_or_out_path(tmp_path: Path, capsys: Captured) -> None:
     run = write_run(tmp_path / "run")
     assert main(["report", str(run)]) == 0
     assert capsys.readouterr().out == f"{run}/report.html (2.0 MB): open it in a browser\n"
-    assert title(run / "report.html") == "16.67 % test error · run"
+    assert title(run / "report.html") == "16.67% test error · run"
     before = (run / "report.html").read_bytes()
     assert main(["report", str(run)]) == 0
     assert (run / "report.html").read_bytes() == before
@@ -36,31 +36,31 @@ def test_one_folder_gets_its_page(tmp_path: Path, capsys: Captured) -> None:
     assert (tmp_path / "own.html").read_bytes() == before
 
 
-def test_several_folders_make_one_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_several_directories_produce_one_combined_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     write_run(tmp_path / "a")
     write_sweep(tmp_path / "sweep")
     assert main(["report", "a", "sweep"]) == 0
-    assert title(tmp_path / "report.html") == "16.67 % is the least test error: a"
+    assert title(tmp_path / "report.html") == "Lowest test error: 16.67% (a)"
     assert not (tmp_path / "a" / "report.html").exists()
 
 
-def test_wrong_usage(tmp_path: Path, capsys: Captured) -> None:
+def test_invalid_directory_or_out_path_exits_with_usage_error(tmp_path: Path, capsys: Captured) -> None:
     run = str(write_run(tmp_path / "run"))
-    assert "name the folder of a run" in sentence(capsys, "report")
-    assert "there is no folder nowhere" in sentence(capsys, "report", "nowhere")
-    assert "no run, simulation, comparison or reproduction in" in sentence(capsys, "report", str(tmp_path))
-    assert "is no place for a file" in sentence(capsys, "report", run, "--out", str(tmp_path))
-    assert "is no place for a file" in sentence(capsys, "report", run, "--out", str(tmp_path / "no" / "x.html"))
+    assert "No directory to report on" in usage_error(capsys, "report")
+    assert "nowhere does not exist" in usage_error(capsys, "report", "nowhere")
+    assert f"reproduction was found in {tmp_path}" in usage_error(capsys, "report", str(tmp_path))
+    for out in (tmp_path, tmp_path / "no" / "x.html"):
+        assert f"Cannot write to --out {out}" in usage_error(capsys, "report", run, "--out", str(out))
 
 
-def test_help_teaches(capsys: Captured) -> None:
+def test_help_includes_usage_example(capsys: Captured) -> None:
     assert main(["report", "--help"]) == 0
     assert "anabranch report runs/first runs/second --out both.html" in capsys.readouterr().out
 
 
 @pytest.mark.slow
-def test_runs_and_simulations_end_with_their_page(
+def test_train_and_simulate_write_html_report_unless_disabled(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("ANABRANCH_PAGES")
@@ -80,13 +80,13 @@ def test_runs_and_simulations_end_with_their_page(
     assert main(["simulate", "--workers", "2", "--timing-only", *TINY, "--out", str(tmp_path / "times")]) == 0
     assert not (tmp_path / "times" / "report.html").exists()
     assert main(["report", str(tmp_path / "times")]) == 0
-    assert "Times alone: nothing was learnt." in (tmp_path / "times" / "report.html").read_text()
+    assert "timing-only simulation, so no model was trained" in (tmp_path / "times" / "report.html").read_text()
 
 
-def test_a_page_that_fails_does_not_fail_the_run(
+def test_error_while_rendering_report_does_not_fail_training(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("ANABRANCH_PAGES")
     monkeypatch.setattr("anabranch.experiments.report.render.render_html", lambda page: 1 / 0)
     assert main(["train", *TINY, "--model", "mlp", "--out", str(tmp_path / "run")]) == 0
-    assert "no report.html: unforeseen ZeroDivisionError" in capsys.readouterr().out
+    assert "Could not write report.html: unexpected ZeroDivisionError" in capsys.readouterr().out
