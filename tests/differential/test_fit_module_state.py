@@ -90,7 +90,7 @@ def test_layer_frozen_by_a_callback_stays_fixed_also_after_resuming(strategy, te
 
 @pytest.mark.parametrize(
     ("options", "text"),
-    [({"strategy": "downpour"}, "asynchronous"), ({"model_parallel": 2, "workers": 1}, "model.parallel")],
+    [({"strategy": "downpour"}, "asynchronous"), ({"model_parallel": 2, "workers": 1}, "model parallelism")],
 )
 def test_freezing_in_callback_is_rejected_for_asynchronous_and_model_parallel_training(options, text):
     module = nn.Sequential(nn.Linear(8, 8), nn.Softsign(), nn.Linear(8, 3))

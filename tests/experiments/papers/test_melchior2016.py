@@ -1,5 +1,7 @@
 """The runs that reproduce Melchior et al. 2016, and the tables and figures built from their outcomes."""
 
+import re
+
 import pytest
 
 from anabranch.experiments.cell import Outcome
@@ -29,7 +31,9 @@ def test_claims_are_reproduced_only_if_log_likelihood_is_close_to_reference(off:
     findings = PAPER.findings(outcomes, Scope())
     claims = evaluate_claims({"paper": PAPER.title, "tables": [findings.tables[0].to_json()]})
     assert [claim.outcome == REPRODUCED for claim in claims] == holds * 2
-    assert f"from the reference by up to {abs(off):.2f} nats" in summarize_differences(findings)[0]
+    match = re.search(r"ours (\S+) nats, reference (\S+) nats", summarize_differences(findings)[1])
+    assert match
+    assert float(match[1]) - float(match[2]) == pytest.approx(off)
     line = findings.figures[0].panels[1].series[1]
     assert (*line.x, *line.y) == pytest.approx((2, -183.36 + off))
 

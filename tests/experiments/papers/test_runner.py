@@ -151,9 +151,8 @@ def test_failing_run_reports_its_command_and_stops_the_other_runs(tmp_path: Path
     with pytest.raises(AnabranchError) as caught:
         run.run([wrong, endless])
     message = str(caught.value)
-    assert message.startswith("Run short failed with exit code 2 (")
-    cause = message.partition("Its command was")[0]
-    assert all(text in cause for text in (f"{tmp_path}/short/run", "--learning-rate 0.1", "0.2")), cause
+    cause = f"The run in {tmp_path}/short/run was started with --learning-rate 0.1, and cannot be resumed with 0.2"
+    assert message.startswith(f"Run short failed with exit code 2 ({cause}")
     assert message.endswith(f"Its command was: {wrong.command}")
     assert wrong.command.endswith("--model mlp --learning-rate 0.2")
     assert not (tmp_path / "endless/result.json").exists()

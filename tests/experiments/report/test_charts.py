@@ -37,11 +37,13 @@ def valid(figure: dict[str, Any]) -> graph_objects.Figure:
 def test_plotly_accepts_every_kind_of_chart() -> None:
     charts = [
         build_line_chart("a", "A", "", TWO, X, Y),
-        build_line_chart("b", "B", "", [Series("s", [1.0, 8.0], [1.0, 2.0], [0.1, 0.2], reference=True)], X, Axis("y", log=True)),
+        build_line_chart(
+            "b", "B", "", [Series("s", [1.0, 8.0], [1.0, 2.0], [0.1, 0.2], reference=True)], X, Axis("y", log=True)
+        ),
         bars(TWO, X, Axis("s", suffix=" s"), "stacked bars"),
         bars(TWO, X, Y),
         build_confusion_chart([[3, 1], [0, 2]]),
-    ]  # fmt: skip
+    ]
     assert [len(valid(chart.figure).data) for chart in charts] == [2, 1, 2, 2, 2]
 
 

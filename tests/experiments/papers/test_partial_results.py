@@ -1,4 +1,4 @@
-"""Partial results: an interrupted experiment reports all that its finished runs allow, and a complete one omits nothing."""
+"""An interrupted experiment reports the tables that its finished runs allow. A complete one omits nothing."""
 
 from collections.abc import Callable
 
