@@ -25,7 +25,7 @@ def test_single_value_has_no_confidence_interval_and_empty_input_raises() -> Non
     assert confidence_interval([5.0]) == Interval(5.0, None, None)
     assert not confidence_interval([5.0]).excludes_zero
     assert confidence_interval([5.0]).half_width is None
-    with pytest.raises(ValueError, match="no values"):
+    with pytest.raises(ValueError, match="empty sequence"):
         confidence_interval([])
 
 

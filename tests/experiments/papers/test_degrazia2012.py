@@ -196,7 +196,7 @@ def test_recipe_accuracy_loss_is_relative_to_one_worker(findings: Findings) -> N
     assert (preset.label, preset.note) == ("preset, 40 workers", "more than 0.1 points")
     assert preset.ours == pytest.approx((0.72,))
     assert recipe.ours == pytest.approx((0.1,))
-    assert (recipe.label, recipe.note) == (QUICK.recipes[0].name, "within 0.1 points")
+    assert (recipe.label, recipe.note) == (QUICK.recipes[0].label, "within 0.1 points")
     assert ours(findings, "Improved recipe, time") == [(8,), (0.2,), (0.2,)]
 
 
