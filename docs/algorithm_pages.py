@@ -1,4 +1,4 @@
-"""What the site adds to the Markdown of docs/algorithms; conf.py applies it to each page.
+"""Expansion of the Markdown in docs/algorithms for the site. conf.py applies it to each page.
 
 - A line `<!-- options: STRATEGY -->` becomes the table of the options that the strategy declares.
 - A `text` block that `literalinclude` blocks follow becomes two columns: the paper's pseudo-code, and our code.
@@ -9,6 +9,7 @@ from typing import Any, get_args, get_type_hints
 
 from anabranch.strategies import CATALOGUE
 from anabranch.utils.fields import options_of
+from anabranch.utils.option_names import STANDARD_NAMES, to_standard_name, to_standard_value
 
 OPTIONS = re.compile(r"^<!-- options: (\S+) -->$", re.MULTILINE)
 LISTINGS = re.compile(r"^(```text\n[^`]*```\n)\n?((?:```\{literalinclude\}[^`]*```\n)+)", re.MULTILINE)
@@ -32,22 +33,26 @@ COLUMNS = r"""::::{grid} 1 1 1 2
 
 
 def expanded(page: str) -> str:
-    """The page with its tables of options, its columns, and quoted methods without their indentation."""
-    page = OPTIONS.sub(lambda found: options_section(found[1]), page)
+    """Return the page with option tables, two-column listings and dedented code."""
+    page = OPTIONS.sub(lambda match: options_section(match[1]), page)
     return QUOTED.sub(r"\g<0>:dedent:\n", LISTINGS.sub(COLUMNS, page))
 
 
 def options_section(name: str) -> str:
-    """The heading and the table of a strategy's options; empty if it has none."""
+    """Return the heading and table of a strategy's options, or "" if it has none."""
     kind: Any = CATALOGUE[name].kind
     types, rows = get_type_hints(kind), []
-    for one in options_of(kind):
-        if one.name not in ("rule", "hosting"):  # of which every run has options
-            choices = ", ".join(f"`{choice}`" for choice in get_args(types[one.name]) if isinstance(choice, str))
-            named = f"`{one.metavar.replace('|', '`, `')}`" if types[one.name] is str and one.metavar else ""
-            values = choices or named or str(one.range) or "yes or no"
-            flag = "Python only" if one.flag is None else f"`--{one.flag.replace('_', '-')}`"
-            default = {"True": "yes", "False": "no"}.get(one.default_text, one.default_text)
-            rows.append(f"| {flag} | `{one.name}` | {one.paper} | {one.help} | {values} | {default} |")
+    for option in options_of(kind):
+        if option.name in ("rule", "hosting"):  # set by the general options of a run
+            continue
+        stored = option.flag or ""
+        choices = [choice for choice in get_args(types[option.name]) if isinstance(choice, str)]
+        if not choices and types[option.name] is str and option.metavar:
+            choices = option.metavar.split("|")
+        values = ", ".join(f"`{to_standard_value(stored, choice)}`" for choice in choices) or str(option.range)
+        flag = f"`--{to_standard_name(stored).replace('_', '-')}`" if stored else "Python only"
+        default = {"True": "yes", "False": "no"}.get(option.default_text, option.default_text)
+        argument = STANDARD_NAMES.get(stored, option.name)
+        rows.append(f"| {flag} | `{argument}` | {option.paper} | {option.help} | {values or 'yes or no'} | {default} |")
     heads = "| option | in Python | in the paper | meaning | values | default |\n|---|---|---|---|---|---|"
     return "\n".join([f"## Options of {name}", "", heads, *rows, ""]) if rows else ""

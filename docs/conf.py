@@ -1,4 +1,4 @@
-"""How Sphinx makes the site:  sphinx-build -W docs build/site."""
+"""Sphinx configuration. Build the site with `sphinx-build -W docs build/site`."""
 
 import os
 import re
@@ -30,7 +30,7 @@ myst_heading_anchors = 3
 
 autodoc_default_options = {
     "members": True,
-    # What scikit-learn adds to every estimator.
+    # Methods that scikit-learn adds to every estimator.
     "exclude-members": "set_fit_request, set_partial_fit_request, set_score_request, get_metadata_routing, set_output",
 }
 autodoc_member_order = "bysource"
@@ -43,7 +43,7 @@ python_use_unqualified_type_names = True
 python_maximum_signature_line_length = 88
 
 copybutton_exclude = ".linenos, .gp, .go"
-os.environ["COLUMNS"] = "100"  # of the commands' help
+os.environ["COLUMNS"] = "100"  # width of the commands' help
 os.environ["NO_COLOR"] = "1"
 
 html_theme = "furo"
@@ -57,18 +57,18 @@ _expanded = runpy.run_path(str(Path(__file__).with_name("algorithm_pages.py")))[
 
 
 def expand_algorithms(_app: Sphinx, name: str, source: list[str]) -> None:
-    """Give the page of an algorithm its columns and its tables of options."""
+    """Add the two-column listings and option tables to an algorithm's page."""
     if name.startswith("algorithms/"):
         source[0] = _expanded(source[0])
 
 
-def keep_underscores(*about: Any) -> None:
-    """Let the names of what an estimator has learnt end as they do: `name_` is a reference in reStructuredText."""
-    lines = about[-1]
+def escape_underscores(*arguments: Any) -> None:
+    """Escape the trailing underscore of fitted attributes, because `name_` is a reference in reStructuredText."""
+    lines = arguments[-1]
     lines[:] = [re.sub(r"^:ivar (\w+)_:", r":ivar \1\\_:", line) for line in lines]
 
 
 def setup(app: Sphinx) -> None:
-    """Called by Sphinx."""
+    """Register the hooks with Sphinx."""
     app.connect("source-read", expand_algorithms)
-    app.connect("autodoc-process-docstring", keep_underscores, priority=600)  # after napoleon
+    app.connect("autodoc-process-docstring", escape_underscores, priority=600)  # after napoleon
