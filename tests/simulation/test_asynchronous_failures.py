@@ -1,4 +1,4 @@
-"""Hundreds of random schedules of failures over workers at their own pace: they go on, or say who is lost."""
+"""Asynchronous strategies under random failure schedules: a run finishes or reports the failed ranks."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -30,20 +30,20 @@ from anabranch.testing.tasks import make_shard, rbm
 
 EXAMPLES, EPOCHS, NAME = 60, 3, "layer"
 KINDS = ("die", "hang", "slow", "lose")
-SERVED = (Hosting("ranks", 1), Hosting("ranks", 1, reassign=True), Hosting("ranks", 2))
+SERVER_HOSTINGS = (Hosting("ranks", 1), Hosting("ranks", 1, reassign=True), Hosting("ranks", 2))
 RULE = Rule(learning_rate=0.05)
-METHODS: tuple[Callable[[Hosting], Strategy], ...] = (
+STRATEGIES: tuple[Callable[[Hosting], Strategy], ...] = (
     lambda hosting: Downpour(RULE, hosting=hosting),
     lambda hosting: Downpour(RULE, n_push=3, overlap=True, hosting=hosting),
     lambda hosting: Elastic(RULE, every=4, hosting=hosting),
     lambda hosting: FetchAdd(RULE, hosting=hosting),
 )
-ALL_DEAD = "no worker of training lives any more"
-START = 2e-3  # the survivors have met by then, if nothing delays them: a death may end the run (docs/decisions.md)
+ALL_FAILED = "All workers have failed during training"
+START = 2e-3  # end of start-up, during which a failure may end the run (docs/decisions.md)
 
 
 class TrafficJournal(NullJournal):
-    """The examples of every epoch, and the traffic at the end."""
+    """Journal that records the examples of each epoch and the final traffic statistics."""
 
     def __init__(self) -> None:
         self.examples: list[int] = []
@@ -57,13 +57,13 @@ class TrafficJournal(NullJournal):
 
 
 @dataclass
-class Ending:
-    """How a run ended: whom it named as lost, or what was learnt; and which ranks came to their end, when."""
+class Outcome:
+    """Result of a run: its error, if any, and the final weights and last step time of each rank."""
 
     error: AnabranchError | None = None
     journal: TrafficJournal = field(default_factory=TrafficJournal)
     weights: dict[int, Tensor] = field(default_factory=dict)
-    worked: dict[int, float] = field(default_factory=dict)
+    last_step_time: dict[int, float] = field(default_factory=dict)
     clock: float = 0.0
 
     @property
@@ -77,44 +77,44 @@ def cluster(failures: tuple[Failure, ...]) -> Cluster:
     return Cluster("failing", Nodes(3, 3), network, (speed,), failures=failures, detection=0.01, supervision=0.2)
 
 
-def run(method: Strategy, workers: int, servers: int, failures: tuple[Failure, ...]) -> Ending:
+def run(strategy: Strategy, workers: int, servers: int, failures: tuple[Failure, ...]) -> Outcome:
     load = Load("contrastive", parameters=41, flop=300, activities=16)
-    stage = SimulationContext(cluster(failures), workers, None, {NAME: load}, "float32", servers)
-    ending, world = Ending(), stage.make_world()
+    simulation = SimulationContext(cluster(failures), workers, None, {NAME: load}, "float32", servers)
+    outcome, world = Outcome(), simulation.make_world()
 
     def program(comm: SimulatedCommunicator) -> None:
         worker = comm.rank - servers
-        objective, monitor = stage.wrap_objective(rbm(), NAME, comm), ending.journal if comm.rank == 0 else None
-        part = make_shard(max(worker, SERVER_RANK), workers, 5, EXAMPLES)
-        task = Task(objective, part, FixedEpochs(EPOCHS), seed=max(worker, 0), monitor=monitor)
-        for _ in method.run(task, comm):
-            ending.worked[comm.rank] = comm.clock()
-        ending.weights[comm.rank] = objective.weights.clone()
+        objective, monitor = simulation.wrap_objective(rbm(), NAME, comm), outcome.journal if comm.rank == 0 else None
+        shard = make_shard(max(worker, SERVER_RANK), workers, 5, EXAMPLES)
+        task = Task(objective, shard, FixedEpochs(EPOCHS), seed=max(worker, 0), monitor=monitor)
+        for _ in strategy.run(task, comm):
+            outcome.last_step_time[comm.rank] = comm.clock()
+        outcome.weights[comm.rank] = objective.weights.clone()
 
     try:
         world.run(program)
     except AnabranchError as error:
-        ending.error = error
-    if ending.error is None and not ending.weights:
-        ending.error = PeerLost(range(workers + servers))  # all are dead, and nobody is left to say so
-    ending.clock = max(account.clock for account in world.ledger.accounts())
-    return ending
+        outcome.error = error
+    if outcome.error is None and not outcome.weights:
+        outcome.error = PeerLost(range(workers + servers))  # all ranks failed, so none could raise
+    outcome.clock = max(account.clock for account in world.ledger.accounts())
+    return outcome
 
 
-def schedule(chance: np.random.Generator, ranks: int, spare: int = 0) -> tuple[Failure, ...]:
-    """One to three failures in or after the time that a run takes; half of them spare the first ranks."""
+def schedule(rng: np.random.Generator, ranks: int, spare: int = 0) -> tuple[Failure, ...]:
+    """Draw one to three failures during or after the run. Half of them avoid the first `spare` ranks."""
     failures = []
-    for _ in range(chance.integers(1, 4)):
-        kind, at = KINDS[chance.integers(len(KINDS))], float(chance.uniform(0, 0.08))
-        rank = int(chance.integers(0 if chance.random() < 0.5 else spare, ranks))
-        slow = {"factor": float(chance.uniform(1, 5)), "seconds": 0.01} if kind == "slow" else {}
-        lose = {"times": int(chance.integers(1, 6))} if kind == "lose" else {}  # from 4 on the sender counts as dead
+    for _ in range(rng.integers(1, 4)):
+        kind, at = KINDS[rng.integers(len(KINDS))], float(rng.uniform(0, 0.08))
+        rank = int(rng.integers(0 if rng.random() < 0.5 else spare, ranks))
+        slow = {"factor": float(rng.uniform(1, 5)), "seconds": 0.01} if kind == "slow" else {}
+        lose = {"times": int(rng.integers(1, 6))} if kind == "lose" else {}  # 4 or more losses are fatal
         failures.append(Failure(kind, rank=rank, at=at, **slow, **lose))  # type: ignore[arg-type]
     return tuple(failures)
 
 
-def stops(failures: tuple[Failure, ...]) -> dict[int, float]:
-    """When the ranks stop that do."""
+def get_stop_times(failures: tuple[Failure, ...]) -> dict[int, float]:
+    """Return the stop time of each rank that has a fatal failure."""
     ends: dict[int, float] = {}
     for failure in failures:
         assert failure.rank is not None
@@ -124,96 +124,96 @@ def stops(failures: tuple[Failure, ...]) -> dict[int, float]:
     return ends
 
 
-def check_finished(ending: Ending, workers: int, servers: int, doomed: dict[int, float], about: object) -> None:
-    """Everything is counted once, and the living agree."""
-    traffic, weights = ending.journal.traffic, ending.weights
+def check_finished(outcome: Outcome, workers: int, servers: int, stop_times: dict[int, float], context: object) -> None:
+    """Check that every example is counted once and that the surviving ranks have equal weights."""
+    traffic, weights = outcome.journal.traffic, outcome.weights
     used, dead = traffic["examples"], traffic["dead_workers"]
-    assert len(ending.journal.examples) == EPOCHS, about
-    assert sum(ending.journal.examples) >= EXAMPLES * EPOCHS, about
-    assert used["applied"] + used["lost"] == used["computed"], about
-    assert used["applied"] >= sum(ending.journal.examples), about
-    assert all(torch.equal(other, next(iter(weights.values()))) for other in weights.values()), about
+    assert len(outcome.journal.examples) == EPOCHS, context
+    assert sum(outcome.journal.examples) >= EXAMPLES * EPOCHS, context
+    assert used["applied"] + used["lost"] == used["computed"], context
+    assert used["applied"] >= sum(outcome.journal.examples), context
+    assert all(torch.equal(other, next(iter(weights.values()))) for other in weights.values()), context
     for worker in range(workers):
         rank = worker + servers
         if worker in dead:
-            assert rank in doomed, about
-            assert rank not in weights, about
-        elif rank not in weights:  # it had said farewell, and its death is nobody's loss
-            assert doomed[rank] >= ending.worked[rank], about
-    assert len(dead) < workers, about
+            assert rank in stop_times, context
+            assert rank not in weights, context
+        elif rank not in weights:  # it failed after its last step, so no work was lost
+            assert stop_times[rank] >= outcome.last_step_time[rank], context
+    assert len(dead) < workers, context
 
 
 @pytest.mark.slow
-def test_server_ranks_outlive_their_workers() -> None:
-    endings = {"finished": 0, "finished without some": 0, "server lost": 0, "start": 0, "all dead": 0}
+def test_runs_with_server_ranks_survive_random_worker_failures() -> None:
+    counts = {"finished": 0, "finished without some": 0, "server lost": 0, "start": 0, "all dead": 0}
     for seed in range(180):
-        chance = np.random.default_rng(seed)
-        hosting = SERVED[seed % len(SERVED)]
-        method = METHODS[seed // len(SERVED) % len(METHODS)](hosting)
-        workers, servers = int(chance.integers(1, 6)), hosting.servers
-        failures = schedule(chance, workers + servers, servers)
-        doomed, about = stops(failures), (seed, method, workers, failures)
-        ending = run(method, workers, servers, failures)
-        if ending.error is None:
-            check_finished(ending, workers, servers, doomed, about)
-            endings["finished without some" if ending.journal.traffic["dead_workers"] else "finished"] += 1
-        elif ALL_DEAD in str(ending.error):
-            endings["all dead"] += 1
-            assert set(range(servers, servers + workers)) == ending.lost <= set(doomed), about
+        rng = np.random.default_rng(seed)
+        hosting = SERVER_HOSTINGS[seed % len(SERVER_HOSTINGS)]
+        strategy = STRATEGIES[seed // len(SERVER_HOSTINGS) % len(STRATEGIES)](hosting)
+        workers, servers = int(rng.integers(1, 6)), hosting.servers
+        failures = schedule(rng, workers + servers, servers)
+        stop_times, context = get_stop_times(failures), (seed, strategy, workers, failures)
+        outcome = run(strategy, workers, servers, failures)
+        if outcome.error is None:
+            check_finished(outcome, workers, servers, stop_times, context)
+            counts["finished without some" if outcome.journal.traffic["dead_workers"] else "finished"] += 1
+        elif ALL_FAILED in str(outcome.error):
+            counts["all dead"] += 1
+            assert set(range(servers, servers + workers)) == outcome.lost <= set(stop_times), context
         else:
-            assert ending.lost, about
-            assert ending.lost <= set(doomed), about
-            if min(ending.lost) < servers:
-                endings["server lost"] += 1
+            assert outcome.lost, context
+            assert outcome.lost <= set(stop_times), context
+            if min(outcome.lost) < servers:
+                counts["server lost"] += 1
             else:
-                endings["start"] += 1
-                assert min(failure.at or 0.0 for failure in failures) < START, about
-    assert endings["start"] < 10, endings
-    assert min(endings["finished"], endings["finished without some"], endings["server lost"]) >= 10, endings
-    assert endings["all dead"] >= 3, endings
+                counts["start"] += 1
+                assert min(failure.at or 0.0 for failure in failures) < START, context
+    assert counts["start"] < 10, counts
+    assert min(counts["finished"], counts["finished without some"], counts["server lost"]) >= 10, counts
+    assert counts["all dead"] >= 3, counts
 
 
 @pytest.mark.slow
-def test_windows_finish_or_name_the_lost() -> None:
-    endings = {"finished": 0, "lost": 0}
+def test_runs_with_mpi_windows_finish_or_report_the_failed_ranks() -> None:
+    counts = {"finished": 0, "lost": 0}
     for seed in range(80):
-        chance = np.random.default_rng(1000 + seed)
-        workers, method = int(chance.integers(2, 6)), METHODS[seed % len(METHODS)](Hosting())
-        failures = schedule(chance, workers)
-        doomed, about = stops(failures), (seed, method, workers, failures)
-        ending = run(method, workers, 0, failures)
-        if ending.error is None:
-            endings["finished"] += 1
-            check_finished(ending, workers, 0, {}, about)
-            assert len(ending.weights) == workers, about
+        rng = np.random.default_rng(1000 + seed)
+        workers, strategy = int(rng.integers(2, 6)), STRATEGIES[seed % len(STRATEGIES)](Hosting())
+        failures = schedule(rng, workers)
+        stop_times, context = get_stop_times(failures), (seed, strategy, workers, failures)
+        outcome = run(strategy, workers, 0, failures)
+        if outcome.error is None:
+            counts["finished"] += 1
+            check_finished(outcome, workers, 0, {}, context)
+            assert len(outcome.weights) == workers, context
         else:
-            endings["lost"] += 1
-            assert ending.lost, about
-            assert ending.lost <= set(doomed), about
-    assert min(endings.values()) > 20, endings
+            counts["lost"] += 1
+            assert outcome.lost, context
+            assert outcome.lost <= set(stop_times), context
+    assert min(counts.values()) > 20, counts
 
 
 @pytest.mark.slow
-def test_the_same_schedule_ends_alike() -> None:
+def test_same_failure_schedule_gives_the_same_outcome() -> None:
     for seed in range(12):
-        chance = np.random.default_rng(seed)
-        hosting, failures = SERVED[seed % len(SERVED)], schedule(chance, 4, 1)
-        method = METHODS[seed % len(METHODS)](hosting)
-        one, other = (run(method, 4, hosting.servers, failures) for _ in range(2))
-        assert (one.lost, one.clock, one.journal.examples, one.worked) == (
+        rng = np.random.default_rng(seed)
+        hosting, failures = SERVER_HOSTINGS[seed % len(SERVER_HOSTINGS)], schedule(rng, 4, 1)
+        strategy = STRATEGIES[seed % len(STRATEGIES)](hosting)
+        one, other = (run(strategy, 4, hosting.servers, failures) for _ in range(2))
+        assert (one.lost, one.clock, one.journal.examples, one.last_step_time) == (
             other.lost,
             other.clock,
             other.journal.examples,
-            other.worked,
+            other.last_step_time,
         )
         assert one.journal.traffic == other.journal.traffic
 
 
-def test_a_hanging_worker_costs_nothing_but_its_own_work() -> None:
-    """The others end before anybody knows of it, but the server waits to hear of it, for 0.2 s after it stopped."""
-    method = METHODS[0](SERVED[0])
-    calm, ending = (run(method, 4, 1, failures) for failures in ((), (Failure("hang", rank=2, at=0.01),)))
-    assert ending.error is None
-    assert ending.journal.traffic["dead_workers"] == [1]
-    assert calm.clock < 0.1
-    assert abs(ending.clock - 0.21) < 2e-3
+def test_hanging_worker_delays_the_run_only_until_it_is_detected() -> None:
+    """The other workers finish first. The server then waits until it detects the hang, 0.2 s after it began."""
+    strategy = STRATEGIES[0](SERVER_HOSTINGS[0])
+    baseline, outcome = (run(strategy, 4, 1, failures) for failures in ((), (Failure("hang", rank=2, at=0.01),)))
+    assert outcome.error is None
+    assert outcome.journal.traffic["dead_workers"] == [1]
+    assert baseline.clock < 0.1
+    assert abs(outcome.clock - 0.21) < 2e-3

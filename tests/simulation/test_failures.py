@@ -1,4 +1,4 @@
-"""A thousand random schedules of failures: every run ends in one of two ways, and nothing is counted twice."""
+"""Synchronous strategies under random failure schedules: a run finishes unchanged or reports the failed ranks."""
 
 from dataclasses import dataclass
 
@@ -23,7 +23,7 @@ STRATEGIES: list[tuple[str, int | None]] = [("allreduce", None), ("averaging", N
 
 
 class Counter(NullJournal):
-    """The examples that the ranks agree on, epoch by epoch."""
+    """Journal that records the number of examples of each epoch."""
 
     def __init__(self) -> None:
         self.examples: list[int] = []
@@ -33,8 +33,8 @@ class Counter(NullJournal):
 
 
 @dataclass(frozen=True)
-class Ending:
-    """How a run ended: what was lost, and what rank 0 had counted until then; its weights if nothing was lost."""
+class Outcome:
+    """Result of a run: the failed ranks, rank 0's example counts, and the weights if no rank failed."""
 
     lost: frozenset[int]
     examples: list[int]
@@ -48,13 +48,13 @@ def cluster(failures: tuple[Failure, ...]) -> Cluster:
     return Cluster("failing", Nodes(2, 3), network, (speed,), failures=failures, detection=0.01, supervision=0.2)
 
 
-def run(method: Strategy, workers: int, failures: tuple[Failure, ...]) -> Ending:
+def run(method: Strategy, workers: int, failures: tuple[Failure, ...]) -> Outcome:
     load = Load("contrastive", parameters=41, flop=300, activities=16)
-    stage = SimulationContext(cluster(failures), workers, None, {NAME: load}, "float32")
-    counter, world = Counter(), stage.make_world()
+    simulation = SimulationContext(cluster(failures), workers, None, {NAME: load}, "float32")
+    counter, world = Counter(), simulation.make_world()
 
     def program(comm: SimulatedCommunicator) -> Tensor:
-        objective, monitor = stage.wrap_objective(rbm(), NAME, comm), counter if comm.rank == 0 else None
+        objective, monitor = simulation.wrap_objective(rbm(), NAME, comm), counter if comm.rank == 0 else None
         shard = make_shard(comm.rank, comm.size, 5, EXAMPLES)
         task = Task(objective, shard, FixedEpochs(EPOCHS), seed=comm.rank, monitor=monitor)
         for _ in method.run(task, comm):
@@ -62,7 +62,7 @@ def run(method: Strategy, workers: int, failures: tuple[Failure, ...]) -> Ending
         return objective.weights.clone()
 
     lost: frozenset[int] = frozenset()
-    results: list[Tensor | None] = []  # None of those that died
+    results: list[Tensor | None] = []  # None for failed ranks
     try:
         results = [*world.run(program)]
     except PeerLost as error:
@@ -70,22 +70,22 @@ def run(method: Strategy, workers: int, failures: tuple[Failure, ...]) -> Ending
     weights = [result for result in results if result is not None]
     assert all(torch.equal(weights[0], other) for other in weights)
     if not weights:
-        lost = lost or frozenset(range(workers))  # all are dead, and nobody is left to say so
+        lost = lost or frozenset(range(workers))  # all ranks failed, so none could raise
     clock = max(account.clock for account in world.ledger.accounts())
-    return Ending(lost, counter.examples, weights[0] if weights else None, clock)
+    return Outcome(lost, counter.examples, weights[0] if weights else None, clock)
 
 
 def schedule(seed: int) -> tuple[int, tuple[Failure, ...]]:
-    """Workers, and one to three failures in or after the time that a run takes."""
-    chance = np.random.default_rng(seed)
-    workers = int(chance.integers(2, 7))
+    """Draw a worker count, and one to three failures during or after the run."""
+    rng = np.random.default_rng(seed)
+    workers = int(rng.integers(2, 7))
     failures = []
-    for _ in range(chance.integers(1, 4)):
-        kind, at = KINDS[chance.integers(len(KINDS))], float(chance.uniform(0, 0.06))
-        times = int(chance.integers(1, 6))  # from 4 on the sender counts as dead
-        slow = {"factor": float(chance.uniform(1, 5)), "seconds": 0.01} if kind == "slow" else {}
+    for _ in range(rng.integers(1, 4)):
+        kind, at = KINDS[rng.integers(len(KINDS))], float(rng.uniform(0, 0.06))
+        times = int(rng.integers(1, 6))  # 4 or more losses are fatal
+        slow = {"factor": float(rng.uniform(1, 5)), "seconds": 0.01} if kind == "slow" else {}
         lose = {"times": times} if kind == "lose" else {}
-        failures.append(Failure(kind, rank=int(chance.integers(workers)), at=at, **slow, **lose))  # type: ignore[arg-type]
+        failures.append(Failure(kind, rank=int(rng.integers(workers)), at=at, **slow, **lose))  # type: ignore[arg-type]
     return workers, tuple(failures)
 
 
@@ -94,48 +94,48 @@ def method(seed: int) -> Strategy:
     return strategy(name, Rule(momentum=0.5), Options(every))
 
 
-def fatal(failure: Failure) -> bool:
+def is_fatal(failure: Failure) -> bool:
     return failure.kind in ("die", "hang") or (failure.kind == "lose" and failure.times > 3)
 
 
 @pytest.mark.slow
-def test_a_thousand_schedules_end_as_they_should() -> None:
-    undisturbed = {(seed % len(STRATEGIES), n): run(method(seed), n, ()) for seed in range(3) for n in range(2, 7)}
-    endings = {"finished": 0, "lost": 0}
+def test_random_failures_either_leave_weights_unchanged_or_raise_peer_lost() -> None:
+    baselines = {(seed % len(STRATEGIES), n): run(method(seed), n, ()) for seed in range(3) for n in range(2, 7)}
+    counts = {"finished": 0, "lost": 0}
     for seed in range(SCHEDULES):
         workers, failures = schedule(seed)
-        calm, ending = undisturbed[seed % len(STRATEGIES), workers], run(method(seed), workers, failures)
-        doomed = {failure.rank for failure in failures if fatal(failure)}
-        if ending.lost:
-            endings["lost"] += 1
-            assert ending.lost <= doomed, (seed, failures)
-            assert ending.examples in ([], [EXAMPLES], [EXAMPLES] * 2), seed
+        baseline, outcome = baselines[seed % len(STRATEGIES), workers], run(method(seed), workers, failures)
+        fatal_ranks = {failure.rank for failure in failures if is_fatal(failure)}
+        if outcome.lost:
+            counts["lost"] += 1
+            assert outcome.lost <= fatal_ranks, (seed, failures)
+            assert outcome.examples in ([], [EXAMPLES], [EXAMPLES] * 2), seed
         else:
-            endings["finished"] += 1
-            assert ending.examples == [EXAMPLES] * EPOCHS, seed
-            assert ending.weights is not None
-            assert calm.weights is not None
-            assert torch.equal(ending.weights, calm.weights), seed  # what only takes time changes no result
-            assert ending.clock >= calm.clock, seed
-        certain = any(fatal(f) and f.at is not None and f.at < 0.9 * calm.clock for f in failures)
-        assert ending.lost or not certain, (seed, failures, calm.clock)
-    assert min(endings.values()) > SCHEDULES // 10, endings
+            counts["finished"] += 1
+            assert outcome.examples == [EXAMPLES] * EPOCHS, seed
+            assert outcome.weights is not None
+            assert baseline.weights is not None
+            assert torch.equal(outcome.weights, baseline.weights), seed  # delays do not change the result
+            assert outcome.clock >= baseline.clock, seed
+        certain = any(is_fatal(f) and f.at is not None and f.at < 0.9 * baseline.clock for f in failures)
+        assert outcome.lost or not certain, (seed, failures, baseline.clock)
+    assert min(counts.values()) > SCHEDULES // 10, counts
 
 
 @pytest.mark.parametrize("kind", ["die", "hang"])
-def test_the_others_learn_of_it_after_its_delay(kind: str) -> None:
-    ending = run(method(0), 4, (Failure(kind, rank=2, at=0.01),))  # type: ignore[arg-type]
-    assert ending.lost == {2}
-    assert ending.clock == pytest.approx(0.01 + {"die": 0.01, "hang": 0.2}[kind], abs=2e-3)
+def test_crash_or_hang_is_reported_after_its_detection_delay(kind: str) -> None:
+    outcome = run(method(0), 4, (Failure(kind, rank=2, at=0.01),))  # type: ignore[arg-type]
+    assert outcome.lost == {2}
+    assert outcome.clock == pytest.approx(0.01 + {"die": 0.01, "hang": 0.2}[kind], abs=2e-3)
 
 
-def test_a_lost_message_costs_its_retransmission() -> None:
-    """Twice lost: 20 ms, and then 40 ms."""
-    calm, ending = (run(method(0), 4, failures) for failures in ((), (Failure("lose", rank=1, at=0.0, times=2),)))
-    assert ending.clock - calm.clock == pytest.approx(0.06)
+def test_lost_message_delays_the_run_by_its_retransmission_time() -> None:
+    """The message is lost twice, which costs 20 ms and then 40 ms."""
+    baseline, outcome = (run(method(0), 4, failures) for failures in ((), (Failure("lose", rank=1, at=0.0, times=2),)))
+    assert outcome.clock - baseline.clock == pytest.approx(0.06)
 
 
-def test_the_same_schedule_ends_alike() -> None:
+def test_same_failure_schedule_gives_the_same_outcome() -> None:
     for seed in range(20):
         workers, failures = schedule(seed)
         one, other = (run(method(seed), workers, failures) for _ in range(2))

@@ -1,4 +1,4 @@
-"""What a training step asks of a core."""
+"""Counting the parameters, FLOPs and activations of a training step."""
 
 import torch
 from torch import nn
@@ -12,12 +12,12 @@ from anabranch.training.roofline import backprop_matmuls, contrastive_divergence
 
 
 def dataset(width: int) -> Dataset:
-    part = Examples(torch.rand(12, width), torch.arange(12) % 3)
-    return Dataset("random", part, part, classes=3)
+    examples = Examples(torch.rand(12, width), torch.arange(12) % 3)
+    return Dataset("random", examples, examples, classes=3)
 
 
-def test_contrastive_divergence_by_hand() -> None:
-    """784-500: up, down, up, and the statistics of both phases."""
+def test_contrastive_divergence_load_matches_hand_calculation() -> None:
+    """A 784-500 RBM makes three Gibbs passes and computes the statistics of both phases."""
     load = estimate_step_load(contrastive_divergence_matmuls(784, 500, k=1), "contrastive")
     assert load == Load("contrastive", 784 * 500 + 784 + 500, 5 * 2 * 784 * 500, 500 + 784 + 500)
     assert load.parameters == len(flat_parameters(RBM(784, 500)))
@@ -27,42 +27,42 @@ def test_contrastive_divergence_by_hand() -> None:
     )
 
 
-def test_a_denoising_step_asks_what_one_of_contrastive_divergence_does() -> None:
+def test_denoising_step_has_the_same_load_as_contrastive_divergence() -> None:
     assert estimate_step_load(denoising_matmuls(784, 500), "contrastive") == estimate_step_load(
         contrastive_divergence_matmuls(784, 500, k=1), "contrastive"
     )
 
 
-def test_back_propagation_by_hand() -> None:
-    """8-4-3: two products up, one down (not to the input), two across."""
+def test_backprop_load_matches_hand_calculation() -> None:
+    """An 8-4-3 MLP has two forward matmuls, one input gradient (none for the first layer) and two weight gradients."""
     load = estimate_step_load(mlp_matmuls([8, 4, 3]), "backprop")
     assert load == Load("backprop", 8 * 4 + 4 + 4 * 3 + 3, 2 * (8 * 4 + 4 * 3) * 2 + 2 * 4 * 3, 4 + 3 + 4)
     assert load.parameters == len(flat_parameters(mlp([8, 4, 3])))
 
 
-def test_a_pixel_counts_once_however_many_windows_see_it() -> None:
+def test_overlapping_convolution_windows_count_each_activation_once() -> None:
     """3x3 filters on 6x6 pixels: 2 maps of 4x4, then 4 maps of 2x2, then 3 outputs."""
-    products = backprop_matmuls(((9, 2), (18, 4), (16, 3)), (16, 4, 1))
-    assert estimate_step_load(products, "autograd").activities == (32 + 16 + 3) + (16 + 32)
+    matmuls = backprop_matmuls(((9, 2), (18, 4), (16, 3)), (16, 4, 1))
+    assert estimate_step_load(matmuls, "autograd").activities == (32 + 16 + 3) + (16 + 32)
 
 
-def test_what_torch_counts_is_what_the_products_are() -> None:
-    found, known = (
+def test_traced_module_load_matches_the_analytic_estimate() -> None:
+    counted, expected = (
         count_module_load(mlp([8, 4, 3], activation="relu"), dataset(8)),
         estimate_step_load(mlp_matmuls([8, 4, 3]), "autograd"),
     )
-    assert (found.kind, found.parameters, found.flop) == (known.kind, known.parameters, known.flop)
-    assert found.activities == 2 * (4 + 4 + 3)  # each part's output, forward and back: linear, relu, linear
+    assert (counted.kind, counted.parameters, counted.flop) == (expected.kind, expected.parameters, expected.flop)
+    assert counted.activities == 2 * (4 + 4 + 3)  # outputs of linear, relu, linear, in both passes
 
 
-def test_counting_a_convolution_leaves_the_module_as_it_was() -> None:
+def test_counting_a_cnn_load_does_not_change_its_state() -> None:
     module = nn.Sequential(
         nn.Unflatten(1, (1, 6, 6)), nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2), nn.ReLU(), nn.Flatten(), nn.Linear(32, 3)
     )
     before = {name: tensor.clone() for name, tensor in module.state_dict().items()}
     load = count_module_load(module, dataset(36))
-    forward = 2 * 16 * 9 * 2 + 2 * 32 * 3  # 4x4 places, 9 weights, 2 channels; then the linear layer
-    # Back: to the weights of both, and down through the linear layer; nothing below the convolution wants a gradient.
+    forward = 2 * 16 * 9 * 2 + 2 * 32 * 3  # 4x4 positions, 9 weights, 2 channels, then the linear layer
+    # Backward: both weight gradients, and the linear layer's input gradient. The convolution's input needs none.
     assert load.flop == 2 * forward + 2 * 32 * 3
     assert load.parameters == sum(p.numel() for p in module.parameters())
     assert all(torch.equal(before[name], tensor) for name, tensor in module.state_dict().items())

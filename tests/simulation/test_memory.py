@@ -1,4 +1,4 @@
-"""Sizes of memory, as people write them, and what training keeps."""
+"""Parsing memory sizes, and estimating the memory that training needs."""
 
 from pathlib import Path
 
@@ -10,19 +10,19 @@ from anabranch.simulation.replica import count_values_per_weight, parse_memory
 from anabranch.utils.formatting import format_memory_size
 
 
-def test_sizes() -> None:
+def test_memory_sizes_are_parsed_and_formatted_with_units() -> None:
     assert parse_memory("8GB") == parse_memory("8 gb") == 8e9
     assert parse_memory("1.5GiB") == 1.5 * 2**30
     assert [format_memory_size(size) for size in (8e9, 1.25e12, 3e6)] == ["8 GB", "1.25 TB", "3 MB"]
 
 
 @pytest.mark.parametrize("text", ["8", "GB", "-1GB", "0GB", "eight GB"])
-def test_what_is_no_size_is_refused(text: str) -> None:
+def test_invalid_memory_size_raises_usage_error(text: str) -> None:
     with pytest.raises(UsageError, match="write a number and its unit, as in 8GB"):
         parse_memory(text)
 
 
-def test_what_is_kept_of_a_weight() -> None:
+def test_values_per_weight_include_gradient_and_optimizer_state() -> None:
     assert (
         count_values_per_weight("sgd", 0.0),
         count_values_per_weight("sgd", 0.9),
@@ -31,9 +31,9 @@ def test_what_is_kept_of_a_weight() -> None:
     ) == (2, 3, 3, 4)
 
 
-def test_a_container_may_have_less_than_the_machine(tmp_path: Path) -> None:
-    whole = get_machine_memory(tmp_path)
+def test_cgroup_limit_caps_the_machine_memory(tmp_path: Path) -> None:
+    machine_memory = get_machine_memory(tmp_path)
     (tmp_path / "memory.max").write_text("max\n")
-    assert get_machine_memory(tmp_path) == whole > 1e8
+    assert get_machine_memory(tmp_path) == machine_memory > 1e8
     (tmp_path / "memory.max").write_text("1000000\n")
     assert get_machine_memory(tmp_path) == 1_000_000

@@ -1,11 +1,11 @@
-"""What a run in virtual time comes to, by hand."""
+"""Result rows of a simulated sweep."""
 
 import json
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from test_charged import stage
+from test_cost_wrappers import make_context
 
 from anabranch.comm.costs import Account
 from anabranch.simulation.rows import find_seconds_to_target, make_timing_row, make_training_row
@@ -18,42 +18,42 @@ TASKS = [
 ]
 
 
-def test_shares_are_of_all_workers_time() -> None:
-    row = make_timing_row(stage(2), ACCOUNTS, TASKS, FINISHED)
+def test_timing_row_reports_fractions_of_total_worker_time() -> None:
+    row = make_timing_row(make_context(2), ACCOUNTS, TASKS, FINISHED)
     assert (row["workers"], row["nodes"], row["oversubscribed"]) == (2, 1, False)
-    assert row["virtual_seconds"] == 10.0  # of the last
+    assert row["virtual_seconds"] == 10.0  # the slowest worker's clock
     assert row["seconds_per_epoch"] == 2.0
     assert [row[kind] for kind in ("computing", "waiting", "communicating")] == pytest.approx([10 / 19, 3 / 19, 6 / 19])
     assert row["bytes_per_worker"] == 200.0
     assert row["tasks"][1] == {"task": "fine-tuning", "epochs": 1, "virtual_seconds": 2.0}
 
 
-def test_servers_are_no_workers() -> None:
-    serving = Account(10.0, 0.5, 9.0, 0.5, 900.0)
-    row = make_timing_row(replace(stage(2), servers=1), [serving, *ACCOUNTS], TASKS, FINISHED)
-    alone = make_timing_row(stage(2), ACCOUNTS, TASKS, FINISHED)
+def test_server_ranks_are_excluded_from_worker_statistics() -> None:
+    server = Account(10.0, 0.5, 9.0, 0.5, 900.0)
+    row = make_timing_row(replace(make_context(2), servers=1), [server, *ACCOUNTS], TASKS, FINISHED)
+    without_server = make_timing_row(make_context(2), ACCOUNTS, TASKS, FINISHED)
     assert row.pop("bytes_per_server") == 900.0
-    assert row == alone
-    assert "bytes_per_server" not in alone
+    assert row == without_server
+    assert "bytes_per_server" not in without_server
 
 
-def test_a_run_that_was_broken_off_has_no_time_of_an_epoch() -> None:
-    row = make_timing_row(stage(2), ACCOUNTS, TASKS, "rank 1 was lost at 9 s")
+def test_aborted_run_has_no_time_per_epoch() -> None:
+    row = make_timing_row(make_context(2), ACCOUNTS, TASKS, "rank 1 was lost at 9 s")
     assert row["seconds_per_epoch"] is None
     assert row["outcome"] == "rank 1 was lost at 9 s"
 
 
-def test_nothing_took_no_time() -> None:
-    row = make_timing_row(stage(1), [Account()], [], FINISHED)
+def test_empty_run_has_zero_time_and_no_fractions() -> None:
+    row = make_timing_row(make_context(1), [Account()], [], FINISHED)
     assert [row[key] for key in ("computing", "seconds_per_epoch", "virtual_seconds")] == [None, None, 0.0]
 
 
-def test_more_workers_than_cores_are_marked() -> None:
-    row = make_timing_row(stage(9), [Account()] * 9, [], FINISHED)
+def test_more_workers_than_cores_are_marked_oversubscribed() -> None:
+    row = make_timing_row(make_context(9), [Account()] * 9, [], FINISHED)
     assert row["oversubscribed"] is True
 
 
-def test_what_was_learnt() -> None:
+def test_training_row_extracts_errors_and_epochs_from_the_summary() -> None:
     summary = {"test_error": 0.02, "tasks": TASKS, "seconds": 4.5, "weights_sha256": "ab", "strategy": "averaging"}
     summary["measured_on"] = "validation"
     assert make_training_row(summary) == {
@@ -67,10 +67,12 @@ def test_what_was_learnt() -> None:
 
 
 @pytest.mark.parametrize(("target", "seconds"), [(0.5, 2.0), (0.3, 2.0), (0.2, 5.0), (0.05, None)])
-def test_the_first_epoch_that_is_good_enough(tmp_path: Path, target: float, seconds: float | None) -> None:
+def test_time_to_target_is_the_first_epoch_that_reaches_the_target_error(
+    tmp_path: Path, target: float, seconds: float | None
+) -> None:
     lines = [
         {"kind": "step", "loss": 0.0},
-        {"kind": "epoch", "virtual_clock": 1.0},  # of a layer, without a test error
+        {"kind": "epoch", "virtual_clock": 1.0},  # a pretraining epoch has no test error
         {"kind": "epoch", "virtual_clock": 2.0, "test_error": 0.3},
         {"kind": "epoch", "virtual_clock": 4.0, "test_error": 0.4},
         {"kind": "epoch", "virtual_clock": 5.0, "test_error": 0.1},

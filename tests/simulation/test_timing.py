@@ -1,4 +1,4 @@
-"""Time without the mathematics: the same as with it."""
+"""Timing-only runs must take the same virtual time as real training."""
 
 import dataclasses
 from pathlib import Path
@@ -31,16 +31,16 @@ CLUSTER = Cluster(
     seed=5,
     augmentation=AugmentationSpeed(1e6, 5e5, 1e-5),
 )
-SHARD = 18  # examples of a worker: four full batches and a partial one
+SHARD = 18  # examples per worker: four full batches and a partial one
 
 
 def dataset(examples: int = 90) -> Dataset:
     x = torch.rand(examples, 16, generator=generator(1))
-    part = Examples(x, torch.arange(examples) % 3)
-    return Dataset("random", part, part, classes=3, image_shape=(4, 4))
+    rows = Examples(x, torch.arange(examples) % 3)
+    return Dataset("random", rows, rows, classes=3, image_shape=(4, 4))
 
 
-def resolved(
+def make_run(
     workers: int,
     model: str = "dbn:16-8-6",
     *,
@@ -55,7 +55,7 @@ def resolved(
     tables = {
         "model": {"model": model},
         "data": {"augment": augment} if augment else {},
-        "parallel": {"workers": workers, "world": "simulated", "threads": 1} | parallel,
+        "parallel": {"workers": workers, "backend": "simulated", "threads": 1} | parallel,
         "training": {"epochs": 3, "batch_size": 4, "seed": 2, "stop": stop}
         | ({"patience": patience} if patience else {}),
         "finetuning": {"finetune_epochs": 2, "finetune_batch_size": 4, "finetune_workers": finetune_workers}
@@ -64,23 +64,25 @@ def resolved(
     return resolve(apply_tables(Config(), tables, "a test"), dataset(examples), 1)
 
 
-def timed(run: ResolvedRun, cluster: Cluster = CLUSTER) -> tuple[list[dict[str, Any]], list[Account]]:
+def run_timing_only(run: ResolvedRun, cluster: Cluster = CLUSTER) -> tuple[list[dict[str, Any]], list[Account]]:
     backend = ClusterBackend(make_simulation_context(run, cluster, None))
     return TimingTrainer(run, backend=backend).train()["tasks"], backend.ledger.accounts()
 
 
-def learnt(run: ResolvedRun, folder: Path, cluster: Cluster = CLUSTER) -> tuple[list[dict[str, Any]], list[Account]]:
-    stage = make_simulation_context(run, cluster, None)
-    place, backend = RunDirectory(folder), ClusterBackend(stage)
-    place.create(run.config)
-    summary = Trainer(run, backend, place).train()
+def run_training(
+    run: ResolvedRun, folder: Path, cluster: Cluster = CLUSTER
+) -> tuple[list[dict[str, Any]], list[Account]]:
+    context = make_simulation_context(run, cluster, None)
+    directory, backend = RunDirectory(folder), ClusterBackend(context)
+    directory.create(run.config)
+    summary = Trainer(run, backend, directory).train()
     return summary["tasks"], backend.ledger.accounts()
 
 
-def test_what_needs_one_memory_needs_one_node() -> None:
-    make_simulation_context(resolved(2, strategy="hogwild"), CLUSTER, None)
+def test_hogwild_on_several_nodes_raises_usage_error() -> None:
+    make_simulation_context(make_run(2, strategy="hogwild"), CLUSTER, None)
     with pytest.raises(UsageError, match="share one memory, but lie on 3 nodes of disturbed: take fewer"):
-        make_simulation_context(resolved(5, strategy="hogwild"), CLUSTER, None)
+        make_simulation_context(make_run(5, strategy="hogwild"), CLUSTER, None)
 
 
 @pytest.mark.slow
@@ -89,7 +91,7 @@ def test_what_needs_one_memory_needs_one_node() -> None:
     [
         {"strategy": "allreduce"},
         {"strategy": "allreduce", "overlap": True, "compress": "int8"},
-        {"strategy": "allreduce", "push": "vectors"},
+        {"strategy": "allreduce", "push": "sufficient-factors"},
         {"strategy": "averaging"},
         {"strategy": "averaging", "every": 2},
         {"strategy": "bmuf"},
@@ -101,14 +103,14 @@ def test_what_needs_one_memory_needs_one_node() -> None:
         {"strategy": "gossip", "every": 3},
         {"strategy": "signsgd"},
         {"strategy": "demo"},
-        {"strategy": "averaging", "compress": "powersgd:1", "take_part": 0.5},
+        {"strategy": "averaging", "compress": "powersgd:1", "client_fraction": 0.5},
         {"strategy": "post-local", "every": 2, "local_after": 1},
         {"strategy": "downpour"},
         {"strategy": "downpour", "overlap": True, "fetch_every": 2, "push_every": 3},
         {"strategy": "downpour", "server": "ranks:1"},
         {"strategy": "downpour", "server": "ranks:2", "shards": "hashed", "overlap": True},
         {"strategy": "downpour", "server": "ranks:2", "compress": "topk:0.1"},
-        {"strategy": "downpour", "server": "ranks:2", "push": "vectors", "push_every": 2},
+        {"strategy": "downpour", "server": "ranks:2", "push": "sufficient-factors", "push_every": 2},
         {"strategy": "easgd", "every": 3},
         {"strategy": "easgd-sync", "every": 3},
         {"strategy": "fetch-put", "server": "ranks:1"},
@@ -118,13 +120,15 @@ def test_what_needs_one_memory_needs_one_node() -> None:
     ids=lambda parallel: "-".join(str(value) for value in parallel.values()),
 )
 @pytest.mark.parametrize("workers", [1, 5])
-def test_it_is_the_time_of_the_run_with_the_mathematics(workers: int, parallel: dict[str, Any], tmp_path: Path) -> None:
-    run = resolved(workers, examples=workers * SHARD, **parallel)
+def test_timing_only_matches_real_training_time_for_each_strategy(
+    workers: int, parallel: dict[str, Any], tmp_path: Path
+) -> None:
+    run = make_run(workers, examples=workers * SHARD, **parallel)
     cluster = dataclasses.replace(CLUSTER, nodes=Nodes(1, 5)) if parallel["strategy"] == "hogwild" else CLUSTER
-    tasks, accounts = timed(run, cluster)
-    full, books = learnt(run, tmp_path / "run", cluster)
-    assert accounts == books
-    for task, other in zip(tasks, full, strict=True):
+    tasks, accounts = run_timing_only(run, cluster)
+    full_tasks, full_accounts = run_training(run, tmp_path / "run", cluster)
+    assert accounts == full_accounts
+    for task, other in zip(tasks, full_tasks, strict=True):
         assert {key: other[key] for key in task} == task
 
 
@@ -140,14 +144,16 @@ def test_it_is_the_time_of_the_run_with_the_mathematics(workers: int, parallel: 
     ],
     ids=str,
 )
-def test_augmentation_takes_its_time(model: str, parallel: dict[str, Any], tmp_path: Path) -> None:
-    run = resolved(3, model, augment="shift=1,elastic=5", **parallel)
-    tasks, accounts = timed(run)
-    full, books = learnt(run, tmp_path / "run")
-    assert accounts == books
-    assert [{key: other[key] for key in task} for task, other in zip(tasks, full, strict=True)] == tasks
-    free = learnt(run, tmp_path / "free", dataclasses.replace(CLUSTER, augmentation=None))[1]
-    assert sum(account.computing for account in free) < sum(account.computing for account in books)
+def test_timing_only_matches_real_training_time_with_augmentation(
+    model: str, parallel: dict[str, Any], tmp_path: Path
+) -> None:
+    run = make_run(3, model, augment="shift=1,elastic=5", **parallel)
+    tasks, accounts = run_timing_only(run)
+    full_tasks, full_accounts = run_training(run, tmp_path / "run")
+    assert accounts == full_accounts
+    assert [{key: other[key] for key in task} for task, other in zip(tasks, full_tasks, strict=True)] == tasks
+    free = run_training(run, tmp_path / "free", dataclasses.replace(CLUSTER, augmentation=None))[1]
+    assert sum(account.computing for account in free) < sum(account.computing for account in full_accounts)
 
 
 @pytest.mark.slow
@@ -158,122 +164,125 @@ def test_augmentation_takes_its_time(model: str, parallel: dict[str, Any], tmp_p
         ("dbn:16-8-6", "shift=1,elastic=5", {"strategy": "averaging"}),
         ("dbn:16-8-6", None, {"strategy": "downpour", "server": "ranks:1"}),
         ("mlp:16-8-3", None, {"strategy": "allreduce"}),
-        ("mlp:16-8-8-3", None, {"strategy": "allreduce", "cut": "layers", "microbatches": 2}),
+        ("mlp:16-8-8-3", None, {"strategy": "allreduce", "parallelism": "pipeline", "microbatches": 2}),
         ("mlp:16-8-3", None, {"strategy": "downpour"}),
         ("mlp:16-8-3", None, {"strategy": "downpour", "server": "ranks:1"}),
     ],
     ids=str,
 )
-def test_parts_of_a_network_take_the_same_time(
+def test_timing_only_matches_real_training_time_with_model_parallelism(
     model: str, augment: str | None, parallel: dict[str, Any], tmp_path: Path
 ) -> None:
-    """Those of a DBN's layer tell each other what it makes of the examples, too."""
-    run = resolved(2, model, examples=2 * SHARD, split=2, augment=augment, **parallel)
-    tasks, accounts = timed(run)
-    full, books = learnt(run, tmp_path / "run")
-    assert accounts == books
-    assert [{key: other[key] for key in task} for task, other in zip(tasks, full, strict=True)] == tasks
+    """For a DBN, this includes the exchange of each layer's outputs between the shards."""
+    run = make_run(2, model, examples=2 * SHARD, model_parallel=2, augment=augment, **parallel)
+    tasks, accounts = run_timing_only(run)
+    full_tasks, full_accounts = run_training(run, tmp_path / "run")
+    assert accounts == full_accounts
+    assert [{key: other[key] for key in task} for task, other in zip(tasks, full_tasks, strict=True)] == tasks
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["window", "ranks:1", "ranks:2"])
-def test_buffers_take_their_time(server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """They go with the pushes to a server."""
+def test_timing_only_matches_real_training_time_with_batch_norm_buffers(
+    server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Buffers are sent to the server with each push."""
     (tmp_path / "normalised.py").write_text(
         "from torch import nn\n\ndef net():\n    return nn.Sequential(nn.BatchNorm1d(16), nn.Linear(16, 3))\n"
     )
     monkeypatch.chdir(tmp_path)
-    run = resolved(3, model="normalised:net", strategy="downpour", server=server)
-    tasks, accounts = timed(run)
-    full, books = learnt(run, tmp_path / "run")
-    assert accounts == books
-    assert [{key: other[key] for key in task} for task, other in zip(tasks, full, strict=True)] == tasks
+    run = make_run(3, model="normalised:net", strategy="downpour", server=server)
+    tasks, accounts = run_timing_only(run)
+    full_tasks, full_accounts = run_training(run, tmp_path / "run")
+    assert accounts == full_accounts
+    assert [{key: other[key] for key in task} for task, other in zip(tasks, full_tasks, strict=True)] == tasks
 
 
-def test_less_to_send_and_an_earlier_start_save_time() -> None:
-    """Of an mlp on a slow network."""
+def test_compression_and_overlap_save_time_on_a_slow_network() -> None:
     slow = dataclasses.replace(CLUSTER, network=Network(Link(1e-6, 1e9), Link(1e-5, 1e6)), stragglers=())
 
     def seconds(**options: Any) -> float:
-        run = resolved(3, "mlp:16-60-3", strategy="allreduce", **options)
-        return timed(run, slow)[0][0]["virtual_seconds"]  # type: ignore[no-any-return]
+        run = make_run(3, "mlp:16-60-3", strategy="allreduce", **options)
+        return run_timing_only(run, slow)[0][0]["virtual_seconds"]  # type: ignore[no-any-return]
 
-    whole, half, overlapped = seconds(), seconds(compress="bf16"), seconds(overlap=True)
-    assert overlapped < whole
-    assert seconds(compress="int8") < half < whole
+    plain, half, overlapped = seconds(), seconds(compress="bf16"), seconds(overlap=True)
+    assert overlapped < plain
+    assert seconds(compress="int8") < half < plain
 
 
-def test_post_local_that_never_leaves_lockstep_takes_the_time_of_allreduce() -> None:
-    """Down to the last message: 15 steps a layer do not end a round of two, but no round has begun."""
+def test_post_local_before_its_local_phase_takes_the_time_of_allreduce() -> None:
+    """A layer's 15 steps are not a multiple of `every`, but no local round has started, so none is completed."""
     assert (
-        timed(resolved(5, strategy="post-local", every=2, local_after=3))[1]
-        == timed(resolved(5, strategy="allreduce"))[1]
+        run_timing_only(make_run(5, strategy="post-local", every=2, local_after=3))[1]
+        == run_timing_only(make_run(5, strategy="allreduce"))[1]
     )
 
 
-def test_fine_tuning_on_one_worker(tmp_path: Path) -> None:
-    run = resolved(4, finetune_workers="one")
-    _, accounts = timed(run)
-    _, books = learnt(run, tmp_path / "run")
-    assert accounts == books
+def test_timing_only_matches_real_training_time_when_one_worker_fine_tunes(tmp_path: Path) -> None:
+    run = make_run(4, finetune_workers="one")
+    _, accounts = run_timing_only(run)
+    _, full_accounts = run_training(run, tmp_path / "run")
+    assert accounts == full_accounts
     assert accounts[1].computing < accounts[0].computing
     assert accounts[1].clock == accounts[0].clock
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("strategy", "then"), [("averaging", "downpour"), ("downpour", "allreduce")])
-def test_fine_tuning_by_another_strategy(strategy: str, then: str, tmp_path: Path) -> None:
-    run = resolved(3, strategy=strategy, finetune_strategy=then, server="ranks:2")
-    _, accounts = timed(run)
-    _, books = learnt(run, tmp_path / "run")
-    assert accounts == books
+@pytest.mark.parametrize(("strategy", "finetune_strategy"), [("averaging", "downpour"), ("downpour", "allreduce")])
+def test_timing_only_matches_real_training_time_with_a_separate_finetune_strategy(
+    strategy: str, finetune_strategy: str, tmp_path: Path
+) -> None:
+    run = make_run(3, strategy=strategy, finetune_strategy=finetune_strategy, server="ranks:2")
+    _, accounts = run_timing_only(run)
+    _, full_accounts = run_training(run, tmp_path / "run")
+    assert accounts == full_accounts
     assert len(accounts) == 5
 
 
-def test_a_lost_worker_ends_both_alike(tmp_path: Path) -> None:
+def test_worker_failure_raises_peer_lost_in_timing_only_and_real_runs(tmp_path: Path) -> None:
     cluster = dataclasses.replace(CLUSTER, failures=(Failure("die", rank=2, at=0.002),))
-    run = resolved(4, strategy="allreduce")
+    run = make_run(4, strategy="allreduce")
     with pytest.raises(PeerLost, match="rank 2 is lost"):
-        timed(run, cluster)
+        run_timing_only(run, cluster)
     with pytest.raises(PeerLost, match="rank 2 is lost"):
-        learnt(run, tmp_path / "run", cluster)
+        run_training(run, tmp_path / "run", cluster)
 
 
-def test_two_runs_agree_and_another_seed_does_not() -> None:
-    run = resolved(5, strategy="allreduce")
-    assert timed(run) == timed(run)
-    assert timed(run)[1] != timed(run, dataclasses.replace(CLUSTER, seed=6))[1]
+def test_timing_is_deterministic_and_depends_on_the_cluster_seed() -> None:
+    run = make_run(5, strategy="allreduce")
+    assert run_timing_only(run) == run_timing_only(run)
+    assert run_timing_only(run)[1] != run_timing_only(run, dataclasses.replace(CLUSTER, seed=6))[1]
 
 
-def test_convergence_needs_the_mathematics() -> None:
-    run = resolved(2, stop="convergence")
-    stage: SimulationContext = make_simulation_context(run, CLUSTER, None)
+def test_timing_only_rejects_stopping_on_convergence() -> None:
+    run = make_run(2, stop="convergence")
+    context: SimulationContext = make_simulation_context(run, CLUSTER, None)
     with pytest.raises(UsageError, match="timing alone cannot know when training converges: use --stop epochs"):
-        TimingTrainer(run, backend=ClusterBackend(stage))
+        TimingTrainer(run, backend=ClusterBackend(context))
 
 
-def test_line_searches_need_the_mathematics() -> None:
-    run = resolved(2, "mlp:16-8-3", strategy="sandblaster")
+def test_timing_only_rejects_line_search_strategies() -> None:
+    run = make_run(2, "mlp:16-8-3", strategy="sandblaster")
     with pytest.raises(
         UsageError, match="timing alone cannot know how long --strategy sandblaster searches along a line"
     ):
         check_timing_only(run)
 
 
-def test_patience_needs_the_mathematics() -> None:
-    run = resolved(2, "mlp:16-8-3", patience=2)
+def test_timing_only_rejects_patience() -> None:
+    run = make_run(2, "mlp:16-8-3", patience=2)
     with pytest.raises(UsageError, match="timing alone knows no loss: leave out --patience, or --timing-only"):
         check_timing_only(run)
 
 
-def test_examples_without_content() -> None:
+def test_placeholder_rows_return_batches_of_the_requested_length() -> None:
     rows = PlaceholderRows(7)
     assert len(rows) == 7
     assert len(rows.take(torch.tensor([1, 5]), torch.float32)) == 2
     assert [len(batch) for batch in rows.chunks(3, torch.float32)] == [3, 3, 1]
 
 
-def test_examples_without_content_have_the_size_of_others() -> None:
+def test_placeholder_rows_are_meta_tensors_sized_like_the_template_batch() -> None:
     like = Batch(torch.zeros(1, 2, 4, 4), torch.zeros(1, dtype=torch.int64))
     batch = PlaceholderRows(7, like).take(torch.arange(3), torch.float64)
     assert batch.y is not None

@@ -1,4 +1,4 @@
-"""The trace is what a viewer accepts, abuts to the nanosecond, and sums to what the ledger's accounts say."""
+"""Chrome trace export: valid against the schema, free of overlaps, and consistent with the ledger."""
 
 import itertools
 import json
@@ -22,7 +22,7 @@ SPANS = [
 ]
 
 
-def made(cut: float = math.inf) -> dict[str, Any]:
+def example_trace(cut: float = math.inf) -> dict[str, Any]:
     return make_trace(SPANS, 4, lambda rank: rank // 2, "Zürich", cut)
 
 
@@ -31,7 +31,7 @@ def events(trace: dict[str, Any], ph: str) -> list[dict[str, Any]]:
 
 
 def test_a_span_becomes_a_complete_event() -> None:
-    first, _, last = events(made(), "X")
+    first, _, last = events(example_trace(), "X")
     assert first == {
         "ph": "X",
         "name": "step",
@@ -45,8 +45,8 @@ def test_a_span_becomes_a_complete_event() -> None:
     assert (last["ts"], last["dur"]) == (500000.0, 1.5)
 
 
-def test_nodes_and_ranks_have_names_and_an_order() -> None:
-    named = [(e["name"], e["pid"], e.get("tid"), *e["args"].values()) for e in events(made(), "M")]
+def test_trace_names_and_orders_nodes_and_ranks() -> None:
+    named = [(e["name"], e["pid"], e.get("tid"), *e["args"].values()) for e in events(example_trace(), "M")]
     assert named[:4] == [
         ("process_name", 0, None, "node 0"),
         ("process_sort_index", 0, None, 0),
@@ -57,10 +57,10 @@ def test_nodes_and_ranks_have_names_and_an_order() -> None:
     assert len(named) == 2 * 2 + 2 * 4
 
 
-def test_a_trace_fits_the_schema() -> None:
+def test_trace_is_valid_against_the_schema() -> None:
     jsonschema.Draft202012Validator.check_schema(SCHEMA)
-    jsonschema.validate(made(), SCHEMA)
-    jsonschema.validate(made(cut=0.25), SCHEMA)
+    jsonschema.validate(example_trace(), SCHEMA)
+    jsonschema.validate(example_trace(cut=0.25), SCHEMA)
 
 
 @pytest.mark.parametrize(
@@ -77,32 +77,32 @@ def test_a_trace_fits_the_schema() -> None:
         ("M", {"name": "rank_name"}),
     ],
 )
-def test_a_broken_event_does_not(ph: str, change: dict[str, Any]) -> None:
-    trace = made()
+def test_schema_rejects_an_event_with_an_invalid_field(ph: str, change: dict[str, Any]) -> None:
+    trace = example_trace()
     events(trace, ph)[0].update(change)
     with pytest.raises(jsonschema.ValidationError):
         jsonschema.validate(trace, SCHEMA)
 
 
 @pytest.mark.parametrize("key", ["ts", "dur", "tid", "cat", "name", "pid", "ph"])
-def test_nor_one_without_a_key(key: str) -> None:
-    trace = made()
+def test_schema_rejects_an_event_with_a_missing_key(key: str) -> None:
+    trace = example_trace()
     del events(trace, "X")[0][key]
     with pytest.raises(jsonschema.ValidationError):
         jsonschema.validate(trace, SCHEMA)
 
 
-def test_a_trace_says_where_it_is_cut() -> None:
-    assert "cut" not in made()["otherData"]
-    assert not events(made(), "i")
-    cut = made(cut=0.25)
+def test_truncated_trace_records_the_truncation_time() -> None:
+    assert "cut" not in example_trace()["otherData"]
+    assert not events(example_trace(), "i")
+    cut = example_trace(cut=0.25)
     assert cut["otherData"]["cut"] == "not all of it: spans from 0.25 s on were not kept"
     assert cut["otherData"]["cut_seconds"] == 0.25
     assert [event["ts"] for event in events(cut, "i")] == [250000.0]
 
 
-def test_the_sums_of_the_events() -> None:
-    result = sum_seconds_by_rank(made())
+def test_sum_seconds_by_rank_totals_events_per_kind() -> None:
+    result = sum_seconds_by_rank(example_trace())
     assert result[0] == pytest.approx({"computing": 0.5, "waiting": 0.0, "communicating": 1.5e-6})
     assert result[1] == {"computing": 0.0, "waiting": 0.25, "communicating": 0.0}
     assert result[3] == dict.fromkeys(KINDS, 0.0)
@@ -112,7 +112,7 @@ durations = st.lists(st.tuples(st.sampled_from(KINDS), st.floats(1e-9, 10.0)), m
 
 
 @given(durations)
-def test_the_sums_are_those_of_the_ledger(row: list[tuple[Any, float]]) -> None:
+def test_trace_totals_match_the_ledger(row: list[tuple[Any, float]]) -> None:
     ledger, now = Ledger(1, spans=1000), 0.0
     for kind, seconds in row:
         ledger.span(0, kind, "work", now, now + seconds)
@@ -125,20 +125,20 @@ def test_the_sums_are_those_of_the_ledger(row: list[tuple[Any, float]]) -> None:
 
 
 @given(durations)
-def test_no_span_overlaps_the_next_in_nanoseconds_as_perfetto_reads_them(row: list[tuple[Any, float]]) -> None:
+def test_spans_do_not_overlap_after_perfetto_rounds_to_nanoseconds(row: list[tuple[Any, float]]) -> None:
     spans, now = [], 0.0
     for kind, seconds in row:
         spans.append(Span(0, kind, "work", now, now := round(now + seconds, 9)))
-    found = events(make_trace(spans, 1, lambda rank: 0, "c"), "X")
-    for this, following in itertools.pairwise(found):
+    span_events = events(make_trace(spans, 1, lambda rank: 0, "c"), "X")
+    for this, following in itertools.pairwise(span_events):
         assert int(this["ts"] * 1000) + int(this["dur"] * 1000) <= int(following["ts"] * 1000)
 
 
-def test_a_file_has_an_event_a_line_and_equal_bytes(tmp_path: Path) -> None:
+def test_trace_file_is_reproducible_and_has_one_event_per_line(tmp_path: Path) -> None:
     for name in ("a", "b"):
         write_trace(tmp_path / name, SPANS, 4, lambda rank: rank // 2, "Zürich", 0.25)
     content = (tmp_path / "a").read_bytes()
     assert content == (tmp_path / "b").read_bytes()
-    assert json.loads(content) == made(cut=0.25)
-    assert len(content.splitlines()) == 2 + len(made(cut=0.25)["traceEvents"])
+    assert json.loads(content) == example_trace(cut=0.25)
+    assert len(content.splitlines()) == 2 + len(example_trace(cut=0.25)["traceEvents"])
     assert content.index(b"displayTimeUnit") < content.index(b"otherData") < content.index(b"traceEvents")

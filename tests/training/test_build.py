@@ -1,4 +1,4 @@
-"""A model's outline: its shapes without its memory, as far as the model is one of ours."""
+"""Default layer sizes, and building models on the meta device to get their shapes."""
 
 import subprocess
 import sys
@@ -18,8 +18,8 @@ from anabranch.training.config.schema import ModelOptions
 
 
 def dataset(width: int) -> Dataset:
-    part = Examples(torch.rand(12, width), torch.arange(12) % 3)
-    return Dataset("random", part, part, classes=3)
+    examples = Examples(torch.rand(12, width), torch.arange(12) % 3)
+    return Dataset("random", examples, examples, classes=3)
 
 
 @pytest.mark.parametrize(
@@ -35,45 +35,49 @@ def dataset(width: int) -> Dataset:
         (784, None, "dbn:784-500-500-2000", "mlp:784-500-3"),
     ],
 )
-def test_sizes_that_nobody_gave(width: int, image_shape: tuple[int, int] | None, dbn: str, mlp: str) -> None:
+def test_default_layer_sizes_depend_on_input_width_and_image_shape(
+    width: int, image_shape: tuple[int, int] | None, dbn: str, mlp: str
+) -> None:
     data = replace(dataset(width), image_shape=image_shape)
     assert [str(resolve_model(ModelDescription.parse(kind), data)) for kind in ("dbn", "mlp")] == [dbn, mlp]
 
 
-def test_sizes_of_release_0_1_0() -> None:
+def test_runs_from_release_0_1_0_keep_its_default_layer_sizes() -> None:
     assert str(resolve_model(ModelDescription.parse("dbn"), dataset(13), translate_rules(1))) == "dbn:13-200-200-500"
 
 
 @pytest.mark.parametrize("model", ["dbn:6-5-4", "mlp:6-5-3"])
-def test_an_outline_has_the_shapes_of_the_model(model: str) -> None:
-    outline, whole = (
+def test_meta_model_has_the_same_parameter_shapes_as_the_real_model(model: str) -> None:
+    meta_model, real_model = (
         build_for_shapes(build_model, ModelOptions(model), dataset(6)),
         build_model(ModelOptions(model), dataset(6), 0, FLOAT32),
     )
-    assert type(outline) is type(whole)
-    for (name, mine), (other, theirs) in zip(outline.named_parameters(), whole.named_parameters(), strict=True):
-        assert (name, mine.shape, mine.dtype) == (other, theirs.shape, theirs.dtype)
-        assert mine.is_meta
-        assert not theirs.is_meta
+    assert type(meta_model) is type(real_model)
+    for (name, meta_parameter), (other, real_parameter) in zip(
+        meta_model.named_parameters(), real_model.named_parameters(), strict=True
+    ):
+        assert (name, meta_parameter.shape, meta_parameter.dtype) == (other, real_parameter.shape, real_parameter.dtype)
+        assert meta_parameter.is_meta
+        assert not real_parameter.is_meta
 
 
-def test_an_outline_takes_no_memory() -> None:
-    outline = build_for_shapes(build_model, ModelOptions("dbn:6-1000000-1000000"), dataset(6))
-    assert sum(p.numel() for p in outline.parameters()) > 10**12
+def test_meta_model_with_a_trillion_parameters_can_be_built() -> None:
+    meta_model = build_for_shapes(build_model, ModelOptions("dbn:6-1000000-1000000"), dataset(6))
+    assert sum(p.numel() for p in meta_model.parameters()) > 10**12
 
 
-def test_what_a_user_builds_is_built() -> None:
-    """It may compute with its weights."""
+def test_user_model_is_built_with_real_weights_instead_of_on_meta() -> None:
+    """User code may compute with the weights while it builds the model."""
 
     def build(_options: ModelOptions, _dataset: Dataset, _seed: int, numerics: Numerics) -> nn.Module:
         return nn.Linear(6, 3, dtype=numerics.weight_dtype)
 
-    outline = build_for_shapes(build, ModelOptions("mine:network"), dataset(6), numerics=Numerics("float64"))
-    assert outline(torch.ones(2, 6, dtype=torch.float64)).isfinite().all()
+    meta_model = build_for_shapes(build, ModelOptions("mine:network"), dataset(6), numerics=Numerics("float64"))
+    assert meta_model(torch.ones(2, 6, dtype=torch.float64)).isfinite().all()
 
 
 @pytest.mark.processes
-def test_an_outline_does_not_wait_for_the_compiler_of_torch() -> None:
+def test_building_a_meta_model_does_not_import_torch_dynamo() -> None:
     code = (
         "import sys, torch; from anabranch.models import DBN\n"
         "with torch.device('meta'): DBN([6, 5, 4]).classifier(3)\n"
@@ -82,7 +86,7 @@ def test_an_outline_does_not_wait_for_the_compiler_of_torch() -> None:
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
-def test_flat_parameters_of_an_outline_are_its_own() -> None:
+def test_flat_parameters_of_a_meta_model_is_a_meta_tensor() -> None:
     with torch.device("meta"):
         network = nn.Sequential(nn.Linear(4, 3), nn.Linear(3, 2))
     flat = flat_parameters(network)

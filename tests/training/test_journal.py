@@ -1,4 +1,4 @@
-"""What counts as the seconds of a task, by a clock that the test moves."""
+"""How much evaluation time counts toward the duration of a task, tested with a fake clock."""
 
 from types import SimpleNamespace
 
@@ -15,7 +15,7 @@ from anabranch.utils.signals import StopFlag
 
 
 class Clock:
-    """In place of the module `time`."""
+    """Fake replacement for the `time` module."""
 
     now = 0.0
 
@@ -27,11 +27,11 @@ def report(epoch: int) -> EpochReport:
     return EpochReport("training", epoch, 0.1, 0.1, 10, epoch + 1, 0.1, False, "loss")
 
 
-@pytest.mark.parametrize(("pausing", "seconds"), [(1.0, 9.0), (0.25, 19.5)])
-def test_measuring_the_test_error_does_not_count(
-    pausing: float, seconds: float, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("paused_fraction", "seconds"), [(1.0, 9.0), (0.25, 19.5)])
+def test_task_seconds_exclude_time_paused_for_evaluation(
+    paused_fraction: float, seconds: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Three epochs of 3 s, and 7 s for each measurement; the last is no longer waited for."""
+    """Three epochs take 3 s each and every evaluation 7 s. The last evaluation never counts."""
     clock = Clock()
     monkeypatch.setattr(module, "time", clock)
     journal = RunJournal(SimpleNamespace(rank=0), CheckpointManager(None, 0, dict, 60.0), StopFlag())
@@ -42,7 +42,7 @@ def test_measuring_the_test_error_does_not_count(
             return epoch
 
     journal.begin("training", 3, 1, 0)
-    with journal.evaluating(SlowEvaluation(), pausing):
+    with journal.evaluating(SlowEvaluation(), paused_fraction):
         for epoch in range(3):
             clock.now += 3.0
             journal.on_epoch(report(epoch))
@@ -50,8 +50,8 @@ def test_measuring_the_test_error_does_not_count(
     assert journal.finished[0]["seconds"] == seconds
 
 
-def test_workers_in_windows_go_on_meanwhile() -> None:
-    """On real ranks; a simulated world has one process, which can do but one thing."""
+def test_evaluation_pauses_only_one_worker_with_asynchronous_shared_parameters() -> None:
+    """This holds on real ranks. A simulated world has one process, so evaluation pauses all of its workers."""
 
     class Ranks:
         size = 4

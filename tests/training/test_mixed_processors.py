@@ -17,14 +17,14 @@ from anabranch.training.device import MatmulRates
         ([True, False], "tiled,onednn,tiled", "torch,onednn,torch"),
     ],
 )
-def test_tiled_needs_fma_on_every_rank(fma, chosen, expected, monkeypatch):
+def test_tiled_matmul_needs_fma_on_every_rank(fma, chosen, expected, monkeypatch):
     monkeypatch.setattr(machine, "has_fma", iter(fma).__next__)
-    products = SimulatedWorld(2).run(lambda comm: setup.broadcast_matmul_choice(comm, "" if comm.rank else chosen))
-    assert products == [expected] * 2
+    backends = SimulatedWorld(2).run(lambda comm: setup.broadcast_matmul_choice(comm, "" if comm.rank else chosen))
+    assert backends == [expected] * 2
 
 
 @pytest.mark.parametrize(("slowest", "expected"), [(1.0, "float32"), (1000.0, "auto")])
-def test_bfloat16_must_be_fast_on_every_processor(slowest, expected, monkeypatch):
+def test_auto_dtype_falls_back_to_float32_if_any_processor_has_slow_bfloat16(slowest, expected, monkeypatch):
     monkeypatch.setattr(setup, "get_processor_name", iter(["new", "old"]).__next__)
     monkeypatch.setattr(
         setup, "measure_matmul_rates", iter([MatmulRates(100, 1000), MatmulRates(100, slowest)]).__next__

@@ -1,4 +1,4 @@
-"""Progress in a notebook is one line a task, which is written over."""
+"""Progress display in notebooks: one line per task, overwritten in place."""
 
 import io
 from unittest.mock import Mock, patch
@@ -10,8 +10,8 @@ from anabranch.training.callbacks import progress
 from anabranch.training.callbacks.progress import NotebookDisplay, make_display
 
 
-def as_seen(text: str) -> list[str]:
-    """Lines as a notebook shows them: what follows a carriage return covers what was there."""
+def render_lines(text: str) -> list[str]:
+    """Return the lines as a notebook shows them, where text after a carriage return overwrites the line."""
     lines = []
     for line in text.split("\n"):
         shown = ""
@@ -21,7 +21,7 @@ def as_seen(text: str) -> list[str]:
     return lines
 
 
-def test_epochs_share_a_line() -> None:
+def test_epoch_updates_overwrite_one_line() -> None:
     stream, clock = io.StringIO(), Mock(side_effect=range(1000))
     with patch.object(progress.time, "monotonic", clock):
         display = NotebookDisplay(Console(file=stream, force_jupyter=False, width=200))
@@ -30,15 +30,15 @@ def test_epochs_share_a_line() -> None:
             display.on_epoch(Epoch("training", epoch + 1, "loss", 0.5, 0.5, 10, 0.1, 0.0, steps=5, last=epoch == 11))
         display.print_status("done")
         display.close()
-    first, second, *rest = as_seen(stream.getvalue())
+    first, second, *rest = render_lines(stream.getvalue())
     assert first == "training: up to 12 epochs of 5 steps"
     assert second.startswith("training: epoch 12/12, loss 0.5, ")
-    assert second.endswith("samples/s, done"), "nothing of a longer line is left"
+    assert second.endswith("samples/s, done"), "an earlier, longer line must be fully overwritten"
     assert rest == ["done", ""]
     assert "epoch 5/12" in stream.getvalue()
 
 
-def test_where_rich_finds_a_notebook_it_is_used() -> None:
+def test_notebook_display_is_selected_in_jupyter() -> None:
     with patch("rich.console._is_jupyter", return_value=True):
         assert isinstance(make_display(), NotebookDisplay)
     assert not isinstance(make_display(), NotebookDisplay)

@@ -1,4 +1,4 @@
-"""Data servers: the minibatches that a worker would have made, a few ahead, whoever dies."""
+"""Data servers prefetch the batches that a worker would have produced itself, even if ranks fail."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -19,26 +19,26 @@ N, BATCH, EPOCHS = 40, 5, 2
 
 
 @dataclass(frozen=True)
-class Changing:
-    """Rows that are others in every epoch, and take a second of virtual time for each minibatch."""
+class AugmentedRows:
+    """Rows that differ in every epoch and take one virtual second per batch."""
 
     comm: SimulatedCommunicator
     labelled: bool = True
     epoch: int = 0
-    made: list[int] = field(default_factory=list)
+    producers: list[int] = field(default_factory=list)
     is_stream: bool = False
 
     def __len__(self) -> int:
         return N
 
-    def in_epoch(self, epoch: int) -> "Changing":
+    def in_epoch(self, epoch: int) -> "AugmentedRows":
         return replace(self, epoch=epoch)
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
         time = get_virtual_time(self.comm)
         assert time is not None
         time.elapse(1.0)
-        self.made.append(self.comm.rank)
+        self.producers.append(self.comm.rank)
         x = torch.stack([index, index * self.epoch], 1).to(dtype).view(-1, 2, 1)
         return Batch(x, index % 3 if self.labelled else None)
 
@@ -46,8 +46,8 @@ class Changing:
         return (self.take(index, dtype) for index in torch.split(torch.arange(N), size))
 
 
-def assert_same(found: Sequence[Batch], expected: Sequence[Batch]) -> None:
-    for one, other in zip(found, expected, strict=True):
+def assert_same(actual: Sequence[Batch], expected: Sequence[Batch]) -> None:
+    for one, other in zip(actual, expected, strict=True):
         assert torch.equal(one.x, other.x)
         assert one.x.dtype == other.x.dtype
         assert (one.y is None) == (other.y is None)
@@ -55,19 +55,19 @@ def assert_same(found: Sequence[Batch], expected: Sequence[Batch]) -> None:
             assert torch.equal(one.y, other.y)
 
 
-def fed(
+def run_with_data_servers(
     workers: int,
     data_servers: int,
     *,
     labelled: bool = True,
-    left: int = N,
-    fates: Mapping[int, ScheduledFailure] | None = None,
+    max_batches: int = N,
+    failures: Mapping[int, ScheduledFailure] | None = None,
 ) -> list[int]:
-    """Have workers take `left` minibatches of each epoch, as they would be without data servers; who made them."""
-    made: list[int] = []
+    """Check that workers get the same batches as without data servers, and return the rank that produced each."""
+    producers: list[int] = []
 
     def program(comm: SimulatedCommunicator) -> None:
-        rows = Changing(comm, labelled, made=made)
+        rows = AugmentedRows(comm, labelled, producers=producers)
         if comm.rank >= workers:
             DataServer(comm, workers, rows, torch.float64).serve()
             return
@@ -77,35 +77,35 @@ def fed(
         )
         shard = replace(shard, dtype=torch.float64)
         for epoch in range(EPOCHS):
-            found = [batch for _, batch in zip(range(left), shard.batches(epoch), strict=False)]
-            assert_same(found, list(replace(shard, source=replace(rows, made=[])).batches(epoch))[:left])
+            actual = [batch for _, batch in zip(range(max_batches), shard.batches(epoch), strict=False)]
+            assert_same(actual, list(replace(shard, source=replace(rows, producers=[])).batches(epoch))[:max_batches])
         prefetcher.end()
 
-    SimulatedWorld(workers + data_servers, failures=fates or {}).run(program)
-    return made
+    SimulatedWorld(workers + data_servers, failures=failures or {}).run(program)
+    return producers
 
 
 @pytest.mark.parametrize(("workers", "data_servers"), [(1, 1), (3, 1), (1, 3), (3, 2)])
-def test_a_worker_gets_what_it_would_have_made(workers: int, data_servers: int) -> None:
-    made = fed(workers, data_servers)
-    assert sum(rank >= workers for rank in made) >= EPOCHS * N // BATCH
-    assert sum(rank < workers for rank in made) == EPOCHS * workers  # a row each, which tells the shapes
-    assert set(made) == set(range(workers + data_servers))
+def test_data_servers_produce_the_same_batches_as_local_loading(workers: int, data_servers: int) -> None:
+    producers = run_with_data_servers(workers, data_servers)
+    assert sum(rank >= workers for rank in producers) >= EPOCHS * N // BATCH
+    assert sum(rank < workers for rank in producers) == EPOCHS * workers  # one row each, to find the shapes
+    assert set(producers) == set(range(workers + data_servers))
 
 
-def test_without_labels() -> None:
-    assert fed(1, 1, labelled=False)
+def test_data_servers_handle_unlabeled_examples() -> None:
+    assert run_with_data_servers(1, 1, labelled=False)
 
 
-def test_an_epoch_may_be_left_before_its_end() -> None:
-    assert fed(2, 2, left=1)
+def test_worker_can_stop_an_epoch_early() -> None:
+    assert run_with_data_servers(2, 2, max_batches=1)
 
 
-def test_no_more_are_on_the_way_than_were_asked_for() -> None:
+def test_prefetching_is_limited_to_the_prefetch_depth() -> None:
     servers = 2
 
     def program(comm: SimulatedCommunicator) -> None:
-        rows = Changing(comm, made=made)
+        rows = AugmentedRows(comm, producers=producers)
         if comm.rank:
             DataServer(comm, 1, rows, torch.float32).serve()
             return
@@ -114,35 +114,36 @@ def test_no_more_are_on_the_way_than_were_asked_for() -> None:
         taken = 0
         for _ in source.take_each(torch.split(torch.arange(N), 2), torch.float32):
             taken += 1
-            with pytest.raises(ReceiveTimeout):  # while this worker trains for long
+            with pytest.raises(ReceiveTimeout):  # simulates a long training step
                 comm.recv(torch.zeros(1), timeout=100.0)
-            assert made.count(1) + made.count(2) == min(taken + PREFETCH_DEPTH * servers, N // 2)
+            assert producers.count(1) + producers.count(2) == min(taken + PREFETCH_DEPTH * servers, N // 2)
         assert taken == N // 2
         prefetcher.end()
 
-    made: list[int] = []
+    producers: list[int] = []
     SimulatedWorld(1 + servers).run(program)
 
 
-@pytest.mark.parametrize("stops", [1.5, 5.5], ids=["at work", "between epochs"])
-@pytest.mark.parametrize("dying", [(2,), (2, 3)])
-def test_without_the_dead_the_others_make_the_same(dying: tuple[int, ...], stops: float) -> None:
-    """Which are compared in `fed`."""
-    made = fed(2, 2, fates={rank: ScheduledFailure(stops, stops + 0.5) for rank in dying})
-    assert made.count(2) < EPOCHS * N // BATCH // 2
-    assert (sum(rank < 2 for rank in made) > EPOCHS * 2) == (stops == 1.5 or len(dying) == 2)
+@pytest.mark.parametrize("stop_time", [1.5, 5.5], ids=["during an epoch", "between epochs"])
+@pytest.mark.parametrize("failing", [(2,), (2, 3)])
+def test_batches_are_unchanged_when_data_servers_fail(failing: tuple[int, ...], stop_time: float) -> None:
+    """The batches are compared in `run_with_data_servers`."""
+    producers = run_with_data_servers(
+        2, 2, failures={rank: ScheduledFailure(stop_time, stop_time + 0.5) for rank in failing}
+    )
+    assert producers.count(2) < EPOCHS * N // BATCH // 2
+    assert (sum(rank < 2 for rank in producers) > EPOCHS * 2) == (stop_time == 1.5 or len(failing) == 2)
 
 
-def test_a_worker_that_dies_holds_up_no_other() -> None:
-    """The two others get all that is theirs from the data server."""
-    made = fed(3, 1, fates={1: ScheduledFailure(3.5, 4.0)})
-    assert made.count(3) >= 2 * EPOCHS * (N // 3 // BATCH + 1)
+def test_failed_worker_does_not_block_batches_for_other_workers() -> None:
+    producers = run_with_data_servers(3, 1, failures={1: ScheduledFailure(3.5, 4.0)})
+    assert producers.count(3) >= 2 * EPOCHS * (N // 3 // BATCH + 1)
 
 
-def test_a_signal_that_stops_the_workers_stops_data_servers() -> None:
+def test_worker_interrupt_signal_also_stops_data_servers() -> None:
     def program(comm: SimulatedCommunicator) -> None:
         if comm.rank:
-            DataServer(comm, 1, Changing(comm), torch.float32).serve()
+            DataServer(comm, 1, AugmentedRows(comm), torch.float32).serve()
         else:
             Prefetcher(comm, 1).end(15)
 

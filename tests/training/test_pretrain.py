@@ -41,28 +41,28 @@ def pretrained(
 ) -> list[tuple[DBN, list[EpochReport]]]:
     def program(comm: Communicator) -> tuple[DBN, list[EpochReport]]:
         dbn, journal = network(), Reports()
-        part = make_shard(comm.rank, comm.size)
-        part = dataclasses.replace(part, source=dataclasses.replace(examples(), mapped=mapped))
-        pretrain(dbn, part, plan(stopping, **options), comm, journal)
+        shard = make_shard(comm.rank, comm.size)
+        shard = dataclasses.replace(shard, source=dataclasses.replace(examples(), mapped=mapped))
+        pretrain(dbn, shard, plan(stopping, **options), comm, journal)
         return dbn, journal.reports
 
     return SimulatedWorld(workers).run(program)
 
 
-def test_impossible_settings_are_refused_before_anything_runs() -> None:
+def test_invalid_gibbs_steps_or_corruption_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="at least one Gibbs step, not 0"):
         Pretraining(Averaging(), FixedEpochs(1), k=0)
     with pytest.raises(UsageError, match="corruption is a probability"):
         Pretraining(Averaging(), FixedEpochs(1), corruption=1.5)
 
 
-def test_outputs_stay_on_the_rank_that_holds_the_examples() -> None:
+def test_propagated_outputs_stay_on_the_rank_that_holds_the_examples() -> None:
     rbm = network().layers[0]
     for rank in range(3):
-        part = make_shard(rank, 3)
-        above = propagate(part, rbm)
+        shard = make_shard(rank, 3)
+        above = propagate(shard, rbm)
         assert (above.rank, above.size, above.total, len(above)) == (rank, 3, 60, 20)
-        (below_rows,), (above_rows,) = part.in_order(20), above.in_order(20)
+        (below_rows,), (above_rows,) = shard.in_order(20), above.in_order(20)
         torch.testing.assert_close(above_rows.x, rbm(below_rows.x))
         assert above_rows.y is None
         assert [len(batch) for batch in above.batches(0)] == [5, 5, 5, 5]
@@ -75,10 +75,10 @@ def test_layers_are_trained_one_after_another_on_all_ranks() -> None:
     for dbn, reports in results:
         assert [(r.task, r.epoch, r.last) for r in reports] == [(n, e, e == 1) for n in names for e in (0, 1)]
         assert {r.examples for r in reports} == {60}
-        for mine, first in zip(dbn.parameters(), results[0][0].parameters(), strict=True):
-            assert torch.equal(mine, first)
-        for mine, initial in zip(dbn.parameters(), network().parameters(), strict=True):
-            assert not torch.equal(mine, initial)
+        for parameter, first in zip(dbn.parameters(), results[0][0].parameters(), strict=True):
+            assert torch.equal(parameter, first)
+        for parameter, initial in zip(dbn.parameters(), network().parameters(), strict=True):
+            assert not torch.equal(parameter, initial)
 
 
 def test_all_ranks_converge_in_the_same_epoch() -> None:
@@ -90,65 +90,65 @@ def test_all_ranks_converge_in_the_same_epoch() -> None:
     assert max(epochs[0]) < 59
 
 
-def test_drawn_outputs_are_binary_and_an_examples_own() -> None:
-    """The same on one rank and on three, in the first layer and above it, stored and computed when they are read."""
+def test_sampled_layer_outputs_are_binary_and_independent_of_sharding() -> None:
+    """The samples of two stacked layers agree on one and three ranks, whether stored or computed on read."""
     lower, upper = network().layers[:2]
-    found = {}
+    states_by_case = {}
     for workers in (1, 3):
         for mapped in (False, True):
             states = torch.zeros(60, upper.hidden)
             for rank in range(workers):
-                part = make_shard(rank, workers)
-                part = dataclasses.replace(part, source=dataclasses.replace(examples(), mapped=mapped))
-                rows = part.members
-                above = propagate(propagate(part, lower, rows, seed=5), upper, rows, seed=6)
+                shard = make_shard(rank, workers)
+                shard = dataclasses.replace(shard, source=dataclasses.replace(examples(), mapped=mapped))
+                rows = shard.members
+                above = propagate(propagate(shard, lower, rows, seed=5), upper, rows, seed=6)
                 states[rows] = torch.cat([batch.x for batch in above.in_order(7)])
-            found[workers, mapped] = states
-    first = found[1, False]
+            states_by_case[workers, mapped] = states
+    first = states_by_case[1, False]
     assert set(first.unique().tolist()) == {0.0, 1.0}
-    assert all(torch.equal(first, other) for other in found.values())
+    assert all(torch.equal(first, other) for other in states_by_case.values())
     (batch,) = propagate(make_shard(0, 1), lower, seed=5).in_order(60)
     (other,) = propagate(make_shard(0, 1), lower, seed=6).in_order(60)
     assert not torch.equal(batch.x, other.x)
 
 
-def test_what_is_drawn_changes_what_the_layers_learn() -> None:
+def test_sampling_outputs_or_reconstructions_changes_the_trained_weights() -> None:
     plain, outputs, both = (
         pretrained(2, FixedEpochs(1), draw=draw)[0][0].layers
         for draw in (Draw(), Draw(outputs=True), Draw(reconstruction=True, outputs=True))
     )
-    assert torch.equal(plain[0].weight, outputs[0].weight)  # it has the same data
+    assert torch.equal(plain[0].weight, outputs[0].weight)  # the first layer's input is unchanged
     assert not torch.equal(plain[1].weight, outputs[1].weight)
     assert not torch.equal(outputs[0].weight, both[0].weight)
 
 
-def test_layers_may_be_denoising_autoencoders() -> None:
-    """On one worker each is the serial loop over what the one below makes of the whole examples."""
+def test_denoising_pretraining_on_one_worker_matches_a_serial_loop() -> None:
+    """Each layer trains on the previous layer's outputs for uncorrupted examples."""
     ((dbn, reports),) = pretrained(1, FixedEpochs(2), corruption=0.3, weight_cost=0.01)
     assert {report.quantity for report in reports} == {"reconstruction loss"}
-    part, settings = make_shard(0, 1), plan(FixedEpochs(2))
+    shard, settings = make_shard(0, 1), plan(FixedEpochs(2))
     for number, (rbm, trained) in enumerate(zip(network().layers, dbn.layers, strict=True)):
         objective = DenoisingAutoencoder(rbm, corruption=0.3, weight_cost=0.01)
         optimizer = Rule("sgd", 0.1, 0.5).build(objective.weights)
         for epoch in range(2):
             objective.start_epoch(derive_seed(layer_seed(settings, number, 0), epoch))
-            for batch in part.batches(epoch):
+            for batch in shard.batches(epoch):
                 objective.descend(batch, optimizer)
         assert torch.equal(rbm.weight, trained.weight)
-        part = propagate(part, rbm)
+        shard = propagate(shard, rbm)
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-def test_mapped_data_give_the_same_network_without_storing_the_outputs(workers: int) -> None:
+def test_memory_mapped_data_trains_the_same_network_as_in_memory_data(workers: int) -> None:
     stored, mapped = (pretrained(workers, FixedEpochs(2), mapped=m)[0][0] for m in (False, True))
     for a, b in zip(stored.parameters(), mapped.parameters(), strict=True):
-        torch.testing.assert_close(a, b, rtol=1e-5, atol=1e-7)  # products of other shapes round otherwise
+        torch.testing.assert_close(a, b, rtol=1e-5, atol=1e-7)  # matmuls of other shapes round differently
 
 
-def test_outputs_of_mapped_data_are_computed_when_read() -> None:
+def test_layer_outputs_of_memory_mapped_data_are_computed_on_read() -> None:
     rbm = network().layers[0]
-    part = dataclasses.replace(make_shard(0, 2), source=dataclasses.replace(examples(), mapped=True))
-    above = propagate(part, rbm)
+    shard = dataclasses.replace(make_shard(0, 2), source=dataclasses.replace(examples(), mapped=True))
+    above = propagate(shard, rbm)
     before = next(above.batches(0)).x.clone()
     rbm.weight.add_(1.0)
     assert not torch.equal(next(above.batches(0)).x, before)

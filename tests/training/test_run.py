@@ -1,4 +1,4 @@
-"""A run that is resolved: what it knows, and what each rank has of its own."""
+"""Resolving a config into a run: its phases, ranks and strategies."""
 
 import dataclasses
 from collections.abc import Iterator
@@ -23,12 +23,12 @@ from anabranch.types import Step
 
 
 def resolved(classes: int = 3, **tables: dict[str, object]) -> ResolvedRun:
-    part = Examples(torch.rand(90, 6, generator=generator(1)), torch.arange(90) % 3 if classes else None)
-    tables = {"parallel": {"threads": 1, "world": "simulated"} | tables.pop("parallel", {}), **tables}
-    return resolve(apply_tables(Config(), tables, "a test"), Dataset("random", part, part, classes), 1)
+    examples = Examples(torch.rand(90, 6, generator=generator(1)), torch.arange(90) % 3 if classes else None)
+    tables = {"parallel": {"threads": 1, "backend": "simulated"} | tables.pop("parallel", {}), **tables}
+    return resolve(apply_tables(Config(), tables, "a test"), Dataset("random", examples, examples, classes), 1)
 
 
-def test_a_dbn_with_labels_has_two_phases() -> None:
+def test_dbn_with_labels_has_pretraining_and_fine_tuning_phases() -> None:
     run = resolved(
         model={"model": "dbn:6-4"},
         parallel={"workers": 3, "strategy": "downpour", "server": "ranks:2"},
@@ -42,7 +42,7 @@ def test_a_dbn_with_labels_has_two_phases() -> None:
     assert run.build_classifier(DBN([6, 4]))[-1].out_features == 3
 
 
-def test_fine_tuning_may_have_a_strategy_of_its_own() -> None:
+def test_fine_tuning_can_use_a_different_strategy() -> None:
     run = resolved(
         model={"model": "dbn:6-4"},
         parallel={"workers": 3, "strategy": "averaging", "every": 2, "history": 4},
@@ -56,18 +56,18 @@ def test_fine_tuning_may_have_a_strategy_of_its_own() -> None:
     assert run.finetuning.plan.strategy.history == 4
 
 
-def test_options_that_neither_strategy_has_are_refused() -> None:
+def test_option_supported_by_neither_strategy_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="--local-after 3 does not go with --strategy averaging"):
         resolved(parallel={"local_after": 3}, finetuning={"finetune_strategy": "sandblaster"})
 
 
-def test_a_strategy_for_no_fine_tuning_is_refused() -> None:
+def test_finetune_strategy_without_fine_tuning_raises_usage_error() -> None:
     for changed in ({"classes": 0}, {"finetuning": {"finetune_epochs": 0, "finetune_strategy": "allreduce"}}):
         with pytest.raises(UsageError, match="is for fine-tuning, which needs a dbn, labels"):
             resolved(**{"finetuning": {"finetune_strategy": "allreduce"}} | changed)
 
 
-def test_what_is_not_fine_tuned_has_one() -> None:
+def test_run_without_fine_tuning_has_a_single_phase() -> None:
     for run in (resolved(classes=0), resolved(finetuning={"finetune_epochs": 0})):
         assert isinstance(run.training.plan, Pretraining)
         assert run.finetuning is None
@@ -76,8 +76,8 @@ def test_what_is_not_fine_tuned_has_one() -> None:
     assert run.finetuning is None
 
 
-def test_its_options_are_those_of_a_run_that_leaves_nothing_open() -> None:
-    """Which is what makes a run that goes on the same."""
+def test_resolving_a_resolved_config_changes_nothing() -> None:
+    """Resumed runs rely on this."""
     run = resolved()
     again = resolve(run.config, run.dataset, 8)
     assert again.config == run.config
@@ -86,17 +86,17 @@ def test_its_options_are_those_of_a_run_that_leaves_nothing_open() -> None:
 
 @dataclasses.dataclass
 class Counting:
-    """Keeps something in itself, as a user's class may."""
+    """Stateful strategy, as a user might write."""
 
     runs: int = 0
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         self.runs += 1
-        assert self.runs == 1, "another rank has been here"
+        assert self.runs == 1, "another rank has used this instance"
         return Averaging().run(task, comm)
 
 
-def test_each_rank_has_a_strategy_object_of_its_own() -> None:
+def test_each_rank_gets_its_own_strategy_instance() -> None:
     run = resolved(
         model={"model": "mlp:6-3"}, training={"epochs": 1}, parallel={"workers": 3, "strategy": f"{__name__}:Counting"}
     )

@@ -12,14 +12,14 @@ from anabranch.training.resume import find_changed_settings, inherit_settings
 from anabranch.training.run_directory import RunDirectory
 
 
-def test_neither_listing_nor_report_takes_a_foreign_config_for_a_run(tmp_path: Path) -> None:
+def test_unrelated_config_toml_is_not_listed_or_reported_as_a_run(tmp_path: Path) -> None:
     (tmp_path / "config.toml").write_text("[server]\nport = 80\n")
     assert not list(find_entries(tmp_path))
     with pytest.raises(UsageError, match="there is no run"):
         build_page(tmp_path)
 
 
-def test_a_run_that_has_lost_its_config_is_damaged(tmp_path: Path) -> None:
+def test_run_without_its_config_is_reported_as_damaged(tmp_path: Path) -> None:
     run = RunDirectory(tmp_path)
     run.environment.write_text("{}")
     run.steps.touch()
@@ -29,7 +29,7 @@ def test_a_run_that_has_lost_its_config_is_damaged(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("requested", "expected"), [("auto", "float64"), ("float32", "float32")])
-def test_only_open_settings_are_inherited(requested: str, expected: str) -> None:
+def test_only_auto_settings_are_inherited_from_the_stored_config(requested: str, expected: str) -> None:
     stored = Config().with_options(dtype="float64")
     assert inherit_settings(Config().with_options(dtype=requested), stored, ["dtype"]).training.dtype == expected
 

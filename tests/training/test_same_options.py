@@ -1,4 +1,4 @@
-"""Ranks that were given different options are refused before anything is trained."""
+"""Ranks with different options are rejected before training starts."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ from anabranch.training.world import check_same_options
 
 
 def check(first: dict[str, Any], others: dict[str, Any]) -> None:
-    """On three ranks, of which the first has options of its own."""
+    """Run the check on three ranks, with `first` on rank 0 and `others` on the rest."""
 
     def program(comm: Communicator) -> None:
         check_same_options(apply_tables(Config(), others if comm.rank else first, "a test"), comm)
@@ -22,7 +22,7 @@ def check(first: dict[str, Any], others: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("first", "others", "says"),
+    ("first", "others", "message"),
     [
         ({"training": {"learning_rate": 0.3}}, {"training": {"learning_rate": 0.2}}, "--learning-rate is 0.2, but 0.3"),
         ({"training": {"learning_rate": 0.1}}, {}, "--learning-rate is left out (0.1), but 0.1 on rank 0"),
@@ -30,11 +30,13 @@ def check(first: dict[str, Any], others: dict[str, Any]) -> None:
         ({}, {"run": {"test_each_epoch": True}}, "--test-each-epoch is True, but False on rank 0"),
     ],
 )
-def test_other_options_are_refused(first: dict[str, Any], others: dict[str, Any], says: str) -> None:
-    with pytest.raises(UsageError) as refused:
+def test_options_that_differ_between_ranks_raise_usage_error(
+    first: dict[str, Any], others: dict[str, Any], message: str
+) -> None:
+    with pytest.raises(UsageError) as raised:
         check(first, others)
-    assert says in str(refused.value)
+    assert message in str(raised.value)
 
 
-def test_machines_may_differ() -> None:
+def test_data_path_and_thread_count_may_differ_between_ranks() -> None:
     check({"data": {"data": "here.csv"}, "parallel": {"threads": 2}}, {"data": {"data": "there.csv"}})

@@ -1,4 +1,4 @@
-"""Speeds and fractions of the limit, from timings that are given."""
+"""Throughput metrics relative to the matmul-only speed limit, from fixed timings."""
 
 from dataclasses import replace
 
@@ -28,18 +28,18 @@ WORK = StepWork(contrastive_divergence_matmuls(784, 500, 1), batch=125, processe
 
 @pytest.fixture(autouse=True)
 def measured(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Matmuls, int, Precision]]:
-    """What was measured; every step takes 5 ms."""
-    asked = []
+    """Make every matmul step take 5 ms, and record the measurements requested."""
+    calls = []
 
-    def step_seconds(products: Matmuls, batch: int, precision: Precision) -> float:
-        asked.append((products, batch, precision))
+    def step_seconds(matmuls: Matmuls, batch: int, precision: Precision) -> float:
+        calls.append((matmuls, batch, precision))
         return 0.005
 
     monkeypatch.setattr(roofline, "time_matmuls", step_seconds)
-    return asked
+    return calls
 
 
-def test_the_fraction_is_of_what_the_products_alone_would_allow(
+def test_fraction_of_limit_is_throughput_over_matmul_only_throughput(
     measured: list[tuple[Matmuls, int, Precision]],
 ) -> None:
     assert roofline.compute_speed_metrics(100_000, 5.0, WORK, "bf16-mixed") == {
@@ -51,19 +51,21 @@ def test_the_fraction_is_of_what_the_products_alone_would_allow(
     assert measured == [(WORK.matmuls, 125, "bf16-mixed")]
 
 
-def test_processes_have_a_limit_together() -> None:
-    found = roofline.compute_speed_metrics(100_000, 2.5, replace(WORK, processes=4), "float32")
-    assert (found["limit_samples_per_second"], found["fraction_of_limit"]) == (100_000.0, 0.4)
+def test_speed_limit_scales_with_the_number_of_processes() -> None:
+    result = roofline.compute_speed_metrics(100_000, 2.5, replace(WORK, processes=4), "float32")
+    assert (result["limit_samples_per_second"], result["fraction_of_limit"]) == (100_000.0, 0.4)
 
 
-def test_short_tasks_are_not_held_up(measured: list[tuple[Matmuls, int, Precision]]) -> None:
-    found = roofline.compute_speed_metrics(5000, 0.5, WORK, "float32")
-    assert (found["samples_per_second"], found["gflop_per_second"]) == (10_000.0, 39.2)
-    assert found["limit_samples_per_second"] is found["fraction_of_limit"] is None
+def test_speed_limit_is_not_measured_for_short_tasks(measured: list[tuple[Matmuls, int, Precision]]) -> None:
+    result = roofline.compute_speed_metrics(5000, 0.5, WORK, "float32")
+    assert (result["samples_per_second"], result["gflop_per_second"]) == (10_000.0, 39.2)
+    assert result["limit_samples_per_second"] is result["fraction_of_limit"] is None
     assert measured == []
 
 
-def test_tasks_without_known_work_have_samples_alone(measured: list[tuple[Matmuls, int, Precision]]) -> None:
+def test_tasks_with_unknown_flops_report_only_samples_per_second(
+    measured: list[tuple[Matmuls, int, Precision]],
+) -> None:
     tasks = with_speeds([{"task": "training", "examples": 300, "seconds": 3.0}], {}, "float32")
     assert tasks == [
         {
@@ -79,7 +81,7 @@ def test_tasks_without_known_work_have_samples_alone(measured: list[tuple[Matmul
     assert measured == []
 
 
-def test_a_task_that_took_no_time_has_no_speed() -> None:
+def test_zero_duration_task_has_no_speed_metrics() -> None:
     assert set(roofline.compute_speed_metrics(0, 0.0, WORK, "float32").values()) == {None}
 
 
@@ -87,23 +89,23 @@ def run(
     model: str,
     examples: int = 2000,
     *,
-    world: str = "simulated",
+    backend: str = "simulated",
     finetune_workers: str = "all",
     gibbs_steps: int = 1,
     pretraining: str = "contrastive",
-    parts: UserObjects = NO_OBJECTS,
+    user_objects: UserObjects = NO_OBJECTS,
 ) -> ResolvedRun:
-    part = Examples(torch.zeros(examples, 8), torch.arange(examples) % 3)
+    rows = Examples(torch.zeros(examples, 8), torch.arange(examples) % 3)
     config = Config(
         model=ModelOptions(model=model),
-        parallel=ParallelOptions(workers=4, world=world, threads=1),  # type: ignore[arg-type]
+        parallel=ParallelOptions(workers=4, world=backend, threads=1),  # type: ignore[arg-type]
         training=TrainingOptions(batch_size=125, gibbs_steps=gibbs_steps, pretraining=pretraining),  # type: ignore[arg-type]
         finetuning=FineTuningOptions(finetune_batch_size=50, finetune_workers=finetune_workers),  # type: ignore[arg-type]
     )
-    return resolve(config, Dataset("zeros", part, part, classes=3), 1, parts)
+    return resolve(config, Dataset("zeros", rows, rows, classes=3), 1, user_objects)
 
 
-def test_the_work_of_a_dbn() -> None:
+def test_dbn_step_work_is_listed_per_layer_and_for_fine_tuning() -> None:
     dbn = DBN([8, 6, 5])
     assert get_work_by_task(run("dbn:8-6-5", gibbs_steps=2), dbn, dbn.classifier(3, dropout=0.5)) == {
         "layer 1 (8-6)": StepWork(contrastive_divergence_matmuls(8, 6, 2), 125, 1),
@@ -115,20 +117,20 @@ def test_the_work_of_a_dbn() -> None:
     assert [work.matmuls for work in autoencoders.values()] == [denoising_matmuls(8, 6), denoising_matmuls(6, 5)]
 
 
-def test_ranks_of_mpi_compute_at_the_same_time() -> None:
+def test_step_work_counts_the_mpi_processes_that_train_each_task() -> None:
     dbn = DBN([8, 6])
     network = dbn.classifier(3)
-    found = get_work_by_task(run("dbn:8-6", world="mpi"), dbn, network)
-    assert {name: work.processes for name, work in found.items()} == {"layer 1 (8-6)": 4, "fine-tuning": 4}
-    found = get_work_by_task(run("dbn:8-6", world="mpi", finetune_workers="one"), dbn, network)
-    assert {name: work.processes for name, work in found.items()} == {"layer 1 (8-6)": 4, "fine-tuning": 1}
+    result = get_work_by_task(run("dbn:8-6", backend="mpi"), dbn, network)
+    assert {name: work.processes for name, work in result.items()} == {"layer 1 (8-6)": 4, "fine-tuning": 4}
+    result = get_work_by_task(run("dbn:8-6", backend="mpi", finetune_workers="one"), dbn, network)
+    assert {name: work.processes for name, work in result.items()} == {"layer 1 (8-6)": 4, "fine-tuning": 1}
 
 
-def test_the_work_of_an_mlp_is_of_the_batches_that_it_really_sees() -> None:
-    found = get_work_by_task(run("mlp:8-6-3", examples=1200), mlp([8, 6, 3]), None)
-    assert found == {"training": StepWork(mlp_matmuls([8, 6, 3]), 100, 1)}  # 300 on each worker, in 3 steps
+def test_mlp_step_work_uses_the_actual_mean_batch_size() -> None:
+    result = get_work_by_task(run("mlp:8-6-3", examples=1200), mlp([8, 6, 3]), None)
+    assert result == {"training": StepWork(mlp_matmuls([8, 6, 3]), 100, 1)}  # 300 on each worker, in 3 steps
 
 
-def test_a_module_of_the_users_own_has_no_known_work() -> None:
+def test_custom_module_has_no_step_work_estimate() -> None:
     network = nn.Sequential(nn.Linear(8, 3))
-    assert get_work_by_task(run("mine:net", parts=UserObjects(lambda *_: network)), network, network) == {}
+    assert get_work_by_task(run("mine:net", user_objects=UserObjects(lambda *_: network)), network, network) == {}

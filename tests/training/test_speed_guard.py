@@ -1,7 +1,7 @@
-"""Training keeps near the speed of its matrix products: a ratio of two loops that take turns, never a time.
+"""Training must stay close to the speed of its matmuls, measured as the ratio of two interleaved loops.
 
-The margins are wide, and a measurement that another process spoilt is made again: only code that lost much of its speed
-fails all three.
+The margins are wide, and a measurement is tried up to three times in case another process disturbs it. Only a large
+slowdown fails all three.
 """
 
 from collections.abc import Callable
@@ -15,18 +15,23 @@ from anabranch.objectives import ContrastiveDivergence, Objective, back_propagat
 from anabranch.optim import Rule
 from anabranch.seeding import generator
 from anabranch.strategies import Averaging, FixedEpochs, Shard, Task
-from anabranch.training.roofline import Matmuls, contrastive_divergence_matmuls, make_matmul_step, median_seconds
-from anabranch.training.roofline import mlp_matmuls as its_products
+from anabranch.training.roofline import (
+    Matmuls,
+    contrastive_divergence_matmuls,
+    make_matmul_step,
+    median_seconds,
+    mlp_matmuls,
+)
 
 BATCH, EXAMPLES, CLASSES = 125, 1250, 10
 SECONDS, TRIES = 0.5, 3
 
 
-def fraction_of_limit(objective: Objective, products: Matmuls, width: int) -> float:
-    """The time of `products` alone over that of a step of training: 1 if the step were nothing else."""
-    chance = generator(0)
-    labels = torch.randint(CLASSES, (EXAMPLES,), generator=chance)
-    examples = Examples(torch.rand(EXAMPLES, width, generator=chance), labels)
+def fraction_of_limit(objective: Objective, matmuls: Matmuls, width: int) -> float:
+    """Return the time of `matmuls` alone divided by that of a full training step."""
+    rng = generator(0)
+    labels = torch.randint(CLASSES, (EXAMPLES,), generator=rng)
+    examples = Examples(torch.rand(EXAMPLES, width, generator=rng), labels)
 
     def program(comm: SimulatedCommunicator) -> float:
         task = Task(objective, Shard.for_rank(examples, comm, BATCH, seed=0), FixedEpochs(1_000_000))
@@ -35,27 +40,27 @@ def fraction_of_limit(objective: Objective, products: Matmuls, width: int) -> fl
         def train() -> None:
             next(steps)
 
-        alone, whole = median_seconds([make_matmul_step(products, BATCH, "float32"), train], SECONDS)
-        return alone / whole
+        matmul_seconds, step_seconds = median_seconds([make_matmul_step(matmuls, BATCH, "float32"), train], SECONDS)
+        return matmul_seconds / step_seconds
 
     return SimulatedWorld(1).run(program)[0]
 
 
-def assert_at_least(least: float, measure: Callable[[], float]) -> None:
-    found: list[float] = []
-    while len(found) < TRIES and max(found, default=0) < least:
-        found.append(measure())
-    assert max(found) >= least, f"fractions of the matrix products' speed: {found}"
+def assert_at_least(minimum: float, measure: Callable[[], float]) -> None:
+    fractions: list[float] = []
+    while len(fractions) < TRIES and max(fractions, default=0) < minimum:
+        fractions.append(measure())
+    assert max(fractions) >= minimum, f"fractions of the matmul-only speed: {fractions}"
 
 
-def test_contrastive_divergence_is_near_its_limit() -> None:
+def test_contrastive_divergence_reaches_65_percent_of_matmul_only_speed() -> None:
     objective = ContrastiveDivergence(RBM(784, 500, generator=generator(1)), weight_cost=0.0002)
-    products = contrastive_divergence_matmuls(784, 500, k=1)
-    assert_at_least(0.65, lambda: fraction_of_limit(objective, products, 784))
+    matmuls = contrastive_divergence_matmuls(784, 500, k=1)
+    assert_at_least(0.65, lambda: fraction_of_limit(objective, matmuls, 784))
 
 
-def test_fine_tuning_is_near_its_limit() -> None:
+def test_fine_tuning_reaches_half_of_matmul_only_speed() -> None:
     sizes = [784, 500, 500, 2000]
     network = DBN(sizes, generator=generator(1)).classifier(CLASSES, dropout=0.2, generator=generator(2))
-    products = its_products([*sizes, CLASSES])
-    assert_at_least(0.5, lambda: fraction_of_limit(back_propagation(network), products, 784))
+    matmuls = mlp_matmuls([*sizes, CLASSES])
+    assert_at_least(0.5, lambda: fraction_of_limit(back_propagation(network), matmuls, 784))

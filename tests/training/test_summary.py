@@ -1,4 +1,4 @@
-"""What the end of a run says of workers that died."""
+"""How the summary of a run reports failed workers."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from anabranch.training.summary import _format_failures
 
 
 @pytest.mark.parametrize(
-    ("dead", "lost", "copied", "said"),
+    ("dead", "lost", "copied", "expected"),
     [
         ([], 0, 0, ""),
         ([2], 100, 0, ", 100 lost with worker 2"),
@@ -15,5 +15,7 @@ from anabranch.training.summary import _format_failures
         ([], 0, 2, ", 2 portions handed out twice"),
     ],
 )
-def test_what_became_of_the_work_of_the_dead(dead: list[int], lost: int, copied: int, said: str) -> None:
-    assert _format_failures({"dead_workers": dead, "examples": {"lost": lost}, "copied_portions": copied}) == said
+def test_summary_reports_failed_workers_and_lost_or_duplicated_work(
+    dead: list[int], lost: int, copied: int, expected: str
+) -> None:
+    assert _format_failures({"dead_workers": dead, "examples": {"lost": lost}, "copied_portions": copied}) == expected

@@ -50,26 +50,26 @@ def fit(**options):
 def test_continued_run_equals_unlimited_run(options, limit):
     assert set(epochs(train(*options, "--max-seconds", "0"))) == {1}
     assert set(epochs(resume())) == {1}
-    continued, whole = resume("--max-seconds", limit), train(*options, out="whole")
+    continued, unlimited = resume("--max-seconds", limit), train(*options, out="whole")
     assert set(epochs(continued)) == {3}
-    assert continued["weights_sha256"] == whole["weights_sha256"]
+    assert continued["weights_sha256"] == unlimited["weights_sha256"]
     assert Path("run/steps.jsonl").read_text().count("\n") == Path("whole/steps.jsonl").read_text().count("\n")
     assert len(list_checkpoints(Path("run/checkpoints"))) <= 2
 
 
-def test_asynchronous_run_continues():
+def test_asynchronous_run_resumes_with_a_larger_time_limit():
     assert epochs(train(*MLP, "--workers", "2", "--strategy", "downpour", "--max-seconds", "0")) == [1]
     assert epochs(resume("--max-seconds", "1e6")) == [3]
 
 
-def test_only_a_larger_limit_is_stored_and_continues():
+def test_resume_continues_only_if_the_time_limit_is_raised():
     train(*MLP, "--max-seconds", "1e-9")
     assert epochs(resume("--max-seconds", "0")) == epochs(resume("--max-seconds", "1e-9")) == [1]
     assert epochs(resume("--max-seconds", "2e-9")) == epochs(resume("--max-seconds", "2e-9")) == [2]
     assert load_run_config(RunDirectory(Path("run"))).run.max_seconds == 2e-9
 
 
-def test_checkpoint_that_does_not_record_the_cause_continues():
+def test_checkpoint_without_time_limit_marker_can_be_resumed():
     train(*MLP, "--max-seconds", "0")
     state = list_checkpoints(Path("run/checkpoints"))[-1] / "state.json"
     content = json.loads(state.read_text())
@@ -78,7 +78,7 @@ def test_checkpoint_that_does_not_record_the_cause_continues():
     assert epochs(resume("--max-seconds", "1e6")) == [3]
 
 
-def test_cleaned_run_stays_finished_with_a_warning(capsys):
+def test_resume_without_checkpoints_warns_and_leaves_the_run_finished(capsys):
     before = train(*MLP, "--max-seconds", "0")
     shutil.rmtree("run/checkpoints")
     assert resume("--max-seconds", "1e6") == before
@@ -86,15 +86,15 @@ def test_cleaned_run_stays_finished_with_a_warning(capsys):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:the time limit")
+@pytest.mark.filterwarnings("ignore:The time limit ended")
 @pytest.mark.parametrize("limit", [1e6, math.inf, None])
-def test_fit_continues(limit):
+def test_fit_resumed_with_a_larger_time_limit_matches_an_unlimited_run(limit):
     fit(max_seconds=0)
-    continued, whole = fit(max_seconds=limit, resume=True), fit(out=None)
-    assert torch.equal(continued.model.weight, whole.model.weight)
+    continued, unlimited = fit(max_seconds=limit, resume=True), fit(out=None)
+    assert torch.equal(continued.model.weight, unlimited.model.weight)
 
 
-@pytest.mark.filterwarnings("ignore:the time limit")
+@pytest.mark.filterwarnings("ignore:The time limit ended")
 @pytest.mark.parametrize("limit", [0, 1e5])
 def test_run_ended_by_a_callback_stays_ended(limit):
     fit(max_seconds=limit, on_epoch=lambda *_: True)

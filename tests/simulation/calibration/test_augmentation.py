@@ -1,4 +1,4 @@
-"""Augmentation whose time is known, by a clock of the test's own: its speed is found again."""
+"""Calibration of the augmentation speed, tested with a fake clock."""
 
 import pytest
 import torch
@@ -15,24 +15,24 @@ KNOWN = AugmentationSpeed(pixels_per_second=3e7, elastic_pixels_per_second=2e7, 
 
 
 @pytest.mark.slow
-def test_the_speed_is_found_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    now, read, change = 0.0, Examples.take, AugmentedExamples.take
+def test_measured_augmentation_speed_matches_the_known_speed(monkeypatch: pytest.MonkeyPatch) -> None:
+    now, plain_take, augmented_take = 0.0, Examples.take, AugmentedExamples.take
 
-    def reading(rows: Examples, index: Tensor, dtype: torch.dtype = torch.float32) -> Batch:
+    def timed_take(rows: Examples, index: Tensor, dtype: torch.dtype = torch.float32) -> Batch:
         nonlocal now
-        now += 1e-3  # which is no part of the price
-        return read(rows, index, dtype)
+        now += 1e-3  # reading time must not count as augmentation
+        return plain_take(rows, index, dtype)
 
-    def changing(rows: AugmentedExamples, index: Tensor, dtype: torch.dtype = torch.float32) -> Batch:
+    def timed_augmented_take(rows: AugmentedExamples, index: Tensor, dtype: torch.dtype = torch.float32) -> Batch:
         nonlocal now
         _, height, width = rows.shape
         now += augmentation_seconds(KNOWN, height * width, len(index), elastic=rows.ranges.elastic > 0)
-        return change(rows, index, dtype)
+        return augmented_take(rows, index, dtype)
 
-    monkeypatch.setattr(Examples, "take", reading)
-    monkeypatch.setattr(AugmentedExamples, "take", changing)
+    monkeypatch.setattr(Examples, "take", timed_take)
+    monkeypatch.setattr(AugmentedExamples, "take", timed_augmented_take)
     monkeypatch.setattr(compute, "perf_counter", lambda: now)
-    found = measure_augmentation_speed(rounds=1, seconds=1e-3)
-    assert found.pixels_per_second == pytest.approx(KNOWN.pixels_per_second)
-    assert found.elastic_pixels_per_second == pytest.approx(KNOWN.elastic_pixels_per_second)
-    assert found.batch_seconds == pytest.approx(KNOWN.batch_seconds)
+    speed = measure_augmentation_speed(rounds=1, seconds=1e-3)
+    assert speed.pixels_per_second == pytest.approx(KNOWN.pixels_per_second)
+    assert speed.elastic_pixels_per_second == pytest.approx(KNOWN.elastic_pixels_per_second)
+    assert speed.batch_seconds == pytest.approx(KNOWN.batch_seconds)

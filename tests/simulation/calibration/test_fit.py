@@ -1,4 +1,4 @@
-"""Speeds are found again from the times that they give."""
+"""Fitting compute speeds to measured step times."""
 
 import math
 
@@ -21,19 +21,19 @@ TRUE = Speed(
 )
 
 
-def rows(factors: np.random.Generator | None = None, sigma: float = 0.0) -> list[StepMeasurement]:
-    """What the grid's contrastive steps take under TRUE, each disturbed by a log-normal factor."""
-    found = []
+def make_measurements(rng: np.random.Generator | None = None, sigma: float = 0.0) -> list[StepMeasurement]:
+    """Return the grid's contrastive step times under `TRUE`, with optional log-normal noise."""
+    measurements = []
     for case in FULL.cases("float32"):
         if case.shape.kind == "contrastive":
             load = case.shape.load
             seconds = step_seconds([TRUE], load, case.batch, "float32", fused=case.fused)
-            noise = math.exp(sigma * factors.standard_normal()) if factors else 1.0
-            found.append(StepMeasurement(load, case.batch, "float32", case.fused, seconds * noise))
-    return found
+            noise = math.exp(sigma * rng.standard_normal()) if rng else 1.0
+            measurements.append(StepMeasurement(load, case.batch, "float32", case.fused, seconds * noise))
+    return measurements
 
 
-def figures(speed: Speed) -> list[float]:
+def speed_parameters(speed: Speed) -> list[float]:
     return [
         speed.flop_per_second,
         speed.activities_per_second,
@@ -44,55 +44,55 @@ def figures(speed: Speed) -> list[float]:
     ]
 
 
-def test_exact_times_give_the_exact_speed() -> None:
-    found = fit_speed(rows())
-    assert (found.kind, found.precision) == ("contrastive", "float32")
-    assert figures(found) == pytest.approx(figures(TRUE), rel=1e-6)
+def test_fit_recovers_the_speed_from_noise_free_times() -> None:
+    fitted = fit_speed(make_measurements())
+    assert (fitted.kind, fitted.precision) == ("contrastive", "float32")
+    assert speed_parameters(fitted) == pytest.approx(speed_parameters(TRUE), rel=1e-6)
 
 
-def test_noise_of_three_per_cent_moves_predictions_by_less() -> None:
-    found = fit_speeds(rows(np.random.default_rng(1), sigma=0.03))
-    exact = rows()
-    predicted = [step_seconds(found.speeds, row.load, row.batch, "float32", fused=row.fused) for row in exact]
+def test_predictions_are_within_three_percent_under_three_percent_noise() -> None:
+    fitted = fit_speeds(make_measurements(np.random.default_rng(1), sigma=0.03))
+    exact = make_measurements()
+    predicted = [step_seconds(fitted.speeds, row.load, row.batch, "float32", fused=row.fused) for row in exact]
     assert predicted == pytest.approx([row.seconds for row in exact], rel=0.03)
-    assert found.median_error < 0.03 < found.worst_error < 0.15
+    assert fitted.median_error < 0.03 < fitted.worst_error < 0.15
 
 
-def test_a_few_disturbed_rows_do_not_count() -> None:
-    disturbed = [
+def test_fit_is_robust_to_a_few_outliers() -> None:
+    with_outliers = [
         StepMeasurement(row.load, row.batch, row.precision, row.fused, row.seconds * (3 if number % 10 == 0 else 1))
-        for number, row in enumerate(rows())
+        for number, row in enumerate(make_measurements())
     ]
-    assert figures(fit_speed(disturbed)) == pytest.approx(figures(TRUE), rel=0.02)
+    assert speed_parameters(fit_speed(with_outliers)) == pytest.approx(speed_parameters(TRUE), rel=0.02)
 
 
-def test_what_costs_nothing_is_infinitely_fast() -> None:
+def test_terms_that_add_no_time_are_fitted_as_infinite_speed() -> None:
     load = FULL.shapes[0].load
     constant = [StepMeasurement(load, batch, "float32", fused, 1e-3) for batch in (1, 2, 4) for fused in (True, False)]
-    found = fit_speed(constant)
-    assert found.activities_per_second == found.flop_per_second == found.updates_per_second == math.inf
-    assert found.step_seconds + load.parameters / found.parameters_per_second == pytest.approx(1e-3)
+    fitted = fit_speed(constant)
+    assert fitted.activities_per_second == fitted.flop_per_second == fitted.updates_per_second == math.inf
+    assert fitted.step_seconds + load.parameters / fitted.parameters_per_second == pytest.approx(1e-3)
 
 
-def test_each_kind_and_precision_has_a_speed_of_its_own() -> None:
+def test_one_speed_is_fitted_per_step_kind_and_precision() -> None:
     loads = [FULL.shapes[0].load, FULL.shapes[-1].load]
-    every = [
+    measurements = [
         StepMeasurement(load, batch, precision, True, 1e-3 * batch)
         for load in loads
         for precision in ("float32", "float64")
         for batch in (1, 2)
     ]
-    found = fit_speeds(every)
-    assert [(speed.kind, speed.precision) for speed in found.speeds] == [
+    fitted = fit_speeds(measurements)
+    assert [(speed.kind, speed.precision) for speed in fitted.speeds] == [
         ("contrastive", "float32"),
         ("contrastive", "float64"),
         ("autograd", "float32"),
         ("autograd", "float64"),
     ]
-    assert found.worst_error < 1e-6
+    assert fitted.worst_error < 1e-6
 
 
-def test_terms_by_hand() -> None:
-    """2 + 3 n: two points determine it; a third that is twice as high moves neither."""
+def test_fit_terms_recovers_linear_coefficients_despite_an_outlier() -> None:
+    """The true line is 2 + 3 n. The last point of the second fit is twice too high."""
     assert fit_terms([(1, 1), (1, 2)], [5.0, 8.0]) == pytest.approx([2, 3])
     assert fit_terms([(1, 1), (1, 2), (1, 4), (1, 8), (1, 16)], [5, 8, 14, 26, 100]) == pytest.approx([2, 3], rel=0.02)

@@ -17,8 +17,8 @@ def cluster(net: Network, *measured: Measured) -> Cluster:
     return Cluster("test", Nodes(count=8, cores=8), net, (), measured=measured)
 
 
-def block(ranks: int, most: int) -> Shape:
-    return Shape(ranks, -(-ranks // most), most)
+def block(ranks: int, per_node: int) -> Shape:
+    return Shape(ranks, -(-ranks // per_node), per_node)
 
 
 def flat(ranks: int) -> Shape:
@@ -27,20 +27,20 @@ def flat(ranks: int) -> Shape:
 
 @dataclass(frozen=True)
 class Block:
-    """`most` ranks on each node, one node after the other."""
+    """Block placement with `per_node` consecutive ranks on each node."""
 
     ranks: int
-    most: int
+    per_node: int
 
     @property
     def nodes_used(self) -> int:
-        return block(self.ranks, self.most).nodes
+        return block(self.ranks, self.per_node).nodes
 
     def node(self, rank: int) -> int:
-        return rank // self.most
+        return rank // self.per_node
 
 
-def counted(pairs: list[tuple[int, int]], most: int) -> Round:
-    """A round of messages from one rank to another, counted one by one."""
-    leaving = [source // most for source, to in pairs if source // most != to // most]
+def count_round(pairs: list[tuple[int, int]], per_node: int) -> Round:
+    """Return the `Round` for (source, destination) pairs, by counting the messages that leave each node."""
+    leaving = [source // per_node for source, to in pairs if source // per_node != to // per_node]
     return Round(max(map(leaving.count, leaving), default=0), len(leaving) < len(pairs))

@@ -1,4 +1,4 @@
-"""Prices of allreduce, by hand: 64 bytes take 4 s inside a node, 8 s between nodes, 1 s to add."""
+"""Cost model of allreduce: 64 bytes take 4 s inside a node, 8 s between nodes, and 1 s to add."""
 
 from dataclasses import replace
 
@@ -52,12 +52,14 @@ SIZES = st.integers(0, 10**9)
         (4, 64, master, 3 * 6.0 + 10, 96),
     ],
 )
-def test_on_one_node(ranks: int, size: int, algorithm: Algorithm, seconds: float, sent: float) -> None:
+def test_allreduce_time_and_traffic_on_one_node(
+    ranks: int, size: int, algorithm: Algorithm, seconds: float, sent: float
+) -> None:
     assert algorithm(network(), flat(ranks), size)[:2] == (seconds, sent)
 
 
 @pytest.mark.parametrize(
-    ("algorithm", "shared", "alone"),
+    ("algorithm", "shared", "dedicated"),
     [
         (recursive_doubling, (5 + 1) + (20 + 1), (5 + 1) + (12 + 1)),
         (ring, 6 * 6 + 0.75, 6 * 6 + 0.75),
@@ -67,12 +69,14 @@ def test_on_one_node(ranks: int, size: int, algorithm: Algorithm, seconds: float
         (master, (5 + 1) + 2 * (12 + 1) + (5 + 12), 49),
     ],
 )
-def test_two_ranks_on_each_of_two_nodes(algorithm: Algorithm, shared: float, alone: float) -> None:
+def test_allreduce_time_on_two_nodes_with_shared_and_dedicated_nics(
+    algorithm: Algorithm, shared: float, dedicated: float
+) -> None:
     assert algorithm(network(), block(4, 2), 64).seconds == shared
-    assert algorithm(network(shared_card=False), block(4, 2), 64).seconds == alone
+    assert algorithm(network(shared_card=False), block(4, 2), 64).seconds == dedicated
 
 
-def test_two_ranks_on_each_of_four_nodes() -> None:
+def test_allreduce_time_for_two_ranks_on_each_of_four_nodes() -> None:
     net, shape = network(), block(8, 2)
     assert recursive_doubling(net, shape, 64).seconds == 6 + 21 + 21
     assert ring(net, shape, 64).seconds == 14 * 5 + 7 * 0.125
@@ -82,38 +86,38 @@ def test_two_ranks_on_each_of_four_nodes() -> None:
 
 
 @given(SHAPES, SIZES, st.sampled_from([*NATIVE, cheapest, chunked, master]), st.integers(0, 10**9))
-def test_more_bytes_are_never_cheaper(shape: Shape, size: int, algorithm: Algorithm, more: int) -> None:
+def test_allreduce_time_never_decreases_with_size(shape: Shape, size: int, algorithm: Algorithm, more: int) -> None:
     less, greater = algorithm(network(), shape, size), algorithm(network(), shape, size + more)
     assert 0 <= less.seconds <= greater.seconds * (1 + 1e-12)
     assert less.sent >= 0
 
 
 @given(SHAPES, SIZES, st.sampled_from([*NATIVE, ordered, master]))
-def test_a_card_of_ones_own_is_never_dearer(shape: Shape, size: int, algorithm: Algorithm) -> None:
+def test_dedicated_nic_is_never_slower_than_a_shared_one(shape: Shape, size: int, algorithm: Algorithm) -> None:
     assert algorithm(network(shared_card=False), shape, size).seconds <= algorithm(network(), shape, size).seconds
 
 
-def test_the_cheapest_is_a_matter_of_size() -> None:
+def test_cheapest_allreduce_algorithm_depends_on_message_size() -> None:
     net = replace(network(), inside=Link(1e-6, 1e10), add_bandwidth=1e10)
     assert cheapest(net, flat(16), 8).algorithm == "recursive doubling"
     assert cheapest(net, flat(16), 10**9).algorithm in ("Rabenseifner", "ring")
-    assert cheapest(net, flat(15), 10**9).algorithm == "ring"  # nothing is folded there
+    assert cheapest(net, flat(15), 10**9).algorithm == "ring"  # the ring needs no folding for 15 ranks
 
 
-def test_the_ring_moves_every_byte_twice_however_many_ranks_there_are() -> None:
+def test_ring_allreduce_sends_each_byte_about_twice_on_1024_ranks() -> None:
     net = replace(network(), inside=Link(0.0, 16.0), add_bandwidth=float("inf"))
     assert ring(net, flat(1024), 1024.0).seconds == 2 * (1024 / 16) * 1023 / 1024
 
 
 @given(st.integers(3, 70), SIZES)
-def test_the_rank_order_has_its_price_on_one_node(ranks: int, size: int) -> None:
+def test_rank_ordered_allreduce_is_not_faster_than_the_cheapest_on_one_node(ranks: int, size: int) -> None:
     slower, faster = ordered(network(), flat(ranks), size).seconds, cheapest(network(), flat(ranks), size).seconds
-    # Bruck's allgather needs one round less than a folded doubling, so that small vectors may win that.
+    # Bruck's allgather needs one round less than folded recursive doubling, so it may save one small message.
     folded = ranks.bit_count() > 1 and ranks * size < SMALL
     assert slower >= (faster - folded * message_seconds(network().inside, size)) * (1 - 1e-12)
 
 
-def test_the_ordered_algorithm_changes_where_it_does_on_mpi() -> None:
+def test_ordered_allreduce_switches_to_chunks_at_the_size_threshold() -> None:
     net, shape = network(), flat(4)
     assert ordered(net, flat(2), 64) == cheapest(net, flat(2), 64)
     assert ordered(net, shape, 64) == (2 * 1 + 3 * 4 + 3 * 1, 3 * 64, "ordered: recursive doubling")
@@ -121,6 +125,6 @@ def test_the_ordered_algorithm_changes_where_it_does_on_mpi() -> None:
     assert ordered(net, shape, SMALL // 4) == chunked(net, shape, SMALL // 4)
 
 
-def test_the_threshold_is_that_of_our_mpi() -> None:
+def test_simulated_size_threshold_equals_the_real_allreduce_threshold() -> None:
     assert SMALL == reduce.SMALL
     assert SMALL == 256 * 1024

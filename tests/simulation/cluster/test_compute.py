@@ -1,4 +1,4 @@
-"""What a step takes a core, by hand."""
+"""Cost model of training steps, augmentation and shared cores."""
 
 import math
 
@@ -28,29 +28,29 @@ SPEED = Speed(
 )
 
 
-def test_a_step_by_hand() -> None:
-    """3 s, 2 s for the parameters; 2 s and 0.5 s for each example; half a second and 4 s for an update of its own."""
+def test_step_time_sums_fixed_per_example_and_update_costs() -> None:
+    """A step takes 3 s, the parameters 2 s, each example 2 + 0.5 s, and an unfused update 0.5 + 4 s."""
     assert step_seconds([SPEED], LOAD, 10, "float32", fused=True) == 3 + 2 + 10 * 2.5
     assert step_seconds([SPEED], LOAD, 10, "float32", fused=False) == 3 + 2 + 10 * 2.5 + 4.5
 
 
-def test_what_is_infinitely_fast_costs_nothing() -> None:
+def test_unspecified_speeds_add_no_step_time() -> None:
     assert step_seconds([Speed(300.0)], LOAD, 4, "float32", fused=False) == 4 * 2
 
 
-def test_the_first_entry_that_fits_is_taken() -> None:
+def test_first_speed_matching_precision_and_kind_is_used() -> None:
     speeds = [
         Speed(1.0, precision="bf16-mixed"),
         Speed(2.0, kind="backprop"),
         Speed(3.0, precision="float32", kind="contrastive"),
         Speed(4.0),
     ]
-    found = {
+    speed_used = {
         (precision, kind): 600 / step_seconds(speeds, Load(kind, 1, 600, 1), 1, precision, fused=True)
         for precision in ("bf16-mixed", "float32", "float64")
         for kind in ("contrastive", "backprop")
     }
-    assert found == pytest.approx(
+    assert speed_used == pytest.approx(
         {
             ("bf16-mixed", "contrastive"): 1,
             ("bf16-mixed", "backprop"): 1,
@@ -62,37 +62,37 @@ def test_the_first_entry_that_fits_is_taken() -> None:
     )
 
 
-def test_augmentation_by_hand() -> None:
-    """A second for the minibatch, 3 for each of 4 pictures of 6 pixels, and 2 more if they are deformed."""
+def test_augmentation_time_sums_batch_pixel_and_elastic_costs() -> None:
+    """A batch takes 1 s. Each of its 4 images of 6 pixels takes 3 s, plus 2 s with elastic deformation."""
     speed = AugmentationSpeed(pixels_per_second=2.0, elastic_pixels_per_second=3.0, batch_seconds=1.0)
     assert augmentation_seconds(speed, 6, 4, elastic=False) == 1 + 4 * 3
     assert augmentation_seconds(speed, 6, 4, elastic=True) == 1 + 4 * (3 + 2)
 
 
-def test_no_entry_fits() -> None:
+def test_precision_without_a_matching_speed_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="float64"):
         step_seconds([Speed(1.0, precision="float32")], LOAD, 1, "float64", fused=True)
 
 
 @given(st.integers(1, 500), st.integers(1, 500))
-def test_samples_a_second_rise_with_the_batch(small: int, more: int) -> None:
+def test_throughput_increases_with_batch_size(small: int, more: int) -> None:
     rates = [b / step_seconds([SPEED], LOAD, b, "float32", fused=True) for b in (small, small + more)]
     assert rates[0] < rates[1] < 1 / 2.5
 
 
-def test_the_slowdown_is_interpolated() -> None:
+def test_slowdown_is_interpolated_between_measured_process_counts() -> None:
     nodes = Nodes(1, 8, (2, 6), (1.2, 2.0))
     assert [slowdown(nodes, n) for n in (1, 2, 4, 6)] == pytest.approx([1, 1.2, 1.6, 2.0])
-    assert [slowdown(nodes, n) for n in (7, 8)] == [2.0, 2.0]  # there are cores for them
-    assert [slowdown(nodes, n) for n in (12, 16)] == [3.0, 4.0]  # these share
+    assert [slowdown(nodes, n) for n in (7, 8)] == [2.0, 2.0]  # one core per process
+    assert [slowdown(nodes, n) for n in (12, 16)] == [3.0, 4.0]  # processes share cores
 
 
-def test_without_measurements_only_shared_cores_slow_down() -> None:
+def test_without_measurements_only_oversubscription_causes_slowdown() -> None:
     assert [slowdown(Nodes(1, 4), n) for n in (1, 4, 6, 8)] == [1, 1, 1.5, 2]
 
 
 @given(st.integers(1, 64), st.integers(1, 200))
-def test_more_processes_never_make_each_faster(cores: int, processes: int) -> None:
+def test_slowdown_never_decreases_with_more_processes(cores: int, processes: int) -> None:
     nodes = Nodes(1, cores, (4, 32), (1.1, 3.0))
     assert slowdown(nodes, processes) <= slowdown(nodes, processes + 1)
     assert math.isfinite(slowdown(nodes, processes))

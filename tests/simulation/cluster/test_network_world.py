@@ -1,4 +1,4 @@
-"""A small world on two nodes, its clocks by hand."""
+"""Virtual clocks of four simulated ranks on two nodes."""
 
 import pytest
 import torch
@@ -11,7 +11,7 @@ COSTS = NetworkCosts(cluster(network(allreduce="cheapest")), Block(4, 2))
 
 
 def to_rank_0(comm: SimulatedCommunicator) -> None:
-    """An allreduce, and then everybody sends to rank 0; 64 bytes each time."""
+    """Run an allreduce, then send from every other rank to rank 0. Each message has 64 bytes."""
     x = torch.ones(16)
     comm.elapse(comm.rank)
     comm.allreduce(x)  # from 3 s on, for 22.75 s: Rabenseifner
@@ -22,10 +22,10 @@ def to_rank_0(comm: SimulatedCommunicator) -> None:
             comm.recv(x)
 
 
-def test_collective_operations_and_messages() -> None:
+def test_time_breakdown_of_allreduce_and_sends_matches_hand_calculation() -> None:
     world = SimulatedWorld(4, COSTS)
     world.run(to_rank_0)
-    # Rank 1 is near and takes 5 s, rank 2 takes 12 s; rank 3 has to wait 8 s for their card.
+    # Rank 1 is on the same node and takes 5 s, and rank 2 takes 12 s. Rank 3 waits 8 s for the shared NIC.
     assert world.ledger.accounts() == [
         Account(45.75, 0, 3, 22.75 + 5 + 7 + 8, 96),
         Account(30.75, 1, 2, 22.75 + 5, 96 + 64),
@@ -35,7 +35,7 @@ def test_collective_operations_and_messages() -> None:
 
 
 def asynchronous(comm: SimulatedCommunicator) -> None:
-    """Everybody reads a counter and rank 0's memory, adds to it, and meets the others."""
+    """Increment a counter, read and add to rank 0's window, and end with a barrier."""
     with comm.window(torch.zeros(1, dtype=torch.int64)) as counter, comm.window(torch.zeros(16)) as shared:
         out = torch.empty(16)
         for _ in range(3):
@@ -47,7 +47,7 @@ def asynchronous(comm: SimulatedCommunicator) -> None:
 
 
 @pytest.mark.parametrize("program", [to_rank_0, asynchronous])
-def test_the_books_of_every_rank_add_up_to_its_clock(program: object) -> None:
+def test_compute_wait_and_communication_times_sum_to_each_rank_clock(program: object) -> None:
     lost = NetworkCosts(cluster(network(call=0.125)), Block(4, 2), {1: [(2.0, 5.0)], 3: [(20.0, 1.0)]})
     worlds = [SimulatedWorld(4, costs) for costs in (COSTS, lost, lost)]
     for world in worlds:

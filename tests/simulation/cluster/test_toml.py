@@ -1,4 +1,4 @@
-"""Cluster files: what they say is what is there, and each mistake has a sentence."""
+"""Reading and writing cluster files, and the error messages for invalid ones."""
 
 import math
 import tomllib
@@ -72,11 +72,11 @@ clusters = st.builds(
 
 
 @given(clusters)
-def test_a_cluster_comes_back_as_it_was(cluster: Cluster) -> None:
+def test_cluster_round_trips_through_toml(cluster: Cluster) -> None:
     assert cluster_from_tables(tomllib.loads(to_toml(cluster)), "the text") == cluster
 
 
-def test_the_shipped_ones() -> None:
+def test_builtin_clusters_load_with_expected_properties() -> None:
     assert list_builtin_clusters() == [
         "ccr-2014",
         "cots-2013",
@@ -90,30 +90,30 @@ def test_the_shipped_ones() -> None:
         "padova-2012",
         "sites-1g",
     ]
-    found = {name: load_cluster(name) for name in list_builtin_clusters()}
-    assert all(cluster.name == name and len(cluster.about) > 40 for name, cluster in found.items())
-    assert (found["padova-2012"].nodes.count, found["padova-2012"].nodes.cores) == (5, 8)
-    assert found["padova-2012"].network.allreduce == "master"
-    assert found["laptop"].nodes.count == 1
-    speeds = [found[name].network.between for name in ("ethernet-1g", "ethernet-25g", "infiniband-hdr")]
+    builtin = {name: load_cluster(name) for name in list_builtin_clusters()}
+    assert all(cluster.name == name and len(cluster.about) > 40 for name, cluster in builtin.items())
+    assert (builtin["padova-2012"].nodes.count, builtin["padova-2012"].nodes.cores) == (5, 8)
+    assert builtin["padova-2012"].network.allreduce == "master"
+    assert builtin["laptop"].nodes.count == 1
+    speeds = [builtin[name].network.between for name in ("ethernet-1g", "ethernet-25g", "infiniband-hdr")]
     assert [link.bandwidth for link in speeds if link] == sorted(link.bandwidth for link in speeds if link)
     assert [link.latency for link in speeds if link] == sorted((link.latency for link in speeds if link), reverse=True)
 
 
-def test_based_on_another(tmp_path: Path) -> None:
+def test_based_on_inherits_and_overrides_another_cluster(tmp_path: Path) -> None:
     (tmp_path / "base.toml").write_text('based_on = "ethernet-1g"\nname = "base"\n[nodes]\ncount = 7\n')
-    path = tmp_path / "ours.toml"
+    path = tmp_path / "derived.toml"
     path.write_text(
-        'based_on = "base.toml"\nname = "ours"\n[network.between]\nlatency = 1.5\n[[compute]]\nflop_per_second = 5\n'
+        'based_on = "base.toml"\nname = "derived"\n[network.between]\nlatency = 1.5\n[[compute]]\nflop_per_second = 5\n'
     )
-    below, ours = load_cluster("ethernet-1g"), load_cluster(str(path))
-    assert (ours.name, ours.nodes.count, ours.nodes.cores) == ("ours", 7, below.nodes.cores)
-    assert below.network.between is not None
-    assert ours.network.between == Link(1.5, below.network.between.bandwidth)
-    assert ours.compute == (Speed(5.0),)  # lists of tables replace
+    base, derived = load_cluster("ethernet-1g"), load_cluster(str(path))
+    assert (derived.name, derived.nodes.count, derived.nodes.cores) == ("derived", 7, base.nodes.cores)
+    assert base.network.between is not None
+    assert derived.network.between == Link(1.5, base.network.between.bandwidth)
+    assert derived.compute == (Speed(5.0),)  # arrays of tables are replaced, not merged
 
 
-WHOLE = """
+MINIMAL_CLUSTER = """
 name = "c"
 [nodes]
 count = 1
@@ -127,7 +127,7 @@ flop_per_second = 1
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "words"),
+    ("old", "new", "fragments"),
     [
         ("cores = 2", "coers = 2", ["[nodes]", "coers", "did you mean 'cores'?"]),
         ("cores = 2", "", ["[nodes]", "has no cores"]),
@@ -149,48 +149,50 @@ flop_per_second = 1
         ("cores = 2", "cores = 2\n[augmentation]\npixels_per_second = 0", ["augmentation", "more than 0"]),
     ],
 )
-def test_mistakes(old: str, new: str, words: list[str], tmp_path: Path) -> None:
+def test_invalid_cluster_file_raises_one_line_error_naming_the_problem(
+    old: str, new: str, fragments: list[str], tmp_path: Path
+) -> None:
     path = tmp_path / "file.toml"
-    path.write_text(WHOLE)
+    path.write_text(MINIMAL_CLUSTER)
     assert load_cluster(str(path)).nodes == Nodes(1, 2)
-    path.write_text(WHOLE.replace(old, new))
+    path.write_text(MINIMAL_CLUSTER.replace(old, new))
     with pytest.raises(UsageError) as caught:
         load_cluster(str(path))
-    said = str(caught.value)
-    assert "\n" not in said
-    for word in words:
-        assert word in said, said
+    message = str(caught.value)
+    assert "\n" not in message
+    for fragment in fragments:
+        assert fragment in message, message
 
 
-def test_what_was_kept_of_a_cluster_is_read_and_not_compared_as_text(tmp_path: Path) -> None:
-    """An option that a later version adds is missing in earlier files; and it may tell people something else."""
+def test_saved_cluster_is_compared_by_value_not_as_text(tmp_path: Path) -> None:
+    """Older files lack options that were added later, and the `about` text may have changed."""
     cluster, path = load_cluster("ethernet-1g"), tmp_path / "cluster.toml"
     text = to_toml(cluster)
     without = text.replace("detection = 0.02\n", "").replace("retries = 6\n", "")
     assert len(without) == len(text) - len("detection = 0.02\nretries = 6\n")
     same, other = replace(cluster, about="", detection=0.02), replace(cluster, detection=0.03)
-    for kept in (text, without):
-        path.write_text(kept, encoding="utf-8")
+    for saved in (text, without):
+        path.write_text(saved, encoding="utf-8")
         assert matches_saved_cluster(same, path)
         assert not matches_saved_cluster(other, path)
-    lists = Nodes(64, 16, [1, 8, 16], [1.0, 1.1, 1.25])  # type: ignore[arg-type] # as a program may give them
+    lists = Nodes(64, 16, [1, 8, 16], [1.0, 1.1, 1.25])  # type: ignore[arg-type] # user code may pass lists
     assert matches_saved_cluster(replace(cluster, nodes=lists), path)
 
 
-def test_a_price_that_a_kept_cluster_had_not_matters_where_pictures_are_augmented(tmp_path: Path) -> None:
-    """Files of earlier versions have none, and their runs augmented nothing."""
+def test_saved_cluster_without_augmentation_speed_matches_only_unaugmented_runs(tmp_path: Path) -> None:
+    """Files of earlier versions have no augmentation speed, and their runs did not augment."""
     path, before = tmp_path / "cluster.toml", replace(load_cluster("laptop"), augmentation=None)
     path.write_text(to_toml(before), encoding="utf-8")
     assert "augmentation" not in path.read_text(encoding="utf-8")
     assert load_cluster(str(path)) == before
-    priced = replace(before, augmentation=AugmentationSpeed(1e8))
-    assert matches_saved_cluster(priced, path, augmented=False)
-    assert not matches_saved_cluster(priced, path)
-    assert not matches_saved_cluster(replace(priced, detection=0.5), path, augmented=False)
+    with_speed = replace(before, augmentation=AugmentationSpeed(1e8))
+    assert matches_saved_cluster(with_speed, path, augmented=False)
+    assert not matches_saved_cluster(with_speed, path)
+    assert not matches_saved_cluster(replace(with_speed, detection=0.5), path, augmented=False)
 
 
 @pytest.mark.parametrize("content", [b"name = ", b"\xff", b'name = "c"', b"nodes = 3", b"colour = 1"])
-def test_a_damaged_file_of_an_earlier_start(content: bytes, tmp_path: Path) -> None:
+def test_damaged_saved_cluster_raises_checkpoint_error(content: bytes, tmp_path: Path) -> None:
     path = tmp_path / "cluster.toml"
     path.write_bytes(content)
     with pytest.raises(CheckpointError) as caught:
@@ -198,22 +200,22 @@ def test_a_damaged_file_of_an_earlier_start(content: bytes, tmp_path: Path) -> N
     assert str(caught.value) == f"{path} cannot be read: begin anew in another folder, or delete {tmp_path}."
 
 
-def test_a_circle(tmp_path: Path) -> None:
+def test_cyclic_based_on_raises_usage_error(tmp_path: Path) -> None:
     for name, other in (("a", "b"), ("b", "a")):
         (tmp_path / f"{name}.toml").write_text(f'based_on = "{other}.toml"\n')
     with pytest.raises(UsageError, match="based on"):
         load_cluster(str(tmp_path / "a.toml"))
 
 
-def test_no_such_file(tmp_path: Path) -> None:
+def test_missing_file_or_unknown_cluster_name_raises_usage_error(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"none\.toml"):
         load_cluster(str(tmp_path / "none.toml"))
     with pytest.raises(UsageError, match="did you mean 'ethernet-1g'"):
         load_cluster("ethernet-1gb")
 
 
-def test_files_as_windows_saves_them(tmp_path: Path) -> None:
+def test_cluster_files_with_windows_encodings_and_line_endings_load(tmp_path: Path) -> None:
     (tmp_path / "BASE.TOML").write_bytes('based_on = "laptop"\r\nname = "Büro"\r\n'.encode("utf-16"))
-    (tmp_path / "ours.Toml").write_bytes('based_on = "BASE.TOML"\r\n[nodes]\r\ncount = 7\r\n'.encode("utf-8-sig"))
-    cluster = load_cluster(str(tmp_path / "ours.Toml"))
+    (tmp_path / "derived.Toml").write_bytes('based_on = "BASE.TOML"\r\n[nodes]\r\ncount = 7\r\n'.encode("utf-8-sig"))
+    cluster = load_cluster(str(tmp_path / "derived.Toml"))
     assert (cluster.name, cluster.nodes.count) == ("Büro", 7)

@@ -1,4 +1,4 @@
-"""What --model describes."""
+"""Parsing of `--model` strings."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from anabranch.training.config.schema import ModelOptions
 
 
 @pytest.mark.parametrize(
-    ("text", "found", "layered"),
+    ("text", "expected", "built_in"),
     [
         ("dbn", ModelDescription("dbn"), True),
         ("mlp:8-4-3", ModelDescription("mlp", (8, 4, 3)), True),
@@ -16,13 +16,13 @@ from anabranch.training.config.schema import ModelOptions
         ("python:Sequential", ModelDescription("object", name="Sequential"), False),
     ],
 )
-def test_a_text_and_what_it_says(text: str, found: ModelDescription, layered: bool) -> None:
-    assert ModelDescription.parse(text) == ModelOptions(text).description == found
-    assert (str(found), found.is_built_in) == (text, layered)
+def test_model_string_is_parsed_and_formatted_back(text: str, expected: ModelDescription, built_in: bool) -> None:
+    assert ModelDescription.parse(text) == ModelOptions(text).description == expected
+    assert (str(expected), expected.is_built_in) == (text, built_in)
 
 
 @pytest.mark.parametrize(
-    ("text", "sentence"),
+    ("text", "message"),
     [
         ("mpl:8-4-3", "unknown model 'mpl': did you mean 'mlp'"),
         ("dbn:8", "'dbn:8' is no list of layer sizes"),
@@ -33,6 +33,6 @@ def test_a_text_and_what_it_says(text: str, found: ModelDescription, layered: bo
         ("dbn:8-1234567890", "has a layer of more than 999,999,999 units"),
     ],
 )
-def test_what_describes_no_model(text: str, sentence: str) -> None:
-    with pytest.raises(UsageError, match=sentence):
+def test_invalid_model_string_raises_usage_error(text: str, message: str) -> None:
+    with pytest.raises(UsageError, match=message):
         ModelDescription.parse(text)

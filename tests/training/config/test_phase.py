@@ -1,4 +1,4 @@
-"""What training and fine-tuning say alike: read from either table, settled, and written back."""
+"""Options that training and fine-tuning have in common: reading, resolving defaults and writing back."""
 
 from typing import Any
 
@@ -15,49 +15,59 @@ from anabranch.training.config.tables import apply_tables
 
 
 @pytest.mark.parametrize(
-    ("strategy", "momentum", "early", "found"),
+    ("strategy", "momentum", "early", "expected"),
     [
         ("averaging", None, None, (0.9, 0.5)),
-        ("averaging", 0.0, None, (0.0, 0.0)),  # plain descent from the first epoch on
+        ("averaging", 0.0, None, (0.0, 0.0)),  # plain SGD from the first epoch
         ("averaging", 0.3, None, (0.3, 0.3)),
         ("averaging", 0.8, None, (0.8, 0.5)),
         ("averaging", 0.0, 0.4, (0.0, 0.4)),
         ("averaging", None, 0.0, (0.9, 0.0)),
         ("downpour", None, None, (0.0, 0.0)),
         ("downpour", 0.9, None, (0.9, 0.5)),
-        ("sandblaster", None, None, (0.5, 0.5)),  # 0.9 throws its warm start where no search finds back from
+        ("sandblaster", None, None, (0.5, 0.5)),  # with 0.9 the line search cannot recover from the warm start
     ],
 )
-def test_momenta_that_are_left_open(
-    strategy: str, momentum: float | None, early: float | None, found: tuple[float, float]
+def test_default_momentum_depends_on_strategy_and_explicit_values(
+    strategy: str, momentum: float | None, early: float | None, expected: tuple[float, float]
 ) -> None:
     training = TrainingOptions(momentum=momentum, early_momentum=early)
-    made = resolve_defaults(Config(parallel=ParallelOptions(strategy=strategy), training=training), 1000).training
-    assert (made.momentum, made.early_momentum) == found
+    resolved = resolve_defaults(Config(parallel=ParallelOptions(strategy=strategy), training=training), 1000).training
+    assert (resolved.momentum, resolved.early_momentum) == expected
 
 
-def test_other_rules_than_sgd_have_no_momentum() -> None:
+def test_default_momentum_is_zero_for_optimizers_other_than_sgd() -> None:
     config = Config(training=TrainingOptions(optimizer="adam"))
-    made = resolve_defaults(config, 1000)
-    assert (made.training.momentum, made.training.early_momentum, made.finetuning.finetune_momentum) == (0, 0, 0.9)
-    made = resolve_defaults(Config(finetuning=FineTuningOptions(finetune_optimizer="adagrad")), 1000)
-    assert (made.training.momentum, made.training.early_momentum, made.finetuning.finetune_momentum) == (0.9, 0.5, 0)
+    resolved = resolve_defaults(config, 1000)
+    assert (resolved.training.momentum, resolved.training.early_momentum, resolved.finetuning.finetune_momentum) == (
+        0,
+        0,
+        0.9,
+    )
+    resolved = resolve_defaults(Config(finetuning=FineTuningOptions(finetune_optimizer="adagrad")), 1000)
+    assert (resolved.training.momentum, resolved.training.early_momentum, resolved.finetuning.finetune_momentum) == (
+        0.9,
+        0.5,
+        0,
+    )
 
 
 @pytest.mark.parametrize(
-    ("examples", "asked", "found"),
+    ("examples", "options", "expected"),
     [
         (64_000, {}, (100, 100)),
-        (6400, {}, (25, 25)),  # 64 steps an epoch on each of four workers
+        (6400, {}, (25, 25)),  # 64 steps per epoch on each of four workers
         (6400, {"finetune_workers": "one"}, (25, 100)),
         (6400, {"finetune_batch_size": 7}, (25, 7)),
     ],
 )
-def test_batch_sizes_that_are_left_open(examples: int, asked: dict[str, Any], found: tuple[int, int]) -> None:
-    made = resolve_defaults(
-        Config(parallel=ParallelOptions(workers=4), finetuning=FineTuningOptions(**asked)), examples
+def test_default_batch_sizes_depend_on_examples_per_worker(
+    examples: int, options: dict[str, Any], expected: tuple[int, int]
+) -> None:
+    resolved = resolve_defaults(
+        Config(parallel=ParallelOptions(workers=4), finetuning=FineTuningOptions(**options)), examples
     )
-    assert (made.training.batch_size, made.finetuning.finetune_batch_size) == found
+    assert (resolved.training.batch_size, resolved.finetuning.finetune_batch_size) == expected
 
 
 @pytest.mark.parametrize(
@@ -69,22 +79,22 @@ def test_batch_sizes_that_are_left_open(examples: int, asked: dict[str, Any], fo
         (1280, 1, 20),
         (1279, 1, 20),  # not 19
         (455, 1, 20),
-        (455, 2, 10),  # 20 of both together
+        (455, 2, 10),  # 20 across both workers
         (160, 1, 20),
         (120, 1, 15),  # an eighth
         (120, 4, 3),
         (16, 1, 2),
         (9, 1, 2),
-        (3, 2, 1),  # no more than a worker has
+        (3, 2, 1),  # at most a worker's shard
         (1, 1, 1),
     ],
 )
-def test_minibatches_of_few_examples(examples: int, workers: int, batch: int) -> None:
+def test_default_batch_size_shrinks_for_small_datasets(examples: int, workers: int, batch: int) -> None:
     assert default_batch_size(examples, workers) == batch
 
 
-def test_minibatches_of_release_0_1_0() -> None:
-    """A run that began there may still have to choose them: the rest of a sweep."""
+def test_runs_from_release_0_1_0_keep_its_default_batch_sizes() -> None:
+    """A sweep started with that release may have remaining runs that still need defaults."""
     assert [default_batch_size(examples, 1, translate_rules(1)) for examples in (455, 120, 3, 6400)] == [7, 2, 2, 100]
     config = apply_tables(Config(), {"run": {"rules": 1}}, "test")
     assert resolve_defaults(config, 455).training.batch_size == 7
@@ -102,7 +112,7 @@ PHASE = {
 }
 
 
-def test_both_tables_say_the_same_with_and_without_the_prefix() -> None:
+def test_training_and_finetune_prefixed_options_give_the_same_phase_settings() -> None:
     tables = {"training": PHASE, "finetuning": {f"finetune_{name}": value for name, value in PHASE.items()}}
     config = apply_tables(Config(), tables, "a test")
     training, tuning = PhaseOptions.of(config.training), PhaseOptions.of(config.finetuning)
@@ -114,7 +124,7 @@ def test_both_tables_say_the_same_with_and_without_the_prefix() -> None:
     assert tuning.apply_to(FineTuningOptions()) == config.finetuning
 
 
-def test_what_is_still_open_makes_no_rule() -> None:
+def test_unresolved_phase_options_raise_on_optimizer_or_batch_access() -> None:
     phase = PhaseOptions.of(TrainingOptions())
     assert phase.stopping == FixedEpochs(20)
     with pytest.raises(ValueError, match="still open: decide it first"):
@@ -123,8 +133,8 @@ def test_what_is_still_open_makes_no_rule() -> None:
         _ = phase.batch
 
 
-@pytest.mark.parametrize("watching", [{"patience": 2}, {"keep": "best"}])
-def test_one_error_alone_is_watched(watching: dict[str, Any]) -> None:
-    phase = PhaseOptions.of(apply_tables(Config(), {"training": {"stop": "convergence"} | watching}, "test").training)
+@pytest.mark.parametrize("options", [{"patience": 2}, {"keep": "best"}])
+def test_convergence_stop_cannot_be_combined_with_patience_or_keep_best(options: dict[str, Any]) -> None:
+    phase = PhaseOptions.of(apply_tables(Config(), {"training": {"stop": "convergence"} | options}, "test").training)
     with pytest.raises(UsageError, match=r"--stop convergence watches the error of training, .*: choose one"):
         _ = phase.stopping

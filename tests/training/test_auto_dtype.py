@@ -1,4 +1,4 @@
-"""`--dtype auto` decides by rates; only the rates themselves depend on the machine."""
+"""`--dtype auto` chooses the precision from measured matmul rates."""
 
 import pytest
 
@@ -18,41 +18,41 @@ from anabranch.utils.status import printing_status
         (MatmulRates(float32=73.0, bfloat16=2.7), "float32"),
     ],
 )
-def test_bfloat16_must_be_worth_it(rates: MatmulRates, choice: Precision) -> None:
+def test_auto_dtype_picks_bfloat16_only_if_30_percent_faster(rates: MatmulRates, choice: Precision) -> None:
     assert rates.choice == choice
 
 
-def test_the_decision_is_said_with_its_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_auto_dtype_logs_its_choice_and_the_measured_rates(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(device, "measure_matmul_rates", lambda: MatmulRates(95.4, 202.8))
-    said: list[str] = []
-    with printing_status(said.append):
+    lines: list[str] = []
+    with printing_status(lines.append):
         assert resolve_cpu_precision("auto") == "bf16-mixed"
-    assert said == ["dtype auto: bf16-mixed (matrix products: bfloat16 203, float32 95 GFLOP/s)"]
-    assert len(said[0]) <= 80
+    assert lines == ["dtype auto: bf16-mixed (matrix products: bfloat16 203, float32 95 GFLOP/s)"]
+    assert len(lines[0]) <= 80
 
 
-@pytest.mark.parametrize("asked", ["float32", "bf16-mixed", "float64"])
-def test_what_was_asked_for_is_not_measured(asked: Precision, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("requested", ["float32", "bf16-mixed", "float64"])
+def test_explicit_dtype_skips_the_measurement(requested: Precision, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(device, "measure_matmul_rates", lambda: 1 / 0)
-    said: list[str] = []
-    with printing_status(said.append):
-        assert resolve_cpu_precision(asked) == asked
-    assert said == []
+    lines: list[str] = []
+    with printing_status(lines.append):
+        assert resolve_cpu_precision(requested) == requested
+    assert lines == []
 
 
-def test_rates_are_the_flop_over_the_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_matmul_rates_are_flops_divided_by_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(device, "median_seconds", lambda runs, budget: [0.002, 0.001])
     rates = measure_matmul_rates()
     assert (rates.float32, rates.bfloat16) == pytest.approx((49.0, 98.0))  # 2 · 125 · 784 · 500 FLOP
 
 
-def test_this_machine_has_rates() -> None:
+def test_measured_matmul_rates_are_positive() -> None:
     rates = measure_matmul_rates()
     assert min(rates.float32, rates.bfloat16) > 0
     assert rates.choice in ("float32", "bf16-mixed")
 
 
-def test_options_have_a_precision_once_it_is_decided() -> None:
+def test_precision_property_raises_while_dtype_is_auto() -> None:
     assert TrainingOptions(dtype="float64").precision == "float64"
     with pytest.raises(ValueError, match="dtype is still auto"):
         _ = TrainingOptions(dtype="auto").precision

@@ -1,4 +1,4 @@
-"""What a run leaves to be looked at: shapes, bytes, identities, and what is left out."""
+"""Images and evaluation files that a run writes for its HTML report."""
 
 import json
 from pathlib import Path
@@ -35,9 +35,9 @@ def dbn() -> DBN:
     return DBN([64, 20, 10], std=0.3, generator=torch.Generator().manual_seed(0))
 
 
-def test_the_files_of_a_dbn_with_a_classifier(dataset: Dataset, dbn: DBN, tmp_path: Path) -> None:
-    found = evaluate_classifier(dbn.classifier(10), dataset.test.chunks(100))
-    write_report_assets(RunDirectory(tmp_path), dataset, dbn, found, torch.float32, 0)
+def test_dbn_with_classifier_writes_images_and_evaluation_json(dataset: Dataset, dbn: DBN, tmp_path: Path) -> None:
+    result = evaluate_classifier(dbn.classifier(10), dataset.test.chunks(100))
+    write_report_assets(RunDirectory(tmp_path), dataset, dbn, result, torch.float32, 0)
     images = load_file(tmp_path / "pictures.safetensors")
     assert set(images) == {
         "mistakes", "originals", "reconstructions.1", "reconstructions.2", "samples.1", "samples.2"
@@ -52,7 +52,7 @@ def test_the_files_of_a_dbn_with_a_classifier(dataset: Dataset, dbn: DBN, tmp_pa
     assert torch.equal(images["mistakes"][0], pixels.to(torch.uint8))
 
 
-def test_the_same_seed_gives_the_same_bytes(dataset: Dataset, dbn: DBN, tmp_path: Path) -> None:
+def test_image_file_is_byte_identical_for_the_same_seed(dataset: Dataset, dbn: DBN, tmp_path: Path) -> None:
     for name, seed in (("a", 0), ("b", 0), ("c", 1)):
         (tmp_path / name).mkdir()
         write_report_assets(RunDirectory(tmp_path / name), dataset, dbn, None, torch.float32, seed)
@@ -60,7 +60,7 @@ def test_the_same_seed_gives_the_same_bytes(dataset: Dataset, dbn: DBN, tmp_path
     assert a == b != c
 
 
-def test_reconstructions_are_the_network_s_own(dataset: Dataset, dbn: DBN) -> None:
+def test_reconstruction_images_match_the_dbn_reconstructions(dataset: Dataset, dbn: DBN) -> None:
     x = dataset.test.take(torch.arange(5)).x
     images = make_layer_images(dbn, x, 0)
     assert torch.equal(images["reconstructions.2"], dbn.reconstruct(x))
@@ -68,29 +68,29 @@ def test_reconstructions_are_the_network_s_own(dataset: Dataset, dbn: DBN) -> No
     assert all(float(image.min()) >= 0 and float(image.max()) <= 1 for image in images.values())
 
 
-def test_samples_of_a_layer_that_is_sure_are_what_it_is_sure_of() -> None:
+def test_samples_of_a_saturated_rbm_follow_its_visible_biases() -> None:
     dbn = DBN([4, 3], std=0.0)
     dbn.layers[0].visible_bias.copy_(torch.tensor([50.0, -50.0, 50.0, -50.0]))
     sampled = make_layer_images(dbn, torch.rand(2, 4, generator=torch.Generator().manual_seed(0)), 0)["samples.1"]
     assert sampled.round().tolist() == [[1.0, 0.0, 1.0, 0.0]] * 2
 
 
-def test_autoencoders_are_not_sampled_from() -> None:
+def test_disabling_sampling_returns_only_reconstructions() -> None:
     dbn = DBN([4, 3, 2], std=0.1)
     x = torch.rand(2, 4, generator=torch.Generator().manual_seed(0))
-    found, whole = make_layer_images(dbn, x, 0, sampled=False), make_layer_images(dbn, x, 0)
-    assert sorted(found) == ["reconstructions.1", "reconstructions.2"]
-    assert all(torch.equal(found[name], whole[name]) for name in found)
+    unsampled, sampled = make_layer_images(dbn, x, 0, sampled=False), make_layer_images(dbn, x, 0)
+    assert sorted(unsampled) == ["reconstructions.1", "reconstructions.2"]
+    assert all(torch.equal(unsampled[name], sampled[name]) for name in unsampled)
 
 
-def test_bytes_of_probabilities_and_of_other_values() -> None:
+def test_values_are_scaled_from_the_display_range_to_uint8() -> None:
     assert get_display_range(torch.tensor([0.2, 0.7])) == (0.0, 1.0)
     assert get_display_range(torch.tensor([-2.0, 6.0])) == (-2.0, 6.0)
     scaled = to_uint8_images({"x": torch.tensor([[-2.0, 2.0, 6.0, 99.0]])}, (2, 2), (-2.0, 6.0))["x"]
     assert scaled.tolist() == [[[0, 128], [255, 255]]]
 
 
-def test_pictures_in_colour(tmp_path: Path) -> None:
+def test_color_images_are_stored_channels_last(tmp_path: Path) -> None:
     x = np.zeros((10, 3, 4, 5), np.uint8)
     x[:, 1] = 200  # green
     np.savez(tmp_path / "a.npz", x=x, y=np.arange(10) % 2)
@@ -102,7 +102,7 @@ def test_pictures_in_colour(tmp_path: Path) -> None:
     assert originals[1, 3, 4].tolist() == [0, 200, 0]
 
 
-def test_pixels_with_a_scale_of_their_own_are_shown_as_they_were_stored(dataset: Dataset, tmp_path: Path) -> None:
+def test_standardized_inputs_are_shown_with_their_original_pixel_values(dataset: Dataset, tmp_path: Path) -> None:
     for scale in ("auto", "standard"):
         (tmp_path / scale).mkdir()
         write_report_assets(
@@ -114,8 +114,8 @@ def test_pixels_with_a_scale_of_their_own_are_shown_as_they_were_stored(dataset:
     assert (plain.int() - standard.int()).abs().max() <= 1
 
 
-def test_the_first_layer_of_a_network_is_its_own_first(dataset: Dataset, tmp_path: Path) -> None:
-    """Not that of the alphabet, in which its tensors lie in the file."""
+def test_report_shows_the_first_layer_in_module_order_not_alphabetical_order(dataset: Dataset, tmp_path: Path) -> None:
+    """The safetensors file stores its tensors in alphabetical order."""
 
     class Named(nn.Module):
         def __init__(self) -> None:
@@ -126,8 +126,8 @@ def test_the_first_layer_of_a_network_is_its_own_first(dataset: Dataset, tmp_pat
             return cast(torch.Tensor, self.head(self.act(self.lower(x))))
 
     network = Named()
-    found = evaluate_classifier(network, dataset.test.chunks(100))
-    write_report_assets(RunDirectory(tmp_path), dataset, network, found, torch.float32, 0)
+    result = evaluate_classifier(network, dataset.test.chunks(100))
+    write_report_assets(RunDirectory(tmp_path), dataset, network, result, torch.float32, 0)
     tensors = {f"network.{name}": tensor for name, tensor in network.state_dict().items()}
     (tmp_path / "model.safetensors").write_bytes(save(tensors))
     evaluation = json.loads((tmp_path / "evaluation.json").read_text())
@@ -135,9 +135,9 @@ def test_the_first_layer_of_a_network_is_its_own_first(dataset: Dataset, tmp_pat
     assert np.array_equal(first, network.lower.weight.detach().numpy())
 
 
-def test_examples_that_are_no_images_leave_their_counts_alone(dataset: Dataset, tmp_path: Path) -> None:
+def test_tabular_data_writes_evaluation_json_but_no_images(dataset: Dataset, tmp_path: Path) -> None:
     shapeless = Dataset("table", dataset.train, dataset.test, dataset.classes)
-    found = evaluate_classifier(nn.Linear(64, 10), shapeless.test.chunks(100))
-    write_report_assets(RunDirectory(tmp_path), shapeless, nn.Linear(64, 10), found, torch.float32, 0)
+    result = evaluate_classifier(nn.Linear(64, 10), shapeless.test.chunks(100))
+    write_report_assets(RunDirectory(tmp_path), shapeless, nn.Linear(64, 10), result, torch.float32, 0)
     assert [path.name for path in tmp_path.iterdir()] == ["evaluation.json"]
     assert json.loads((tmp_path / "evaluation.json").read_text())["image_shape"] is None

@@ -1,4 +1,4 @@
-"""Pictures are whole files with the same bytes for the same input, and say what they leave out."""
+"""Sweep and timeline plots: valid, reproducible files that state any truncation."""
 
 import subprocess
 import sys
@@ -16,17 +16,17 @@ from anabranch.simulation.plots import describe_truncation, draw_sweep, draw_tim
 from anabranch.simulation.sweep import add_speed_ups
 
 
-def made(counts: Sequence[int], error: float | None = 0.02, broken: Sequence[int] = ()) -> list[dict[str, Any]]:
+def make_rows(counts: Sequence[int], error: float | None = 0.02, failed: Sequence[int] = ()) -> list[dict[str, Any]]:
     rows = [
         {
             "workers": n,
-            "seconds_per_epoch": None if n in broken else 8.0 / n,
-            "computing": None if n in broken else 0.5,
-            "waiting": None if n in broken else 0.2,
-            "communicating": None if n in broken else 0.3,
+            "seconds_per_epoch": None if n in failed else 8.0 / n,
+            "computing": None if n in failed else 0.5,
+            "waiting": None if n in failed else 0.2,
+            "communicating": None if n in failed else 0.3,
             "test_error": error,
             "oversubscribed": n > 4,
-            "outcome": "rank 3 was lost at 12.3 s" if n in broken else "finished",
+            "outcome": "rank 3 was lost at 12.3 s" if n in failed else "finished",
         }
         for n in counts
     ]
@@ -48,8 +48,8 @@ def size_of(path: Path) -> tuple[int, int]:
 
 
 @pytest.mark.slow
-def test_a_sweep_is_a_png_and_an_svg_with_its_labels(tmp_path: Path) -> None:
-    png, svg = draw_sweep(made([1, 2, 4, 8]), "a $title$", tmp_path / "sweep.of.8")
+def test_sweep_plot_is_written_as_labeled_png_and_svg(tmp_path: Path) -> None:
+    png, svg = draw_sweep(make_rows([1, 2, 4, 8]), "a $title$", tmp_path / "sweep.of.8")
     assert [png.name, svg.name] == ["sweep.of.8.png", "sweep.of.8.svg"]
     assert size_of(png) == (1650, 990)
     text = svg.read_text()
@@ -60,11 +60,11 @@ def test_a_sweep_is_a_png_and_an_svg_with_its_labels(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("draw", ["sweep", "timeline"])
-def test_equal_input_makes_equal_bytes(tmp_path: Path, draw: str) -> None:
+def test_plots_of_equal_input_are_byte_identical(tmp_path: Path, draw: str) -> None:
     files = []
     for name in ("a", "b"):
         if draw == "sweep":
-            files.append(draw_sweep(made([1, 2]), "title", tmp_path / name))
+            files.append(draw_sweep(make_rows([1, 2]), "title", tmp_path / name))
         else:
             files.append(draw_timeline(SPANS, 2, "title", tmp_path / name))
     for first, second in zip(*files, strict=True):
@@ -74,9 +74,11 @@ def test_equal_input_makes_equal_bytes(tmp_path: Path, draw: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("rows", "unknown"),
-    [(made([8]), 1), (made([1, 2, 4], broken=[2]), 0), (made([4, 8], broken=[4, 8], error=None), 3)],
+    [(make_rows([8]), 1), (make_rows([1, 2, 4], failed=[2]), 0), (make_rows([4, 8], failed=[4, 8], error=None), 3)],
 )
-def test_one_row_and_broken_rows_are_drawn(tmp_path: Path, rows: list[dict[str, Any]], unknown: int) -> None:
+def test_sweep_plot_handles_a_single_row_and_failed_runs(
+    tmp_path: Path, rows: list[dict[str, Any]], unknown: int
+) -> None:
     _, svg = draw_sweep(rows, "title", tmp_path / "sweep")
     text = svg.read_text()
     assert text.count(">not known<") == unknown
@@ -85,15 +87,15 @@ def test_one_row_and_broken_rows_are_drawn(tmp_path: Path, rows: list[dict[str, 
 
 
 @pytest.mark.slow
-def test_many_broken_rows_are_counted(tmp_path: Path) -> None:
+def test_sweep_plot_lists_three_failed_runs_and_counts_the_rest(tmp_path: Path) -> None:
     counts = range(2, 12)
-    _, svg = draw_sweep(made([1, *counts], broken=counts), "title", tmp_path / "sweep")
+    _, svg = draw_sweep(make_rows([1, *counts], failed=counts), "title", tmp_path / "sweep")
     text = svg.read_text()
-    assert text.count("rank 3 was lost") == 3  # after the base of the speed-ups and the hollow points
+    assert text.count("rank 3 was lost") == 3  # two other captions come first
     assert "and 7 more that did not finish" in text
 
 
-def test_a_timeline_shows_all_it_has_room_for(tmp_path: Path) -> None:
+def test_short_timeline_is_drawn_without_truncation(tmp_path: Path) -> None:
     png, svg = draw_timeline(SPANS, 2, "two ranks", tmp_path / "timeline")
     width, height = size_of(png)
     assert (width, height > 200) == (1650, True)
@@ -103,7 +105,7 @@ def test_a_timeline_shows_all_it_has_room_for(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_timeline_says_what_it_leaves_out(tmp_path: Path) -> None:
+def test_long_timeline_states_the_ranks_and_time_range_shown(tmp_path: Path) -> None:
     spans = [
         Span(rank, kind, "", 2.0 * step + at, 2.0 * step + at + 1.0)
         for step in range(100)
@@ -112,18 +114,18 @@ def test_a_timeline_says_what_it_leaves_out(tmp_path: Path) -> None:
     ]
     _, svg = draw_timeline(spans, 40, "many", tmp_path / "timeline")
     text = svg.read_text()
-    # 32 ranks begin 32 bars a second: bar 3000 begins in second 93.
+    # 32 ranks start 32 bars per second, so bar 3000 starts in second 93.
     assert "ranks 0 to 31 of 40, the first 93.0 s of 200 s" in text
     assert ">31</text>" in text
     assert ">32</text>" not in text
 
 
-def test_a_world_without_spans_has_a_timeline(tmp_path: Path) -> None:
+def test_timeline_without_spans_can_be_drawn(tmp_path: Path) -> None:
     png, _ = draw_timeline([], 2, "nothing", tmp_path / "timeline")
     assert size_of(png)[0] == 1650
 
 
-def test_neighbours_of_one_colour_are_one_bar() -> None:
+def test_adjacent_spans_of_the_same_rank_and_kind_are_merged() -> None:
     spans = [
         Span(0, "computing", "b", 1.0, 2.0),
         Span(0, "computing", "a", 0.0, 1.0),
@@ -134,7 +136,7 @@ def test_neighbours_of_one_colour_are_one_bar() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.sampled_from(KINDS), st.integers(1, 5)), max_size=30))
-def test_merging_keeps_the_time_of_each_kind(steps: list[tuple[int, Any, int]]) -> None:
+def test_merging_spans_preserves_the_total_time_of_each_kind(steps: list[tuple[int, Any, int]]) -> None:
     spans, clocks = [], [0.0] * 4
     for rank, kind, seconds in steps:
         spans.append(Span(rank, kind, "", clocks[rank], clocks[rank] + seconds))
@@ -144,7 +146,7 @@ def test_merging_keeps_the_time_of_each_kind(steps: list[tuple[int, Any, int]]) 
         assert before == after
 
 
-def test_a_beginning_is_cut_where_it_stops_being_complete() -> None:
+def test_truncation_ends_where_the_first_dropped_span_begins() -> None:
     spans = merge_spans(SPANS)
     assert truncate_spans(spans, 5) == (spans, 0.25)
     shown, until = truncate_spans(spans, 2)
@@ -154,7 +156,7 @@ def test_a_beginning_is_cut_where_it_stops_being_complete() -> None:
     assert describe_truncation(SPANS, 2, 0.25) == []
 
 
-def test_a_timeline_ends_where_spans_are_missing() -> None:
+def test_timeline_ends_where_span_recording_stopped() -> None:
     shown, until = truncate_spans(merge_spans(SPANS), 5, cut=0.15)
     assert until == 0.15
     assert [(s.rank, s.kind, s.end) for s in shown] == [(0, KINDS[0], 0.15), (1, KINDS[0], 0.1), (1, KINDS[1], 0.15)]
@@ -162,14 +164,14 @@ def test_a_timeline_ends_where_spans_are_missing() -> None:
 
 
 @pytest.mark.processes
-def test_matplotlib_is_loaded_when_something_is_drawn_and_no_sooner() -> None:
+def test_importing_plots_does_not_import_matplotlib() -> None:
     code = "import sys, anabranch.simulation.plots; sys.exit('matplotlib' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
 @pytest.mark.slow
-def test_a_sweep_with_stale_pushes_has_a_histogram(tmp_path: Path) -> None:
-    rows = [row | {"staleness": {"0": 1, "30": 3}} for row in made([2, 4])]
+def test_sweep_plot_shows_a_staleness_histogram(tmp_path: Path) -> None:
+    rows = [row | {"staleness": {"0": 1, "30": 3}} for row in make_rows([2, 4])]
     _, svg = draw_sweep(rows, "title", tmp_path / "sweep")
     text = svg.read_text()
     assert [label for label in ("versions late", "17–32", "4 workers") if f">{label}</text>" not in text] == []

@@ -1,4 +1,4 @@
-"""Where the parameters are, by what a trial has found."""
+"""Choosing between MPI windows and server ranks for the shared parameters."""
 
 import pytest
 
@@ -18,40 +18,42 @@ def lines():
 
 
 @pytest.mark.parametrize(
-    ("works", "server", "workers", "said"),
+    ("works", "server", "workers", "message"),
     [
         (True, "window", 3, "parameters in windows of the workers: it was quick"),
         (False, "ranks:1", 2, "parameters in the care of rank 0: it was quick"),
     ],
 )
-def test_the_trial_decides(
-    works: bool, server: str, workers: int, said: str, lines, monkeypatch: pytest.MonkeyPatch
+def test_one_sided_probe_selects_windows_or_a_server_rank(
+    works: bool, server: str, workers: int, message: str, lines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(world, "probe", lambda _: ProbeResult(works, "it was quick"))
     config = Config(parallel=ParallelOptions(strategy="downpour", workers=3))
 
     def program(comm: SimulatedCommunicator) -> tuple[str, int]:
-        made = resolve_server(config, comm).parallel
-        return made.server, made.workers
+        resolved = resolve_server(config, comm).parallel
+        return resolved.server, resolved.workers
 
     assert SimulatedWorld(3).run(program) == [(server, workers)] * 3
-    assert lines == [said] * 3
+    assert lines == [message] * 3
 
 
 @pytest.mark.parametrize(("strategy", "server"), [("downpour", "window"), ("averaging", "auto")])
-def test_what_is_named_or_needs_none_is_not_tried(strategy: str, server: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(world, "probe", lambda _: pytest.fail("it was tried"))
+def test_probe_is_skipped_for_explicit_server_or_synchronous_strategy(
+    strategy: str, server: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(world, "probe", lambda _: pytest.fail("the probe ran"))
     config = Config(parallel=ParallelOptions(strategy=strategy, workers=2, server=server))
     assert SimulatedWorld(2).run(lambda comm: resolve_server(config, comm)) == [config] * 2
 
 
-def test_it_says_why_no_trial_was_needed(lines) -> None:
+def test_strategy_that_requires_a_server_logs_the_reason(lines) -> None:
     config = Config(parallel=ParallelOptions(strategy="project-adam", workers=3))
     SimulatedWorld(3).run(lambda comm: resolve_server(config, comm))
     assert lines[0] == "parameters in the care of rank 0: the strategy, or one of its options, needs a server"
 
 
-def test_a_split_network_has_a_server_of_as_many_ranks() -> None:
-    config = Config().with_options(strategy="downpour", workers=2, split=2)
-    made = SimulatedWorld(6).run(lambda comm: resolve_server(config, comm))[0]
-    assert (made["server"], made["workers"], made.layout.ranks) == ("ranks:1", 2, 6)
+def test_model_parallel_server_has_as_many_ranks_as_a_worker() -> None:
+    config = Config().with_options(strategy="downpour", workers=2, model_parallel=2)
+    resolved = SimulatedWorld(6).run(lambda comm: resolve_server(config, comm))[0]
+    assert (resolved["server"], resolved["workers"], resolved.layout.ranks) == ("ranks:1", 2, 6)

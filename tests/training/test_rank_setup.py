@@ -1,4 +1,4 @@
-"""How ranks come to the same run, in a world of this process."""
+"""How ranks agree on errors and settings during setup, tested on simulated ranks."""
 
 from pathlib import Path
 
@@ -17,7 +17,7 @@ from anabranch.training.setup import set_up
 from anabranch.training.world import run_and_sync_errors
 
 
-def test_all_fail_by_the_sentence_of_the_first() -> None:
+def test_all_ranks_raise_the_error_of_the_lowest_failing_rank() -> None:
     def program(comm: SimulatedCommunicator) -> tuple[type, str, int]:
         def work() -> None:
             if comm.rank:
@@ -36,14 +36,16 @@ def test_all_fail_by_the_sentence_of_the_first() -> None:
     ]
 
 
-def test_without_a_failure_each_has_its_own_result() -> None:
+def test_run_and_sync_errors_returns_each_rank_result_on_success() -> None:
     assert SimulatedWorld(3).run(lambda comm: run_and_sync_errors(comm, lambda: comm.rank)) == [0, 1, 2]
 
 
-def test_the_first_rank_decides_and_the_others_follow(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_all_ranks_use_the_dtype_and_run_directory_chosen_by_rank_0(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.chdir(tmp_path)
     Path("by-0").mkdir()
-    part = Examples(torch.rand(90, 6), torch.arange(90) % 3)
+    examples = Examples(torch.rand(90, 6), torch.arange(90) % 3)
     config = apply_tables(Config(), {"training": {"dtype": "auto"}, "parallel": {"workers": 3, "threads": 1}}, "a test")
     monkeypatch.setattr(
         "anabranch.training.resolve.resolve_cpu_precision", lambda asked: "float64" if asked == "auto" else asked
@@ -53,7 +55,7 @@ def test_the_first_rank_decides_and_the_others_follow(monkeypatch: pytest.Monkey
     def program(comm: SimulatedCommunicator) -> tuple[str, Path]:
         def resolved(config: Config) -> ResolvedRun:
             loaded.append((comm.rank, config.training.dtype))
-            return resolve(config, Dataset("random", part, part, 3), 1)
+            return resolve(config, Dataset("random", examples, examples, 3), 1)
 
         run, folder = set_up(config, comm, resolved, lambda _: RunDirectory(Path(f"by-{comm.rank}")))
         return run.numerics.precision, folder.path

@@ -1,4 +1,4 @@
-"""Steps that take virtual time."""
+"""Objective wrappers that charge virtual time for each step."""
 
 import math
 
@@ -19,7 +19,7 @@ LOAD = Load("contrastive", parameters=38, flop=300, activities=16)
 SPEED = Speed(flop_per_second=100.0, activities_per_second=16.0, parameters_per_second=38.0, updates_per_second=19.0)
 
 
-def stage(workers: int = 2, stragglers: tuple[Straggling, ...] = (), **kinds: float) -> SimulationContext:
+def make_context(workers: int = 2, stragglers: tuple[Straggling, ...] = (), **kinds: float) -> SimulationContext:
     nodes, network = Nodes(1, 8), Network(Link(0.0, math.inf))
     cluster = Cluster("test", nodes, network, (SPEED,), stragglers=stragglers)
     return SimulationContext(cluster, workers, None, {"layer": LOAD}, "float32")
@@ -33,53 +33,56 @@ def patterns(count: int) -> Batch:
     return Batch(torch.rand(count, 4, generator=generator(2)).round())
 
 
-def test_a_step_costs_what_the_cluster_says() -> None:
-    """One second for the parameters, 3 + 1 for an example; a separate update takes two more."""
-    played = stage()
+def test_step_advances_the_virtual_clock_by_the_modeled_cost() -> None:
+    """The parameters take 1 s, each example 3 + 1 s, and an unfused update 2 s more."""
+    context = make_context()
 
     def program(comm: SimulatedCommunicator) -> list[float]:
-        objective = played.wrap_objective(rbm(), "layer", comm)
+        objective = context.wrap_objective(rbm(), "layer", comm)
         objective.start_epoch(0)
         objective.gradient(patterns(5))
         clocks = [comm.clock()]
         objective.descend(patterns(2), Rule().build(objective.weights))
         clocks.append(comm.clock())
-        objective.descend(patterns(2), Rule("adagrad").build(objective.weights))  # which no objective fuses
+        objective.descend(patterns(2), Rule("adagrad").build(objective.weights))  # no objective fuses Adagrad
         return [*clocks, comm.clock()]
 
-    world = played.make_world()
+    world = context.make_world()
     assert world.run(program) == [[23, 32, 43]] * 2
     assert world.ledger.accounts()[1].computing == 43
 
 
-def test_the_mathematics_is_the_objectives() -> None:
-    played, alone = stage(1), rbm()
+def test_wrapped_objective_computes_the_same_results_as_the_original() -> None:
+    context, reference = make_context(1), rbm()
 
     def program(comm: SimulatedCommunicator) -> None:
-        objective = played.wrap_objective(rbm(), "layer", comm)
-        optimizer, own = Rule(momentum=0.9).build(objective.weights), Rule(momentum=0.9).build(alone.weights)
+        objective = context.wrap_objective(rbm(), "layer", comm)
+        optimizer, reference_optimizer = (
+            Rule(momentum=0.9).build(objective.weights),
+            Rule(momentum=0.9).build(reference.weights),
+        )
         for epoch in range(2):
             objective.start_epoch(epoch)
-            alone.start_epoch(epoch)
-            assert objective.descend(patterns(8), optimizer) == alone.descend(patterns(8), own)
+            reference.start_epoch(epoch)
+            assert objective.descend(patterns(8), optimizer) == reference.descend(patterns(8), reference_optimizer)
             loss, gradient = objective.gradient(patterns(8))
-            expected, same = alone.gradient(patterns(8))
+            expected, expected_gradient = reference.gradient(patterns(8))
             assert loss == expected
-            assert torch.equal(gradient, same)
-        assert torch.equal(objective.weights, alone.weights)
-        assert objective.state().keys() == alone.state().keys()
+            assert torch.equal(gradient, expected_gradient)
+        assert torch.equal(objective.weights, reference.weights)
+        assert objective.state().keys() == reference.state().keys()
         assert objective.is_finite()
         objective.weights[0] = math.nan
         assert not objective.is_finite()
 
-    played.make_world().run(program)
+    context.make_world().run(program)
 
 
-def test_an_epochs_disturbances_depend_on_its_seed_alone() -> None:
-    played = stage(1, (Straggling("log-normal", sigma=0.5),))
+def test_straggler_delays_depend_only_on_the_epoch_seed() -> None:
+    context = make_context(1, (Straggling("log-normal", sigma=0.5),))
 
     def program(comm: SimulatedCommunicator) -> list[float]:
-        objective, times = played.wrap_objective(rbm(), "layer", comm), []
+        objective, times = context.wrap_objective(rbm(), "layer", comm), []
         for seed in (3, 4, 3):
             objective.start_epoch(seed)
             began = comm.clock()
@@ -88,16 +91,16 @@ def test_an_epochs_disturbances_depend_on_its_seed_alone() -> None:
             times.append(comm.clock() - began)
         return times
 
-    (first, other, again) = played.make_world().run(program)[0]
+    (first, other, again) = context.make_world().run(program)[0]
     assert first == pytest.approx(again)
     assert abs(first - other) > 1e-3
 
 
-def test_what_is_not_computed_costs_the_same() -> None:
-    played = stage(1)
+def test_timing_only_objective_charges_the_same_time_without_computing() -> None:
+    context = make_context(1)
 
     def program(comm: SimulatedCommunicator) -> float:
-        objective = played.wrap_objective(TimingOnlyObjective(38, torch.float32), "layer", comm)
+        objective = context.wrap_objective(TimingOnlyObjective(38, torch.float32), "layer", comm)
         assert isinstance(objective, ChargedObjective)
         objective.start_epoch(0)
         loss, gradient = objective.gradient(patterns(5))
@@ -108,4 +111,4 @@ def test_what_is_not_computed_costs_the_same() -> None:
         assert objective.state() == {}
         return comm.clock()
 
-    assert played.make_world().run(program) == [32]
+    assert context.make_world().run(program) == [32]

@@ -1,4 +1,4 @@
-"""Options that suit a model, from every place that may name one."""
+"""Model-specific defaults, whether the model is named on the command line or in a config file."""
 
 from pathlib import Path
 
@@ -14,24 +14,24 @@ def options(*arguments: str) -> Config:
 
 
 @pytest.mark.parametrize("model", ["cnn", "cnn:28x28-conv8@5-10", "cifar-quick"])
-def test_convolutional_networks_have_a_rate_and_schedule_of_their_own(model: str) -> None:
+def test_convolutional_models_get_cnn_training_defaults(model: str) -> None:
     assert options("--model", model).training == with_model_defaults(Config(), "cnn").training
     assert with_model_defaults(Config(), "cnn").training.schedule == "cosine"
 
 
-def test_what_is_said_counts(tmp_path: Path) -> None:
+def test_explicit_options_override_model_defaults(tmp_path: Path) -> None:
     (tmp_path / "own.toml").write_text('[model]\nmodel = "cnn"\n[training]\nlearning_rate = 0.3\n')
-    found = options("--config", str(tmp_path / "own.toml"), "--schedule", "linear").training
-    assert (found.learning_rate, found.schedule) == (0.3, "linear")
+    training = options("--config", str(tmp_path / "own.toml"), "--schedule", "linear").training
+    assert (training.learning_rate, training.schedule) == (0.3, "linear")
 
 
-def test_a_model_that_a_file_names_has_them_too(tmp_path: Path) -> None:
+def test_model_named_in_a_config_file_gets_its_defaults(tmp_path: Path) -> None:
     (tmp_path / "own.toml").write_text('[model]\nmodel = "lenet5"\n')
     assert options("--config", str(tmp_path / "own.toml")).training == with_model_defaults(Config(), "lenet5").training
 
 
 @pytest.mark.parametrize(("run", "rules"), [("", 1), ("rules = 2", 3), ("rules = 3", 3)])
-def test_the_file_of_a_run_goes_by_the_rules_of_its_time(tmp_path: Path, run: str, rules: int) -> None:
+def test_saved_run_config_keeps_the_defaults_version_of_its_release(tmp_path: Path, run: str, rules: int) -> None:
     groups = "".join(f"[{name}]\n" for name in ("data", "model", "parallel", "training", "finetuning", "run"))
     (tmp_path / "config.toml").write_text(f"{groups}{run}\n")
     assert options("--config", str(tmp_path / "config.toml")).run.rules == rules

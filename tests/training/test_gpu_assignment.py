@@ -1,4 +1,4 @@
-"""Which GPU is whose, as far as that can be told without one."""
+"""Assigning GPUs to processes, tested with mock GPUs."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -24,7 +24,7 @@ def config(device: Device) -> Config:
 
 
 @pytest.mark.parametrize("device", ["auto", "cuda"])
-def test_processes_of_a_machine_take_its_gpus_in_turn(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_ranks_are_assigned_gpus_round_robin(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
     taken: list[int] = []
     monkeypatch.setattr(gpus, "count", lambda: 4)
     monkeypatch.setattr(torch.cuda, "set_device", taken.append)
@@ -34,7 +34,7 @@ def test_processes_of_a_machine_take_its_gpus_in_turn(device: Device, monkeypatc
     assert taken == [0, 1, 2, 3, 0, 1]
 
 
-def test_without_a_gpu_the_build_of_torch_is_told_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_gpu_error_distinguishes_cpu_only_torch_builds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpus, "count", lambda: 0)
     for cuda, why in ((None, r"this torch is a build for CPUs \("), ("13.0", "torch sees no GPU here: use")):
         monkeypatch.setattr(torch.version, "cuda", cuda)
@@ -50,10 +50,10 @@ def test_without_a_gpu_the_build_of_torch_is_told_apart(monkeypatch: pytest.Monk
         ({"SLURM_STEP_NUM_TASKS": "8", "SLURM_PROCID": "7", "SLURM_LOCALID": "3"}, 3),
         ({"PMI_RANK": "2", "PMI_SIZE": "4", "MPI_LOCALNRANKS": "2", "MPI_LOCALRANKID": "0"}, 0),
         ({"WORLD_SIZE": "8", "RANK": "6", "LOCAL_RANK": "2", "TORCHELASTIC_RUN_ID": "none"}, 2),
-        ({"LOCAL_RANK": "2", "SLURM_LOCALID": "1"}, 0),  # left over, in a process that is alone
+        ({"LOCAL_RANK": "2", "SLURM_LOCALID": "1"}, 0),  # stale variables in a single-process run
     ],
 )
-def test_the_place_among_the_processes_of_a_machine(environment: dict[str, str], expected: int) -> None:
+def test_local_rank_is_read_from_the_launcher_environment(environment: dict[str, str], expected: int) -> None:
     assert local_rank(environment) == expected
 
 
@@ -107,6 +107,6 @@ def test_fit_selects_the_gpu_before_mpi_starts(cuda: SimpleNamespace, monkeypatc
     assert cuda.current == 0
 
 
-def test_command_selects_the_gpu_when_it_decides_the_world(cuda: SimpleNamespace) -> None:
+def test_resolve_backend_selects_the_gpu_of_the_local_rank(cuda: SimpleNamespace) -> None:
     resolve_backend(config("auto"))
     assert cuda.current == 1

@@ -1,4 +1,4 @@
-"""What a person sees of the ranks: few lines, in 80 columns, with the fastest and the slowest named."""
+"""Per-rank throughput display: a few lines of 80 columns that name the fastest and slowest rank."""
 
 import re
 
@@ -12,10 +12,12 @@ from anabranch.strategies import Throughput
 from anabranch.training.callbacks.progress import MAX_LISTED_RANKS, BarDisplay, PlainDisplay, format_rank_lines
 
 
-def test_four_ranks_by_hand() -> None:
+def test_rank_lines_show_summary_throughput_bars_and_waiting_time() -> None:
     rates, waits = (1000, 500, 2000, 1500), (1.0, 0.0, 3.0, 0.25)
-    each = [Throughput(rank, rate, 1.0, wait) for rank, (rate, wait) in enumerate(zip(rates, waits, strict=True))]
-    assert [line.rstrip() for line in format_rank_lines(each)] == [
+    throughputs = [
+        Throughput(rank, rate, 1.0, wait) for rank, (rate, wait) in enumerate(zip(rates, waits, strict=True))
+    ]
+    assert [line.rstrip() for line in format_rank_lines(throughputs)] == [
         "  4 ranks: fastest 2 (2,000/s), median 1,250/s, slowest 1 (500/s)",
         "    rank    0  " + "━" * 15 + " " * 15 + "       1,000/s  waited  50%",
         "    rank    1  " + "━" * 8 + " " * 22 + "         500/s  waited   0%",
@@ -24,16 +26,16 @@ def test_four_ranks_by_hand() -> None:
     ]
 
 
-def test_of_forty_the_slowest_have_lines() -> None:
-    each = [Throughput(rank, 1000 + 10 * (rank * 7 % 40), 1.0) for rank in range(40)]
-    first, *lines = format_rank_lines(each)
-    slowest = sorted(sorted(range(40), key=lambda rank: each[rank].rate)[:MAX_LISTED_RANKS])
+def test_only_the_slowest_of_forty_ranks_are_listed() -> None:
+    throughputs = [Throughput(rank, 1000 + 10 * (rank * 7 % 40), 1.0) for rank in range(40)]
+    first, *lines = format_rank_lines(throughputs)
+    slowest = sorted(sorted(range(40), key=lambda rank: throughputs[rank].rate)[:MAX_LISTED_RANKS])
     assert [int(re.findall(r"rank +(\d+)", line)[0]) for line in lines] == slowest
     assert first == "  40 ranks: fastest 17 (1,390/s), median 1,195/s, slowest 0 (1,000/s)"
     assert not any("waited" in line for line in lines)
 
 
-def test_nothing_told_is_nothing_shown() -> None:
+def test_no_rank_lines_without_throughput_data() -> None:
     assert format_rank_lines([]) == format_rank_lines([Throughput(0, 0, 1.0)]) == []
 
 
@@ -42,7 +44,7 @@ SECONDS = st.floats(0, 1e5)
 
 
 @given(st.lists(st.tuples(NUMBERS, SECONDS, st.none() | SECONDS), max_size=200))
-def test_it_is_never_wider_or_longer(rows: list[tuple[int, float, float | None]]) -> None:
+def test_rank_lines_stay_within_width_and_line_limits(rows: list[tuple[int, float, float | None]]) -> None:
     lines = format_rank_lines([Throughput(rank, n, max(work, 0.1), wait) for rank, (n, work, wait) in enumerate(rows)])
     assert len(lines) <= 1 + MAX_LISTED_RANKS
     assert all(len(line) < 100 for line in lines)
@@ -51,7 +53,7 @@ def test_it_is_never_wider_or_longer(rows: list[tuple[int, float, float | None]]
 
 
 @pytest.mark.parametrize("kind", [PlainDisplay, BarDisplay])
-def test_it_stands_below_the_epoch(
+def test_rank_lines_are_printed_below_the_epoch_line(
     kind: type[PlainDisplay] | type[BarDisplay], capsys: pytest.CaptureFixture[str]
 ) -> None:
     display = kind(Console(force_terminal=kind is BarDisplay, width=80))
@@ -60,8 +62,8 @@ def test_it_stands_below_the_epoch(
     workers = tuple(Throughput(rank, 100 + rank, 1.0, 0.5) for rank in range(40))
     display.on_epoch(Epoch("training", 1, "loss", 0.5, 0.5, 100, 0.1, 0.0, steps=5, last=True, workers=workers))
     display.close()
-    said = re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", capsys.readouterr().out)
-    lines = [line for part in said.splitlines() for line in part.split("\r")]
+    output = re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", capsys.readouterr().out)
+    lines = [line for part in output.splitlines() for line in part.split("\r")]
     at = max(n for n, line in enumerate(lines) if "epoch 1/1" in line)
     assert lines[at + 1].strip() == "40 ranks: fastest 39 (139/s), median 120/s, slowest 0 (100/s)"
     assert sum("waited  33%" in line for line in lines[at:]) == MAX_LISTED_RANKS

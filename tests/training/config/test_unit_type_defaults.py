@@ -1,4 +1,4 @@
-"""Default steps and initial weights for sigmoid units and for learned variances."""
+"""Default hyperparameters and initial weights for sigmoid units and for learned variances."""
 
 import pytest
 import torch
@@ -39,7 +39,7 @@ def test_sigmoid_units_get_a_higher_default_rate(model, options, rate):
     ("optimizer", "examples", "rate"),
     [("sgd", 142, 0.2), ("adam", 160, 0.032), ("adamw", 60_000, 0.004), ("adagrad", 142, 0.08)],
 )
-def test_default_fine_tuning_rate(optimizer, examples, rate):
+def test_default_fine_tuning_rate_depends_on_optimizer_and_dataset_size(optimizer, examples, rate):
     assert resolve("dbn", examples, finetune_optimizer=optimizer).finetuning.finetune_learning_rate == rate
 
 
@@ -58,7 +58,7 @@ def test_sigmoid_cnn_starts_as_the_same_function_as_a_tanh_cnn():
         ({"units": "learnt-gaussian", "momentum": 0.9}, (0.002, 0.9, 100)),
     ],
 )
-def test_default_steps_of_gaussian_units(options, expected):
+def test_gaussian_units_get_their_own_default_rate_momentum_and_clipping(options, expected):
     training = resolve("dbn", variance=1.0, **options).training
     assert (training.learning_rate, training.momentum, training.clip_norm) == expected
 
@@ -72,7 +72,7 @@ def test_learned_variances_do_not_explode(options):
 
 
 @pytest.mark.parametrize(("hidden", "rate"), [(10, 0.008), (10_000, 0.001)])
-def test_adam_makes_longer_steps_in_short_epochs_only_for_a_small_module(hidden, rate):
+def test_adam_default_rate_is_raised_in_short_epochs_only_for_a_small_module(hidden, rate):
     x = torch.rand(200, 13, generator=torch.Generator().manual_seed(0))
     module = nn.Sequential(nn.Linear(13, hidden), nn.Linear(hidden, 3))
     trained = anabranch.fit(module, (x, x[:, :3].argmax(1)), optimizer="adam", epochs=1, progress=False)

@@ -1,0 +1,72 @@
+"""A resumed run must use its original data, and all ranks must have the same data."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+
+from anabranch.comm.base import Communicator
+from anabranch.comm.simulated import SimulatedWorld
+from anabranch.data import Dataset, Examples
+from anabranch.errors import CheckpointError, DataError
+from anabranch.training.data import check_same_data
+from anabranch.training.run_directory import RunDirectory
+
+
+def random_dataset(seed: int) -> Dataset:
+    rows = torch.rand(12, 4, generator=torch.Generator().manual_seed(seed))
+    return Dataset("drawn", Examples(rows[:9]), Examples(rows[9:]))
+
+
+def check_on_one_rank(data: Dataset, folder: RunDirectory | None) -> None:
+    SimulatedWorld(1).run(lambda comm: check_same_data(data, comm, folder))
+
+
+def test_resuming_with_changed_data_raises_data_error(tmp_path: Path) -> None:
+    folder = RunDirectory(tmp_path)
+    check_on_one_rank(random_dataset(0), folder)
+    fingerprint = folder.data.read_bytes()
+    check_on_one_rank(random_dataset(0), folder)
+    with pytest.raises(DataError, match=r"began with \(other values\): put the data back as they were, say"):
+        check_on_one_rank(random_dataset(1), folder)
+    shorter = replace(random_dataset(0), train=random_dataset(0).train.subset(torch.arange(8)))
+    with pytest.raises(DataError, match=r"\(8 examples in place of 9\)"):
+        check_on_one_rank(shorter, folder)
+    assert folder.data.read_bytes() == fingerprint
+
+
+def test_resumed_run_reuses_its_original_input_scaling(tmp_path: Path) -> None:
+    """Release 0.1.0 always divided bytes by 255, and integers of other types by their maximum."""
+    bits = torch.arange(24, dtype=torch.uint8).reshape(12, 2) % 2
+    for stored, old_scale in ((bits, 1 / 255), (bits.float() * 5, 1 / 5)):
+        original = Dataset("bits", Examples(stored[:9] * old_scale), Examples(stored[9:] * old_scale))
+        now = Dataset("bits", Examples(stored[:9]), Examples(stored[9:]))
+        folder = RunDirectory(tmp_path / str(stored.dtype))
+        folder.path.mkdir()
+        check_on_one_rank(original, folder)
+        for rescaled in SimulatedWorld(2).run(lambda comm, now=now, folder=folder: check_same_data(now, comm, folder)):
+            assert torch.allclose(rescaled.train.take(torch.arange(9)).x, original.train.features)
+            assert torch.allclose(rescaled.test.take(torch.arange(3)).x, original.test.features)
+
+
+@pytest.mark.parametrize("content", ["", "[1]", '{"examples": 9}', '{"values": [], "colour": 3}'])
+def test_damaged_data_fingerprint_raises_checkpoint_error(content: str, tmp_path: Path) -> None:
+    folder = RunDirectory(tmp_path)
+    folder.data.write_text(content)
+    with pytest.raises(CheckpointError, match=r"data\.json cannot be read: delete it to take the data as they are"):
+        check_on_one_rank(random_dataset(0), folder)
+    folder.data.unlink()
+    check_on_one_rank(random_dataset(0), folder)
+
+
+def test_data_check_names_the_mismatching_rank_and_takes_no_virtual_time() -> None:
+    def check(comm: Communicator) -> float:
+        check_same_data(random_dataset(int(comm.rank == 2 and mismatch)), comm, None)
+        return comm.clock()
+
+    mismatch = False
+    assert SimulatedWorld(4).run(check) == [0.0] * 4
+    mismatch = True
+    with pytest.raises(DataError, match=r"on rank 2 is not what rank 0 has \(other values\): give all ranks the same"):
+        SimulatedWorld(4).run(check)
