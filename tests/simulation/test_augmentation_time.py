@@ -93,16 +93,16 @@ def test_one_data_server_is_the_bottleneck_for_two_workers(tmp_path: Path) -> No
     [
         (make_run(), CLUSTER, None),
         (make_run(None), FREE, None),
-        (make_run(), FREE, "free has no price for augmentation: it takes no virtual time"),
+        (make_run(), FREE, "free has no [augmentation] table, so augmentation takes no time."),
         (
             make_run(data_servers=2),
             FREE,
-            "free has no price for augmentation: it takes no virtual time, and data servers gain nothing",
+            "free has no [augmentation] table, so augmentation takes no time, and data servers bring no speed-up.",
         ),
         (
             make_run(None, data_servers=1),
             CLUSTER,
-            "reading takes no virtual time: without augmentation data servers gain nothing",
+            "Data servers bring no speed-up: without augmentation, loading takes no time.",
         ),
     ],
     ids=["modeled", "no augmentation", "unmodeled", "unmodeled with servers", "servers without augmentation"],

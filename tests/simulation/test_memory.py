@@ -18,7 +18,7 @@ def test_memory_sizes_are_parsed_and_formatted_with_units() -> None:
 
 @pytest.mark.parametrize("text", ["8", "GB", "-1GB", "0GB", "eight GB"])
 def test_invalid_memory_size_raises_usage_error(text: str) -> None:
-    with pytest.raises(UsageError, match="write a number and its unit, as in 8GB"):
+    with pytest.raises(UsageError, match=f"Invalid size for --memory: {text}.* as in 8GB"):
         parse_memory(text)
 
 

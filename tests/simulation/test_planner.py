@@ -111,8 +111,8 @@ def test_plans_that_exceed_the_memory_limit_are_excluded() -> None:
     tight = replace(problem, memory=problem.estimate_memory(unsharded) - 1)
     choice = choose_plan(tight)
     assert choice.best.plan.layout.ranks > 1
-    assert "all of the network would take 49.8 MB in a process" in describe_choice(choice)
-    with pytest.raises(UsageError, match=r"no way fits into 1 MB a process: 1 replica of 4 ranks .* give each process"):
+    assert "the full network would need 49.8 MB per process" in describe_choice(choice)
+    with pytest.raises(UsageError, match=r"No parallelism plan fits into 1 MB .* 1 replica of 4 ranks .* more memory"):
         choose_plan(replace(problem, memory=1e6))
 
 
@@ -143,8 +143,11 @@ def test_non_sequential_module_stays_unsharded_and_the_reason_is_reported() -> N
         problem = PlanningProblem(CustomModule(), 8, 10, 2, load_cluster("laptop"))
     choice = choose_plan(problem)
     assert choice.best.plan.layout.ranks == 1
-    assert "it cannot be shared out: Own is no sequence of layers" in describe_choice(choice)
-    with pytest.raises(UsageError, match=r"2 processes are too many for 1 examples an update, .* Own is no sequence"):
+    assert "Cannot partition CustomModule, because it is not a plain sequence" in describe_choice(choice)
+    with pytest.raises(
+        UsageError,
+        match=r"2 processes are too many for a global batch size of 1\..* CustomModule.* not a plain sequence",
+    ):
         choose_plan(replace(problem, batch=1))
 
 
@@ -152,5 +155,5 @@ def test_choice_description_compares_the_best_plan_with_data_parallelism() -> No
     choice = choose_plan(make_problem("mlp:64-2000-2000-10", "ethernet-1g"))
     unsharded = next(cost for cost in choice.costs if cost.plan.layout.ranks == 1)
     assert str(choice.best.plan) in describe_choice(choice)
-    assert f"4 replicas of 1 rank: {1e3 * unsharded.seconds:.0f} ms a step" in describe_choice(choice)
+    assert f"4 replicas of 1 rank: {1e3 * unsharded.seconds:.0f} ms per step" in describe_choice(choice)
     assert "to average 4.15 million weights" in describe_choice(choice)

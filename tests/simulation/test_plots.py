@@ -55,7 +55,7 @@ def test_sweep_plot_is_written_as_labeled_png_and_svg(tmp_path: Path) -> None:
     text = svg.read_text()
     labels = ("a $title$", "time per epoch", "speed-up", "efficiency", "test error", "workers", "ideal", *KINDS, "5 s")
     assert [label for label in labels if f">{label}</text>" not in text] == []
-    assert "hollow: more workers than the cluster has room for" in text
+    assert "hollow markers: more workers than cores on a node" in text
 
 
 @pytest.mark.slow
@@ -81,7 +81,7 @@ def test_sweep_plot_handles_a_single_row_and_failed_runs(
 ) -> None:
     _, svg = draw_sweep(rows, "title", tmp_path / "sweep")
     text = svg.read_text()
-    assert text.count(">not known<") == unknown
+    assert text.count(">No data<") == unknown
     assert text.count("rank 3 was lost at 12.3 s") == sum(row["outcome"] != "finished" for row in rows)
     assert (">test error<" in text) == (rows[0]["test_error"] is not None)
 
@@ -100,7 +100,7 @@ def test_short_timeline_is_drawn_without_truncation(tmp_path: Path) -> None:
     width, height = size_of(png)
     assert (width, height > 200) == (1650, True)
     text = svg.read_text()
-    assert all(f">{label}</text>" in text for label in ("two ranks", "virtual time in ms", "rank", "250", *KINDS))
+    assert all(f">{label}</text>" in text for label in ("two ranks", "virtual time (ms)", "rank", "250", *KINDS))
     assert "the first" not in text
 
 
@@ -174,4 +174,4 @@ def test_sweep_plot_shows_a_staleness_histogram(tmp_path: Path) -> None:
     rows = [row | {"staleness": {"0": 1, "30": 3}} for row in make_rows([2, 4])]
     _, svg = draw_sweep(rows, "title", tmp_path / "sweep")
     text = svg.read_text()
-    assert [label for label in ("versions late", "17–32", "4 workers") if f">{label}</text>" not in text] == []
+    assert [label for label in ("staleness (updates)", "17–32", "4 workers") if f">{label}</text>" not in text] == []

@@ -50,7 +50,7 @@ def collapse_spaces(line: str) -> str:
 def test_speed_up_is_relative_to_one_worker() -> None:
     rows = add_speed_ups([make_row(4, 3.0), make_row(1, 6.0)])
     assert [(row["speed_up"], row["efficiency"]) for row in rows] == [(2.0, 0.5), (1.0, 1.0)]
-    assert make_sweep_captions(rows) == ["speed-up against 1 worker"]
+    assert make_sweep_captions(rows) == ["speed-up relative to 1 worker"]
 
 
 def test_speed_up_falls_back_to_the_smallest_finished_worker_count() -> None:
@@ -58,7 +58,7 @@ def test_speed_up_falls_back_to_the_smallest_finished_worker_count() -> None:
     assert [row["speed_up"] for row in rows] == [None, 1.0, 3.0]
     assert [row["efficiency"] for row in rows] == [None] * 3  # efficiency needs the time of one worker
     assert make_sweep_captions(rows) == [
-        "speed-up against 8 workers; for the efficiency add 1 to --workers",
+        "speed-up relative to 8 workers; add 1 to --workers to get the efficiency",
         "4 workers: rank 3 was lost at 12.3 s",
     ]
 
@@ -118,7 +118,7 @@ def test_table_with_all_columns_fits_80_characters() -> None:
     assert "…" not in "".join(table)
     assert collapse_spaces(table[1]) == "work- time/ speed effi- MB/ com- wait- commun- test time to"
     assert collapse_spaces(table[2]) == "ers nodes epoch -up ciency worker puting ing icating error target"
-    assert collapse_spaces(table[5]) == "16384* 1024 610 ms 16392 100.0 % 123456 100.0 % 100.0 % 100.0 % 90.12 % 9999 s"
+    assert collapse_spaces(table[5]) == "16384* 1024 610 ms 16392 100.0% 123456 100.0% 100.0% 100.0% 90.12% 9999 s"
 
 
 def test_table_shows_dashes_for_missing_values() -> None:
@@ -129,20 +129,23 @@ def test_table_shows_dashes_for_missing_values() -> None:
     assert table[0].strip() == "title [of a table]"
     assert "target" not in table[2]
     assert "error" not in table[2]
-    assert collapse_spaces(table[5]) == "4 1 3.00 s 2.00 50.0 % 1.50 50.0 % 25.0 % 25.0 %"
-    assert collapse_spaces(table[6]) == "8 1 - - - 1.50 - 25.0 % 25.0 %"
-    assert [line.strip() for line in table[7:]] == ["speed-up against 1 worker", "8 workers: rank 3 was lost at 12.3 s"]
+    assert collapse_spaces(table[5]) == "4 1 3.00 s 2.00 50.0% 1.50 50.0% 25.0% 25.0%"
+    assert collapse_spaces(table[6]) == "8 1 - - - 1.50 - 25.0% 25.0%"
+    assert [line.strip() for line in table[7:]] == [
+        "speed-up relative to 1 worker",
+        "8 workers: rank 3 was lost at 12.3 s",
+    ]
 
 
 def test_table_adds_test_error_and_target_columns_when_available() -> None:
     table = render_table(
         add_speed_ups([make_row(1, 6.0, test_error=0.0123), make_row(2, 3.0, oversubscribed=True)]), target=0.02
     )
-    assert table[4].split()[-3:] == ["1.23", "%", "-"]
+    assert table[4].split()[-2:] == ["1.23%", "-"]
     assert table[5].split()[0] == "2*"
     assert table[5].split()[-2:] == ["-", "-"]
     notes = [line.strip() for line in table[6:]]
-    assert notes[1:] == ["time to target: until the error was 2.00 %; - where it never was", OVERSUBSCRIBED]
+    assert notes[1:] == ["time to target: time to reach 2.00% test error (-: not reached)", OVERSUBSCRIBED]
 
 
 def test_describe_nodes_gives_the_range_of_node_counts() -> None:

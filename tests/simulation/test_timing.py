@@ -81,7 +81,7 @@ def run_training(
 
 def test_hogwild_on_several_nodes_raises_usage_error() -> None:
     make_simulation_context(make_run(2, strategy="hogwild"), CLUSTER, None)
-    with pytest.raises(UsageError, match="share one memory, but lie on 3 nodes of disturbed: take fewer"):
+    with pytest.raises(UsageError, match="--strategy hogwild needs all workers on one node .* 3 nodes of disturbed"):
         make_simulation_context(make_run(5, strategy="hogwild"), CLUSTER, None)
 
 
@@ -242,9 +242,9 @@ def test_timing_only_matches_real_training_time_with_a_separate_finetune_strateg
 def test_worker_failure_raises_peer_lost_in_timing_only_and_real_runs(tmp_path: Path) -> None:
     cluster = dataclasses.replace(CLUSTER, failures=(Failure("die", rank=2, at=0.002),))
     run = make_run(4, strategy="allreduce")
-    with pytest.raises(PeerLost, match="rank 2 is lost"):
+    with pytest.raises(PeerLost, match="Lost contact with rank 2"):
         run_timing_only(run, cluster)
-    with pytest.raises(PeerLost, match="rank 2 is lost"):
+    with pytest.raises(PeerLost, match="Lost contact with rank 2"):
         run_training(run, tmp_path / "run", cluster)
 
 
@@ -257,21 +257,19 @@ def test_timing_is_deterministic_and_depends_on_the_cluster_seed() -> None:
 def test_timing_only_rejects_stopping_on_convergence() -> None:
     run = make_run(2, stop="convergence")
     context: SimulationContext = make_simulation_context(run, CLUSTER, None)
-    with pytest.raises(UsageError, match="timing alone cannot know when training converges: use --stop epochs"):
+    with pytest.raises(UsageError, match=r"cannot detect convergence\. Use --stop epochs"):
         TimingTrainer(run, backend=ClusterBackend(context))
 
 
 def test_timing_only_rejects_line_search_strategies() -> None:
     run = make_run(2, "mlp:16-8-3", strategy="sandblaster")
-    with pytest.raises(
-        UsageError, match="timing alone cannot know how long --strategy sandblaster searches along a line"
-    ):
+    with pytest.raises(UsageError, match="line search of --strategy sandblaster"):
         check_timing_only(run)
 
 
 def test_timing_only_rejects_patience() -> None:
     run = make_run(2, "mlp:16-8-3", patience=2)
-    with pytest.raises(UsageError, match="timing alone knows no loss: leave out --patience, or --timing-only"):
+    with pytest.raises(UsageError, match="--patience cannot be combined with --timing-only"):
         check_timing_only(run)
 
 

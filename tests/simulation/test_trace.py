@@ -96,7 +96,7 @@ def test_truncated_trace_records_the_truncation_time() -> None:
     assert "cut" not in example_trace()["otherData"]
     assert not events(example_trace(), "i")
     cut = example_trace(cut=0.25)
-    assert cut["otherData"]["cut"] == "not all of it: spans from 0.25 s on were not kept"
+    assert cut["otherData"]["cut"] == "truncated: spans after 0.25 s were not recorded"
     assert cut["otherData"]["cut_seconds"] == 0.25
     assert [event["ts"] for event in events(cut, "i")] == [250000.0]
 

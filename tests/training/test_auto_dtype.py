@@ -27,7 +27,7 @@ def test_auto_dtype_logs_its_choice_and_the_measured_rates(monkeypatch: pytest.M
     lines: list[str] = []
     with printing_status(lines.append):
         assert resolve_cpu_precision("auto") == "bf16-mixed"
-    assert lines == ["dtype auto: bf16-mixed (matrix products: bfloat16 203, float32 95 GFLOP/s)"]
+    assert lines == ["dtype auto: bf16-mixed (matmul: bfloat16 203, float32 95 GFLOP/s)"]
     assert len(lines[0]) <= 80
 
 
@@ -54,5 +54,5 @@ def test_measured_matmul_rates_are_positive() -> None:
 
 def test_precision_property_raises_while_dtype_is_auto() -> None:
     assert TrainingOptions(dtype="float64").precision == "float64"
-    with pytest.raises(ValueError, match="dtype is still auto"):
+    with pytest.raises(ValueError, match="dtype is still 'auto'"):
         _ = TrainingOptions(dtype="auto").precision

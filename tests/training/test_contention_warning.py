@@ -22,7 +22,7 @@ def test_contention_warning_needs_several_threads_and_high_external_load(
         for thread in threading.enumerate():
             if isinstance(thread, threading.Timer):
                 thread.join()
-    assert [("have 50 %" in call.args[0], "--threads 1" in call.args[0]) for call in display.say.mock_calls] == [
+    assert [("use 50%" in call.args[0], "--threads 1" in call.args[0]) for call in display.say.mock_calls] == [
         (True, True)
     ] * warns
 

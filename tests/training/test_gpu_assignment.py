@@ -36,7 +36,7 @@ def test_local_ranks_are_assigned_gpus_round_robin(device: Device, monkeypatch: 
 
 def test_missing_gpu_error_distinguishes_cpu_only_torch_builds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpus, "count", lambda: 0)
-    for cuda, why in ((None, r"this torch is a build for CPUs \("), ("13.0", "torch sees no GPU here: use")):
+    for cuda, why in ((None, "torch .* was built without CUDA"), ("13.0", "torch cannot find one. Use")):
         monkeypatch.setattr(torch.version, "cuda", cuda)
         with pytest.raises(UsageError, match=f"--device cuda needs a GPU, but {why}"):
             resolve_device(config("cuda"))

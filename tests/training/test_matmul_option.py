@@ -80,7 +80,7 @@ def test_estimator_passes_matmul_option_to_simulated_workers():
 
 
 def test_tiled_matmul_warns_for_a_custom_module():
-    with pytest.warns(UserWarning, match="torch multiplies here"):
+    with pytest.warns(UserWarning, match="matmul backend tiled applies only to"):
         weights(nn.Linear(300, 3), matmul="tiled")
 
 

@@ -50,9 +50,9 @@ def pretrained(
 
 
 def test_invalid_gibbs_steps_or_corruption_raises_usage_error() -> None:
-    with pytest.raises(UsageError, match="at least one Gibbs step, not 0"):
+    with pytest.raises(UsageError, match="at least one Gibbs step, but got 0"):
         Pretraining(Averaging(), FixedEpochs(1), k=0)
-    with pytest.raises(UsageError, match="corruption is a probability"):
+    with pytest.raises(UsageError, match=r"--corruption must be a probability .* 1\.5"):
         Pretraining(Averaging(), FixedEpochs(1), corruption=1.5)
 
 

@@ -20,8 +20,8 @@ def lines():
 @pytest.mark.parametrize(
     ("works", "server", "workers", "message"),
     [
-        (True, "window", 3, "parameters in windows of the workers: it was quick"),
-        (False, "ranks:1", 2, "parameters in the care of rank 0: it was quick"),
+        (True, "window", 3, "parameters are held by the workers in MPI windows: it was quick"),
+        (False, "ranks:1", 2, "parameters are held by server rank 0: it was quick"),
     ],
 )
 def test_one_sided_probe_selects_windows_or_a_server_rank(
@@ -50,7 +50,7 @@ def test_probe_is_skipped_for_explicit_server_or_synchronous_strategy(
 def test_strategy_that_requires_a_server_logs_the_reason(lines) -> None:
     config = Config(parallel=ParallelOptions(strategy="project-adam", workers=3))
     SimulatedWorld(3).run(lambda comm: resolve_server(config, comm))
-    assert lines[0] == "parameters in the care of rank 0: the strategy, or one of its options, needs a server"
+    assert lines[0] == "parameters are held by server rank 0: the strategy or one of its options requires a server"
 
 
 def test_model_parallel_server_has_as_many_ranks_as_a_worker() -> None:

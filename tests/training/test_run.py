@@ -57,13 +57,15 @@ def test_fine_tuning_can_use_a_different_strategy() -> None:
 
 
 def test_option_supported_by_neither_strategy_raises_usage_error() -> None:
-    with pytest.raises(UsageError, match="--local-after 3 does not go with --strategy averaging"):
+    with pytest.raises(UsageError, match="--local-after 3 cannot be combined with --strategy averaging"):
         resolved(parallel={"local_after": 3}, finetuning={"finetune_strategy": "sandblaster"})
 
 
 def test_finetune_strategy_without_fine_tuning_raises_usage_error() -> None:
     for changed in ({"classes": 0}, {"finetuning": {"finetune_epochs": 0, "finetune_strategy": "allreduce"}}):
-        with pytest.raises(UsageError, match="is for fine-tuning, which needs a dbn, labels"):
+        with pytest.raises(
+            UsageError, match="--finetune-strategy allreduce has no effect, because fine-tuning requires a dbn"
+        ):
             resolved(**{"finetuning": {"finetune_strategy": "allreduce"}} | changed)
 
 

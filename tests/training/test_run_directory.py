@@ -15,7 +15,7 @@ from anabranch.training.run_directory import RunDirectory
 def test_unrelated_config_toml_is_not_listed_or_reported_as_a_run(tmp_path: Path) -> None:
     (tmp_path / "config.toml").write_text("[server]\nport = 80\n")
     assert not list(find_entries(tmp_path))
-    with pytest.raises(UsageError, match="there is no run"):
+    with pytest.raises(UsageError, match="No run, .* was found in"):
         build_page(tmp_path)
 
 
@@ -24,7 +24,7 @@ def test_run_without_its_config_is_reported_as_damaged(tmp_path: Path) -> None:
     run.environment.write_text("{}")
     run.steps.touch()
     assert [entry.state for entry in find_entries(tmp_path)] == ["damaged"]
-    with pytest.raises(CheckpointError, match=r"config\.toml cannot be read"):
+    with pytest.raises(CheckpointError, match=r"Cannot read .*config\.toml"):
         build_page(tmp_path)
 
 

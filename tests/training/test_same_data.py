@@ -28,10 +28,10 @@ def test_resuming_with_changed_data_raises_data_error(tmp_path: Path) -> None:
     check_on_one_rank(random_dataset(0), folder)
     fingerprint = folder.data.read_bytes()
     check_on_one_rank(random_dataset(0), folder)
-    with pytest.raises(DataError, match=r"began with \(other values\): put the data back as they were, say"):
+    with pytest.raises(DataError, match=r"has changed since .* \(different values\)\. Restore the original data"):
         check_on_one_rank(random_dataset(1), folder)
     shorter = replace(random_dataset(0), train=random_dataset(0).train.subset(torch.arange(8)))
-    with pytest.raises(DataError, match=r"\(8 examples in place of 9\)"):
+    with pytest.raises(DataError, match=r"\(8 examples instead of 9\)"):
         check_on_one_rank(shorter, folder)
     assert folder.data.read_bytes() == fingerprint
 
@@ -54,7 +54,7 @@ def test_resumed_run_reuses_its_original_input_scaling(tmp_path: Path) -> None:
 def test_damaged_data_fingerprint_raises_checkpoint_error(content: str, tmp_path: Path) -> None:
     folder = RunDirectory(tmp_path)
     folder.data.write_text(content)
-    with pytest.raises(CheckpointError, match=r"data\.json cannot be read: delete it to take the data as they are"):
+    with pytest.raises(CheckpointError, match=r"Cannot read .*data\.json\. Delete it"):
         check_on_one_rank(random_dataset(0), folder)
     folder.data.unlink()
     check_on_one_rank(random_dataset(0), folder)
@@ -68,5 +68,7 @@ def test_data_check_names_the_mismatching_rank_and_takes_no_virtual_time() -> No
     mismatch = False
     assert SimulatedWorld(4).run(check) == [0.0] * 4
     mismatch = True
-    with pytest.raises(DataError, match=r"on rank 2 is not what rank 0 has \(other values\): give all ranks the same"):
+    with pytest.raises(
+        DataError, match=r"on rank 2 differs from the one on rank 0 \(different values\)\. Give all ranks"
+    ):
         SimulatedWorld(4).run(check)

@@ -24,10 +24,18 @@ def check(first: dict[str, Any], others: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     ("first", "others", "message"),
     [
-        ({"training": {"learning_rate": 0.3}}, {"training": {"learning_rate": 0.2}}, "--learning-rate is 0.2, but 0.3"),
-        ({"training": {"learning_rate": 0.1}}, {}, "--learning-rate is left out (0.1), but 0.1 on rank 0"),
-        ({"model": {"model": "mlp:4-3-2"}}, {"model": {"model": "mlp:4-5-2"}}, "--model is mlp:4-5-2, but mlp:4-3-2"),
-        ({}, {"run": {"test_each_epoch": True}}, "--test-each-epoch is True, but False on rank 0"),
+        (
+            {"training": {"learning_rate": 0.3}},
+            {"training": {"learning_rate": 0.2}},
+            "--learning-rate is 0.2 on this rank, but 0.3",
+        ),
+        ({"training": {"learning_rate": 0.1}}, {}, "--learning-rate is left out (0.1) on this rank, but 0.1 on rank 0"),
+        (
+            {"model": {"model": "mlp:4-3-2"}},
+            {"model": {"model": "mlp:4-5-2"}},
+            "--model is mlp:4-5-2 on this rank, but mlp:4-3-2",
+        ),
+        ({}, {"run": {"test_each_epoch": True}}, "--test-each-epoch is True on this rank, but False on rank 0"),
     ],
 )
 def test_options_that_differ_between_ranks_raise_usage_error(

@@ -9,10 +9,10 @@ from anabranch.training.summary import _format_failures
     ("dead", "lost", "copied", "expected"),
     [
         ([], 0, 0, ""),
-        ([2], 100, 0, ", 100 lost with worker 2"),
-        ([0, 2], 0, 0, ", worker 0, 2 died"),
-        ([1], 0, 1, ", worker 1 died, 1 portion handed out twice"),
-        ([], 0, 2, ", 2 portions handed out twice"),
+        ([2], 100, 0, ", 100 lost when worker 2 failed"),
+        ([0, 2], 0, 0, ", worker 0, 2 failed"),
+        ([1], 0, 1, ", worker 1 failed, 1 portion assigned twice"),
+        ([], 0, 2, ", 2 portions assigned twice"),
     ],
 )
 def test_summary_reports_failed_workers_and_lost_or_duplicated_work(

@@ -47,7 +47,7 @@ def test_calibrate_under_mpirun_with_two_ranks_writes_a_cluster_file(tmp_path: P
     assert {speed.precision for speed in cluster.compute} >= {"float32"}
     assert cluster.augmentation is not None
     assert cluster.augmentation.pixels_per_second < math.inf
-    for part in ("GFLOP/s in float32", "2 ranks: inside nodes: latency", f"anabranch simulate --cluster {path}"):
+    for part in ("GFLOP/s in float32", "2 ranks: link within a node: latency", f"anabranch simulate --cluster {path}"):
         assert part in result.stdout
 
 
@@ -65,10 +65,10 @@ def test_calibrate_without_mpi_uses_the_links_of_the_laptop_cluster(
     assert cluster.network.inside == load_cluster("laptop").network.inside
     assert slowdown(cluster.nodes, 1) == 1.0
     output = capsys.readouterr().out
-    assert output.startswith("the load of this machine is 1.8: what else runs now makes the figures worse\n")
-    assert "the links are guesses, those of the shipped cluster laptop" in output
-    assert ("\nother programs had " in output) == (
-        "Other programs had " in cluster.about
+    assert output.startswith("load average is 1.8: other processes will distort the measurements\n")
+    assert "the links are copied from the built-in cluster laptop" in output
+    assert ("\nother programs used " in output) == (
+        "Other programs used " in cluster.about
     )  # depends on this machine's load
 
 
@@ -83,7 +83,7 @@ def test_existing_output_file_is_not_overwritten(tmp_path: Path, capsys: pytest.
     path = tmp_path / "cluster.toml"
     path.write_text("mine")
     assert run_failing(capsys, 2, "--out", str(path)) == (
-        f"{path} exists: use --overwrite to replace it, or another --out."
+        f"{path} already exists. Add --overwrite to replace it, or choose another --out."
     )
     assert path.read_text() == "mine"
 
@@ -91,9 +91,9 @@ def test_existing_output_file_is_not_overwritten(tmp_path: Path, capsys: pytest.
 def test_unwritable_output_path_is_reported_before_measuring(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(calibrate, "_alone", lambda *_: pytest.fail("calibration started"))
+    monkeypatch.setattr(calibrate, "_calibrate_standalone", lambda *_: pytest.fail("calibration started"))
     message = run_failing(capsys, 1, "--out", "/proc/cluster.toml")  # not writable even for root
-    assert message == "cannot write /proc: No such file or directory; choose a place that is writable."
+    assert message == "Cannot write /proc: No such file or directory. Choose a writable location."
 
 
 @pytest.mark.parametrize(
@@ -101,15 +101,15 @@ def test_unwritable_output_path_is_reported_before_measuring(
     [
         (
             ["--out", "cluster.json"],
-            "a cluster file ends in .toml, which cluster.json does not: use --out cluster.toml.",
+            "The cluster file cluster.json must end in .toml. Use --out cluster.toml.",
         ),
         (
             ["--ranks", "2,x"],
-            "'2,x' is no list of numbers of ranks: write numbers of 2 or more with commas, as in 2,4.",
+            "Invalid --ranks '2,x'. Pass comma-separated integers of 2 or more, as in 2,4.",
         ),
         (
             ["--ranks", "1,2"],
-            "'1,2' is no list of numbers of ranks: write numbers of 2 or more with commas, as in 2,4.",
+            "Invalid --ranks '1,2'. Pass comma-separated integers of 2 or more, as in 2,4.",
         ),
     ],
 )
@@ -123,11 +123,12 @@ def test_ranks_option_is_rejected_under_mpirun(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(calibrate, "count_mpi_ranks", lambda: 8)
-    assert run_failing(capsys, 2, "--ranks", "2") == "8 ranks were started, and these are measured: leave --ranks out."
+    assert (
+        run_failing(capsys, 2, "--ranks", "2")
+        == "--ranks cannot be used under a launcher, whose 8 ranks are measured. Remove --ranks."
+    )
 
 
 def test_top_level_help_lists_calibrate(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["--help"]) == 0
-    assert (
-        "anabranch calibrate    measure this machine's computing and MPI, as a cluster file" in capsys.readouterr().out
-    )
+    assert "anabranch calibrate   measure this machine and write a cluster file" in capsys.readouterr().out

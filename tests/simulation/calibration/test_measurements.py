@@ -75,7 +75,7 @@ def test_measurements_round_trip_through_json(tmp_path: Path) -> None:
 
 
 def test_reading_a_missing_measurements_file_raises(tmp_path: Path) -> None:
-    with pytest.raises(AnabranchError, match="the ranks have left no measurements in"):
+    with pytest.raises(AnabranchError, match=r"Cannot read the calibration results .*none\.json"):
         Measurements.read(tmp_path / "none.json")
 
 
@@ -110,7 +110,7 @@ def test_calibrated_cluster_round_trips_through_toml(tmp_path: Path) -> None:
     assert cluster.network.add_bandwidth == 4.235e9  # rounded to four significant digits
     assert cluster.augmentation == AugmentationSpeed(1e8, 5e7, 1.235e-4)
     assert "2026-01-02" in cluster.about
-    assert "median error of 2.1 %, at worst 15.0 %" in cluster.about
+    assert "median error of 2.1% and a maximum error of 15.0%" in cluster.about
 
 
 def test_round_floats_leaves_integers_and_strings_unchanged() -> None:
@@ -120,16 +120,16 @@ def test_round_floats_leaves_integers_and_strings_unchanged() -> None:
 def test_summary_lists_compute_speed_links_and_next_command() -> None:
     lines = summarize_calibration(COMPUTE, [FOUR, TWO], LAPTOP, Path("mine.toml"))
     assert lines == [
-        "computing: 100 GFLOP/s in float32",
-        "  error of the fit 2.1 % (median; worst 15.0 %)",
-        "augmenting MNIST's pictures: 0.47 s; with an elastic deformation 1.41 s",
-        "2 ranks: inside nodes: latency 1.0 µs, 8.0 GB/s",
-        "  allreduce of 1.6 MB 0.20 ms",
-        "  computing together 1.04 times slower",
-        "4 ranks: inside nodes: latency 9.0 µs, 1.0 GB/s",
-        "  allreduce of 1.6 MB 2.50 ms",
-        "  computing together 2.30 times slower",
-        "written to mine.toml; now:",
+        "matmul throughput: 100 GFLOP/s in float32",
+        "  fit error: median 2.1%, maximum 15.0%",
+        "augmenting the MNIST training set: 0.47 s, or 1.41 s with elastic deformation",
+        "2 ranks: link within a node: latency 1.0 µs, 8.0 GB/s",
+        "  allreduce of 1.6 MB: 0.20 ms",
+        "  slowdown when all ranks compute at once: 1.04x",
+        "4 ranks: link within a node: latency 9.0 µs, 1.0 GB/s",
+        "  allreduce of 1.6 MB: 2.50 ms",
+        "  slowdown when all ranks compute at once: 2.30x",
+        "Wrote mine.toml. To use it, run:",
         "  anabranch simulate --cluster mine.toml",
     ]
 
@@ -137,7 +137,7 @@ def test_summary_lists_compute_speed_links_and_next_command() -> None:
 def test_report_states_that_links_were_not_measured_without_mpi() -> None:
     cluster = build_calibrated_cluster("mine", "", COMPUTE, [], LAPTOP)
     assert cluster.network.inside == LAPTOP.network.inside
-    assert "those of the shipped cluster laptop" in describe_calibration(COMPUTE.fit, [], LAPTOP, date(2026, 1, 2))
-    assert "no MPI found: the links are guesses, those of the shipped cluster laptop" in summarize_calibration(
+    assert "copied from the built-in cluster laptop" in describe_calibration(COMPUTE.fit, [], LAPTOP, date(2026, 1, 2))
+    assert "MPI was not found, so the links are copied from the built-in cluster laptop." in summarize_calibration(
         COMPUTE, [], LAPTOP, Path("mine.toml")
     )

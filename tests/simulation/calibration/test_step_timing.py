@@ -81,7 +81,7 @@ def test_time_training_steps_returns_one_measurement_per_case() -> None:
         ("backprop", 4, False),
     ]
     assert all(row.seconds > 0 for row in rows)
-    assert lines[0] == "computing: training step 1 of 8"
+    assert lines[0] == "timing training steps: 1 of 8"
 
 
 def test_contention_derives_slowdown_and_allreduce_time() -> None:

@@ -27,17 +27,17 @@ def flat(ranks: int) -> Shape:
 
 @dataclass(frozen=True)
 class Block:
-    """Block placement with `per_node` consecutive ranks on each node."""
+    """Block placement with `max_per_node` consecutive ranks on each node."""
 
     ranks: int
-    per_node: int
+    max_per_node: int
 
     @property
     def nodes_used(self) -> int:
-        return block(self.ranks, self.per_node).nodes
+        return block(self.ranks, self.max_per_node).nodes
 
     def node(self, rank: int) -> int:
-        return rank // self.per_node
+        return rank // self.max_per_node
 
 
 def count_round(pairs: list[tuple[int, int]], per_node: int) -> Round:

@@ -129,24 +129,28 @@ flop_per_second = 1
 @pytest.mark.parametrize(
     ("old", "new", "fragments"),
     [
-        ("cores = 2", "coers = 2", ["[nodes]", "coers", "did you mean 'cores'?"]),
-        ("cores = 2", "", ["[nodes]", "has no cores"]),
+        ("cores = 2", "coers = 2", ["[nodes]", "coers", "Did you mean 'cores'?"]),
+        ("cores = 2", "", ["[nodes]", "'cores' is missing"]),
         ("cores = 2", "cores = 0", ["[nodes]", "cores", "0"]),
         ("cores = 2", 'cores = "two"', ["[nodes]", "cores", "two"]),
         ("cores = 2", "cores = true", ["cores", "True"]),
         ("latency = 0", "latency = -1", ["network.inside", "-1"]),
-        ("bandwidth = 1", "bandwidth = 0", ["network.inside", "more than 0"]),
+        ("bandwidth = 1", "bandwidth = 0", ["network.inside", "greater than 0"]),
         ("[[compute]]", "[compute]", ["[[compute]]"]),
         ("[[compute]]\nflop_per_second = 1", "", ["compute"]),
         ("flop_per_second = 1", 'flop_per_second = 1\nprecision = "float16"', ["entry 1, [[compute]]", "float16"]),
         ('name = "c"', 'name = "c', ["TOML"]),
-        ('name = "c"', 'name = "c"\nbased_on = "laptpo"', ["did you mean 'laptop'?"]),
+        ('name = "c"', 'name = "c"\nbased_on = "laptpo"', ["Did you mean 'laptop'?"]),
         ("cores = 2", "cores = 2\n[[stragglers]]\nlaw = 'pauses'\nsigma = 1.0", ["pauses", "sigma"]),
         ("cores = 2", "cores = 2\n[[stragglers]]\nlaw = 'slow-node'\nfactor = 2.0\nnodes = [4]", ["4"]),
         ("cores = 2", "cores = 2\n[[failures]]\nkind = 'die'\nrank = 1", ["neither", "at", "mean"]),
         ("cores = 2", "cores = 2\n[[failures]]\nkind = 'explode'\nat = 1", ["explode"]),
-        ("cores = 2", "cores = 2\n[augmentation]\nbatch_seconds = 1", ["[augmentation]", "has no pixels_per_second"]),
-        ("cores = 2", "cores = 2\n[augmentation]\npixels_per_second = 0", ["augmentation", "more than 0"]),
+        (
+            "cores = 2",
+            "cores = 2\n[augmentation]\nbatch_seconds = 1",
+            ["[augmentation]", "'pixels_per_second' is missing"],
+        ),
+        ("cores = 2", "cores = 2\n[augmentation]\npixels_per_second = 0", ["augmentation", "greater than 0"]),
     ],
 )
 def test_invalid_cluster_file_raises_one_line_error_naming_the_problem(
@@ -197,7 +201,10 @@ def test_damaged_saved_cluster_raises_checkpoint_error(content: bytes, tmp_path:
     path.write_bytes(content)
     with pytest.raises(CheckpointError) as caught:
         matches_saved_cluster(load_cluster("laptop"), path)
-    assert str(caught.value) == f"{path} cannot be read: begin anew in another folder, or delete {tmp_path}."
+    assert (
+        str(caught.value)
+        == f"Cannot read the saved cluster in {path}. Start again in another directory, or delete {tmp_path}."
+    )
 
 
 def test_cyclic_based_on_raises_usage_error(tmp_path: Path) -> None:
@@ -210,7 +217,7 @@ def test_cyclic_based_on_raises_usage_error(tmp_path: Path) -> None:
 def test_missing_file_or_unknown_cluster_name_raises_usage_error(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"none\.toml"):
         load_cluster(str(tmp_path / "none.toml"))
-    with pytest.raises(UsageError, match="did you mean 'ethernet-1g'"):
+    with pytest.raises(UsageError, match="Did you mean 'ethernet-1g'"):
         load_cluster("ethernet-1gb")
 
 

@@ -24,13 +24,13 @@ def test_model_string_is_parsed_and_formatted_back(text: str, expected: ModelDes
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("mpl:8-4-3", "unknown model 'mpl': did you mean 'mlp'"),
-        ("dbn:8", "'dbn:8' is no list of layer sizes"),
-        ("dbn:8-0", "'dbn:8-0' is no list of layer sizes"),
-        ("mlp:8-0-3", "write two or more, each of 1 or more, as in mlp:784-500-10."),
-        ("rbm:8-4", "an RBM is a dbn of one layer: use --model dbn:8-4."),
-        ("dbn:8-²", "'dbn:8-²' is no list of layer sizes"),
-        ("dbn:8-1234567890", "has a layer of more than 999,999,999 units"),
+        ("mpl:8-4-3", "Unknown model 'mpl'. Did you mean 'mlp'"),
+        ("dbn:8", "Invalid layer sizes in 'dbn:8'"),
+        ("dbn:8-0", "Invalid layer sizes in 'dbn:8-0'"),
+        ("mlp:8-0-3", "two or more positive integers, as in mlp:784-500-10."),
+        ("rbm:8-4", "To train an RBM, use a DBN with one layer: --model dbn:8-4."),
+        ("dbn:8-²", "Invalid layer sizes in 'dbn:8-²'"),
+        ("dbn:8-1234567890", "has a layer with more than 999,999,999 units"),
     ],
 )
 def test_invalid_model_string_raises_usage_error(text: str, message: str) -> None:

@@ -127,14 +127,14 @@ def test_training_and_finetune_prefixed_options_give_the_same_phase_settings() -
 def test_unresolved_phase_options_raise_on_optimizer_or_batch_access() -> None:
     phase = PhaseOptions.of(TrainingOptions())
     assert phase.stopping == FixedEpochs(20)
-    with pytest.raises(ValueError, match="still open: decide it first"):
+    with pytest.raises(ValueError, match="phase option is still None"):
         _ = phase.rule
-    with pytest.raises(ValueError, match="still open: decide it first"):
+    with pytest.raises(ValueError, match="phase option is still None"):
         _ = phase.batch
 
 
 @pytest.mark.parametrize("options", [{"patience": 2}, {"keep": "best"}])
 def test_convergence_stop_cannot_be_combined_with_patience_or_keep_best(options: dict[str, Any]) -> None:
     phase = PhaseOptions.of(apply_tables(Config(), {"training": {"stop": "convergence"} | options}, "test").training)
-    with pytest.raises(UsageError, match=r"--stop convergence watches the error of training, .*: choose one"):
+    with pytest.raises(UsageError, match=r"--stop convergence .* cannot be combined with --patience or --keep best"):
         _ = phase.stopping
