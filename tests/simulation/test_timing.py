@@ -81,7 +81,7 @@ def run_training(
 
 def test_hogwild_on_several_nodes_raises_usage_error() -> None:
     make_simulation_context(make_run(2, strategy="hogwild"), CLUSTER, None)
-    with pytest.raises(UsageError, match="--strategy hogwild needs all workers on one node .* 3 nodes of disturbed"):
+    with pytest.raises(UsageError, match=r"--strategy hogwild needs all workers on one node .* 3 nodes of disturbed"):
         make_simulation_context(make_run(5, strategy="hogwild"), CLUSTER, None)
 
 

@@ -15,7 +15,7 @@ from anabranch.training.run_directory import RunDirectory
 def test_unrelated_config_toml_is_not_listed_or_reported_as_a_run(tmp_path: Path) -> None:
     (tmp_path / "config.toml").write_text("[server]\nport = 80\n")
     assert not list(find_entries(tmp_path))
-    with pytest.raises(UsageError, match="No run, .* was found in"):
+    with pytest.raises(UsageError, match=r"No run, .* was found in"):
         build_page(tmp_path)
 
 

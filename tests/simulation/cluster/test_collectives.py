@@ -82,7 +82,7 @@ def test_allreduce_time_follows_the_cluster_allreduce_mode(mode: Allreduce, seco
 
 
 def test_misspelled_operation_raises_with_a_suggestion() -> None:
-    with pytest.raises(UsageError, match="'barier'.*Did you mean 'barrier'"):
+    with pytest.raises(UsageError, match=r"'barier'.*Did you mean 'barrier'"):
         get_collective_cost(cluster(network()), "barier", 0, flat(2))
 
 
