@@ -1,4 +1,4 @@
-"""Model averaging by line searches, from the command line."""
+"""Command-line tests of `--strategy sampled-averaging`, which averages models after line searches."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ OPTIONS = ["--model", "mlp:16-6-3", "--activation", "sigmoid", "--outputs", "log
 OPTIONS += ["--strategy", "sampled-averaging", "--mlp-start", "glorot", "--dtype", "float64", "--epochs", "4"]
 
 
-def test_a_run_records_its_errors_and_no_speed_of_single_gradients(tmp_path: Path) -> None:
+def test_sampled_averaging_records_errors_but_no_learning_rate_or_peak_speed(tmp_path: Path) -> None:
     data = write_data(tmp_path)
     assert train(data, tmp_path / "run", *OPTIONS, "--test-each-epoch") == 0
     (task,) = summary(tmp_path / "run")["tasks"]
@@ -26,7 +26,7 @@ def test_a_run_records_its_errors_and_no_speed_of_single_gradients(tmp_path: Pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("more", [[], ["--workers", "3"], ["--workers", "3", "--draws", "shard", "--sample", "1"]])
-def test_broken_off_and_resumed_it_ends_with_the_same_bits(
+def test_resumed_sampled_averaging_matches_uninterrupted_run(
     more: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = write_data(tmp_path)
@@ -37,8 +37,8 @@ def test_broken_off_and_resumed_it_ends_with_the_same_bits(
     assert_same_result(tmp_path / "whole", tmp_path / "broken")
 
 
-def test_a_start_from_the_unit_interval_saturates(tmp_path: Path) -> None:
-    """Alowaisheq & Dhami's: all logits begin high, so that the loss does."""
+def test_unit_interval_initialization_has_much_higher_initial_loss_than_glorot(tmp_path: Path) -> None:
+    """With the initialization of Alowaisheq & Dhami, all logits start high and saturate the outputs."""
     data = write_data(tmp_path)
     losses = []
     for start in ("glorot", "unit-interval"):
@@ -47,12 +47,12 @@ def test_a_start_from_the_unit_interval_saturates(tmp_path: Path) -> None:
     assert losses[1] > 3 * losses[0]
 
 
-def test_what_does_not_go_together(tmp_path: Path, capsys: Captured) -> None:
+def test_invalid_penalty_draws_and_timing_only_options_are_rejected(tmp_path: Path, capsys: Captured) -> None:
     data = write_data(tmp_path)
     base = ["train", "--data", data, "--out", str(tmp_path / "run")]
     dbn = [*base, "--model", "dbn:16-8", "--penalty", "0.1"]
-    assert "--penalty 0.1 is for an mlp or a module" in sentence(capsys, 2, *dbn)
+    assert "--penalty 0.1 does not apply to RBMs" in sentence(capsys, 2, *dbn)
     assert "must be 0 or more, not -1" in sentence(capsys, 2, *base, "--model", "mlp", "--penalty", "-1")
-    assert "--draws own does not go with --strategy averaging" in sentence(capsys, 2, *base, "--draws", "own")
+    assert "--draws own cannot be combined with --strategy averaging" in sentence(capsys, 2, *base, "--draws", "own")
     timing = ["simulate", "--data", data, *OPTIONS, "--timing-only", "--out", str(tmp_path / "timed")]
-    assert "leave out --timing-only" in sentence(capsys, 2, *timing)
+    assert "--strategy sampled-averaging. Remove --timing-only" in sentence(capsys, 2, *timing)

@@ -1,4 +1,4 @@
-"""Runs, sweeps and comparisons go on with their data when these have moved, and with no others."""
+"""Runs and comparisons can resume after their dataset has moved, but not with a different dataset."""
 
 import shutil
 from pathlib import Path
@@ -13,8 +13,8 @@ Captured = pytest.CaptureFixture[str]
 
 
 @pytest.fixture
-def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A folder with data and two runs on them, `whole` and `stopped`, which has only begun."""
+def workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Return a directory with a dataset and two runs on it: `whole` has finished and `stopped` has not."""
     monkeypatch.chdir(tmp_path)
     Path("data").mkdir()
     write_data(tmp_path / "data", "mine.npz")
@@ -25,53 +25,53 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_a_run_goes_on_with_data_from_another_place(place: Path, capsys: Captured) -> None:
+def test_resume_accepts_moved_dataset_and_rejects_different_one(workspace: Path, capsys: Captured) -> None:
     Path("data").rename("elsewhere")
-    gone = "the run's data are no longer at data/mine.npz: say where they are now, by --data PATH."
+    expected = "The run's data are no longer at data/mine.npz. Pass their new location with --data PATH."
     for command in (["train", "--resume", "runs/stopped"], ["evaluate", "runs/whole"]):
-        assert sentence(capsys, 2, *command) == gone
-    write_data(place, "others.npz", x=np.zeros((60, 16), np.float32))
-    said = sentence(capsys, 1, "train", "--resume", "runs/stopped", "--data", "others.npz")
-    assert said.startswith(
-        "others.npz is not what the run in runs/stopped began with (other values): put the data back"
+        assert sentence(capsys, 2, *command) == expected
+    write_data(workspace, "others.npz", x=np.zeros((60, 16), np.float32))
+    message = sentence(capsys, 1, "train", "--resume", "runs/stopped", "--data", "others.npz")
+    assert message.startswith(
+        "The dataset others.npz has changed since the run in runs/stopped started (different values)"
     )
     assert main(["train", "--resume", "runs/stopped", "--data", "elsewhere/mine.npz"]) == 0
     assert_same_result(Path("runs/whole"), Path("runs/stopped"))
 
 
-def test_evaluate_knows_the_runs_own_data_by_their_content(place: Path, capsys: Captured) -> None:
+def test_evaluate_recognizes_moved_training_dataset_by_content(workspace: Path, capsys: Captured) -> None:
     Path("data").rename("elsewhere")
     capsys.readouterr()
     assert main(["evaluate", "runs/whole", "--data", "elsewhere/mine.npz"]) == 0
-    said = capsys.readouterr().out
-    assert "elsewhere/mine.npz, test part: 12 examples" in said
-    assert f"error {100 * summary(place / 'runs' / 'whole')['test_error']:.2f} %" in said
+    stdout = capsys.readouterr().out
+    assert "elsewhere/mine.npz, test set: 12 examples" in stdout
+    assert f"error {100 * summary(workspace / 'runs' / 'whole')['test_error']:.2f}%" in stdout
 
 
-@pytest.mark.parametrize("kept", ["data/mine.npz", "runs/mine.npz", "runs/whole/mine.npz"])
-def test_data_that_moved_with_the_run_are_found(
-    place: Path, kept: str, capsys: Captured, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("location", ["data/mine.npz", "runs/mine.npz", "runs/whole/mine.npz"])
+def test_evaluate_finds_dataset_near_the_run_directory(
+    workspace: Path, location: str, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    Path("data/mine.npz").rename(kept)
-    (place / "else").mkdir()
-    monkeypatch.chdir(place / "else")
+    Path("data/mine.npz").rename(location)
+    (workspace / "else").mkdir()
+    monkeypatch.chdir(workspace / "else")
     capsys.readouterr()
     assert main(["evaluate", "../runs/whole"]) == 0
     captured = capsys.readouterr()
-    assert "mine.npz, test part: 12 examples" in captured.out
-    assert "data/mine.npz is not there: the data of ../runs/whole are read from" in captured.err
+    assert "mine.npz, test set: 12 examples" in captured.out
+    assert "data/mine.npz does not exist. Reading the data for ../runs/whole from" in captured.err
 
 
 @pytest.mark.processes
-def test_a_comparison_goes_on_with_data_from_another_place(place: Path, capsys: Captured) -> None:
-    words = ["compare", "--strategies", "averaging", "--workers", "2", "--epochs", "1", "--budget", "1", "--seeds", "2"]
-    words += ["--model", "mlp", "--out", "study", "--jobs", "1", "--data"]
-    assert main([*words, "data/mine.npz"]) == 0
+def test_compare_resumes_with_moved_dataset_and_rejects_different_one(workspace: Path, capsys: Captured) -> None:
+    argv = ["compare", "--strategies", "averaging", "--workers", "2", "--epochs", "1", "--budget", "1", "--seeds", "2"]
+    argv += ["--model", "mlp", "--out", "study", "--jobs", "1", "--data"]
+    assert main([*argv, "data/mine.npz"]) == 0
     shutil.rmtree("study/cells/averaging-seed-1")
-    write_data(place, "others.npz", x=np.zeros((60, 16), np.float32))
+    write_data(workspace, "others.npz", x=np.zeros((60, 16), np.float32))
     Path("data").rename("elsewhere")
-    said = sentence(capsys, 1, *words, "others.npz")
-    assert "is not what the run in study/cells/" in said
-    assert main([*words, "elsewhere/mine.npz"]) == 0
+    message = sentence(capsys, 1, *argv, "others.npz")
+    assert "others.npz has changed since the run in study/cells/" in message
+    assert main([*argv, "elsewhere/mine.npz"]) == 0
     assert Path("study/cells/averaging-seed-1/result.json").exists()
-    assert main([*words, "elsewhere/mine.npz"]) == 0
+    assert main([*argv, "elsewhere/mine.npz"]) == 0

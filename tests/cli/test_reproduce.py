@@ -1,4 +1,4 @@
-"""`anabranch reproduce` from its command line: results, going on after any death, wrong usage."""
+"""Tests of `anabranch reproduce`: result files, resuming after an interruption, and usage errors."""
 
 import contextlib
 import json
@@ -19,7 +19,7 @@ from cli_helpers import sentence
 from anabranch.cli.main import main
 from anabranch.cli.reproduce import parse
 from anabranch.errors import Interrupted
-from anabranch.experiments import paper as decisions
+from anabranch.experiments import paper as paper_module
 from anabranch.experiments.catalogue import PAPERS
 from anabranch.experiments.runner import Runner
 
@@ -29,19 +29,21 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture
 def folder(tmp_path: Path, finished: tiny_paper.Finished) -> Path:
-    """An experiment whose cells are there."""
+    """Return the directory of an experiment whose runs have all finished."""
     shutil.copytree(finished.folder, tmp_path / "results/cells")
     return tmp_path / "results"
 
 
-def test_tables_pictures_and_results(folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reproduce_writes_tables_figures_and_results_json(
+    folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("ANABRANCH_PAGES")
-    assert main(["reproduce", "tiny", "--quick", "--world", "mpi", "--jobs", "2", "--out", str(folder)]) == 0
-    said = capsys.readouterr().out
-    assert "3 cells finished before, 0 to run" in said
-    assert "the quick form: nearly everything" in said
-    assert f"results in {folder}:" in said.replace("\n", "")
-    assert "results.md, results.json, figure-1.png" in said
+    assert main(["reproduce", "tiny", "--quick", "--backend", "mpi", "--jobs", "2", "--out", str(folder)]) == 0
+    stdout = capsys.readouterr().out
+    assert "3 runs already finished, 0 remaining" in stdout
+    assert "quick version: nearly everything" in stdout
+    assert f"results in {folder}:" in stdout.replace("\n", "")
+    assert "results.md, results.json, figure-1.png" in stdout
     results = json.loads((folder / "results.json").read_text())
     assert (results["measured"], results["notes"]) == (True, ["A note."])
     assert results["left_out"] == ["nearly everything"]
@@ -49,118 +51,125 @@ def test_tables_pictures_and_results(folder: Path, capsys: Captured, monkeypatch
     assert [cell["name"] for cell in results["cells"]] == ["short", "other", "many"]
     command = results["cells"][0]["command"]
     assert command.startswith("anabranch train --world single --dtype float32")
-    assert command.endswith("--steps plain")  # what was run, so that it may be run again
+    assert command.endswith("--steps plain")  # The stored command is complete, so that it can be rerun.
     text = (folder / "results.md").read_text()
     assert "| all | ours | 9.00 |" in text
     assert "![Errors](figure-1.svg)" in text
     assert (folder / "figure-1.png").read_bytes().startswith(b"\x89PNG")
     assert "Nobody 1999, A tiny paper</title>" in (folder / "report.html").read_text()
-    assert list(folder.rglob("report.html")) == [folder / "report.html"]  # none of the cells'
+    assert list(folder.rglob("report.html")) == [folder / "report.html"]  # Individual runs get no report.
 
 
 @pytest.mark.parametrize(
-    ("world", "reason"),
-    [("simulated", "--world simulated"), ("auto", "one core cannot show what two workers gain")],
+    ("backend", "reason"),
+    [("simulated", "--backend simulated"), ("auto", "timing two workers needs at least two cores")],
 )
-def test_without_measurements(
-    world: str, reason: str, folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
+def test_skipped_mpi_measurements_are_reported_with_reason(
+    backend: str, reason: str, folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(decisions, "count_usable_cores", lambda: 1)
-    assert main(["reproduce", "tiny", "--quick", "--world", world, "--out", str(folder)]) == 0
-    said = capsys.readouterr().out
-    assert f"nothing is measured on MPI ({reason})\n" in said
-    assert "2 cells finished before, 0 to run" in said
+    monkeypatch.setattr(paper_module, "count_usable_cores", lambda: 1)
+    assert main(["reproduce", "tiny", "--quick", "--backend", backend, "--out", str(folder)]) == 0
+    stdout = capsys.readouterr().out
+    assert f"skipping MPI measurements ({reason})\n" in stdout
+    assert "2 runs already finished, 0 remaining" in stdout
     results = json.loads((folder / "results.json").read_text())
     assert [cell["name"] for cell in results["cells"]] == ["short", "other"]
     assert results["measured"] is False
-    assert results["notes"][-1] == f"Nothing was measured on MPI ({reason})."
-    assert f"- Nothing was measured on MPI ({reason}).\n" in (folder / "results.md").read_text()
+    assert results["notes"][-1] == f"No runs were timed with MPI ({reason})."
+    assert f"- No runs were timed with MPI ({reason}).\n" in (folder / "results.md").read_text()
 
 
-def test_a_dtype_that_was_decided_is_kept(folder: Path, capsys: Captured) -> None:
-    quick = ("reproduce", "tiny", "--quick", "--world", "simulated", "--out", str(folder))
+def test_dtype_auto_reuses_dtype_of_existing_runs(folder: Path, capsys: Captured) -> None:
+    quick = ("reproduce", "tiny", "--quick", "--backend", "simulated", "--out", str(folder))
     assert main([*quick, "--dtype", "auto"]) == 0
-    assert "dtype auto: float32, as in the runs that are there\n2 cells finished before" in capsys.readouterr().out
-    assert "holds another experiment's cell: give another --out" in sentence(capsys, 2, *quick, "--dtype", "float64")
+    assert "--dtype auto: using float32 to match the existing runs.\n2 runs already finished" in capsys.readouterr().out
+    assert "a different experiment. Use another --out" in sentence(capsys, 2, *quick, "--dtype", "float64")
 
 
-def test_an_interruption_says_how_to_go_on(folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_reproduce_prints_resume_command(
+    folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def interrupted(*_: object) -> None:
         raise Interrupted(signal.SIGTERM, "stopped")
 
     monkeypatch.setattr(Runner, "run", interrupted)
-    monkeypatch.setattr(decisions, "count_usable_cores", lambda: 1)
+    monkeypatch.setattr(paper_module, "count_usable_cores", lambda: 1)
     quick = ("reproduce", "tiny", "--quick")
-    said = sentence(capsys, 143, *quick, "--jobs", "1", "--out", str(folder))
-    assert said.endswith(f"go on with  anabranch reproduce tiny --quick --out {folder}")
-    some = ("--repeats", "1", "--world", "simulated", "--out", str(folder))
-    assert sentence(capsys, 143, "reproduce", "tiny", *some).endswith(f"reproduce tiny {shlex.join(some)}")
-    chosen = ("--world", "simulated", "--dtype", "bf16-mixed", "--out", str(folder.parent / "another"))
+    message = sentence(capsys, 143, *quick, "--jobs", "1", "--out", str(folder))
+    assert message.endswith(f"Resume with  anabranch reproduce tiny --quick --out {folder}")
+    few_repeats = ("--repeats", "1", "--backend", "simulated", "--out", str(folder))
+    assert sentence(capsys, 143, "reproduce", "tiny", *few_repeats).endswith(
+        f"reproduce tiny {shlex.join(few_repeats)}"
+    )
+    chosen = ("--backend", "simulated", "--dtype", "bf16-mixed", "--out", str(folder.parent / "another"))
     assert sentence(capsys, 143, *quick, *chosen).endswith(f"reproduce tiny --quick {shlex.join(chosen)}")
 
 
-def test_what_lacks_no_run_is_kept_of_an_experiment_that_is_broken_off(
+def test_interrupted_reproduce_writes_partial_results_but_keeps_complete_ones(
     folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(*_: object) -> None:
         raise Interrupted(signal.SIGINT, "stopped")
 
     monkeypatch.delenv("ANABRANCH_PAGES")
-    command = ("reproduce", "tiny", "--quick", "--world", "mpi", "--out", str(folder))
-    kept = folder.parent / "kept"
-    shutil.move(folder / "cells/short", kept)
+    command = ("reproduce", "tiny", "--quick", "--backend", "mpi", "--out", str(folder))
+    stash = folder.parent / "kept"
+    shutil.move(folder / "cells/short", stash)
     with monkeypatch.context() as patch:
         patch.setattr(Runner, "run", interrupted)
         assert main(command) == 130
-        assert not (folder / "results.json").exists()  # its one table needs that run
-        shutil.move(kept, folder / "cells/short")
-        shutil.move(folder / "cells/many", kept)
+        assert not (folder / "results.json").exists()  # The only table needs the missing run.
+        shutil.move(stash, folder / "cells/short")
+        shutil.move(folder / "cells/many", stash)
         capsys.readouterr()
         assert main(command) == 130
-    said = capsys.readouterr()
-    assert f"of 3 runs 2 are finished; what lacks no run is in {folder}:" in said.out.replace("\n", "")
-    assert "results.md, results.json, figure-1.png" in said.out
-    assert "stopped; finished runs are kept: go on with" in said.err
+    captured = capsys.readouterr()
+    assert f"2 of 3 runs finished; partial results in {folder}:" in captured.out.replace("\n", "")
+    assert "results.md, results.json, figure-1.png" in captured.out
+    assert "Stopped. Finished runs are kept. Resume with" in captured.err
     results = json.loads((folder / "results.json").read_text())
     assert results["missing"] == ["many"]
     assert [cell["name"] for cell in results["cells"]] == ["short", "other"]
     text = (folder / "results.md").read_text()
-    assert "- Not finished: 1 of 3 runs are missing, and what needs them.\n" in text
+    assert "- Incomplete: 1 of 3 runs did not finish." in text
     assert "| all | ours | 9.00 |" in text
-    assert "Not finished: 1 run to go." in (folder / "report.html").read_text()
+    assert "Not finished: 1 run remaining." in (folder / "report.html").read_text()
 
-    shutil.move(kept, folder / "cells/many")
+    shutil.move(stash, folder / "cells/many")
     assert main(command) == 0
-    ended = (folder / "results.json").read_bytes()
-    assert json.loads(ended)["missing"] == []
-    assert "Not finished" not in (folder / "results.md").read_text() + (folder / "report.html").read_text()
+    complete_results = (folder / "results.json").read_bytes()
+    assert json.loads(complete_results)["missing"] == []
+    for name in ("results.md", "report.html"):
+        assert not re.search("Not finished|Incomplete", (folder / name).read_text())
     shutil.rmtree(folder / "cells/many")
     monkeypatch.setattr(Runner, "run", interrupted)
-    assert main(command) == 130  # what has ended is not replaced by less
-    assert (folder / "results.json").read_bytes() == ended
+    assert main(command) == 130  # Partial results must not replace complete ones.
+    assert (folder / "results.json").read_bytes() == complete_results
 
 
-def test_few_repeats_now_and_the_others_later(folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_increasing_repeats_runs_only_the_missing_trials(
+    folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(Path(slow_net.__file__).parent)
-    command = ("reproduce", "tiny", "--world", "simulated", "--jobs", "1", "--out", str(folder))
+    command = ("reproduce", "tiny", "--backend", "simulated", "--jobs", "1", "--out", str(folder))
     shutil.rmtree(folder / "cells/other")
     assert main([*command, "--repeats", "1"]) == 0
-    said = capsys.readouterr().out
-    assert "in part: 1 instead of 2 tries\n" in said
-    assert "1 cell finished before, 0 to run" in said
+    stdout = capsys.readouterr().out
+    assert "partial version: 1 instead of 2 tries\n" in stdout
+    assert "1 run already finished, 0 remaining" in stdout
     results = json.loads((folder / "results.json").read_text())
     assert (results["repeats"], results["left_out"]) == (1, ["1 instead of 2 tries"])
-    assert "Shorter than the full form: 1 instead of 2 tries.\n" in (folder / "results.md").read_text()
+    assert "Shortened experiment: 1 instead of 2 tries.\n" in (folder / "results.md").read_text()
     assert main([*command, "--repeats", "2"]) == 0
-    said = capsys.readouterr().out
-    assert "in part" not in said
-    assert "1 cell finished before, 1 to run" in said
+    stdout = capsys.readouterr().out
+    assert "partial version" not in stdout
+    assert "1 run already finished, 1 remaining" in stdout
     assert json.loads((folder / "results.json").read_text())["left_out"] == []
-    assert "Shorter" not in (folder / "results.md").read_text()
+    assert "Shortened" not in (folder / "results.md").read_text()
 
 
 def options(folder: Path) -> list[str]:
-    return ["tiny", "--world", "simulated", "--jobs", "1", "--out", str(folder)]
+    return ["tiny", "--backend", "simulated", "--jobs", "1", "--out", str(folder)]
 
 
 def start(folder: Path) -> "subprocess.Popen[str]":
@@ -175,17 +184,17 @@ def wait_for(path: Path, lines: int = 0) -> None:
         time.sleep(0.05)
 
 
-def running(folder: Path) -> list[str]:
-    """Processes that have a file in `folder` open, as a run has that for its last words."""
-    found = []
+def find_open_stderr_files(folder: Path) -> list[str]:
+    """Return the stderr files in `folder` that running processes have open. Each run redirects its stderr to one."""
+    targets = []
     for path in Path("/proc").glob("[0-9]*/fd/2"):
         with contextlib.suppress(OSError):
             target = path.readlink()
-            found += [str(target)] if target.is_relative_to(folder) else []
-    return found
+            targets += [str(target)] if target.is_relative_to(folder) else []
+    return targets
 
 
-def test_killed_half_way_and_started_again_it_goes_on_where_it_was(
+def test_reproduce_resumes_unfinished_run_after_sigkill(
     folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shutil.rmtree(folder / "cells/other")
@@ -194,70 +203,75 @@ def test_killed_half_way_and_started_again_it_goes_on_where_it_was(
     record = folder / "cells/other/run/steps.jsonl"
     process = start(folder)
     wait_for(record, 60)  # two epochs
-    assert running(folder)
+    assert find_open_stderr_files(folder)
     process.kill()
     process.communicate(timeout=120)
     deadline = time.monotonic() + 60
-    while running(folder):  # the run that it had started ends, too
-        assert time.monotonic() < deadline, running(folder)
+    while find_open_stderr_files(folder):  # The child process must exit as well.
+        assert time.monotonic() < deadline, find_open_stderr_files(folder)
         time.sleep(0.1)
     done = record.read_text().count('"kind": "epoch"')
     assert 0 < done < tiny_paper.EPOCHS
     monkeypatch.delenv(slow_net.PAUSE)
     assert main(["reproduce", *options(folder)]) == 0
-    assert "1 cell finished before, 1 to run\n2/2 other: test error " in capsys.readouterr().out
+    assert "1 run already finished, 1 remaining.\n2/2 other: test error " in capsys.readouterr().out
     result = json.loads((folder / "cells/other/result.json").read_text())
     assert [line["epoch"] for line in result["epochs"]["1"]] == list(range(tiny_paper.EPOCHS))
 
 
-def test_wrong_usage(tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "unknown paper 'alowaisheq'" in sentence(capsys, 2, "reproduce", "alowaisheq")
+def test_invalid_reproduce_options_give_usage_errors(
+    tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "Unknown paper 'alowaisheq'" in sentence(capsys, 2, "reproduce", "alowaisheq")
     assert "--jobs must be 1 or more, not 0" in sentence(capsys, 2, "reproduce", "tiny", "--jobs", "0")
     for paper, dtype in (("ma2014", "float32"), ("alowaisheq2015", "float64")):
-        said = sentence(capsys, 2, "reproduce", paper, "--dtype", "auto")
-        assert said == f"the figures of {paper} rest on training in {dtype}: leave --dtype out."
+        message = sentence(capsys, 2, "reproduce", paper, "--dtype", "auto")
+        assert message == f"{paper} always trains in {dtype}. Remove --dtype."
     with pytest.raises(SystemExit) as caught:
-        parse(["tiny", "--world", "single"])
+        parse(["tiny", "--backend", "single"])
     assert caught.value.code == 2
-    assert "--repeats of tiny are from 1 to 2 tries, not 3" in sentence(
+    assert "--repeats for tiny must be from 1 to 2 tries, not 3" in sentence(
         capsys, 2, "reproduce", "tiny", "--repeats", "3"
     )
     assert "not 0" in sentence(capsys, 2, "reproduce", "degrazia2012", "--repeats", "0")
-    assert "repeats nothing" in sentence(capsys, 2, "reproduce", "ma2014", "--repeats", "1")
-    assert "measures nothing on MPI" in sentence(capsys, 2, "reproduce", "dean2012", "--world", "mpi")
-    assert "leave one of --quick and" in sentence(capsys, 2, "reproduce", "tiny", "--quick", "--repeats", "1")
+    assert "has no repeated runs" in sentence(capsys, 2, "reproduce", "ma2014", "--repeats", "1")
+    assert "has no MPI measurements" in sentence(capsys, 2, "reproduce", "dean2012", "--backend", "mpi")
+    message = sentence(capsys, 2, "reproduce", "tiny", "--quick", "--repeats", "1")
+    assert "--repeats cannot be combined with --quick" in message
     (tmp_path / "file").write_text("")
-    simulated = ("--world", "simulated", "--out", str(tmp_path / "file"))
+    simulated = ("--backend", "simulated", "--out", str(tmp_path / "file"))
     assert "file" in sentence(capsys, 2, "reproduce", "tiny", *simulated)
     monkeypatch.setattr("anabranch.cli.reproduce.count_mpi_ranks", lambda: 2)
-    assert "start it without mpirun" in sentence(capsys, 2, "reproduce", "tiny", "--out", str(tmp_path))
+    assert "Run it without mpirun" in sentence(capsys, 2, "reproduce", "tiny", "--out", str(tmp_path))
 
 
-def test_who_insists_on_mpi_needs_one(tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mpi_backend_without_mpirun_gives_usage_error(
+    tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
-    said = sentence(capsys, 2, "reproduce", "tiny", "--world", "mpi", "--out", str(tmp_path / "results"))
-    assert said.startswith("no mpirun found: load your cluster's MPI module")
+    message = sentence(capsys, 2, "reproduce", "tiny", "--backend", "mpi", "--out", str(tmp_path / "results"))
+    assert message.startswith("Cannot find mpirun. Load your cluster's MPI module")
     assert not (tmp_path / "results").exists()
 
 
-def test_help_teaches(capsys: Captured) -> None:
+def test_reproduce_help_shows_valid_examples_and_defaults(capsys: Captured) -> None:
     assert main(["reproduce", "--help"]) == 0
-    said = capsys.readouterr().out
-    examples = re.findall(r"^ +anabranch reproduce (.*?)(?:  |$)", said, flags=re.MULTILINE)
+    stdout = capsys.readouterr().out
+    examples = re.findall(r"^ +anabranch reproduce (.*?)(?:  |$)", stdout, flags=re.MULTILINE)
     assert len(examples) >= 5
     assert all(parse(shlex.split(example)).paper in PAPERS for example in examples)
-    words = " ".join(said.replace("│", " ").split())
-    assert "default: None" not in words
-    assert "(default: float32)" in words
-    assert "More workers than cores are always simulated" in words
+    help_text = " ".join(stdout.replace("│", " ").split())
+    assert "default: None" not in help_text
+    assert "(default: float32)" in help_text
+    assert "more workers than cores are always simulated" in help_text
 
 
 PAGES = ["README.md", *(f"docs/{name}.md" for name in PAPERS if name != "tiny")]
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_the_commands_of_the_pages_exist(page: str) -> None:
+def test_reproduce_commands_in_docs_are_valid(page: str) -> None:
     text = (ROOT / page).read_text(encoding="utf-8")
     commands = re.findall(r"^anabranch reproduce ([^#\n]*)", text, flags=re.MULTILINE)
     assert commands

@@ -1,4 +1,4 @@
-"""`anabranch train --max-restarts`: a run that has lost a process goes on by itself, to the same bits."""
+"""`anabranch train --max-restarts` resumes a run after a process fails, with a bitwise identical result."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ from anabranch.training.launch import run_with_restarts
 
 Captured = pytest.CaptureFixture[str]
 
-DYING = """\
+KILLED_MODEL = """\
 import os
 import signal
 from pathlib import Path
@@ -41,56 +41,58 @@ def data(tmp_path: Path) -> str:
 
 
 @pytest.mark.usefixtures("warm_python")
-@pytest.mark.parametrize("world", ["mpi", "torch"])
-def test_it_goes_on_from_the_last_checkpoint_to_the_same_bits(
-    world: str, data: str, tmp_path: Path, capfd: Captured, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("backend", ["mpi", "torch"])
+def test_automatic_restart_after_killed_rank_matches_uninterrupted_run(
+    backend: str, data: str, tmp_path: Path, capfd: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (tmp_path / "dying.py").write_text(DYING)
+    (tmp_path / "dying.py").write_text(KILLED_MODEL)
     monkeypatch.chdir(tmp_path)
     options = ["--model", "dying:net", "--epochs", "8", "--workers", "2", "--strategy", "allreduce"]
-    assert train(data, tmp_path / "unbroken", *options, "--world", "simulated") == 0
+    assert train(data, tmp_path / "unbroken", *options, "--backend", "simulated") == 0
     capfd.readouterr()
-    again = ["--checkpoint-seconds", "0", "--max-restarts", "1"]
-    assert train(data, tmp_path / "run", *options, "--world", world, *again) == 0
+    restart_options = ["--checkpoint-seconds", "0", "--max-restarts", "1"]
+    assert train(data, tmp_path / "run", *options, "--backend", backend, *restart_options) == 0
     assert (tmp_path / "dead").exists()
-    said = capfd.readouterr()
-    assert "anabranch: rank 1 is lost: restart 1 of 1, from the last checkpoint\n" in said.err
-    assert "done before" in said.out
+    captured = capfd.readouterr()
+    assert "anabranch: rank 1 failed. Restart 1 of 1, from the last checkpoint.\n" in captured.err
+    assert "resuming after epoch" in captured.out
     assert_same_result(tmp_path / "unbroken", tmp_path / "run")
 
 
-def test_it_ends_when_it_has_been_restarted_often_enough(capfd: Captured) -> None:
-    heard = []
+def test_failure_is_raised_once_max_restarts_is_exhausted(capfd: Captured) -> None:
+    launches = []
 
-    def start(words: list[str]) -> int:
-        heard.append(list(words))
-        raise RunLost("rank 1", "rank 1 is lost", folder="a run" if len(heard) > 1 else None)
+    def start(argv: list[str]) -> int:
+        launches.append(list(argv))
+        raise RunLost("rank 1", "rank 1 is lost", folder="a run" if len(launches) > 1 else None)
 
     with pytest.raises(RunLost, match="rank 1 is lost"):
         run_with_restarts(start, ["train", "--workers", "2"], 2)
-    # The first died before there was a folder.
-    assert heard == [["train", "--workers", "2"], ["train", "--workers", "2"], ["train", "--resume", "a run"]]
-    assert capfd.readouterr().err.count("restart") == 2
+    # The first attempt failed before it created a run directory.
+    assert launches == [["train", "--workers", "2"], ["train", "--workers", "2"], ["train", "--resume", "a run"]]
+    assert capfd.readouterr().err.count("Restart") == 2
 
 
-def test_what_was_resumed_is_resumed_as_the_command_says(tmp_path: Path, capfd: Captured) -> None:
-    """Its folder names the world in which it began, where each rank would now train alone."""
-    heard = []
+def test_restart_of_resumed_run_keeps_command_line_options(tmp_path: Path, capfd: Captured) -> None:
+    """The run directory stores the original backend, with which each rank would now train separately."""
+    launches = []
 
-    def start(words: list[str]) -> int:
-        heard.append(list(words))
-        if len(heard) < 3:
+    def start(argv: list[str]) -> int:
+        launches.append(list(argv))
+        if len(launches) < 3:
             raise RunLost("rank 1", "rank 1 is lost", folder=str(tmp_path))
         return 0
 
-    words = ["train", "--resume", str(tmp_path), "--split", "2", "--world", "torch"]
-    assert run_with_restarts(start, words, 2, str(tmp_path)) == 0
-    assert heard == [words] * 3
-    assert capfd.readouterr().err.endswith("rank 1 is lost: restart 2 of 2, from the beginning\n")
+    argv = ["train", "--resume", str(tmp_path), "--model-parallel", "2", "--backend", "torch"]
+    assert run_with_restarts(start, argv, 2, str(tmp_path)) == 0
+    assert launches == [argv] * 3
+    assert capfd.readouterr().err.endswith("rank 1 failed. Restart 2 of 2, from the beginning.\n")
 
 
-def test_it_is_refused_where_no_ranks_are_started(data: str, capfd: Captured) -> None:
-    said = sentence(capfd, 2, "train", "--data", data, "--max-restarts", "3")
-    assert said.startswith("--max-restarts is for ranks that this command starts, as with --workers 4 --")
-    said = sentence(capfd, 2, "train", "--data", data, "--workers", "2", "--world", "torch", "--max-restarts", "-1")
-    assert said == "a run cannot be restarted -1 times: use --max-restarts 0 or more."
+def test_max_restarts_is_rejected_if_negative_or_no_ranks_are_launched(data: str, capfd: Captured) -> None:
+    message = sentence(capfd, 2, "train", "--data", data, "--max-restarts", "3")
+    assert message.startswith("--max-restarts applies only when this command launches the processes")
+    message = sentence(
+        capfd, 2, "train", "--data", data, "--workers", "2", "--backend", "torch", "--max-restarts", "-1"
+    )
+    assert message == "--max-restarts must be at least 0, got -1."

@@ -1,4 +1,4 @@
-"""A run that is broken off and resumed gives the same bits as one that is not."""
+"""A run that is interrupted and resumed is bitwise identical to an uninterrupted one."""
 
 import json
 import os
@@ -47,7 +47,7 @@ RUNS = {
     "convergence": ["--stop", "convergence", "--tolerance", "0.1", "--epochs", "9", "--workers", "2"],
     "finetuning to convergence": ["--finetune-stop", "convergence", "--finetune-tolerance", "0.2", "--workers", "3"],
     "dropout": ["--finetune-dropout", "0.3", "--workers", "2"],
-    "split": ["--split", "2", "--workers", "2", "--persistent"],
+    "split": ["--model-parallel", "2", "--workers", "2", "--persistent"],
     "admm": ["--strategy", "admm", "--model", "mlp:16-8-6-3", "--epochs", "6"],
     "bfloat16": ["--dtype", "bf16-mixed"],
     "gaussian": ["--units", "gaussian", "--scale", "standard", "--learning-rate", "0.001", "--workers", "2"],
@@ -57,29 +57,35 @@ pytestmark = pytest.mark.usefixtures("warm_python")
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_broken_off_again_and_again(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In the midst of epochs, and right after checkpoints, by turns."""
+def test_repeatedly_interrupted_run_matches_uninterrupted_run(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The interruptions alternate between the middle of an epoch and right after a checkpoint."""
     data = write_data(tmp_path)
     assert train(data, tmp_path / "whole", *RUNS[name]) == 0
-    breaks, code = 0, 130
+    interruptions, code = 0, 130
     while code == 130:
-        assert breaks < 30, "no progress from one resumption to the next"
-        with broken_off(monkeypatch, **({"steps": 7} if breaks % 2 else {"saves": 1})):
+        assert interruptions < 30, "no progress from one resumption to the next"
+        with broken_off(monkeypatch, **({"steps": 7} if interruptions % 2 else {"saves": 1})):
             often = ["--checkpoint-seconds", "0"]
-            begun = (tmp_path / "broken").exists()
+            started = (tmp_path / "broken").exists()
             code = (
-                resume(tmp_path / "broken", *often) if begun else train(data, tmp_path / "broken", *RUNS[name], *often)
+                resume(tmp_path / "broken", *often)
+                if started
+                else train(data, tmp_path / "broken", *RUNS[name], *often)
             )
-        breaks += code == 130
+        interruptions += code == 130
     assert code == 0
-    assert breaks >= 3
+    assert interruptions >= 3
     assert_same_result(tmp_path / "whole", tmp_path / "broken")
     assert summary(tmp_path / "whole")["earlier_seconds"] == 0
     broken = summary(tmp_path / "broken")
-    assert 0 < broken["earlier_seconds"] <= broken["seconds"] + 1e-5  # the last process may have found all trained
+    assert 0 < broken["earlier_seconds"] <= broken["seconds"] + 1e-5  # The last attempt may have nothing left to train.
 
 
-def test_broken_off_before_the_first_checkpoint(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_before_first_checkpoint_matches_uninterrupted_run(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     data = write_data(tmp_path)
     assert train(data, tmp_path / "whole") == 0
     with broken_off(monkeypatch, steps=4):
@@ -89,9 +95,7 @@ def test_broken_off_before_the_first_checkpoint(tmp_path: Path, monkeypatch: pyt
     assert_same_result(tmp_path / "whole", tmp_path / "broken")
 
 
-def test_broken_off_between_the_last_checkpoint_and_the_summary(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_resume_after_final_checkpoint_writes_missing_summary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data = write_data(tmp_path)
     assert train(data, tmp_path / "whole", "--every", "7", "--workers", "3") == 0
     with broken_off(monkeypatch, saves=3):
@@ -101,7 +105,7 @@ def test_broken_off_between_the_last_checkpoint_and_the_summary(
     assert_same_result(tmp_path / "whole", tmp_path / "broken")
 
 
-def test_a_run_goes_on_from_the_checkpoint_before_when_the_newest_is_deleted(
+def test_resume_uses_previous_checkpoint_when_newest_is_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = write_data(tmp_path)
@@ -116,7 +120,7 @@ def test_a_run_goes_on_from_the_checkpoint_before_when_the_newest_is_deleted(
     assert_same_result(tmp_path / "whole", tmp_path / "broken")
 
 
-def test_a_finished_run_prints_its_summary_again_and_changes_nothing(
+def test_resuming_finished_run_prints_summary_and_changes_no_files(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert train(write_data(tmp_path), tmp_path / "run") == 0
@@ -127,36 +131,38 @@ def test_a_finished_run_prints_its_summary_again_and_changes_nothing(
     assert {path: path.read_bytes() for path in (tmp_path / "run").rglob("*") if path.is_file()} == before
 
 
-def test_the_world_may_change_and_the_command_may_be_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_accepts_original_options_and_different_backend(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data = write_data(tmp_path)
     assert train(data, tmp_path / "whole", "--model", "dbn") == 0
     with broken_off(monkeypatch, saves=1):
         assert train(data, tmp_path / "broken", "--model", "dbn") == 130
     assert (
-        train(data, tmp_path / "broken", "--model", "dbn", "--world", "simulated", "--resume", str(tmp_path / "broken"))
+        train(
+            data, tmp_path / "broken", "--model", "dbn", "--backend", "simulated", "--resume", str(tmp_path / "broken")
+        )
         == 0
     )
     assert_same_result(tmp_path / "whole", tmp_path / "broken")
 
 
-def test_two_processes_do_not_train_in_one_folder(
+def test_resume_is_rejected_while_another_process_locks_run_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with broken_off(monkeypatch, saves=1):
         assert train(write_data(tmp_path), tmp_path / "run") == 130
     with RunDirectory(tmp_path / "run").lock():
         assert sentence(capsys, 2, "train", "--resume", str(tmp_path / "run")) == (
-            f"another process is training in {tmp_path}/run: wait for it, or stop it before you resume its run."
+            f"Another process is training in {tmp_path}/run. Wait for it to finish, or stop it before resuming."
         )
     assert resume(tmp_path / "run") == 0
 
 
-def test_every_epoch_has_a_checkpoint_when_no_time_need_pass(tmp_path: Path) -> None:
+def test_zero_checkpoint_interval_saves_after_every_epoch(tmp_path: Path) -> None:
     assert train(write_data(tmp_path), tmp_path / "run", "--checkpoint-seconds", "0") == 0
     assert [path.name for path in checkpoints(tmp_path / "run")] == ["000008", "000009"]
 
 
-def test_every_task_ends_with_a_checkpoint_however_short_it_was(tmp_path: Path) -> None:
+def test_checkpoint_is_saved_at_end_of_every_task(tmp_path: Path) -> None:
     assert train(write_data(tmp_path), tmp_path / "run") == 0
     assert [path.name for path in checkpoints(tmp_path / "run")] == ["000002", "000003"]
 
@@ -184,57 +190,60 @@ def _start(data: str, out: Path) -> subprocess.Popen[str]:
 def _await_checkpoint(out: Path, seconds: float = 60) -> None:
     end = time.monotonic() + seconds
     while not checkpoints(out):
-        assert time.monotonic() < end, "no checkpoint came"
+        assert time.monotonic() < end, "no checkpoint was written"
         time.sleep(0.01)
 
 
 @pytest.fixture(scope="module")
-def unbroken(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, Path]:
-    """A run long enough to be caught in the midst, and its data."""
+def reference_run(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, Path]:
+    """Return a dataset and a finished run that trains long enough for a signal to interrupt it."""
     folder = tmp_path_factory.mktemp("unbroken")
     data = write_data(folder)
     assert train(data, folder / "run", *LONG, "--checkpoint-seconds", "0") == 0
     return data, folder / "run"
 
 
-def test_other_data_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Captured) -> None:
-    """A file that was written anew meanwhile; with its content of before the run goes on."""
+def test_resume_is_rejected_until_modified_dataset_is_restored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Captured
+) -> None:
     data, out = write_data(tmp_path), tmp_path / "run"
     with broken_off(monkeypatch, saves=1):
         assert train(data, out) == 130
     write_data(tmp_path, x=np.eye(EXAMPLES, WIDTH, dtype=np.float32))
-    said = sentence(capsys, 1, "train", "--resume", str(out))
-    assert said.startswith(f"{data} is not what the run in {out} began with (other values): put the data back")
+    message = sentence(capsys, 1, "train", "--resume", str(out))
+    assert message.startswith(f"The dataset {data} has changed since the run in {out} started (different values)")
     write_data(tmp_path)
     assert resume(out) == 0
     assert train(data, tmp_path / "whole") == 0
     assert_same_result(tmp_path / "whole", out)
 
 
-def test_ctrl_c_writes_a_checkpoint_and_says_how_to_go_on(unbroken: tuple[str, Path], tmp_path: Path) -> None:
-    data, whole = unbroken
+def test_sigint_saves_checkpoint_and_prints_resume_command(reference_run: tuple[str, Path], tmp_path: Path) -> None:
+    data, whole = reference_run
     out = tmp_path / "it's here"
     process = _start(data, out)
     _await_checkpoint(out)
     process.send_signal(signal.SIGINT)
-    said = process.communicate(timeout=60)[1]
-    assert process.returncode == 130, said
-    assert "anabranch: stopped by a signal in layer 1 (16-8) after epoch" in said
-    assert said.rstrip().endswith(f"go on with  anabranch train --resume '{tmp_path}/it'\"'\"'s here'")
+    stderr = process.communicate(timeout=60)[1]
+    assert process.returncode == 130, stderr
+    assert "anabranch: Stopped by a signal in layer 1 (16-8) after epoch" in stderr
+    assert stderr.rstrip().endswith(f"Resume with: anabranch train --resume '{tmp_path}/it'\"'\"'s here'")
     state = json.loads((checkpoints(out)[-1] / "state.json").read_text())
     assert state["progress"]["running"]["epochs"] < 40
     assert resume(out) == 0
     assert_same_result(whole, out)
 
 
-def test_kill_9_at_any_moment(unbroken: tuple[str, Path], tmp_path: Path) -> None:
-    data, whole = unbroken
-    chance = random.Random(os.getpid())  # another moment each time; the result must not depend on it
+def test_resume_after_sigkill_at_random_time_matches_uninterrupted_run(
+    reference_run: tuple[str, Path], tmp_path: Path
+) -> None:
+    data, whole = reference_run
+    rng = random.Random(os.getpid())  # The result must not depend on the time of the kill.
     for number in range(3):
         out = tmp_path / str(number)
         process = _start(data, out)
         _await_checkpoint(out)
-        time.sleep(chance.random() * 0.1)
+        time.sleep(rng.random() * 0.1)
         process.kill()
         process.communicate(timeout=60)
         assert process.returncode == -signal.SIGKILL
@@ -242,30 +251,30 @@ def test_kill_9_at_any_moment(unbroken: tuple[str, Path], tmp_path: Path) -> Non
         assert_same_result(whole, out)
 
 
-def test_the_record_of_the_unbroken_run_is_whole(unbroken: tuple[str, Path]) -> None:
-    steps = [line for line in record(unbroken[1]) if line["kind"] == "step"]
+def test_uninterrupted_run_logs_every_step(reference_run: tuple[str, Path]) -> None:
+    steps = [line for line in record(reference_run[1]) if line["kind"] == "step"]
     assert len(steps) == 40 * 24 + 6
-    assert summary(unbroken[1])["examples"] == 41 * 48
+    assert summary(reference_run[1])["examples"] == 41 * 48
 
 
 @pytest.mark.parametrize("model", [["--persistent"], ["--model", "mlp:16-8-6-3"]])
-def test_a_network_that_was_shared_out_goes_on_with_others_or_none(
+def test_resume_can_change_model_parallel_size(
     model: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Captured
 ) -> None:
-    """Within rounding: what one rank adds up in one go several add up in parts."""
+    """The weights match only up to rounding, because sharding changes the order of summation."""
     data, often = write_data(tmp_path), ["--checkpoint-seconds", "0"]
     options = [*model, "--workers", "2", "--strategy", "allreduce"]
     assert train(data, tmp_path / "whole", *options) == 0
-    folder, ways = tmp_path / "broken", iter(["1", "2", "1", *["2"] * 20])
+    folder, sizes = tmp_path / "broken", iter(["1", "2", "1", *["2"] * 20])
     with broken_off(monkeypatch, saves=1):
-        assert train(data, folder, *options, "--split", "2", *often) == 130
+        assert train(data, folder, *options, "--model-parallel", "2", *often) == 130
     code = 130
     while code == 130:
         with broken_off(monkeypatch, saves=1):
-            code = resume(folder, "--split", next(ways), *often)
+            code = resume(folder, "--model-parallel", next(sizes), *often)
     assert code == 0
-    said = capsys.readouterr().out
-    assert all(f"2 workers{each}, simulated world" in said for each in (" of 2 ranks", ""))
+    stdout = capsys.readouterr().out
+    assert all(f"2 workers{suffix}, simulated backend" in stdout for suffix in (" of 2 ranks", ""))
     whole, broken = (load_file(path / "model.safetensors") for path in (tmp_path / "whole", folder))
     for name, tensor in whole.items():
         torch.testing.assert_close(broken[name], tensor, atol=1e-5, rtol=1e-3)

@@ -1,4 +1,4 @@
-"""`anabranch runs` lists whatever is there, and deletes only what is ours and of no use."""
+"""`anabranch runs` lists run directories, and `--clean` deletes only unneeded files that Anabranch wrote."""
 
 import io
 import json
@@ -39,26 +39,26 @@ def runs(trained: Path, tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_the_list(runs: Path, capsys: Captured) -> None:
+def test_runs_lists_state_of_each_run_within_80_columns(runs: Path, capsys: Captured) -> None:
     other = shutil.copytree(runs / "finished", runs / ("long\n" * 30))
     (other / "summary.json").write_text(json.dumps({"test_error": None, "seconds": 2, "regression": {"r2": 0.8126}}))
     with RunDirectory(runs / "running").lock():
         assert main(["runs", str(runs)]) == 0
-    said = capsys.readouterr().out
-    assert max(map(len, said.splitlines())) <= 80
-    assert "R² 0.813" in said
-    states = sorted(line.split()[-1] for line in said.splitlines() if "digits, mlp:64-10, averaging x1" in line)
+    stdout = capsys.readouterr().out
+    assert max(map(len, stdout.splitlines())) <= 80
+    assert "R² 0.813" in stdout
+    states = sorted(line.split()[-1] for line in stdout.splitlines() if "digits, mlp:64-10, averaging x1" in line)
     assert states == ["damaged", "finished", "finished", "running", "stopped", "stopped", "stopped"]
 
 
 @pytest.mark.processes
-def test_no_torch(runs: Path) -> None:
+def test_runs_command_does_not_import_torch(runs: Path) -> None:
     code = "import sys; from anabranch.cli.main import main; sys.exit(main() or 'torch' in sys.modules)"
     subprocess.run([sys.executable, "-c", code, "runs", runs], check=True)
 
 
-def test_what_is_cleaned(runs: Path) -> None:
-    going = {*list_files(runs / "dead"), *list_files(runs / "finished/checkpoints")}
+def test_clean_deletes_only_failed_runs_and_checkpoints_of_finished_runs(runs: Path) -> None:
+    expected_deleted = {*list_files(runs / "dead"), *list_files(runs / "finished/checkpoints")}
     (next(runs.glob("finished/checkpoints/0*")) / "notes.txt").touch()
     linked = shutil.copytree(runs / "finished", runs / "linked", ignore=shutil.ignore_patterns("checkpoints"))
     (linked / "checkpoints").symlink_to(runs / "stopped/checkpoints")
@@ -67,19 +67,21 @@ def test_what_is_cleaned(runs: Path) -> None:
     before = set(list_files(runs))
     with RunDirectory(runs / "running").lock():
         assert main(["runs", str(runs), "--clean", "--yes"]) == 0
-    assert before - set(list_files(runs)) == going
+    assert before - set(list_files(runs)) == expected_deleted
     assert not (runs / "dead").exists()
     assert main(["evaluate", str(runs / "finished")]) == main(["train", "--resume", str(runs / "finished")]) == 0
 
 
 @pytest.mark.parametrize(("typed", "code"), [("y\n", 0), ("\n", 0), ("", 2)])
-def test_it_asks(runs: Path, monkeypatch: pytest.MonkeyPatch, typed: str, code: int) -> None:
+def test_clean_deletes_only_after_confirmation(
+    runs: Path, monkeypatch: pytest.MonkeyPatch, typed: str, code: int
+) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO(typed))
     assert main(["runs", str(runs), "--clean"]) == code
     assert (runs / "dead").exists() == (typed != "y\n")
 
 
-def test_a_run_that_was_resumed_during_the_question_is_kept(runs: Path) -> None:
-    (waste,) = find_deletable_files(describe_run(RunDirectory(runs / "dead")))
+def test_clean_keeps_run_that_is_resumed_during_confirmation_prompt(runs: Path) -> None:
+    (deletable,) = find_deletable_files(describe_run(RunDirectory(runs / "dead")))
     with RunDirectory(runs / "dead").lock():
-        assert not delete_run_files(waste)
+        assert not delete_run_files(deletable)

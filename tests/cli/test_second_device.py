@@ -1,4 +1,4 @@
-"""Whole runs on a device that is not the CPU: nothing is left behind there, or mixed, and no step waits."""
+"""End-to-end runs on a device other than the CPU: results match the CPU's, and no step synchronizes."""
 
 import json
 import os
@@ -16,8 +16,8 @@ pytestmark = pytest.mark.processes
 MAIN = Path(__file__).with_name("second_device_main.py")
 
 
-@pytest.fixture(name="found", scope="module")
-def _found(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+@pytest.fixture(name="results", scope="module")
+def _results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     folder = tmp_path_factory.mktemp("second")
     if reason := second_device.build(folder / "second.so"):
         pytest.skip(reason)
@@ -30,16 +30,18 @@ def _found(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return content
 
 
-def test_all_that_can_be_trained_learns_the_same_there(found: dict[str, Any]) -> None:
-    """Where there is chance in it, a device draws other numbers, and learns about the same."""
-    chance = {"layers", "persistent", "denoising", "split layers", "vectors"}
-    for name, (cpu, second) in found["results"].items():
-        assert second == pytest.approx(cpu, rel=0.2 if name in chance else 1e-3, abs=0.1 if name in chance else 0), name
+def test_errors_on_second_device_match_cpu(results: dict[str, Any]) -> None:
+    """A device has its own RNG, so the results of stochastic runs match only approximately."""
+    stochastic = {"layers", "persistent", "denoising", "split layers", "vectors"}
+    for name, (cpu, second) in results["results"].items():
+        assert second == pytest.approx(
+            cpu, rel=0.2 if name in stochastic else 1e-3, abs=0.1 if name in stochastic else 0
+        ), name
 
 
-def test_metrics_are_computed_on_the_training_device(found: dict[str, Any]) -> None:
-    assert found["metrics"] == {"accuracy": 1.0}
+def test_metrics_are_computed_on_the_training_device(results: dict[str, Any]) -> None:
+    assert results["metrics"] == {"accuracy": 1.0}
 
 
-def test_no_step_waits(found: dict[str, Any]) -> None:
-    assert found["waits"] == dict.fromkeys(found["waits"], 1)  # for the numbers of an epoch's examples
+def test_training_synchronizes_with_device_only_once_per_epoch(results: dict[str, Any]) -> None:
+    assert results["waits"] == dict.fromkeys(results["waits"], 1)  # The one wait is for the epoch's example indices.

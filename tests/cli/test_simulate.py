@@ -1,4 +1,4 @@
-"""`anabranch simulate`: one training on several numbers of workers."""
+"""Tests of `anabranch simulate`, which repeats a training run for several worker counts."""
 
 import json
 from pathlib import Path
@@ -16,10 +16,10 @@ def simulate(data: str, out: Path, *options: str) -> int:
     return main(["simulate", "--data", data, *TINY, *options, "--out", str(out)])
 
 
-def test_a_table_over_worker_counts(tmp_path: Path, capsys: Captured) -> None:
+def test_simulate_prints_and_saves_one_row_per_worker_count(tmp_path: Path, capsys: Captured) -> None:
     data, out = write_data(tmp_path), tmp_path / "sweep"
     assert simulate(data, out, "--workers", "1,2,3") == 0
-    said = capsys.readouterr().out
+    stdout = capsys.readouterr().out
     rows = json.loads((out / "sweep.json").read_text())
     assert [row["workers"] for row in rows] == [1, 2, 3]
     for row in rows:
@@ -28,29 +28,29 @@ def test_a_table_over_worker_counts(tmp_path: Path, capsys: Captured) -> None:
         assert row["weights_sha256"] == content["weights_sha256"]
         assert row["layer_errors"] == [task["error"] for task in content["tasks"][:2]]
         assert row["epochs"] == [3, 3, 3]
-        assert f"{row['layer_errors'][0]:.3f}" in said
-        assert f"{100 * row['test_error']:.2f} %" in said
+        assert f"{row['layer_errors'][0]:.3f}" in stdout
+        assert f"{100 * row['test_error']:.2f}%" in stdout
         assert (content["world"], content["workers"]) == ("simulated", row["workers"])
-    assert "error against workers" in said
-    assert f"results in {out}:" in said
-    assert max(len(line) for line in said.splitlines() if str(tmp_path) not in line) <= 80
+    assert "error by number of workers" in stdout
+    assert f"results in {out}:" in stdout
+    assert max(len(line) for line in stdout.splitlines() if str(tmp_path) not in line) <= 80
 
 
-def test_files_that_are_read_are_spared(tmp_path: Path, capsys: Captured) -> None:
-    """The folder gets a cluster.toml and an options.toml of its own."""
+def test_simulate_and_split_do_not_overwrite_input_files(tmp_path: Path, capsys: Captured) -> None:
+    """The commands write their own cluster.toml and options.toml to the output directory."""
     (tmp_path / "cluster.toml").write_text('based_on = "laptop"  # mine\n')
     (tmp_path / "options.toml").write_text("[training]\nepochs = 3  # mine\n")
     before = {path: path.read_text() for path in tmp_path.iterdir()}
     for option, name in (("--cluster", "cluster.toml"), ("--config", "options.toml")):
         path = tmp_path / name
-        said = sentence(capsys, 2, "simulate", option, str(path), "--out", str(tmp_path))
-        assert said == f"{path} is read, by {option}, and would be replaced: choose another --out."
+        message = sentence(capsys, 2, "simulate", option, str(path), "--out", str(tmp_path))
+        assert message == f"The results would overwrite {path}, which {option} reads. Choose another --out."
     split = "split", "--model", "mlp:16-8-3", "--cluster", str(tmp_path / "cluster.toml"), "--out", str(tmp_path)
-    assert "is read, by --cluster, and would be replaced" in sentence(capsys, 2, *split)
+    assert f"would overwrite {tmp_path / 'cluster.toml'}, which --cluster reads" in sentence(capsys, 2, *split)
     assert {path: path.read_text() for path in tmp_path.iterdir()} == before
 
 
-def test_a_simulated_run_is_the_run_that_train_makes(tmp_path: Path) -> None:
+def test_simulate_and_train_give_identical_weights(tmp_path: Path) -> None:
     data = write_data(tmp_path)
     assert simulate(data, tmp_path / "sweep", "--workers", "3") == 0
     assert train(data, tmp_path / "run", "--workers", "3") == 0
@@ -59,7 +59,7 @@ def test_a_simulated_run_is_the_run_that_train_makes(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_finished_runs_are_left_out_and_broken_ones_resumed(
+def test_repeated_sweep_skips_finished_runs_and_resumes_interrupted_ones(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data, out, whole = write_data(tmp_path), tmp_path / "sweep", tmp_path / "whole"
@@ -71,26 +71,26 @@ def test_finished_runs_are_left_out_and_broken_ones_resumed(
     finished = (out / "workers-1" / "summary.json").read_bytes()
     capsys.readouterr()
     assert simulate(data, out, "--workers", "1,2,3") == 0
-    said = capsys.readouterr().out
+    stdout = capsys.readouterr().out
     assert (out / "workers-1" / "summary.json").read_bytes() == finished
-    assert said.count("layer 1 (16-8): up to") == 1  # of the third alone: the second was past it
-    assert "layer 2 (8-6): up to 3 epochs of 3 steps, 1 done before" in said
+    assert stdout.count("layer 1 (16-8): up to") == 1  # Only the third run; the second had finished this layer.
+    assert "layer 2 (8-6): up to 3 epochs of 3 steps, resuming after epoch 1" in stdout
     again = [json.loads((folder / "sweep.json").read_text()) for folder in (whole, out)]
     assert [row["weights_sha256"] for row in again[0]] == [row["weights_sha256"] for row in again[1]]
 
 
 @pytest.mark.slow
-def test_more_counts_may_follow_but_no_other_options(tmp_path: Path, capsys: Captured) -> None:
+def test_existing_sweep_accepts_new_worker_counts_but_rejects_changed_options(tmp_path: Path, capsys: Captured) -> None:
     data, out = write_data(tmp_path), tmp_path / "sweep"
     assert simulate(data, out, "--workers", "1") == 0
     assert simulate(data, out, "--workers", "1,2") == 0
     assert [row["workers"] for row in json.loads((out / "sweep.json").read_text())] == [1, 2]
-    said = sentence(capsys, 2, "simulate", "--data", data, *TINY, "--out", str(out), "--workers", "1", "--seed", "4")
-    assert said.startswith(f"the run in {out}/workers-1 has --seed 0, not 4: ")
+    message = sentence(capsys, 2, "simulate", "--data", data, *TINY, "--out", str(out), "--workers", "1", "--seed", "4")
+    assert message.startswith(f"The run in {out}/workers-1 was started with --seed 0, and cannot be resumed with 4.")
 
 
 @pytest.mark.slow
-def test_two_runs_on_forty_workers_have_one_hash(tmp_path: Path) -> None:
+def test_training_with_40_workers_is_deterministic(tmp_path: Path) -> None:
     data = write_data(tmp_path, x=np.random.default_rng(1).random((200, 16), np.float32), y=np.arange(200) % 3)
     options = ["--workers", "40", "--batch-size", "1", "--finetune-batch-size", "1", "--every", "1"]
     for name in ("a", "b"):
@@ -99,14 +99,17 @@ def test_two_runs_on_forty_workers_have_one_hash(tmp_path: Path) -> None:
     assert summary(tmp_path / "a")["workers"] == 40
 
 
-def test_it_says_which_disturbances_no_run_meets(tmp_path: Path, capsys: Captured) -> None:
+def test_simulate_reports_stragglers_and_failures_that_affect_no_run(tmp_path: Path, capsys: Captured) -> None:
     data, cluster = write_data(tmp_path), tmp_path / "ours.toml"
     laws = "".join(f'[[stragglers]]\nlaw = "slow-node"\nnodes = [{node}]\nfactor = 2.0\n' for node in (0, 3, 4))
-    deaths = "".join(f'[[failures]]\nkind = "die"\nrank = {rank}\nat = 1e6\n' for rank in (1, 2))
-    cluster.write_text(f'based_on = "ethernet-1g"\nname = "ours"\n{laws}{deaths}')
+    failures = "".join(f'[[failures]]\nkind = "die"\nrank = {rank}\nat = 1e6\n' for rank in (1, 2))
+    cluster.write_text(f'based_on = "ethernet-1g"\nname = "ours"\n{laws}{failures}')
     options = ["--cluster", str(cluster), "--timing-only", "--workers"]
     assert simulate(data, tmp_path / "two", *options, "1,2") == 0
-    said = "ours: no run meets its law 'slow-node' or its failure 'die' of rank 2, with at most 2 ranks on 1 node\n"
-    assert said in capsys.readouterr().out
+    expected = (
+        "ours: no run is affected by the straggler law 'slow-node' or the failure 'die' of rank 2. "
+        "The largest has 2 ranks on 1 node.\n"
+    )
+    assert expected in capsys.readouterr().out
     assert simulate(data, tmp_path / "four", *options, "5", "--tasks-per-node", "1") == 0
-    assert "no run meets" not in capsys.readouterr().out
+    assert "no run is affected" not in capsys.readouterr().out

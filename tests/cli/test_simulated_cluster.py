@@ -1,4 +1,4 @@
-"""`anabranch simulate` in the virtual time of a cluster."""
+"""Tests of `anabranch simulate` with a cluster model and virtual time."""
 
 import json
 import math
@@ -55,52 +55,57 @@ def simulate(data: str, out: Path, *options: str) -> int:
     return main(["simulate", "--data", data, *TINY, *options, "--out", str(out)])
 
 
-def rows_of(out: Path) -> list[dict[str, Any]]:
+def read_rows(out: Path) -> list[dict[str, Any]]:
     rows: list[dict[str, Any]] = json.loads((out / "sweep.json").read_text())
     return rows
 
 
-def timeless(out: Path) -> list[dict[str, Any]]:
-    """The rows without this machine's seconds."""
-    return [{key: value for key, value in row.items() if key != "seconds"} for row in rows_of(out)]
+def read_rows_without_timings(out: Path) -> list[dict[str, Any]]:
+    """Return the rows of the sweep without their wall-clock times."""
+    return [{key: value for key, value in row.items() if key != "seconds"} for row in read_rows(out)]
 
 
 @pytest.mark.slow
-def test_a_table_a_picture_and_a_time_line(tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_sweep_writes_table_plots_and_timeline(
+    tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delenv("ANABRANCH_PAGES")
     data, out = write_data(tmp_path), tmp_path / "sweep"
     options = ["--cluster", cluster_file(tmp_path), "--workers", "1,2,4"]
     assert simulate(data, out, *options, "--target-error", "0.99", "--strategy", "allreduce") == 0
-    said = capsys.readouterr().out
-    rows = rows_of(out)
+    stdout = capsys.readouterr().out
+    rows = read_rows(out)
     assert [row["workers"] for row in rows] == [1, 2, 4]
     assert [row["nodes"] for row in rows] == [1, 1, 2]
-    assert "allreduce on 1 to 2 nodes of tiny" in said
-    assert "network is not used" not in said
+    assert "allreduce on 1 to 2 nodes of tiny" in stdout
+    assert "network is not used" not in stdout
     for row in rows:
         assert math.isclose(row["computing"] + row["waiting"] + row["communicating"], 1)
         assert row["outcome"] == "finished"
         assert 0 < row["seconds_to_target"] < row["virtual_seconds"]
-        assert f"{100 * row['test_error']:.2f} %" in said
+        assert f"{100 * row['test_error']:.2f}%" in stdout
         spent = sum(task["virtual_seconds"] for task in row["tasks"])
         assert math.isclose(row["seconds_per_epoch"], spent / sum(task["epochs"] for task in row["tasks"]))
     assert rows[0]["speed_up"] == rows[0]["efficiency"] == 1
     assert rows[2]["bytes_per_worker"] > rows[1]["bytes_per_worker"] > rows[0]["bytes_per_worker"] == 0
     for name in ("sweep.png", "sweep.svg", "timeline.png", "timeline.svg", "trace.json", "cluster.toml"):
         assert (out / name).stat().st_size > 0
-        assert name.removesuffix(".svg") in said or name.endswith(".svg")
-    assert max(len(line) for line in said.splitlines() if str(tmp_path) not in line) <= 80
+        assert name.removesuffix(".svg") in stdout or name.endswith(".svg")
+    assert max(len(line) for line in stdout.splitlines() if str(tmp_path) not in line) <= 80
 
 
 @pytest.mark.slow
-def test_workers_that_never_use_the_network_are_told_of(tmp_path: Path, capsys: Captured) -> None:
+def test_simulate_notes_unused_network_when_workers_fit_on_one_node(tmp_path: Path, capsys: Captured) -> None:
     data, out = write_data(tmp_path), tmp_path / "sweep"
     common = ["--cluster", cluster_file(tmp_path), "--workers", "2,1", "--timing-only"]
-    unused = "all 2 workers fit on one node of tiny: its network is not used\n--tasks-per-node 1 spreads them\n"
+    unused = (
+        "All 2 workers fit on one node of tiny, so its network is not used.\n"
+        "Pass --tasks-per-node 1 to put each worker on a separate node.\n"
+    )
     assert simulate(data, out, *common) == 0
-    said = capsys.readouterr().out
-    assert said.partition("\n")[2].startswith(unused)
-    assert "averaging on 1 node of tiny" in said
+    stdout = capsys.readouterr().out
+    assert stdout.partition("\n")[2].startswith(unused)
+    assert "averaging on 1 node of tiny" in stdout
     for options in (
         ["--tasks-per-node", "1"],
         ["--tasks-per-node", "2"],
@@ -109,11 +114,11 @@ def test_workers_that_never_use_the_network_are_told_of(tmp_path: Path, capsys: 
     ):
         assert simulate(data, out, *common, *options) == 0
         assert unused not in capsys.readouterr().out, options
-    assert simulate(data, out, "--cluster", "laptop", *common[2:]) == 0  # it has no other node
+    assert simulate(data, out, "--cluster", "laptop", *common[2:]) == 0  # This cluster has only one node.
     assert "network" not in capsys.readouterr().out
 
 
-def test_another_sweep_of_time_alone_does_not_show_the_last_ones_time_line(tmp_path: Path, capsys: Captured) -> None:
+def test_timing_only_sweep_without_trace_removes_stale_timeline(tmp_path: Path, capsys: Captured) -> None:
     data, out = write_data(tmp_path), tmp_path / "sweep"
     common = ["--cluster", cluster_file(tmp_path), "--workers", "2", "--timing-only"]
     assert simulate(data, out, *common) == 0
@@ -124,20 +129,20 @@ def test_another_sweep_of_time_alone_does_not_show_the_last_ones_time_line(tmp_p
     assert "timeline.png" not in capsys.readouterr().out
 
 
-def test_no_picture_of_the_table_where_nobody_looks(tmp_path: Path, capsys: Captured) -> None:
+def test_sweep_plot_is_not_written_when_reports_are_disabled(tmp_path: Path, capsys: Captured) -> None:
     data, out = write_data(tmp_path), tmp_path / "sweep"
     assert simulate(data, out, "--cluster", cluster_file(tmp_path), "--workers", "2", "--timing-only") == 0
-    assert rows_of(out)[0]["workers"] == 2
+    assert read_rows(out)[0]["workers"] == 2
     assert not (out / "sweep.png").exists()
     assert "  sweep.json, cluster.toml\n" in capsys.readouterr().out
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("timing", [[], ["--timing-only"]], ids=["full", "timing only"])
-def test_the_sums_of_the_trace_are_those_of_the_table(tmp_path: Path, timing: list[str]) -> None:
+def test_trace_durations_match_time_breakdown_in_table(tmp_path: Path, timing: list[str]) -> None:
     data, out = write_data(tmp_path), tmp_path / "sweep"
     assert simulate(data, out, "--cluster", cluster_file(tmp_path), "--workers", "2,4", *timing) == 0
-    row, trace = rows_of(out)[1], json.loads((out / "trace.json").read_text())
+    row, trace = read_rows(out)[1], json.loads((out / "trace.json").read_text())
     jsonschema.validate(trace, json.loads(SCHEMA.read_text()))
     by_rank = sum_seconds_by_rank(trace)
     assert sorted(by_rank) == [0, 1, 2, 3]
@@ -150,7 +155,7 @@ def test_the_sums_of_the_trace_are_those_of_the_table(tmp_path: Path, timing: li
 
 
 @pytest.mark.slow
-def test_the_same_simulation_twice_is_the_same_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_with_failures_is_deterministic(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("ANABRANCH_PAGES")
     data, cluster = write_data(tmp_path), cluster_file(tmp_path, SLOW + LOST + DEAD)
     outs = [tmp_path / "one", tmp_path / "other"]
@@ -159,29 +164,29 @@ def test_the_same_simulation_twice_is_the_same_bytes(tmp_path: Path, monkeypatch
     one, other = outs
     assert (one / "trace.json").read_bytes() == (other / "trace.json").read_bytes()
     assert (one / "sweep.svg").read_bytes() == (other / "sweep.svg").read_bytes()
-    assert timeless(one) == timeless(other)
+    assert read_rows_without_timings(one) == read_rows_without_timings(other)
     for workers in ("workers-2", "workers-4"):
         assert record(one / workers) == record(other / workers)
         assert any("virtual_clock" in line for line in record(one / workers)) or workers == "workers-4"
     hashes = {summary(out / "workers-2")["weights_sha256"] for out in outs}
     assert len(hashes) == 1
-    assert rows_of(one)[0]["outcome"] == "finished"
-    assert rows_of(one)[1]["outcome"].startswith("rank 2 was lost at 0.2")
+    assert read_rows(one)[0]["outcome"] == "finished"
+    assert read_rows(one)[1]["outcome"].startswith("rank 2 was lost at 0.2")
 
 
 @pytest.mark.slow
-def test_timing_only_has_the_times_of_the_whole_and_leaves_no_runs(tmp_path: Path) -> None:
+def test_timing_only_matches_times_of_full_simulation_and_writes_no_runs(tmp_path: Path) -> None:
     data, cluster = write_data(tmp_path), cluster_file(tmp_path)
     for out, timing in ((tmp_path / "whole", []), (tmp_path / "times", ["--timing-only"])):
         assert simulate(data, out, "--cluster", cluster, "--workers", "1,3", *timing) == 0
-    whole, times = rows_of(tmp_path / "whole"), rows_of(tmp_path / "times")
+    whole, times = read_rows(tmp_path / "whole"), read_rows(tmp_path / "times")
     assert [{key: row[key] for key in times[0]} for row in whole] == times
     assert not list((tmp_path / "times").glob("workers-*"))
     assert (tmp_path / "whole" / "trace.json").read_bytes() == (tmp_path / "times" / "trace.json").read_bytes()
 
 
 @pytest.mark.slow
-def test_a_simulation_that_was_broken_off_goes_on_in_its_virtual_time(
+def test_resumed_simulation_matches_virtual_time_of_uninterrupted_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data, cluster = write_data(tmp_path), cluster_file(tmp_path, SLOW + LOST)
@@ -190,86 +195,92 @@ def test_a_simulation_that_was_broken_off_goes_on_in_its_virtual_time(
     with broken_off(monkeypatch, saves=13):  # 9 of the first run, 4 of the second
         assert simulate(data, tmp_path / "broken", *options) == 130
     assert simulate(data, tmp_path / "broken", *options) == 0
-    whole, broken = timeless(tmp_path / "whole"), timeless(tmp_path / "broken")
+    whole, broken = read_rows_without_timings(tmp_path / "whole"), read_rows_without_timings(tmp_path / "broken")
     assert whole[0] == broken[0]
     assert whole[1]["weights_sha256"] == broken[1]["weights_sha256"]
-    # The broken task sends its weights around once more, as a real one would: some 0.1 ms.
+    # The interrupted task broadcasts its weights again, as a real one would, which takes about 0.1 ms.
     for key in ("virtual_seconds", "computing", "waiting", "communicating"):
         assert math.isclose(whole[1][key], broken[1][key], rel_tol=0.01, abs_tol=5e-4), key
     assert [task["epochs"] for task in whole[1]["tasks"]] == [task["epochs"] for task in broken[1]["tasks"]]
 
 
-def test_another_cluster_does_not_go_on_with_a_sweep(tmp_path: Path, capsys: Captured) -> None:
+def test_resuming_sweep_with_different_cluster_or_settings_is_rejected(tmp_path: Path, capsys: Captured) -> None:
     data, out = write_data(tmp_path), tmp_path / "sweep"
     assert simulate(data, out, "--workers", "1", "--cluster", cluster_file(tmp_path)) == 0
     common = ["simulate", "--data", data, *TINY, "--out", str(out), "--workers", "1"]
-    assert "has another cluster" in sentence(capsys, 2, *common, "--cluster", "laptop")
-    kept = (out / "sweep.json").read_bytes()
-    assert "another --out" in sentence(capsys, 2, *common, "--cluster", "laptop", "--timing-only")
-    assert (out / "sweep.json").read_bytes() == kept
+    assert "was started with a different cluster" in sentence(capsys, 2, *common, "--cluster", "laptop")
+    original = (out / "sweep.json").read_bytes()
+    assert "different --out with --timing-only" in sentence(capsys, 2, *common, "--cluster", "laptop", "--timing-only")
+    assert (out / "sweep.json").read_bytes() == original
     assert "--target-error" in sentence(
         capsys, 2, *common, "--cluster", str(tmp_path / "cluster.toml"), "--target-error", "0.5"
     )
 
 
 @pytest.mark.slow
-def test_a_sweep_of_an_earlier_version_goes_on(tmp_path: Path, capsys: Captured) -> None:
-    """Its files lack the options that came later; who goes on has not given them."""
+def test_sweep_resumes_with_older_settings_files_but_not_changed_or_corrupt_ones(
+    tmp_path: Path, capsys: Captured
+) -> None:
+    """Files from an earlier version lack the newer options, which then count as having their defaults."""
     data, out = write_data(tmp_path), tmp_path / "sweep"
     common = ["--workers", "1", "--cluster", cluster_file(tmp_path)]
     assert simulate(data, out, *common) == 0
-    description, terms = out / "cluster.toml", out / "simulation.json"
-    now = description.read_text()
-    description.write_text(now.replace("detection = 0.02\n", ""))
-    terms.write_text("{}")
+    description, settings = out / "cluster.toml", out / "simulation.json"
+    current = description.read_text()
+    description.write_text(current.replace("detection = 0.02\n", ""))
+    settings.write_text("{}")
     assert simulate(data, out, *common) == 0
-    assert "1 simulated worker: finished before" in capsys.readouterr().out
-    assert description.read_text() == now
-    description.write_text(now.replace("detection = 0.02", "detection = 0.03"))
+    assert "1 simulated worker: already finished" in capsys.readouterr().out
+    assert description.read_text() == current
+    description.write_text(current.replace("detection = 0.02", "detection = 0.03"))
     again = ["simulate", "--data", data, *TINY, "--out", str(out), *common]
-    assert f"has another cluster, --tasks-per-node or --target-error (see {description})" in sentence(capsys, 2, *again)
-    description.write_text(now)
-    for path, content in ((terms, "["), (terms, "3"), (description, "name =")):
-        kept = path.read_text()
+    assert f"a different cluster, --tasks-per-node or --target-error (see {description})" in sentence(capsys, 2, *again)
+    description.write_text(current)
+    for path, content in ((settings, "["), (settings, "3"), (description, "name =")):
+        original = path.read_text()
         path.write_text(content)
-        assert sentence(capsys, 1, *again) == f"{path} cannot be read: begin anew in another folder, or delete {out}."
-        path.write_text(kept)
+        message = sentence(capsys, 1, *again)
+        assert message.startswith("Cannot read ")
+        assert message.endswith(f" {path}. Start again in another directory, or delete {out}.")
+        path.write_text(original)
 
 
-def test_simulations_that_cannot_be(tmp_path: Path, capsys: Captured) -> None:
+def test_invalid_simulate_options_are_rejected_before_creating_output(tmp_path: Path, capsys: Captured) -> None:
     data = write_data(tmp_path)
     common = ["simulate", "--data", data, *TINY, "--out", str(tmp_path / "sweep")]
-    for options, words in [
-        (["--cluster", "laptpo"], "did you mean 'laptop'?"),
+    for options, expected in [
+        (["--cluster", "laptpo"], "Did you mean 'laptop'?"),
         (["--cluster", "none.toml"], "none.toml"),
-        (["--target-error", "5"], "a fraction between 0 and 1, not 5.0: write 0.05 for 5 %"),
-        (["--target-error", "0.1", "--timing-only"], "timing alone knows no errors"),
-        (["--timing-only", "--stop", "convergence"], "timing alone cannot know when training converges"),
-        (["--trace", "3", "--workers", "1,2"], "--trace 3 is none of the numbers of workers (1, 2)"),
+        (["--target-error", "5"], "a fraction between 0 and 1, not 5.0. Write 0.05 for 5%"),
+        (["--target-error", "0.1", "--timing-only"], "--target-error cannot be combined with --timing-only"),
+        (["--timing-only", "--stop", "convergence"], "cannot detect convergence"),
+        (["--trace", "3", "--workers", "1,2"], "--trace 3 is not one of the worker counts (1, 2)"),
         (["--cluster", "laptop", "--tasks-per-node", "2", "--workers", "4"], "4"),
     ]:
-        said = sentence(capsys, 2, *common, *options)
-        assert words in said, said
+        message = sentence(capsys, 2, *common, *options)
+        assert expected in message, message
     assert not (tmp_path / "sweep").exists()
 
 
 @pytest.mark.slow
-def test_many_workers_without_memory(tmp_path: Path) -> None:
-    """The weights of one of them would take 160 gigabytes."""
+def test_timing_only_simulates_model_too_large_for_memory(tmp_path: Path) -> None:
+    """The weights of each of the 200 workers would take 160 GB."""
     x = np.random.default_rng(0).random((500, 16), np.float32)
     data, out = write_data(tmp_path, x=x, y=None), tmp_path / "sweep"
     cluster = ["--cluster", "infiniband-hdr", "--workers", "200", "--timing-only"]
     options = ["--model", "dbn:16-200000-200000", "--epochs", "1", "--batch-size", "1", "--strategy", "allreduce"]
     assert main(["simulate", "--data", data, *options, *cluster, "--out", str(out)]) == 0
-    assert rows_of(out)[0]["bytes_per_worker"] > 4 * 200000 * 200000
+    assert read_rows(out)[0]["bytes_per_worker"] > 4 * 200000 * 200000
 
 
-def test_ctrl_c_while_only_time_is_asked_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Captured) -> None:
+def test_interrupted_timing_only_run_reports_that_it_cannot_resume(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Captured
+) -> None:
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
     monkeypatch.setattr("anabranch.simulation.timing.TimingTrainer._train_rank", interrupted)
     common = ["simulate", "--data", write_data(tmp_path), *TINY, "--out", str(tmp_path / "sweep"), "--workers", "2"]
     assert sentence(capsys, 130, *common, "--timing-only") == (
-        "stopped; a run for its time alone keeps nothing: start it again."
+        "Interrupted. A timing-only run saves no checkpoints, so start it again."
     )

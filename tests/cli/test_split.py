@@ -1,4 +1,4 @@
-"""`anabranch split`: its table, its answer, and what it leaves in a folder."""
+"""Tests of `anabranch split`: the table, the recommended plan and the output files."""
 
 import json
 from pathlib import Path
@@ -15,13 +15,13 @@ SLOW = ["--cluster", "slow.toml"]
 
 @pytest.fixture(autouse=True)
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A place with a cluster of machines with one core each."""
+    """Change to a directory with `slow.toml`, a cluster of single-core machines."""
     monkeypatch.chdir(tmp_path)
     write_slow_cluster(tmp_path)
     return tmp_path
 
 
-def test_the_table_fits_a_terminal_and_the_answer_follows(
+def test_split_prints_table_within_80_columns_and_best_plan(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
@@ -30,11 +30,13 @@ def test_the_table_fits_a_terminal_and_the_answer_follows(
     assert "…" not in printed
     assert max(map(len, printed.splitlines())) <= 80
     answer = " ".join(printed.split())
-    assert "8 ranks and 100 examples an update are best employed as 1 replica of 8 ranks by units: " in answer
+    assert (
+        "best plan for 8 ranks and a global batch size of 100: 1 replica of 8 ranks with tensor parallelism: " in answer
+    )
     assert "to average 70.4 million weights" in answer
 
 
-def test_the_folder_has_figures_pictures_and_a_page(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_split_writes_plans_plots_trace_and_html_report(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(REPORTS_ENV_VAR, raising=False)
     assert main(["split", "--model", "mlp:64-2000-2000-10", *SLOW, "--ranks", "2,4", "--out", "shared"]) == 0
     content = json.loads((folder / "shared" / "shares.json").read_text())
@@ -44,27 +46,32 @@ def test_the_folder_has_figures_pictures_and_a_page(folder: Path, monkeypatch: p
     assert best["seconds"] == pytest.approx(best["step"] + best["exchange"])
     names = {path.name for path in (folder / "shared").iterdir()}
     assert {"parts.png", "timeline.png", "trace.json", "cluster.toml"} <= names
-    page = (folder / "shared" / "report.html").read_text()
-    assert all(text in page for text in (best["way"], "Which rank holds what", "What each rank does when"))
+    html = (folder / "shared" / "report.html").read_text()
+    assert all(text in html for text in (best["way"], "Partitioning of the layers", "Three steps of"))
     trace = json.loads((folder / "shared" / "trace.json").read_text())
     assert {event["tid"] for event in trace["traceEvents"] if event["ph"] == "X"} == set(range(best["ranks"]))
 
 
 @pytest.mark.parametrize(
-    ("options", "sentence"),
+    ("options", "message"),
     [
-        (["--model", "mlp"], "has no sizes of its own"),
-        (["--model", "lenet5"], "has no sizes of its own"),
-        (["--model", "dbn:784-500"], "give the network that it is fine-tuned as"),
-        (["--model", MODEL, "--cut", "layers", "--ranks", "1,3"], "use --ranks 2 or less, or --cut units"),
-        (["--model", MODEL, "--cluster", "laptop", "--ranks", "9"], "9 ranks are more than the 8 cores of laptop"),
-        (["--model", MODEL, "--tasks-per-node", "33"], "33 ranks on a node are more than its 32 cores"),
-        (["--model", MODEL, "--ranks", "2", "--memory", "0.1MB"], "no way fits into 0.1 MB a process"),
-        (["--model", MODEL, "--memory", "plenty"], "write a number and its unit"),
-        (["--model", MODEL, "--microbatches", "4", "--recompute"], "add --cut layers and --microbatches 8"),
-        (["--model", MODEL, "--batch-size", "0"], "at least one example"),
+        (["--model", "mlp"], "--model mlp does not specify its input and output sizes"),
+        (["--model", "lenet5"], "--model lenet5 does not specify its input and output sizes"),
+        (["--model", "dbn:784-500"], "Pass the network that it is fine-tuned as"),
+        (
+            ["--model", MODEL, "--parallelism", "pipeline", "--ranks", "1,3"],
+            "use --ranks 2 or less, or switch to --parallelism tensor",
+        ),
+        (["--model", MODEL, "--cluster", "laptop", "--ranks", "9"], "9 ranks on the 8 cores of laptop"),
+        (["--model", MODEL, "--tasks-per-node", "33"], "33 ranks on a node with 32 cores"),
+        (["--model", MODEL, "--ranks", "2", "--memory", "0.1MB"], "No parallelism plan fits into 0.1 MB per process"),
+        (["--model", MODEL, "--memory", "plenty"], "Invalid size for --memory"),
+        (["--model", MODEL, "--microbatches", "4", "--recompute"], "Add --parallelism pipeline and --microbatches 8"),
+        (["--model", MODEL, "--batch-size", "0"], "--batch-size must be at least 1"),
     ],
 )
-def test_bad_input(options: list[str], sentence: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_split_options_give_usage_errors(
+    options: list[str], message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["split", *options]) == 2
-    assert sentence in capsys.readouterr().err
+    assert message in capsys.readouterr().err

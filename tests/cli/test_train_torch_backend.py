@@ -1,4 +1,4 @@
-"""`anabranch train --world torch`: the bits of the simulated world, one voice, and an end for all if one ends."""
+"""Tests of `anabranch train --backend torch`: results, output and failure handling."""
 
 import json
 import signal
@@ -27,7 +27,7 @@ def data(tmp_path: Path) -> str:
 
 
 @pytest.mark.parametrize("ranks", [2, 4])
-def test_ranks_give_the_bits_of_the_simulated_world(ranks: int, tmp_path: Path, data: str) -> None:
+def test_torch_backend_is_bitwise_identical_to_simulated_backend(ranks: int, tmp_path: Path, data: str) -> None:
     runs = []
     for name, options in RUNS.items():
         assert train(data, tmp_path / name, "--workers", str(ranks), *options) == 0
@@ -35,7 +35,7 @@ def test_ranks_give_the_bits_of_the_simulated_world(ranks: int, tmp_path: Path, 
     (tmp_path / "runs.json").write_text(json.dumps(runs))
     done = run_torch(ranks, [str(Path(__file__).parent / "mpi_runs.py"), str(tmp_path / "runs.json")], tmp_path)
     assert done.returncode == 0, done.stderr
-    assert done.stdout.count(f"{ranks} workers, torch world, 1 thread a process, float32") == len(RUNS)
+    assert done.stdout.count(f"{ranks} workers, torch backend, 1 thread a process, float32") == len(RUNS)
     for name in RUNS:
         assert_same_result(tmp_path / name, tmp_path / f"torch {name}")
 
@@ -65,47 +65,59 @@ def net():
 @pytest.mark.parametrize(
     ("how", "begins", "ends"),
     [
+        pytest.param("raise ValueError('the root cause')", "Unexpected ValueError in ", " (rank 1)\n", id="exception"),
         pytest.param(
-            "raise ValueError('the root cause')", "unforeseen ValueError in ", " (rank 1)\n", id="an exception"
+            "os.kill(os.getpid(), signal.SIGKILL)", "The run stopped because rank 1 failed", "/run\n", id="killed"
         ),
-        pytest.param("os.kill(os.getpid(), signal.SIGKILL)", "rank 1 is lost, without which ", ").\n", id="killed"),
     ],
 )
-def test_a_rank_that_ends_ends_the_run_with_its_cause(
+def test_failed_rank_ends_run_with_one_line_naming_the_cause(
     how: str, begins: str, ends: str, tmp_path: Path, data: str, capfd: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "failing.py").write_text(FAILING.format(how=how))
     monkeypatch.chdir(tmp_path)
-    options = ["--model", "failing:net", "--epochs", "50", "--workers", "3", "--world", "torch"]
+    options = ["--model", "failing:net", "--epochs", "50", "--workers", "3", "--backend", "torch"]
     assert train(data, tmp_path / "run", *options) == 1
-    said = capfd.readouterr().err
-    assert said.startswith(f"anabranch: {begins}")
-    assert said.endswith(ends)
-    assert said.count("\n") == 1
+    stderr = capfd.readouterr().err
+    assert stderr.startswith(f"anabranch: {begins}")
+    assert stderr.endswith(ends)
+    assert stderr.count("\n") == 1
 
 
-def test_ctrl_c_writes_a_checkpoint_from_which_another_world_goes_on(tmp_path: Path, data: str) -> None:
+def test_sigint_saves_checkpoint_that_resumes_on_simulated_backend(tmp_path: Path, data: str) -> None:
     options = ["--workers", "2", "--epochs", "30", "--every", "8", "--finetune-epochs", "1"]
     often, out = ["--checkpoint-seconds", "0"], tmp_path / "torch"
-    command = [sys.executable, "-m", "anabranch", "train", "--data", data, *TINY, *options, *often, "--world", "torch"]
+    command = [
+        sys.executable,
+        "-m",
+        "anabranch",
+        "train",
+        "--data",
+        data,
+        *TINY,
+        *options,
+        *often,
+        "--backend",
+        "torch",
+    ]
     process = subprocess.Popen([*command, "--out", str(out)], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     assert train(data, tmp_path / "simulated", *options) == 0
     while not checkpoints(out) and process.poll() is None:
         time.sleep(0.01)
     process.send_signal(signal.SIGINT)
-    said = process.communicate(timeout=100)[1]
-    assert process.returncode == 130, said
-    assert said.count("anabranch: stopped by a signal in layer 1 (16-8) after epoch ") == 1
-    assert resume(out, "--world", "simulated") == 0
+    stderr = process.communicate(timeout=100)[1]
+    assert process.returncode == 130, stderr
+    assert stderr.count("anabranch: Stopped by a signal in layer 1 (16-8) after epoch ") == 1
+    assert resume(out, "--backend", "simulated") == 0
     assert_same_result(tmp_path / "simulated", out)
 
 
-def test_data_that_do_not_fit_are_refused_once(data: str, capfd: Captured) -> None:
-    said = sentence(capfd, 2, "train", "--data", data, "--model", "dbn:64-8", "--workers", "2", "--world", "torch")
-    assert said.removesuffix(" (rank 0)").endswith(" has 16 features: use --model dbn:16-8.")
+def test_model_data_mismatch_is_reported_once_for_all_ranks(data: str, capfd: Captured) -> None:
+    message = sentence(capfd, 2, "train", "--data", data, "--model", "dbn:64-8", "--workers", "2", "--backend", "torch")
+    assert message.removesuffix(" (rank 0)").endswith(" has 16 features. Use --model dbn:16-8.")
 
 
-def test_what_this_world_lacks_is_refused_with_one_that_has_it(data: str, capfd: Captured) -> None:
-    common = ["train", "--data", data, *TINY, "--workers", "2", "--world", "torch"]
-    said = sentence(capfd, 1, *common, "--strategy", "hogwild")
-    assert "has no windows: use a strategy that sends messages, with --server ranks:1, or the world that has" in said
+def test_hogwild_on_torch_backend_is_rejected_with_hint_to_use_mpi(data: str, capfd: Captured) -> None:
+    common = ["train", "--data", data, *TINY, "--workers", "2", "--backend", "torch"]
+    message = sentence(capfd, 1, *common, "--strategy", "hogwild")
+    assert "one-sided windows. Use a dedicated server with --server ranks:1, or use --backend mpi" in message

@@ -1,4 +1,4 @@
-"""Runs are read back from their folders."""
+"""Tests of loading a trained model from its run directory."""
 
 import re
 from pathlib import Path
@@ -26,7 +26,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_a_fine_tuned_dbn(folder: Path) -> None:
+def test_loaded_fine_tuned_dbn_reproduces_test_error(folder: Path) -> None:
     trained = load_trained_run(folder / "dbn")
     assert trained.dbn is not None
     assert trained.dbn.sizes == [16, 8, 6]
@@ -37,21 +37,21 @@ def test_a_fine_tuned_dbn(folder: Path) -> None:
     weights = [layer.weight for layer in trained.network if isinstance(layer, nn.Linear)]
     assert [tuple(weight.shape) for weight in weights] == [(8, 16), (6, 8), (3, 6)]
     assert weights[0].dtype == torch.float64
-    assert not torch.equal(weights[0], trained.dbn.layers[0].weight)  # it was fine-tuned since
+    assert not torch.equal(weights[0], trained.dbn.layers[0].weight)  # Fine-tuning changed the network's copy.
     assert not weights[0].requires_grad
     test = load_run_split(trained.config).examples
     error = classification_error(trained.network, test.chunks(dtype=torch.float64))
     assert error == summary(folder / "dbn")["test_error"]
 
 
-def test_a_stack_without_a_classifier(folder: Path) -> None:
+def test_dbn_without_fine_tuning_loads_without_classifier(folder: Path) -> None:
     trained = load_trained_run(folder / "stack")
     assert trained.network is None
     assert trained.dbn is not None
     assert trained.dbn.layers[0].units == "gaussian"
 
 
-def test_an_mlp(folder: Path) -> None:
+def test_loaded_mlp_has_configured_layers_and_no_dbn(folder: Path) -> None:
     trained = load_trained_run(folder / "mlp")
     assert trained.dbn is None
     assert isinstance(trained.network, nn.Sequential)
@@ -59,25 +59,27 @@ def test_an_mlp(folder: Path) -> None:
     assert trained.inputs == 16
 
 
-def test_what_is_no_finished_run(folder: Path, tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match=r"no run in .*nowhere \(no config.toml\): give the folder that anabranch"):
+def test_loading_missing_unfinished_or_corrupt_run_raises(folder: Path, tmp_path: Path) -> None:
+    with pytest.raises(UsageError, match=r"No run found in .*nowhere: config.toml is missing"):
         load_trained_run(tmp_path / "nowhere")
     (tmp_path / "config.toml").write_bytes((folder / "dbn" / "config.toml").read_bytes())
-    with pytest.raises(UsageError, match=r"has not ended \(no model.safetensors\).*--resume"):
+    with pytest.raises(UsageError, match=r"has not finished: model.safetensors is missing.*--resume"):
         load_trained_run(tmp_path)
     (tmp_path / "model.safetensors").write_bytes((folder / "mlp" / "model.safetensors").read_bytes())
-    with pytest.raises(CheckpointError, match=r"does not hold the model that config.toml describes"):
+    with pytest.raises(CheckpointError, match=r"do not match the model that config.toml describes"):
         load_trained_run(tmp_path)
     (tmp_path / "model.safetensors").write_bytes(b"nothing")
-    with pytest.raises(CheckpointError, match="is damaged"):
+    with pytest.raises(CheckpointError, match=r"model.safetensors is corrupt"):
         load_trained_run(tmp_path)
 
 
-def test_what_a_python_program_gave_is_not_looked_for(folder: Path, tmp_path: Path) -> None:
+def test_loading_model_or_data_passed_as_python_objects_raises_usage_error(folder: Path, tmp_path: Path) -> None:
     text = (folder / "stack" / "config.toml").read_text()
     (tmp_path / "config.toml").write_text(re.sub(r'^(data|model) = ".*"', r'\1 = "python:Thing"', text, flags=re.M))
     (tmp_path / "model.safetensors").write_bytes(b"")
-    with pytest.raises(UsageError, match=r"is a module that a Python program gave \(Thing\)"):
+    with pytest.raises(UsageError, match=r"Cannot rebuild the model .* as a Python object \(Thing\)"):
         load_trained_run(tmp_path)
-    with pytest.raises(UsageError, match=r"data were given by a Python program.*name others with  --data"):
+    with pytest.raises(
+        UsageError, match=r"Cannot reload the run's data.*Python object.*Specify a dataset with (--)?data"
+    ):
         load_run_split(read_toml(tmp_path / "config.toml", Config()))
