@@ -167,21 +167,23 @@ def test_non_terminal_output_is_plain_lines_within_80_columns(tmp_path: Path, ca
     assert captured.err == ""
     assert "\x1b" not in captured.out
     assert "\r" not in captured.out
+    assert lines[1].startswith("  ")  # The dataset summary is wrapped.
     assert (
-        lines[0] == "48 training and 12 test examples, 16 features; values 0 to 1, not scaled; 3 classes, labels 0 to 2"
+        lines[0] + lines[1][1:]
+        == "48 training and 12 test examples, 16 features; values 0 to 1, not scaled; 3 classes, labels 0 to 2"
     )
-    assert lines[1] == "2 workers, simulated backend, 1 thread, float32"
-    assert lines[2] == "layer 1 (16-8): up to 3 epochs of 3 steps"
-    assert re.fullmatch(r"layer 1 \(16-8\): epoch 3/3, reconstruction error [\d.]+, [\d,]+ samples/s, done", lines[3])
-    assert re.fullmatch(r"  fine-tuning            3 epochs, loss [\d.e-]+, \d+\.\d s", lines[10])
+    assert lines[2] == "2 workers, simulated backend, 1 thread, float32"
+    assert lines[3] == "layer 1 (16-8): up to 3 epochs of 3 steps"
+    assert re.fullmatch(r"layer 1 \(16-8\): epoch 3/3, reconstruction error [\d.]+, [\d,]+ samples/s, done", lines[4])
+    assert re.fullmatch(r"  fine-tuning            3 epochs, loss [\d.e-]+, \d+\.\d s", lines[11])
     assert re.fullmatch(r"test error \d+\.\d\d%", lines[-1])
-    assert re.fullmatch(r"\d+\.\d s of training, [\d,]+ samples/s", lines[11])
-    assert re.match(r"  layer 1 \(16-8\)         [\d,]+ samples/s", lines[12])
-    assert re.match(r"  fine-tuning            [\d,]+ samples/s", lines[14])
-    assert lines[15] == "averaging, 2 workers, simulated backend, 1 thread"
-    assert lines[16] == f"results in {tmp_path}/run:"
-    assert lines[17] == "  summary.json, model.safetensors, steps.jsonl, config.toml, checkpoints/"
-    assert all((tmp_path / "run" / name.strip(" /")).exists() for name in lines[17].split(","))
+    assert re.fullmatch(r"\d+\.\d s of training, [\d,]+ samples/s", lines[12])
+    assert re.match(r"  layer 1 \(16-8\)         [\d,]+ samples/s", lines[13])
+    assert re.match(r"  fine-tuning            [\d,]+ samples/s", lines[15])
+    assert lines[16] == "averaging, 2 workers, simulated backend, 1 thread"
+    assert lines[17] == f"results in {tmp_path}/run:"
+    assert lines[18] == "  summary.json, model.safetensors, steps.jsonl, config.toml, checkpoints/"
+    assert all((tmp_path / "run" / name.strip(" /")).exists() for name in lines[18].split(","))
     assert max(len(line) for line in lines if str(tmp_path) not in line) <= 80
 
 
@@ -222,7 +224,7 @@ def test_resumed_task_prints_the_epoch_it_resumes_after(
     )
     assert main(["train", "--resume", str(tmp_path / "run")]) == 0
     assert (
-        capsys.readouterr().out.splitlines()[2] == "layer 1 (16-8): up to 3 epochs of 6 steps, resuming after epoch 2"
+        capsys.readouterr().out.splitlines()[3] == "layer 1 (16-8): up to 3 epochs of 6 steps, resuming after epoch 2"
     )
 
 

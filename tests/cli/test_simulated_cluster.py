@@ -104,7 +104,7 @@ def test_simulate_notes_unused_network_when_workers_fit_on_one_node(tmp_path: Pa
     )
     assert simulate(data, out, *common) == 0
     stdout = capsys.readouterr().out
-    assert stdout.partition("\n")[2].startswith(unused)
+    assert f"latency 1.00 µs\n{unused}2 simulated workers" in stdout
     assert "averaging on 1 node of tiny" in stdout
     for options in (
         ["--tasks-per-node", "1"],

@@ -36,7 +36,7 @@ REJECTED = {
     "cap below the penalty": ([*ADMM, "--copy-penalty", "0.7"], "Use --copy-cap 0.7 or more."),
     "parts without ADMM": (
         ["--parts", "2"],
-        "cannot be combined with --strategy averaging. Remove it, or use one of these strategies: admm.",
+        "cannot be combined with --strategy averaging. Remove it, or use a strategy that supports it: admm.",
     ),
 }
 
@@ -59,7 +59,7 @@ def test_admm_reports_distance_between_activation_copies(tmp_path, capsys: Captu
     assert summary(tmp_path / "run")["tasks"][0]["figures"] == {DISTANCE: distances[-1]}
     assert f"{DISTANCE} {distances[-1]:.3g}" in captured.out + captured.err
     assert main(["report", str(tmp_path / "run")]) == 0
-    assert "Distance of copies" in (tmp_path / "run" / "report.html").read_text()
+    assert "Relative ADMM residual" in (tmp_path / "run" / "report.html").read_text()
 
 
 def test_admm_fine_tuning_starts_from_pretrained_weights(tmp_path) -> None:

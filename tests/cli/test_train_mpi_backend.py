@@ -138,7 +138,7 @@ def test_mpi_backend_is_bitwise_identical_to_simulated_backend(
     assert train(data, tmp_path / "mpi", "--workers", "2", *RUNS["allreduce"], "--backend", "mpi") == 0
     assert_same_result(tmp_path / "simulated", tmp_path / "mpi")
     captured = capfd.readouterr()
-    assert captured.out.count("allreduce, 2 workers, mpi backend, 1 thread a process") == 1
+    assert captured.out.count("allreduce, 2 workers, mpi backend, 1 thread per process") == 1
     assert captured.out.count("layer 1 (16-8): up to 3 epochs of 3 steps") == 2
     assert captured.err == ""
     assert_nothing_runs(tmp_path)
@@ -196,7 +196,7 @@ def test_dtype_auto_uses_choice_of_rank_0_on_all_ranks(tmp_path: Path, data: str
     done = mpirun(2, [str(Path(__file__).parent / "mpi_dtype.py"), "train", *options], scratch)
     assert done.returncode == 0, done.stderr
     assert done.stdout.count("dtype auto: ") == done.stdout.count("dtype auto: bf16-mixed (matmul: ") == 1
-    assert done.stdout.count("2 workers, mpi backend, 1 thread a process, bf16-mixed") == 1
+    assert done.stdout.count("2 workers, mpi backend, 1 thread per process, bf16-mixed") == 1
     assert train(data, tmp_path / "named", "--workers", "2", *RUNS["allreduce"], "--dtype", "bf16-mixed") == 0
     assert_same_result(tmp_path / "named", tmp_path / "mpi")
 

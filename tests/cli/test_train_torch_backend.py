@@ -35,7 +35,7 @@ def test_torch_backend_is_bitwise_identical_to_simulated_backend(ranks: int, tmp
     (tmp_path / "runs.json").write_text(json.dumps(runs))
     done = run_torch(ranks, [str(Path(__file__).parent / "mpi_runs.py"), str(tmp_path / "runs.json")], tmp_path)
     assert done.returncode == 0, done.stderr
-    assert done.stdout.count(f"{ranks} workers, torch backend, 1 thread a process, float32") == len(RUNS)
+    assert done.stdout.count(f"{ranks} workers, torch backend, 1 thread per process, float32") == len(RUNS)
     for name in RUNS:
         assert_same_result(tmp_path / name, tmp_path / f"torch {name}")
 
