@@ -1,4 +1,7 @@
-"""Four MPI ranks push ones, in every way there is: `mpirun -n 4 python mpi_pushes.py OUT.json` writes the sums."""
+"""MPI program in which four ranks push ones, with every kind of parameter hosting.
+
+`mpirun -n 4 python mpi_pushes.py OUT.json` writes the resulting sums.
+"""
 
 import json
 import sys
@@ -25,11 +28,11 @@ from anabranch.strategies.parameter_server.update import Add, Put, Update
 from anabranch.types import Batch, Step
 
 TIMES, LENGTH, EXAMPLES = 200, 3000, 64
-LONG = 3 * 2**18  # in hashed shards of 1 MB, which MPI does not send before they are asked for
+LONG = 3 * 2**18  # gives hashed shards of 1 MB, which MPI does not send before the receive is posted
 
 
-class Nothing(Objective):
-    """Weights that nobody trains, and a buffer that says whose it is."""
+class ZeroGradient(Objective):
+    """Objective with a zero gradient, and a buffer that holds the rank of its owner."""
 
     def __init__(self, length: int, rank: int) -> None:
         self._weights, self.owner = torch.zeros(length), torch.tensor(rank)
@@ -42,7 +45,7 @@ class Nothing(Objective):
         return 0.0, torch.zeros_like(self._weights)
 
     def start_epoch(self, seed: int) -> None:
-        """No noise."""
+        """Do nothing: this objective is deterministic."""
 
     def buffers(self) -> list[Tensor]:
         return [self.owner]
@@ -56,9 +59,9 @@ class TrafficJournal(NullJournal):
         self.staleness: dict[str, int] = {}
 
     def on_traffic(self, traffic: dict[str, object]) -> None:
-        found = traffic["staleness"]
-        assert isinstance(found, dict)
-        self.staleness = found
+        staleness = traffic["staleness"]
+        assert isinstance(staleness, dict)
+        self.staleness = staleness
 
 
 def add_ones(task: Task, replica: Replica) -> Iterator[Step]:
@@ -69,7 +72,7 @@ def add_ones(task: Task, replica: Replica) -> Iterator[Step]:
 
 
 def put_one_more(task: Task, replica: Replica) -> Iterator[Step]:
-    """Fetch, add one, put: what Ma's Algorithm 4 does with an update of one."""
+    """Fetch the weights, add one and put them back, as in Ma's Algorithm 4 with an update of one."""
     x = torch.zeros_like(replica.weights)
     for _ in range(TIMES):
         replica.fetch()
@@ -77,16 +80,16 @@ def put_one_more(task: Task, replica: Replica) -> Iterator[Step]:
     return iter(())
 
 
-def total(
+def run_pushes(
     comm: Communicator, hosting: Hosting, update: Update, length: int = LENGTH
 ) -> tuple[list[float], dict[str, int], int]:
-    """The smallest and the largest weight at the end, the staleness of the pushes, and whose buffers are here."""
+    """Run the pushes, and return the range of the final weights, the staleness histogram and the buffers' owner."""
     number = comm.rank - hosting.servers
     workers = comm.size - hosting.servers
     rows = Examples(torch.zeros(EXAMPLES, 1))
     members = shard(EXAMPLES, number, workers, 0) if number >= 0 else torch.empty(0, dtype=torch.int64)
     part = Shard(rows, members, EXAMPLES, max(number, -1), workers, 4, 0)
-    journal, objective = TrafficJournal(), Nothing(length, comm.rank)
+    journal, objective = TrafficJournal(), ZeroGradient(length, comm.rank)
     task = Task(objective, part, FixedEpochs(1), monitor=journal)
     work = put_one_more if isinstance(update, Put) else add_ones
     for _ in asynchronous(task, comm, Plan(hosting, update, Rule()), work):
@@ -95,33 +98,32 @@ def total(
     return [float(w.min()), float(w.max())], journal.staleness, int(objective.owner)
 
 
-def crossing(client: Client, server: int, what: RequestHeader) -> Request:
+def send_with_crossed_delays(client: Client, server: int, header: RequestHeader) -> Request:
     """Send like `Client`, but delay the first worker at the second server, and the second worker at the first."""
-    if what.kind == Kind.FINISH and (client._comm.rank, server) in ((2, 1), (3, 0)):
+    if header.kind == Kind.FINISH and (client._comm.rank, server) in ((2, 1), (3, 0)):
         time.sleep(0.6 if server else 0.2)
-    return ask(client, server, what)
+    return send_header(client, server, header)
 
 
-ask = Client.send_header
+send_header = Client.send_header
 
 
 def main(path: Path) -> None:
     comm = MpiCommunicator.world()
-    found: dict[str, object] = {}
+    results: dict[str, object] = {}
 
     def add(hosting: Hosting, update: Update, length: int = LENGTH) -> None:
         name = f"{hosting} {hosting.placing} {type(update).__name__}"
-        found[name], ages, found[name + " buffers"] = total(comm, hosting, update, length)
-        found[name + " pushes"] = sum(ages.values())
+        results[name], staleness, results[name + " buffers"] = run_pushes(comm, hosting, update, length)
+        results[name + " pushes"] = sum(staleness.values())
         if comm.rank == 0:
-            path.write_text(json.dumps(found))
+            path.write_text(json.dumps(results))
 
     for hosting in (Hosting(), Hosting("window", placing="hashed"), Hosting("ranks", 1), Hosting("shared")):
         for update in (Add(), Put()):
             add(hosting, update)
-    with patch.object(
-        Client, "send_header", crossing
-    ):  # servers that part with workers as they come wait for each other
+    # Servers that finish with each worker in order of arrival would deadlock here.
+    with patch.object(Client, "send_header", send_with_crossed_delays):
         add(Hosting("ranks", 2, "hashed"), Add(), LONG)
 
 

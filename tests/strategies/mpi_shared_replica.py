@@ -1,6 +1,7 @@
-"""A server and three workers of one replica: `mpirun --with-ft ulfm -n 4 python mpi_shared_replica.py DIR`.
+"""MPI program with one server and three workers that share a replica.
 
-Three tasks: one worker alone works; all work, and the first dies; the others work. Who lives writes what it has then.
+Run it with `mpirun --with-ft ulfm -n 4 python mpi_shared_replica.py DIR`. It trains three tasks: with one active
+worker, with all workers until the first is killed, and with the survivors. Each surviving rank writes its results.
 """
 
 import json
@@ -23,33 +24,41 @@ WORKERS, EPOCHS = 3, 15
 
 
 @dataclass(frozen=True)
-class Crew(Downpour):
-    """Downpour, of whose workers only `who` work, and the first one dies after so many steps."""
+class ScriptedDownpour(Downpour):
+    """Downpour in which only the `active` workers train, and worker 0 is killed at step `kill_step`."""
 
-    who: tuple[int, ...] = tuple(range(WORKERS))
-    dies: int | None = None
+    active: tuple[int, ...] = tuple(range(WORKERS))
+    kill_step: int | None = None
 
     def _work(self, task: Task, replica: Replica) -> Iterator[Step]:
-        for number, step in enumerate(super()._work(task, replica) if task.shard.rank in self.who else ()):
+        for number, step in enumerate(super()._work(task, replica) if task.shard.rank in self.active else ()):
             yield step
-            if (task.shard.rank, number) == (0, self.dies):
+            if (task.shard.rank, number) == (0, self.kill_step):
                 os.kill(os.getpid(), signal.SIGKILL)
 
 
-def crew(who: tuple[int, ...] = Crew.who, dies: int | None = None, *, most: int = WORKERS) -> Crew:
-    """With replicas of at most so many workers."""
-    return Crew(Rule("sgd", 0.1), hosting=Hosting("ranks", 1), workers_per_replica=most, who=who, dies=dies)
+def make_strategy(
+    active: tuple[int, ...] = ScriptedDownpour.active, kill_step: int | None = None, *, group_size: int = WORKERS
+) -> ScriptedDownpour:
+    """Return the strategy with at most `group_size` workers per replica."""
+    return ScriptedDownpour(
+        Rule("sgd", 0.1),
+        hosting=Hosting("ranks", 1),
+        workers_per_replica=group_size,
+        active=active,
+        kill_step=kill_step,
+    )
 
 
 def main(folder: Path) -> None:
-    world, seen = MpiCommunicator.world(), []
-    for strategy in (crew((2,)), crew(dies=20), crew()):
+    world, results = MpiCommunicator.world(), []
+    for strategy in (make_strategy((2,)), make_strategy(kill_step=20), make_strategy()):
         journal, part = TrafficJournal(), make_shard(world.rank - 1, WORKERS)
         outcome = train_on(world, strategy, stopping=FixedEpochs(EPOCHS), part=part, journal=journal)
-        seen.append({"weights": outcome.weights.tolist(), "traffic": journal.traffic})
-    (folder / f"{world.rank}.json").write_text(json.dumps(seen))
+        results.append({"weights": outcome.weights.tolist(), "traffic": journal.traffic})
+    (folder / f"{world.rank}.json").write_text(json.dumps(results))
     world.shrink().barrier()
-    leave()  # MPI's own end would wait for the dead, for a minute
+    leave()  # MPI_Finalize would wait a minute for the killed rank
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
-"""What every catalogued strategy whose workers go at their own pace must do, wherever its parameters are.
+"""Contract tests for every built-in asynchronous strategy, with every kind of parameter hosting.
 
-That is `anabranch.testing.asynchronous`, and what only we demand. Breaches are in test_own_pace_breaches.py.
+They cover `anabranch.testing.asynchronous` and extra requirements on built-in strategies. Deliberate violations are in
+tests/testing/test_contract_violations.py.
 """
 
 from typing import Any
@@ -31,69 +32,75 @@ from anabranch.testing.tasks import TrafficJournal, classifier, pcd, quadratic, 
 
 RULE = Rule("sgd", learning_rate=0.1)
 WINDOW, RANKS, HASHED = Hosting(), Hosting("ranks", 1), Hosting("ranks", 2, "hashed")
-IN_STEP = (*SELF_CONTAINED, "sampled-averaging")  # test_contract.py
-OWN_PACE = ("downpour", "easgd", "fetch-add", "fetch-put")
-CASES = [(name, hosting) for name in OWN_PACE for hosting in (WINDOW, RANKS, HASHED)]
+SYNCHRONOUS = (*SELF_CONTAINED, "sampled-averaging")  # test_contract.py
+ASYNCHRONOUS = ("downpour", "easgd", "fetch-add", "fetch-put")
+CASES = [(name, hosting) for name in ASYNCHRONOUS for hosting in (WINDOW, RANKS, HASHED)]
 CASES += [("hogwild", None), ("project-adam", RANKS), ("project-adam", HASHED)]
 Case = tuple[str, Hosting | None]
 
 
-def name_of(case: Case) -> str:
+def case_id(case: Case) -> str:
     return f"{case[0]}-{case[1]}"
 
 
-def build(case: Case, rule: Rule = RULE, **more: Any) -> Strategy:
-    return strategy(case[0], rule, Options(hosting=case[1], **more))
+def build(case: Case, rule: Rule = RULE, **options: Any) -> Strategy:
+    return strategy(case[0], rule, Options(hosting=case[1], **options))
 
 
 def servers(case: Case) -> int:
     return case[1].servers if case[1] else 0
 
 
-def test_every_catalogued_strategy_is_under_a_contract() -> None:
-    synced = "async-local", "decoupled-diloco"  # test_far_apart.py
-    assert {*IN_STEP, *synced, "admm", "hogwild", "project-adam", "sandblaster", *OWN_PACE} == set(CATALOGUE)
+def test_every_builtin_strategy_is_assigned_to_a_test_suite() -> None:
+    with_syncer = "async-local", "decoupled-diloco"  # test_low_communication.py
+    assert {*SYNCHRONOUS, *with_syncer, "admm", "hogwild", "project-adam", "sandblaster", *ASYNCHRONOUS} == set(
+        CATALOGUE
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("check", CHECKS)
-@pytest.mark.parametrize("case", CASES, ids=name_of)
-def test_it_keeps_the_contract(case: Case, check: str) -> None:
+@pytest.mark.parametrize("case", CASES, ids=case_id)
+def test_asynchronous_strategy_passes_contract_check(case: Case, check: str) -> None:
     CHECKS[check](build(case))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", [Elastic(every=4), Hogwild()])
-def test_the_whole_contract_at_once(strategy: Strategy) -> None:
-    """Of those in whose other fields the cases above differ, and of one without a place for its parameters."""
+def test_check_strategy_accepts_easgd_and_hogwild(strategy: Strategy) -> None:
+    """Cover a strategy with a non-default option, and one without a `hosting` field."""
     check_strategy(strategy)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("objective", [rbm, pcd, classifier])
-@pytest.mark.parametrize("case", CASES, ids=name_of)
-def test_the_work_is_accounted_for(case: Case, objective: Any) -> None:
+@pytest.mark.parametrize("case", CASES, ids=case_id)
+def test_traffic_report_counts_every_example_and_push(case: Case, objective: Any) -> None:
     journals = [TrafficJournal() for _ in range(3 + servers(case))]
     outcomes = train(build(case), 3, objective, journals=list(journals), servers=servers(case))
     traffic = journals[0].traffic
     used = traffic["examples"]
-    assert used.pop("left_out", 0) == 0  # where a quorum ends epochs: three quarters of three workers are all
+    assert used.pop("left_out", 0) == 0  # only reported with a quorum, and 75% of three workers rounds up to all
     steps = sum(len(outcome.losses) for outcome in outcomes[servers(case) :])
     assert used == {"computed": 5 * steps, "pushed": 5 * steps, "applied": 5 * steps, "lost": 0}
-    most = 2 * (10 if case[0] == "easgd" else 1)  # steps of a worker that may be under way when the budget is spent
-    assert 180 <= used["computed"] <= 180 + 3 * most * 5
+    max_in_flight = 2 * (
+        10 if case[0] == "easgd" else 1
+    )  # steps that a worker may have in flight when the budget is spent
+    assert 180 <= used["computed"] <= 180 + 3 * max_in_flight * 5
     assert traffic["dead_workers"] == []
-    assert sum(traffic["staleness"].values()) == traffic["pushes"] * (1 if traffic["pushes"] else 0) * shards(case)
+    assert sum(traffic["staleness"].values()) == traffic["pushes"] * (1 if traffic["pushes"] else 0) * count_shards(
+        case
+    )
     assert all(not other.traffic for other in journals[1:])
 
 
-def shards(case: Case) -> int:
-    """How often a push is counted: once for each shard."""
+def count_shards(case: Case) -> int:
+    """Return the number of shards, each of which counts a push once."""
     return 3 if case[1] == WINDOW else 1  # the models are far below one megabyte
 
 
 class StoppingJournal(TrafficJournal):
-    """Asks to stop in so many epochs, and keeps the last checkpoint."""
+    """Journal that requests a stop after `stop_after` epochs and keeps the last checkpoint."""
 
     def __init__(self, stop_after: int) -> None:
         super().__init__()
@@ -112,9 +119,9 @@ class StoppingJournal(TrafficJournal):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", [RULE, Rule("adagrad", 0.1)], ids=["sgd", "adagrad"])
-@pytest.mark.parametrize("case", CASES, ids=name_of)
-def test_stopped_it_goes_on_from_the_checkpoint(case: Case, rule: Rule) -> None:
-    """Every rank stops; what was learnt is there again, and the epochs that are left are made."""
+@pytest.mark.parametrize("case", CASES, ids=case_id)
+def test_interrupted_run_resumes_from_checkpoint(case: Case, rule: Rule) -> None:
+    """All ranks stop, and the resumed run restores the weights and trains the remaining epochs."""
     stopping, ranks = FixedEpochs(20), 3 + servers(case)
     journals = [StoppingJournal(6 if rank == 0 else 0) for rank in range(ranks)]
     with pytest.raises(Interrupted) as caught:
@@ -126,11 +133,11 @@ def test_stopped_it_goes_on_from_the_checkpoint(case: Case, rule: Rule) -> None:
     resumed = train(build(case, rule), 3, stopping=stopping, restored=saved, servers=servers(case))
     assert resumed[0].errors[:done] == list(journals[0].saved.errors)
     assert len(resumed[0].errors) == 20
-    assert resumed[0].errors[done] < 1.3 * min(resumed[0].errors[:done]), "it began anew"
+    assert resumed[0].errors[done] < 1.3 * min(resumed[0].errors[:done]), "training restarted from scratch"
 
 
-@pytest.mark.parametrize("case", CASES, ids=name_of)
-def test_killed_after_its_last_epoch_it_learns_nothing_more(case: Case) -> None:
+@pytest.mark.parametrize("case", CASES, ids=case_id)
+def test_resuming_after_last_epoch_takes_no_more_steps(case: Case) -> None:
     journals = [StoppingJournal(0) for _ in range(3 + servers(case))]
     ended = train(build(case), 3, journals=list(journals), servers=servers(case))
     saved = [TaskState(journals[0].saved.errors, journal.saved.steps, journal.saved.tensors) for journal in journals]
@@ -140,8 +147,8 @@ def test_killed_after_its_last_epoch_it_learns_nothing_more(case: Case) -> None:
         assert after.losses == []
 
 
-@pytest.mark.parametrize("case", CASES, ids=name_of)
-def test_a_signal_to_any_worker_stops_all(case: Case) -> None:
+@pytest.mark.parametrize("case", CASES, ids=case_id)
+def test_signal_on_one_worker_stops_run_with_checkpoint(case: Case) -> None:
     journals = [StoppingJournal(0) for _ in range(3 + servers(case))]
     journals[-1].stop_signal = lambda: 15  # type: ignore[method-assign]
     with pytest.raises(Interrupted) as caught:
@@ -151,35 +158,35 @@ def test_a_signal_to_any_worker_stops_all(case: Case) -> None:
     assert journals[0].saved.tensors
 
 
-@pytest.mark.parametrize("case", CASES, ids=name_of)
-def test_convergence_ends_it_early(case: Case) -> None:
+@pytest.mark.parametrize("case", CASES, ids=case_id)
+def test_convergence_criterion_stops_training_early(case: Case) -> None:
     outcomes = train(build(case), 2, stopping=Convergence(0.5, 50), servers=servers(case))
     assert 4 <= len(outcomes[0].errors) < 15
 
 
-@pytest.mark.parametrize("case", CASES, ids=name_of)
-def test_divergence_is_an_error(case: Case) -> None:
+@pytest.mark.parametrize("case", CASES, ids=case_id)
+def test_huge_learning_rate_raises_diverged_error(case: Case) -> None:
     with pytest.raises(DivergedError, match="use a lower learning rate"):
         train(build(case, Rule("sgd", 1e30)), 2, quadratic, stopping=FixedEpochs(30), servers=servers(case))
 
 
 @pytest.mark.parametrize("rule", [Rule("sgd", 0.1, momentum=0.9), Rule("adam", 0.1)], ids=["momentum", "adam"])
-def test_windows_refuse_rules_that_are_no_additions(rule: Rule) -> None:
-    with pytest.raises(UsageError, match="windows can only add"):
+def test_momentum_and_adam_require_server_rank(rule: Rule) -> None:
+    with pytest.raises(UsageError, match="requires a server rank, because one-sided windows"):
         Downpour(rule)
-    with pytest.raises(UsageError, match="or --server ranks:1"):
+    with pytest.raises(UsageError, match="Use --server ranks:1"):
         strategy("hogwild", rule, Options())
     (_, outcome) = train(Downpour(rule, hosting=RANKS), 1, servers=1)
     assert outcome.errors[-1] < outcome.errors[0]
 
 
 @pytest.mark.parametrize(
-    ("make", "sentence"),
+    ("make", "message"),
     [
         (lambda: Hosting("ranks"), "0 server ranks"),
-        (lambda: Hosting("window", reassign=True), "--reassign goes with --server ranks:1"),
-        (lambda: Hosting.parse("ranks:0"), "neither window nor ranks:S"),
-        (lambda: Hosting.parse("windows"), "neither window nor ranks:S"),
+        (lambda: Hosting("window", reassign=True), "--reassign requires server ranks.* --server ranks:1"),
+        (lambda: Hosting.parse("ranks:0"), "Invalid value --server ranks:0"),
+        (lambda: Hosting.parse("windows"), "Invalid value --server windows"),
         (lambda: Downpour(n_fetch=0), r"--fetch-every \(n_fetch\) must be 1 or more, not 0"),
         (lambda: Downpour(n_push=0), r"--push-every \(n_push\) must be 1 or more, not 0"),
         (lambda: Downpour(warm_start=-1.0), "--warm-start must be 0 or more, not -1.0"),
@@ -190,6 +197,6 @@ def test_windows_refuse_rules_that_are_no_additions(rule: Rule) -> None:
         ),
     ],
 )
-def test_what_means_nothing_is_refused(make: Any, sentence: str) -> None:
-    with pytest.raises(UsageError, match=sentence):
+def test_invalid_hosting_or_strategy_option_raises_usage_error(make: Any, message: str) -> None:
+    with pytest.raises(UsageError, match=message):
         make()

@@ -1,4 +1,4 @@
-"""Asynchronous strategies in the cases in which they must equal something simpler, and by hand-computed numbers."""
+"""Tests that compare asynchronous strategies with simpler algorithms and with hand-computed values."""
 
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -51,8 +51,8 @@ OBJECTIVES = [quadratic, rbm, pcd, classifier]
 ADAGRAD, PLAIN = Rule("adagrad", 0.1), Rule("sgd", 0.1)
 
 
-def alone(objective: Objective, make: Callable[[Tensor], torch.optim.Optimizer], epochs: int = 3) -> Tensor:
-    """One process: torch's own optimizer, with nothing of ours but the gradient and the order of the data."""
+def train_serially(objective: Objective, make: Callable[[Tensor], torch.optim.Optimizer], epochs: int = 3) -> Tensor:
+    """Train in one process with a torch optimizer, using only Anabranch's gradient and data order."""
     part, w = make_shard(0, 1), objective.weights
     optimizer = make(w)
     for epoch in range(epochs):
@@ -75,7 +75,7 @@ def sgd(w: Tensor) -> torch.optim.Optimizer:
 @pytest.mark.parametrize("objective", OBJECTIVES)
 @pytest.mark.parametrize(("rule", "optimizer"), [(ADAGRAD, adagrad), (PLAIN, sgd)], ids=["adagrad", "sgd"])
 @pytest.mark.parametrize("hosting", [RANKS, Hosting("ranks", 2), Hosting("ranks", 3, "hashed")], ids=str)
-def test_served_downpour_of_one_worker_is_its_rule_bit_for_bit(
+def test_one_worker_downpour_with_servers_equals_torch_optimizer_bitwise(
     objective: Callable[[], Objective],
     rule: Rule,
     optimizer: Callable[[Tensor], torch.optim.Optimizer],
@@ -83,15 +83,15 @@ def test_served_downpour_of_one_worker_is_its_rule_bit_for_bit(
 ) -> None:
     outcomes = train(Downpour(rule, hosting=hosting), 1, objective, servers=hosting.servers)
     for outcome in outcomes:
-        assert torch.equal(outcome.weights, alone(objective(), optimizer))
+        assert torch.equal(outcome.weights, train_serially(objective(), optimizer))
 
 
 @pytest.mark.parametrize("objective", OBJECTIVES)
 @pytest.mark.parametrize("strategy", [Downpour(PLAIN), Hogwild(PLAIN)], ids=["downpour", "hogwild"])
-def test_on_windows_it_is_plain_sgd_bit_for_bit_without_fused_multiplication(
+def test_one_worker_with_mpi_windows_equals_unfused_sgd_bitwise(
     objective: Callable[[], Objective], strategy: Strategy
 ) -> None:
-    """A window adds -η g, which is rounded before it is added; torch's fused rule may round once."""
+    """A window adds -η g, which is rounded before the addition. Torch's fused optimizer may round only once."""
     reference, part = objective(), make_shard(0, 1)
     for epoch in range(3):
         reference.start_epoch(derive_seed(derive_seed(4, 0), epoch))
@@ -104,7 +104,7 @@ def test_on_windows_it_is_plain_sgd_bit_for_bit_without_fused_multiplication(
 
 
 @pytest.mark.parametrize("objective", OBJECTIVES)
-def test_on_windows_it_is_adagrad_bit_for_bit_without_fused_multiplication(objective: Callable[[], Objective]) -> None:
+def test_one_worker_with_mpi_windows_equals_unfused_adagrad_bitwise(objective: Callable[[], Objective]) -> None:
     reference, part = objective(), make_shard(0, 1)
     sums = torch.zeros_like(reference.weights)
     for epoch in range(3):
@@ -117,12 +117,14 @@ def test_on_windows_it_is_adagrad_bit_for_bit_without_fused_multiplication(objec
             reference.weights.add_(step)
     (outcome,) = train(Downpour(ADAGRAD), 1, objective)
     assert torch.equal(outcome.weights, reference.weights)
-    torch.testing.assert_close(outcome.weights, alone(objective(), adagrad), rtol=1e-4, atol=1e-5)
+    torch.testing.assert_close(outcome.weights, train_serially(objective(), adagrad), rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.parametrize("hosting", [Hosting(), RANKS], ids=str)
 @pytest.mark.parametrize("objective", OBJECTIVES)
-def test_one_worker_that_puts_or_adds_learns_as_alone(objective: Callable[[], Objective], hosting: Hosting) -> None:
+def test_one_worker_fetch_put_and_fetch_add_match_serial_training(
+    objective: Callable[[], Objective], hosting: Hosting
+) -> None:
     rule = Rule("sgd", 0.1, momentum=0.9)
     reference, part = objective(), make_shard(0, 1)
     optimizer = rule.build(reference.weights)
@@ -137,7 +139,7 @@ def test_one_worker_that_puts_or_adds_learns_as_alone(objective: Callable[[], Ob
 
 
 class Constant(Objective):
-    """Loss and gradient are 1 everywhere, and each gradient notes what the weights were."""
+    """Objective whose loss and gradient are always 1. It records the first weight at each gradient."""
 
     def __init__(self, seconds: float = 0.0, comm: SimulatedCommunicator | None = None) -> None:
         self._weights, self.seen = torch.zeros(4), list[float]()
@@ -154,14 +156,14 @@ class Constant(Objective):
         return 1.0, torch.ones(4)
 
     def start_epoch(self, seed: int) -> None:
-        """No noise."""
+        """Do nothing: this objective is deterministic."""
 
     def state(self) -> dict[str, Tensor]:
         return {}
 
 
 class Timed(Quadratic):
-    """Every gradient takes a second."""
+    """Quadratic objective whose gradient takes one simulated second."""
 
     def __init__(self, comm: SimulatedCommunicator) -> None:
         super().__init__()
@@ -175,7 +177,7 @@ class Timed(Quadratic):
 def run_constant(
     strategy: Strategy, workers: int, seconds: float = 1.0, servers: int = 0, epochs: int = 1
 ) -> tuple[list[Constant], dict[str, object]]:
-    """Every step takes `seconds` of a worker; the objectives of all ranks, and the traffic."""
+    """Train on `Constant` with steps of `seconds`, and return each rank's objective and the traffic report."""
     journal = TrafficJournal()
 
     def program(comm: SimulatedCommunicator) -> Constant:
@@ -190,11 +192,11 @@ def run_constant(
     return SimulatedWorld(servers + workers).run(program), journal.traffic
 
 
-def test_the_first_push_follows_the_first_batch() -> None:
-    """n_fetch = 4, n_push = 4, 12 batches, η = 0.5: pushes after batches 1, 5, 9, and of three at the end.
+def test_downpour_pushes_after_first_batch_then_every_n_push() -> None:
+    """With n_fetch = n_push = 4, 12 batches and η = 0.5, pushes follow batches 1, 5, 9 and 12.
 
-    A replica sees its own steps of 0.5 between two fetches, and from a fetch on what the server has: the first push
-    holds one gradient, the others four.
+    Between fetches, a replica sees its local steps of 0.5. A fetch replaces them with the server's weights. The pushes
+    hold one, four, four and three gradients.
     """
     ((objective,), traffic) = run_constant(Downpour(Rule("sgd", 0.5), n_fetch=4, n_push=4), 1)
     seen = [0.0, -0.5, -1.0, -1.5, -0.5, -1.0, -1.5, -2.0, -2.5, -3.0, -3.5, -4.0]
@@ -203,36 +205,40 @@ def test_the_first_push_follows_the_first_batch() -> None:
     assert (traffic["fetches"], traffic["pushes"]) == (3, 4)
 
 
-def test_n_fetch_and_n_push_may_differ() -> None:
+def test_downpour_fetch_and_push_intervals_are_independent() -> None:
     ((objective,), traffic) = run_constant(Downpour(Rule("sgd", 0.5), n_fetch=3, n_push=2), 1)
     assert (traffic["fetches"], traffic["pushes"]) == (4, 7)  # after batches 1, 3, 5, 7, 9, 11, and one at the end
     assert objective.seen[:4] == [0.0, -0.5, -1.0, -1.5]
     assert objective.weights.tolist() == [-6.0] * 4
 
 
-def test_an_overlapped_replica_has_its_own_steps_at_once() -> None:
-    """What comes during a step lacks its push, in all but the first; the replica's own step is made after it."""
+def test_overlapped_downpour_replica_includes_its_latest_local_step() -> None:
+    """Weights fetched during a step lack that step's push, so the replica applies its local step on top of them."""
     ((objective,), traffic) = run_constant(Downpour(Rule("sgd", 0.5), overlap=True), 1)
     assert objective.seen == [-0.5 * step for step in range(12)]
     assert objective.weights.tolist() == [-6.0] * 4
     assert traffic["staleness"] == {"0": 1, "1": 11}
 
 
-class Slow(ZeroCosts):
-    """A message takes half as long again as a step."""
+class SlowMessages(ZeroCosts):
+    """Cost model in which a message takes 1.5 times as long as a step."""
 
     def transfer(self, operation: str, size: int, source: int, to: int, now: float) -> Transfer:
         return Transfer(now, now + 1.5)
 
 
-@pytest.mark.parametrize("costs", [None, Slow()], ids=["fast", "slow"])
-@pytest.mark.parametrize("make", [ProjectAdam, partial(Downpour, overlap=True, hosting=RANKS)], ids=["page", "option"])
+@pytest.mark.parametrize("costs", [None, SlowMessages()], ids=["fast", "slow"])
+@pytest.mark.parametrize(
+    "make", [ProjectAdam, partial(Downpour, overlap=True, hosting=RANKS)], ids=["project-adam", "downpour"]
+)
 @pytest.mark.parametrize(
     "rule",
     [PLAIN, Rule("sgd", 0.1, 0.9), Rule("sgd", 0.1, 0.9, early_epochs=1), ADAGRAD, Rule("adam", 0.01)],
-    ids=["plain", "momentum", "later", "adagrad", "adam"],
+    ids=["plain", "momentum", "late-momentum", "adagrad", "adam"],
 )
-def test_one_overlapped_worker_is_its_rule(make: Callable[[Rule], Strategy], rule: Rule, costs: Costs | None) -> None:
+def test_one_worker_with_overlap_matches_serial_training(
+    make: Callable[[Rule], Strategy], rule: Rule, costs: Costs | None
+) -> None:
     def program(comm: SimulatedCommunicator) -> Tensor:
         objective = Timed(comm)
         task = Task(objective, make_shard(comm.rank - comm.size + 1, 1), FixedEpochs(3))
@@ -241,27 +247,27 @@ def test_one_overlapped_worker_is_its_rule(make: Callable[[Rule], Strategy], rul
         return objective.weights
 
     (expected,) = SimulatedWorld(1).run(program)
-    _, found = SimulatedWorld(2, costs).run(program)
-    torch.testing.assert_close(found, expected, rtol=1e-5, atol=1e-6)
+    _, actual = SimulatedWorld(2, costs).run(program)
+    torch.testing.assert_close(actual, expected, rtol=1e-5, atol=1e-6)
 
 
 @pytest.mark.parametrize("workers", [1, 4])
-@pytest.mark.parametrize("hosting", [RANKS, Hosting("ranks", 2, copies=2)], ids=["alone", "copied"])
-def test_where_computing_takes_no_time_what_is_fetched_comes_during_the_step_too(
-    workers: int, hosting: Hosting
-) -> None:
-    """Of n equal workers a push then is a round of n late, and those of its own round that came before it."""
+@pytest.mark.parametrize("hosting", [RANKS, Hosting("ranks", 2, copies=2)], ids=["single", "replicated"])
+def test_overlap_staleness_stays_bounded_when_compute_takes_no_time(workers: int, hosting: Hosting) -> None:
+    """With n equal workers, a push is stale by one round of n pushes plus the earlier pushes of its own round."""
     journal = TrafficJournal()
     journals = [journal, *(TrafficJournal() for _ in range(hosting.servers - 1 + workers))]
     train(Downpour(PLAIN, overlap=True, hosting=hosting), workers, servers=hosting.servers, journals=journals)
-    ages = journal.traffic["staleness"]
-    assert sum(int(age) * times for age, times in ages.items()) < 2 * workers * sum(ages.values())
+    staleness_counts = journal.traffic["staleness"]
+    assert sum(int(staleness) * times for staleness, times in staleness_counts.items()) < 2 * workers * sum(
+        staleness_counts.values()
+    )
 
 
 @pytest.mark.parametrize("workers", [2, 3, 4])
 @pytest.mark.parametrize("hosting", [Hosting(), RANKS], ids=str)
-def test_a_put_loses_what_others_did_and_an_addition_does_not(workers: int, hosting: Hosting) -> None:
-    """Workers of equal speed fetch together and put together: of each round one put is left, of n."""
+def test_fetch_put_loses_concurrent_updates_but_fetch_add_keeps_them(workers: int, hosting: Hosting) -> None:
+    """Workers of equal speed fetch and put at the same time, so one of the n puts of each round survives."""
     rule, servers = Rule("sgd", 1.0), hosting.servers
     put, _ = run_constant(FetchPut(rule, hosting), workers, servers=servers)
     steps = sum(len(objective.seen) for objective in put)
@@ -271,15 +277,15 @@ def test_a_put_loses_what_others_did_and_an_addition_does_not(workers: int, host
     assert -float(added[0].weights[0]) == sum(len(objective.seen) for objective in added)
 
 
-def test_warm_start_lets_one_replica_begin() -> None:
-    """60 examples in batches of 5, half an epoch warm: the first worker makes six steps before any other makes one."""
+def test_only_first_worker_trains_during_warm_start() -> None:
+    """Half an epoch of 60 examples in batches of 5 is six steps, which the first worker takes alone."""
     objectives, _ = run_constant(Downpour(PLAIN, warm_start=0.5), 3, epochs=2)
     assert objectives[0].seen[:6] == pytest.approx([-0.1 * n for n in range(6)])
     assert min(objectives[1].seen[0], objectives[2].seen[0]) <= -0.6 + 1e-6
     assert max(objectives[1].seen[0], objectives[2].seen[0]) <= -0.6 + 1e-6
 
 
-def test_a_slow_worker_makes_fewer_steps_and_nobody_waits_for_it() -> None:
+def test_slow_worker_takes_fewer_steps_without_delaying_others() -> None:
     class Uneven(Constant):
         def __init__(self, comm: SimulatedCommunicator) -> None:
             super().__init__(4.0 if comm.rank == 1 else 1.0, comm)
@@ -298,17 +304,17 @@ def test_a_slow_worker_makes_fewer_steps_and_nobody_waits_for_it() -> None:
     assert ends[0][1] <= 156 / 3.25 + 5  # the sum of the speeds is 3.25 steps a second
 
 
-def test_elastic_averaging_by_hand() -> None:
+def test_elastic_force_matches_hand_computed_values() -> None:
     """Two workers, α = 0.45: from w₁ = 3, w₂ = 7, c = 1 in turn: e₁ = 0.9, c = 1.9; e₂ = 2.295, c = 4.195."""
-    first, second, centre = (torch.tensor([value], dtype=torch.float64) for value in (3.0, 7.0, 1.0))
+    first, second, center = (torch.tensor([value], dtype=torch.float64) for value in (3.0, 7.0, 1.0))
     e = torch.empty(1, dtype=torch.float64)
-    centre += apply_elastic_force(first, first, centre, 0.45, out=e)
-    assert (float(e), float(first), float(centre)) == pytest.approx((0.9, 2.1, 1.9))
-    centre += apply_elastic_force(second, second, centre, 0.45, out=e)
-    assert (float(e), float(second), float(centre)) == pytest.approx((2.295, 4.705, 4.195))
+    center += apply_elastic_force(first, first, center, 0.45, out=e)
+    assert (float(e), float(first), float(center)) == pytest.approx((0.9, 2.1, 1.9))
+    center += apply_elastic_force(second, second, center, 0.45, out=e)
+    assert (float(e), float(second), float(center)) == pytest.approx((2.295, 4.705, 4.195))
 
 
-def test_asynchronous_elastic_averaging_of_one_worker_by_hand() -> None:
+def test_one_worker_asynchronous_easgd_matches_hand_computed_weights() -> None:
     """τ = 2, β = 0.5, η = 1, gradient 1: after 2 steps w = -2, e = -1, so w = c = -1; then w = -3, e = -1, …"""
     ((objective,), _) = run_constant(Elastic(Rule("sgd", 1.0), every=2, elasticity=0.5), 1)
     assert objective.seen[:6] == [0.0, -1.0, -1.0, -2.0, -2.0, -3.0]
@@ -321,12 +327,12 @@ def test_asynchronous_elastic_averaging_of_one_worker_by_hand() -> None:
 
 
 @pytest.mark.parametrize("every", [3, 4, 1000])
-def test_synchronous_elastic_averaging_by_hand(every: int) -> None:
-    """Equations 5 and 6 written out, for two workers on quadratics of their own; they meet at the end, too."""
+def test_synchronous_easgd_matches_paper_equations(every: int) -> None:
+    """Equations 5 and 6 for two workers with separate quadratics. The workers also synchronize at the end."""
     rule, beta = Rule("sgd", 0.1), 0.9
     outcomes = train(ElasticSync(rule, every, beta), 2)
     objectives, parts = [quadratic(), quadratic()], [make_shard(rank, 2) for rank in range(2)]
-    centre = torch.zeros(6)
+    center = torch.zeros(6)
     steps, last = 0, 3 * sum(1 for _ in parts[0].batches(0))
     for epoch in range(3):
         for batches in zip(*(part.batches(epoch) for part in parts), strict=True):
@@ -334,41 +340,41 @@ def test_synchronous_elastic_averaging_by_hand(every: int) -> None:
                 objective.weights.sub_(objective.gradient(batch)[1], alpha=0.1)
             steps += 1
             if steps % every == 0 or steps == last:
-                pulls = [beta / 2 * (objective.weights - centre) for objective in objectives]
+                pulls = [beta / 2 * (objective.weights - center) for objective in objectives]
                 for objective, pull in zip(objectives, pulls, strict=True):
                     objective.weights.sub_(pull)
-                centre = centre + (pulls[0] + pulls[1])
+                center = center + (pulls[0] + pulls[1])
     for outcome in outcomes:
-        torch.testing.assert_close(outcome.weights, centre, rtol=1e-6, atol=1e-7)
+        torch.testing.assert_close(outcome.weights, center, rtol=1e-6, atol=1e-7)
 
 
 class Slope(Quadratic):
-    """A loss whose gradient is the mean of the batch, wherever the weights are."""
+    """Objective whose gradient is the mean of the batch, whatever the weights are."""
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
         return 1.0, batch.x.mean(0)
 
 
 @pytest.mark.parametrize("every", [1, 5, 1000])
-def test_synchronous_elastic_averaging_with_nesterovs_momentum_is_the_papers(every: int) -> None:
-    """EAMSGD as it is written, the spring before the step: the same where gradients do not know the weights."""
+def test_synchronous_easgd_with_nesterov_matches_eamsgd_paper(every: int) -> None:
+    """The paper applies the elastic force before the step, which is equivalent for weight-independent gradients."""
     eta, delta, alpha = 0.1, 0.9, 0.9 / 3
     outcomes = train(ElasticSync(Rule("sgd", eta, delta, nesterov=True), every), 3, Slope)
     parts = [make_shard(rank, 3) for rank in range(3)]
     gradients = [[batch.x.mean(0) for epoch in range(3) for batch in part.batches(epoch)] for part in parts]
-    x, v, centre = torch.zeros(3, 6), torch.zeros(3, 6), torch.zeros(6)
+    x, v, center = torch.zeros(3, 6), torch.zeros(3, 6), torch.zeros(6)
     for t, g in enumerate(zip(*gradients, strict=True)):
-        pull = alpha * (x - centre) * (t % every == 0)
+        pull = alpha * (x - center) * (t % every == 0)
         v = delta * v - eta * torch.stack(g)
         x = x + v - pull
-        centre = centre + pull.sum(0)
-    centre = centre + alpha * (x - centre).sum(0)  # they meet at the end
+        center = center + pull.sum(0)
+    center = center + alpha * (x - center).sum(0)  # final synchronization
     for outcome in outcomes:
-        torch.testing.assert_close(outcome.weights, centre, rtol=1e-5, atol=1e-6)
+        torch.testing.assert_close(outcome.weights, center, rtol=1e-5, atol=1e-6)
 
 
 class Bowl(Constant):
-    """½ |w - 1|², and each gradient notes where it was taken."""
+    """The objective ½ |w - 1|². It records the first weight at each gradient."""
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
         loss, _ = super().gradient(batch)
@@ -376,8 +382,8 @@ class Bowl(Constant):
 
 
 @pytest.mark.parametrize("hosting", [Hosting(), RANKS], ids=str)
-def test_asynchronous_elastic_averaging_with_nesterovs_momentum_step_by_step(hosting: Hosting) -> None:
-    """Two workers of unequal speed, τ = 3, in the paper's variables: x, and v; gradients are taken at x + δ v."""
+def test_asynchronous_easgd_with_nesterov_matches_reference_at_every_step(hosting: Hosting) -> None:
+    """Two workers of unequal speed with τ = 3, in the paper's variables x and v. Gradients are taken at x + δ v."""
     eta, delta, every, alpha = 0.1, 0.5, 3, 0.9 / 2
     strategy, seconds = Elastic(Rule("sgd", eta, delta, nesterov=True), every, hosting=hosting), (1.0, 1.37)
 
@@ -389,48 +395,48 @@ def test_asynchronous_elastic_averaging_with_nesterovs_momentum_step_by_step(hos
         return objective
 
     objectives = SimulatedWorld(2 + hosting.servers).run(program)
-    found = [objective.seen for objective in objectives[hosting.servers :]]
-    assert min(map(len, found)) > 2 * every
-    turns = sorted((step * seconds[i], i, step) for i in range(2) for step in range(1, len(found[i]) + 1))
-    x, v, centre, seen = [0.0, 0.0], [0.0, 0.0], 0.0, list[list[float]]([[], []])
+    actual = [objective.seen for objective in objectives[hosting.servers :]]
+    assert min(map(len, actual)) > 2 * every
+    turns = sorted((step * seconds[i], i, step) for i in range(2) for step in range(1, len(actual[i]) + 1))
+    x, v, center, seen = [0.0, 0.0], [0.0, 0.0], 0.0, list[list[float]]([[], []])
     for _, i, step in turns:
         ahead = x[i] + delta * v[i]
         seen[i].append(ahead)
         v[i] = delta * v[i] - eta * (ahead - 1)
         x[i] += v[i]
-        if step % every == 0 or step == len(found[i]):
-            e = alpha * (x[i] - centre)
-            x[i], centre = x[i] - e, centre + e
-    assert found[0] == pytest.approx(seen[0], abs=1e-6)
-    assert found[1] == pytest.approx(seen[1], abs=1e-6)
-    assert objectives[0].weights.tolist() == pytest.approx([centre] * 4, abs=1e-6)
+        if step % every == 0 or step == len(actual[i]):
+            e = alpha * (x[i] - center)
+            x[i], center = x[i] - e, center + e
+    assert actual[0] == pytest.approx(seen[0], abs=1e-6)
+    assert actual[1] == pytest.approx(seen[1], abs=1e-6)
+    assert objectives[0].weights.tolist() == pytest.approx([center] * 4, abs=1e-6)
 
 
 @pytest.mark.parametrize("hosting", [Hosting(), RANKS], ids=str)
-def test_elastic_averaging_of_one_worker_is_the_same_in_step_and_not(hosting: Hosting) -> None:
-    """Also where it meets the centre as an epoch ends, with which rate and momentum change."""
+def test_one_worker_synchronous_and_asynchronous_easgd_agree(hosting: Hosting) -> None:
+    """The elastic update coincides with the end of an epoch, where learning rate and momentum change."""
     early = Rule("sgd", 0.1, 0.9, early_momentum=0.5, early_epochs=1, schedule="linear", epochs=4, nesterov=True)
-    ((in_step,), own_pace) = (
+    ((sync_result,), async_results) = (
         train(ElasticSync(early, every=12), 1),
         train(Elastic(early, every=12, hosting=hosting), 1, servers=hosting.servers),
     )
-    torch.testing.assert_close(own_pace[-1].weights, in_step.weights, rtol=1e-5, atol=1e-6)
+    torch.testing.assert_close(async_results[-1].weights, sync_result.weights, rtol=1e-5, atol=1e-6)
 
 
 @pytest.mark.parametrize("stopped", [1, 2, 3])
-def test_eamsgd_goes_on_bit_for_bit(stopped: int) -> None:
-    """Also from the checkpoint of its last epoch, after which workers meet once more, ahead as they were then."""
+def test_eamsgd_resumes_bitwise_identically(stopped: int) -> None:
+    """This includes the last epoch's checkpoint, after which the workers synchronize once more."""
     rule = Rule("sgd", 0.1, 0.9, early_momentum=0.0, early_epochs=1, schedule="cosine", epochs=4, nesterov=True)
     strategy, journals = ElasticSync(rule, every=7), [StoppingJournal(0) for _ in range(3)]
-    unbroken = train(strategy, 3)
+    uninterrupted = train(strategy, 3)
     train(strategy, 3, stopping=FixedEpochs(stopped), journals=journals)
     resumed = train(strategy, 3, restored=[journal.saved for journal in journals])
-    assert all(torch.equal(after.weights, before.weights) for after, before in zip(resumed, unbroken, strict=True))
+    assert all(torch.equal(after.weights, before.weights) for after, before in zip(resumed, uninterrupted, strict=True))
 
 
 @pytest.mark.parametrize("hosting", [Hosting(), RANKS, Hosting("shared")], ids=str)
-def test_no_addition_is_lost(hosting: Hosting) -> None:
-    """Four workers push ones, 30 times each: the sum is exact. (Simulated, shared memory does not race.)"""
+def test_concurrent_additive_pushes_sum_exactly(hosting: Hosting) -> None:
+    """Four workers push ones 30 times each. Simulated shared memory has no races."""
     outcomes = push_ones(hosting, 4, 30)
     assert all(outcome.tolist() == [120.0] * 4 for outcome in outcomes)
 
@@ -452,8 +458,8 @@ def push_ones(hosting: Hosting, workers: int, times: int) -> list[Tensor]:
     return SimulatedWorld(workers + hosting.servers).run(program)
 
 
-def test_an_interleaving_that_loses_a_put() -> None:
-    """Rank 1 fetches before rank 0 puts and puts after it: rank 0's update is gone, and its age is told."""
+def test_stale_put_overwrites_other_workers_update() -> None:
+    """Rank 1 fetches before rank 0 puts, and puts after it. Rank 0's update is lost, and the staleness is reported."""
 
     def work(task: Task, replica: Replica) -> Iterator[Step]:
         comm = communicators[task.shard.rank]
@@ -479,10 +485,10 @@ def test_an_interleaving_that_loses_a_put() -> None:
     assert journal.traffic["staleness"] == {"0": 2, "1": 2}  # two shards each
 
 
-def test_workers_of_equal_speed_are_as_stale_as_their_place_in_the_round() -> None:
-    """All fetch together, then push one after another: the first is 0 versions late, the last n - 1; 2 on average."""
+def test_equal_speed_workers_have_staleness_from_zero_to_n_minus_one() -> None:
+    """All workers fetch together and then push in turn, so the mean staleness of five workers is 2."""
     _, traffic = run_constant(Downpour(PLAIN), 5, epochs=20)
-    assert traffic["mean_staleness"] == pytest.approx(2.0, abs=0.01)  # the last round is not whole
+    assert traffic["mean_staleness"] == pytest.approx(2.0, abs=0.01)  # the last round is incomplete
     histogram = traffic["staleness"]
     assert isinstance(histogram, dict)
     assert set(histogram) == {"0", "1", "2", "3", "4"}

@@ -1,4 +1,4 @@
-"""Examples dealt out by speed: the same steps, in less time."""
+"""Tests of `balance`, which assigns examples to workers in proportion to their speed."""
 
 from functools import partial
 
@@ -18,7 +18,7 @@ WORKERS, EXAMPLES, BATCH = 4, 480, 20
 
 
 class Timed(Objective):
-    """A classifier that needs a second for each example, and four times as long on the last rank."""
+    """Classifier that takes one second per example, and four on the last rank."""
 
     def __init__(self, comm: SimulatedCommunicator) -> None:
         self._objective, self._comm = classifier(), comm
@@ -35,7 +35,7 @@ class Timed(Objective):
         self._objective.start_epoch(seed)
 
 
-def trained(kind: type = Allreduce, *, balance: bool, epochs: int) -> tuple[RankResult, float]:
+def train_timed(kind: type = Allreduce, *, balance: bool, epochs: int) -> tuple[RankResult, float]:
     def program(comm: SimulatedCommunicator) -> RankResult:
         part = make_shard(comm.rank, WORKERS, BATCH, EXAMPLES)
         strategy = kind(synchronous.RULE, balance=balance)
@@ -43,36 +43,36 @@ def trained(kind: type = Allreduce, *, balance: bool, epochs: int) -> tuple[Rank
 
     world = SimulatedWorld(WORKERS)
     results = world.run(program)
-    assert all(torch.equal(one.weights, results[0].weights) for one in results)
+    assert all(torch.equal(result.weights, results[0].weights) for result in results)
     return results[0], max(account.clock for account in world.ledger.accounts())
 
 
-def test_the_steps_are_the_same_but_for_roundings() -> None:
-    (plain, _), (dealt, _) = (trained(balance=balance, epochs=3) for balance in (False, True))
-    torch.testing.assert_close(dealt.weights, plain.weights, rtol=1e-4, atol=1e-6)
-    assert dealt.errors == pytest.approx(plain.errors, rel=1e-5)
+def test_balancing_changes_weights_only_by_rounding() -> None:
+    (plain, _), (balanced, _) = (train_timed(balance=balance, epochs=3) for balance in (False, True))
+    torch.testing.assert_close(balanced.weights, plain.weights, rtol=1e-4, atol=1e-6)
+    assert balanced.errors == pytest.approx(plain.errors, rel=1e-5)
 
 
 @pytest.mark.parametrize("kind", [Allreduce, Averaging])
-def test_all_need_as_long(kind: type) -> None:
-    """Of 480 examples the slow one has 1 in 13 and the others 4: 148 s an epoch, where it needed 480 before."""
-    first, second = (trained(kind, balance=True, epochs=epochs)[1] for epochs in (4, 8))
+def test_balancing_gives_near_optimal_epoch_time_with_slow_worker(kind: type) -> None:
+    """The slow worker gets 1/13 of 480 examples and the others 4/13 each, so an epoch takes 148 s instead of 480."""
+    first, second = (train_timed(kind, balance=True, epochs=epochs)[1] for epochs in (4, 8))
     assert (second - first) / 4 < 1.1 * EXAMPLES / (WORKERS - 1 + 1 / 4)
-    assert trained(kind, balance=False, epochs=1)[1] == EXAMPLES / WORKERS * 4
+    assert train_timed(kind, balance=False, epochs=1)[1] == EXAMPLES / WORKERS * 4
 
 
-def test_shares_by_hand() -> None:
+def test_split_proportionally_keeps_total_and_gives_each_worker_at_least_one() -> None:
     assert split_proportionally([4 / 13, 4 / 13, 4 / 13, 1 / 13], 80) == [25, 25, 24, 6]
     assert split_proportionally([0.997, 0.001, 0.001, 0.001], 10) == [7, 1, 1, 1]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", [Allreduce(balance=True), Averaging(every=4, balance=True)])
-def test_it_keeps_the_contract(strategy: Strategy) -> None:
+def test_balanced_strategy_passes_contract_checks(strategy: Strategy) -> None:
     for check in ("converges", "steps", "repeats", "resumes"):
         synchronous.CHECKS[check](strategy)
 
 
-def test_what_is_sent_before_cannot_be_weighed() -> None:
-    with pytest.raises(UsageError, match="--balance weighs a gradient when all of it is there, and --overlap"):
+def test_balance_with_overlap_raises_usage_error() -> None:
+    with pytest.raises(UsageError, match="--balance cannot be combined with --overlap"):
         Allreduce(balance=True, overlap=True)

@@ -1,6 +1,6 @@
-"""Strategies, each with options that are right alone, drawn together: they must be right, or refused in a sentence.
+"""Random combinations of a strategy and individually valid options must train correctly or raise `UsageError`.
 
-`ANABRANCH_COMBINATIONS=2000 pytest tests/strategies/test_combinations.py` draws so many.
+`ANABRANCH_COMBINATIONS=2000 pytest tests/strategies/test_combinations.py` tests 2,000 combinations.
 """
 
 import os
@@ -40,14 +40,14 @@ OPTIONS: dict[str, list[Any]] = {
     "quorum": [0.5, 1.0],
     "workers_per_replica": [1, 2],
 }
-TOGETHER = {"allreduce", "admm"}  # of one part
-SERIAL = TOGETHER | {"averaging", "post-local", "bmuf", "downpour", "fetch-put", "fetch-add", "hogwild", "project-adam"}
-"""One worker does what its update rule does alone."""
+LOCKSTEP = {"allreduce", "admm"}  # ADMM with one part
+SERIAL = LOCKSTEP | {"averaging", "post-local", "bmuf", "downpour", "fetch-put", "fetch-add", "hogwild", "project-adam"}
+"""Strategies that equal the plain optimizer when there is one worker."""
 
 
 @dataclass(frozen=True)
 class Combination:
-    """One draw."""
+    """A randomly drawn strategy with its worker count, optimizer and options."""
 
     name: str
     workers: int
@@ -55,20 +55,20 @@ class Combination:
     options: dict[str, Any]
 
     @classmethod
-    def drawn(cls, number: int) -> "Combination":
-        chance = random.Random(number)
-        name = chance.choice(list(CATALOGUE))
-        kind = chance.choice(["sgd", "sgd", *RULES])
-        own = {option: chance.choice(values) for option, values in RULES[kind].items()}
-        course = {"schedule": chance.choice(["constant", "linear", "cosine"]), "warm_up": chance.choice([0, 0, 2])}
-        rule = Rule(kind, 0.1 if kind == "sgd" else 0.01, epochs=EPOCHS, **own, **course)  # type: ignore[arg-type]
+    def from_seed(cls, number: int) -> "Combination":
+        rng = random.Random(number)
+        name = rng.choice(list(CATALOGUE))
+        kind = rng.choice(["sgd", "sgd", *RULES])
+        settings = {option: rng.choice(values) for option, values in RULES[kind].items()}
+        schedule = {"schedule": rng.choice(["constant", "linear", "cosine"]), "warm_up": rng.choice([0, 0, 2])}
+        rule = Rule(kind, 0.1 if kind == "sgd" else 0.01, epochs=EPOCHS, **settings, **schedule)  # type: ignore[arg-type]
         takes = [option for option in OPTIONS if option in CATALOGUE[name].takes]
-        options = {option: chance.choice(OPTIONS[option]) for option in takes if chance.random() < 0.6}
+        options = {option: rng.choice(OPTIONS[option]) for option in takes if rng.random() < 0.6}
         options |= {"parts": 1} if CATALOGUE[name].parts else {}
-        return cls(name, chance.choice([1, 1, 2, 3]), rule, options)
+        return cls(name, rng.choice([1, 1, 2, 3]), rule, options)
 
-    def build(self, **other: Any) -> Strategy:
-        return strategy(self.name, self.rule, self.options | other)
+    def build(self, **overrides: Any) -> Strategy:
+        return strategy(self.name, self.rule, self.options | overrides)
 
 
 def objective() -> BackPropagation:
@@ -79,72 +79,76 @@ def part(rank: int, workers: int) -> Shard:
     return replace(make_shard(rank, workers), dtype=torch.float64)
 
 
-def run(made: Strategy, workers: int, stop: int = 0, restored: list[TaskState] | None = None) -> tuple[Any, ...]:
-    """What each rank ends with, if it does, and what it has saved; the first is asked to `stop`."""
-    serving = count_servers(made) if is_asynchronous(made) else 0
-    journals = [StoppingJournal(stop if rank == 0 else 0) for rank in range(serving + workers)]
+def run(method: Strategy, workers: int, stop: int = 0, restored: list[TaskState] | None = None) -> tuple[Any, ...]:
+    """Return each rank's result (none if interrupted) and checkpoint. Rank 0 requests a stop after `stop` epochs."""
+    servers = count_servers(method) if is_asynchronous(method) else 0
+    journals = [StoppingJournal(stop if rank == 0 else 0) for rank in range(servers + workers)]
 
     def program(comm: Communicator) -> RankResult:
         rank = comm.rank
-        own = {"journal": journals[rank], "restored": restored[rank] if restored else None}
-        return train_on(comm, made, objective, stopping=FixedEpochs(EPOCHS), part=part(rank - serving, workers), **own)
+        extras = {"journal": journals[rank], "restored": restored[rank] if restored else None}
+        return train_on(
+            comm, method, objective, stopping=FixedEpochs(EPOCHS), part=part(rank - servers, workers), **extras
+        )
 
     try:
-        ends = SimulatedWorld(serving + workers).run(program)
+        results = SimulatedWorld(servers + workers).run(program)
     except Interrupted:
-        ends = []
-    return ends, [replace(journal.saved, errors=journals[0].saved.errors) for journal in journals]
+        results = []
+    return results, [replace(journal.saved, errors=journals[0].saved.errors) for journal in journals]
 
 
-def in_lockstep(rule: Rule, workers: int) -> Tensor:
-    """The update rule on the mean of all workers' gradients, with nothing else of ours."""
+def train_in_lockstep(rule: Rule, workers: int) -> Tensor:
+    """Return the weights from applying the optimizer directly to the mean of all workers' gradients."""
     objectives, parts = [objective() for _ in range(workers)], [part(rank, workers) for rank in range(workers)]
     w = objectives[0].weights
     optimizer = rule.build(w, objectives[0].shapes())
     for epoch in range(EPOCHS):
         optimizer.advance(epoch)
-        for rank, one in enumerate(objectives):
-            one.start_epoch(derive_seed(derive_seed(4, rank), epoch))
-        for batches in zip(*(each.batches(epoch) for each in parts), strict=True):
-            for one in objectives[1:]:
-                one.weights.copy_(w)
-            gradients = [one.gradient(batch)[1].clone() for one, batch in zip(objectives, batches, strict=True)]
+        for rank, replica in enumerate(objectives):
+            replica.start_epoch(derive_seed(derive_seed(4, rank), epoch))
+        for batches in zip(*(shard.batches(epoch) for shard in parts), strict=True):
+            for replica in objectives[1:]:
+                replica.weights.copy_(w)
+            gradients = [replica.gradient(batch)[1].clone() for replica, batch in zip(objectives, batches, strict=True)]
             optimizer.step(torch.stack(gradients).mean(0))
     return w
 
 
-def check(drawn: Combination) -> bool:
-    """Whether it is not refused."""
+def check(combination: Combination) -> bool:
+    """Check that the combination trains and resumes correctly. Return False if it is rejected."""
     try:
-        made = drawn.build()
+        method = combination.build()
     except UsageError:
         return False
-    ends, _ = run(made, drawn.workers)
-    found = ends[0].weights
-    assert all(torch.equal(end.weights, found) and len(end.errors) == EPOCHS for end in ends)
-    whole = drawn.options.get("compress", "none") == "none"
-    exact = drawn.workers == 1 and drawn.name in SERIAL and (whole or not is_asynchronous(made))
-    if exact or (drawn.name in TOGETHER and whole and not drawn.options.get("balance")):
-        torch.testing.assert_close(found, in_lockstep(drawn.rule, drawn.workers), rtol=1e-7, atol=1e-9)
-    _, saved = run(made, drawn.workers, stop=2)
-    again, _ = run(made, drawn.workers, restored=saved)
-    if is_asynchronous(made):
-        assert all(len(end.errors) == EPOCHS and end.weights.isfinite().all() for end in again)
+    results, _ = run(method, combination.workers)
+    weights = results[0].weights
+    assert all(torch.equal(result.weights, weights) and len(result.errors) == EPOCHS for result in results)
+    uncompressed = combination.options.get("compress", "none") == "none"
+    exact = combination.workers == 1 and combination.name in SERIAL and (uncompressed or not is_asynchronous(method))
+    if exact or (combination.name in LOCKSTEP and uncompressed and not combination.options.get("balance")):
+        torch.testing.assert_close(
+            weights, train_in_lockstep(combination.rule, combination.workers), rtol=1e-7, atol=1e-9
+        )
+    _, saved = run(method, combination.workers, stop=2)
+    resumed, _ = run(method, combination.workers, restored=saved)
+    if is_asynchronous(method):
+        assert all(len(result.errors) == EPOCHS and result.weights.isfinite().all() for result in resumed)
     else:
-        assert all(torch.equal(end.weights, found) for end in again)
+        assert all(torch.equal(result.weights, weights) for result in resumed)
     return True
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:fewer than 2 workers:UserWarning")
+@pytest.mark.filterwarnings("ignore:.*replicas have fewer than 2 workers:UserWarning")
 @pytest.mark.parametrize("group", range(GROUPS))
-def test_what_is_drawn_is_right_or_refused(group: int) -> None:
-    wrong, right = list[str](), 0
+def test_random_option_combinations_train_correctly_or_are_rejected(group: int) -> None:
+    failures, accepted = list[str](), 0
     for number in range(group, DRAWS, GROUPS):
-        drawn = Combination.drawn(number)
+        combination = Combination.from_seed(number)
         try:
-            right += check(drawn)
+            accepted += check(combination)
         except Exception as error:
-            wrong.append(f"{number} {drawn}: {type(error).__name__} {str(error)[:300]}")
-    assert not wrong, "\n".join(wrong)
-    assert right
+            failures.append(f"{number} {combination}: {type(error).__name__} {str(error)[:300]}")
+    assert not failures, "\n".join(failures)
+    assert accepted

@@ -1,4 +1,4 @@
-"""Strategies that send less keep the same contract, and never lose what they leave out."""
+"""Tests of strategies with compressed communication: the contract, error feedback and option validation."""
 
 import pytest
 import torch
@@ -10,16 +10,16 @@ from anabranch.strategies.catalogue import CATALOGUE, Options
 from anabranch.testing import asynchronous, synchronous
 from anabranch.testing.tasks import classifier, train
 
-IN_STEP = [name for name, entry in CATALOGUE.items() if "compress" in entry.takes and not entry.hosted]
-EVERY = {"diloco": 5, "streaming-diloco": 9, "slowmo": 5}  # of the few steps of the contract's tasks
+SYNCHRONOUS = [name for name, entry in CATALOGUE.items() if "compress" in entry.takes and not entry.hosted]
+EVERY = {"diloco": 5, "streaming-diloco": 9, "slowmo": 5}  # short rounds, because the contract's tasks have few steps
 
 
 def build(name: str, compress: str, rule: Rule = synchronous.RULE) -> Strategy:
     return strategy(name, rule, Options(EVERY.get(name), compress=compress))
 
 
-def test_all_that_send_gradients_or_updates_can() -> None:
-    assert IN_STEP == [
+def test_expected_synchronous_strategies_support_compression() -> None:
+    assert SYNCHRONOUS == [
         "allreduce",
         "averaging",
         "easgd-sync",
@@ -33,44 +33,44 @@ def test_all_that_send_gradients_or_updates_can() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("check", [name for name in synchronous.CHECKS if name != "resumes"])
-@pytest.mark.parametrize("name", IN_STEP)
-def test_in_step_they_keep_the_contract(name: str, check: str) -> None:
+@pytest.mark.parametrize("name", SYNCHRONOUS)
+def test_synchronous_strategy_with_int8_passes_contract_check(name: str, check: str) -> None:
     synchronous.CHECKS[check](build(name, "int8"))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", IN_STEP)
-def test_stopped_and_resumed_they_know_what_was_not_sent(name: str) -> None:
+@pytest.mark.parametrize("name", SYNCHRONOUS)
+def test_resume_with_topk_restores_compression_residuals(name: str) -> None:
     synchronous.check_resumes_on(build(name, "topk:0.3"), classifier)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("check", ["converges", "accounts", "repeats", "diverges"])
 @pytest.mark.parametrize(("kind", "compress"), [(Downpour, "topk:0.5"), (FetchAdd, "int8"), (Elastic, "bf16")])
-def test_at_their_own_pace_they_keep_theirs(kind: type, compress: str, check: str) -> None:
+def test_compressed_asynchronous_strategy_passes_contract_check(kind: type, compress: str, check: str) -> None:
     asynchronous.CHECKS[check](kind(asynchronous.RULE, hosting=Hosting("ranks", 2, "hashed"), compress=compress))
 
 
 @pytest.mark.parametrize("workers", [1, 2, 5])
-def test_overlap_changes_no_bit(workers: int) -> None:
+def test_allreduce_with_overlap_is_bitwise_identical(workers: int) -> None:
     plain, overlapped = (
-        train(Allreduce(synchronous.RULE, overlap=each), workers, classifier) for each in (False, True)
+        train(Allreduce(synchronous.RULE, overlap=enabled), workers, classifier) for enabled in (False, True)
     )
     for one, other in zip(plain, overlapped, strict=True):
         assert torch.equal(one.weights, other.weights)
         assert one.losses == other.losses
 
 
-def test_one_worker_sends_nothing() -> None:
-    assert torch.equal(*(train(build("allreduce", how), 1, classifier)[0].weights for how in ("none", "topk:0.01")))
+def test_compression_has_no_effect_with_one_worker() -> None:
+    assert torch.equal(*(train(build("allreduce", codec), 1, classifier)[0].weights for codec in ("none", "topk:0.01")))
 
 
-def test_windows_cannot_decompress() -> None:
-    with pytest.raises(UsageError, match="--compress int8 needs a rank that decompresses, which --server window has"):
+def test_downpour_compression_without_server_rank_raises_usage_error() -> None:
+    with pytest.raises(UsageError, match=r"--compress int8 requires a server rank .* --server window has none"):
         Downpour(compress="int8")
 
 
 @pytest.mark.parametrize("name", ["zip", "bf16:2", "topk:", "topk:many", "topk:0", "topk:1.5", "topk:nan"])
-def test_what_is_no_compression_is_refused(name: str) -> None:
+def test_invalid_compression_name_raises_usage_error(name: str) -> None:
     with pytest.raises(UsageError, match="--compress"):
         Allreduce(compress=name)

@@ -1,4 +1,4 @@
-"""What every catalogued strategy whose workers go in step must do: `anabranch.testing`, and what only we demand."""
+"""Contract tests for every built-in synchronous strategy: `anabranch.testing` and extra requirements."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -42,14 +42,14 @@ CASES: list[tuple[str, int | None]] = [
 
 def build(case: tuple[str, int | None], rule: Rule = RULE) -> Strategy:
     name, every = case
-    # The rules have a momentum already; a second one would keep steps of one length swinging.
+    # The optimizers already have momentum. A large second one would make the fixed-length sign steps oscillate.
     return strategy(name, rule, Options(every, local_momentum=0.3 if name == "signsgd" else None))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("check", [name for name in CHECKS if name != "resumes"])
 @pytest.mark.parametrize("case", CASES)
-def test_it_keeps_the_contract(case: tuple[str, int | None], check: str) -> None:
+def test_synchronous_strategy_passes_contract_check(case: tuple[str, int | None], check: str) -> None:
     CHECKS[check](build(case))
 
 
@@ -57,105 +57,107 @@ def test_it_keeps_the_contract(case: tuple[str, int | None], check: str) -> None
 @pytest.mark.parametrize("objective", OBJECTIVES)
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("rule", RULES)
-def test_stopped_and_resumed_it_ends_with_the_same_bits(case, objective, rule) -> None:  # type: ignore[no-untyped-def]
+def test_resumed_run_is_bitwise_identical(case, objective, rule) -> None:  # type: ignore[no-untyped-def]
     check_resumes_on(build(case, rule), objective)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
-def test_every_rank_takes_as_many_steps_as_it_has_batches(case: tuple[str, int | None]) -> None:
+def test_every_rank_takes_same_number_of_steps_with_unequal_shards(case: tuple[str, int | None]) -> None:
     outcomes = train(build(case), 7, classifier)  # 60 examples: shards of 9 and 8
     steps = 5 if case[0] == "sampled-averaging" else 2  # line searches, or batches
     assert {len(outcome.losses) for outcome in outcomes} == {3 * steps}
 
 
-def test_unknown_strategies_suggest_the_nearest() -> None:
-    with pytest.raises(UsageError, match="unknown strategy 'averagin': did you mean 'averaging'"):
+def test_unknown_strategy_error_suggests_closest_name() -> None:
+    with pytest.raises(UsageError, match=r"Unknown strategy 'averagin'\. Did you mean 'averaging'"):
         strategy("averagin", RULE, Options())
 
 
-def test_options_of_another_strategy_are_refused() -> None:
+def test_unsupported_or_out_of_range_option_raises_usage_error() -> None:
     with pytest.raises(
-        UsageError, match="--every 3 does not go with --strategy allreduce: it goes with async-local, averaging"
+        UsageError, match=r"--every 3 cannot be combined with --strategy allreduce.*: async-local, averaging"
     ):
         strategy("allreduce", RULE, Options(3))
-    with pytest.raises(UsageError, match="--fetch-every 2 does not go with --strategy easgd: it goes with downpour"):
+    with pytest.raises(UsageError, match=r"--fetch-every 2 cannot be combined with --strategy easgd.*: downpour"):
         strategy("easgd", RULE, Options(fetch_every=2))
-    with pytest.raises(UsageError, match="--overlap does not go with --strategy hogwild"):
+    with pytest.raises(UsageError, match="--overlap cannot be combined with --strategy hogwild"):
         strategy("hogwild", Rule(), Options(overlap=True))
     with pytest.raises(
-        UsageError, match="--server ranks:2 does not go with --strategy averaging: it goes with async-lo"
+        UsageError, match=r"--server ranks:2 cannot be combined with --strategy averaging.*: async-local"
     ):
         strategy("averaging", RULE, Options(hosting=Hosting("ranks", 2)))
     with pytest.raises(UsageError, match="--every must be 1 or more, not 0"):
         strategy("averaging", RULE, Options(0))
 
 
-# --- breaches: strategies that do what they must not
+# Strategies that violate the contract
 
 
 @dataclass(frozen=True)
 class Broken:
-    """Gradient averaging, with one thing wrong."""
+    """Gradient averaging with one deliberate defect."""
 
-    how: str
+    defect: str
     rule: Rule = RULE
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         w = task.objective.weights
-        if self.how != "never kept":
+        if self.defect != "unregistered weights":
             task.keep("weights", w)
-        optimizer = self.rule.build(w) if self.how == "own optimizer" else task.optimizer(self.rule, w)
+        optimizer = self.rule.build(w) if self.defect == "unregistered optimizer" else task.optimizer(self.rule, w)
         for batches in task.epochs(comm):
             for batch in batches:
                 loss, g = task.objective.gradient(batch)
                 self._exchange(g, comm)
                 optimizer.step(g)
-                if self.how == "chance":
+                if self.defect == "global rng":
                     noise = torch.rand(())
                     comm.broadcast(noise, root=0)
                     w.add_(noise, alpha=1e-6)
-                if self.how == "silent":
+                if self.defect == "silent":
                     yield Step(0, 0, loss, len(batch))
-                elif self.how != "no steps":
+                elif self.defect != "no steps":
                     yield task.step(loss, batch)
                 else:
                     task.step(loss, batch)
 
     def _exchange(self, g: Tensor, comm: Communicator) -> None:
-        if self.how == "sum of the first":
+        if self.defect == "only first gradient":
             comm.broadcast(g, root=0)
-        elif self.how == "one stays away" and comm.rank == 1:
+        elif self.defect == "skipped collective" and comm.rank == 1:
             return
-        elif self.how != "alone":
+        elif self.defect != "no communication":
             comm.allreduce(g, op="mean")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("how", "sentence"),
+    ("defect", "message"),
     [
-        ("alone", "ranks 0 and 1 end with weights that differ by up to .*: end with the same weights"),
-        ("sum of the first", r"on \d workers it ends .* from the minimum of a quadratic"),
-        ("chance", "two runs under one seed end with different bits"),
-        ("own optimizer", "make optimizers by task.optimizer"),
-        ("never kept", "give every tensor that lives longer than an epoch to task.keep"),
-        ("no steps", r"its ranks yield \[0, 0, 0, 0, 0, 0, 0\] steps in three epochs"),
+        ("no communication", "ranks 0 and 1 differ by up to .* End with the same weights"),
+        ("only first gradient", r"With \d workers, the strategy ended .* from the minimum of a quadratic"),
+        ("global rng", "Two runs with the same seed gave different results"),
+        ("unregistered optimizer", "create optimizers with task.optimizer"),
+        ("unregistered weights", "register every tensor that outlives an epoch with task.keep"),
+        ("no steps", r"ranks yielded \[0, 0, 0, 0, 0, 0, 0\] steps in three epochs"),
     ],
 )
-def test_a_breach_is_a_sentence(how: str, sentence: str) -> None:
-    with pytest.raises(BrokenContract, match=sentence):
-        check_strategy(Broken(how))
+def test_check_strategy_explains_each_contract_violation(defect: str, message: str) -> None:
+    with pytest.raises(BrokenContract, match=message):
+        check_strategy(Broken(defect))
 
 
-def test_ranks_that_do_not_meet_are_named() -> None:
-    with pytest.raises(CommunicationError, match=r"on rank 0 but allreduce .* on rank 1: make all ranks call the same"):
-        check_strategy(Broken("one stays away"))
+def test_mismatched_collectives_error_names_both_ranks() -> None:
+    with pytest.raises(
+        CommunicationError, match=r"on rank 0 but allreduce .* on rank 1\. All ranks must call the same"
+    ):
+        check_strategy(Broken("skipped collective"))
 
 
 @dataclass(frozen=True)
 class SignSGD:
-    """By majority vote: each step has the length of the rate, however near the minimum is."""
+    """SignSGD with majority vote. Each step is as long as the learning rate, however close the minimum is."""
 
     rule: Rule = RULE
 
@@ -172,10 +174,10 @@ class SignSGD:
 
 
 @pytest.mark.slow
-def test_steps_may_be_as_long_as_the_rate() -> None:
+def test_check_strategy_accepts_fixed_length_sign_steps() -> None:
     check_strategy(SignSGD())
 
 
 @pytest.mark.slow
-def test_the_whole_contract_at_once() -> None:
+def test_check_strategy_accepts_averaging() -> None:
     check_strategy(Averaging(every=4))

@@ -1,4 +1,4 @@
-"""A strategy is declared once: its class and a line of the catalogue are all that commands and files need."""
+"""Tests that a declared class and one catalog entry make a strategy available to commands and config files."""
 
 import json
 import os
@@ -23,6 +23,7 @@ from anabranch.training.config.parallel import strategy_fields
 from anabranch.training.config.schema import GROUPS, Config, ParallelOptions
 from anabranch.types import Step
 from anabranch.utils.fields import option, options_of
+from anabranch.utils.option_names import to_standard_name
 
 TINY = "--model mlp:64-8-10 --epochs 1 --workers 2 --threads 1"
 COMMANDS = {
@@ -38,71 +39,71 @@ COMMANDS = {
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Where the commands ran with one strategy more in the catalogue; what each said is in a file of its name."""
-    place = tmp_path_factory.mktemp("newcomer")
-    (place / "own.toml").write_text('[parallel]\nstrategy = "tethered"\npull_strength = 0.25\n')
+    """Run `COMMANDS` with an extra strategy in the catalog, and return a folder with each output in `NAME.txt`."""
+    directory = tmp_path_factory.mktemp("extra_strategy")
+    (directory / "own.toml").write_text('[parallel]\nstrategy = "tethered"\npull_strength = 0.25\n')
     path = os.pathsep.join([str(Path(__file__).parent), *sys.path])
-    done = subprocess.run(
-        [sys.executable, "-c", "import sys, newcomer; newcomer.run(sys.argv[1:])", *COMMANDS.values()],
-        cwd=place,
+    process = subprocess.run(
+        [sys.executable, "-c", "import sys, extra_strategy; extra_strategy.run(sys.argv[1:])", *COMMANDS.values()],
+        cwd=directory,
         env=os.environ | {"PYTHONPATH": path, "PYTHONUNBUFFERED": "1", "ANABRANCH_PAGES": "none", "COLUMNS": "100"},
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
         check=False,
     )
-    said = re.split(r"^=== (\d+)$", done.stdout, flags=re.MULTILINE)
-    assert len(said) == 2 * len(COMMANDS) + 1, done.stdout
-    for name, text, code in zip(COMMANDS, said[::2], said[1::2], strict=False):
+    sections = re.split(r"^=== (\d+)$", process.stdout, flags=re.MULTILINE)
+    assert len(sections) == 2 * len(COMMANDS) + 1, process.stdout
+    for name, text, code in zip(COMMANDS, sections[::2], sections[1::2], strict=False):
         assert code == ("2" if name in ("foreign", "range") else "0"), text
-        (place / f"{name}.txt").write_text(text)
-    return place
+        (directory / f"{name}.txt").write_text(text)
+    return directory
 
 
 @pytest.mark.processes
-def test_help_tells_a_new_strategy_and_its_options(folder: Path) -> None:
+def test_help_lists_new_strategy_and_its_options(folder: Path) -> None:
     text = re.sub(r"[\s│]+", " ", (folder / "help.txt").read_text())
-    assert "tethered: replicas learn alone, tied to their mean." in text
-    assert "--pull-every INT tethered: batches between two pulls; 4 unless given. (default: None)" in text
-    assert "--pull-strength FLOAT tethered: part of the way that a pull goes; 0.5 unless given." in text
+    assert "tethered: replicas train locally and are pulled toward their mean." in text
+    assert "--pull-every INT tethered: batches between two pulls. Default: 4." in text
+    assert "--pull-strength FLOAT tethered: fraction of the distance per pull. Default: 0.5." in text
     assert re.search(r"0 under [a-z, -]+ and tethered", text)  # --momentum
 
 
 @pytest.mark.processes
-def test_it_is_trained_by_flags_and_by_a_file(folder: Path) -> None:
+def test_new_strategy_takes_options_from_flags_and_config_file(folder: Path) -> None:
     flag, file = (tomllib.loads((folder / name / "config.toml").read_text())["parallel"] for name in ("flag", "file"))
     assert (flag["strategy"], flag["pull_every"], "pull_strength" in flag) == ("tethered", 3, False)
     assert (file["strategy"], file["pull_strength"], "pull_every" in file) == ("tethered", 0.25, False)
     one, other = (json.loads((folder / name / "summary.json").read_text()) for name in ("flag", "file"))
-    assert one["weights_sha256"] != other["weights_sha256"]  # its options reach it
+    assert one["weights_sha256"] != other["weights_sha256"]  # the options take effect
 
 
 @pytest.mark.processes
-def test_it_is_compared(folder: Path) -> None:
-    found = json.loads((folder / "compare" / "comparison.json").read_text())
-    assert "tethered --pull-every 3" in json.dumps(found)
+def test_compare_accepts_new_strategy(folder: Path) -> None:
+    comparison = json.loads((folder / "compare" / "comparison.json").read_text())
+    assert "tethered --pull-every 3" in json.dumps(comparison)
 
 
 @pytest.mark.processes
-def test_its_options_are_refused_where_they_mean_nothing(folder: Path) -> None:
+def test_new_strategy_flags_are_rejected_out_of_range_or_with_other_strategy(folder: Path) -> None:
     foreign, out_of_range = ((folder / f"{name}.txt").read_text() for name in ("foreign", "range"))
-    assert "--pull-every 3 does not go with --strategy averaging: it goes with tethered." in foreign
-    assert "--pull-strength (strength) must be a number above 0 and up to 1, not 2.0; it is 0.5 unless" in out_of_range
+    assert "--pull-every 3 cannot be combined with --strategy averaging." in foreign
+    assert "supports it: tethered." in foreign
+    assert "--pull-strength (strength) must be a number above 0 and up to 1, not 2.0. Default: 0.5." in out_of_range
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
-def test_every_strategy_refuses_numbers_out_of_its_ranges(name: str) -> None:
+def test_every_strategy_rejects_out_of_range_options(name: str) -> None:
     kind = CATALOGUE[name].kind
     assert kind is not None
-    for one in options_of(kind):
-        if one.flag is not None and str(one.range):
-            with pytest.raises(
-                UsageError, match=f"--{one.flag.replace('_', '-')} .*must be {re.escape(str(one.range))}, not -1"
-            ):
-                strategy(name, Rule(), Options(**{one.flag: -1}))
+    for declaration in options_of(kind):
+        if declaration.flag is not None and str(declaration.range):
+            flag = to_standard_name(declaration.flag).replace("_", "-")
+            with pytest.raises(UsageError, match=f"--{flag} .*must be {re.escape(str(declaration.range))}, not -1"):
+                strategy(name, Rule(), Options(**{declaration.flag: -1}))
 
 
-def test_no_strategy_takes_the_flag_of_another_option() -> None:
+def test_strategy_flags_do_not_collide_with_other_options() -> None:
     declared = {flag for entry in CATALOGUE.values() for flag in entry.takes} - {"hosting"}
     groups = [type(getattr(Config(), group)) for group in GROUPS]
     others = {f.name for group in groups if group is not ParallelOptions for f in fields(group)}
@@ -112,7 +113,7 @@ def test_no_strategy_takes_the_flag_of_another_option() -> None:
 
 @dataclass(frozen=True)
 class Switched:
-    """Two switches: what is left open must not turn off the one that is on."""
+    """Strategy with two switches. Leaving `tidy` unset must not turn it off."""
 
     eager: bool = option(False, "whether it hurries")
     tidy: bool = option(True, "whether it cleans up")
@@ -122,33 +123,33 @@ class Switched:
         return iter(())
 
 
-def test_options_can_be_left_open(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unset_options_keep_strategy_defaults(monkeypatch: pytest.MonkeyPatch) -> None:
     declared("switched", "it rests")(Switched)
     entry = declaration_of(Switched)
     assert entry is not None
     with monkeypatch.context() as patch:
         patch.setitem(CATALOGUE, "switched", entry)
-        made = {name: (get_args(kind)[0], default.default) for name, kind, default in strategy_fields()}
+        actual = {name: (get_args(kind)[0], default.default) for name, kind, default in strategy_fields()}
         assert strategy("switched", Rule(), Options(tidy=False)) == Switched(tidy=False)
-    assert made["eager"] == (bool, False)
-    assert made["tidy"] == (bool | None, None)
-    assert made["every"] == (int | float | None, None)  # with those who count batches
+    assert actual["eager"] == (bool, False)
+    assert actual["tidy"] == (bool | None, None)
+    assert actual["every"] == (int | float | None, None)  # shared with strategies that count batches
     assert ParallelOptions().explicit_strategy_options() == {}
 
 
-def test_a_class_derived_from_ours_takes_the_same_flags() -> None:
+def test_subclass_of_builtin_strategy_takes_same_flags() -> None:
     class Calm(BMUF):
-        """Given by its path, as `--strategy module:Calm`."""
+        """Subclass that a user would pass as `--strategy module:Calm`."""
 
     rule = Rule("sgd", 0.1)
-    made = inspect_strategy(Calm)
-    assert made.takes["outer_momentum"] == "block_momentum"
+    actual = inspect_strategy(Calm)
+    assert actual.takes["outer_momentum"] == "block_momentum"
     assert make_strategy("Calm", rule, Options(outer_momentum=0.25), Calm) == Calm(rule, block_momentum=0.25)
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
-def test_a_class_of_ours_is_hosted_as_by_its_name(name: str) -> None:
-    ours = CATALOGUE[name]
-    assert ours.kind is not None
-    made = inspect_strategy(ours.kind)
-    assert replace(made, counted=ours.counted, name=name, summary=ours.summary, kind=ours.kind) == ours
+def test_inspecting_builtin_class_reproduces_its_catalog_entry(name: str) -> None:
+    builtin = CATALOGUE[name]
+    assert builtin.kind is not None
+    actual = inspect_strategy(builtin.kind)
+    assert replace(actual, counted=builtin.counted, name=name, summary=builtin.summary, kind=builtin.kind) == builtin

@@ -45,7 +45,7 @@ class ConstantGradient(Quadratic):
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 4, 5, 8])
-def test_one_worker_outvotes_the_zeros_of_all_others(workers):
+def test_signsgd_ignores_zero_gradients_in_majority_vote(workers):
     """Worker i alone has a gradient for weight i, and no worker has one for the last weight."""
     objectives = (ConstantGradient(-row) for row in torch.eye(workers, workers + 1))
     steps = 2 * workers
@@ -93,7 +93,7 @@ def test_powersgd_recovers_from_a_zero_gradient(rank, zero_step):
     assert torch.equal(low_rank_means(gradients, rank, resume_at=zero_step + 1), outputs)
 
 
-def test_powersgd_finds_a_block_whose_gradient_starts_late():
+def test_powersgd_transmits_block_whose_gradient_starts_late():
     gradients = torch.zeros(40, 12, 10)
     gradients[:, :4, :4] = 1
     gradients[2:, 4:, 4:] = 1
@@ -101,7 +101,7 @@ def test_powersgd_finds_a_block_whose_gradient_starts_late():
 
 
 @pytest.mark.parametrize(("every", "count", "delay"), [(1, None, 0), (2, 1, 1), (3, 1, 2), (2, None, 1), (24, None, 2)])
-def test_default_delay_is_shorter_than_a_round(every, count, delay):
+def test_default_streaming_delay_is_shorter_than_a_round(every, count, delay):
     assert Fragments.create(every, count, None).delay == delay
 
 
@@ -116,7 +116,7 @@ def fit_digits(strategy, cluster):
     return anabranch.fit("mlp:64-30-10", "digits", strategy=strategy, cluster=cluster, **options)
 
 
-def test_single_fragment_learns_when_answers_take_longer_than_a_round():
+def test_decoupled_diloco_with_one_fragment_converges_when_latency_exceeds_a_round():
     assert fit_digits(DecoupledDiLoCo(RULE, 8, 1), "distant-1g").test_error < 0.2
 
 
@@ -128,7 +128,7 @@ def test_async_local_equals_diloco_when_the_last_round_is_short(every):
     torch.testing.assert_close(actual.weights, expected.weights, atol=1e-6, rtol=0)
 
 
-def test_async_local_keeps_to_the_epochs_with_a_slow_or_dying_worker():
+def test_async_local_trains_requested_epochs_with_slow_or_failed_worker():
     strategy, cluster = AsyncLocal(RULE, 100), load_cluster("ethernet-25g")
     healthy = fit_digits(strategy, cluster)
     examples, seconds = sum(worker.examples for worker in healthy.workers), healthy.virtual_seconds
@@ -142,7 +142,7 @@ def test_async_local_keeps_to_the_epochs_with_a_slow_or_dying_worker():
 
 
 @pytest.mark.parametrize(("every", "fragments", "delay"), [(10, 1, 0), (10, 2, 0), (10, 1, 1)])
-def test_decoupled_diloco_exceeds_the_epochs_by_at_most_its_delay(every, fragments, delay):
+def test_decoupled_diloco_takes_delay_extra_steps_after_last_epoch(every, fragments, delay):
     ranks = train(DecoupledDiLoCo(RULE, every, fragments, delay), 3, classifier, servers=1)
     assert [len(rank.losses) for rank in ranks[1:]] == [12 + delay] * 3
 
@@ -160,7 +160,7 @@ def test_large_dirichlet_concentration_gives_every_worker_the_class_frequencies(
 def test_dirichlet_prior_makes_no_difference_for_equal_classes():
     labels = torch.arange(600) % 6
     assert torch.equal(
-        *(order_for_partition(labels, "dirichlet:0.3", 4, 1, uniform_prior=one) for one in (False, True))
+        *(order_for_partition(labels, "dirichlet:0.3", 4, 1, uniform_prior=uniform) for uniform in (False, True))
     )
 
 
@@ -210,19 +210,19 @@ def test_sandblaster_redraws_dropout_and_augmentation(randomness):
     assert torch.equal(run_sandblaster(3, servers=2, **randomness)[0], weights)
 
 
-def test_sandblaster_keeps_a_deterministic_cost():
+def test_sandblaster_uses_one_seed_for_deterministic_objective():
     assert run_sandblaster(2)[1] == 1
 
 
-def test_stored_run_without_a_dirichlet_prior_keeps_the_uniform_one(tmp_path):
-    anabranch.fit("mlp:64-10", "digits", deal="dirichlet:0.3", workers=2, epochs=1, out=tmp_path, progress=False)
+def test_stored_config_without_dirichlet_prior_defaults_to_uniform(tmp_path):
+    anabranch.fit("mlp:64-10", "digits", partition="dirichlet:0.3", workers=2, epochs=1, out=tmp_path, progress=False)
     path = tmp_path / "config.toml"
     assert stored_config(path).parallel.dirichlet_prior == "frequencies"
     path.write_text(path.read_text().replace('dirichlet_prior = "frequencies"', ""))
     assert stored_config(path).parallel.dirichlet_prior == "uniform"
 
 
-def test_run_that_began_without_a_correction_resumes_without_it():
+def test_checkpoint_from_before_an_algorithm_fix_resumes_without_the_fix():
     def resumed(state):
         return anabranch.Task(BackPropagation(mlp((2, 2))), None, FixedEpochs(1), restored=state)
 

@@ -1,4 +1,4 @@
-"""Degenerate cases that must equal something simpler: the best tests of a distribution algorithm."""
+"""Tests that special cases of synchronous strategies equal simpler algorithms."""
 
 import math
 from collections.abc import Callable
@@ -17,7 +17,7 @@ PLAIN = Rule("sgd", learning_rate=0.1)
 
 
 def torch_loop(objective: Objective, epochs: int = 3) -> torch.Tensor:
-    """Minibatch SGD with momentum as torch has it, with nothing of ours but the gradient and the order of the data."""
+    """Train with torch's SGD with momentum, using only Anabranch's gradient and data order."""
     part = make_shard(0, 1)
     w = objective.weights
     optimizer = torch.optim.SGD([w], lr=0.1, momentum=0.9, fused=True)
@@ -30,7 +30,7 @@ def torch_loop(objective: Objective, epochs: int = 3) -> torch.Tensor:
 
 
 def local_loop(objective: Objective, epochs: int = 3) -> torch.Tensor:
-    """The same with the objective's own local step."""
+    """Train with SGD with momentum through the objective's `descend` method."""
     part = make_shard(0, 1)
     optimizer = MOMENTUM.build(objective.weights)
     for epoch in range(epochs):
@@ -41,39 +41,41 @@ def local_loop(objective: Objective, epochs: int = 3) -> torch.Tensor:
 
 
 @pytest.mark.parametrize("objective", [quadratic, rbm, pcd, autoencoder, classifier])
-def test_allreduce_of_one_worker_is_the_serial_loop_bit_for_bit(objective: Callable[[], Objective]) -> None:
+def test_one_worker_allreduce_equals_torch_loop_bitwise(objective: Callable[[], Objective]) -> None:
     (outcome,) = train(Allreduce(MOMENTUM), 1, objective)
     assert torch.equal(outcome.weights, torch_loop(objective()))
 
 
 @pytest.mark.parametrize("strategy", [Averaging(MOMENTUM), Averaging(MOMENTUM, every=5)])
 @pytest.mark.parametrize("objective", [quadratic, rbm, pcd, autoencoder, classifier])
-def test_averaging_of_one_worker_is_the_serial_loop(strategy: Strategy, objective: Callable[[], Objective]) -> None:
-    """Bit for bit where it takes the same local steps; torch's own round differently."""
+def test_one_worker_averaging_matches_serial_loop(strategy: Strategy, objective: Callable[[], Objective]) -> None:
+    """The result is bitwise identical with the same local steps. Torch's optimizer rounds differently."""
     (outcome,) = train(strategy, 1, objective)
     assert torch.equal(outcome.weights, local_loop(objective()))
     torch.testing.assert_close(outcome.weights, torch_loop(objective()), rtol=1e-5, atol=1e-6)
 
 
 @pytest.mark.parametrize("objective", [rbm, pcd])
-def test_strategies_agree_on_a_momentum_that_begins_late(objective: Callable[[], Objective]) -> None:
-    """Its first step has the gradient before it in its velocity, whether torch or the objective updates the weights."""
+def test_allreduce_and_averaging_agree_when_momentum_starts_late(objective: Callable[[], Objective]) -> None:
+    """The first step with momentum includes the previous gradient, whether torch or the objective applies it."""
     rule = Rule("sgd", learning_rate=0.1, momentum=0.9, early_momentum=0.0, early_epochs=1)
-    reduced, averaged = (train(one, 1, objective)[0].weights for one in (Allreduce(rule), Averaging(rule)))
+    reduced, averaged = (train(method, 1, objective)[0].weights for method in (Allreduce(rule), Averaging(rule)))
     torch.testing.assert_close(reduced, averaged, rtol=1e-5, atol=1e-6)
 
 
 @pytest.mark.parametrize("objective", [quadratic, rbm, autoencoder, classifier])
 @pytest.mark.parametrize("workers", [2, 3, 4])
-def test_averaging_every_step_is_allreduce_under_plain_sgd(workers: int, objective: Callable[[], Objective]) -> None:
-    """W + mean(-ηg) against W - η mean(g): the same sum, rounded elsewhere; hence a few units in the last place."""
+def test_averaging_every_step_matches_allreduce_with_plain_sgd(
+    workers: int, objective: Callable[[], Objective]
+) -> None:
+    """W + mean(-ηg) and W - η mean(g) round differently, so they differ by a few units in the last place."""
     averaged = train(Averaging(PLAIN, every=1), workers, objective)[0].weights
     reduced = train(Allreduce(PLAIN), workers, objective)[0].weights
     unit = torch.finfo(torch.float32).eps
     assert float((averaged - reduced).abs().max()) < 16 * unit * max(1.0, float(reduced.abs().max()))
 
 
-def test_allreduce_is_one_worker_on_the_joined_batches() -> None:
+def test_allreduce_matches_one_worker_on_concatenated_batches() -> None:
     """Goyal et al. 2017, equation 4: n workers with batches of b are one worker with batches of n·b."""
     workers, epochs, data = 3, 3, examples()
     parts = [make_shard(rank, workers) for rank in range(workers)]
@@ -95,8 +97,8 @@ def _labels(y: torch.Tensor | None) -> torch.Tensor:
     return y
 
 
-def test_averaging_by_hand() -> None:
-    """Two replicas of one weight, one step each of one example: W1 = W0 + ½(ΔW_1 + ΔW_2)."""
+def test_averaging_matches_hand_computed_weights() -> None:
+    """Two replicas take one step per epoch: W1 = W0 + ½(ΔW_1 + ΔW_2)."""
     outcomes = train(Averaging(Rule("sgd", learning_rate=0.5)), 2, batch_size=30)
     means = [make_shard(rank, 2).in_order(30).__next__().x.mean(0) for rank in range(2)]
     w = torch.zeros(6)
@@ -106,8 +108,8 @@ def test_averaging_by_hand() -> None:
         torch.testing.assert_close(outcome.weights, w, rtol=1e-5, atol=1e-6)
 
 
-def test_momentum_stays_with_its_replica() -> None:
-    """Two epochs of one batch: the second step of a replica uses its own first gradient, not the mean one."""
+def test_averaging_keeps_momentum_local_to_each_replica() -> None:
+    """With one batch per epoch, a replica's second step uses its local first gradient, not the mean gradient."""
     rule = Rule("sgd", learning_rate=0.1, momentum=0.9)
     outcomes = train(Averaging(rule), 2, batch_size=30)
     means = [make_shard(rank, 2).in_order(30).__next__().x.mean(0) for rank in range(2)]
@@ -120,7 +122,7 @@ def test_momentum_stays_with_its_replica() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", [Allreduce(MOMENTUM), Averaging(MOMENTUM), Averaging(MOMENTUM, every=1)])
-def test_forty_simulated_workers_repeat_bit_for_bit(strategy: Strategy) -> None:
+def test_forty_simulated_workers_are_bitwise_reproducible(strategy: Strategy) -> None:
     first, second = (train(strategy, 40, rbm, n=120, batch_size=2) for _ in range(2))
     assert all(torch.equal(a.weights, b.weights) for a, b in zip(first, second, strict=True))
     assert [outcome.losses for outcome in first] == [outcome.losses for outcome in second]

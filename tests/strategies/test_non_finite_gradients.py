@@ -54,9 +54,11 @@ def configurations():
             continue
         for compress in ("none", *CODECS, "powersgd:2") if "compress" in entry.takes else (None,):
             for hosting in (Hosting("window"), Hosting("ranks", 2), Hosting("ranks", 1)) if entry.hosted else (None,):
-                given = {"compress": compress, "hosting": hosting, "every": 5, "push_every": 5, "backups": 0}
-                taken = {flag: value for flag, value in given.items() if value is not None and flag in entry.takes}
-                options = {entry.takes[flag]: value for flag, value in taken.items()}
+                candidates = {"compress": compress, "hosting": hosting, "every": 5, "push_every": 5, "backups": 0}
+                supported = {
+                    flag: value for flag, value in candidates.items() if value is not None and flag in entry.takes
+                }
+                options = {entry.takes[flag]: value for flag, value in supported.items()}
                 try:
                     entry.make(Rule(), **options)
                 except UsageError:
@@ -68,7 +70,7 @@ def configurations():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("entry", "options"), list(configurations()))
-def test_non_finite_gradient_raises(entry, options):
+def test_non_finite_gradient_raises_diverged_error(entry, options):
     plain = entry.make(Rule(), **options)
     clipped = entry.make(Rule("adagrad", clip_norm=None if entry.minimises else 1.0), **options)
     last = run(plain)
@@ -84,7 +86,7 @@ def test_non_finite_gradient_raises(entry, options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{"sample": 0.5}, {"search": "backtracking"}, {"minimiser": "conjugate-gradient"}])
-def test_sandblaster_raises_in_every_evaluation(options):
+def test_sandblaster_detects_nan_gradient_in_any_evaluation(options):
     strategy = Sandblaster(warm_start=0, backups=0, **options)  # a backup's result is discarded if it comes second
     for bad_call in range(1, run(strategy) + 1):
         with pytest.raises(DivergedError):
@@ -105,8 +107,8 @@ def test_line_search_backs_off_from_a_trial_point_whose_loss_overflows(direction
 @pytest.mark.parametrize("name", CODECS)
 @pytest.mark.parametrize("bits", [0x7F800000, 0x7FC00000, 0x7FFFFFFF, -1])
 def test_codec_transmits_infinity_and_every_nan(name, bits):
-    x, out, chosen = torch.ones(300), torch.zeros(300), make_codec(name)
+    x, out, codec = torch.ones(300), torch.zeros(300), make_codec(name)
     x.view(torch.int32)[270] = bits
-    chosen.encode(x, torch.zeros(300), message := allocate_message(chosen, x))
-    chosen.decode(message, out)
+    codec.encode(x, torch.zeros(300), message := allocate_message(codec, x))
+    codec.decode(message, out)
     assert not out[270].isfinite()

@@ -1,4 +1,4 @@
-"""Averaging with an outer optimizer, held against numbers worked out by hand."""
+"""Tests of averaging with an outer optimizer (BMUF, DiLoCo) against hand-computed values."""
 
 from collections.abc import Callable
 
@@ -30,7 +30,7 @@ from anabranch.testing.tasks import Quadratic, classifier, make_shard, pcd, quad
 
 HALF = Rule("sgd", learning_rate=0.5)  # a step goes half of the way from W to the worker's one example
 MOMENTUM = Rule("sgd", learning_rate=0.1, momentum=0.9)
-AHEAD = Rule("sgd", learning_rate=0.1, momentum=0.9, nesterov=True)
+NESTEROV = Rule("sgd", learning_rate=0.1, momentum=0.9, nesterov=True)
 OBJECTIVES = [quadratic, rbm, pcd, classifier]
 
 # Two workers with the examples 0 and 2, from W = 0: with one step a round, the mean update G is ½ (1 - W).
@@ -42,7 +42,7 @@ OBJECTIVES = [quadratic, rbm, pcd, classifier]
 #   g -0.5        v -0.5          W 0.665
 #   g -0.1675     v -0.6175       W 1.171275
 #   g 0.0856375   v -0.4701125    W 1.407499625
-BY_HAND: list[tuple[Callable[[int | None], Strategy], list[float]]] = [
+HAND_COMPUTED: list[tuple[Callable[[int | None], Strategy], list[float]]] = [
     (lambda every: BMUF(HALF, every, nesterov=False), [0.5, 1.0, 1.25]),
     (lambda every: BMUF(HALF, every), [0.75, 1.0625, 1.109375]),
     # Rate 2, momentum ½: Δ 1, W 1; then G 0, Δ ½, W 3/2; then G -¼, Δ ¼ - ½, W 5/4.
@@ -51,8 +51,8 @@ BY_HAND: list[tuple[Callable[[int | None], Strategy], list[float]]] = [
 ]
 
 
-def one_weight(method: Strategy, epochs: int) -> list[float]:
-    """What W is on each of two workers after so many epochs of one step."""
+def train_one_weight(method: Strategy, epochs: int) -> list[float]:
+    """Return the single weight W on each of two workers after `epochs` epochs of one step."""
 
     class OneWeight(Quadratic):
         def __init__(self) -> None:
@@ -69,15 +69,17 @@ def one_weight(method: Strategy, epochs: int) -> list[float]:
 
 
 @pytest.mark.parametrize("every", [1, None])
-@pytest.mark.parametrize(("make", "expected"), BY_HAND)
-def test_three_rounds_by_hand(make: Callable[[int | None], Strategy], expected: list[float], every: int | None) -> None:
-    """A run that ends with a round ends there: the momentum does not carry it further."""
+@pytest.mark.parametrize(("make", "expected"), HAND_COMPUTED)
+def test_bmuf_and_diloco_match_hand_computed_weights_for_three_rounds(
+    make: Callable[[int | None], Strategy], expected: list[float], every: int | None
+) -> None:
+    """If the run ends with a complete round, the momentum adds no further step."""
     for epochs, w in enumerate(expected, start=1):
-        assert one_weight(make(every), epochs) == pytest.approx([w, w], rel=1e-6)
+        assert train_one_weight(make(every), epochs) == pytest.approx([w, w], rel=1e-6)
 
 
-def test_a_run_that_ends_within_a_round_meets_once_more() -> None:
-    """Epochs of six steps: with rounds of 1000 all that happens is that, from W = 0, by 0.7 (1 + 0.9)."""
+def test_diloco_applies_outer_step_after_incomplete_last_round() -> None:
+    """With rounds of 1000 steps, the only outer step is the final one. It scales the update by 0.7 (1 + 0.9)."""
     averaged = train(Averaging(MOMENTUM, 1000), 2)[0].weights
     for outcome in train(DiLoCo(MOMENTUM, 1000), 2):
         torch.testing.assert_close(outcome.weights, 1.33 * averaged)
@@ -85,8 +87,10 @@ def test_a_run_that_ends_within_a_round_meets_once_more() -> None:
 
 @pytest.mark.parametrize("method", [BMUF(MOMENTUM), BMUF(MOMENTUM, 5), DiLoCo(MOMENTUM, 5, 1.0, 0.0)])
 @pytest.mark.parametrize("objective", OBJECTIVES)
-def test_one_worker_is_the_serial_method_bit_for_bit(method: Strategy, objective: Callable[[], Objective]) -> None:
-    """BMUF by its defaults, since 1 - 1/N is 0."""
+def test_one_worker_without_outer_momentum_equals_serial_training_bitwise(
+    method: Strategy, objective: Callable[[], Objective]
+) -> None:
+    """BMUF's default block momentum, 1 - 1/N, is 0 for one worker."""
     (serial,), (outcome,) = train(Averaging(MOMENTUM), 1, objective), train(method, 1, objective)
     assert torch.equal(outcome.weights, serial.weights)
     assert outcome.losses == serial.losses
@@ -94,27 +98,27 @@ def test_one_worker_is_the_serial_method_bit_for_bit(method: Strategy, objective
 
 @pytest.mark.parametrize("every", [None, 4])
 @pytest.mark.parametrize("objective", OBJECTIVES)
-def test_without_momentum_it_is_averaging(every: int | None, objective: Callable[[], Objective]) -> None:
-    """Bit for bit at a rate of 1; and at the next smaller number, which goes through the outer optimizer, nearly."""
+def test_bmuf_without_block_momentum_equals_averaging(every: int | None, objective: Callable[[], Objective]) -> None:
+    """An outer rate of 1 is bitwise identical. The next smaller rate uses the outer optimizer and is only close."""
     averaged = train(Averaging(MOMENTUM, every), 3, objective)[0].weights
     assert torch.equal(train(BMUF(MOMENTUM, every, 1.0, 0.0), 3, objective)[0].weights, averaged)
     nearly = train(BMUF(MOMENTUM, every, 1 - 2**-53, 0.0), 3, objective)[0].weights
     torch.testing.assert_close(nearly, averaged, rtol=1e-5, atol=1e-6)
 
 
-class Judging(NullJournal):
-    """Keeps what each epoch was judged by."""
+class EvaluationJournal(NullJournal):
+    """Journal that records the weights on which each epoch is evaluated."""
 
-    def __init__(self, *, judges: bool) -> None:
-        self.judged: list[Tensor] = []
+    def __init__(self, *, evaluates: bool) -> None:
+        self.evaluated: list[Tensor] = []
         self.weights = torch.empty(0)
-        self._judges = judges
+        self._evaluates = evaluates
 
     def is_evaluating(self) -> bool:
-        return self._judges
+        return self._evaluates
 
     def on_epoch(self, report: EpochReport) -> None:
-        self.judged.append(self.weights.clone())
+        self.evaluated.append(self.weights.clone())
 
 
 @pytest.mark.parametrize(
@@ -125,33 +129,35 @@ class Judging(NullJournal):
         BMUF(MOMENTUM, 5),
         BMUF(MOMENTUM, 4, 1.0, 0.0),
         ElasticSync(HALF, 4),
-        ElasticSync(AHEAD, 4),
+        ElasticSync(NESTEROV, 4),
     ],
 )
 @pytest.mark.parametrize("epochs", [1, 2, 3])
-@pytest.mark.parametrize("judges", [True, False])
-def test_an_epoch_is_judged_by_what_a_task_would_end_with(method: Strategy, epochs: int, judges: bool) -> None:
-    """Epochs of six steps: some end with a round, most within one. The stopping criterion watches the same."""
+@pytest.mark.parametrize("evaluates", [True, False])
+def test_epoch_is_evaluated_on_weights_that_training_would_return(
+    method: Strategy, epochs: int, evaluates: bool
+) -> None:
+    """Epochs have six steps, so most end within a round. The stopping criterion sees the same weights."""
 
     def program(comm: Communicator) -> tuple[list[Tensor], Tensor]:
-        judging = Judging(judges=judges)
+        journal = EvaluationJournal(evaluates=evaluates)
         part = make_shard(comm.rank, comm.size)
         task = Task(
-            Quadratic(), part, FixedEpochs(epochs), monitor=judging, measure=lambda: (float(judging.weights.sum()), 1)
+            Quadratic(), part, FixedEpochs(epochs), monitor=journal, measure=lambda: (float(journal.weights.sum()), 1)
         )
-        judging.weights = task.objective.weights
+        journal.weights = task.objective.weights
         for _ in method.run(task, comm):
             pass
         assert task.errors[-1] == pytest.approx(float(task.objective.weights.sum()))
-        return judging.judged, task.objective.weights.clone()
+        return journal.evaluated, task.objective.weights.clone()
 
-    for judged, w in SimulatedWorld(2).run(program):
-        assert len(judged) == epochs
-        assert torch.equal(judged[-1], w)
+    for evaluated, w in SimulatedWorld(2).run(program):
+        assert len(evaluated) == epochs
+        assert torch.equal(evaluated[-1], w)
 
 
-def test_the_inner_state_stays_with_its_worker() -> None:
-    """Two of torch's own AdamW, whose weights alone are exchanged after each step."""
+def test_diloco_keeps_inner_optimizer_state_local_to_each_worker() -> None:
+    """The reference is two torch AdamW optimizers that exchange only their weights after each step."""
     replicas = [torch.zeros(1), torch.zeros(1)]
     optimizers = [torch.optim.AdamW([w], lr=0.25) for w in replicas]
     common, velocity = torch.zeros(1), torch.zeros(1)
@@ -163,34 +169,34 @@ def test_the_inner_state_stays_with_its_worker() -> None:
         g = common - (replicas[0] + replicas[1]) / 2
         velocity = 0.9 * velocity + g
         common = common - 0.7 * (g + 0.9 * velocity)
-    found = one_weight(DiLoCo(Rule("adamw", learning_rate=0.25), 1), 4)
-    assert found == pytest.approx([float(common)] * 2, rel=1e-5)
+    actual = train_one_weight(DiLoCo(Rule("adamw", learning_rate=0.25), 1), 4)
+    assert actual == pytest.approx([float(common)] * 2, rel=1e-5)
 
 
-def test_options_reach_the_strategies() -> None:
-    given = Options(every=7, outer_learning_rate=0.5, outer_momentum=0.25)
-    assert strategy("bmuf", HALF, given) == BMUF(HALF, 7, 0.5, 0.25)
-    assert strategy("diloco", HALF, given) == DiLoCo(HALF, 7, 0.5, 0.25)
+def test_outer_optimizer_options_are_passed_to_bmuf_and_diloco() -> None:
+    options = Options(every=7, outer_learning_rate=0.5, outer_momentum=0.25)
+    assert strategy("bmuf", HALF, options) == BMUF(HALF, 7, 0.5, 0.25)
+    assert strategy("diloco", HALF, options) == DiLoCo(HALF, 7, 0.5, 0.25)
 
 
 @pytest.mark.parametrize("name", ["bmuf", "diloco"])
 @pytest.mark.parametrize(
-    ("options", "sentence"),
+    ("options", "message"),
     [
-        (Options(every=0), "--every must be 1 or more, not 0; it is .* unless given"),
-        (Options(outer_learning_rate=0.0), "--outer-learning-rate .*must be a number above 0, not 0.0; it is [01]"),
+        (Options(every=0), "--every must be 1 or more, not 0. Default: .+"),
+        (Options(outer_learning_rate=0.0), "--outer-learning-rate .*must be a number above 0, not 0.0. Default: [01]"),
         (Options(outer_learning_rate=float("inf")), "must be a number above 0, not inf"),
-        (Options(outer_momentum=1.0), r"--outer-momentum .*must be 0 or more and below 1, not 1.0; it is "),
+        (Options(outer_momentum=1.0), r"--outer-momentum .*must be 0 or more and below 1, not 1.0\. Default: "),
         (Options(outer_momentum=-0.1), "0 or more and below 1, not -0.1"),
         (Options(outer_momentum=float("nan")), "0 or more and below 1, not nan"),
-        (Options(local_after=2), "--local-after 2 does not go with --strategy .*: it goes with post-local"),
+        (Options(local_after=2), "--local-after 2 cannot be combined with --strategy .*: post-local"),
     ],
 )
-def test_what_means_nothing_is_refused(name: str, options: Options, sentence: str) -> None:
-    with pytest.raises(UsageError, match=sentence):
+def test_invalid_bmuf_or_diloco_option_raises_usage_error(name: str, options: Options, message: str) -> None:
+    with pytest.raises(UsageError, match=message):
         strategy(name, HALF, options)
 
 
-def test_outer_options_of_another_strategy_are_refused() -> None:
-    with pytest.raises(UsageError, match=r"--outer-momentum 0.5 does not go .*: it goes with async-local, bmuf"):
+def test_outer_momentum_with_averaging_raises_usage_error() -> None:
+    with pytest.raises(UsageError, match=r"--outer-momentum 0.5 cannot be combined with .*: async-local, bmuf"):
         strategy("averaging", HALF, Options(outer_momentum=0.5))

@@ -39,7 +39,7 @@ def assert_same_run(
 @pytest.mark.parametrize("local_after", [3, 4])
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("objective", OBJECTIVES)
-def test_a_switch_after_the_end_is_allreduce(
+def test_switch_after_last_epoch_equals_allreduce(
     objective: Callable[[], Objective], workers: int, local_after: int
 ) -> None:
     assert_same_run(PostLocal(RULE, 5, local_after), Allreduce(RULE), workers, objective)
@@ -48,12 +48,12 @@ def test_a_switch_after_the_end_is_allreduce(
 @pytest.mark.parametrize("every", [1, 5])
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("objective", OBJECTIVES)
-def test_a_switch_at_the_start_is_averaging(objective: Callable[[], Objective], workers: int, every: int) -> None:
+def test_switch_at_epoch_zero_equals_averaging(objective: Callable[[], Objective], workers: int, every: int) -> None:
     assert_same_run(PostLocal(RULE, every, 0), Averaging(RULE, every), workers, objective)
 
 
 class SavingJournal(NullJournal):
-    """Keeps the checkpoint of the end."""
+    """Journal that keeps the final checkpoint."""
 
     def save(self, state: TaskState, comm: Communicator) -> None:
         tensors = {name: tensor.clone() for name, tensor in state.tensors.items()}
@@ -62,8 +62,8 @@ class SavingJournal(NullJournal):
 
 @pytest.mark.parametrize("rule", [RULE, Rule("adamw", 0.01)])
 @pytest.mark.parametrize("objective", OBJECTIVES)
-def test_after_the_switch_it_is_averaging_that_begins_there(objective: Callable[[], Objective], rule: Rule) -> None:
-    """With the optimizer's state of then: bit for bit an allreduce of two epochs, taken up by averaging."""
+def test_post_local_equals_allreduce_resumed_with_averaging(objective: Callable[[], Objective], rule: Rule) -> None:
+    """Averaging takes over the optimizer state after two epochs of allreduce. The result is bitwise identical."""
     journals = [SavingJournal() for _ in range(3)]
     train(Allreduce(rule), 3, objective, stopping=FixedEpochs(2), journals=list(journals))
     saved = [journal.saved for journal in journals]
@@ -74,18 +74,18 @@ def test_after_the_switch_it_is_averaging_that_begins_there(objective: Callable[
 
 
 @pytest.mark.parametrize(("epochs", "half"), [(1, 1), (2, 1), (5, 3)])
-def test_unless_told_it_switches_after_half_of_the_epochs(epochs: int, half: int) -> None:
+def test_default_switch_to_local_sgd_is_after_half_of_epochs(epochs: int, half: int) -> None:
     assert_same_run(PostLocal(RULE, 5), PostLocal(RULE, 5, half), 3, quadratic, epochs)
 
 
-def test_half_of_the_most_epochs_where_training_stops_by_itself() -> None:
+def test_default_switch_uses_half_of_epoch_limit_with_early_stopping() -> None:
     stopping = Convergence(0.0, 6)
     one, other = (train(PostLocal(RULE, 5, after), 2, pcd, stopping=stopping)[0] for after in (None, 3))
     assert torch.equal(one.weights, other.weights)
 
 
-def test_it_goes_on_from_where_lockstep_ended_by_hand() -> None:
-    """One batch an epoch: one step with the mean gradient, then two steps alone, each with the momentum of then."""
+def test_post_local_matches_hand_computed_weights() -> None:
+    """With one batch per epoch: one step with the mean gradient, then two local steps that inherit its momentum."""
     means = [next(make_shard(rank, 2).in_order(30)).x.mean(0) for rank in range(2)]
     velocity = -(means[0] + means[1]) / 2  # the gradient at 0
     w = -0.1 * velocity
@@ -100,19 +100,27 @@ def test_it_goes_on_from_where_lockstep_ended_by_hand() -> None:
         torch.testing.assert_close(outcome.weights, (ends[0] + ends[1]) / 2, rtol=1e-5, atol=1e-6)
 
 
-def test_options_reach_the_strategy() -> None:
+def test_options_are_passed_to_post_local() -> None:
     assert strategy("post-local", RULE, Options(every=7, local_after=2)) == PostLocal(RULE, 7, 2)
 
 
 @pytest.mark.parametrize(
-    ("name", "options", "sentence"),
+    ("name", "options", "message"),
     [
-        ("post-local", Options(every=0), "--every must be 1 or more, not 0; it is 16 unless given"),
-        ("post-local", Options(local_after=-1), "--local-after must be 0 or more, not -1; it is half of them all"),
-        ("post-local", Options(outer_momentum=0.5), "--outer-momentum 0.5 does not go with --strategy post-local"),
-        ("averaging", Options(local_after=2), "--local-after 2 does not go with --strategy averaging: .* post-local"),
+        ("post-local", Options(every=0), "--every must be 1 or more, not 0. Default: 16"),
+        ("post-local", Options(local_after=-1), "--local-after must be 0 or more, not -1. Default: half of the epochs"),
+        (
+            "post-local",
+            Options(outer_momentum=0.5),
+            "--outer-momentum 0.5 cannot be combined with --strategy post-local",
+        ),
+        (
+            "averaging",
+            Options(local_after=2),
+            "--local-after 2 cannot be combined with --strategy averaging.*: post-local",
+        ),
     ],
 )
-def test_what_means_nothing_is_refused(name: str, options: Options, sentence: str) -> None:
-    with pytest.raises(UsageError, match=sentence):
+def test_invalid_post_local_option_raises_usage_error(name: str, options: Options, message: str) -> None:
+    with pytest.raises(UsageError, match=message):
         strategy(name, RULE, options)

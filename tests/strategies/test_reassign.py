@@ -1,4 +1,4 @@
-"""Who takes over the examples of the dead."""
+"""Tests of reassigning the examples of failed workers to the survivors."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
@@ -24,80 +24,82 @@ SEED = 4
 
 
 def numbered(n: int, rank: int, size: int, batch_size: int = 1) -> Shard:
-    """Each example is its number."""
+    """Return a shard in which each example's value is its index."""
     source = Examples(torch.arange(n, dtype=torch.float32).unsqueeze(1))
     return Shard(source, shard(n, rank, size, SEED), n, rank, size, batch_size, SEED)
 
 
-def test_an_ordered_shard_is_the_same_in_every_epoch() -> None:
-    one = replace(numbered(7, 0, 1, batch_size=3), members=torch.arange(7), ordered=True)
+def test_ordered_shard_yields_same_batches_in_every_epoch() -> None:
+    local = replace(numbered(7, 0, 1, batch_size=3), members=torch.arange(7), ordered=True)
     for epoch in range(2):
-        assert [batch.x.flatten().tolist() for batch in one.batches(epoch)] == [[0, 1, 2], [3, 4], [5, 6]]
+        assert [batch.x.flatten().tolist() for batch in local.batches(epoch)] == [[0, 1, 2], [3, 4], [5, 6]]
 
 
 @st.composite
-def crews(draw: st.DrawFn) -> tuple[int, int, frozenset[int]]:
-    """Examples, workers, and those of them that are dead; one is alive."""
+def failure_scenarios(draw: st.DrawFn) -> tuple[int, int, frozenset[int]]:
+    """Draw an example count, a worker count and a set of failed workers that leaves at least one survivor."""
     size = draw(st.integers(1, 9))
     dead = draw(st.frozensets(st.integers(0, size - 1), max_size=size - 1))
     return draw(st.integers(size, 80)), size, dead
 
 
-@given(crews())
-def test_the_living_have_every_example_once(crew: tuple[int, int, frozenset[int]]) -> None:
-    n, size, dead = crew
+@given(failure_scenarios())
+def test_surviving_workers_hold_every_example_exactly_once(scenario: tuple[int, int, frozenset[int]]) -> None:
+    n, size, dead = scenario
     alive = [rank for rank in range(size) if rank not in dead]
     shards = [numbered(n, rank, size).redistribute(dead) for rank in alive]
-    assert sorted(torch.cat([one.members for one in shards]).tolist()) == list(range(n))
-    for rank, one in zip(alive, shards, strict=True):
-        own = shard(n, rank, size, SEED)
-        assert torch.equal(one.members[: len(own)], own)
-        assert one.adopted == len(one) - len(own)
-    adopted = [one.adopted for one in shards]
-    assert max(adopted) - min(adopted) <= len(dead)  # each shard of a dead one is shared out evenly
+    assert sorted(torch.cat([local.members for local in shards]).tolist()) == list(range(n))
+    for rank, local in zip(alive, shards, strict=True):
+        original = shard(n, rank, size, SEED)
+        assert torch.equal(local.members[: len(original)], original)
+        assert local.adopted == len(local) - len(original)
+    adopted = [local.adopted for local in shards]
+    assert max(adopted) - min(adopted) <= len(dead)  # each failed worker's shard is divided evenly
 
 
-@given(crews(), st.integers(1, 10), st.integers(0, 5))
-def test_a_pass_takes_each_member_once(crew: tuple[int, int, frozenset[int]], batch_size: int, epoch: int) -> None:
-    n, size, dead = crew
+@given(failure_scenarios(), st.integers(1, 10), st.integers(0, 5))
+def test_epoch_over_redistributed_shard_yields_each_example_once(
+    scenario: tuple[int, int, frozenset[int]], batch_size: int, epoch: int
+) -> None:
+    n, size, dead = scenario
     rank = min(set(range(size)) - dead)
-    one = numbered(n, rank, size, min(batch_size, n // size)).redistribute(dead)
-    if not one.adopted and n % size and one.batch_size == 1:
+    local = numbered(n, rank, size, min(batch_size, n // size)).redistribute(dead)
+    if not local.adopted and n % size and local.batch_size == 1:
         return  # shards that differ in length cannot be cut into batches of one
-    batches = [batch.x.view(-1) for batch in one.batches(epoch)]
-    assert all(1 <= len(batch) <= one.batch_size for batch in batches)
-    assert sorted(torch.cat(batches).int().tolist()) == sorted(one.members.tolist())
+    batches = [batch.x.view(-1) for batch in local.batches(epoch)]
+    assert all(1 <= len(batch) <= local.batch_size for batch in batches)
+    assert sorted(torch.cat(batches).int().tolist()) == sorted(local.members.tolist())
 
 
-def test_by_hand() -> None:
-    """Of 9 examples in three shards of three; rank 1 is dead, then rank 0 too."""
-    zero, one, two = (shard(9, rank, 3, SEED).tolist() for rank in range(3))
+def test_redistribute_assigns_examples_round_robin() -> None:
+    """Nine examples in three shards. Rank 1 fails, and then rank 0."""
+    zero, middle, two = (shard(9, rank, 3, SEED).tolist() for rank in range(3))
     first, last = numbered(9, 0, 3), numbered(9, 2, 3)
-    assert first.redistribute(frozenset({1})).members.tolist() == [*zero, one[0], one[2]]
-    assert last.redistribute(frozenset({1})).members.tolist() == [*two, one[1]]
+    assert first.redistribute(frozenset({1})).members.tolist() == [*zero, middle[0], middle[2]]
+    assert last.redistribute(frozenset({1})).members.tolist() == [*two, middle[1]]
     both = last.redistribute(frozenset({1})).redistribute(frozenset({0, 1}))
-    assert both.members.tolist() == [*two, *zero, *one]
+    assert both.members.tolist() == [*two, *zero, *middle]
     assert both.adopted == 6
 
 
-def test_passes_differ_and_repeat() -> None:
-    one = numbered(60, 0, 3, 5).redistribute(frozenset({2}))
-    first, again, second = (torch.cat([batch.x for batch in one.batches(epoch)]) for epoch in (0, 0, 1))
+def test_redistributed_shard_order_is_reproducible_and_differs_between_epochs() -> None:
+    local = numbered(60, 0, 3, 5).redistribute(frozenset({2}))
+    first, again, second = (torch.cat([batch.x for batch in local.batches(epoch)]) for epoch in (0, 0, 1))
     assert torch.equal(first, again)
     assert not torch.equal(first, second)
 
 
-def test_without_deaths_nothing_changes() -> None:
-    one = numbered(60, 1, 3, 5)
-    same = one.redistribute(frozenset())
+def test_redistribute_without_failures_leaves_shard_unchanged() -> None:
+    local = numbered(60, 1, 3, 5)
+    same = local.redistribute(frozenset())
     assert same.adopted == 0
-    for batch, other in zip(one.batches(2), same.batches(2), strict=True):
+    for batch, other in zip(local.batches(2), same.batches(2), strict=True):
         assert torch.equal(batch.x, other.x)
 
 
 @pytest.mark.parametrize("mapped", [False, True])
-def test_after_a_layer_the_adopted_rows_are_hidden_activities(mapped: bool) -> None:
-    """Also those that another rank has computed: they are computed again."""
+def test_reassigned_examples_are_propagated_through_pretrained_layers(mapped: bool) -> None:
+    """Activations that the failed rank had computed are recomputed."""
     data = examples()
     first, second = (RBM(v, h, std=0.5, generator=generator(v)) for v, h in ((6, 5), (5, 3)))
     part = replace(make_shard(0, 3), source=replace(data, mapped=mapped))
@@ -111,7 +113,7 @@ def test_after_a_layer_the_adopted_rows_are_hidden_activities(mapped: bool) -> N
         torch.testing.assert_close(rows, expected[adopting.members])
 
 
-def test_an_adopted_shard_goes_up_too() -> None:
+def test_redistributed_shard_can_be_propagated_to_next_layer() -> None:
     data = examples()
     first, second = (RBM(v, h, std=0.5, generator=generator(v)) for v, h in ((6, 5), (5, 3)))
     adopting = propagate(make_shard(0, 3), first).redistribute(frozenset({2}))
@@ -125,8 +127,8 @@ def test_an_adopted_shard_goes_up_too() -> None:
 
 
 @dataclass(frozen=True)
-class Watched:
-    """Rows that note who takes which, and when."""
+class RecordingRows:
+    """Data source that records which rows are read, and when."""
 
     rows: Rows
     comm: SimulatedCommunicator
@@ -144,7 +146,7 @@ class Watched:
 
 
 class Clocked(Quadratic):
-    """A gradient takes a second."""
+    """Quadratic objective whose gradient takes one simulated second."""
 
     def __init__(self, comm: SimulatedCommunicator) -> None:
         super().__init__()
@@ -155,24 +157,24 @@ class Clocked(Quadratic):
         return super().gradient(batch)
 
 
-def watch(
+def run_recorded(
     reassign: bool, stops: dict[int, float], epochs: int = 6
 ) -> tuple[TrafficJournal, list[list[tuple[float, int]]]]:
-    """One server and three workers of 20 examples each; what each worker took."""
-    journal, watched = TrafficJournal(), list[list[tuple[float, int]]]()
+    """Train with one server and three workers of 20 examples each. Return the journal and each worker's reads."""
+    journal, reads = TrafficJournal(), list[list[tuple[float, int]]]()
     strategy = Downpour(hosting=Hosting("ranks", 1, reassign=reassign))
 
     def program(comm: SimulatedCommunicator) -> None:
         part = make_shard(comm.rank - 1, 3)
-        rows = Watched(part.source, comm)
-        watched.append(rows.taken)
+        rows = RecordingRows(part.source, comm)
+        reads.append(rows.taken)
         monitor = journal if comm.rank == 0 else None
         task = Task(Clocked(comm), replace(part, source=rows), FixedEpochs(epochs), monitor=monitor)
         for _ in strategy.run(task, comm):
             pass
 
     SimulatedWorld(4, failures={rank: ScheduledFailure(at, at + 0.01) for rank, at in stops.items()}).run(program)
-    return journal, watched[1:]
+    return journal, reads[1:]
 
 
 def rows_of(taken: list[tuple[float, int]]) -> set[int]:
@@ -180,33 +182,33 @@ def rows_of(taken: list[tuple[float, int]]) -> set[int]:
 
 
 @pytest.mark.parametrize("dead", [0, 1, 2])
-def test_the_living_go_on_with_the_examples_of_the_dead(dead: int) -> None:
-    journal, taken = watch(True, {dead + 1: 1.5})
+def test_survivors_train_on_failed_workers_examples_with_reassign(dead: int) -> None:
+    journal, taken = run_recorded(True, {dead + 1: 1.5})
     assert journal.traffic["dead_workers"] == [dead]
     alive = [rank for rank in range(3) if rank != dead]
-    for place, rank in enumerate(alive):
-        own, orphans = (set(shard(60, each, 3, SEED).tolist()) for each in (rank, dead))
-        assert rows_of(taken[rank]) - own == set(shard(60, dead, 3, SEED)[place::2].tolist()) <= orphans
+    for position, rank in enumerate(alive):
+        original, orphans = (set(shard(60, each, 3, SEED).tolist()) for each in (rank, dead))
+        assert rows_of(taken[rank]) - original == set(shard(60, dead, 3, SEED)[position::2].tolist()) <= orphans
         first = min(at for at, row in taken[rank] if row in orphans)
         assert first >= 4  # from its next pass on
     assert rows_of([each for rank in alive for each in taken[rank]]) == set(range(60))
 
 
-def test_otherwise_they_do_not() -> None:
-    journal, taken = watch(False, {2: 1.5})
+def test_survivors_keep_their_shards_without_reassign() -> None:
+    journal, taken = run_recorded(False, {2: 1.5})
     assert journal.traffic["dead_workers"] == [1]
     for rank in (0, 2):
         assert rows_of(taken[rank]) == set(shard(60, rank, 3, SEED).tolist())
 
 
-def test_two_deaths_leave_everything_to_one() -> None:
-    journal, taken = watch(True, {1: 1.5, 3: 6.5}, epochs=8)
+def test_last_survivor_trains_on_all_examples() -> None:
+    journal, taken = run_recorded(True, {1: 1.5, 3: 6.5}, epochs=8)
     assert journal.traffic["dead_workers"] == [0, 2]
     assert rows_of(taken[1]) == set(range(60))
 
 
-def test_where_nobody_dies_nobody_adopts() -> None:
-    journal, taken = watch(True, {})
+def test_reassign_has_no_effect_without_failures() -> None:
+    journal, taken = run_recorded(True, {})
     assert journal.traffic["dead_workers"] == []
     for rank in range(3):
         assert rows_of(taken[rank]) == set(shard(60, rank, 3, SEED).tolist())

@@ -12,7 +12,7 @@ from anabranch.strategies.parameter_server.transport import FINISHED
 from anabranch.testing.tasks import Quadratic, make_shard
 
 
-def test_a_fixed_number_of_epochs() -> None:
+def test_fixed_epochs_is_done_after_given_count() -> None:
     assert [FixedEpochs(2).done(errors) for errors in ([5.0], [5.0, 4.0])] == [False, True]
 
 
@@ -23,16 +23,16 @@ def test_a_fixed_number_of_epochs() -> None:
         ([10, 9.5, 9.2, 9.1], True),  # three falls of less than a tenth
         ([10, 8, 7.9, 7.8], False),  # only two of them
         ([10, 8, 7.9, 7.8, 7.7], True),
-        ([10, 9.9, 8, 7.9, 7.8], False),  # a good epoch between starts the count anew
+        ([10, 9.9, 8, 7.9, 7.8], False),  # a good epoch in between resets the count
         ([10, 11, 12, 13], True),  # rising is not falling
         ([10], False),
     ],
 )
-def test_convergence_is_three_epochs_without_a_fall(errors: list[float], ends: bool) -> None:
+def test_convergence_stops_after_three_epochs_of_small_improvement(errors: list[float], ends: bool) -> None:
     assert Convergence(tolerance=0.1, limit=99).done(errors) is ends
 
 
-def test_a_fall_by_exactly_the_tolerance_counts() -> None:
+def test_improvement_equal_to_tolerance_counts_as_progress() -> None:
     assert not Convergence(tolerance=0.5, limit=99).done([8.0, 4.0, 2.0, 1.0])
 
 
@@ -40,46 +40,48 @@ def test_a_fall_by_exactly_the_tolerance_counts() -> None:
     ("errors", "ends"),
     [
         ([5], False),
-        ([5, 4, 4.5, 3.8, 4.5], False),  # a new low starts the count anew
+        ([5, 4, 4.5, 3.8, 4.5], False),  # a new minimum resets the count
         ([5, 4, 4.5], False),
-        ([5, 4, 4.5, 4], True),  # as low is no new low
-        ([5, 4, 3.95, 3.92], True),  # nor is a fall by less than 0.1
+        ([5, 4, 4.5, 4], True),  # a tie is not a new minimum
+        ([5, 4, 3.95, 3.92], True),  # an improvement below 0.1 is not a new minimum
         ([5, 4, 3, 2, 1, 0], True),  # the limit
     ],
 )
-def test_patience_is_for_a_new_low(errors: list[float], ends: bool) -> None:
+def test_patience_stops_after_epochs_without_new_minimum(errors: list[float], ends: bool) -> None:
     assert Patience(2, limit=6, least=0.1).done(errors) is ends
 
 
-def test_no_patience() -> None:
-    with pytest.raises(UsageError, match="patience must be 1 epoch or more, not 0"):
+def test_zero_patience_raises_usage_error() -> None:
+    with pytest.raises(UsageError, match="patience must be at least 1 epoch, but got 0"):
         Patience(0, 5)
 
 
-def test_convergence_never_exceeds_its_limit() -> None:
+def test_convergence_stops_at_epoch_limit() -> None:
     assert Convergence(tolerance=0.0, limit=3).done([3.0, 2.0, 1.0])
 
 
 @given(st.lists(st.floats(0.01, 100), min_size=1, max_size=30), st.floats(0, 0.5), st.integers(1, 5))
-def test_it_ends_exactly_when_the_last_falls_are_all_too_small(errors: list[float], tau: float, patience: int) -> None:
+def test_convergence_stops_exactly_when_recent_improvements_are_below_tolerance(
+    errors: list[float], tau: float, patience: int
+) -> None:
     small = [b > a * 1.0 - tau * a for a, b in itertools.pairwise(errors)]
     expected = len(small) >= patience and all(small[-patience:])
     assert Convergence(tau, limit=1000, patience=patience).done(errors) is expected
 
 
 @pytest.mark.parametrize("tolerance", [-0.1, math.nan, math.inf])
-def test_impossible_tolerances_are_refused(tolerance: float) -> None:
-    with pytest.raises(UsageError, match="positive fraction"):
+def test_negative_or_non_finite_tolerance_raises_usage_error(tolerance: float) -> None:
+    with pytest.raises(UsageError, match=f"tolerance must be a finite, non-negative fraction, but got {tolerance}"):
         Convergence(tolerance, 5)
 
 
-def test_no_epochs_are_refused() -> None:
-    with pytest.raises(UsageError, match="at least one epoch, not 0"):
+def test_zero_epochs_raise_usage_error() -> None:
+    with pytest.raises(UsageError, match="epochs must be at least 1, but got 0"):
         FixedEpochs(0)
 
 
-def test_epochs_that_one_push_has_ended_are_one_observation() -> None:
-    """Workers at their own pace: each of these pushes ends five epochs of 60 examples, which have its mean loss."""
+def test_epochs_completed_by_one_push_count_once_for_convergence() -> None:
+    """Each asynchronous push completes five epochs of 60 examples, which all get its mean loss."""
     task = Task(Quadratic(), make_shard(0, 1), Convergence(0.1, limit=99))
     task.mark_asynchronous()
     tracker = EpochTracker(task, lambda conclude, _epochs, _save: conclude())
@@ -92,7 +94,7 @@ def test_epochs_that_one_push_has_ended_are_one_observation() -> None:
     assert tracker.stop == FINISHED
 
 
-def test_their_limit_is_one_of_epochs_all_the_same() -> None:
+def test_epoch_limit_counts_every_epoch_completed_by_one_push() -> None:
     task = Task(Quadratic(), make_shard(0, 1), FixedEpochs(7))
     task.mark_asynchronous()
     tracker = EpochTracker(task, lambda conclude, _epochs, _save: conclude())

@@ -1,4 +1,4 @@
-"""Running statistics where ranks serve: the first server judges and saves the model, and itself sees no example."""
+"""Tests of module buffers with server ranks. The first server evaluates and saves the model, but sees no data."""
 
 from pathlib import Path
 from typing import Any
@@ -29,19 +29,19 @@ DIGITS: dict[str, Any] = {"batch_size": 20, "epochs": 2, "threads": 1, "progress
 
 
 @given(st.lists(st.tuples(st.sampled_from(DTYPES), st.lists(st.integers(0, 4), max_size=2)), min_size=1, max_size=6))
-def test_what_was_packed_is_unpacked(kinds: list[tuple[torch.dtype, list[int]]]) -> None:
-    """Of whatever dtypes and shapes, wherever each begins."""
-    chance = torch.Generator().manual_seed(len(kinds))
-    given = [(torch.rand(shape, generator=chance) * 9).to(dtype) for dtype, shape in kinds]
-    out = [torch.zeros_like(buffer) for buffer in given]
-    memory = pack_buffers(given)
-    assert memory.nbytes == sum(buffer.nbytes for buffer in given)
+def test_pack_and_unpack_buffers_round_trip(kinds: list[tuple[torch.dtype, list[int]]]) -> None:
+    """Buffers have any dtype and shape, and start at any byte offset."""
+    rng = torch.Generator().manual_seed(len(kinds))
+    buffers = [(torch.rand(shape, generator=rng) * 9).to(dtype) for dtype, shape in kinds]
+    out = [torch.zeros_like(buffer) for buffer in buffers]
+    memory = pack_buffers(buffers)
+    assert memory.nbytes == sum(buffer.nbytes for buffer in buffers)
     unpack_buffers(memory, out)
-    assert all(torch.equal(one, other) for one, other in zip(given, out, strict=True))
+    assert all(torch.equal(one, other) for one, other in zip(buffers, out, strict=True))
 
 
 class Counting(Quadratic):
-    """Counts its examples in a buffer; each gradient takes a second."""
+    """Objective that counts its examples in a buffer. Each gradient takes one simulated second."""
 
     def __init__(self, comm: SimulatedCommunicator) -> None:
         super().__init__()
@@ -56,8 +56,10 @@ class Counting(Quadratic):
         return [self.seen]
 
 
-def served(servers: int, fates: dict[int, ScheduledFailure], *, overlap: bool = False) -> list[list[int] | None]:
-    """The rank and the examples in each rank's buffer, after an epoch of 60 examples with three workers."""
+def collect_buffers(
+    servers: int, failures: dict[int, ScheduledFailure], *, overlap: bool = False
+) -> list[list[int] | None]:
+    """Return each rank's buffer (rank, example count) after an epoch of 60 examples with three workers."""
 
     def program(comm: SimulatedCommunicator) -> list[int]:
         objective = Counting(comm)
@@ -66,26 +68,26 @@ def served(servers: int, fates: dict[int, ScheduledFailure], *, overlap: bool = 
             pass
         return objective.seen.tolist()
 
-    return [*SimulatedWorld(servers + 3, failures=fates).run(program)]
+    return [*SimulatedWorld(servers + 3, failures=failures).run(program)]
 
 
 @pytest.mark.parametrize("servers", [1, 2])
 @pytest.mark.parametrize("overlap", [False, True])
-def test_the_first_server_has_the_buffers_of_the_first_worker(servers: int, overlap: bool) -> None:
-    found = served(servers, {}, overlap=overlap)
-    first = found[servers]
+def test_first_server_receives_module_buffers_of_first_worker(servers: int, overlap: bool) -> None:
+    rank_buffers = collect_buffers(servers, {}, overlap=overlap)
+    first = rank_buffers[servers]
     assert first is not None
     assert first[0] == servers
     assert first[1] >= 15
-    assert found[0] == first
-    assert [seen and seen[0] for seen in found[1:]] == [*range(1, servers + 3)]
+    assert rank_buffers[0] == first
+    assert [seen and seen[0] for seen in rank_buffers[1:]] == [*range(1, servers + 3)]
 
 
 @pytest.mark.parametrize("servers", [1, 2])
-def test_or_of_the_next_where_that_one_is_dead(servers: int) -> None:
-    found = served(servers, {servers: ScheduledFailure(1.5, 1.6)})
-    assert found[servers] is None
-    assert found[0] == found[servers + 1]
+def test_buffers_come_from_next_worker_when_first_has_failed(servers: int) -> None:
+    rank_buffers = collect_buffers(servers, {servers: ScheduledFailure(1.5, 1.6)})
+    assert rank_buffers[servers] is None
+    assert rank_buffers[0] == rank_buffers[servers + 1]
 
 
 def network() -> nn.Sequential:
@@ -95,8 +97,8 @@ def network() -> nn.Sequential:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("hosting", [Hosting("ranks", 1), Hosting("ranks", 2), Hosting()], ids=str)
-def test_epochs_are_judged_and_checkpoints_written_with_trained_buffers(hosting: Hosting, tmp_path: Path) -> None:
-    """One worker, so that nothing comes after the push with which the last epoch ends."""
+def test_evaluation_and_checkpoints_use_trained_batch_norm_buffers(hosting: Hosting, tmp_path: Path) -> None:
+    """With one worker, no update follows the push that ends the last epoch."""
     strategy = Downpour(Rule("sgd", 0.05), hosting=hosting)
     fitted = anabranch.fit(
         network(), "digits", strategy=strategy, workers=1, out=tmp_path / "run", test_each_epoch=True, **DIGITS
@@ -109,13 +111,13 @@ def test_epochs_are_judged_and_checkpoints_written_with_trained_buffers(hosting:
         assert torch.equal(checkpoint.model[name], trained), name
 
 
-def test_an_objective_around_another_has_its_buffers() -> None:
+def test_wrapped_objective_exposes_buffers_of_inner_module() -> None:
     module = network()
     penalised = Penalised(BackPropagation(module), module, 0.1)
     load = Load("autograd", parameters=922, flop=5000, activities=22)
-    stage = SimulationContext(load_cluster("laptop"), 1, None, {"training": load}, "float32")
+    context = SimulationContext(load_cluster("laptop"), 1, None, {"training": load}, "float32")
 
     def program(comm: SimulatedCommunicator) -> list[int]:
-        return [id(buffer) for buffer in stage.wrap_objective(penalised, "training", comm).buffers()]
+        return [id(buffer) for buffer in context.wrap_objective(penalised, "training", comm).buffers()]
 
     assert SimulatedWorld(1).run(program) == [[id(buffer) for buffer in module.buffers()]]

@@ -1,4 +1,4 @@
-"""Headers come out of their tensors as they went in."""
+"""Tests that message headers survive conversion to tensors and back."""
 
 from dataclasses import replace
 
@@ -15,26 +15,26 @@ KINDS = st.sampled_from(Kind)
 
 
 @given(st.builds(RequestHeader, KINDS, EXACT, EXACT, EXACT, LOSSES, EXACT, EXACT, LOSSES, EXACT))
-def test_a_request_comes_back(ask: RequestHeader) -> None:
-    x = ask.to_tensor()
-    back = RequestHeader.from_tensor(x)
+def test_request_header_round_trips_through_tensor(header: RequestHeader) -> None:
+    x = header.to_tensor()
+    decoded = RequestHeader.from_tensor(x)
     assert RequestHeader.new_buffer().shape == x.shape
     assert (x.dtype, x.shape) == (torch.float64, (9,))
-    assert back == ask
-    whole = (back.kind, back.piece, back.version, back.examples, back.taken, back.stop)
-    assert all(type(number) is int for number in whole)
-    assert type(back.loss) is type(back.waiting) is float
+    assert decoded == header
+    integers = (decoded.kind, decoded.piece, decoded.version, decoded.examples, decoded.taken, decoded.stop)
+    assert all(type(number) is int for number in integers)
+    assert type(decoded.loss) is type(decoded.waiting) is float
 
 
 @given(st.builds(Answer, EXACT, EXACT, EXACT, EXACT))
-def test_an_answer_comes_back(answer: Answer) -> None:
+def test_answer_round_trips_through_tensor(answer: Answer) -> None:
     assert Answer.new_buffer().shape == answer.to_tensor().shape == (4,)
     assert Answer.from_tensor(answer.to_tensor()) == answer
 
 
 @given(st.builds(TaskStatus, EXACT, EXACT, EXACT, EXACT), EXACT)
-def test_answers_tell_how_the_task_stands(status: TaskStatus, version: int) -> None:
-    """The epoch with a quorum alone: without one they are as long as they were."""
+def test_answers_carry_task_status_and_only_epoch_answer_carries_epoch(status: TaskStatus, version: int) -> None:
+    """Only runs with a quorum need the epoch, so other runs keep the shorter message."""
     long, short = (kind.from_tensor(kind.from_status(status, version).to_tensor()) for kind in (EpochAnswer, Answer))
     assert long.version == short.version == version
     assert long.status == status
@@ -42,12 +42,12 @@ def test_answers_tell_how_the_task_stands(status: TaskStatus, version: int) -> N
 
 
 @given(st.builds(FinalHeader, EXACT, EXACT))
-def test_the_last_word_comes_back(final: FinalHeader) -> None:
+def test_final_header_round_trips_through_tensor(final: FinalHeader) -> None:
     assert FinalHeader.new_buffer().shape == final.to_tensor().shape == (2,)
     assert FinalHeader.from_tensor(final.to_tensor()) == final
 
 
-def test_fields_have_their_places() -> None:
+def test_header_fields_have_fixed_tensor_positions() -> None:
     assert RequestHeader(Kind.PUSH, 2, 3, 4, 0.5, 6, 7, 0.25, 8).to_tensor().tolist() == [
         1,
         2,
@@ -63,5 +63,5 @@ def test_fields_have_their_places() -> None:
     assert RequestHeader(Kind.GATHER, version=3).to_tensor().tolist() == [4, 0, 3, 0, 0, 0, 0, 0, 0]
 
 
-def test_tags_differ() -> None:
+def test_message_tags_are_unique() -> None:
     assert len({int(tag) for tag in Tag.__members__.values()}) == len(Tag.__members__) == 14

@@ -1,4 +1,4 @@
-"""What a worker knows of a shard is what its server believes that it knows."""
+"""Test of `Mirror`, which keeps a worker's copy of a shard in sync with the server through compressed updates."""
 
 import pytest
 import torch
@@ -8,19 +8,19 @@ from anabranch.strategies.parameter_server.encoder import Mirror
 
 
 @pytest.mark.parametrize("name", ["bf16", "int8", "topk:0.2"])
-def test_the_worker_comes_near(name: str) -> None:
-    way, shard, found = make_codec(name), torch.linspace(-1, 1, 50), torch.empty(50)
-    assert way is not None
-    server, worker = Mirror(way), Mirror(way)
-    off = []
+def test_compressed_fetches_converge_to_server_weights(name: str) -> None:
+    codec, shard, received = make_codec(name), torch.linspace(-1, 1, 50), torch.empty(50)
+    assert codec is not None
+    server, worker = Mirror(codec), Mirror(codec)
+    errors = []
     for step in range(8):
         if step == 1:
             shard = shard + torch.linspace(3, 1, 50)
-        room = worker.get_receive_buffer(found)
+        buffer = worker.get_receive_buffer(received)
         message = server.encode(shard)
-        room.copy_(message)
-        worker.decode(room, found)
-        off.append(float((found - shard).abs().max()))
-    assert off[0] == 0  # all of it, at first
+        buffer.copy_(message)
+        worker.decode(buffer, received)
+        errors.append(float((received - shard).abs().max()))
+    assert errors[0] == 0  # the first message is uncompressed
     assert len(message) < shard.nbytes / 1.9
-    assert off[-1] < off[1] / 50
+    assert errors[-1] < errors[1] / 50

@@ -1,4 +1,4 @@
-"""Whether windows do: tried out in a world with a clock of ours."""
+"""Tests of the probe that checks whether one-sided windows make progress, using a fake clock."""
 
 from types import SimpleNamespace
 
@@ -12,15 +12,15 @@ from anabranch.strategies.parameter_server.onesided import ProbeResult, probe
 
 
 class Windowless(Counting):
-    """A communicator of ranks on several nodes."""
+    """Communicator without windows, as for ranks on several nodes."""
 
     def __init__(self, comm: Communicator) -> None:
         super().__init__(comm)
         self.provides = comm.provides - {Feature.WINDOW}
 
 
-def ticking(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
-    """Let every look at the clock take so many seconds."""
+def patch_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+    """Make every reading of the clock advance it by `seconds`."""
     now = [0.0]
 
     def tick() -> float:
@@ -30,57 +30,57 @@ def ticking(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
     monkeypatch.setattr(module, "time", SimpleNamespace(perf_counter=tick))
 
 
-def test_windows_work_where_others_get_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    ticking(monkeypatch, 0.01)
-    said = "1 MB was read and added to in 10.0 ms while its owner computed for 100 ms"
-    assert SimulatedWorld(2).run(probe) == [ProbeResult(True, said)] * 2
+def test_probe_succeeds_when_window_access_is_fast(monkeypatch: pytest.MonkeyPatch) -> None:
+    patch_clock(monkeypatch, 0.01)
+    reason = "updating and reading 1 MB took 10.0 ms while its owner was busy for 100 ms"
+    assert SimulatedWorld(2).run(probe) == [ProbeResult(True, reason)] * 2
 
 
-def test_windows_fail_where_others_are_kept_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    ticking(monkeypatch, 0.05)
-    said = "1 MB was read and added to in 50.0 ms while its owner computed for 100 ms"
-    assert SimulatedWorld(2).run(probe) == [ProbeResult(False, said)] * 2
+def test_probe_fails_when_window_access_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+    patch_clock(monkeypatch, 0.05)
+    reason = "updating and reading 1 MB took 50.0 ms while its owner was busy for 100 ms"
+    assert SimulatedWorld(2).run(probe) == [ProbeResult(False, reason)] * 2
 
 
-def test_a_core_that_was_taken_once_decides_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The other rank took 60 ms in the first try, 10 in the second: no third is made."""
-    took = iter([0.06, 0.01])
-    monkeypatch.setattr(module, "_time_access", lambda comm: next(took) if comm.rank else 0.0)
-    said = "1 MB was read and added to in 10.0 ms while its owner computed for 100 ms"
-    assert SimulatedWorld(2).run(probe) == [ProbeResult(True, said)] * 2
-    assert next(took, None) is None
+def test_probe_retries_after_one_slow_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first attempt takes 60 ms and the second 10 ms, so there is no third."""
+    durations = iter([0.06, 0.01])
+    monkeypatch.setattr(module, "_time_access", lambda comm: next(durations) if comm.rank else 0.0)
+    reason = "updating and reading 1 MB took 10.0 ms while its owner was busy for 100 ms"
+    assert SimulatedWorld(2).run(probe) == [ProbeResult(True, reason)] * 2
+    assert next(durations, None) is None
 
 
-def test_the_quickest_of_three_tries_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    took = iter([0.06, 0.04, 0.05, 0.01])
-    monkeypatch.setattr(module, "_time_access", lambda comm: next(took) if comm.rank else 0.0)
-    said = "1 MB was read and added to in 40.0 ms while its owner computed for 100 ms"
-    assert SimulatedWorld(2).run(probe) == [ProbeResult(False, said)] * 2
-    assert next(took) == 0.01
+def test_probe_reports_fastest_of_three_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
+    durations = iter([0.06, 0.04, 0.05, 0.01])
+    monkeypatch.setattr(module, "_time_access", lambda comm: next(durations) if comm.rank else 0.0)
+    reason = "updating and reading 1 MB took 40.0 ms while its owner was busy for 100 ms"
+    assert SimulatedWorld(2).run(probe) == [ProbeResult(False, reason)] * 2
+    assert next(durations) == 0.01
 
 
-def test_all_find_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
-    """That of the slowest: every look at the clock is one of several ranks', so they measure different times."""
-    ticking(monkeypatch, 0.001)
+def test_all_ranks_get_same_probe_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The ranks share the fake clock and so measure different times. All report the slowest."""
+    patch_clock(monkeypatch, 0.001)
     first, *others = SimulatedWorld(5).run(probe)
     assert first.works
     assert others == [first] * 4
 
 
-def test_it_does_not_try_what_is_not_provided() -> None:
+def test_probe_fails_without_communicating_if_backend_lacks_windows() -> None:
     counts = []
 
     def program(comm: SimulatedCommunicator) -> ProbeResult:
         windowless = Windowless(comm)
-        finding = probe(windowless)
+        result = probe(windowless)
         counts.append(windowless.calls)
-        return finding
+        return result
 
-    said = "only MPI has windows, and only where all ranks are on one node"
-    assert SimulatedWorld(2).run(program) == [ProbeResult(False, said)] * 2
+    reason = "one-sided windows require MPI with all ranks on one node"
+    assert SimulatedWorld(2).run(program) == [ProbeResult(False, reason)] * 2
     assert not any(counts)
 
 
-def test_one_rank_reaches_itself() -> None:
-    assert SimulatedWorld(1).run(probe) == [ProbeResult(True, "there is one rank")]
+def test_probe_always_succeeds_with_one_rank() -> None:
+    assert SimulatedWorld(1).run(probe) == [ProbeResult(True, "the run has only one rank")]
     assert SimulatedWorld(1).run(lambda comm: probe(Windowless(comm)).works) == [True]

@@ -1,4 +1,4 @@
-"""What asynchronous work came to, by hand."""
+"""Tests of the traffic statistics of asynchronous training."""
 
 from collections import Counter
 from dataclasses import fields
@@ -16,7 +16,7 @@ from anabranch.strategies.parameter_server.transport import (
 
 EXACT = st.integers(0, 2**53)
 SECONDS = st.floats(0, 1e9)
-LABOURS = st.builds(WorkerTotals, *[EXACT] * 6, SECONDS, SECONDS)
+TOTALS = st.builds(WorkerTotals, *[EXACT] * 6, SECONDS, SECONDS)
 SMALL = st.builds(
     WorkerTotals, *[st.integers(0, 1000)] * 6, st.integers(0, 99).map(float), st.integers(0, 99).map(float)
 )
@@ -29,34 +29,34 @@ SECOND = WorkerTotals(
 )
 
 
-@given(LABOURS)
-def test_labour_travels_as_numbers(labour: WorkerTotals) -> None:
-    numbers = labour.to_list()
+@given(TOTALS)
+def test_worker_totals_round_trip_through_list_of_floats(totals: WorkerTotals) -> None:
+    numbers = totals.to_list()
     assert all(type(number) is float for number in numbers)
-    back = WorkerTotals.from_list(numbers)
-    assert back == labour
-    assert [type(getattr(back, f.name)) for f in fields(WorkerTotals)] == [int] * 6 + [float] * 2
+    decoded = WorkerTotals.from_list(numbers)
+    assert decoded == totals
+    assert [type(getattr(decoded, f.name)) for f in fields(WorkerTotals)] == [int] * 6 + [float] * 2
 
 
 @given(st.lists(SMALL, max_size=5))
-def test_sums_are_field_by_field(labours: list[WorkerTotals]) -> None:
-    total = sum_worker_totals(labours)
+def test_sum_worker_totals_adds_each_field(all_totals: list[WorkerTotals]) -> None:
+    total = sum_worker_totals(all_totals)
     for f in fields(WorkerTotals):
-        assert getattr(total, f.name) == sum(getattr(labour, f.name) for labour in labours)
+        assert getattr(total, f.name) == sum(getattr(totals, f.name) for totals in all_totals)
 
 
-def test_added_by_hand() -> None:
+def test_sum_worker_totals_matches_hand_computed_values() -> None:
     assert sum_worker_totals([FIRST, SECOND]) == WorkerTotals(80, 70, 16, 14, 640, 560, 6.0, 2.0)
     assert sum_worker_totals([]) == WorkerTotals()
 
 
-def test_gathered_by_hand() -> None:
+def test_combine_traffic_merges_totals_and_staleness_histograms() -> None:
     traffic = combine_traffic([FIRST, SECOND], [Counter({0: 3, 1: 2}), Counter({1: 5, 7: 1})])
     assert traffic == Traffic(80, 70, 70, 0, [], Counter({0: 3, 1: 7, 7: 1}), sum_worker_totals([FIRST, SECOND]))
 
 
-def test_the_record_by_hand() -> None:
-    """Two workers stood 6 s altogether, each 3 s on average."""
+def test_traffic_json_matches_hand_computed_values() -> None:
+    """Two workers ran for 6 s in total, or 3 s on average."""
     record = combine_traffic([FIRST, SECOND], [Counter({2: 1, 0: 3, 10: 1})]).as_json(2)
     assert record == {
         "examples": {"computed": 80, "pushed": 70, "applied": 70, "lost": 0},
@@ -73,8 +73,8 @@ def test_the_record_by_hand() -> None:
     assert list(record["staleness"]) == ["0", "2", "10"]
 
 
-def test_the_dead_do_not_count_for_rates() -> None:
-    """Of four workers two came to the end, in 3 s each."""
+def test_failed_workers_are_excluded_from_throughput() -> None:
+    """Two of four workers finished, in 3 s each on average."""
     traffic = Traffic(100, 85, 85, 15, [1, 3], Counter(), sum_worker_totals([FIRST, SECOND]))
     record = traffic.as_json(4)
     assert record["dead_workers"] == [1, 3]
@@ -83,21 +83,21 @@ def test_the_dead_do_not_count_for_rates() -> None:
     assert record["bytes_per_second"] == 400.0
 
 
-def test_where_nobody_is_left_there_are_no_rates() -> None:
+def test_throughput_is_none_when_all_workers_failed() -> None:
     record = Traffic(computed=15, lost=15, dead=[0, 1]).as_json(2)
     for name in ("fetches_per_second", "pushes_per_second", "bytes_per_second", "waiting", "mean_staleness"):
         assert record[name] is None, name
     assert record["staleness"] == {}
 
 
-def test_the_mean_of_a_histogram() -> None:
+def test_histogram_mean_is_rounded_and_none_when_empty() -> None:
     assert histogram_mean(Counter()) is None
     assert histogram_mean(Counter({0: 5})) == 0
     assert histogram_mean(Counter({0: 1, 1: 2})) == 0.666667
 
 
 @given(st.lists(st.integers(0, 50), min_size=1))
-def test_the_mean_is_that_of_all_pushes(ages: list[int]) -> None:
-    found = histogram_mean(Counter(ages))
-    assert found is not None
-    assert abs(found - sum(ages) / len(ages)) <= 5e-7
+def test_histogram_mean_equals_mean_of_values(values: list[int]) -> None:
+    mean = histogram_mean(Counter(values))
+    assert mean is not None
+    assert abs(mean - sum(values) / len(values)) <= 5e-7

@@ -1,4 +1,4 @@
-"""Who holds which shard, by hand; and what a copy and a snapshot know."""
+"""Tests of shard replication: server assignment, backup acknowledgments, shard copies and snapshots."""
 
 import pytest
 import torch
@@ -27,7 +27,7 @@ from anabranch.strategies.parameter_server.update import Add, Descend
 @pytest.mark.parametrize(
     ("slot", "expected"), [(0, (1, 2, 3, 0)), (1, (1, 3, 0, 2)), (2, (1, 0, 2, 3)), (3, (1, 2, 3, 0))]
 )
-def test_the_order_begins_with_the_owner_and_turns_with_its_shards(slot: int, expected: tuple[int, ...]) -> None:
+def test_server_priority_starts_with_owner_and_rotates_backups_by_shard(slot: int, expected: tuple[int, ...]) -> None:
     assert get_server_priority(Piece(0, 5, 1, 0, slot), 4) == expected
 
 
@@ -43,33 +43,33 @@ def test_the_order_begins_with_the_owner_and_turns_with_its_shards(slot: int, ex
         (2, [0, 1, 2], (3,)),
     ],
 )
-def test_the_first_living_servers_hold_a_shard(copies: int, dead: list[int], expected: tuple[int, ...]) -> None:
+def test_shard_is_held_by_first_surviving_servers(copies: int, dead: list[int], expected: tuple[int, ...]) -> None:
     assert select_holders(Piece(0, 5, 1, 0, 0), 4, copies, dead) == expected
 
 
-def test_a_death_is_learnt_once_and_may_be_inferred() -> None:
-    known = Holders(contiguous(9, 3), 2)
-    assert [known.get_holders(shard) for shard in range(3)] == [(0, 1), (1, 2), (2, 0)]
-    assert known.get_predecessors(0, 2) == {0, 1}  # who is asked as the third must be the first that lives
-    assert known.remove_failed([1, 7])  # of whom one is a worker
-    assert not known.remove_failed([1])
-    assert [known.get_holders(shard) for shard in range(3)] == [(0, 2), (2, 0), (2, 0)]
-    assert known.get_primary_shards(2) == [1, 2]
-    with pytest.raises(AllCopiesLost, match="servers 0, 1, 2 are lost"):
-        known.remove_failed([0, 2])
+def test_holders_are_updated_once_per_server_failure() -> None:
+    holders = Holders(contiguous(9, 3), 2)
+    assert [holders.get_holders(shard) for shard in range(3)] == [(0, 1), (1, 2), (2, 0)]
+    assert holders.get_predecessors(0, 2) == {0, 1}  # a request to the third server implies that these two have failed
+    assert holders.remove_failed([1, 7])  # rank 7 is a worker
+    assert not holders.remove_failed([1])
+    assert [holders.get_holders(shard) for shard in range(3)] == [(0, 2), (2, 0), (2, 0)]
+    assert holders.get_primary_shards(2) == [1, 2]
+    with pytest.raises(AllCopiesLost, match="servers 0, 1, 2 failed"):
+        holders.remove_failed([0, 2])
 
 
-def test_all_inherit_from_a_dead_server() -> None:
-    """Of four servers with three shards each the second one's go to one other each."""
+def test_shards_of_failed_server_are_spread_over_all_survivors() -> None:
+    """Four servers have three shards each. Each shard of the second server moves to a different survivor."""
     shards = hashed(12, 4, 1)
-    known = Holders(shards, 2)
-    theirs = known.get_primary_shards(1)
-    known.remove_failed([1])
-    assert len(theirs) == 3
-    assert sorted(known.primary(shard) for shard in theirs) == [0, 2, 3]
+    holders = Holders(shards, 2)
+    orphaned = holders.get_primary_shards(1)
+    holders.remove_failed([1])
+    assert len(orphaned) == 3
+    assert sorted(holders.primary(shard) for shard in orphaned) == [0, 2, 3]
 
 
-def test_an_answer_waits_for_the_slowest_holder() -> None:
+def test_reply_is_deferred_until_all_backups_acknowledge() -> None:
     backups = Backups([1, 2])
     backups.defer_reply(1, 7, 70)
     backups.defer_reply(2, 8, 80)
@@ -84,7 +84,7 @@ def test_an_answer_waits_for_the_slowest_holder() -> None:
 
 
 @pytest.mark.parametrize("rule", [Rule("sgd", momentum=0.9, schedule="linear", epochs=4), Rule("adam"), Rule()])
-def test_a_copy_of_a_copy_goes_on_to_the_same_bits(rule: Rule) -> None:
+def test_restored_shard_copy_continues_bitwise_identically(rule: Rule) -> None:
     piece, weights = Piece(2, 5, 0, 0, 0), torch.arange(8.0)
     first, second = (ShardCopy(piece, weights, Descend(rule)) for _ in range(2))
     for number in range(1, 4):
@@ -99,8 +99,8 @@ def test_a_copy_of_a_copy_goes_on_to_the_same_bits(rule: Rule) -> None:
     assert (first.version, first.staleness) == (second.version, second.staleness) == (4, {0: 3, 2: 1})
 
 
-def test_a_snapshot_may_be_cut_otherwise_than_it_was_made() -> None:
-    """Of three shards, whose rule has made other numbers of steps, into two."""
+def test_snapshot_can_be_restored_with_different_sharding() -> None:
+    """Three shards with different optimizer step counts are restored as two."""
     before, after, snapshot = contiguous(6, 3), contiguous(6, 2), Snapshot(6)
     for number, piece in enumerate(before.pieces):
         state = {
@@ -108,14 +108,14 @@ def test_a_snapshot_may_be_cut_otherwise_than_it_was_made() -> None:
             "step": torch.tensor(10.0 + number),
         }
         snapshot.put(before, number, state)
-    found = [Snapshot(6, snapshot.tensors).state(piece) for piece in after.pieces]
-    assert [state["mean"].tolist() for state in found] == [[0, 1, 2], [3, 4, 5]]
-    assert [float(state["step"]) for state in found] == [10, 11]
+    result = [Snapshot(6, snapshot.tensors).state(piece) for piece in after.pieces]
+    assert [state["mean"].tolist() for state in result] == [[0, 1, 2], [3, 4, 5]]
+    assert [float(state["step"]) for state in result] == [10, 11]
     assert Snapshot(6).state(after.pieces[0]) == {}
 
 
-def test_a_push_that_was_passed_on_in_part_is_not_applied() -> None:
-    """Its primary dies before it tells the count: the worker pushes again, and then both are right."""
+def test_partially_replicated_push_is_not_applied() -> None:
+    """The primary fails before it sends the count. The worker will repeat the push, so it must not be applied yet."""
     shards, cpu = contiguous(4, 2), torch.device("cpu")
 
     def program(comm: SimulatedCommunicator) -> tuple[bool, Tensor]:
@@ -123,15 +123,15 @@ def test_a_push_that_was_passed_on_in_part_is_not_applied() -> None:
             comm.send(ReplicatedHeader(ServerKind.ENTRY, 0, number=1, worker=2, sequence=1).to_tensor(), 1, Tag.REQUEST)
             comm.send(torch.ones(2), 1, Tag.PAYLOAD)
             raise RankDied
-        how = Holders(shards, 2), shards, torch.zeros(4), Add(), None
-        copies = Replication(comm, Outbox(comm), *how, lambda _: None, lambda: Payload.pack({}, {}, cpu))
+        arguments = Holders(shards, 2), shards, torch.zeros(4), Add(), None
+        copies = Replication(comm, Outbox(comm), *arguments, lambda _: None, lambda: Payload.pack({}, {}, cpu))
         header = ReplicatedHeader.new_buffer()
         comm.recv(header, 0, Tag.REQUEST)
         with pytest.raises(PeerLost):
             copies.apply_from_primary(0, ReplicatedHeader.from_tensor(header))
         return copies[0].has_applied(2, 1), copies[0].weights
 
-    found = SimulatedWorld(2).run(program)[1]
-    assert found is not None
-    assert not found[0]
-    assert found[1].tolist() == [0, 0]
+    result = SimulatedWorld(2).run(program)[1]
+    assert result is not None
+    assert not result[0]
+    assert result[1].tolist() == [0, 0]

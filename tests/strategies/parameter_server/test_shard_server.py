@@ -1,4 +1,4 @@
-"""Servers and workers: the protocol by hand, and what deaths leave of it."""
+"""Tests of the protocol between server ranks and workers, including rank failures."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -25,12 +25,12 @@ from anabranch.testing.tasks import Quadratic, TrafficJournal, make_shard, train
 from anabranch.types import Batch, Step
 
 P = 6
-LABOUR = WorkerTotals(computed=5, pushed=5)
+TOTALS = WorkerTotals(computed=5, pushed=5)
 RANKS = Hosting("ranks", 1)
 
 
-class Ledger(TaskTracker):
-    """What the first server hears of one task."""
+class RecordingTracker(TaskTracker):
+    """Tracker that records the pushes, stop requests and failures that the first server sees in one task."""
 
     def __init__(self) -> None:
         self.used, self.loss, self.stop = 0, 0.0, 0
@@ -53,8 +53,8 @@ class Ledger(TaskTracker):
         return sum(worker.taken - worker.applied for worker in self.dead)
 
 
-class Served:
-    """What the servers have at the end, in a world of `servers` and `workers` that do as their programs say."""
+class ServerRun:
+    """Simulated run of `servers` servers and one worker per program, which keeps the final state of the servers."""
 
     def __init__(
         self,
@@ -65,18 +65,18 @@ class Served:
         shards: Partition | None = None,
         costs: Costs | None = None,
     ) -> None:
-        self.ledger, self.shards = Ledger(), shards or hashed(P, servers, 2)  # of 3 servers each has one
+        self.ledger, self.shards = RecordingTracker(), shards or hashed(P, servers, 2)  # with 3 servers, one shard each
         self.stores: list[ShardStore] = []
         self.yielded: list[tuple[int, float]] = []
-        self.labours: list[WorkerTotals] = []
+        self.totals: list[WorkerTotals] = []
         self._programs, self._update, self._seconds = programs, update or Add(), seconds
         self.results = SimulatedWorld(servers + len(programs), costs).run(self._program)[servers:]
 
     def _program(self, comm: SimulatedCommunicator) -> object:
         if comm.rank >= self.shards.owners:
             return self._programs[comm.rank - self.shards.owners](comm, Client(comm, self.shards))
-        mine = self.shards.owned_by(comm.rank)
-        store = ShardStore(mine, torch.zeros(P), self._update, lambda update, part: update.rule.build(part))
+        owned = self.shards.owned_by(comm.rank)
+        store = ShardStore(owned, torch.zeros(P), self._update, lambda update, part: update.rule.build(part))
         self.stores.append(store)
         workers = {rank: Worker(rank - self.shards.owners) for rank in range(self.shards.owners, comm.size)}
         tracker = self.ledger if comm.rank == 0 else TaskTracker()
@@ -94,7 +94,7 @@ class Served:
             self.yielded.append(done)
         if comm.rank == 0:
             server.notify_servers(Kind.CLOSE, 0)
-            self.labours = list(server.worker_totals.values())
+            self.totals = list(server.worker_totals.values())
         server.send_final_results(FinalHeader(FINISHED, 2), [0.5, 0.25])
         return None
 
@@ -110,22 +110,22 @@ def push(client: Client, x: float, versions: list[int], examples: int = 5, loss:
     client.start_push(torch.full((P,), x), versions, PushInfo(examples, loss)).wait()
 
 
-def farewell(client: Client) -> tuple[FinalHeader, list[float], Tensor]:
+def finish(client: Client) -> tuple[FinalHeader, list[float], Tensor]:
     out = torch.full((P,), 99.0)
-    return *client.finish_task(LABOUR, out), out
+    return *client.finish_task(TOTALS, out), out
 
 
-def works(comm: SimulatedCommunicator, client: Client) -> tuple[FinalHeader, list[float], Tensor]:
-    """The life of a worker of one push."""
+def push_once(comm: SimulatedCommunicator, client: Client) -> tuple[FinalHeader, list[float], Tensor]:
+    """Fetch, push once and finish."""
     comm.elapse(3)
     _, versions = fetch(client, 5)
     push(client, 1.0, versions)
-    return farewell(client)
+    return finish(client)
 
 
 @pytest.mark.parametrize("servers", [1, 2, 3, 5])
-def test_versions_and_staleness_by_hand(servers: int) -> None:
-    """Three shards, so each push counts thrice.
+def test_versions_and_staleness_match_hand_computed_timeline(servers: int) -> None:
+    """There are three shards, so each push counts three times.
 
     worker 0   fetch (0) at 0 s   push 1 at 1 s, stale by 0                      fetch (2), push 4 at 4 s, stale by 0
     worker 1   fetch (0) at 0 s                   push 2 at 2 s, stale by 1
@@ -138,15 +138,15 @@ def test_versions_and_staleness_by_hand(servers: int) -> None:
         comm.elapse(3)
         seen.append(fetch(client))
         push(client, 4.0, seen[1][1])
-        return [(w.tolist(), versions) for w, versions in seen], farewell(client)
+        return [(w.tolist(), versions) for w, versions in seen], finish(client)
 
     def second(comm: SimulatedCommunicator, client: Client) -> object:
         _, versions = fetch(client)
         comm.elapse(2)
         push(client, 2.0, versions)
-        return versions, farewell(client)
+        return versions, finish(client)
 
-    run = Served(first, second, servers=servers)
+    run = ServerRun(first, second, servers=servers)
     results: list[Any] = run.results
     (seen, ended), (versions, other) = results
     assert seen == [([0] * P, [0] * 3), ([3] * P, [2] * 3)]
@@ -155,28 +155,28 @@ def test_versions_and_staleness_by_hand(servers: int) -> None:
         assert (final, errors, w.tolist()) == (FinalHeader(FINISHED, 2), [0.5, 0.25], [7] * P)
     assert sum((store.staleness for store in run.stores), Counter()) == Counter({0: 6, 1: 3})
     assert (run.yielded, run.ledger.used, run.ledger.loss) == ([(5, 1.5)] * 3, 15, 4.5)
-    assert run.labours == [LABOUR] * 2
+    assert run.totals == [TOTALS] * 2
     assert run.ledger.dead == []
 
 
 @pytest.mark.parametrize(
-    ("update", "left"),
+    ("update", "expected"),
     [(Add(), 3.0), (Put(), 2.0), (Descend(Rule("sgd", 0.5, momentum=0.5)), -0.5 * (1 + (0.5 + 2)))],
     ids=["add", "put", "momentum"],
 )
-def test_what_a_push_does(update: Update, left: float) -> None:
+def test_server_applies_add_put_and_momentum_updates(update: Update, expected: float) -> None:
     def program(comm: SimulatedCommunicator, client: Client) -> Tensor:
         for x in (1.0, 2.0):
             push(client, x, fetch(client)[1])
-        return farewell(client)[2]
+        return finish(client)[2]
 
-    (w,) = Served(program, servers=3, update=update).results
+    (w,) = ServerRun(program, servers=3, update=update).results
     assert isinstance(w, Tensor)
-    assert w.tolist() == [left] * P
+    assert w.tolist() == [expected] * P
 
 
-def test_a_worker_hears_of_all_examples_its_own_last_push_included() -> None:
-    """The first knows of its own at once, and of the other's with the next fetch."""
+def test_worker_status_counts_all_examples_including_its_last_push() -> None:
+    """The first worker counts its own examples immediately, and the other worker's after the next fetch."""
 
     def first(comm: SimulatedCommunicator, client: Client) -> list[TaskStatus]:
         status = []
@@ -187,11 +187,11 @@ def test_a_worker_hears_of_all_examples_its_own_last_push_included() -> None:
         fetch(client)
         status.append(client.status)
         comm.elapse(2)
-        under_way = client.start_fetch(torch.zeros(P), 0)
+        pending = client.start_fetch(torch.zeros(P), 0)
         push(client, 1.0, versions, examples=7)
-        under_way.wait()  # it was answered before the push came
+        pending.wait()  # it was answered before the push came
         status.append(client.status)
-        farewell(client)
+        finish(client)
         return status
 
     def second(comm: SimulatedCommunicator, client: Client) -> None:
@@ -200,14 +200,14 @@ def test_a_worker_hears_of_all_examples_its_own_last_push_included() -> None:
         comm.elapse(2)
         client.request_stop(130)
         fetch(client)
-        farewell(client)
+        finish(client)
 
-    status, _ = Served(first, second).results
+    status, _ = ServerRun(first, second).results
     assert status == [TaskStatus(5), TaskStatus(8), TaskStatus(15, 130)]
 
 
-def test_who_pushes_and_does_not_fetch_hears_and_is_heard() -> None:
-    """With the second push, which no fetch has preceded; the first follows a fetch, which brings the news."""
+def test_worker_that_only_pushes_still_exchanges_status_and_stop_request() -> None:
+    """A push exchanges the status only if no fetch preceded it, so this starts with the second push."""
 
     def seldom(comm: SimulatedCommunicator, client: Client) -> list[TaskStatus]:
         status = []
@@ -219,22 +219,22 @@ def test_who_pushes_and_does_not_fetch_hears_and_is_heard() -> None:
         client.request_stop(130)
         push(client, 1.0, versions)
         status.append(client.status)
-        farewell(client)
+        finish(client)
         return status
 
     def often(comm: SimulatedCommunicator, client: Client) -> TaskStatus:
         push(client, 1.0, fetch(client)[1], examples=3)
         comm.elapse(4)
         fetch(client)
-        farewell(client)
+        finish(client)
         return client.status
 
-    status, other = Served(seldom, often).results
+    status, other = ServerRun(seldom, often).results
     assert status == [TaskStatus(5), TaskStatus(13), TaskStatus(18, 130)]
     assert other == TaskStatus(18, 130)
 
 
-def test_an_old_answer_does_not_undo_a_newer_one() -> None:
+def test_older_server_reply_does_not_overwrite_newer_status() -> None:
     def program(comm: SimulatedCommunicator, client: Client) -> list[TaskStatus]:
         pushing = client.start_push(torch.ones(P), [0] * 3, PushInfo(5, 1.0))
         client.request_stop(130)
@@ -242,22 +242,22 @@ def test_an_old_answer_does_not_undo_a_newer_one() -> None:
         status = [client.status]
         pushing.wait()
         status.append(client.status)
-        farewell(client)
+        finish(client)
         return status
 
-    (status,) = Served(program).results
+    (status,) = ServerRun(program).results
     assert status == [TaskStatus(5, 130)] * 2
 
 
 class Sized(ZeroCosts):
-    """A message takes a second a byte."""
+    """Cost model in which a message takes one second per byte."""
 
     def transfer(self, operation: str, size: int, source: int, to: int, now: float) -> Transfer:
         return Transfer(now, now + size)
 
 
 class Late(ZeroCosts):
-    """The first message that rank 1 sends from 1 s on comes 10 s later than the others."""
+    """Cost model that delays by 10 s the first message that rank 1 sends at or after 1 s."""
 
     def __init__(self) -> None:
         self._used = False
@@ -268,47 +268,47 @@ class Late(ZeroCosts):
         return Transfer(now, now + 10 * late)
 
 
-def pushes_a_ramp(comm: SimulatedCommunicator, client: Client) -> tuple[Tensor, Tensor]:
-    """1, 2, 3, ...; and what a fetch and the farewell bring of it."""
+def push_ramp(comm: SimulatedCommunicator, client: Client) -> tuple[Tensor, Tensor]:
+    """Push 1, 2, 3, ..., and return the weights from a fetch and from the end of the task."""
     comm.elapse(1)
     client.start_push(torch.arange(1.0, P + 1), [0, 0, 0], PushInfo(5, 1.5)).wait()
-    return fetch(client)[0], farewell(client)[2]
+    return fetch(client)[0], finish(client)[2]
 
 
 @pytest.mark.parametrize("costs", [ZeroCosts, Sized, Late])
-def test_shards_of_one_server_do_not_overtake_each_other(costs: Callable[[], Costs]) -> None:
-    """Nor does the last one, which is shorter: MPI keeps the messages between two ranks in order."""
+def test_shard_messages_to_one_server_arrive_in_order(costs: Callable[[], Costs]) -> None:
+    """This includes the shorter last shard, because MPI keeps the messages between two ranks in order."""
     shards = Partition((Piece(0, 3, 0, 0, 0), Piece(3, 5, 0, 3, 1), Piece(5, P, 0, 5, 2)), 1)
-    for cut in (shards, hashed(P, 1, 2)):
-        results: list[Any] = Served(pushes_a_ramp, shards=cut, costs=costs()).results
+    for layout in (shards, hashed(P, 1, 2)):
+        results: list[Any] = ServerRun(push_ramp, shards=layout, costs=costs()).results
         ((fetched, final),) = results
         assert fetched.tolist() == final.tolist() == [1, 2, 3, 4, 5, 6]
 
 
-def test_a_push_does_not_overtake_the_question_before_it() -> None:
-    """Or its examples would count twice: as used, and as not yet heard of."""
+def test_push_does_not_overtake_earlier_fetch_request() -> None:
+    """Otherwise its examples would count twice: as applied, and as not yet acknowledged."""
 
     def program(comm: SimulatedCommunicator, client: Client) -> TaskStatus:
         comm.elapse(1)
-        under_way = client.start_fetch(torch.zeros(P), 0)
+        pending = client.start_fetch(torch.zeros(P), 0)
         push(client, 1.0, [0], examples=7)
-        under_way.wait()
-        farewell(client)
+        pending.wait()
+        finish(client)
         return client.status
 
-    assert Served(program, shards=hashed(P, 1, P), costs=Late()).results == [TaskStatus(7)]
+    assert ServerRun(program, shards=hashed(P, 1, P), costs=Late()).results == [TaskStatus(7)]
 
 
-def begins_a_push(comm: SimulatedCommunicator, client: Client) -> None:
-    """Dies with the header sent, and the weights not."""
+def fail_after_push_header(comm: SimulatedCommunicator, client: Client) -> None:
+    """Fail after sending a push's header, but not its payload."""
     fetch(client, 5)
     comm.elapse(1)
     client.send_header(0, RequestHeader(Kind.PUSH, 0, 0, 5, 1.5, taken=5)).wait()
     raise RankDied
 
 
-def pushes_a_part(comm: SimulatedCommunicator, client: Client) -> None:
-    """Dies with the first shard pushed, and the second's header sent. Its examples have counted with the first."""
+def fail_after_first_shard(comm: SimulatedCommunicator, client: Client) -> None:
+    """Fail after pushing the first shard and the second shard's header. The examples count with the first shard."""
     fetch(client, 5)
     client.send_header(0, RequestHeader(Kind.PUSH, 0, 0, 5, 1.5, taken=5)).wait()
     comm.send(torch.ones(2), 0, Tag.PAYLOAD)
@@ -316,8 +316,8 @@ def pushes_a_part(comm: SimulatedCommunicator, client: Client) -> None:
     raise RankDied
 
 
-def leaves_an_answer(comm: SimulatedCommunicator, client: Client) -> None:
-    """Pushes, asks again, and dies before it takes the answer."""
+def fail_before_reply(comm: SimulatedCommunicator, client: Client) -> None:
+    """Push, request a fetch, and fail before receiving the reply."""
     _, versions = fetch(client, 5)
     push(client, 1.0, versions)
     comm.elapse(1)
@@ -325,83 +325,85 @@ def leaves_an_answer(comm: SimulatedCommunicator, client: Client) -> None:
     raise RankDied
 
 
-def asks_and_is_gone(comm: SimulatedCommunicator, client: Client) -> None:
-    """Is dead when its question comes to the server, if ever."""
+def fail_after_fetch_request(comm: SimulatedCommunicator, client: Client) -> None:
+    """Request a fetch, and fail before the request reaches the server."""
     fetch(client, 5)
     client.start_fetch(torch.zeros(P), 12)
     raise RankDied
 
 
-def says_nothing(comm: SimulatedCommunicator, client: Client) -> None:
-    """Dies before anybody has heard of it."""
+def fail_immediately(comm: SimulatedCommunicator, client: Client) -> None:
+    """Fail before sending any message."""
     raise RankDied
 
 
-def goes_without_farewell(comm: SimulatedCommunicator, client: Client) -> None:
-    """Has pushed all that it had."""
+def fail_before_finish(comm: SimulatedCommunicator, client: Client) -> None:
+    """Push all examples, and fail without finishing the task."""
     push(client, 1.0, fetch(client, 5)[1])
     raise RankDied
 
 
-def is_lost_in_its_farewell(comm: SimulatedCommunicator, client: Client) -> None:
-    """Says it, and dies before it tells what it did."""
+def fail_during_finish(comm: SimulatedCommunicator, client: Client) -> None:
+    """Send the FINISH header, and fail before sending the worker's totals."""
     push(client, 1.0, fetch(client, 5)[1])
     client.send_header(0, RequestHeader(Kind.FINISH, taken=5)).wait()
     raise RankDied
 
 
-DEATHS: list[tuple[Any, list[float], int]] = [  # who dies, what it leaves at the server, which examples are lost
-    (begins_a_push, [0.0] * P, 5),
-    (pushes_a_part, [1.0] * 2 + [0.0] * 4, 0),
-    (leaves_an_answer, [1.0] * P, 7),
-    (asks_and_is_gone, [0.0] * P, 12),
-    (says_nothing, [0.0] * P, 0),
-    (goes_without_farewell, [1.0] * P, 0),
-    (is_lost_in_its_farewell, [1.0] * P, 0),
+FAILURES: list[tuple[Any, list[float], int]] = [  # failing worker, its effect on the weights, lost examples
+    (fail_after_push_header, [0.0] * P, 5),
+    (fail_after_first_shard, [1.0] * 2 + [0.0] * 4, 0),
+    (fail_before_reply, [1.0] * P, 7),
+    (fail_after_fetch_request, [0.0] * P, 12),
+    (fail_immediately, [0.0] * P, 0),
+    (fail_before_finish, [1.0] * P, 0),
+    (fail_during_finish, [1.0] * P, 0),
 ]
 
 
 @pytest.mark.parametrize("servers", [1, 3])
-@pytest.mark.parametrize(("dying", "left", "lost"), DEATHS, ids=lambda value: getattr(value, "__name__", ""))
-def test_a_death_disturbs_nobody(dying: Any, left: list[float], lost: int, servers: int) -> None:
-    run = Served(works, dying, works, servers=servers)
+@pytest.mark.parametrize(("dying", "expected", "lost"), FAILURES, ids=lambda value: getattr(value, "__name__", ""))
+def test_worker_failure_at_any_protocol_step_does_not_affect_other_workers(
+    dying: Any, expected: list[float], lost: int, servers: int
+) -> None:
+    run = ServerRun(push_once, dying, push_once, servers=servers)
     assert [worker.number for worker in run.ledger.dead] == [1]
     assert run.ledger.lost == lost
-    assert run.labours == [LABOUR] * 2
+    assert run.totals == [TOTALS] * 2
     for result in (run.results[0], run.results[2]):
         assert isinstance(result, tuple)
         assert result[0] == FinalHeader(FINISHED, 2)
-        assert result[2].tolist() == [2 + value for value in left]
+        assert result[2].tolist() == [2 + value for value in expected]
 
 
-def test_one_that_has_said_farewell_and_dies_is_not_missed() -> None:
-    """Its work is done and counted; the server must not wait to hand it the weights."""
+def test_worker_that_fails_after_finishing_is_not_counted_as_failed() -> None:
+    """Its work is complete and counted. The server must not block on sending it the final weights."""
 
     def leaves(comm: SimulatedCommunicator, client: Client) -> None:
         push(client, 1.0, fetch(client, 5)[1])
         client.send_header(0, RequestHeader(Kind.FINISH, taken=5)).wait()
-        comm.send(LABOUR.to_tensor(), 0, Tag.PAYLOAD)
+        comm.send(TOTALS.to_tensor(), 0, Tag.PAYLOAD)
         raise RankDied
 
-    run = Served(leaves, works)
+    run = ServerRun(leaves, push_once)
     assert run.ledger.dead == []
-    assert run.labours == [LABOUR] * 2
+    assert run.totals == [TOTALS] * 2
     assert run.results[1][2].tolist() == [2.0] * P  # type: ignore[index]
 
 
-def test_all_may_die() -> None:
-    run = Served(begins_a_push, asks_and_is_gone, says_nothing, servers=3)
+def test_servers_finish_when_all_workers_fail() -> None:
+    run = ServerRun(fail_after_push_header, fail_after_fetch_request, fail_immediately, servers=3)
     assert sorted(worker.number for worker in run.ledger.dead) == [0, 1, 2]
     assert run.ledger.lost == 17
-    assert run.labours == []
+    assert run.totals == []
 
 
-def test_the_roster_names_the_dead() -> None:
+def test_get_failed_workers_returns_workers_that_have_failed_so_far() -> None:
     def asks(comm: SimulatedCommunicator, client: Client) -> object:
         before = client.get_failed_workers(4)
         comm.elapse(5)
         after = client.get_failed_workers(4)
-        farewell(client)
+        finish(client)
         return before, after
 
     def dies_late(comm: SimulatedCommunicator, client: Client) -> None:
@@ -409,13 +411,13 @@ def test_the_roster_names_the_dead() -> None:
         raise RankDied
 
     def ends_early(comm: SimulatedCommunicator, client: Client) -> None:
-        farewell(client)
+        finish(client)
 
-    assert Served(dies_late, asks, ends_early, dies_late).results[1] == (frozenset(), {0, 3})
+    assert ServerRun(dies_late, asks, ends_early, dies_late).results[1] == (frozenset(), {0, 3})
 
 
-def takes_everything(comm: SimulatedCommunicator) -> None:
-    """What a server does that gives no answers, until nobody has asked for 10 s."""
+def receive_without_replying(comm: SimulatedCommunicator) -> None:
+    """Act as a server that receives requests but never replies, until none arrives for 10 s."""
     header = RequestHeader.new_buffer()
     while True:
         try:
@@ -428,19 +430,19 @@ def takes_everything(comm: SimulatedCommunicator) -> None:
             return
 
 
-@pytest.mark.parametrize("doomed", [0, 1, 2])
+@pytest.mark.parametrize("failing_rank", [0, 1, 2])
 @pytest.mark.parametrize("at", [0.0, 2.0], ids=["before", "meanwhile"])
-@pytest.mark.parametrize("step", ["fetch", "push", "farewell"])
-def test_the_death_of_a_server_is_told_to_the_workers(doomed: int, at: float, step: str) -> None:
-    """Whatever a worker does then, from 1 s on."""
-    told: list[frozenset[int]] = []
+@pytest.mark.parametrize("step", ["fetch", "push", "finish"])
+def test_server_failure_raises_peer_lost_on_workers(failing_rank: int, at: float, step: str) -> None:
+    """The workers start to fetch, push or finish at 1 s."""
+    lost_ranks: list[frozenset[int]] = []
 
     def program(comm: SimulatedCommunicator) -> None:
-        if comm.rank == doomed:
+        if comm.rank == failing_rank:
             comm.elapse(at)
             raise RankDied
         if comm.rank < 3:
-            takes_everything(comm)
+            receive_without_replying(comm)
             return
         client = Client(comm, hashed(P, 3, 2))
         comm.elapse(1)
@@ -450,28 +452,28 @@ def test_the_death_of_a_server_is_told_to_the_workers(doomed: int, at: float, st
             elif step == "push":
                 push(client, 1.0, [0] * 3)
             else:
-                farewell(client)
+                finish(client)
         except PeerLost as lost:
-            told.append(lost.ranks)
+            lost_ranks.append(lost.ranks)
 
     SimulatedWorld(5).run(program)
-    assert told == [{doomed}] * 2
+    assert lost_ranks == [{failing_rank}] * 2
 
 
-@pytest.mark.parametrize("doomed", [0, 1])
-def test_the_death_of_a_server_ends_a_task(doomed: int) -> None:
+@pytest.mark.parametrize("failing_rank", [0, 1])
+def test_server_failure_aborts_training_with_peer_lost(failing_rank: int) -> None:
     with pytest.raises(PeerLost) as caught:
-        downpour([1.0, 1.0], {doomed: 3.5}, Downpour(hosting=Hosting("ranks", 2)))
-    assert caught.value.ranks == {doomed}
+        run_downpour([1.0, 1.0], {failing_rank: 3.5}, Downpour(hosting=Hosting("ranks", 2)))
+    assert caught.value.ranks == {failing_rank}
 
 
-def test_a_chatty_worker_has_no_precedence() -> None:
-    """The update of three shards takes 3 s, and the chatty one has its next push there before the last is done."""
+def test_frequently_pushing_worker_does_not_starve_others() -> None:
+    """Updating three shards takes 3 s, and the busy worker's next push arrives before the last one is applied."""
 
-    def chatty(comm: SimulatedCommunicator, client: Client) -> None:
+    def busy(comm: SimulatedCommunicator, client: Client) -> None:
         for _ in range(100):
             push(client, 1.0, [0] * 3)
-        farewell(client)
+        finish(client)
 
     def quiet(comm: SimulatedCommunicator, client: Client) -> list[tuple[float, list[int]]]:
         seen = []
@@ -479,10 +481,10 @@ def test_a_chatty_worker_has_no_precedence() -> None:
         for _ in range(10):
             _, versions = fetch(client)
             seen.append((comm.clock(), versions))
-        farewell(client)
+        finish(client)
         return seen
 
-    _, seen = Served(chatty, quiet, seconds=1.0).results
+    _, seen = ServerRun(busy, quiet, seconds=1.0).results
     assert isinstance(seen, list)
     waits = [after - before for (before, _), (after, _) in zip([(0.5, None), *seen], seen, strict=False)]
     assert max(waits) <= 6
@@ -491,7 +493,7 @@ def test_a_chatty_worker_has_no_precedence() -> None:
 
 
 class Clocked(Quadratic):
-    """Every gradient takes some seconds."""
+    """Quadratic objective whose gradient takes `seconds` of simulated time."""
 
     def __init__(self, comm: SimulatedCommunicator, seconds: float) -> None:
         super().__init__()
@@ -502,10 +504,10 @@ class Clocked(Quadratic):
         return super().gradient(batch)
 
 
-def downpour(
+def run_downpour(
     seconds: list[float], stops: dict[int, float], strategy: Downpour, epochs: int = 3, costs: Costs | None = None
 ) -> tuple[TrafficJournal, list[Tensor | None]]:
-    """Workers whose steps take these `seconds`; ranks that stop at these times, which is known 10 ms later."""
+    """Train workers whose steps take `seconds`. Ranks fail at the times in `stops`, which is detected 10 ms later."""
     record, servers = TrafficJournal(), strategy.hosting.servers
 
     def program(comm: SimulatedCommunicator) -> Tensor:
@@ -520,8 +522,8 @@ def downpour(
             pass
         return task.objective.weights.clone()
 
-    fates = {rank: ScheduledFailure(at, at + 0.01) for rank, at in stops.items()}
-    return record, [*SimulatedWorld(servers + len(seconds), costs, failures=fates).run(program)]
+    failures = {rank: ScheduledFailure(at, at + 0.01) for rank, at in stops.items()}
+    return record, [*SimulatedWorld(servers + len(seconds), costs, failures=failures).run(program)]
 
 
 @pytest.mark.slow
@@ -535,9 +537,11 @@ def downpour(
         (4.5, 3, 20, 5),
     ],
 )
-def test_what_a_dead_worker_has_begun_is_counted(stops: float, n_push: int, applied: int, lost: int) -> None:
-    """Worker 1 makes a step of five examples a second. What it pushed before is used, the rest is lost."""
-    record, _ = downpour([0.01, 1.0], {2: stops}, Downpour(n_push=n_push, hosting=RANKS), epochs=100)
+def test_unpushed_examples_of_failed_worker_are_counted_as_lost(
+    stops: float, n_push: int, applied: int, lost: int
+) -> None:
+    """Worker 1 takes one step of five examples per second. Its pushed examples are applied, and the rest are lost."""
+    record, _ = run_downpour([0.01, 1.0], {2: stops}, Downpour(n_push=n_push, hosting=RANKS), epochs=100)
     used = record.traffic["examples"]
     assert record.traffic["dead_workers"] == [1]
     assert used["lost"] == lost
@@ -546,30 +550,30 @@ def test_what_a_dead_worker_has_begun_is_counted(stops: float, n_push: int, appl
 
 
 @pytest.mark.parametrize("servers", [1, 2])
-def test_when_all_workers_are_dead_the_run_says_so(servers: int) -> None:
+def test_failure_of_all_workers_raises_peer_lost_suggesting_resume(servers: int) -> None:
     stops = {servers: 1.5, servers + 1: 2.5, servers + 2: 3.5}
-    with pytest.raises(PeerLost, match="no worker of training lives any more: start again with --resume") as caught:
-        downpour([1.0] * 3, stops, Downpour(hosting=Hosting("ranks", servers)), epochs=50)
+    with pytest.raises(PeerLost, match=r"All workers have failed during training.* Restart with --resume") as caught:
+        run_downpour([1.0] * 3, stops, Downpour(hosting=Hosting("ranks", servers)), epochs=50)
     assert caught.value.ranks == set(stops)
 
 
-def test_a_dead_leader_of_a_warm_start_keeps_nobody_waiting() -> None:
-    """It dies 3.5 s into its first epoch alone; the others begin when they hear of it."""
-    record, weights = downpour([1.0] * 3, {1: 3.5}, Downpour(warm_start=1.0, hosting=RANKS))
+def test_other_workers_start_when_warm_start_worker_fails() -> None:
+    """The warm-start worker fails 3.5 s into its epoch. The others start once they learn of the failure."""
+    record, weights = run_downpour([1.0] * 3, {1: 3.5}, Downpour(warm_start=1.0, hosting=RANKS))
     assert record.traffic["dead_workers"] == [0]
     assert record.traffic["examples"]["lost"] == 5
     assert weights[1] is None
     assert sum(w is not None for w in weights) == 3
 
 
-def test_a_worker_that_is_awaited_may_die_before_the_start_is_given() -> None:
-    record, _ = downpour([1.0] * 3, {2: 3.5}, Downpour(warm_start=1.0, hosting=RANKS))
+def test_worker_failing_while_waiting_for_warm_start_loses_no_examples() -> None:
+    record, _ = run_downpour([1.0] * 3, {2: 3.5}, Downpour(warm_start=1.0, hosting=RANKS))
     assert record.traffic["dead_workers"] == [1]
     assert record.traffic["examples"]["lost"] == 0
 
 
-def test_a_death_that_an_answer_meets_first_is_heard_of_all_the_same() -> None:
-    """A dies while the server is busy, with an answer under way to it; what the server does next is answer B."""
+def test_worker_failure_detected_while_sending_reply_is_recorded() -> None:
+    """One worker fails with a reply in flight while the server is busy. The server next replies to the other."""
 
     def dies(comm: SimulatedCommunicator, client: Client) -> None:
         client.start_fetch(torch.zeros(P), 5)
@@ -581,17 +585,17 @@ def test_a_death_that_an_answer_meets_first_is_heard_of_all_the_same() -> None:
         client.start_push(torch.ones(P), [0, 0, 0], PushInfo(5, 1.0))  # the server is busy with it until 3.1
         asked = client.start_fetch(torch.zeros(P), 5)
         asked.wait()
-        farewell(client)
+        finish(client)
         return list(asked.versions)
 
-    done = Served(dies, lives, seconds=1.0)
+    done = ServerRun(dies, lives, seconds=1.0)
     assert done.results == [None, [1, 1, 1]]
     assert [worker.number for worker in done.ledger.dead] == [0]
     assert done.ledger.lost == 5
 
 
-def test_what_the_dead_have_under_way_is_not_applied_once_they_are_buried() -> None:
-    """As above; and A has a push under way, which comes after the question that B asks."""
+def test_in_flight_push_of_worker_marked_as_failed_is_discarded() -> None:
+    """One worker fails while the server is busy. Its push arrives after the other worker's fetch request."""
 
     def dies(comm: SimulatedCommunicator, client: Client) -> None:
         client.start_fetch(torch.zeros(P), 5)
@@ -604,20 +608,22 @@ def test_what_the_dead_have_under_way_is_not_applied_once_they_are_buried() -> N
         comm.elapse(0.1)
         client.start_push(torch.ones(P), [0, 0, 0], PushInfo(5, 1.0))
         client.start_fetch(torch.zeros(P), 5).wait()
-        return [int(w) for w in farewell(client)[2]]
+        return [int(w) for w in finish(client)[2]]
 
-    done = Served(dies, lives, seconds=1.0)
+    done = ServerRun(dies, lives, seconds=1.0)
     assert done.results == [None, [1] * P]
     assert (done.ledger.used, done.ledger.lost) == (5, 5)
 
 
 @pytest.mark.parametrize("n_fetch", [4, 10])
 @pytest.mark.parametrize("overlap", [False, True])
-def test_a_dead_worker_has_begun_what_it_has_pushed(n_fetch: int, overlap: bool) -> None:
-    """It makes a step and a push a second, and tells what it has begun when it fetches: last before its fifth step, or
-    its first. Of its eighth nobody has heard."""
+def test_failed_worker_that_pushed_more_than_it_announced_loses_no_examples(n_fetch: int, overlap: bool) -> None:
+    """The worker takes one step and one push per second, but announces the examples it started only when fetching.
+
+    Its last fetch is before its fifth step, or before its first. The server never learns of its eighth step.
+    """
     strategy = Downpour(n_fetch=n_fetch, overlap=overlap, hosting=RANKS)
-    record, _ = downpour([0.1, 1.0], {2: 7.5}, strategy, epochs=10)
+    record, _ = run_downpour([0.1, 1.0], {2: 7.5}, strategy, epochs=10)
     used = record.traffic["examples"]
     assert record.traffic["dead_workers"] == [1]
     assert used["lost"] == 0
@@ -625,43 +631,43 @@ def test_a_dead_worker_has_begun_what_it_has_pushed(n_fetch: int, overlap: bool)
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-def test_who_never_fetches_again_ends_with_the_others(overlap: bool) -> None:
-    """Three workers of one speed share three epochs of 60 examples; each hears of the last with its own next push."""
+def test_workers_that_never_fetch_again_still_stop_on_time(overlap: bool) -> None:
+    """Three equal workers share three epochs of 60 examples. Each learns of the end with its next push."""
     strategy = Downpour(n_fetch=10**6, overlap=overlap, hosting=RANKS)
-    record, _ = downpour([1.0] * 3, {}, strategy, epochs=3)
+    record, _ = run_downpour([1.0] * 3, {}, strategy, epochs=3)
     batch, workers = 5, 3
     assert 180 <= record.traffic["examples"]["computed"] <= 180 + workers * batch * (1 + overlap)
 
 
 @pytest.mark.parametrize("hosting", [RANKS, Hosting()], ids=str)
-def test_with_overlap_every_gradient_lacks_the_push_before(hosting: Hosting) -> None:
-    """Its parameters were asked for before that push. The first two gradients are of the same parameters."""
-    record, _ = downpour([1.0], {}, Downpour(overlap=True, hosting=hosting))
+def test_one_worker_with_overlap_has_staleness_one(hosting: Hosting) -> None:
+    """A gradient's parameters were requested before the previous push. The first two gradients share parameters."""
+    record, _ = run_downpour([1.0], {}, Downpour(overlap=True, hosting=hosting))
     assert record.traffic["staleness"] == {"0": 1, "1": 35}
 
 
-def test_with_overlap_staleness_is_that_of_the_parameters_that_a_gradient_was_computed_from() -> None:
-    """Four workers push by turns, in every second: between the fetch for a gradient and its push lie seven pushes."""
-    record, _ = downpour([1.0] * 4, {}, Downpour(overlap=True, hosting=RANKS))
+def test_overlap_staleness_counts_pushes_since_parameters_were_fetched() -> None:
+    """Four workers push in turn every second, so seven pushes lie between a gradient's fetch and its push."""
+    record, _ = run_downpour([1.0] * 4, {}, Downpour(overlap=True, hosting=RANKS))
     assert record.traffic["staleness"] == {**{str(age): 1 for age in range(7)}, "7": 35}
 
 
 @pytest.mark.parametrize("dies", [3.37, 8.37, 14.37])
-def test_whose_fetch_is_under_way_hears_who_is_dead_all_the_same(dies: float) -> None:
-    """A message takes longer than half a step, so that the roster is asked for while a fetch is being answered."""
+def test_querying_failed_workers_works_while_fetch_is_in_flight(dies: float) -> None:
+    """A message takes more than half a step, so the query is sent while a fetch is being answered."""
 
     class Slow(ZeroCosts):
         def transfer(self, operation: str, size: int, source: int, to: int, now: float) -> Transfer:
             return Transfer(now, now + 0.7)
 
     strategy = Downpour(overlap=True, hosting=Hosting("ranks", 1, reassign=True))
-    record, results = downpour([1.0] * 3, {2: dies}, strategy, epochs=10, costs=Slow())
+    record, results = run_downpour([1.0] * 3, {2: dies}, strategy, epochs=10, costs=Slow())
     assert record.traffic["dead_workers"] == [1]
     assert [result is None for result in results] == [False, False, True, False]
 
 
-def test_what_is_pushed_after_the_last_epoch_has_its_rate() -> None:
-    """A rate that falls to nothing over three epochs is a third of itself in the last one."""
+def test_learning_rate_stays_at_last_epochs_value_after_schedule_ends() -> None:
+    """A rate that decays linearly over three epochs is a third of its initial value in the last one."""
     task = Task(Quadratic(), make_shard(0, 1), FixedEpochs(3))
     optimizer = task.optimizer(Rule("sgd", 0.3, schedule="linear", epochs=3), torch.zeros(1))
     rates = []
@@ -671,33 +677,33 @@ def test_what_is_pushed_after_the_last_epoch_has_its_rate() -> None:
     assert rates == pytest.approx([0.3, 0.2, 0.1, 0.1, 0.1])
 
 
-class Told(Task):
-    """Notes the epochs to which its learning rates were brought."""
+class RecordingTask(Task):
+    """Task that records the epochs to which its learning rate schedule is advanced."""
 
     def __init__(self, objective: Objective, part: Shard, stopping: FixedEpochs) -> None:
-        self.told: list[int] = []
+        self.advanced_to: list[int] = []
         super().__init__(objective, part, stopping)
 
     def advance(self, epoch: int) -> None:
         super().advance(epoch)
-        self.told.append(epoch)
+        self.advanced_to.append(epoch)
 
 
-def test_servers_know_how_many_epochs_a_push_has_ended() -> None:
-    """Pushes of 24 batches of five end two epochs of 60 examples: the learning rates of all shards fall by two."""
+def test_all_servers_advance_schedule_by_epochs_that_a_push_completes() -> None:
+    """A push of 24 batches of five completes two epochs of 60 examples, so every shard's schedule advances by two."""
     strategy = Downpour(Rule("sgd", 0.1), n_fetch=24, n_push=24, hosting=Hosting("ranks", 2))
 
     def program(comm: SimulatedCommunicator) -> list[int]:
-        task = Told(Quadratic(), make_shard(comm.rank - 2, 1), FixedEpochs(6))
+        task = RecordingTask(Quadratic(), make_shard(comm.rank - 2, 1), FixedEpochs(6))
         for _ in strategy.run(task, comm):
             pass
-        return task.told
+        return task.advanced_to
 
     assert SimulatedWorld(3).run(program)[:2] == [[0, 2, 4, 6]] * 2
 
 
-class Course(NullJournal):
-    """The epochs of steps, and the ends of epochs with the steps so far."""
+class EventJournal(NullJournal):
+    """Journal that records the epoch of each step, and each epoch's end with the step count."""
 
     def __init__(self) -> None:
         self.events: list[object] = []
@@ -710,7 +716,7 @@ class Course(NullJournal):
 
 
 @pytest.mark.parametrize("servers", [1, 2])
-def test_the_push_that_ends_an_epoch_belongs_to_it(servers: int) -> None:
-    course, hosting = Course(), Hosting("ranks", servers)
-    train(Downpour(hosting=hosting), 1, journals=[course, *[NullJournal()] * servers], servers=servers)
-    assert course.events == [*[0] * 12, ("end", 0, 12), *[1] * 12, ("end", 1, 24), *[2] * 12, ("end", 2, 36)]
+def test_push_that_completes_an_epoch_is_counted_in_that_epoch(servers: int) -> None:
+    journal, hosting = EventJournal(), Hosting("ranks", servers)
+    train(Downpour(hosting=hosting), 1, journals=[journal, *[NullJournal()] * servers], servers=servers)
+    assert journal.events == [*[0] * 12, ("end", 0, 12), *[1] * 12, ("end", 1, 24), *[2] * 12, ("end", 2, 36)]

@@ -1,4 +1,4 @@
-"""Memory that is shared without order has the methods of a window."""
+"""Tests of `SharedMemoryWindow`, which gives lock-free shared memory the interface of an MPI window."""
 
 import pytest
 import torch
@@ -10,7 +10,7 @@ def ramp() -> SharedMemoryWindow:
     return SharedMemoryWindow(torch.arange(6.0))
 
 
-def test_get_put_accumulate() -> None:
+def test_get_put_and_accumulate_operate_at_given_offset() -> None:
     window, out = ramp(), torch.zeros(2)
     window.get(0, out, 3)
     assert out.tolist() == [3, 4]
@@ -22,14 +22,14 @@ def test_get_put_accumulate() -> None:
     assert window.local.tolist() == [0, 0, -1, 3, 4, 15]
 
 
-def test_the_default_is_to_start_at_the_first() -> None:
+def test_offset_defaults_to_zero() -> None:
     window, out = ramp(), torch.zeros(6)
     window.accumulate(0, torch.ones(6))
     window.get(0, out)
     assert out.tolist() == [1, 2, 3, 4, 5, 6]
 
 
-def test_what_is_started_is_done() -> None:
+def test_nonblocking_operations_complete_immediately() -> None:
     window, out = ramp(), torch.zeros(6)
     adding = window.start_accumulate(0, torch.ones(2), 4)
     assert adding.done()
@@ -40,20 +40,20 @@ def test_what_is_started_is_done() -> None:
     assert out.tolist() == [0, 1, 2, 3, 5, 6]
 
 
-def test_a_copy_is_a_copy() -> None:
+def test_get_returns_copy_unaffected_by_later_put() -> None:
     window, out = ramp(), torch.zeros(6)
     window.get(0, out)
     window.put(0, torch.zeros(6))
     assert out.tolist() == [0, 1, 2, 3, 4, 5]
 
 
-def test_several_see_one_memory() -> None:
+def test_windows_on_same_tensor_share_memory() -> None:
     memory = torch.zeros(3)
     for window in (SharedMemoryWindow(memory), SharedMemoryWindow(memory)):
         window.accumulate(0, torch.ones(3))
     assert memory.tolist() == [2, 2, 2]
 
 
-def test_it_cannot_count() -> None:
-    with pytest.raises(NotImplementedError, match="open a window for the counters"):
+def test_fetch_add_raises_not_implemented_error() -> None:
+    with pytest.raises(NotImplementedError, match=r"does not support atomic fetch_add. Use an MPI window"):
         ramp().fetch_add(0, 0, 1)

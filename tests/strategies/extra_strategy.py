@@ -1,4 +1,4 @@
-"""Anabranch with one strategy more, as a line of the catalogue adds it, for commands in a process of their own."""
+"""Anabranch with one extra strategy in the catalog, for running commands in a subprocess."""
 
 import shlex
 import sys
@@ -15,14 +15,14 @@ from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
 
-@declared("tethered", "replicas learn alone, tied to their mean", plain=True)
+@declared("tethered", "replicas train locally and are pulled toward their mean", plain=True)
 @dataclass(frozen=True)
 class Tethered:
-    """Replicas that now and then go a part of the way to their mean."""
+    """Strategy that periodically moves each replica part of the way to the mean of all replicas."""
 
-    rule: Rule = option(DEFAULT_RULE, "the update rule of each replica", flag=None)
+    rule: Rule = option(DEFAULT_RULE, "optimizer of each replica", flag=None)
     period: int = option(4, "batches between two pulls", flag="pull_every", least=1, paper="τ")
-    strength: float = option(0.5, "part of the way that a pull goes", flag="pull_strength", above=0, most=1)
+    strength: float = option(0.5, "fraction of the distance per pull", flag="pull_strength", above=0, most=1)
 
     def __post_init__(self) -> None:
         check_ranges(self)

@@ -1,4 +1,4 @@
-"""Strategies at their own pace that do what they must not: each breach is one sentence."""
+"""Tests that `check_strategy` explains each contract violation of an asynchronous strategy."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -22,21 +22,21 @@ pytestmark = pytest.mark.slow
 
 @dataclass(frozen=True)
 class Local:
-    """Fetch, learn from a few batches alone, add the difference; with one thing wrong, perhaps."""
+    """Strategy that fetches, trains locally on a few batches and pushes the difference, with an optional defect."""
 
-    how: str = ""
+    defect: str = ""
     every: int = 4
     rule: Rule = RULE
     hosting: Hosting = WINDOW
 
     def __post_init__(self) -> None:
-        if self.how in {"no windows", "nowhere"} and self.hosting.kind == "window":
+        if self.defect in {"no windows", "nowhere"} and self.hosting.kind == "window":
             raise UsageError("not in windows.")
-        if self.how == "nowhere":
+        if self.defect == "nowhere":
             raise UsageError("not on servers, either.")
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        if self.how == "began anew":
+        if self.defect == "resets weights":
             return asynchronous(task, comm, Plan(self.hosting, Add(), self.rule), self._forgetful)
         return asynchronous(task, comm, Plan(self.hosting, Add(), self.rule), self._work)
 
@@ -49,58 +49,60 @@ class Local:
                 replica.fetch()
                 before.copy_(w)
             loss = task.objective.descend(batch, optimizer)
-            if self.how == "silent":
+            if self.defect == "silent":
                 continue
             yield replica.step(loss, batch)
             since += 1
-            if since == self.every and self.how != "never pushed":
-                outgoing, since = replica.push(self._found(w, before, outgoing)), 0
-        if since and self.how not in {"rest forgotten", "never pushed"}:
-            replica.push(self._found(w, before, outgoing))
+            if since == self.every and self.defect != "never pushed":
+                outgoing, since = replica.push(self._difference(w, before, outgoing)), 0
+        if since and self.defect not in {"rest forgotten", "never pushed"}:
+            replica.push(self._difference(w, before, outgoing))
 
-    def _found(self, w: Tensor, before: Tensor, outgoing: Tensor) -> Tensor:
+    def _difference(self, w: Tensor, before: Tensor, outgoing: Tensor) -> Tensor:
         torch.sub(w, before, out=outgoing)
-        if self.how == "uphill":
+        if self.defect == "uphill":
             outgoing.neg_()
-        if self.how == "chance":
+        if self.defect == "global rng":
             outgoing.add_(torch.rand(()), alpha=1e-6)
         return outgoing
 
     def _forgetful(self, task: Task, replica: Replica) -> Iterator[Step]:
-        """The first push takes away what has been learnt."""
+        """Reset the trained weights to zero with the first push, and then train."""
         replica.fetch()
         replica.push(-replica.weights)
         yield from self._work(task, replica)
 
 
-def test_one_that_does_well() -> None:
+def test_check_strategy_accepts_correct_asynchronous_strategy() -> None:
     check_strategy(Local())
 
 
 @pytest.mark.parametrize(
-    ("how", "breach", "sentence"),
+    ("defect", "error_type", "message"),
     [
-        ("silent", UsageError, r"yield replica.step\(loss, batch\) for each"),
-        ("never pushed", BrokenContract, "push what each batch gives, for pushes tell how far the training is"),
+        ("silent", UsageError, r"Yield replica.step\(loss, batch\) for every batch"),
+        ("never pushed", BrokenContract, "Push the result of every batch, because progress is measured by pushes"),
         ("uphill", AnabranchError, "from the minimum of a quadratic|use a lower learning rate"),
-        ("rest forgotten", BrokenContract, r"of \d+ examples that went through a gradient \d+ were pushed"),
-        ("chance", BrokenContract, "two simulated runs under one seed end with different bits"),
-        ("began anew", BrokenContract, "stopped after . epochs and resumed it goes on from an error of"),
+        ("rest forgotten", BrokenContract, r"Gradients were computed for \d+ examples, but pushed for \d+"),
+        ("global rng", BrokenContract, "Two simulated runs with the same seed gave different results"),
+        ("resets weights", BrokenContract, "resumed after . epochs continued with an error of"),
     ],
 )
-def test_a_breach_is_a_sentence(how: str, breach: type[Exception], sentence: str) -> None:
-    with pytest.raises(breach, match=sentence):
-        check_strategy(Local(how))
+def test_check_strategy_explains_each_asynchronous_contract_violation(
+    defect: str, error_type: type[Exception], message: str
+) -> None:
+    with pytest.raises(error_type, match=message):
+        check_strategy(Local(defect))
 
 
-def test_it_is_tried_wherever_it_can_be() -> None:
-    def places(strategy: Strategy) -> list[str]:
+def test_check_strategy_tries_every_hosting_that_strategy_supports() -> None:
+    def hostings(strategy: Strategy) -> list[str]:
         return [str(each.hosting) for each in make_hosting_variants(strategy)]  # type: ignore[attr-defined]
 
-    assert places(Local()) == ["window", "ranks:1", "ranks:2"]
-    assert places(Local("no windows", hosting=Hosting("ranks", 3))) == ["ranks:1", "ranks:2"]
+    assert hostings(Local()) == ["window", "ranks:1", "ranks:2"]
+    assert hostings(Local("no windows", hosting=Hosting("ranks", 3))) == ["ranks:1", "ranks:2"]
     check_strategy(Local("no windows", hosting=Hosting("ranks", 3)))
-    stays = Local()
-    object.__setattr__(stays, "how", "nowhere")
+    unsupported = Local()
+    object.__setattr__(unsupported, "defect", "nowhere")
     with pytest.raises(UsageError, match="not in windows"):
-        check_strategy(stays)
+        check_strategy(unsupported)
