@@ -45,7 +45,7 @@ class Tethered:
 
 entry = declaration_of(Tethered)
 assert entry is not None
-# That module builds the options from the catalogue, once, when it is imported.
+# The module below builds its options from the catalog once, at import, so the entry must be added first.
 assert "anabranch.training.config.parallel" not in sys.modules
 CATALOGUE[entry.name] = entry
 

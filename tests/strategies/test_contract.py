@@ -150,7 +150,7 @@ def test_check_strategy_explains_each_contract_violation(defect: str, message: s
 
 def test_mismatched_collectives_error_names_both_ranks() -> None:
     with pytest.raises(
-        CommunicationError, match=r"on rank 0 but allreduce .* on rank 1\. All ranks must call the same"
+        CommunicationError, match=r"on rank 0, but allreduce .* on rank 1\. All ranks must call the same"
     ):
         check_strategy(Broken("skipped collective"))
 

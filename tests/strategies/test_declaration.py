@@ -64,9 +64,9 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_help_lists_new_strategy_and_its_options(folder: Path) -> None:
     text = re.sub(r"[\s│]+", " ", (folder / "help.txt").read_text())
     assert "tethered: replicas train locally and are pulled toward their mean." in text
-    assert "--pull-every INT tethered: batches between two pulls. Default: 4." in text
+    assert "--pull-every INT tethered: batches between two pulls. Default: 4. (default: None)" in text
     assert "--pull-strength FLOAT tethered: fraction of the distance per pull. Default: 0.5." in text
-    assert re.search(r"0 under [a-z, -]+ and tethered", text)  # --momentum
+    assert re.search(r"it is 0 for [a-z, -]+ and tethered", text)  # --momentum
 
 
 @pytest.mark.processes
