@@ -1,4 +1,4 @@
-"""What all tests share: one thread, so that results have the same bits everywhere; no verdict by the clock, no page."""
+"""Shared test setup: one thread for bitwise reproducible results, no Hypothesis deadlines and no HTML reports."""
 
 import gc
 import os
@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-# Read when NumPy and SciPy are imported. The threads of their library spin while they wait for each other: a regression
-# of a tenth of a second takes ten where all cores are busy.
+# NumPy and SciPy read this on import. OpenBLAS threads spin while they wait for each other, so a regression that takes
+# 0.1 s can take 10 s when all cores are busy.
 os.environ["OPENBLAS_NUM_THREADS"] = "1"
-# Those of torch, too, for 300,000 turns: two runs beside each other on two cores take ten times as long as one.
+# Torch's threads spin 300,000 times by default, which makes two concurrent runs on two cores ten times slower.
 os.environ["GOMP_SPINCOUNT"] = "1000"
-# Else each process that a test starts compiles our files anew.
+# Without cached bytecode, every subprocess would compile the package again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.path.insert(0, str(Path(__file__).parent / "support"))
 
@@ -27,14 +27,14 @@ if TYPE_CHECKING:
     from running import Ran
     from tiny_paper import Finished
 
-# A page of five megabytes at the end of each of some hundred runs; the tests of the report ask for theirs.
+# Skip the 5 MB HTML report after each of several hundred runs. The report tests enable it themselves.
 os.environ["ANABRANCH_PAGES"] = "none"
-sys.dont_write_bytecode = False  # as above, for this process
+sys.dont_write_bytecode = False  # cache bytecode in this process too
 shortcuts.collect_garbage_rarely()
 shortcuts.skip_fsync()
 shortcuts.cache_parsers()
 torch.set_num_threads(1)
-# A shell that starts the suite in the background has it ignore Ctrl-C, and so all processes that the tests start.
+# A shell makes background jobs ignore Ctrl-C, and the tests' subprocesses would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 settings.register_profile("shared machine", deadline=None)
 settings.load_profile("shared machine")
@@ -46,7 +46,7 @@ TIER_OF_FIXTURE = {"finished": "papers", "warm_python": "processes", "ranks": "p
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Give each test without a tier marker the tier of its folder or fixtures, or else the fast one."""
+    """Give each test without a tier marker the tier of its folder or fixtures. The default tier is `fast`."""
     for item in items:
         if not TIERS & {marker.name for marker in item.iter_markers()}:
             # `ranks` is also a common name for a parameter.
@@ -64,14 +64,14 @@ def _freeze_survivors() -> None:
 
 @pytest.fixture(autouse=True)
 def _one_thread() -> Iterator[None]:
-    """A command that a test calls in this process may leave torch another number of threads."""
+    """Reset torch to one thread, because a command that runs in this process may change the count."""
     yield
     torch.set_num_threads(1)
 
 
 @pytest.fixture(scope="module")
 def warm_python() -> Iterator[None]:
-    """Python programs that tests start here have imported everything."""
+    """Make `sys.executable` an interpreter that has already imported torch, Numba and Anabranch."""
     from warm_python import python
 
     with pytest.MonkeyPatch.context() as patch:
@@ -81,7 +81,7 @@ def warm_python() -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def finished(tmp_path_factory: pytest.TempPathFactory) -> "Finished":
-    """The tiny paper's cells, which no test may change: each is a process that takes seconds to start."""
+    """Completed runs of the tiny paper. They take seconds to start, so tests share them and must not modify them."""
     from tiny_paper import run_quick
 
     return run_quick(tmp_path_factory.mktemp("tiny") / "cells")
@@ -89,7 +89,7 @@ def finished(tmp_path_factory: pytest.TempPathFactory) -> "Finished":
 
 @pytest.fixture(scope="module")
 def ran(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> "Ran":
-    """The page that a module of tests names as its PAGE, run from top to bottom."""
+    """Result of running all code blocks of the docs page that the test module names in `PAGE`."""
     from running import run_page
 
     return run_page(request.module.PAGE, tmp_path_factory.mktemp("page") / "stage")

@@ -8,7 +8,7 @@ import pytest
 import anabranch
 from anabranch._aliases import ALIASES
 
-FORMER_NAMES = {
+LEGACY_NAMES = {
     "cluster": "load_cluster",
     "cluster.compute": "Load",
     "cluster.description": "AugmentationSpeed Cluster Link Measured Network Nodes Speed",
@@ -16,7 +16,7 @@ FORMER_NAMES = {
     "cluster.network.costs": "NetworkCosts",
     "cluster.pace": "Pace",
     "cluster.placement": "Placement",
-    "comm.failures": "Fate RankDied",
+    "comm.failures": "Fate RankDied",  # deprecated names
     "comm.ledger": "Account Ledger Span",
     "comparison.result": "Comparison Standing",
     "data.origin": "Origin",
@@ -45,20 +45,20 @@ FORMER_NAMES = {
 RENAMED = {"_Unsynchronised": "NoSyncHook", "Fate": "ScheduledFailure", "Usual": "DefaultFloat"}  # deprecated: current
 
 
-@pytest.mark.parametrize("module", FORMER_NAMES)
-def test_pickles_find_classes_and_functions_at_their_former_paths(module):
-    for name in FORMER_NAMES[module].split():
+@pytest.mark.parametrize("module", LEGACY_NAMES)
+def test_pickles_find_classes_and_functions_at_their_legacy_paths(module):
+    for name in LEGACY_NAMES[module].split():
         loaded = pickle.loads(f"canabranch.{module}\n{name}\n.".encode())  # a pickle of only that reference
         assert loaded.__name__ == RENAMED.get(name, name)
         assert loaded is getattr(importlib.import_module(loaded.__module__), loaded.__name__)
 
 
 @pytest.mark.parametrize("module", ALIASES)
-def test_former_module_lists_the_names_of_its_successor(module):
+def test_legacy_module_exposes_the_same_names_as_its_replacement(module):
     assert dir(importlib.import_module(f"anabranch.{module}")) == dir(importlib.import_module(ALIASES[module]))
 
 
-def test_star_import_and_attribute_access_work_on_former_modules():
+def test_star_import_and_attribute_access_work_on_legacy_modules():
     names = {}
     exec("from anabranch.cluster import *; from anabranch.fields import *", names)
     assert callable(names["option"])
@@ -66,10 +66,10 @@ def test_star_import_and_attribute_access_work_on_former_modules():
     assert anabranch.strategies.own_pace.Hosting is anabranch.strategies.Hosting
 
 
-def test_classes_of_the_same_name_are_not_confused():
+def test_legacy_submodule_and_package_resolve_pace_to_the_same_class():
     assert importlib.import_module("anabranch.cluster.pace").Pace is anabranch.cluster.Pace
 
 
-def test_unknown_module_below_an_alias_is_not_found():
+def test_unknown_submodule_of_legacy_package_raises_module_not_found():
     with pytest.raises(ModuleNotFoundError):
         importlib.import_module("anabranch.cluster.examples")

@@ -1,4 +1,4 @@
-"""Imports run one way: a part may import only parts of lower levels, or itself."""
+"""Package layering: a package may import only itself and packages of lower levels."""
 
 import ast
 import re
@@ -9,8 +9,10 @@ import pytest
 import anabranch
 
 ROOT = Path(anabranch.__file__).parent
-MAP = re.findall(r"^(\w+)/ +(\S.*)$", (Path(__file__).parents[1] / "CONTRIBUTING.md").read_text(), re.MULTILINE)
-PACKAGES = [package for package, _ in MAP]
+PACKAGE_SUMMARIES = re.findall(
+    r"^(\w+)/ +(\S.*)$", (Path(__file__).parents[1] / "CONTRIBUTING.md").read_text(), re.MULTILINE
+)
+PACKAGES = [package for package, _ in PACKAGE_SUMMARIES]
 # `errors` formats its messages with `utils`, which raises them.
 LEVELS = [
     {"_aliases", "types"},
@@ -22,11 +24,11 @@ LEVELS = [
 LEVEL = {part: number for number, parts in enumerate(LEVELS) for part in parts}
 
 
-def part_of(path: Path) -> str:
+def get_package(path: Path) -> str:
     return path.relative_to(ROOT).parts[0].removesuffix(".py")
 
 
-def imported_parts(path: Path) -> set[str]:
+def find_imported_packages(path: Path) -> set[str]:
     names = set()
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.ImportFrom):
@@ -43,8 +45,8 @@ def imported_parts(path: Path) -> set[str]:
     return {name for name in names if not name.startswith("__")}
 
 
-def test_every_part_has_a_level() -> None:
-    assert {part_of(path) for path in ROOT.rglob("*.py")} == set(LEVEL)
+def test_every_package_is_assigned_a_dependency_level() -> None:
+    assert {get_package(path) for path in ROOT.rglob("*.py")} == set(LEVEL)
 
 
 def test_test_folders_mirror_the_packages() -> None:
@@ -54,38 +56,38 @@ def test_test_folders_mirror_the_packages() -> None:
     assert folders - {"benchmarks", "differential", "docs", "frozen"} == set(PACKAGES)
 
 
-def test_contributing_describes_each_package_as_its_docstring_does() -> None:
-    for package, line in MAP:
+def test_contributing_package_list_matches_package_docstrings() -> None:
+    for package, line in PACKAGE_SUMMARIES:
         documented = ast.get_docstring(ast.parse((ROOT / package / "__init__.py").read_text()))
         assert documented is not None
         assert documented.splitlines()[0] == line
 
 
 @pytest.mark.slow
-def test_imports_run_one_way() -> None:
+def test_no_package_imports_a_higher_level_package() -> None:
     wrong = [
         f"{path.relative_to(ROOT)} imports {name}"
         for path in ROOT.rglob("*.py")
-        if path != ROOT / "__init__.py"  # which names what a program may use, and imports it when it is looked up
-        for name in imported_parts(path)
-        if LEVEL[name] > LEVEL[part_of(path)]
+        if path != ROOT / "__init__.py"  # it imports the public API lazily
+        for name in find_imported_packages(path)
+        if LEVEL[name] > LEVEL[get_package(path)]
     ]
     assert not wrong, wrong
 
 
-def test_strategies_know_no_transport() -> None:
+def test_strategies_do_not_reference_a_specific_backend() -> None:
     for path in (ROOT / "strategies").glob("*.py"):
         text = path.read_text()
         assert not any(word in text for word in ("mpi4py", "torch.distributed", "comm.mpi", "comm.simulated")), path
 
 
-def test_files_that_pages_name_are_there() -> None:
+def test_python_files_mentioned_in_docs_exist() -> None:
     top = ROOT.parents[1]
     pages = [*top.glob("*.md"), *top.glob("benchmarks/*.md"), *top.glob("docs/**/*.md")]
     named = {
         (page, name) for page in pages for name in re.findall(r"`((?:[a-z0-9_]+/)+[a-z0-9_]+\.py)`", page.read_text())
     }
-    places = [top, ROOT, top / "src", top / "benchmarks"]
-    missing = {(page.name, name) for page, name in named if not any((place / name).exists() for place in places)}
+    roots = [top, ROOT, top / "src", top / "benchmarks"]
+    missing = {(page.name, name) for page, name in named if not any((place / name).exists() for place in roots)}
     assert len(named) > 20
     assert not missing, missing

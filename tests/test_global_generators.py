@@ -1,4 +1,4 @@
-"""Private blocks of the global generators, and the per-worker streams built on them."""
+"""Isolated scopes of the global RNGs, and the per-worker random streams built on them."""
 
 import random
 from contextlib import ExitStack
@@ -43,7 +43,7 @@ def test_module_noise_differs_between_steps_and_workers() -> None:
     assert len(set(values)) == len(values)
 
 
-def test_module_noise_continues_from_its_saved_streams() -> None:
+def test_module_noise_resumes_from_saved_rng_states() -> None:
     noise, resumed = ModuleNoise(CPU, 1), ModuleNoise(CPU, 2)
     draw_from(noise)
     for saved, stream in zip(noise.streams(), resumed.streams(), strict=True):
@@ -51,7 +51,7 @@ def test_module_noise_continues_from_its_saved_streams() -> None:
     assert draw_from(resumed) == draw_from(noise)
 
 
-def test_first_stream_is_the_plain_torch_generator_of_older_checkpoints() -> None:
+def test_first_rng_stream_matches_the_torch_generator_of_older_checkpoints() -> None:
     noise, plain = ModuleNoise(CPU, 5), torch.Generator().manual_seed(5)
     assert [draw_from(noise)[0] for _ in range(3)] == [float(torch.rand((), generator=plain)) for _ in range(3)]
     assert torch.equal(noise.streams()[0].get_state(), plain.get_state())

@@ -1,4 +1,4 @@
-"""`import anabranch` is light, and what it names is there."""
+"""`import anabranch` is cheap, and its public names load lazily."""
 
 import ast
 import subprocess
@@ -11,18 +11,18 @@ import anabranch
 
 
 @pytest.mark.processes
-def test_it_imports_nothing_heavy() -> None:
+def test_importing_anabranch_does_not_import_torch_numpy_or_mpi4py() -> None:
     code = "import sys, anabranch; sys.exit(any(name in sys.modules for name in ('torch', 'numpy', 'mpi4py')))"
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
 @pytest.mark.parametrize("name", sorted(anabranch._PUBLIC))
-def test_every_name_is_found(name: str) -> None:
+def test_every_public_name_resolves_and_is_listed_by_dir(name: str) -> None:
     assert getattr(anabranch, name).__name__ == name
     assert name in dir(anabranch)
 
 
-def test_type_checkers_see_the_same_names() -> None:
+def test_type_checking_imports_match_the_lazy_public_names() -> None:
     tree = ast.parse(Path(anabranch.__file__).read_text(encoding="utf-8"))
     (block,) = [node for node in tree.body if isinstance(node, ast.If)]
     named = {
@@ -31,6 +31,6 @@ def test_type_checkers_see_the_same_names() -> None:
     assert named == anabranch._PUBLIC
 
 
-def test_another_name_is_none() -> None:
+def test_unknown_attribute_raises_attribute_error() -> None:
     with pytest.raises(AttributeError, match="module 'anabranch' has no attribute 'fitt'"):
         _ = anabranch.fitt

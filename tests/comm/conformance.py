@@ -1,7 +1,7 @@
-"""What every communicator must do: one table, run simulated and on MPI.
+"""Conformance checks that every communicator must pass.
 
-Each check is an SPMD program for any number of ranks. It leaves no message under way, and compares with what it works
-out alone from all ranks' inputs.
+Each check is an SPMD program for any number of ranks. It leaves no message in flight, and computes the expected result
+locally from the inputs of all ranks.
 """
 
 from collections.abc import Callable
@@ -21,11 +21,11 @@ LENGTHS = (0, 1, 5, 4097, 80_001)  # below and above the size from which MPI exc
 
 
 @cache
-def input_of(rank: int, length: int, dtype: torch.dtype) -> Tensor:
-    """[length] numbers of very different sizes, so that another order of addition gives other bits. Read only."""
+def make_input(rank: int, length: int, dtype: torch.dtype) -> Tensor:
+    """Draw values of very different magnitudes, so that their sum depends on the order. Do not modify the result."""
     generator = torch.Generator().manual_seed(1000 * rank + length)
     if not dtype.is_floating_point:
-        return torch.randint(-(2**31), 2**31, (length,), generator=generator).to(dtype)  # so that small ones overflow
+        return torch.randint(-(2**31), 2**31, (length,), generator=generator).to(dtype)  # narrow dtypes overflow
     x = torch.randn(length, generator=generator) * 10 ** torch.empty(length).uniform_(-3, 3, generator=generator)
     return x.to(dtype)
 
@@ -36,19 +36,19 @@ def same_bits(x: Tensor, y: Tensor) -> bool:
 
 @cache
 def sum_in_order(size: int, length: int, dtype: torch.dtype) -> Tensor:
-    """((x0 + x1) + x2) + … of `size` ranks' inputs, half precision in float32."""
+    """Compute ((x0 + x1) + x2) + … over the inputs of `size` ranks. Half precision is accumulated in float32."""
     wide = torch.float32 if dtype in (torch.bfloat16, torch.float16) else dtype
-    return reduce(torch.add, [input_of(rank, length, dtype).to(wide) for rank in range(size)])
+    return reduce(torch.add, [make_input(rank, length, dtype).to(wide) for rank in range(size)])
 
 
 @cache
 def extreme(size: int, length: int, dtype: torch.dtype, op: Op) -> Tensor:
     choose = torch.maximum if op == "max" else torch.minimum
-    return reduce(choose, [input_of(rank, length, dtype) for rank in range(size)])
+    return reduce(choose, [make_input(rank, length, dtype) for rank in range(size)])
 
 
-def message_of(kind: type[AnabranchError], call: Callable[[], object]) -> str:
-    """The sentence of the error of exactly this `kind` that `call` raises."""
+def get_error_message(kind: type[AnabranchError], call: Callable[[], object]) -> str:
+    """Return the message of the error that `call` raises, which must be exactly of type `kind`."""
     with pytest.raises(kind) as caught:
         call()
     assert type(caught.value) is kind, f"{caught.value!r} instead of a {kind.__name__}"
@@ -61,35 +61,35 @@ def check_is_a_communicator(comm: Communicator) -> None:
     assert all(isinstance(feature, Feature) for feature in comm.provides)
 
 
-def check_sum_has_the_bits_of_the_rank_order(comm: Communicator) -> None:
+def check_sum_is_bitwise_identical_to_adding_in_rank_order(comm: Communicator) -> None:
     for dtype in FLOATS + INTEGERS:
         for length in LENGTHS:
-            x = input_of(comm.rank, length, dtype).clone()
+            x = make_input(comm.rank, length, dtype).clone()
             comm.allreduce(x)
             assert same_bits(x, sum_in_order(comm.size, length, dtype).to(dtype)), (dtype, length)
 
 
-def check_a_sum_longer_than_shared_memory(comm: Communicator) -> None:
+def check_a_sum_larger_than_the_shared_buffer_is_exact(comm: Communicator) -> None:
     if comm.size <= 4:
-        x = input_of(comm.rank, 2**19 + 1, torch.float64).clone()
+        x = make_input(comm.rank, 2**19 + 1, torch.float64).clone()
         comm.allreduce(x)
         assert same_bits(x, sum_in_order(comm.size, len(x), torch.float64))
 
 
-def check_mean_is_the_sum_over_the_size(comm: Communicator) -> None:
+def check_mean_is_the_sum_divided_by_the_size(comm: Communicator) -> None:
     for dtype in FLOATS:
         for length in LENGTHS:
-            x = input_of(comm.rank, length, dtype).clone()
+            x = make_input(comm.rank, length, dtype).clone()
             comm.allreduce(x, "mean")
             assert same_bits(x, (sum_in_order(comm.size, length, dtype) / comm.size).to(dtype)), (dtype, length)
 
 
-def check_max_and_min(comm: Communicator) -> None:
+def check_max_and_min_are_elementwise(comm: Communicator) -> None:
     ops: tuple[Op, ...] = ("max", "min")
     for dtype in FLOATS + INTEGERS:
         for length in LENGTHS:
             for op in ops:
-                x = input_of(comm.rank, length, dtype).clone()
+                x = make_input(comm.rank, length, dtype).clone()
                 comm.allreduce(x, op)
                 assert torch.equal(x, extreme(comm.size, length, dtype, op)), (dtype, length, op)
 
@@ -112,34 +112,34 @@ def check_allreduce_keeps_the_shape(comm: Communicator) -> None:
     assert scalar.item() == comm.size
 
 
-def check_allgather(comm: Communicator) -> None:
+def check_allgather_concatenates_in_rank_order(comm: Communicator) -> None:
     for dtype in (*FLOATS, *INTEGERS, torch.bool):
         out = torch.zeros(7 * comm.size, dtype=dtype)
-        comm.allgather(input_of(comm.rank, 7, dtype), out)
-        assert torch.equal(out, torch.cat([input_of(rank, 7, dtype) for rank in range(comm.size)])), dtype
+        comm.allgather(make_input(comm.rank, 7, dtype), out)
+        assert torch.equal(out, torch.cat([make_input(rank, 7, dtype) for rank in range(comm.size)])), dtype
 
 
 def check_broadcast_from_every_root(comm: Communicator) -> None:
     for dtype in (*FLOATS, *INTEGERS, torch.bool):
         for root in range(comm.size):
-            x = input_of(comm.rank, 5, dtype).clone()
+            x = make_input(comm.rank, 5, dtype).clone()
             comm.broadcast(x, root)
-            assert torch.equal(x, input_of(root, 5, dtype)), (dtype, root)
+            assert torch.equal(x, make_input(root, 5, dtype)), (dtype, root)
 
 
 def check_send_and_recv_in_a_ring(comm: Communicator) -> None:
     if comm.size == 1:
         return
-    following, previous = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
+    next_rank, previous = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
     for dtype in (*FLOATS, *INTEGERS, torch.bool):
         for length in (1, 30_000):
-            x, out = input_of(comm.rank, length, dtype), torch.zeros(length, dtype=dtype)
+            x, out = make_input(comm.rank, length, dtype), torch.zeros(length, dtype=dtype)
             if comm.rank == 0:
-                comm.send(x, following)
+                comm.send(x, next_rank)
             assert comm.recv(out, previous) == previous
             if comm.rank != 0:
-                comm.send(x, following)
-            assert torch.equal(out, input_of(previous, length, dtype)), (dtype, length)
+                comm.send(x, next_rank)
+            assert torch.equal(out, make_input(previous, length, dtype)), (dtype, length)
 
 
 def check_tags_keep_messages_apart(comm: Communicator) -> None:
@@ -164,29 +164,29 @@ def check_messages_of_one_sender_keep_their_order(comm: Communicator) -> None:
             assert out.item() == number
 
 
-def check_any_source_hears_everybody(comm: Communicator) -> None:
+def check_any_source_receives_from_every_rank(comm: Communicator) -> None:
     if comm.rank == 0:
         out = torch.zeros(1)
-        heard = []
+        sources = []
         for _ in range(3 * (comm.size - 1)):
             source = comm.recv(out)
             assert out.item() == source
-            heard.append(source)
-        assert sorted(heard) == sorted(3 * list(range(1, comm.size)))
+            sources.append(source)
+        assert sorted(sources) == sorted(3 * list(range(1, comm.size)))
     else:
         for _ in range(3):
             comm.send(torch.tensor([float(comm.rank)]), 0)
 
 
-def check_recv_gives_up_in_time(comm: Communicator) -> None:
+def check_recv_times_out_without_a_message(comm: Communicator) -> None:
     out = torch.zeros(1)
-    began = comm.clock()
+    start_time = comm.clock()
     for timeout in (0.0, 0.05):
-        assert f"{timeout} s" in message_of(ReceiveTimeout, lambda t=timeout: comm.recv(out, timeout=t))  # type: ignore[misc]
+        assert f"{timeout} s" in get_error_message(ReceiveTimeout, lambda t=timeout: comm.recv(out, timeout=t))  # type: ignore[misc]
         if comm.size > 1:
             source = (comm.rank + 1) % comm.size
-            message_of(ReceiveTimeout, lambda t=timeout, s=source: comm.recv(out, s, timeout=t))  # type: ignore[misc]
-    assert comm.clock() - began >= 0.05
+            get_error_message(ReceiveTimeout, lambda t=timeout, s=source: comm.recv(out, s, timeout=t))  # type: ignore[misc]
+    assert comm.clock() - start_time >= 0.05
     comm.barrier()
     if comm.size > 1 and comm.rank == 1:
         comm.send(torch.tensor([3.0]), 0)
@@ -195,13 +195,13 @@ def check_recv_gives_up_in_time(comm: Communicator) -> None:
         assert out.item() == 3
 
 
-def check_a_message_that_does_not_fit(comm: Communicator) -> None:
+def check_a_get_error_message_the_wrong_size_raises_and_is_discarded(comm: Communicator) -> None:
     if comm.size > 1 and comm.rank == 0:
         out = torch.zeros(5)
         for _ in range(2):
-            sentence = message_of(CommunicationError, lambda: comm.recv(out, 1))
-            assert "float32 [5]" in sentence
-            assert "rank 1" in sentence
+            message = get_error_message(CommunicationError, lambda: comm.recv(out, 1))
+            assert "float32 [5]" in message
+            assert "rank 1" in message
         assert comm.recv(out, 1) == 1
         assert out.tolist() == [2.0] * 5
     elif comm.size > 1 and comm.rank == 1:
@@ -213,25 +213,25 @@ def check_a_message_that_does_not_fit(comm: Communicator) -> None:
 def check_isend_and_irecv_in_a_ring(comm: Communicator) -> None:
     if comm.size == 1:
         return
-    following, previous = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
+    next_rank, previous = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
     for dtype in (torch.float32, torch.float64, torch.bfloat16, torch.int64, torch.bool):
         for length in (0, 1, 30_000, 500_000):
-            x, out = input_of(comm.rank, length, dtype), torch.zeros(length, dtype=dtype)
-            coming, going = comm.irecv(out, previous, tag=3), comm.isend(x, following, tag=3)
-            coming.wait()
-            going.wait()
-            assert coming.done()
-            assert going.done()
-            coming.wait()
-            assert torch.equal(out, input_of(previous, length, dtype)), (dtype, length)
+            x, out = make_input(comm.rank, length, dtype), torch.zeros(length, dtype=dtype)
+            receiving, sending = comm.irecv(out, previous, tag=3), comm.isend(x, next_rank, tag=3)
+            receiving.wait()
+            sending.wait()
+            assert receiving.done()
+            assert sending.done()
+            receiving.wait()
+            assert torch.equal(out, make_input(previous, length, dtype)), (dtype, length)
 
 
-def check_started_receives_take_messages_in_their_order(comm: Communicator) -> None:
+def check_started_irecvs_match_messages_in_order(comm: Communicator) -> None:
     if comm.rank == 0:
         outs = [torch.zeros(length) for length in (1, 100_000, 1, 100_000) for _ in range(1, comm.size)]
-        coming = [comm.irecv(out, 1 + i % (comm.size - 1)) for i, out in enumerate(outs)]
+        receiving = [comm.irecv(out, 1 + i % (comm.size - 1)) for i, out in enumerate(outs)]
         for i in range(len(outs)):
-            coming[i].wait()
+            receiving[i].wait()
             source, number = 1 + i % (comm.size - 1), i // (comm.size - 1)
             assert outs[i].eq(10 * source + number).all()
     else:
@@ -239,20 +239,20 @@ def check_started_receives_take_messages_in_their_order(comm: Communicator) -> N
             comm.isend(torch.full((length,), 10.0 * comm.rank + number), 0).wait()
 
 
-def check_a_rank_that_receives_may_wait_for_its_send_first(comm: Communicator) -> None:
+def check_a_rank_with_a_posted_irecv_can_wait_for_its_isend_first(comm: Communicator) -> None:
     if comm.size == 1:
         return
-    following, previous = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
+    next_rank, previous = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
     for length in (1, 100_000):
         x, out = torch.full((length,), float(comm.rank)), torch.zeros(length)
-        coming = comm.irecv(out, previous)
-        comm.isend(x, following).wait()
-        x.fill_(-1)  # which is the sender's again
-        coming.wait()
+        receiving = comm.irecv(out, previous)
+        comm.isend(x, next_rank).wait()
+        x.fill_(-1)  # the buffer may be reused after wait()
+        receiving.wait()
         assert out.eq(previous).all()
 
 
-def check_messages_go_to_who_started_to_receive_first(comm: Communicator) -> None:
+def check_messages_match_receives_in_posting_order(comm: Communicator) -> None:
     if comm.size > 1 and comm.rank == 0:
         first, second, third, fourth = outs = [torch.zeros(1) for _ in range(4)]
         early = [comm.irecv(first, 1), comm.irecv(second, 1)]
@@ -266,23 +266,23 @@ def check_messages_go_to_who_started_to_receive_first(comm: Communicator) -> Non
             comm.send(torch.tensor([i + 1.0]), 0)
 
 
-def check_started_messages_leave_other_operations_alone(comm: Communicator) -> None:
+def check_started_irecv_and_isend_do_not_disturb_collectives(comm: Communicator) -> None:
     if comm.size == 1:
         return
-    following, previous = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
+    next_rank, previous = (comm.rank + 1) % comm.size, (comm.rank - 1) % comm.size
     out, other = torch.zeros(100_000), torch.ones(100_000)
-    coming = comm.irecv(out, previous, tag=5)
-    assert not coming.done()
+    receiving = comm.irecv(out, previous, tag=5)
+    assert not receiving.done()
     comm.allreduce(other)
     assert other.eq(comm.size).all()
-    going = comm.isend(torch.full((100_000,), float(comm.rank)), following, tag=5)
+    sending = comm.isend(torch.full((100_000,), float(comm.rank)), next_rank, tag=5)
     comm.barrier()
-    coming.wait()
-    going.wait()
+    receiving.wait()
+    sending.wait()
     assert out.eq(previous).all()
 
 
-def check_send_and_recv_meet_isend_and_irecv(comm: Communicator) -> None:
+def check_send_and_recv_match_isend_and_irecv(comm: Communicator) -> None:
     if comm.size > 1 and comm.rank == 0:
         out = torch.zeros(50_000)
         comm.irecv(out, 1).wait()
@@ -294,15 +294,15 @@ def check_send_and_recv_meet_isend_and_irecv(comm: Communicator) -> None:
         comm.isend(torch.full((50_000,), 2.0), 0).wait()
 
 
-def check_a_started_receive_of_another_size(comm: Communicator) -> None:
+def check_a_started_irecv_of_the_wrong_size_raises_on_every_query(comm: Communicator) -> None:
     if comm.size > 1 and comm.rank == 0:
         for _ in range(3):
-            coming = comm.irecv(torch.zeros(5), 1)
-            sentence = message_of(CommunicationError, coming.wait)
-            assert "float32 [5]" in sentence
-            assert "rank 1" in sentence
-            for ask in (coming.done, coming.wait):
-                assert message_of(CommunicationError, ask) == sentence
+            receiving = comm.irecv(torch.zeros(5), 1)
+            message = get_error_message(CommunicationError, receiving.wait)
+            assert "float32 [5]" in message
+            assert "rank 1" in message
+            for query in (receiving.done, receiving.wait):
+                assert get_error_message(CommunicationError, query) == message
         out = torch.zeros(5)
         comm.irecv(out, 1).wait()
         assert out.tolist() == [2.0] * 5
@@ -312,28 +312,28 @@ def check_a_started_receive_of_another_size(comm: Communicator) -> None:
         comm.isend(torch.full((5,), 2.0), 0).wait()
 
 
-def check_alone_waits_for_nobody(comm: Communicator) -> None:
+def check_alone_returns_a_single_rank_communicator(comm: Communicator) -> None:
     if comm.rank == comm.size - 1:
-        own = comm.alone()
-        assert (own.rank, own.size) == (0, 1)
+        single = comm.alone()
+        assert (single.rank, single.size) == (0, 1)
         x = torch.full((3,), 7.0)
-        own.allreduce(x)
-        own.broadcast(x, 0)
-        own.barrier()
+        single.allreduce(x)
+        single.broadcast(x, 0)
+        single.barrier()
         assert x.tolist() == [7.0] * 3
-        assert own.gather("mine") == ["mine"]
-        with own.window(x) as window:
+        assert single.gather("mine") == ["mine"]
+        with single.window(x) as window:
             window.accumulate(0, x)
             assert window.local.tolist() == [14.0] * 3
-        again = own.alone().split(0)
+        again = single.alone().split(0)
         assert again is not None
         assert again.size == 1
-        assert own.clock() >= 0
-        message_of(UsageError, lambda: own.irecv(x, 1))
+        assert single.clock() >= 0
+        get_error_message(UsageError, lambda: single.irecv(x, 1))
     comm.barrier()
 
 
-def check_shared_memory_is_one(comm: Communicator) -> None:
+def check_shared_memory_is_visible_to_all_ranks(comm: Communicator) -> None:
     assert Feature.SHARED in comm.provides
     for dtype in (torch.float32, torch.bfloat16, torch.int64, torch.bool):
         with comm.shared(torch.full((100,), comm.rank == 0, dtype=dtype)) as memory:
@@ -348,7 +348,7 @@ def check_shared_memory_is_one(comm: Communicator) -> None:
         assert len(nothing) == 0
 
 
-def check_shared_memory_is_not_what_it_was_made_of(comm: Communicator) -> None:
+def check_shared_memory_leaves_its_initial_tensor_unchanged(comm: Communicator) -> None:
     local = torch.arange(4.0)
     with comm.shared(local) as memory:
         comm.barrier()
@@ -359,47 +359,46 @@ def check_shared_memory_is_not_what_it_was_made_of(comm: Communicator) -> None:
         assert local.tolist() == [0.0, 1.0, 2.0, 3.0]
 
 
-def check_shared_memory_sentences(comm: Communicator) -> None:
-    assert "one dimension" in message_of(UsageError, lambda: comm.shared(torch.zeros(2, 2)).__enter__())
-    assert "contiguous" in message_of(UsageError, lambda: comm.shared(torch.zeros(4, 4)[:, 0]).__enter__())
+def check_shared_memory_rejects_invalid_tensors(comm: Communicator) -> None:
+    assert "1-D tensor" in get_error_message(UsageError, lambda: comm.shared(torch.zeros(2, 2)).__enter__())
+    assert "contiguous" in get_error_message(UsageError, lambda: comm.shared(torch.zeros(4, 4)[:, 0]).__enter__())
 
 
-def check_split_parts_and_orders(comm: Communicator) -> None:
-    part = comm.split(comm.rank % 2, key=-comm.rank)
-    assert part is not None
-    mine = [rank for rank in range(comm.size) if rank % 2 == comm.rank % 2][::-1]
-    assert (part.rank, part.size) == (mine.index(comm.rank), len(mine))
-    out = torch.zeros(part.size)
-    part.allgather(torch.tensor([float(comm.rank)]), out)
-    assert out.tolist() == mine
-    assert part.clock() >= 0
-    assert part.provides <= frozenset(Feature)
+def check_split_partitions_by_color_and_orders_by_key(comm: Communicator) -> None:
+    subgroup = comm.split(comm.rank % 2, key=-comm.rank)
+    assert subgroup is not None
+    members = [rank for rank in range(comm.size) if rank % 2 == comm.rank % 2][::-1]
+    assert (subgroup.rank, subgroup.size) == (members.index(comm.rank), len(members))
+    out = torch.zeros(subgroup.size)
+    subgroup.allgather(torch.tensor([float(comm.rank)]), out)
+    assert out.tolist() == members
+    assert subgroup.clock() >= 0
+    assert subgroup.provides <= frozenset(Feature)
 
 
-def check_split_leaves_out_who_gives_none(comm: Communicator) -> None:
-    part = comm.split(0 if comm.rank == 0 else None)
-    assert (part is not None) == (comm.rank == 0)
-    if part is not None:
-        assert part.size == 1
-        part.barrier()
+def check_split_omits_ranks_without_a_color(comm: Communicator) -> None:
+    subgroup = comm.split(0 if comm.rank == 0 else None)
+    assert (subgroup is not None) == (comm.rank == 0)
+    if subgroup is not None:
+        assert subgroup.size == 1
+        subgroup.barrier()
 
 
-def check_of_node(comm: Communicator) -> None:
-    """All, if all share memory."""
+def check_node_split_groups_ranks_that_share_memory(comm: Communicator) -> None:
     node = split_by_node(comm)
     assert node.size == (comm.size if Feature.SHARED in comm.provides else 1)
     assert node.size == 1 or node.rank == comm.rank
     node.barrier()
 
 
-def check_gather_of_records(comm: Communicator) -> None:
+def check_gather_collects_json_records(comm: Communicator) -> None:
     for root in {0, comm.size - 1}:
         everything = comm.gather({"rank": comm.rank, "list": [1.5, None, "ü" * comm.rank]}, root)
         expected = [{"rank": rank, "list": [1.5, None, "ü" * rank]} for rank in range(comm.size)]
         assert everything == (expected if comm.rank == root else None)
 
 
-def check_the_clock_goes_forward(comm: Communicator) -> None:
+def check_the_clock_is_monotonic(comm: Communicator) -> None:
     before = comm.clock()
     comm.barrier()
     assert 0 <= before <= comm.clock()
@@ -443,7 +442,7 @@ def check_window_loses_none_of_many_small_additions(comm: Communicator) -> None:
         assert out.tolist() == [0.0, *[50.0 * comm.size] * 3, 0.0]
 
 
-def check_window_tells_what_was_there_before_an_addition(comm: Communicator) -> None:
+def check_window_get_accumulate_returns_previous_values(comm: Communicator) -> None:
     for dtype in (torch.float32, torch.int64):
         with comm.window(torch.zeros(1000, dtype=dtype)) as window:
             before = torch.full((998,), -1, dtype=dtype)
@@ -458,7 +457,7 @@ def check_window_tells_what_was_there_before_an_addition(comm: Communicator) -> 
             assert after[[0, -1]].eq(0).all()
 
 
-def check_window_operations_that_were_started(comm: Communicator) -> None:
+def check_window_nonblocking_operations_complete(comm: Communicator) -> None:
     start = torch.arange(6.0) + 10 * comm.rank
     with comm.window(start) as window:
         owner = (comm.rank + 1) % comm.size
@@ -479,10 +478,10 @@ def check_window_operations_that_were_started(comm: Communicator) -> None:
         assert window.local.tolist() == [10 * comm.rank + i + (101 if i >= 4 else 0) for i in range(6)]
 
 
-def check_window_hands_out_distinct_numbers(comm: Communicator) -> None:
+def check_window_fetch_add_returns_distinct_values(comm: Communicator) -> None:
     with comm.window(torch.zeros(3, dtype=torch.int64)) as window:
-        mine = [window.fetch_add(0, 2, 1) for _ in range(25)]
-        everything = comm.gather([*mine])
+        tickets = [window.fetch_add(0, 2, 1) for _ in range(25)]
+        everything = comm.gather([*tickets])
         if everything is not None:
             numbers = sorted(n for row in everything if isinstance(row, list) for n in row if isinstance(n, int))
             assert numbers == list(range(25 * comm.size))
@@ -500,68 +499,68 @@ def check_window_sizes_may_differ(comm: Communicator) -> None:
         assert len(window.local) == (6 if comm.rank == 0 else 0)
 
 
-def check_window_sentences(comm: Communicator) -> None:
-    message_of(UsageError, lambda: comm.window(torch.zeros(2, dtype=torch.bfloat16)).__enter__())
-    message_of(UsageError, lambda: comm.window(torch.zeros(2, 2)).__enter__())
+def check_window_rejects_invalid_arguments(comm: Communicator) -> None:
+    get_error_message(UsageError, lambda: comm.window(torch.zeros(2, dtype=torch.bfloat16)).__enter__())
+    get_error_message(UsageError, lambda: comm.window(torch.zeros(2, 2)).__enter__())
     with comm.window(torch.zeros(4)) as window:
         out = torch.zeros(3)
-        assert "elements 2 to 5" in message_of(UsageError, lambda: window.get(0, out, 2))
-        assert "window of 4" in message_of(UsageError, lambda: window.put(0, out, -1))
-        assert "float64" in message_of(UsageError, lambda: window.accumulate(0, out.double()))
-        assert "int64" in message_of(UsageError, lambda: window.fetch_add(0, 0, 1))
-        assert f"rank {comm.size}" in message_of(UsageError, lambda: window.get(comm.size, out))
-        assert "elements 2 to 5" in message_of(UsageError, lambda: window.start_get(0, out, 2))
-        assert "float64" in message_of(UsageError, lambda: window.start_accumulate(0, out.double()))
-        assert "elements 2 to 5" in message_of(UsageError, lambda: window.get_accumulate(0, out, out.clone(), 2))
-        assert "float64" in message_of(UsageError, lambda: window.get_accumulate(0, out, out.double()))
-        assert f"rank {comm.size}" in message_of(UsageError, lambda: window.start_get(comm.size, out))
+        assert "elements 2 to 5" in get_error_message(UsageError, lambda: window.get(0, out, 2))
+        assert "window of 4" in get_error_message(UsageError, lambda: window.put(0, out, -1))
+        assert "float64" in get_error_message(UsageError, lambda: window.accumulate(0, out.double()))
+        assert "int64" in get_error_message(UsageError, lambda: window.fetch_add(0, 0, 1))
+        assert f"rank {comm.size}" in get_error_message(UsageError, lambda: window.get(comm.size, out))
+        assert "elements 2 to 5" in get_error_message(UsageError, lambda: window.start_get(0, out, 2))
+        assert "float64" in get_error_message(UsageError, lambda: window.start_accumulate(0, out.double()))
+        assert "elements 2 to 5" in get_error_message(UsageError, lambda: window.get_accumulate(0, out, out.clone(), 2))
+        assert "float64" in get_error_message(UsageError, lambda: window.get_accumulate(0, out, out.double()))
+        assert f"rank {comm.size}" in get_error_message(UsageError, lambda: window.start_get(comm.size, out))
     with comm.window(torch.zeros(4, dtype=torch.int64)) as counters:
-        assert "element 4" in message_of(UsageError, lambda: counters.fetch_add(0, 4, 1))
+        assert "index 4" in get_error_message(UsageError, lambda: counters.fetch_add(0, 4, 1))
 
 
-def check_tensor_sentences(comm: Communicator) -> None:
+def check_tensor_arguments_are_validated(comm: Communicator) -> None:
     strided = torch.zeros(4, 4)[:, 0]
-    assert "contiguous" in message_of(UsageError, lambda: comm.allreduce(strided))
-    assert "contiguous" in message_of(UsageError, lambda: comm.broadcast(strided, 0))
-    assert "detach" in message_of(UsageError, lambda: comm.allreduce(torch.zeros(2, requires_grad=True)))
-    assert "int64" in message_of(UsageError, lambda: comm.allreduce(torch.zeros(2, dtype=torch.int64), "mean"))
-    assert "bool" in message_of(UsageError, lambda: comm.allreduce(torch.zeros(2, dtype=torch.bool)))
+    assert "contiguous" in get_error_message(UsageError, lambda: comm.allreduce(strided))
+    assert "contiguous" in get_error_message(UsageError, lambda: comm.broadcast(strided, 0))
+    assert "detach" in get_error_message(UsageError, lambda: comm.allreduce(torch.zeros(2, requires_grad=True)))
+    assert "int64" in get_error_message(UsageError, lambda: comm.allreduce(torch.zeros(2, dtype=torch.int64), "mean"))
+    assert "bool" in get_error_message(UsageError, lambda: comm.allreduce(torch.zeros(2, dtype=torch.bool)))
     if comm.size > 1:
         other = (comm.rank + 1) % comm.size
-        assert "contiguous" in message_of(UsageError, lambda: comm.isend(strided, other))
-        assert "contiguous" in message_of(UsageError, lambda: comm.irecv(strided, other))
+        assert "contiguous" in get_error_message(UsageError, lambda: comm.isend(strided, other))
+        assert "contiguous" in get_error_message(UsageError, lambda: comm.irecv(strided, other))
     wrong = torch.zeros(2 * comm.size + 1)
-    assert str(2 * comm.size) in message_of(UsageError, lambda: comm.allgather(torch.zeros(2), wrong))
+    assert str(2 * comm.size) in get_error_message(UsageError, lambda: comm.allgather(torch.zeros(2), wrong))
 
 
-def check_rank_and_tag_sentences(comm: Communicator) -> None:
+def check_rank_and_tag_arguments_are_validated(comm: Communicator) -> None:
     x = torch.zeros(1)
-    assert str(comm.size) in message_of(UsageError, lambda: comm.broadcast(x, comm.size))
-    assert str(comm.size) in message_of(UsageError, lambda: comm.gather(None, comm.size))
-    assert str(comm.size) in message_of(UsageError, lambda: comm.send(x, comm.size))
-    assert "itself" in message_of(UsageError, lambda: comm.send(x, comm.rank))
-    assert "itself" in message_of(UsageError, lambda: comm.recv(x, comm.rank))
-    assert str(comm.size) in message_of(UsageError, lambda: comm.isend(x, comm.size))
-    assert str(comm.size) in message_of(UsageError, lambda: comm.irecv(x, comm.size))
-    assert "itself" in message_of(UsageError, lambda: comm.isend(x, comm.rank))
-    assert "itself" in message_of(UsageError, lambda: comm.irecv(x, comm.rank))
-    assert "-1" in message_of(UsageError, lambda: comm.recv(x, timeout=-1))
-    assert "-3" in message_of(UsageError, lambda: comm.split(-3))
+    assert str(comm.size) in get_error_message(UsageError, lambda: comm.broadcast(x, comm.size))
+    assert str(comm.size) in get_error_message(UsageError, lambda: comm.gather(None, comm.size))
+    assert str(comm.size) in get_error_message(UsageError, lambda: comm.send(x, comm.size))
+    assert "itself" in get_error_message(UsageError, lambda: comm.send(x, comm.rank))
+    assert "itself" in get_error_message(UsageError, lambda: comm.recv(x, comm.rank))
+    assert str(comm.size) in get_error_message(UsageError, lambda: comm.isend(x, comm.size))
+    assert str(comm.size) in get_error_message(UsageError, lambda: comm.irecv(x, comm.size))
+    assert "itself" in get_error_message(UsageError, lambda: comm.isend(x, comm.rank))
+    assert "itself" in get_error_message(UsageError, lambda: comm.irecv(x, comm.rank))
+    assert "-1" in get_error_message(UsageError, lambda: comm.recv(x, timeout=-1))
+    assert "-3" in get_error_message(UsageError, lambda: comm.split(-3))
     if comm.size > 1:
         other = (comm.rank + 1) % comm.size
-        assert "tag 40000" in message_of(UsageError, lambda: comm.send(x, other, tag=40000))
-        assert "tag 40000" in message_of(UsageError, lambda: comm.isend(x, other, tag=40000))
-        assert "tag -1" in message_of(UsageError, lambda: comm.irecv(x, other, tag=-1))
+        assert "tag 40000" in get_error_message(UsageError, lambda: comm.send(x, other, tag=40000))
+        assert "tag 40000" in get_error_message(UsageError, lambda: comm.isend(x, other, tag=40000))
+        assert "tag -1" in get_error_message(UsageError, lambda: comm.irecv(x, other, tag=-1))
     else:
-        assert "1 rank" in message_of(UsageError, lambda: comm.recv(x))
+        assert "1 rank" in get_error_message(UsageError, lambda: comm.recv(x))
     unknown: Op = "product"  # type: ignore[assignment]
-    assert "product" in message_of(UsageError, lambda: comm.allreduce(x, unknown))
+    assert "product" in get_error_message(UsageError, lambda: comm.allreduce(x, unknown))
 
 
-def check_shrink_without_a_death(comm: Communicator) -> None:
+def check_shrink_without_failures_keeps_all_ranks(comm: Communicator) -> None:
     assert comm.failed() == frozenset()
     if Feature.FAILURES not in comm.provides:
-        message_of(Unsupported, comm.shrink)
+        get_error_message(Unsupported, comm.shrink)
         return
     survivors = comm.shrink()
     assert (survivors.rank, survivors.size) == (comm.rank, comm.size)
@@ -574,10 +573,10 @@ CHECKS: dict[str, Callable[[Communicator], None]] = {
     name.removeprefix("check_"): check for name, check in sorted(globals().items()) if name.startswith("check_")
 }
 
-_OF_A_FEATURE = {"window_": Feature.WINDOW, "shared_": Feature.SHARED}
+_FEATURE_BY_PREFIX = {"window_": Feature.WINDOW, "shared_": Feature.SHARED}
 
 
 def checks_of(provides: frozenset[Feature]) -> dict[str, Callable[[Communicator], None]]:
-    """Those that a world must pass that provides no more than this."""
-    missing = tuple(start for start, feature in _OF_A_FEATURE.items() if feature not in provides)
+    """Return the checks that apply to a communicator with the features `provides`."""
+    missing = tuple(prefix for prefix, feature in _FEATURE_BY_PREFIX.items() if feature not in provides)
     return {name: check for name, check in CHECKS.items() if not name.startswith(missing)}

@@ -1,4 +1,4 @@
-"""Runs the table of checks on the ranks of one mpirun, and writes each rank's outcomes: `mpi_main.py OUT.json`."""
+"""Script that runs the conformance checks under mpirun and writes each rank's outcomes: `mpi_main.py OUT.json`."""
 
 import json
 import sys
@@ -14,7 +14,7 @@ from anabranch.comm.staging import StagingCommunicator
 
 
 def unordered(_comm: Communicator) -> None:
-    """In whatever order MPI adds, the sums of these numbers are exact."""
+    """Check MPI's native allreduce on values whose sum is exact in any order."""
     comm = MpiCommunicator.world(ordered=False)
     x = torch.full((50_000,), float(comm.rank))
     comm.allreduce(x, "mean")
@@ -22,9 +22,14 @@ def unordered(_comm: Communicator) -> None:
 
 
 def staged(comm: Communicator) -> None:
-    """Tensors that MPI is not to read itself, with the CPU as their device."""
-    names = ("sum_has_the_bits_of_the_rank_order", "broadcast_from_every_root", "isend_and_irecv_in_a_ring")
-    for name in (*names, "send_and_recv_in_a_ring", "window_keeps_all_additions"):
+    """Check staging through host memory, with the CPU standing in for the device."""
+    for name in (
+        "sum_is_bitwise_identical_to_adding_in_rank_order",
+        "broadcast_from_every_root",
+        "isend_and_irecv_in_a_ring",
+        "send_and_recv_in_a_ring",
+        "window_keeps_all_additions",
+    ):
         CHECKS[name](StagingCommunicator(comm, torch.device("cpu")))
 
 
@@ -32,7 +37,7 @@ def main(path: Path) -> None:
     world = MpiCommunicator.world()
     table: dict[str, list[object]] = {}
     for name, check in (CHECKS | {"unordered": unordered, "staged": staged}).items():
-        # A communicator each: what a failed check leaves under way cannot reach the next one.
+        # Use a new communicator, so that pending messages of a failed check cannot reach the next one.
         comm = world.split(0)
         assert comm is not None
         outcomes = world.gather(outcome(check, comm))

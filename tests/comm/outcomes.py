@@ -1,4 +1,4 @@
-"""How a check ended on one rank, in words that can be sent."""
+"""A helper that turns the result of a check into a value that ranks can send."""
 
 import traceback
 from collections.abc import Callable
@@ -7,7 +7,7 @@ from anabranch.comm import Communicator
 
 
 def outcome(check: Callable[[Communicator], None], comm: Communicator) -> str | None:
-    """None: the check passed; else the traceback."""
+    """Run `check`, and return None if it passes or the traceback if it fails."""
     try:
         check(comm)
     except Exception:

@@ -1,4 +1,4 @@
-"""An asynchronous program repeats bit for bit."""
+"""Asynchronous programs are bitwise reproducible in the simulator."""
 
 import torch
 from hypothesis import given, settings
@@ -10,18 +10,18 @@ Trace = list[tuple[object, ...]]
 SECONDS = st.lists(st.lists(st.sampled_from([0.0, 0.1, 0.25, 1.0, 3.0]), max_size=6), min_size=2, max_size=5)
 
 
-def trace_of(seconds: list[list[float]]) -> Trace:
-    """A served, stale, one-sided program: rank 0 serves, the others compute and push."""
+def run_and_trace(seconds: list[list[float]]) -> Trace:
+    """Trace an asynchronous program: rank 0 is a parameter server, and the others compute and push updates."""
     trace: Trace = []
 
     def serve(comm: SimulatedCommunicator) -> None:
-        x, centre = torch.zeros(1), torch.zeros(1)
+        x, center = torch.zeros(1), torch.zeros(1)
         for _ in range(sum(len(each) for each in seconds[1:])):
             source = comm.recv(x)
-            centre += x
+            center += x
             comm.elapse(0.05)
-            comm.send(centre, source, tag=1)
-            trace.append(("served", comm.clock(), source, centre.item()))
+            comm.send(center, source, tag=1)
+            trace.append(("served", comm.clock(), source, center.item()))
 
     def program(comm: SimulatedCommunicator) -> None:
         with comm.window(torch.zeros(1)) as window:
@@ -45,12 +45,12 @@ def trace_of(seconds: list[list[float]]) -> Trace:
 
 @given(SECONDS)
 @settings(max_examples=40, deadline=None)
-def test_a_program_leaves_the_same_trace_twice(seconds: list[list[float]]) -> None:
-    assert trace_of(seconds) == trace_of(seconds)
+def test_asynchronous_simulation_produces_the_same_trace_twice(seconds: list[list[float]]) -> None:
+    assert run_and_trace(seconds) == run_and_trace(seconds)
 
 
 @given(SECONDS)
 @settings(max_examples=40, deadline=None)
-def test_time_never_runs_backwards(seconds: list[list[float]]) -> None:
-    times = [entry[1] for entry in trace_of(seconds) if entry[0] == "read"]
+def test_window_reads_execute_in_order_of_virtual_time(seconds: list[list[float]]) -> None:
+    times = [entry[1] for entry in run_and_trace(seconds) if entry[0] == "read"]
     assert times == sorted(times, key=float)  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Tensors without memory: charged in the simulated world, refused by MPI."""
+"""Meta tensors are accounted for by the simulator and rejected by MPI."""
 
 import pytest
 import torch
@@ -8,7 +8,7 @@ from anabranch.comm.mpi.buffers import as_mpi_buffer
 from anabranch.errors import UsageError
 
 
-def test_a_simulated_world_counts_their_bytes_and_touches_nothing() -> None:
+def test_simulator_counts_bytes_of_meta_tensors_without_allocating() -> None:
     def program(comm: SimulatedCommunicator) -> list[bool]:
         x = torch.empty(1 << 40, device="meta")  # 4 TiB
         comm.broadcast(x, 0)
@@ -27,9 +27,9 @@ def test_a_simulated_world_counts_their_bytes_and_touches_nothing() -> None:
 
     world = SimulatedWorld(2)
     assert world.run(program) == [[True, True]] * 2
-    assert world.ledger.accounts()[0].sent == 2 << 42  # the send and the put; the accumulate stays at home
+    assert world.ledger.accounts()[0].sent == 2 << 42  # the send and the put; the accumulate is local
 
 
-def test_mpi_has_nothing_to_send() -> None:
-    with pytest.raises(UsageError, match="a meta tensor has no memory"):
+def test_mpi_rejects_meta_tensors() -> None:
+    with pytest.raises(UsageError, match="Cannot send a meta tensor"):
         as_mpi_buffer(torch.empty(3, device="meta"))

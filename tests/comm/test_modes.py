@@ -1,4 +1,4 @@
-"""Ranks share a thread, but not torch's modes."""
+"""Simulated ranks share a thread, but each has its own grad and inference mode."""
 
 import pytest
 import torch
@@ -13,7 +13,7 @@ def mode() -> Mode:
 
 
 @pytest.mark.parametrize("block", [torch.no_grad, torch.inference_mode])
-def test_a_block_of_one_rank_does_not_reach_the_others(block: type[torch.no_grad]) -> None:
+def test_grad_mode_of_one_simulated_rank_does_not_leak_to_others(block: type[torch.no_grad]) -> None:
     def program(comm: SimulatedCommunicator) -> list[Mode]:
         seen = []
         for _ in range(2):
@@ -41,7 +41,7 @@ def test_a_block_of_one_rank_does_not_reach_the_others(block: type[torch.no_grad
 
 
 @pytest.mark.parametrize("block", [torch.no_grad, torch.inference_mode])
-def test_the_block_around_the_world_holds_in_it(block: type[torch.no_grad]) -> None:
+def test_simulated_ranks_inherit_the_grad_mode_of_the_caller(block: type[torch.no_grad]) -> None:
     def program(comm: SimulatedCommunicator) -> list[Mode]:
         seen = [mode()]
         with torch.enable_grad():
@@ -59,7 +59,7 @@ def test_the_block_around_the_world_holds_in_it(block: type[torch.no_grad]) -> N
 
 
 @pytest.mark.parametrize("block", [torch.no_grad, torch.inference_mode])
-def test_a_failure_leaves_the_callers_modes(block: type[torch.no_grad]) -> None:
+def test_grad_mode_of_the_caller_is_restored_after_a_rank_raises(block: type[torch.no_grad]) -> None:
     def program(comm: SimulatedCommunicator) -> None:
         with block():
             comm.barrier()

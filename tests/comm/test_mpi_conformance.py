@@ -1,4 +1,4 @@
-"""The table of checks on MPI: one mpirun for each number of ranks."""
+"""The conformance checks on MPI, with one mpirun for each number of ranks."""
 
 import json
 from functools import cache
@@ -17,7 +17,7 @@ Outcomes = dict[str, list[str | None]]
 
 
 class Runs:
-    """The outcomes of each number of ranks, run when first asked for."""
+    """Check outcomes for each number of ranks, computed on first use."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -37,9 +37,9 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Runs:
 
 @pytest.mark.parametrize("ranks", [2, 4])
 @pytest.mark.parametrize("name", [*CHECKS, "unordered", "staged"])
-def test_mpi(name: str, ranks: int, runs: Runs) -> None:
+def test_mpi_communicator_passes_conformance_check(name: str, ranks: int, runs: Runs) -> None:
     table, output = runs.outcomes(ranks)
-    assert name in table, f"the check never ended: {output}"
+    assert name in table, f"the check did not finish: {output}"
     for rank, trace in enumerate(table[name]):
         assert trace is None, f"rank {rank}: {trace}"
     assert len(table[name]) == ranks

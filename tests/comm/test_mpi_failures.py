@@ -1,4 +1,4 @@
-"""A death under ULFM. mpirun's exit code does not tell how it went: the survivors' files do."""
+"""Rank failures under ULFM. mpirun's exit code is unreliable here, so the tests read files that survivors write."""
 
 import json
 from pathlib import Path
@@ -10,27 +10,27 @@ pytestmark = [
     pytest.mark.processes,
     pytest.mark.skipif(find_mpirun() is None, reason="no mpirun beside this Python or on the path"),
 ]
-MAIN = Path(__file__).parent / "mpi_death.py"
+MAIN = Path(__file__).parent / "mpi_rank_failure.py"
 
 
-def test_the_survivors_shrink_and_go_on(tmp_path: Path) -> None:
+def test_surviving_mpi_ranks_detect_a_killed_rank_and_continue_after_shrink(tmp_path: Path) -> None:
     done = run_mpi(3, MAIN, [str(tmp_path)], tmp_path, extra=["--with-ft", "ulfm"])
     seen = {path.stem: json.loads(path.read_text()) for path in tmp_path.glob("*.json")}
-    waited = 4 * [[1]]  # a receive and a send, each asked twice
+    waited = 4 * [[1]]  # a receive and a send, each queried twice
     expected = {"waited": waited, "lost": [1], "failed": [1], "size": 2, "sum": [4.0], "provides": True}
     assert seen == {
-        "0": expected | {"heard": ["lost [1]", "message from 2"]},
-        "2": expected | {"heard": []},
+        "0": expected | {"events": ["lost [1]", "message from 2"]},
+        "2": expected | {"events": []},
     }, f"{done.stdout}\n{done.stderr}"
 
 
-@pytest.mark.parametrize("moment", [0.31, 0.47, 0.66])
-def test_who_dies_over_a_meeting_is_missed_and_no_more(moment: float, tmp_path: Path) -> None:
-    """The others find a moment in the middle of one, for they do nothing else."""
-    main = Path(__file__).parent / "mpi_meetings.py"
-    done = run_mpi(4, main, [str(tmp_path), str(moment)], tmp_path, extra=["--with-ft", "ulfm"])
+@pytest.mark.parametrize("delay", [0.31, 0.47, 0.66])
+def test_survivors_stay_in_sync_when_a_rank_is_killed_during_shrink(delay: float, tmp_path: Path) -> None:
+    """The ranks do nothing but shrink and broadcast, so the kill lands in the middle of a round."""
+    main = Path(__file__).parent / "mpi_repeated_shrink.py"
+    done = run_mpi(4, main, [str(tmp_path), str(delay)], tmp_path, extra=["--with-ft", "ulfm"])
     if "Segmentation fault" in done.stderr:
-        pytest.skip("Open MPI 5 has been seen to crash in its own MPIX_Comm_shrink, where a rank dies within it")
+        pytest.skip("Open MPI 5 can crash in MPIX_Comm_shrink if a rank dies during the call")
     seen = {path.stem: path.read_text().split() for path in tmp_path.glob("*.txt")}
     assert {rank: int(size) for rank, (size, _) in seen.items()} == {"0": 3, "1": 3, "2": 3}, done.stderr
-    assert len({meetings for _, meetings in seen.values()}) == 1
+    assert len({rounds for _, rounds in seen.values()}) == 1

@@ -1,4 +1,4 @@
-"""MPI starts only for those who ask for it."""
+"""MPI is loaded only on demand."""
 
 import subprocess
 import sys
@@ -30,7 +30,7 @@ def test_importing_the_communicators_does_not_load_mpi() -> None:
     assert run("import sys, anabranch.comm; print('mpi4py' in sys.modules)") == "False"
 
 
-def test_large_messages_go_both_ways_at_once_unless_somebody_wants_otherwise(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mpi_tcp_flags_get_a_default_unless_set_by_the_user(monkeypatch: pytest.MonkeyPatch) -> None:
     code = f"import os, anabranch.comm.mpi.library; print(os.environ['{FLAGS}'])"
     monkeypatch.delenv(FLAGS, raising=False)
     assert run(code) == "9"
@@ -38,7 +38,7 @@ def test_large_messages_go_both_ways_at_once_unless_somebody_wants_otherwise(mon
     assert run(code) == "1"
 
 
-def test_a_missing_mpi_is_a_sentence() -> None:
+def test_missing_mpi_raises_usage_error_with_install_instructions() -> None:
     assert run(MISSING) == (
-        "no MPI library found: load your cluster's MPI module, or install one with  pip install 'anabranch[mpi]'"
+        "No MPI library was found. Load your cluster's MPI module, or run `pip install 'anabranch[mpi]'`."
     )

@@ -1,4 +1,4 @@
-"""Shared memory without room, systems without Linux's calls, and the GPU of MPI's progress thread."""
+"""Platform limits: full shared memory, systems without Linux calls, and the GPU of MPI's progress thread."""
 
 import os
 import threading
@@ -24,40 +24,40 @@ comm = MpiCommunicator.world()
 reduce._STRONGLY_ORDERED = False
 x = torch.ones(100_000)
 comm.allreduce(x)
-assert comm._shared.takes(x) and x.eq(2).all()
+assert comm._shared.can_reduce(x) and x.eq(2).all()
 
 comm = MpiCommunicator.world()
 if comm.rank == 0:
-    mapped._make = lambda size, ranks: ""
+    mapped._create_file = lambda size, ranks: ""
 else:
     window.get_free_bytes = lambda folder: 1000
 comm.allreduce(x)
-assert not comm._shared.takes(x) and x.eq(4).all()
+assert not comm._shared.can_reduce(x) and x.eq(4).all()
 for open_memory in (comm.shared, comm.window):
     try:
         with open_memory(x):
-            raise AssertionError("there is no room")
-    except mapped.NoRoom:
+            raise AssertionError("expected an allocation failure")
+    except mapped.SharedMemoryUnavailable:
         comm.barrier()
 """
 
 
 @pytest.mark.processes
 @needs_mpi
-def test_ranks_agree_when_one_finds_no_room(tmp_path):
+def test_all_ranks_handle_a_shared_memory_shortage_on_one_rank(tmp_path):
     script = tmp_path / "ranks.py"
     script.write_text(TWO_RANKS)
     done = run_mpi(2, script, [], tmp_path)
     assert done.returncode == 0, done.stderr
 
 
-def test_mpi_moves_to_the_temporary_folder_when_dev_shm_is_small(monkeypatch):
+def test_mpi_uses_the_temporary_directory_when_dev_shm_is_small(monkeypatch):
     monkeypatch.setattr(files, "get_free_bytes", lambda folder: 64 << 20)
     assert files.choose_mpi_folder(2) == files.DEV_SHM
     assert files.choose_mpi_folder(8) != files.DEV_SHM
 
 
-def test_shared_tensor_leaves_room_for_mpi(tmp_path, monkeypatch):
+def test_shared_tensor_avoids_a_directory_with_too_little_space_for_mpi(tmp_path, monkeypatch):
     free = {tmp_path / "small": 1 << 20, tmp_path / "large": 1 << 30}
     for folder in free:
         folder.mkdir()
@@ -73,7 +73,7 @@ def test_space_is_reserved_without_posix_fallocate(tmp_path, monkeypatch):
     assert (tmp_path / "file").stat().st_size == 1_500_000
 
 
-def test_report_that_did_not_fit_is_ignored(tmp_path):
+def test_empty_exit_report_file_is_ignored(tmp_path):
     (tmp_path / "report").touch()
     assert ExitReport.read(tmp_path / "report") is None
 
@@ -87,7 +87,7 @@ def test_barriers_are_fenced_on_weakly_ordered_processors(monkeypatch):
 
 
 @pytest.mark.parametrize(("value", "expected"), [("0", False), ("1", True)])
-def test_staging_through_the_host_can_be_forced(value, expected, monkeypatch):
+def test_environment_variable_overrides_cuda_aware_mpi_detection(value, expected, monkeypatch):
     monkeypatch.setattr(launch_info, "mpi_library", lambda: "libmpi.so")
     monkeypatch.setattr(launch_info.ctypes, "CDLL", MagicMock())
     monkeypatch.setenv("ANABRANCH_CUDA_AWARE_MPI", value)
@@ -97,9 +97,8 @@ def test_staging_through_the_host_can_be_forced(value, expected, monkeypatch):
 @needs_mpi
 def test_progress_thread_sets_the_device_before_it_calls_mpi(monkeypatch):
     from anabranch.comm.mpi import buffers
-    from anabranch.comm.mpi import buffers as progress
 
-    engine, events, advanced = progress.ProgressEngine(threaded=True), [], threading.Event()
+    engine, events, advanced = buffers.ProgressEngine(threaded=True), [], threading.Event()
     monkeypatch.setattr(buffers, "PROGRESS", engine)
     monkeypatch.setattr(buffers, "is_cuda_aware", lambda: True)
     monkeypatch.setattr(torch.cuda, "current_stream", MagicMock())

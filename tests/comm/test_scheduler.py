@@ -1,4 +1,4 @@
-"""Virtual time: who runs when, and what it costs."""
+"""The simulator's scheduler: the order in which ranks run, and how their virtual clocks advance."""
 
 from collections.abc import Sequence
 
@@ -11,8 +11,8 @@ from anabranch.errors import UsageError
 Trace = list[tuple[float, int]]
 
 
-def trace_of(seconds: Sequence[Sequence[float]]) -> Trace:
-    """Who ran when, if rank r computes for `seconds[r]` in turn."""
+def run_and_trace(seconds: Sequence[Sequence[float]]) -> Trace:
+    """Return (time, rank) for each step, where `seconds[r]` holds the step durations of rank r."""
     trace: Trace = []
 
     def program(comm: SimulatedCommunicator) -> None:
@@ -24,15 +24,15 @@ def trace_of(seconds: Sequence[Sequence[float]]) -> Trace:
     return trace
 
 
-def test_the_least_clock_runs_and_ties_go_by_rank() -> None:
-    assert trace_of([[3, 3], [1, 1, 1], [2, 2]]) == [(0, 0), (0, 1), (0, 2), (1, 1), (2, 1), (2, 2), (3, 0)]
+def test_rank_with_the_earliest_clock_runs_first_and_ties_go_by_rank() -> None:
+    assert run_and_trace([[3, 3], [1, 1, 1], [2, 2]]) == [(0, 0), (0, 1), (0, 2), (1, 1), (2, 1), (2, 2), (3, 0)]
 
 
-def test_at_one_instant_all_take_turns() -> None:
-    assert trace_of([[0, 0, 0], [0, 0, 0]]) == [(0, 0), (0, 1)] * 3
+def test_ranks_with_equal_clocks_take_turns() -> None:
+    assert run_and_trace([[0, 0, 0], [0, 0, 0]]) == [(0, 0), (0, 1)] * 3
 
 
-def test_a_rank_that_polls_does_not_starve_the_others() -> None:
+def test_polling_rank_does_not_starve_other_ranks() -> None:
     def program(comm: SimulatedCommunicator) -> int:
         with comm.window(torch.zeros(1, dtype=torch.int64)) as window:
             polls = 0
@@ -46,7 +46,7 @@ def test_a_rank_that_polls_does_not_starve_the_others() -> None:
     assert SimulatedWorld(2).run(program)[0] <= 2
 
 
-def test_a_collective_takes_all_clocks_to_the_latest() -> None:
+def test_collective_advances_all_clocks_to_the_slowest_rank() -> None:
     def program(comm: SimulatedCommunicator) -> float:
         comm.elapse(2.0**comm.rank)
         comm.allreduce(torch.ones(1))
@@ -55,7 +55,7 @@ def test_a_collective_takes_all_clocks_to_the_latest() -> None:
     assert SimulatedWorld(4).run(program) == [8.0] * 4
 
 
-def test_after_a_collective_the_ranks_go_on_in_order() -> None:
+def test_ranks_resume_in_rank_order_after_a_collective() -> None:
     order: list[int] = []
 
     def program(comm: SimulatedCommunicator) -> None:
@@ -67,12 +67,12 @@ def test_after_a_collective_the_ranks_go_on_in_order() -> None:
     assert order == [0, 1, 2, 3]
 
 
-def test_the_receiver_is_as_late_as_the_message_and_the_sender_as_late_as_the_receiver() -> None:
+def test_blocking_send_and_recv_finish_at_the_later_of_the_two_clocks() -> None:
     def program(comm: SimulatedCommunicator) -> list[float]:
         x, clocks = torch.zeros(1), []
         if comm.rank == 0:
             comm.elapse(5)
-            comm.send(x, 1)  # rank 1 waits since 0 s
+            comm.send(x, 1)  # rank 1 has been waiting since 0 s
             clocks.append(comm.clock())
             comm.send(x, 1)  # rank 1 computes until 9 s
         else:
@@ -86,7 +86,7 @@ def test_the_receiver_is_as_late_as_the_message_and_the_sender_as_late_as_the_re
 
 
 class SlowLink:
-    """1 s a message or operation, and 1 s a byte."""
+    """A cost model with 1 s of latency and 1 s per byte."""
 
     def links(self) -> "SlowLink":
         return self
@@ -101,7 +101,7 @@ class SlowLink:
         return one == other
 
 
-def test_costs_are_charged() -> None:
+def test_communication_advances_clocks_according_to_the_cost_model() -> None:
     def program(comm: SimulatedCommunicator) -> list[float]:
         x = torch.zeros(1)
         comm.allreduce(x)  # 5 s
@@ -120,7 +120,7 @@ def test_costs_are_charged() -> None:
     assert SimulatedWorld(2, SlowLink()).run(program) == [[5, 10, 24], [5, 10, 19]]
 
 
-def test_every_run_is_a_world_of_its_own() -> None:
+def test_each_simulation_run_starts_with_fresh_clocks() -> None:
     world = SimulatedWorld(2)
 
     def program(comm: SimulatedCommunicator) -> float:
@@ -131,7 +131,7 @@ def test_every_run_is_a_world_of_its_own() -> None:
     assert world.run(program) == world.run(program) == [1, 1]
 
 
-def test_a_world_inside_a_rank_of_another_world() -> None:
+def test_simulations_can_be_nested() -> None:
     def program(comm: SimulatedCommunicator) -> list[int]:
         comm.barrier()
 
@@ -144,7 +144,7 @@ def test_a_world_inside_a_rank_of_another_world() -> None:
     assert SimulatedWorld(2).run(program) == [[0, 1], [10, 11]]
 
 
-def test_a_thousand_ranks() -> None:
+def test_allreduce_works_on_a_thousand_simulated_ranks() -> None:
     def program(comm: SimulatedCommunicator) -> float:
         x = torch.ones(4)
         comm.allreduce(x)
@@ -156,11 +156,11 @@ def test_a_thousand_ranks() -> None:
 
 
 @pytest.mark.parametrize("seconds", [-1.0, float("nan"), float("inf")])
-def test_time_does_not_run_backwards(seconds: float) -> None:
-    with pytest.raises(UsageError, match=f"elapse got {seconds} seconds"):
+def test_elapse_rejects_negative_and_non_finite_durations(seconds: float) -> None:
+    with pytest.raises(UsageError, match=f"non-negative duration, but got {seconds} seconds"):
         SimulatedWorld(1).run(lambda comm: comm.elapse(seconds))
 
 
-def test_a_world_needs_a_rank() -> None:
-    with pytest.raises(UsageError, match="a world of 0 ranks"):
+def test_simulating_zero_ranks_raises_usage_error() -> None:
+    with pytest.raises(UsageError, match="Cannot simulate 0 ranks"):
         SimulatedWorld(0)

@@ -1,4 +1,4 @@
-"""The table of checks in the simulated world, bare and counted."""
+"""The conformance checks on the simulator, with and without the `Counting` wrapper."""
 
 import pytest
 from conformance import CHECKS
@@ -8,10 +8,10 @@ from anabranch.comm import Counting, SimulatedWorld
 
 @pytest.mark.parametrize("size", [1, 2, 4, 7])
 @pytest.mark.parametrize("name", CHECKS)
-def test_simulated(name: str, size: int) -> None:
+def test_simulated_communicator_passes_conformance_check(name: str, size: int) -> None:
     SimulatedWorld(size).run(CHECKS[name])
 
 
 @pytest.mark.parametrize("name", CHECKS)
-def test_counted(name: str) -> None:
+def test_counting_wrapper_passes_conformance_check(name: str) -> None:
     SimulatedWorld(3).run(lambda comm: CHECKS[name](Counting(comm)))

@@ -1,4 +1,4 @@
-"""Ranks that fail, and ranks that die."""
+"""Simulated ranks that raise an exception or die."""
 
 from collections.abc import Callable
 
@@ -10,7 +10,7 @@ from anabranch.comm.costs import ScheduledFailure
 from anabranch.errors import PeerLost
 
 
-def test_the_first_failure_ends_the_world_and_names_its_rank() -> None:
+def test_exception_on_one_rank_stops_the_simulation_and_names_the_rank() -> None:
     ended: list[int] = []
 
     def program(comm: SimulatedCommunicator) -> None:
@@ -24,12 +24,12 @@ def test_the_first_failure_ends_the_world_and_names_its_rank() -> None:
 
     with pytest.raises(ValueError, match="broken") as caught:
         SimulatedWorld(4).run(program)
-    assert caught.value.__notes__ == ["raised by rank 1 of 4"]
+    assert caught.value.__notes__ == ["Raised by rank 1 of 4."]
     assert ended == [1, 0, 2, 3]
 
 
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, SystemExit])
-def test_an_interrupt_ends_the_world(kind: type[BaseException]) -> None:
+def test_keyboard_interrupt_and_system_exit_stop_the_simulation(kind: type[BaseException]) -> None:
     def program(comm: SimulatedCommunicator) -> None:
         if comm.rank == 1:
             raise kind
@@ -39,7 +39,7 @@ def test_an_interrupt_ends_the_world(kind: type[BaseException]) -> None:
         SimulatedWorld(3).run(program)
 
 
-def test_communication_while_the_world_ends_does_not_hang() -> None:
+def test_send_during_simulation_shutdown_does_not_hang() -> None:
     reached: list[str] = []
 
     def program(comm: SimulatedCommunicator) -> None:
@@ -75,7 +75,7 @@ OPERATIONS: dict[str, Callable[[SimulatedCommunicator], object]] = {
 
 @pytest.mark.parametrize("begin", [0.0, 5.0], ids=["pending", "later"])
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_a_death_breaks_off_what_needs_the_dead(name: str, begin: float) -> None:
+def test_operation_involving_a_failed_rank_raises_peer_lost(name: str, begin: float) -> None:
     def program(comm: SimulatedCommunicator) -> tuple[float, list[int], list[int]]:
         dies_at(comm, 1, 3.0)
         comm.elapse(begin)
@@ -87,7 +87,7 @@ def test_a_death_breaks_off_what_needs_the_dead(name: str, begin: float) -> None
     assert SimulatedWorld(3).run(program) == [(at, [1], [1]), None, (at, [1], [1])]
 
 
-def test_the_survivors_shrink_and_go_on() -> None:
+def test_survivors_can_allreduce_after_shrink() -> None:
     def program(comm: SimulatedCommunicator) -> tuple[int, int, float]:
         dies_at(comm, 1, 3.0)
         x = torch.tensor([float(comm.rank)])
@@ -100,7 +100,7 @@ def test_the_survivors_shrink_and_go_on() -> None:
     assert SimulatedWorld(4).run(program) == [(0, 3, 5), None, (1, 3, 5), (2, 3, 5)]
 
 
-def test_a_death_during_shrink() -> None:
+def test_shrink_excludes_a_rank_that_fails_during_the_shrink() -> None:
     def program(comm: SimulatedCommunicator) -> int:
         dies_at(comm, 0, 1.0)
         dies_at(comm, 3, 5.0)
@@ -111,8 +111,8 @@ def test_a_death_during_shrink() -> None:
     assert SimulatedWorld(4).run(lambda comm: program(comm)) == [None, 2, 2, None]
 
 
-def test_shrink_is_not_over_before_the_death_that_ends_its_wait() -> None:
-    """Rank 1 stops at 1 s, which is known at 5 s; until then the others wait for it."""
+def test_shrink_waits_until_the_failure_is_detected() -> None:
+    """Rank 1 fails at 1 s. The others wait until the failure is detected at 5 s."""
 
     def program(comm: SimulatedCommunicator) -> float:
         comm.elapse(2.0 if comm.rank == 1 else 0.5)
@@ -124,7 +124,7 @@ def test_shrink_is_not_over_before_the_death_that_ends_its_wait() -> None:
     assert [account.waiting for account in world.ledger.accounts()] == [4.5, 0.0, 4.5]
 
 
-def test_shrink_frees_a_survivor_that_waits_for_a_survivor() -> None:
+def test_shrink_unblocks_a_survivor_waiting_on_another_survivor() -> None:
     def program(comm: SimulatedCommunicator) -> int:
         dies_at(comm, 0, 1.0)
         with pytest.raises(PeerLost):
@@ -134,7 +134,7 @@ def test_shrink_frees_a_survivor_that_waits_for_a_survivor() -> None:
     assert SimulatedWorld(3).run(program) == [None, 2, 2]
 
 
-def test_others_go_on_without_the_dead() -> None:
+def test_survivors_can_exchange_messages_without_shrinking() -> None:
     def program(comm: SimulatedCommunicator) -> float:
         dies_at(comm, 2, 1.0)
         comm.elapse(2.0)
@@ -148,7 +148,7 @@ def test_others_go_on_without_the_dead() -> None:
     assert SimulatedWorld(3).run(program) == [4, 4, None]
 
 
-def test_a_server_hears_of_each_death_once() -> None:
+def test_recv_from_any_source_reports_each_failure_once() -> None:
     def program(comm: SimulatedCommunicator) -> list[str]:
         dies_at(comm, 1, 1.0)
         dies_at(comm, 2, 3.0)
@@ -158,37 +158,37 @@ def test_a_server_hears_of_each_death_once() -> None:
                 comm.elapse(2)
                 comm.send(x, 0)
             return []
-        heard = []
+        events = []
         for _ in range(4):
             try:
-                heard.append(f"message from {comm.recv(x)}")
+                events.append(f"message from {comm.recv(x)}")
             except PeerLost as lost:
-                heard.append(f"lost {sorted(lost.ranks)}")
-        return heard
+                events.append(f"lost {sorted(lost.ranks)}")
+        return events
 
-    heard = SimulatedWorld(4).run(program)[0]
-    assert heard == ["lost [1]", "message from 3", "lost [1, 2]", "message from 3"]
+    events = SimulatedWorld(4).run(program)[0]
+    assert events == ["lost [1]", "message from 3", "lost [1, 2]", "message from 3"]
 
 
-def test_a_part_without_the_dead_goes_on() -> None:
+def test_rank_failure_affects_only_subgroups_that_contain_the_rank() -> None:
     def program(comm: SimulatedCommunicator) -> float:
-        part = comm.split(comm.rank % 2)
-        assert part is not None
+        subgroup = comm.split(comm.rank % 2)
+        assert subgroup is not None
         dies_at(comm, 3, 1.0)
         comm.elapse(2)
         x = torch.ones(1)
         if comm.rank % 2 == 0:
-            part.allreduce(x)
+            subgroup.allreduce(x)
         else:
-            with pytest.raises(PeerLost, match="rank 1 is lost") as lost:
-                part.allreduce(x)
+            with pytest.raises(PeerLost, match="Lost contact with rank 1") as lost:
+                subgroup.allreduce(x)
             assert lost.value.ranks == {1}
         return x.item()
 
     assert SimulatedWorld(4).run(program) == [2, 1, 2, None]
 
 
-def test_a_window_of_the_dead_is_lost() -> None:
+def test_accessing_the_window_of_a_failed_rank_raises_peer_lost() -> None:
     def program(comm: SimulatedCommunicator) -> float:
         x = torch.ones(1)
         window = comm.window(torch.zeros(1))
@@ -206,24 +206,24 @@ def test_a_window_of_the_dead_is_lost() -> None:
     assert SimulatedWorld(3).run(program) == [2, 2, None]
 
 
-def test_a_receive_from_the_dead_fails_whenever_it_is_asked() -> None:
-    """Once over it must not pass for a message that has come."""
+def test_irecv_from_a_failed_rank_raises_on_every_wait_or_poll() -> None:
+    """A failed request must never look like a delivered message."""
 
     def program(comm: SimulatedCommunicator) -> int:
         if comm.rank == 1:
             raise RankDied
-        coming = comm.irecv(torch.zeros(2), 1)
+        request = comm.irecv(torch.zeros(2), 1)
         lost: list[frozenset[int]] = []
-        for ask in (coming.wait, coming.done, coming.wait):
+        for query in (request.wait, request.done, request.wait):
             with pytest.raises(PeerLost) as caught:
-                ask()
+                query()
             lost.append(caught.value.ranks)
         return lost.count(frozenset({1}))
 
     assert SimulatedWorld(2).run(program)[0] == 3
 
 
-def test_all_may_die() -> None:
+def test_simulation_returns_none_for_every_rank_when_all_fail() -> None:
     def program(comm: SimulatedCommunicator) -> None:
         raise RankDied
 

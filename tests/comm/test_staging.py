@@ -1,4 +1,4 @@
-"""Tensors of a device for communicators of the CPU's memory, with the CPU as the device: everything is copied."""
+"""Staging device tensors through host memory. The CPU stands in for the device, so every tensor is copied."""
 
 import pytest
 import torch
@@ -14,21 +14,21 @@ STAGED = checks_of(frozenset(Feature) - {Feature.SHARED})
 
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("name", STAGED)
-def test_it_is_a_communicator_like_others(name: str, size: int) -> None:
+def test_staging_communicator_passes_conformance_check(name: str, size: int) -> None:
     SimulatedWorld(size).run(lambda comm: CHECKS[name](StagingCommunicator(comm, CPU)))
 
 
-def test_processes_share_no_memory_of_a_device() -> None:
+def test_staging_communicator_rejects_shared_memory() -> None:
     def program(comm: Communicator) -> None:
         staging = StagingCommunicator(comm, CPU)
         assert Feature.SHARED not in staging.provides
-        with pytest.raises(Unsupported, match="processes share no memory on cpu: use --world simulated, whose workers"):
+        with pytest.raises(Unsupported, match=r"cannot share memory on cpu\. Use --backend simulated"):
             staging.shared(torch.zeros(3))
 
     SimulatedWorld(2).run(program)
 
 
-def test_who_needs_none_has_none() -> None:
+def test_simulated_communicator_is_not_wrapped_for_staging() -> None:
     def program(comm: Communicator) -> bool:
         return wrap_for_device(comm, CPU) is comm and wrap_for_device(comm, torch.device("cuda")) is comm
 

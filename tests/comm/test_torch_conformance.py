@@ -1,4 +1,4 @@
-"""The table of checks over torch.distributed: one start for each number of ranks."""
+"""The conformance checks on torch.distributed, with one launch for each number of ranks."""
 
 import json
 from functools import cache
@@ -12,8 +12,8 @@ MAIN = Path(__file__).parent / "torch_main.py"
 Outcomes = dict[str, list[str | None]]
 
 
-class Started:
-    """The outcomes of each number of ranks, run when first asked for."""
+class Runs:
+    """Check outcomes for each number of ranks, computed on first use."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -27,15 +27,15 @@ class Started:
 
 
 @pytest.fixture(scope="module")
-def started(tmp_path_factory: pytest.TempPathFactory) -> Started:
-    return Started(tmp_path_factory.mktemp("torch"))
+def runs(tmp_path_factory: pytest.TempPathFactory) -> Runs:
+    return Runs(tmp_path_factory.mktemp("torch"))
 
 
 @pytest.mark.processes
 @pytest.mark.parametrize(("name", "ranks"), [(name, ranks) for ranks in (2, 4) for name in checks(ranks)])
-def test_torch(name: str, ranks: int, started: Started) -> None:
-    table, output = started.outcomes(ranks)
-    assert name in table, f"the check never ended: {output}"
+def test_torch_communicator_passes_conformance_check(name: str, ranks: int, runs: Runs) -> None:
+    table, output = runs.outcomes(ranks)
+    assert name in table, f"the check did not finish: {output}"
     for rank, trace in enumerate(table[name]):
         assert trace is None, f"rank {rank}: {trace}"
     assert len(table[name]) == ranks

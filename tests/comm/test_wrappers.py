@@ -1,4 +1,4 @@
-"""Counting what a strategy communicates."""
+"""The `Counting` wrapper, which records the calls and bytes of a communicator."""
 
 import pytest
 import torch
@@ -7,15 +7,15 @@ from anabranch.comm import Counting, SimulatedCommunicator, SimulatedWorld
 from anabranch.errors import ReceiveTimeout
 
 
-def test_calls_and_bytes() -> None:
+def test_counting_wrapper_records_calls_and_bytes_of_blocking_operations() -> None:
     def program(bare: SimulatedCommunicator) -> tuple[dict[str, int], dict[str, int]]:
         comm = Counting(bare)
         x = torch.zeros(4)
         comm.allreduce(x)
         comm.allreduce(x, "max")
-        part = comm.split(0)
-        assert part is not None
-        part.broadcast(x, 0)
+        subgroup = comm.split(0)
+        assert subgroup is not None
+        subgroup.broadcast(x, 0)
         if comm.rank == 0:
             comm.send(x, 1)
         else:
@@ -34,7 +34,7 @@ def test_calls_and_bytes() -> None:
     assert second == (calls | {"recv": 2}, sizes | {"recv": 16})
 
 
-def test_calls_that_go_on_while_their_rank_computes() -> None:
+def test_counting_wrapper_records_nonblocking_and_shared_memory_operations() -> None:
     def program(bare: SimulatedCommunicator) -> tuple[dict[str, int], dict[str, int]]:
         comm = Counting(bare)
         x, out = torch.ones(4), torch.zeros(2)

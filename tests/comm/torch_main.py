@@ -1,4 +1,4 @@
-"""Runs the table of checks on ranks of torch.distributed, and writes their outcomes: `torch_main.py OUT.json`."""
+"""Script that runs the conformance checks on torch.distributed and writes the outcomes: `torch_main.py OUT.json`."""
 
 import json
 import sys
@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 import torch
-from conformance import checks_of, message_of
+from conformance import checks_of, get_error_message
 from outcomes import outcome
 
 from anabranch.comm import Communicator, Feature
@@ -25,24 +25,24 @@ STRATEGIES: dict[str, Strategy] = {
 }
 
 
-def what_it_lacks_is_refused(comm: Communicator) -> None:
+def check_windows_are_unsupported(comm: Communicator) -> None:
     assert comm.provides == PROVIDES
-    said = message_of(Unsupported, comm.window(torch.zeros(3)).__enter__)
-    assert said.endswith("or the world that has them: --world mpi.")
+    message = get_error_message(Unsupported, comm.window(torch.zeros(3)).__enter__)
+    assert message.endswith("or use --backend mpi.")
 
 
 def checks(ranks: int) -> dict[str, Callable[[Communicator], None]]:
-    """The table, and the contracts of some strategies; on two ranks alone of one that sends thousands of messages."""
+    """Return the conformance checks and some strategy contracts. Downpour is slow, so it runs on two ranks only."""
     strategies = STRATEGIES | ({"downpour": Downpour(hosting=Hosting("ranks", 1))} if ranks == 2 else {})
     contracts = {name: partial(check_world, strategy) for name, strategy in strategies.items()}
-    return {**checks_of(PROVIDES), "lacking": what_it_lacks_is_refused, **contracts}
+    return {**checks_of(PROVIDES), "windows_are_unsupported": check_windows_are_unsupported, **contracts}
 
 
 def main(path: Path) -> None:
     world = TorchCommunicator.world()
     table: dict[str, list[object]] = {}
     for name, check in checks(world.size).items():
-        # A communicator each: what a failed check leaves under way cannot reach the next one.
+        # Use a new communicator, so that pending messages of a failed check cannot reach the next one.
         comm = world.split(0)
         assert comm is not None
         outcomes = world.gather(outcome(check, comm))

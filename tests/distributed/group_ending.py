@@ -1,4 +1,4 @@
-"""A program that ends right after its last collective, which another thread has carried out."""
+"""A program that exits right after its last collective, which ran on a background thread."""
 
 import torch
 import torch.distributed as dist

@@ -1,4 +1,4 @@
-"""A program of two ranks whose second one fails, while the first waits for it."""
+"""A program for two ranks in which rank 1 fails while rank 0 waits for it."""
 
 import torch.distributed as dist
 

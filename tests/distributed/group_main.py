@@ -1,4 +1,4 @@
-"""Runs both tables of checks on four ranks, then on the first two: `group_main.py FOLDER` writes 4.json and 2.json."""
+"""Script that runs all checks on four ranks, then on two. `group_main.py FOLDER` writes 4.json and 2.json."""
 
 import json
 import sys
@@ -13,7 +13,7 @@ import anabranch.distributed  # noqa: F401
 
 
 def run(path: Path) -> None:
-    """Each rank's outcome of each check: None, or the traceback."""
+    """Run all checks and write each rank's outcome to `path`: None on success, or the traceback."""
     table: dict[str, list[object]] = {}
     for name, check in (group_collectives.CHECKS | group_training.CHECKS).items():
         trace = None

@@ -1,4 +1,4 @@
-"""Torch's distributed programs on a process group of ours: one mpirun, whose ranks import much of torch."""
+"""The "anabranch" backend of torch.distributed. The checks share one mpirun, because its ranks are slow to start."""
 
 import json
 import sys
@@ -26,21 +26,23 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> dict[int, dict[str, li
 
 @pytest.mark.parametrize("ranks", [2, 4])
 @pytest.mark.parametrize("name", [*group_collectives.CHECKS, *group_training.CHECKS])
-def test_group(name: str, ranks: int, outcomes: dict[int, dict[str, list[str | None]]]) -> None:
-    assert name in outcomes.get(ranks, {}), "the check never ended"
+def test_process_group_passes_each_collective_and_training_check(
+    name: str, ranks: int, outcomes: dict[int, dict[str, list[str | None]]]
+) -> None:
+    assert name in outcomes.get(ranks, {}), "the check did not finish"
     for rank, trace in enumerate(outcomes[ranks][name]):
         assert trace is None, f"rank {rank}: {trace}"
     assert len(outcomes[ranks][name]) == ranks
 
 
-def test_a_program_may_end_after_its_last_collective(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("warm_python.python", lambda: sys.executable)  # whose children end without an interpreter's end
+def test_program_exits_cleanly_right_after_an_async_collective(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("warm_python.python", lambda: sys.executable)  # warm Python skips interpreter shutdown
     done = run_mpi(2, Path(__file__).parent / "group_ending.py", [], tmp_path, runner=())
     assert done.returncode == 0, done.stderr
 
 
-def test_a_rank_that_fails_ends_the_others(tmp_path: Path) -> None:
+def test_exception_on_one_rank_aborts_all_ranks(tmp_path: Path) -> None:
     done = run_mpi(2, Path(__file__).parent / "group_failure.py", [], tmp_path, runner=())
     assert done.returncode == 1, done.stderr
     assert "ValueError: the second rank is out of examples" in done.stderr
-    assert "takes this process for rank 1 of at least 2, but in MPI it is rank 0 of 2" in done.stdout
+    assert "considers this process rank 1 of at least 2, but in MPI it is rank 0 of 2" in done.stdout

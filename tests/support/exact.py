@@ -1,4 +1,4 @@
-"""Exact quantities of tiny RBMs by enumeration, written from the energies alone."""
+"""Exact reference values for tiny RBMs, computed from the energy by enumerating all states."""
 
 import itertools
 
@@ -9,12 +9,12 @@ from anabranch.models import RBM
 
 
 def states(units: int) -> Tensor:
-    """All binary vectors: [2^units, units]."""
+    """Return all binary vectors, with shape [2^units, units]."""
     return torch.tensor(list(itertools.product([0.0, 1.0], repeat=units)), dtype=torch.float64)
 
 
 def energy(rbm: RBM, v: Tensor, h: Tensor) -> float:
-    """E(v, h) of one pair, term by term."""
+    """Compute E(v, h) for one pair of vectors, term by term."""
     coupling = sum(float(h[j] * rbm.weight[j, i] * v[i]) for j in range(rbm.hidden) for i in range(rbm.visible))
     hidden = sum(float(rbm.hidden_bias[j] * h[j]) for j in range(rbm.hidden))
     if rbm.units == "bernoulli":
@@ -25,18 +25,18 @@ def energy(rbm: RBM, v: Tensor, h: Tensor) -> float:
 
 
 def free_energy(rbm: RBM, v: Tensor) -> Tensor:
-    """-log Σ_h exp(-E(v, h)) of one v."""
+    """Compute -log Σ_h exp(-E(v, h)) for one visible vector."""
     energies = torch.tensor([-energy(rbm, v, h) for h in states(rbm.hidden)], dtype=torch.float64)
     return -torch.logsumexp(energies, 0)
 
 
 def visible_probabilities(rbm: RBM) -> Tensor:
-    """p(v) of every binary v, in the order of `states`."""
+    """Compute p(v) for every binary vector v, in the order of `states`."""
     return torch.softmax(torch.stack([-free_energy(rbm, v) for v in states(rbm.visible)]), 0)
 
 
 def tiny_rbm(visible: int = 3, hidden: int = 2, units: str = "bernoulli", seed: int = 0) -> RBM:
-    """An RBM in double precision with weights and biases of order one."""
+    """Create a float64 RBM with weights and biases of order one."""
     generator = torch.Generator().manual_seed(seed)
     rbm = RBM(
         visible,

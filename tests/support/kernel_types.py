@@ -1,4 +1,4 @@
-"""The three types of numbers that kernels take, and arguments of those types."""
+"""The three dtypes that kernels support, and helpers that create arguments of each dtype."""
 
 from typing import Any
 
@@ -9,30 +9,30 @@ from torch import Tensor
 from anabranch.kernels import Array, Memory
 
 TYPES = [torch.float32, torch.float64, torch.bfloat16]
-ROUNDING = {torch.float32: 1e-6, torch.float64: 1e-13, torch.bfloat16: 2**-7}  # the last: one unit in the last place
+ROUNDING = {torch.float32: 1e-6, torch.float64: 1e-13, torch.bfloat16: 2**-7}  # 2**-7 is one ULP of bfloat16
 
 
 def weight_type(dtype: torch.dtype) -> torch.dtype:
-    """The type of biases and sums beside activities of `dtype`."""
+    """Return the dtype of biases and sums for activations of `dtype`."""
     return torch.float32 if dtype == torch.bfloat16 else dtype
 
 
 def number(value: float, dtype: torch.dtype) -> Any:
-    """A scalar argument beside activities of `dtype`."""
+    """Convert `value` to the scalar type that kernels use with activations of `dtype`."""
     return np.float64(value) if dtype == torch.float64 else np.float32(value)
 
 
 def normal(*shape: int, seed: int, dtype: torch.dtype) -> Tensor:
-    """Normal numbers, rounded to `dtype`."""
+    """Draw standard normal values and round them to `dtype`."""
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed), dtype=torch.float64).to(dtype)
 
 
 def array(tensor: Tensor) -> Array:
-    """What a kernel sees of `tensor`: the same memory."""
+    """Return the array through which kernels access the memory of `tensor`."""
     return Memory(tensor).array
 
 
 def assert_near(actual: Tensor, expected: Tensor, dtype: torch.dtype) -> None:
-    """Equal up to a rounding or two in `dtype`, beside numbers of order one."""
-    size = 2e-7 if dtype == torch.bfloat16 else ROUNDING[dtype]
-    torch.testing.assert_close(actual.double(), expected.double(), rtol=ROUNDING[dtype], atol=size)
+    """Assert that tensors with values of order one are equal up to one or two rounding errors of `dtype`."""
+    atol = 2e-7 if dtype == torch.bfloat16 else ROUNDING[dtype]
+    torch.testing.assert_close(actual.double(), expected.double(), rtol=ROUNDING[dtype], atol=atol)

@@ -1,4 +1,4 @@
-"""Starting MPI programs from tests: one command line, which leaves nothing behind."""
+"""Helpers that run MPI programs from tests without leaving processes or files behind."""
 
 import os
 import shutil
@@ -12,9 +12,9 @@ FLAGS = ["--oversubscribe", "--bind-to", "none", *(w for item in _COMPONENTS.ite
 
 
 def find_mpirun() -> str | None:
-    """mpirun beside this Python, else on the path."""
-    beside = Path(sys.executable).parent / "mpirun"
-    return str(beside) if beside.exists() else shutil.which("mpirun")
+    """Return the mpirun next to this Python or on PATH, or None if there is none."""
+    bundled = Path(sys.executable).parent / "mpirun"
+    return str(bundled) if bundled.exists() else shutil.which("mpirun")
 
 
 def run_mpi(
@@ -28,19 +28,20 @@ def run_mpi(
 ) -> subprocess.CompletedProcess[str]:
     """Run `script` on `ranks` ranks, for at most `seconds`, with its shared memory in `scratch`.
 
-    `runner` is what Python runs it by, unless that is nothing: mpi4py's ends all ranks when one fails.
+    `runner` holds the Python arguments that precede the script. The default, mpi4py's runner, aborts all ranks when
+    one fails.
     """
-    from warm_python import python  # not for ranks, which may import this file, too
+    from warm_python import python  # imported late, because ranks import this module too
 
     mpirun = find_mpirun()
     assert mpirun is not None
-    private = [
+    scratch_flags = [
         word
         for name in ("btl_sm_backing_directory", "osc_sm_backing_directory")
         for word in ("--mca", name, str(scratch))
     ]
-    command = ["timeout", "-k", "5", str(seconds), mpirun, "-n", str(ranks), *FLAGS, *private, *extra]
+    command = ["timeout", "-k", "5", str(seconds), mpirun, "-n", str(ranks), *FLAGS, *scratch_flags, *extra]
     command += [python(), *runner, str(script), *arguments]
-    rooted = {f"{tool}_ALLOW_RUN_AS_ROOT{end}": "1" for tool in ("PRTE", "OMPI") for end in ("", "_CONFIRM")}
-    environment = os.environ | rooted | {"OMP_NUM_THREADS": "1"}
+    allow_root = {f"{tool}_ALLOW_RUN_AS_ROOT{end}": "1" for tool in ("PRTE", "OMPI") for end in ("", "_CONFIRM")}
+    environment = os.environ | allow_root | {"OMP_NUM_THREADS": "1"}
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)

@@ -1,6 +1,6 @@
-// A second device for torch. Its memory is the host's and its arithmetic the CPU's, but as with a GPU torch refuses to
-// mix its tensors with those of the CPU, and what this process must wait for is counted.
-// Headers of single operations: <ATen/ATen.h>, which <ATen/autocast_mode.h> includes, too, doubles the time to compile.
+// A fake torch device that uses host memory and CPU kernels. As with a GPU, torch rejects operations that mix its
+// tensors with CPU tensors. Synchronizations with the host are counted.
+// Per-operator headers halve the compile time compared with <ATen/ATen.h>, which <ATen/autocast_mode.h> also includes.
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/EmptyTensor.h>
 #include <ATen/core/Tensor.h>
@@ -39,7 +39,7 @@ struct Memory final : c10::Allocator {
 Memory memory;
 REGISTER_ALLOCATOR(kSecond, &memory);
 
-// One device with one stream, on which everything has happened when an operation returns.
+// One device with one stream, on which all operations are synchronous.
 struct Guard final : c10::impl::DeviceGuardImplInterface {
   explicit Guard(c10::DeviceType) {}
   Guard() = default;
@@ -84,24 +84,24 @@ Tensor empty_strided(c10::IntArrayRef size, c10::IntArrayRef stride, std::option
   return at::detail::empty_strided_generic(size, stride, &memory, keys, c10::dtype_or_default(dtype));
 }
 
-// The same memory as a CPU tensor; of none a new one, which an operation may resize.
-Tensor here(const Tensor& x) {
+// Return a CPU view of `x`. An empty `x` gets a new tensor, which an operation may resize.
+Tensor cpu_view(const Tensor& x) {
   if (!x.defined() || x.device().type() != kSecond) return x;
   const auto options = at::TensorOptions().dtype(x.scalar_type()).device(at::kCPU);
   if (x.numel() == 0) return at::empty(x.sizes(), options);
   return at::from_blob(x.data_ptr(), x.sizes(), x.strides(), [x](void*) {}, options);
 }
 
-Tensor there(const Tensor& x) {
+Tensor to_device(const Tensor& x) {
   if (!x.defined()) return x;
   auto y = at::empty_strided(x.sizes(), x.strides(), x.options().device(Guard::only()));
-  here(y).copy_(x);
+  cpu_view(y).copy_(x);
   return y;
 }
 
 Tensor copy_from(const Tensor& x, const Tensor& to, bool) {
   waits += x.device() != to.device();
-  here(to).copy_(here(x));
+  cpu_view(to).copy_(cpu_view(x));
   return to;
 }
 
@@ -109,7 +109,7 @@ Tensor copy_from_and_resize(const Tensor& x, const Tensor& to) { return copy_fro
 
 at::Scalar item(const Tensor& x) {
   waits++;
-  return here(x).item();
+  return cpu_view(x).item();
 }
 
 const Tensor& resize(const Tensor& x, c10::SymIntArrayRef size, std::optional<at::MemoryFormat>) {
@@ -137,8 +137,9 @@ Tensor reshape_alias(const Tensor& x, c10::IntArrayRef size, c10::IntArrayRef st
 Tensor convolution(const Tensor& x, const Tensor& w, const std::optional<Tensor>& b, at::IntArrayRef stride,
                    at::IntArrayRef padding, at::IntArrayRef dilation, bool transposed, at::IntArrayRef more,
                    int64_t groups) {
-  const auto bias = b.has_value() ? std::optional<Tensor>(here(*b)) : std::nullopt;
-  return there(at::convolution(here(x), here(w), bias, stride, padding, dilation, transposed, more, groups));
+  const auto bias = b.has_value() ? std::optional<Tensor>(cpu_view(*b)) : std::nullopt;
+  return to_device(
+      at::convolution(cpu_view(x), cpu_view(w), bias, stride, padding, dilation, transposed, more, groups));
 }
 
 std::tuple<Tensor, Tensor, Tensor> convolution_backward(const Tensor& g, const Tensor& x, const Tensor& w,
@@ -146,14 +147,15 @@ std::tuple<Tensor, Tensor, Tensor> convolution_backward(const Tensor& g, const T
                                                         at::IntArrayRef dilation, bool transposed,
                                                         at::IntArrayRef more, int64_t groups,
                                                         std::array<bool, 3> wanted) {
-  const auto [dx, dw, db] = at::convolution_backward(here(g), here(x), here(w), at::IntArrayRef({w.size(0)}), stride,
-                                                     padding, dilation, transposed, more, groups, wanted);
-  return {there(dx), there(dw), there(db)};
+  const auto [dx, dw, db] =
+      at::convolution_backward(cpu_view(g), cpu_view(x), cpu_view(w), at::IntArrayRef({w.size(0)}), stride,
+                               padding, dilation, transposed, more, groups, wanted);
+  return {to_device(dx), to_device(dw), to_device(db)};
 }
 
-// `change` of every tensor in a value.
+// Apply `change` to every tensor in `value`.
 template <typename Change>
-c10::IValue each(const c10::IValue& value, Change change) {
+c10::IValue map_tensors(const c10::IValue& value, Change change) {
   if (value.isTensor()) return change(value.toTensor());
   if (value.isTensorList()) {
     std::vector<Tensor> all;
@@ -169,29 +171,29 @@ c10::IValue each(const c10::IValue& value, Change change) {
   return value.isDevice() ? c10::IValue(c10::Device(at::kCPU)) : value;
 }
 
-// Every other operation: the CPU's, on the same memory.
-void anywhere(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
-  std::vector<std::pair<Tensor, Tensor>> known;  // as the CPU sees it, and the original
+// Run any other operation with the CPU kernel on the same memory.
+void cpu_fallback(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
+  std::vector<std::pair<Tensor, Tensor>> known;  // pairs of CPU view and original
   bool foreign = false;
   const auto bring = [&](const Tensor& x) {
     foreign |= x.defined() && x.device().type() != kSecond && x.dim() > 0;
-    if (x.defined() && x.device().type() == kSecond) known.emplace_back(here(x), x);
+    if (x.defined() && x.device().type() == kSecond) known.emplace_back(cpu_view(x), x);
     return x.defined() && x.device().type() == kSecond ? known.back().first : x;
   };
   const size_t taken = op.schema().arguments().size(), given = op.schema().returns().size();
-  for (size_t i = stack->size() - taken; i < stack->size(); i++) (*stack)[i] = each((*stack)[i], bring);
+  for (size_t i = stack->size() - taken; i < stack->size(); i++) (*stack)[i] = map_tensors((*stack)[i], bring);
   TORCH_CHECK(known.empty() || !foreign, op.schema().name(), " expected all tensors to be on the same device");
   op.redispatchBoxed(c10::DispatchKeySet(c10::DispatchKey::CPU), stack);
   const auto back = [&](const Tensor& y) {
     for (const auto& [seen, original] : known) {
       if (!y.defined() || seen.unsafeGetTensorImpl() != y.unsafeGetTensorImpl()) continue;
       if (original.sizes() != y.sizes() || original.data_ptr() != y.data_ptr())  // it was resized
-        here(original.resize_(y.sizes())).copy_(y);
+        cpu_view(original.resize_(y.sizes())).copy_(y);
       return original;
     }
-    return there(y);
+    return to_device(y);
   };
-  for (size_t i = stack->size() - given; i < stack->size(); i++) (*stack)[i] = each((*stack)[i], back);
+  for (size_t i = stack->size() - given; i < stack->size(); i++) (*stack)[i] = map_tensors((*stack)[i], back);
 }
 
 TORCH_LIBRARY_IMPL(aten, PrivateUse1, m) {
@@ -207,9 +209,9 @@ TORCH_LIBRARY_IMPL(aten, PrivateUse1, m) {
   m.impl("convolution_overrideable", convolution);
   m.impl("convolution_backward_overrideable", convolution_backward);
 }
-TORCH_LIBRARY_IMPL(_, PrivateUse1, m) { m.fallback(torch::CppFunction::makeFromBoxedFunction<&anywhere>()); }
+TORCH_LIBRARY_IMPL(_, PrivateUse1, m) { m.fallback(torch::CppFunction::makeFromBoxedFunction<&cpu_fallback>()); }
 
-// Mixed precision: these two in bfloat16, as on any device.
+// Under autocast, linear and conv2d run in bfloat16, as on real devices.
 struct Uncast {
   c10::impl::ExcludeDispatchKeyGuard guard{c10::DispatchKey::AutocastPrivateUse1};
 };
@@ -234,4 +236,4 @@ TORCH_LIBRARY_IMPL(aten, AutocastPrivateUse1, m) {
 }  // namespace
 
 extern "C" void start() { at::RegisterPrivateUse1HooksInterface(new Hooks()); }
-extern "C" long waited() { return waits.exchange(0); }  // since the last call
+extern "C" long waited() { return waits.exchange(0); }  // synchronizations since the last call

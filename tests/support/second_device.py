@@ -1,6 +1,6 @@
-"""A device of torch's that is not the CPU, for machines without a GPU: `second_device.cpp`, compiled.
+"""A fake non-CPU torch device for machines without a GPU, compiled from `second_device.cpp`.
 
-A process that has started it has it until its end, and no other device of that kind.
+Once registered, it stays until the process exits, and no other PrivateUse1 device can be registered.
 """
 
 import ctypes
@@ -18,19 +18,19 @@ NAME = "second"
 
 
 def build(library: Path) -> str:
-    """Compile it, which takes half a minute; why it cannot be done, or nothing."""
+    """Compile the device library, which takes about 30 s. Return the reason for a failure, or "" on success."""
     compiler, home = shutil.which("g++"), Path(torch.__file__).parent
     if compiler is None:
-        return "there is no g++"
+        return "g++ is not installed"
     include = [f"-I{home / 'include'}", f"-I{home / 'include/torch/csrc/api/include'}"]
     libraries = [f"-L{home / 'lib'}", "-lc10", "-ltorch", "-ltorch_cpu"]
     command = [compiler, "-O0", "-std=c++20", "-fPIC", "-shared", *include, str(SOURCE), *libraries, "-o", str(library)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    return "" if done.returncode == 0 else f"torch {torch.__version__} has another interface: {done.stderr[:500]}"
+    return "" if done.returncode == 0 else f"torch {torch.__version__} has an incompatible API: {done.stderr[:500]}"
 
 
 def start(library: Path) -> Callable[[], int]:
-    """Have torch know the device; what says how often it was waited for since the last call."""
+    """Register the device, and return a function that counts host synchronizations since its previous call."""
     loaded = ctypes.CDLL(str(library))
     loaded.start()
     torch.utils.rename_privateuse1_backend(NAME)

@@ -1,4 +1,4 @@
-"""A network that pauses at every step where PAUSE is set: its run can be stopped in its midst on any machine."""
+"""A network that can sleep in every step, so that tests can interrupt its training on any machine."""
 
 import os
 import time
@@ -6,7 +6,7 @@ import time
 from torch import Tensor, nn
 
 PAUSE = "SLOW_NET_PAUSE"
-"""Environment variable: seconds."""
+"""Environment variable with the seconds to sleep in each forward pass."""
 
 
 class SlowNet(nn.Module):

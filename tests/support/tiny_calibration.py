@@ -1,4 +1,4 @@
-"""Measurements for `anabranch calibrate` that take no time, and mean nothing."""
+"""Minimal settings for `anabranch calibrate`, which finish at once and give meaningless timings."""
 
 from anabranch.simulation.calibration.compute import Grid, Shape
 from anabranch.simulation.calibration.measurements import CalibrationSettings

@@ -1,4 +1,4 @@
-"""An experiment of two short runs and a simulation, and a program that reproduces it."""
+"""A tiny paper with two short runs and a simulation. As a script, this module runs `anabranch reproduce`."""
 
 import io
 import sys
@@ -21,16 +21,16 @@ OPTIONS = ("--data", "digits", "--threads", "1", "--batch-size", "50", "--seed",
 SHORT = ("--epochs", "2", "--model", "mlp")
 EPOCHS = 20
 TRIES = Repeats(2, "tries")
-LONG = ("--epochs", str(EPOCHS), "--model", "slow_net:net")  # found where this file is
+LONG = ("--epochs", str(EPOCHS), "--model", "slow_net:net")  # slow_net.py is in this directory
 
 
 def cells(*, long: bool = False, dtype: Precision = "float32", measured: bool = True) -> list[Cell]:
-    alone = ("train", "--world", "single", "--dtype", dtype, *OPTIONS, "--test-each-epoch")
-    found = [Cell("short", (*alone, *SHORT), 1), Cell("other", (*alone, *(LONG if long else SHORT)), 5)]
-    if measured:  # none is, but this one runs alone as if it were
-        many = ("simulate", "--workers", "1,2", "--trace", "0", *OPTIONS, *SHORT)
-        found.append(Cell("many", many, 3, exclusive=True))
-    return found
+    single = ("train", "--backend", "single", "--dtype", dtype, *OPTIONS, "--test-each-epoch")
+    runs = [Cell("short", (*single, *SHORT), 1), Cell("other", (*single, *(LONG if long else SHORT)), 5)]
+    if measured:  # nothing is timed, but this run is scheduled exclusively like a timed one
+        sweep = ("simulate", "--workers", "1,2", "--trace", "0", *OPTIONS, *SHORT)
+        runs.append(Cell("many", sweep, 3, exclusive=True))
+    return runs
 
 
 @dataclass(frozen=True)
@@ -41,8 +41,8 @@ class Tiny:
     fixed_dtype: Precision | None = None
 
     def cells(self, scope: Scope) -> list[Cell]:
-        found = cells(long=not scope.quick, dtype=scope.dtype, measured=scope.measured)
-        return [cell for cell in found if scope.repeats != 1 or cell.name != "other"]
+        runs = cells(long=not scope.quick, dtype=scope.dtype, measured=scope.measured)
+        return [cell for cell in runs if scope.repeats != 1 or cell.name != "other"]
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
         errors = collect_available(lambda: [100 * line["test_error"] for line in outcomes["short"].epochs["1"]])
@@ -63,7 +63,7 @@ class Tiny:
 
 @dataclass(frozen=True)
 class Finished:
-    """The cells of the quick form, run once: where they are, what they found, and what was shown meanwhile."""
+    """Directory, outcomes and console output of the completed quick version of the tiny paper."""
 
     folder: Path
     outcomes: Mapping[str, Outcome]
@@ -71,13 +71,13 @@ class Finished:
 
 
 def run_quick(folder: Path) -> Finished:
-    run, said = runner(folder)
-    return Finished(folder, run.run(cells()), said.getvalue())
+    run, output = runner(folder)
+    return Finished(folder, run.run(cells()), output.getvalue())
 
 
 def runner(folder: Path, flag: StopFlag | None = None) -> tuple[Runner, io.StringIO]:
-    said = io.StringIO()
-    return Runner(folder, 2, ExperimentProgress(Console(file=said, width=200)), flag or StopFlag()), said
+    output = io.StringIO()
+    return Runner(folder, 2, ExperimentProgress(Console(file=output, width=200)), flag or StopFlag()), output
 
 
 catalogue.PAPERS["tiny"] = Tiny()

@@ -1,4 +1,4 @@
-"""Programs on several ranks of torch.distributed, as `anabranch train --world torch` starts them."""
+"""A helper that runs programs on torch.distributed ranks, as `anabranch train --backend torch` does."""
 
 import os
 import subprocess
@@ -10,8 +10,8 @@ from pathlib import Path
 def run_torch(
     ranks: int, command: Sequence[str], scratch: Path, seconds: int = 200
 ) -> subprocess.CompletedProcess[str]:
-    """Run Python's `command` on so many ranks, which find each other in `scratch`."""
-    from warm_python import python  # not for ranks, which may import this file, too
+    """Run Python with the arguments `command` on `ranks` ranks, which rendezvous in `scratch`."""
+    from warm_python import python  # imported late, because ranks import this module too
 
     environment = os.environ | {"ANABRANCH_REPORT": str(scratch / f"report-{ranks}"), "OMP_NUM_THREADS": "1"}
     start = ["timeout", "-k", "5", str(seconds), sys.executable, "-m", "anabranch.utils.ranks", str(ranks)]

@@ -1,11 +1,11 @@
-"""What the cells of an experiment are forked from in tests: as always, but the ranks that they start are warm, too."""
+"""Module that the experiments' fork server preloads in tests. It makes their ranks use the warm Python too."""
 
 import os
 import sys
 
 import shortcuts
-from warm_python import PROGRAM_IS
+from warm_python import PYTHON_ENV_VAR
 
 shortcuts.schedule_as_batch()
 shortcuts.prepare_for_forking()
-sys.executable = os.environ[PROGRAM_IS]
+sys.executable = os.environ[PYTHON_ENV_VAR]

@@ -1,8 +1,8 @@
-"""A Python that has imported torch, Numba and Anabranch already, for tests that are not about a program's start.
+"""A "warm" Python that has already imported torch, Numba and Anabranch, for tests that do not check startup.
 
-`python()` is a program like Python, with this environment's mpirun beside it. Each of its processes that is to run a
-script or a module hands that to a process that waits, whose child runs it, with the caller's files, folder and
-environment; signals are passed on, and both end alike. So a rank of MPI starts in a tenth of a second, not in three.
+`python()` returns a drop-in replacement for the interpreter, with this environment's mpirun next to it. It sends each
+script or module to a fork server, whose child runs it with the caller's standard streams, directory and environment.
+Signals and the exit status are forwarded. An MPI rank then starts in 0.1 s instead of 3 s.
 """
 
 import atexit
@@ -21,15 +21,15 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-PASSED_ON = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
+FORWARDED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1)
 
-PROGRAM_IS = "WARM_PYTHON"
-"""Environment variable: the program's path."""
+PYTHON_ENV_VAR = "WARM_PYTHON"
+"""Environment variable with the path of the warm Python."""
 
 PROGRAM = """\
 #!/bin/sh
 case "$1" in
-  -m | *.py) exec "{python}" -IS "{file}" ask "{place}" "$@" ;;
+  -m | *.py) exec "{python}" -IS "{file}" request "{socket_path}" "$@" ;;
   *) exec "{python}" "$@" ;;
 esac
 """
@@ -37,29 +37,29 @@ esac
 
 @cache
 def python() -> str:
-    """The program's path."""
+    """Start the fork server and return the path of the warm Python."""
     from anabranch.experiments import cell
 
     folder = Path(tempfile.mkdtemp(prefix="warm-python-"))
-    place, mpirun = folder / "socket", Path(sys.executable).parent / "mpirun"
-    _write(folder / "python", PROGRAM.format(python=sys.executable, file=__file__, place=place))
+    socket_path, mpirun = folder / "socket", Path(sys.executable).parent / "mpirun"
+    _write(folder / "python", PROGRAM.format(python=sys.executable, file=__file__, socket_path=socket_path))
     if mpirun.exists():
         _write(folder / "mpirun", f'#!/bin/sh\nexec "{mpirun}" "$@"\n')
     process = subprocess.Popen(
-        [sys.executable, __file__, "wait", place],
+        [sys.executable, __file__, "serve", socket_path],
         env=os.environ | {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         start_new_session=True,
     )
-    atexit.register(process.communicate)  # which closes its standard input, and it ends
+    atexit.register(process.communicate)  # closing its standard input stops the server
     assert process.stdout is not None
     assert process.stdout.readline() == b"ready\n"
-    os.environ[PROGRAM_IS] = str(folder / "python")
-    # Unless an experiment has begun already: its cells start ranks as always.
+    os.environ[PYTHON_ENV_VAR] = str(folder / "python")
+    # This has no effect if an experiment has already started its fork server.
     cell.PRELOADED = "warm_cells"
     os.environ["PYTHONPATH"] = os.pathsep.join([str(Path(__file__).parent), *os.environ.get("PYTHONPATH", "").split()])
-    return os.environ[PROGRAM_IS]
+    return os.environ[PYTHON_ENV_VAR]
 
 
 def _write(program: Path, text: str) -> None:
@@ -67,8 +67,8 @@ def _write(program: Path, text: str) -> None:
     program.chmod(stat.S_IRWXU)
 
 
-def wait(place: str) -> dict[str, Any] | None:
-    """Serve until standard input is closed; in a child: what it is to run."""
+def serve(socket_path: str) -> dict[str, Any] | None:
+    """Serve requests until standard input is closed. In a forked child, return the request to run."""
     import shortcuts
 
     shortcuts.schedule_as_batch()
@@ -76,9 +76,9 @@ def wait(place: str) -> dict[str, Any] | None:
     shortcuts.prepare_for_forking()
     shortcuts.skip_static_destructors()
     server = socket.socket(socket.AF_UNIX)
-    server.bind(place)
+    server.bind(socket_path)
     server.listen(64)
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for the keepers
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap the supervisor processes automatically
     print("ready", flush=True)
     with selectors.DefaultSelector() as selector:
         selector.register(server, selectors.EVENT_READ)
@@ -88,29 +88,29 @@ def wait(place: str) -> dict[str, Any] | None:
             if os.fork() == 0:
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)
                 server.close()
-                return keep(connection)
+                return supervise(connection)
             connection.close()
-    for path in Path(place).parent.iterdir():
+    for path in Path(socket_path).parent.iterdir():
         path.unlink()
-    Path(place).parent.rmdir()
+    Path(socket_path).parent.rmdir()
     return None
 
 
-def keep(connection: socket.socket) -> dict[str, Any]:
-    """Fork the process of one program, tell its number and its end, and kill it when nobody waits for that any more.
+def supervise(connection: socket.socket) -> dict[str, Any]:
+    """Fork the process for one request, report its PID and exit code, and kill it if the client disconnects.
 
-    Returns in that process alone.
+    Only the forked process returns from this function.
     """
     _, files, _, _ = socket.recv_fds(connection, 1, 3)
-    asked: dict[str, Any] = json.loads(connection.makefile().readline())
+    request: dict[str, Any] = json.loads(connection.makefile().readline())
     child = os.fork()
     if child == 0:
         connection.close()
         for number, file in enumerate(files):
             os.dup2(file, number)
             os.close(file)
-        return asked
-    for file in (0, 1, 2, *files):  # others read them to their end
+        return request
+    for file in (0, 1, 2, *files):  # readers wait for EOF on these
         os.close(file)
     connection.sendall(f"{child}\n".encode())
     with selectors.DefaultSelector() as selector:
@@ -124,8 +124,8 @@ def keep(connection: socket.socket) -> dict[str, Any]:
     os._exit(0)
 
 
-def run(words: list[str], folder: str, environment: dict[str, str]) -> None:
-    """As Python does with `words` behind its name."""
+def run(argv: list[str], folder: str, environment: dict[str, str]) -> None:
+    """Run a script or module as `python *argv` would."""
     import numpy as np
     import torch
 
@@ -134,36 +134,36 @@ def run(words: list[str], folder: str, environment: dict[str, str]) -> None:
     os.environ.update(environment)
     np.random.seed()
     torch.set_num_threads(int(environment.get("OMP_NUM_THREADS", len(os.sched_getaffinity(0)))))
-    sys.executable = environment.get(PROGRAM_IS, sys.executable)  # for ranks that the program starts
-    is_module = words[0] == "-m"
-    sys.argv = words[is_module:]
+    sys.executable = environment.get(PYTHON_ENV_VAR, sys.executable)  # for ranks that the program starts
+    is_module = argv[0] == "-m"
+    sys.argv = argv[is_module:]
     added = [path for path in environment.get("PYTHONPATH", "").split(os.pathsep) if path and path not in sys.path]
-    sys.path[:1] = [folder if is_module else str(Path(words[0]).resolve().parent), *added]
+    sys.path[:1] = [folder if is_module else str(Path(argv[0]).resolve().parent), *added]
     if is_module:
-        runpy.run_module(words[1], run_name="__main__", alter_sys=True)
+        runpy.run_module(argv[1], run_name="__main__", alter_sys=True)
     else:
-        runpy.run_path(words[0], run_name="__main__")
+        runpy.run_path(argv[0], run_name="__main__")
 
 
-def ask(place: str, words: list[str]) -> int:
-    """Have `words` run, and end as they do."""
-    signal.pthread_sigmask(signal.SIG_BLOCK, PASSED_ON)  # until there is a process to pass them on to
+def run_on_server(socket_path: str, argv: list[str]) -> int:
+    """Run `argv` on the fork server, forward signals to it, and mirror its exit status."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED_SIGNALS)  # until there is a process to forward them to
     server = socket.socket(socket.AF_UNIX)
-    server.connect(place)
+    server.connect(socket_path)
     socket.send_fds(server, [b"."], [0, 1, 2])
-    asked = {"words": words, "folder": str(Path.cwd()), "environment": dict(os.environ)}
-    server.sendall(json.dumps(asked).encode() + b"\n")
-    answers = server.makefile()
-    child = int(answers.readline())
+    request = {"argv": argv, "folder": str(Path.cwd()), "environment": dict(os.environ)}
+    server.sendall(json.dumps(request).encode() + b"\n")
+    replies = server.makefile()
+    child = int(replies.readline())
 
-    def pass_on(number: int, _frame: object) -> None:
+    def forward(number: int, _frame: object) -> None:
         with suppress(ProcessLookupError):
             os.kill(child, number)
 
-    for number in PASSED_ON:
-        signal.signal(number, pass_on)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, PASSED_ON)
-    code = int(answers.readline())
+    for number in FORWARDED_SIGNALS:
+        signal.signal(number, forward)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
+    code = int(replies.readline())
     if code < 0:
         if -code not in (signal.SIGKILL, signal.SIGSTOP):
             signal.signal(-code, signal.SIG_DFL)
@@ -172,7 +172,7 @@ def ask(place: str, words: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    if sys.argv[1] == "ask":
-        sys.exit(ask(sys.argv[2], sys.argv[3:]))
-    if asked := wait(sys.argv[2]):
-        run(**asked)
+    if sys.argv[1] == "request":
+        sys.exit(run_on_server(sys.argv[2], sys.argv[3:]))
+    if request := serve(sys.argv[2]):
+        run(**request)

@@ -1,4 +1,4 @@
-"""Thread counts, control groups and processor names."""
+"""Thread counts, cgroup limits and processor names."""
 
 import os
 import threading
@@ -32,13 +32,13 @@ def threads_of_new_thread() -> int:
 
 
 @pytest.mark.parametrize(("value", "expected"), [("1", 1), ("3,2", 3), ("64", 8), ("0", 8), ("", 8), ("many", 8)])
-def test_omp_num_threads_caps_the_default(value, expected, monkeypatch):
+def test_omp_num_threads_caps_the_default_thread_count(value, expected, monkeypatch):
     monkeypatch.setenv("OMP_NUM_THREADS", value)
     assert choose_thread_count(parameters=10**7, batch=100, cores=8) == expected
     assert choose_thread_count(parameters=10, batch=100, cores=8) == 1
 
 
-def test_overlapping_scopes_keep_their_counts_and_restore_the_default():
+def test_overlapping_thread_limits_are_independent_and_restore_the_default():
     torch.set_num_threads(4)
     first_entered, second_entered, first_left = (threading.Event() for _ in range(3))
 
@@ -72,7 +72,7 @@ def test_all_cores_are_usable_without_affinity_masks(monkeypatch):
     assert len(get_affinity()) == os.cpu_count()
 
 
-def test_quota_keys_identify_a_group_under_any_path(tmp_path):
+def test_cpu_quota_keys_identify_a_cgroup_regardless_of_mount_path(tmp_path):
     for name in ("a", "b"):
         write(tmp_path / name / "cpu.max", "200000 100000\n")
     inside_container = read_cpu_quotas(tmp_path / "a", "0::/\n")
@@ -81,17 +81,17 @@ def test_quota_keys_identify_a_group_under_any_path(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("own", "mount", "name", "unlimited"),
+    ("membership", "mount", "name", "unlimited"),
     [
         ("0::/slurm/job/step\n", "", "memory.max", "max"),
         ("4:cpu:/other\n5:memory:/slurm/job/step\n", "memory", "memory.limit_in_bytes", str(2**63 - 4096)),
     ],
 )
-def test_memory_limit_of_a_nested_group_is_found(own, mount, name, unlimited, tmp_path):
-    assert read_memory_limit(tmp_path, own) is None
+def test_memory_limit_is_the_smallest_among_parent_cgroups(membership, mount, name, unlimited, tmp_path):
+    assert read_memory_limit(tmp_path, membership) is None
     for group, limit in {"slurm": "9000", "slurm/job": "5000", "slurm/job/step": unlimited, "other": "1"}.items():
         write(tmp_path / mount / group / name, f"{limit}\n")
-    assert read_memory_limit(tmp_path, own) == 5000
+    assert read_memory_limit(tmp_path, membership) == 5000
 
 
 @pytest.mark.parametrize(
@@ -103,12 +103,12 @@ def test_memory_limit_of_a_nested_group_is_found(own, mount, name, unlimited, tm
         ("processor\t: 0\ncpu\t\t: POWER9\n", "POWER9"),
     ],
 )
-def test_processor_name(cpuinfo, expected, tmp_path):
+def test_processor_name_is_parsed_from_cpuinfo(cpuinfo, expected, tmp_path):
     write(tmp_path / "cpuinfo", cpuinfo)
     assert get_processor_name(tmp_path / "cpuinfo") == expected
 
 
-def test_fit_does_not_change_the_default_of_other_threads():
+def test_fit_does_not_change_the_torch_thread_count_of_other_threads():
     torch.set_num_threads(3)
     seen = []
 

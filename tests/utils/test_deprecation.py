@@ -27,7 +27,7 @@ def test_override_of_a_deprecated_wrapper_can_call_super():
     assert Shifted(4, 3).reduce_visible_input(torch.zeros(1, 4)).tolist() == [[1, 1, 1, 1]]
 
 
-def test_deprecated_name_reaches_an_override_of_the_new_name():
+def test_calling_a_deprecated_method_dispatches_to_the_override_of_its_new_name():
     class Shifted(RBM):
         def reduce_visible_input(self, x):
             return x + 1
@@ -37,7 +37,7 @@ def test_deprecated_name_reaches_an_override_of_the_new_name():
 
 @pytest.mark.parametrize("base", [object, NullJournal])
 @pytest.mark.parametrize("name", ["is_evaluating", "judges"])  # the second is deprecated
-def test_monitor_hook_is_found_under_either_name(base, name):
+def test_monitor_hook_is_found_under_its_new_or_deprecated_name(base, name):
     monitor = type("Monitor", (base,), {name: lambda self: True})()
     assert get_hook(monitor, "is_evaluating")()
 

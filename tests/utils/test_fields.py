@@ -1,4 +1,4 @@
-"""Options that a dataclass declares: what is known of them, and the numbers that they refuse."""
+"""Metadata and range validation of options that are declared as dataclass fields."""
 
 from dataclasses import dataclass, field
 
@@ -10,9 +10,9 @@ from anabranch.utils.fields import Range, check_ranges, option, options_of
 
 @dataclass(frozen=True)
 class Kettle:
-    litres: float = option(1.5, "how much it holds", above=0, most=3)
-    cups: int | None = option(None, "how many it fills", flag="servings", default_text="as many as there are", least=1)
-    whistles: bool = option(True, "whether one hears it", flag=None)
+    litres: float = option(1.5, "capacity", above=0, most=3)
+    cups: int | None = option(None, "number of cups", flag="servings", default_text="unlimited", least=1)
+    whistles: bool = option(True, "whistle when boiling", flag=None)
     colours: list[str] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -24,34 +24,34 @@ class Samovar(Kettle):
     litres: float = 2.5
 
 
-def test_a_field_says_all_by_itself() -> None:
+def test_options_of_reports_name_flag_and_default_of_each_field() -> None:
     litres, cups, whistles = options_of(Kettle)
     assert (litres.name, litres.flag, litres.default, litres.default_text) == ("litres", "litres", 1.5, "1.5")
-    assert (cups.name, cups.flag, cups.default, cups.default_text) == ("cups", "servings", None, "as many as there are")
+    assert (cups.name, cups.flag, cups.default, cups.default_text) == ("cups", "servings", None, "unlimited")
     assert (whistles.flag, whistles.default_text) == (None, "True")
 
 
-def test_another_default_keeps_the_rest_of_a_declaration() -> None:
+def test_subclass_that_overrides_a_default_keeps_help_and_range() -> None:
     litres = options_of(Samovar)[0]
-    assert (litres.default, litres.default_text, litres.help) == (2.5, "2.5", "how much it holds")
-    with pytest.raises(UsageError, match=r"--litres must be .* up to 3, not 4\.0; it is 2\.5 unless given"):
+    assert (litres.default, litres.default_text, litres.help) == (2.5, "2.5", "capacity")
+    with pytest.raises(UsageError, match=r"--litres must be .* up to 3, not 4\.0\. Default: 2\.5\."):
         Samovar(4.0)
 
 
 @pytest.mark.parametrize("litres", [0.0, -1.0, 3.1, float("nan"), float("inf")])
-def test_numbers_out_of_range_are_refused(litres: float) -> None:
-    with pytest.raises(UsageError, match=f"must be a number above 0 and up to 3, not {litres}; it is 1.5 unless given"):
+def test_out_of_range_value_raises_usage_error(litres: float) -> None:
+    with pytest.raises(UsageError, match=f"must be a number above 0 and up to 3, not {litres}. Default: 1.5."):
         Kettle(litres)
 
 
-def test_a_refusal_names_flag_and_field() -> None:
-    with pytest.raises(UsageError, match=r"--servings \(cups\) must be 1 or more, not 0; it is as many as there are"):
+def test_range_error_names_both_flag_and_field() -> None:
+    with pytest.raises(UsageError, match=r"--servings \(cups\) must be 1 or more, not 0\. Default: unlimited"):
         Kettle(cups=0)
     assert Kettle(3.0, 10**400).cups == 10**400
 
 
 @pytest.mark.parametrize(
-    ("numbers", "words", "inside", "outside"),
+    ("numbers", "text", "inside", "outside"),
     [
         (Range(least=1), "1 or more", 1, 0.5),
         (Range(above=0), "a number above 0", 0.1, 0),
@@ -60,7 +60,7 @@ def test_a_refusal_names_flag_and_field() -> None:
         (Range(), "", -7, float("inf")),
     ],
 )
-def test_ranges(numbers: Range, words: str, inside: float, outside: float) -> None:
-    assert str(numbers) == words
+def test_range_describes_and_checks_its_bounds(numbers: Range, text: str, inside: float, outside: float) -> None:
+    assert str(numbers) == text
     assert inside in numbers
     assert outside not in numbers

@@ -1,4 +1,4 @@
-"""What a run says when it is asked to stop, or how to ask it: by who started it."""
+"""Messages about stopping a run, which depend on the signal and the launcher."""
 
 import os
 import signal
@@ -14,20 +14,20 @@ from anabranch.utils.signals import (
 )
 
 MPIRUN = {"OMPI_COMM_WORLD_SIZE": "2", "OMPI_COMM_WORLD_RANK": "0"}
-OURS = MPIRUN | {"ANABRANCH_REPORT": "/dev/shm/anabranch-1/report"}
+BUILTIN_LAUNCHER = MPIRUN | {"ANABRANCH_REPORT": "/dev/shm/anabranch-1/report"}
 BATCH = {"SLURM_JOB_ID": "7", "SLURM_PROCID": "0", "SLURM_TASK_PID": "1"}
 SRUN = BATCH | {"SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "2", "SLURM_TASK_PID": str(os.getpgrp())}
 
 
 @pytest.mark.parametrize(
-    ("number", "environment", "said"),
+    ("number", "environment", "expected"),
     [
         (signal.SIGINT, {}, SAVING_MESSAGE),
         (signal.SIGTERM, {}, SAVING_MESSAGE),
         (signal.SIGINT, MPIRUN, LAUNCHER_KILL_MESSAGE.format(launcher="mpirun")),
         (signal.SIGTERM, BATCH | MPIRUN, LAUNCHER_KILL_MESSAGE.format(launcher="mpirun")),
         (signal.SIGUSR1, MPIRUN, SAVING_MESSAGE),
-        (signal.SIGUSR1, OURS, SAVING_MESSAGE),
+        (signal.SIGUSR1, BUILTIN_LAUNCHER, SAVING_MESSAGE),
         (signal.SIGTERM, BATCH, SLURM_STOP_MESSAGE),
         (signal.SIGUSR1, BATCH, SAVING_MESSAGE),
         (signal.SIGINT, SRUN, LAUNCHER_KILL_MESSAGE.format(launcher="srun")),
@@ -35,13 +35,13 @@ SRUN = BATCH | {"SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "2", "SLURM_TASK_P
         (signal.SIGUSR1, SRUN, SAVING_MESSAGE),
     ],
 )
-def test_a_checkpoint_is_promised_where_there_is_time(
-    number: signal.Signals, environment: dict[str, str], said: str
+def test_stop_message_promises_a_checkpoint_only_if_the_launcher_leaves_time(
+    number: signal.Signals, environment: dict[str, str], expected: str
 ) -> None:
-    assert format_stop_message(number, environment) == said
+    assert format_stop_message(number, environment) == expected
 
 
-def test_a_run_says_how_to_stop_it_where_ctrl_c_would_not_save() -> None:
-    assert format_stop_advice({}) == format_stop_advice(OURS) == format_stop_advice(BATCH) == ""
+def test_stop_advice_is_given_only_when_ctrl_c_would_not_save_a_checkpoint() -> None:
+    assert format_stop_advice({}) == format_stop_advice(BUILTIN_LAUNCHER) == format_stop_advice(BATCH) == ""
     assert "kill -USR1" in format_stop_advice(MPIRUN)
-    assert format_stop_advice(SRUN).endswith("to stop with a checkpoint:  scancel --signal=USR1 7.0")
+    assert format_stop_advice(SRUN).endswith("To stop with a checkpoint, run `scancel --signal=USR1 7.0`.")

@@ -1,4 +1,4 @@
-"""Files of tensors are files like others."""
+"""File permissions of saved tensors."""
 
 import os
 from pathlib import Path
@@ -10,7 +10,7 @@ from anabranch.utils.tensorfile import write_tensors
 
 
 @pytest.mark.parametrize("umask", [0o022, 0o007])
-def test_who_may_read_them_follows_from_the_umask(umask: int, tmp_path: Path) -> None:
+def test_tensor_file_permissions_follow_the_umask(umask: int, tmp_path: Path) -> None:
     before = os.umask(umask)
     try:
         write_tensors(tmp_path / "model.safetensors", {"x": torch.ones(2)})

@@ -43,7 +43,7 @@ def restore_defaults() -> Iterator[None]:
         "backends.cudnn.conv.fp32_precision = 'ieee'",
     ],
 )
-def test_settings_apply_inside_and_are_restored(setting: str, allow: bool) -> None:
+def test_tf32_setting_applies_inside_the_block_and_is_restored_afterwards(setting: str, allow: bool) -> None:
     if "fp32_precision" in setting and not HAS_NEW_API:
         pytest.skip("needs torch 2.9")
     exec(f"torch.{setting}")
@@ -54,7 +54,7 @@ def test_settings_apply_inside_and_are_restored(setting: str, allow: bool) -> No
     assert [read(switch) for switch in OLD + NEW] == before
 
 
-def test_setting_holds_until_the_last_simulated_rank_ends() -> None:
+def test_tf32_stays_enabled_until_the_last_overlapping_block_exits() -> None:
     first, second = ExitStack(), ExitStack()
     first.enter_context(allowing_tf32(True))
     second.enter_context(allowing_tf32(True))
@@ -64,7 +64,7 @@ def test_setting_holds_until_the_last_simulated_rank_ends() -> None:
     assert not read(OLD[1])
 
 
-def test_thread_with_the_opposite_setting_waits() -> None:
+def test_thread_with_the_opposite_tf32_setting_waits_for_the_block_to_exit() -> None:
     seen = []
 
     def run() -> None:

@@ -1,4 +1,4 @@
-"""Schedulers, containers and file systems as their documentation describes them, imitated."""
+"""Behavior under job schedulers, containers and cluster file systems, mocked according to their documentation."""
 
 import errno
 import json
@@ -26,7 +26,7 @@ TRAIN = ["train", "--model", "mlp:64-10", "--epochs", "4", "--checkpoint-seconds
 
 
 @pytest.fixture(autouse=True)
-def _elsewhere(tmp_path, monkeypatch):
+def _in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
@@ -41,8 +41,8 @@ def raising(number):
     return fail
 
 
-def test_cores_are_the_least_of_affinity_quota_and_neighbours(monkeypatch):
-    high = list(range(500, 516))  # beyond what lxcfs says that there are
+def test_cores_per_rank_respect_affinity_cgroup_quotas_and_other_ranks(monkeypatch):
+    high = list(range(500, 516))  # CPU IDs above the count that lxcfs reports
     assert compute_cores_per_rank([CpuLimits("a", high, {})] * 2) == 8
     assert compute_cores_per_rank([CpuLimits("a", high, {"job": 6.5})] * 2) == 3
     assert compute_cores_per_rank([CpuLimits(host, high, {"job": 6.5}) for host in "ab"]) == 6
@@ -62,49 +62,49 @@ def test_cores_are_the_least_of_affinity_quota_and_neighbours(monkeypatch):
         ({"SLURM_PROCID": "0", "SLURM_NPROCS": "4", "SLURM_STEPID": "4294967290"}, 0, 0),
     ],
 )
-def test_variables_of_cray_and_of_old_slurm(variables, ranks, rank):
+def test_rank_is_read_from_cray_and_old_slurm_variables(variables, ranks, rank):
     assert (launch_info.count_mpi_ranks(variables), launch_info.get_launcher_rank(variables)) == (ranks, rank)
 
 
-def test_a_job_of_several_tasks_is_told_how_to_use_them(monkeypatch, capsys):
+def test_single_process_in_a_multi_task_slurm_job_warns_about_unused_tasks(monkeypatch, capsys):
     monkeypatch.setenv("SLURM_NTASKS", "8")
     assert main(TRAIN) == 0
-    assert "this job has 8 tasks" in capsys.readouterr().err
+    assert "Slurm job has 8 tasks" in capsys.readouterr().err
 
 
-def test_a_task_is_a_run_of_its_own(monkeypatch, capsys):
+def test_slurm_task_with_single_backend_trains_independently(monkeypatch, capsys):
     monkeypatch.setenv("SLURM_PROCID", "1")
     monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
-    assert [main([*TRAIN, "--world=single"]) for _ in range(2)] == [0, 2]
+    assert [main([*TRAIN, "--backend=single"]) for _ in range(2)] == [0, 2]
     assert "is not empty" in capsys.readouterr().err
 
 
-def test_tasks_that_find_one_name_do_not_share_it(monkeypatch):
+def test_concurrent_runs_never_share_a_run_directory(monkeypatch):
     names = iter(["a", "a", "b"])
     monkeypatch.setattr(run_directory, "default_run_path", lambda _: Path(next(names)))
     assert [run_directory.claim_run_path(Config()).name for _ in range(2)] == ["a", "b"]
     monkeypatch.setattr(run_directory.RunDirectory, "check_free", lambda _: None)
     run_directory.RunDirectory(Path("a")).create(Config())
-    with pytest.raises(UsageError, match="another run has just begun"):
+    with pytest.raises(UsageError, match="Another run has just started in a"):
         run_directory.RunDirectory(Path("a")).create(Config())
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("restart", [None, "TORCHELASTIC_RESTART_COUNT", "SLURM_RESTART_COUNT"])
-def test_a_restart_goes_on_from_the_last_sound_checkpoint(restart, monkeypatch, capsys):
+def test_restarted_job_resumes_from_the_last_intact_checkpoint(restart, monkeypatch, capsys):
     command = [*TRAIN, "--overwrite" if restart else "--auto-resume"]
     assert main(command) == 0
-    undisturbed = weights()
+    expected = weights()
     Path("run/summary.json").unlink()
     os.truncate("run/checkpoints/000004/rank-0.safetensors", 100)
     if restart:
         monkeypatch.setenv(restart, "1")
     assert main(command) == 0
-    assert "going on from 000003" in capsys.readouterr().err
-    assert weights() == undisturbed
+    assert "Resuming from checkpoint 000003" in capsys.readouterr().err
+    assert weights() == expected
 
 
-def test_overwrite_replaces_a_run_and_nothing_else():
+def test_overwrite_replaces_the_run_but_keeps_unrelated_files():
     assert main(TRAIN) == 0
     first = weights()
     Path("run/notes.txt").write_text("mine")
@@ -118,21 +118,21 @@ def test_overwrite_replaces_a_run_and_nothing_else():
     assert Path("config.toml").read_text() == "mine"
 
 
-def test_folders_that_cannot_be_synced_or_deleted(monkeypatch):
+def test_training_succeeds_when_directories_cannot_be_synced_or_removed(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", lambda fd: stat.S_ISDIR(os.fstat(fd).st_mode) and raising(errno.EINVAL)())
         patch.setattr(os, "rmdir", raising(errno.ENOTEMPTY))
         assert main(TRAIN) == 0
 
 
-def test_kernels_run_where_their_cache_is_full(monkeypatch):
+def test_kernels_run_when_the_numba_cache_exceeds_the_disk_quota(monkeypatch):
     monkeypatch.setattr(Cache, "_save_overload", raising(errno.EDQUOT))
     assert make_dispatcher(lambda x: x + 1, [])(1) == 2
 
 
-def test_the_doctor_knows_old_slurm_and_debian(monkeypatch):
-    said = SimpleNamespace(output="", complaints="srun: MPI types are...\nsrun: none\nsrun: pmix\n")
-    monkeypatch.setattr(inspection, "run_with_timeout", lambda *_: said)
+def test_doctor_parses_old_slurm_output_and_finds_debian_libmpi(monkeypatch):
+    result = SimpleNamespace(output="", stderr="srun: MPI types are...\nsrun: none\nsrun: pmix\n")
+    monkeypatch.setattr(inspection, "run_with_timeout", lambda *_: result)
     assert inspection._list_srun_plugins() == ("none", "pmix")
     library = Path("usr/lib/x86_64-linux-gnu/libmpi.so.40")
     library.parent.mkdir(parents=True)
@@ -141,7 +141,7 @@ def test_the_doctor_knows_old_slurm_and_debian(monkeypatch):
 
 
 @pytest.mark.processes
-def test_a_killed_command_ends_its_launcher():
+def test_launcher_is_terminated_when_its_parent_is_killed():
     launcher = "trap 'touch ended; exit' TERM; sleep 1; kill -9 $PPID; sleep 100 & wait"
     program = f"from anabranch.utils.launch import *; supervise(['sh', '-c', {launcher!r}], os.environ, Path('no'))"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == -9

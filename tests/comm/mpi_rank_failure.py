@@ -1,4 +1,4 @@
-"""Three ranks, of which one kills itself; the survivors shrink, go on, and write what they saw: `mpi_death.py DIR`."""
+"""Script for three ranks: one kills itself, and the survivors shrink and write their observations to a directory."""
 
 import json
 import os
@@ -17,8 +17,8 @@ from anabranch.errors import PeerLost, ReceiveTimeout
 VICTIM = 1
 
 
-def lost_in_allreduce(comm: MpiCommunicator) -> list[int]:
-    """Allreduce until it breaks off."""
+def allreduce_until_failure(comm: MpiCommunicator) -> list[int]:
+    """Repeat an allreduce until it fails, and return the failed ranks."""
     x = torch.ones(100_000)
     while True:
         try:
@@ -28,39 +28,39 @@ def lost_in_allreduce(comm: MpiCommunicator) -> list[int]:
 
 
 def start_with_victim(comm: MpiCommunicator) -> list[Request]:
-    """What a survivor has under way with the rank that is about to die: a message each way, the victim takes none."""
+    """Start a receive from and a send to the rank that is about to fail. That rank matches neither."""
     if comm.rank == VICTIM:
         return []
     return [comm.irecv(torch.zeros(10), VICTIM), comm.isend(torch.ones(1_000_000), VICTIM)]
 
 
-def lost_in_wait(requests: list[Request]) -> list[list[int]]:
-    """Whom waiting for each of `requests` tells to be lost; asking again tells it again."""
+def query_failed_requests(requests: list[Request]) -> list[list[int]]:
+    """Return the failed ranks that `wait` and then `done` report for each request."""
     lost = []
     for request in requests:
-        for ask in (request.wait, request.done):
+        for query in (request.wait, request.done):
             try:
-                ask()
+                query()
             except PeerLost as error:
                 lost.append(sorted(error.ranks))
     return lost
 
 
-def heard_by_server(comm: MpiCommunicator) -> list[str]:
-    """Rank 0 serves the last rank and hears of a death once."""
+def receive_on_server(comm: MpiCommunicator) -> list[str]:
+    """Receive from any source on rank 0, and return the events: one message and one failure are expected."""
     out = torch.zeros(1)
     if comm.rank == comm.size - 1:
         comm.send(torch.tensor([5.0]), 0)
         return []
-    heard: list[str] = []
-    while len(heard) < 2:
+    events: list[str] = []
+    while len(events) < 2:
         try:
-            heard.append(f"message from {comm.recv(out, timeout=20)}")
+            events.append(f"message from {comm.recv(out, timeout=20)}")
         except PeerLost as lost:
-            heard.append(f"lost {sorted(lost.ranks)}")
+            events.append(f"lost {sorted(lost.ranks)}")
         except ReceiveTimeout:
-            heard.append("timeout")
-    return sorted(heard)
+            events.append("timeout")
+    return sorted(events)
 
 
 def main(directory: Path) -> None:
@@ -72,15 +72,15 @@ def main(directory: Path) -> None:
     world.barrier()
     if world.rank == VICTIM:
         os.kill(os.getpid(), signal.SIGKILL)
-    waited = lost_in_wait(started)
-    heard = heard_by_server(served)
-    lost = lost_in_allreduce(world)
+    waited = query_failed_requests(started)
+    events = receive_on_server(served)
+    lost = allreduce_until_failure(world)
     survivors = world.shrink()
     x = torch.full((100_000,), float(world.rank + 1))
     survivors.allreduce(x)
     seen = {
         "waited": waited,
-        "heard": heard,
+        "events": events,
         "lost": lost,
         "failed": sorted(world.failed()),
         "size": survivors.size,
@@ -89,7 +89,7 @@ def main(directory: Path) -> None:
     }
     (directory / f"{world.rank}.json").write_text(json.dumps(seen))
     survivors.barrier()
-    leave()  # MPI's own end would wait for the dead, for a minute
+    leave()  # MPI_Finalize would wait a minute for the failed rank
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What only some communicators can do: found behind wrappers, and never missed where it lacks."""
+"""Optional communicator capabilities are found through wrappers, and have fallbacks where they are missing."""
 
 from typing import Any
 
@@ -7,8 +7,8 @@ from anabranch.comm.base import get_time_spent_fn, get_untimed, get_virtual_time
 from anabranch.comm.costs import ZeroCosts
 
 
-class Protocolled:
-    """A communicator of a program's own: it hands on the protocol's members, and has no others."""
+class MinimalCommunicator:
+    """A user-defined communicator that has only the members of the `Communicator` protocol."""
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
@@ -19,7 +19,7 @@ class Protocolled:
         return getattr(self._comm, name)
 
 
-def test_a_wrapper_hands_on_what_its_communicator_can_do() -> None:
+def test_wrapper_forwards_optional_capabilities_of_its_communicator() -> None:
     def program(bare: SimulatedCommunicator) -> tuple[Account, float, int]:
         comm = Counting(bare)
         time, spent = get_virtual_time(comm), get_time_spent_fn(comm)
@@ -33,31 +33,31 @@ def test_a_wrapper_hands_on_what_its_communicator_can_do() -> None:
     assert SimulatedWorld(2).run(program) == [(Account(2.0, 2.0), 2.0, 1)] * 2
 
 
-def test_a_communicator_with_the_protocol_alone_will_do() -> None:
+def test_communicator_without_optional_capabilities_uses_fallbacks() -> None:
     def program(bare: SimulatedCommunicator) -> None:
-        own: Any = Protocolled(bare)
-        for comm in (own, Counting(own)):
+        minimal: Any = MinimalCommunicator(bare)
+        for comm in (minimal, Counting(minimal)):
             assert isinstance(comm, Communicator)
             assert get_time_spent_fn(comm) is None
             assert get_virtual_time(comm) is None
-        assert get_untimed(own) is own
-        get_untimed(Counting(own)).barrier()
+        assert get_untimed(minimal) is minimal
+        get_untimed(Counting(minimal)).barrier()
 
     SimulatedWorld(2).run(program)
 
 
-def test_the_ranks_of_a_node_find_each_other() -> None:
-    """Two nodes of three cores; also in a communicator with another order, and behind a wrapper."""
+def test_split_by_node_groups_ranks_on_the_same_node() -> None:
+    """Two nodes have three cores each. A reordered and a wrapped communicator are split too."""
 
-    class Threes(ZeroCosts):
+    class ThreeCoreNodes(ZeroCosts):
         def same_node(self, one: int, other: int) -> bool:
             return one // 3 == other // 3
 
     def program(comm: SimulatedCommunicator) -> list[tuple[int, ...]]:
         backwards = comm.split(0, key=-comm.rank)
         assert backwards is not None
-        found = [split_by_node(comm), split_by_node(backwards), split_by_node(Counting(comm))._comm]  # type: ignore[attr-defined]
-        return [node.members for node in found if isinstance(node, SimulatedCommunicator)]
+        nodes = [split_by_node(comm), split_by_node(backwards), split_by_node(Counting(comm))._comm]  # type: ignore[attr-defined]
+        return [node.members for node in nodes if isinstance(node, SimulatedCommunicator)]
 
     first, second = [(0, 1, 2), (2, 1, 0), (0, 1, 2)], [(3, 4), (4, 3), (3, 4)]
-    assert SimulatedWorld(5, Threes()).run(program) == [first] * 3 + [second] * 2
+    assert SimulatedWorld(5, ThreeCoreNodes()).run(program) == [first] * 3 + [second] * 2

@@ -1,4 +1,4 @@
-"""What is said on a terminal is text, whatever names are in it."""
+"""Status lines are printed literally, whatever characters they contain."""
 
 import io
 
@@ -10,17 +10,17 @@ from anabranch.utils.output import print_plain
 
 
 @pytest.mark.parametrize(
-    "saying",
+    "print_line",
     [
         print_plain,
         lambda console, text: PlainDisplay(console).print_status(text),
         lambda c, text: BarDisplay(c).print_status(text),
     ],
 )
-def test_nothing_in_a_line_acts(saying) -> None:
-    shown = io.StringIO()
-    saying(
-        Console(file=shown, force_terminal=True, width=20),
+def test_status_line_ignores_markup_and_escapes_control_characters(print_line) -> None:
+    output = io.StringIO()
+    print_line(
+        Console(file=output, force_terminal=True, width=20),
         "a [red]class[/] :heart:\x1b[31m of two\nlines, long as it is",
     )
-    assert shown.getvalue() == "a [red]class[/] :heart:\\x1b[31m of two\\nlines, long as it is\n"
+    assert output.getvalue() == "a [red]class[/] :heart:\\x1b[31m of two\\nlines, long as it is\n"
