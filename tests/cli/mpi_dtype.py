@@ -1,4 +1,4 @@
-"""`anabranch` on MPI with rates that differ by the rank: `mpirun -n 2 python mpi_dtype.py ARGUMENTS`."""
+"""Runs `anabranch` with different matmul speeds on each rank: `mpirun -n 2 python mpi_dtype.py ARGUMENTS`."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Trains on the CPU and on the second device, and tells both results: `second_device_main.py LIBRARY DATA OUT.json`."""
+"""Trains on the CPU and on an emulated device and saves both results: `second_device_main.py LIBRARY DATA OUT.json`."""
 
 import json
 import sys
@@ -27,35 +27,37 @@ from anabranch.training.run_directory import RunDirectory
 from anabranch.training.trainer import Trainer
 from anabranch.training.world import resolve_backend
 
-NETWORK: dict[str, Any] = {"model": {"model": "mlp:16-8-3"}}
-PICTURES: dict[str, Any] = {"model": {"model": "cnn:4x4-conv3@3-max2-3"}}
-LAYERS: dict[str, Any] = {"model": {"model": "dbn:16-8-6"}, "finetuning": {"finetune_epochs": 2}}
+MLP: dict[str, Any] = {"model": {"model": "mlp:16-8-3"}}
+CNN: dict[str, Any] = {"model": {"model": "cnn:4x4-conv3@3-max2-3"}}
+DBN: dict[str, Any] = {"model": {"model": "dbn:16-8-6"}, "finetuning": {"finetune_epochs": 2}}
 RUNS: dict[str, dict[str, Any]] = {
-    "layers": LAYERS | {"training": {"dtype": "bf16-mixed"}},
-    "persistent": LAYERS | {"training": {"persistent": True, "draw": "outputs"}},
-    "denoising": LAYERS | {"training": {"pretraining": "denoising"}},
-    "network": NETWORK | {"training": {"keep": "best", "patience": 2, "penalty": 0.1}},
-    "adagrad": NETWORK | {"training": {"optimizer": "adagrad", "accumulate": 2, "stop": "convergence"}},
-    "adamw": NETWORK | {"training": {"optimizer": "adamw", "decay": "weights", "clip_norm": 1.0}},
-    "pictures": PICTURES | {"data": {"augment": "shift=1"}},
+    "layers": DBN | {"training": {"dtype": "bf16-mixed"}},
+    "persistent": DBN | {"training": {"persistent": True, "draw": "outputs"}},
+    "denoising": DBN | {"training": {"pretraining": "denoising"}},
+    "network": MLP | {"training": {"keep": "best", "patience": 2, "penalty": 0.1}},
+    "adagrad": MLP | {"training": {"optimizer": "adagrad", "accumulate": 2, "stop": "convergence"}},
+    "adamw": MLP | {"training": {"optimizer": "adamw", "decay": "weights", "clip_norm": 1.0}},
+    "pictures": CNN | {"data": {"augment": "shift=1"}},
 }
 STRATEGIES = ("allreduce", "averaging", "downpour", "hogwild", "easgd", "diloco", "sampled-averaging")
 STRATEGIES += ("streaming-diloco", "decoupled-diloco", "gossip", "signsgd", "demo")
-RUNS |= {name: NETWORK | {"parallel": {"strategy": name, "workers": 3}} for name in STRATEGIES}
+RUNS |= {name: MLP | {"parallel": {"strategy": name, "workers": 3}} for name in STRATEGIES}
 RUNS |= {"admm": {"model": {"model": "mlp:16-8-6-3"}, "parallel": {"strategy": "admm"}}}
-RUNS |= {"split network": PICTURES | {"parallel": {"split": 2}}, "split layers": LAYERS | {"parallel": {"split": 2}}}
+RUNS |= {"split network": CNN | {"parallel": {"split": 2}}, "split layers": DBN | {"parallel": {"split": 2}}}
 PIPELINE = {"split": 2, "cut": "layers", "microbatches": 4, "recompute": True}
-RUNS["pipeline"] = NETWORK | {"training": {"dtype": "bf16-mixed"}, "parallel": PIPELINE}
-RUNS["served"] = NETWORK | {"parallel": {"strategy": "downpour", "workers": 2, "server": "ranks:1"}}
-RUNS["vectors"] = LAYERS | {"parallel": {"strategy": "project-adam", "workers": 2, "push": "vectors"}}
-RUNS["vectors for all"] = NETWORK | {"parallel": {"strategy": "allreduce", "workers": 2, "push": "vectors"}}
+RUNS["pipeline"] = MLP | {"training": {"dtype": "bf16-mixed"}, "parallel": PIPELINE}
+RUNS["served"] = MLP | {"parallel": {"strategy": "downpour", "workers": 2, "server": "ranks:1"}}
+RUNS["vectors"] = DBN | {"parallel": {"strategy": "project-adam", "workers": 2, "push": "vectors"}}
+RUNS["vectors for all"] = MLP | {"parallel": {"strategy": "allreduce", "workers": 2, "push": "vectors"}}
 
 
-def trained(options: dict[str, Any], device: str, data: str, folder: RunDirectory) -> list[float]:
-    """The errors of all tasks, and the test error."""
+def train_and_get_errors(options: dict[str, Any], device: str, data: str, folder: RunDirectory) -> list[float]:
+    """Train on `device`, and return the final error of each phase followed by the test error."""
     sizes = {"epochs": 3, "batch_size": 8} | options.get("training", {})
-    read = {"data": data} | options.get("data", {})  # pictures of 4 x 4, for the others rows of 16
-    config = resolve_backend(apply_tables(Config(), options | {"training": sizes, "data": read}, "a test"))
+    data_options = {"data": data} | options.get(
+        "data", {}
+    )  # 4 x 4 images, which the dense models flatten to 16 features
+    config = resolve_backend(apply_tables(Config(), options | {"training": sizes, "data": data_options}, "a test"))
     config = replace(config, training=replace(config.training, device=cast(Device, device)))
     run = resolve(config, load_data(config), 1)
     folder.create(run.config)
@@ -63,9 +65,9 @@ def trained(options: dict[str, Any], device: str, data: str, folder: RunDirector
     return [*(task["error"] for task in summary["tasks"]), summary["test_error"]]
 
 
-def waits(waited: Callable[[], int]) -> dict[str, int]:
-    """How often each objective waits for the device in an epoch of 20 steps."""
-    device, found = torch.device(second_device.NAME), {}
+def count_syncs(take_sync_count: Callable[[], int]) -> dict[str, int]:
+    """Return the number of host-device synchronizations of each objective in an epoch of 20 steps."""
+    device, counts = torch.device(second_device.NAME), {}
     rows = place_on_device(Examples(torch.rand(100, 16), torch.arange(100) % 3), device)
     objectives = {
         "contrastive divergence": build_contrastive_divergence(RBM(16, 8).to(device), k=2, precision="bf16-mixed"),
@@ -78,15 +80,15 @@ def waits(waited: Callable[[], int]) -> dict[str, int]:
     for name, objective in objectives.items():
         optimizer = Rule("adam").build(objective.weights)
         indices = torch.split(torch.randperm(100), 5)
-        waited()
-        for batch in rows.take_each(indices, torch.float32):  # type: ignore[attr-defined] # it is there
+        take_sync_count()
+        for batch in rows.take_each(indices, torch.float32):  # type: ignore[attr-defined] # Device data has it.
             objective.descend(batch, optimizer)
-        found[name] = waited()
-    return found
+        counts[name] = take_sync_count()
+    return counts
 
 
 class Tokens(nn.Module):
-    """Takes ids, and has a tensor that is not a buffer and so stays on its device."""
+    """An embedding model with a plain tensor attribute, which `Module.to` does not move."""
 
     def __init__(self, device: str) -> None:
         super().__init__()
@@ -111,14 +113,18 @@ def fit_tokens(device: str) -> dict[str, float | None]:
 
 
 def main(library: str, data: str, out: str) -> None:
-    waited = second_device.start(Path(library))
+    take_sync_count = second_device.start(Path(library))
     torch.set_num_threads(1)
-    folder, places = Path(out).parent, ("cpu", second_device.NAME)
+    folder, devices = Path(out).parent, ("cpu", second_device.NAME)
     results = {
-        name: [trained(options, place, data, RunDirectory(folder / f"{name} {place}")) for place in places]
+        name: [
+            train_and_get_errors(options, device, data, RunDirectory(folder / f"{name} {device}")) for device in devices
+        ]
         for name, options in RUNS.items()
     }
-    Path(out).write_text(json.dumps({"results": results, "waits": waits(waited), "metrics": fit_tokens(places[1])}))
+    Path(out).write_text(
+        json.dumps({"results": results, "waits": count_syncs(take_sync_count), "metrics": fit_tokens(devices[1])})
+    )
 
 
 if __name__ == "__main__":

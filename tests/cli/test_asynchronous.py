@@ -1,4 +1,4 @@
-"""`anabranch train` with workers at their own pace: simulated and on MPI, to the end, stopped, resumed, and killed."""
+"""`anabranch train` with asynchronous strategies, simulated and on MPI: completion, resuming and rank failures."""
 
 import json
 import os
@@ -37,45 +37,47 @@ def scratch(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         yield Path(folder)
 
 
-def books(folder: Path) -> list[dict[str, Any]]:
+def read_traffic(folder: Path) -> list[dict[str, Any]]:
     return [task["traffic"] for task in summary(folder)["tasks"]]
 
 
 @pytest.mark.parametrize("strategy", ["downpour", "easgd", "fetch-add", "fetch-put", "hogwild"])
-def test_a_simulated_run_learns_and_keeps_its_books(strategy: str, data: str, tmp_path: Path, capsys: Captured) -> None:
+def test_simulated_async_run_applies_all_examples_and_reports_staleness(
+    strategy: str, data: str, tmp_path: Path, capsys: Captured
+) -> None:
     assert train(data, tmp_path / "run", "--workers", "3", "--strategy", strategy) == 0
-    for traffic in books(tmp_path / "run"):
-        used = traffic["examples"]
-        assert used["computed"] == used["pushed"] == used["applied"] >= 3 * 48
-        assert used["lost"] == 0
-    said = capsys.readouterr().out
-    assert "versions late on average" in said
-    assert "examples computed" in said
-    assert max(map(len, said.splitlines())) <= 80 + len(str(tmp_path))
+    for traffic in read_traffic(tmp_path / "run"):
+        examples = traffic["examples"]
+        assert examples["computed"] == examples["pushed"] == examples["applied"] >= 3 * 48
+        assert examples["lost"] == 0
+    output = capsys.readouterr().out
+    assert "mean staleness" in output
+    assert "examples computed" in output
+    assert max(map(len, output.splitlines())) <= 80 + len(str(tmp_path))
     lines = record(tmp_path / "run")
     assert [line["task"] for line in lines if line["kind"] == "traffic"] == [
         task["task"] for task in summary(tmp_path / "run")["tasks"]
     ]
 
 
-def test_two_simulated_runs_of_64_workers_have_one_hash(tmp_path: Path) -> None:
-    hashes, ages = set(), []
+def test_simulated_64_worker_downpour_run_is_deterministic(tmp_path: Path) -> None:
+    hashes, staleness = set(), []
     for name in "ab":
         options = ["--workers", "64", "--strategy", "downpour", "--server", "ranks:2", "--batch-size", "4"]
-        more = ["--model", "dbn:64-16", "--epochs", "2", "--finetune-epochs", "1", "--finetune-batch-size", "4"]
+        model = ["--model", "dbn:64-16", "--epochs", "2", "--finetune-epochs", "1", "--finetune-batch-size", "4"]
         cluster = ["--cluster", "ethernet-1g", "--tasks-per-node", "4", "--trace", "0"]
-        place = ["--out", str(tmp_path / name)]
-        assert main(["simulate", "--data", "digits", *options, *more, *cluster, *place]) == 0
-        found = summary(tmp_path / name / "workers-64")
-        hashes.add(found["weights_sha256"])
-        ages.append([task["traffic"]["staleness"] for task in found["tasks"]])
+        out = ["--out", str(tmp_path / name)]
+        assert main(["simulate", "--data", "digits", *options, *model, *cluster, *out]) == 0
+        result = summary(tmp_path / name / "workers-64")
+        hashes.add(result["weights_sha256"])
+        staleness.append([task["traffic"]["staleness"] for task in result["tasks"]])
     assert len(hashes) == 1
-    assert ages[0] == ages[1]
-    assert len(ages[0][0]) > 10, "64 workers are not all as stale as each other"
+    assert staleness[0] == staleness[1]
+    assert len(staleness[0][0]) > 10, "staleness must vary among 64 workers"
 
 
 @pytest.mark.parametrize("server", ["window", "ranks:1", "ranks:2", "ranks:2 --copies 2"])
-def test_a_simulated_run_that_was_broken_off_goes_on(server: str, data: str, tmp_path: Path) -> None:
+def test_interrupted_downpour_run_resumes_and_completes_all_epochs(server: str, data: str, tmp_path: Path) -> None:
     with pytest.MonkeyPatch.context() as patch, broken_off(patch, saves=2):
         options = ["--workers", "2", *DOWNPOUR, "--server", *server.split(), "--checkpoint-seconds", "0"]
         assert train(data, tmp_path / "run", *options) == 130
@@ -85,95 +87,99 @@ def test_a_simulated_run_that_was_broken_off_goes_on(server: str, data: str, tmp
 
 
 @pytest.mark.parametrize("strategy", [["easgd", "--every", "5"], ["downpour", "--overlap"]])
-def test_nobody_waits_longer_than_the_whole_time(strategy: list[str], tmp_path: Path) -> None:
-    """On a network so slow that they do little else."""
+def test_waiting_fraction_on_slow_network_is_high_but_at_most_one(strategy: list[str], tmp_path: Path) -> None:
     cluster = tmp_path / "slow.toml"
     cluster.write_text('based_on = "ethernet-1g"\n[network.between]\nlatency = 5e-3\nbandwidth = 1e7\n')
     options = ["--cluster", str(cluster), "--workers", "4", "--tasks-per-node", "1", "--server", "ranks:1"]
     model = ["--model", "mlp:64-50-10", "--epochs", "1", "--strategy", *strategy]
     assert main(["simulate", *options, *model, "--out", str(tmp_path / "sweep")]) == 0
-    (traffic,) = books(tmp_path / "sweep" / "workers-4")
+    (traffic,) = read_traffic(tmp_path / "sweep" / "workers-4")
     assert 0.8 < traffic["waiting"] <= 1
 
 
 @pytest.mark.parametrize(("server", "saves"), [("window", 3), ("ranks:1", 4), ("ranks:2", 4)])
-def test_the_books_of_a_task_that_had_ended_are_kept(server: str, saves: int, data: str, tmp_path: Path) -> None:
-    """Killed in the second layer before a checkpoint of it: the last one is that of the first layer's end."""
+def test_traffic_statistics_of_finished_layer_survive_resume(
+    server: str, saves: int, data: str, tmp_path: Path
+) -> None:
+    """The run is interrupted in the second layer, when the last checkpoint is from the end of the first layer."""
     with pytest.MonkeyPatch.context() as patch, broken_off(patch, saves=saves):
         options = ["--workers", "2", *DOWNPOUR, "--server", server, "--checkpoint-seconds", "0"]
         assert train(data, tmp_path / "run", *options) == 130
     assert resume(tmp_path / "run") == 0
-    assert [traffic["examples"]["computed"] >= 3 * 48 for traffic in books(tmp_path / "run")] == [True] * 3
+    assert [traffic["examples"]["computed"] >= 3 * 48 for traffic in read_traffic(tmp_path / "run")] == [True] * 3
 
 
-def test_a_quorum_gets_a_server_and_goes_on(data: str, tmp_path: Path, capsys: Captured) -> None:
-    """Broken off and resumed, it makes the epochs that are left."""
+def test_quorum_run_adds_a_server_and_resumes_after_interrupt(data: str, tmp_path: Path, capsys: Captured) -> None:
     options = ["--workers", "3", *DOWNPOUR, "--quorum", "0.6", "--checkpoint-seconds", "0"]
     with pytest.MonkeyPatch.context() as patch, broken_off(patch, saves=2):
         assert train(data, tmp_path / "run", *options) == 130
     assert resume(tmp_path / "run") == 0
-    said = capsys.readouterr().out
-    assert "3 workers, 1 server" in said
-    assert "left out of all epochs, which a quorum ended" in said
-    assert max(map(len, said.splitlines())) <= 80 + len(str(tmp_path))
+    output = capsys.readouterr().out
+    assert "3 workers, 1 server" in output
+    assert "skipped because a quorum ended epochs early" in output
+    assert max(map(len, output.splitlines())) <= 80 + len(str(tmp_path))
     assert [task["epochs"] for task in summary(tmp_path / "run")["tasks"]] == [3, 3, 3]
-    told = [line["figures"] for line in record(tmp_path / "run") if line["kind"] == "epoch"]
-    assert [list(figures) for figures in told] == [["examples left out"]] * 9
+    epoch_metrics = [line["figures"] for line in record(tmp_path / "run") if line["kind"] == "epoch"]
+    assert [list(metrics) for metrics in epoch_metrics] == [["examples left out"]] * 9
 
 
-def test_options_that_do_not_go_together(data: str, capsys: Captured) -> None:
+def test_incompatible_parameter_server_options_are_usage_errors(data: str, capsys: Captured) -> None:
     base = ["train", "--data", data, "--workers", "2"]
-    said = sentence(capsys, 2, *base, "--strategy", "averaging", "--server", "ranks:1")
-    assert "--server ranks:1 does not go with --strategy averaging" in said
-    assert "neither window nor ranks:S" in sentence(capsys, 2, *base, *DOWNPOUR, "--server", "rank:1")
-    assert "--reassign goes with --server ranks:1" in sentence(capsys, 2, *base, *DOWNPOUR, "--reassign")
-    said = sentence(capsys, 2, *base, *DOWNPOUR, "--server", "window", "--quorum", "0.75")
-    assert "--quorum 0.75 needs a rank that tells workers when an epoch ends" in said
-    assert "use --server ranks:1" in said
-    assert "use --momentum 0" in sentence(capsys, 2, *base, *DOWNPOUR, "--momentum", "0.9")
-    assert "one worker, not 1 and 1 server: use" in sentence(
-        capsys, 2, "train", "--data", data, *DOWNPOUR, "--server", "ranks:1", "--world", "single"
+    message = sentence(capsys, 2, *base, "--strategy", "averaging", "--server", "ranks:1")
+    assert "--server ranks:1 cannot be combined with --strategy averaging" in message
+    assert "Invalid value --server rank:1" in sentence(capsys, 2, *base, *DOWNPOUR, "--server", "rank:1")
+    assert "--reassign requires server ranks" in sentence(capsys, 2, *base, *DOWNPOUR, "--reassign")
+    message = sentence(capsys, 2, *base, *DOWNPOUR, "--server", "window", "--quorum", "0.75")
+    assert "--quorum 0.75 requires a server rank" in message
+    assert "Use --server ranks:1" in message
+    assert "sgd with --momentum 0" in sentence(capsys, 2, *base, *DOWNPOUR, "--momentum", "0.9")
+    assert "needs 1 worker and 1 server" in sentence(
+        capsys, 2, "train", "--data", data, *DOWNPOUR, "--server", "ranks:1", "--backend", "single"
     )
 
 
-def test_what_a_strategy_does_not_take_is_refused_before_data_are_read_and_ranks_started(capsys: Captured) -> None:
-    base = ["train", "--data", "nowhere.npz", "--workers", "2", "--world", "mpi"]
-    said = sentence(capsys, 2, *base, "--strategy", "project-adam", "--quorum", "75")
-    assert "--quorum must be a number above 0 and up to 1, not 75.0" in said
-    said = sentence(
+def test_invalid_strategy_options_are_rejected_before_loading_data(capsys: Captured) -> None:
+    base = ["train", "--data", "nowhere.npz", "--workers", "2", "--backend", "mpi"]
+    message = sentence(capsys, 2, *base, "--strategy", "project-adam", "--quorum", "75")
+    assert "--quorum must be a number above 0 and up to 1, not 75.0" in message
+    message = sentence(
         capsys, 2, *base, "--strategy", "averaging", "--finetune-strategy", "allreduce", "--fetch-every", "2"
     )
-    assert "--fetch-every 2 does not go with --strategy a" in said
+    assert "--fetch-every 2 cannot be combined with --strategy a" in message
 
 
-def assert_books_are_closed(folder: Path) -> None:
-    for traffic in books(folder):
+def assert_all_examples_applied(folder: Path) -> None:
+    for traffic in read_traffic(folder):
         assert traffic["examples"]["computed"] == traffic["examples"]["applied"] >= 3 * 48
         assert traffic["pushes_per_second"] > 0
         assert 0 <= traffic["waiting"] <= 1
 
 
 @on_mpi
-def test_the_launcher_starts_a_worker_and_a_server(data: str, tmp_path: Path, scratch: Path, capfd: Captured) -> None:
-    options = ["--world", "mpi", "--workers", "1", *DOWNPOUR, "--server", "ranks:1"]
+def test_mpi_launcher_starts_one_worker_and_one_dedicated_server(
+    data: str, tmp_path: Path, scratch: Path, capfd: Captured
+) -> None:
+    options = ["--backend", "mpi", "--workers", "1", *DOWNPOUR, "--server", "ranks:1"]
     assert train(data, tmp_path / "run", *options) == 0
     assert summary(tmp_path / "run")["workers"] == 1
-    assert_books_are_closed(tmp_path / "run")
-    assert "1 MB was read" not in capfd.readouterr().out
+    assert_all_examples_applied(tmp_path / "run")
+    assert "reading 1 MB" not in capfd.readouterr().out, "an explicit --server needs no probe"
     assert list(scratch.iterdir()) == []
 
 
 @on_mpi
-def test_a_trial_decides_what_two_ranks_do(data: str, tmp_path: Path, scratch: Path, capfd: Captured) -> None:
-    """Which of the two it finds is a matter of how busy the machine is; the run does what was found."""
-    options = ["--world", "mpi", "--workers", "2", *DOWNPOUR, "--server", "auto"]
+def test_server_auto_uses_placement_chosen_by_mpi_window_probe(
+    data: str, tmp_path: Path, scratch: Path, capfd: Captured
+) -> None:
+    """The outcome of the probe depends on the machine's load, so either placement is accepted."""
+    options = ["--backend", "mpi", "--workers", "2", *DOWNPOUR, "--server", "auto"]
     assert train(data, tmp_path / "run", *options) == 0
-    said = capfd.readouterr().out
-    windows = "parameters in windows of the workers: 1 MB was read" in said
-    assert windows != ("parameters in the care of rank 0: 1 MB was read" in said)
+    output = capfd.readouterr().out
+    windows = "held by the workers in MPI windows: updating and reading 1 MB" in output
+    assert windows != ("held by server rank 0: updating and reading 1 MB" in output)
     content = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert (content["server"], content["workers"]) == (("window", 2) if windows else ("ranks:1", 1))
-    assert_books_are_closed(tmp_path / "run")
+    assert_all_examples_applied(tmp_path / "run")
     assert list(scratch.iterdir()) == []
 
 
@@ -189,7 +195,7 @@ FOUR_RANKS = {
 
 
 @on_mpi
-def test_four_ranks_run_to_the_end(data: str, tmp_path: Path) -> None:
+def test_async_strategies_finish_on_four_mpi_ranks(data: str, tmp_path: Path) -> None:
     runs = [
         ["train", "--data", data, *TINY, *options, "--out", str(tmp_path / name)]
         for name, options in FOUR_RANKS.items()
@@ -208,27 +214,27 @@ def test_four_ranks_run_to_the_end(data: str, tmp_path: Path) -> None:
         )
     assert done.returncode == 0, done.stderr
     for name, options in FOUR_RANKS.items():
-        serving = next((int(word[-1]) for word in options if word.startswith("ranks:")), 0)
-        assert summary(tmp_path / name)["workers"] == 4 - serving
-        assert_books_are_closed(tmp_path / name)
-    for traffic in books(tmp_path / "quorum"):  # three epochs of 48 examples, each of which every worker has ended
+        servers = next((int(word[-1]) for word in options if word.startswith("ranks:")), 0)
+        assert summary(tmp_path / name)["workers"] == 4 - servers
+        assert_all_examples_applied(tmp_path / name)
+    for traffic in read_traffic(tmp_path / "quorum"):  # With a quorum of 1, every worker completes all three epochs.
         assert (traffic["examples"]["applied"], traffic["examples"]["left_out"]) == (3 * 48, 0)
     epochs = [line["examples"] for line in record(tmp_path / "quorum") if line["kind"] == "epoch"]
     assert epochs == [48] * 9
 
 
-class Killed:
-    """A run on MPI, unless `options` say otherwise, one of whose ranks is killed once it trains."""
+class RunWithKilledRank:
+    """A run in which `rank` is killed after the first checkpoint. It uses MPI unless `options` set a backend."""
 
     def __init__(self, data: str, folder: Path, rank: int, *options: str) -> None:
         command = [sys.executable, "-m", "anabranch", "train", "--data", data, "--model", "dbn:16-8"]
-        command += ["--batch-size", "4", "--threads", "1", *LONG, "--world", "mpi", *DOWNPOUR, *options]
+        command += ["--batch-size", "4", "--threads", "1", *LONG, "--backend", "mpi", *DOWNPOUR, *options]
         command += ["--out", str(folder)]
         pipe = subprocess.PIPE
         with subprocess.Popen(command, stdout=pipe, stderr=pipe, text=True, start_new_session=True) as process:
             try:
-                self._await(folder)
-                os.kill(self._find(folder, rank), signal.SIGKILL)
+                self._wait_for_checkpoint(folder)
+                os.kill(self._find_pid(folder, rank), signal.SIGKILL)
                 self.out, self.error = process.communicate(timeout=100)
             finally:
                 if process.poll() is None:
@@ -236,86 +242,89 @@ class Killed:
         self.code = process.returncode
 
     @staticmethod
-    def _await(folder: Path) -> None:
+    def _wait_for_checkpoint(folder: Path) -> None:
         end = time.monotonic() + 200
         while not checkpoints(folder):
-            assert time.monotonic() < end, "it does not train"
+            assert time.monotonic() < end, "no checkpoint was written"
             time.sleep(0.02)
 
     @staticmethod
-    def _find(folder: Path, rank: int) -> int:
+    def _find_pid(folder: Path, rank: int) -> int:
         for path in Path("/proc").glob("[0-9]*"):
             try:
                 line, environment = (path / "cmdline").read_bytes(), (path / "environ").read_bytes()
             except OSError:
                 continue
-            told = {f"{name}={rank}".encode() for name in ("OMPI_COMM_WORLD_RANK", "RANK")}
-            if str(folder).encode() in line and told & set(environment.split(b"\0")):
+            rank_variables = {f"{name}={rank}".encode() for name in ("OMPI_COMM_WORLD_RANK", "RANK")}
+            if str(folder).encode() in line and rank_variables & set(environment.split(b"\0")):
                 return int(path.name)
         raise AssertionError(f"no process is rank {rank}")
 
 
 @on_mpi
 @pytest.mark.parametrize("reassign", [False, True])
-def test_a_killed_worker_does_not_stop_the_others(reassign: bool, data: str, tmp_path: Path) -> None:
+def test_training_finishes_after_worker_is_killed(reassign: bool, data: str, tmp_path: Path) -> None:
     more = ["--reassign"] if reassign else []
-    run = Killed(data, tmp_path / "run", 2, "--workers", "2", "--server", "ranks:1", *more)
+    run = RunWithKilledRank(data, tmp_path / "run", 2, "--workers", "2", "--server", "ranks:1", *more)
     assert run.code == 0, run.error
-    (traffic,) = books(tmp_path / "run")
-    used = traffic["examples"]
+    (traffic,) = read_traffic(tmp_path / "run")
+    examples = traffic["examples"]
     assert traffic["dead_workers"] == [1]
-    assert used["computed"] == used["applied"] + used["lost"]
-    assert used["applied"] >= 200 * 48
-    assert "lost with worker 1" in run.out or used["lost"] == 0
+    assert examples["computed"] == examples["applied"] + examples["lost"]
+    assert examples["applied"] >= 200 * 48
+    assert "lost when worker 1 failed" in run.out or examples["lost"] == 0
 
 
 @on_mpi
-def test_with_copies_the_first_rank_may_be_killed(data: str, tmp_path: Path) -> None:
-    """Another one goes on with the count, the record and the display."""
-    run = Killed(data, tmp_path / "run", 0, "--workers", "2", "--server", "ranks:2", "--copies", "2", *SHORTER)
+def test_training_finishes_after_replicated_server_on_rank_0_is_killed(data: str, tmp_path: Path) -> None:
+    """Another rank takes over the step count, the step log and the progress output."""
+    run = RunWithKilledRank(
+        data, tmp_path / "run", 0, "--workers", "2", "--server", "ranks:2", "--copies", "2", *SHORTER
+    )
     assert run.code == 0, run.error
-    (traffic,) = books(tmp_path / "run")
-    used = traffic["examples"]
+    (traffic,) = read_traffic(tmp_path / "run")
+    examples = traffic["examples"]
     assert (traffic["dead_workers"], traffic["dead_servers"]) == ([], [0])
-    assert used["computed"] == used["applied"] >= 60 * 48
+    assert examples["computed"] == examples["applied"] >= 60 * 48
     steps = [line for line in record(tmp_path / "run") if line["kind"] == "step"]
     assert [step["step"] for step in steps] == list(range(len(steps)))
-    assert sum(step["examples"] for step in steps) == used["applied"]
-    assert "server 0 died" in run.out
+    assert sum(step["examples"] for step in steps) == examples["applied"]
+    assert "server 0 failed" in run.out
 
 
 @on_mpi
-def test_a_killed_server_is_a_clear_error(data: str, tmp_path: Path) -> None:
-    run = Killed(data, tmp_path / "run", 0, "--workers", "2", "--server", "ranks:1")
+def test_killed_unreplicated_server_fails_run_with_resume_hint(data: str, tmp_path: Path) -> None:
+    run = RunWithKilledRank(data, tmp_path / "run", 0, "--workers", "2", "--server", "ranks:1")
     assert run.code == 1
-    said = " ".join(run.error.split())
-    assert "rank 0 is lost, without which the others cannot go on: start again with anabranch train --resume" in said
-    assert str(tmp_path / "run" / "checkpoints") in said
+    message = " ".join(run.error.split())
+    assert "stopped because rank 0 failed" in message
+    assert "anabranch train --resume" in message
+    assert str(tmp_path / "run" / "checkpoints") in message
     assert "Traceback" not in run.error
 
 
 @on_mpi
-@pytest.mark.parametrize("world", ["mpi", "torch"])
-def test_of_a_killed_part_the_sentence_names_the_worker(world: str, data: str, tmp_path: Path) -> None:
-    """All work in step, so that none goes on."""
-    options = ["--strategy", "allreduce", "--workers", "2", "--split", "2", "--world", world]
-    run = Killed(data, tmp_path / "run", 3, *options)
+@pytest.mark.parametrize("backend", ["mpi", "torch"])
+def test_error_for_killed_model_parallel_rank_names_its_worker(backend: str, data: str, tmp_path: Path) -> None:
+    """The strategy is synchronous, so the run cannot continue."""
+    options = ["--strategy", "allreduce", "--workers", "2", "--model-parallel", "2", "--backend", backend]
+    run = RunWithKilledRank(data, tmp_path / "run", 3, *options)
     assert run.code == 1
-    assert "anabranch: rank 3, a part of worker 1, is lost, " in run.error
+    assert "anabranch: Lost contact with rank 3 (part of worker 1)" in run.error
     assert f"anabranch train --resume {tmp_path / 'run'}" in run.error
     assert "Traceback" not in run.error
 
 
 @on_mpi
-def test_a_killed_owner_of_a_window_ends_the_run_with_a_clear_error(data: str, tmp_path: Path) -> None:
-    run = Killed(data, tmp_path / "run", 1, "--workers", "2", "--server", "window")
+def test_killed_mpi_window_owner_fails_run_with_resume_hint(data: str, tmp_path: Path) -> None:
+    run = RunWithKilledRank(data, tmp_path / "run", 1, "--workers", "2", "--server", "window")
     assert run.code == 1
-    assert "anabranch: rank 1 is lost, and could not say why" in run.error
-    assert f"go on with  anabranch train --resume {tmp_path / 'run'}" in run.error
+    assert "anabranch: Lost contact with rank 1, which reported no error" in run.error
+    assert f"anabranch train --resume {tmp_path / 'run'}" in run.error
     assert "Traceback" not in run.error
 
 
-def test_the_summary_holds_the_server(data: str, tmp_path: Path) -> None:
+def test_summary_records_server_option_and_rank_counts(data: str, tmp_path: Path) -> None:
     assert train(data, tmp_path / "run", "--workers", "2", *DOWNPOUR, "--server", "ranks:1") == 0
     content = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert (content["server"], content["servers"], content["workers"]) == ("ranks:1", 1, 2)

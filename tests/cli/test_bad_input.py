@@ -1,4 +1,4 @@
-"""Everything a user can do wrong ends in one sentence, and spoils nothing that was there."""
+"""Invalid input to the command line gives a one-line error and leaves existing files intact."""
 
 import errno
 import gzip
@@ -35,19 +35,24 @@ def data(tmp_path: Path) -> str:
 
 
 @pytest.fixture
-def refused(data: str, tmp_path: Path, capsys: Captured) -> Callable[..., str]:
-    """The sentence with which `anabranch train` refuses options; no folder is left of such a run."""
+def train_error(data: str, tmp_path: Path, capsys: Captured) -> Callable[..., str]:
+    """A function that runs `anabranch train` with bad options and returns the error message."""
 
-    def refuse(*options: str, code: int = 2, data: str = data) -> str:
+    def run_and_get_error(*options: str, code: int = 2, data: str = data) -> str:
         out = tmp_path / "refused"
-        said = sentence(capsys, code, "train", "--data", data, *TINY, "--out", str(out), *options)
-        assert code != 2 or not out.exists()
-        return said
+        message = sentence(capsys, code, "train", "--data", data, *TINY, "--out", str(out), *options)
+        assert code != 2 or not out.exists(), "a usage error must not leave a run directory"
+        return message
 
-    return refuse
+    return run_and_get_error
 
 
-Refused = Callable[..., str]
+TrainError = Callable[..., str]
+
+
+def assert_contains(message: str, pattern: str) -> None:
+    """Assert that `message` contains each fragment of `pattern`. The fragments are separated by " * "."""
+    assert all(fragment in message for fragment in pattern.split(" * ")), message
 
 
 # --- data
@@ -70,65 +75,60 @@ def idx_folder(folder: Path, *, images: bytes | None = None, labels: bytes | Non
     return str(folder)
 
 
-HEAD = bytes([0, 0, 8, 3, 0, 0, 0, 30, 0, 0, 0, 4, 0, 0, 0, 4])
+IDX_HEADER = bytes([0, 0, 8, 3, 0, 0, 0, 30, 0, 0, 0, 4, 0, 0, 0, 4])
 
 
 @pytest.mark.parametrize(
-    ("images", "labels", "says"),
+    ("images", "labels", "expected"),
     [
-        (b"", None, "is empty: expected an IDX file; fetch it again."),
-        (HEAD + b"x" * 100, None, "need 480 bytes of values, found 100; fetch it again."),
-        (HEAD[:7], None, "is cut off: a header of 3 dimensions"),
-        (b"PNG!" + HEAD, None, "is no IDX file: expected the magic number"),
-        (None, bytes([0, 0, 8, 1, 0, 0, 0, 2, 0, 1]), "has 30 images but"),
-        (gzip.compress(HEAD, mtime=0), None, "need 480 bytes of values, found 0; fetch it again."),
+        (b"", None, "is empty * Download it again"),
+        (IDX_HEADER + b"x" * 100, None, "needs 480 bytes * found 100 * Download it again"),
+        (IDX_HEADER[:7], None, "truncated * header * 3 dimensions"),
+        (b"PNG!" + IDX_HEADER, None, "not an IDX file * magic number"),
+        (None, bytes([0, 0, 8, 1, 0, 0, 0, 2, 0, 1]), "30 images * 2 labels"),
+        (gzip.compress(IDX_HEADER, mtime=0), None, "needs 480 bytes * found 0 * Download it again"),
     ],
 )
-def test_damaged_idx_files(
-    images: bytes | None, labels: bytes | None, says: str, tmp_path: Path, refused: Refused
+def test_corrupt_idx_file_error_names_file_and_defect(
+    images: bytes | None, labels: bytes | None, expected: str, tmp_path: Path, train_error: TrainError
 ) -> None:
     folder = idx_folder(tmp_path / "idx", images=images, labels=labels)
-    said = refused(data=folder, code=1)
-    assert says in said
-    assert f"{folder}/train-" in said
+    message = train_error(data=folder, code=1)
+    assert_contains(message, expected)
+    assert f"{folder}/train-" in message
 
 
-def test_missing_data(tmp_path: Path, refused: Refused) -> None:
-    assert refused(data=str(tmp_path / "no.npz")) == (
-        f"there is no data at {tmp_path}/no.npz: give the path of an existing file or folder."
-    )
+def test_missing_data_file_error_names_the_file(tmp_path: Path, train_error: TrainError) -> None:
+    assert f"{tmp_path}/no.npz does not exist" in train_error(data=str(tmp_path / "no.npz"))
     folder = tmp_path / "idx"
     idx_folder(folder)
     (folder / "t10k-images-idx3-ubyte").unlink()
-    assert refused(data=str(folder)).endswith(
-        "has no t10k-images-idx3-ubyte (with or without .gz): put the missing file there."
-    )
+    assert "is missing t10k-images-idx3-ubyte" in train_error(data=str(folder))
 
 
 @pytest.mark.parametrize("content", [b"", b"PK\x03\x04 and no more", b"no archive at all"])
-def test_damaged_npz(content: bytes, tmp_path: Path, refused: Refused) -> None:
+def test_corrupt_npz_file_error_names_the_file(content: bytes, tmp_path: Path, train_error: TrainError) -> None:
     (tmp_path / "bad.npz").write_bytes(content)
-    assert "bad.npz" in refused(data=str(tmp_path / "bad.npz"), code=1)
+    assert "bad.npz" in train_error(data=str(tmp_path / "bad.npz"), code=1)
 
 
 @pytest.mark.slow
-def test_counts_labels_and_values_that_do_not_fit(tmp_path: Path, refused: Refused) -> None:
-    def said(code: int = 1, options: tuple[str, ...] = (), **arrays: object) -> str:
-        return refused(*options, data=write_data(tmp_path, "odd.npz", **arrays), code=code)
+def test_invalid_labels_or_feature_values_are_rejected(tmp_path: Path, train_error: TrainError) -> None:
+    def error_for(code: int = 1, options: tuple[str, ...] = (), **arrays: object) -> str:
+        return train_error(*options, data=write_data(tmp_path, "odd.npz", **arrays), code=code)
 
     x = np.full((EXAMPLES, WIDTH), 0.5, np.float32)
-    assert "60 rows of features but 59 labels" in said(y=np.zeros(59, np.int64))
-    keys = said(y=np.arange(60) * 50_000_000)
-    assert "has labels up to 2,950,000,000, but only 60 examples: number the classes from 0" in keys
-    assert "2 classes were asked for, but" in said(code=2, options=("--classes", "2"))
+    assert "60 rows of features but 59 labels" in error_for(y=np.zeros(59, np.int64))
+    assert_contains(error_for(y=np.arange(60) * 50_000_000), "2,950,000,000 * only 60 examples * classes from 0")
+    assert_contains(error_for(code=2, options=("--classes", "2")), "classes=2 * 3 classes")
     for bad in (np.nan, np.inf):
-        spoilt = x.copy()
-        spoilt[7, 3] = bad
-        assert "row 7" in said(x=spoilt)
-    assert "use --scale minmax, or" in said(options=("--scale", "none"), x=x * 9)
-    assert "from 0.5 to 4.5" in said(options=("--scale", "none"), x=np.concatenate([x[:30], x[30:] * 9]))
-    assert "has none" in said(code=2, options=("--model", "mlp"), y=None)
-    assert "is empty" in said(x=x[:0], y=None)
+        non_finite = x.copy()
+        non_finite[7, 3] = bad
+        assert "Row 7" in error_for(x=non_finite)
+    assert "Use --scale minmax" in error_for(options=("--scale", "none"), x=x * 9)
+    assert "from 0.5 to 4.5" in error_for(options=("--scale", "none"), x=np.concatenate([x[:30], x[30:] * 9]))
+    assert "needs labels" in error_for(code=2, options=("--model", "mlp"), y=None)
+    assert "No data in" in error_for(x=x[:0], y=None)
 
 
 # --- options
@@ -136,106 +136,89 @@ def test_counts_labels_and_values_that_do_not_fit(tmp_path: Path, refused: Refus
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("options", "says"),
+    ("options", "expected"),
     [
-        (["--data", "digts"], "unknown data set 'digts': did you mean 'digits'?"),
-        (["--strategy", "average"], "unknown strategy 'average': did you mean 'averaging'?"),
-        (["--strategy", "qqq"], "unknown strategy 'qqq': choose one of: a"),
-        (["--model", "dbm:16-8"], "unknown model 'dbm': did you mean 'dbn'?"),
-        (["--model", "dnb"], "unknown model 'dnb': did you mean 'dbn'?"),
-        (["--preset", "de-grazia"], "unknown preset 'de-grazia': did you mean 'degrazia'?"),
-        (["--model", "dbn:64-8"], "the model has 64 input units, but * has 16 features: use --model dbn:16-8."),
-        (["--model", "mlp:16-8-4"], "the model has 4 output units, but * has 3 classes: use --model mlp:16-8-3."),
-        (["--model", "dbn:16-eight"], "'dbn:16-eight' is no list of layer sizes: write two or more"),
-        (["--workers", "0"], "training needs at least one worker, not 0: use --workers 1 or more."),
-        (["--workers", "49", "--batch-size", "1"], "49 workers but only 48 examples: use 48 workers or fewer"),
-        (["--batch-size", "49"], "batch size 49 is larger than the 48 examples: use --batch-size 48 or fewer."),
-        (["--workers", "6", "--batch-size", "9"], "larger than the smallest shard (8 examples on each of 6 workers)"),
-        (["--world", "single", "--workers", "2"], "a single process is one worker, not 2: use --world simulated or"),
-        (["--every", "3", "--strategy", "allreduce"], "--every 3 does not go with --strategy allreduce"),
-        (["--every", "0"], "--every must be 1 or more, not 0; it is an epoch unless given."),
+        ("--data digts", "Unknown dataset 'digts' * Did you mean 'digits'?"),
+        ("--strategy average", "Unknown strategy 'average' * Did you mean 'averaging'?"),
+        ("--strategy qqq", "Unknown strategy 'qqq' * Choose one of: a"),
+        ("--model dbm:16-8", "Unknown model 'dbm' * Did you mean 'dbn'?"),
+        ("--model dnb", "Unknown model 'dnb' * Did you mean 'dbn'?"),
+        ("--preset de-grazia", "Unknown preset 'de-grazia' * Did you mean 'degrazia'?"),
+        ("--model dbn:64-8", "64 input units * 16 features * --model dbn:16-8."),
+        ("--model mlp:16-8-4", "4 output units * 3 classes * --model mlp:16-8-3."),
+        ("--model dbn:16-eight", "layer sizes * 'dbn:16-eight' * two or more"),
+        ("--workers 0", "at least one worker, not 0 * --workers 1 or more"),
+        ("--workers 49 --batch-size 1", "48 examples * 49 workers * at most 48"),
+        ("--batch-size 49", "size 49 is larger * 48 examples * --batch-size 48"),
+        ("--workers 6 --batch-size 9", "size 9 is larger * smallest shard (8 examples on each of 6 workers)"),
+        ("--backend single --workers 2", "only one worker * 2 workers * --backend simulated"),
+        ("--every 3 --strategy allreduce", "--every 3 cannot be combined with --strategy allreduce"),
+        ("--every 0", "--every must be 1 or more, not 0 * Default: one epoch"),
+        ("--strategy bmuf --outer-momentum 1", "--outer-momentum (block_momentum) * below 1, not 1.0 * 1 - 1/N"),
+        ("--strategy post-local --local-after -1", "--local-after must be 0 or more, not -1 * Default: half of"),
+        ("--outer-learning-rate 1", "--outer-learning-rate 1.0 cannot * --strategy averaging * supports it"),
+        ("--threads 0", "at least one thread, not 0 * --threads 1 or more"),
+        ("--checkpoint-seconds nan", "--checkpoint-seconds must be 0 or more, not nan"),
+        ("--initial-std -1", "standard deviation * at least 0 * -1.0"),
+        ("--epochs 0", "epochs must be at least 1 * got 0"),
+        ("--learning-rate -1", "learning rate must be a positive number * -1.0"),
+        ("--momentum 1", "Momentum must be in [0, 1) * 1.0"),
+        ("--optimizer adam --momentum 0.5", "Momentum 0.5 requires the sgd optimizer, not adam * Remove"),
+        ("--optimizer adam --early-momentum 0.5", "Momentum 0.5 requires the sgd optimizer, not adam"),
+        ("--finetune-optimizer adagrad --finetune-momentum 0.5", "Momentum 0.5 * sgd optimizer, not adagrad"),
+        ("--gibbs-steps 0", "at least one Gibbs step * got 0"),
+        ("--pretraining denoising --corruption 1", "--corruption * probability in [0, 1) * 1.0"),
+        ("--corruption 0.5", "--corruption 0.5 only applies to --pretraining denoising * uses contrastive * Remove"),
         (
-            ["--strategy", "bmuf", "--outer-momentum", "1"],
-            "--outer-momentum (block_momentum) must be 0 or more and below 1, not 1.0; it is 1 - 1/N with N workers",
+            "--pretraining denoising --gibbs-steps 3 --persistent --draw outputs",
+            "--gibbs-steps 3, --persistent, --draw outputs only apply to --pretraining contrastive * uses denoising",
         ),
-        (["--strategy", "post-local", "--local-after", "-1"], "--local-after must be 0 or more, not -1; it is half of"),
+        ("--model mlp --pretraining denoising", "--pretraining denoising only applies * layers of a DBN"),
+        ("--draw output", "Unknown --draw value 'output' * Did you mean 'outputs'?"),
+        ("--draw outputs,", "Unknown --draw value '' * outputs, reconstruction"),
+        ("--draw outputs --model dbn:16-8", "--draw outputs * dbn:16-8 has only one layer * Remove"),
+        ("--draw reconstruction --persistent", "--draw reconstruction has no effect with --persistent"),
         (
-            ["--outer-learning-rate", "1"],
-            "--outer-learning-rate 1.0 does not go with --strategy averaging: it goes with",
+            "--draw reconstruction --units gaussian --scale standard",
+            "--draw reconstruction requires binary visible units * --units gaussian",
         ),
-        (["--threads", "0"], "a process needs at least one thread, not 0: use --threads 1 or more."),
-        (["--checkpoint-seconds", "nan"], "--checkpoint-seconds must be 0 or more, not nan."),
-        (["--initial-std", "-1"], "the weights' standard deviation must be 0 or more, not -1.0"),
-        (["--epochs", "0"], "training needs at least one epoch, not 0."),
-        (["--learning-rate", "-1"], "the learning rate must be a positive number, not -1.0."),
-        (["--momentum", "1"], "momentum must lie in [0, 1), not 1.0."),
-        (["--optimizer", "adam", "--momentum", "0.5"], "momentum 0.5 is for sgd, but the update rule is adam: leave"),
-        (["--optimizer", "adam", "--early-momentum", "0.5"], "momentum 0.5 is for sgd, but the update rule is adam"),
-        (["--finetune-optimizer", "adagrad", "--finetune-momentum", "0.5"], "sgd, but the update rule is adagrad"),
-        (["--gibbs-steps", "0"], "contrastive divergence needs at least one Gibbs step, not 0: use 1 or more."),
-        (["--pretraining", "denoising", "--corruption", "1"], "--corruption is a probability in [0, 1), not 1.0"),
+        ("--weight-cost -1", "weight cost * 0 or more, not -1.0 * 0.0002"),
+        ("--model dbn --activation tanh", "--activation tanh only applies * MLP or a CNN * dbn:16-100"),
+        ("--model dbn --mlp-start glorot", "--mlp-start glorot only applies to an MLP * dbn:16-100 * Remove"),
+        ("--model mlp --initial-std 0.1", "--initial-std 0.1 only applies * layers of a DBN * mlp:16-200-3"),
+        ("--model mlp --persistent", "--persistent only applies * layers of a DBN * mlp:16-200-3"),
         (
-            ["--corruption", "0.5"],
-            "--corruption 0.5 is for --pretraining denoising, and this run has contrastive: leave",
-        ),
-        (
-            ["--pretraining", "denoising", "--gibbs-steps", "3", "--persistent", "--draw", "outputs"],
-            "--gibbs-steps 3, --persistent, --draw outputs are for --pretraining contrastive, and this run has den",
-        ),
-        (["--model", "mlp", "--pretraining", "denoising"], "--pretraining denoising is for the layers of a dbn, of"),
-        (["--draw", "output"], "unknown part of --draw 'output': did you mean 'outputs'?"),
-        (["--draw", "outputs,"], "unknown part of --draw '': choose one of: outputs, reconstruction."),
-        (
-            ["--draw", "outputs", "--model", "dbn:16-8"],
-            "--draw outputs is for a next layer, and dbn:16-8 has one alone: leave it out.",
-        ),
-        (["--draw", "reconstruction", "--persistent"], "--draw reconstruction says nothing new: --persistent chains"),
-        (
-            ["--draw", "reconstruction", "--units", "gaussian", "--scale", "standard"],
-            "--draw reconstruction is for binary visible units, and --units gaussian have no binary states",
-        ),
-        (["--weight-cost", "-1"], "the weight cost must be 0 or more, not -1.0: try 0.0002."),
-        (
-            ["--model", "dbn", "--activation", "tanh"],
-            "--activation tanh is for an mlp or a cnn, which dbn:16-100 is not",
+            "--model mlp --weight-cost 5 --gibbs-steps 7 --units gaussian",
+            "--units gaussian, --weight-cost 5.0, --gibbs-steps 7 only apply * layers of a DBN * mlp:16-200-3",
         ),
         (
-            ["--model", "dbn", "--mlp-start", "glorot"],
-            "--mlp-start glorot is for an mlp, which dbn:16-100 is not: leave it out",
-        ),
-        (["--model", "mlp", "--initial-std", "0.1"], "--initial-std 0.1 is for the layers of a dbn, of which mlp:16"),
-        (["--model", "mlp", "--persistent"], "--persistent is for the layers of a dbn, of which mlp:16-200-3 has none"),
-        (
-            ["--model", "mlp", "--weight-cost", "5", "--gibbs-steps", "7", "--units", "gaussian"],
-            "--units gaussian, --weight-cost 5.0, --gibbs-steps 7 are for the layers of a dbn, of which mlp:16-",
+            "--model mlp --finetune-dropout 0.2 --finetune-momentum 0.3",
+            "--finetune-momentum 0.3, --finetune-dropout 0.2 only apply * fine-tuning of a DBN * mlp:16-200-3",
         ),
         (
-            ["--model", "mlp", "--finetune-dropout", "0.2", "--finetune-momentum", "0.3"],
-            "--finetune-momentum 0.3, --finetune-dropout 0.2 are for the fine-tuning of a dbn, which mlp:16-200-3",
+            "--model mlp --finetune-optimizer adam",
+            "--finetune-optimizer adam only applies * fine-tuning of a DBN * mlp:16-200-3 * Remove",
         ),
         (
-            ["--model", "mlp", "--finetune-optimizer", "adam"],
-            "--finetune-optimizer adam is for the fine-tuning of a dbn, which mlp:16-200-3 is not: leave it out.",
+            "--model mlp --strategy sampled-averaging --optimizer adam --learning-rate 0.2",
+            "--optimizer adam, --learning-rate 0.2 only apply * use an optimizer * --strategy sampled-averaging",
         ),
         (
-            ["--model", "mlp", "--strategy", "sampled-averaging", "--optimizer", "adam", "--learning-rate", "0.2"],
-            "--optimizer adam, --learning-rate 0.2 are for an update rule, and --strategy sampled-averaging has none",
+            "--model mlp --strategy sampled-averaging --momentum 0.5",
+            "--momentum 0.5 only applies * use an optimizer * --strategy sampled-averaging * Remove",
         ),
-        (
-            ["--model", "mlp", "--strategy", "sampled-averaging", "--momentum", "0.5"],
-            "--momentum 0.5 is for an update rule, and --strategy sampled-averaging has none: leave it out.",
-        ),
-        (["--shards", "hashed"], "--shards hashed does not go with --strategy averaging: it goes with async-local, "),
-        (["--finetune-dropout", "1"], "dropout is a probability in [0, 1), not 1.0."),
-        (["--batch-size", "0"], "the batch size is 0: it must be 1 or more."),
-        (["--test-fraction", "1"], "the test fraction is 1.0: it must be above 0 and below 1."),
-        (["--resume", "nowhere"], "there is no run in nowhere (no config.toml): give the folder of a run to --resume."),
-        (["--config", "no.toml"], "cannot read the configuration no.toml: No such file or directory."),
+        ("--shards hashed", "--shards hashed cannot be combined with --strategy averaging * async-local, "),
+        ("--finetune-dropout 1", "dropout probability * [0, 1) * 1.0"),
+        ("--batch-size 0", "batch size must be at least 1, got 0"),
+        ("--test-fraction 1", "test fraction * above 0 and below 1 * 1.0"),
+        ("--resume nowhere", "No run found in nowhere * config.toml * --resume"),
+        ("--config no.toml", "Cannot read * no.toml: No such file or directory"),
     ],
 )
-def test_wrong_options(options: list[str], says: str, refused: Refused) -> None:
-    said = refused(*options)
-    assert all(part in said for part in says.split(" * ")), said
+def test_invalid_train_option_is_usage_error_with_specific_message(
+    options: str, expected: str, train_error: TrainError
+) -> None:
+    assert_contains(train_error(*options.split()), expected)
 
 
 @pytest.mark.slow
@@ -250,38 +233,42 @@ def test_wrong_options(options: list[str], says: str, refused: Refused) -> None:
         (["simulate", "--epoks", "3"], "--epochs"),
     ],
 )
-def test_misspelt_options_are_refused_with_the_nearest(arguments: list[str], near: str, capsys: Captured) -> None:
+def test_unparsable_option_error_names_closest_valid_spelling(
+    arguments: list[str], near: str, capsys: Captured
+) -> None:
     assert main(arguments) == 2
-    said = capsys.readouterr()
-    assert near in said.err
-    assert said.out == ""
+    output = capsys.readouterr()
+    assert near in output.err
+    assert output.out == ""
 
 
-def test_unknown_commands(capsys: Captured) -> None:
-    assert sentence(capsys, 2, "trian") == "unknown command 'trian': did you mean 'train'?"
-    assert sentence(capsys, 2, "dance").startswith("unknown command 'dance': ")
+def test_unknown_command_is_usage_error_with_suggestion(capsys: Captured) -> None:
+    assert sentence(capsys, 2, "trian") == "Unknown command 'trian'. Did you mean 'train'?"
+    assert sentence(capsys, 2, "dance").startswith("Unknown command 'dance'.")
 
 
 @pytest.mark.parametrize(
-    ("content", "says"),
+    ("content", "expected"),
     [
         ("[training\nepochs = 3", "is not valid TOML: "),
-        ("[trainin]\nepochs = 3", "'trainin': did you mean 'training'?"),
-        ("[training]\nepoks = 3", "'epoks': did you mean 'epochs'?"),
-        ("[training]\nepochs = '3'", "[training]: epochs = '3' does not fit"),
-        ("[training]\noptimizer = 'sdg'", "[training]: optimizer = 'sdg' does not fit"),
+        ("[trainin]\nepochs = 3", "'trainin'. Did you mean 'training'?"),
+        ("[training]\nepoks = 3", "'epoks'. Did you mean 'epochs'?"),
+        ("[training]\nepochs = '3'", "[training]: Invalid value epochs = '3'"),
+        ("[training]\noptimizer = 'sdg'", "[training]: Invalid value optimizer = 'sdg'"),
         ("training = 3", "'training' must be a table of options"),
         ("\x00", "is not valid TOML: "),
     ],
 )
-def test_wrong_configuration_files(content: str, says: str, tmp_path: Path, refused: Refused) -> None:
+def test_invalid_config_file_error_names_file_and_defect(
+    content: str, expected: str, tmp_path: Path, train_error: TrainError
+) -> None:
     (tmp_path / "c.toml").write_text(content)
-    said = refused("--config", str(tmp_path / "c.toml"))
-    assert says in said
-    assert "c.toml" in said
+    message = train_error("--config", str(tmp_path / "c.toml"))
+    assert expected in message
+    assert "c.toml" in message
 
 
-# --- models of a user's own
+# --- user-defined models
 
 MODELS = {
     "raises": "def net():\n    raise ValueError('my own bug')\n",
@@ -303,30 +290,29 @@ MODELS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "says"),
+    ("name", "expected"),
     [
-        ("nothing_there:net", "cannot import 'nothing_there' for --model"),
-        ("number:nett", "'number' has no function 'nett': --model wants module:function."),
-        ("number:net", "number:net returned int: it must return a torch.nn.Module."),
-        ("raises:net", "raises:net() raised ValueError (my own bug) in * raises.py, line 2: mend it there."),
-        ("wide:net", "given a batch [2, 16] of * raised RuntimeError (mat1 and mat2 shapes cannot be multiplied"),
-        ("few:net", "gives [2, 2] for a batch of 2, but * needs logits [2, 3], one for each class."),
-        ("empty:net", "a model needs parameters of one dtype on one device, but its parameters are: none."),
-        ("mixed:net", "raised AttributeError * mixed.py, line 6: mend it there."),
-        ("pair:net", "gives tuple for a batch of 2"),
+        ("nothing_there:net", "Cannot import 'nothing_there' for --model"),
+        ("number:nett", "'number' has no function 'nett' * --model * module:function"),
+        ("number:net", "number:net returned int * torch.nn.Module"),
+        ("raises:net", "raises:net() raised ValueError (my own bug) in * raises.py, line 2"),
+        ("wide:net", "[2, 16] * raised RuntimeError (mat1 and mat2 shapes cannot be multiplied"),
+        ("few:net", "returns [2, 2] for a batch of 2 * logits of shape [2, 3]"),
+        ("empty:net", "must have parameters * Found: none"),
+        ("mixed:net", "raised AttributeError * mixed.py, line 6"),
+        ("pair:net", "returns tuple for a batch of 2"),
         ("syntax:net", "raised SyntaxError"),
     ],
 )
-def test_models_of_a_users_own(
-    name: str, says: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refused: Refused
+def test_broken_user_model_is_usage_error_that_names_the_cause(
+    name: str, expected: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, train_error: TrainError
 ) -> None:
     for module, code in MODELS.items():
         (tmp_path / f"{module}.py").write_text(code)
         monkeypatch.delitem(sys.modules, module, raising=False)
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.chdir(tmp_path)
-    said = refused("--model", name)
-    assert all(part in said for part in says.split(" * ")), said
+    assert_contains(train_error("--model", name), expected)
 
 
 # --- divergence
@@ -344,129 +330,138 @@ def test_models_of_a_users_own(
         (["--model", "mlp:16-8-3", "--learning-rate", "1e38"], "training, epoch 1, at learning rate 1e+38"),
     ],
 )
-def test_divergence(options: list[str], where: str, tmp_path: Path, data: str, capsys: Captured) -> None:
-    said = sentence(capsys, 1, "train", "--data", data, *TINY, *options, "--out", str(tmp_path / "run"))
-    assert said.startswith(("the loss became ", "the weights became infinite or NaN"))
-    assert where in said
-    assert "use a lower learning rate (try " in said
-    assert said.endswith("checkpoints from before are kept.")
+def test_divergence_error_names_phase_and_leaves_only_finite_checkpoints(
+    options: list[str], where: str, tmp_path: Path, data: str, capsys: Captured
+) -> None:
+    message = sentence(capsys, 1, "train", "--data", data, *TINY, *options, "--out", str(tmp_path / "run"))
+    assert message.startswith(("The loss became ", "The weights became infinite or NaN"))
+    assert where in message
+    assert "use a lower learning rate (try " in message
+    assert message.endswith("Earlier checkpoints are kept.")
     assert not (tmp_path / "run" / "summary.json").exists()
-    found = load_newest(tmp_path / "run" / "checkpoints", 0)
-    assert "fine-tuning" not in where or (found is not None and found.progress.running["task"] == "layer 2 (8-6)")
-    assert found is None or all(bool(tensor.isfinite().all()) for tensor in found.model.values())
+    checkpoint = load_newest(tmp_path / "run" / "checkpoints", 0)
+    assert "fine-tuning" not in where or (
+        checkpoint is not None and checkpoint.progress.running["task"] == "layer 2 (8-6)"
+    )
+    assert checkpoint is None or all(bool(tensor.isfinite().all()) for tensor in checkpoint.model.values())
 
 
-def test_outputs_that_overflow_after_finite_weights_are_divergence_too(
+def test_nan_evaluation_loss_with_finite_weights_is_reported_as_divergence(
     tmp_path: Path, data: str, capsys: Captured
 ) -> None:
-    """The only step of the only epoch has a finite loss, and leaves huge, but finite weights."""
+    """The run has one step, whose loss is finite and which leaves huge but finite weights."""
     options = ["--data", data, "--model", "mlp:16-8-3", "--epochs", "1", "--learning-rate", "1e30"]
-    said = sentence(capsys, 1, "train", *options, "--batch-size", "48", "--out", str(tmp_path / "run"))
-    assert said == "the loss on the test part is nan after training: use a lower learning rate."
+    message = sentence(capsys, 1, "train", *options, "--batch-size", "48", "--out", str(tmp_path / "run"))
+    assert_contains(message, "test loss is nan * use a lower learning rate")
     assert not (tmp_path / "run" / "summary.json").exists()
-    watched = [*options, "--batch-size", "24", "--stop", "convergence", "--workers", "2"]
-    said = sentence(capsys, 1, "train", *watched, "--out", str(tmp_path / "watched"))
-    assert "became nan in training, epoch 1, at learning rate 1e+30: use a lower learning rate" in said
+    monitored = [*options, "--batch-size", "24", "--stop", "convergence", "--workers", "2"]
+    message = sentence(capsys, 1, "train", *monitored, "--out", str(tmp_path / "monitored"))
+    assert_contains(message, "became nan in training, epoch 1, at learning rate 1e+30 * use a lower learning rate")
 
 
 # --- folders and disks
 
 
-def test_existing_folders_are_left_alone(tmp_path: Path, data: str, capsys: Captured) -> None:
+def test_train_does_not_overwrite_non_empty_output_path(tmp_path: Path, data: str, capsys: Captured) -> None:
     out = tmp_path / "full"
     out.mkdir()
     (out / "thesis.txt").write_text("mine")
-    for path in (out, out / "thesis.txt"):
-        said = sentence(capsys, 2, "train", "--data", data, *TINY, "--out", str(path))
-        assert said == f"{path} exists and is not empty: choose another --out, or go on with it by --resume {path}."
+    command = ["train", "--data", data, *TINY, "--out"]
+    message = sentence(capsys, 2, *command, str(out))
+    assert_contains(message, f"{out} exists and is not empty * another --out * --resume {out}")
+    message = sentence(capsys, 2, *command, str(out / "thesis.txt"))
+    assert_contains(message, f"{out}/thesis.txt is not a directory * another --out")
     assert [path.name for path in out.iterdir()] == ["thesis.txt"]
     (tmp_path / "empty").mkdir()
     assert train(data, tmp_path / "empty") == 0
 
 
-def test_names_that_no_file_of_text_can_hold(tmp_path: Path, capsys: Captured) -> None:
+def test_non_utf8_output_path_is_usage_error(tmp_path: Path, capsys: Captured) -> None:
     out = tmp_path / "caf\udce9"
-    said = sentence(capsys, 2, "train", "--out", str(out))
-    assert said.endswith(r"caf\udce9 is not in UTF-8, as a run notes all names: rename that file or folder.")
+    message = sentence(capsys, 2, "train", "--out", str(out))
+    assert r"caf\udce9 is not valid UTF-8" in message
     assert not out.exists()
 
 
 @pytest.mark.parametrize("command", ["train", "simulate", "compare"])
-def test_folders_in_use_are_refused_before_data_are_read(command: str, tmp_path: Path, capsys: Captured) -> None:
+def test_non_empty_output_directory_is_rejected_before_loading_data(
+    command: str, tmp_path: Path, capsys: Captured
+) -> None:
     (tmp_path / "config.toml").touch()
-    said = sentence(capsys, 2, command, "--data", str(tmp_path / "missing.csv"), "--out", str(tmp_path))
-    assert "another --out" in said
+    message = sentence(capsys, 2, command, "--data", str(tmp_path / "missing.csv"), "--out", str(tmp_path))
+    assert "another --out" in message
 
 
-def test_folders_that_cannot_be_written(
+def test_unwritable_output_directory_error_names_path_and_os_reason(
     tmp_path: Path, data: str, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "file").write_text("in the way")
-    said = sentence(capsys, 1, "train", "--data", data, *TINY, "--out", str(tmp_path / "file" / "run"))
-    assert said == f"cannot write {tmp_path}/file/run: Not a directory; choose a place that is writable."
+    message = sentence(capsys, 1, "train", "--data", data, *TINY, "--out", str(tmp_path / "file" / "run"))
+    assert message.startswith(f"Cannot write {tmp_path}/file/run: Not a directory.")
 
-    def refuse(_self: Path, *_rest: object, **_more: object) -> None:
+    def deny_permission(_self: Path, *_rest: object, **_more: object) -> None:
         raise PermissionError(errno.EACCES, "Permission denied")
 
-    monkeypatch.setattr(Path, "mkdir", refuse)  # root may write everywhere
-    said = sentence(capsys, 1, "train", "--data", data, *TINY, "--out", str(tmp_path / "run"))
-    assert said == f"cannot write {tmp_path}/run: Permission denied; choose a place that is writable."
+    monkeypatch.setattr(Path, "mkdir", deny_permission)  # chmod would not stop root.
+    message = sentence(capsys, 1, "train", "--data", data, *TINY, "--out", str(tmp_path / "run"))
+    assert message.startswith(f"Cannot write {tmp_path}/run: Permission denied.")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("after", [0, 3, 9, 20, 41, 55])
-def test_full_disks_spoil_nothing(
+def test_run_recovers_with_same_result_after_injected_disk_full_error(
     after: int, tmp_path: Path, data: str, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The disk is full from the n-th flush on; with space again, the run ends as if it had always had it."""
-    often = ["--checkpoint-seconds", "0", "--workers", "2"]
-    assert train(data, tmp_path / "whole", *often) == 0
-    flush, left = os.fsync, after
+    """The disk is full after `after` calls of fsync."""
+    options = ["--checkpoint-seconds", "0", "--workers", "2"]
+    assert train(data, tmp_path / "whole", *options) == 0
+    flush, remaining = os.fsync, after
 
     def failing(handle: int) -> None:
-        nonlocal left
-        left -= 1
-        if left < 0:
+        nonlocal remaining
+        remaining -= 1
+        if remaining < 0:
             raise OSError(errno.ENOSPC, "No space left on device")
         flush(handle)
 
     broken = tmp_path / "broken"
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", failing)
-        said = sentence(capsys, 1, "train", "--data", data, *TINY, *often, "--out", str(broken))
-    assert said.startswith(f"no space left to write {broken}")
-    assert said.endswith(": free some, then start again; a run goes on with --resume.")
+        message = sentence(capsys, 1, "train", "--data", data, *TINY, *options, "--out", str(broken))
+    assert_contains(message, f"No space left to write {broken} * --resume")
     if (broken / "config.toml").exists():
         assert resume(broken) == 0
     else:
-        assert train(data, broken, *often) == 0
+        assert train(data, broken, *options) == 0
     assert_same_result(tmp_path / "whole", broken)
 
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    place = tmp_path / "small"
-    place.mkdir()
-    mount = ["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", str(place)]
+    mount_point = tmp_path / "small"
+    mount_point.mkdir()
+    mount = ["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", str(mount_point)]
     try:
-        done = subprocess.run(mount, capture_output=True, check=False).returncode == 0
+        mounted = subprocess.run(mount, capture_output=True, check=False).returncode == 0
     except FileNotFoundError:
-        done = False
-    if not done:
+        mounted = False
+    if not mounted:
         pytest.skip("a small file system can be mounted only by root")
-    yield place
-    subprocess.run(["umount", str(place)], check=True)
+    yield mount_point
+    subprocess.run(["umount", str(mount_point)], check=True)
 
 
 @pytest.mark.processes
-def test_a_disk_that_is_really_full(small_disk: Path, tmp_path: Path, data: str, capsys: Captured) -> None:
-    often = ["--epochs", "6", "--checkpoint-seconds", "0"]
-    assert train(data, tmp_path / "whole", *often) == 0
+def test_run_resumes_with_same_result_after_filling_real_tmpfs(
+    small_disk: Path, tmp_path: Path, data: str, capsys: Captured
+) -> None:
+    options = ["--epochs", "6", "--checkpoint-seconds", "0"]
+    assert train(data, tmp_path / "whole", *options) == 0
     out = small_disk / "run"
     ballast = small_disk / "ballast"
     ballast.write_bytes(bytes(16 << 10))
-    said = sentence(capsys, 1, "train", "--data", data, *TINY, *often, "--out", str(out))
-    assert said.startswith(f"no space left to write {out}/")
+    message = sentence(capsys, 1, "train", "--data", data, *TINY, *options, "--out", str(out))
+    assert message.startswith(f"No space left to write {out}/")
     assert checkpoints(out)
     assert load_newest(out / "checkpoints", 0) is not None
     subprocess.run(["mount", "-o", "remount,size=10m", str(small_disk)], check=True)
@@ -479,14 +474,14 @@ def test_a_disk_that_is_really_full(small_disk: Path, tmp_path: Path, data: str,
 
 @pytest.fixture
 def run(tmp_path: Path, data: str, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A run that was broken off after its fifth checkpoint."""
+    """The directory of a run that was interrupted after its fifth checkpoint."""
     with broken_off(monkeypatch, saves=5):
         assert train(data, tmp_path / "run", "--checkpoint-seconds", "0") == 130
     return tmp_path / "run"
 
 
 @pytest.mark.parametrize(
-    ("option", "value", "then"),
+    ("option", "value", "original"),
     [
         ("model", "dbn:16-8", "dbn:16-8-6"),
         ("model", "mlp", "dbn:16-8-6"),
@@ -497,20 +492,18 @@ def run(tmp_path: Path, data: str, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("data", "digits", "*"),
     ],
 )
-def test_resumed_runs_keep_their_options(option: str, value: str, then: str, run: Path, capsys: Captured) -> None:
-    said = sentence(capsys, 2, "train", "--resume", str(run), f"--{option}", value)
-    end = "a resumed run keeps its options; leave that one out, or start a new run."
-    assert said.startswith(f"the run in {run} has --{option} {then.rstrip('*')}")
-    assert said.endswith(f", not {value}: {end}")
+def test_resume_rejects_changed_option(option: str, value: str, original: str, run: Path, capsys: Captured) -> None:
+    message = sentence(capsys, 2, "train", "--resume", str(run), f"--{option}", value)
+    assert message.startswith(f"The run in {run} was started with --{option} {original.rstrip('*')}")
+    assert f"cannot be resumed with {value}. Remove the option" in message
 
 
-def test_resumed_runs_keep_their_folder_and_options_of_files(run: Path, tmp_path: Path, capsys: Captured) -> None:
-    said = sentence(capsys, 2, "train", "--resume", str(run), "--out", str(tmp_path / "other"))
-    assert said == f"--out {tmp_path}/other does not go with --resume {run}, which goes on there: leave --out out."
+def test_resume_rejects_other_out_and_conflicting_config_or_preset(run: Path, tmp_path: Path, capsys: Captured) -> None:
+    message = sentence(capsys, 2, "train", "--resume", str(run), "--out", str(tmp_path / "other"))
+    assert message.startswith(f"--out {tmp_path}/other cannot be combined with --resume {run}")
     (tmp_path / "c.toml").write_text("[training]\nmomentum = 0.3\n")
-    assert "--momentum 0.9, not 0.3" in sentence(
-        capsys, 2, "train", "--resume", str(run), "--config", str(tmp_path / "c.toml")
-    )
+    message = sentence(capsys, 2, "train", "--resume", str(run), "--config", str(tmp_path / "c.toml"))
+    assert_contains(message, "--momentum 0.9 * resumed with 0.3")
     assert "--model" in sentence(capsys, 2, "train", "--resume", str(run), "--preset", "degrazia")
 
 
@@ -526,7 +519,7 @@ def cut_in_half(path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("name", "damage", "what"),
+    ("name", "damage", "reason"),
     [
         ("rank-0.safetensors", flip_a_byte, "rank-0.safetensors does not match its checksum"),
         ("model.safetensors", flip_a_byte, "model.safetensors does not match its checksum"),
@@ -538,49 +531,49 @@ def cut_in_half(path: Path) -> None:
         ("state.json", lambda path: path.write_text('{"format": 1, "progress": {}}'), "state.json cannot be read"),
     ],
 )
-def test_damaged_checkpoints(
-    name: str, damage: Callable[[Path], object], what: str, run: Path, capsys: Captured
+def test_resume_from_corrupt_checkpoint_names_the_damaged_file(
+    name: str, damage: Callable[[Path], object], reason: str, run: Path, capsys: Captured
 ) -> None:
-    for newest in checkpoints(run):  # one that is sound would take its place
+    for newest in checkpoints(run):  # Damage them all, because resuming falls back to an intact one.
         damage(newest / name)
-    said = sentence(capsys, 1, "train", "--resume", str(run))
-    assert said == (
-        f"checkpoint {newest} is damaged ({what}): delete that folder to go on from the checkpoint before it."
-    )
+    message = sentence(capsys, 1, "train", "--resume", str(run))
+    assert message.startswith(f"Checkpoint {newest} is damaged ({reason}). Delete")
 
 
-def test_checkpoints_of_another_version(run: Path, capsys: Captured) -> None:
+def test_resume_rejects_unsupported_checkpoint_format(run: Path, capsys: Captured) -> None:
     state = checkpoints(run)[-1] / "state.json"
     state.write_text(state.read_text().replace('"format": 1', '"format": 3'))
-    assert "has format 3, but this version reads formats 1 and 2" in sentence(capsys, 1, "train", "--resume", str(run))
+    assert_contains(sentence(capsys, 1, "train", "--resume", str(run)), "has format 3 * formats 1 and 2")
 
 
 @pytest.mark.parametrize(
-    ("change", "how"),
+    ("change", "reason"),
     [
-        (cut_in_half, "bytes shorter"),
+        (cut_in_half, "bytes too short"),
         (flip_a_byte, "its content differs"),
         (Path.unlink, "No such file or directory"),
     ],
 )
-def test_changed_records(change: Callable[[Path], object], how: str, run: Path, capsys: Captured) -> None:
+def test_resume_rejects_modified_step_log(
+    change: Callable[[Path], object], reason: str, run: Path, capsys: Captured
+) -> None:
     change(run / "steps.jsonl")
-    said = sentence(capsys, 1, "train", "--resume", str(run))
-    assert said.startswith(f"{run}/steps.jsonl was changed since the checkpoint was written (")
-    assert how in said
-    assert said.endswith("): put it back as it was, or start the run anew.")
+    message = sentence(capsys, 1, "train", "--resume", str(run))
+    assert message.startswith(f"{run}/steps.jsonl has changed since the checkpoint was written (")
+    assert reason in message
+    assert "Restore the file" in message
 
 
-def test_a_damaged_summary(tmp_path: Path, data: str, capsys: Captured) -> None:
+def test_corrupt_summary_blocks_resume_until_deleted(tmp_path: Path, data: str, capsys: Captured) -> None:
     assert train(data, tmp_path / "run") == 0
     cut_in_half(tmp_path / "run" / "summary.json")
-    said = sentence(capsys, 1, "train", "--resume", str(tmp_path / "run"))
-    assert said == f"{tmp_path}/run/summary.json cannot be read: delete it to compute it anew."
+    message = sentence(capsys, 1, "train", "--resume", str(tmp_path / "run"))
+    assert message.startswith(f"Cannot read {tmp_path}/run/summary.json. Delete it")
     (tmp_path / "run" / "summary.json").unlink()
     assert resume(tmp_path / "run") == 0
 
 
-def test_a_model_whose_code_was_changed(
+def test_resume_rejects_user_model_with_changed_parameter_shapes(
     tmp_path: Path, data: str, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "path", list(sys.path))
@@ -594,45 +587,48 @@ def test_a_model_whose_code_was_changed(
             monkeypatch.setattr(sys, "dont_write_bytecode", True)
             with broken_off(monkeypatch, saves=1):
                 assert train(data, tmp_path / "run", "--model", "changing:net", "--checkpoint-seconds", "0") == 130
-    said = sentence(capsys, 1, "train", "--resume", str(tmp_path / "run"))
-    assert said.startswith(f"the checkpoints in {tmp_path}/run are of another model (0.bias differs): ")
+    message = sentence(capsys, 1, "train", "--resume", str(tmp_path / "run"))
+    assert_contains(message, f"checkpoints in {tmp_path}/run * different model * 0.bias differs")
 
 
-# --- worlds
+# --- backends and simulation
 
 
-def test_no_mpirun(tmp_path: Path, data: str, capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_mpirun_error_explains_how_to_install_mpi(
+    tmp_path: Path, data: str, capsys: Captured, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
-    said = sentence(capsys, 2, "train", "--data", data, *TINY, "--world", "mpi", "--workers", "2")
-    assert said == (
-        "no mpirun found: load your cluster's MPI module, or install one with  pip install 'anabranch[mpi]'."
-    )
+    message = sentence(capsys, 2, "train", "--data", data, *TINY, "--backend", "mpi", "--workers", "2")
+    assert_contains(message, "Cannot find mpirun * MPI module * pip install 'anabranch[mpi]'")
 
 
 @pytest.mark.parametrize("counts", ["", "1,two", "0", "1,-2", "1.5", "1;2"])
-def test_bad_lists_of_workers(counts: str, capsys: Captured) -> None:
-    said = sentence(capsys, 2, "simulate", f"--workers={counts}")
-    assert said == (f"'{counts}' is no list of worker counts: write positive numbers with commas, as in 1,2,4,8.")
+def test_simulate_rejects_malformed_worker_list(counts: str, capsys: Captured) -> None:
+    message = sentence(capsys, 2, "simulate", f"--workers={counts}")
+    assert_contains(message, f"Invalid worker counts '{counts}' * 1,2,4,8")
 
 
 @pytest.mark.parametrize("command", [["simulate", "--workers", "1,2"], ["compare"]], ids=["simulate", "compare"])
-def test_what_resumes_by_itself_says_so(command: list[str], tmp_path: Path, capsys: Captured) -> None:
-    """Of its own folder, which is not that of a run."""
-    said = sentence(capsys, 2, *command, "--resume", str(tmp_path))
-    assert said == f"anabranch {command[0]} resumes by itself: start it again with the same --out."
+def test_simulate_and_compare_reject_resume_and_suggest_same_out(
+    command: list[str], tmp_path: Path, capsys: Captured
+) -> None:
+    message = sentence(capsys, 2, *command, "--resume", str(tmp_path))
+    assert_contains(message, f"anabranch {command[0]} * does not take --resume * same --out")
 
 
 @pytest.mark.processes
-def test_simulations_that_cannot_be(tmp_path: Path, data: str, capsys: Captured) -> None:
+def test_invalid_simulate_options_are_rejected_before_creating_output(
+    tmp_path: Path, data: str, capsys: Captured
+) -> None:
     out = tmp_path / "sweep"
     common = ["simulate", "--data", data, *TINY, "--out", str(out)]
     assert sentence(capsys, 2, *common, "--workers", "1,49").startswith(
-        ("49 workers but only 48 examples", "batch size 8 is larger than")
+        ("Cannot split 48 examples among 49 workers", "Batch size 8 is larger than")
     )
-    assert sentence(capsys, 2, *common, "--world", "mpi") == "anabranch simulate has no --world mpi: leave --world out."
+    assert "cannot use --backend mpi" in sentence(capsys, 2, *common, "--backend", "mpi")
     assert "same --out" in sentence(capsys, 2, *common, "--resume", str(run_folder(tmp_path, data)))
-    assert sentence(capsys, 2, "simulate", "--workers") == "--workers wants a list of worker counts, such as 1,2,4,8."
+    assert sentence(capsys, 2, "simulate", "--workers").startswith("--workers needs a comma-separated list")
     assert not out.exists()
 
 

@@ -1,4 +1,4 @@
-"""Runs whose RBMs are a model of their data: from the options to likelihoods, filled gaps and samples."""
+"""RBMs as density models: likelihoods, imputation of missing values, and sampling."""
 
 import json
 import shutil
@@ -16,7 +16,7 @@ RBM = "train --model dbn:64-8 --finetune-epochs 0 --epochs 3 --subsample 0.3 --l
 
 
 @pytest.fixture(autouse=True)
-def _elsewhere(tmp_path, monkeypatch):
+def _work_in_tmp_path(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
@@ -30,26 +30,27 @@ def run(command, result="run/summary.json"):
     "options",
     [
         "--binarise sampled --persistent --temperatures 3 --centred --bias-start data --workers 3 --every 4",
-        "--units learnt-gaussian --model dbn:64-8-5 --bias-start data --strategy allreduce --workers 2 --push vectors",
+        "--units learnt-gaussian --model dbn:64-8-5 --bias-start data --strategy allreduce --workers 2 "
+        "--push sufficient-factors",
         "--binarise inverted --patience 2 --keep best --workers 2",
         "--persistent --strategy sampled-averaging --workers 2",
     ],
 )
-def test_train_resume_and_evaluate_agree(options, capsys):
-    whole = run(f"{RBM} {options} --checkpoint-seconds 0")
+def test_train_resume_and_evaluate_agree_on_rbm_likelihood_and_weights(options, capsys):
+    summary = run(f"{RBM} {options} --checkpoint-seconds 0")
     assert capsys.readouterr().out.splitlines()[-1].startswith("test log-likelihood")
     last = json.loads(Path("run/steps.jsonl").read_text().splitlines()[-1])
-    assert last["log_likelihood"] == pytest.approx(whole["likelihood"]["log_likelihood"])
+    assert last["log_likelihood"] == pytest.approx(summary["likelihood"]["log_likelihood"])
     assert (
         run("evaluate run --json e.json", "e.json")["likelihood"]["parts"]["test"]
-        == whole["likelihood"]["parts"]["test"]
+        == summary["likelihood"]["parts"]["test"]
     )
     Path("run/summary.json").unlink()
     shutil.rmtree(max(Path("run/checkpoints").iterdir()))
-    assert run("train --resume run")["weights_sha256"] == whole["weights_sha256"]
+    assert run("train --resume run")["weights_sha256"] == summary["weights_sha256"]
 
 
-def test_it_stops_when_the_likelihood_falls():
+def test_early_stopping_keeps_epoch_with_best_likelihood():
     summary = run(f"{RBM} --binarise threshold --subsample 0.02 --epochs 400 --lr 0.5 --patience 4 --keep best")
     lines = [json.loads(line) for line in Path("run/steps.jsonl").read_text().splitlines()]
     best = min((line for line in lines if line["kind"] == "epoch"), key=lambda line: line["error"])
@@ -62,22 +63,22 @@ def test_it_stops_when_the_likelihood_falls():
     [
         "--temperatures 3",
         "--centred --dtype bf16-mixed",
-        "--split 2",
+        "--model-parallel 2",
         "--patience 1",
         "--groups 4",
         "--units potts --groups 4",
     ],
 )
-def test_what_does_not_go_together(options):
+def test_incompatible_rbm_options_are_usage_errors(options):
     assert main(f"{RBM} {options}".split()) == 2
 
 
-def test_potts_units_learn_a_table_with_its_labels():
+def test_potts_rbm_scores_imputes_and_samples_categorical_table():
     kind = np.random.default_rng(0).integers(0, 3, 300)
     table = pd.DataFrame({"kind": np.array(["fish", "bird", "dog"])[kind], "legs": 2 * kind, "wet": (kind == 0) * 1})
     anabranch.fit("dbn", table, labels="none", units="potts", centred=True, out="run", progress=False)
     density = anabranch.Density.load("run")
-    assert -1.4 < density.score_samples(table).mean() < -1.08  # at best -log 3
+    assert -1.4 < density.score_samples(table).mean() < -1.08  # The optimum is -log 3.
     assert density.probabilities(table[["wet", "legs"]], "kind").idxmax(axis=1).tolist() == table.kind.tolist()
     filled = density.impute(table[:30].mask(np.eye(3, dtype=bool)[np.arange(30) % 3]), steps=100).round()
     assert filled.to_numpy().tolist() == table[:30].to_numpy().tolist()
@@ -86,7 +87,7 @@ def test_potts_units_learn_a_table_with_its_labels():
 
 
 @pytest.mark.slow
-def test_the_estimator():
+def test_bernoulli_rbm_estimator_scores_imputes_and_samples():
     x = np.repeat([[1.0, 1, 0, 0], [0, 0, 1, 1]], 50, 0)
     rbm = anabranch.BernoulliRBM(
         3, learning_rate=0.5, n_iter=40, centred=True, temperatures=3, bias_start="data", random_state=0

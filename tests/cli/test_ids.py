@@ -1,4 +1,4 @@
-"""The commands with a module that takes integer ids."""
+"""The commands with a user module that takes integer IDs as input."""
 
 import json
 import sys
@@ -43,9 +43,9 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("more", [[], ["--workers", "2", "--world", "simulated", "--data-servers", "1"]])
-def test_train_evaluate_and_predict_pass_exact_ids(more: list[str]) -> None:
-    assert train.main([*TRAIN, *more]) == 0
+@pytest.mark.parametrize("options", [[], ["--workers", "2", "--backend", "simulated", "--data-servers", "1"]])
+def test_train_evaluate_and_predict_pass_large_integer_ids_unchanged(options: list[str]) -> None:
+    assert train.main([*TRAIN, *options]) == 0
     assert json.loads(Path("run/summary.json").read_text())["test_error"] == 0
     for data in ([], ["--data", "ids.csv"]):
         assert evaluate.main(["run", *data, "--json", "scores.json"]) == 0
@@ -54,7 +54,7 @@ def test_train_evaluate_and_predict_pass_exact_ids(more: list[str]) -> None:
     assert pd.read_csv("classes.csv")["class"].tolist() == Y.tolist()
 
 
-def test_a_run_that_began_with_scaled_ids_resumes_with_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_started_with_scaled_ids_keeps_scaling_on_resume(monkeypatch: pytest.MonkeyPatch) -> None:
     Path("id_model.py").write_text(MODEL.replace("ids % 10", "ids.long() % 10"))
     with monkeypatch.context() as patch:
         patch.setattr("anabranch.training.data.make_id_finder", lambda *_: None)
@@ -68,7 +68,7 @@ def test_a_run_that_began_with_scaled_ids_resumes_with_them(monkeypatch: pytest.
 
 @pytest.mark.slow
 @pytest.mark.parametrize("inputs", ["raw", "scaled"])
-def test_an_onnx_model_takes_int64(inputs: str) -> None:
+def test_onnx_export_of_embedding_model_takes_int64_input(inputs: str) -> None:
     pytest.importorskip("onnxscript")
     reference = pytest.importorskip("onnx.reference")
     assert train.main(TRAIN) == 0

@@ -1,4 +1,4 @@
-"""A machine on which all is well, as the doctor sees it; tests make it ill by `dataclasses.replace`."""
+"""The facts of a healthy machine for `anabranch doctor`. Tests introduce faults with `dataclasses.replace`."""
 
 from anabranch.cli.diagnostics.facts import (
     Cores,
@@ -31,7 +31,7 @@ CORES = Cores(usable=4, machine=8, limit=None, load=0.2, omp_threads=None)
 LIBRARY = Library("Open MPI", "5.0.11", "/opt/openmpi/lib/libmpi.so.40")
 LAUNCHER = Mpirun("/opt/openmpi/bin/mpirun", "Open MPI", "5.0.11")
 MPI = Mpi(LIBRARY, LAUNCHER, LAUNCHER)
-AROUND = HostEnvironment(root=False, container=False, shared_memory=(8 << 30, 7 << 30))
+ENVIRONMENT = HostEnvironment(root=False, container=False, shared_memory=(8 << 30, 7 << 30))
 STORAGE = Storage("/data", True, {"mnist": "/data/mnist", "coursera-digits": "/data"}, "/home/me", True, 90_000_000_000)
 SELF_TEST = SelfTest(
     operations={"allreduce": "", "send": ""},
@@ -40,4 +40,4 @@ SELF_TEST = SelfTest(
     allreduce_seconds=0.0033,
     survives=True,
 )
-HEALTHY = MachineFacts(INSTALLATION, TORCH, COMPILED, CORES, AROUND, STORAGE, MPI)
+HEALTHY = MachineFacts(INSTALLATION, TORCH, COMPILED, CORES, ENVIRONMENT, STORAGE, MPI)

@@ -1,4 +1,4 @@
-"""The self-test: what ranks compute, and that it ends whatever mpirun does."""
+"""The MPI self-test of `anabranch doctor`: its checks of communication, and its handling of a broken mpirun."""
 
 from pathlib import Path
 
@@ -16,70 +16,70 @@ from anabranch.comm.simulated import SimulatedWorld
 from anabranch.comm.wrappers import Counting
 from anabranch.models import DBN
 
-RIGHT = {"allreduce": "", "send": "", "window get": "", "window accumulate": ""}
+NO_ERRORS = {"allreduce": "", "send": "", "window get": "", "window accumulate": ""}
 
 
 @pytest.mark.parametrize("ranks", [2, 3])
-def test_the_known_answers_are_right(ranks: int) -> None:
-    assert SimulatedWorld(ranks).run(check_operations)[0] == RIGHT
+def test_operation_checks_pass_on_simulated_backend(ranks: int) -> None:
+    assert SimulatedWorld(ranks).run(check_operations)[0] == NO_ERRORS
 
 
-def test_the_times_are_those_of_the_world() -> None:
+def test_measured_timings_are_zero_on_simulator_without_cost_model() -> None:
     latency, seconds = SimulatedWorld(2).run(measure_timings)[0]
-    assert latency == seconds == 0  # a simulated world without costs
+    assert latency == seconds == 0
 
 
-class Wrong(Counting):
-    """Adds one too much on rank 1, and receives nothing."""
+class FaultyCommunicator(Counting):
+    """A communicator that adds its rank to allreduce results and zeroes received tensors."""
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
         super().allreduce(x, op)
         x += self.rank
 
     def recv(self, out: Tensor, source: int | None = None, tag: int = 0, timeout: float | None = None) -> int:
-        found = super().recv(out, source, tag, timeout)
+        sender = super().recv(out, source, tag, timeout)
         out.zero_()
-        return found
+        return sender
 
 
-def test_a_communicator_that_computes_wrongly_is_found_out() -> None:
-    def program(comm: Communicator) -> dict[str, str]:
-        return check_operations(Wrong(comm))
+def test_operation_checks_detect_wrong_allreduce_and_recv_results() -> None:
+    def run_rank(comm: Communicator) -> dict[str, str]:
+        return check_operations(FaultyCommunicator(comm))
 
-    found = SimulatedWorld(2).run(program)[0]
-    assert found["allreduce"] == "rank 1 has 1 at place 0, not 0"
-    assert found["send"] == "rank 0 has 0 at place 0, not 1; rank 1 has 0 at place 1, not 1"
-    assert found["window get"] == found["window accumulate"] == ""
+    result = SimulatedWorld(2).run(run_rank)[0]
+    assert result["allreduce"] == "rank 1 has 1 at index 0, expected 0"
+    assert result["send"] == "rank 0 has 0 at index 0, expected 1; rank 1 has 0 at index 1, expected 1"
+    assert result["window get"] == result["window accumulate"] == ""
 
 
-def test_the_vector_is_that_of_the_papers_network() -> None:
+def test_allreduce_benchmark_size_matches_mnist_dbn_parameter_count() -> None:
     network = DBN([784, 500, 500, 2000]).classifier(10)
     assert pytest.approx(sum(p.numel() for p in network.parameters()), rel=0.02) == ALLREDUCE
     assert torch.zeros(ALLREDUCE).nbytes == 6_600_000
 
 
 @pytest.mark.processes
-def test_two_real_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("anabranch.cli.diagnostics.selftest.SECONDS", 120.0)  # other tests may want the cores, too
+def test_self_test_passes_on_two_mpi_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("anabranch.cli.diagnostics.selftest.SECONDS", 120.0)  # Other tests may be using the cores.
     monkeypatch.setattr("anabranch.cli.diagnostics.selftest.TOTAL_SECONDS", 240.0)
     monkeypatch.setattr("anabranch.cli.diagnostics.selftest.SURVIVAL_SECONDS", 60.0)
-    found = run_self_test(inspect_mpi())
-    assert found.error == found.skipped == ""
-    assert found.operations == RIGHT
-    assert found.latency > 0
-    assert found.allreduce_seconds > 0
-    assert found.survives is not None
+    result = run_self_test(inspect_mpi())
+    assert result.error == result.skipped == ""
+    assert result.operations == NO_ERRORS
+    assert result.latency > 0
+    assert result.allreduce_seconds > 0
+    assert result.survives is not None
 
 
-def test_without_mpi_it_is_skipped() -> None:
-    assert run_self_test(Mpi(LIBRARY, None, None)).skipped == "there is no MPI"
-    assert run_self_test(Mpi(Library(error="none"), LAUNCHER, None)).skipped == "there is no MPI"
+def test_self_test_is_skipped_without_working_mpi() -> None:
+    assert run_self_test(Mpi(LIBRARY, None, None)).skipped == "MPI is not available"
+    assert run_self_test(Mpi(Library(error="none"), LAUNCHER, None)).skipped == "MPI is not available"
     broken = Mpirun("/bin/mpirun", error="fails (no libhwloc)")
     assert run_self_test(Mpi(LIBRARY, broken, None)).skipped == "/bin/mpirun fails (no libhwloc)"
 
 
 def fake_mpirun(folder: Path, script: str) -> Mpi:
-    """MPI with an mpirun that does `script` instead of starting ranks."""
+    """Return MPI facts with an mpirun that runs `script` instead of starting ranks."""
     path = folder / "mpirun"
     path.write_text(f'#!/bin/sh\n[ "$1" = --version ] && echo "mpirun (Open MPI) 5.0.11" && exit\n{script}\n')
     path.chmod(0o755)
@@ -87,32 +87,30 @@ def fake_mpirun(folder: Path, script: str) -> Mpi:
 
 
 @pytest.mark.processes
-def test_an_mpirun_that_hangs_is_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_mpirun_is_stopped_and_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("anabranch.cli.diagnostics.selftest.SECONDS", 1.0)
-    found = run_self_test(fake_mpirun(tmp_path, "sleep 100"))
-    assert found.error == "they gave no answer within 1 s, and were stopped"
+    result = run_self_test(fake_mpirun(tmp_path, "sleep 100"))
+    assert result.error == "stopped after 1 s: the ranks did not respond"
 
 
 @pytest.mark.processes
-def test_an_mpirun_that_fails_is_quoted(tmp_path: Path) -> None:
-    found = run_self_test(fake_mpirun(tmp_path, "echo ------; echo 'There are not enough slots' >&2; exit 213"))
-    assert found.error == "mpirun ended with exit code 213: There are not enough slots"
+def test_failing_mpirun_is_reported_with_exit_code_and_stderr(tmp_path: Path) -> None:
+    result = run_self_test(fake_mpirun(tmp_path, "echo ------; echo 'There are not enough slots' >&2; exit 213"))
+    assert result.error == "mpirun exited with code 213: There are not enough slots"
 
 
 @pytest.mark.processes
-def test_ranks_that_do_not_find_each_other_say_so(tmp_path: Path) -> None:
-    """An mpirun of another kind starts processes, each of which is alone."""
-    found = run_self_test(
+def test_mpirun_that_starts_isolated_processes_is_reported_as_mismatch(tmp_path: Path) -> None:
+    """The mpirun of another MPI implementation starts processes that each have a world size of 1."""
+    result = run_self_test(
         fake_mpirun(tmp_path, 'while [ "$1" != -m ]; do python="$1"; shift; done; exec "$python" "$@"')
     )
-    assert found.error.startswith("2 ranks were started, but Open MPI")
-    assert "sees 1: start them with the mpirun of that library" in found.error
+    assert result.error.startswith("2 ranks were started, but Open MPI")
+    assert "reports 1. Launch with that library's mpirun" in result.error
 
 
-def test_what_the_end_of_mpirun_comes_to() -> None:
-    content = {"operations": RIGHT, "latency": 1e-6, "allreduce_seconds": 0.01}
-    assert parse_self_test(CommandResult(0, "", ""), content).operations == RIGHT
-    assert "computed all, but mpirun did not end" in parse_self_test(CommandResult(None, "", ""), content).error
-    assert parse_self_test(CommandResult(0, "", ""), None) == SelfTest(
-        error="mpirun ended with exit code 0: it said nothing"
-    )
+def test_self_test_succeeds_only_if_mpirun_exits_and_ranks_wrote_results() -> None:
+    content = {"operations": NO_ERRORS, "latency": 1e-6, "allreduce_seconds": 0.01}
+    assert parse_self_test(CommandResult(0, "", ""), content).operations == NO_ERRORS
+    assert "finished, but mpirun did not exit" in parse_self_test(CommandResult(None, "", ""), content).error
+    assert parse_self_test(CommandResult(0, "", ""), None) == SelfTest(error="mpirun exited with code 0: no output")

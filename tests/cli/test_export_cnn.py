@@ -1,4 +1,4 @@
-"""`anabranch export` of convolutional networks: what it prints runs where there is no Anabranch; and ONNX."""
+"""`anabranch export` of convolutional networks, as plain PyTorch code and as ONNX."""
 
 import subprocess
 import sys
@@ -24,15 +24,15 @@ RUNS = {
     "quick": ("cifar-quick", (3, 12, 12)),
     "local": (f"cnn:2x10x16-{LOCAL}-10", (2, 10, 16)),
 }
-"""Models, and the pictures that they see."""
+"""Model specification and input image shape of each run."""
 
-WITHOUT_US = """
+RUN_WITHOUT_ANABRANCH = """
 import runpy, sys
 from pathlib import Path
 import torch
 from safetensors.torch import load_file, save_file
 
-sys.modules["anabranch"] = None  # an import of it fails
+sys.modules["anabranch"] = None  # Make importing it fail.
 for program in Path(sys.argv[1]).glob("*.py"):
     x = load_file(program.with_suffix(".x"))["x"]
     with torch.no_grad():
@@ -40,7 +40,7 @@ for program in Path(sys.argv[1]).glob("*.py"):
 """
 
 
-def pictures(name: str, count: int) -> Tensor:
+def make_images(name: str, count: int) -> Tensor:
     _, shape = RUNS[name]
     return torch.rand(count, *shape, generator=torch.Generator().manual_seed(2))
 
@@ -49,8 +49,8 @@ def logits(run: Path, x: Tensor) -> Tensor:
     network = load_trained_run(run).network
     assert network is not None
     with torch.no_grad():
-        found: Tensor = network(x.flatten(1))
-    return found
+        actual: Tensor = network(x.flatten(1))
+    return actual
 
 
 @pytest.fixture(scope="module")
@@ -58,39 +58,41 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("exported")
     for name, (model, _) in RUNS.items():
         data = folder / f"{name}.npz"
-        np.savez(data, x=pictures(name, 60).numpy(), y=np.arange(60) % 10)
+        np.savez(data, x=make_images(name, 60).numpy(), y=np.arange(60) % 10)
         options = ["--model", model, "--epochs", "1", *(["--dtype", "float64"] if name == "local" else [])]
         assert train(str(data), folder / name, *options) == 0
     return folder
 
 
 @pytest.mark.processes
-def test_the_printed_program_needs_no_anabranch(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    programs, kinds = folder / "programs", dict.fromkeys(RUNS, torch.float32) | {"local": torch.float64}
-    programs.mkdir()
+def test_printed_loading_code_reproduces_logits_without_anabranch(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    scripts, dtypes = folder / "programs", dict.fromkeys(RUNS, torch.float32) | {"local": torch.float64}
+    scripts.mkdir()
     for name in RUNS:
         capsys.readouterr()
         assert main(["export", str(folder / name)]) == 0
         printed = capsys.readouterr().out
-        (programs / f"{name}.py").write_text(printed[printed.index("import torch") :])
-        x = pictures(name, 5).flatten(1).to(kinds[name])
-        save_file({"x": x}, programs / f"{name}.x")
-    subprocess.run([sys.executable, "-I", "-c", WITHOUT_US, str(programs)], check=True)
+        (scripts / f"{name}.py").write_text(printed[printed.index("import torch") :])
+        x = make_images(name, 5).flatten(1).to(dtypes[name])
+        save_file({"x": x}, scripts / f"{name}.x")
+    subprocess.run([sys.executable, "-I", "-c", RUN_WITHOUT_ANABRANCH, str(scripts)], check=True)
     for name in RUNS:
-        found = load_file(programs / f"{name}.logits")["logits"]
-        expected = logits(folder / name, pictures(name, 5).to(kinds[name]))
-        assert torch.allclose(found, expected, rtol=0, atol=1e-6), name
+        actual = load_file(scripts / f"{name}.logits")["logits"]
+        expected = logits(folder / name, make_images(name, 5).to(dtypes[name]))
+        assert torch.allclose(actual, expected, rtol=0, atol=1e-6), name
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
-def test_onnx_computes_the_same_for_batches_of_any_size(name: str, folder: Path) -> None:
+def test_onnx_export_matches_cnn_for_any_batch_size(name: str, folder: Path) -> None:
     pytest.importorskip("onnxscript")
     assert main(["export", str(folder / name), "--format", "onnx"]) == 0
     model = load_from_string((folder / name / "exported.onnx").read_bytes())
     checker.check_model(model, full_check=True)
     evaluator = ReferenceEvaluator(model)
     for count in (1, 3):
-        x = pictures(name, count).to(torch.float64 if name == "local" else torch.float32)
-        (found,) = map(torch.from_numpy, evaluator.run(None, {"x": x.flatten(1).numpy()}))
-        assert torch.allclose(found, logits(folder / name, x), rtol=0, atol=1e-4)
+        x = make_images(name, count).to(torch.float64 if name == "local" else torch.float32)
+        (actual,) = map(torch.from_numpy, evaluator.run(None, {"x": x.flatten(1).numpy()}))
+        assert torch.allclose(actual, logits(folder / name, x), rtol=0, atol=1e-4)

@@ -1,4 +1,4 @@
-"""Every rank of `test_any_processes.py`: the conformance checks and `fit`, with more workers than processes."""
+"""Per-rank script that runs the conformance checks and `fit` with more workers than processes."""
 
 import json
 import sys
@@ -18,23 +18,23 @@ X = torch.rand(400, 12, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] * 3).long()
 CASES = {name: {"strategy": name} for name in (*SELF_CONTAINED, "sampled-averaging", "admm")} | {
     "overlap": {"strategy": anabranch.Allreduce(Rule(), overlap=True, compress="int8")},
-    "vectors": {"strategy": anabranch.Allreduce(Rule(), push="vectors")},
+    "sufficient factors": {"strategy": anabranch.Allreduce(Rule(), push="sufficient-factors")},
     "powersgd": {"strategy": anabranch.Allreduce(Rule(), compress="powersgd:1")},
-    "split": {"split": 2},
+    "model parallel": {"model_parallel": 2},
 }
 
 
-def results(world, workers):
-    found, common = {}, {"world": world, "workers": workers, "epochs": 2, "threads": 1, "progress": False}
+def train_all_cases(backend, workers):
+    weights, common = {}, {"backend": backend, "workers": workers, "epochs": 2, "threads": 1, "progress": False}
     for name, options in CASES.items():
         torch.manual_seed(0)
         module = nn.Sequential(nn.Linear(12, 8), nn.Sigmoid(), nn.Dropout(0.1), nn.Linear(8, 8), nn.Linear(8, 3))
         anabranch.fit(module, (X, Y), **common, **options)
-        found[name] = nn.utils.parameters_to_vector(module.parameters()).tolist()
-    found["dbn"] = anabranch.fit("dbn:12-8-8", (X, Y), finetune_epochs=1, **common).summary["weights_sha256"]
+        weights[name] = nn.utils.parameters_to_vector(module.parameters()).tolist()
+    weights["dbn"] = anabranch.fit("dbn:12-8-8", (X, Y), finetune_epochs=1, **common).summary["weights_sha256"]
     estimator = anabranch.MLPClassifier((8,), max_iter=2, early_stopping=True, random_state=0)
-    found["estimator"] = estimator.set_params(world=world, workers=workers).fit(X, Y).coefs_[0].tolist()
-    return found
+    weights["estimator"] = estimator.set_params(backend=backend, workers=workers).fit(X, Y).coefs_[0].tolist()
+    return weights
 
 
 if __name__ == "__main__":
@@ -42,7 +42,7 @@ if __name__ == "__main__":
     from conformance import checks_of
 
     warnings.simplefilter("ignore")
-    world, workers, out = sys.argv[1:]
-    with open_session(world) as processes:
+    backend, workers, out = sys.argv[1:]
+    with open_session(backend) as processes:
         MultiplexedWorld(processes, 5).run(lambda comm: [check(comm) for check in checks_of(comm.provides).values()])
-    Path(out, f"{processes.rank}.json").write_text(json.dumps(results(world, int(workers))))
+    Path(out, f"{processes.rank}.json").write_text(json.dumps(train_all_cases(backend, int(workers))))

@@ -1,4 +1,4 @@
-"""Any number of processes, a stop after any step, and a death: the same bits."""
+"""Results are bitwise identical for any number of processes, after a mid-epoch stop, and after a process failure."""
 
 import json
 import os
@@ -8,7 +8,7 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 
-import carried_main
+import multiplexed_main
 import pytest
 from cli_helpers import assert_same_result, checkpoints, resume, sentence, summary, train, write_data
 from launching import run_mpi
@@ -33,14 +33,14 @@ def data(tmp_path):
 
 @contextmanager
 def stopped_after(steps):
-    """Every epoch counts as long, and a signal comes in this step of the run."""
-    on_step, made = RunJournal.on_step, []
+    """Send SIGTERM after `steps` steps, and let the run stop mid-epoch however short its epochs are."""
+    on_step, seen_steps = RunJournal.on_step, []
 
     def counting(journal, step):
         on_step(journal, step)
         if journal._is_leader:
-            made.append(step)
-            if len(made) == steps:
+            seen_steps.append(step)
+            if len(seen_steps) == steps:
                 os.kill(os.getpid(), signal.SIGTERM)
 
     with pytest.MonkeyPatch.context() as patch:
@@ -50,10 +50,10 @@ def stopped_after(steps):
         yield
 
 
-def test_carried_workers_conform_and_learn_as_simulated_ones(tmp_path):
-    done = run_mpi(2, Path(carried_main.__file__), ["mpi", "3", str(tmp_path)], tmp_path)
+def test_workers_multiplexed_on_mpi_conform_and_match_simulated_weights(tmp_path):
+    done = run_mpi(2, Path(multiplexed_main.__file__), ["mpi", "3", str(tmp_path)], tmp_path)
     assert done.returncode == 0, done.stderr
-    expected = carried_main.results("simulated", 3)
+    expected = multiplexed_main.train_all_cases("simulated", 3)
     for rank in range(2):
         assert json.loads((tmp_path / f"{rank}.json").read_text()) == expected
 
@@ -64,12 +64,12 @@ def test_carried_workers_conform_and_learn_as_simulated_ones(tmp_path):
         *((f"--strategy {name}" + " --every 3" * ("every" in CATALOGUE[name].takes), 5) for name in SELF_CONTAINED),
         ("--persistent --centred", 1),
         ("--strategy allreduce --compress int8 --optimizer adam", 2),
-        ("--model dbn:16-8 --split 2 --persistent", 6),
+        ("--model dbn:16-8 --model-parallel 2 --persistent", 6),
         ("--model dbn:16-8 --finetune-dropout 0.3 --finetune-batch-size 4", 10),
         ("--model dbn:16-8 --finetune-dropout 0.3 --finetune-batch-size 4 --outputs logistic", 10),
     ],
 )
-def test_a_run_stopped_within_an_epoch_ends_the_same(options, steps, data, tmp_path, capfd):
+def test_resume_after_mid_epoch_sigterm_matches_uninterrupted_run(options, steps, data, tmp_path, capfd):
     assert train(data, tmp_path / "whole", *RUN, *options.split()) == 0
     with stopped_after(steps):
         assert train(data, tmp_path / "run", *RUN, *options.split()) == 143
@@ -79,45 +79,45 @@ def test_a_run_stopped_within_an_epoch_ends_the_same(options, steps, data, tmp_p
     assert_same_result(tmp_path / "whole", tmp_path / "run")
 
 
-@pytest.mark.parametrize("world", [[], ["--world", "torch"]])
-def test_it_goes_on_with_other_processes(world, data, tmp_path):
+@pytest.mark.parametrize("backend", [[], ["--backend", "torch"]])
+def test_resume_with_different_process_count_matches_uninterrupted_run(backend, data, tmp_path):
     assert train(data, tmp_path / "whole", *RUN, "--finetune-workers", "one") == 0
     with stopped_after(2):
         assert train(data, tmp_path / "run", *RUN, "--finetune-workers", "one") == 143
     assert main(["runs", str(tmp_path)]) == main(["report", str(tmp_path / "run")]) == 0
-    assert resume(tmp_path / "run", "--processes", "2", *world) == 0
+    assert resume(tmp_path / "run", "--processes", "2", *backend) == 0
     assert summary(tmp_path / "run")["processes"] == 2
     assert_same_result(tmp_path / "whole", tmp_path / "run")
 
 
-def test_a_server_may_share_its_process(data, tmp_path):
+def test_parameter_server_can_share_a_process_with_workers(data, tmp_path):
     assert train(data, tmp_path / "run", *RUN, "--strategy", "downpour", "--processes", "2") == 0
     assert [summary(tmp_path / "run")[name] for name in ("workers", "servers", "processes")] == [3, 1, 2]
 
 
-def test_the_others_take_over_from_the_first_process(data, tmp_path, capfd, monkeypatch):
+def test_survive_option_recovers_from_rank_0_crash_without_restart(data, tmp_path, capfd, monkeypatch):
     (tmp_path / "dying_first.py").write_text(DYING.replace('"1"', '"0"'))
     monkeypatch.chdir(tmp_path)
     options = [*RUN, "--model", "dying_first:net", "--epochs", "6", "--checkpoint-seconds", "0"]
     assert train(data, tmp_path / "whole", *options) == 0
     assert train(data, tmp_path / "run", *options, "--survive") == 0
-    said = capfd.readouterr()
-    assert "1 of 3 processes lost" in said.out
-    assert "done before" in said.out
-    assert "restart" not in said.err
+    output = capfd.readouterr()
+    assert "1 of 3 processes failed" in output.out
+    assert "resuming after epoch" in output.out
+    assert "restart" not in output.err.lower()
     assert_same_result(tmp_path / "whole", tmp_path / "run")
 
 
-def test_the_watchdog_kills_who_is_frozen_and_not_who_sleeps():
-    program = "import os, time\nfrom anabranch.utils.watchdog import watched\nwith watched(): "
+def test_watchdog_kills_frozen_process_but_not_sleeping_process():
+    script = "import os, time\nfrom anabranch.utils.watchdog import watched\nwith watched(): "
     bodies = f"os.kill(os.getpid(), {signal.SIGSTOP:d})", f"time.sleep({watchdog.SILENT_SECONDS + 1.5})"
-    started = [subprocess.Popen([sys.executable, "-c", program + body]) for body in bodies]
+    started = [subprocess.Popen([sys.executable, "-c", script + body]) for body in bodies]
     assert [process.wait() for process in started] == [-signal.SIGKILL, 0]
 
 
-def test_a_death_that_comes_again_ends_the_restarts(capfd):
+def test_restarts_stop_early_when_same_failure_repeats(capfd):
     def start(_):
-        raise RunLost("rank 1", "rank 1 is lost", None)
+        raise RunLost("rank 1", "rank 1 failed", None)
 
     with pytest.raises(RunLost):
         run_with_restarts(start, ["train"], 100)
@@ -125,15 +125,15 @@ def test_a_death_that_comes_again_ends_the_restarts(capfd):
 
 
 @pytest.mark.parametrize(
-    ("options", "words"),
+    ("options", "expected"),
     [
-        ("--processes 2 --strategy hogwild", "need a process each"),
-        ("--processes 2 --strategy downpour --server window", "need a process each"),
-        ("--processes 5", "give at most 4"),
+        ("--processes 2 --strategy hogwild", "one process per rank"),
+        ("--processes 2 --strategy downpour --server window", "one process per rank"),
+        ("--processes 5", "at most 4 processes"),
         ("--processes 0", "1 or more"),
-        ("--processes 2 --world simulated", "is one process"),
-        ("--survive --strategy downpour", "for strategies in step"),
+        ("--processes 2 --backend simulated", "runs in one process"),
+        ("--survive --strategy downpour", "--survive requires a synchronous strategy"),
     ],
 )
-def test_what_cannot_be_is_refused(options, words, capfd):
-    assert words in sentence(capfd, 2, "train", "--workers", "4", *options.split())
+def test_invalid_processes_or_survive_option_is_usage_error(options, expected, capfd):
+    assert expected in sentence(capfd, 2, "train", "--workers", "4", *options.split())
