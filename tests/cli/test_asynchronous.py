@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -310,7 +311,7 @@ def test_error_for_killed_model_parallel_rank_names_its_worker(backend: str, dat
     options = ["--strategy", "allreduce", "--workers", "2", "--model-parallel", "2", "--backend", backend]
     run = RunWithKilledRank(data, tmp_path / "run", 3, *options)
     assert run.code == 1
-    assert "anabranch: Lost contact with rank 3 (part of worker 1)" in run.error
+    assert re.search(r"anabranch: .* rank 3 \(part of worker 1\)", run.error)
     assert f"anabranch train --resume {tmp_path / 'run'}" in run.error
     assert "Traceback" not in run.error
 

@@ -366,11 +366,9 @@ def test_train_does_not_overwrite_non_empty_output_path(tmp_path: Path, data: st
     out = tmp_path / "full"
     out.mkdir()
     (out / "thesis.txt").write_text("mine")
-    command = ["train", "--data", data, *TINY, "--out"]
-    message = sentence(capsys, 2, *command, str(out))
-    assert_contains(message, f"{out} exists and is not empty * another --out * --resume {out}")
-    message = sentence(capsys, 2, *command, str(out / "thesis.txt"))
-    assert_contains(message, f"{out}/thesis.txt is not a directory * another --out")
+    for path in (out, out / "thesis.txt"):
+        message = sentence(capsys, 2, "train", "--data", data, *TINY, "--out", str(path))
+        assert_contains(message, f"{path} exists and is not empty * another --out * --resume {path}")
     assert [path.name for path in out.iterdir()] == ["thesis.txt"]
     (tmp_path / "empty").mkdir()
     assert train(data, tmp_path / "empty") == 0

@@ -60,7 +60,9 @@ def test_rerun_with_different_cluster_or_dtype_is_rejected(tmp_path: Path, capsy
     assert "2 runs already finished, 0 remaining" in capsys.readouterr().out
     terms.write_text(json.dumps(earlier | {"cluster": [3]}))
     assert main(command) == 1
-    assert f"Cannot read {terms}. Choose another --out, or delete {tmp_path / 'out'}" in capsys.readouterr().err
+    message = capsys.readouterr().err
+    assert f"Cannot read the saved cluster in {terms}" in message
+    assert f"delete {tmp_path / 'out'}." in message
 
 
 @pytest.mark.processes

@@ -88,7 +88,7 @@ def test_timing_only_compare_reports_same_time_as_simulate(capsys: Captured) -> 
     assert main(["compare", "--strategies", names, *options]) == 0
     assert capsys.readouterr().out.endswith(f"{result.answer}\n")
     assert main(["simulate", *options, "--model", "mlp", "--threads", "1", "--trace", "0", "--out", "sweep"]) == 0
-    assert capsys.readouterr().out.splitlines()[-1].startswith("On 4 workers: ")
+    assert capsys.readouterr().out.splitlines()[-1].startswith("With 4 workers: ")
     (row,) = json.loads(Path("sweep/sweep.json").read_text())
     assert {entry.strategy: entry.seconds for entry in result.ranking}["averaging"] == row["virtual_seconds"]
 

@@ -109,7 +109,7 @@ def test_survive_option_recovers_from_rank_0_crash_without_restart(data, tmp_pat
 
 
 def test_watchdog_kills_frozen_process_but_not_sleeping_process():
-    script = "import os, time\nfrom anabranch.utils.watchdog import watched\nwith watched(): "
+    script = "import os, time\nfrom anabranch.utils.watchdog import running_watchdog\nwith running_watchdog(): "
     bodies = f"os.kill(os.getpid(), {signal.SIGSTOP:d})", f"time.sleep({watchdog.SILENT_SECONDS + 1.5})"
     started = [subprocess.Popen([sys.executable, "-c", script + body]) for body in bodies]
     assert [process.wait() for process in started] == [-signal.SIGKILL, 0]

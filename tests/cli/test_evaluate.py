@@ -155,7 +155,7 @@ def test_evaluate_and_sample_reject_run_whose_data_file_changed(tmp_path: Path, 
     data = write_data(tmp_path)
     assert train(data, tmp_path / "run") == 0
     write_data(tmp_path, x=np.zeros((60, 9), dtype=np.float32))
-    changed = "has changed since the run was trained on it"
+    changed = "has changed since training"
     assert changed in sentence(capsys, 2, "evaluate", str(tmp_path / "run"))
     assert changed in sentence(capsys, 2, "sample", str(tmp_path / "run"), "--class", "1")
 

@@ -127,4 +127,4 @@ def test_invalid_output_path_or_missing_run_is_usage_error(folder: Path, capsys:
 
 def test_export_help_shows_example_command(capsys: Captured) -> None:
     assert main(["export", "--help"]) == 0
-    assert "anabranch export runs/mnist-dbn-… --format onnx" in capsys.readouterr().out
+    assert "anabranch export RUN --format onnx" in capsys.readouterr().out
