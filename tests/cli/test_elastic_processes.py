@@ -12,7 +12,7 @@ import multiplexed_main
 import pytest
 from cli_helpers import assert_same_result, checkpoints, resume, sentence, summary, train, write_data
 from launching import run_mpi
-from test_restarts import DYING
+from test_restarts import KILLED_MODEL
 
 from anabranch.cli.main import main
 from anabranch.errors import RunLost
@@ -96,7 +96,7 @@ def test_parameter_server_can_share_a_process_with_workers(data, tmp_path):
 
 
 def test_survive_option_recovers_from_rank_0_crash_without_restart(data, tmp_path, capfd, monkeypatch):
-    (tmp_path / "dying_first.py").write_text(DYING.replace('"1"', '"0"'))
+    (tmp_path / "dying_first.py").write_text(KILLED_MODEL.replace('"1"', '"0"'))
     monkeypatch.chdir(tmp_path)
     options = [*RUN, "--model", "dying_first:net", "--epochs", "6", "--checkpoint-seconds", "0"]
     assert train(data, tmp_path / "whole", *options) == 0
