@@ -54,6 +54,6 @@ def test_strategy_that_requires_a_server_logs_the_reason(lines) -> None:
 
 
 def test_model_parallel_server_has_as_many_ranks_as_a_worker() -> None:
-    config = Config().with_options(strategy="downpour", workers=2, model_parallel=2)
+    config = Config().with_options(strategy="downpour", workers=2, split=2)
     resolved = SimulatedWorld(6).run(lambda comm: resolve_server(config, comm))[0]
     assert (resolved["server"], resolved["workers"], resolved.layout.ranks) == ("ranks:1", 2, 6)

@@ -31,7 +31,7 @@ def test_model_named_in_a_config_file_gets_its_defaults(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("run", "rules"), [("", 1), ("rules = 2", 3), ("rules = 3", 3)])
-def test_saved_run_config_keeps_the_defaults_version_of_its_release(tmp_path: Path, run: str, rules: int) -> None:
+def test_saved_run_config_selects_the_version_of_the_defaults(tmp_path: Path, run: str, rules: int) -> None:
     groups = "".join(f"[{name}]\n" for name in ("data", "model", "parallel", "training", "finetuning", "run"))
     (tmp_path / "config.toml").write_text(f"{groups}{run}\n")
     assert options("--config", str(tmp_path / "config.toml")).run.rules == rules
