@@ -1,4 +1,4 @@
-"""What every rank of `test_groups.py` does: all scenarios in one process, which must outlive their failures."""
+"""Scenarios that each rank of `test_existing_process_group.py` runs in one process, which must survive failures."""
 
 import hashlib
 import io
@@ -28,7 +28,7 @@ SCENARIOS = {}
 
 
 def scenario(function):
-    """It asserts what one rank can see, and returns what all must agree on."""
+    """Register a scenario, which checks one rank and returns a value that must be equal on all ranks."""
     SCENARIOS[function.__name__] = function
     return function
 
@@ -39,7 +39,7 @@ def network(seed=0):
 
 
 def digest(arrays):
-    return hashlib.sha256(b"".join(torch.as_tensor(one).detach().numpy().tobytes() for one in arrays)).hexdigest()
+    return hashlib.sha256(b"".join(torch.as_tensor(array).detach().numpy().tobytes() for array in arrays)).hexdigest()
 
 
 def fit(model, data=(X, Y), **options):
@@ -47,22 +47,22 @@ def fit(model, data=(X, Y), **options):
 
 
 @scenario
-def fit_joins_with_the_bits_of_the_simulation():
-    together, alone = fit(network(RANK)), fit(network(), world="simulated", workers=SIZE)
-    assert [worker.examples for worker in together.workers] == [96] * SIZE
-    assert digest(together.model.parameters()) == digest(alone.model.parameters())
+def fit_is_bitwise_identical_to_simulated_workers():
+    distributed, simulated = fit(network(RANK)), fit(network(), backend="simulated", workers=SIZE)
+    assert [worker.examples for worker in distributed.workers] == [96] * SIZE
+    assert digest(distributed.model.parameters()) == digest(simulated.model.parameters())
 
 
 @scenario
-def one_rank_trains_alone():
+def single_backend_trains_on_one_rank_only():
     if RANK == 1:
-        assert len(fit(network(), world="single").workers) == 1
+        assert len(fit(network(), backend="single").workers) == 1
         with pytest.warns(UserWarning, match="is one of 3, and trains its MLPClassifier alone"):
             anabranch.MLPClassifier(3, max_iter=1).fit(X, Y)
 
 
 @scenario
-def an_exception_on_one_rank_is_one_on_all():
+def exception_on_one_rank_raises_on_all():
     for strategy in ("allreduce", "averaging", "downpour", "project-adam"):
         calls = iter(range(6))
 
@@ -76,7 +76,7 @@ def an_exception_on_one_rank_is_one_on_all():
 
 
 @scenario
-def a_divergence_and_a_full_folder_keep_their_class():
+def divergence_and_non_empty_run_directory_keep_their_exception_type():
     with pytest.raises(DivergedError):
         fit(nn.Sequential(nn.Linear(6, 9), nn.Linear(9, 3)), learning_rate=1e9, strategy="allreduce")
     with pytest.raises(UsageError, match="is not empty"):
@@ -84,7 +84,7 @@ def a_divergence_and_a_full_folder_keep_their_class():
 
 
 @scenario
-def a_folder_must_be_shared():
+def run_directory_must_be_shared_by_all_ranks():
     Path(f"disk{RANK}").mkdir()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("anabranch.training.world._FILE_VISIBILITY_TIMEOUT", 0)
@@ -94,27 +94,27 @@ def a_folder_must_be_shared():
 
 
 @scenario
-def parts_of_one_class_each_are_numbered_and_scaled_as_a_whole():
+def partitioned_data_use_global_classes_and_scaling():
     names = np.array(["low", "middle", "high"])[Y]
-    part = X[Y == RANK], names[Y == RANK]
+    partition = X[Y == RANK], names[Y == RANK]
     with pytest.raises(DataError, match="partitioned=True"):
         fit(network(), (X[RANK::SIZE], Y[RANK::SIZE]))
     options = {"partitioned": True, "scale": "standard", "strategy": "allreduce", "epochs": 10}
-    trained = fit("mlp", part, test=(X, names), out="parts", **options)
+    trained = fit("mlp", partition, test=(X, names), out="parts", **options)
     assert [worker.examples for worker in trained.workers] == (10 * Y.bincount()).tolist()
     assert trained.test_error < 0.1
-    noted = json.loads(Path("parts/data.json").read_text())
-    assert (noted["class_names"], noted["examples"], noted["test_examples"]) == (["high", "low", "middle"], 180, 180)
-    assert noted["scaling"]["scale"] == pytest.approx((1 / X.std(0, correction=0)).tolist(), rel=1e-5)
-    held = fit("mlp", part, patience=3, **options)
-    assert f"+ {sum(round(0.2 * n) for n in Y.bincount().tolist())} examples" in held.read
+    data_record = json.loads(Path("parts/data.json").read_text())
+    assert (data_record["class_names"], data_record["examples"], data_record["test_examples"]) == (["high", "low", "middle"], 180, 180)
+    assert data_record["scaling"]["scale"] == pytest.approx((1 / X.std(0, correction=0)).tolist(), rel=1e-5)
+    early_stopped = fit("mlp", partition, patience=3, **options)
+    assert f"+ {sum(round(0.2 * n) for n in Y.bincount().tolist())} examples" in early_stopped.data_description
     with pytest.raises(UsageError, match="partitioned needs ranks that all work in step"):
-        fit("mlp", part, partitioned=True, strategy="downpour")
-    return digest([*trained.model.parameters(), *held.model.parameters()])
+        fit("mlp", partition, partitioned=True, strategy="downpour")
+    return digest([*trained.model.parameters(), *early_stopped.model.parameters()])
 
 
 @scenario
-def a_stream_of_its_own_is_read_whole():
+def partitioned_stream_is_read_completely_by_its_rank():
     class Part(torch.utils.data.IterableDataset):
         def __iter__(self):
             return zip(X[RANK::SIZE], Y[RANK::SIZE], strict=True)
@@ -127,30 +127,30 @@ def a_stream_of_its_own_is_read_whole():
 
 
 @scenario
-def estimators_join_with_the_bits_of_the_simulation():
+def estimators_are_bitwise_identical_to_simulated_workers():
     x, y = X.numpy(), Y.numpy()
-    for kind, options, learnt in (
+    for estimator_class, options, attribute in (
         (anabranch.MLPClassifier, {"max_iter": 3, "early_stopping": True}, "coefs_"),
         (anabranch.DBNClassifier, {"max_iter": 1, "pretrain_iter": 1}, "coefs_"),
         (anabranch.BernoulliRBM, {"n_iter": 2}, "components_"),
     ):
-        both = [kind(4, random_state=1, workers=SIZE, world=world, **options) for world in ("auto", "simulated")]
-        assert len({digest(getattr(one.fit(x, y), learnt)) for one in both}) == 1
-    parts = anabranch.MLPClassifier(4, max_iter=2, partitioned=True).fit(x[y == RANK], y[y == RANK])
-    assert parts.classes_.tolist() == [0, 1, 2]
+        both = [estimator_class(4, random_state=1, workers=SIZE, backend=backend, **options) for backend in ("auto", "simulated")]
+        assert len({digest(getattr(estimator.fit(x, y), attribute)) for estimator in both}) == 1
+    partitioned = anabranch.MLPClassifier(4, max_iter=2, partitioned=True).fit(x[y == RANK], y[y == RANK])
+    assert partitioned.classes_.tolist() == [0, 1, 2]
     for _ in range(2):
-        parts.partial_fit(x[RANK::SIZE], y[RANK::SIZE])
+        partitioned.partial_fit(x[RANK::SIZE], y[RANK::SIZE])
     with pytest.raises(ValueError, match="partitioned=True"):
-        anabranch.MLPClassifier(world="auto").fit(x[RANK::SIZE], y[RANK::SIZE])
+        anabranch.MLPClassifier(backend="auto").fit(x[RANK::SIZE], y[RANK::SIZE])
     with pytest.raises(ValueError, match="but 1 on rank 0"):
-        anabranch.MLPClassifier(1 + RANK, world="auto").fit(x, y)
-    return digest(parts.coefs_), parts.loss_curve_
+        anabranch.MLPClassifier(1 + RANK, backend="auto").fit(x, y)
+    return digest(partitioned.coefs_), partitioned.loss_curve_
 
 
 def train(module, optimizer, steps=slice(None), closure=False):
-    """On the minibatches of `fit`: two epochs of six."""
-    own = sharding.shard(len(X), RANK, SIZE, 0)
-    for rows in [own[at] for epoch in (0, 1) for at in sharding.epoch_batches(len(X), epoch, RANK, SIZE, 0, 10)][steps]:
+    """Run a plain training loop on the minibatches that `fit` uses: two epochs of six steps."""
+    shard = sharding.shard(len(X), RANK, SIZE, 0)
+    for rows in [shard[batch] for epoch in (0, 1) for batch in sharding.epoch_batches(len(X), epoch, RANK, SIZE, 0, 10)][steps]:
 
         def backward(rows=rows):
             optimizer.zero_grad()
@@ -175,7 +175,7 @@ STRATEGIES = (
 
 
 @scenario
-def spread_has_the_bits_of_fit_also_when_resumed():
+def spread_is_bitwise_identical_to_fit_also_after_resume():
     for strategy in STRATEGIES:
         module, file = network(RANK), io.BytesIO()
         optimizer = torch.optim.SGD(module.parameters(), 0.1)
@@ -183,12 +183,12 @@ def spread_has_the_bits_of_fit_also_when_resumed():
             train(module, optimizer, slice(7))
             torch.save(replica.state_dict(), file)
             train(module, optimizer, slice(7, None))
-        whole = digest(module.parameters())
-        assert whole == digest(fit(network(), test=(X, Y), strategy=strategy).model.parameters()), strategy
+        uninterrupted = digest(module.parameters())
+        assert uninterrupted == digest(fit(network(), test=(X, Y), strategy=strategy).model.parameters()), strategy
         with anabranch.spread(module, optimizer, strategy, steps_per_epoch=6) as replica:
             replica.load_state_dict(torch.load(io.BytesIO(file.getvalue())))
             train(module, optimizer, slice(7, None), closure=True)
-        assert digest(module.parameters()) == whole, strategy
+        assert digest(module.parameters()) == uninterrupted, strategy
 
 
 @scenario
@@ -203,7 +203,7 @@ def non_finite_gradient_on_one_rank_raises_on_all():
 
 
 @scenario
-def partitioned_batch_norm_statistics_are_those_of_all_ranks():
+def partitioned_batch_norm_statistics_cover_all_ranks():
     module = nn.Sequential(norm := nn.BatchNorm1d(6), network())
     fit(module, (X + RANK, Y), test=(X, Y), partitioned=True, epochs=5)
     assert norm.running_mean.tolist() == pytest.approx([1.5] * 6, abs=0.1)
@@ -211,26 +211,26 @@ def partitioned_batch_norm_statistics_are_those_of_all_ranks():
 
 
 @scenario
-def spread_refuses_unequal_steps():
+def spread_rejects_unequal_step_counts():
     optimizer = torch.optim.Adam((module := network()).parameters())
     with pytest.raises(UsageError, match="ended after 5 steps"), anabranch.spread(module, optimizer, "diloco", every=4):
         train(module, optimizer, slice(12 if RANK else 5))
 
 
 @scenario
-def torch_spread_silences_ddp():
-    found = set()
+def torch_spread_disables_ddp_gradient_sync():
+    digests = set()
     for wrap in (nn.Sequential, nn.parallel.DistributedDataParallel):
         wrapped = wrap(module := network())
         with anabranch.spread(module, optimizer := torch.optim.Adam(module.parameters()), "diloco", every=5):
             train(wrapped, optimizer)
-        found.add(digest(module.parameters()))
-    assert len(found) == 1
+        digests.add(digest(module.parameters()))
+    assert len(digests) == 1
     assert wrapped.require_backward_grad_sync
 
 
 @scenario
-def torch_names_the_absent_and_the_interface():
+def torch_connection_errors_name_missing_ranks_and_interface():
     with pytest.MonkeyPatch.context() as patch:
         if RANK == 0:
             patch.setenv("ANABRANCH_JOIN_SECONDS", "0.1")
@@ -246,20 +246,20 @@ def torch_names_the_absent_and_the_interface():
 
 
 if __name__ == "__main__":
-    world, folder = sys.argv[1:]
+    backend, folder = sys.argv[1:]
     os.chdir(folder)
     warnings.simplefilter("ignore")
-    if world == "torch":  # as mp.spawn leaves it: a group, and no variables
+    if backend == "torch":  # Imitate mp.spawn: a process group without environment variables.
         for name in ("ANABRANCH_STORE", "ANABRANCH_REPORT", "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"):
             del os.environ[name]
         dist.init_process_group("gloo", f"file://{folder}/store", rank=RANK, world_size=SIZE)
     results = {}
     for name, function in SCENARIOS.items():
-        if world == "torch" or not name.startswith("torch"):
+        if backend == "torch" or not name.startswith("torch"):
             try:
-                results[name] = {"agreed": function()}
+                results[name] = {"value": function()}
             except BaseException:
                 results[name] = {"failed": traceback.format_exc()}
             Path(f"{RANK}.json").write_text(json.dumps(results))
-    if world == "torch":
+    if backend == "torch":
         dist.destroy_process_group()

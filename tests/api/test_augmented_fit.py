@@ -1,4 +1,4 @@
-"""`fit(augment=…)`: the option of `anabranch train`, on a program's own pictures."""
+"""Tests of `fit(augment=...)` on in-memory images."""
 
 import numpy as np
 import pytest
@@ -9,11 +9,11 @@ import anabranch
 from anabranch.errors import UsageError
 
 LABELS = np.arange(40) % 2
-PICTURES = np.random.default_rng(0).random((40, 3, 8, 8), np.float32)
+IMAGES = np.random.default_rng(0).random((40, 3, 8, 8), np.float32)
 
 
-class Seeing(nn.Module):
-    """Remembers what it was trained on."""
+class RecordingClassifier(nn.Module):
+    """A linear classifier that records its training batches."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -27,19 +27,19 @@ class Seeing(nn.Module):
         return output
 
 
-def test_a_module_is_trained_on_changed_pictures_in_their_own_shape() -> None:
-    module = Seeing()
+def test_module_trains_on_flipped_images_in_their_original_shape() -> None:
+    module = RecordingClassifier()
     anabranch.fit(
-        module, (PICTURES, LABELS), test=(PICTURES, LABELS), augment="flip", epochs=2, batch_size=20, progress=False
+        module, (IMAGES, LABELS), test=(IMAGES, LABELS), augment="flip", epochs=2, batch_size=20, progress=False
     )
-    known = {picture.tobytes(): number for number, picture in enumerate(PICTURES)}
-    mirrored = {picture[..., ::-1].tobytes(): number for number, picture in enumerate(PICTURES)}
+    originals = {image.tobytes(): number for number, image in enumerate(IMAGES)}
+    mirrored = {image[..., ::-1].tobytes(): number for number, image in enumerate(IMAGES)}
     for epoch in (module.seen[:2], module.seen[2:]):
-        found = [picture.numpy().tobytes() for picture in torch.cat(epoch)]
-        assert sorted((known | mirrored)[one] for one in found) == list(range(40))
-        assert 10 < sum(one in mirrored for one in found) < 30
+        seen = [image.numpy().tobytes() for image in torch.cat(epoch)]
+        assert sorted((originals | mirrored)[key] for key in seen) == list(range(40))
+        assert 10 < sum(key in mirrored for key in seen) < 30
 
 
-def test_a_wrong_description_is_named_as_python_does() -> None:
+def test_misspelled_augmentation_raises_usage_error_with_a_suggestion() -> None:
     with pytest.raises(UsageError, match="unknown term of augment 'flipp': did you mean 'flip'"):
         anabranch.fit("mlp", "digits", augment="flipp", epochs=1, progress=False)

@@ -54,7 +54,7 @@ class StopAfter(Callback):
 
 
 @pytest.mark.parametrize("workers", [1, 3, 16])
-def test_hooks_are_called_once_and_in_order(workers):
+def test_callback_hooks_are_called_once_per_event_in_order(workers):
     log = Log()
     result = anabranch.fit("mlp:6-4-2", DATA, workers=workers, callbacks=[log], **OPTIONS)
     steps = log.tasks[0].steps_per_epoch
@@ -86,7 +86,7 @@ def test_returning_true_stops_all_workers_and_later_callbacks_see_the_last_epoch
     assert [epoch.last for epoch in log.epochs] == [False, True]
 
 
-def test_evaluate_adds_metrics_of_the_averaged_weights_to_the_record(tmp_path):
+def test_metrics_from_callback_evaluate_use_averaged_weights_and_are_logged(tmp_path):
     model = nn.Linear(6, 2)
 
     class WeightNorm(Callback):
@@ -117,12 +117,12 @@ def test_on_train_end_is_called_when_a_callback_raises():
 
 
 @pytest.mark.parametrize("callbacks", [[print], print, [Log], Log, "progress"])
-def test_other_objects_are_rejected(callbacks):
+def test_callbacks_that_are_not_callback_instances_are_rejected(callbacks):
     with pytest.raises(UsageError, match=r"not an instance of anabranch\.Callback"):
         anabranch.fit("mlp:6-4-2", DATA, callbacks=callbacks, **OPTIONS)
 
 
-def test_evaluate_must_return_the_epoch():
+def test_callback_evaluate_returning_none_raises_usage_error():
     class Forgetful(Callback):
         def evaluate(self, epoch):
             pass
@@ -135,7 +135,7 @@ def test_evaluate_must_return_the_epoch():
     ("progress", "level", "printed", "logged"),
     [(True, logging.INFO, 1, 0), (False, logging.INFO, 0, 1), (False, logging.WARNING, 0, 0)],
 )
-def test_a_status_line_appears_at_most_once(progress, level, printed, logged, caplog, capsys):
+def test_status_line_is_printed_or_logged_but_never_both(progress, level, printed, logged, caplog, capsys):
     caplog.set_level(level, "anabranch")
     caplog.handler.setLevel(logging.NOTSET)
     anabranch.fit("mlp:6-4-2", DATA, workers=3, **OPTIONS | {"progress": progress})
@@ -153,7 +153,7 @@ def test_nested_fit_without_progress_prints_nothing(capsys):
     assert "3 workers" not in printed
 
 
-def test_disabled_logging_does_not_hide_the_status_lines_of_progress(capsys):
+def test_progress_prints_status_lines_even_if_logging_is_disabled(capsys):
     logging.disable(logging.CRITICAL)
     try:
         anabranch.fit("mlp:6-4-2", DATA, workers=3, **OPTIONS | {"progress": True})
@@ -162,7 +162,7 @@ def test_disabled_logging_does_not_hide_the_status_lines_of_progress(capsys):
     assert "3 workers, simulated world" in capsys.readouterr().out
 
 
-def test_metrics_of_a_callback_become_plain_numbers(tmp_path):
+def test_callback_metrics_are_converted_to_json_numbers(tmp_path):
     class Measure(Callback):
         def evaluate(self, epoch):
             return replace(epoch, metrics={"a": torch.tensor(1.0), "b": np.float32(2), "c": float("nan")})
@@ -171,7 +171,7 @@ def test_metrics_of_a_callback_become_plain_numbers(tmp_path):
     assert json.dumps(result.epochs[-1].metrics) == '{"a": 1.0, "b": 2.0, "c": null}'
 
 
-def test_on_train_end_is_called_once_when_another_rank_takes_over():
+def test_on_train_end_is_called_once_after_leader_failover():
     options = OPTIONS | {
         "epochs": 4,
         "workers": 2,

@@ -1,4 +1,4 @@
-"""When training ends and whose weights remain: patience, the best epoch, and the word of `on_epoch`."""
+"""Tests of early stopping: `patience`, `keep="best"` and the return value of `on_epoch`."""
 
 import copy
 import io
@@ -26,8 +26,8 @@ from anabranch.errors import UsageError
 from anabranch.strategies import Downpour, Hosting
 
 OPTIONS: dict[str, Any] = {"batch_size": 8, "threads": 1, "progress": False}
-WATCHED: dict[str, Any] = OPTIONS | {"epochs": 12, "learning_rate": 0.5, "validation_fraction": 0.25}
-WORDS = ["--epochs", "12", "--learning-rate", "0.5", "--validation-fraction", "0.25", "--model", "mlp:16-8-3"]
+VALIDATED: dict[str, Any] = OPTIONS | {"epochs": 12, "learning_rate": 0.5, "validation_fraction": 0.25}
+ARGUMENTS = ["--epochs", "12", "--learning-rate", "0.5", "--validation-fraction", "0.25", "--model", "mlp:16-8-3"]
 
 
 @pytest.fixture(scope="module")
@@ -35,17 +35,17 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> str:
     return write_data(tmp_path_factory.mktemp("data"))
 
 
-def network(*, normalised: bool = False) -> nn.Module:
+def network(*, batch_norm: bool = False) -> nn.Module:
     torch.manual_seed(0)
-    middle = nn.BatchNorm1d(8) if normalised else nn.Identity()
+    middle = nn.BatchNorm1d(8) if batch_norm else nn.Identity()
     return nn.Sequential(nn.Linear(16, 8), middle, nn.ReLU(), nn.Linear(8, 3))
 
 
 def validation_loss(module: nn.Module, weights: dict[str, Tensor], data: str) -> float:
-    """By torch alone."""
-    found = with_validation_split(load(data), 0.25, 0).validation
-    assert found is not None
-    batch = found.take(torch.arange(len(found)), torch.float32)
+    """Compute the validation loss of `weights` with plain PyTorch."""
+    validation = with_validation_split(load(data), 0.25, 0).validation
+    assert validation is not None
+    batch = validation.take(torch.arange(len(validation)), torch.float32)
     module.load_state_dict(weights)
     module.eval()
     assert batch.y is not None
@@ -55,23 +55,22 @@ def validation_loss(module: nn.Module, weights: dict[str, Tensor], data: str) ->
 # --- patience
 
 
-def test_it_ends_after_epochs_without_a_new_lowest_loss(data: str) -> None:
-    errors = anabranch.fit(network(), data, patience=1, **WATCHED | {"epochs": 60}).errors
+def test_patience_stops_training_when_validation_loss_stops_improving(data: str) -> None:
+    errors = anabranch.fit(network(), data, patience=1, **VALIDATED | {"epochs": 60}).errors
     assert 2 < len(errors) < 60
     assert min(errors) == errors[-2]
-    whole = anabranch.fit(network(), data, keep="best", **WATCHED | {"epochs": 60}).errors
-    assert whole[: len(errors)] == errors
+    all_errors = anabranch.fit(network(), data, keep="best", **VALIDATED | {"epochs": 60}).errors
+    assert all_errors[: len(errors)] == errors
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-@pytest.mark.parametrize("normalised", [False, True])
+@pytest.mark.parametrize("batch_norm", [False, True])
 @pytest.mark.parametrize("strategy", ["allreduce", "easgd-sync", "post-local"])
-def test_what_is_watched_is_the_loss_of_what_would_remain(
-    data: str, strategy: str, workers: int, normalised: bool
+def test_monitored_loss_equals_validation_loss_of_each_epochs_weights(
+    data: str, strategy: str, workers: int, batch_norm: bool
 ) -> None:
-    """Of the weights that the run would end in after that epoch, on examples that nobody has learnt from."""
     seen: list[dict[str, Tensor]] = []
-    module = network(normalised=normalised)
+    module = network(batch_norm=batch_norm)
     fitted = anabranch.fit(
         module,
         data,
@@ -79,32 +78,32 @@ def test_what_is_watched_is_the_loss_of_what_would_remain(
         strategy=strategy,
         keep="best",
         on_epoch=lambda _: seen.append(copy.deepcopy(module.state_dict())),
-        **WATCHED | {"batch_size": 6, "epochs": 4},
+        **VALIDATED | {"batch_size": 6, "epochs": 4},
     )
     assert {epoch.quantity for epoch in fitted.epochs} == {"validation loss"}
-    found = [validation_loss(network(normalised=normalised), weights, data) for weights in seen]
-    assert fitted.errors == pytest.approx(found, rel=1e-5)
+    expected = [validation_loss(network(batch_norm=batch_norm), weights, data) for weights in seen]
+    assert fitted.errors == pytest.approx(expected, rel=1e-5)
 
 
-def test_the_result_is_that_of_the_test_part(data: str, tmp_path: Path) -> None:
-    assert train(data, tmp_path / "run", *WORDS, "--patience", "3") == 0
-    fitted = anabranch.fit("mlp:16-8-3", data, patience=3, **WATCHED)
-    found = summary(tmp_path / "run")
-    assert found["measured_on"] == "test"
-    assert found["weights_sha256"] == fitted.summary["weights_sha256"]
+def test_early_stopped_run_reports_error_on_the_test_set(data: str, tmp_path: Path) -> None:
+    assert train(data, tmp_path / "run", *ARGUMENTS, "--patience", "3") == 0
+    fitted = anabranch.fit("mlp:16-8-3", data, patience=3, **VALIDATED)
+    cli_summary = summary(tmp_path / "run")
+    assert cli_summary["measured_on"] == "test"
+    assert cli_summary["weights_sha256"] == fitted.summary["weights_sha256"]
     module, test = fitted.model, load(data).test.take(torch.arange(12), torch.float32)
     module.eval()
-    assert found["test_error"] == float((module(test.x).argmax(1) != test.y).double().mean())
-    assert sum(epoch.examples for epoch in fitted.epochs) == 36 * len(fitted.epochs)  # of 48, a quarter held out
+    assert cli_summary["test_error"] == float((module(test.x).argmax(1) != test.y).double().mean())
+    assert sum(epoch.examples for epoch in fitted.epochs) == 36 * len(fitted.epochs)  # 25% of the 48 are held out
 
 
-# --- the best epoch
+# --- keep="best"
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-def test_the_weights_of_the_best_epoch_remain(data: str, tmp_path: Path, workers: int) -> None:
+def test_keep_best_restores_and_saves_the_weights_of_the_best_epoch(data: str, tmp_path: Path, workers: int) -> None:
     seen: list[dict[str, Tensor]] = []
-    module = network(normalised=True)
+    module = network(batch_norm=True)
     out = tmp_path / "run"
     fitted = anabranch.fit(
         module,
@@ -113,10 +112,10 @@ def test_the_weights_of_the_best_epoch_remain(data: str, tmp_path: Path, workers
         workers=workers,
         out=out,
         on_epoch=lambda _: seen.append(copy.deepcopy(module.state_dict())),
-        **WATCHED | {"batch_size": 6, "epochs": 30},
+        **VALIDATED | {"batch_size": 6, "epochs": 30},
     )
     best = fitted.errors.index(min(fitted.errors))
-    assert best < 29, "else it tells nothing"
+    assert best < 29, "the best epoch must not be the last one"
     assert summary(out)["tasks"][0]["kept_epoch"] == best + 1
     written = load_file(out / "model.safetensors")
     for name, tensor in module.state_dict().items():
@@ -125,11 +124,11 @@ def test_the_weights_of_the_best_epoch_remain(data: str, tmp_path: Path, workers
 
 
 @pytest.mark.slow
-def test_a_resumed_run_keeps_the_same_epoch(
+def test_resumed_run_selects_the_same_best_epoch(
     data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    words = [
-        *WORDS,
+    arguments = [
+        *ARGUMENTS,
         "--epochs",
         "30",
         "--keep",
@@ -141,25 +140,25 @@ def test_a_resumed_run_keeps_the_same_epoch(
         "--checkpoint-seconds",
         "0",
     ]
-    assert train(data, tmp_path / "whole", *words) == 0
-    whole = summary(tmp_path / "whole")
-    kept, epochs = (whole["tasks"][0][key] for key in ("kept_epoch", "epochs"))
-    assert epochs == kept + 4
-    assert f"weights of epoch {kept} kept" in capsys.readouterr().out
-    for saves in (kept - 1, kept + 2, epochs):  # before the best epoch, after it, and behind the last
+    assert train(data, tmp_path / "whole", *arguments) == 0
+    uninterrupted = summary(tmp_path / "whole")
+    best_epoch, epochs = (uninterrupted["tasks"][0][key] for key in ("kept_epoch", "epochs"))
+    assert epochs == best_epoch + 4
+    assert f"weights of epoch {best_epoch} kept" in capsys.readouterr().out
+    for saves in (best_epoch - 1, best_epoch + 2, epochs):  # before the best epoch, after it, and after the last
         out = tmp_path / f"broken-{saves}"
         with broken_off(monkeypatch, saves=saves):
-            train(data, out, *words)
+            train(data, out, *arguments)
         assert resume(out) == 0
-        again = summary(out)
-        assert again["weights_sha256"] == whole["weights_sha256"]
-        assert again["tasks"][0]["kept_epoch"] == kept
+        resumed = summary(out)
+        assert resumed["weights_sha256"] == uninterrupted["weights_sha256"]
+        assert resumed["tasks"][0]["kept_epoch"] == best_epoch
 
 
-# --- the word of on_epoch
+# --- stopping from on_epoch
 
 
-def test_what_a_logs_write_returns_ends_nothing(data: str) -> None:
+def test_on_epoch_returning_an_integer_does_not_stop_training(data: str) -> None:
     log = io.StringIO()
     fitted = anabranch.fit(network(), data, epochs=3, on_epoch=lambda epoch: log.write(f"{epoch.loss}\n"), **OPTIONS)
     assert len(fitted.epochs) == len(log.getvalue().splitlines()) == 3
@@ -167,37 +166,37 @@ def test_what_a_logs_write_returns_ends_nothing(data: str) -> None:
 
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("strategy", ["averaging", "bmuf", "sampled-averaging", "downpour", "easgd", "hogwild"])
-def test_a_true_value_ends_the_run_after_that_epoch(data: str, strategy: str, workers: int) -> None:
-    told: list[int] = []
+def test_on_epoch_returning_true_stops_training(data: str, strategy: str, workers: int) -> None:
+    reported: list[int] = []
 
-    def enough(epoch: Epoch) -> bool:
-        told.append(epoch.number)
+    def should_stop(epoch: Epoch) -> bool:
+        reported.append(epoch.number)
         return epoch.number >= 3
 
     options = OPTIONS | {"strategy": strategy, "workers": workers, "learning_rate": None}
-    fitted = anabranch.fit(network(), data, epochs=50, on_epoch=enough, **options)
-    assert told == [epoch.number for epoch in fitted.epochs]
-    assert told == [1, 2, 3] or strategy in ("downpour", "easgd", "hogwild")  # where one push may end several
-    assert told[-1] < 10
+    fitted = anabranch.fit(network(), data, epochs=50, on_epoch=should_stop, **options)
+    assert reported == [epoch.number for epoch in fitted.epochs]
+    assert reported == [1, 2, 3] or strategy in ("downpour", "easgd", "hogwild")  # one push may end several epochs
+    assert reported[-1] < 10
 
 
-def test_it_ends_where_a_shorter_run_does(data: str) -> None:
+def test_run_stopped_by_on_epoch_equals_a_run_with_fewer_epochs(data: str) -> None:
     short = anabranch.fit(network(), data, epochs=3, workers=2, **OPTIONS)
-    ended = anabranch.fit(network(), data, epochs=9, workers=2, on_epoch=lambda epoch: epoch.number == 3, **OPTIONS)
-    assert ended.summary["weights_sha256"] == short.summary["weights_sha256"]
+    stopped = anabranch.fit(network(), data, epochs=9, workers=2, on_epoch=lambda epoch: epoch.number == 3, **OPTIONS)
+    assert stopped.summary["weights_sha256"] == short.summary["weights_sha256"]
 
 
-SERVED = Downpour(Rule("sgd", 0.1), hosting=Hosting("ranks", 2))
+DOWNPOUR_WITH_SERVERS = Downpour(Rule("sgd", 0.1), hosting=Hosting("ranks", 2))
 
 
-@pytest.mark.parametrize("strategy", ["allreduce", "downpour", "easgd", "hogwild", SERVED], ids=str)
-def test_a_run_that_was_ended_has_nothing_left_to_do(data: str, tmp_path: Path, strategy: Any) -> None:
+@pytest.mark.parametrize("strategy", ["allreduce", "downpour", "easgd", "hogwild", DOWNPOUR_WITH_SERVERS], ids=str)
+def test_resuming_a_run_stopped_by_on_epoch_trains_no_further(data: str, tmp_path: Path, strategy: Any) -> None:
     options = OPTIONS | {"epochs": 9, "workers": 2, "out": tmp_path / "run", "strategy": strategy}
-    ended = anabranch.fit(network(), data, on_epoch=lambda epoch: epoch.number == 3, **options)
-    again = anabranch.fit(network(), data, resume=True, **options)
-    assert again.epochs == ()
-    assert again.summary["weights_sha256"] == ended.summary["weights_sha256"]
-    assert again.summary["tasks"][0]["epochs"] == ended.summary["tasks"][0]["epochs"] < 9
+    stopped = anabranch.fit(network(), data, on_epoch=lambda epoch: epoch.number == 3, **options)
+    resumed = anabranch.fit(network(), data, resume=True, **options)
+    assert resumed.epochs == ()
+    assert resumed.summary["weights_sha256"] == stopped.summary["weights_sha256"]
+    assert resumed.summary["tasks"][0]["epochs"] == stopped.summary["tasks"][0]["epochs"] < 9
 
 
 SCRIPT = """
@@ -205,20 +204,20 @@ import json, sys
 from pathlib import Path
 sys.path.insert(0, sys.argv[2])
 import anabranch
-from test_ending import OPTIONS, WATCHED, network
+from test_fit_early_stopping import OPTIONS, VALIDATED, network
 
-rank, found = anabranch.mpi().rank, []
-ended = dict(epochs=9, on_epoch=(lambda epoch: epoch.number == 3) if rank == 0 else None, **OPTIONS)
-for options in (ended, ended | {"strategy": "downpour"}, WATCHED | {"keep": "best", "patience": 3, "batch_size": 6}):
-    fitted = anabranch.fit(module := network(normalised=True), sys.argv[3], **options)
-    found.append([len(fitted.epochs), [tensor.tolist() for tensor in module.state_dict().values()]])
-Path(sys.argv[1] + str(rank)).write_text(json.dumps(found))
+rank, results = anabranch.mpi().rank, []
+stop = dict(epochs=9, on_epoch=(lambda epoch: epoch.number == 3) if rank == 0 else None, **OPTIONS)
+for options in (stop, stop | {"strategy": "downpour"}, VALIDATED | {"keep": "best", "patience": 3, "batch_size": 6}):
+    fitted = anabranch.fit(module := network(batch_norm=True), sys.argv[3], **options)
+    results.append([len(fitted.epochs), [tensor.tolist() for tensor in module.state_dict().values()]])
+Path(sys.argv[1] + str(rank)).write_text(json.dumps(results))
 """
 
 
 @pytest.mark.processes
 @pytest.mark.skipif(find_mpirun() is None, reason="no mpirun beside this Python or on the path")
-def test_all_ranks_end_together_with_the_same_weights(data: str, tmp_path: Path) -> None:
+def test_mpi_ranks_stop_early_at_the_same_epoch_with_the_same_weights(data: str, tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
     done = run_mpi(2, tmp_path / "script.py", [str(tmp_path / "out"), str(Path(__file__).parent), data], tmp_path)
     assert done.returncode == 0, done.stderr
@@ -226,16 +225,16 @@ def test_all_ranks_end_together_with_the_same_weights(data: str, tmp_path: Path)
     assert first == second
     assert first[0][0] == 3
     assert first[1][0] < 9
-    module = network(normalised=True)
-    fitted = anabranch.fit(module, data, workers=2, keep="best", patience=3, **WATCHED | {"batch_size": 6})
+    module = network(batch_norm=True)
+    fitted = anabranch.fit(module, data, workers=2, keep="best", patience=3, **VALIDATED | {"batch_size": 6})
     assert first[2] == [len(fitted.epochs), [tensor.tolist() for tensor in module.state_dict().values()]]
 
 
-# --- what does not go together
+# --- invalid options
 
 
 @pytest.mark.parametrize(
-    ("options", "sentence"),
+    ("options", "message"),
     [
         ({"patience": 2, "strategy": "easgd"}, "patience 2 needs workers in step, but those of strategy easgd go at"),
         ({"keep": "best", "strategy": "hogwild"}, "keep best needs workers in step"),
@@ -244,11 +243,11 @@ def test_all_ranks_end_together_with_the_same_weights(data: str, tmp_path: Path)
         ({"patience": 2, "validation_fraction": 1.5}, "the validation fraction is 1.5: it must be above 0 and below 1"),
     ],
 )
-def test_options_that_do_not_go_together(data: str, options: dict[str, Any], sentence: str) -> None:
-    with pytest.raises(UsageError, match=sentence):
+def test_invalid_early_stopping_options_raise_usage_error(data: str, options: dict[str, Any], message: str) -> None:
+    with pytest.raises(UsageError, match=message):
         anabranch.fit(network(), data, **OPTIONS | options)
 
 
-def test_a_dbn_has_no_loss_to_watch(data: str) -> None:
+def test_patience_is_rejected_for_a_deep_belief_network(data: str) -> None:
     with pytest.raises(UsageError, match=r"patience 2 is for an mlp or a module, which dbn:16-8 is not: leave it out"):
         anabranch.fit("dbn:16-8", data, patience=2, **OPTIONS)

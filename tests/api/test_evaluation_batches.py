@@ -32,7 +32,7 @@ def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
 
 @pytest.mark.parametrize("batch_size", [1, 4])
 @pytest.mark.parametrize("more", [{}, {"loss": F.cross_entropy}, {"workers": 2, "accumulate": 2}])
-def test_no_forward_pass_exceeds_the_training_batch(batch_size: int, more: dict[str, Any], tmp_path: Any) -> None:
+def test_no_forward_pass_exceeds_the_training_batch_size(batch_size: int, more: dict[str, Any], tmp_path: Any) -> None:
     module = nn.Linear(4, 2)
     sizes = record_sizes(module)
     options = OPTIONS | more | {"keep": "best", "test_each_epoch": True, "metrics": {"accuracy": accuracy}}
@@ -44,7 +44,7 @@ def test_no_forward_pass_exceeds_the_training_batch(batch_size: int, more: dict[
     assert trained.test_error == pytest.approx(1 - accuracy(module(X), Y))
 
 
-def test_the_test_loader_sets_the_evaluation_batch() -> None:
+def test_evaluation_uses_the_batch_size_of_the_test_loader() -> None:
     module = nn.Linear(4, 2)
     sizes = record_sizes(module)
     test = DataLoader(TensorDataset(X[:6], Y[:6]), 3)
@@ -95,7 +95,7 @@ WEIGHTS = torch.arange(1.0, 6.0)
     ],
     ids=["plain", "ignored", "padding id", "shifted", "class weights", "floats", "hidden weights", "root"],
 )
-def test_the_loss_is_exact_and_keeps_outputs_only_if_it_must(
+def test_batched_loss_is_exact_and_stores_all_outputs_only_if_not_decomposable(
     loss: Any, logits: Tensor, targets: Tensor, streamed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes, value = list[int](), measures.RunningLoss._compute_loss
@@ -111,7 +111,7 @@ def test_the_loss_is_exact_and_keeps_outputs_only_if_it_must(
     assert max(sizes) == (4 if streamed else 40)
 
 
-def test_outputs_with_a_cache_are_weighted_by_their_tokens() -> None:
+def test_loss_of_dict_outputs_with_a_cache_is_weighted_by_token_count() -> None:
     class Cached(nn.Module):
         def forward(self, x: Tensor) -> dict[str, Any]:
             return {"logits": x, "cache": object()}
@@ -121,7 +121,7 @@ def test_outputs_with_a_cache_are_weighted_by_their_tokens() -> None:
     assert value == pytest.approx(token_loss(LOGITS, targets))
 
 
-def test_a_metric_gets_recurrent_states_joined_on_their_batch_axis() -> None:
+def test_metric_receives_recurrent_states_concatenated_on_their_batch_axis() -> None:
     module = nn.GRU(5, 3, batch_first=True)
     value = compute_metric(module, lambda output, _: output[1][0, 39, 0], Batch(LOGITS, TOKENS).split(8))
     assert value == pytest.approx(module(LOGITS)[1][0, 39, 0].item(), abs=1e-6)

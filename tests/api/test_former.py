@@ -1,4 +1,4 @@
-"""A run that release 0.1.0 began goes on as it was, whatever a new one does."""
+"""A run started by release 0.1.0 keeps that release's behavior when it is resumed."""
 
 from pathlib import Path
 from typing import Any
@@ -18,8 +18,8 @@ X = np.random.default_rng(0).normal(size=(200, 6)).astype("f4")
 OPTIONS: dict[str, Any] = {"epochs": 4, "threads": 1, "progress": False, "batch_size": 20}
 
 
-class Scaled(nn.Module):
-    """A loss with a parameter of its own."""
+class ScaledLoss(nn.Module):
+    """A loss with a learnable scale."""
 
     def __init__(self, *, trained: bool) -> None:
         super().__init__()
@@ -29,12 +29,12 @@ class Scaled(nn.Module):
         return F.cross_entropy(output * self.scale, targets)
 
 
-def squared(output: Tensor, targets: Tensor) -> Tensor:
+def squared_error(output: Tensor, targets: Tensor) -> Tensor:
     return (output - targets).square().mean()
 
 
 @pytest.fixture
-def stopping(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+def interrupt_options(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     def stop(epoch: Epoch) -> None:
         if epoch.number == 2:
             raise KeyboardInterrupt
@@ -44,36 +44,36 @@ def stopping(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_loss_that_was_not_trained_stays_so(workers: int, tmp_path: Path, stopping: dict[str, Any]) -> None:
+def test_resumed_legacy_run_does_not_train_loss_parameters(workers: int, tmp_path: Path, interrupt_options: dict[str, Any]) -> None:
     data = (X, (X[:, 0] > 0).astype(int))
 
-    def fitted(*, trained: bool, **more: Any) -> tuple[Scaled, anabranch.Fit]:
+    def run_fit(*, trained: bool, **more: Any) -> tuple[ScaledLoss, anabranch.Fit]:
         torch.manual_seed(0)
-        loss = Scaled(trained=trained)
+        loss = ScaledLoss(trained=trained)
         return loss, anabranch.fit(nn.Linear(6, 2), data, loss=loss, workers=workers, **OPTIONS | more)
 
-    _, whole = fitted(trained=False)
+    _, uninterrupted = run_fit(trained=False)
     with pytest.raises(KeyboardInterrupt):
-        fitted(trained=False, out=tmp_path / "run", **stopping)  # as 0.1.0 trained: the module alone
+        run_fit(trained=False, out=tmp_path / "run", **interrupt_options)  # 0.1.0 trained only the module
     with pytest.warns(Notice, match="the loss has parameters that are not trained with Linear"):
-        loss, resumed = fitted(trained=True, out=tmp_path / "run", resume=True)
+        loss, resumed = run_fit(trained=True, out=tmp_path / "run", resume=True)
     assert loss.scale.item() == 1
-    assert resumed.summary["weights_sha256"] == whole.summary["weights_sha256"]
+    assert resumed.summary["weights_sha256"] == uninterrupted.summary["weights_sha256"]
 
 
-def test_targets_that_met_every_output_do_so_still(
-    tmp_path: Path, stopping: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+def test_resumed_legacy_run_with_broadcast_targets_warns_and_finishes(
+    tmp_path: Path, interrupt_options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = (X, np.round(45 + 8 * X[:, 0]).astype(int))
 
-    def fitted(**more: Any) -> anabranch.Fit:
+    def run_fit(**more: Any) -> anabranch.Fit:
         torch.manual_seed(0)
-        return anabranch.fit(nn.Linear(6, 1), data, loss=squared, learning_rate=0.01, **OPTIONS | more)
+        return anabranch.fit(nn.Linear(6, 1), data, loss=squared_error, learning_rate=0.01, **OPTIONS | more)
 
-    with monkeypatch.context() as former:
-        former.setattr(inputs, "align_targets", lambda dataset, *_: dataset)
+    with monkeypatch.context() as patch:
+        patch.setattr(inputs, "align_targets", lambda dataset, *_: dataset)
         with pytest.raises(KeyboardInterrupt):
-            fitted(out=tmp_path / "run", **stopping)
+            run_fit(out=tmp_path / "run", **interrupt_options)
     with pytest.warns(Notice, match="this run began under release 0.1.0"):
-        resumed = fitted(out=tmp_path / "run", resume=True)
+        resumed = run_fit(out=tmp_path / "run", resume=True)
     assert resumed.epochs[-1].number == 4

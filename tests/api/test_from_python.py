@@ -1,4 +1,4 @@
-"""`anabranch.fit` is `anabranch train` with objects in place of names: the same bits, and whatever torch can train."""
+"""Tests of `anabranch.fit`: it matches `anabranch train` bitwise, and trains any PyTorch module."""
 
 import signal
 import sys
@@ -34,7 +34,7 @@ from anabranch.training.config.schema import Config, ModelOptions
 from anabranch.training.config.tables import read_toml
 from anabranch.types import Step
 
-SIZES: dict[str, Any] = {"batch_size": 8, "threads": 1, "epochs": 3, "progress": False}
+OPTIONS: dict[str, Any] = {"batch_size": 8, "threads": 1, "epochs": 3, "progress": False}
 MLP = "mlp:16-8-3"
 
 
@@ -47,21 +47,21 @@ def weights(module: nn.Module) -> list[Tensor]:
     return [tensor.detach().clone() for tensor in module.state_dict().values()]
 
 
-def same(one: list[Tensor], other: list[Tensor]) -> bool:
+def all_equal(one: list[Tensor], other: list[Tensor]) -> bool:
     return all(torch.equal(a, b) for a, b in zip(one, other, strict=True))
 
 
-def module_of(data: str, seed: int = 0, numerics: Numerics = FLOAT32) -> nn.Module:
-    """What `anabranch train --model mlp:16-8-3` begins with."""
+def build_mlp(data: str, seed: int = 0, numerics: Numerics = FLOAT32) -> nn.Module:
+    """Build the initial model of `anabranch train --model mlp:16-8-3`."""
     return build_model(ModelOptions(MLP), load(data), seed, numerics)
 
 
-# --- the same bits as the command line
+# --- equivalence with the command line
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("words", "options"),
+    ("arguments", "options"),
     [
         ([], {}),
         (["--workers", "3", "--every", "2"], {"workers": 3, "every": 2}),
@@ -78,26 +78,26 @@ def module_of(data: str, seed: int = 0, numerics: Numerics = FLOAT32) -> nn.Modu
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
-def test_it_gives_the_bits_of_the_command_line(
-    words: list[str], options: dict[str, Any], data: str, tmp_path: Path
+def test_fit_is_bitwise_identical_to_the_train_command(
+    arguments: list[str], options: dict[str, Any], data: str, tmp_path: Path
 ) -> None:
-    assert train(data, tmp_path / "run", "--model", MLP, *words) == 0
-    told, named = summary(tmp_path / "run"), anabranch.fit(MLP, data, **SIZES, **options)
+    assert train(data, tmp_path / "run", "--model", MLP, *arguments) == 0
+    cli_summary, by_name = summary(tmp_path / "run"), anabranch.fit(MLP, data, **OPTIONS, **options)
     numerics = Numerics(options.get("dtype", "float32"))
-    network = module_of(data, options.get("seed", 0), numerics)
-    given = anabranch.fit(network, data, **SIZES, **options)
-    assert named.summary["weights_sha256"] == given.summary["weights_sha256"] == told["weights_sha256"]
-    assert named.test_error == given.test_error == told["test_error"]
-    assert [task["error"] for task in told["tasks"]] == [given.errors[-1]]
-    assert given.model is network
-    assert same(weights(network), weights(named.model))
+    network = build_mlp(data, options.get("seed", 0), numerics)
+    by_module = anabranch.fit(network, data, **OPTIONS, **options)
+    assert by_name.summary["weights_sha256"] == by_module.summary["weights_sha256"] == cli_summary["weights_sha256"]
+    assert by_name.test_error == by_module.test_error == cli_summary["test_error"]
+    assert [task["error"] for task in cli_summary["tasks"]] == [by_module.errors[-1]]
+    assert by_module.model is network
+    assert all_equal(weights(network), weights(by_name.model))
 
 
-@pytest.mark.parametrize("given", [False, True])
-def test_a_deep_belief_network_too(given: bool, data: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("as_module", [False, True])
+def test_fit_of_a_deep_belief_network_is_bitwise_identical_to_the_train_command(as_module: bool, data: str, tmp_path: Path) -> None:
     assert train(data, tmp_path / "run", "--workers", "2", "--finetune-epochs", "20", "--finetune-batch-size", "3") == 0
-    model = build_model(ModelOptions("dbn:16-8-6", initial_std=0.1), load(data), 0, FLOAT32) if given else "dbn:16-8-6"
-    fitted = anabranch.fit(model, data, workers=2, **SIZES)
+    model = build_model(ModelOptions("dbn:16-8-6", initial_std=0.1), load(data), 0, FLOAT32) if as_module else "dbn:16-8-6"
+    fitted = anabranch.fit(model, data, workers=2, **OPTIONS)
     tasks = summary(tmp_path / "run")["tasks"]
     assert [task["task"] for task in tasks] == list(dict.fromkeys(epoch.task for epoch in fitted.epochs))
     assert [task["error"] for task in tasks[:2]] == [fitted.epochs[2].error, fitted.epochs[5].error]
@@ -106,34 +106,34 @@ def test_a_deep_belief_network_too(given: bool, data: str, tmp_path: Path) -> No
     assert fitted.summary["weights_sha256"] == summary(tmp_path / "run")["weights_sha256"]
 
 
-def test_a_strategy_may_be_a_name_a_class_or_an_object(data: str) -> None:
-    rule = Rule("sgd", 0.1, 0.9, 0.5, 5, epochs=3)  # what the command line makes of its defaults
-    found = [
-        anabranch.fit(module_of(data), data, strategy=strategy, workers=2, **SIZES)
+def test_strategy_name_class_and_instance_give_identical_weights(data: str) -> None:
+    rule = Rule("sgd", 0.1, 0.9, 0.5, 5, epochs=3)  # the command line's defaults
+    results = [
+        anabranch.fit(build_mlp(data), data, strategy=strategy, workers=2, **OPTIONS)
         for strategy in ("allreduce", Allreduce, Allreduce(rule))
     ]
-    assert len({fitted.summary["weights_sha256"] for fitted in found}) == 1
-    assert [fitted.summary["strategy"] for fitted in found] == ["allreduce", *["python:Allreduce"] * 2]
+    assert len({fitted.summary["weights_sha256"] for fitted in results}) == 1
+    assert [fitted.summary["strategy"] for fitted in results] == ["allreduce", *["python:Allreduce"] * 2]
 
 
-def test_a_loop_of_ones_own_gives_the_bits_of_fit(data: str) -> None:
+def test_custom_loop_over_a_task_is_bitwise_identical_to_fit(data: str) -> None:
     rule = Rule("sgd", 0.1, epochs=3)
-    fitted = anabranch.fit(module_of(data), data, strategy=Averaging(rule), workers=3, **SIZES)
+    fitted = anabranch.fit(build_mlp(data), data, strategy=Averaging(rule), workers=3, **OPTIONS)
 
     def program(comm: anabranch.Communicator) -> tuple[list[Tensor], list[float], int]:
-        network = module_of(data)
+        network = build_mlp(data)
         task = anabranch.task(network, data, comm, epochs=3, batch_size=8)
         assert isinstance(task, Task)
         examples = sum(step.examples for step in Averaging(rule).run(task, comm))
         return weights(network), task.errors, examples
 
     for tensors, errors, examples in anabranch.simulated(3).run(program):
-        assert same(tensors, weights(fitted.model))
+        assert all_equal(tensors, weights(fitted.model))
         assert tuple(errors) == fitted.errors
         assert examples == 3 * 16
 
 
-def test_an_rbm_in_a_loop_of_ones_own(data: str) -> None:
+def test_custom_training_loop_trains_an_rbm(data: str) -> None:
     def program(comm: anabranch.Communicator) -> list[float]:
         task = anabranch.task(RBM(16, 8), data, comm, epochs=4)
         assert len(list(Averaging().run(task, comm))) == task.steps
@@ -144,11 +144,11 @@ def test_an_rbm_in_a_loop_of_ones_own(data: str) -> None:
     assert errors[0][-1] < errors[0][0]
 
 
-# --- any module
+# --- user-defined modules
 
 
 class Tied(nn.Module):
-    """A shared matrix, a frozen one, buffers, and dropout."""
+    """A module with tied weights, a frozen layer, buffers and dropout."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -159,46 +159,46 @@ class Tied(nn.Module):
         self.norm, self.drop = nn.BatchNorm1d(16), nn.Dropout(0.1)
 
     def forward(self, x: Tensor) -> Tensor:
-        found: Tensor = self.top(self.drop(self.norm(self.other(torch.tanh(self.frozen(self.one(x)))))))
-        return found
+        logits: Tensor = self.top(self.drop(self.norm(self.other(torch.tanh(self.frozen(self.one(x)))))))
+        return logits
 
 
 @pytest.mark.parametrize("strategy", ["allreduce", "averaging", "downpour"])
 @pytest.mark.parametrize("optimizer", ["sgd", "adamw"])
-def test_shared_and_frozen_parameters_and_buffers(strategy: str, optimizer: Any, data: str) -> None:
+def test_fit_preserves_tied_and_frozen_parameters_and_updates_buffers(strategy: str, optimizer: Any, data: str) -> None:
     if (strategy, optimizer) == ("downpour", "adamw"):
         optimizer = "adagrad"
     torch.manual_seed(1)
     network = Tied()
     before = {name: tensor.clone() for name, tensor in network.state_dict().items()}
     fitted = anabranch.fit(
-        network, data, strategy=strategy, workers=2, optimizer=optimizer, learning_rate=0.01, **SIZES
+        network, data, strategy=strategy, workers=2, optimizer=optimizer, learning_rate=0.01, **OPTIONS
     )
     assert network.one.weight is network.other.weight
     assert not torch.equal(network.one.weight, before["one.weight"])
     assert torch.equal(network.frozen.weight, before["frozen.weight"])
     steps = network.norm.num_batches_tracked
     assert steps is not None
-    assert 0 < int(steps) <= (9 if strategy != "downpour" else 20), "of the first worker, not of all"
+    assert 0 < int(steps) <= (9 if strategy != "downpour" else 20), "counts only the first worker's batches"
     assert network.training
     assert fitted.losses[-1] < fitted.losses[0]
 
 
-def test_a_module_in_evaluation_mode_learns_as_one_in_training_mode_and_keeps_its_mode(data: str) -> None:
-    found = []
+def test_module_in_eval_mode_trains_in_training_mode_and_is_restored(data: str) -> None:
+    digests = []
     for training in (True, False):
         torch.manual_seed(3)
         network = nn.Sequential(nn.Linear(16, 8), nn.BatchNorm1d(8), nn.Dropout(0.5), nn.Linear(8, 3)).train(training)
-        found.append(anabranch.fit(network, data, workers=2, **SIZES).summary["weights_sha256"])
-        assert all(part.training is training for part in network.modules())
-    assert found[0] == found[1]
+        digests.append(anabranch.fit(network, data, workers=2, **OPTIONS).summary["weights_sha256"])
+        assert all(submodule.training is training for submodule in network.modules())
+    assert digests[0] == digests[1]
 
 
-def test_a_server_takes_the_buffers_of_a_worker(data: str) -> None:
-    """Its own copy of the module saw no examples."""
+def test_buffers_come_from_a_worker_when_parameter_servers_are_used(data: str) -> None:
+    """The server's copy of the module sees no examples, so its buffers are never updated."""
     network = nn.Sequential(nn.BatchNorm1d(16), nn.Linear(16, 3))
     strategy = anabranch.Downpour(Rule("sgd", 0.05), hosting=Hosting("ranks", 1))
-    fitted = anabranch.fit(network, data, strategy=strategy, workers=2, **SIZES)
+    fitted = anabranch.fit(network, data, strategy=strategy, workers=2, **OPTIONS)
     assert fitted.summary["servers"] == 1
     assert [worker.rank for worker in fitted.workers] == [0, 1]
     norm = network[0]
@@ -208,7 +208,7 @@ def test_a_server_takes_the_buffers_of_a_worker(data: str) -> None:
 
 
 class Masked(nn.Module):
-    """A buffer that is no contiguous memory, and one that is in no state dict."""
+    """A module with a non-contiguous buffer and a non-persistent buffer."""
 
     mask: Tensor
     seen: Tensor
@@ -227,7 +227,7 @@ class Masked(nn.Module):
 
 
 @pytest.mark.parametrize("strategy", ["averaging", "downpour"])
-def test_buffers_of_any_kind_come_back(strategy: str, data: str) -> None:
+def test_non_contiguous_and_non_persistent_buffers_survive_training(strategy: str, data: str) -> None:
     module = Masked()
     anabranch.fit(module, data, strategy=strategy, workers=2, epochs=1, learning_rate=0.01, progress=False)
     assert module.seen > 0
@@ -235,15 +235,15 @@ def test_buffers_of_any_kind_come_back(strategy: str, data: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["fetch-put", "fetch-add", "downpour", "hogwild"])
-def test_a_strategy_of_ours_is_the_same_by_its_class(name: str, data: str) -> None:
-    """Its momentum, too, is 0 unless given."""
+def test_built_in_asynchronous_strategy_has_the_same_defaults_by_name_and_by_class(name: str, data: str) -> None:
+    """In particular, the default momentum is 0 in both cases."""
     options: dict[str, Any] = {"workers": 2, "epochs": 1, "learning_rate": 0.02, "progress": False}
-    kind: Any = CATALOGUE[name].kind
-    by_name, by_class = (anabranch.fit("mlp", data, strategy=way, **options) for way in (name, kind))
+    strategy_class: Any = CATALOGUE[name].kind
+    by_name, by_class = (anabranch.fit("mlp", data, strategy=strategy, **options) for strategy in (name, strategy_class))
     assert by_name.summary["weights_sha256"] == by_class.summary["weights_sha256"]
 
 
-def test_hogwild_may_be_an_object(data: str) -> None:
+def test_hogwild_instance_trains_with_two_workers(data: str) -> None:
     trained = anabranch.fit(
         "mlp", data, strategy=anabranch.Hogwild(Rule("sgd", 0.05)), workers=2, epochs=5, progress=False
     )
@@ -251,7 +251,7 @@ def test_hogwild_may_be_an_object(data: str) -> None:
     assert trained.losses[-1] < trained.losses[0]
 
 
-def test_a_regression_on_data_in_their_own_shape() -> None:
+def test_regression_trains_on_multidimensional_inputs() -> None:
     x = torch.randn(120, 1, 4, 4, generator=torch.Generator().manual_seed(0))
     y = x.sum((1, 2, 3), keepdim=True).reshape(-1, 1).double()
     torch.manual_seed(0)
@@ -272,25 +272,25 @@ def test_a_regression_on_data_in_their_own_shape() -> None:
     assert tested.test_loss == pytest.approx(F.mse_loss(network(x), y.float()).item(), rel=1e-3)
 
 
-def test_any_loss_on_classes(data: str) -> None:
-    plain = anabranch.fit(nn.Linear(16, 3), data, **SIZES)
-    smoothed = anabranch.fit(nn.Linear(16, 3), data, loss=nn.CrossEntropyLoss(label_smoothing=0.2), **SIZES)
+def test_custom_loss_on_integer_targets_reports_test_error_only_for_logits(data: str) -> None:
+    plain = anabranch.fit(nn.Linear(16, 3), data, **OPTIONS)
+    smoothed = anabranch.fit(nn.Linear(16, 3), data, loss=nn.CrossEntropyLoss(label_smoothing=0.2), **OPTIONS)
     assert plain.test_loss is None
     assert smoothed.test_loss is not None
     assert smoothed.test_error is not None
-    summed = anabranch.fit(nn.Linear(16, 1), data, loss=lambda out, y: (out[:, 0] - y).square().mean(), **SIZES)
-    assert summed.test_error is None, "one output is no logits of three classes"
+    summed = anabranch.fit(nn.Linear(16, 1), data, loss=lambda out, y: (out[:, 0] - y).square().mean(), **OPTIONS)
+    assert summed.test_error is None, "a single output cannot be the logits of three classes"
     x, years = torch.rand(50, 16), torch.arange(1975, 2025)
     dated = anabranch.fit(
-        nn.Linear(16, 1), (x, years), loss=lambda out, y: (out[:, 0] - y / 2000).abs().mean(), **SIZES
+        nn.Linear(16, 1), (x, years), loss=lambda out, y: (out[:, 0] - y / 2000).abs().mean(), **OPTIONS
     )
     assert dated.test_loss is not None
     with pytest.raises(DataError, match="the data has labels up to 2,024, but only 50 examples"):
-        anabranch.fit(nn.Linear(16, 1), (x, years), **SIZES)
+        anabranch.fit(nn.Linear(16, 1), (x, years), **OPTIONS)
 
 
 class Stack(nn.Module):
-    """Its length is the number of its extra layers, so it may count as false."""
+    """A module that is falsy, because its length is the number of extra layers."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -300,55 +300,55 @@ class Stack(nn.Module):
         return len(self.extra)
 
     def forward(self, x: Tensor) -> Tensor:
-        found: Tensor = self.top(x)
-        return found
+        logits: Tensor = self.top(x)
+        return logits
 
 
-class Rounded(nn.ModuleList):
-    """A loss without length."""
+class EmptyModuleLoss(nn.ModuleList):
+    """A loss module that is falsy, because its length is 0."""
 
     def forward(self, output: Tensor, y: Tensor) -> Tensor:
         return F.cross_entropy(output, y, label_smoothing=0.2)
 
 
-def test_no_module_is_asked_for_its_truth(data: str) -> None:
-    """Which Python answers by its length; a compiled one has none."""
+def test_falsy_and_compiled_modules_are_accepted(data: str) -> None:
+    """`bool(module)` calls `__len__`, which is 0 for an empty container and raises for a compiled module."""
     compiled: Any = torch.compile(nn.Linear(16, 3), backend="eager")
     for module in (compiled, Stack()):
-        assert anabranch.fit(module, data, workers=2, **SIZES).test_error is not None
-    losses: list[nn.Module] = [Rounded(), nn.CrossEntropyLoss(label_smoothing=0.2)]
-    first, second = (anabranch.fit(module_of(data), data, loss=loss, **SIZES) for loss in losses)
+        assert anabranch.fit(module, data, workers=2, **OPTIONS).test_error is not None
+    losses: list[nn.Module] = [EmptyModuleLoss(), nn.CrossEntropyLoss(label_smoothing=0.2)]
+    first, second = (anabranch.fit(build_mlp(data), data, loss=loss, **OPTIONS) for loss in losses)
     assert (first.losses, first.test_loss) == (second.losses, second.test_loss)
 
 
-# --- what comes back, and what is left behind
+# --- results and run directories
 
 
-def test_the_test_loss_is_that_of_all_test_examples_whatever_their_order() -> None:
-    """Though classes weigh differently, labels are ignored, and the network looks at 2,000 examples at a time."""
-    chance = np.random.default_rng(0)
-    x, y = chance.normal(size=(4001, 4)).astype(np.float32), chance.integers(0, 2, 4001)
+def test_reported_test_loss_does_not_depend_on_example_order() -> None:
+    """Covers class weights, ignored labels, and a test set of several evaluation batches."""
+    rng = np.random.default_rng(0)
+    x, y = rng.normal(size=(4001, 4)).astype(np.float32), rng.integers(0, 2, 4001)
     weighted = nn.CrossEntropyLoss(weight=torch.tensor([1.0, 20.0]), ignore_index=1)
     order = np.argsort(y, kind="stable")  # the last 2,000 are all ignored
     module = nn.Linear(4, 2)
     for rows in (np.arange(4001), order):
-        told = anabranch.fit(module, (x[:50], 0 * y[:50]), test=(x[rows], y[rows]), loss=weighted, **SIZES).test_loss
+        reported = anabranch.fit(module, (x[:50], 0 * y[:50]), test=(x[rows], y[rows]), loss=weighted, **OPTIONS).test_loss
         with torch.no_grad():
-            assert told == pytest.approx(float(weighted(module(torch.tensor(x)), torch.tensor(y))), rel=1e-5)
+            assert reported == pytest.approx(float(weighted(module(torch.tensor(x)), torch.tensor(y))), rel=1e-5)
 
 
-@pytest.mark.parametrize("own", [False, True])
-def test_a_figure_on_the_test_part_costs_no_trained_network(
-    own: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("custom_loss", [False, True])
+def test_non_finite_test_loss_is_reported_without_losing_the_trained_model(
+    custom_loss: bool, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    chance = np.random.default_rng(0)
-    x = chance.normal(size=(60, 4)).astype(np.float32)
-    y, far = (x[:, 0] > 0).astype(int), x.copy()
-    far[7] = [3e38, -3e38, 3e38, -3e38]  # no output of which is a number
-    loss = {"loss": nn.CrossEntropyLoss()} if own else {}
-    options: dict[str, Any] = SIZES | {"progress": True, "out": tmp_path / "run"} | loss
+    rng = np.random.default_rng(0)
+    x = rng.normal(size=(60, 4)).astype(np.float32)
+    y, extreme = (x[:, 0] > 0).astype(int), x.copy()
+    extreme[7] = [3e38, -3e38, 3e38, -3e38]  # the outputs for this row are not finite
+    loss = {"loss": nn.CrossEntropyLoss()} if custom_loss else {}
+    options: dict[str, Any] = OPTIONS | {"progress": True, "out": tmp_path / "run"} | loss
     torch.manual_seed(0)
-    fitted = anabranch.fit(nn.Linear(4, 2), (x, y), test=(far, y), **options)
+    fitted = anabranch.fit(nn.Linear(4, 2), (x, y), test=(extreme, y), **options)
     assert fitted.losses[-1] < fitted.losses[0]
     assert fitted.test_error is not None
     assert fitted.test_loss is None or not np.isfinite(fitted.test_loss)
@@ -356,14 +356,14 @@ def test_a_figure_on_the_test_part_costs_no_trained_network(
     assert summary(tmp_path / "run")["weights_sha256"] == fitted.summary["weights_sha256"]
 
 
-def test_a_loss_that_cannot_take_the_test_part_has_no_figure_there(capsys: pytest.CaptureFixture[str]) -> None:
+def test_loss_that_raises_on_the_test_set_gives_no_test_loss(capsys: pytest.CaptureFixture[str]) -> None:
     def small(output: Tensor, y: Tensor) -> Tensor:
         if len(y) > 8:
             raise ValueError("more than 8")
         return F.cross_entropy(output, y)
 
     x = np.random.default_rng(0).normal(size=(60, 4)).astype(np.float32)
-    data, options = (x, (x[:, 0] > 0).astype(int)), SIZES | {"loss": small, "progress": True}
+    data, options = (x, (x[:, 0] > 0).astype(int)), OPTIONS | {"loss": small, "progress": True}
     assert anabranch.fit(nn.Linear(4, 2), data, **options).test_loss is not None  # in batches of the training size
     test = torch.utils.data.DataLoader(torch.utils.data.TensorDataset(*map(torch.tensor, data)), 12)
     fitted = anabranch.fit(nn.Linear(4, 2), data, test=test, **options)
@@ -372,63 +372,63 @@ def test_a_loss_that_cannot_take_the_test_part_has_no_figure_there(capsys: pytes
     assert "no test loss, for on the test part it raised ValueError: more than 8" in capsys.readouterr().out
 
 
-def test_what_it_returns(data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fit_returns_epoch_and_worker_statistics_and_writes_no_files(data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    heard: list[Epoch] = []
+    reported: list[Epoch] = []
     threads = torch.get_num_threads()
-    options = SIZES | {"threads": threads + 1, "workers": 3, "test_each_epoch": True}
-    fitted = anabranch.fit(module_of(data), data, on_epoch=heard.append, **options)
-    assert list(fitted.epochs) == heard
-    assert [(epoch.task, epoch.number) for epoch in heard] == [("training", 1), ("training", 2), ("training", 3)]
-    assert heard[-1].test_error == fitted.test_error
+    options = OPTIONS | {"threads": threads + 1, "workers": 3, "test_each_epoch": True}
+    fitted = anabranch.fit(build_mlp(data), data, on_epoch=reported.append, **options)
+    assert list(fitted.epochs) == reported
+    assert [(epoch.task, epoch.number) for epoch in reported] == [("training", 1), ("training", 2), ("training", 3)]
+    assert reported[-1].test_error == fitted.test_error
     assert [worker.examples for worker in fitted.workers] == [48, 48, 48]
     assert all(worker.working > 0 and worker.waiting is None for worker in fitted.workers)
     assert fitted.virtual_seconds is None
     assert fitted.seconds > 0
     assert torch.get_num_threads() == threads
-    assert not list(tmp_path.iterdir()), "nothing is written unless asked"
+    assert not list(tmp_path.iterdir()), "nothing is written without out="
 
 
-def test_virtual_time(data: str) -> None:
-    fitted = anabranch.fit(nn.Linear(16, 3), data, workers=3, cluster="ethernet-1g", **SIZES)
+def test_simulated_cluster_reports_virtual_time_for_each_worker(data: str) -> None:
+    fitted = anabranch.fit(nn.Linear(16, 3), data, workers=3, cluster="ethernet-1g", **OPTIONS)
     assert fitted.virtual_seconds is not None
     for worker in fitted.workers:
         assert worker.waiting is not None
         assert 0 < worker.working + worker.waiting <= fitted.virtual_seconds
 
 
-def test_augmentation_takes_virtual_time(data: str) -> None:
+def test_augmentation_adds_virtual_time_on_a_simulated_cluster(data: str) -> None:
     with np.load(data) as arrays:
-        pictures = arrays["x"].reshape(-1, 4, 4), arrays["y"]
+        images = arrays["x"].reshape(-1, 4, 4), arrays["y"]
     free = replace(load_cluster("laptop"), augmentation=None)
-    first, then = (
-        anabranch.fit("mlp:16-3", pictures, augment="shift=1", workers=2, cluster=cluster, **SIZES)
+    fast, slow = (
+        anabranch.fit("mlp:16-3", images, augment="shift=1", workers=2, cluster=cluster, **OPTIONS)
         for cluster in (free, replace(free, augmentation=AugmentationSpeed(pixels_per_second=1e3)))
     )
-    assert same(weights(first.model), weights(then.model))
-    assert first.virtual_seconds is not None
-    assert then.virtual_seconds is not None
-    assert then.virtual_seconds > first.virtual_seconds + SIZES["epochs"] * 24 * 16 / 1e3  # a worker has 24 and more
+    assert all_equal(weights(fast.model), weights(slow.model))
+    assert fast.virtual_seconds is not None
+    assert slow.virtual_seconds is not None
+    assert slow.virtual_seconds > fast.virtual_seconds + OPTIONS["epochs"] * 24 * 16 / 1e3  # 24+ images per worker
 
 
-def test_a_cluster_is_named_or_given(data: str, tmp_path: Path) -> None:
+def test_cluster_name_path_and_object_give_the_same_virtual_time(data: str, tmp_path: Path) -> None:
     cluster, path = load_cluster("ethernet-1g"), tmp_path / "ours.toml"
     path.write_text('based_on = "ethernet-1g"\n')
-    given: list[Cluster | str | Path] = ["ethernet-1g", path, str(path), cluster]
-    times = {anabranch.fit(module_of(data), data, workers=2, cluster=one, **SIZES).virtual_seconds for one in given}
+    clusters: list[Cluster | str | Path] = ["ethernet-1g", path, str(path), cluster]
+    times = {anabranch.fit(build_mlp(data), data, workers=2, cluster=spec, **OPTIONS).virtual_seconds for spec in clusters}
     assert len(times) == 1
-    slow = replace(cluster, compute=tuple(replace(one, step_seconds=1.0) for one in cluster.compute))
-    slowed = anabranch.fit(module_of(data), data, workers=2, cluster=slow, **SIZES).virtual_seconds
+    slow = replace(cluster, compute=tuple(replace(spec, step_seconds=1.0) for spec in cluster.compute))
+    slowed = anabranch.fit(build_mlp(data), data, workers=2, cluster=slow, **OPTIONS).virtual_seconds
     assert slowed is not None
-    assert slowed > max(filter(None, times)) + 3  # seconds: an epoch has a step at least
+    assert slowed > max(filter(None, times)) + 3  # three epochs, each with at least one step of 1 s
 
 
-def test_a_run_with_a_folder_goes_on_to_the_same_bits(
+def test_interrupted_fit_resumes_to_bitwise_identical_weights(
     data: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    options = SIZES | {"epochs": 5, "workers": 2}
-    whole = anabranch.fit(module_of(data), data, **options)
-    network, out = module_of(data), tmp_path / "run"
+    options = OPTIONS | {"epochs": 5, "workers": 2}
+    uninterrupted = anabranch.fit(build_mlp(data), data, **options)
+    network, out = build_mlp(data), tmp_path / "run"
 
     def stop(epoch: Epoch) -> None:
         if epoch.number == 3:
@@ -440,22 +440,22 @@ def test_a_run_with_a_folder_goes_on_to_the_same_bits(
     with pytest.raises(KeyboardInterrupt):
         anabranch.fit(network, data, out=out, on_epoch=stop, **options)
     monkey.undo()
-    assert not same(before, weights(network)), "what was learnt until then is in the module"
+    assert not all_equal(before, weights(network)), "the module holds the partially trained weights"
     with pytest.raises(UsageError, match="is not empty: choose another out, or go on with it by resume"):
         anabranch.fit(network, data, out=out, **options)
     assert main(["train", "--resume", str(out)]) == 2
     assert "has parts that a Python program gave it" in capsys.readouterr().err
     resumed = anabranch.fit(network, data, out=out, resume=True, **options)
-    assert resumed.summary["weights_sha256"] == whole.summary["weights_sha256"] == summary(out)["weights_sha256"]
+    assert resumed.summary["weights_sha256"] == uninterrupted.summary["weights_sha256"] == summary(out)["weights_sha256"]
     assert resumed.summary["earlier_seconds"] > 0
-    assert same(weights(network), weights(whole.model))
+    assert all_equal(weights(network), weights(uninterrupted.model))
 
 
-def test_a_run_on_a_cluster_goes_on_in_its_virtual_time(data: str, tmp_path: Path) -> None:
+def test_resumed_simulation_requires_the_same_cluster_and_continues_virtual_time(data: str, tmp_path: Path) -> None:
     out = tmp_path / "run"
-    options = SIZES | {"workers": 2, "cluster": "ethernet-1g", "strategy": "allreduce"}
+    options = OPTIONS | {"workers": 2, "cluster": "ethernet-1g", "strategy": "allreduce"}
     model = "dbn:16-8-6"
-    whole = anabranch.fit(model, data, **options)
+    uninterrupted = anabranch.fit(model, data, **options)
 
     def stop(epoch: Epoch) -> None:
         if (epoch.task, epoch.number) == ("layer 2 (8-6)", 3):
@@ -466,30 +466,30 @@ def test_a_run_on_a_cluster_goes_on_in_its_virtual_time(data: str, tmp_path: Pat
     for other in ("laptop", None):
         with pytest.raises(UsageError, match=r"is on another cluster .*: give cluster as it was then, or another out"):
             anabranch.fit(model, data, out=out, resume=True, **options | {"cluster": other})
-    kept = out / "cluster.toml"
-    earlier = kept.read_text().replace("detection = 0.02\n", "")  # as if that option had come later
-    kept.write_text("name =")
+    cluster_file = out / "cluster.toml"
+    earlier = cluster_file.read_text().replace("detection = 0.02\n", "")  # as if saved before this option existed
+    cluster_file.write_text("name =")
     with pytest.raises(CheckpointError, match=r"cluster\.toml cannot be read: begin anew in another folder, or delete"):
         anabranch.fit(model, data, out=out, resume=True, **options)
-    kept.write_text(earlier)
+    cluster_file.write_text(earlier)
     resumed = anabranch.fit(model, data, out=out, resume=True, **options)
-    assert resumed.summary["weights_sha256"] == whole.summary["weights_sha256"]
-    # The broken task sends its weights around once more, as a real one would: 2 µs of 20 ms.
-    for mine, its in zip(resumed.summary["tasks"], whole.summary["tasks"], strict=True):
+    assert resumed.summary["weights_sha256"] == uninterrupted.summary["weights_sha256"]
+    # The interrupted task broadcasts its weights again, as a real one would: 2 µs out of 20 ms.
+    for actual, expected in zip(resumed.summary["tasks"], uninterrupted.summary["tasks"], strict=True):
         for key in ("virtual_began", "virtual_seconds"):
-            assert mine[key] == pytest.approx(its[key], abs=5e-6), key
-    assert resumed.virtual_seconds == pytest.approx(whole.virtual_seconds, abs=5e-6)
+            assert actual[key] == pytest.approx(expected[key], abs=5e-6), key
+    assert resumed.virtual_seconds == pytest.approx(uninterrupted.virtual_seconds, abs=5e-6)
 
 
-def test_a_run_without_a_cluster_goes_on_without_one(data: str, tmp_path: Path) -> None:
-    options = SIZES | {"workers": 2, "out": tmp_path / "run"}
+def test_run_without_a_cluster_cannot_be_resumed_with_one(data: str, tmp_path: Path) -> None:
+    options = OPTIONS | {"workers": 2, "out": tmp_path / "run"}
     anabranch.fit(MLP, data, **options)
     with pytest.raises(UsageError, match="is on no cluster: give cluster as it was then, or another out"):
         anabranch.fit(MLP, data, resume=True, cluster="laptop", **options)
 
 
-def test_what_was_decided_stays_when_a_run_goes_on(data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Threads, and arithmetic that was measured: either might come out otherwise now."""
+def test_resumed_run_keeps_its_automatic_thread_count_and_dtype(data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both are chosen from the state of the machine, which may differ when the run is resumed."""
     monkeypatch.setattr("anabranch.training.journal.RunJournal.checkpoint_due", lambda _: True)
 
     def fitted(threads: int, dtype: str, out: str, last: int, **more: Any) -> anabranch.Fit:
@@ -504,30 +504,29 @@ def test_what_was_decided_stays_when_a_run_goes_on(data: str, tmp_path: Path, mo
                 raise KeyboardInterrupt
 
         options: dict[str, Any] = {"batch_size": 8, "epochs": 4, "progress": False, "dtype": "auto"} | more
-        return anabranch.fit(module_of(data), data, out=tmp_path / out, on_epoch=stop, **options)
+        return anabranch.fit(build_mlp(data), data, out=tmp_path / out, on_epoch=stop, **options)
 
-    whole = fitted(1, "float32", "whole", 99)
+    uninterrupted = fitted(1, "float32", "whole", 99)
     with pytest.raises(KeyboardInterrupt):
         fitted(1, "float32", "broken", 3)
     resumed = fitted(2, "bf16-mixed", "broken", 99, resume=True)
     assert (resumed.summary["threads"], resumed.summary["dtype"]) == (1, "float32")
-    assert resumed.summary["weights_sha256"] == whole.summary["weights_sha256"]
+    assert resumed.summary["weights_sha256"] == uninterrupted.summary["weights_sha256"]
     assert resumed.summary["earlier_seconds"] > 0
 
 
-def test_the_record_of_a_strategy_object_is_its_own(data: str, tmp_path: Path) -> None:
-    """And a run goes on with no other one."""
-    given = Averaging(Rule("adam", 0.01), every=4)
-    options = SIZES | {"workers": 2, "out": tmp_path / "run"}
-    anabranch.fit(module_of(data), data, strategy=given, **options)
-    kept = read_toml(tmp_path / "run" / "config.toml", Config())
-    assert kept.parallel.strategy == "python:Averaging(every=4)"
-    assert (kept.training.optimizer, kept.training.learning_rate, kept.training.momentum) == ("adam", 0.01, 0.0)
-    for other, option in ((Averaging(given.rule, every=5), "strategy"), (Averaging(Rule("adam"), 4), "learning_rate")):
+def test_strategy_instance_settings_are_saved_and_must_match_on_resume(data: str, tmp_path: Path) -> None:
+    averaging = Averaging(Rule("adam", 0.01), every=4)
+    options = OPTIONS | {"workers": 2, "out": tmp_path / "run"}
+    anabranch.fit(build_mlp(data), data, strategy=averaging, **options)
+    saved = read_toml(tmp_path / "run" / "config.toml", Config())
+    assert saved.parallel.strategy == "python:Averaging(every=4)"
+    assert (saved.training.optimizer, saved.training.learning_rate, saved.training.momentum) == ("adam", 0.01, 0.0)
+    for other, option in ((Averaging(averaging.rule, every=5), "strategy"), (Averaging(Rule("adam"), 4), "learning_rate")):
         with pytest.raises(UsageError, match=option):
-            anabranch.fit(module_of(data), data, strategy=other, resume=True, **options)
+            anabranch.fit(build_mlp(data), data, strategy=other, resume=True, **options)
     momenta = Rule("sgd", 0.2, momentum=0.8, early_momentum=0.4, early_epochs=2)
-    anabranch.fit(module_of(data), data, strategy=Averaging(momenta), **options | {"out": tmp_path / "other"})
+    anabranch.fit(build_mlp(data), data, strategy=Averaging(momenta), **options | {"out": tmp_path / "other"})
     training = read_toml(tmp_path / "other" / "config.toml", Config()).training
     assert (training.learning_rate, training.momentum, training.early_momentum, training.early_epochs) == (
         0.2,
@@ -543,7 +542,7 @@ def negated(x: Tensor) -> Tensor:
 
 @dataclass(frozen=True)
 class Fancy:
-    """Fields that have no plain values."""
+    """A strategy with fields that cannot be stored as TOML values."""
 
     masks: list[Tensor] = field(default_factory=list)
     map: Callable[[Tensor], Tensor] = torch.abs
@@ -565,47 +564,47 @@ class Fancy:
         (Fancy(map=negated), "python:Fancy(map=<function negated>)"),
     ],
 )
-def test_strategy_objects_are_told_apart_in_words_that_stay(
+def test_strategy_instance_is_saved_under_a_stable_description(
     strategy: Fancy, described: str, data: str, tmp_path: Path
 ) -> None:
-    anabranch.fit(module_of(data), data, strategy=strategy, workers=2, out=tmp_path / "run", **SIZES)
+    anabranch.fit(build_mlp(data), data, strategy=strategy, workers=2, out=tmp_path / "run", **OPTIONS)
     assert read_toml(tmp_path / "run" / "config.toml", Config()).parallel.strategy == described
 
 
-def test_ctrl_c_leaves_a_checkpoint_and_says_how_to_go_on(data: str, tmp_path: Path) -> None:
+def test_ctrl_c_saves_a_checkpoint_and_explains_how_to_resume(data: str, tmp_path: Path) -> None:
     def stop(epoch: Epoch) -> None:
         if epoch.number == 2:
             signal.raise_signal(signal.SIGINT)
 
-    options = SIZES | {"epochs": 5, "out": tmp_path / "run"}
+    options = OPTIONS | {"epochs": 5, "out": tmp_path / "run"}
     with pytest.raises(Interrupted, match=r"after epoch \d: go on by the same fit with resume=True\."):
-        anabranch.fit(module_of(data), data, on_epoch=stop, **options)
-    assert anabranch.fit(module_of(data), data, resume=True, **options).epochs[-1].number == 5
+        anabranch.fit(build_mlp(data), data, on_epoch=stop, **options)
+    assert anabranch.fit(build_mlp(data), data, resume=True, **options).epochs[-1].number == 5
 
 
-# --- what cannot be
+# --- invalid arguments
 
 
-class OnGpu(nn.Linear):
+class OnMetaDevice(nn.Linear):
     def __init__(self) -> None:
         super().__init__(16, 3, device="meta")
 
 
-def no_scalar(outputs: Tensor, targets: Tensor) -> Tensor:
+def unreduced_loss(outputs: Tensor, targets: Tensor) -> Tensor:
     return outputs
 
 
-def failing(outputs: Tensor, targets: Tensor) -> Tensor:
+def failing_loss(outputs: Tensor, targets: Tensor) -> Tensor:
     raise ValueError("no such thing")
 
 
 @pytest.mark.parametrize(
-    ("model", "options", "sentence"),
+    ("model", "options", "message"),
     [
         (nn.Linear(16, 3), {"workers": 0}, "not 0: use workers 1 or more"),
         (nn.Linear(16, 3), {"workers": 10**9}, "workers"),
         (nn.Linear(16, 3), {"batch_size": 1000}, "use batch_size 48 or fewer"),
-        (nn.Linear(16, 3), {"world": "mpi"}, "start it by  mpirun -n 2 python script.py"),
+        (nn.Linear(16, 3), {"backend": "mpi"}, "start it by  mpirun -n 2 python script.py"),
         (nn.Linear(16, 3), {"optimizer": "sdg"}, "optimizer = 'sdg' does not fit"),
         (nn.Linear(16, 3), {"strategy": "averagin"}, "did you mean 'averaging'"),
         (nn.Linear(16, 3), {"strategy": Allreduce(), "momentum": 0.5}, "momentum would be overlooked"),
@@ -617,11 +616,11 @@ def failing(outputs: Tensor, targets: Tensor) -> Tensor:
         (nn.Linear(16, 3), {"strategy": 3}, "int gives a int without run"),
         (nn.Linear(16, 3), {"strategy": Quadratic}, r"Quadratic gives a Quadratic without run\(task, comm\)"),
         (nn.Linear(16, 3), {"resume": True}, "give out, too"),
-        (nn.Linear(16, 3), {"loss": no_scalar}, r"gives a tensor \[2, 3\], not the mean"),
-        (nn.Linear(16, 3), {"loss": failing}, "the loss, given Linear's output .* raised ValueError"),
+        (nn.Linear(16, 3), {"loss": unreduced_loss}, r"gives a tensor \[2, 3\], not the mean"),
+        (nn.Linear(16, 3), {"loss": failing_loss}, "the loss, given Linear's output .* raised ValueError"),
         (nn.Linear(16, 2), {}, r"Linear gives \[2, 2\] for a batch of 2, but .* needs logits \[2, 3\]"),
         (nn.Linear(5, 3), {}, r"Linear, given a batch \[2, 16\] of .* raised RuntimeError"),
-        (OnGpu(), {}, "OnGpu is on meta, but training here is on the CPU"),
+        (OnMetaDevice(), {}, "OnGpu is on meta, but training here is on the CPU"),
         (nn.Linear(16, 3).requires_grad_(False), {}, "no parameter of Linear requires a gradient"),
         (nn.LazyLinear(3), {}, "LazyLinear has lazy layers, .*: let it see a batch first"),
         (MLP, {"loss": F.mse_loss}, "a loss goes with a module of your own"),
@@ -635,13 +634,13 @@ def failing(outputs: Tensor, targets: Tensor) -> Tensor:
         (nn.Linear(16, 3), {"strategy": "builtins:int"}, "int is no strategy: that is a class with run"),
     ],
 )
-def test_what_cannot_be_is_a_sentence(model: Any, options: dict[str, Any], sentence: str, data: str) -> None:
-    with pytest.raises(UsageError, match=sentence):
-        anabranch.fit(model, data, **SIZES | options)
+def test_invalid_fit_arguments_raise_usage_error(model: Any, options: dict[str, Any], message: str, data: str) -> None:
+    with pytest.raises(UsageError, match=message):
+        anabranch.fit(model, data, **OPTIONS | options)
 
 
 @pytest.mark.parametrize(
-    ("given", "options", "kind", "sentence"),
+    ("source", "options", "error_type", "message"),
     [
         ([1, 2, 3], {}, UsageError, "a list is no data"),
         ((np.zeros((9, 2)), np.full(9, 0.5)), {}, UsageError, "for a regression, give a loss"),
@@ -651,9 +650,9 @@ def test_what_cannot_be_is_a_sentence(model: Any, options: dict[str, Any], sente
         ("digits", {"test": (np.zeros((9, 2)), np.zeros(9))}, UsageError, "a named one, or ours, has its own"),
     ],
 )
-def test_what_is_no_data(given: Any, options: dict[str, Any], kind: type[Exception], sentence: str) -> None:
-    with pytest.raises(kind, match=sentence):
-        anabranch.fit(nn.Linear(2, 1), given, progress=False, **options)
+def test_invalid_data_raises_a_descriptive_error(source: Any, options: dict[str, Any], error_type: type[Exception], message: str) -> None:
+    with pytest.raises(error_type, match=message):
+        anabranch.fit(nn.Linear(2, 1), source, progress=False, **options)
 
 
 @pytest.mark.parametrize(
@@ -666,23 +665,22 @@ def test_what_is_no_data(given: Any, options: dict[str, Any], kind: type[Excepti
         (3, {"workers": 3, "batch_size": 1}, "use fewer workers, or more data"),
     ],
 )
-def test_batches_of_one_example_are_refused_where_a_network_cannot_learn_from_one(
+def test_batches_of_one_example_are_rejected_only_for_batch_norm(
     rows: int, options: dict[str, Any], remedy: str
 ) -> None:
-    """Held out are three examples more. What can learn from one does."""
-    chance = np.random.default_rng(0)
-    (x, y), test = ((chance.normal(size=(n, 4)), np.arange(n) % 3) for n in (rows, 3))
-    given: dict[str, Any] = {"test": (test[0], test[1]), "epochs": 1, "progress": False} | options
-    normal = nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3)).eval()
+    rng = np.random.default_rng(0)
+    (x, y), test = ((rng.normal(size=(n, 4)), np.arange(n) % 3) for n in (rows, 3))
+    settings: dict[str, Any] = {"test": (test[0], test[1]), "epochs": 1, "progress": False} | options
+    with_batch_norm = nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3)).eval()
     with pytest.raises(UsageError, match=f"of one example, with which Sequential cannot .*: {remedy}"):
-        anabranch.fit(normal, (x, y), **given)
-    assert not normal.training
-    assert anabranch.fit(nn.Linear(4, 3), (x, y), **given).losses
+        anabranch.fit(with_batch_norm, (x, y), **settings)
+    assert not with_batch_norm.training
+    assert anabranch.fit(nn.Linear(4, 3), (x, y), **settings).losses
     if "batch_size" in remedy:
-        assert anabranch.fit(normal, (x, y), **given | {"batch_size": int(remedy[-1])}).losses
+        assert anabranch.fit(with_batch_norm, (x, y), **settings | {"batch_size": int(remedy[-1])}).losses
 
 
-def test_divergence_is_an_error(data: str) -> None:
-    torch.manual_seed(0)  # from some weights even such a rate finds a place without a gradient
+def test_excessive_learning_rate_raises_diverged_error(data: str) -> None:
+    torch.manual_seed(0)  # from some initial weights, even this rate reaches a point with zero gradient
     with pytest.raises(DivergedError, match="use a lower learning rate"):
-        anabranch.fit(nn.Linear(16, 3), data, learning_rate=1e38, **SIZES)
+        anabranch.fit(nn.Linear(16, 3), data, learning_rate=1e38, **OPTIONS)

@@ -53,12 +53,12 @@ def run_in_threads(calls: list[Callable[[], list[float]]]) -> list[list[float]]:
         return [future.result() for future in [pool.submit(call) for call in calls]]
 
 
-def test_overlapping_fits_keep_their_own_settings() -> None:
+def test_concurrent_fits_in_threads_keep_their_own_settings() -> None:
     names = set(CATALOGUE)
     settings: list[dict[str, Any]] = [
         {"strategy": anabranch.Averaging(anabranch.Rule("sgd", learning_rate=0.3))},
         {"strategy": anabranch.Averaging(anabranch.Rule("sgd", learning_rate=0.01)), "dtype": "float64"},
-        {"strategy": anabranch.Allreduce, "seed": 3, "products": "openblas"},
+        {"strategy": anabranch.Allreduce, "seed": 3, "matmul": "openblas"},
     ]
     barrier = threading.Barrier(len(settings), timeout=60)
 
@@ -71,7 +71,7 @@ def test_overlapping_fits_keep_their_own_settings() -> None:
     assert run_in_threads(calls) == expected
 
 
-def test_strategy_object_cannot_be_looked_up_by_name() -> None:
+def test_strategy_instance_passed_to_fit_is_not_registered_by_name() -> None:
     def look_up(_: anabranch.Epoch) -> None:
         with pytest.raises(UsageError):
             find("python:Averaging")
@@ -127,7 +127,7 @@ def current_modes() -> tuple[object, ...]:
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("dtype", ["float32", "bf16-mixed"])
-def test_enclosing_mode_does_not_change_the_weights(mode: str, dtype: str) -> None:
+def test_enclosing_torch_mode_does_not_change_trained_weights(mode: str, dtype: str) -> None:
     models: list[nn.Module | str] = [Noisy(), "mlp:6-8-2"]
     expected = [train(Noisy(), dtype=dtype), train("mlp:6-8-2", dtype=dtype)]
     with MODES[mode]():
@@ -137,7 +137,7 @@ def test_enclosing_mode_does_not_change_the_weights(mode: str, dtype: str) -> No
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_enclosing_mode_is_restored_after_an_exception(mode: str) -> None:
+def test_enclosing_torch_mode_is_restored_after_an_exception(mode: str) -> None:
     module = Noisy()
     with MODES[mode]():
         before = current_modes()
@@ -176,7 +176,7 @@ def generator_states() -> tuple[object, ...]:
 
 
 @pytest.mark.parametrize(("model", "options"), [("cnn", {}), ("dbn:64-4", {"finetune_epochs": 1})])
-def test_named_models_leave_the_generators_unchanged(model: str, options: dict[str, Any], tmp_path: Path) -> None:
+def test_built_in_models_leave_global_rng_state_unchanged(model: str, options: dict[str, Any], tmp_path: Path) -> None:
     before = generator_states()
     anabranch.fit(model, "digits", out=tmp_path / "run", epochs=1, progress=False, **options)
     anabranch.Predictor.load(tmp_path / "run")
@@ -184,7 +184,7 @@ def test_named_models_leave_the_generators_unchanged(model: str, options: dict[s
 
 
 @pytest.mark.slow
-def test_user_code_in_threads_draws_what_it_draws_alone_and_leaves_the_generators_unchanged() -> None:
+def test_random_user_code_in_threads_matches_serial_runs_and_preserves_global_rngs() -> None:
     def run(model: nn.Module | str, data: Any, seed: int) -> list[float]:
         result = anabranch.fit(model, data, seed=seed, keep="best", **OPTIONS)
         return [*result.errors, *nn.utils.parameters_to_vector(result.model.parameters()).tolist()]
@@ -198,11 +198,11 @@ def test_user_code_in_threads_draws_what_it_draws_alone_and_leaves_the_generator
     assert generator_states() == before
 
 
-def test_recomputation_repeats_numpy_and_python_noise() -> None:
+def test_activation_recomputation_repeats_numpy_and_python_noise() -> None:
     module, x = Noisy(), torch.from_numpy(X)
-    again = ActivationCheckpoint(module, x)
+    checkpoint = ActivationCheckpoint(module, x)
     first = module(x)
-    with again.recompute() as second:
+    with checkpoint.recompute() as second:
         assert torch.equal(first, second)
 
 
@@ -214,7 +214,7 @@ def test_convolutional_network_is_built_on_the_cpu_under_an_indexed_default_devi
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
-def test_enclosing_mode_does_not_change_predictions(mode: str, tmp_path: Path) -> None:
+def test_enclosing_torch_mode_does_not_change_predictions(mode: str, tmp_path: Path) -> None:
     def predict(out: Path) -> list[Any]:
         result = anabranch.fit("mlp:6-8-2", DATA, out=out, **OPTIONS)
         density = anabranch.fit("dbn:6-4", (X > 0, DATA[1]), finetune_epochs=0, **OPTIONS).density

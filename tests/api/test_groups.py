@@ -1,10 +1,10 @@
-"""`fit`, the estimators and `spread` among three processes that somebody else has started and connected."""
+"""Tests of `fit`, the estimators and `spread` in a group of three externally launched processes."""
 
 import copy
 import json
 from pathlib import Path
 
-import in_a_group
+import process_group_scenarios as scenarios
 import pytest
 import torch
 from launching import find_mpirun, run_mpi
@@ -15,10 +15,10 @@ from anabranch.errors import UsageError
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("world", ["torch", "mpi"])
-def test_all_scenarios_hold_on_every_rank(world, tmp_path):
-    script, arguments = Path(in_a_group.__file__), [world, str(tmp_path)]
-    if world == "torch":
+@pytest.mark.parametrize("backend", ["torch", "mpi"])
+def test_process_group_scenarios_pass_and_agree_on_every_rank(backend, tmp_path):
+    script, arguments = Path(scenarios.__file__), [backend, str(tmp_path)]
+    if backend == "torch":
         done = run_torch(3, [str(script), *arguments], tmp_path)
     elif find_mpirun():
         done = run_mpi(3, script, arguments, tmp_path, runner=())
@@ -32,7 +32,7 @@ def test_all_scenarios_hold_on_every_rank(world, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("strategy", "options", "sentence"),
+    ("strategy", "options", "message"),
     [
         ("downpour", {}, "needs the loop of anabranch.fit"),
         ("allreduce", {"overlap": True}, "without balance, overlap"),
@@ -42,38 +42,38 @@ def test_all_scenarios_hold_on_every_rank(world, tmp_path):
         (anabranch.DiLoCo(anabranch.Rule("adam")), {}, "no rule"),
     ],
 )
-def test_spread_refuses_what_it_would_ignore(strategy, options, sentence):
-    module = in_a_group.network()
-    with pytest.raises(UsageError, match=sentence):
+def test_spread_rejects_unsupported_strategies_and_options(strategy, options, message):
+    module = scenarios.network()
+    with pytest.raises(UsageError, match=message):
         anabranch.spread(module, torch.optim.SGD(module.parameters()), strategy, **options)
 
 
-def test_a_spread_module_may_be_copied_but_not_converted():
-    module = in_a_group.network()
+def test_module_under_spread_can_be_deep_copied_but_not_cast():
+    module = scenarios.network()
     anabranch.spread(module, optimizer := torch.optim.SGD(module.parameters()))
-    assert torch.equal(copy.deepcopy(module)(in_a_group.X), module(in_a_group.X))
+    assert torch.equal(copy.deepcopy(module)(scenarios.X), module(scenarios.X))
     module.double()
     with pytest.raises(UsageError, match="converted"):
         optimizer.step()
 
 
-def test_processes_without_a_group_are_told(monkeypatch):
+def test_launched_process_without_a_process_group_raises_or_warns(monkeypatch):
     for name, value in {"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}.items():
         monkeypatch.setenv(name, value)
     with pytest.raises(UsageError, match="init_process_group"):
-        in_a_group.fit("mlp", world="torch")
+        scenarios.fit("mlp", backend="torch")
     with pytest.warns(UserWarning, match="each trains alone"):
-        in_a_group.fit("mlp")
+        scenarios.fit("mlp")
 
 
-def test_the_worker_of_a_pool_trains_alone(monkeypatch):
+def test_mpi4py_futures_worker_trains_as_a_single_process(monkeypatch):
     monkeypatch.setenv("OMPI_COMM_WORLD_RANK", "1")
     monkeypatch.setenv("OMPI_COMM_WORLD_SIZE", "3")
-    trained = eval("fit('mlp')", {"fit": in_a_group.fit, "__package__": "mpi4py.futures"})
+    trained = eval("fit('mlp')", {"fit": scenarios.fit, "__package__": "mpi4py.futures"})
     assert trained.summary["world"] == "single"
 
 
-def test_spread_leaves_what_is_unused_alone_and_no_views_behind():
+def test_spread_does_not_update_unused_parameters_or_leave_storage_views():
     module = torch.nn.ModuleList([torch.nn.Linear(2, 1), unused := torch.nn.Linear(2, 1)])
     before = unused.weight.clone()
     with anabranch.spread(module, optimizer := torch.optim.AdamW(module.parameters()), "allreduce"):

@@ -1,4 +1,4 @@
-"""`fit` trains the module that it is given: what a program has hung on it, or made of it, goes on working."""
+"""`fit` trains the user's module in place, so hooks and references to the module keep working."""
 
 import copy
 import json
@@ -28,7 +28,7 @@ OPTIONS: dict[str, Any] = {"epochs": 3, "batch_size": 10, "threads": 1, "progres
 
 
 def examples(n: int = 300) -> tuple[np.ndarray, np.ndarray]:
-    x = np.random.default_rng(0).normal(size=(n, 6)).astype(np.float32)
+    x = np.random.default_rng(0).normal(l1_norm=(n, 6)).astype(np.float32)
     return x, (x[:, 0] > 0).astype(int)
 
 
@@ -37,11 +37,11 @@ def network(seed: int = 0) -> nn.Sequential:
     return nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, 2))
 
 
-def penalised(module: nn.Linear, output: Tensor, targets: Tensor) -> Tensor:
+def l1_penalized_loss(module: nn.Linear, output: Tensor, targets: Tensor) -> Tensor:
     return F.cross_entropy(output, targets) + module.weight.abs().sum()
 
 
-def size(module: nn.Linear) -> float:
+def l1_norm(module: nn.Linear) -> float:
     return float(module.weight.detach().abs().sum())
 
 
@@ -50,7 +50,7 @@ def size(module: nn.Linear) -> float:
 
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("workers", [1, 3])
-def test_hooks_on_parameters_are_heeded_by_all_workers(workers: int, dtype: Any) -> None:
+def test_parameter_hooks_run_on_all_workers(workers: int, dtype: Any) -> None:
     module = nn.Linear(6, 2)
     before, calls = module.weight.detach().clone(), []
     mask = torch.tensor([1.0, 0, 1, 0, 0, 0])
@@ -62,21 +62,21 @@ def test_hooks_on_parameters_are_heeded_by_all_workers(workers: int, dtype: Any)
     assert len(set(calls)) == workers
 
 
-def test_its_tensors_stay_what_they_were_but_for_their_values() -> None:
-    """For optimizers, hooks and files: objects, memory, dtype, gradients, and nothing of the flat tensor."""
+def test_fit_changes_only_the_values_of_parameters_and_buffers() -> None:
+    """Identity, storage, dtype and gradients are preserved, because optimizers, hooks and saved files rely on them."""
     module = network().double()
     frozen = next(module.parameters()).requires_grad_(False)
-    frozen += 1e-12  # which float32 does not hold
+    frozen += 1e-12  # not representable in float32
     module(torch.randn(5, 6, dtype=torch.float64)).sum().backward()
     tensors = [*module.parameters(), *module.buffers()]
-    known = [(id(t), t.data_ptr(), t.dtype, t.untyped_storage().nbytes()) for t in tensors]
+    identities = [(id(t), t.data_ptr(), t.dtype, t.untyped_storage().nbytes()) for t in tensors]
     values = [t.detach().clone() for t in tensors]
     gradients = [(p.grad, p.grad.clone()) for p in module.parameters() if p.grad is not None]
     anabranch.fit(module, examples(), workers=2, **OPTIONS)
     now = [*module.parameters(), *module.buffers()]
-    assert [(id(t), t.data_ptr(), t.dtype, t.untyped_storage().nbytes()) for t in now] == known
-    assert torch.equal(values[0], now[0]), "it is frozen, and not even rounded"
-    assert not any(torch.equal(then, t) for then, t in zip(values[1:], now[1:], strict=True))
+    assert [(id(t), t.data_ptr(), t.dtype, t.untyped_storage().nbytes()) for t in now] == identities
+    assert torch.equal(values[0], now[0]), "a frozen parameter is not even rounded"
+    assert not any(torch.equal(before, t) for before, t in zip(values[1:], now[1:], strict=True))
     for p, (gradient, value) in zip([p for p in module.parameters() if p.requires_grad], gradients, strict=True):
         assert p.grad is gradient
         assert torch.equal(gradient, value)
@@ -84,38 +84,38 @@ def test_its_tensors_stay_what_they_were_but_for_their_values() -> None:
 
 
 @pytest.mark.parametrize("strategy", ["averaging", "easgd", "downpour", "ranks"])
-def test_on_epoch_finds_the_weights_whose_error_it_is_told(strategy: Any) -> None:
+def test_module_holds_the_evaluated_weights_during_on_epoch(strategy: Any) -> None:
     x, y = examples()
-    module, found = network(), list[tuple[float | None, float]]()
+    module, errors = network(), list[tuple[float | None, float]]()
 
     def look(epoch: Epoch) -> None:
         with torch.no_grad():
             wrong = copy.deepcopy(module).eval()(torch.tensor(x[200:])).argmax(dim=1) != torch.tensor(y[200:])
-        found.append((epoch.test_error, float(wrong.double().mean())))
+        errors.append((epoch.test_error, float(wrong.double().mean())))
 
     if strategy == "ranks":
         strategy = anabranch.Downpour(Rule("sgd", 0.05), hosting=Hosting("ranks", 1))
     options = OPTIONS | ({"learning_rate": 0.05} if isinstance(strategy, str) else {})
     data, test = (x[:200], y[:200]), (x[200:], y[200:])
     anabranch.fit(module, data, test=test, strategy=strategy, workers=2, on_epoch=look, test_each_epoch=True, **options)
-    assert [told for told, _ in found] == [measured for _, measured in found]
-    assert len({told for told, _ in found}) > 1
+    assert [reported for reported, _ in errors] == [measured for _, measured in errors]
+    assert len({reported for reported, _ in errors}) > 1
 
 
-def test_an_exception_leaves_what_was_learnt_and_a_divergence_what_was_there() -> None:
+def test_exception_keeps_trained_weights_but_divergence_restores_initial_weights() -> None:
     module = network()
     before = copy.deepcopy(module.state_dict())
-    kept = list[dict[str, Tensor]]()
+    snapshots = list[dict[str, Tensor]]()
 
     def stop(epoch: Epoch) -> None:
         if epoch.number == 2:
-            kept.append(copy.deepcopy(module.state_dict()))
+            snapshots.append(copy.deepcopy(module.state_dict()))
             raise TimeoutError
 
     with pytest.raises(TimeoutError):
         anabranch.fit(module, examples(), workers=2, on_epoch=stop, **OPTIONS)
-    assert all(torch.equal(tensor, kept[0][name]) for name, tensor in module.state_dict().items())
-    assert not torch.equal(kept[0]["0.weight"], before["0.weight"])
+    assert all(torch.equal(tensor, snapshots[0][name]) for name, tensor in module.state_dict().items())
+    assert not torch.equal(snapshots[0]["0.weight"], before["0.weight"])
     module.load_state_dict(before)
     with pytest.raises(DivergedError):
         anabranch.fit(module, examples(), learning_rate=1e38, **OPTIONS)
@@ -128,7 +128,7 @@ class Locked(nn.Linear):
         self.lock = threading.Lock()
 
 
-def test_only_several_workers_of_one_process_need_copies() -> None:
+def test_uncopyable_module_is_rejected_only_with_several_simulated_workers() -> None:
     assert anabranch.fit(Locked(), examples(), **OPTIONS).test_error is not None
     with pytest.raises(UsageError, match=r"Locked cannot be copied for a worker .*, or start the workers by mpirun"):
         anabranch.fit(Locked(), examples(), workers=2, **OPTIONS)
@@ -138,24 +138,24 @@ def test_only_several_workers_of_one_process_need_copies() -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_loss_that_holds_the_module_meets_the_weights_in_training(workers: int) -> None:
+def test_loss_bound_to_the_module_by_partial_sees_the_current_weights(workers: int) -> None:
     plain, module = nn.Linear(6, 2), nn.Linear(6, 2)
     anabranch.fit(plain, examples(), loss=F.cross_entropy, workers=workers, **OPTIONS)
-    anabranch.fit(module, examples(), loss=partial(penalised, module), workers=workers, learning_rate=0.01, **OPTIONS)
-    assert size(module) < 0.5 < size(plain)
+    anabranch.fit(module, examples(), loss=partial(l1_penalized_loss, module), workers=workers, learning_rate=0.01, **OPTIONS)
+    assert l1_norm(module) < 0.5 < l1_norm(plain)
 
 
-def test_a_function_that_names_the_module_is_for_one_worker_a_process() -> None:
+def test_loss_closure_over_the_module_is_rejected_with_several_simulated_workers() -> None:
     module = nn.Linear(6, 2)
-    named: dict[str, Any] = {"loss": lambda output, y: penalised(module, output, y), "learning_rate": 0.01}
-    anabranch.fit(module, examples(), **named, **OPTIONS)
-    assert size(module) < 0.5
+    options: dict[str, Any] = {"loss": lambda output, y: l1_penalized_loss(module, output, y), "learning_rate": 0.01}
+    anabranch.fit(module, examples(), **options, **OPTIONS)
+    assert l1_norm(module) < 0.5
     with pytest.raises(UsageError, match=r"the loss names Linear, .* copies of it: give functools.partial\(loss, mod"):
-        anabranch.fit(module, examples(), workers=2, **named, **OPTIONS)
+        anabranch.fit(module, examples(), workers=2, **options, **OPTIONS)
 
 
-def test_a_loss_may_call_the_module_with_inputs_of_its_own() -> None:
-    """Of the shape that it likes, though examples are kept as rows; and differentiate what comes out."""
+def test_loss_can_call_and_differentiate_the_module_on_other_inputs() -> None:
+    """The inputs may have any shape, although the training examples are stored as flat rows."""
     x = torch.randn(60, 1, 4, 4)
     module = nn.Sequential(nn.Conv2d(1, 2, 2), nn.Tanh(), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(2, 1))
 
@@ -170,7 +170,7 @@ def test_a_loss_may_call_the_module_with_inputs_of_its_own() -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_a_loss_computes_in_the_dtype_of_the_run(workers: int) -> None:
+def test_loss_module_runs_in_the_training_dtype_and_is_restored(workers: int) -> None:
     loss = nn.CrossEntropyLoss(weight=torch.tensor([1.0, 3.0]))
     fitted = anabranch.fit(nn.Linear(6, 2), examples(), loss=loss, workers=workers, dtype="float64", **OPTIONS)
     assert fitted.test_loss is not None
@@ -178,8 +178,8 @@ def test_a_loss_computes_in_the_dtype_of_the_run(workers: int) -> None:
     assert loss.weight.dtype == torch.float32
 
 
-def test_workers_share_a_loss_that_has_no_copies(tmp_path: Path) -> None:
-    class Noting:
+def test_workers_share_an_uncopyable_loss_without_parameters(tmp_path: Path) -> None:
+    class FileLoggingLoss:
         def __init__(self) -> None:
             self.file = (tmp_path / "losses").open("w")
 
@@ -187,53 +187,53 @@ def test_workers_share_a_loss_that_has_no_copies(tmp_path: Path) -> None:
             self.file.write(f"{len(targets)}\n")
             return F.cross_entropy(output, targets)
 
-    loss = Noting()
+    loss = FileLoggingLoss()
     anabranch.fit(nn.Linear(6, 2), examples(), loss=loss, workers=2, **OPTIONS)
     loss.file.close()
     assert (tmp_path / "losses").read_text().count("10\n") == 2 * 3 * 12
 
 
-class Sealed(nn.Module):
-    """A loss that learns, and has no copies."""
+class UncopyableLoss(nn.Module):
+    """A loss with a parameter and a lock, which cannot be copied."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.heat, self.lock = nn.Parameter(torch.ones(())), threading.Lock()
+        self.temperature, self.lock = nn.Parameter(torch.ones(())), threading.Lock()
 
     def forward(self, output: Tensor, targets: Tensor) -> Tensor:
-        return F.cross_entropy(output * self.heat, targets)
+        return F.cross_entropy(output * self.temperature, targets)
 
 
-def test_but_not_one_that_learns() -> None:
-    assert anabranch.fit(nn.Linear(6, 2), examples(), loss=Sealed(), **OPTIONS).test_loss is not None
+def test_uncopyable_loss_with_parameters_is_rejected_with_several_workers() -> None:
+    assert anabranch.fit(nn.Linear(6, 2), examples(), loss=UncopyableLoss(), **OPTIONS).test_loss is not None
     with pytest.raises(UsageError, match="Linear with its loss cannot be copied for a worker"):
-        anabranch.fit(nn.Linear(6, 2), examples(), loss=Sealed(), workers=2, **OPTIONS)
+        anabranch.fit(nn.Linear(6, 2), examples(), loss=UncopyableLoss(), workers=2, **OPTIONS)
 
 
-class Centres(nn.Module):
-    """A loss that learns."""
+class CenterLoss(nn.Module):
+    """A loss with learnable parameters."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.top, self.centres = nn.Linear(4, 2), nn.Parameter(torch.zeros(2, 4))
+        self.top, self.centers = nn.Linear(4, 2), nn.Parameter(torch.zeros(2, 4))
 
     def forward(self, output: Tensor, targets: Tensor) -> Tensor:
-        return F.cross_entropy(self.top(output), targets) + (output - self.centres[targets]).square().mean()
+        return F.cross_entropy(self.top(output), targets) + (output - self.centers[targets]).square().mean()
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_the_parameters_of_a_loss_are_trained_with_the_modules(
+def test_loss_parameters_are_trained_and_resumed_with_the_module(
     workers: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fitted(**more: Any) -> tuple[Centres, anabranch.Fit]:
+    def fitted(**more: Any) -> tuple[CenterLoss, anabranch.Fit]:
         torch.manual_seed(0)
-        loss, module = Centres(), nn.Linear(6, 4)
+        loss, module = CenterLoss(), nn.Linear(6, 4)
         return loss, anabranch.fit(module, examples(), loss=loss, workers=workers, **OPTIONS | more)
 
     loss, trained = fitted()
     assert trained.losses[-1] < trained.losses[0]
-    assert bool((loss.centres != 0).all())
-    assert loss.centres.grad is None
+    assert bool((loss.centers != 0).all())
+    assert loss.centers.grad is None
     assert list(trained.model.state_dict()) == ["weight", "bias"]
 
     def stop(epoch: Epoch) -> None:
@@ -243,76 +243,76 @@ def test_the_parameters_of_a_loss_are_trained_with_the_modules(
     monkeypatch.setattr("anabranch.training.journal.RunJournal.checkpoint_due", lambda _: True)
     with pytest.raises(KeyboardInterrupt):
         fitted(out=tmp_path / "run", on_epoch=stop)
-    again, resumed = fitted(out=tmp_path / "run", resume=True)
+    resumed_loss, resumed = fitted(out=tmp_path / "run", resume=True)
     assert resumed.summary["weights_sha256"] == trained.summary["weights_sha256"]
-    assert torch.equal(again.centres, loss.centres)
+    assert torch.equal(resumed_loss.centers, loss.centers)
 
 
-def test_parameters_that_only_a_function_knows_are_told_unless_frozen() -> None:
-    heat = nn.Parameter(torch.ones(()))
-    options: dict[str, Any] = {"loss": lambda output, y: F.cross_entropy(output * heat, y)} | OPTIONS
+def test_parameters_captured_by_a_loss_closure_warn_unless_frozen() -> None:
+    temperature = nn.Parameter(torch.ones(()))
+    options: dict[str, Any] = {"loss": lambda output, y: F.cross_entropy(output * temperature, y)} | OPTIONS
     with pytest.warns(Notice, match=r"not trained with Linear: make it a torch.nn.Module .*, freeze them by"):
         anabranch.fit(nn.Linear(6, 2), examples(), **options)
-    assert heat.item() == 1
-    heat.requires_grad_(False)
+    assert temperature.item() == 1
+    temperature.requires_grad_(False)
     assert anabranch.fit(nn.Linear(6, 2), examples(), **options).test_loss is not None
 
 
-def test_a_loop_of_ones_own_trains_the_parameters_of_a_loss_too() -> None:
+def test_custom_training_loop_trains_loss_parameters() -> None:
     def program(comm: anabranch.Communicator) -> Tensor:
-        loss = Centres()
+        loss = CenterLoss()
         task = anabranch.task(nn.Linear(6, 4), examples(), comm, loss=loss, epochs=1)
         assert len(list(anabranch.Averaging().run(task, comm))) == task.steps
-        return loss.centres.detach()
+        return loss.centers.detach()
 
     first, second = anabranch.simulated(2).run(program)
     assert bool((first != 0).all())
     assert torch.equal(first, second)
 
 
-# --- on MPI every rank has a module of its own
+# --- MPI, where each rank has its own module
 
 SCRIPT = """
 import json, sys
 from pathlib import Path
 sys.path.insert(0, sys.argv[2])
 import anabranch, torch
-from test_in_place import OPTIONS, Centres, examples, nn, penalised
+from test_in_place import OPTIONS, CenterLoss, examples, l1_penalized_loss, nn
 
 rank = anabranch.mpi().rank
 torch.manual_seed(rank)
 module, calls, seen = nn.Linear(6, 2), [], []
 module.weight.register_hook(lambda gradient: calls.append(rank))
-named = anabranch.fit(module, examples(), loss=lambda output, y: penalised(module, output, y), learning_rate=0.01,
-                      on_epoch=lambda epoch: seen.append(module.weight.tolist()), **OPTIONS)
+named = anabranch.fit(module, examples(), loss=lambda output, y: l1_penalized_loss(module, output, y),
+                      learning_rate=0.01, on_epoch=lambda epoch: seen.append(module.weight.tolist()), **OPTIONS)
 torch.manual_seed(rank)
-loss = Centres()
+loss = CenterLoss()
 trained = anabranch.fit(nn.Linear(6, 4), examples(), loss=loss, **OPTIONS)
-found = {"calls": len(calls), "seen": seen[-1:] == [module.weight.tolist()], "weight": module.weight.tolist(),
-         "sha": [named.summary["weights_sha256"], trained.summary["weights_sha256"]], "centres": loss.centres.tolist()}
-Path(sys.argv[1] + str(rank)).write_text(json.dumps(found))
+result = {"calls": len(calls), "seen": seen[-1:] == [module.weight.tolist()], "weight": module.weight.tolist(),
+          "sha": [named.summary["weights_sha256"], trained.summary["weights_sha256"]], "centers": loss.centers.tolist()}
+Path(sys.argv[1] + str(rank)).write_text(json.dumps(result))
 """
 
 
 @pytest.mark.processes
 @pytest.mark.skipif(find_mpirun() is None, reason="no mpirun beside this Python or on the path")
-def test_each_rank_trains_its_own_module_and_loss_to_the_bits_of_simulated_workers(tmp_path: Path) -> None:
+def test_mpi_ranks_train_module_and_loss_bitwise_identically_to_simulated_workers(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
     done = run_mpi(2, tmp_path / "script.py", [str(tmp_path / "out"), str(Path(__file__).parent)], tmp_path)
     assert done.returncode == 0, done.stderr
     first, second = (json.loads((tmp_path / f"out{rank}").read_text()) for rank in range(2))
     assert first["calls"] == second["calls"] == 3 * 12
     assert (first["seen"], second["seen"]) == (True, False)
-    assert {key: first[key] for key in ("weight", "sha", "centres")} == {
-        key: second[key] for key in ("weight", "sha", "centres")
+    assert {key: first[key] for key in ("weight", "sha", "centers")} == {
+        key: second[key] for key in ("weight", "sha", "centers")
     }
     torch.manual_seed(0)
     module = nn.Linear(6, 2)
     module.weight.register_hook(lambda _: None)  # type: ignore[no-untyped-call]
-    loss = partial(penalised, module)
+    loss = partial(l1_penalized_loss, module)
     named = anabranch.fit(module, examples(), loss=loss, learning_rate=0.01, workers=2, **OPTIONS)
     torch.manual_seed(0)
-    centres = Centres()
-    trained = anabranch.fit(nn.Linear(6, 4), examples(), loss=centres, workers=2, **OPTIONS)
+    centers = CenterLoss()
+    trained = anabranch.fit(nn.Linear(6, 4), examples(), loss=centers, workers=2, **OPTIONS)
     assert [named.summary["weights_sha256"], trained.summary["weights_sha256"]] == first["sha"]
-    assert (module.weight.tolist(), centres.centres.tolist()) == (first["weight"], first["centres"])
+    assert (module.weight.tolist(), centers.centers.tolist()) == (first["weight"], first["centers"])

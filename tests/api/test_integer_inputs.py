@@ -113,7 +113,7 @@ def test_ids_of_every_dtype_arrive_as_int64(lookup: str, dtype: Any) -> None:
 @pytest.mark.parametrize(
     "kind", ["arrays", "tensors", "items", "loader", "stream", "mapped", "frame", "npz", "npy", "pt", "csv"]
 )
-def test_ids_of_every_source_are_exact(kind: str, x: Any, tmp_path: Path) -> None:
+def test_ids_reach_the_module_exactly_from_every_data_source(kind: str, x: Any, tmp_path: Path) -> None:
     module = Lookup(lambda table, x: table[x.long() % 100].mean(1))
     trained = anabranch.fit(module, **source(kind, x, tmp_path), **OPTIONS)
     module.check_inputs(x)
@@ -122,7 +122,7 @@ def test_ids_of_every_source_are_exact(kind: str, x: Any, tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize("more", [{}, {"workers": 2, "keep": "best", "test_each_epoch": True}])
-def test_an_embedding_learns_with_the_default_rate(device: str, more: dict[str, Any]) -> None:
+def test_embedding_learns_with_the_default_learning_rate(device: str, more: dict[str, Any]) -> None:
     torch.manual_seed(0)
     module = nn.Sequential(nn.Embedding(100, 8), nn.Flatten(), nn.Linear(32, 2))
     data = ((90 + IDS // 25).astype(np.uint8), Y)
@@ -135,7 +135,7 @@ def test_ids_train_on_a_simulated_cluster() -> None:
     module.check_inputs(IDS)
 
 
-def test_a_task_passes_ids() -> None:
+def test_custom_training_loop_passes_ids_unchanged() -> None:
     module = Lookup()
 
     def program(comm: anabranch.Communicator) -> None:
@@ -146,13 +146,13 @@ def test_a_task_passes_ids() -> None:
     module.check_inputs(IDS)
 
 
-def test_a_pipeline_with_an_embedding_equals_the_whole_network() -> None:
+def test_pipeline_parallel_embedding_network_equals_the_unsplit_network() -> None:
     def train(**more: Any) -> dict[str, Tensor]:
         torch.manual_seed(0)
         module = nn.Sequential(nn.Embedding(100, 4), nn.Flatten(), nn.Linear(16, 8), nn.ReLU(), nn.Linear(8, 2))
         return anabranch.fit(module, (IDS, Y), **OPTIONS, **more).model.state_dict()
 
-    torch.testing.assert_close(train(split=2, cut="layers"), train())
+    torch.testing.assert_close(train(model_parallel=2, parallelism="pipeline"), train())
 
 
 def mixed(table: Tensor, x: Tensor) -> Tensor:
@@ -162,14 +162,14 @@ def mixed(table: Tensor, x: Tensor) -> Tensor:
 @pytest.mark.parametrize(
     ("encode", "dtype"), [(LOOKUPS["long"], np.int64), (LOOKUPS["long"], float), (mixed, np.uint8)]
 )
-def test_ids_do_not_change_the_default_rate(encode: Encode, dtype: Any) -> None:
+def test_id_values_do_not_change_the_default_learning_rate(encode: Encode, dtype: Any) -> None:
     rates = [
         anabranch.fit(Lookup(encode), (x.astype(dtype), Y), **OPTIONS).epochs[0].learning_rate for x in (IDS, IDS * 0)
     ]
     assert rates[0] == rates[1]
 
 
-def test_ids_beside_magnitudes_arrive_as_unscaled_floats() -> None:
+def test_ids_mixed_with_numeric_features_arrive_as_unscaled_floats() -> None:
     module = Lookup(mixed)
     anabranch.fit(module, (IDS.astype(np.uint8), Y), **OPTIONS)
     module.check_inputs(IDS, torch.float32)
@@ -193,19 +193,19 @@ def test_ids_that_float32_would_round_are_rejected() -> None:
     ],
     ids=["linear", "float", "quantized", "rounded", "argmax", "positions"],
 )
-def test_pixels_are_still_scaled(encode: Encode) -> None:
+def test_uint8_inputs_not_used_as_ids_are_scaled_to_unit_range(encode: Encode) -> None:
     module = Lookup(encode)
     anabranch.fit(module, (IDS.astype(np.uint8), Y), **OPTIONS)
     module.check_inputs(torch.tensor(IDS) * torch.tensor(1 / 255), torch.float32)
 
 
-def test_a_module_that_scales_pixels_again_gets_a_warning() -> None:
+def test_module_that_divides_scaled_pixels_by_255_warns() -> None:
     module, data = Lookup(lambda table, x: x.float() / 255 @ table[:4]), (IDS.astype(np.uint8), Y)
     with pytest.warns(Notice, match="divides its input by 255, but bytes are already scaled"):
         anabranch.fit(module, data, **OPTIONS)
 
 
-def test_a_trial_pass_leaves_reassigned_buffers_and_extra_state_unchanged() -> None:
+def test_trial_forward_pass_leaves_reassigned_buffers_and_extra_state_unchanged() -> None:
     class Stateful(nn.Linear):
         calls = 0
 
@@ -225,7 +225,7 @@ def test_a_trial_pass_leaves_reassigned_buffers_and_extra_state_unchanged() -> N
     assert (module.calls, module.last is last, last.tolist(), x.tolist()) == (0, True, [0, 0], [1, 1])
 
 
-def test_a_module_that_needs_bytes_gets_bytes() -> None:
+def test_module_that_requires_uint8_receives_uint8() -> None:
     def encode(table: Tensor, x: Tensor) -> Tensor:
         assert x.dtype == torch.uint8
         return x / 255 @ table[:4]
@@ -235,7 +235,7 @@ def test_a_module_that_needs_bytes_gets_bytes() -> None:
     module.check_inputs(IDS, torch.uint8)
 
 
-def test_narrow_ids_among_several_inputs_are_widened() -> None:
+def test_int16_ids_in_a_dict_of_inputs_are_converted_to_int64() -> None:
     module = Lookup()
     anabranch.fit(module, ({"x": IDS.astype(np.int16)}, Y), **OPTIONS)
     module.check_inputs(IDS)
@@ -262,7 +262,7 @@ def test_options_that_would_change_ids_are_rejected(option: dict[str, Any]) -> N
         anabranch.fit(Lookup(), (IDS, Y), **OPTIONS, **option)
 
 
-def test_a_loaded_dataset_must_be_unscaled(tmp_path: Path) -> None:
+def test_preloaded_dataset_of_ids_is_rejected_if_scaled(tmp_path: Path) -> None:
     path, module = source("npz", IDS, tmp_path)["data"], Lookup()
     anabranch.fit(module, anabranch.load(path, scale="none"), **OPTIONS)
     module.check_inputs(IDS)
@@ -270,7 +270,7 @@ def test_a_loaded_dataset_must_be_unscaled(tmp_path: Path) -> None:
         anabranch.fit(Lookup(LOOKUPS["long"]), anabranch.load(path), **OPTIONS)
 
 
-def test_an_id_out_of_range_is_reported_as_such() -> None:
+def test_out_of_range_id_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="index out of range"):
         anabranch.fit(Lookup(), (IDS + 100, Y), **OPTIONS)
 
@@ -292,15 +292,15 @@ def train_one_epoch(module: nn.Module, data: Any, out: Path) -> None:
 
 
 def test_a_run_on_ids_resumes_exactly(tmp_path: Path) -> None:
-    data, whole, resumed = (IDS.astype(np.uint8), Y), Lookup(), Lookup()
-    anabranch.fit(whole, data, **OPTIONS)
+    data, uninterrupted, resumed = (IDS.astype(np.uint8), Y), Lookup(), Lookup()
+    anabranch.fit(uninterrupted, data, **OPTIONS)
     train_one_epoch(Lookup(), data, tmp_path)
     anabranch.fit(resumed, data, out=tmp_path, resume=True, **OPTIONS)
-    assert torch.equal(resumed.table, whole.table)
+    assert torch.equal(resumed.table, uninterrupted.table)
     assert json.loads((tmp_path / "data.json").read_text())["format"] == 4
 
 
-def test_a_run_that_began_with_scaled_ids_keeps_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_started_with_scaled_ids_keeps_scaling_on_resume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data, module = (IDS.astype(np.uint8), Y), Lookup(LOOKUPS["long"])
     with monkeypatch.context() as patch:
         patch.setattr(inputs, "make_id_finder", lambda *_: None)

@@ -1,4 +1,4 @@
-"""Ctrl-C ends `fit` with the epoch, where no folder keeps what was learnt."""
+"""Without a run directory, Ctrl-C stops `fit` at the end of an epoch and keeps the trained weights."""
 
 import signal
 import sys
@@ -27,8 +27,8 @@ X = np.random.default_rng(0).normal(size=(300, 6)).astype(np.float32)
 DATA = X, (X[:, 0] > 0).astype(int)
 
 
-def pressing(epoch: Epoch) -> None:
-    """Ctrl-C in the second epoch."""
+def press_ctrl_c(epoch: Epoch) -> None:
+    """Send SIGINT at the end of the second epoch."""
     if epoch.number == 2:
         signal.raise_signal(signal.SIGINT)
 
@@ -44,100 +44,100 @@ def pressing(epoch: Epoch) -> None:
     ],
     ids=str,
 )
-def test_the_first_ends_training_with_an_epoch(options: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:
+def test_first_ctrl_c_stops_training_at_the_end_of_an_epoch(options: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:
     module = nn.Linear(6, 2)
     before = module.weight.detach().clone()
-    found = anabranch.fit(module, DATA, on_epoch=pressing, **OPTIONS | options)
-    assert found.interrupted
-    assert 2 <= found.epochs[-1].number <= 4
-    assert found.test_error is not None
-    assert "stopped by Ctrl-C" in repr(found)
+    result = anabranch.fit(module, DATA, on_epoch=press_ctrl_c, **OPTIONS | options)
+    assert result.interrupted
+    assert 2 <= result.epochs[-1].number <= 4
+    assert result.test_error is not None
+    assert "stopped by Ctrl-C" in repr(result)
     assert not torch.equal(before, module.weight)
     assert "stopping at the end of this epoch; Ctrl-C again: at once" in capsys.readouterr().err
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
-def test_a_program_that_does_not_ask_ends() -> None:
-    begun = []
+def test_discarding_an_interrupted_result_raises_keyboard_interrupt() -> None:
+    started = []
 
     def search() -> None:
         for rate in (0.1, 0.2):
-            begun.append(rate)
-            anabranch.fit(nn.Linear(6, 2), DATA, on_epoch=pressing, **OPTIONS | {"learning_rate": rate})
+            started.append(rate)
+            anabranch.fit(nn.Linear(6, 2), DATA, on_epoch=press_ctrl_c, **OPTIONS | {"learning_rate": rate})
 
     with pytest.raises(KeyboardInterrupt):
         search()
-    assert begun == [0.1]
+    assert started == [0.1]
 
 
-def test_it_ends_though_others_are_called_when_the_network_is_dropped() -> None:
-    """As torch's compiler is: an exception there would be lost."""
-    watched = list[weakref.ref[nn.Module]]()
+def test_keyboard_interrupt_is_not_lost_in_weakref_callbacks_of_the_module() -> None:
+    """torch.compile registers such callbacks, and Python ignores exceptions raised inside them."""
+    references = list[weakref.ref[nn.Module]]()
 
     def search() -> None:
         for _ in range(2):
             network = nn.Linear(6, 2)
-            watched.append(weakref.ref(network, lambda _: None))
-            fitted = [anabranch.fit(network, DATA, on_epoch=pressing, **OPTIONS)]
+            references.append(weakref.ref(network, lambda _: None))
+            fitted = [anabranch.fit(network, DATA, on_epoch=press_ctrl_c, **OPTIONS)]
             del network
             fitted.clear()
 
     with pytest.raises(KeyboardInterrupt):
         search()
-    assert len(watched) == 1
+    assert len(references) == 1
 
 
-def test_a_program_that_keeps_the_result_and_does_not_ask_ends_before_it_trains_again() -> None:
-    kept = anabranch.fit(nn.Linear(6, 2), DATA, on_epoch=pressing, **OPTIONS)
+def test_next_fit_raises_keyboard_interrupt_if_interrupted_flag_was_not_read() -> None:
+    first_result = anabranch.fit(nn.Linear(6, 2), DATA, on_epoch=press_ctrl_c, **OPTIONS)
     with pytest.raises(KeyboardInterrupt):
         anabranch.fit(nn.Linear(6, 2), DATA, **OPTIONS)
-    assert kept.interrupted
+    assert first_result.interrupted
     assert not anabranch.fit(nn.Linear(6, 2), DATA, **OPTIONS | {"epochs": 1}).interrupted
 
 
 def test_fit_in_another_thread_leaves_the_ctrl_c_to_the_main_thread() -> None:
-    kept = anabranch.fit(nn.Linear(6, 2), DATA, on_epoch=pressing, **OPTIONS)
+    first_result = anabranch.fit(nn.Linear(6, 2), DATA, on_epoch=press_ctrl_c, **OPTIONS)
     with ThreadPoolExecutor(1) as pool:
         other = pool.submit(anabranch.fit, nn.Linear(6, 2), DATA, **OPTIONS | {"epochs": 1})
     assert other.exception() is None
     assert not other.result().interrupted
     with pytest.raises(KeyboardInterrupt):
         anabranch.fit(nn.Linear(6, 2), DATA, **OPTIONS)
-    assert kept.interrupted
+    assert first_result.interrupted
 
 
-def test_the_second_ends_it_at_once() -> None:
+def test_second_ctrl_c_raises_immediately_and_keeps_trained_weights() -> None:
     module, seen = nn.Linear(6, 2), list[torch.Tensor]()
 
     def twice(epoch: Epoch) -> None:
         seen.append(module.weight.detach().clone())
-        pressing(epoch)
-        pressing(epoch)
+        press_ctrl_c(epoch)
+        press_ctrl_c(epoch)
 
     with pytest.raises(KeyboardInterrupt):
         anabranch.fit(module, DATA, on_epoch=twice, **OPTIONS)
     assert len(seen) == 2
-    assert torch.equal(module.weight, seen[-1]), "what was learnt is there"
+    assert torch.equal(module.weight, seen[-1]), "the module holds the trained weights"
 
 
-def test_a_program_keeps_a_handler_of_its_own() -> None:
-    heard = list[int]()
-    before = signal.signal(signal.SIGINT, lambda number, _: heard.append(number))
+def test_fit_does_not_replace_a_custom_sigint_handler() -> None:
+    received = list[int]()
+    before = signal.signal(signal.SIGINT, lambda number, _: received.append(number))
     try:
-        found = anabranch.fit(nn.Linear(6, 2), DATA, on_epoch=pressing, **OPTIONS | {"epochs": 4})
+        result = anabranch.fit(nn.Linear(6, 2), DATA, on_epoch=press_ctrl_c, **OPTIONS | {"epochs": 4})
     finally:
         signal.signal(signal.SIGINT, before)
-    assert heard == [signal.SIGINT]
-    assert not found.interrupted
-    assert len(found.epochs) == 4
+    assert received == [signal.SIGINT]
+    assert not result.interrupted
+    assert len(result.epochs) == 4
 
 
-def test_workers_agree_on_the_epoch_though_the_signal_comes_between_them() -> None:
+def test_workers_stop_at_the_same_epoch_if_sigint_arrives_between_their_checks() -> None:
     flag = StopFlag()
     criterion = UntilInterrupted(FixedEpochs(9), flag)
     assert not criterion.done([0.5])
     flag.signal_number = signal.SIGINT
-    assert not criterion.done([0.5]), "the first worker has gone on"
+    assert not criterion.done([0.5]), "the first worker has already started the next epoch"
     assert criterion.done([0.5, 0.4])
 
 
@@ -155,8 +155,8 @@ anabranch.fit(nn.Linear(6, 2), DATA, on_epoch=fail, **OPTIONS)
 
 @pytest.mark.processes
 @pytest.mark.skipif(find_mpirun() is None, reason="no mpirun beside this Python or on the path")
-def test_an_exception_of_a_callback_ends_all_ranks(tmp_path: Path) -> None:
+def test_exception_in_on_epoch_terminates_all_mpi_ranks(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
     done = run_mpi(2, tmp_path / "script.py", [str(Path(__file__).parent)], tmp_path, seconds=60)
-    assert done.returncode not in (0, 124, 137), "neither well nor by the time's limit"
+    assert done.returncode not in (0, 124, 137), "the job must fail, but not by timeout"
     assert "LookupError: mine" in done.stderr

@@ -1,4 +1,4 @@
-"""Items of a data set of PyTorch are asked for as a DataLoader asks: in every epoch anew, and seeded."""
+"""Items of a PyTorch Dataset are fetched as a DataLoader fetches them: again in every epoch, with seeded RNGs."""
 
 import random
 from pathlib import Path
@@ -30,22 +30,22 @@ class Items(Dataset[Any]):
 
 
 class Noisy(Dataset[Any]):
-    """Its noise is of all three generators that transforms draw from."""
+    """A dataset that adds noise from the torch, NumPy and Python global RNGs."""
 
     def __init__(self, noise: float = 0.1) -> None:
-        self.noise, self.asked = noise, 0
+        self.noise, self.fetches = noise, 0
 
     def __len__(self) -> int:
         return len(X)
 
     def __getitem__(self, index: int) -> tuple[Tensor, int]:
-        self.asked += 1
+        self.fetches += 1
         drawn = torch.tensor([torch.rand(()), np.random.random(), random.random(), 0])
         return X[index] + self.noise * drawn, int(X[index, 0] > 0)
 
 
-class Looking(nn.Module):
-    """Notes what it is trained on."""
+class RecordingClassifier(nn.Module):
+    """A linear classifier that records its training examples."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -56,72 +56,72 @@ class Looking(nn.Module):
             self.seen += map(tuple, x.tolist())
         return self.linear(x)
 
-    def __deepcopy__(self, memo: Any) -> "Looking":
-        """With the same notes."""
-        twin = Looking()
+    def __deepcopy__(self, memo: Any) -> "RecordingClassifier":
+        """Return a copy that records into the same list."""
+        twin = RecordingClassifier()
         twin.load_state_dict(self.state_dict())
         twin.seen = self.seen
         return twin
 
 
-def trained(data: Any, **options: Any) -> tuple[Looking, anabranch.Fit]:
+def train(data: Any, **options: Any) -> tuple[RecordingClassifier, anabranch.Fit]:
     torch.manual_seed(0)
-    module = Looking()
+    module = RecordingClassifier()
     return module, anabranch.fit(module, data, **OPTIONS | options)
 
 
-def test_every_epoch_sees_other_noise_and_every_number_of_workers_the_same() -> None:
-    alone, _ = trained(Noisy())
-    shared, _ = trained(Noisy(), workers=3)
-    other, _ = trained(Noisy(), seed=1)
+def test_dataset_noise_varies_by_epoch_and_seed_but_not_by_worker_count() -> None:
+    alone, _ = train(Noisy())
+    shared, _ = train(Noisy(), workers=3)
+    other, _ = train(Noisy(), seed=1)
     assert len(set(alone.seen)) == len(alone.seen) == 3 * 48
     assert set(shared.seen) == set(alone.seen)
     assert not set(other.seen) & set(alone.seen)
 
 
-def test_noise_differs_in_each_of_its_columns() -> None:
-    module, _ = trained(Noisy())
+def test_torch_numpy_and_python_noise_all_differ_for_every_fetched_item() -> None:
+    module, _ = train(Noisy())
     assert [len({row[column] for row in module.seen}) for column in range(4)] == [144, 144, 144, 48]
 
 
-def test_the_programs_own_chance_is_left_alone() -> None:
+def test_fetching_items_leaves_global_numpy_and_python_rngs_unchanged() -> None:
     random.seed(1)
     np.random.seed(1)
     expected = random.random(), np.random.random()
     random.seed(1)
     np.random.seed(1)
-    trained(Noisy())
+    train(Noisy())
     assert (random.random(), np.random.random()) == expected
 
 
-def test_a_run_repeats_and_goes_on_to_the_same_bits(tmp_path: Path) -> None:
-    whole = trained(Noisy(), workers=2, epochs=4)[1].summary["weights_sha256"]
+def test_run_on_a_random_dataset_resumes_to_bitwise_identical_weights(tmp_path: Path) -> None:
+    uninterrupted = train(Noisy(), workers=2, epochs=4)[1].summary["weights_sha256"]
 
-    class Enough(Exception):
-        """Of two epochs."""
+    class Stop(Exception):
+        """Raised to interrupt the run after two epochs."""
 
     def stop(epoch: anabranch.Epoch) -> None:
         if epoch.number == 2:
-            raise Enough
+            raise Stop
 
     options: dict[str, Any] = {"workers": 2, "epochs": 4, "out": tmp_path / "run"}
-    with pytest.raises(Enough):
-        trained(Noisy(), on_epoch=stop, **options)
-    assert trained(Noisy(), resume=True, **options)[1].summary["weights_sha256"] == whole
+    with pytest.raises(Stop):
+        train(Noisy(), on_epoch=stop, **options)
+    assert train(Noisy(), resume=True, **options)[1].summary["weights_sha256"] == uninterrupted
 
 
-def test_a_run_goes_on_with_its_own_items_alone(tmp_path: Path) -> None:
-    trained(Noisy(), out=tmp_path / "run")
+def test_resume_with_different_dataset_values_raises_data_error(tmp_path: Path) -> None:
+    train(Noisy(), out=tmp_path / "run")
     with pytest.raises(DataError, match=r"is not what the run in .* began with \(other values\)"):
-        trained(Noisy(0.5), out=tmp_path / "run", resume=True)
+        train(Noisy(0.5), out=tmp_path / "run", resume=True)
 
 
-def test_without_noise_it_is_as_with_arrays() -> None:
-    """Floating point, and bytes, which are scaled."""
-    pictures = (X.abs() * 60).byte()
+def test_deterministic_dataset_trains_identically_to_tensors() -> None:
+    """Covers floats, and bytes, which are scaled."""
+    images = (X.abs() * 60).byte()
     labels = (X[:, 0] > 0).long()
-    for x in (X, pictures, pictures.view(60, 2, 2)):
-        items = [(one, int(label)) for one, label in zip(x, labels, strict=True)]
+    for x in (X, images, images.view(60, 2, 2)):
+        items = [(row, int(label)) for row, label in zip(x, labels, strict=True)]
         results = []
         for data in (Items(items), (x, labels), TensorDataset(x, labels)):
             torch.manual_seed(0)
@@ -131,63 +131,63 @@ def test_without_noise_it_is_as_with_arrays() -> None:
         assert len({result["test_error"] for result in results}) == 1
 
 
-def test_a_named_model_learns_from_them_too() -> None:
+def test_built_in_model_trains_identically_on_a_dataset_and_on_arrays() -> None:
     items = Items([(x, "plus" if x[0] > 0 else "minus") for x in X])
     labels = np.where(X[:, 0] > 0, "plus", "minus")
-    found = [anabranch.fit("mlp:4-5-2", data, **OPTIONS).summary for data in (items, (X, labels))]
-    assert found[0]["weights_sha256"] == found[1]["weights_sha256"]
+    summaries = [anabranch.fit("mlp:4-5-2", data, **OPTIONS).summary for data in (items, (X, labels))]
+    assert summaries[0]["weights_sha256"] == summaries[1]["weights_sha256"]
 
 
-def test_kept_items_are_asked_for_once() -> None:
+def test_cached_items_are_fetched_once() -> None:
     data = Noisy()
-    module, _ = trained(data, cache=True)
-    assert (data.asked, len(module.seen), len(set(module.seen))) == (60, 144, 48)
+    module, _ = train(data, cache=True)
+    assert (data.fetches, len(module.seen), len(set(module.seen))) == (60, 144, 48)
 
 
-def test_parts_of_a_split() -> None:
-    """A Subset, as random_split makes it, of noisy items and of tensors."""
-    module, _ = trained(Subset(Noisy(), range(10, 40)), test=Subset(Noisy(0), range(10)))
+def test_subset_of_a_dataset_trains_only_on_its_indices() -> None:
+    """`random_split` returns such subsets."""
+    module, _ = train(Subset(Noisy(), range(10, 40)), test=Subset(Noisy(0), range(10)))
     assert len(set(module.seen)) == 90
-    module, _ = trained(Subset(TensorDataset(X, (X[:, 0] > 0).long()), range(10, 40)), test=Noisy(0))
+    module, _ = train(Subset(TensorDataset(X, (X[:, 0] > 0).long()), range(10, 40)), test=Noisy(0))
     assert set(module.seen) == set(map(tuple, X[10:40].tolist()))
 
 
-def test_targets_change_with_their_items() -> None:
-    """As a mask is mirrored with its picture."""
+def test_random_targets_stay_paired_with_their_inputs() -> None:
+    """For example, a segmentation mask is flipped together with its image."""
 
     class Mirrored(Noisy):
         def __getitem__(self, index: int) -> Any:
             x = X[index] * (1 if torch.rand(()) < 0.5 else -1)
             return x, x[:2]
 
-    met = []
+    seen_targets = []
 
     def loss(outputs: Tensor, targets: Tensor) -> Tensor:
-        met.append(targets.clone())
+        seen_targets.append(targets.clone())
         return (outputs - targets).square().mean()
 
-    module, _ = trained(Mirrored(), loss=loss)
+    module, _ = train(Mirrored(), loss=loss)
     rows = {row[:2] for row in module.seen}
     assert len(rows) > 48
-    assert rows <= {tuple(row) for targets in met for row in targets.tolist()}
+    assert rows <= {tuple(row) for targets in seen_targets for row in targets.tolist()}
 
 
-def test_chance_that_no_seed_repeats_is_told_and_trains() -> None:
-    class Own(Noisy):
+def test_dataset_with_an_unseeded_rng_warns_and_still_trains() -> None:
+    class Unseeded(Noisy):
         def __init__(self) -> None:
             super().__init__()
-            self.chance = np.random.default_rng()
+            self.rng = np.random.default_rng()
 
         def __getitem__(self, index: int) -> Any:
-            return X[index] + float(self.chance.random()), int(X[index, 0] > 0)
+            return X[index] + float(self.rng.random()), int(X[index, 0] > 0)
 
     with pytest.warns(Notice, match="random in a way that no seed repeats"):
-        module, _ = trained(Own(), workers=2)
+        module, _ = train(Unseeded(), workers=2)
     assert len(set(module.seen)) == 144
 
 
 @pytest.mark.parametrize(
-    ("items", "sentence"),
+    ("items", "message"),
     [
         ([], "the training data is empty: it needs at least one example"),
         ([(X[0], 0), (X[1, :3], 0)], r"item 1 of the training data has shape \[3\] but item 0 has \[4\]"),
@@ -195,13 +195,13 @@ def test_chance_that_no_seed_repeats_is_told_and_trains() -> None:
         ([(X[n] * (1 if n != 5 else torch.nan), 0) for n in range(9)], "row 5 of the data holds the value nan"),
     ],
 )
-def test_items_that_do_not_go_together(items: list[Any], sentence: str) -> None:
-    with pytest.raises(DataError, match=sentence):
-        trained(Items(items))
+def test_empty_inconsistent_or_nan_items_raise_data_error(items: list[Any], message: str) -> None:
+    with pytest.raises(DataError, match=message):
+        train(Items(items))
 
 
-class Untouched(Dataset[tuple[Tensor, int]]):
-    """Whose items nobody may ask for."""
+class Unreadable(Dataset[tuple[Tensor, int]]):
+    """A dataset that fails the test if any item is fetched."""
 
     def __len__(self) -> int:
         return 8
@@ -210,7 +210,7 @@ class Untouched(Dataset[tuple[Tensor, int]]):
         raise AssertionError(index)
 
 
-def test_a_folder_in_use_is_refused_before_items_are_read(tmp_path: Path) -> None:
+def test_non_empty_run_directory_is_rejected_before_items_are_read(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").touch()
     with pytest.raises(UsageError, match="exists and is not empty: choose another out"):
-        anabranch.fit(nn.Linear(2, 2), Untouched(), out=tmp_path, batch_size=4)
+        anabranch.fit(nn.Linear(2, 2), Unreadable(), out=tmp_path, batch_size=4)

@@ -1,4 +1,4 @@
-"""A DataLoader as data: what it says is heeded, or named as not used."""
+"""Tests of `fit` on a DataLoader: each setting is either applied or reported as ignored."""
 
 import warnings
 from collections import Counter
@@ -29,8 +29,8 @@ DATA = TensorDataset(X, Y)
 OPTIONS: dict[str, Any] = {"epochs": 3, "threads": 1, "progress": False}
 
 
-class Looking(nn.Module):
-    """Notes the batches that it is trained on."""
+class RecordingClassifier(nn.Module):
+    """A linear classifier that records its training batches."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,46 +43,46 @@ class Looking(nn.Module):
         return self.linear(x)
 
 
-def test_a_plain_one_is_its_data_set_and_batch_size() -> None:
+def test_plain_dataloader_is_equivalent_to_its_dataset_and_batch_size() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        found = anabranch.fit(Looking(), DataLoader(DATA, 16, shuffle=True), test=DataLoader(DATA, 80), **OPTIONS)
-    same = anabranch.fit(Looking(), DATA, test=DATA, batch_size=16, **OPTIONS)
-    assert found.summary["weights_sha256"] == same.summary["weights_sha256"]
-    anabranch.fit(module := Looking(), DataLoader(DATA, 16, shuffle=True), test=DATA, batch_size=40, **OPTIONS)
+        result = anabranch.fit(RecordingClassifier(), DataLoader(DATA, 16, shuffle=True), test=DataLoader(DATA, 80), **OPTIONS)
+    expected = anabranch.fit(RecordingClassifier(), DATA, test=DATA, batch_size=16, **OPTIONS)
+    assert result.summary["weights_sha256"] == expected.summary["weights_sha256"]
+    anabranch.fit(module := RecordingClassifier(), DataLoader(DATA, 16, shuffle=True), test=DATA, batch_size=40, **OPTIONS)
     assert {len(batch) for batch in module.batches} == {40}
 
 
-def test_it_may_read_a_plain_list() -> None:
+def test_dataloader_over_a_list_of_dicts_trains() -> None:
     items: Any = [{"input": x, "labels": int(y)} for x, y in zip(X, Y, strict=True)]
-    found = anabranch.fit(nn.Linear(4, 2), DataLoader(items, 8, shuffle=True), **OPTIONS | {"epochs": 20})
-    assert found.test_error is not None
-    assert found.test_error < 0.2
+    result = anabranch.fit(nn.Linear(4, 2), DataLoader(items, 8, shuffle=True), **OPTIONS | {"epochs": 20})
+    assert result.test_error is not None
+    assert result.test_error < 0.2
 
 
-def test_what_is_not_used_is_named() -> None:
-    with pytest.warns(Notice) as told:
-        anabranch.fit(Looking(), DataLoader(DATA, 16, num_workers=2), **OPTIONS)
-    workers, order = (str(each.message) for each in told)
+def test_ignored_dataloader_settings_warn() -> None:
+    with pytest.warns(Notice) as caught:
+        anabranch.fit(RecordingClassifier(), DataLoader(DATA, 16, num_workers=2), **OPTIONS)
+    workers, order = (str(warning.message) for warning in caught)
     assert workers.startswith("num_workers=2 of the DataLoader of the training data is not used")
     assert order.startswith("shuffle=False of the DataLoader of the training data is not used")
 
 
-def test_a_subset_sampler_draws_all_of_its_own() -> None:
+def test_subset_sampler_yields_each_of_its_indices_once_per_epoch() -> None:
     sampler = SubsetRandomSampler(range(10, 30))
-    anabranch.fit(module := Looking(), DataLoader(DATA, 5, sampler=sampler), test=DATA, **OPTIONS)
+    anabranch.fit(module := RecordingClassifier(), DataLoader(DATA, 5, sampler=sampler), test=DATA, **OPTIONS)
     seen = Counter(tuple(row) for batch in module.batches for row in batch.tolist())
     assert seen == dict.fromkeys(map(tuple, X[10:30].tolist()), 3)
 
 
 @pytest.mark.parametrize("generator", [None, torch.Generator()])
-def test_a_weighted_sampler_draws_anew_in_every_epoch_for_all_workers_together(generator: Any) -> None:
+def test_weighted_sampler_is_redrawn_every_epoch_and_divided_among_workers(generator: Any) -> None:
     weights = torch.where(Y == 1, 1.0, 0.0).tolist()
     weights[int((Y == 0).nonzero()[0])] = 1.0
     loader = DataLoader(DATA, 10, sampler=WeightedRandomSampler(weights, 40, generator=generator))
     runs = []
     for workers in (1, 1, 2):
-        module = Looking()
+        module = RecordingClassifier()
         fitted = anabranch.fit(module, loader, test=DATA, workers=workers, **OPTIONS)
         runs.append(fitted.summary["weights_sha256"])
         drawn = torch.cat(module.batches)
@@ -91,15 +91,15 @@ def test_a_weighted_sampler_draws_anew_in_every_epoch_for_all_workers_together(g
         assert int((drawn[:, 0] <= 0).sum()) < 12
     assert runs[0] == runs[1]
     with pytest.raises(UsageError, match="may draw an item twice, so that none can be held out: give test"):
-        anabranch.fit(Looking(), loader, **OPTIONS)
+        anabranch.fit(RecordingClassifier(), loader, **OPTIONS)
 
 
 class Sentences(Dataset[Any]):
-    """Words of 0 to 8, three to seven of them."""
+    """Sentences of three to seven token ids between 1 and 8."""
 
     def __init__(self, tagged: bool = False) -> None:
-        chance = torch.Generator().manual_seed(0)
-        self.words = [torch.randint(1, 9, (3 + number % 5,), generator=chance) for number in range(100)]
+        rng = torch.Generator().manual_seed(0)
+        self.words = [torch.randint(1, 9, (3 + number % 5,), generator=rng) for number in range(100)]
         self.tagged = tagged
 
     def __len__(self) -> int:
@@ -110,49 +110,49 @@ class Sentences(Dataset[Any]):
         return words, (words > 4).long() if self.tagged else (words > 4).sum().gt(1).long()
 
 
-class Reader(nn.Module):
+class TokenClassifier(nn.Module):
     def __init__(self, pooled: bool) -> None:
         super().__init__()
         torch.manual_seed(0)
         self.words, self.out, self.pooled = nn.Embedding(9, 4, padding_idx=0), nn.Linear(4, 2), pooled
 
     def forward(self, ids: Tensor) -> Tensor:
-        found = self.out(self.words(ids))
-        return found.sum(1) if self.pooled else found
+        logits = self.out(self.words(ids))
+        return logits.sum(1) if self.pooled else logits
 
 
-def padded(items: list[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor]:
+def pad_batch(items: list[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor]:
     words, targets = zip(*items, strict=True)
     joined = torch.stack(targets) if targets[0].dim() == 0 else pad_sequence(targets, True, padding_value=-100)
     return pad_sequence(words, True), joined
 
 
-def test_a_collate_fn_pads_sentences() -> None:
-    loader = DataLoader(Sentences(), 10, shuffle=True, collate_fn=padded)
+def test_collate_fn_can_pad_variable_length_sequences() -> None:
+    loader = DataLoader(Sentences(), 10, shuffle=True, collate_fn=pad_batch)
     options = OPTIONS | {"epochs": 20, "learning_rate": 0.1, "workers": 2}
-    fitted = anabranch.fit(Reader(pooled=True), loader, **options)
+    fitted = anabranch.fit(TokenClassifier(pooled=True), loader, **options)
     assert fitted.test_error is not None
     assert fitted.test_error < 0.2
 
     def loss(outputs: Tensor, targets: Tensor) -> Tensor:
         return F.cross_entropy(outputs.flatten(0, 1), targets.flatten())
 
-    loader = DataLoader(Sentences(tagged=True), 10, shuffle=True, collate_fn=padded)
-    longer = DataLoader(Subset(Sentences(tagged=True), range(4, 100, 5)), 10, collate_fn=padded)
-    fitted = anabranch.fit(Reader(pooled=False), loader, test=longer, loss=loss, **options)
+    loader = DataLoader(Sentences(tagged=True), 10, shuffle=True, collate_fn=pad_batch)
+    longer = DataLoader(Subset(Sentences(tagged=True), range(4, 100, 5)), 10, collate_fn=pad_batch)
+    fitted = anabranch.fit(TokenClassifier(pooled=False), loader, test=longer, loss=loss, **options)
     assert fitted.test_loss is not None
     assert fitted.test_loss < 0.2
 
 
-def test_kept_items_are_asked_for_once_and_collated_in_every_epoch() -> None:
-    asked = Counter[int]()
+def test_cached_items_are_fetched_once_with_a_collate_fn_or_sampler() -> None:
+    fetches = Counter[int]()
 
     class Noisy(Dataset[Any]):
         def __len__(self) -> int:
             return 80
 
         def __getitem__(self, index: int) -> Any:
-            asked[index] += 1
+            fetches[index] += 1
             return X[index] + torch.rand(()), int(Y[index])
 
     options = OPTIONS | {"cache": True, "test": DATA}
@@ -160,31 +160,30 @@ def test_kept_items_are_asked_for_once_and_collated_in_every_epoch() -> None:
     drawn = DataLoader(Noisy(), 10, sampler=WeightedRandomSampler([1.0] * 80, 80))
     seen = []
     for loader in (collated, drawn):
-        asked.clear()
-        anabranch.fit(module := Looking(), loader, **options)
-        assert set(asked.values()) == {1}
+        fetches.clear()
+        anabranch.fit(module := RecordingClassifier(), loader, **options)
+        assert set(fetches.values()) == {1}
         seen.append(set(map(tuple, torch.cat(module.batches).tolist())))
     assert len(seen[0]) == 80
     assert seen[1] <= seen[0]
 
 
-def test_a_collate_fn_mixes_targets_and_pictures_of_the_test_part_keep_their_shape() -> None:
-    """As mixup does."""
+def test_mixup_collate_fn_applies_to_training_only_and_images_keep_their_shape() -> None:
     shapes = set()
 
-    class Pictures(Looking):
+    class ImageClassifier(RecordingClassifier):
         def forward(self, x: Tensor) -> Tensor:
             shapes.add(x.shape[1:])
             return super().forward(x.flatten(1))
 
-    def mixed(items: list[Any]) -> tuple[Tensor, Tensor]:
+    def mixup(items: list[Any]) -> tuple[Tensor, Tensor]:
         x, y = default_collate(items)
-        share, targets = torch.rand(()), F.one_hot(y, 2).float()
-        return share * x + (1 - share) * x.flip(0), share * targets + (1 - share) * targets.flip(0)
+        weight, targets = torch.rand(()), F.one_hot(y, 2).float()
+        return weight * x + (1 - weight) * x.flip(0), weight * targets + (1 - weight) * targets.flip(0)
 
     data = TensorDataset(X.view(80, 1, 2, 2), Y)
-    loader = DataLoader(data, 10, shuffle=True, collate_fn=mixed)
-    module = Pictures()
+    loader = DataLoader(data, 10, shuffle=True, collate_fn=mixup)
+    module = ImageClassifier()
     fitted = anabranch.fit(module, loader, test=data, loss=F.cross_entropy, **OPTIONS | {"epochs": 20})
     assert shapes == {(1, 2, 2)}
     assert len(torch.cat(module.batches).unique(dim=0)) > 1000
@@ -192,40 +191,39 @@ def test_a_collate_fn_mixes_targets_and_pictures_of_the_test_part_keep_their_sha
         assert fitted.test_loss == pytest.approx(float(F.cross_entropy(module.linear(X), Y)), rel=1e-5)
 
 
-def test_both_parts_reach_the_network_alike() -> None:
-    """Bytes, which are scaled where nothing is collated."""
-    met = set()
+def test_collate_fn_on_either_split_disables_byte_scaling_for_both() -> None:
+    seen = set()
 
-    class Bytes(Looking):
+    class Bytes(RecordingClassifier):
         def forward(self, x: Tensor) -> Tensor:
-            met.add((x.dtype, x.shape[1:]))
+            seen.add((x.dtype, x.shape[1:]))
             return super().forward(x.flatten(1) / 255)
 
     data = TensorDataset((X.view(80, 2, 2).abs() * 50).byte(), Y)
     loader = DataLoader(data, 10, shuffle=True, collate_fn=lambda items: default_collate(items))
-    for parts in ((loader, data), (data, loader), (loader, loader)):
-        anabranch.fit(Bytes(), parts[0], test=parts[1], **OPTIONS)
-    assert met == {(torch.uint8, (2, 2))}
+    for splits in ((loader, data), (data, loader), (loader, loader)):
+        anabranch.fit(Bytes(), splits[0], test=splits[1], **OPTIONS)
+    assert seen == {(torch.uint8, (2, 2))}
 
 
 @pytest.mark.parametrize("collated", ["training", "test"])
-def test_either_part_may_be_collated(collated: str) -> None:
+def test_default_collate_on_either_split_does_not_change_the_result(collated: str) -> None:
     loader = DataLoader(DATA, 10, shuffle=True, collate_fn=lambda items: default_collate(items))
-    parts = (loader, DATA) if collated == "training" else (DATA, loader)
-    found, same = (
-        anabranch.fit(Looking(), data, test=test, batch_size=10, **OPTIONS).summary
-        for data, test in (parts, (DATA, DATA))
+    splits = (loader, DATA) if collated == "training" else (DATA, loader)
+    actual, expected = (
+        anabranch.fit(RecordingClassifier(), data, test=test, batch_size=10, **OPTIONS).summary
+        for data, test in (splits, (DATA, DATA))
     )
-    assert (found["weights_sha256"], found["test_error"]) == (same["weights_sha256"], same["test_error"])
+    assert (actual["weights_sha256"], actual["test_error"]) == (expected["weights_sha256"], expected["test_error"])
 
 
 @pytest.mark.parametrize(
-    ("model", "loader", "sentence"),
+    ("model", "loader", "message"),
     [
-        (Looking(), DataLoader(DATA, None), "batches of their own"),
+        (RecordingClassifier(), DataLoader(DATA, None), "batches of their own"),
         (
             "mlp",
-            DataLoader(DATA, 8, shuffle=True, collate_fn=padded),
+            DataLoader(DATA, 8, shuffle=True, collate_fn=pad_batch),
             "only a module of your own takes several inputs, or what a collate_fn",
         ),
         (
@@ -233,9 +231,9 @@ def test_either_part_may_be_collated(collated: str) -> None:
             DataLoader(DATA, 8, sampler=WeightedRandomSampler([1.0] * 80, 80)),
             "sampler of its own is for a module of your own",
         ),
-        (Looking(), DataLoader(Sentences(tagged=True), 8, shuffle=True, collate_fn=padded), "give a loss"),
+        (RecordingClassifier(), DataLoader(Sentences(tagged=True), 8, shuffle=True, collate_fn=pad_batch), "give a loss"),
     ],
 )
-def test_what_cannot_be_had(model: Any, loader: Any, sentence: str) -> None:
-    with pytest.raises(UsageError, match=sentence):
+def test_unsupported_dataloader_raises_usage_error(model: Any, loader: Any, message: str) -> None:
+    with pytest.raises(UsageError, match=message):
         anabranch.fit(model, loader, **OPTIONS)

@@ -1,4 +1,4 @@
-"""Arrays that NumPy maps from a file stay there."""
+"""Memory-mapped NumPy arrays stay on disk during training."""
 
 from pathlib import Path
 from typing import Any
@@ -11,28 +11,28 @@ from torch import nn
 
 import anabranch
 from anabranch.data import as_dataset
-from anabranch.data.program import in_memory as found_module
+from anabranch.data.program import in_memory
 
-CHANCE = np.random.default_rng(0)
+RNG = np.random.default_rng(0)
 OPTIONS: dict[str, Any] = {"epochs": 2, "batch_size": 8, "threads": 1, "progress": False}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", ["r", "r+", "c"])
-@pytest.mark.parametrize("kind", ["float32", "float64", "uint8", "int64", ">f4"])
-def test_they_train_as_those_in_memory(tmp_path: Path, kind: str, mode: Any) -> None:
-    np.save(tmp_path / "x.npy", x := (CHANCE.random((90, 2, 3)) * 200).astype(kind))
+@pytest.mark.parametrize("dtype", ["float32", "float64", "uint8", "int64", ">f4"])
+def test_memory_mapped_arrays_train_identically_to_in_memory_arrays(tmp_path: Path, dtype: str, mode: Any) -> None:
+    np.save(tmp_path / "x.npy", x := (RNG.random((90, 2, 3)) * 200).astype(dtype))
     y = (x[:, 0, 0] > 100).astype(int)
-    shas = set()
+    digests = set()
     for features in (x, np.load(tmp_path / "x.npy", mmap_mode=mode)):
         torch.manual_seed(0)
         network = nn.Sequential(nn.Flatten(), nn.BatchNorm1d(6), nn.Linear(6, 2))
-        shas.add(anabranch.fit(network, (features, y), workers=2, **OPTIONS).summary["weights_sha256"])
-    assert len(shas) == 1
+        digests.add(anabranch.fit(network, (features, y), workers=2, **OPTIONS).summary["weights_sha256"])
+    assert len(digests) == 1
 
 
-def test_only_the_rows_of_a_batch_are_read(tmp_path: Path) -> None:
-    """A row that is no number is told when it is read, and not before."""
+def test_memory_mapped_rows_are_read_only_when_a_batch_needs_them(tmp_path: Path) -> None:
+    """A NaN row raises no error until it is read."""
     x = np.lib.format.open_memmap(tmp_path / "x.npy", "w+", np.float32, (50, 3))
     x[7] = np.nan
     dataset, _ = as_dataset((x, np.arange(50) % 2), own_module=True)
@@ -43,12 +43,12 @@ def test_only_the_rows_of_a_batch_are_read(tmp_path: Path) -> None:
     assert dataset.train.take(torch.tensor([0])).x.tolist() == [[5, 5, 5]]
 
 
-def test_a_named_model_leaves_large_ones_on_the_disk(tmp_path: Path) -> None:
-    np.save(tmp_path / "x.npy", CHANCE.random((60, 4), np.float32))
+def test_built_in_model_keeps_only_large_arrays_memory_mapped(tmp_path: Path) -> None:
+    np.save(tmp_path / "x.npy", RNG.random((60, 4), np.float32))
     x = np.load(tmp_path / "x.npy", mmap_mode="r")
     y = (x[:, 0] > 0.5).astype(int)
     assert not as_dataset((x, y))[0].train.mapped
-    with patch.object(found_module, "MAP_ABOVE_BYTES", 100):
+    with patch.object(in_memory, "MAP_ABOVE_BYTES", 100):
         assert as_dataset((x, y))[0].train.mapped
         assert anabranch.fit("mlp:4-3-2", (x, y), **OPTIONS).test_error is not None
-    assert not as_dataset((x * 2, y), own_module=True)[0].train.mapped  # which NumPy calls a memmap, too
+    assert not as_dataset((x * 2, y), own_module=True)[0].train.mapped  # in memory, though its type may be memmap

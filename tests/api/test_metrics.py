@@ -1,4 +1,4 @@
-"""Figures of a program's own: of the test part, in the end and after every epoch."""
+"""Tests of user-defined metrics, computed on the test set after training and after each epoch."""
 
 import json
 import sys
@@ -27,13 +27,13 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> str:
     return write_data(tmp_path_factory.mktemp("data"))
 
 
-def right(outputs: Tensor, targets: Tensor) -> Tensor:
+def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
     return (outputs.argmax(1) == targets).double().mean()
 
 
-def test_they_are_of_the_whole_test_part(data: str, tmp_path: Path) -> None:
+def test_custom_metrics_are_computed_on_the_full_test_set(data: str, tmp_path: Path) -> None:
     network = nn.Sequential(nn.Linear(16, 8), nn.Dropout(), nn.Linear(8, 3))
-    metrics = {"right": right, "loss": F.cross_entropy, "examples": lambda outputs, _: len(outputs)}
+    metrics = {"accuracy": accuracy, "loss": F.cross_entropy, "examples": lambda outputs, _: len(outputs)}
     fitted = anabranch.fit(network, data, metrics=metrics, out=tmp_path / "run", **OPTIONS)
     test = load(data).test.take(torch.arange(12), torch.float32)
     assert test.y is not None
@@ -43,28 +43,28 @@ def test_they_are_of_the_whole_test_part(data: str, tmp_path: Path) -> None:
     assert fitted.metrics == pytest.approx(expected)
     assert fitted.metrics["examples"] == 12
     assert fitted.test_error is not None
-    assert fitted.metrics["right"] == pytest.approx(1 - fitted.test_error)
+    assert fitted.metrics["accuracy"] == pytest.approx(1 - fitted.test_error)
     assert json.loads((tmp_path / "run" / "summary.json").read_text())["metrics"] == fitted.metrics
 
 
 @pytest.mark.parametrize("strategy", ["averaging", "easgd-sync", "downpour"])
-def test_each_epoch_has_them(data: str, tmp_path: Path, strategy: str) -> None:
-    told: list[Epoch] = []
+def test_custom_metrics_are_reported_and_logged_for_each_epoch(data: str, tmp_path: Path, strategy: str) -> None:
+    reported: list[Epoch] = []
     options = OPTIONS | {
         "strategy": strategy,
         "test_each_epoch": True,
-        "on_epoch": told.append,
+        "on_epoch": reported.append,
         "out": tmp_path / "run",
     }
-    fitted = anabranch.fit(nn.Linear(16, 3), data, metrics={"right": right}, **options)
-    assert list(fitted.epochs) == told
-    assert [epoch.metrics["right"] for epoch in told] == pytest.approx([1 - (epoch.test_error or 0) for epoch in told])
+    fitted = anabranch.fit(nn.Linear(16, 3), data, metrics={"accuracy": accuracy}, **options)
+    assert list(fitted.epochs) == reported
+    assert [epoch.metrics["accuracy"] for epoch in reported] == pytest.approx([1 - (epoch.test_error or 0) for epoch in reported])
     lines = [line for line in record(tmp_path / "run") if line["kind"] == "epoch"]
-    assert [line["metrics"] for line in lines] == [epoch.metrics for epoch in told]
-    assert told[-1].metrics == fitted.metrics
+    assert [line["metrics"] for line in lines] == [epoch.metrics for epoch in reported]
+    assert reported[-1].metrics == fitted.metrics
 
 
-def test_a_regression_has_them_too(data: str) -> None:
+def test_custom_metrics_are_computed_for_regression(data: str) -> None:
     x = torch.rand(60, 4)
     options = OPTIONS | {"test_each_epoch": True, "loss": F.mse_loss, "learning_rate": 0.01}
     fitted = anabranch.fit(nn.Linear(4, 1), (x, x.sum(1)), metrics={"mae": F.l1_loss}, **options)
@@ -73,17 +73,17 @@ def test_a_regression_has_them_too(data: str) -> None:
     assert fitted.test_error is None
 
 
-def test_one_that_fails_costs_no_trained_network(data: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_failing_metric_is_reported_as_none_without_aborting_fit(data: str, capsys: pytest.CaptureFixture[str]) -> None:
     def broken(outputs: Tensor, targets: Tensor) -> float:
         raise ZeroDivisionError("no positives")
 
-    metrics = {"broken": broken, "nan": lambda *_: float("nan"), "right": right}
+    metrics = {"broken": broken, "nan": lambda *_: float("nan"), "accuracy": accuracy}
     fitted = anabranch.fit(nn.Linear(16, 3), data, metrics=metrics, **OPTIONS | {"progress": True})
     assert (fitted.metrics["broken"], fitted.metrics["nan"]) == (None, None)
-    assert fitted.metrics["right"] is not None
+    assert fitted.metrics["accuracy"] is not None
     assert "no broken, for on the test part it raised ZeroDivisionError: no positives" in capsys.readouterr().out
 
 
-def test_one_that_is_no_function_is_refused(data: str) -> None:
+def test_non_callable_metric_raises_usage_error(data: str) -> None:
     with pytest.raises(UsageError, match="the metric f1 is no function: give one of outputs and targets to a number"):
         anabranch.fit(nn.Linear(16, 3), data, metrics={"f1": 0.5}, **OPTIONS)  # type: ignore[dict-item]

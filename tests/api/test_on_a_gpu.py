@@ -1,4 +1,4 @@
-"""`fit(device=…)`: the module is there while it trains, and then where it was."""
+"""`fit(device=...)` moves the module to the device for training, and back afterwards."""
 
 from typing import Any
 
@@ -27,48 +27,48 @@ def network() -> nn.Sequential:
 
 
 @pytest.mark.parametrize("device", DEVICES)
-@pytest.mark.parametrize("home", DEVICES)
+@pytest.mark.parametrize("original_device", DEVICES)
 @pytest.mark.parametrize("workers", [1, 3])
-def test_a_module_comes_back_with_what_it_has_learnt(home: str, device: str, workers: int) -> None:
-    if (home, device) == ("cuda", "cpu"):
-        pytest.skip("that is refused")
-    module, places = network().to(home), set[str]()
+def test_trained_module_returns_to_its_original_device(original_device: str, device: str, workers: int) -> None:
+    if (original_device, device) == ("cuda", "cpu"):
+        pytest.skip("fit rejects a GPU module for CPU training")
+    module, devices = network().to(original_device), set[str]()
     weight = module[0].weight
     memory = weight.data_ptr()
 
     def on_epoch(_epoch: anabranch.Epoch) -> None:
-        places.add(weight.device.type)
+        devices.add(weight.device.type)
 
     def accuracy(outputs: torch.Tensor, targets: torch.Tensor) -> float:
-        return float((outputs.numpy().argmax(1) == targets.numpy()).mean())  # as scikit-learn's metrics want them
+        return float((outputs.numpy().argmax(1) == targets.numpy()).mean())  # scikit-learn needs CPU tensors
 
     options = OPTIONS | {"workers": workers, "on_epoch": on_epoch, "metrics": {"accuracy": accuracy}}
-    found = anabranch.fit(module, examples(), device=device, learning_rate=0.1, **options)
-    assert places == {device}
-    assert {x.device.type for x in module.state_dict().values()} == {home}
+    result = anabranch.fit(module, examples(), device=device, learning_rate=0.1, **options)
+    assert devices == {device}
+    assert {x.device.type for x in module.state_dict().values()} == {original_device}
     assert (module[0].weight is weight, weight.data_ptr()) == (True, memory)
-    assert found.test_error is not None
-    assert found.test_error < 0.2
-    assert found.metrics["accuracy"] == pytest.approx(1 - found.test_error)
+    assert result.test_error is not None
+    assert result.test_error < 0.2
+    assert result.metrics["accuracy"] == pytest.approx(1 - result.test_error)
 
 
 @pytest.mark.parametrize("device", [GPU])
-def test_a_module_on_a_gpu_is_not_moved_unasked(device: str) -> None:
+def test_gpu_module_without_device_argument_raises_usage_error(device: str) -> None:
     with pytest.raises(UsageError, match=r"on cuda:0, but training here is on the CPU: .*model.cpu\(\), or use device"):
         anabranch.fit(network().to(device), examples(), **OPTIONS)
 
 
-def test_a_module_of_ones_own_has_no_time_on_a_cluster_but_the_cpus(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_custom_module_on_a_gpu_cannot_be_timed_on_a_simulated_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("anabranch.utils.gpus.count", lambda: 1)
     monkeypatch.setattr(torch.cuda, "set_device", lambda _: None)
     with pytest.raises(UsageError, match="timed on the CPU: leave device out, or cluster"):
         anabranch.fit(network(), examples(), device="cuda", cluster="laptop", workers=2, **OPTIONS)
 
 
-def test_a_full_memory_is_a_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
-    def full(*_: object) -> None:
+def test_gpu_out_of_memory_error_suggests_a_smaller_batch_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    def raise_out_of_memory(*_: object) -> None:
         raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 3 GiB")
 
-    monkeypatch.setattr(ModelWorkload, "_train_rank", full)
+    monkeypatch.setattr(ModelWorkload, "_train_rank", raise_out_of_memory)
     with pytest.raises(AnabranchError, match="is full: use a smaller --batch-size, or fewer workers on it"):
         anabranch.fit(network(), examples(), loss=F.cross_entropy, **OPTIONS)

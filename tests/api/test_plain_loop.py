@@ -1,4 +1,4 @@
-"""`fit` with one worker is the plain loop that torch's users write: every kind of module with every kind of loss."""
+"""`fit` with one worker equals a plain PyTorch loop, for every combination of module and loss."""
 
 import copy
 import json
@@ -38,11 +38,11 @@ OPTIONS: dict[str, Any] = {
 class Recurrent(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.memory, self.top = nn.LSTM(WIDTH, 6, batch_first=True), nn.Linear(6, OUTPUTS)
+        self.lstm, self.top = nn.LSTM(WIDTH, 6, batch_first=True), nn.Linear(6, OUTPUTS)
 
     def forward(self, x: Tensor) -> Tensor:
-        found: Tensor = self.top(self.memory(x)[0][:, -1])
-        return found
+        result: Tensor = self.top(self.lstm(x)[0][:, -1])
+        return result
 
 
 class Tied(nn.Module):
@@ -52,8 +52,8 @@ class Tied(nn.Module):
         self.up.weight = self.down.weight
 
     def forward(self, x: Tensor) -> Tensor:
-        found: Tensor = self.top(self.up(torch.tanh(self.down(x.flatten(1)))))
-        return found
+        result: Tensor = self.top(self.up(torch.tanh(self.down(x.flatten(1)))))
+        return result
 
 
 def linear() -> nn.Module:
@@ -69,7 +69,7 @@ def transformer() -> nn.Module:
     return nn.Sequential(block, nn.Flatten(), nn.Linear(STEPS * WIDTH, OUTPUTS))
 
 
-def normalised() -> nn.Module:
+def batch_norm() -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(20, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, OUTPUTS))
 
 
@@ -90,24 +90,24 @@ def compiled() -> nn.Module:
     return module
 
 
-MODULES = [linear, convolutional, Recurrent, transformer, normalised, Tied, frozen, parametrized, compiled]
+MODULES = [linear, convolutional, Recurrent, transformer, batch_norm, Tied, frozen, parametrized, compiled]
 
-# --- losses, each of a module, with the targets that they want
+# --- losses: the kind of targets, and a factory that takes the module
 
 
-class Centres(nn.Module):
-    """A loss that learns."""
+class CenterLoss(nn.Module):
+    """A loss with learnable parameters."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.heat, self.centres = nn.Parameter(torch.ones(())), nn.Parameter(torch.zeros(OUTPUTS, OUTPUTS))
+        self.temperature, self.centers = nn.Parameter(torch.ones(())), nn.Parameter(torch.zeros(OUTPUTS, OUTPUTS))
 
     def forward(self, output: Tensor, targets: Tensor) -> Tensor:
-        near = (output - self.centres[targets]).square().mean()
-        return F.cross_entropy(output * self.heat, targets) + 0.1 * near
+        near = (output - self.centers[targets]).square().mean()
+        return F.cross_entropy(output * self.temperature, targets) + 0.1 * near
 
 
-def small(module: nn.Module, output: Tensor, targets: Tensor) -> Tensor:
+def l2_penalized_loss(module: nn.Module, output: Tensor, targets: Tensor) -> Tensor:
     return F.cross_entropy(output, targets) + 0.01 * sum(p.square().sum() for p in module.parameters())
 
 
@@ -117,14 +117,14 @@ LOSSES: dict[str, tuple[str, Make]] = {
     "ignored labels": ("masked", lambda _: nn.CrossEntropyLoss()),
     "squares": ("numbers", lambda _: F.mse_loss),
     "binary": ("bits", lambda _: nn.BCEWithLogitsLoss()),
-    "learning": ("classes", lambda _: Centres()),
-    "naming the module": ("classes", lambda module: partial(small, module)),
+    "learning": ("classes", lambda _: CenterLoss()),
+    "naming the module": ("classes", lambda module: partial(l2_penalized_loss, module)),
 }
 
 
 def examples(kind: str) -> tuple[Tensor, Tensor]:
-    chance = torch.Generator().manual_seed(1)
-    x = torch.randn(N, STEPS, WIDTH, generator=chance)
+    rng = torch.Generator().manual_seed(1)
+    x = torch.randn(N, STEPS, WIDTH, generator=rng)
     classes = (x[:, 0, 0] > 0).long() + (x[:, 1, 1] > 0)
     targets = {
         "classes": classes,
@@ -135,25 +135,25 @@ def examples(kind: str) -> tuple[Tensor, Tensor]:
     return x, targets[kind]
 
 
-def made(make: Callable[[], nn.Module], loss: str) -> tuple[nn.Module, Any]:
+def build(make: Callable[[], nn.Module], loss: str) -> tuple[nn.Module, Any]:
     torch.manual_seed(0)
     module = make()
     return module, LOSSES[loss][1](module)
 
 
-def descent(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
+def sgd(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
     return torch.optim.SGD(parameters, lr=RATE)
 
 
-def plain(module: nn.Module, loss: Any, x: Tensor, y: Tensor, rule: Any = descent) -> list[float]:
-    """The loop; the mean loss of each epoch."""
-    own = list(loss.parameters()) if isinstance(loss, nn.Module) else []
-    optimizer, losses, members = rule([*module.parameters(), *own]), list[float](), shard(N, 0, 1, 0)
+def run_plain_loop(module: nn.Module, loss: Any, x: Tensor, y: Tensor, make_optimizer: Any = sgd) -> list[float]:
+    """Train with a plain PyTorch loop, and return the mean loss of each epoch."""
+    loss_tensors = list(loss.parameters()) if isinstance(loss, nn.Module) else []
+    optimizer, losses, indices = make_optimizer([*module.parameters(), *loss_tensors]), list[float](), shard(N, 0, 1, 0)
     for epoch in range(EPOCHS):
         total = 0.0
         for batch in epoch_batches(N, epoch, 0, 1, 0, BATCH):
             optimizer.zero_grad()
-            value = loss(module(x[members[batch]]), y[members[batch]])
+            value = loss(module(x[indices[batch]]), y[indices[batch]])
             value.backward()
             optimizer.step()
             total += value.item() * len(batch)
@@ -162,31 +162,31 @@ def plain(module: nn.Module, loss: Any, x: Tensor, y: Tensor, rule: Any = descen
 
 
 def state(module: nn.Module, loss: Any) -> list[Tensor]:
-    own = loss.state_dict().values() if isinstance(loss, nn.Module) else []
-    return [*module.state_dict().values(), *own]
+    loss_tensors = loss.state_dict().values() if isinstance(loss, nn.Module) else []
+    return [*module.state_dict().values(), *loss_tensors]
 
 
-def same(one: list[Tensor], other: list[Tensor]) -> bool:
+def all_equal(one: list[Tensor], other: list[Tensor]) -> bool:
     return all(torch.equal(a, b) for a, b in zip(one, other, strict=True))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("loss", LOSSES)
 @pytest.mark.parametrize("make", MODULES, ids=lambda make: make.__name__)
-def test_one_worker_is_the_plain_loop(make: Callable[[], nn.Module], loss: str) -> None:
+def test_one_worker_is_bitwise_identical_to_a_plain_pytorch_loop(make: Callable[[], nn.Module], loss: str) -> None:
     x, y = examples(LOSSES[loss][0])
-    module, its_loss = made(make, loss)
-    twin, twins_loss = made(make, loss)
-    before = copy.deepcopy(state(module, its_loss))
-    expected = plain(twin, twins_loss, x, y)
-    found = anabranch.fit(module, (x, y), test=(x, y), loss=its_loss, **OPTIONS)
-    assert found.losses == pytest.approx(expected, rel=1e-12), "which sums of other orders may round"
-    assert not same(before, state(module, its_loss))
-    assert same(state(twin, twins_loss), state(module, its_loss)), "bit for bit"
+    module, loss_fn = build(make, loss)
+    reference, reference_loss = build(make, loss)
+    before = copy.deepcopy(state(module, loss_fn))
+    expected = run_plain_loop(reference, reference_loss, x, y)
+    result = anabranch.fit(module, (x, y), test=(x, y), loss=loss_fn, **OPTIONS)
+    assert result.losses == pytest.approx(expected, rel=1e-12), "only the order of summation may differ"
+    assert not all_equal(before, state(module, loss_fn))
+    assert all_equal(state(reference, reference_loss), state(module, loss_fn)), "bit for bit"
 
 
 @pytest.mark.parametrize(
-    ("rule", "options", "loops"),
+    ("optimizer", "options", "make_optimizer"),
     [
         ("sgd", {"momentum": 0.5}, lambda p: torch.optim.SGD(p, lr=RATE, momentum=0.5)),
         ("adam", {}, lambda p: torch.optim.Adam(p, lr=RATE)),
@@ -194,43 +194,43 @@ def test_one_worker_is_the_plain_loop(make: Callable[[], nn.Module], loss: str) 
         ("adagrad", {}, lambda p: torch.optim.Adagrad(p, lr=RATE)),
     ],
 )
-def test_so_it_is_under_every_update_rule(rule: Any, options: dict[str, Any], loops: Any) -> None:
-    """Ours are torch's fused ones, which round their steps in another order."""
+def test_one_worker_matches_a_plain_pytorch_loop_for_every_optimizer(optimizer: Any, options: dict[str, Any], make_optimizer: Any) -> None:
+    """`fit` uses torch's fused optimizers, which round differently."""
     x, y = examples("classes")
-    (module, _), (twin, _) = made(linear, "learning"), made(linear, "learning")
-    plain(twin, F.cross_entropy, x, y, loops)
-    anabranch.fit(module, (x, y), test=(x, y), **OPTIONS | {"momentum": None, "optimizer": rule} | options)
-    for mine, its in zip(module.parameters(), twin.parameters(), strict=True):
-        torch.testing.assert_close(mine, its, rtol=1e-5, atol=1e-6)
+    (module, _), (reference, _) = build(linear, "learning"), build(linear, "learning")
+    run_plain_loop(reference, F.cross_entropy, x, y, make_optimizer)
+    anabranch.fit(module, (x, y), test=(x, y), **OPTIONS | {"momentum": None, "optimizer": optimizer} | options)
+    for actual, expected in zip(module.parameters(), reference.parameters(), strict=True):
+        torch.testing.assert_close(actual, expected, rtol=1e-5, atol=1e-6)
 
 
 # --- several workers
 
-PAIRS = [(Recurrent, "weighted classes"), (normalised, "ignored labels"), (Tied, "squares"), (frozen, "learning")]
+PAIRS = [(Recurrent, "weighted classes"), (batch_norm, "ignored labels"), (Tied, "squares"), (frozen, "learning")]
 
 SCRIPT = """
 import json, sys
 from pathlib import Path
 sys.path.insert(0, sys.argv[2])
-from test_plain_loop import PAIRS, anabranch, fitted
+from test_plain_loop import PAIRS, anabranch, fit_and_get_state
 
 rank = anabranch.mpi().rank
-Path(sys.argv[1] + str(rank)).write_text(json.dumps([fitted(*pair) for pair in PAIRS]))
+Path(sys.argv[1] + str(rank)).write_text(json.dumps([fit_and_get_state(*pair) for pair in PAIRS]))
 """
 
 
-def fitted(make: Callable[[], nn.Module], loss: str, **options: Any) -> list[Any]:
-    module, its_loss = made(make, loss)
-    found = anabranch.fit(module, examples(LOSSES[loss][0]), loss=its_loss, **OPTIONS | options)
-    return [found.summary["weights_sha256"], [tensor.tolist() for tensor in state(module, its_loss)]]
+def fit_and_get_state(make: Callable[[], nn.Module], loss: str, **options: Any) -> list[Any]:
+    module, loss_fn = build(make, loss)
+    result = anabranch.fit(module, examples(LOSSES[loss][0]), loss=loss_fn, **OPTIONS | options)
+    return [result.summary["weights_sha256"], [tensor.tolist() for tensor in state(module, loss_fn)]]
 
 
 @pytest.mark.processes
 @pytest.mark.skipif(find_mpirun() is None, reason="no mpirun beside this Python or on the path")
-def test_two_ranks_are_two_simulated_workers(tmp_path: Path) -> None:
+def test_two_mpi_ranks_are_bitwise_identical_to_two_simulated_workers(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
     done = run_mpi(2, tmp_path / "script.py", [str(tmp_path / "out"), str(Path(__file__).parent)], tmp_path)
     assert done.returncode == 0, done.stderr
-    simulated = [fitted(*pair, workers=2) for pair in PAIRS]
+    simulated = [fit_and_get_state(*pair, workers=2) for pair in PAIRS]
     for rank in range(2):
         assert json.loads((tmp_path / f"out{rank}").read_text()) == simulated

@@ -1,4 +1,4 @@
-"""Which examples are measured, and that other data are scaled as the run's own were."""
+"""Tests of selecting the examples on which a run is evaluated, and of scaling new data like the training data."""
 
 import json
 import warnings
@@ -32,7 +32,7 @@ X = np.arange(40, dtype=np.float32).reshape(20, 2)
 Y = np.arange(20) % 2
 
 
-def written(folder: Path, name: str, x: Any = X, **more: Any) -> str:
+def write_npz(folder: Path, name: str, x: Any = X, **more: Any) -> str:
     np.savez(folder / name, x=x, y=Y[: len(x)], **more)
     return str(folder / name)
 
@@ -46,20 +46,20 @@ def values(selection: Selection) -> torch.Tensor:
     return selection.examples.take(torch.arange(len(selection.examples))).x
 
 
-def test_the_runs_own_parts_are_those_that_training_had(tmp_path: Path) -> None:
-    run = config(written(tmp_path, "a.npz"), "standard")
+def test_load_run_split_returns_the_splits_used_in_training(tmp_path: Path) -> None:
+    run = config(write_npz(tmp_path, "a.npz"), "standard")
     dataset = load(run.data.data, seed=3, scale="standard")
     parts: dict[SplitName, Examples] = {"test": dataset.test, "train": dataset.train}
     for part, examples in parts.items():
-        found = load_run_split(run, part)
-        assert torch.equal(values(found), examples.take(torch.arange(len(examples))).x)
-        assert found.name.endswith(f"a.npz, {part} part")
-        assert found.classes == 2
+        selection = load_run_split(run, part)
+        assert torch.equal(values(selection), examples.take(torch.arange(len(examples))).x)
+        assert selection.name.endswith(f"a.npz, {part} part")
+        assert selection.classes == 2
     assert torch.equal(values(load_run_split(run)), values(load_run_split(run, "test")))
 
 
-def test_a_run_with_a_validation_part_is_measured_on_that(tmp_path: Path) -> None:
-    run = config(written(tmp_path, "a.npz"), validation=0.25)
+def test_run_with_a_validation_fraction_is_evaluated_on_the_validation_set(tmp_path: Path) -> None:
+    run = config(write_npz(tmp_path, "a.npz"), validation=0.25)
     dataset = load(run.data.data, seed=3, validation_fraction=0.25)
     assert torch.equal(values(load_run_split(run)), dataset.test.features)
     assert "validation part" in load_run_split(run).name
@@ -67,23 +67,23 @@ def test_a_run_with_a_validation_part_is_measured_on_that(tmp_path: Path) -> Non
     assert len(load_run_split(run, "train").examples) == 12
 
 
-def test_a_run_that_looked_at_its_validation_part_is_measured_on_the_test_part(tmp_path: Path) -> None:
-    run = apply_tables(config(written(tmp_path, "a.npz"), validation=0.25), {"training": {"keep": "best"}}, "test")
+def test_run_that_selected_its_best_epoch_is_evaluated_on_the_test_set(tmp_path: Path) -> None:
+    run = apply_tables(config(write_npz(tmp_path, "a.npz"), validation=0.25), {"training": {"keep": "best"}}, "test")
     dataset = with_validation_split(load(run.data.data, seed=3), 0.25, seed=3)
     assert dataset.validation is not None
-    note = DataRecord(compute_fingerprint(dataset.train, dataset.test, 2), dataset.preparation)
-    assert torch.equal(values(load_run_split(run, data_note=note)), dataset.test.features)
-    assert torch.equal(values(load_run_split(run, "validation", data_note=note)), dataset.validation.features)
+    data_record = DataRecord(compute_fingerprint(dataset.train, dataset.test, 2), dataset.preparation)
+    assert torch.equal(values(load_run_split(run, data_note=data_record)), dataset.test.features)
+    assert torch.equal(values(load_run_split(run, "validation", data_note=data_record)), dataset.validation.features)
 
 
-def test_other_data_are_taken_whole_unless_a_part_is_wanted(tmp_path: Path) -> None:
-    run, other = config(written(tmp_path, "a.npz"), "none"), written(tmp_path, "b.npz")
+def test_new_data_are_used_in_full_unless_a_split_is_requested(tmp_path: Path) -> None:
+    run, other = config(write_npz(tmp_path, "a.npz"), "none"), write_npz(tmp_path, "b.npz")
     everything = load_other_split(run, other)
     assert everything.name.endswith("b.npz, all examples")
     assert torch.equal(values(everything), torch.from_numpy(X))
     held_out = load_other_split(run, other, test_fraction=0.2)
     assert torch.equal(values(held_out), values(load_run_split(run, "test")))  # the same data, seed and fraction
-    with_test = written(tmp_path, "c.npz", x_test=X[:5], y_test=Y[:5])
+    with_test = write_npz(tmp_path, "c.npz", x_test=X[:5], y_test=Y[:5])
     assert len(load_other_split(run, with_test).examples) == 5
     assert len(load_other_split(run, with_test, "train").examples) == 20
     missing: tuple[SplitName, ...] = ("train", "test", "validation")
@@ -95,49 +95,49 @@ def test_other_data_are_taken_whole_unless_a_part_is_wanted(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("scale", ["minmax", "standard"])
-def test_other_data_are_scaled_as_the_runs_own(scale: Scale, tmp_path: Path) -> None:
-    run = config(written(tmp_path, "a.npz", x_test=X, y_test=Y), scale)
-    other = written(tmp_path, "b.npz", X[:4] + 100)
-    own = values(load_run_split(run, "train"))
-    slope = (own[1] - own[0]) / torch.from_numpy(X[1] - X[0])
-    assert torch.allclose(values(load_other_split(run, other)), own[:4] + 100 * slope, atol=1e-5)
+def test_new_data_are_scaled_like_the_training_data(scale: Scale, tmp_path: Path) -> None:
+    run = config(write_npz(tmp_path, "a.npz", x_test=X, y_test=Y), scale)
+    other = write_npz(tmp_path, "b.npz", X[:4] + 100)
+    training = values(load_run_split(run, "train"))
+    slope = (training[1] - training[0]) / torch.from_numpy(X[1] - X[0])
+    assert torch.allclose(values(load_other_split(run, other)), training[:4] + 100 * slope, atol=1e-5)
     assert float(values(load_other_split(run, other, scale="minmax")).min()) == 0
 
 
 @pytest.mark.parametrize("rules", [1, 2])
-def test_pictures_are_scaled_alike_however_they_are_stored(tmp_path: Path, rules: Rules) -> None:
+def test_images_are_scaled_identically_for_every_stored_dtype(tmp_path: Path, rules: Rules) -> None:
     pixels = np.arange(20 * 64).reshape(20, 64) % 256
-    stored = config(written(tmp_path, "a.npz", pixels.astype(np.uint8)), rules=rules)
-    scaled = config(written(tmp_path, "b.npz", pixels / 255), rules=rules)
+    stored = config(write_npz(tmp_path, "a.npz", pixels.astype(np.uint8)), rules=rules)
+    scaled = config(write_npz(tmp_path, "b.npz", pixels / 255), rules=rules)
     expected = torch.from_numpy(pixels[:3] / 255).float()
     for run, others in ((stored, ("u1", "i2", "i8")), (scaled, ("u1", "i2", "i8", "f8"))):
         for dtype in others:
-            other = written(tmp_path, "c.npz", pixels[:3].astype(dtype))
-            with warnings.catch_warnings(record=True) as told:
+            other = write_npz(tmp_path, "c.npz", pixels[:3].astype(dtype))
+            with warnings.catch_warnings(record=True) as caught:
                 warnings.simplefilter("always")
                 assert torch.allclose(values(load_other_split(run, other)), expected)
-            assert [str(one.message).partition(": ")[2] for one in told] == (
+            assert [str(warning.message).partition(": ")[2] for warning in caught] == (
                 ["0 to 255 scaled to [0, 1], for the run has learnt from values of [0, 1]."] if run is scaled else []
             )
     with pytest.warns(Notice, match=r"c\.npz is taken as it is: its values lie in \[0, 1\], to which the run's own"):
-        found = values(load_other_split(stored, written(tmp_path, "c.npz", pixels[:3] / 255)))
-    assert torch.allclose(found, expected)
+        selection = values(load_other_split(stored, write_npz(tmp_path, "c.npz", pixels[:3] / 255)))
+    assert torch.allclose(selection, expected)
 
 
-def test_a_table_of_another_range_is_refused(tmp_path: Path) -> None:
-    run, other = config(written(tmp_path, "a.npz", X / 39)), written(tmp_path, "b.npz")
+def test_new_data_far_outside_the_training_range_are_rejected(tmp_path: Path) -> None:
+    run, other = config(write_npz(tmp_path, "a.npz", X / 39)), write_npz(tmp_path, "b.npz")
     with pytest.raises(UsageError, match=r"runs from 0 to 39, but the run has learnt from values of \[0, 1\]"):
         load_other_split(run, other)
     assert values(load_other_split(run, other, scale="none")).max() == 39
 
 
-def test_data_that_do_not_fit(tmp_path: Path) -> None:
-    run = config(written(tmp_path, "a.npz"), "standard")
-    narrow = written(tmp_path, "b.npz", X[:, :1])
+def test_new_data_with_wrong_width_or_unknown_scaling_are_rejected(tmp_path: Path) -> None:
+    run = config(write_npz(tmp_path, "a.npz"), "standard")
+    narrow = write_npz(tmp_path, "b.npz", X[:, :1])
     with pytest.raises(UsageError, match=r"the model has 2 inputs, but .*b\.npz has 1 features: give it data like"):
         load_other_split(run, narrow, width=2)
     with pytest.raises(UsageError, match=r"has 2 features, but .*b\.npz has 1: give data of the same width"):
-        load_other_split(run, narrow)  # a module does not tell its inputs
+        load_other_split(run, narrow)  # a custom module has no known input width
     Path(run.data.data).unlink()
     with pytest.raises(
         UsageError, match=r"which cannot be done \(the run's data are no longer .*\): choose a rule .* --scale"
@@ -146,89 +146,89 @@ def test_data_that_do_not_fit(tmp_path: Path) -> None:
     assert len(load_other_split(run, narrow, scale="none").examples) == 20
 
 
-def test_data_that_were_changed_since_are_not_taken_for_the_runs_own(tmp_path: Path) -> None:
-    """A row more, and the split is another: what the run has learnt from would be in its test part."""
-    run = config(written(tmp_path, "a.npz"), "minmax", validation=0.25, rules=1)
+def test_training_data_modified_after_the_run_are_rejected(tmp_path: Path) -> None:
+    """One more row changes the split, so training examples would leak into the test set."""
+    run = config(write_npz(tmp_path, "a.npz"), "minmax", validation=0.25, rules=1)
     dataset = load(run.data.data, seed=3, scale="minmax", validation_fraction=0.25, rules=1)
-    noted = DataRecord(compute_fingerprint(dataset.train, dataset.test, dataset.classes))
-    bytes_ = written(tmp_path, "bytes.npz", X[:3].astype(np.uint8))
-    assert len(load_run_split(run, "train", data_note=noted).examples) == 12
-    assert len(load_other_split(run, bytes_, data_note=noted).examples) == 3
+    data_record = DataRecord(compute_fingerprint(dataset.train, dataset.test, dataset.classes))
+    bytes_ = write_npz(tmp_path, "bytes.npz", X[:3].astype(np.uint8))
+    assert len(load_run_split(run, "train", data_note=data_record).examples) == 12
+    assert len(load_other_split(run, bytes_, data_note=data_record).examples) == 3
     np.savez(tmp_path / "a.npz", x=np.vstack([X, X[:1]]), y=np.append(Y, 0))
     with pytest.raises(UsageError, match=r"a\.npz is no longer what the run has learnt from \(13 examples in place of"):
-        load_run_split(run, "train", data_note=noted)
+        load_run_split(run, "train", data_note=data_record)
     with pytest.raises(UsageError, match=r"no longer what the run has learnt from.*choose a rule for it with --scale"):
-        load_other_split(run, bytes_, data_note=noted)
-    assert len(load_other_split(run, str(tmp_path / "a.npz"), scale="none", data_note=noted).examples) == 21
+        load_other_split(run, bytes_, data_note=data_record)
+    assert len(load_other_split(run, str(tmp_path / "a.npz"), scale="none", data_note=data_record).examples) == 21
 
 
-def test_a_run_keeps_the_scaling_of_release_0_1_0(tmp_path: Path) -> None:
-    """Zeros and ones stored as bytes were divided by 255 there."""
-    run = config(written(tmp_path, "a.npz", bits := (X % 3 > 1).astype(np.uint8)), rules=1)
-    whole = Examples(torch.from_numpy(bits))
-    division = load_unscaled(run.data.data, seed=3, test_fraction=0.2, rules=1)
-    assert division.test is not None
-    then = fit_legacy_scaling(whole)
-    noted = DataRecord(compute_fingerprint(then.apply(division.train), then.apply(division.test), division.classes))
+def test_run_from_release_0_1_0_keeps_its_legacy_scaling(tmp_path: Path) -> None:
+    """Release 0.1.0 divided binary values stored as bytes by 255."""
+    run = config(write_npz(tmp_path, "a.npz", bits := (X % 3 > 1).astype(np.uint8)), rules=1)
+    examples = Examples(torch.from_numpy(bits))
+    splits = load_unscaled(run.data.data, seed=3, test_fraction=0.2, rules=1)
+    assert splits.test is not None
+    legacy_scaling = fit_legacy_scaling(examples)
+    data_record = DataRecord(compute_fingerprint(legacy_scaling.apply(splits.train), legacy_scaling.apply(splits.test), splits.classes))
     assert values(load_run_split(run, "train")).max() == 1
-    assert values(load_run_split(run, "train", data_note=noted)).max() == np.float32(1 / 255)
-    other = written(tmp_path, "b.npz", bits[:4])
+    assert values(load_run_split(run, "train", data_note=data_record)).max() == np.float32(1 / 255)
+    other = write_npz(tmp_path, "b.npz", bits[:4])
     assert torch.allclose(
-        values(load_other_split(run, other, data_note=noted)), torch.from_numpy(bits[:4] / np.float32(255))
+        values(load_other_split(run, other, data_note=data_record)), torch.from_numpy(bits[:4] / np.float32(255))
     )
 
 
 @pytest.mark.parametrize(
-    ("own_labels", "other_labels", "expected"),
+    ("run_labels", "other_labels", "expected"),
     [
         ([0, 1, 2, 3], [2, 3], [2, 3]),  # the file lacks the class 0
-        ([0, 1, 2, 3], [1, 4], [0, 3]),  # the run knows no class 4: the file counts from 1
+        ([0, 1, 2, 3], [1, 4], [0, 3]),  # the run has no class 4, so the file is 1-based
         ([1, 2, 3, 4], [2, 3], [1, 2]),
-        ([1, 2, 3, 4], [0, 3], [0, 3]),  # nor a class 0: the file counts from 0
+        ([1, 2, 3, 4], [0, 3], [0, 3]),  # the run has no class 0, so the file is 0-based
         ([-1, 1, -1, 1], [1, 1], [1, 1]),
         (["a", "b", "c", "d"], ["d", "b"], [3, 1]),
     ],
 )
 @pytest.mark.parametrize("rules", [1, 2])
-def test_classes_of_other_data_are_numbered_as_the_runs(
-    own_labels: list[Any], other_labels: list[Any], expected: list[int], rules: Rules, tmp_path: Path
+def test_labels_of_new_data_map_to_the_training_class_indices(
+    run_labels: list[Any], other_labels: list[Any], expected: list[int], rules: Rules, tmp_path: Path
 ) -> None:
-    if rules == 1 and own_labels[0] in (-1, "a"):
-        pytest.skip("release 0.1.0 took no such labels")
-    scipy.io.savemat(tmp_path / "own.mat", {"X": X, "y": np.resize(own_labels, 20)})
+    if rules == 1 and run_labels[0] in (-1, "a"):
+        pytest.skip("release 0.1.0 did not support these labels")
+    scipy.io.savemat(tmp_path / "own.mat", {"X": X, "y": np.resize(run_labels, 20)})
     scipy.io.savemat(tmp_path / "other.mat", {"X": X[:2], "y": other_labels})
     run = config(str(tmp_path / "own.mat"), rules=rules)
-    with warnings.catch_warnings(record=True) as told:
+    with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         labels = load_other_split(run, str(tmp_path / "other.mat")).examples.labels
     assert labels is not None
     assert labels.tolist() == expected
-    otherwise = expected != [sorted(set(own_labels)).index(label) for label in other_labels if label in own_labels]
-    assert ["counts its classes from" in str(one.message) for one in told] == [True] * otherwise
+    renumbered = expected != [sorted(set(run_labels)).index(label) for label in other_labels if label in run_labels]
+    assert ["counts its classes from" in str(warning.message) for warning in caught] == [True] * renumbered
 
 
-def test_a_class_that_was_not_learnt_is_refused(tmp_path: Path) -> None:
-    run = config(written(tmp_path, "a.npz"))
+def test_label_not_seen_in_training_raises_data_error(tmp_path: Path) -> None:
+    run = config(write_npz(tmp_path, "a.npz"))
     np.savez(tmp_path / "b.npz", x=X[:2], y=[1, 7])
     with pytest.raises(DataError, match=r"has the label '7', which is no class that was learnt: 0, 1\."):
         load_other_split(run, str(tmp_path / "b.npz"))
 
 
-def test_columns_are_known_by_their_names(tmp_path: Path) -> None:
+def test_csv_columns_are_matched_by_name(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("a,b,class\n1,10,x\n2,30,y\n3,20,x\n4,10,y\n")
     run, other = config(str(tmp_path / "a.csv"), "none"), tmp_path / "b.csv"
     other.write_text("more,class,b,a\n7,y,10,1\n7,x,20,2\n")
     with pytest.warns(Notice, match=r"column 'more' of .*b\.csv is left out, for the run has not learnt from it\."):
-        found = load_other_split(run, str(other))
-    assert values(found).tolist() == [[1, 10], [2, 20]]
-    assert found.class_names == ("x", "y")
+        selection = load_other_split(run, str(other))
+    assert values(selection).tolist() == [[1, 10], [2, 20]]
+    assert selection.class_names == ("x", "y")
     other.write_text("class,c,a\ny,10,1\nx,20,2\n")
     with pytest.raises(DataError, match=r"b\.csv has no column 'b', from which the run has learnt: add it"):
         load_other_split(run, str(other))
 
 
 @pytest.mark.parametrize(
-    ("header", "rows", "labels", "said"),
+    ("header", "rows", "labels", "message"),
     [
         ("b,a,price", ("10,1,7", "20,2,8"), None, "column 'price' of .* is left out, for the run has not learnt from"),
         ("b,a,vintner", ("10,1,Rossi", "20,2,Rossi"), None, "column 'vintner' of .* is left out"),
@@ -238,54 +238,53 @@ def test_columns_are_known_by_their_names(tmp_path: Path) -> None:
     ],
 )
 @pytest.mark.parametrize("options", [{}, {"labels": "class"}, {"labels": "last"}])
-def test_labels_are_known_by_the_name_of_their_column(
-    header: str, rows: tuple[str, ...], labels: list[int] | None, said: str, options: dict[str, Any], tmp_path: Path
+def test_label_column_is_identified_by_its_name(
+    header: str, rows: tuple[str, ...], labels: list[int] | None, message: str, options: dict[str, Any], tmp_path: Path
 ) -> None:
     (tmp_path / "a.csv").write_text("a,b,class\n1,10,x\n2,30,y\n3,20,x\n4,10,y\n")
     run = apply_tables(config(str(tmp_path / "a.csv"), "none"), {"data": options}, "test")
     (tmp_path / "b.csv").write_text("\n".join((header, *rows)) + "\n")
-    with pytest.warns(Notice, match=said):
-        found = load_other_split(run, str(tmp_path / "b.csv"))
-    assert values(found).tolist() == [[1, 10], [2, 20]]
-    assert (found.examples.labels if labels is None else found.examples.labels.tolist()) == labels
+    with pytest.warns(Notice, match=message):
+        selection = load_other_split(run, str(tmp_path / "b.csv"))
+    assert values(selection).tolist() == [[1, 10], [2, 20]]
+    assert (selection.examples.labels if labels is None else selection.examples.labels.tolist()) == labels
 
 
-def test_a_run_that_has_not_noted_its_column_of_labels(tmp_path: Path) -> None:
-    """The column is guessed, as ever, and said to be."""
+def test_label_column_is_guessed_with_a_warning_if_the_run_did_not_record_it(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("a,b,class\n1,10,x\n2,30,y\n3,20,x\n4,10,y\n")
     run = config(str(tmp_path / "a.csv"), "none")
     dataset = load(run.data.data, seed=3, scale="none")
     content = json.loads(DataRecord(compute_fingerprint(dataset.train, dataset.test, 2), dataset.preparation).as_json())
     assert content.pop("label_column") == "class"
-    noted = DataRecord.from_json(json.dumps(content))
+    data_record = DataRecord.from_json(json.dumps(content))
     for header, labels in (("kind", [1, 0]), ("class", [1, 0])):
         (tmp_path / "b.csv").write_text(f"{header},b,a\ny,10,1\nx,20,2\n")
-        with warnings.catch_warnings(record=True) as told:
+        with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
-            found = load_other_split(run, str(tmp_path / "b.csv"), data_note=noted)
-        assert ["is taken for the labels" in str(one.message) for one in told] == [True] * (header == "kind")
-        assert found.examples.labels is not None
-        assert found.examples.labels.tolist() == labels
+            selection = load_other_split(run, str(tmp_path / "b.csv"), data_note=data_record)
+        assert ["is taken for the labels" in str(warning.message) for warning in caught] == [True] * (header == "kind")
+        assert selection.examples.labels is not None
+        assert selection.examples.labels.tolist() == labels
     (tmp_path / "b.csv").write_text("price,b,a\n7,10,1\n8,20,2\n")
     with pytest.warns(Notice, match="column 'price' of .* is left out"):
-        assert load_other_split(run, str(tmp_path / "b.csv"), data_note=noted).examples.labels is None
+        assert load_other_split(run, str(tmp_path / "b.csv"), data_note=data_record).examples.labels is None
 
 
-def test_what_is_missing_is_named_first(tmp_path: Path) -> None:
+def test_missing_columns_and_values_are_reported_before_extra_columns(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("a,b,class\n1,10,x\n2,30,y\n3,20,x\n4,10,y\n")
     run, other = config(str(tmp_path / "a.csv"), "none"), tmp_path / "b.csv"
-    for text, sentence in (
+    for text, message in (
         ("a,price\n1,7\n2,8\n", r"b\.csv has no column 'b', from which the run has learnt: add it\."),
         ("a,b,price\n1,,7\n2,,8\n", r"b\.csv has no value in column 'b', from which the run has learnt: fill it in"),
         ("a,b,price\n1,10,7\n2,,8\n", r"b\.csv has no value in line 3, column 'b': fill it in"),
     ):
         other.write_text(text)
-        with pytest.raises(DataError, match=sentence):
+        with pytest.raises(DataError, match=message):
             load_other_split(run, str(other))
 
 
-def test_columns_are_known_in_capitals_too(tmp_path: Path) -> None:
-    """Or they would be taken in another order, and nobody would know."""
+def test_column_names_match_regardless_of_case_and_separators(tmp_path: Path) -> None:
+    """Otherwise the columns would silently be used in the wrong order."""
     (tmp_path / "a.csv").write_text("blood pressure,age,class\n1,10,x\n2,30,y\n3,20,x\n4,10,y\n")
     run, other = config(str(tmp_path / "a.csv"), "none"), tmp_path / "b.csv"
     for header in ("class,AGE,BLOOD PRESSURE", "class,age,Blood_Pressure"):
@@ -293,7 +292,7 @@ def test_columns_are_known_in_capitals_too(tmp_path: Path) -> None:
         assert values(load_other_split(run, str(other))).tolist() == [[1, 10], [2, 20]]
 
 
-def test_columns_under_other_names_are_taken_in_their_order(tmp_path: Path) -> None:
+def test_columns_with_unknown_names_are_matched_by_position_with_a_warning(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("a,b,class\n1,10,x\n2,30,y\n3,20,x\n4,10,y\n")
     run, other = config(str(tmp_path / "a.csv"), "none"), tmp_path / "b.csv"
     other.write_text("f1,f2,class\n1,10,y\n2,20,x\n")
@@ -301,16 +300,15 @@ def test_columns_under_other_names_are_taken_in_their_order(tmp_path: Path) -> N
         assert values(load_other_split(run, str(other))).tolist() == [[1, 10], [2, 20]]
 
 
-def test_what_a_run_has_noted_is_enough(tmp_path: Path) -> None:
-    """Its own data may be gone."""
-    run = config(written(tmp_path, "a.npz"))
+def test_data_record_suffices_to_scale_new_data_after_training_data_are_deleted(tmp_path: Path) -> None:
+    run = config(write_npz(tmp_path, "a.npz"))
     dataset = load(run.data.data, seed=3)
-    noted = DataRecord.from_json(
+    data_record = DataRecord.from_json(
         DataRecord(compute_fingerprint(dataset.train, dataset.test, dataset.classes), dataset.preparation).as_json()
     )
-    other = written(tmp_path, "b.npz", X[::-1])
+    other = write_npz(tmp_path, "b.npz", X[::-1])
     expected = values(load_other_split(run, other))
     Path(run.data.data).unlink()
-    assert torch.equal(values(load_other_split(run, other, data_note=noted)), expected)
+    assert torch.equal(values(load_other_split(run, other, data_note=data_record)), expected)
     with pytest.raises(UsageError, match="which cannot be done"):
         load_other_split(run, other)

@@ -1,4 +1,4 @@
-"""The options that nobody gives suit small tables, too."""
+"""The default options also work on small tabular datasets."""
 
 from collections.abc import Callable
 from typing import Any
@@ -16,8 +16,8 @@ from anabranch.utils.notices import Notice
 @pytest.mark.slow
 @pytest.mark.parametrize("load", [load_wine, load_iris])
 @pytest.mark.parametrize("model", ["dbn", "mlp"])
-def test_the_default_options_learn_a_small_table(model: str, load: Callable[..., Any]) -> None:
-    """One class for everything would have two thirds wrong."""
+def test_default_options_reach_low_test_error_on_small_tables(model: str, load: Callable[..., Any]) -> None:
+    """Always predicting one class would give an error of about two thirds."""
     x, y = load(return_X_y=True)
     errors = []
     for seed in range(4):
@@ -36,12 +36,12 @@ def test_the_default_options_learn_a_small_table(model: str, load: Callable[...,
     assert np.mean(errors) < 0.1
 
 
-def test_the_default_layers_of_an_estimator_are_for_pictures() -> None:
+def test_dbn_classifier_shrinks_default_layers_for_small_tables_but_keeps_explicit_ones() -> None:
     x, y = load_wine(return_X_y=True)
     x = MinMaxScaler().fit_transform(x)
     with pytest.warns(Notice, match=r"hidden_layer_sizes=\(500, 500, 2000\) is for pictures: this table gets \(100,\)"):
         dbn = anabranch.DBNClassifier(random_state=0).fit(x, y)
     assert [rbm.components_.shape for rbm in dbn.rbms_] == [(100, 13)]
     assert dbn.score(x, y) > 0.9
-    taken_at_its_word = anabranch.DBNClassifier([500, 500, 2000], pretrain_iter=1, max_iter=1).fit(x, y)
-    assert len(taken_at_its_word.rbms_) == 3
+    explicit = anabranch.DBNClassifier([500, 500, 2000], pretrain_iter=1, max_iter=1).fit(x, y)
+    assert len(explicit.rbms_) == 3

@@ -1,4 +1,4 @@
-"""An IterableDataset: so many steps an epoch, and each item for one worker."""
+"""Tests of `fit` on an IterableDataset: an epoch has `steps_per_epoch` steps, and each item goes to one worker."""
 
 import itertools
 from collections import Counter
@@ -23,7 +23,7 @@ TEST = TensorDataset(X, (X[:, 0] > 0).long())
 
 
 class Counting(IterableDataset[Any]):
-    """Its items have numbers, and noise."""
+    """A stream whose items contain their position and a random number."""
 
     def __init__(self, end: int | None = None) -> None:
         self.end = end
@@ -33,8 +33,8 @@ class Counting(IterableDataset[Any]):
             yield torch.tensor([number / 1000, float(torch.rand(())), 1.0]), number % 2
 
 
-class Looking(nn.Module):
-    """All copies note in one list what they are trained on."""
+class RecordingClassifier(nn.Module):
+    """A linear classifier whose copies all record their training examples in one list."""
 
     seen: list[tuple[float, ...]]
 
@@ -49,20 +49,20 @@ class Looking(nn.Module):
         return self.linear(x)
 
     def __deepcopy__(self, memo: Any) -> "Looking":
-        """With the same notes."""
-        twin = Looking()
+        """Return a copy that records into the same list."""
+        twin = RecordingClassifier()
         twin.seen = self.seen
         return twin
 
 
-def numbers(module: Looking) -> list[int]:
+def numbers(module: RecordingClassifier) -> list[int]:
     return [round(row[0] * 1000) for row in module.seen]
 
 
 @pytest.mark.parametrize("strategy", ["averaging", "allreduce", "downpour"])
-def test_each_item_is_for_one_worker(strategy: str) -> None:
+def test_each_stream_item_goes_to_exactly_one_worker(strategy: str) -> None:
     fitted = anabranch.fit(
-        module := Looking(),
+        module := RecordingClassifier(),
         Counting(),
         test=TEST,
         steps_per_epoch=4,
@@ -72,59 +72,59 @@ def test_each_item_is_for_one_worker(strategy: str) -> None:
         strategy=strategy,
         **OPTIONS,
     )
-    found = numbers(module)
-    assert len(set(found)) == len(found)
-    if strategy == "downpour":  # whose workers go on, each at its own pace, until all have used enough
-        assert len(found) >= 120
+    seen = numbers(module)
+    assert len(set(seen)) == len(seen)
+    if strategy == "downpour":  # asynchronous workers continue until enough items are used in total
+        assert len(seen) >= 120
     else:
-        assert sorted(found) == list(range(2 * 4 * 5 * 3))
+        assert sorted(seen) == list(range(2 * 4 * 5 * 3))
         assert [worker.examples for worker in fitted.workers] == [40] * 3
 
 
-def test_one_worker_reads_in_order_and_noise_does_not_depend_on_workers() -> None:
+def test_stream_is_read_in_order_and_its_noise_is_independent_of_worker_count() -> None:
     options = OPTIONS | {"test": TEST, "steps_per_epoch": 6, "epochs": 2}
-    anabranch.fit(alone := Looking(), DataLoader(Counting(), batch_size=4), **options)
-    anabranch.fit(shared := Looking(), Counting(), batch_size=2, workers=2, **options)
+    anabranch.fit(alone := RecordingClassifier(), DataLoader(Counting(), batch_size=4), **options)
+    anabranch.fit(shared := RecordingClassifier(), Counting(), batch_size=2, workers=2, **options)
     assert numbers(alone) == list(range(48))
     assert set(alone.seen) == set(shared.seen)
     assert len({noise for _, noise, _ in alone.seen}) == 48
 
 
-def test_batches_are_collated_as_the_loader_says() -> None:
-    def upside_down(items: list[Any]) -> Any:
+def test_stream_batches_use_the_collate_fn_of_the_dataloader() -> None:
+    def negate_inputs(items: list[Any]) -> Any:
         x, y = default_collate(items)
         return -x, y
 
-    loader = DataLoader(Counting(), batch_size=4, collate_fn=upside_down)
-    anabranch.fit(module := Looking(), loader, test=TEST, steps_per_epoch=5, epochs=1, **OPTIONS)
+    loader = DataLoader(Counting(), batch_size=4, collate_fn=negate_inputs)
+    anabranch.fit(module := RecordingClassifier(), loader, test=TEST, steps_per_epoch=5, epochs=1, **OPTIONS)
     assert numbers(module) == [-number for number in range(20)]
 
 
-def test_one_that_ends_begins_anew() -> None:
-    anabranch.fit(module := Looking(), Counting(10), test=TEST, steps_per_epoch=5, batch_size=4, epochs=2, **OPTIONS)
+def test_exhausted_stream_restarts_from_the_beginning() -> None:
+    anabranch.fit(module := RecordingClassifier(), Counting(10), test=TEST, steps_per_epoch=5, batch_size=4, epochs=2, **OPTIONS)
     assert numbers(module) == list(range(10)) * 4
     assert len(set(module.seen)) == 40
 
 
-def test_a_run_goes_on_in_the_stream(tmp_path: Path) -> None:
+def test_run_on_a_stream_resumes_to_bitwise_identical_weights(tmp_path: Path) -> None:
     options = OPTIONS | {"test": TEST, "steps_per_epoch": 5, "batch_size": 4, "epochs": 4, "workers": 2}
-    whole = anabranch.fit(Looking(), Counting(), **options)
+    uninterrupted = anabranch.fit(RecordingClassifier(), Counting(), **options)
 
     def stop(epoch: anabranch.Epoch) -> None:
         if epoch.number == 2:
             raise KeyError
 
     with pytest.raises(KeyError):
-        anabranch.fit(Looking(), Counting(), out=tmp_path / "run", on_epoch=stop, **options)
-    resumed = anabranch.fit(Looking(), Counting(), out=tmp_path / "run", resume=True, **options)
-    assert resumed.summary["weights_sha256"] == whole.summary["weights_sha256"]
+        anabranch.fit(RecordingClassifier(), Counting(), out=tmp_path / "run", on_epoch=stop, **options)
+    resumed = anabranch.fit(RecordingClassifier(), Counting(), out=tmp_path / "run", resume=True, **options)
+    assert resumed.summary["weights_sha256"] == uninterrupted.summary["weights_sha256"]
 
 
-def test_the_items_of_a_dead_worker_are_shared_in_their_order() -> None:
+def test_stream_items_of_a_failed_worker_are_redistributed_in_order() -> None:
     stream, _ = as_dataset(Counting(), TEST, own_module=True, length=24)
     shards = simulated(3).run(lambda comm: Shard.for_rank(stream.train, comm, 2, 0))
-    left = [shards[rank].redistribute(frozenset({1})) for rank in (0, 2)]
-    batches = [[round(float(x) * 1000) for batch in shard.batches(1) for x in batch.x[:, 0]] for shard in left]
+    surviving = [shards[rank].redistribute(frozenset({1})) for rank in (0, 2)]
+    batches = [[round(float(x) * 1000) for batch in shard.batches(1) for x in batch.x[:, 0]] for shard in surviving]
     assert batches == [
         [24, 25, 27, 30, 31, 33, 36, 37, 39, 42, 43, 45],
         [26, 28, 29, 32, 34, 35, 38, 40, 41, 44, 46, 47],
@@ -132,23 +132,23 @@ def test_the_items_of_a_dead_worker_are_shared_in_their_order() -> None:
 
 
 @pytest.mark.slow
-def test_no_more_is_read_than_is_needed() -> None:
+def test_stream_is_not_read_far_beyond_the_items_used() -> None:
     read = Counter[str]()
 
-    class Told(Counting):
+    class CountingReads(Counting):
         def __iter__(self) -> Iterator[Any]:
             for item in super().__iter__():
                 read["items"] += 1
                 yield item
 
-    anabranch.fit(Looking(), Told(), test=TEST, steps_per_epoch=500, batch_size=10, epochs=2, **OPTIONS)
+    anabranch.fit(RecordingClassifier(), CountingReads(), test=TEST, steps_per_epoch=500, batch_size=10, epochs=2, **OPTIONS)
     assert 10_000 <= read["items"] < 12_000
 
 
 SAMPLED = {"strategy": "sampled-averaging", "learning_rate": None}
 
 
-class Itself(IterableDataset[Any]):
+class SelfIterator(IterableDataset[Any]):
     def __iter__(self) -> Iterator[Any]:
         return self
 
@@ -157,22 +157,22 @@ class Itself(IterableDataset[Any]):
 
 
 @pytest.mark.parametrize(
-    ("model", "data", "options", "kind", "sentence"),
+    ("model", "data", "options", "error_type", "message"),
     [
-        (Looking(), Counting(), {"steps_per_epoch": None}, UsageError, "without a length.*fit with steps_per_epoch"),
-        (Looking(), Counting(), {"batch_size": None}, UsageError, "no length that batch_size could follow from"),
-        (Looking(), Counting(), {"test": None}, UsageError, "a stream has no part that can be held out: give test"),
-        (Looking(), Counting(), {"test": Counting()}, UsageError, "the test data is a Counting without a length"),
-        (Looking(), Counting(), SAMPLED, UsageError, "which a stream does not show"),
-        (Looking(), Counting(), {"steps_per_epoch": 0}, UsageError, "steps_per_epoch is 0: it must be 1 or more"),
-        (Looking(), Counting(), {"patience": 2}, UsageError, "hold training examples out, which a stream"),
-        (Looking(), TEST, {}, UsageError, "steps_per_epoch is for a stream"),
-        (Looking(), Counting(0), {}, DataError, "the training data is empty"),
-        (Looking(), Itself(), {}, UsageError, "the training data is its own iterator: have __iter__ give a new one"),
+        (RecordingClassifier(), Counting(), {"steps_per_epoch": None}, UsageError, "without a length.*fit with steps_per_epoch"),
+        (RecordingClassifier(), Counting(), {"batch_size": None}, UsageError, "no length that batch_size could follow from"),
+        (RecordingClassifier(), Counting(), {"test": None}, UsageError, "a stream has no part that can be held out: give test"),
+        (RecordingClassifier(), Counting(), {"test": Counting()}, UsageError, "the test data is a Counting without a length"),
+        (RecordingClassifier(), Counting(), SAMPLED, UsageError, "which a stream does not show"),
+        (RecordingClassifier(), Counting(), {"steps_per_epoch": 0}, UsageError, "steps_per_epoch is 0: it must be 1 or more"),
+        (RecordingClassifier(), Counting(), {"patience": 2}, UsageError, "hold training examples out, which a stream"),
+        (RecordingClassifier(), TEST, {}, UsageError, "steps_per_epoch is for a stream"),
+        (RecordingClassifier(), Counting(0), {}, DataError, "the training data is empty"),
+        (RecordingClassifier(), SelfIterator(), {}, UsageError, "the training data is its own iterator: have __iter__ give a new one"),
         ("mlp", Counting(), {}, UsageError, "a stream is for a module of your own"),
     ],
 )
-def test_what_cannot_be_had(model: Any, data: Any, options: Any, kind: type[Exception], sentence: str) -> None:
-    usual = OPTIONS | {"test": TEST, "steps_per_epoch": 2, "batch_size": 4, "epochs": 1}
-    with pytest.raises(kind, match=sentence):
-        anabranch.fit(model, data, **usual | options)
+def test_unsupported_stream_or_options_raise_a_descriptive_error(model: Any, data: Any, options: Any, error_type: type[Exception], message: str) -> None:
+    defaults = OPTIONS | {"test": TEST, "steps_per_epoch": 2, "batch_size": 4, "epochs": 1}
+    with pytest.raises(error_type, match=message):
+        anabranch.fit(model, data, **defaults | options)

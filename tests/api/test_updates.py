@@ -1,4 +1,4 @@
-"""What is done to gradients and rates before an update: each as a plain loop of torch does it, bit for bit."""
+"""Gradient clipping, accumulation, warm-up and weight decay match a plain PyTorch loop bitwise."""
 
 import sys
 from collections.abc import Callable
@@ -22,7 +22,7 @@ from anabranch.strategies import Shard
 
 EPOCHS, BATCH = 6, 6
 OPTIONS: dict[str, Any] = {"batch_size": BATCH, "epochs": EPOCHS, "threads": 1, "progress": False, "momentum": 0}
-OPTIONS["steps"] = "plain"  # as the loops of torch that they are compared with
+OPTIONS["defaults"] = "plain"  # to match the reference PyTorch loops
 
 
 @pytest.fixture(scope="module")
@@ -40,7 +40,7 @@ def weights(module: nn.Module) -> list[Tensor]:
 
 
 def batches(data: str, epoch: int, size: int = BATCH) -> list[tuple[Tensor, Tensor]]:
-    """Those of a single worker."""
+    """Return the minibatches that a single worker uses in `epoch`."""
     train = load(data).train
     (shard,) = anabranch.simulated(1).run(lambda comm: Shard.for_rank(train, comm, size, seed=0))
     return [(batch.x, batch.y) for batch in shard.batches(epoch) if batch.y is not None]
@@ -50,22 +50,22 @@ def assert_same(one: list[Tensor], other: list[Tensor]) -> None:
     assert all(torch.equal(a, b) for a, b in zip(one, other, strict=True))
 
 
-def loop(
+def run_plain_loop(
     data: str,
     make: Callable[[nn.Module], torch.optim.Optimizer],
     schedule: Callable[[torch.optim.Optimizer], lr_scheduler.LRScheduler] | None = None,
     norm: float | None = None,
     accumulate: int = 1,
 ) -> list[Tensor]:
-    """As a program of one's own has it."""
+    """Train with a plain PyTorch loop, and return the weights."""
     module = network()
     optimizer = make(module)
     scheduler = schedule(optimizer) if schedule else None
     for epoch in range(EPOCHS):
         for x, y in batches(data, epoch, BATCH * accumulate):
             optimizer.zero_grad()
-            for part, its in zip(x.tensor_split(accumulate), y.tensor_split(accumulate), strict=True):
-                F.cross_entropy(module(part), its).backward()  # type: ignore[no-untyped-call]
+            for inputs, targets in zip(x.tensor_split(accumulate), y.tensor_split(accumulate), strict=True):
+                F.cross_entropy(module(inputs), targets).backward()  # type: ignore[no-untyped-call]
             for parameter in module.parameters():
                 assert parameter.grad is not None
                 parameter.grad /= accumulate
@@ -82,59 +82,59 @@ def sgd(module: nn.Module) -> torch.optim.Optimizer:
 
 
 @pytest.mark.parametrize("strategy", ["allreduce", "averaging"])
-def test_gradients_are_clipped(data: str, strategy: str) -> None:
+def test_clip_norm_matches_torch_clip_grad_norm(data: str, strategy: str) -> None:
     module = network()
     anabranch.fit(module, data, strategy=strategy, clip_norm=0.5, **OPTIONS)
-    assert_same(weights(module), expected := loop(data, sgd, norm=0.5))
-    assert not torch.equal(expected[0], loop(data, sgd)[0])
+    assert_same(weights(module), expected := run_plain_loop(data, sgd, norm=0.5))
+    assert not torch.equal(expected[0], run_plain_loop(data, sgd)[0])
 
 
-def test_in_lockstep_the_mean_gradient_is_clipped(data: str) -> None:
+def test_allreduce_clips_the_mean_gradient_of_all_workers(data: str) -> None:
     train = load(data).train
     shards = anabranch.simulated(2).run(lambda comm: Shard.for_rank(train, comm, BATCH, seed=0))
     module = network()
     optimizer = sgd(module)
     for epoch in range(EPOCHS):
-        for together in zip(*(shard.batches(epoch) for shard in shards), strict=True):
+        for step_batches in zip(*(shard.batches(epoch) for shard in shards), strict=True):
             optimizer.zero_grad()
-            for batch in together:
+            for batch in step_batches:
                 assert batch.y is not None
                 (F.cross_entropy(module(batch.x), batch.y) / 2).backward()  # type: ignore[no-untyped-call]
             nn.utils.clip_grad_norm_(module.parameters(), 0.5)
             optimizer.step()
     fitted = network()
     anabranch.fit(fitted, data, strategy="allreduce", workers=2, clip_norm=0.5, **OPTIONS)
-    for mine, its in zip(weights(fitted), weights(module), strict=True):
-        torch.testing.assert_close(mine, its, rtol=1e-4, atol=1e-5)
+    for actual, expected in zip(weights(fitted), weights(module), strict=True):
+        torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.parametrize("schedule", ["constant", "cosine", "linear"])
-def test_the_rate_rises_before_its_schedule(data: str, schedule: Any) -> None:
-    courses: dict[str, Callable[[torch.optim.Optimizer], lr_scheduler.LRScheduler]] = {
+def test_learning_rate_warm_up_precedes_the_schedule(data: str, schedule: Any) -> None:
+    schedulers: dict[str, Callable[[torch.optim.Optimizer], lr_scheduler.LRScheduler]] = {
         "constant": lambda optimizer: lr_scheduler.ConstantLR(optimizer, factor=1.0),
         "cosine": lambda optimizer: lr_scheduler.CosineAnnealingLR(optimizer, T_max=EPOCHS - 3),
         "linear": lambda optimizer: lr_scheduler.LinearLR(optimizer, 1.0, 0.0, total_iters=EPOCHS - 3),
     }
 
-    def rising(optimizer: torch.optim.Optimizer) -> lr_scheduler.LRScheduler:
+    def with_warm_up(optimizer: torch.optim.Optimizer) -> lr_scheduler.LRScheduler:
         first = lr_scheduler.LinearLR(optimizer, start_factor=1 / 4, total_iters=3)
-        return lr_scheduler.SequentialLR(optimizer, [first, courses[schedule](optimizer)], milestones=[3])
+        return lr_scheduler.SequentialLR(optimizer, [first, schedulers[schedule](optimizer)], milestones=[3])
 
     module = network()
     fitted = anabranch.fit(module, data, warm_up=3, schedule=schedule, **OPTIONS)
     rates = [epoch.learning_rate for epoch in fitted.epochs]
     assert rates[:4] == pytest.approx([0.025, 0.05, 0.075, 0.1])
-    assert_same(weights(module), loop(data, sgd, rising))
+    assert_same(weights(module), run_plain_loop(data, sgd, with_warm_up))
 
 
-def test_an_update_takes_the_mean_of_several_minibatches(data: str) -> None:
+def test_accumulate_averages_the_gradients_of_several_minibatches(data: str) -> None:
     module = network()
     fitted = anabranch.fit(module, data, accumulate=3, **OPTIONS)
-    assert_same(weights(module), loop(data, sgd, accumulate=3))
+    assert_same(weights(module), run_plain_loop(data, sgd, accumulate=3))
     assert fitted.epochs[0].examples == 48
 
 
-def test_weights_alone_decay(data: str) -> None:
+def test_decay_weights_excludes_biases_and_norm_parameters(data: str) -> None:
     def adamw(module: nn.Module) -> torch.optim.Optimizer:
         parameters = list(module.parameters())
         groups = [
@@ -143,60 +143,60 @@ def test_weights_alone_decay(data: str) -> None:
         ]
         return torch.optim.AdamW(groups, lr=0.1, weight_decay=0.01, fused=True)
 
-    found = []
+    results = []
     for decay in ("weights", "all"):
         module = network()
         options = OPTIONS | {"momentum": None, "optimizer": "adamw", "learning_rate": 0.1, "decay": decay}
         anabranch.fit(module, data, **options)
-        found.append(weights(module))
-    assert_same(found[0], loop(data, adamw))
-    assert not torch.equal(found[0][1], found[1][1])
+        results.append(weights(module))
+    assert_same(results[0], run_plain_loop(data, adamw))
+    assert not torch.equal(results[0][1], results[1][1])
 
 
-# --- wherever the update is made
+# --- all update paths
 
 
-ALL: dict[str, Any] = {"warm_up": 2, "clip_norm": 0.1, "accumulate": 2}
+UPDATE_OPTIONS: dict[str, Any] = {"warm_up": 2, "clip_norm": 0.1, "accumulate": 2}
 
 
 @pytest.mark.parametrize("model", ["mlp:16-8-3", "dbn:16-8"])
-def test_fused_steps_do_the_same(data: str, tmp_path: Path, model: str) -> None:
-    """Layers whose updates are part of their step leave them to the plain rule, if it does more than usual."""
-    words = ["--warm-up", "2", "--clip-norm", "0.1", "--accumulate", "2", "--model", model, "--finetune-epochs", "0"]
-    words += ["--activation", "sigmoid"] if model.startswith("mlp") else []
-    found = []
+def test_averaging_and_allreduce_agree_with_warm_up_clipping_and_accumulation(data: str, tmp_path: Path, model: str) -> None:
+    """Models with fused updates must fall back to the ordinary optimizer when these options are set."""
+    arguments = ["--warm-up", "2", "--clip-norm", "0.1", "--accumulate", "2", "--model", model, "--finetune-epochs", "0"]
+    arguments += ["--activation", "sigmoid"] if model.startswith("mlp") else []
+    digests = []
     for strategy in ("averaging", "allreduce"):
-        assert train(data, tmp_path / strategy, *words, "--strategy", strategy) == 0
-        found.append(summary(tmp_path / strategy)["weights_sha256"])
-    assert found[0] == found[1]
+        assert train(data, tmp_path / strategy, *arguments, "--strategy", strategy) == 0
+        digests.append(summary(tmp_path / strategy)["weights_sha256"])
+    assert digests[0] == digests[1]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", sorted(set(anabranch.strategies.CATALOGUE) - {"sampled-averaging"}))
-def test_every_strategy_learns_with_them_or_says_why_not(data: str, strategy: str) -> None:
+def test_every_strategy_supports_warm_up_and_applies_or_rejects_clip_norm(data: str, strategy: str) -> None:
     options = OPTIONS | {"momentum": None, "strategy": strategy, "workers": 2, "learning_rate": 0.2}
-    together = {} if strategy == "admm" else {"accumulate": 2}  # which is for whole networks
-    together |= {"every": 3} if strategy == "async-local" else {}  # else all epochs end with one round
-    fitted = anabranch.fit(network(), data, **options | together | {"warm_up": 2, "epochs": 15})
+    extra = {} if strategy == "admm" else {"accumulate": 2}  # ADMM does not support accumulation
+    extra |= {"every": 3} if strategy == "async-local" else {}  # otherwise one round spans all epochs
+    fitted = anabranch.fit(network(), data, **options | extra | {"warm_up": 2, "epochs": 15})
     assert fitted.losses[-1] < fitted.losses[0]
-    whys = {
+    reasons = {
         "sandblaster": "bounds gradients, and a line search needs them as they are",
         "admm": "wants the norm of a whole gradient",
     }
-    if strategy in whys:
-        with pytest.raises(UsageError, match=rf"clip_norm 1\.0 {whys[strategy]}"):
+    if strategy in reasons:
+        with pytest.raises(UsageError, match=rf"clip_norm 1\.0 {reasons[strategy]}"):
             anabranch.fit(network(), data, clip_norm=1.0, **options)
     else:
         module = network()
         anabranch.fit(module, data, clip_norm=1e-6, **options)
         for before, after in zip(weights(network()), weights(module), strict=True):
-            torch.testing.assert_close(after, before, rtol=0, atol=1e-3)  # it can hardly move
+            torch.testing.assert_close(after, before, rtol=0, atol=1e-3)  # tiny clipped gradients barely move the weights
 
 
-def test_a_resumed_run_has_the_same_rates(data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resumed_run_with_warm_up_and_schedule_is_bitwise_identical(data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("anabranch.training.journal.RunJournal.checkpoint_due", lambda _: True)
-    options = OPTIONS | ALL | {"schedule": "cosine", "optimizer": "adamw", "decay": "weights", "momentum": None}
-    whole = anabranch.fit(network(), data, **options)
+    options = OPTIONS | UPDATE_OPTIONS | {"schedule": "cosine", "optimizer": "adamw", "decay": "weights", "momentum": None}
+    uninterrupted = anabranch.fit(network(), data, **options)
 
     def stop(epoch: anabranch.Epoch) -> None:
         if epoch.number == 4:
@@ -205,11 +205,11 @@ def test_a_resumed_run_has_the_same_rates(data: str, tmp_path: Path, monkeypatch
     with pytest.raises(KeyboardInterrupt):
         anabranch.fit(network(), data, out=tmp_path / "run", on_epoch=stop, **options)
     resumed = anabranch.fit(network(), data, out=tmp_path / "run", resume=True, **options)
-    assert resumed.summary["weights_sha256"] == whole.summary["weights_sha256"]
+    assert resumed.summary["weights_sha256"] == uninterrupted.summary["weights_sha256"]
 
 
 @pytest.mark.parametrize(
-    ("options", "sentence"),
+    ("options", "message"),
     [
         ({"clip_norm": 0}, "gradients are clipped to a norm above 0, not to 0"),
         ({"warm_up": -1}, "a warm-up cannot last -1 epochs"),
@@ -221,6 +221,6 @@ def test_a_resumed_run_has_the_same_rates(data: str, tmp_path: Path, monkeypatch
         ({"strategy": anabranch.Allreduce(), "momentum": None, "warm_up": 2}, "warm_up would be overlooked"),
     ],
 )
-def test_what_cannot_be(data: str, options: dict[str, Any], sentence: str) -> None:
-    with pytest.raises(UsageError, match=sentence):
+def test_invalid_clipping_warm_up_accumulation_or_decay_raises_usage_error(data: str, options: dict[str, Any], message: str) -> None:
+    with pytest.raises(UsageError, match=message):
         anabranch.fit(network(), data, **OPTIONS | options)

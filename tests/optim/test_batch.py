@@ -1,4 +1,4 @@
-"""Directions against their formulas, searches against their conditions, and the whole against scipy."""
+"""Tests of the full-batch minimizers against their formulas and against SciPy."""
 
 from collections.abc import Callable
 
@@ -23,7 +23,7 @@ START = [-1.2, 1.0, 1.0, 1.2]
 Cost = Callable[[Tensor], tuple[float, Tensor]]
 
 
-def minimiser(cost: Cost, start: list[float], direction: Direction, search: Search) -> tuple[Minimizer, LocalVectors]:
+def make_minimizer(cost: Cost, start: list[float], direction: Direction, search: Search) -> tuple[Minimizer, LocalVectors]:
     w = torch.tensor(start, dtype=torch.float64)
     vectors = LocalVectors({"w": w, "g": torch.zeros_like(w)})
 
@@ -44,18 +44,18 @@ def quadratic(x: Tensor) -> tuple[float, Tensor]:
     return float(0.5 * (curvature * x * x).sum()), curvature * x
 
 
-def test_the_direction_is_that_of_the_matrix() -> None:
-    """H from the definition (Nocedal & Wright, equation 7.16), with γ of the last pair at its start."""
+def test_lbfgs_direction_matches_the_explicit_inverse_hessian() -> None:
+    """Builds H from Nocedal & Wright, equation 7.16, starting from γI with γ of the latest pair."""
     lbfgs = LBFGS(history=2)
-    found, vectors = minimiser(quadratic, [1.0, 1, 1, 1], lbfgs, StrongWolfe())
+    minimizer, vectors = make_minimizer(quadratic, [1.0, 1, 1, 1], lbfgs, StrongWolfe())
     points, gradients = [vectors["w"].clone()], [quadratic(vectors["w"])[1]]
     for _ in range(4):
-        assert found.step()
+        assert minimizer.step()
         points.append(vectors["w"].clone())
         gradients.append(vectors["g"].clone())
     pairs = [
-        (points[at + 1].numpy() - points[at].numpy(), gradients[at + 1].numpy() - gradients[at].numpy())
-        for at in (2, 3)
+        (points[index + 1].numpy() - points[index].numpy(), gradients[index + 1].numpy() - gradients[index].numpy())
+        for index in (2, 3)
     ]
     s, y = pairs[-1]
     inverse = np.eye(4) * (s @ y) / (y @ y)
@@ -69,59 +69,59 @@ def test_the_direction_is_that_of_the_matrix() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("search", [StrongWolfe(), Backtracking()])
 @pytest.mark.parametrize("direction", [LBFGS, lambda: LBFGS(3, damped=True), ConjugateGradients])
-def test_it_finds_the_bottom_of_rosenbrocks_valley(direction: Callable[[], Direction], search: Search) -> None:
-    found, vectors = minimiser(rosenbrock, START, direction(), search)
+def test_minimizer_finds_the_minimum_of_the_rosenbrock_function(direction: Callable[[], Direction], search: Search) -> None:
+    minimizer, vectors = make_minimizer(rosenbrock, START, direction(), search)
     for _ in range(500):
-        found.step()
+        minimizer.step()
     expected = optimize.minimize(optimize.rosen, START, jac=optimize.rosen_der, method="L-BFGS-B")
     np.testing.assert_allclose(vectors["w"].numpy(), expected.x, atol=1e-4)
 
 
-def test_it_asks_for_about_as_many_costs_as_scipy() -> None:
-    asked = 0
+def test_lbfgs_needs_fewer_than_twice_the_evaluations_of_scipy() -> None:
+    evaluations = 0
 
     def counted(x: Tensor) -> tuple[float, Tensor]:
-        nonlocal asked
-        asked += 1
+        nonlocal evaluations
+        evaluations += 1
         return rosenbrock(x)
 
     start = [-1.2, 1.0]
-    found, _ = minimiser(counted, start, LBFGS(), StrongWolfe())
-    known = optimize.minimize(optimize.rosen, start, jac=optimize.rosen_der, method="L-BFGS-B")
-    for _ in range(2 * known.nit):
-        found.step()
-        if found.cost is not None and found.cost < 1e-8:
+    minimizer, _ = make_minimizer(counted, start, LBFGS(), StrongWolfe())
+    reference = optimize.minimize(optimize.rosen, start, jac=optimize.rosen_der, method="L-BFGS-B")
+    for _ in range(2 * reference.nit):
+        minimizer.step()
+        if minimizer.cost is not None and minimizer.cost < 1e-8:
             break
-    assert asked < 2 * known.nfev
-    assert found.cost is not None
-    assert found.cost < 1e-8
+    assert evaluations < 2 * reference.nfev
+    assert minimizer.cost is not None
+    assert minimizer.cost < 1e-8
 
 
-def test_at_the_bottom_it_does_not_move() -> None:
-    found, vectors = minimiser(quadratic, [0.0] * 4, LBFGS(), StrongWolfe())
-    assert not found.step()
-    assert found.is_steepest
+def test_minimizer_does_not_move_at_the_minimum() -> None:
+    minimizer, vectors = make_minimizer(quadratic, [0.0] * 4, LBFGS(), StrongWolfe())
+    assert not minimizer.step()
+    assert minimizer.is_steepest
     assert vectors["w"].tolist() == [0.0] * 4
 
 
-def test_a_cost_that_leads_nowhere_leaves_the_point() -> None:
-    """Its gradient points uphill, so no search helps."""
+def test_failed_line_search_leaves_the_weights_unchanged() -> None:
+    """The gradient has the wrong sign, so no step reduces the cost."""
 
-    def wrong(x: Tensor) -> tuple[float, Tensor]:
+    def negated_gradient(x: Tensor) -> tuple[float, Tensor]:
         value, gradient = quadratic(x)
         return value, -gradient
 
-    found, vectors = minimiser(wrong, [1.0, 2.0, 3.0, 4.0], LBFGS(), Backtracking())
-    assert not found.step()
+    minimizer, vectors = make_minimizer(negated_gradient, [1.0, 2.0, 3.0, 4.0], LBFGS(), Backtracking())
+    assert not minimizer.step()
     assert vectors["w"].tolist() == [1.0, 2.0, 3.0, 4.0]
 
 
-def test_pairs_without_curvature_are_left_out() -> None:
+def test_lbfgs_skips_pairs_with_negative_curvature() -> None:
     def concave(x: Tensor) -> tuple[float, Tensor]:
         return float(-(x * x).sum()), -2 * x
 
     lbfgs = LBFGS()
-    found, _ = minimiser(concave, [1.0], lbfgs, Backtracking())
+    minimizer, _ = make_minimizer(concave, [1.0], lbfgs, Backtracking())
     for _ in range(3):
-        assert found.step()
+        assert minimizer.step()
     assert lbfgs.skipped == 3

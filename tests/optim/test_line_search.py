@@ -10,14 +10,14 @@ B = torch.tensor([1.0, -1.0], dtype=torch.float64)
 DIRECTIONS: tuple[Directions, ...] = ("gradient", "conjugate-gradient")
 
 
-class Bowl:
-    """½ wᵀA w - bᵀw, and how often it was asked for; its gradient is overwritten by every call."""
+class Quadratic:
+    """The cost ½ wᵀA w - bᵀw. Counts its evaluations, and overwrites its gradient buffer in every call."""
 
     def __init__(self, w: Tensor) -> None:
-        self.w, self.asked, self.gradient = w, 0, torch.empty_like(w)
+        self.w, self.evaluations, self.gradient = w, 0, torch.empty_like(w)
 
     def __call__(self) -> tuple[float, Tensor]:
-        self.asked += 1
+        self.evaluations += 1
         a, b = A.to(self.w.dtype), B.to(self.w.dtype)
         torch.sub(a @ self.w, b, out=self.gradient)
         return float(self.w @ a @ self.w / 2 - b @ self.w), self.gradient
@@ -25,49 +25,49 @@ class Bowl:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("directions", DIRECTIONS)
-def test_it_finds_the_lowest_point_of_a_bowl(directions: Directions, dtype: torch.dtype) -> None:
+def test_minimize_finds_the_minimum_of_a_quadratic(directions: Directions, dtype: torch.dtype) -> None:
     w = torch.tensor([4.0, -7.0], dtype=dtype)
-    costs = minimize(Bowl(w), w, 60, directions)
+    costs = minimize(Quadratic(w), w, 60, directions)
     torch.testing.assert_close(w, torch.linalg.solve(A, B).to(dtype), rtol=1e-4, atol=1e-4)
     assert costs == sorted(costs, reverse=True)
 
 
-def test_the_costs_are_those_before_each_step() -> None:
+def test_minimize_returns_the_cost_before_each_step() -> None:
     for directions in DIRECTIONS:
         w = torch.tensor([4.0, -7.0], dtype=torch.float64)
-        bowl = Bowl(w)
-        first = bowl()[0]
-        costs = minimize(bowl, w, 2, directions)
+        quadratic = Quadratic(w)
+        first = quadratic()[0]
+        costs = minimize(quadratic, w, 2, directions)
         assert len(costs) == 2
         assert costs[0] == first
-        assert bowl()[0] < costs[1] < costs[0]
+        assert quadratic()[0] < costs[1] < costs[0]
 
 
 def test_a_step_along_the_gradient_meets_the_strong_wolfe_conditions() -> None:
     """Nocedal & Wright 2006, equation 3.7, with scipy's constants 1e-4 and 0.9."""
     w = torch.tensor([4.0, -7.0], dtype=torch.float64)
-    bowl = Bowl(w)
-    cost, gradient = bowl()
+    quadratic = Quadratic(w)
+    cost, gradient = quadratic()
     start, slope = w.clone(), -float(gradient.square().sum())
     direction = -gradient.clone()
-    minimize(bowl, w, 1, "gradient")
+    minimize(quadratic, w, 1, "gradient")
     length = float((w - start) @ direction / direction.square().sum())
     torch.testing.assert_close(w, start + length * direction)
-    after, gradient = bowl()
+    after, gradient = quadratic()
     assert after <= cost + 1e-4 * length * slope
     assert abs(float(gradient @ direction)) <= 0.9 * abs(slope)
 
 
-def test_conjugate_directions_need_as_many_steps_as_a_bowl_has_dimensions_where_steepest_ones_need_more() -> None:
-    ends = {}
+def test_conjugate_gradient_converges_faster_than_steepest_descent_on_a_quadratic() -> None:
+    distances = {}
     for directions in DIRECTIONS:
         w = torch.tensor([4.0, -7.0], dtype=torch.float64)
-        minimize(Bowl(w), w, 4, directions)
-        ends[directions] = float((w - torch.linalg.solve(A, B)).norm())
-    assert ends["conjugate-gradient"] < ends["gradient"] / 10
+        minimize(Quadratic(w), w, 4, directions)
+        distances[directions] = float((w - torch.linalg.solve(A, B)).norm())
+    assert distances["conjugate-gradient"] < distances["gradient"] / 10
 
 
-def test_it_ends_where_nothing_is_lower() -> None:
+def test_minimize_leaves_the_weights_unchanged_at_zero_gradient() -> None:
     for directions in DIRECTIONS:
         w = torch.zeros(2, dtype=torch.float64)
         costs = minimize(lambda: (1.0, torch.zeros(2, dtype=torch.float64)), w, 5, directions)
@@ -75,21 +75,21 @@ def test_it_ends_where_nothing_is_lower() -> None:
         assert torch.equal(w, torch.zeros(2, dtype=torch.float64))
 
 
-def test_cost_and_gradient_of_one_place_are_asked_for_once() -> None:
+def test_minimize_evaluates_each_point_only_once() -> None:
     w = torch.tensor([4.0, -7.0], dtype=torch.float64)
-    bowl, places = Bowl(w), set()
+    quadratic, points = Quadratic(w), set()
 
     def cost() -> tuple[float, Tensor]:
-        places.add(tuple(w.tolist()))
-        return bowl()
+        points.add(tuple(w.tolist()))
+        return quadratic()
 
     minimize(cost, w, 5, "gradient")
-    assert bowl.asked == len(places)
+    assert quadratic.evaluations == len(points)
 
 
-def test_what_cannot_be_searched_is_refused() -> None:
+def test_minimize_rejects_meta_tensors_and_unknown_directions() -> None:
     w = torch.zeros(2)
     with pytest.raises(UsageError, match="leave out --timing-only"):
-        minimize(Bowl(w), torch.empty(2, device="meta"), 1, "gradient")
+        minimize(Quadratic(w), torch.empty(2, device="meta"), 1, "gradient")
     with pytest.raises(UsageError, match="gradient or conjugate-gradient, not uphill"):
-        minimize(Bowl(w), w, 1, "uphill")  # type: ignore[arg-type]
+        minimize(Quadratic(w), w, 1, "uphill")  # type: ignore[arg-type]
