@@ -41,5 +41,5 @@ def test_module_trains_on_flipped_images_in_their_original_shape() -> None:
 
 
 def test_misspelled_augmentation_raises_usage_error_with_a_suggestion() -> None:
-    with pytest.raises(UsageError, match="unknown term of augment 'flipp': did you mean 'flip'"):
+    with pytest.raises(UsageError, match=r"Unknown augment transform 'flipp'\. Did you mean 'flip'"):
         anabranch.fit("mlp", "digits", augment="flipp", epochs=1, progress=False)

@@ -139,8 +139,8 @@ def test_status_line_is_printed_or_logged_but_never_both(progress, level, printe
     caplog.set_level(level, "anabranch")
     caplog.handler.setLevel(logging.NOTSET)
     anabranch.fit("mlp:6-4-2", DATA, workers=3, **OPTIONS | {"progress": progress})
-    assert capsys.readouterr().out.count("3 workers, simulated world") == printed
-    assert caplog.text.count("3 workers, simulated world") == logged
+    assert capsys.readouterr().out.count("3 workers, simulated backend") == printed
+    assert caplog.text.count("3 workers, simulated backend") == logged
 
 
 def test_nested_fit_without_progress_prints_nothing(capsys):
@@ -159,7 +159,7 @@ def test_progress_prints_status_lines_even_if_logging_is_disabled(capsys):
         anabranch.fit("mlp:6-4-2", DATA, workers=3, **OPTIONS | {"progress": True})
     finally:
         logging.disable(logging.NOTSET)
-    assert "3 workers, simulated world" in capsys.readouterr().out
+    assert "3 workers, simulated backend" in capsys.readouterr().out
 
 
 def test_callback_metrics_are_converted_to_json_numbers(tmp_path):

@@ -30,10 +30,10 @@ def test_flat_and_2d_images_train_to_identical_weights() -> None:
 def test_color_images_must_be_channels_first() -> None:
     assert train_weights(COLOR_IMAGES)[0].shape == (2, 3, 3, 3)
     for model in ("cnn", "cnn:3x8x8-conv2@3-2"):
-        with pytest.raises(UsageError, match="those of the data are 8 x 8 x 3: move the channels to the front"):
+        with pytest.raises(UsageError, match=r"are 8 x 8 x 3\. Move the channels first"):
             train_weights(COLOR_IMAGES.transpose(0, 2, 3, 1), model)
 
 
 def test_image_shape_that_differs_from_the_model_warns() -> None:
-    with pytest.warns(Notice, match="the pictures of the data are 1 x 4 x 16, but the model takes them as 1 x 16 x 4"):
+    with pytest.warns(Notice, match="are 1 x 4 x 16, but the model reshapes them to 1 x 16 x 4"):
         train_weights(IMAGES.reshape(40, 4, 16), "cnn:16x4-conv2@3-2")

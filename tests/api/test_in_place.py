@@ -130,7 +130,7 @@ class Locked(nn.Linear):
 
 def test_uncopyable_module_is_rejected_only_with_several_simulated_workers() -> None:
     assert anabranch.fit(Locked(), examples(), **OPTIONS).test_error is not None
-    with pytest.raises(UsageError, match=r"Locked cannot be copied for a worker .*, or start the workers by mpirun"):
+    with pytest.raises(UsageError, match=r"Cannot copy Locked for the other workers .*, or use mpirun"):
         anabranch.fit(Locked(), examples(), workers=2, **OPTIONS)
 
 
@@ -141,7 +141,9 @@ def test_uncopyable_module_is_rejected_only_with_several_simulated_workers() -> 
 def test_loss_bound_to_the_module_by_partial_sees_the_current_weights(workers: int) -> None:
     plain, module = nn.Linear(6, 2), nn.Linear(6, 2)
     anabranch.fit(plain, examples(), loss=F.cross_entropy, workers=workers, **OPTIONS)
-    anabranch.fit(module, examples(), loss=partial(l1_penalized_loss, module), workers=workers, learning_rate=0.01, **OPTIONS)
+    anabranch.fit(
+        module, examples(), loss=partial(l1_penalized_loss, module), workers=workers, learning_rate=0.01, **OPTIONS
+    )
     assert l1_norm(module) < 0.5 < l1_norm(plain)
 
 
@@ -150,7 +152,7 @@ def test_loss_closure_over_the_module_is_rejected_with_several_simulated_workers
     options: dict[str, Any] = {"loss": lambda output, y: l1_penalized_loss(module, output, y), "learning_rate": 0.01}
     anabranch.fit(module, examples(), **options, **OPTIONS)
     assert l1_norm(module) < 0.5
-    with pytest.raises(UsageError, match=r"the loss names Linear, .* copies of it: give functools.partial\(loss, mod"):
+    with pytest.raises(UsageError, match=r"refers to Linear directly.* Pass functools\.partial\(loss, module\)"):
         anabranch.fit(module, examples(), workers=2, **options, **OPTIONS)
 
 
@@ -206,7 +208,7 @@ class UncopyableLoss(nn.Module):
 
 def test_uncopyable_loss_with_parameters_is_rejected_with_several_workers() -> None:
     assert anabranch.fit(nn.Linear(6, 2), examples(), loss=UncopyableLoss(), **OPTIONS).test_loss is not None
-    with pytest.raises(UsageError, match="Linear with its loss cannot be copied for a worker"):
+    with pytest.raises(UsageError, match="Cannot copy Linear with its loss"):
         anabranch.fit(nn.Linear(6, 2), examples(), loss=UncopyableLoss(), workers=2, **OPTIONS)
 
 
@@ -251,7 +253,7 @@ def test_loss_parameters_are_trained_and_resumed_with_the_module(
 def test_parameters_captured_by_a_loss_closure_warn_unless_frozen() -> None:
     temperature = nn.Parameter(torch.ones(()))
     options: dict[str, Any] = {"loss": lambda output, y: F.cross_entropy(output * temperature, y)} | OPTIONS
-    with pytest.warns(Notice, match=r"not trained with Linear: make it a torch.nn.Module .*, freeze them by"):
+    with pytest.warns(Notice, match=r"not trained with Linear.* torch\.nn\.Module .* requires_grad_\(False\)"):
         anabranch.fit(nn.Linear(6, 2), examples(), **options)
     assert temperature.item() == 1
     temperature.requires_grad_(False)

@@ -258,7 +258,7 @@ def test_matrices_of_ids_in_a_file_keep_their_shape(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("option", [{"scale": "minmax"}, {"scale": "standard"}, {"augment": "flip"}])
 def test_options_that_would_change_ids_are_rejected(option: dict[str, Any]) -> None:
-    with pytest.raises(UsageError, match=f"takes ids, which {next(iter(option))}"):
+    with pytest.raises(UsageError, match=f"takes ids, .*which {next(iter(option))}.* would corrupt"):
         anabranch.fit(Lookup(), (IDS, Y), **OPTIONS, **option)
 
 

@@ -44,7 +44,9 @@ def press_ctrl_c(epoch: Epoch) -> None:
     ],
     ids=str,
 )
-def test_first_ctrl_c_stops_training_at_the_end_of_an_epoch(options: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:
+def test_first_ctrl_c_stops_training_at_the_end_of_an_epoch(
+    options: dict[str, Any], capsys: pytest.CaptureFixture[str]
+) -> None:
     module = nn.Linear(6, 2)
     before = module.weight.detach().clone()
     result = anabranch.fit(module, DATA, on_epoch=press_ctrl_c, **OPTIONS | options)
@@ -53,7 +55,7 @@ def test_first_ctrl_c_stops_training_at_the_end_of_an_epoch(options: dict[str, A
     assert result.test_error is not None
     assert "stopped by Ctrl-C" in repr(result)
     assert not torch.equal(before, module.weight)
-    assert "stopping at the end of this epoch; Ctrl-C again: at once" in capsys.readouterr().err
+    assert "Stopping at the end of this epoch. Press Ctrl-C again" in capsys.readouterr().err
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 

@@ -58,7 +58,9 @@ def test_custom_metrics_are_reported_and_logged_for_each_epoch(data: str, tmp_pa
     }
     fitted = anabranch.fit(nn.Linear(16, 3), data, metrics={"accuracy": accuracy}, **options)
     assert list(fitted.epochs) == reported
-    assert [epoch.metrics["accuracy"] for epoch in reported] == pytest.approx([1 - (epoch.test_error or 0) for epoch in reported])
+    assert [epoch.metrics["accuracy"] for epoch in reported] == pytest.approx(
+        [1 - (epoch.test_error or 0) for epoch in reported]
+    )
     lines = [line for line in record(tmp_path / "run") if line["kind"] == "epoch"]
     assert [line["metrics"] for line in lines] == [epoch.metrics for epoch in reported]
     assert reported[-1].metrics == fitted.metrics
@@ -81,9 +83,9 @@ def test_failing_metric_is_reported_as_none_without_aborting_fit(data: str, caps
     fitted = anabranch.fit(nn.Linear(16, 3), data, metrics=metrics, **OPTIONS | {"progress": True})
     assert (fitted.metrics["broken"], fitted.metrics["nan"]) == (None, None)
     assert fitted.metrics["accuracy"] is not None
-    assert "no broken, for on the test part it raised ZeroDivisionError: no positives" in capsys.readouterr().out
+    assert "metric broken: it raised ZeroDivisionError on the test set (no positives)" in capsys.readouterr().out
 
 
 def test_non_callable_metric_raises_usage_error(data: str) -> None:
-    with pytest.raises(UsageError, match="the metric f1 is no function: give one of outputs and targets to a number"):
+    with pytest.raises(UsageError, match=r"metric f1 is not callable\. Pass a function"):
         anabranch.fit(nn.Linear(16, 3), data, metrics={"f1": 0.5}, **OPTIONS)  # type: ignore[dict-item]

@@ -194,7 +194,9 @@ def test_one_worker_is_bitwise_identical_to_a_plain_pytorch_loop(make: Callable[
         ("adagrad", {}, lambda p: torch.optim.Adagrad(p, lr=RATE)),
     ],
 )
-def test_one_worker_matches_a_plain_pytorch_loop_for_every_optimizer(optimizer: Any, options: dict[str, Any], make_optimizer: Any) -> None:
+def test_one_worker_matches_a_plain_pytorch_loop_for_every_optimizer(
+    optimizer: Any, options: dict[str, Any], make_optimizer: Any
+) -> None:
     """`fit` uses torch's fused optimizers, which round differently."""
     x, y = examples("classes")
     (module, _), (reference, _) = build(linear, "learning"), build(linear, "learning")

@@ -53,7 +53,7 @@ def test_load_run_split_returns_the_splits_used_in_training(tmp_path: Path) -> N
     for part, examples in parts.items():
         selection = load_run_split(run, part)
         assert torch.equal(values(selection), examples.take(torch.arange(len(examples))).x)
-        assert selection.name.endswith(f"a.npz, {part} part")
+        assert selection.name.endswith(f"a.npz, {'training' if part == 'train' else part} set")
         assert selection.classes == 2
     assert torch.equal(values(load_run_split(run)), values(load_run_split(run, "test")))
 
@@ -62,7 +62,7 @@ def test_run_with_a_validation_fraction_is_evaluated_on_the_validation_set(tmp_p
     run = config(write_npz(tmp_path, "a.npz"), validation=0.25)
     dataset = load(run.data.data, seed=3, validation_fraction=0.25)
     assert torch.equal(values(load_run_split(run)), dataset.test.features)
-    assert "validation part" in load_run_split(run).name
+    assert "validation set" in load_run_split(run).name
     assert len(load_run_split(run, "test").examples) == 4
     assert len(load_run_split(run, "train").examples) == 12
 
@@ -88,9 +88,9 @@ def test_new_data_are_used_in_full_unless_a_split_is_requested(tmp_path: Path) -
     assert len(load_other_split(run, with_test, "train").examples) == 20
     missing: tuple[SplitName, ...] = ("train", "test", "validation")
     for part in missing:
-        with pytest.raises(UsageError, match=f"has no {part} part: leave --part out"):
+        with pytest.raises(UsageError, match=f"has no separate {part}.* set.* Remove --part"):
             load_other_split(run, other, part)
-    with pytest.raises(UsageError, match="has no validation part: leave --part out"):
+    with pytest.raises(UsageError, match=r"has no separate validation set\. Remove --part"):
         load_run_split(run, "validation")
 
 
@@ -117,16 +117,18 @@ def test_images_are_scaled_identically_for_every_stored_dtype(tmp_path: Path, ru
                 warnings.simplefilter("always")
                 assert torch.allclose(values(load_other_split(run, other)), expected)
             assert [str(warning.message).partition(": ")[2] for warning in caught] == (
-                ["0 to 255 scaled to [0, 1], for the run has learnt from values of [0, 1]."] if run is scaled else []
+                ["values 0 to 255 scaled to [0, 1], because the model was trained on values in [0, 1]."]
+                if run is scaled
+                else []
             )
-    with pytest.warns(Notice, match=r"c\.npz is taken as it is: its values lie in \[0, 1\], to which the run's own"):
+    with pytest.warns(Notice, match=r"c\.npz is left unscaled, because it is already in \[0, 1\]"):
         selection = values(load_other_split(stored, write_npz(tmp_path, "c.npz", pixels[:3] / 255)))
     assert torch.allclose(selection, expected)
 
 
 def test_new_data_far_outside_the_training_range_are_rejected(tmp_path: Path) -> None:
     run, other = config(write_npz(tmp_path, "a.npz", X / 39)), write_npz(tmp_path, "b.npz")
-    with pytest.raises(UsageError, match=r"runs from 0 to 39, but the run has learnt from values of \[0, 1\]"):
+    with pytest.raises(UsageError, match=r"values from 0 to 39, but the model was trained on values in \[0, 1\]"):
         load_other_split(run, other)
     assert values(load_other_split(run, other, scale="none")).max() == 39
 
@@ -134,13 +136,13 @@ def test_new_data_far_outside_the_training_range_are_rejected(tmp_path: Path) ->
 def test_new_data_with_wrong_width_or_unknown_scaling_are_rejected(tmp_path: Path) -> None:
     run = config(write_npz(tmp_path, "a.npz"), "standard")
     narrow = write_npz(tmp_path, "b.npz", X[:, :1])
-    with pytest.raises(UsageError, match=r"the model has 2 inputs, but .*b\.npz has 1 features: give it data like"):
+    with pytest.raises(UsageError, match=r"model has 2 inputs, but .*b\.npz has 1 feature.* same features"):
         load_other_split(run, narrow, width=2)
-    with pytest.raises(UsageError, match=r"has 2 features, but .*b\.npz has 1: give data of the same width"):
+    with pytest.raises(UsageError, match=r"b\.npz has 1 feature.* training data .* has 2\. Use data with the same"):
         load_other_split(run, narrow)  # a custom module has no known input width
     Path(run.data.data).unlink()
     with pytest.raises(
-        UsageError, match=r"which cannot be done \(the run's data are no longer .*\): choose a rule .* --scale"
+        UsageError, match=r"scaling is unavailable \(The run's data are no longer .*\)\. Choose .* --scale"
     ):
         load_other_split(run, narrow)
     assert len(load_other_split(run, narrow, scale="none").examples) == 20
@@ -155,9 +157,9 @@ def test_training_data_modified_after_the_run_are_rejected(tmp_path: Path) -> No
     assert len(load_run_split(run, "train", data_note=data_record).examples) == 12
     assert len(load_other_split(run, bytes_, data_note=data_record).examples) == 3
     np.savez(tmp_path / "a.npz", x=np.vstack([X, X[:1]]), y=np.append(Y, 0))
-    with pytest.raises(UsageError, match=r"a\.npz is no longer what the run has learnt from \(13 examples in place of"):
+    with pytest.raises(UsageError, match=r"a\.npz has changed since .* \(13 examples instead of 12"):
         load_run_split(run, "train", data_note=data_record)
-    with pytest.raises(UsageError, match=r"no longer what the run has learnt from.*choose a rule for it with --scale"):
+    with pytest.raises(UsageError, match=r"has changed since .* Choose a scaling with --scale"):
         load_other_split(run, bytes_, data_note=data_record)
     assert len(load_other_split(run, str(tmp_path / "a.npz"), scale="none", data_note=data_record).examples) == 21
 
@@ -169,7 +171,9 @@ def test_run_from_release_0_1_0_keeps_its_legacy_scaling(tmp_path: Path) -> None
     splits = load_unscaled(run.data.data, seed=3, test_fraction=0.2, rules=1)
     assert splits.test is not None
     legacy_scaling = fit_legacy_scaling(examples)
-    data_record = DataRecord(compute_fingerprint(legacy_scaling.apply(splits.train), legacy_scaling.apply(splits.test), splits.classes))
+    data_record = DataRecord(
+        compute_fingerprint(legacy_scaling.apply(splits.train), legacy_scaling.apply(splits.test), splits.classes)
+    )
     assert values(load_run_split(run, "train")).max() == 1
     assert values(load_run_split(run, "train", data_note=data_record)).max() == np.float32(1 / 255)
     other = write_npz(tmp_path, "b.npz", bits[:4])
@@ -204,13 +208,13 @@ def test_labels_of_new_data_map_to_the_training_class_indices(
     assert labels is not None
     assert labels.tolist() == expected
     renumbered = expected != [sorted(set(run_labels)).index(label) for label in other_labels if label in run_labels]
-    assert ["counts its classes from" in str(warning.message) for warning in caught] == [True] * renumbered
+    assert ["but the training labels started at" in str(warning.message) for warning in caught] == [True] * renumbered
 
 
 def test_label_not_seen_in_training_raises_data_error(tmp_path: Path) -> None:
     run = config(write_npz(tmp_path, "a.npz"))
     np.savez(tmp_path / "b.npz", x=X[:2], y=[1, 7])
-    with pytest.raises(DataError, match=r"has the label '7', which is no class that was learnt: 0, 1\."):
+    with pytest.raises(DataError, match=r"Unknown label '7' .* the classes 0, 1\."):
         load_other_split(run, str(tmp_path / "b.npz"))
 
 
@@ -218,23 +222,23 @@ def test_csv_columns_are_matched_by_name(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("a,b,class\n1,10,x\n2,30,y\n3,20,x\n4,10,y\n")
     run, other = config(str(tmp_path / "a.csv"), "none"), tmp_path / "b.csv"
     other.write_text("more,class,b,a\n7,y,10,1\n7,x,20,2\n")
-    with pytest.warns(Notice, match=r"column 'more' of .*b\.csv is left out, for the run has not learnt from it\."):
+    with pytest.warns(Notice, match=r"Ignoring column 'more' of .*b\.csv: not used in training\."):
         selection = load_other_split(run, str(other))
     assert values(selection).tolist() == [[1, 10], [2, 20]]
     assert selection.class_names == ("x", "y")
     other.write_text("class,c,a\ny,10,1\nx,20,2\n")
-    with pytest.raises(DataError, match=r"b\.csv has no column 'b', from which the run has learnt: add it"):
+    with pytest.raises(DataError, match=r"column 'b', which is missing from .*b\.csv\. Add it"):
         load_other_split(run, str(other))
 
 
 @pytest.mark.parametrize(
     ("header", "rows", "labels", "message"),
     [
-        ("b,a,price", ("10,1,7", "20,2,8"), None, "column 'price' of .* is left out, for the run has not learnt from"),
-        ("b,a,vintner", ("10,1,Rossi", "20,2,Rossi"), None, "column 'vintner' of .* is left out"),
-        ("b,a,recommended", ("10,1,x", "20,2,y"), None, "column 'recommended' of .* is left out"),
-        ("vintner,Class,a,b", ("Rossi,y,1,10", "Bianchi,x,2,20"), [1, 0], "column 'vintner' of .* is left out"),
-        ("species,a,b", ("y,1,10", "x,2,20"), [1, 0], "column 'species' of .*, which the run calls 'class', is taken"),
+        ("b,a,price", ("10,1,7", "20,2,8"), None, "Ignoring column 'price' of .*: not used in training"),
+        ("b,a,vintner", ("10,1,Rossi", "20,2,Rossi"), None, "Ignoring column 'vintner'"),
+        ("b,a,recommended", ("10,1,x", "20,2,y"), None, "Ignoring column 'recommended'"),
+        ("vintner,Class,a,b", ("Rossi,y,1,10", "Bianchi,x,2,20"), [1, 0], "Ignoring column 'vintner'"),
+        ("species,a,b", ("y,1,10", "x,2,20"), [1, 0], "Using column 'species' of .* as the labels, .* 'class'"),
     ],
 )
 @pytest.mark.parametrize("options", [{}, {"labels": "class"}, {"labels": "last"}])
@@ -262,11 +266,11 @@ def test_label_column_is_guessed_with_a_warning_if_the_run_did_not_record_it(tmp
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
             selection = load_other_split(run, str(tmp_path / "b.csv"), data_note=data_record)
-        assert ["is taken for the labels" in str(warning.message) for warning in caught] == [True] * (header == "kind")
+        assert ["as the labels" in str(warning.message) for warning in caught] == [True] * (header == "kind")
         assert selection.examples.labels is not None
         assert selection.examples.labels.tolist() == labels
     (tmp_path / "b.csv").write_text("price,b,a\n7,10,1\n8,20,2\n")
-    with pytest.warns(Notice, match="column 'price' of .* is left out"):
+    with pytest.warns(Notice, match="Ignoring column 'price'"):
         assert load_other_split(run, str(tmp_path / "b.csv"), data_note=data_record).examples.labels is None
 
 
@@ -274,9 +278,9 @@ def test_missing_columns_and_values_are_reported_before_extra_columns(tmp_path: 
     (tmp_path / "a.csv").write_text("a,b,class\n1,10,x\n2,30,y\n3,20,x\n4,10,y\n")
     run, other = config(str(tmp_path / "a.csv"), "none"), tmp_path / "b.csv"
     for text, message in (
-        ("a,price\n1,7\n2,8\n", r"b\.csv has no column 'b', from which the run has learnt: add it\."),
-        ("a,b,price\n1,,7\n2,,8\n", r"b\.csv has no value in column 'b', from which the run has learnt: fill it in"),
-        ("a,b,price\n1,10,7\n2,,8\n", r"b\.csv has no value in line 3, column 'b': fill it in"),
+        ("a,price\n1,7\n2,8\n", r"column 'b', which is missing from .*b\.csv\. Add it\."),
+        ("a,b,price\n1,,7\n2,,8\n", r"column 'b', which is empty in .*b\.csv\. Fill in"),
+        ("a,b,price\n1,10,7\n2,,8\n", r"missing value in line 3, column 'b' of .*b\.csv\. Fill in"),
     ):
         other.write_text(text)
         with pytest.raises(DataError, match=message):
@@ -296,7 +300,7 @@ def test_columns_with_unknown_names_are_matched_by_position_with_a_warning(tmp_p
     (tmp_path / "a.csv").write_text("a,b,class\n1,10,x\n2,30,y\n3,20,x\n4,10,y\n")
     run, other = config(str(tmp_path / "a.csv"), "none"), tmp_path / "b.csv"
     other.write_text("f1,f2,class\n1,10,y\n2,20,x\n")
-    with pytest.warns(Notice, match=r"they are taken in their order, 'f1' for 'a', and so on\."):
+    with pytest.warns(Notice, match=r"by position: 'f1' as 'a', and so on\."):
         assert values(load_other_split(run, str(other))).tolist() == [[1, 10], [2, 20]]
 
 
@@ -310,5 +314,5 @@ def test_data_record_suffices_to_scale_new_data_after_training_data_are_deleted(
     expected = values(load_other_split(run, other))
     Path(run.data.data).unlink()
     assert torch.equal(values(load_other_split(run, other, data_note=data_record)), expected)
-    with pytest.raises(UsageError, match="which cannot be done"):
+    with pytest.raises(UsageError, match="scaling is unavailable"):
         load_other_split(run, other)

@@ -76,7 +76,10 @@ def test_several_inputs_train_identically_to_one_concatenated_input(source: str)
 
 def test_caching_items_with_several_inputs_does_not_change_the_weights() -> None:
     data = SOURCES["items a, b, y"]
-    assert train_summary(TwoInputs(), data, cache=True)["weights_sha256"] == train_summary(TwoInputs(), data)["weights_sha256"]
+    assert (
+        train_summary(TwoInputs(), data, cache=True)["weights_sha256"]
+        == train_summary(TwoInputs(), data)["weights_sha256"]
+    )
 
 
 def test_several_inputs_support_accumulation_validation_and_metrics() -> None:
@@ -108,14 +111,18 @@ def test_integer_and_bool_inputs_keep_their_dtype_and_floats_are_cast() -> None:
 
     ids = torch.randint(0, 9, (400, 5), generator=RNG)
     inputs = {"ids": ids, "mask": ids > 0, "weight": np.ones(400)}
-    summary = train_summary(Words(), (inputs, ((ids > 4).sum(1) > 2).long()), dtype="float32", epochs=30, learning_rate=0.05)
+    summary = train_summary(
+        Words(), (inputs, ((ids > 4).sum(1) > 2).long()), dtype="float32", epochs=30, learning_rate=0.05
+    )
     assert dtypes == {(torch.int64, torch.bool, torch.float32)}
     assert summary["test_error"] < 0.2
 
 
 def test_several_inputs_train_with_a_custom_loss_and_in_a_custom_loop(tmp_path: Path) -> None:
     targets = torch.stack([A[:, 0], A[:, 1]], 1)
-    fitted = anabranch.fit(TwoInputs(), ((A, B), targets), loss=F.mse_loss, out=tmp_path / "run", **OPTIONS | {"epochs": 20})
+    fitted = anabranch.fit(
+        TwoInputs(), ((A, B), targets), loss=F.mse_loss, out=tmp_path / "run", **OPTIONS | {"epochs": 20}
+    )
     assert fitted.test_loss is not None
     assert fitted.test_loss < 0.2 < targets.var()
 
@@ -132,20 +139,22 @@ def test_several_inputs_train_with_a_custom_loss_and_in_a_custom_loop(tmp_path: 
 @pytest.mark.parametrize(
     ("model", "data", "options", "error_type", "message"),
     [
-        ("mlp", ((A, B), Y), {}, UsageError, "only a module of your own takes several inputs, or"),
+        ("mlp", ((A, B), Y), {}, UsageError, "Built-in models do not support multiple inputs"),
         (
             TwoInputs(),
             ((A, B), Y),
             {"scale": "minmax"},
             UsageError,
-            "scale minmax is for one input, but the data have several",
+            "scale.*minmax.* supports only a single input, but the data have several",
         ),
-        (TwoInputs(), ((A, B[:9]), Y), {}, DataError, "the inputs of the training data have 9 to 120 rows"),
-        (TwoInputs(), ({"a": A, "c": B}, Y), {}, UsageError, r"given the inputs a \[2, 4\], c \[2, 2, 3\] of the data"),
-        (TwoInputs(), ({}, Y), {}, DataError, "the training data has no input"),
-        (TwoInputs(), ((A, B * torch.nan), Y), {}, DataError, "row 0 of the data holds the value nan"),
+        (TwoInputs(), ((A, B[:9]), Y), {}, DataError, "the inputs of the training data have between 9 and 120 rows"),
+        (TwoInputs(), ({"a": A, "c": B}, Y), {}, UsageError, r"called on the inputs a \[2, 4\], c \[2, 2, 3\]"),
+        (TwoInputs(), ({}, Y), {}, DataError, "no model input in the training data"),
+        (TwoInputs(), ((A, B * torch.nan), Y), {}, DataError, "Row 0 of the data contains nan"),
     ],
 )
-def test_invalid_multi_input_data_or_options_raise_a_descriptive_error(model: Any, data: Any, options: Any, error_type: type[Exception], message: str) -> None:
+def test_invalid_multi_input_data_or_options_raise_a_descriptive_error(
+    model: Any, data: Any, options: Any, error_type: type[Exception], message: str
+) -> None:
     with pytest.raises(error_type, match=message):
         train_summary(model, data, **options)

@@ -39,7 +39,7 @@ def test_default_options_reach_low_test_error_on_small_tables(model: str, load: 
 def test_dbn_classifier_shrinks_default_layers_for_small_tables_but_keeps_explicit_ones() -> None:
     x, y = load_wine(return_X_y=True)
     x = MinMaxScaler().fit_transform(x)
-    with pytest.warns(Notice, match=r"hidden_layer_sizes=\(500, 500, 2000\) is for pictures: this table gets \(100,\)"):
+    with pytest.warns(Notice, match=r"hidden_layer_sizes=\(500, 500, 2000\) is meant for images\. Using \(100,\)"):
         dbn = anabranch.DBNClassifier(random_state=0).fit(x, y)
     assert [rbm.components_.shape for rbm in dbn.rbms_] == [(100, 13)]
     assert dbn.score(x, y) > 0.9

@@ -48,7 +48,7 @@ class RecordingClassifier(nn.Module):
             self.seen += map(tuple, x.tolist())
         return self.linear(x)
 
-    def __deepcopy__(self, memo: Any) -> "Looking":
+    def __deepcopy__(self, memo: Any) -> "RecordingClassifier":
         """Return a copy that records into the same list."""
         twin = RecordingClassifier()
         twin.seen = self.seen
@@ -101,7 +101,9 @@ def test_stream_batches_use_the_collate_fn_of_the_dataloader() -> None:
 
 
 def test_exhausted_stream_restarts_from_the_beginning() -> None:
-    anabranch.fit(module := RecordingClassifier(), Counting(10), test=TEST, steps_per_epoch=5, batch_size=4, epochs=2, **OPTIONS)
+    anabranch.fit(
+        module := RecordingClassifier(), Counting(10), test=TEST, steps_per_epoch=5, batch_size=4, epochs=2, **OPTIONS
+    )
     assert numbers(module) == list(range(10)) * 4
     assert len(set(module.seen)) == 40
 
@@ -141,7 +143,9 @@ def test_stream_is_not_read_far_beyond_the_items_used() -> None:
                 read["items"] += 1
                 yield item
 
-    anabranch.fit(RecordingClassifier(), CountingReads(), test=TEST, steps_per_epoch=500, batch_size=10, epochs=2, **OPTIONS)
+    anabranch.fit(
+        RecordingClassifier(), CountingReads(), test=TEST, steps_per_epoch=500, batch_size=10, epochs=2, **OPTIONS
+    )
     assert 10_000 <= read["items"] < 12_000
 
 
@@ -159,20 +163,58 @@ class SelfIterator(IterableDataset[Any]):
 @pytest.mark.parametrize(
     ("model", "data", "options", "error_type", "message"),
     [
-        (RecordingClassifier(), Counting(), {"steps_per_epoch": None}, UsageError, "without a length.*fit with steps_per_epoch"),
-        (RecordingClassifier(), Counting(), {"batch_size": None}, UsageError, "no length that batch_size could follow from"),
-        (RecordingClassifier(), Counting(), {"test": None}, UsageError, "a stream has no part that can be held out: give test"),
-        (RecordingClassifier(), Counting(), {"test": Counting()}, UsageError, "the test data is a Counting without a length"),
-        (RecordingClassifier(), Counting(), SAMPLED, UsageError, "which a stream does not show"),
-        (RecordingClassifier(), Counting(), {"steps_per_epoch": 0}, UsageError, "steps_per_epoch is 0: it must be 1 or more"),
-        (RecordingClassifier(), Counting(), {"patience": 2}, UsageError, "hold training examples out, which a stream"),
-        (RecordingClassifier(), TEST, {}, UsageError, "steps_per_epoch is for a stream"),
-        (RecordingClassifier(), Counting(0), {}, DataError, "the training data is empty"),
-        (RecordingClassifier(), SelfIterator(), {}, UsageError, "the training data is its own iterator: have __iter__ give a new one"),
-        ("mlp", Counting(), {}, UsageError, "a stream is for a module of your own"),
+        (
+            RecordingClassifier(),
+            Counting(),
+            {"steps_per_epoch": None},
+            UsageError,
+            "no fixed length.* pass steps_per_epoch",
+        ),
+        (RecordingClassifier(), Counting(), {"batch_size": None}, UsageError, "has no length.* Pass batch_size"),
+        (
+            RecordingClassifier(),
+            Counting(),
+            {"test": None},
+            UsageError,
+            "Cannot split a test set from an IterableDataset.* test=",
+        ),
+        (
+            RecordingClassifier(),
+            Counting(),
+            {"test": Counting()},
+            UsageError,
+            "Counting as the test data, .* no fixed length",
+        ),
+        (
+            RecordingClassifier(),
+            Counting(),
+            SAMPLED,
+            UsageError,
+            "samples minibatches at random, which a streaming dataset",
+        ),
+        (
+            RecordingClassifier(),
+            Counting(),
+            {"steps_per_epoch": 0},
+            UsageError,
+            "steps_per_epoch must be at least 1, got 0",
+        ),
+        (
+            RecordingClassifier(),
+            Counting(),
+            {"patience": 2},
+            UsageError,
+            "patience .* cannot be split from an IterableDataset",
+        ),
+        (RecordingClassifier(), TEST, {}, UsageError, "steps_per_epoch applies only to an IterableDataset"),
+        (RecordingClassifier(), Counting(0), {}, DataError, "No examples in the training data"),
+        (RecordingClassifier(), SelfIterator(), {}, UsageError, "__iter__ returns self.* Return a new iterator"),
+        ("mlp", Counting(), {}, UsageError, "Built-in models cannot train on an IterableDataset"),
     ],
 )
-def test_unsupported_stream_or_options_raise_a_descriptive_error(model: Any, data: Any, options: Any, error_type: type[Exception], message: str) -> None:
+def test_unsupported_stream_or_options_raise_a_descriptive_error(
+    model: Any, data: Any, options: Any, error_type: type[Exception], message: str
+) -> None:
     defaults = OPTIONS | {"test": TEST, "steps_per_epoch": 2, "batch_size": 4, "epochs": 1}
     with pytest.raises(error_type, match=message):
         anabranch.fit(model, data, **defaults | options)

@@ -47,7 +47,9 @@ def make_dataset(targets: Any) -> Dataset:
         (AGES.astype("f4")[:, None], F.mse_loss, [1]),
     ],
 )
-def test_targets_are_reshaped_to_suit_the_loss_of_a_single_output_model(targets: Any, loss: Callable[[Tensor, Tensor], Tensor], shape: list[int]) -> None:
+def test_targets_are_reshaped_to_suit_the_loss_of_a_single_output_model(
+    targets: Any, loss: Callable[[Tensor, Tensor], Tensor], shape: list[int]
+) -> None:
     aligned = align_targets(make_dataset(targets), nn.Linear(4, 1), loss, FLOAT32)
     assert aligned.train.labels is not None
     assert list(aligned.train.labels.shape[1:]) == shape
@@ -89,9 +91,9 @@ def test_string_labels_are_encoded_as_class_indices(kind: Any) -> None:
 
 
 def test_nan_among_integer_labels_is_reported_as_a_missing_label_not_regression() -> None:
-    with pytest.raises(DataError, match="row 1 of the label array of the data has the label nan"):
+    with pytest.raises(DataError, match="Row 1 of the label array of the data has the label nan"):
         as_dataset((X[:4], [0, np.nan, 1, 1]), own_module=True)
-    with pytest.raises(UsageError, match="for a regression, give a loss"):
+    with pytest.raises(UsageError, match="For a regression, pass a loss"):
         as_dataset((X[:4], [0, np.nan, 1, 1.5]), own_module=True)
 
 
@@ -135,8 +137,10 @@ class OneHotClassifier(nn.Module):
     ],
     ids=["numeric", "one-hot", "an embedding", "small", "below zero"],
 )
-def test_large_non_negative_integer_inputs_are_scaled_unless_used_as_ids(x: Any, module: nn.Module, largest: int) -> None:
-    scaled = pytest.warns(Notice, match=r"scaled to \[0, 1\], and so must be what you give to the trained module")
+def test_large_non_negative_integer_inputs_are_scaled_unless_used_as_ids(
+    x: Any, module: nn.Module, largest: int
+) -> None:
+    scaled = pytest.warns(Notice, match=r"scaled to \[0, 1\]\. Scale the inputs of the trained module")
     with scaled if largest == 1 else nullcontext():
         needs_scaling = needs_integer_scaling(module, x)
     data = as_dataset((x, x[:, 0] % 2), own_module=True, as_pictures=lambda _: needs_scaling)[0]
@@ -166,7 +170,9 @@ def make_recording_loss(seen: list[Any]) -> Callable[[Tensor, Tensor], Tensor]:
         (np.where(AGES > 45, -100, AGES % 3), torch.int64, []),
     ],
 )
-def test_custom_loss_receives_targets_in_their_original_dtype_and_shape(targets: Any, dtype: torch.dtype, shape: list[int]) -> None:
+def test_custom_loss_receives_targets_in_their_original_dtype_and_shape(
+    targets: Any, dtype: torch.dtype, shape: list[int]
+) -> None:
     seen = list[Any]()
     anabranch.fit(nn.Linear(4, 3), (X, targets), loss=make_recording_loss(seen), workers=2, epochs=1, progress=False)
     assert set(map(str, seen)) == {str((dtype, shape))}
@@ -191,13 +197,11 @@ def test_targets_are_converted_to_a_dtype_that_the_loss_accepts(targets: Any, ne
 def test_targets_that_would_broadcast_are_reshaped_or_rejected() -> None:
     flat = nn.Sequential(nn.Linear(4, 1), nn.Flatten(0))
     column = AGES.astype("f4")[:, None]
-    with pytest.warns(Notice, match=r"the targets \[n, 1\] are taken as \[n\], the shape of the outputs: give them so"):
+    with pytest.warns(Notice, match=r"targets were reshaped from \[n, 1\] to \[n\] to match the outputs"):
         aligned = align_targets(make_dataset(column), flat, squared_error, FLOAT32)
     assert aligned.test.labels is not None
     assert aligned.test.labels.dim() == 1
-    with pytest.raises(
-        UsageError, match=r"outputs \[2, 3\] with targets \[2, 1\] by spreading one over the other: give"
-    ):
+    with pytest.raises(UsageError, match=r"broadcast outputs of shape \[2, 3\] against targets of shape \[2, 1\]"):
         anabranch.fit(nn.Linear(4, 3), (X, column), loss=F.mse_loss, progress=False)
 
 
@@ -205,7 +209,7 @@ def test_module_may_have_more_outputs_than_classes_but_not_fewer() -> None:
     for loss in (None, nn.CrossEntropyLoss()):
         result = anabranch.fit(nn.Linear(4, 5), (X, AGES % 3), loss=loss, epochs=1, progress=False)
         assert result.test_error is not None
-    with pytest.raises(UsageError, match=r"output \[2, 2\] and targets \[2\] of int64, raised .*Target 2 is out of"):
+    with pytest.raises(UsageError, match=r"output \[2, 2\] and int64 targets \[2\], raised .*Target 2 is out of"):
         anabranch.fit(nn.Linear(4, 2), (X, AGES % 3), loss=nn.CrossEntropyLoss(), progress=False)
     embedding = anabranch.fit(nn.Linear(4, 5), (X, AGES % 3), loss=make_recording_loss([]), epochs=1, progress=False)
     assert embedding.test_error is None, "with a custom loss, five outputs are not logits of three classes"
@@ -215,8 +219,10 @@ def test_loss_error_names_the_source_line_only_for_user_code() -> None:
     def custom_loss(outputs: Tensor, targets: Tensor) -> Tensor:
         return F.cross_entropy(outputs[:, :0], targets)
 
-    with pytest.raises(UsageError, match=r"targets \[2\] of int64, raised .* in .*test_targets.py, line \d+: mend it"):
+    with pytest.raises(
+        UsageError, match=r"int64 targets \[2\], raised .* in .*test_targets.py, line \d+\. Fix the error there"
+    ):
         anabranch.fit(nn.Linear(4, 3), (X, AGES % 3), loss=custom_loss, progress=False)
     with pytest.raises(UsageError, match="raised") as caught:
         anabranch.fit(nn.Linear(4, 1), (X, AGES % 3), loss=nn.CosineEmbeddingLoss(), progress=False)
-    assert "mend it there" not in str(caught.value)
+    assert "Fix the error there" not in str(caught.value)

@@ -23,7 +23,9 @@ START = [-1.2, 1.0, 1.0, 1.2]
 Cost = Callable[[Tensor], tuple[float, Tensor]]
 
 
-def make_minimizer(cost: Cost, start: list[float], direction: Direction, search: Search) -> tuple[Minimizer, LocalVectors]:
+def make_minimizer(
+    cost: Cost, start: list[float], direction: Direction, search: Search
+) -> tuple[Minimizer, LocalVectors]:
     w = torch.tensor(start, dtype=torch.float64)
     vectors = LocalVectors({"w": w, "g": torch.zeros_like(w)})
 
@@ -69,7 +71,9 @@ def test_lbfgs_direction_matches_the_explicit_inverse_hessian() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("search", [StrongWolfe(), Backtracking()])
 @pytest.mark.parametrize("direction", [LBFGS, lambda: LBFGS(3, damped=True), ConjugateGradients])
-def test_minimizer_finds_the_minimum_of_the_rosenbrock_function(direction: Callable[[], Direction], search: Search) -> None:
+def test_minimizer_finds_the_minimum_of_the_rosenbrock_function(
+    direction: Callable[[], Direction], search: Search
+) -> None:
     minimizer, vectors = make_minimizer(rosenbrock, START, direction(), search)
     for _ in range(500):
         minimizer.step()

@@ -89,7 +89,7 @@ def test_minimize_evaluates_each_point_only_once() -> None:
 
 def test_minimize_rejects_meta_tensors_and_unknown_directions() -> None:
     w = torch.zeros(2)
-    with pytest.raises(UsageError, match="leave out --timing-only"):
+    with pytest.raises(UsageError, match="Remove --timing-only"):
         minimize(Quadratic(w), torch.empty(2, device="meta"), 1, "gradient")
-    with pytest.raises(UsageError, match="gradient or conjugate-gradient, not uphill"):
+    with pytest.raises(UsageError, match=r"direction 'uphill'\. Use gradient or conjugate-gradient"):
         minimize(Quadratic(w), w, 1, "uphill")  # type: ignore[arg-type]

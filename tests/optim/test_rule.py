@@ -137,11 +137,11 @@ def test_scheduled_learning_rate_stays_at_zero_after_the_last_epoch(schedule: Sc
 
 
 def test_unknown_optimizer_or_invalid_schedule_raises_usage_error() -> None:
-    with pytest.raises(UsageError, match=r"a cosine schedule falls to zero over some epochs: give Rule\(…, epochs=…\)"):
+    with pytest.raises(UsageError, match=r"cosine schedule requires a number of epochs\. Pass Rule\(.*epochs="):
         Rule(schedule="cosine")
-    with pytest.raises(UsageError, match="unknown update rule 'rmsprop'"):
+    with pytest.raises(UsageError, match="Unknown optimizer 'rmsprop'"):
         Rule("rmsprop")  # type: ignore[arg-type]
-    with pytest.raises(UsageError, match="unknown schedule 'cosin': did you mean 'cosine'"):
+    with pytest.raises(UsageError, match=r"Unknown schedule 'cosin'\. Did you mean 'cosine'"):
         Rule(schedule="cosin", epochs=3)  # type: ignore[arg-type]
 
 
@@ -173,7 +173,7 @@ def test_non_positive_or_non_finite_learning_rate_is_rejected(rate: float) -> No
 def test_invalid_momentum_or_early_epochs_is_rejected() -> None:
     with pytest.raises(UsageError, match=r"\[0, 1\)"):
         Rule(momentum=1.0)
-    with pytest.raises(UsageError, match="cannot last -1 epochs"):
+    with pytest.raises(UsageError, match="early-momentum epochs must be 0 or more, but got -1"):
         Rule(early_epochs=-1)
 
 
@@ -190,7 +190,7 @@ def test_adam_matches_hand_computed_steps() -> None:
 
 def test_invalid_adam_betas_or_epsilon_are_rejected() -> None:
     for betas in ({"beta_1": 1.0}, {"beta_2": -0.1}):
-        with pytest.raises(UsageError, match=r"beta_1 and beta_2 must lie in \[0, 1\), not"):
+        with pytest.raises(UsageError, match=r"beta_1 and beta_2 must be in \[0, 1\), but got"):
             Rule("adam", **betas)
-    with pytest.raises(UsageError, match=r"epsilon must be a positive number, not 0\.0\."):
+    with pytest.raises(UsageError, match=r"epsilon must be a positive number, but got 0\.0\."):
         Rule("adam", epsilon=0.0)

@@ -34,12 +34,12 @@ def test_process_group_scenarios_pass_and_agree_on_every_rank(backend, tmp_path)
 @pytest.mark.parametrize(
     ("strategy", "options", "message"),
     [
-        ("downpour", {}, "needs the loop of anabranch.fit"),
-        ("allreduce", {"overlap": True}, "without balance, overlap"),
-        ("averaging", {}, "give every, or steps_per_epoch"),
-        ("post-local", {}, "give local_after"),
+        ("downpour", {}, "does not support this strategy.* Use anabranch.fit"),
+        ("allreduce", {"overlap": True}, "without the options balance, overlap"),
+        ("averaging", {}, "Pass steps_per_epoch, or .* every"),
+        ("post-local", {}, "Pass both local_after"),
         ("diloco", {"evry": 3}, "has no option evry"),
-        (anabranch.DiLoCo(anabranch.Rule("adam")), {}, "no rule"),
+        (anabranch.DiLoCo(anabranch.Rule("adam")), {}, "does not accept .* a strategy object with a rule"),
     ],
 )
 def test_spread_rejects_unsupported_strategies_and_options(strategy, options, message):
@@ -62,7 +62,7 @@ def test_launched_process_without_a_process_group_raises_or_warns(monkeypatch):
         monkeypatch.setenv(name, value)
     with pytest.raises(UsageError, match="init_process_group"):
         scenarios.fit("mlp", backend="torch")
-    with pytest.warns(UserWarning, match="each trains alone"):
+    with pytest.warns(UserWarning, match="each process trains separately"):
         scenarios.fit("mlp")
 
 

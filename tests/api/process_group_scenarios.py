@@ -57,7 +57,7 @@ def fit_is_bitwise_identical_to_simulated_workers():
 def single_backend_trains_on_one_rank_only():
     if RANK == 1:
         assert len(fit(network(), backend="single").workers) == 1
-        with pytest.warns(UserWarning, match="is one of 3, and trains its MLPClassifier alone"):
+        with pytest.warns(UserWarning, match="is one of 3, but trains its MLPClassifier alone"):
             anabranch.MLPClassifier(3, max_iter=1).fit(X, Y)
 
 
@@ -104,11 +104,15 @@ def partitioned_data_use_global_classes_and_scaling():
     assert [worker.examples for worker in trained.workers] == (10 * Y.bincount()).tolist()
     assert trained.test_error < 0.1
     data_record = json.loads(Path("parts/data.json").read_text())
-    assert (data_record["class_names"], data_record["examples"], data_record["test_examples"]) == (["high", "low", "middle"], 180, 180)
+    assert (data_record["class_names"], data_record["examples"], data_record["test_examples"]) == (
+        ["high", "low", "middle"],
+        180,
+        180,
+    )
     assert data_record["scaling"]["scale"] == pytest.approx((1 / X.std(0, correction=0)).tolist(), rel=1e-5)
     early_stopped = fit("mlp", partition, patience=3, **options)
-    assert f"+ {sum(round(0.2 * n) for n in Y.bincount().tolist())} examples" in early_stopped.data_description
-    with pytest.raises(UsageError, match="partitioned needs ranks that all work in step"):
+    assert f"and {sum(round(0.2 * n) for n in Y.bincount().tolist())} test examples" in early_stopped.data_description
+    with pytest.raises(UsageError, match="partitioned=True requires a synchronous strategy"):
         fit("mlp", partition, partitioned=True, strategy="downpour")
     return digest([*trained.model.parameters(), *early_stopped.model.parameters()])
 
@@ -134,7 +138,10 @@ def estimators_are_bitwise_identical_to_simulated_workers():
         (anabranch.DBNClassifier, {"max_iter": 1, "pretrain_iter": 1}, "coefs_"),
         (anabranch.BernoulliRBM, {"n_iter": 2}, "components_"),
     ):
-        both = [estimator_class(4, random_state=1, workers=SIZE, backend=backend, **options) for backend in ("auto", "simulated")]
+        both = [
+            estimator_class(4, random_state=1, workers=SIZE, backend=backend, **options)
+            for backend in ("auto", "simulated")
+        ]
         assert len({digest(getattr(estimator.fit(x, y), attribute)) for estimator in both}) == 1
     partitioned = anabranch.MLPClassifier(4, max_iter=2, partitioned=True).fit(x[y == RANK], y[y == RANK])
     assert partitioned.classes_.tolist() == [0, 1, 2]
@@ -150,7 +157,9 @@ def estimators_are_bitwise_identical_to_simulated_workers():
 def train(module, optimizer, steps=slice(None), closure=False):
     """Run a plain training loop on the minibatches that `fit` uses: two epochs of six steps."""
     shard = sharding.shard(len(X), RANK, SIZE, 0)
-    for rows in [shard[batch] for epoch in (0, 1) for batch in sharding.epoch_batches(len(X), epoch, RANK, SIZE, 0, 10)][steps]:
+    for rows in [
+        shard[batch] for epoch in (0, 1) for batch in sharding.epoch_batches(len(X), epoch, RANK, SIZE, 0, 10)
+    ][steps]:
 
         def backward(rows=rows):
             optimizer.zero_grad()
@@ -213,7 +222,10 @@ def partitioned_batch_norm_statistics_cover_all_ranks():
 @scenario
 def spread_rejects_unequal_step_counts():
     optimizer = torch.optim.Adam((module := network()).parameters())
-    with pytest.raises(UsageError, match="ended after 5 steps"), anabranch.spread(module, optimizer, "diloco", every=4):
+    with (
+        pytest.raises(UsageError, match="out of sync: one rank is at step 5"),
+        anabranch.spread(module, optimizer, "diloco", every=4),
+    ):
         train(module, optimizer, slice(12 if RANK else 5))
 
 
@@ -234,12 +246,12 @@ def torch_connection_errors_name_missing_ranks_and_interface():
     with pytest.MonkeyPatch.context() as patch:
         if RANK == 0:
             patch.setenv("ANABRANCH_JOIN_SECONDS", "0.1")
-            with pytest.raises(UsageError, match="rank 1, 2 did not come"):
+            with pytest.raises(UsageError, match="for rank 1, 2 to join"):
                 fit(network())
             patch.undo()
         dist.barrier()
         patch.setenv("GLOO_SOCKET_IFNAME", "nosuch0")
-        with pytest.raises(UsageError, match="cannot connect by nosuch0"):
+        with pytest.raises(UsageError, match="cannot connect through nosuch0"):
             fit(network())
     dist.barrier()
     return digest(fit(network(RANK)).model.parameters())

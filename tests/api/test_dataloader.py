@@ -46,10 +46,14 @@ class RecordingClassifier(nn.Module):
 def test_plain_dataloader_is_equivalent_to_its_dataset_and_batch_size() -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        result = anabranch.fit(RecordingClassifier(), DataLoader(DATA, 16, shuffle=True), test=DataLoader(DATA, 80), **OPTIONS)
+        result = anabranch.fit(
+            RecordingClassifier(), DataLoader(DATA, 16, shuffle=True), test=DataLoader(DATA, 80), **OPTIONS
+        )
     expected = anabranch.fit(RecordingClassifier(), DATA, test=DATA, batch_size=16, **OPTIONS)
     assert result.summary["weights_sha256"] == expected.summary["weights_sha256"]
-    anabranch.fit(module := RecordingClassifier(), DataLoader(DATA, 16, shuffle=True), test=DATA, batch_size=40, **OPTIONS)
+    anabranch.fit(
+        module := RecordingClassifier(), DataLoader(DATA, 16, shuffle=True), test=DATA, batch_size=40, **OPTIONS
+    )
     assert {len(batch) for batch in module.batches} == {40}
 
 
@@ -64,8 +68,8 @@ def test_ignored_dataloader_settings_warn() -> None:
     with pytest.warns(Notice) as caught:
         anabranch.fit(RecordingClassifier(), DataLoader(DATA, 16, num_workers=2), **OPTIONS)
     workers, order = (str(warning.message) for warning in caught)
-    assert workers.startswith("num_workers=2 of the DataLoader of the training data is not used")
-    assert order.startswith("shuffle=False of the DataLoader of the training data is not used")
+    assert workers.startswith("Ignoring num_workers=2 in the DataLoader for the training data")
+    assert order.startswith("Ignoring shuffle=False in the DataLoader for the training data")
 
 
 def test_subset_sampler_yields_each_of_its_indices_once_per_epoch() -> None:
@@ -90,7 +94,7 @@ def test_weighted_sampler_is_redrawn_every_epoch_and_divided_among_workers(gener
         assert len(drawn.unique(dim=0)) > 20 / workers
         assert int((drawn[:, 0] <= 0).sum()) < 12
     assert runs[0] == runs[1]
-    with pytest.raises(UsageError, match="may draw an item twice, so that none can be held out: give test"):
+    with pytest.raises(UsageError, match=r"may draw an item more than once\. Pass test data"):
         anabranch.fit(RecordingClassifier(), loader, **OPTIONS)
 
 
@@ -220,18 +224,22 @@ def test_default_collate_on_either_split_does_not_change_the_result(collated: st
 @pytest.mark.parametrize(
     ("model", "loader", "message"),
     [
-        (RecordingClassifier(), DataLoader(DATA, None), "batches of their own"),
+        (RecordingClassifier(), DataLoader(DATA, None), "batch_size=None, but pre-batched data are not supported"),
         (
             "mlp",
             DataLoader(DATA, 8, shuffle=True, collate_fn=pad_batch),
-            "only a module of your own takes several inputs, or what a collate_fn",
+            "Built-in models do not support .* a custom collate_fn",
         ),
         (
             "mlp",
             DataLoader(DATA, 8, sampler=WeightedRandomSampler([1.0] * 80, 80)),
-            "sampler of its own is for a module of your own",
+            "Built-in models cannot train on a DataLoader with a custom sampler",
         ),
-        (RecordingClassifier(), DataLoader(Sentences(tagged=True), 8, shuffle=True, collate_fn=pad_batch), "give a loss"),
+        (
+            RecordingClassifier(),
+            DataLoader(Sentences(tagged=True), 8, shuffle=True, collate_fn=pad_batch),
+            "more than one value per example.* Pass a loss",
+        ),
     ],
 )
 def test_unsupported_dataloader_raises_usage_error(model: Any, loader: Any, message: str) -> None:

@@ -160,9 +160,22 @@ UPDATE_OPTIONS: dict[str, Any] = {"warm_up": 2, "clip_norm": 0.1, "accumulate": 
 
 
 @pytest.mark.parametrize("model", ["mlp:16-8-3", "dbn:16-8"])
-def test_averaging_and_allreduce_agree_with_warm_up_clipping_and_accumulation(data: str, tmp_path: Path, model: str) -> None:
+def test_averaging_and_allreduce_agree_with_warm_up_clipping_and_accumulation(
+    data: str, tmp_path: Path, model: str
+) -> None:
     """Models with fused updates must fall back to the ordinary optimizer when these options are set."""
-    arguments = ["--warm-up", "2", "--clip-norm", "0.1", "--accumulate", "2", "--model", model, "--finetune-epochs", "0"]
+    arguments = [
+        "--warm-up",
+        "2",
+        "--clip-norm",
+        "0.1",
+        "--accumulate",
+        "2",
+        "--model",
+        model,
+        "--finetune-epochs",
+        "0",
+    ]
     arguments += ["--activation", "sigmoid"] if model.startswith("mlp") else []
     digests = []
     for strategy in ("averaging", "allreduce"):
@@ -180,8 +193,8 @@ def test_every_strategy_supports_warm_up_and_applies_or_rejects_clip_norm(data: 
     fitted = anabranch.fit(network(), data, **options | extra | {"warm_up": 2, "epochs": 15})
     assert fitted.losses[-1] < fitted.losses[0]
     reasons = {
-        "sandblaster": "bounds gradients, and a line search needs them as they are",
-        "admm": "wants the norm of a whole gradient",
+        "sandblaster": "cannot be combined with sandblaster, whose line search needs unclipped gradients",
+        "admm": "needs the norm of the full gradient",
     }
     if strategy in reasons:
         with pytest.raises(UsageError, match=rf"clip_norm 1\.0 {reasons[strategy]}"):
@@ -190,12 +203,18 @@ def test_every_strategy_supports_warm_up_and_applies_or_rejects_clip_norm(data: 
         module = network()
         anabranch.fit(module, data, clip_norm=1e-6, **options)
         for before, after in zip(weights(network()), weights(module), strict=True):
-            torch.testing.assert_close(after, before, rtol=0, atol=1e-3)  # tiny clipped gradients barely move the weights
+            torch.testing.assert_close(
+                after, before, rtol=0, atol=1e-3
+            )  # tiny clipped gradients barely move the weights
 
 
-def test_resumed_run_with_warm_up_and_schedule_is_bitwise_identical(data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resumed_run_with_warm_up_and_schedule_is_bitwise_identical(
+    data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("anabranch.training.journal.RunJournal.checkpoint_due", lambda _: True)
-    options = OPTIONS | UPDATE_OPTIONS | {"schedule": "cosine", "optimizer": "adamw", "decay": "weights", "momentum": None}
+    options = (
+        OPTIONS | UPDATE_OPTIONS | {"schedule": "cosine", "optimizer": "adamw", "decay": "weights", "momentum": None}
+    )
     uninterrupted = anabranch.fit(network(), data, **options)
 
     def stop(epoch: anabranch.Epoch) -> None:
@@ -211,16 +230,21 @@ def test_resumed_run_with_warm_up_and_schedule_is_bitwise_identical(data: str, t
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"clip_norm": 0}, "gradients are clipped to a norm above 0, not to 0"),
-        ({"warm_up": -1}, "a warm-up cannot last -1 epochs"),
-        ({"warm_up": EPOCHS}, "a warm-up of 6 epochs leaves none of 6: use a shorter one"),
-        ({"accumulate": 0}, "accumulate is 0, but a worker has 48 examples, in minibatches of 6: use 1 to 8"),
-        ({"accumulate": 9}, "accumulate is 9, .*: use 1 to 8"),
-        ({"decay": "weights"}, "decay weights is for adamw, but the update rule is sgd: leave it out"),
-        ({"strategy": "sampled-averaging", "clip_norm": 1.0}, r"clip_norm 1\.0 is for an update rule, and strategy"),
-        ({"strategy": anabranch.Allreduce(), "momentum": None, "warm_up": 2}, "warm_up would be overlooked"),
+        ({"clip_norm": 0}, "clipping norm must be a positive number, but got 0"),
+        ({"warm_up": -1}, "warm-up epochs must be 0 or more, but got -1"),
+        ({"warm_up": EPOCHS}, "warm-up of 6 epochs must be shorter than the total of 6"),
+        ({"accumulate": 0}, "accumulate must be between 1 and 8, but got 0.* 48 examples, in minibatches of 6"),
+        ({"accumulate": 9}, "accumulate must be between 1 and 8, but got 9"),
+        ({"decay": "weights"}, "decay.*weights.* requires the adamw optimizer, not sgd.* Remove decay"),
+        ({"strategy": "sampled-averaging", "clip_norm": 1.0}, r"clip_norm 1\.0 only applies to .* an optimizer"),
+        (
+            {"strategy": anabranch.Allreduce(), "momentum": None, "warm_up": 2},
+            "warm_up cannot be combined with a strategy object",
+        ),
     ],
 )
-def test_invalid_clipping_warm_up_accumulation_or_decay_raises_usage_error(data: str, options: dict[str, Any], message: str) -> None:
+def test_invalid_clipping_warm_up_accumulation_or_decay_raises_usage_error(
+    data: str, options: dict[str, Any], message: str
+) -> None:
     with pytest.raises(UsageError, match=message):
         anabranch.fit(network(), data, **OPTIONS | options)

@@ -144,7 +144,7 @@ def test_resumed_run_selects_the_same_best_epoch(
     uninterrupted = summary(tmp_path / "whole")
     best_epoch, epochs = (uninterrupted["tasks"][0][key] for key in ("kept_epoch", "epochs"))
     assert epochs == best_epoch + 4
-    assert f"weights of epoch {best_epoch} kept" in capsys.readouterr().out
+    assert f"kept epoch {best_epoch}" in capsys.readouterr().out
     for saves in (best_epoch - 1, best_epoch + 2, epochs):  # before the best epoch, after it, and after the last
         out = tmp_path / f"broken-{saves}"
         with broken_off(monkeypatch, saves=saves):
@@ -236,11 +236,11 @@ def test_mpi_ranks_stop_early_at_the_same_epoch_with_the_same_weights(data: str,
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"patience": 2, "strategy": "easgd"}, "patience 2 needs workers in step, but those of strategy easgd go at"),
-        ({"keep": "best", "strategy": "hogwild"}, "keep best needs workers in step"),
-        ({"patience": 0}, "patience must be 1 epoch or more, not 0"),
-        ({"validation_fraction": 0.2}, "validation_fraction is of what patience and keep best look at"),
-        ({"patience": 2, "validation_fraction": 1.5}, "the validation fraction is 1.5: it must be above 0 and below 1"),
+        ({"patience": 2, "strategy": "easgd"}, "patience 2 requires a synchronous strategy, but strategy easgd"),
+        ({"keep": "best", "strategy": "hogwild"}, "keep.*best.* requires a synchronous strategy"),
+        ({"patience": 0}, "patience must be at least 1 epoch, but got 0"),
+        ({"validation_fraction": 0.2}, "validation_fraction requires patience or keep='best'"),
+        ({"patience": 2, "validation_fraction": 1.5}, r"validation fraction must be above 0 and below 1, got 1\.5"),
     ],
 )
 def test_invalid_early_stopping_options_raise_usage_error(data: str, options: dict[str, Any], message: str) -> None:
@@ -249,5 +249,5 @@ def test_invalid_early_stopping_options_raise_usage_error(data: str, options: di
 
 
 def test_patience_is_rejected_for_a_deep_belief_network(data: str) -> None:
-    with pytest.raises(UsageError, match=r"patience 2 is for an mlp or a module, which dbn:16-8 is not: leave it out"):
+    with pytest.raises(UsageError, match=r"patience 2 only applies to an MLP.* the model is dbn:16-8\. Remove"):
         anabranch.fit("dbn:16-8", data, patience=2, **OPTIONS)

@@ -112,7 +112,7 @@ def test_run_on_a_random_dataset_resumes_to_bitwise_identical_weights(tmp_path: 
 
 def test_resume_with_different_dataset_values_raises_data_error(tmp_path: Path) -> None:
     train(Noisy(), out=tmp_path / "run")
-    with pytest.raises(DataError, match=r"is not what the run in .* began with \(other values\)"):
+    with pytest.raises(DataError, match=r"has changed since the run in .* started \(different values\)"):
         train(Noisy(0.5), out=tmp_path / "run", resume=True)
 
 
@@ -181,7 +181,7 @@ def test_dataset_with_an_unseeded_rng_warns_and_still_trains() -> None:
         def __getitem__(self, index: int) -> Any:
             return X[index] + float(self.rng.random()), int(X[index, 0] > 0)
 
-    with pytest.warns(Notice, match="random in a way that no seed repeats"):
+    with pytest.warns(Notice, match="random items that the seed does not control"):
         module, _ = train(Unseeded(), workers=2)
     assert len(set(module.seen)) == 144
 
@@ -189,10 +189,10 @@ def test_dataset_with_an_unseeded_rng_warns_and_still_trains() -> None:
 @pytest.mark.parametrize(
     ("items", "message"),
     [
-        ([], "the training data is empty: it needs at least one example"),
-        ([(X[0], 0), (X[1, :3], 0)], r"item 1 of the training data has shape \[3\] but item 0 has \[4\]"),
-        ([(X[0], 0), X[1]], "item 1 of the training data is x without a label, but item 0 is x with a label"),
-        ([(X[n] * (1 if n != 5 else torch.nan), 0) for n in range(9)], "row 5 of the data holds the value nan"),
+        ([], "No examples in the training data"),
+        ([(X[0], 0), (X[1, :3], 0)], r"Item 1 of the training data has shape \[3\], but item 0 has shape \[4\]"),
+        ([(X[0], 0), X[1]], "Item 1 of the training data .* x without a label, but item 0 has x with a label"),
+        ([(X[n] * (1 if n != 5 else torch.nan), 0) for n in range(9)], "Row 5 of the data contains nan"),
     ],
 )
 def test_empty_inconsistent_or_nan_items_raise_data_error(items: list[Any], message: str) -> None:
@@ -212,5 +212,5 @@ class Unreadable(Dataset[tuple[Tensor, int]]):
 
 def test_non_empty_run_directory_is_rejected_before_items_are_read(tmp_path: Path) -> None:
     (tmp_path / "thesis.txt").touch()
-    with pytest.raises(UsageError, match="exists and is not empty: choose another out"):
+    with pytest.raises(UsageError, match=r"exists and is not empty\. Choose another out"):
         anabranch.fit(nn.Linear(2, 2), Unreadable(), out=tmp_path, batch_size=4)

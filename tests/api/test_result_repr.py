@@ -28,7 +28,7 @@ def test_repr_shows_test_metrics_epochs_and_workers(result: anabranch.Fit) -> No
     assert repr(regression).startswith(f"Fit: test loss {regression.test_loss:.4g}; 1 epoch in ")
     assert "; 1 worker; " in repr(regression)
     measured = replace(result, summary=result.summary | {"metrics": {"f1": 0.91234, "recall": None}})
-    assert f"test error {error}, f1 0.9123, recall no number; " in repr(measured)
+    assert f"test error {error}, f1 0.9123, recall n/a; " in repr(measured)
 
 
 def test_html_repr_draws_the_error_curve_in_the_notebook_text_color(result: anabranch.Fit) -> None:

@@ -44,7 +44,9 @@ def interrupt_options(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_resumed_legacy_run_does_not_train_loss_parameters(workers: int, tmp_path: Path, interrupt_options: dict[str, Any]) -> None:
+def test_resumed_legacy_run_does_not_train_loss_parameters(
+    workers: int, tmp_path: Path, interrupt_options: dict[str, Any]
+) -> None:
     data = (X, (X[:, 0] > 0).astype(int))
 
     def run_fit(*, trained: bool, **more: Any) -> tuple[ScaledLoss, anabranch.Fit]:
@@ -55,7 +57,7 @@ def test_resumed_legacy_run_does_not_train_loss_parameters(workers: int, tmp_pat
     _, uninterrupted = run_fit(trained=False)
     with pytest.raises(KeyboardInterrupt):
         run_fit(trained=False, out=tmp_path / "run", **interrupt_options)  # 0.1.0 trained only the module
-    with pytest.warns(Notice, match="the loss has parameters that are not trained with Linear"):
+    with pytest.warns(Notice, match="loss has parameters that are not trained with Linear"):
         loss, resumed = run_fit(trained=True, out=tmp_path / "run", resume=True)
     assert loss.scale.item() == 1
     assert resumed.summary["weights_sha256"] == uninterrupted.summary["weights_sha256"]
@@ -74,6 +76,6 @@ def test_resumed_legacy_run_with_broadcast_targets_warns_and_finishes(
         patch.setattr(inputs, "align_targets", lambda dataset, *_: dataset)
         with pytest.raises(KeyboardInterrupt):
             run_fit(out=tmp_path / "run", **interrupt_options)
-    with pytest.warns(Notice, match="this run began under release 0.1.0"):
+    with pytest.warns(Notice, match=r"started with release 0\.1\.0, which broadcasts the targets"):
         resumed = run_fit(out=tmp_path / "run", resume=True)
     assert resumed.epochs[-1].number == 4

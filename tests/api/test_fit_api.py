@@ -94,9 +94,13 @@ def test_fit_is_bitwise_identical_to_the_train_command(
 
 
 @pytest.mark.parametrize("as_module", [False, True])
-def test_fit_of_a_deep_belief_network_is_bitwise_identical_to_the_train_command(as_module: bool, data: str, tmp_path: Path) -> None:
+def test_fit_of_a_deep_belief_network_is_bitwise_identical_to_the_train_command(
+    as_module: bool, data: str, tmp_path: Path
+) -> None:
     assert train(data, tmp_path / "run", "--workers", "2", "--finetune-epochs", "20", "--finetune-batch-size", "3") == 0
-    model = build_model(ModelOptions("dbn:16-8-6", initial_std=0.1), load(data), 0, FLOAT32) if as_module else "dbn:16-8-6"
+    model = (
+        build_model(ModelOptions("dbn:16-8-6", initial_std=0.1), load(data), 0, FLOAT32) if as_module else "dbn:16-8-6"
+    )
     fitted = anabranch.fit(model, data, workers=2, **OPTIONS)
     tasks = summary(tmp_path / "run")["tasks"]
     assert [task["task"] for task in tasks] == list(dict.fromkeys(epoch.task for epoch in fitted.epochs))
@@ -239,7 +243,9 @@ def test_built_in_asynchronous_strategy_has_the_same_defaults_by_name_and_by_cla
     """In particular, the default momentum is 0 in both cases."""
     options: dict[str, Any] = {"workers": 2, "epochs": 1, "learning_rate": 0.02, "progress": False}
     strategy_class: Any = CATALOGUE[name].kind
-    by_name, by_class = (anabranch.fit("mlp", data, strategy=strategy, **options) for strategy in (name, strategy_class))
+    by_name, by_class = (
+        anabranch.fit("mlp", data, strategy=strategy, **options) for strategy in (name, strategy_class)
+    )
     assert by_name.summary["weights_sha256"] == by_class.summary["weights_sha256"]
 
 
@@ -285,7 +291,7 @@ def test_custom_loss_on_integer_targets_reports_test_error_only_for_logits(data:
         nn.Linear(16, 1), (x, years), loss=lambda out, y: (out[:, 0] - y / 2000).abs().mean(), **OPTIONS
     )
     assert dated.test_loss is not None
-    with pytest.raises(DataError, match="the data has labels up to 2,024, but only 50 examples"):
+    with pytest.raises(DataError, match="up to 2,024, but there are only 50 examples"):
         anabranch.fit(nn.Linear(16, 1), (x, years), **OPTIONS)
 
 
@@ -332,7 +338,9 @@ def test_reported_test_loss_does_not_depend_on_example_order() -> None:
     order = np.argsort(y, kind="stable")  # the last 2,000 are all ignored
     module = nn.Linear(4, 2)
     for rows in (np.arange(4001), order):
-        reported = anabranch.fit(module, (x[:50], 0 * y[:50]), test=(x[rows], y[rows]), loss=weighted, **OPTIONS).test_loss
+        reported = anabranch.fit(
+            module, (x[:50], 0 * y[:50]), test=(x[rows], y[rows]), loss=weighted, **OPTIONS
+        ).test_loss
         with torch.no_grad():
             assert reported == pytest.approx(float(weighted(module(torch.tensor(x)), torch.tensor(y))), rel=1e-5)
 
@@ -352,7 +360,7 @@ def test_non_finite_test_loss_is_reported_without_losing_the_trained_model(
     assert fitted.losses[-1] < fitted.losses[0]
     assert fitted.test_error is not None
     assert fitted.test_loss is None or not np.isfinite(fitted.test_loss)
-    assert "the loss on the test part is " in capsys.readouterr().out
+    assert "The test loss is " in capsys.readouterr().out
     assert summary(tmp_path / "run")["weights_sha256"] == fitted.summary["weights_sha256"]
 
 
@@ -369,10 +377,12 @@ def test_loss_that_raises_on_the_test_set_gives_no_test_loss(capsys: pytest.Capt
     fitted = anabranch.fit(nn.Linear(4, 2), data, test=test, **options)
     assert fitted.test_loss is None
     assert fitted.test_error is not None
-    assert "no test loss, for on the test part it raised ValueError: more than 8" in capsys.readouterr().out
+    assert "Skipping the test loss: it raised ValueError on the test set (more than 8)" in capsys.readouterr().out
 
 
-def test_fit_returns_epoch_and_worker_statistics_and_writes_no_files(data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fit_returns_epoch_and_worker_statistics_and_writes_no_files(
+    data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     reported: list[Epoch] = []
     threads = torch.get_num_threads()
@@ -415,7 +425,9 @@ def test_cluster_name_path_and_object_give_the_same_virtual_time(data: str, tmp_
     cluster, path = load_cluster("ethernet-1g"), tmp_path / "ours.toml"
     path.write_text('based_on = "ethernet-1g"\n')
     clusters: list[Cluster | str | Path] = ["ethernet-1g", path, str(path), cluster]
-    times = {anabranch.fit(build_mlp(data), data, workers=2, cluster=spec, **OPTIONS).virtual_seconds for spec in clusters}
+    times = {
+        anabranch.fit(build_mlp(data), data, workers=2, cluster=spec, **OPTIONS).virtual_seconds for spec in clusters
+    }
     assert len(times) == 1
     slow = replace(cluster, compute=tuple(replace(spec, step_seconds=1.0) for spec in cluster.compute))
     slowed = anabranch.fit(build_mlp(data), data, workers=2, cluster=slow, **OPTIONS).virtual_seconds
@@ -441,12 +453,14 @@ def test_interrupted_fit_resumes_to_bitwise_identical_weights(
         anabranch.fit(network, data, out=out, on_epoch=stop, **options)
     monkey.undo()
     assert not all_equal(before, weights(network)), "the module holds the partially trained weights"
-    with pytest.raises(UsageError, match="is not empty: choose another out, or go on with it by resume"):
+    with pytest.raises(UsageError, match=r"is not empty\. Choose another out .*resume=True"):
         anabranch.fit(network, data, out=out, **options)
     assert main(["train", "--resume", str(out)]) == 2
-    assert "has parts that a Python program gave it" in capsys.readouterr().err
+    assert "uses Python objects that the command line cannot recreate" in capsys.readouterr().err
     resumed = anabranch.fit(network, data, out=out, resume=True, **options)
-    assert resumed.summary["weights_sha256"] == uninterrupted.summary["weights_sha256"] == summary(out)["weights_sha256"]
+    assert (
+        resumed.summary["weights_sha256"] == uninterrupted.summary["weights_sha256"] == summary(out)["weights_sha256"]
+    )
     assert resumed.summary["earlier_seconds"] > 0
     assert all_equal(weights(network), weights(uninterrupted.model))
 
@@ -464,12 +478,12 @@ def test_resumed_simulation_requires_the_same_cluster_and_continues_virtual_time
     with pytest.raises(KeyboardInterrupt):
         anabranch.fit(model, data, out=out, on_epoch=stop, **options)
     for other in ("laptop", None):
-        with pytest.raises(UsageError, match=r"is on another cluster .*: give cluster as it was then, or another out"):
+        with pytest.raises(UsageError, match=r"different simulated cluster .*same cluster argument.* another out"):
             anabranch.fit(model, data, out=out, resume=True, **options | {"cluster": other})
     cluster_file = out / "cluster.toml"
     earlier = cluster_file.read_text().replace("detection = 0.02\n", "")  # as if saved before this option existed
     cluster_file.write_text("name =")
-    with pytest.raises(CheckpointError, match=r"cluster\.toml cannot be read: begin anew in another folder, or delete"):
+    with pytest.raises(CheckpointError, match=r"Cannot read .*cluster\.toml\. Start again .* or delete"):
         anabranch.fit(model, data, out=out, resume=True, **options)
     cluster_file.write_text(earlier)
     resumed = anabranch.fit(model, data, out=out, resume=True, **options)
@@ -484,11 +498,13 @@ def test_resumed_simulation_requires_the_same_cluster_and_continues_virtual_time
 def test_run_without_a_cluster_cannot_be_resumed_with_one(data: str, tmp_path: Path) -> None:
     options = OPTIONS | {"workers": 2, "out": tmp_path / "run"}
     anabranch.fit(MLP, data, **options)
-    with pytest.raises(UsageError, match="is on no cluster: give cluster as it was then, or another out"):
+    with pytest.raises(UsageError, match=r"without a simulated cluster.*same cluster argument.* another out"):
         anabranch.fit(MLP, data, resume=True, cluster="laptop", **options)
 
 
-def test_resumed_run_keeps_its_automatic_thread_count_and_dtype(data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resumed_run_keeps_its_automatic_thread_count_and_dtype(
+    data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Both are chosen from the state of the machine, which may differ when the run is resumed."""
     monkeypatch.setattr("anabranch.training.journal.RunJournal.checkpoint_due", lambda _: True)
 
@@ -522,7 +538,10 @@ def test_strategy_instance_settings_are_saved_and_must_match_on_resume(data: str
     saved = read_toml(tmp_path / "run" / "config.toml", Config())
     assert saved.parallel.strategy == "python:Averaging(every=4)"
     assert (saved.training.optimizer, saved.training.learning_rate, saved.training.momentum) == ("adam", 0.01, 0.0)
-    for other, option in ((Averaging(averaging.rule, every=5), "strategy"), (Averaging(Rule("adam"), 4), "learning_rate")):
+    for other, option in (
+        (Averaging(averaging.rule, every=5), "strategy"),
+        (Averaging(Rule("adam"), 4), "learning_rate"),
+    ):
         with pytest.raises(UsageError, match=option):
             anabranch.fit(build_mlp(data), data, strategy=other, resume=True, **options)
     momenta = Rule("sgd", 0.2, momentum=0.8, early_momentum=0.4, early_epochs=2)
@@ -577,7 +596,7 @@ def test_ctrl_c_saves_a_checkpoint_and_explains_how_to_resume(data: str, tmp_pat
             signal.raise_signal(signal.SIGINT)
 
     options = OPTIONS | {"epochs": 5, "out": tmp_path / "run"}
-    with pytest.raises(Interrupted, match=r"after epoch \d: go on by the same fit with resume=True\."):
+    with pytest.raises(Interrupted, match=r"after epoch \d\. To continue, .* fit with resume=True\."):
         anabranch.fit(build_mlp(data), data, on_epoch=stop, **options)
     assert anabranch.fit(build_mlp(data), data, resume=True, **options).epochs[-1].number == 5
 
@@ -601,37 +620,41 @@ def failing_loss(outputs: Tensor, targets: Tensor) -> Tensor:
 @pytest.mark.parametrize(
     ("model", "options", "message"),
     [
-        (nn.Linear(16, 3), {"workers": 0}, "not 0: use workers 1 or more"),
+        (nn.Linear(16, 3), {"workers": 0}, r"not 0\. Use workers 1 or more"),
         (nn.Linear(16, 3), {"workers": 10**9}, "workers"),
-        (nn.Linear(16, 3), {"batch_size": 1000}, "use batch_size 48 or fewer"),
-        (nn.Linear(16, 3), {"backend": "mpi"}, "start it by  mpirun -n 2 python script.py"),
-        (nn.Linear(16, 3), {"optimizer": "sdg"}, "optimizer = 'sdg' does not fit"),
-        (nn.Linear(16, 3), {"strategy": "averagin"}, "did you mean 'averaging'"),
-        (nn.Linear(16, 3), {"strategy": Allreduce(), "momentum": 0.5}, "momentum would be overlooked"),
+        (nn.Linear(16, 3), {"batch_size": 1000}, "Use batch_size 48 or less"),
+        (nn.Linear(16, 3), {"backend": "mpi"}, "without a launcher.* mpirun -n 2 python script.py"),
+        (nn.Linear(16, 3), {"optimizer": "sdg"}, "Invalid value optimizer = 'sdg'"),
+        (nn.Linear(16, 3), {"strategy": "averagin"}, "Did you mean 'averaging'"),
+        (
+            nn.Linear(16, 3),
+            {"strategy": Allreduce(), "momentum": 0.5},
+            "momentum cannot be combined with a strategy object",
+        ),
         (
             nn.Linear(16, 3),
             {"optimizer": "adam", "momentum": 0.5},
-            "momentum 0.5 is for sgd, but the .* is adam: leave",
+            r"Momentum 0\.5 requires the sgd optimizer, not adam\. Remove",
         ),
-        (nn.Linear(16, 3), {"strategy": 3}, "int gives a int without run"),
-        (nn.Linear(16, 3), {"strategy": Quadratic}, r"Quadratic gives a Quadratic without run\(task, comm\)"),
-        (nn.Linear(16, 3), {"resume": True}, "give out, too"),
-        (nn.Linear(16, 3), {"loss": unreduced_loss}, r"gives a tensor \[2, 3\], not the mean"),
-        (nn.Linear(16, 3), {"loss": failing_loss}, "the loss, given Linear's output .* raised ValueError"),
-        (nn.Linear(16, 2), {}, r"Linear gives \[2, 2\] for a batch of 2, but .* needs logits \[2, 3\]"),
-        (nn.Linear(5, 3), {}, r"Linear, given a batch \[2, 16\] of .* raised RuntimeError"),
-        (OnMetaDevice(), {}, "OnGpu is on meta, but training here is on the CPU"),
-        (nn.Linear(16, 3).requires_grad_(False), {}, "no parameter of Linear requires a gradient"),
-        (nn.LazyLinear(3), {}, "LazyLinear has lazy layers, .*: let it see a batch first"),
-        (MLP, {"loss": F.mse_loss}, "a loss goes with a module of your own"),
-        (3, {}, "a int is no model"),
+        (nn.Linear(16, 3), {"strategy": 3}, "object of type int, which is not a strategy"),
+        (nn.Linear(16, 3), {"strategy": Quadratic}, r"type Quadratic, which is not a strategy.* run\(task, comm\)"),
+        (nn.Linear(16, 3), {"resume": True}, "resume=True requires out"),
+        (nn.Linear(16, 3), {"loss": unreduced_loss}, r"tensor of shape \[2, 3\]\. It must return the mean"),
+        (nn.Linear(16, 3), {"loss": failing_loss}, "loss, called on Linear's output .* raised ValueError"),
+        (nn.Linear(16, 2), {}, r"Linear returns \[2, 2\] for a batch of 2, but .* needs logits of shape \[2, 3\]"),
+        (nn.Linear(5, 3), {}, r"Linear, called on a batch of shape \[2, 16\] from .* raised RuntimeError"),
+        (OnMetaDevice(), {}, "OnMetaDevice is on meta, but training uses the CPU"),
+        (nn.Linear(16, 3).requires_grad_(False), {}, "No parameter of Linear requires a gradient"),
+        (nn.LazyLinear(3), {}, "LazyLinear has uninitialized lazy layers.* Run one batch"),
+        (MLP, {"loss": F.mse_loss}, "custom loss cannot be used with a named model"),
+        (3, {}, "Unsupported model type int"),
         (nn.Linear(16, 3), {"cluster": "atlantis"}, "atlantis"),
         (nn.Linear(16, 3), {"cluster": Path("nowhere.toml")}, "nowhere.toml"),
-        (nn.Linear(16, 3), {"cluster": 5}, "a int is no cluster: give a name"),
-        (nn.Linear(16, 3), {"on_epoch": 5}, "on_epoch is 5: give a function of an Epoch"),
-        (nn.Linear(16, 3), {"loss": "mse"}, "the loss is 'mse': give a function"),
-        (nn.Linear(16, 3), {"strategy": int}, "int is no strategy: that is a class with run"),
-        (nn.Linear(16, 3), {"strategy": "builtins:int"}, "int is no strategy: that is a class with run"),
+        (nn.Linear(16, 3), {"cluster": 5}, r"Unsupported cluster type int\. Pass a name"),
+        (nn.Linear(16, 3), {"on_epoch": 5}, "on_epoch must be callable, got 5"),
+        (nn.Linear(16, 3), {"loss": "mse"}, "loss must be callable, got 'mse'"),
+        (nn.Linear(16, 3), {"strategy": int}, r"int is not a strategy\. Pass a class with a run"),
+        (nn.Linear(16, 3), {"strategy": "builtins:int"}, r"int is not a strategy\. Pass a class with a run"),
     ],
 )
 def test_invalid_fit_arguments_raise_usage_error(model: Any, options: dict[str, Any], message: str, data: str) -> None:
@@ -642,15 +665,22 @@ def test_invalid_fit_arguments_raise_usage_error(model: Any, options: dict[str, 
 @pytest.mark.parametrize(
     ("source", "options", "error_type", "message"),
     [
-        ([1, 2, 3], {}, UsageError, "a list is no data"),
-        ((np.zeros((9, 2)), np.full(9, 0.5)), {}, UsageError, "for a regression, give a loss"),
-        ((np.zeros((9, 2)), None), {}, UsageError, "learns from labels"),
-        ((np.zeros((9, 2)), np.full(9, np.nan)), {"loss": F.mse_loss}, DataError, "the targets of .* the value nan"),
+        ([1, 2, 3], {}, UsageError, "Unsupported data type list"),
+        ((np.zeros((9, 2)), np.full(9, 0.5)), {}, UsageError, "For a regression, pass a loss"),
+        ((np.zeros((9, 2)), None), {}, UsageError, "Linear needs labels"),
+        ((np.zeros((9, 2)), np.full(9, np.nan)), {"loss": F.mse_loss}, DataError, "the targets of .* contains nan"),
         ((np.zeros((9, 2)), np.zeros((8, 1))), {"loss": F.mse_loss}, DataError, "9 rows of features but 8 labels"),
-        ("digits", {"test": (np.zeros((9, 2)), np.zeros(9))}, UsageError, "a named one, or ours, has its own"),
+        (
+            "digits",
+            {"test": (np.zeros((9, 2)), np.zeros(9))},
+            UsageError,
+            "test= cannot be combined with a dataset name",
+        ),
     ],
 )
-def test_invalid_data_raises_a_descriptive_error(source: Any, options: dict[str, Any], error_type: type[Exception], message: str) -> None:
+def test_invalid_data_raises_a_descriptive_error(
+    source: Any, options: dict[str, Any], error_type: type[Exception], message: str
+) -> None:
     with pytest.raises(error_type, match=message):
         anabranch.fit(nn.Linear(2, 1), source, progress=False, **options)
 
@@ -662,7 +692,7 @@ def test_invalid_data_raises_a_descriptive_error(source: Any, options: dict[str,
         (8, {"batch_size": 1}, "use batch_size 2"),
         (9, {"batch_size": 2}, "use batch_size 3"),
         (6, {"workers": 2, "batch_size": 2}, "use batch_size 3"),
-        (3, {"workers": 3, "batch_size": 1}, "use fewer workers, or more data"),
+        (3, {"workers": 3, "batch_size": 1}, "use fewer workers or more data"),
     ],
 )
 def test_batches_of_one_example_are_rejected_only_for_batch_norm(
@@ -672,7 +702,7 @@ def test_batches_of_one_example_are_rejected_only_for_batch_norm(
     (x, y), test = ((rng.normal(size=(n, 4)), np.arange(n) % 3) for n in (rows, 3))
     settings: dict[str, Any] = {"test": (test[0], test[1]), "epochs": 1, "progress": False} | options
     with_batch_norm = nn.Sequential(nn.Linear(4, 3), nn.BatchNorm1d(3)).eval()
-    with pytest.raises(UsageError, match=f"of one example, with which Sequential cannot .*: {remedy}"):
+    with pytest.raises(UsageError, match=f"only one example, which Sequential cannot train on .* {remedy}"):
         anabranch.fit(with_batch_norm, (x, y), **settings)
     assert not with_batch_norm.training
     assert anabranch.fit(nn.Linear(4, 3), (x, y), **settings).losses

@@ -54,14 +54,14 @@ def test_trained_module_returns_to_its_original_device(original_device: str, dev
 
 @pytest.mark.parametrize("device", [GPU])
 def test_gpu_module_without_device_argument_raises_usage_error(device: str) -> None:
-    with pytest.raises(UsageError, match=r"on cuda:0, but training here is on the CPU: .*model.cpu\(\), or use device"):
+    with pytest.raises(UsageError, match=r"on cuda:0, but training uses the CPU .*model\.cpu\(\).* device"):
         anabranch.fit(network().to(device), examples(), **OPTIONS)
 
 
 def test_custom_module_on_a_gpu_cannot_be_timed_on_a_simulated_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("anabranch.utils.gpus.count", lambda: 1)
     monkeypatch.setattr(torch.cuda, "set_device", lambda _: None)
-    with pytest.raises(UsageError, match="timed on the CPU: leave device out, or cluster"):
+    with pytest.raises(UsageError, match=r"timed on the CPU\. Remove device or cluster"):
         anabranch.fit(network(), examples(), device="cuda", cluster="laptop", workers=2, **OPTIONS)
 
 
@@ -70,5 +70,5 @@ def test_gpu_out_of_memory_error_suggests_a_smaller_batch_size(monkeypatch: pyte
         raise torch.OutOfMemoryError("CUDA out of memory. Tried to allocate 3 GiB")
 
     monkeypatch.setattr(ModelWorkload, "_train_rank", raise_out_of_memory)
-    with pytest.raises(AnabranchError, match="is full: use a smaller --batch-size, or fewer workers on it"):
+    with pytest.raises(AnabranchError, match=r"Out of memory .* smaller --batch-size, or fewer workers"):
         anabranch.fit(network(), examples(), loss=F.cross_entropy, **OPTIONS)
