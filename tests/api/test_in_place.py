@@ -28,7 +28,7 @@ OPTIONS: dict[str, Any] = {"epochs": 3, "batch_size": 10, "threads": 1, "progres
 
 
 def examples(n: int = 300) -> tuple[np.ndarray, np.ndarray]:
-    x = np.random.default_rng(0).normal(l1_norm=(n, 6)).astype(np.float32)
+    x = np.random.default_rng(0).normal(size=(n, 6)).astype(np.float32)
     return x, (x[:, 0] > 0).astype(int)
 
 

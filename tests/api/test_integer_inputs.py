@@ -291,7 +291,7 @@ def train_one_epoch(module: nn.Module, data: Any, out: Path) -> None:
         anabranch.fit(module, data, out=out, on_epoch=stop, **OPTIONS)
 
 
-def test_a_run_on_ids_resumes_exactly(tmp_path: Path) -> None:
+def test_run_on_ids_resumes_exactly(tmp_path: Path) -> None:
     data, uninterrupted, resumed = (IDS.astype(np.uint8), Y), Lookup(), Lookup()
     anabranch.fit(uninterrupted, data, **OPTIONS)
     train_one_epoch(Lookup(), data, tmp_path)
