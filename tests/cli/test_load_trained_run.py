@@ -79,5 +79,5 @@ def test_loading_model_or_data_passed_as_python_objects_raises_usage_error(folde
     (tmp_path / "model.safetensors").write_bytes(b"")
     with pytest.raises(UsageError, match=r"Cannot rebuild the model .* as a Python object \(Thing\)"):
         load_trained_run(tmp_path)
-    with pytest.raises(UsageError, match=r"Cannot reload the run's data.*Python object.*Specify a dataset with data"):
+    with pytest.raises(UsageError, match=r"Cannot reload the run's data.*Python object.*Specify a dataset with --data"):
         load_run_split(read_toml(tmp_path / "config.toml", Config()))

@@ -57,4 +57,4 @@ def test_invalid_penalty_draws_and_timing_only_options_are_rejected(tmp_path: Pa
     )
     assert "--draws own cannot be combined with --strategy averaging" in sentence(capsys, 2, *base, "--draws", "own")
     timing = ["simulate", "--data", data, *OPTIONS, "--timing-only", "--out", str(tmp_path / "timed")]
-    assert "--strategy sampled-averaging. Remove --timing-only" in sentence(capsys, 2, *timing)
+    assert "needs actual loss values to choose its steps. Remove --timing-only" in sentence(capsys, 2, *timing)

@@ -50,7 +50,7 @@ def test_reproduce_writes_tables_figures_and_results_json(
     assert results["tables"][0]["entries"][0]["paper"] == 9.0
     assert [cell["name"] for cell in results["cells"]] == ["short", "other", "many"]
     command = results["cells"][0]["command"]
-    assert command.startswith("anabranch train --world single --dtype float32")
+    assert command.startswith("anabranch train --backend single --dtype float32")
     assert command.endswith("--steps plain")  # The stored command is complete, so that it can be rerun.
     text = (folder / "results.md").read_text()
     assert "| all | ours | 9.00 |" in text
