@@ -52,7 +52,7 @@ def test_invalid_penalty_draws_and_timing_only_options_are_rejected(tmp_path: Pa
     base = ["train", "--data", data, "--out", str(tmp_path / "run")]
     dbn = [*base, "--model", "dbn:16-8", "--penalty", "0.1"]
     assert "--penalty 0.1 does not apply to RBMs" in sentence(capsys, 2, *dbn)
-    assert "L2 penalty on the weights must be finite and 0 or more, but got -1" in sentence(
+    assert "(--penalty) must be finite and 0 or more, but got -1" in sentence(
         capsys, 2, *base, "--model", "mlp", "--penalty", "-1"
     )
     assert "--draws own cannot be combined with --strategy averaging" in sentence(capsys, 2, *base, "--draws", "own")

@@ -29,7 +29,11 @@ def check(first: dict[str, Any], others: dict[str, Any]) -> None:
             {"training": {"learning_rate": 0.2}},
             "--learning-rate is 0.2 on this rank, but 0.3",
         ),
-        ({"training": {"learning_rate": 0.1}}, {}, "--learning-rate is left out (0.1) on this rank, but 0.1 on rank 0"),
+        (
+            {"training": {"learning_rate": 0.1}},
+            {},
+            "--learning-rate is unset (default 0.1) on this rank, but 0.1 on rank 0",
+        ),
         (
             {"model": {"model": "mlp:4-3-2"}},
             {"model": {"model": "mlp:4-5-2"}},

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator
-from anabranch.errors import UsageError
+from anabranch.errors import UsageError, flag
 from anabranch.models import trained_parameters
 from anabranch.objectives.base import GradientReadyCallback, NetworkPart, Objective, RandomStream, loss_to_scalar
 from anabranch.objectives.factors import SufficientFactors
@@ -201,4 +201,4 @@ def check_penalty(penalty: float) -> None:
         UsageError: The penalty is negative or not finite.
     """
     if not (isfinite(penalty) and penalty >= 0):
-        raise UsageError(f"The L2 penalty on the weights must be finite and 0 or more, but got {penalty}.")
+        raise UsageError(f"The L2 penalty ({flag('penalty')}) must be finite and 0 or more, but got {penalty}.")

@@ -218,7 +218,7 @@ def choose_plan(job: PlanningProblem) -> PlanChoice:
     reasons = list[str]()
     feasible = list(generate_plan_candidates(job, reasons))
     if not feasible:
-        advice = f"The network cannot be partitioned either: {reasons[0]}" if reasons else "Use fewer processes."
+        advice = f"Model parallelism is not possible either. {reasons[0]}" if reasons else "Use fewer processes."
         raise UsageError(f"{job.processes} processes are too many for a global batch size of {job.batch}. {advice}")
     within_memory = [candidate for candidate in feasible if job.estimate_memory(candidate) <= job.memory]
     if not within_memory:
@@ -377,7 +377,7 @@ def describe_choice(choice: PlanChoice) -> str:
             f"{sentence}; the full network would need {format_memory_size(choice.too_large)} per process and does not "
             "fit"
         )
-    return f"{sentence}; the network cannot be partitioned: {choice.uncut.rstrip('.')}" if choice.uncut else sentence
+    return f"{sentence}. Model parallelism is not possible. {choice.uncut.rstrip('.')}" if choice.uncut else sentence
 
 
 def _describe_cost(cost: PlanCost) -> str:

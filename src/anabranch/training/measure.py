@@ -12,7 +12,6 @@ class Measure:
         recorded: Key in an epoch's line of `steps.jsonl`.
         name: Name to use in a sentence.
         unit: Unit in which values are displayed.
-        amount: Text that follows a number when the metric is not named otherwise.
         phase: Text that follows "epoch" in an axis label, and names the training phase that measures the metric.
         sign: Factor, 1 or -1, that converts the recorded value to the error.
         scale: Factor that converts the recorded value to the displayed value.
@@ -27,7 +26,6 @@ class Measure:
     recorded: str
     name: str
     unit: str
-    amount: str
     phase: str
     sign: int
     scale: int
@@ -59,7 +57,6 @@ ERROR = Measure(
     recorded="test_error",
     name="error",
     unit="%",
-    amount="% error",
     phase="of supervised training",
     sign=1,
     scale=100,
@@ -73,7 +70,6 @@ LIKELIHOOD = Measure(
     recorded="log_likelihood",
     name="log-likelihood",
     unit="nats",
-    amount="nats",
     phase="of the top layer",
     sign=-1,
     scale=1,

@@ -66,7 +66,7 @@ def pool_partitions(comm: Communicator, splits: DataSplits, scale: Scale) -> tup
     traits = {
         "features": train.width,
         "columns": splits.columns,
-        "kind": "a data set of PyTorch" if isinstance(train, LazyExamples) else splits.kind,
+        "kind": "a PyTorch Dataset" if isinstance(train, LazyExamples) else splits.kind,
         "targets": "classes" if splits.classes else None if train.labels is None else list(train.labels.shape[1:]),
     }
     all_traits = all_gather_object(comm, traits)

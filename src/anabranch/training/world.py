@@ -256,7 +256,7 @@ def check_shared_directory(folder: Path, comm: Communicator) -> None:
 
 def _format_option_value(value: Any) -> str:
     """Format an option value for comparison. Defaults are marked, because other options depend on what the user set."""
-    return f"left out ({value:g})" if isinstance(value, DefaultFloat) else str(value)
+    return f"unset (default {value:g})" if isinstance(value, DefaultFloat) else str(value)
 
 
 def run_and_sync_errors(comm: Communicator, fn: Callable[[], R], expected_error: type[Exception] = Exception) -> R:

@@ -57,14 +57,14 @@ def test_degrazia2012_docs_match_published_results() -> None:
         next(table for table in build_figure_1_tables(published, extent) if table.unit == unit) for unit in ("%", "s")
     )
     error, seconds, _, epochs = build_figure_2_tables(published, extent)
-    assert f"| seconds, 50 epochs a layer | {row(times, '{:,.0f}')} |" in page
-    for table, name in ((fixed, "50 epochs a layer"), (error, "until convergence")):
+    assert f"| seconds, 50 epochs per layer | {row(times, '{:,.0f}')} |" in page
+    for table, name in ((fixed, "50 epochs per layer"), (error, "until convergence")):
         rises = [last - first for first, last in zip(table.entries[0].ours, table.entries[-1].ours, strict=True)]
         assert f"{mean(rises):.2f}" in page, name
         assert f"{min(rises):.2f} to {max(rises):.2f}" in page, name
     for table in (times, seconds):
         assert f"{fit_power_law_exponent(FULL.counts, [mean(entry.ours) for entry in table.entries]):.2f}" in page
-    assert f"| test error, 50 epochs a layer | {row(fixed, '{:.2f}%')} |" in page
+    assert f"| test error, 50 epochs per layer | {row(fixed, '{:.2f}%')} |" in page
     assert f"| test error, until convergence | {row(error, '{:.2f}%')} |" in page
     assert f"| seconds until convergence | {row(seconds, '{:,.0f}')} |" in page
     lengths = [[mean(entry.ours) for entry in epochs.entries[at : at + 3]] for at in range(0, len(epochs.entries), 3)]

@@ -96,7 +96,10 @@ class GlooReceiveRequest:
             self._router.check_sources(self)
             return False
         if self._content is not None:
-            self._content.wait()
+            try:
+                self._content.wait()
+            except RuntimeError as error:  # the sender failed after it had sent the header
+                raise self._router.translate(error, self.group) from None
             self._content = None
         if self._error is not None:
             raise self._error
