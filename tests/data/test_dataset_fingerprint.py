@@ -59,7 +59,7 @@ def test_rounding_errors_are_not_reported_as_a_difference() -> None:
     [
         (dataset(n=21), "21 examples instead of 20"),
         (dataset(width=7), "7 features instead of 6"),
-        (dataset(labelled=False), "0 classes instead of 3"),
+        (dataset(labeled=False), "0 classes instead of 3"),
         (dataset(seed=1), "different values"),
     ],
 )
