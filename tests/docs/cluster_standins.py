@@ -1,6 +1,6 @@
-"""The programs of a cluster, for one machine: `python cluster_standins.py NAME ARGUMENTS` is what NAME does here.
+"""Single-machine stand-ins for cluster programs. Run as `python cluster_standins.py NAME ARGUMENTS`.
 
-Their ranks are started by this environment's mpirun, two or up to four of them, whatever hosts are asked for.
+The local mpirun starts two to four ranks, regardless of the requested hosts.
 """
 
 import os
@@ -17,55 +17,55 @@ SCRATCH = "STANDINS_SCRATCH"
 """Environment variable: a folder for the ranks' shared memory."""
 
 RANKS = 2
-MOST_RANKS = 4
+MAX_RANKS = 4
 VALUES = {"--mca": 2, "-mca": 2, "--prtemca": 2}
-"""How many words follow an option; one unless it is here."""
+"""Number of values that each option takes. Default: 1."""
 VALUES |= dict.fromkeys(
     ("--oversubscribe", "--exclusive", "--exact", "--allow-run-as-root", "--parsable", "-v", "-l"), 0
 )
 
 
-def command_at(words: list[str]) -> int:
-    """Where the options of mpirun, srun, sbatch or ssh end."""
-    at = 0
-    while at < len(words) and words[at].startswith("-"):
-        whole = "=" in words[at] or re.fullmatch(r"-[a-zA-Z]\d+", words[at])
-        at += 1 if whole else 1 + VALUES.get(words[at], 1)
-    return at
+def find_command_index(argv: list[str]) -> int:
+    """Return the index of the first argument after the options of mpirun, srun, sbatch or ssh."""
+    index = 0
+    while index < len(argv) and argv[index].startswith("-"):
+        has_value = "=" in argv[index] or re.fullmatch(r"-[a-zA-Z]\d+", argv[index])
+        index += 1 if has_value else 1 + VALUES.get(argv[index], 1)
+    return index
 
 
-def ranks(options: list[str], program: list[str]) -> int:
-    """Two for `anabranch`, which takes what it finds; else as many as are asked for, if there are not too many."""
-    found = re.search(r"(?:^|\s)(?:-np?|--ntasks|-c)[= ]?(\d+)", " ".join(options))
-    return int(found[1]) if found and int(found[1]) <= MOST_RANKS and program[0] != "anabranch" else RANKS
+def count_ranks(options: list[str], program: list[str]) -> int:
+    """Return the requested number of ranks, or 2 if it is too large or the program is `anabranch`, which adapts."""
+    match = re.search(r"(?:^|\s)(?:-np?|--ntasks|-c)[= ]?(\d+)", " ".join(options))
+    return int(match[1]) if match and int(match[1]) <= MAX_RANKS and program[0] != "anabranch" else RANKS
 
 
-def mpirun(words: list[str]) -> None:
-    at = command_at(words)
-    fault_tolerance = ["--with-ft", "ulfm"] * ("--with-ft" in words[:at])
-    _start(words[:at], words[at:], fault_tolerance)
+def mpirun(argv: list[str]) -> None:
+    index = find_command_index(argv)
+    fault_tolerance = ["--with-ft", "ulfm"] * ("--with-ft" in argv[:index])
+    _start(argv[:index], argv[index:], fault_tolerance)
 
 
-def srun(words: list[str]) -> None:
-    if "--mpi=list" in words:
+def srun(argv: list[str]) -> None:
+    if "--mpi=list" in argv:
         print("MPI plugin types are...\n\tnone\n\tpmix")
         return
-    at = command_at(words)
-    _start(words[:at], words[at:], [])
+    index = find_command_index(argv)
+    _start(argv[:index], argv[index:], [])
 
 
-def sbatch(words: list[str]) -> None:
-    """Runs the script at once."""
-    os.execvp("sh", ["sh", "-e", *words[command_at(words) :]])
+def sbatch(argv: list[str]) -> None:
+    """Run the batch script immediately."""
+    os.execvp("sh", ["sh", "-e", *argv[find_command_index(argv) :]])
 
 
-def ssh(words: list[str]) -> None:
-    """Every host is this one."""
-    os.execvp("sh", ["sh", "-ec", " ".join(words[command_at(words) + 1 :])])
+def ssh(argv: list[str]) -> None:
+    """Run the command locally, whichever host is named."""
+    os.execvp("sh", ["sh", "-ec", " ".join(argv[find_command_index(argv) + 1 :])])
 
 
-def module(_words: list[str]) -> None:
-    """What modules bring is there."""
+def module(_argv: list[str]) -> None:
+    """Do nothing: the software is already installed."""
 
 
 NAMES = {"mpirun": mpirun, "mpiexec": mpirun, "srun": srun, "sbatch": sbatch, "ssh": ssh, "module": module}
@@ -74,10 +74,10 @@ NAMES = {"mpirun": mpirun, "mpiexec": mpirun, "srun": srun, "sbatch": sbatch, "s
 def _start(options: list[str], program: list[str], extra: list[str]) -> None:
     if not program:
         sys.exit("no program to start")
-    staged = os.environ["PATH"]
-    os.environ["PATH"] = os.environ[REAL_PATH]  # where mpirun is not this program
-    command = mpirun_command(find_mpirun(), ranks(options, program), tempfile.mkdtemp(dir=os.environ[SCRATCH]))
-    os.environ["PATH"] = f"{staged}:{os.environ[REAL_PATH]}"
+    standin_path = os.environ["PATH"]
+    os.environ["PATH"] = os.environ[REAL_PATH]  # find the real mpirun, not this stand-in
+    command = mpirun_command(find_mpirun(), count_ranks(options, program), tempfile.mkdtemp(dir=os.environ[SCRATCH]))
+    os.environ["PATH"] = f"{standin_path}:{os.environ[REAL_PATH]}"
     os.execv(command[0], [*command, *extra, *program])
 
 

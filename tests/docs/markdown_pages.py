@@ -1,4 +1,4 @@
-"""The pages of the documentation as data: their code blocks, headings, links and the directives of the site."""
+"""Parse the documentation pages into code blocks, headings, links and Sphinx directives."""
 
 import re
 from collections.abc import Iterator
@@ -15,14 +15,14 @@ FILE = re.compile(r"(?:#!.*\n)?# (?P<name>[\w-]+\.(?:py|sh|toml|json))\b")
 
 @dataclass(frozen=True)
 class Block:
-    """A block of code, or a directive of the site.
+    """A code block or a Sphinx directive.
 
     Attributes:
-        page: its path from the repository's root.
-        line: of the fence, from 1.
-        language: the first word behind the fence; "" where there is none, "{name}" of a directive.
-        argument: what follows it.
-        text: without the fences.
+        page: Path of the page, relative to the repository root.
+        line: Line number of the opening fence, starting at 1.
+        language: First word after the fence, such as "python" or "{toctree}". May be empty.
+        argument: Text after the language.
+        text: Content between the fences.
     """
 
     page: str
@@ -32,15 +32,15 @@ class Block:
     text: str
 
     @property
-    def place(self) -> str:
-        """Where it is, as editors and compilers write it."""
+    def location(self) -> str:
+        """Location in the form `page:line`."""
         return f"{self.page}:{self.line}"
 
     @property
     def file(self) -> str | None:
-        """The file that it says it is, in a comment that begins it (behind the `#!` of a script)."""
-        found = FILE.match(self.text)
-        return found["name"] if found else None
+        """File name given in the block's first comment (after any shebang line), or None."""
+        match = FILE.match(self.text)
+        return match["name"] if match else None
 
     @property
     def is_script(self) -> bool:
@@ -49,7 +49,7 @@ class Block:
 
 @dataclass(frozen=True)
 class Link:
-    """Where a link or a picture leads to, and the line of its paragraph."""
+    """The target of a link or image, and the line number of its paragraph."""
 
     line: int
     target: str
@@ -57,9 +57,9 @@ class Link:
 
 @cache
 def pages() -> tuple[str, ...]:
-    """Every page, by its path from the root."""
-    found = [*ROOT.glob("*.md"), *(ROOT / "benchmarks").rglob("*.md"), *(ROOT / "docs").rglob("*.md")]
-    return tuple(sorted(str(path.relative_to(ROOT)) for path in found))
+    """Return the paths of all pages, relative to the repository root."""
+    paths = [*ROOT.glob("*.md"), *(ROOT / "benchmarks").rglob("*.md"), *(ROOT / "docs").rglob("*.md")]
+    return tuple(sorted(str(path.relative_to(ROOT)) for path in paths))
 
 
 @cache
@@ -69,9 +69,9 @@ def read(page: str) -> str:
 
 @cache
 def blocks(page: str, language: str = "") -> tuple[Block, ...]:
-    """The code blocks and directives of a page, in its order; of one language if it is given."""
-    found = (_block(page, token) for token in _tokens(page) if token.type in ("fence", "code_block"))
-    return tuple(block for block in found if language in ("", block.language))
+    """Return the code blocks and directives of a page in order, optionally filtered by language."""
+    all_blocks = (_block(page, token) for token in _tokens(page) if token.type in ("fence", "code_block"))
+    return tuple(block for block in all_blocks if language in ("", block.language))
 
 
 def texts(page: str, language: str) -> list[str]:
@@ -79,7 +79,7 @@ def texts(page: str, language: str) -> list[str]:
 
 
 def links(page: str) -> Iterator[Link]:
-    """All links and pictures of a page."""
+    """Yield all links and images of a page."""
     for token in _tokens(page):
         for child in token.children or ():
             target = child.attrGet("href") or child.attrGet("src")
@@ -88,8 +88,10 @@ def links(page: str) -> Iterator[Link]:
 
 
 def anchors(page: str) -> set[str]:
-    """What a link can name in a page behind a `#`: GitHub's slugs, on the site of the first three levels alone;
-    with those of the pages that it includes."""
+    """Return the heading anchors of a page and of the pages that it includes.
+
+    Anchors are GitHub slugs. Under docs/, only the first three heading levels have them.
+    """
     tokens = _tokens(page)
     deepest = 3 if page.startswith("docs/") else 6
     heads = [
@@ -97,9 +99,9 @@ def anchors(page: str) -> set[str]:
         for n, token in enumerate(tokens)
         if token.type == "heading_open" and int(token.tag[1:]) <= deepest
     ]
-    own = {slug("".join(child.content for child in head.children or ())) for head in heads}
+    slugs = {slug("".join(child.content for child in head.children or ())) for head in heads}
     included = [(ROOT / page).parent / block.argument for block in blocks(page, "{include}")]
-    return own.union(*(anchors(str(path.resolve().relative_to(ROOT))) for path in included))
+    return slugs.union(*(anchors(str(path.resolve().relative_to(ROOT))) for path in included))
 
 
 def slug(heading: str) -> str:

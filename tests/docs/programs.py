@@ -1,4 +1,4 @@
-"""What each program that a page names does in a test: run, run in short, or looked at."""
+"""How the tests handle each program that a page calls: run it, run a shortened form, or only check its arguments."""
 
 import contextlib
 import io
@@ -16,12 +16,12 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from documented_options import parse_command
 from markdown_pages import ROOT
 from reproducing import reproduce
-from shortened import shortened
+from shortened import shorten_command
 from stage import Stage
 from tiny_calibration import TINY
-from understood import understood
 
 from anabranch.cli.main import main
 from anabranch.data.sources import _digits_table
@@ -30,147 +30,147 @@ from anabranch.utils.launch import find_mpirun
 
 _DIGITS = _digits_table()
 
-SHORT: dict[str, object] = {
+SHORTENING_PATCHES: dict[str, object] = {
     "anabranch.cli.sample.LEARNING_STEPS": 5,
     "anabranch.data.sources._digits_table": lambda: _DIGITS[:600],
     "anabranch.cli.calibrate.COARSE": TINY,
     "anabranch.cli.calibrate._has_mpi": lambda: False,
 }
-"""Of the code, where no option makes a command short: label units are learnt in 1,000 steps, calibration takes half a
-minute (tests/calibrate has it on two ranks), and a third of the digits goes the whole way, too."""
+"""Patches that shorten commands where no option can. Otherwise label units train for 1,000 steps, calibration takes
+half a minute (tests/calibrate covers it on two ranks), and all digits are used, although a third suffices."""
 
 
-class NotRight(AssertionError):
-    """A command that would not do what the page says."""
+class CommandError(AssertionError):
+    """A documented command is invalid or fails."""
 
 
-def anabranch(words: Sequence[str]) -> None:
-    """In this process: a new one takes seconds to start."""
-    if has_no_mpi() and "mpi" in words:
+def anabranch(argv: Sequence[str]) -> None:
+    """Run an `anabranch` command in this process, because a new process takes seconds to start."""
+    if has_no_mpi() and "mpi" in argv:
         return
-    if words:
-        understood(words)
-    if words and words[0] == "reproduce" and "--help" not in words:
-        reproduce(words[1:])
+    if argv:
+        parse_command(argv)
+    if argv and argv[0] == "reproduce" and "--help" not in argv:
+        reproduce(argv[1:])
         return
     with pytest.MonkeyPatch.context() as patch:
-        for name, value in SHORT.items():
+        for name, value in SHORTENING_PATCHES.items():
             patch.setattr(name, value)
-        code = main(shortened(words))
-    problems_may_be = words[:1] == ["doctor"]  # of this machine: the exit code tells
-    if code > int(problems_may_be):
-        raise NotRight(f"anabranch {shlex.join(words)} ended with exit code {code}")
+        code = main(shorten_command(argv))
+    may_report_problems = argv[:1] == ["doctor"]  # doctor exits with 1 if this machine has problems
+    if code > int(may_report_problems):
+        raise CommandError(f"anabranch {shlex.join(argv)} ended with exit code {code}")
 
 
-def pip(words: Sequence[str]) -> None:
-    """Nothing is fetched: the extras must exist, the constraints be there, and other packages be among them."""
-    if words[0] != "install":
-        raise NotRight(f"no rule for pip {words[0]}")
+def pip(argv: Sequence[str]) -> None:
+    """Check without installing that the extras and constraints file exist, and that other packages are pinned."""
+    if argv[0] != "install":
+        raise CommandError(f"no rule for pip {argv[0]}")
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    rest = list(words[1:])
+    rest = list(argv[1:])
     while rest:
-        word = rest.pop(0)
-        if word in ("-c", "-r"):
+        argument = rest.pop(0)
+        if argument in ("-c", "-r"):
             (ROOT / rest.pop(0)).stat()
-        elif word == "--index-url":
+        elif argument == "--index-url":
             rest.pop(0)
-        elif word not in ("-e", "--editable", "--upgrade", "-U"):
-            _check_requirement(word, project)
+        elif argument not in ("-e", "--editable", "--upgrade", "-U"):
+            _check_requirement(argument, project)
 
 
-def _check_requirement(word: str, project: dict[str, dict[str, object]]) -> None:
-    found = re.fullmatch(r"(?P<name>\.|[\w.-]+?)(?:\[(?P<extras>[\w,-]+)\])?(?P<version>[<>=]=.*)?", word)
-    if found is None:
-        raise NotRight(f"pip cannot install '{word}'")
-    extras = set(filter(None, (found["extras"] or "").split(",")))
-    if found["name"] in (".", project["name"]):
+def _check_requirement(argument: str, project: dict[str, dict[str, object]]) -> None:
+    match = re.fullmatch(r"(?P<name>\.|[\w.-]+?)(?:\[(?P<extras>[\w,-]+)\])?(?P<version>[<>=]=.*)?", argument)
+    if match is None:
+        raise CommandError(f"pip cannot install '{argument}'")
+    extras = set(filter(None, (match["extras"] or "").split(",")))
+    if match["name"] in (".", project["name"]):
         if unknown := extras - set(project["optional-dependencies"]):
-            raise NotRight(f"pyproject.toml has no extra {', '.join(unknown)}")
+            raise CommandError(f"pyproject.toml has no extra {', '.join(unknown)}")
         return
     pinned = (ROOT / "constraints.txt").read_text().lower().splitlines()
-    if not any(line.startswith(f"{found['name'].lower()}{found['version'] or '=='}") for line in pinned):
-        raise NotRight(f"constraints.txt has no {word}")
+    if not any(line.startswith(f"{match['name'].lower()}{match['version'] or '=='}") for line in pinned):
+        raise CommandError(f"constraints.txt has no {argument}")
 
 
-def python(words: Sequence[str]) -> None:
-    """A script of the page, here; a benchmark's options only (tests/benchmarks runs short forms)."""
-    if words[0].startswith("benchmarks/"):
-        text = _help(words[0]) if len(words) > 1 else ""
-        if unknown := [word for word in words[1:] if word.startswith("--") and word not in text]:
-            raise NotRight(f"{words[0]} has no {', '.join(unknown)}")
-        (ROOT / words[0]).stat()
+def python(argv: Sequence[str]) -> None:
+    """Run a page's script in this process. For a benchmark, only check the options (tests/benchmarks runs it)."""
+    if argv[0].startswith("benchmarks/"):
+        text = _help(argv[0]) if len(argv) > 1 else ""
+        if unknown := [argument for argument in argv[1:] if argument.startswith("--") and argument not in text]:
+            raise CommandError(f"{argv[0]} has no {', '.join(unknown)}")
+        (ROOT / argv[0]).stat()
         return
-    if words[:2] == ["-m", "venv"]:
-        _make_environment(Path(words[2]))
+    if argv[:2] == ["-m", "venv"]:
+        _make_environment(Path(argv[2]))
         return
-    if words[0].startswith("-"):
-        raise NotRight(f"no rule for python {words[0]}")
-    _as_program(Path(words[0]), words[1:])
+    if argv[0].startswith("-"):
+        raise CommandError(f"no rule for python {argv[0]}")
+    _run_as_main(Path(argv[0]), argv[1:])
 
 
 def _make_environment(folder: Path) -> None:
-    """One without anything: what would be installed into it is here."""
+    """Create an empty virtual environment. The packages are already installed in the current one."""
     (folder / "bin").mkdir(parents=True)
     (folder / "bin/activate").touch()
 
 
-def source(words: Sequence[str]) -> None:
-    """`. FILE`, which is no more than there: it changes a shell's variables."""
-    Path(words[0]).stat()
+def source(argv: Sequence[str]) -> None:
+    """Check that the file of `. FILE` exists. Sourcing it would only change shell variables."""
+    Path(argv[0]).stat()
 
 
 @cache
 def _help(script: str) -> str:
-    """What `--help` of a benchmark prints."""
-    said = io.StringIO()
-    beside = mock.patch.object(sys, "path", [str((ROOT / script).parent), *sys.path])
-    with beside, contextlib.redirect_stdout(said), contextlib.suppress(SystemExit):
-        _as_program(ROOT / script, ["--help"])
-    return said.getvalue()
+    """Return the `--help` output of a benchmark script."""
+    output = io.StringIO()
+    patched_path = mock.patch.object(sys, "path", [str((ROOT / script).parent), *sys.path])
+    with patched_path, contextlib.redirect_stdout(output), contextlib.suppress(SystemExit):
+        _run_as_main(ROOT / script, ["--help"])
+    return output.getvalue()
 
 
-def _as_program(path: Path, arguments: Sequence[str]) -> None:
+def _run_as_main(path: Path, arguments: Sequence[str]) -> None:
     with mock.patch.object(sys, "argv", [str(path), *arguments]):
         runpy.run_path(str(path), run_name="__main__")
 
 
 def exists(program: str) -> Callable[[Sequence[str]], None]:
-    """For what CI runs by itself: the program is there."""
+    """Return a handler that only checks that `program` exists. CI runs such programs separately."""
 
-    def look(_words: Sequence[str]) -> None:
+    def check_exists(_argv: Sequence[str]) -> None:
         if shutil.which(program) is None and not (ROOT / program).exists():
-            raise NotRight(f"there is no {program}")
+            raise CommandError(f"there is no {program}")
 
-    return look
+    return check_exists
 
 
-def run_program(words: Sequence[str], stage: Stage, seconds: int) -> None:
-    """In a process of its own, with the stage's programs alone.
+def run_program(argv: Sequence[str], stage: Stage, seconds: int) -> None:
+    """Run a command in a subprocess whose PATH contains only the programs of `stage`.
 
     Raises:
-        NotRight: there is no such program among them, or it failed.
+        CommandError: If the program is unknown or fails.
     """
-    if shutil.which(words[0], path=stage.path) is None:
-        raise NotRight(f"no rule for '{words[0]}': see CONTRIBUTING.md")
-    if has_no_mpi() and re.search(r"\b(mpirun|mpiexec|srun)\b", " ".join(words)):
+    if shutil.which(argv[0], path=stage.path) is None:
+        raise CommandError(f"no rule for '{argv[0]}': see CONTRIBUTING.md")
+    if has_no_mpi() and re.search(r"\b(mpirun|mpiexec|srun)\b", " ".join(argv)):
         return
     environment = os.environ | {"PATH": stage.path}
-    done = subprocess.run(
-        [str(shutil.which(words[0], path=stage.path)), *words[1:]],
+    process = subprocess.run(
+        [str(shutil.which(argv[0], path=stage.path)), *argv[1:]],
         env=environment,
         capture_output=True,
         text=True,
         check=False,
         timeout=seconds,
     )
-    print(done.stdout, done.stderr)
-    if done.returncode:
-        raise NotRight(f"{words[0]} ended with exit code {done.returncode}")
+    print(process.stdout, done.stderr)
+    if process.returncode:
+        raise CommandError(f"{argv[0]} ended with exit code {process.returncode}")
 
 
 @cache
 def has_no_mpi() -> bool:
-    """Then what needs it is left out."""
+    """Return whether mpirun is missing. If so, commands that need it are skipped."""
     try:
         find_mpirun()
     except UsageError:

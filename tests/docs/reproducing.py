@@ -1,4 +1,4 @@
-"""`anabranch reproduce` of a page: its cells are listed and understood, and none is run."""
+"""Check a page's `anabranch reproduce` command by listing and parsing its trials without running them."""
 
 import inspect
 import json
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from importlib import import_module
 from unittest import mock
 
-from understood import understood
+from documented_options import parse_command
 
 from anabranch.cli.main import main
 from anabranch.cli.reproduce import parse as parse_reproduce
@@ -19,48 +19,48 @@ from anabranch.objectives import Precision
 
 
 @dataclass(frozen=True)
-class WithoutCells:
-    """A paper whose cells are looked at, and then left out: they take hours (tests/experiments/papers runs cells)."""
+class DryRunPaper:
+    """A paper that records its trials and runs none, because they take hours. See tests/experiments/papers."""
 
-    whole: Paper
+    wrapped: Paper
     seen: list[Cell]
 
     @property
     def title(self) -> str:
-        return self.whole.title
+        return self.wrapped.title
 
     @property
     def quick_differences(self) -> tuple[str, ...]:
-        return self.whole.quick_differences
+        return self.wrapped.quick_differences
 
     @property
     def repeats(self) -> Repeats | None:
-        return self.whole.repeats
+        return self.wrapped.repeats
 
     @property
     def fixed_dtype(self) -> Precision | None:
-        return self.whole.fixed_dtype
+        return self.wrapped.fixed_dtype
 
     def cells(self, scope: Scope) -> list[Cell]:
-        self.seen.extend(self.whole.cells(scope))
+        self.seen.extend(self.wrapped.cells(scope))
         return []
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
         return Findings((), (), ())
 
 
-def reproduce(words: Sequence[str]) -> None:
-    """The command with such a paper; the arguments of one cell of each kind are parsed."""
-    name = parse_reproduce(words).paper
-    paper = WithoutCells(PAPERS[name], [])
+def reproduce(argv: Sequence[str]) -> None:
+    """Run the command on a `DryRunPaper`, and parse the arguments of one trial of each kind."""
+    name = parse_reproduce(argv).paper
+    paper = DryRunPaper(PAPERS[name], [])
     with mock.patch.dict(PAPERS, {name: paper}):
-        code = main(["reproduce", *words])
+        code = main(["reproduce", *argv])
     assert code == 0, f"anabranch reproduce ended with exit code {code}"
     assert paper.seen
-    kinds = {tuple(word for word in cell.arguments if word.startswith("--")): cell for cell in paper.seen}
+    kinds = {tuple(argument for argument in cell.arguments if argument.startswith("--")): cell for cell in paper.seen}
     for cell in kinds.values():
         if cell.arguments[0] == "-m":
             _, module, function, arguments = cell.arguments
             inspect.signature(getattr(import_module(module), function)).bind(**json.loads(arguments))
         else:
-            assert understood(cell.arguments)
+            assert parse_command(cell.arguments)

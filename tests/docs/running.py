@@ -1,4 +1,4 @@
-"""Runs a page from top to bottom, as a reader would: every block does something, or the page fails and says where."""
+"""Run all code blocks of a page from top to bottom, and report the location of any failure."""
 
 import contextlib
 import io
@@ -28,62 +28,62 @@ from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import read_toml
 
 NO_CODE = ("text", "{toctree}", "{include}", "{literalinclude}", "{eval-rst}")
-"""Languages of blocks in which nothing is run; any other directive needs a rule, too."""
+"""Languages of the blocks that are not run. Any other directive needs a handler."""
 
-SECONDS = 120
-"""For a script, whose ranks may wait for each other for ever."""
+TIMEOUT_SECONDS = 120
+"""Timeout for a script, whose ranks could deadlock."""
 
 
 @dataclass(frozen=True)
-class Done:
-    """What a Python block or a command has done.
+class StepResult:
+    """The result of one Python block or shell command.
 
     Attributes:
-        block: where it stands.
-        command: its words, as the page has them; empty for Python.
-        said: what it has printed.
-        names: what Python knew after it.
+        block: The block that was run.
+        command: The arguments as written on the page. Empty for Python.
+        output: Captured stdout and stderr.
+        names: The Python namespace afterwards.
     """
 
     block: Block
     command: tuple[str, ...]
-    said: str
+    output: str
     names: dict[str, Any]
 
 
 @dataclass(frozen=True)
 class Ran:
-    """A page that was run: in which folder, and all that was done there, in its order."""
+    """The working directory of a page that was run, and the results of its steps in order."""
 
     folder: Path
-    done: tuple[Done, ...]
+    steps: tuple[StepResult, ...]
 
-    def of_python(self) -> list[Done]:
-        return [each for each in self.done if each.block.language == "python"]
+    def python_results(self) -> list[StepResult]:
+        return [item for item in self.steps if item.block.language == "python"]
 
-    def of_commands(self, *words: str) -> list[Done]:
-        """The commands that begin with `words`."""
-        return [each for each in self.done if each.command[: len(words)] == words and each.command]
+    def command_results(self, *argv: str) -> list[StepResult]:
+        """Return the results of the commands that begin with `argv`."""
+        return [item for item in self.steps if item.command[: len(argv)] == argv and item.command]
 
 
 def run_page(page: str, folder: Path) -> Ran:
     """Run all blocks of a page.
 
     Raises:
-        AssertionError: one of them fails, or nothing says how to run it.
+        AssertionError: If a block fails or its language is not supported.
     """
     python()  # sets variables that later pages need, too
     kept = mock.patch.dict(os.environ)  # a page's Python may set variables
-    with kept, pytest.MonkeyPatch.context() as patch, _forgetting_modules(folder):
-        running = _Running(page, Stage(folder), patch)
+    with kept, pytest.MonkeyPatch.context() as patch, _unload_modules(folder):
+        running = _PageRunner(page, Stage(folder), patch)
         for block in blocks(page):
             running.block(block)
-    return Ran(running.stage.here, tuple(running.done))
+    return Ran(running.stage.here, tuple(running.steps))
 
 
 @contextlib.contextmanager
-def _forgetting_modules(folder: Path) -> Iterator[None]:
-    """Files of one page must not be what another imports."""
+def _unload_modules(folder: Path) -> Iterator[None]:
+    """Unload the modules imported from `folder` on exit, so that the next page does not reuse them."""
     try:
         yield
     finally:
@@ -93,14 +93,14 @@ def _forgetting_modules(folder: Path) -> Iterator[None]:
                 del sys.modules[name]
 
 
-class _Running:
-    """A page on its way."""
+class _PageRunner:
+    """A runner for the blocks of one page, which share a namespace and a working directory."""
 
     def __init__(self, page: str, stage: Stage, patch: pytest.MonkeyPatch) -> None:
         self.page, self.stage, self.patch = page, stage, patch
-        self.done: list[Done] = []
+        self.steps: list[StepResult] = []
         self.module = types.ModuleType(f"page_{page.removesuffix('.md').replace('/', '_').replace('-', '_')}")
-        patch.setitem(sys.modules, self.module.__name__, self.module)  # classes are looked for there
+        patch.setitem(sys.modules, self.module.__name__, self.module)  # classes are looked up by module name
         patch.setattr(sys, "path", [str(stage.here), *sys.path])
         patch.setattr(sys, "executable", python())
         patch.chdir(stage.here)
@@ -117,7 +117,7 @@ class _Running:
             "{command-output}": lambda block: self.commands(block, block.argument),
         }
         if block.language not in kinds:
-            raise AssertionError(f"{block.place}: nothing says how to run '{block.language}': see CONTRIBUTING.md")
+            raise AssertionError(f"{block.location}: unsupported language '{block.language}': see CONTRIBUTING.md")
         if block.file:
             path = self.stage.here / block.file
             path.write_text(block.text)
@@ -125,17 +125,18 @@ class _Running:
         kinds[block.language](block)
 
     def python(self, block: Block) -> None:
-        torch.manual_seed(0)  # a module of one's own begins with weights from torch's own generator
+        torch.manual_seed(0)  # user-defined modules draw their initial weights from the global RNG
         place = str(ROOT / block.page)
         code = compile("\n" * block.line + block.text, place, "exec")  # its line numbers are the page's
-        with self._reported(block, block.line, ()), warnings.catch_warnings():
-            warnings.filterwarnings("default", ".*(one-hot|for a regression|is left out)")  # what was done to a table
+        with self._capture(block, block.line, ()), warnings.catch_warnings():
+            # Allow the notices about how a table was preprocessed.
+            warnings.filterwarnings("default", ".*(one-hot|treated as regression targets|Ignoring .* of )")
             if "\n# needs " not in block.text:  # a tool that the tests do not install
                 exec(code, self.module.__dict__)
 
     def toml(self, block: Block) -> None:
-        """A cluster, or options of a run."""
-        with self._reported(block, block.line, ("toml",)):
+        """Load the block as a cluster description or as the options of a run."""
+        with self._capture(block, block.line, ("toml",)):
             path = self.stage.here / (block.file or "options.toml")
             path.write_text(block.text)
             if tomllib.loads(block.text).keys() & {"based_on", "network", "nodes", "compute"}:
@@ -144,7 +145,7 @@ class _Running:
                 read_toml(path, Config())
 
     def json(self, block: Block) -> None:
-        with self._reported(block, block.line, ("json",)):
+        with self._capture(block, block.line, ("json",)):
             json.loads(block.text)
 
     def shell(self, block: Block) -> None:
@@ -155,56 +156,56 @@ class _Running:
 
     def commands(self, block: Block, text: str) -> None:
         try:
-            found = commands(text)
+            parsed = commands(text)
         except NeedsShell:
             self.script(block)
             return
-        for command in found:
+        for command in parsed:
             self.command(block, command)
 
     def command(self, block: Block, command: Command) -> None:
         line = block.line + command.line
-        settings = {name: self._whole(value) for name, value in command.settings}
-        if not command.words:
+        settings = {name: self._expand(value) for name, value in command.settings}
+        if not command.argv:
             for name, value in settings.items():
                 self.patch.setenv(name, value)
             return
-        with self._reported(block, line, command.words), pytest.MonkeyPatch.context() as patch:
+        with self._capture(block, line, command.argv), pytest.MonkeyPatch.context() as patch:
             for name, value in settings.items():
                 patch.setenv(name, value)
-            words = [self._whole(word) for word in command.words]
-            if words[0] == "cd":
-                self.patch.chdir(words[1])
-            elif words[0] in PROGRAMS:
-                PROGRAMS[words[0]](words[1:])
+            argv = [self._expand(word) for word in command.argv]
+            if argv[0] == "cd":
+                self.patch.chdir(argv[1])
+            elif argv[0] in PROGRAMS:
+                PROGRAMS[argv[0]](argv[1:])
             else:
-                run_program(words, self.stage, SECONDS)
+                run_program(argv, self.stage, TIMEOUT_SECONDS)
 
     def script(self, block: Block) -> None:
-        """By a shell, in which the cluster's programs and ours are stand-ins."""
-        with self._reported(block, block.line, ("sh",)):
-            run_program(["sh", "-ec", self.stage.moved(block.text)], self.stage, SECONDS)
+        """Run the block in a real shell, with stand-ins for `anabranch` and the cluster programs."""
+        with self._capture(block, block.line, ("sh",)):
+            run_program(["sh", "-ec", self.stage.remap_paths(block.text)], self.stage, TIMEOUT_SECONDS)
 
     def _is_started(self, script: Block) -> bool:
         later = [block for block in blocks(self.page, "sh") if block.line > script.line]
         return any(str(script.file) in block.text for block in later)
 
-    def _whole(self, word: str) -> str:
-        """A word with its variables replaced, places moved, and DATE the time that a run's folder was made."""
-        moved = os.path.expandvars(self.stage.moved(word))
-        found = sorted(Path().glob(moved.replace("DATE", "*"))) if moved.endswith("DATE") else []
-        return str(found[-1]) if found else moved
+    def _expand(self, word: str) -> str:
+        """Expand variables, remap paths, and replace a trailing DATE with the timestamp of the newest run."""
+        expanded = os.path.expandvars(self.stage.remap_paths(word))
+        matches = sorted(Path().glob(expanded.replace("DATE", "*"))) if expanded.endswith("DATE") else []
+        return str(matches[-1]) if matches else expanded
 
     @contextlib.contextmanager
-    def _reported(self, block: Block, line: int, words: tuple[str, ...]) -> Iterator[None]:
-        """Keep what is said, and what Python knows then; a failure names its place, and what was said last."""
-        said = io.StringIO()
+    def _capture(self, block: Block, line: int, argv: tuple[str, ...]) -> Iterator[None]:
+        """Record the output and namespace of a step. On failure, report its location and last lines of output."""
+        output = io.StringIO()
         try:
-            with contextlib.redirect_stdout(said), contextlib.redirect_stderr(said):
+            with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
                 yield
         except (Exception, SystemExit) as error:
             linecache.checkcache()
-            last = "\n".join(said.getvalue().splitlines()[-25:])
-            command = " ".join(words) or "Python"
+            last = "\n".join(output.getvalue().splitlines()[-25:])
+            command = " ".join(argv) or "Python"
             raise AssertionError(f"{block.page}:{line}: {command}\n{last}\n{type(error).__name__}: {error}") from error
-        self.done.append(Done(block, words, said.getvalue(), dict(self.module.__dict__)))
+        self.steps.append(StepResult(block, argv, output.getvalue(), dict(self.module.__dict__)))

@@ -1,4 +1,4 @@
-"""A block of shell as the commands in it; what is more than commands one after another is for a real shell."""
+"""Split a shell block into simple commands. Anything more complex needs a real shell."""
 
 import re
 import shlex
@@ -9,72 +9,77 @@ CONTROL = {"if", "for", "while", "until", "case", "{", "function", "!"}
 
 
 class NeedsShell(ValueError):
-    """There is a pipe, a redirection, a loop: shell beyond commands in a row."""
+    """The block uses a pipe, redirection, loop or other syntax beyond a sequence of commands."""
 
 
 @dataclass(frozen=True)
 class Command:
-    """One command, its variables not yet replaced.
+    """One command, before variable expansion.
 
     Attributes:
-        line: in its block, from 1.
-        settings: the variables that are set before it, for it alone; or for all that follow, where `words` is empty.
-        words: the program and its arguments.
+        line: Line number within the block, starting at 1.
+        settings: Variable assignments for this command, or for all later commands if `argv` is empty.
+        argv: The program and its arguments.
     """
 
     line: int
     settings: tuple[tuple[str, str], ...]
-    words: tuple[str, ...]
+    argv: tuple[str, ...]
 
 
 def commands(text: str) -> list[Command]:
-    """The commands of a block, those joined by `&&` and `;` one by one.
+    """Return the commands of a block, split at `&&` and `;`.
 
     Raises:
-        NeedsShell: it has more than commands.
+        NeedsShell: If the block is more than a sequence of simple commands.
     """
-    return [_command(number, words) for number, line in _whole_lines(text) for words in _split(_words(line)) if words]
+    return [
+        _command(number, argv)
+        for number, line in _join_continued_lines(text)
+        for argv in _split(_tokenize(line))
+        if argv
+    ]
 
 
-def _whole_lines(text: str) -> list[tuple[int, str]]:
-    """Lines with their numbers; one that ends in a backslash goes on in the next."""
-    found: list[tuple[int, str]] = []
-    goes_on = False
+def _join_continued_lines(text: str) -> list[tuple[int, str]]:
+    """Return numbered lines, with backslash continuations joined."""
+    lines: list[tuple[int, str]] = []
+    is_continuation = False
     for number, line in enumerate(text.splitlines(), 1):
-        if goes_on:
-            first, before = found.pop()
-            found.append((first, before[:-1] + line))
+        if is_continuation:
+            first, before = lines.pop()
+            lines.append((first, before[:-1] + line))
         else:
-            found.append((number, line))
-        goes_on = line.endswith("\\")
-    return found
+            lines.append((number, line))
+        is_continuation = line.endswith("\\")
+    return lines
 
 
-def _words(line: str) -> list[str]:
+def _tokenize(line: str) -> list[str]:
     reader = shlex.shlex(line, posix=True, punctuation_chars=True)
     reader.whitespace_split = True
     try:
         return list(reader)
-    except ValueError as error:  # a quotation that goes on in the next line
+    except ValueError as error:  # a quoted string that spans lines
         raise NeedsShell(line) from error
 
 
-def _split(words: list[str]) -> list[list[str]]:
+def _split(argv: list[str]) -> list[list[str]]:
     parts: list[list[str]] = [[]]
-    for word in words:
-        if word in ("&&", ";"):
+    for token in argv:
+        if token in ("&&", ";"):
             parts.append([])
-        elif set(word) <= set("();<>|&") or "$(" in word or "`" in word or (not parts[-1] and word in CONTROL):
-            raise NeedsShell(" ".join(words))
+        elif set(token) <= set("();<>|&") or "$(" in token or "`" in token or (not parts[-1] and token in CONTROL):
+            raise NeedsShell(" ".join(argv))
         else:
-            parts[-1].append(word)
+            parts[-1].append(token)
     return parts
 
 
-def _command(line: int, words: list[str]) -> Command:
+def _command(line: int, argv: list[str]) -> Command:
     settings = []
-    rest = list(words[1:] if words[0] == "export" else words)
-    while rest and (found := ASSIGNMENT.fullmatch(rest[0])):
-        settings.append((found["name"], found["value"]))
+    rest = list(argv[1:] if argv[0] == "export" else argv)
+    while rest and (match := ASSIGNMENT.fullmatch(rest[0])):
+        settings.append((match["name"], match["value"]))
         rest.pop(0)
     return Command(line, tuple(settings), tuple(rest))

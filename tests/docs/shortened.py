@@ -1,6 +1,6 @@
-"""What the pages' `anabranch` commands run with: as they stand, but for the words in this table, which make them short.
+"""Rules that shorten the `anabranch` commands in the documentation, so that the tests run quickly.
 
-As a program it is the `anabranch` of the shell scripts and of the ranks that mpirun starts.
+Run as a script, this file replaces `anabranch` in shell scripts and under mpirun.
 """
 
 import sys
@@ -8,18 +8,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from anabranch.cli.main import main
+from anabranch.utils.option_names import standardize_arguments
 
 
 @dataclass(frozen=True)
 class Rule:
-    """Options that are added to a command, or take the place of those that it has.
+    """Options to add to a command or to override in it.
 
     Attributes:
-        command: which.
-        options: and their values; a number that the page gives stays where it is smaller.
-        why: that loses nothing of what a page says.
-        only: the rule holds where the command has this word, if one is given.
-        unless: and where it has none of these.
+        command: Name of the subcommand.
+        options: Pairs of option and value. A smaller number on the page takes precedence.
+        why: Reason why the shortened command still tests the page.
+        only: If set, the rule applies only to commands with this argument.
+        unless: The rule does not apply to commands with any of these arguments.
     """
 
     command: str
@@ -29,76 +30,76 @@ class Rule:
     unless: tuple[str, ...] = ()
 
 
-AN_EPOCH = (("--epochs", "1"), ("--finetune-epochs", "1"))
-SMALL = (("--model", "dbn:784-50-50-100"),)
-PICTURES = (("--model", "cnn:28x28-conv4@5-max4-10"),)
+ONE_EPOCH = (("--epochs", "1"), ("--finetune-epochs", "1"))
+SMALL_DBN = (("--model", "dbn:784-50-50-100"),)
+SMALL_CNN = (("--model", "cnn:28x28-conv4@5-max4-10"),)
 
 RULES = (
-    Rule("train", AN_EPOCH, "one epoch goes the whole way, from the data to the summary", unless=("--resume",)),
-    Rule("train", SMALL, "the preset's network, narrower: its layers take seconds an epoch", only="degrazia"),
-    Rule("train", SMALL, "as before", only="dbn:784-500-500"),
-    Rule("train", PICTURES, "narrower, too: an epoch of the network for MNIST takes half a minute", only="cnn"),
-    Rule("train", PICTURES, "as before; tests/cli trains the named ones", only="lenet5"),
-    Rule("train", (("--workers", "2"),), "each rank is a process, which starts for seconds", only="mpi"),
-    Rule("train", (("--device", "cpu"),), "tests run where there is no GPU", only="cuda"),
+    Rule("train", ONE_EPOCH, "one epoch covers every step from loading to the summary", unless=("--resume",)),
+    Rule("train", SMALL_DBN, "the preset's full-width layers take seconds per epoch", only="degrazia"),
+    Rule("train", SMALL_DBN, "full-width layers take seconds per epoch", only="dbn:784-500-500"),
+    Rule("train", SMALL_CNN, "the full MNIST network takes half a minute per epoch", only="cnn"),
+    Rule("train", SMALL_CNN, "tests/cli trains the named networks", only="lenet5"),
+    Rule("train", (("--workers", "2"),), "each rank is a process that takes seconds to start", only="mpi"),
+    Rule("train", (("--device", "cpu"),), "the tests must run without a GPU", only="cuda"),
     Rule(
         "train",
         (("--model", "mlp:784-64-64-10"), ("--batch-size", "1000")),
-        "narrower, and in fewer steps: what is shared out are layers",
-        only="--split",
+        "narrower layers and fewer steps exercise the same partitioning",
+        only="--model-parallel",
     ),
-    Rule("simulate", AN_EPOCH, "one epoch goes the whole way, from the data to the table"),
-    Rule("simulate", SMALL, "as of train", only="degrazia"),
-    Rule("simulate", (("--model", "mlp"),), "one task in place of a DBN's four", unless=("--model", "--preset")),
+    Rule("simulate", ONE_EPOCH, "one epoch covers every step from loading to the table"),
+    Rule("simulate", SMALL_DBN, "the preset's full-width layers take seconds per epoch", only="degrazia"),
+    Rule("simulate", (("--model", "mlp"),), "an MLP has one task, a DBN has four", unless=("--model", "--preset")),
+    Rule("simulate", (("--model", "mlp"),), "an MLP has one task", only="--timing-only", unless=("--preset",)),
+    Rule("compare", ONE_EPOCH, "each trial is a complete training run"),
+    Rule("compare", (("--strategies", "averaging"),), "one default strategy is enough", unless=("--strategies",)),
+    Rule("compare", (("--seeds", "1"), ("--budget", "1")), "tests/comparison covers more seeds and larger budgets"),
     Rule(
-        "simulate", (("--model", "mlp"),), "as before; presets keep theirs", only="--timing-only", unless=("--preset",)
+        "compare", (("--backend", "simulated"),), "docs/compare.md covers MPI", only="mpi", unless=("--target-error",)
     ),
-    Rule("compare", AN_EPOCH, "as of train, for each of its cells is a run"),
-    Rule("compare", (("--strategies", "averaging"),), "of the usual ones, too, one does", unless=("--strategies",)),
-    Rule("compare", (("--seeds", "1"), ("--budget", "1")), "more repeat cells; tests/comparison has more of both"),
-    Rule(
-        "compare", (("--world", "simulated"),), "docs/compare.md has one on MPI", only="mpi", unless=("--target-error",)
-    ),
-    Rule("compare", (("--model", "mlp"), ("--jobs", "1")), "the fastest network: strategies are what is compared"),
-    Rule("sample", (("--steps", "5"),), "longer chains do the same again"),
-    Rule("doctor", (("--no-self-test", ""),), "which takes up to half a minute; tests/doctor has it"),
-    Rule("calibrate", (("--quick", ""), ("--overwrite", "")), "coarse measurements make a whole file, too"),
+    Rule("compare", (("--model", "mlp"), ("--jobs", "1")), "the fastest network suffices to compare strategies"),
+    Rule("sample", (("--steps", "5"),), "longer chains only repeat the same step"),
+    Rule("doctor", (("--no-self-test", ""),), "the self-test takes up to half a minute; tests/doctor covers it"),
+    Rule("calibrate", (("--quick", ""), ("--overwrite", "")), "coarse measurements also produce a complete file"),
 )
 
 LISTS = {"simulate": ("--workers", (0, -1)), "compare": ("--strategies", (0,))}
-"""Options whose values are lists, and which items are run: all others would do the same again."""
+"""For each command, a list-valued option and the indices of the items to run."""
 
 
-def shortened(words: Sequence[str]) -> list[str]:
-    """The words behind `anabranch`, as they are run."""
-    found = list(words)
-    if not words or "--help" in words:
-        return found
+def shorten_command(argv: Sequence[str]) -> list[str]:
+    """Return the arguments after `anabranch`, with standard option names and all matching rules applied."""
+    if not argv or "--help" in argv:
+        return list(argv)
+    if argv[0] in ("train", "simulate", "compare"):  # `sample --steps` is not an alias of `--defaults`
+        argv = standardize_arguments(argv)
+    result = list(argv)
     for rule in RULES:
-        if words[0] == rule.command and rule.only in (*words, "") and not {*rule.unless} & {*words}:
+        if argv[0] == rule.command and rule.only in (*argv, "") and not {*rule.unless} & {*argv}:
             for option, value in rule.options:
-                found = _with(found, option, value)
-    return _with_items(found, *LISTS[words[0]]) if words[0] in LISTS else found
+                result = _set_option(result, option, value)
+    return _select_items(result, *LISTS[argv[0]]) if argv[0] in LISTS else result
 
 
-def _with(words: list[str], option: str, value: str) -> list[str]:
-    if option not in words:
-        return [*words, option, *[value] * bool(value)]
+def _set_option(argv: list[str], option: str, value: str) -> list[str]:
+    if option not in argv:
+        return [*argv, option, *[value] * bool(value)]
     if not value:
-        return words
-    at = words.index(option) + 1
-    if value.isdigit() and int(words[at]) <= int(value):
-        return words
-    return [*words[:at], value, *words[at + 1 :]]
+        return argv
+    at = argv.index(option) + 1
+    if value.isdigit() and int(argv[at]) <= int(value):
+        return argv
+    return [*argv[:at], value, *argv[at + 1 :]]
 
 
-def _with_items(words: list[str], option: str, items: tuple[int, ...]) -> list[str]:
-    if option not in words:
-        return words
-    at = words.index(option) + 1
-    given = words[at].split(",")
-    return [*words[:at], ",".join(dict.fromkeys(given[item] for item in items)), *words[at + 1 :]]
+def _select_items(argv: list[str], option: str, items: tuple[int, ...]) -> list[str]:
+    if option not in argv:
+        return argv
+    at = argv.index(option) + 1
+    given = argv[at].split(",")
+    return [*argv[:at], ",".join(dict.fromkeys(given[item] for item in items)), *argv[at + 1 :]]
 
 
 if __name__ == "__main__":
-    sys.exit(main(shortened(sys.argv[1:])))
+    sys.exit(main(shorten_command(sys.argv[1:])))

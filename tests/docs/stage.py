@@ -1,4 +1,4 @@
-"""Where pages run: an empty folder, small data, and stand-ins for what a reader's cluster has."""
+"""The sandbox in which a page runs: an empty directory, small datasets, and stand-ins for cluster programs."""
 
 import gzip
 import os
@@ -21,46 +21,46 @@ from warm_python import python
 
 FILE_TOOLS = ("cat", "chmod", "cp", "ls", "mkdir", "mv", "rm")
 TOOLS = (*FILE_TOOLS, "basename", "dirname", "env", "grep", "hostname", "sed", "sh", "sleep")
-"""Programs of every machine that scripts may use as they are; any other is unknown here, and so a failure."""
+"""Standard programs that scripts may call. Calling any other program fails the test."""
 
-PLACES = ("/scratch", "/shared", "/path/to")
-"""Folders of a reader's machine, each of which is one of the stage's here."""
+MAPPED_PATHS = ("/scratch", "/shared", "/path/to")
+"""Absolute paths used in the docs. Each is mapped to a directory in the sandbox."""
 
-MINE = "mine.npz"
-"""Data of the reader's own: four of his 8 by 8 digits."""
+USER_DATA = "mine.npz"
+"""Example user data: four 8x8 images."""
 
-TRAIN, TEST = 5120, 100  # of which 1,024 workers have 5 each, and 40 a minibatch of 125
+TRAIN, TEST = 5120, 100  # enough for 1,024 workers with 5 examples each, or 40 workers with a minibatch of 125
 Bytes = npt.NDArray[np.uint8]
 
 
 class Stage:
-    """A folder for one page.
+    """The sandbox directory of one page.
 
     Attributes:
-        here: the folder that its commands run in, with nothing but a reader's data at first.
-        environment: of its commands.
+        here: Working directory of the commands. Initially it holds only the example user data.
+        environment: Environment variables of the commands.
     """
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         self.here = folder / "here"
         programs, data = folder / "bin", folder / "data"
-        for each in (self.here, programs, folder / "home/anabranch/bin", folder / "tmp"):
-            each.mkdir(parents=True)
-        (folder / "home/anabranch/bin/activate").touch()  # of the environment that scripts activate
+        for item in (self.here, programs, folder / "home/anabranch/bin", folder / "tmp"):
+            item.mkdir(parents=True)
+        (folder / "home/anabranch/bin/activate").touch()  # scripts source this file
         write_data(data)
-        np.savez(self.here / MINE, x=np.zeros((4, 64), dtype=np.float32), y=np.arange(4))
+        np.savez(self.here / USER_DATA, x=np.zeros((4, 64), dtype=np.float32), y=np.arange(4))
         (folder / "home/data").symlink_to(data)
         _share_autotuning(folder / "home")
-        for place in PLACES:
-            (self._in(place)).mkdir(parents=True)
-            (self._in(place) / "data").symlink_to(data)
+        for place in MAPPED_PATHS:
+            (self._sandbox_path(place)).mkdir(parents=True)
+            (self._sandbox_path(place) / "data").symlink_to(data)
         _write_programs(programs)
         self.environment: Mapping[str, str] = {
             "ANABRANCH_DATA": str(data),
             "ANABRANCH_PAGES": "none",
             "HOME": str(folder / "home"),
-            "MPLCONFIGDIR": matplotlib.get_configdir(),  # a new one would look at all fonts
+            "MPLCONFIGDIR": matplotlib.get_configdir(),  # avoid rebuilding the font cache
             "OMP_NUM_THREADS": "1",
             "SLURM_JOB_ID": "1",
             "USER": "you",
@@ -69,13 +69,13 @@ class Stage:
         }
         self.path = str(programs)
 
-    def _in(self, place: str) -> Path:
+    def _sandbox_path(self, place: str) -> Path:
         return self._folder / place.strip("/")
 
-    def moved(self, text: str) -> str:
-        """`text` with the folders of a reader's machine replaced by those of the stage."""
-        for place in PLACES:
-            text = text.replace(place, str(self._in(place)))
+    def remap_paths(self, text: str) -> str:
+        """Return `text` with the absolute paths of the docs replaced by their sandbox directories."""
+        for place in MAPPED_PATHS:
+            text = text.replace(place, str(self._sandbox_path(place)))
         return text
 
 
@@ -89,23 +89,23 @@ def _share_autotuning(home: Path) -> None:
 
 
 def write_data(folder: Path) -> None:
-    """Data of the shapes of MNIST and of the Coursera digits, in the form in which those are found, but small."""
-    found = load_digits()
-    images = np.resize(found.images, (TRAIN + TEST, 8, 8))  # again from the beginning where they do not suffice
-    labels = np.resize(found.target, TRAIN + TEST).astype(np.uint8)
+    """Write small datasets with the shapes and file formats of MNIST and the Coursera digits."""
+    digits = load_digits()
+    images = np.resize(digits.images, (TRAIN + TEST, 8, 8))  # repeats the images as needed
+    labels = np.resize(digits.target, TRAIN + TEST).astype(np.uint8)
     pixels = (images * (255 / 16)).astype(np.uint8)
     large = _enlarged(pixels, 3)
     (folder / "coursera_digits").mkdir(parents=True)
-    course = {"X": _enlarged(pixels, 2).transpose(0, 2, 1).reshape(-1, 400), "y": np.where(labels == 0, 10, labels)}
-    scipy.io.savemat(folder / "coursera_digits/ex4data1.mat", course)
+    coursera = {"X": _enlarged(pixels, 2).transpose(0, 2, 1).reshape(-1, 400), "y": np.where(labels == 0, 10, labels)}
+    scipy.io.savemat(folder / "coursera_digits/ex4data1.mat", coursera)
     (folder / "mnist").mkdir(parents=True)
-    for name, part in (("train", slice(TRAIN)), ("t10k", slice(TRAIN, None))):
-        _write_idx(folder / "mnist" / f"{name}-images-idx3-ubyte.gz", large[part])
-        _write_idx(folder / "mnist" / f"{name}-labels-idx1-ubyte.gz", labels[part])
+    for name, rows in (("train", slice(TRAIN)), ("t10k", slice(TRAIN, None))):
+        _write_idx(folder / "mnist" / f"{name}-images-idx3-ubyte.gz", large[rows])
+        _write_idx(folder / "mnist" / f"{name}-labels-idx1-ubyte.gz", labels[rows])
 
 
 def _enlarged(images: Bytes, factor: int) -> Bytes:
-    """Each pixel a square, and a margin of 2 pixels: 28 by 28, or 20 by 20, of 8 by 8."""
+    """Upscale 8x8 images by `factor` and pad them by 2 pixels, giving 28x28 or 20x20."""
     squares = np.kron(images, np.ones((1, factor, factor), dtype=np.uint8))
     return np.pad(squares, ((0, 0), (2, 2), (2, 2)))
 
@@ -118,14 +118,14 @@ def _write_idx(path: Path, values: Bytes) -> None:
 def _write_programs(folder: Path) -> None:
     docs = ROOT / "tests/docs"
     real_path = f'PATH="${REAL_PATH}"'
-    ours = {
+    wrappers = {
         "anabranch": f'{real_path} exec "{python()}" "{docs / "shortened.py"}" "$@"',
         "python": f'{real_path} exec "{python()}" "$@"',
     }
-    ours |= {name: f'exec "{sys.executable}" "{docs / "cluster_standins.py"}" {name} "$@"' for name in NAMES}
-    for name, line in ours.items():
+    wrappers |= {name: f'exec "{sys.executable}" "{docs / "cluster_standins.py"}" {name} "$@"' for name in NAMES}
+    for name, line in wrappers.items():
         (folder / name).write_text(f"#!/bin/sh\n{line}\n")
         (folder / name).chmod(stat.S_IRWXU)
     for name in TOOLS:
-        if found := shutil.which(name):
-            (folder / name).symlink_to(found)
+        if tool_path := shutil.which(name):
+            (folder / name).symlink_to(tool_path)

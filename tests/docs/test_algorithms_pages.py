@@ -1,4 +1,4 @@
-"""docs/algorithms: every strategy has a page and its rows, and what pages quote and name exists."""
+"""docs/algorithms: every strategy has a page and an index row, and the quoted code exists."""
 
 import ast
 import re
@@ -14,6 +14,7 @@ import anabranch
 from anabranch.optim import DEFAULT_RULE
 from anabranch.strategies import CATALOGUE, DiLoCo, Elastic, ElasticSync, PostLocal, SampledAveraging
 from anabranch.utils.fields import options_of
+from anabranch.utils.option_names import STANDARD_NAMES
 
 FOLDER = "docs/algorithms"
 expanded = runpy.run_path(str(ROOT / "docs/algorithm_pages.py"))["expanded"]
@@ -26,39 +27,39 @@ def read(page: str) -> str:
 
 
 def rows(page: str) -> dict[str, list[str]]:
-    """The cells of every row of a table whose first cell names strategies, by each of the names."""
+    """Map each strategy named in the first column of a table to the cells of its row."""
     cells = [[cell.strip() for cell in line.strip("|").split("|")] for line in page.splitlines() if line[:1] == "|"]
     return {name: row for row in cells for name in re.findall(r"`([a-z-]+)`", row[0]) if name in CATALOGUE}
 
 
 def page_of(name: str) -> str:
-    """The page that the index's row of `name` leads to."""
+    """Return the page that the index links to for the strategy `name`."""
     (target,) = re.findall(r"\]\(([a-z-]+)\.md\)", rows(INDEX)[name][0])
     return str(target)
 
 
 def quotes(page: str) -> list[tuple[Path, str]]:
-    """Every piece of code that a page includes: its file, and its name there."""
-    found = blocks(f"{FOLDER}/{page}.md", "{literalinclude}")
-    names = [re.findall(r"^:pyobject: (\S+)", block.text, flags=re.MULTILINE) for block in found]
-    return [(ROOT / FOLDER / block.argument, name) for block, (name,) in zip(found, names, strict=True)]
+    """Return the file and object name of each piece of code that a page includes."""
+    includes = blocks(f"{FOLDER}/{page}.md", "{literalinclude}")
+    names = [re.findall(r"^:pyobject: (\S+)", block.text, flags=re.MULTILINE) for block in includes]
+    return [(ROOT / FOLDER / block.argument, name) for block, (name,) in zip(includes, names, strict=True)]
 
 
 def defined(path: Path) -> set[str]:
-    """The classes and functions of a module, and the methods as Class.method."""
+    """Return the names of a module's classes, functions and methods (as `Class.method`)."""
     kinds = (ast.ClassDef, ast.FunctionDef)
     outer = [node for node in ast.parse(path.read_text(encoding="utf-8")).body if isinstance(node, kinds)]
-    inner = [(node.name, each) for node in outer for each in node.body if isinstance(each, kinds)]
-    return {node.name for node in outer} | {f"{name}.{each.name}" for name, each in inner}
+    inner = [(node.name, item) for node in outer for item in node.body if isinstance(item, kinds)]
+    return {node.name for node in outer} | {f"{name}.{item.name}" for name, item in inner}
 
 
 @pytest.mark.parametrize("page", [page for page in pages() if page.startswith(FOLDER)])
-def test_its_blocks_run(page: str, tmp_path: Path) -> None:
-    for each in run_page(page, tmp_path / "stage").of_commands("anabranch", "train"):
-        assert "test error" in each.said, each.command
+def test_code_blocks_run_and_training_reports_test_error(page: str, tmp_path: Path) -> None:
+    for item in run_page(page, tmp_path / "stage").command_results("anabranch", "train"):
+        assert "test error" in item.output, item.command
 
 
-def test_every_strategy_has_rows_and_a_page() -> None:
+def test_every_strategy_has_an_index_row_and_a_page() -> None:
     assert set(rows(INDEX)) == set(CATALOGUE)
     assert {page_of(name) for name in CATALOGUE} == set(PAGES) - {"contrastive-divergence", "pretraining"}
 
@@ -70,7 +71,7 @@ def test_all_pages_are_in_the_table_of_contents() -> None:
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
-def test_the_index_names_a_source_which_the_page_cites(name: str) -> None:
+def test_strategy_page_cites_the_paper_listed_in_the_index(name: str) -> None:
     source = rows(INDEX)[name][-1]
     page = " ".join(read(page_of(name)).split())
     for work in source.split("; "):
@@ -79,7 +80,7 @@ def test_the_index_names_a_source_which_the_page_cites(name: str) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_a_page_cites_a_paper_and_quotes_code_that_exists(page: str) -> None:
+def test_page_cites_a_paper_quotes_existing_code_and_has_required_sections(page: str) -> None:
     _, _, source, *_ = read(page).split("\n\n")
     assert re.search(r"\b(19|20)\d\d\b", source)
     assert quotes(page)
@@ -90,7 +91,7 @@ def test_a_page_cites_a_paper_and_quotes_code_that_exists(page: str) -> None:
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
-def test_a_page_runs_its_strategy_and_quotes_its_class(name: str) -> None:
+def test_strategy_page_shows_a_train_command_and_quotes_the_strategy_class(name: str) -> None:
     page = page_of(name)
     assert re.search(rf"^anabranch train --strategy {name} --workers \d", read(page), flags=re.MULTILINE)
     kind = type(CATALOGUE[name].make(DEFAULT_RULE)).__name__
@@ -99,27 +100,30 @@ def test_a_page_runs_its_strategy_and_quotes_its_class(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
-def test_a_page_has_the_options_that_are_declared(name: str) -> None:
+def test_option_table_lists_all_declared_strategy_options(name: str) -> None:
     section = expanded(read(page_of(name))).partition(f"\n## Options of {name}\n")[2].partition("\n## ")[0]
-    declared = [one.name for one in options_of(CATALOGUE[name].kind) if one.name not in ("rule", "hosting")]
+    options = [option for option in options_of(CATALOGUE[name].kind) if option.name not in ("rule", "hosting")]
+    declared = [STANDARD_NAMES.get(option.flag or "", option.name) for option in options]
     listed = re.findall(r"^\|[^|]*\| `(\w+)` \|", section, flags=re.MULTILINE)
     assert listed == declared, f"{page_of(name)}.md needs the line <!-- options: {name} -->"
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_the_site_has_pseudo_code_beside_the_code(page: str) -> None:
-    paper, ours = re.findall(r"^:::\{grid-item\}$(.*?)^:::$", expanded(read(page)), flags=re.MULTILINE | re.DOTALL)
+def test_page_shows_pseudocode_beside_the_implementation(page: str) -> None:
+    paper, implementation = re.findall(
+        r"^:::\{grid-item\}$(.*?)^:::$", expanded(read(page)), flags=re.MULTILINE | re.DOTALL
+    )
     assert "```text" in paper
-    assert ours.count("{literalinclude}") == ours.count(":dedent:") > 0
+    assert implementation.count("{literalinclude}") == implementation.count(":dedent:") > 0
 
 
 @pytest.mark.parametrize("page", [*PAGES, "index"])
-def test_its_classes_exist(page: str) -> None:
+def test_referenced_classes_exist(page: str) -> None:
     for name in re.findall(r"\{py:class\}`anabranch\.(\w+)`", read(page)):
         assert hasattr(anabranch, name), name
 
 
-def test_the_rounds_in_the_index_are_the_defaults() -> None:
+def test_sync_intervals_in_the_index_match_strategy_defaults() -> None:
     rounds = {
         "diloco": DiLoCo().every,
         "post-local": PostLocal().every,

@@ -1,4 +1,4 @@
-"""docs/asynchronous.md: its names are those of the catalogue, and its program prints what it says."""
+"""docs/asynchronous.md: strategy names and example output match the code."""
 
 import json
 import re
@@ -14,24 +14,24 @@ PAGE = "docs/asynchronous.md"
 (PROGRAM,) = texts(PAGE, "python")
 
 
-def test_its_commands_leave_results(ran: Ran) -> None:
-    assert len(ran.of_commands("anabranch")) >= 5
-    found = list(ran.folder.glob("runs/*/summary.json"))
-    assert len(found) >= 5
-    assert all(json.loads(path.read_text()) for path in found)
+def test_commands_write_run_summaries(ran: Ran) -> None:
+    assert len(ran.command_results("anabranch")) >= 5
+    summaries = list(ran.folder.glob("runs/*/summary.json"))
+    assert len(summaries) >= 5
+    assert all(json.loads(path.read_text()) for path in summaries)
 
 
-def test_it_names_every_strategy_of_the_kind() -> None:
+def test_page_mentions_every_asynchronous_strategy() -> None:
     for name in set(CATALOGUE) - {*SELF_CONTAINED, "sampled-averaging", "admm"}:
         assert f"`{name}`" in read(PAGE)
 
 
-def test_its_program_prints_what_it_says(ran: Ran) -> None:
-    """To within what another processor's roundings may make of it."""
-    (program,) = [done for done in ran.of_python() if done.block.text == PROGRAM]
+def test_python_example_prints_the_documented_output(ran: Ran) -> None:
+    """The tolerance allows for rounding differences between CPUs."""
+    (program,) = [result for result in ran.python_results() if result.block.text == PROGRAM]
     (printed,) = [text for text in texts(PAGE, "text") if text.startswith("FetchPut")]
     number = re.compile(r"\d+\.\d+")
-    said = program.said
-    assert number.sub("", said) == number.sub("", printed)
-    found, told = ([float(each) for each in number.findall(text)] for text in (said, printed))
-    assert found == pytest.approx(told, abs=0.3)
+    output = program.output
+    assert number.sub("", output) == number.sub("", printed)
+    actual, expected = ([float(item) for item in number.findall(text)] for text in (output, printed))
+    assert actual == pytest.approx(expected, abs=0.3)

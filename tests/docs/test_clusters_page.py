@@ -1,4 +1,4 @@
-"""docs/clusters.md: its scripts, on ranks of this machine, leave runs that are theirs."""
+"""docs/clusters.md: the scripts and commands run on local MPI ranks."""
 
 import json
 import re
@@ -11,14 +11,14 @@ from running import Ran
 PAGE = "docs/clusters.md"
 
 
-def test_it_has_scripts_for_hosts_and_for_slurm() -> None:
+def test_page_has_a_hostfile_script_and_a_slurm_script() -> None:
     scripts = [block.text for block in blocks(PAGE, "sh") if block.is_script]
     marks = [("--hostfile" in text, "#SBATCH" in text) for text in scripts]
     assert marks == [(True, False), (False, True)]
 
 
 @pytest.mark.skipif(has_no_mpi(), reason="no mpirun beside this Python or on the path")
-def test_its_scripts_leave_runs(ran: Ran) -> None:
+def test_cluster_scripts_train_on_two_mpi_workers(ran: Ran) -> None:
     top = ran.folder.parent
     for run in (top / "home/runs/mlp", top / "scratch/you/mlp"):
         summary = json.loads((run / "summary.json").read_text())
@@ -26,16 +26,16 @@ def test_its_scripts_leave_runs(ran: Ran) -> None:
 
 
 @pytest.mark.skipif(has_no_mpi(), reason="no mpirun beside this Python or on the path")
-def test_its_commands_join_the_ranks(ran: Ran) -> None:
-    done = [each for each in ran.of_commands("mpirun") if "anabranch" in each.command]
-    assert done
-    for each in done:
-        assert "mpi world" in each.said, each.command
+def test_commands_under_mpirun_use_the_mpi_backend(ran: Ran) -> None:
+    result = [item for item in ran.command_results("mpirun") if "anabranch" in item.command]
+    assert result
+    for item in result:
+        assert "mpi backend" in item.output, item.command
 
 
 @pytest.mark.skipif(has_no_mpi(), reason="no mpirun beside this Python or on the path")
-def test_its_program_of_torch_ends_with_one_model(ran: Ran) -> None:
-    (done,) = (each for each in ran.of_commands("mpirun") if "ddp.py" in each.command)
-    found = dict(re.findall(r"rank (\d) of 2: (\S+)", done.said))
-    assert set(found) == {"0", "1"}
-    assert len(set(found.values())) == 1
+def test_ddp_example_ends_with_the_same_model_on_both_ranks(ran: Ran) -> None:
+    (result,) = (item for item in ran.command_results("mpirun") if "ddp.py" in item.command)
+    hashes = dict(re.findall(r"rank (\d) of 2: (\S+)", result.output))
+    assert set(hashes) == {"0", "1"}
+    assert len(set(hashes.values())) == 1

@@ -1,4 +1,4 @@
-"""docs/commands.md: all of its commands, and the files that they leave."""
+"""docs/commands.md: the commands run and write their output files."""
 
 from running import Ran
 from safetensors.torch import load_file
@@ -6,8 +6,8 @@ from safetensors.torch import load_file
 PAGE = "docs/commands.md"
 
 
-def test_its_commands_leave_their_files(ran: Ran) -> None:
-    named = {each.command[1] for each in ran.of_commands("anabranch")}
+def test_commands_write_exported_model_and_samples(ran: Ran) -> None:
+    named = {item.command[1] for item in ran.command_results("anabranch")}
     assert named == {"train", "evaluate", "sample", "export", "doctor"}
     assert {path.name for path in (ran.folder / "runs/digits").iterdir()} >= {
         "exported.safetensors",

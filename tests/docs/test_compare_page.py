@@ -1,10 +1,11 @@
-"""docs/compare.md: its comparisons have several contenders, and its defaults are those of the command."""
+"""docs/compare.md: the comparisons run, and the documented defaults match the command."""
 
+import re
 import shlex
 
+from documented_options import parse_command
 from markdown_pages import read
 from running import Ran
-from understood import understood
 
 from anabranch.experiments.comparison.options import CompareArguments
 from anabranch.experiments.comparison.terms import parse_candidates
@@ -13,17 +14,18 @@ from anabranch.training.config.arguments import parse
 PAGE = "docs/compare.md"
 
 
-def test_its_commands_compare_strategies(ran: Ran) -> None:
-    done = ran.of_commands("anabranch", "compare")
-    assert len(done) == 4
-    for each in done:
-        options = understood(each.command[1:])
-        assert isinstance(options, CompareArguments), shlex.join(each.command)
+def test_examples_compare_at_least_three_candidates(ran: Ran) -> None:
+    result = ran.command_results("anabranch", "compare")
+    assert len(result) == 4
+    for item in result:
+        options = parse_command(item.command[1:])
+        assert isinstance(options, CompareArguments), shlex.join(item.command)
         assert len(parse_candidates(options.strategies, 4)) >= 3
     assert len(list(ran.folder.rglob("comparison.json"))) == 4
 
 
-def test_its_defaults_are_those_of_the_command() -> None:
+def test_documented_budget_and_seed_defaults_match_the_command() -> None:
     options = parse([], "anabranch compare", "", CompareArguments)
-    assert f"learning rates ({options.budget} unless given)" in read(PAGE)
-    assert f"(`--seeds`, {options.seeds} unless given)" in read(PAGE)
+    page = " ".join(read(PAGE).split())
+    for option, default in (("--budget", options.budget), ("--seeds", options.seeds)):
+        assert re.search(rf"`{option}`[^`]{{0,40}}?([Dd]efault:? {default}\b|\b{default} by default)", page), option

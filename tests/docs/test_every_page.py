@@ -1,6 +1,6 @@
-"""Every page: its blocks run, and its links lead somewhere.
+"""Checks for every page: the code blocks run and the links resolve.
 
-Where a file of tests names a PAGE or a FOLDER and runs it, its blocks run there.
+Pages that another test module runs, named by its PAGE or FOLDER, are not run again here.
 """
 
 import re
@@ -14,58 +14,58 @@ FILES = [path.read_text() for path in Path(__file__).parent.glob("test_*.py")]
 
 
 def run_elsewhere(name: str, by: str) -> list[str]:
-    """What files of tests that run it name as their PAGE or FOLDER."""
-    found = [re.search(rf'^{name} = "(.*)"$', text, re.MULTILINE) for text in FILES if by in text]
-    return [each[1] for each in found if each]
+    """Return the values of the constant `name` in the test modules that contain the text `by`."""
+    matches = [re.search(rf'^{name} = "(.*)"$', text, re.MULTILINE) for text in FILES if by in text]
+    return [item[1] for item in matches if item]
 
 
-OWN, FOLDERS = run_elsewhere("PAGE", by="ran: Ran"), run_elsewhere("FOLDER", by="run_page(")
-OTHERS = [page for page in pages() if page not in OWN and not page.startswith(tuple(FOLDERS))]
+PAGES_WITH_TESTS, FOLDERS = run_elsewhere("PAGE", by="ran: Ran"), run_elsewhere("FOLDER", by="run_page(")
+OTHERS = [page for page in pages() if page not in PAGES_WITH_TESTS and not page.startswith(tuple(FOLDERS))]
 
 
-def test_there_are_pages() -> None:
+def test_page_discovery_finds_the_main_pages() -> None:
     assert {"README.md", "CONTRIBUTING.md", "benchmarks/README.md", "docs/python.md"} <= set(pages())
-    assert set(pages()) >= {*OWN}
+    assert set(pages()) >= {*PAGES_WITH_TESTS}
 
 
 @pytest.mark.parametrize("page", OTHERS)
-def test_its_blocks_run(page: str, tmp_path: Path) -> None:
-    done = run_page(page, tmp_path / "stage").done
-    assert len(done) >= len([block for block in blocks(page) if block.language in ("python", "{command-output}")])
+def test_code_blocks_run(page: str, tmp_path: Path) -> None:
+    result = run_page(page, tmp_path / "stage").steps
+    assert len(result) >= len([block for block in blocks(page) if block.language in ("python", "{command-output}")])
 
 
 @pytest.mark.parametrize("page", pages())
-def test_its_blocks_have_languages(page: str) -> None:
-    assert [block.place for block in blocks(page) if not block.language] == []
-    assert not re.search(r"^:+\{code", read(page), re.MULTILINE), "colons fence no code: write ```"
+def test_code_blocks_declare_a_language(page: str) -> None:
+    assert [block.location for block in blocks(page) if not block.language] == []
+    assert not re.search(r"^:+\{code", read(page), re.MULTILINE), "fence code with ```, not with colons"
 
 
 @pytest.mark.parametrize("page", pages())
-def test_its_links_lead_somewhere(page: str) -> None:
+def test_internal_links_resolve(page: str) -> None:
     targets = [(link.line, link.target) for link in links(page)]
-    assert [f"{page}:{line}: {target}" for line, target in targets if not leads(page, target)] == []
+    assert [f"{page}:{line}: {target}" for line, target in targets if not link_resolves(page, target)] == []
 
 
 @pytest.mark.parametrize("page", pages())
-def test_its_directives_find_what_they_name(page: str) -> None:
+def test_files_named_by_directives_exist(page: str) -> None:
     named = [(block, target) for block in blocks(page) for target in files(block)]
     folder = (ROOT / page).parent
-    assert [f"{block.place}: {target}" for block, target in named if not (folder / target).exists()] == []
+    assert [f"{block.location}: {target}" for block, target in named if not (folder / target).exists()] == []
 
 
-def leads(page: str, target: str) -> bool:
+def link_resolves(page: str, target: str) -> bool:
     if re.match(r"(https?|mailto):", target):
         return True
     path, _, anchor = target.partition("#")
-    found = ((ROOT / page).parent / path).resolve() if path else ROOT / page
-    if not found.exists():
+    resolved = ((ROOT / page).parent / path).resolve() if path else ROOT / page
+    if not resolved.exists():
         return False
-    return not anchor or anchor in anchors(str(found.relative_to(ROOT)))
+    return not anchor or anchor in anchors(str(resolved.relative_to(ROOT)))
 
 
 def files(block: Block) -> list[str]:
-    """What a directive takes in, or leads to."""
+    """Return the files that a directive includes or links to."""
     if block.language == "{toctree}":
         lines = [line for line in block.text.splitlines() if line and not line.startswith(":")]
-        return [re.sub(r"^.*<(.*)>$", r"\1", line) + ".md" for line in lines]  # a title may stand before it
+        return [re.sub(r"^.*<(.*)>$", r"\1", line) + ".md" for line in lines]  # entries may be `Title <target>`
     return [block.argument] if block.language in ("{include}", "{literalinclude}") else []

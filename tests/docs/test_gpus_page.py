@@ -1,4 +1,4 @@
-"""docs/gpus.md: its Slurm script, on this machine's CPU, leaves a run."""
+"""docs/gpus.md: the Slurm script runs, with the CPU in place of a GPU."""
 
 import json
 
@@ -10,6 +10,6 @@ PAGE = "docs/gpus.md"
 
 
 @pytest.mark.skipif(has_no_mpi(), reason="no mpirun beside this Python or on the path")
-def test_its_script_leaves_a_run(ran: Ran) -> None:
+def test_slurm_script_trains_on_two_mpi_workers(ran: Ran) -> None:
     summary = json.loads((ran.folder.parent / "scratch/you/cnn/summary.json").read_text())
     assert (summary["world"], summary["workers"]) == ("mpi", 2)

@@ -1,10 +1,10 @@
-"""docs/likelihood.md: its machine knows how many legs a dog has."""
+"""docs/likelihood.md: the example RBM imputes a missing value."""
 
 import re
 
 PAGE = "docs/likelihood.md"
 
 
-def test_the_gap_is_filled_in(ran):
-    (python,) = ran.of_python()
-    assert re.search(r"dog +4", python.said)
+def test_example_imputes_the_missing_number_of_legs(ran):
+    (python,) = ran.python_results()
+    assert re.search(r"dog +4", python.output)

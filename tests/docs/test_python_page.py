@@ -1,86 +1,86 @@
-"""docs/python.md: its examples are short and learn, and its script runs on MPI."""
+"""docs/python.md: the examples are short, train successfully, and run on MPI."""
 
 import json
 import re
 
 import pytest
+from documented_options import parse_command
 from launching import find_mpirun
 from markdown_pages import texts
-from running import Done, Ran
-from understood import understood
+from running import Ran, StepResult
 
 PAGE = "docs/python.md"
 NETWORK, BEST, CALLBACK, DATA, SPARSE, SHIFTED, LOOP = texts(PAGE, "python")
 
 
-def of(ran: Ran, program: str) -> Done:
-    """What was done by a block."""
-    (found,) = [each for each in ran.of_python() if each.block.text == program]
-    return found
+def result_of(ran: Ran, program: str) -> StepResult:
+    """Return the result of the block whose text is `program`."""
+    (result,) = [item for item in ran.python_results() if item.block.text == program]
+    return result
 
 
 @pytest.mark.parametrize("program", [NETWORK, DATA], ids=["network", "data"])
-def test_its_examples_have_ten_lines(program: str) -> None:
+def test_introductory_examples_have_at_most_ten_lines(program: str) -> None:
     assert len([line for line in program.splitlines() if line.strip()]) <= 10
 
 
-def test_the_network_learns(ran: Ran) -> None:
-    done = of(ran, NETWORK)
-    assert done.names["trained"].test_error < 0.1
-    assert done.names["trained"].model is done.names["network"]
-    assert done.said.count("\n") > 3
+def test_first_example_trains_the_network_in_place(ran: Ran) -> None:
+    result = result_of(ran, NETWORK)
+    assert result.names["trained"].test_error < 0.1
+    assert result.names["trained"].model is result.names["network"]
+    assert result.output.count("\n") > 3
 
 
-def test_it_ends_early_and_keeps_the_best_epoch(ran: Ran) -> None:
-    done = of(ran, BEST)
-    ended = done.names["ended"]
+def test_early_stopping_example_keeps_the_best_epoch(ran: Ran) -> None:
+    result = result_of(ran, BEST)
+    ended = result.names["ended"]
     kept = ended.summary["tasks"][0]["kept_epoch"]
     assert kept == len(ended.epochs) - 5 or len(ended.epochs) == 60
     assert ended.errors[kept - 1] == min(ended.errors)
     assert ended.metrics["among three"] > 1 - ended.test_error
-    assert f"of which {kept} is kept" in done.said
+    assert f"kept epoch {kept}" in result.output
 
 
-def test_the_callback_stops_at_its_loss(ran: Ran) -> None:
-    done = of(ran, CALLBACK)
-    *earlier, last = done.names["stopped"].losses
+def test_callback_example_stops_at_the_target_loss(ran: Ran) -> None:
+    result = result_of(ran, CALLBACK)
+    *earlier, last = result.names["stopped"].losses
     assert last < 0.5 <= min(earlier)
-    assert "training: at most 50 epochs" in done.said
+    assert "training: up to 50 epochs" in result.output
 
 
-def test_a_loss_that_names_the_network_is_learnt(ran: Ran) -> None:
-    done = of(ran, SPARSE)
-    assert done.names["trained"].losses[-1] < done.names["trained"].losses[0]
+def test_sparsity_penalty_example_reduces_the_loss(ran: Ran) -> None:
+    result = result_of(ran, SPARSE)
+    assert result.names["trained"].losses[-1] < result.names["trained"].losses[0]
 
 
-def test_the_regression_learns(ran: Ran) -> None:
-    done = of(ran, DATA)
-    assert done.names["trained"].test_loss < 0.1 * done.names["y"].var()
-    assert "mean squared error" in done.said
+def test_regression_example_reaches_low_test_loss(ran: Ran) -> None:
+    result = result_of(ran, DATA)
+    assert result.names["trained"].test_loss < 0.1 * result.names["y"].var()
+    assert "mean squared error" in result.output
 
 
-def test_shifted_digits_are_learnt(ran: Ran) -> None:
-    assert of(ran, SHIFTED).names["trained"].test_error < 0.3
+def test_shifted_digits_example_reaches_low_test_error(ran: Ran) -> None:
+    assert result_of(ran, SHIFTED).names["trained"].test_error < 0.3
 
 
-def test_its_commands_have_several_workers(ran: Ran) -> None:
-    done = ran.of_commands("anabranch", "train")
-    assert len(done) == 2
-    for each in done:
-        options = understood(each.command[1:])
+def test_train_commands_use_several_workers(ran: Ran) -> None:
+    result = ran.command_results("anabranch", "train")
+    assert len(result) == 2
+    for item in result:
+        options = parse_command(item.command[1:])
         assert options is not None
         assert options.parallel.workers > 1
 
 
-def test_the_loop_runs(ran: Ran) -> None:
-    errors = json.loads(of(ran, LOOP).said)
+def test_custom_training_loop_reduces_the_error(ran: Ran) -> None:
+    errors = json.loads(result_of(ran, LOOP).output)
     assert len(errors) == 3
     assert errors[-1] < errors[0]
 
 
 @pytest.mark.skipif(find_mpirun() is None, reason="no mpirun beside this Python or on the path")
-def test_its_script_has_one_result_on_mpi(ran: Ran) -> None:
-    (started,) = ran.of_commands("mpirun")
-    errors = re.findall(r"test error (\d+\.\d)%", started.said)
-    assert len(errors) == 4  # every rank tells it
+def test_script_reports_the_same_test_error_on_all_mpi_ranks(ran: Ran) -> None:
+    (started,) = ran.command_results("mpirun")
+    errors = re.findall(r"test error (\d+\.\d)%", started.output)
+    assert len(errors) == 4  # one per rank
     assert len(set(errors)) == 1

@@ -1,4 +1,4 @@
-"""README.md: what its commands and its Python print, and the two commands of a newcomer."""
+"""README.md: the install commands are present, and the examples run."""
 
 import re
 
@@ -10,27 +10,27 @@ from anabranch.cli.main import COMMANDS
 PAGE = "README.md"
 
 
-def test_the_two_commands_of_a_newcomer_are_there() -> None:
+def test_readme_has_the_install_and_test_commands() -> None:
     lines = [line for text in texts(PAGE, "sh") for line in text.splitlines()]
     assert "pip install -c constraints.txt . && anabranch train" in lines
     assert 'pip install -c constraints.txt -e ".[test]" && pytest -n 2 --dist loadfile' in lines
 
 
-def test_its_runs_end_with_an_error_and_a_folder(ran: Ran) -> None:
-    here = ran.of_commands("anabranch", "train")
-    assert here
-    for each in here:
-        assert "test error" in each.said, each.command
+def test_train_commands_print_test_error_and_create_a_run_directory(ran: Ran) -> None:
+    results = ran.command_results("anabranch", "train")
+    assert results
+    for item in results:
+        assert "test error" in item.output, item.command
     assert list(ran.folder.glob("runs/*"))
 
 
-def test_its_python_learns(ran: Ran) -> None:
-    (fitting,) = (each.said for each in ran.of_python())
+def test_python_example_reaches_low_test_error(ran: Ran) -> None:
+    (fitting,) = (item.output for item in ran.python_results())
     (error,) = re.findall(r"test error (\d+\.\d)%", fitting)
     assert float(error) < 15
 
 
-def test_it_names_commands_that_exist(ran: Ran) -> None:
-    named = {each.command[1] for each in ran.of_commands("anabranch") if not each.command[1].startswith("-")}
+def test_readme_uses_only_existing_commands(ran: Ran) -> None:
+    named = {item.command[1] for item in ran.command_results("anabranch") if not item.command[1].startswith("-")}
     assert {"train", "export"} <= named <= set(COMMANDS)
     assert "docs/commands.md" in read(PAGE)

@@ -1,4 +1,4 @@
-"""docs/report.md: its pages are made, and its numbers are the code's."""
+"""docs/report.md: the commands write HTML reports, and the documented limits match the code."""
 
 from markdown_pages import read
 from running import Ran
@@ -12,20 +12,20 @@ from anabranch.training.report_assets import GIBBS_STEPS, MAX_LAYERS, MAX_MAPS, 
 PAGE = "docs/report.md"
 
 
-def test_its_pages_are_made(ran: Ran) -> None:
-    assert len(ran.of_commands("anabranch", "report")) == 2
+def test_commands_write_html_reports_unless_disabled(ran: Ran) -> None:
+    assert len(ran.command_results("anabranch", "report")) == 2
     for name in ("runs/first/report.html", "page.html"):
         assert (ran.folder / name).exists()
-    (pageless,) = [each for each in ran.of_commands("anabranch", "train") if "runs/second" in each.command]
-    assert "report.html" not in pageless.said
+    (pageless,) = [item for item in ran.command_results("anabranch", "train") if "runs/second" in item.command]
+    assert "report.html" not in pageless.output
 
 
-def test_its_numbers_are_the_code_s() -> None:
+def test_documented_limits_match_the_constants() -> None:
     page = read(PAGE)
     assert f"up to {MAX_CLASSES} classes" in page
     assert f"the {MAX_MISTAKES} misclassified test examples" in page
     assert f"the first {SHOWN_EXAMPLES} test examples" in page
-    assert f"what {GIBBS_STEPS} steps of Gibbs sampling" in page
+    assert f"{GIBBS_STEPS} steps of Gibbs sampling" in page
     assert f"up to {MAX_FIELDS} units" in page
     assert f"the {MAX_MAPS} most active feature maps" in page
     assert f"at most {MAX_LAYERS} layers" in page

@@ -1,10 +1,10 @@
-"""docs/simulation.md: its tables are written, its cluster file is one, and every shipped cluster is named."""
+"""docs/simulation.md: the commands run, the cluster file loads, and all built-in clusters are listed."""
 
 from pathlib import Path
 
+from documented_options import parse_command
 from markdown_pages import read, texts
 from running import Ran
-from understood import understood
 
 from anabranch.simulation.cluster import load_cluster
 from anabranch.simulation.cluster.toml import list_builtin_clusters
@@ -13,17 +13,17 @@ from anabranch.training.config.arguments import SimulateArguments
 PAGE = "docs/simulation.md"
 
 
-def test_its_commands_write_their_tables(ran: Ran) -> None:
-    done = ran.of_commands("anabranch", "simulate")
-    assert len(done) >= 5
-    for each in done:
-        options = understood(each.command[1:])
+def test_simulate_commands_write_sweep_files(ran: Ran) -> None:
+    result = ran.command_results("anabranch", "simulate")
+    assert len(result) >= 5
+    for item in result:
+        options = parse_command(item.command[1:])
         assert isinstance(options, SimulateArguments)
         assert options.cluster in (*list_builtin_clusters(), "cluster.toml")
-    assert len(list(ran.folder.rglob("sweep.json"))) == len(done)
+    assert len(list(ran.folder.rglob("sweep.json"))) == len(result)
 
 
-def test_its_cluster_file_is_one(tmp_path: Path) -> None:
+def test_example_cluster_file_loads(tmp_path: Path) -> None:
     (text,) = texts(PAGE, "toml")
     (tmp_path / "cluster.toml").write_text(text)
     cluster = load_cluster(str(tmp_path / "cluster.toml"))
@@ -31,6 +31,6 @@ def test_its_cluster_file_is_one(tmp_path: Path) -> None:
     assert cluster.network.inside == load_cluster("ethernet-25g").network.inside
 
 
-def test_it_names_every_shipped_cluster() -> None:
+def test_page_mentions_every_builtin_cluster() -> None:
     for name in list_builtin_clusters():
         assert f"`{name}`" in read(PAGE)

@@ -1,4 +1,4 @@
-"""What runs the pages: it understands shell, shortens what it says it shortens, and nothing that is wrong gets by."""
+"""The documentation test runner: shell parsing, command shortening and failure reports."""
 
 from pathlib import Path
 
@@ -6,7 +6,9 @@ import pytest
 from markdown_pages import slug
 from running import run_page
 from shell import Command, NeedsShell, commands
-from shortened import shortened
+from shortened import shorten_command
+
+SHORT_COMPARISON = "--epochs 1 --finetune-epochs 1 --strategies averaging --seeds 1 --budget 1 --model mlp --jobs 1"
 
 
 def page(folder: Path, text: str) -> str:
@@ -16,11 +18,11 @@ def page(folder: Path, text: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("text", "place", "said"),
+    ("text", "location", "message"),
     [
         ("# Title\n\n```sh\n# so\nunheard-of --now\n```\n", ":5: unheard-of --now", "no rule for 'unheard-of'"),
         ("```sh\nanabranch train --epoch 3\n```\n", ":2: anabranch train --epoch 3", "--epoch"),
-        ("```sh\nanabranch simulate --cluster nowhere\n```\n", ":2: ", "unknown cluster 'nowhere'"),
+        ("```sh\nanabranch simulate --cluster nowhere\n```\n", ":2: ", "Unknown cluster 'nowhere'"),
         ("```sh\npip install -c constraints.txt '.[nothing]'\n```\n", ":2: ", "has no extra nothing"),
         ("```sh\npip install unheard-of\n```\n", ":2: ", "constraints.txt has no unheard-of"),
         ("```sh\npython benchmarks/estimators.py --fast\n```\n", ":2: ", "has no --fast"),
@@ -29,19 +31,21 @@ def page(folder: Path, text: str) -> str:
         ("```python\nx = 1\nassert x == 2\n```\n", ":1: Python", "AssertionError"),
         ("```toml\nunheard-of = 1\n```\n", ":1: toml", "unheard-of"),
         ("```json\n{\n```\n", ":1: json", "Expecting property name"),
-        ("```cobol\nSTOP RUN.\n```\n", ":1: ", "nothing says how to run 'cobol'"),
-        ("```{code-block} python\nx\n```\n", ":1: ", "nothing says how to run '{code-block}'"),
-        ("```\nx\n```\n", ":1: ", "nothing says how to run ''"),
+        ("```cobol\nSTOP RUN.\n```\n", ":1: ", "unsupported language 'cobol'"),
+        ("```{code-block} python\nx\n```\n", ":1: ", "unsupported language '{code-block}'"),
+        ("```\nx\n```\n", ":1: ", "unsupported language ''"),
     ],
 )
-def test_what_is_wrong_fails_and_says_where(text: str, place: str, said: str, tmp_path: Path) -> None:
+def test_invalid_block_fails_with_its_location_and_cause(
+    text: str, location: str, message: str, tmp_path: Path
+) -> None:
     with pytest.raises(AssertionError) as caught:
         run_page(page(tmp_path, text), tmp_path / "stage")
-    assert place in str(caught.value)
-    assert said in str(caught.value)
+    assert location in str(caught.value)
+    assert message in str(caught.value)
 
 
-def test_a_page_is_one_story(tmp_path: Path) -> None:
+def test_blocks_of_a_page_share_variables_and_files(tmp_path: Path) -> None:
     text = """
 ```python
 # mine.py
@@ -52,13 +56,13 @@ value += 1
 ```
 ```sh
 export NAME=mine FOLDER=sub
-python $NAME.py && VALUE=3 sh -c 'echo $VALUE > said.txt'
-cat said.txt
+python $NAME.py && VALUE=3 sh -c 'echo $VALUE > output.txt'
+cat output.txt
 ```
 """
     ran = run_page(page(tmp_path, text), tmp_path / "stage")
-    assert [each.names["value"] for each in ran.of_python()] == [1, 2]
-    assert (ran.folder / "said.txt").read_text() == "3\n"
+    assert [item.names["value"] for item in ran.python_results()] == [1, 2]
+    assert (ran.folder / "output.txt").read_text() == "3\n"
     assert (ran.folder / "mine.py").read_text() == "# mine.py\nvalue = 1\n"
 
 
@@ -72,7 +76,7 @@ def test_shell_is_split_into_commands() -> None:
 
 
 @pytest.mark.parametrize("text", ["a | b", "a > b", "if a; then b; fi", "for a in b; do c; done", "a $(b)", "a <<E\nE"])
-def test_more_than_commands_needs_a_shell(text: str) -> None:
+def test_pipes_redirections_and_control_flow_require_a_real_shell(text: str) -> None:
     with pytest.raises(NeedsShell):
         commands(text)
 
@@ -84,15 +88,18 @@ def test_more_than_commands_needs_a_shell(text: str) -> None:
         ("train --epochs 50 --finetune-epochs 0", "train --epochs 1 --finetune-epochs 0"),
         ("train --resume runs/x", "train --resume runs/x"),
         ("train --help", "train --help"),
+        ("compare --world mpi", f"compare --backend simulated {SHORT_COMPARISON}"),
+        ("compare --backend mpi", f"compare --backend simulated {SHORT_COMPARISON}"),
+        ("sample runs/x --steps 100", "sample runs/x --steps 5"),
         ("simulate --model mlp:64-10 --workers 1,2,4", None),
         ("report runs/x", "report runs/x"),
     ],
 )
 def test_commands_are_shortened(given: str, run: str | None) -> None:
     expected = run or "simulate --model mlp:64-10 --workers 1,4 --epochs 1 --finetune-epochs 1"
-    assert shortened(given.split()) == expected.split()
+    assert shorten_command(given.split()) == expected.split()
 
 
-def test_slugs_are_github_s() -> None:
+def test_heading_slugs_match_github() -> None:
     assert slug("What keeps one worker's error on 40") == "what-keeps-one-workers-error-on-40"
     assert slug("`anabranch sample RUN`: 2.1 & more") == "anabranch-sample-run-21--more"
