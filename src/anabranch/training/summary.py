@@ -20,6 +20,7 @@ from anabranch.training.config.schema import Config
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.formatting import (
     COLUMNS,
+    METRIC_LABELS,
     format_count,
     format_likelihood_lines,
     format_regression_metrics,
@@ -218,7 +219,7 @@ def _format_strategy_metrics(task: dict[str, Any]) -> list[str]:
     """Format the strategy's metrics of the last epoch, one per line. `_format_traffic` reports skipped examples."""
     metrics = {name: x for name, x in task.get("figures", {}).items() if name != LEFT_OUT}
     formatted = {name: format(x, "," if isinstance(x, int) else ".3g") for name, x in metrics.items()}
-    return [f"  {task['task']:<22} {name} {text}" for name, text in formatted.items()]
+    return [f"  {task['task']:<22} {METRIC_LABELS.get(name, name)} {text}" for name, text in formatted.items()]
 
 
 def _format_traffic(task: dict[str, Any]) -> list[str]:

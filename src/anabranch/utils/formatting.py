@@ -12,6 +12,13 @@ UNITS = (("s", 1.0), ("ms", 1e3), ("µs", 1e6), ("ns", 1e9))
 
 COLUMNS = 80  # terminal width
 
+METRIC_LABELS = {
+    "distance of copies": "relative ADMM residual",
+    "examples left out": "examples skipped by the quorum",
+    "late pushes, dropped so far": "late pushes dropped (cumulative)",
+}
+"""Display labels for the keys under which strategies store their metrics."""
+
 
 def escape_unprintable(text: str) -> str:
     """Escape the unprintable characters in `text`, such as newlines or terminal color codes in a file name."""

@@ -6,16 +6,9 @@ from anabranch.experiments.report.charts import build_line_chart
 from anabranch.experiments.report.page import Chart, Section
 from anabranch.experiments.report.records import Json, Run, get_common_split
 from anabranch.utils.charts import Axis, Series
-from anabranch.utils.formatting import format_likelihood_lines
+from anabranch.utils.formatting import METRIC_LABELS, format_likelihood_lines
 
 MAX_EPOCH_TICKS = 12  # Up to this number of epochs, every epoch gets an axis tick.
-
-METRIC_LABELS = {
-    "distance of copies": "relative ADMM residual",
-    "examples left out": "examples skipped by the quorum",
-    "late pushes, dropped so far": "late pushes dropped (cumulative)",
-}
-"""Display labels for the keys under which strategies store their metrics."""
 
 
 def build_learning_section(runs: Sequence[Run]) -> Section:
