@@ -163,7 +163,7 @@ def run_program(argv: Sequence[str], stage: Stage, seconds: int) -> None:
         check=False,
         timeout=seconds,
     )
-    print(process.stdout, done.stderr)
+    print(process.stdout, process.stderr)
     if process.returncode:
         raise CommandError(f"{argv[0]} ended with exit code {process.returncode}")
 
