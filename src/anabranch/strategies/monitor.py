@@ -206,43 +206,49 @@ class NullJournal:
     polls = False
 
     def on_step(self, step: Step) -> None:
-        pass
+        """Ignore the result of a training step."""
 
     def on_epoch(self, report: EpochReport) -> object:
+        """Ignore the report of a finished epoch."""
         return None
 
     def on_epoch_sync(self, comm: Communicator) -> None:
-        pass
+        """Do nothing when the ranks synchronize after an epoch."""
 
     def is_evaluating(self) -> bool:
+        """Return False, because this journal does not evaluate the model."""
         return False
 
     def on_throughput(self, each: Sequence[Throughput], staleness: float | None = None) -> None:
-        pass
+        """Ignore the throughput of the workers."""
 
     def on_traffic(self, traffic: dict[str, Any]) -> None:
-        pass
+        """Ignore the communication statistics."""
 
     def checkpoint_due(self) -> bool:
+        """Return False, because this journal never requests a checkpoint."""
         return False
 
     def stop_signal(self) -> int:
+        """Return 0, because this journal never requests a stop."""
         return 0
 
     def save(self, state: TaskState, comm: Communicator) -> None:
-        pass
+        """Discard `state` without writing a checkpoint."""
 
     def is_finished(self, task: str) -> bool:
+        """Return False, so that every task is run."""
         return False
 
     def restored(self, task: str) -> TaskState | None:
+        """Return None, so that every task starts from scratch."""
         return None
 
     def begin(self, task: str, epochs: int, steps: int, done: int) -> None:
-        pass
+        """Ignore the start of a task."""
 
     def end(self) -> None:
-        pass
+        """Ignore the end of a task."""
 
     def poll_requests(self, comm: Communicator) -> tuple[int, bool]:
         """Return the stop signal (or 0) and whether a checkpoint is due, as agreed by all ranks. Collective."""
