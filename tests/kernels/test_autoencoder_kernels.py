@@ -9,7 +9,7 @@ ROWS, UNITS = 37, 150
 
 
 @pytest.mark.parametrize("dtype", TYPES)
-def test_values_are_kept_or_set_to_zero(dtype: torch.dtype) -> None:
+def test_corrupt_zeroes_a_random_fraction_of_the_inputs(dtype: torch.dtype) -> None:
     x, corrupted = normal(ROWS, UNITS, seed=1, dtype=dtype), torch.full((ROWS, UNITS), 9, dtype=dtype)
     noise = Noise(4)
     corrupt(array(x), noise.state, number(0.7, dtype), array(corrupted))
@@ -22,7 +22,7 @@ def test_values_are_kept_or_set_to_zero(dtype: torch.dtype) -> None:
 
 @pytest.mark.parametrize("linear", [False, True])
 @pytest.mark.parametrize("dtype", TYPES)
-def test_loss_and_delta_of_visible_units_are_torchs(dtype: torch.dtype, linear: bool) -> None:
+def test_visible_loss_and_gradient_match_torch(dtype: torch.dtype, linear: bool) -> None:
     x, bias = 3 * normal(ROWS, UNITS, seed=1, dtype=dtype), normal(UNITS, seed=2, dtype=weight_type(dtype))
     v = torch.rand(ROWS, UNITS, generator=torch.Generator().manual_seed(3), dtype=torch.float64).to(dtype)
     y, target = x.to(bias.dtype) + bias, v.to(bias.dtype)
@@ -38,8 +38,8 @@ def test_loss_and_delta_of_visible_units_are_torchs(dtype: torch.dtype, linear: 
     torch.testing.assert_close(total, 1 + 0.25 * difference.sum(0), rtol=1e-5, atol=1e-5)
 
 
-def test_the_loss_of_units_that_are_wrong_and_certain_is_their_input() -> None:
-    """-log σ(-50) is 50, and -log σ(50) nothing."""
+def test_loss_of_confidently_wrong_unit_equals_its_logit_magnitude() -> None:
+    """-log σ(-50) is 50, and -log σ(50) is negligible."""
     x, zeros = torch.tensor([[50.0, 50.0, -50.0]]), torch.zeros(3)
     v = torch.tensor([[0.0, 1.0, 1.0]])
     assert visible_delta(array(x), array(zeros), False, array(v), number(1, x.dtype), array(zeros.clone())) == 100

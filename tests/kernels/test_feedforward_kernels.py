@@ -13,18 +13,18 @@ ROWS, UNITS = 29, 19
 
 
 def inputs(dtype: torch.dtype) -> tuple[Tensor, Tensor]:
-    """Inputs [ROWS, UNITS] of `dtype`, and biases."""
+    """Return random inputs of shape [ROWS, UNITS] and biases."""
     return 2 * normal(ROWS, UNITS, seed=1, dtype=dtype), normal(UNITS, seed=2, dtype=weight_type(dtype))
 
 
 def kept_units(noise: Noise, rows: int, units: int, keep: float) -> Tensor:
-    """Which units are kept by the next words of `noise`: [rows, units] of 0 and 1."""
+    """Return the dropout mask [rows, units] that the next random words of `noise` produce."""
     return torch.from_numpy((noise.words(rows, units) + 0.5 < 65536 * keep).astype(np.float64))
 
 
 @pytest.mark.parametrize("dtype", TYPES)
 @pytest.mark.parametrize("keep", [0.5, 0.75])
-def test_activities_are_scaled_sigmoids_of_the_units_that_are_kept(dtype: torch.dtype, keep: float) -> None:
+def test_sigmoid_forward_applies_inverted_dropout(dtype: torch.dtype, keep: float) -> None:
     x, bias = inputs(dtype)
     sigmoids = torch.sigmoid(x.to(bias.dtype) + bias)
     sigmoid_forward(array(x), array(bias), Noise(3).state, number(keep, dtype))
@@ -32,7 +32,7 @@ def test_activities_are_scaled_sigmoids_of_the_units_that_are_kept(dtype: torch.
 
 
 @pytest.mark.parametrize("dtype", TYPES)
-def test_where_all_are_kept_no_noise_is_drawn(dtype: torch.dtype) -> None:
+def test_sigmoid_forward_without_dropout_does_not_advance_the_rng(dtype: torch.dtype) -> None:
     x, bias = inputs(dtype)
     expected, noise = torch.sigmoid(x.to(bias.dtype) + bias), Noise(3)
     sigmoid_forward(array(x), array(bias), noise.state, number(1, dtype))
@@ -41,22 +41,22 @@ def test_where_all_are_kept_no_noise_is_drawn(dtype: torch.dtype) -> None:
 
 
 @pytest.mark.parametrize("keep", [0.1, 0.5, 0.8])
-def test_dropout_leaves_the_right_share_out_and_the_mean_as_it_was(keep: float) -> None:
+def test_dropout_keeps_the_expected_fraction_and_preserves_the_mean(keep: float) -> None:
     n = 1000 * 1000
     x, bias = torch.full((1000, 1000), 0.3), torch.zeros(1000)
     sigmoid_forward(array(x), array(bias), Noise(5).state, number(keep, torch.float32))
-    deviation = math.sqrt(keep * (1 - keep) / n)  # of the share of the kept
+    deviation = math.sqrt(keep * (1 - keep) / n)  # standard deviation of the kept fraction
     assert abs(float((x > 0).double().mean()) - keep) < 5 * deviation
     sigmoid = 1 / (1 + math.exp(-0.3))
     assert abs(float(x.double().mean()) - sigmoid) < 5 * deviation * sigmoid / keep
 
 
 @pytest.mark.parametrize("keep", [1e-4, 0.5, 0.7, 1 - 1e-5])
-def test_of_all_words_as_many_keep_a_unit_as_its_probability_says(keep: float) -> None:
+def test_dropout_keep_probability_is_exact_over_all_16_bit_random_values(keep: float) -> None:
     words = np.arange(65536, dtype=np.uint16).view(np.uint64)  # four units' words each
     x, bias, state, kept = np.empty((1, 4)), np.zeros(4), np.zeros(4, np.uint64), 0
     for word in words:
-        state[:] = word, 0, 0, 0  # the next word of the stream is the sum of the first, the second and the last
+        state[:] = word, 0, 0, 0  # SFC64's next output is the sum of state words 0, 1 and 3
         x.fill(0)
         sigmoid_forward(x, bias, state, np.float64(keep))
         kept += int(np.count_nonzero(x))
@@ -65,7 +65,7 @@ def test_of_all_words_as_many_keep_a_unit_as_its_probability_says(keep: float) -
 
 @pytest.mark.parametrize("dtype", TYPES)
 @pytest.mark.parametrize("keep", [0.75, 1.0])
-def test_delta_is_the_derivative_of_the_activity(dtype: torch.dtype, keep: float) -> None:
+def test_sigmoid_backward_matches_autograd(dtype: torch.dtype, keep: float) -> None:
     kept = kept_units(Noise(3), ROWS, UNITS, keep)
     x = normal(ROWS, UNITS, seed=1, dtype=torch.float64).requires_grad_()
     g, o = normal(ROWS, UNITS, seed=4, dtype=dtype), torch.sigmoid(x) * kept / keep
@@ -81,7 +81,7 @@ def test_delta_is_the_derivative_of_the_activity(dtype: torch.dtype, keep: float
 
 
 @pytest.mark.parametrize("dtype", TYPES)
-def test_softmax_delta_is_the_cross_entropy_and_its_gradient(dtype: torch.dtype) -> None:
+def test_softmax_delta_matches_torch_cross_entropy_and_gradient(dtype: torch.dtype) -> None:
     x, bias = inputs(dtype)
     labels = torch.arange(ROWS) % UNITS
     logits = (x.to(bias.dtype) + bias).double().requires_grad_()
@@ -95,7 +95,7 @@ def test_softmax_delta_is_the_cross_entropy_and_its_gradient(dtype: torch.dtype)
     assert_near(total, 1 + x.to(total.dtype).sum(0), total.dtype)
 
 
-def test_softmax_delta_by_hand() -> None:
+def test_softmax_delta_matches_hand_computed_values() -> None:
     x, total = np.log(np.array([[1.0, 3.0], [4.0, 1.0]])), np.zeros(2)
     loss = softmax_delta(x, np.zeros(2), np.array([1, 1]), total)
     assert loss == pytest.approx((math.log(4 / 3) + math.log(5)) / 2)
@@ -107,7 +107,7 @@ def test_softmax_delta_by_hand() -> None:
 @pytest.mark.parametrize("size", [1e4, 1e30])
 def test_large_logits_do_not_overflow(dtype: torch.dtype, size: float) -> None:
     x = torch.tensor([[size, 0.0, -size], [-size, -size, -size]], dtype=dtype)
-    size, zeros = float(x[0, 0]), torch.zeros(3, dtype=weight_type(dtype))  # as it was rounded
+    size, zeros = float(x[0, 0]), torch.zeros(3, dtype=weight_type(dtype))  # the value after rounding to dtype
     loss = softmax_delta(array(x), array(zeros), np.array([1, 0]), array(zeros.clone()))
     assert loss == pytest.approx((size + math.log(3)) / 2)
     expected = torch.tensor([[0.5, -0.5, 0], [-1 / 3, 1 / 6, 1 / 6]])
@@ -115,20 +115,20 @@ def test_large_logits_do_not_overflow(dtype: torch.dtype, size: float) -> None:
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf])
-def test_logits_that_are_not_finite_give_no_finite_loss(bad: float) -> None:
+def test_non_finite_logits_give_non_finite_loss(bad: float) -> None:
     x = np.zeros((2, 3))
     x[1, 1] = bad
     assert not math.isfinite(softmax_delta(x, np.zeros(3), np.zeros(2, np.int64), np.zeros(3)))
 
 
 @pytest.mark.parametrize("keep", [0.5, 1.0])
-def test_a_nan_stays_one_whether_the_unit_is_kept_or_not(keep: float) -> None:
+def test_nan_propagates_through_kept_and_dropped_units(keep: float) -> None:
     x = torch.full((8, 8), math.nan)
     sigmoid_forward(array(x), np.zeros(8, np.float32), Noise(0).state, number(keep, torch.float32))
     assert bool(x.isnan().all())
 
 
 @pytest.mark.parametrize("label", [-1, -100, 3])
-def test_labels_that_are_no_class_are_refused(label: int) -> None:
-    with pytest.raises(IndexError, match="label out of range"):
+def test_out_of_range_label_raises_index_error(label: int) -> None:
+    with pytest.raises(IndexError, match="label is out of range"):
         softmax_delta(np.zeros((2, 3)), np.zeros(3), np.array([0, label]), np.zeros(3))

@@ -19,7 +19,7 @@ def test_rows_are_gathered_and_scaled(dtype: torch.dtype) -> None:
 
 
 @pytest.mark.parametrize("dtype", TYPES)
-def test_bytes_are_exact_where_nothing_is_rounded(dtype: torch.dtype) -> None:
+def test_uint8_values_scaled_by_a_power_of_two_are_exact(dtype: torch.dtype) -> None:
     every = torch.arange(256).to(torch.uint8).reshape(1, -1)
     one = torch.ones(256, dtype=weight_type(dtype))
     out = torch.empty(1, 256, dtype=dtype)
@@ -28,7 +28,7 @@ def test_bytes_are_exact_where_nothing_is_rounded(dtype: torch.dtype) -> None:
 
 
 @pytest.mark.parametrize("row", [-1, 9, 2**40])
-def test_rows_that_are_not_there_are_refused(row: int) -> None:
+def test_out_of_range_row_raises_index_error(row: int) -> None:
     out, numbers = np.empty((2, 5), np.float32), np.ones(5, np.float32)
     with pytest.raises(IndexError, match="out of range"):
         gather_scaled(array(STORED), np.array([0, row]), numbers, numbers, out)

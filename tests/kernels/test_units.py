@@ -20,7 +20,7 @@ ROWS, UNITS = 37, 21
 
 
 def inputs(dtype: torch.dtype) -> tuple[Tensor, Tensor]:
-    """Inputs [ROWS, UNITS] of `dtype`, and biases."""
+    """Return random inputs of shape [ROWS, UNITS] and biases."""
     return 2 * normal(ROWS, UNITS, seed=1, dtype=dtype), normal(UNITS, seed=2, dtype=weight_type(dtype))
 
 
@@ -30,17 +30,17 @@ def mean(x: Tensor, bias: Tensor, linear: bool = False) -> Tensor:
 
 
 @pytest.mark.parametrize("dtype", TYPES)
-def test_hidden_units_are_drawn_and_their_means_scaled_and_summed(dtype: torch.dtype) -> None:
+def test_sample_hidden_draws_states_and_accumulates_scaled_means(dtype: torch.dtype) -> None:
     x, bias = inputs(dtype)
     p = mean(x, bias)
     states, total = torch.full_like(x, 9), torch.ones_like(bias)
     sample_hidden(array(x), array(bias), Noise(4).state, number(-0.25, dtype), array(states), array(total))
     assert torch.equal(states.to(p.dtype), sample_binary_states(p, Noise(4)))
     assert_near(x, -0.25 * p, dtype)
-    assert_near(total, 1 + x.to(bias.dtype).sum(0), bias.dtype)  # of what was stored, on top of what was there
+    assert_near(total, 1 + x.to(bias.dtype).sum(0), bias.dtype)  # the stored values are added to the old total
 
 
-def test_the_stream_goes_on_from_call_to_call() -> None:
+def test_rng_stream_continues_across_sample_hidden_calls() -> None:
     x, bias = inputs(torch.float64)
     noise, other, p = Noise(4), Noise(4), mean(x, bias)
     for _ in range(2):
@@ -50,12 +50,12 @@ def test_the_stream_goes_on_from_call_to_call() -> None:
 
 
 @pytest.mark.parametrize("x", [-3.0, 0.0, 0.7])
-def test_of_all_words_as_many_switch_a_unit_on_as_its_probability_says(x: float) -> None:
+def test_hidden_activation_probability_is_exact_over_all_16_bit_random_values(x: float) -> None:
     words = np.arange(65536, dtype=np.uint16).view(np.uint64)  # four units' words each
     values, states, total = np.empty((1, 4)), np.empty((1, 4)), np.zeros(4)
     state, on = np.zeros(4, np.uint64), 0
     for word in words:
-        state[:] = word, 0, 0, 0  # the next word of the stream is the sum of the first, the second and the last
+        state[:] = word, 0, 0, 0  # SFC64's next output is the sum of state words 0, 1 and 3
         values.fill(x)
         sample_hidden(values, np.zeros(4), state, np.float64(1), states, total)
         on += int(states.sum())
@@ -72,7 +72,7 @@ def test_hidden_means_are_scaled_and_summed(dtype: torch.dtype) -> None:
 
 
 @pytest.mark.parametrize("dtype", TYPES)
-def test_differences_of_means(dtype: torch.dtype) -> None:
+def test_mean_difference_subtracts_column_means(dtype: torch.dtype) -> None:
     (x, total), y = inputs(dtype), normal(9, UNITS, seed=3, dtype=dtype)
     mean_difference(array(x), array(y), array(total))
     assert_near(total, x.to(total.dtype).mean(0) - y.to(total.dtype).mean(0), total.dtype)
@@ -83,7 +83,7 @@ def test_differences_of_means(dtype: torch.dtype) -> None:
 
 @pytest.mark.parametrize("dtype", TYPES)
 @pytest.mark.parametrize("linear", [False, True])
-def test_visible_means(dtype: torch.dtype, linear: bool) -> None:
+def test_visible_mean_matches_torch(dtype: torch.dtype, linear: bool) -> None:
     x, bias = inputs(dtype)
     expected = mean(x, bias, linear)
     visible_mean(array(x), array(bias), linear)
@@ -92,7 +92,7 @@ def test_visible_means(dtype: torch.dtype, linear: bool) -> None:
 
 @pytest.mark.parametrize("dtype", TYPES)
 @pytest.mark.parametrize("linear", [False, True])
-def test_reconstructions_with_their_error(dtype: torch.dtype, linear: bool) -> None:
+def test_reconstruct_returns_squared_error_and_accumulates_differences(dtype: torch.dtype, linear: bool) -> None:
     x, bias = inputs(dtype)
     v = normal(ROWS, UNITS, seed=3, dtype=dtype)
     expected = mean(x, bias, linear)
@@ -104,7 +104,7 @@ def test_reconstructions_with_their_error(dtype: torch.dtype, linear: bool) -> N
     assert_near(total, 1 + 0.125 * difference.sum(0), bias.dtype)
 
 
-def test_a_reconstruction_by_hand() -> None:
+def test_reconstruct_matches_hand_computed_values() -> None:
     x, v, total = torch.tensor([[1.0, 0.0], [3.0, -1.0]]), torch.tensor([[0.5, 1.0], [2.0, 0.0]]), torch.zeros(2)
     bias = torch.tensor([0.5, 1.0])
     squares = reconstruct(array(x), array(bias), True, array(v), number(0.5, torch.float32), array(total))
@@ -116,7 +116,7 @@ def test_a_reconstruction_by_hand() -> None:
 @pytest.mark.parametrize("dtype", TYPES)
 @pytest.mark.parametrize("linear", [False, True])
 @pytest.mark.parametrize("where", ["input", "bias", "pattern"])
-def test_a_nan_gives_a_nan_error(dtype: torch.dtype, linear: bool, where: str) -> None:
+def test_nan_input_gives_nan_reconstruction_error(dtype: torch.dtype, linear: bool, where: str) -> None:
     x, bias = inputs(dtype)
     v, total = torch.zeros_like(x), torch.zeros_like(bias)
     {"input": x, "bias": bias, "pattern": v}[where].view(-1)[UNITS - 1] = math.nan
@@ -127,7 +127,7 @@ def test_a_nan_gives_a_nan_error(dtype: torch.dtype, linear: bool, where: str) -
 
 
 @pytest.mark.parametrize("dtype", TYPES)
-def test_a_nan_among_the_inputs_of_hidden_units_stays_one(dtype: torch.dtype) -> None:
+def test_hidden_unit_kernels_propagate_nan(dtype: torch.dtype) -> None:
     for sampled in (False, True):
         x, bias = inputs(dtype)
         x[3, 5] = math.nan

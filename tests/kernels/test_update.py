@@ -14,7 +14,7 @@ STEPS = 4
 
 
 def by_torch(w: Tensor, first: int, gradients: list[Tensor], rate: float, momentum: float, cost: float) -> Tensor:
-    """The weights after torch's own SGD, with weight decay on the `first` ones alone."""
+    """Return the weights after torch.optim.SGD, with weight decay only on the leading `first` elements."""
     parts = [w[:first].clone(), w[first:].clone()]
     groups = [{"params": parts[:1], "weight_decay": cost}, {"params": parts[1:], "weight_decay": 0.0}]
     optimizer = torch.optim.SGD(groups, lr=rate, momentum=momentum)
@@ -32,7 +32,9 @@ def by_torch(w: Tensor, first: int, gradients: list[Tensor], rate: float, moment
     cost=st.floats(0, 0.5),
     after=st.booleans(),
 )
-def test_it_is_torchs_sgd(first: int, rest: int, rate: float, momentum: float, cost: float, after: bool) -> None:
+def test_momentum_step_matches_torch_sgd(
+    first: int, rest: int, rate: float, momentum: float, cost: float, after: bool
+) -> None:
     start = normal(first + rest, seed=0, dtype=torch.float64)
     gradients = [normal(first + rest, seed=seed, dtype=torch.float64) for seed in range(1, STEPS + 1)]
     w, v = start.clone(), torch.zeros_like(start)
@@ -49,10 +51,10 @@ def test_it_is_torchs_sgd(first: int, rest: int, rate: float, momentum: float, c
     torch.testing.assert_close(w, expected, rtol=1e-12, atol=1e-12)
 
 
-def test_two_steps_by_hand() -> None:
+def test_two_momentum_steps_match_hand_computed_values() -> None:
     w, v, copy = np.array([1.0, 1.0]), np.zeros(2), np.zeros(1)
     momentum_step(w, v, np.array([1.0]), 2.0, np.array([3.0]), copy, 0.1, 0.5, 0.25)
-    assert v.tolist() == [2.25, 3]  # 2 + ¼ · 1, and no cost on the second
+    assert v.tolist() == [2.25, 3]  # 2 + ¼ · 1; the second element has no weight decay
     assert w.tolist() == pytest.approx([0.775, 0.7])
     momentum_step(w, v, np.array([0.5]), 2.0, np.array([0.0]), copy, 0.1, 0.5, 0.25)
     assert v.tolist() == pytest.approx([2.31875, 1.5])  # ½ · 2.25 + 1 + ¼ · 0.775
@@ -61,7 +63,7 @@ def test_two_steps_by_hand() -> None:
 
 
 @pytest.mark.parametrize("dtype", TYPES)
-def test_gradients_and_copies_of_every_type(dtype: torch.dtype) -> None:
+def test_momentum_step_updates_weights_and_their_copy_in_every_dtype(dtype: torch.dtype) -> None:
     kind = weight_type(dtype)
     w, v = normal(50, seed=0, dtype=kind), normal(50, seed=1, dtype=kind)
     first, rest = normal(40, seed=2, dtype=dtype), normal(10, seed=3, dtype=kind)
@@ -76,7 +78,7 @@ def test_gradients_and_copies_of_every_type(dtype: torch.dtype) -> None:
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf])
-def test_a_gradient_that_is_not_finite_reaches_its_weight_alone(bad: float) -> None:
+def test_non_finite_gradient_affects_only_its_own_weight(bad: float) -> None:
     w, v, g = np.ones(4), np.zeros(4), np.array([0.0, bad, 0.0])
     momentum_step(w, v, g, 1.0, np.array([bad]), np.zeros(3), 0.1, 0.0, 0.0)
     assert np.isfinite(w).tolist() == [True, False, True, False]

@@ -20,11 +20,11 @@ from anabranch.models.extra_state import decode, encode
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_values_keep_their_types_and_contents(value):
+def test_encode_and_decode_preserve_types_and_values(value):
     decoded = decode(encode("state", value), torch.device("cpu"))
     assert type(decoded) is type(value)
     assert decoded == value if isinstance(value, dict) else repr(decoded) == repr(value)
 
 
-def test_byte_stream_is_restored():
+def test_bytes_io_survives_encode_and_decode():
     assert decode(encode("state", io.BytesIO(b"abc")), torch.device("cpu")).read() == b"abc"

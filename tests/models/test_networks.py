@@ -23,7 +23,7 @@ def test_only_the_lowest_rbm_has_gaussian_units() -> None:
     assert [rbm.units for rbm in DBN([3, 4, 5], units="gaussian").layers] == ["gaussian", "bernoulli"]
 
 
-def test_the_classifier_computes_the_dbn_below_its_top_layer() -> None:
+def test_dbn_classifier_copies_the_dbn_as_its_hidden_layers() -> None:
     dbn = DBN([6, 5, 4], std=1.0, generator=generator())
     network = dbn.classifier(3, generator=generator(1))
     x = torch.rand(2, 6, generator=generator(2))
@@ -34,14 +34,14 @@ def test_the_classifier_computes_the_dbn_below_its_top_layer() -> None:
     assert float(dbn.layers[0].weight.abs().sum()) > 0  # a copy, not the same memory
 
 
-def test_dropout_stands_behind_every_hidden_layer() -> None:
+def test_dropout_follows_every_hidden_layer_and_must_be_below_one() -> None:
     network = DBN([6, 5, 4]).classifier(3, dropout=0.3)
     assert [type(layer).__name__ for layer in network] == ["Linear", "Sigmoid", "Dropout"] * 2 + ["Linear"]
-    with pytest.raises(UsageError, match=r"probability in \[0, 1\), not 1.0"):
+    with pytest.raises(UsageError, match=r"dropout probability must be in \[0, 1\), but got 1.0"):
         mlp([2, 2], dropout=1.0)
 
 
-def test_dbn_samples_are_input_probabilities() -> None:
+def test_dbn_samples_are_visible_unit_probabilities() -> None:
     dbn = DBN([6, 5, 4], std=2.0, generator=generator())
     v = dbn.sample(8, steps=3, generator=generator(1))
     low, high = dbn.layers
@@ -51,19 +51,19 @@ def test_dbn_samples_are_input_probabilities() -> None:
     assert not torch.equal(v, dbn.sample(8, steps=3, generator=generator(2)))
 
 
-def test_each_layer_is_one_flat_tensor() -> None:
+def test_each_dbn_layer_flattens_to_its_weights_and_biases() -> None:
     assert [flat_parameters(rbm).numel() for rbm in DBN([6, 5, 4]).layers] == [6 * 5 + 11, 5 * 4 + 9]
 
 
 @pytest.mark.parametrize("sizes", [[], [5]])
-def test_too_few_sizes_are_refused(sizes: list[int]) -> None:
-    with pytest.raises(UsageError, match="at least one layer"):
+def test_too_few_layer_sizes_raise_usage_error(sizes: list[int]) -> None:
+    with pytest.raises(UsageError, match="at least one hidden size"):
         DBN(sizes)
-    with pytest.raises(UsageError, match="an input and an output size"):
+    with pytest.raises(UsageError, match="at least two layer sizes"):
         mlp(sizes)
 
 
-def test_mlp_layers_and_reproducible_weights() -> None:
+def test_mlp_has_the_expected_layers_and_seeded_weights() -> None:
     network = mlp([4, 3, 2], activation="tanh", generator=generator(5))
     assert [type(layer) for layer in network] == [nn.Linear, nn.Tanh, nn.Linear]
     again = mlp([4, 3, 2], activation="tanh", generator=generator(5))
@@ -81,7 +81,7 @@ def test_flat_parameters_is_idempotent_and_keeps_values() -> None:
     assert all(float(p.detach().abs().sum()) == 0 for p in network.parameters())
 
 
-def test_flat_parameters_of_a_tied_weight_holds_it_once() -> None:
+def test_flat_parameters_stores_a_tied_weight_once() -> None:
     class Tied(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -94,9 +94,9 @@ def test_flat_parameters_of_a_tied_weight_holds_it_once() -> None:
     assert float(tied.get_parameter("a.weight").detach().sum()) == 18.0
 
 
-def test_mixed_dtypes_are_refused() -> None:
+def test_flat_parameters_rejects_mixed_dtypes_and_models_without_parameters() -> None:
     network = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2, dtype=torch.float64))
-    with pytest.raises(UsageError, match=r"one dtype on one device, but its parameters are: torch.float32 on cpu"):
+    with pytest.raises(UsageError, match=r"one dtype and on one device\. Found: torch.float32 on cpu"):
         flat_parameters(network)
-    with pytest.raises(UsageError, match="its parameters are: none"):
+    with pytest.raises(UsageError, match="Found: no"):
         flat_parameters(nn.ReLU())

@@ -29,7 +29,7 @@ def _energies_of_the_hidden_unit(rbm: RBM, v: torch.Tensor) -> tuple[float, floa
     return energy(rbm, v, torch.ones(1)), energy(rbm, v, torch.zeros(1))
 
 
-def test_visible_mean_of_hand_computed_numbers() -> None:
+def test_visible_mean_matches_hand_computed_values() -> None:
     rbm = RBM(2, 2, dtype=torch.float64)
     rbm.weight.copy_(torch.tensor([[1.0, -2.0], [0.5, 3.0]]))
     rbm.visible_bias.copy_(torch.tensor([0.25, -1.0]))
@@ -68,7 +68,7 @@ def test_gaussian_samples_have_the_exact_mean() -> None:
     torch.testing.assert_close(v.mean(0), expected, rtol=0, atol=0.05)
 
 
-def test_sampling_repeats_under_a_seed_and_starts_where_it_is_told() -> None:
+def test_sampling_is_reproducible_and_uses_the_given_start_state() -> None:
     rbm = tiny_rbm(5, 4)
     a, b = (rbm.sample(7, steps=3, generator=torch.Generator().manual_seed(3)) for _ in range(2))
     assert torch.equal(a, b)
@@ -88,8 +88,8 @@ def test_pseudo_likelihood_averages_to_the_exact_sum_over_units() -> None:
     assert abs(float(draws.mean() - exact)) < 5 * float(draws.std()) / 30_000**0.5
 
 
-def test_pseudo_likelihood_of_gaussian_units_is_refused() -> None:
-    with pytest.raises(UsageError, match="use the free energy"):
+def test_pseudo_likelihood_rejects_gaussian_units() -> None:
+    with pytest.raises(UsageError, match=r"not 'gaussian'\. Use the free energy"):
         tiny_rbm(2, 2, "gaussian").pseudo_likelihood(torch.zeros(1, 2), torch.Generator())
 
 
@@ -110,6 +110,6 @@ def test_parameters_are_views_of_one_flat_tensor() -> None:
     assert rbm.hidden_bias.tolist() == [9, 10]
 
 
-def test_no_units_are_refused() -> None:
+def test_rbm_with_zero_hidden_units_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="at least one unit"):
         RBM(3, 0)

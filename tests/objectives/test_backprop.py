@@ -17,7 +17,7 @@ def batch_of(n: int = 6, seed: int = 0, dtype: torch.dtype = torch.float64) -> B
     return Batch(torch.rand(n, 4, generator=generator).to(dtype), torch.arange(n) % 3)
 
 
-def test_gradient_against_central_differences() -> None:
+def test_gradient_matches_central_differences() -> None:
     network = mlp([4, 5, 3], activation="tanh", dtype=torch.float64, generator=torch.Generator().manual_seed(1))
     objective, batch = BackPropagation(network), batch_of()
     loss, g = objective.gradient(batch)
@@ -33,7 +33,7 @@ def test_gradient_against_central_differences() -> None:
         assert (up - down) / (2 * step) == pytest.approx(float(g[i]), abs=1e-8)
 
 
-def test_a_loss_of_ones_own() -> None:
+def test_custom_loss_function_is_used() -> None:
     network = mlp([4, 3], dtype=torch.float64)
     objective = BackPropagation(network, loss=lambda output, y: output.square().mean() + 0.0 * y.sum())
     loss, g = objective.gradient(batch_of())
@@ -41,29 +41,29 @@ def test_a_loss_of_ones_own() -> None:
     assert float(g.abs().sum()) > 0
 
 
-def test_gradients_do_not_pile_up() -> None:
+def test_gradients_do_not_accumulate_across_calls() -> None:
     objective = BackPropagation(mlp([4, 3], dtype=torch.float64))
     first = objective.gradient(batch_of())[1].clone()
     assert torch.equal(objective.gradient(batch_of())[1], first)
 
 
-class Looking(nn.Module):
-    """Word vectors, whose gradient torch may keep sparse, and a part that is not always used."""
+class EmbeddingNetwork(nn.Module):
+    """A network with an optionally sparse embedding and an unused layer."""
 
     def __init__(self, sparse: bool) -> None:
         super().__init__()
         self.words, self.top, self.idle = nn.Embedding(3, 4, sparse=sparse), nn.Linear(16, 3), nn.Linear(5, 7)
 
     def forward(self, x: Tensor) -> Tensor:
-        found: Tensor = self.top(self.words((3 * x).long()).flatten(1))
-        return found
+        actual: Tensor = self.top(self.words((3 * x).long()).flatten(1))
+        return actual
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
-def test_a_step_has_the_bits_of_its_gradient_and_an_update(momentum: float) -> None:
-    """Whatever torch leaves with the parameters: all of them, some, or sparse ones."""
+def test_descend_is_bitwise_identical_to_gradient_then_optimizer_step(momentum: float) -> None:
+    """Covers dense, missing and sparse parameter gradients."""
     batch = batch_of(dtype=torch.float32)
-    for make in (lambda: mlp([4, 5, 3]), lambda: Looking(False), lambda: Looking(True)):
+    for make in (lambda: mlp([4, 5, 3]), lambda: EmbeddingNetwork(False), lambda: EmbeddingNetwork(True)):
         ends = []
         for at_once in (True, False):
             torch.manual_seed(0)
@@ -80,7 +80,7 @@ def test_a_step_has_the_bits_of_its_gradient_and_an_update(momentum: float) -> N
         assert torch.equal(*ends)
 
 
-def test_dropout_draws_from_the_objectives_own_stream() -> None:
+def test_dropout_uses_the_objective_seed_not_the_global_rng() -> None:
     network = nn.Sequential(nn.Dropout(0.5), nn.Linear(4, 3, dtype=torch.float64))
     objective, batch = BackPropagation(network), batch_of()
     objective.start_epoch(3)
@@ -90,11 +90,11 @@ def test_dropout_draws_from_the_objectives_own_stream() -> None:
     torch.manual_seed(99)
     before = torch.random.get_rng_state()
     assert torch.equal(objective.gradient(batch)[1], first)
-    assert torch.equal(torch.random.get_rng_state(), before)  # nor does it disturb the global one
+    assert torch.equal(torch.random.get_rng_state(), before)  # the global RNG is unchanged
     assert not torch.equal(first, second)
 
 
-def test_buffers_are_state() -> None:
+def test_objective_state_includes_module_buffers() -> None:
     network = nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 3))
     objective = BackPropagation(network)
     assert "0.running_mean" in objective.state()
@@ -108,13 +108,13 @@ def test_gradients_are_taken_in_training_mode() -> None:
     objective.gradient(batch_of(dtype=torch.float32))
     assert all(part.training for part in network.modules())
     assert int(objective.state()["0.num_batches_tracked"]) == 1
-    network[0].eval()  # frozen by its owner
+    network[0].eval()  # frozen by the user
     objective.gradient(batch_of(dtype=torch.float32))
     assert [part.training for part in network.modules()] == [True, False, True, True]
     assert int(objective.state()["0.num_batches_tracked"]) == 1
 
 
-def test_gradients_are_taken_under_no_grad_too() -> None:
+def test_gradient_is_computed_even_under_no_grad() -> None:
     objective = BackPropagation(mlp([4, 3], dtype=torch.float64))
     expected = objective.gradient(batch_of())[1].clone()
     with torch.no_grad():
@@ -130,7 +130,7 @@ def test_bf16_mixed_stays_near_float32() -> None:
     assert float((mixed - g).norm() / g.norm()) < 0.05
 
 
-def test_outputs_of_any_structure_come_to_the_loss_in_float32() -> None:
+def test_nested_outputs_reach_the_loss_as_float32_under_mixed_precision() -> None:
     class Both(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -144,37 +144,37 @@ def test_outputs_of_any_structure_come_to_the_loss_in_float32() -> None:
         assert (logits.dtype, rest["x"].dtype, rest["number"].dtype) == (torch.float32, torch.float32, torch.int64)
         return torch.nn.functional.cross_entropy(logits, targets)
 
-    found, gradient = BackPropagation(Both(), loss=loss, precision="bf16-mixed").gradient(
+    actual, gradient = BackPropagation(Both(), loss=loss, precision="bf16-mixed").gradient(
         Batch(torch.rand(4, 3), torch.tensor([0, 1, 1, 0]))
     )
-    assert 0 < found < 10
+    assert 0 < actual < 10
     assert gradient.any()
 
 
-def test_unlabelled_batches_are_refused() -> None:
+def test_unlabeled_batch_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="needs labels"):
         BackPropagation(mlp([4, 3])).gradient(Batch(torch.zeros(2, 4)))
 
 
 @pytest.mark.parametrize(
-    "make", [lambda: mlp([4, 5, 3]), lambda: mlp([4, 5, 3], activation="relu"), lambda: Looking(True)]
+    "make", [lambda: mlp([4, 5, 3]), lambda: mlp([4, 5, 3], activation="relu"), lambda: EmbeddingNetwork(True)]
 )
 @pytest.mark.parametrize("penalty", [0.0, 0.5])
-def test_gradients_in_parts_are_those_in_one(make: Any, penalty: float) -> None:
+def test_incrementally_reported_gradient_chunks_equal_the_full_gradient(make: Any, penalty: float) -> None:
     torch.manual_seed(3)
     network = make()
     plain = back_propagation(network)
     objective = Penalised(plain, network, penalty) if penalty else plain
     loss, expected = objective.gradient(batch_of(dtype=torch.float32))
-    expected, told, seen = expected.clone(), [], torch.zeros_like(expected)
+    expected, ranges, seen = expected.clone(), [], torch.zeros_like(expected)
 
     def ready(gradient: Tensor, start: int, stop: int) -> None:
-        told.append((start, stop))
+        ranges.append((start, stop))
         seen[start:stop] += gradient[start:stop]
 
-    again, found = objective.gradient_in_parts(batch_of(dtype=torch.float32), ready)
+    again, actual = objective.gradient_in_parts(batch_of(dtype=torch.float32), ready)
     assert again == loss
-    assert torch.equal(found, expected)
+    assert torch.equal(actual, expected)
     assert torch.equal(seen, expected)
-    assert sum(stop - start for start, stop in told) == len(expected)
-    assert len(told) > 1
+    assert sum(stop - start for start, stop in ranges) == len(expected)
+    assert len(ranges) > 1

@@ -25,7 +25,7 @@ def two_by_two(hidden_bias: tuple[float, float]) -> RBM:
     return rbm
 
 
-def test_cd1_statistics_of_a_2x2_rbm_by_hand() -> None:
+def test_cd1_gradient_of_2x2_rbm_matches_hand_computed_values() -> None:
     # Hidden biases of ±40 make the sampled states certain, h = (1, 0), so that all numbers can be written down.
     rbm = two_by_two((40.0, -40.0))
     objective = ContrastiveDivergence(rbm)
@@ -36,7 +36,7 @@ def test_cd1_statistics_of_a_2x2_rbm_by_hand() -> None:
     torch.testing.assert_close(g, torch.tensor(expected, dtype=torch.float64), rtol=1e-9, atol=1e-12)
 
 
-def test_cd1_statistics_with_sampled_states_by_hand() -> None:
+def test_cd1_gradient_with_sampled_hidden_states_matches_hand_computed_values() -> None:
     rbm = two_by_two((0.3, -0.4))
     objective = ContrastiveDivergence(rbm, seed=7)
     _, g = objective.gradient(Batch(torch.tensor([[1.0, 1.0]], dtype=torch.float64)))
@@ -54,7 +54,7 @@ def test_cd1_statistics_with_sampled_states_by_hand() -> None:
     torch.testing.assert_close(g, torch.tensor(expected, dtype=torch.float64), rtol=1e-12, atol=1e-14)
 
 
-def test_cd1_statistics_with_a_drawn_reconstruction_by_hand() -> None:
+def test_cd1_gradient_with_sampled_visible_states_matches_hand_computed_values() -> None:
     """Ma 2014, Algorithm 1: v₁ is drawn, too."""
     rbm = two_by_two((40.0, -40.0))  # h = (1, 0) in any case
     error, g = ContrastiveDivergence(rbm, sampled=True, seed=7).gradient(
@@ -64,13 +64,13 @@ def test_cd1_statistics_with_a_drawn_reconstruction_by_hand() -> None:
     word = int(np.random.SFC64(7).random_raw(2)[1])  # the first one was for the hidden units
     u1, u2 = ((word >> 16 * unit & 0xFFFF) + 0.5 for unit in range(2))
     v1, v2 = float(u1 / 65536 < p1), float(u2 / 65536 < p2)
-    assert error == pytest.approx((1 - p1) ** 2 + p2**2, rel=1e-12)  # that of the probabilities
+    assert error == pytest.approx((1 - p1) ** 2 + p2**2, rel=1e-12)  # computed from probabilities, not samples
     expected = [v1 - 1, v2 - 0, 0, 0, v1 - 1, v2 - 0, 0, 0]
     torch.testing.assert_close(g, torch.tensor(expected, dtype=torch.float64), rtol=1e-9, atol=1e-12)
 
 
 def negative_phase(rbm: RBM, v: Tensor, k: int, seed: int) -> Tensor:
-    """The visible end of the chain, written with the RBM's own conditionals."""
+    """Return the visible means after `k` Gibbs steps, computed with the RBM's own methods."""
     noise = Noise(seed)
     for _ in range(k):
         v = rbm.visible_mean(sample_binary_states(rbm(v), noise))
@@ -79,7 +79,7 @@ def negative_phase(rbm: RBM, v: Tensor, k: int, seed: int) -> Tensor:
 
 @pytest.mark.parametrize("units", ["bernoulli", "gaussian"])
 @pytest.mark.parametrize("k", [1, 3])
-def test_gradient_is_that_of_the_free_energy_difference(units: str, k: int) -> None:
+def test_gradient_matches_central_differences_of_the_free_energy_gap(units: str, k: int) -> None:
     """CD descends F(v⁺) - F(v⁻) with v⁻ held fixed: central differences in every parameter."""
     rbm = tiny_rbm(4, 3, units)
     v = torch.rand(5, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(1))
@@ -95,15 +95,15 @@ def test_gradient_is_that_of_the_free_energy_difference(units: str, k: int) -> N
         assert (difference[0] - difference[1]) / (2 * step) == pytest.approx(float(g[i]), abs=1e-8)
 
 
-def test_weight_cost_pulls_on_the_weights_alone() -> None:
+def test_weight_decay_applies_to_weights_but_not_biases() -> None:
     rbm, batch = tiny_rbm(4, 3), Batch(torch.ones(2, 4, dtype=torch.float64))
     _, plain = ContrastiveDivergence(rbm, seed=1).gradient(batch)
-    _, costly = ContrastiveDivergence(rbm, weight_cost=0.5, seed=1).gradient(batch)
-    torch.testing.assert_close(costly[:12] - plain[:12], 0.5 * rbm.weight.reshape(-1))
-    assert torch.equal(costly[12:], plain[12:])
+    _, decayed = ContrastiveDivergence(rbm, weight_cost=0.5, seed=1).gradient(batch)
+    torch.testing.assert_close(decayed[:12] - plain[:12], 0.5 * rbm.weight.reshape(-1))
+    assert torch.equal(decayed[12:], plain[12:])
 
 
-def test_persistent_chains_go_on_where_they_stopped() -> None:
+def test_persistent_chains_continue_across_steps() -> None:
     rbm, batch = tiny_rbm(4, 3), Batch(torch.ones(6, 4, dtype=torch.float64))
     objective = ContrastiveDivergence(rbm, chains=5, seed=2)
     chains = objective.state()["chains"]
@@ -115,13 +115,13 @@ def test_persistent_chains_go_on_where_they_stopped() -> None:
     g = g.clone()
     objective.gradient(batch)
     assert not torch.equal(chains, first)
-    # The chain ends, not the data, are the negative statistics: with zero chains at first, by hand.
+    # The negative statistics come from the chains, which start at zero, and not from the data.
     v = rbm.visible_mean(torch.zeros(5, 3, dtype=torch.float64))
     expected = (rbm(v).t() @ v) / 5 - (rbm(batch.x).t() @ batch.x) / 6
     torch.testing.assert_close(g[:12].view(3, 4), expected)
 
 
-def test_pcd_learns_a_distribution_that_it_can_sample() -> None:
+def test_rbm_trained_with_pcd_samples_the_training_patterns() -> None:
     """Two patterns, (1,1,0) and (0,0,1), are what the trained machine mostly dreams of."""
     generator = torch.Generator().manual_seed(0)
     rbm = RBM(3, 4, std=0.1, generator=generator)
@@ -137,7 +137,7 @@ def test_pcd_learns_a_distribution_that_it_can_sample() -> None:
     assert min(float(share[6]), float(share[1])) > 0.25
 
 
-def test_an_epochs_noise_is_a_function_of_its_seed() -> None:
+def test_epoch_seed_determines_the_sampling_noise() -> None:
     rbm, batch = tiny_rbm(8, 6), Batch(torch.rand(9, 8, dtype=torch.float64))
     objective = ContrastiveDivergence(rbm)
     objective.start_epoch(5)
@@ -148,7 +148,7 @@ def test_an_epochs_noise_is_a_function_of_its_seed() -> None:
     assert not torch.equal(first, second)
 
 
-def test_bf16_products_stay_near_float32() -> None:
+def test_bf16_mixed_stays_near_float32() -> None:
     generator = torch.Generator().manual_seed(0)
     rbm = RBM(100, 80, std=0.1, generator=generator)
     batch = Batch(torch.rand(64, 100, generator=generator))
@@ -160,6 +160,6 @@ def test_bf16_products_stay_near_float32() -> None:
 
 
 @pytest.mark.parametrize(("k", "chains", "cost"), [(0, 0, 0.0), (1, -1, 0.0), (1, 0, -0.1), (1, 0, math.nan)])
-def test_impossible_settings_are_refused(k: int, chains: int, cost: float) -> None:
+def test_invalid_gibbs_steps_chains_or_weight_decay_raise_usage_error(k: int, chains: int, cost: float) -> None:
     with pytest.raises(UsageError):
         ContrastiveDivergence(tiny_rbm(), k=k, chains=chains, weight_cost=cost)

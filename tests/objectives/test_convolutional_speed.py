@@ -1,4 +1,4 @@
-"""Convolutions computed faster: the loss and the gradient of the network itself."""
+"""The optimized CNN forward pass gives the same loss and gradient as the plain network."""
 
 from typing import Any
 
@@ -13,18 +13,18 @@ from anabranch.objectives.base import weight_dtype
 from anabranch.objectives.convolutional import build_fast_forward
 from anabranch.types import Batch
 
-NEAR = {"float32": 1e-5, "bf16-mixed": 3e-2, "float64": 1e-12}  # in units of the largest number
+TOLERANCE = {"float32": 1e-5, "bf16-mixed": 3e-2, "float64": 1e-12}  # relative to the largest value
 
 
-def made(text: str, precision: Precision) -> tuple[ConvolutionalNetwork, Batch]:
-    described, chance = Convolutional.parse(text), torch.Generator().manual_seed(0)
+def make_case(text: str, precision: Precision) -> tuple[ConvolutionalNetwork, Batch]:
+    described, rng = Convolutional.parse(text), torch.Generator().manual_seed(0)
     channels, height, width = described.shape or (0, 0, 0)
-    built = build_cnn(described, generator=chance, dtype=weight_dtype(precision))
+    built = build_cnn(described, generator=rng, dtype=weight_dtype(precision))
     with torch.no_grad():
         for parameter in built.parameters():
             if parameter.ndim == 1:
-                parameter.uniform_(-0.2, 0.2, generator=chance)
-    x = torch.rand(5, channels * height * width, generator=chance, dtype=torch.float64)
+                parameter.uniform_(-0.2, 0.2, generator=rng)
+    x = torch.rand(5, channels * height * width, generator=rng, dtype=torch.float64)
     return built, Batch(x.to(weight_dtype(precision)), torch.arange(5) % 3)
 
 
@@ -44,17 +44,17 @@ def made(text: str, precision: Precision) -> tuple[ConvolutionalNetwork, Batch]:
         "2x9x9-conv1@3-conv4@1s2-3",
     ],
 )
-def test_loss_and_gradient_are_those_of_torch(text: str, precision: Precision) -> None:
-    fast = back_propagation(made(text, precision)[0], precision=precision)
-    plain = BackPropagation(made(text, precision)[0], precision=precision)
-    loss, g = fast.gradient(made(text, precision)[1])
-    expected_loss, expected = plain.gradient(made(text, precision)[1])
-    assert loss == pytest.approx(expected_loss, rel=NEAR[precision])
-    assert float((g - expected).abs().max()) <= NEAR[precision] * float(expected.abs().max())
+def test_optimized_cnn_loss_and_gradient_match_torch(text: str, precision: Precision) -> None:
+    fast = back_propagation(make_case(text, precision)[0], precision=precision)
+    plain = BackPropagation(make_case(text, precision)[0], precision=precision)
+    loss, g = fast.gradient(make_case(text, precision)[1])
+    expected_loss, expected = plain.gradient(make_case(text, precision)[1])
+    assert loss == pytest.approx(expected_loss, rel=TOLERANCE[precision])
+    assert float((g - expected).abs().max()) <= TOLERANCE[precision] * float(expected.abs().max())
 
 
 class Strides(TorchDispatchMode):
-    """Those of what convolutions with filters of one pixel are given."""
+    """Records the actual and the contiguous strides of the inputs to 1x1 convolutions."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -67,26 +67,26 @@ class Strides(TorchDispatchMode):
 
 
 @pytest.mark.parametrize("text", ["3x32x32-conv16@1s2-10", "2x9x9-conv3@3-conv4@1s2-max2-3"])
-def test_filters_that_skip_pixels_have_torch_s_own_layout(text: str) -> None:
-    """With channels side by side their gradient may end the process."""
-    built, batch = made(text, "float32")
-    through = build_fast_forward(built, "float32")
-    assert through is not None
+def test_strided_1x1_convolutions_get_contiguous_inputs(text: str) -> None:
+    """Their backward pass can crash the process in the channels-last layout."""
+    built, batch = make_case(text, "float32")
+    forward = build_fast_forward(built, "float32")
+    assert forward is not None
     with Strides() as strides, torch.no_grad():
-        through(batch.x)
-    assert [own == usual for own, usual in strides.found] == [True]
+        forward(batch.x)
+    assert [actual == contiguous for actual, contiguous in strides.found] == [True]
 
 
-def test_a_user_s_own_network_is_computed_as_it_is() -> None:
-    built, _ = made("6x6-conv3@3-max2-3", "float32")
+def test_custom_or_hooked_networks_do_not_use_the_optimized_forward_pass() -> None:
+    built, _ = make_case("6x6-conv3@3-max2-3", "float32")
     assert build_fast_forward(built, "float32") is not None
     assert build_fast_forward(nn.Sequential(*built), "float32") is None
     built[1].register_forward_hook(lambda *_: None)
     assert build_fast_forward(built, "float32") is None
 
 
-def test_a_loss_that_is_no_number_stays_one() -> None:
-    built, batch = made("6x6-conv3@3-max2-3", "float32")
+def test_nan_weights_give_nan_loss() -> None:
+    built, batch = make_case("6x6-conv3@3-max2-3", "float32")
     with torch.no_grad():
         built[1].weight.fill_(torch.nan)
     loss, _ = back_propagation(built).gradient(batch)

@@ -1,4 +1,4 @@
-"""Denoising autoencoders against torch's autograd on the same network and noise, and by hand."""
+"""Denoising autoencoders, checked against autograd with the same noise and against hand-computed values."""
 
 import math
 
@@ -16,7 +16,7 @@ from anabranch.optim import Rule
 from anabranch.types import Batch
 
 VISIBLE, HIDDEN, N = 70, 20, 13
-NEAR = {"float32": 1e-5, "bf16-mixed": 2e-2, "float64": 1e-12}
+TOLERANCE = {"float32": 1e-5, "bf16-mixed": 2e-2, "float64": 1e-12}
 PRECISIONS: list[Precision] = ["float32", "bf16-mixed", "float64"]
 UNITS: list[VisibleUnits] = ["bernoulli", "gaussian"]
 
@@ -25,20 +25,20 @@ all_units = pytest.mark.parametrize("units", UNITS)
 
 
 def layer(precision: Precision = "float64", units: VisibleUnits = "bernoulli") -> RBM:
-    chance = torch.Generator().manual_seed(0)
-    rbm = RBM(VISIBLE, HIDDEN, units=units, std=0.3, generator=chance, dtype=weight_dtype(precision))
+    rng = torch.Generator().manual_seed(0)
+    rbm = RBM(VISIBLE, HIDDEN, units=units, std=0.3, generator=rng, dtype=weight_dtype(precision))
     for bias in (rbm.visible_bias, rbm.hidden_bias):
-        bias.normal_(0, 0.5, generator=chance)
+        bias.normal_(0, 0.5, generator=rng)
     return rbm
 
 
 def batch(precision: Precision = "float64", n: int = N, seed: int = 1) -> Batch:
-    chance = torch.Generator().manual_seed(seed)
-    return Batch(torch.rand(n, VISIBLE, generator=chance, dtype=torch.float64).to(weight_dtype(precision)))
+    rng = torch.Generator().manual_seed(seed)
+    return Batch(torch.rand(n, VISIBLE, generator=rng, dtype=torch.float64).to(weight_dtype(precision)))
 
 
 def by_autograd(rbm: RBM, x: Tensor, noise: Noise, corruption: float) -> tuple[float, Tensor]:
-    """The loss, and its gradient [P], of the network as its equations say it."""
+    """Return the reference loss and flat gradient, computed with autograd."""
     kept = torch.from_numpy(noise.words(*x.shape).astype("int32")) + 0.5 < (1 - corruption) * 65536
     weight, visible_bias, hidden_bias = parameters = [p.detach().clone().requires_grad_() for p in rbm.parameters()]
     y = torch.sigmoid((x * kept) @ weight.t() + hidden_bias) @ weight + visible_bias
@@ -49,24 +49,24 @@ def by_autograd(rbm: RBM, x: Tensor, noise: Noise, corruption: float) -> tuple[f
     return loss.item(), torch.cat([g.reshape(-1) for g in torch.autograd.grad(loss, parameters)])
 
 
-def assert_near(actual: Tensor, expected: Tensor, near: float) -> None:
-    assert float((actual - expected).abs().max()) <= near * float(expected.abs().max())
+def assert_near(actual: Tensor, expected: Tensor, tolerance: float) -> None:
+    assert float((actual - expected).abs().max()) <= tolerance * float(expected.abs().max())
 
 
 @every_precision
 @all_units
 @pytest.mark.parametrize("corruption", [0.0, 0.3])
-def test_loss_and_gradient_are_those_of_autograd(precision: Precision, units: VisibleUnits, corruption: float) -> None:
+def test_loss_and_gradient_match_autograd(precision: Precision, units: VisibleUnits, corruption: float) -> None:
     rbm, noise = layer(precision, units), Noise(4)
     objective = DenoisingAutoencoder(rbm, corruption=corruption, precision=precision, seed=4)
-    for step, n in enumerate([13, 4, 13, 1]):  # the noise goes on, and batches may change their size
+    for step, n in enumerate([13, 4, 13, 1]):  # the RNG stream continues, and the batch size varies
         loss, g = objective.gradient(batch(precision, n, seed=step))
         expected_loss, expected = by_autograd(rbm, batch(precision, n, seed=step).x, noise, corruption)
-        assert loss == pytest.approx(expected_loss, rel=NEAR[precision])
-        assert_near(g, expected, NEAR[precision])
+        assert loss == pytest.approx(expected_loss, rel=TOLERANCE[precision])
+        assert_near(g, expected, TOLERANCE[precision])
 
 
-def test_two_by_one_units_by_hand() -> None:
+def test_tiny_autoencoder_matches_hand_computed_loss_and_gradient() -> None:
     rbm = RBM(2, 1, dtype=torch.float64)
     rbm.weight.copy_(torch.tensor([[0.5, -1.0]], dtype=torch.float64))
     rbm.visible_bias.copy_(torch.tensor([0.1, -0.2], dtype=torch.float64))
@@ -86,28 +86,28 @@ def sigmoid(x: float) -> float:
 
 
 @every_precision
-def test_descent_is_the_gradient_and_torchs_sgd(precision: Precision) -> None:
-    fused, apart = (DenoisingAutoencoder(layer(precision), weight_cost=0.1, precision=precision) for _ in range(2))
+def test_fused_step_matches_gradient_then_torch_sgd(precision: Precision) -> None:
+    fused, unfused = (DenoisingAutoencoder(layer(precision), weight_cost=0.1, precision=precision) for _ in range(2))
     optimizer = Rule(learning_rate=0.05, momentum=0.9).build(fused.weights)
-    sgd = torch.optim.SGD([apart.weights], lr=0.05, momentum=0.9)
-    near = 1e-12 if precision == "float64" else 1e-4 if precision == "bf16-mixed" else 1e-6
+    sgd = torch.optim.SGD([unfused.weights], lr=0.05, momentum=0.9)
+    tolerance = 1e-12 if precision == "float64" else 1e-4 if precision == "bf16-mixed" else 1e-6
     for step in range(5):
         loss = fused.descend(batch(precision, seed=step), optimizer, again=step > 0)
-        expected_loss, apart.weights.grad = apart.gradient(batch(precision, seed=step))
+        expected_loss, unfused.weights.grad = unfused.gradient(batch(precision, seed=step))
         sgd.step()
-        assert loss == pytest.approx(expected_loss, rel=near)
-        assert_near(fused.weights, apart.weights, near)
+        assert loss == pytest.approx(expected_loss, rel=tolerance)
+        assert_near(fused.weights, unfused.weights, tolerance)
 
 
-def test_the_weight_cost_pulls_on_the_weights_alone() -> None:
+def test_weight_decay_applies_to_weights_but_not_biases() -> None:
     rbm = layer()
-    plain, costly = (DenoisingAutoencoder(rbm, weight_cost=cost, seed=1).gradient(batch())[1] for cost in (0.0, 0.5))
+    plain, decayed = (DenoisingAutoencoder(rbm, weight_cost=cost, seed=1).gradient(batch())[1] for cost in (0.0, 0.5))
     size = rbm.weight.numel()
-    torch.testing.assert_close(costly[:size] - plain[:size], 0.5 * rbm.weight.reshape(-1))
-    assert torch.equal(costly[size:], plain[size:])
+    torch.testing.assert_close(decayed[:size] - plain[:size], 0.5 * rbm.weight.reshape(-1))
+    assert torch.equal(decayed[size:], plain[size:])
 
 
-def test_the_noise_of_an_epoch_is_a_function_of_its_seed() -> None:
+def test_epoch_seed_determines_the_corruption_noise() -> None:
     objective = DenoisingAutoencoder(layer())
     losses = []
     for seed in (5, 6, 5):
@@ -118,8 +118,8 @@ def test_the_noise_of_an_epoch_is_a_function_of_its_seed() -> None:
     assert objective.state() == {}
 
 
-def test_it_learns_to_restore_what_is_missing() -> None:
-    """Pairs of equal units: one tells the other."""
+def test_trained_autoencoder_restores_a_masked_input() -> None:
+    """Each input has a duplicate from which it can be restored."""
     x = torch.randint(2, (200, 5), generator=torch.Generator().manual_seed(0)).float().repeat(1, 2)
     rbm = RBM(10, 20, std=0.1, generator=torch.Generator().manual_seed(1))
     objective = DenoisingAutoencoder(rbm, corruption=0.2)
@@ -133,19 +133,19 @@ def test_it_learns_to_restore_what_is_missing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("corruption", "cost", "says"),
+    ("corruption", "cost", "message"),
     [
-        (1.0, 0.0, r"--corruption is a probability in \[0, 1\), not 1.0: try 0.3."),
-        (-0.1, 0.0, "not -0.1"),
-        (math.nan, 0.0, "not nan"),
-        (0.3, -1.0, "the weight cost must be 0 or more, not -1.0"),
+        (1.0, 0.0, r"--corruption must be a probability in \[0, 1\), but got 1.0. Try 0.3."),
+        (-0.1, 0.0, "--corruption .*got -0.1"),
+        (math.nan, 0.0, "--corruption .*got nan"),
+        (0.3, -1.0, "weight cost .*0 or more, not -1.0"),
     ],
 )
-def test_settings_that_mean_nothing_are_refused(corruption: float, cost: float, says: str) -> None:
-    with pytest.raises(UsageError, match=says):
+def test_invalid_corruption_or_weight_decay_raises_usage_error(corruption: float, cost: float, message: str) -> None:
+    with pytest.raises(UsageError, match=message):
         DenoisingAutoencoder(layer(), corruption=corruption, weight_cost=cost)
 
 
-def test_a_batch_of_another_width_is_refused() -> None:
-    with pytest.raises(UsageError, match="a batch of 3 x 1 does not fit a model with 70 inputs"):
+def test_batch_with_wrong_feature_count_raises_usage_error() -> None:
+    with pytest.raises(UsageError, match="shape 3 x 1 does not fit a model with 70 inputs"):
         DenoisingAutoencoder(layer()).gradient(Batch(torch.zeros(3, 1, dtype=torch.float64)))

@@ -1,4 +1,4 @@
-"""Objectives in plain torch operations, which take the place of those with kernels on other devices than the CPU."""
+"""Objectives in plain torch operations, which replace the CPU kernels on other devices."""
 
 import pytest
 import torch
@@ -24,12 +24,12 @@ from anabranch.optim import Rule
 from anabranch.types import Batch
 
 VISIBLE, HIDDEN, N = 30, 20, 13
-NEAR = {"float32": 1e-5, "bf16-mixed": 2e-2, "float64": 1e-12}
+TOLERANCE = {"float32": 1e-5, "bf16-mixed": 2e-2, "float64": 1e-12}
 
 
 def rbm(units: VisibleUnits = "bernoulli", precision: Precision = "float32") -> RBM:
-    chance = torch.Generator().manual_seed(0)
-    return RBM(VISIBLE, HIDDEN, units=units, std=0.3, generator=chance, dtype=weight_dtype(precision))
+    rng = torch.Generator().manual_seed(0)
+    return RBM(VISIBLE, HIDDEN, units=units, std=0.3, generator=rng, dtype=weight_dtype(precision))
 
 
 def batch(precision: Precision = "float32", device: str = "cpu", seed: int = 1) -> Batch:
@@ -37,21 +37,21 @@ def batch(precision: Precision = "float32", device: str = "cpu", seed: int = 1) 
     return Batch(x.to(device, weight_dtype(precision)), (torch.arange(N) % 3).to(device))
 
 
-@pytest.mark.parametrize("precision", list(NEAR))
+@pytest.mark.parametrize("precision", list(TOLERANCE))
 @pytest.mark.parametrize("units", ["bernoulli", "gaussian"])
-def test_plain_autoencoders_find_what_the_fast_ones_find(precision: Precision, units: VisibleUnits) -> None:
+def test_plain_torch_autoencoder_matches_the_cpu_kernels(precision: Precision, units: VisibleUnits) -> None:
     settings = {"corruption": 0.3, "weight_cost": 0.01}
     fast = DenoisingAutoencoder(rbm(units, precision), precision=precision, seed=4, **settings)
     plain = PlainDenoisingAutoencoder(rbm(units, precision), KernelSampler(4), precision=precision, **settings)
-    for step in range(3):  # the noise goes on
+    for step in range(3):  # the RNG stream continues
         loss, g = fast.gradient(batch(precision, seed=step))
         expected_loss, expected = plain.gradient(batch(precision, seed=step))
-        assert loss == pytest.approx(expected_loss, rel=NEAR[precision])
-        assert float((g - expected).abs().max()) <= NEAR[precision] * float(expected.abs().max())
+        assert loss == pytest.approx(expected_loss, rel=TOLERANCE[precision])
+        assert float((g - expected).abs().max()) <= TOLERANCE[precision] * float(expected.abs().max())
 
 
 @pytest.mark.parametrize("device", DEVICES)
-def test_states_have_the_frequency_of_their_probability(device: str) -> None:
+def test_torch_sampler_matches_probabilities_and_is_reproducible(device: str) -> None:
     probability = torch.tensor([0.0, 0.1, 0.5, 0.9, 1.0], device=device).expand(100_000, 5)
     states = TorchSampler(torch.device(device), seed=3)
     first, second = states.sample(probability), states.sample(probability)
@@ -64,7 +64,7 @@ def test_states_have_the_frequency_of_their_probability(device: str) -> None:
 
 @pytest.mark.parametrize("device", ["meta", *DEVICES])
 @pytest.mark.parametrize("kind", ["contrastive", "persistent", "denoising", "network"])
-def test_what_is_computed_stays_on_the_device(kind: str, device: str) -> None:
+def test_loss_weights_and_state_stay_on_the_device(kind: str, device: str) -> None:
     noise = KernelSampler(0) if device == "meta" else TorchSampler(torch.device(device))
     machine, objective = rbm().to(device), None
     if kind == "network":
@@ -75,16 +75,16 @@ def test_what_is_computed_stays_on_the_device(kind: str, device: str) -> None:
         chains = 5 if kind == "persistent" else 0
         objective = PlainContrastiveDivergence(machine, chains=chains, k=2, sampled=True, noise=noise)
     optimizer = Rule(momentum=0.9).build(objective.weights)
-    for found in (objective.gradient(batch(device=device))[0], objective.descend(batch(device=device), optimizer)):
+    for result in (objective.gradient(batch(device=device))[0], objective.descend(batch(device=device), optimizer)):
         if device == "cpu":
-            assert isinstance(found, float)
+            assert isinstance(result, float)
         else:
-            assert isinstance(found, torch.Tensor)
-            assert (found.device.type, found.shape, found.requires_grad) == (device, (), False)
+            assert isinstance(result, torch.Tensor)
+            assert (result.device.type, result.shape, result.requires_grad) == (device, (), False)
     assert {x.device.type for x in (objective.weights, *objective.state().values())} == {device}
 
 
-def test_the_cpu_has_the_fast_ones_and_others_the_plain_ones() -> None:
+def test_cpu_uses_kernel_objectives_and_other_devices_use_plain_torch() -> None:
     assert type(build_contrastive_divergence(rbm())) is ContrastiveDivergence
     assert (
         type(build_denoising_autoencoder(rbm(), corruption=0.3, weight_cost=0, precision="float32"))
@@ -97,11 +97,11 @@ def test_the_cpu_has_the_fast_ones_and_others_the_plain_ones() -> None:
 
 @pytest.mark.parametrize("device", [GPU])
 @pytest.mark.parametrize("precision", ["float32", "tf32", "bf16-mixed"])
-def test_a_gpu_finds_what_the_cpu_finds(device: str, precision: Precision) -> None:
-    """Without chance, for a GPU draws other numbers: of certain units, and of a network without dropout."""
-    near = {"float32": 1e-5, "tf32": 5e-3, "bf16-mixed": 3e-2}[precision]
+def test_gpu_gradients_match_cpu_gradients(device: str, precision: Precision) -> None:
+    """Uses saturated units and no dropout, because a GPU draws different random numbers."""
+    tolerance = {"float32": 1e-5, "tf32": 5e-3, "bf16-mixed": 3e-2}[precision]
 
-    def found(where: str) -> list[torch.Tensor]:
+    def result(where: str) -> list[torch.Tensor]:
         certain = rbm().to(where)
         certain.hidden_bias.fill_(40)
         network = mlp([VISIBLE, 7, 3], generator=torch.Generator().manual_seed(1)).to(where)
@@ -112,19 +112,19 @@ def test_a_gpu_finds_what_the_cpu_finds(device: str, precision: Precision) -> No
         return [one.gradient(batch(device=where))[1].cpu() for one in objectives]
 
     with Numerics(precision, torch.device(device)).activate():
-        for mine, expected in zip(found(device), found("cpu"), strict=True):
-            assert float((mine - expected).abs().max()) <= near * float(expected.abs().max())
+        for local, expected in zip(result(device), result("cpu"), strict=True):
+            assert float((local - expected).abs().max()) <= tolerance * float(expected.abs().max())
 
 
 @pytest.mark.parametrize("device", DEVICES)
-def test_a_module_draws_from_a_stream_of_its_own(device: str) -> None:
+def test_module_dropout_uses_a_private_rng_stream(device: str) -> None:
     place = torch.device(device, 0) if device == "cuda" else torch.device(device)
     dropout, x = nn.Dropout(0.5), torch.ones(100, device=place)
     own, other = ModuleNoise(place, 5), ModuleNoise(place, 5)
     before = torch.random.get_rng_state()
     with own.activate():
         first = dropout(x)
-    torch.rand(7, device=place)  # by somebody else, in between
+    torch.rand(7, device=place)  # unrelated use of the global RNG
     with own.activate():
         second = dropout(x)
     with other.activate():
@@ -135,8 +135,8 @@ def test_a_module_draws_from_a_stream_of_its_own(device: str) -> None:
     torch.random.set_rng_state(before)
 
 
-def test_float32_means_float32_unless_tf32_is_asked_for() -> None:
-    """Torch keeps these switches without a GPU, too."""
+def test_tf32_is_enabled_only_when_requested() -> None:
+    """These torch flags can be set without a GPU."""
     matrices, convolutions = torch.backends.cuda.matmul, torch.backends.cudnn
     before = matrices.allow_tf32, convolutions.allow_tf32
     for precision, rounded in (("tf32", True), ("float32", False), ("bf16-mixed", False)):

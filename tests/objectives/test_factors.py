@@ -21,18 +21,18 @@ def batch(n=6, width=12, classes=4):
     return Batch(x, torch.randint(classes, (n,), generator=generator))
 
 
-def product(one: SufficientFactors, weights):
-    whole = one.scale * (one.above.t() @ one.below).float()
-    return whole + one.cost * weights[one.start : one.stop].view(one.shape)
+def product(factor: SufficientFactors, weights):
+    outer_product = factor.scale * (factor.above.t() @ factor.below).float()
+    return outer_product + factor.cost * weights[factor.start : factor.stop].view(factor.shape)
 
 
-def check_that_products_are_the_gradient(objective, given, starts, tolerance=1e-5):
-    _, gradient, factors = objective.gradient_and_factors(given)
-    assert [one.start for one in factors] == starts
-    for one in factors:
-        true = gradient[one.start : one.stop].view(one.shape)
+def check_that_products_are_the_gradient(objective, inputs, starts, tolerance=1e-5):
+    _, gradient, factors = objective.gradient_and_factors(inputs)
+    assert [factor.start for factor in factors] == starts
+    for factor in factors:
+        true = gradient[factor.start : factor.stop].view(factor.shape)
         assert true.abs().max() > 0
-        torch.testing.assert_close(product(one, objective.weights), true, rtol=tolerance, atol=tolerance)
+        torch.testing.assert_close(product(factor, objective.weights), true, rtol=tolerance, atol=tolerance)
 
 
 def rbm(**settings):
@@ -43,26 +43,26 @@ def rbm(**settings):
 
 
 @pytest.mark.parametrize("settings", [{}, {"k": 3}, {"chains": 4}, {"precision": "bf16-mixed"}])
-def test_an_rbm_names_the_units_of_both_phases(settings):
+def test_rbm_sufficient_factors_reproduce_the_weight_gradient(settings):
     check_that_products_are_the_gradient(rbm(**settings), batch(), [0], 0.01 if "precision" in settings else 1e-5)
 
 
-def test_so_does_the_plain_version():
+def test_plain_torch_rbm_factors_reproduce_the_weight_gradient():
     check_that_products_are_the_gradient(PlainContrastiveDivergence(RBM(12, 5), weight_cost=0.1), batch(), [0])
 
 
-def test_an_autoencoder_with_tied_weights_names_both_of_its_terms():
+def test_tied_autoencoder_factors_reproduce_the_weight_gradient():
     check_that_products_are_the_gradient(DenoisingAutoencoder(RBM(12, 5), weight_cost=0.1), batch(), [0])
 
 
-@pytest.mark.parametrize("activation", ["sigmoid", "relu"])  # by our own passes, and by torch
-def test_a_fully_connected_network_names_errors_and_activations_of_every_layer(activation):
+@pytest.mark.parametrize("activation", ["sigmoid", "relu"])  # covers different backward implementations
+def test_mlp_factors_reproduce_the_weight_gradient_of_every_layer(activation):
     torch.manual_seed(0)
     network = mlp([12, 7, 4], activation=activation)
     check_that_products_are_the_gradient(back_propagation(network, penalty=0.5), batch(), [0, 12 * 7 + 7])
 
 
-def test_rows_of_a_layer_that_sees_sequences_are_all_of_their_places():
+def test_linear_layer_on_sequences_has_one_factor_row_per_position():
     torch.manual_seed(0)
     layers = nn.Linear(3, 5), nn.Tanh(), nn.Flatten(), nn.Linear(20, 4)
     objective = BackPropagation(nn.Sequential(nn.Unflatten(1, (4, 3)), *layers))
@@ -70,7 +70,7 @@ def test_rows_of_a_layer_that_sees_sequences_are_all_of_their_places():
     assert objective.gradient_and_factors(batch())[2][0].above.shape == (24, 5)
 
 
-def test_of_a_convolutional_network_these_are_the_upper_layers():
+def test_cnn_has_factors_only_for_its_linear_layers():
     torch.manual_seed(0)
     filters = nn.Unflatten(1, (1, 3, 4)), nn.Conv2d(1, 6, 2), nn.MaxPool2d(2, ceil_mode=True), nn.ReLU(), nn.Flatten()
     network = nn.Sequential(*filters, nn.Linear(12, 5), nn.ReLU(), nn.Linear(5, 4))
@@ -86,13 +86,13 @@ class UsedTwice(nn.Module):
         return self.second(torch.tanh(self.first(x) @ self.first.weight))
 
 
-def test_a_layer_whose_weights_do_more_than_it_says_is_left_out():
+def test_layer_whose_weight_is_used_outside_its_forward_has_no_factors():
     torch.manual_seed(0)
     check_that_products_are_the_gradient(BackPropagation(UsedTwice()), batch(), [12 * 12 + 12])
 
 
-class Near(nn.Module):
-    """Gives the distance of its first layer's weights from what they were, too: at first that has no slope."""
+class Anchored(nn.Module):
+    """Also returns the squared distance of the first layer from its initial weights, whose gradient starts at zero."""
 
     def __init__(self):
         super().__init__()
@@ -103,26 +103,26 @@ class Near(nn.Module):
         return self.second(torch.tanh(self.first(x))), (self.first.weight - self.start).square().sum()
 
 
-def near(found, y):
-    return nn.functional.cross_entropy(found[0], y) + found[1]
+def anchored_loss(outputs, y):
+    return nn.functional.cross_entropy(outputs[0], y) + outputs[1]
 
 
-def test_a_penalty_that_comes_later_leaves_its_layer_out():
+def test_layer_loses_its_factors_once_a_weight_penalty_becomes_nonzero():
     torch.manual_seed(0)
-    objective = BackPropagation(Near(), loss=near)
+    objective = BackPropagation(Anchored(), loss=anchored_loss)
     second = 12 * 7 + 7
     check_that_products_are_the_gradient(objective, batch(), [0, second])
     objective.weights.add_(0.001)
     check_that_products_are_the_gradient(objective, batch(), [second])
 
 
-def test_a_layer_that_is_used_twice_names_the_rows_of_both():
+def test_factors_of_a_layer_called_twice_cover_both_calls():
     torch.manual_seed(0)
     layer = nn.Linear(12, 12)
     objective = BackPropagation(nn.Sequential(layer, nn.Tanh(), layer, nn.Tanh(), nn.Linear(12, 4)))
     check_that_products_are_the_gradient(objective, batch(), [0, 12 * 12 + 12])
 
 
-def test_a_module_without_linear_layers_names_none():
+def test_module_without_linear_layers_has_no_factors():
     objective = BackPropagation(nn.Sequential(nn.Unflatten(1, (1, 12)), nn.Conv1d(1, 4, 12), nn.Flatten()))
     assert objective.gradient_and_factors(batch())[2] == []

@@ -1,4 +1,4 @@
-"""The fast contrastive divergence against the plain one, and against torch's optimizers."""
+"""The fast contrastive divergence, checked against the plain torch implementation and torch's optimizers."""
 
 import math
 from dataclasses import dataclass
@@ -24,14 +24,19 @@ CHAINS: list[dict[str, Any]] = [
     {"k": 3},
     {"chains": 7},
     {"chains": 7, "k": 2},
-    {"chains": 7, "k": 2, "watched": False},
-    {"chains": N, "watched": False},
+    {"chains": 7, "k": 2, "track_reconstruction": False},
+    {"chains": N, "track_reconstruction": False},
 ]
-SAMPLED: list[dict[str, Any]] = [{"k": 1}, {"k": 3}, {"chains": 7, "k": 2}, {"chains": N, "watched": False}]
+SAMPLED: list[dict[str, Any]] = [
+    {"k": 1},
+    {"k": 3},
+    {"chains": 7, "k": 2},
+    {"chains": N, "track_reconstruction": False},
+]
 UNITS: list[VisibleUnits] = ["bernoulli", "gaussian"]
-# How far the fast and the plain one may lie apart, in units of the largest number. bfloat16: the fast one stores means
-# in it where the plain one rounds only for the products.
-NEAR = {"float32": 1e-5, "bf16-mixed": 2e-2, "float64": 1e-12}
+# Tolerances relative to the largest value. In bfloat16, the fast implementation also stores the means in low precision,
+# whereas the plain one rounds only for matmuls.
+TOLERANCE = {"float32": 1e-5, "bf16-mixed": 2e-2, "float64": 1e-12}
 
 every_precision = pytest.mark.parametrize("precision", PRECISIONS)
 every_chain = pytest.mark.parametrize("settings", CHAINS, ids=str)
@@ -40,18 +45,18 @@ all_units = pytest.mark.parametrize("units", UNITS)
 
 @dataclass(frozen=True)
 class Setting:
-    """What a kind of contrastive divergence is made with."""
+    """Options of a contrastive divergence objective."""
 
     precision: Precision = "float32"
     units: VisibleUnits = "bernoulli"
     k: int = 1
     chains: int = 0
     sampled: bool = False
-    watched: bool = True
+    track_reconstruction: bool = True
     weight_cost: float = 0.01
 
     def build(self, kind: Kind = ContrastiveDivergence) -> Objective:
-        """One for an RBM that is always the same."""
+        """Build the objective for an RBM with fixed weights."""
         generator = torch.Generator().manual_seed(0)
         dtype = weight_dtype(self.precision)
         rbm = RBM(VISIBLE, HIDDEN, units=self.units, std=0.3, generator=generator, dtype=dtype)
@@ -62,60 +67,60 @@ class Setting:
             k=self.k,
             chains=self.chains,
             sampled=self.sampled,
-            watched=self.watched,
+            track_reconstruction=self.track_reconstruction,
             weight_cost=self.weight_cost,
             precision=self.precision,
             seed=4,
         )
 
     def batch(self, n: int = N, seed: int = 1) -> Batch:
-        """Random patterns."""
+        """Return a random batch."""
         generator = torch.Generator().manual_seed(seed)
         return Batch(torch.rand(n, VISIBLE, generator=generator, dtype=torch.float64).to(weight_dtype(self.precision)))
 
 
-def assert_near(actual: Tensor, expected: Tensor, near: float) -> None:
-    assert float((actual - expected).abs().max()) <= near * float(expected.abs().max())
+def assert_near(actual: Tensor, expected: Tensor, tolerance: float) -> None:
+    assert float((actual - expected).abs().max()) <= tolerance * float(expected.abs().max())
 
 
 @every_precision
 @every_chain
 @all_units
-def test_loss_and_gradient_are_those_of_the_plain_one(
+def test_loss_and_gradient_match_the_plain_implementation(
     precision: Precision, settings: dict[str, Any], units: VisibleUnits
 ) -> None:
     setting = Setting(precision, units, **settings)
     fast, plain = setting.build(), setting.build(PlainContrastiveDivergence)
-    for step in range(3):  # the noise and the chains go on
+    for step in range(3):  # the RNG stream and the chains continue
         loss, g = fast.gradient(setting.batch(seed=step))
         expected_loss, expected = plain.gradient(setting.batch(seed=step))
-        assert loss == pytest.approx(expected_loss, rel=NEAR[precision])
-        assert_near(g, expected, NEAR[precision])
+        assert loss == pytest.approx(expected_loss, rel=TOLERANCE[precision])
+        assert_near(g, expected, TOLERANCE[precision])
 
 
 @every_precision
 @pytest.mark.parametrize("settings", SAMPLED, ids=str)
-def test_binary_visible_units_are_those_of_the_plain_one(precision: Precision, settings: dict[str, Any]) -> None:
+def test_sampled_visible_units_match_the_plain_implementation(precision: Precision, settings: dict[str, Any]) -> None:
     setting = Setting(precision, sampled=True, **settings)
     fast, plain, unsampled = setting.build(), setting.build(PlainContrastiveDivergence), Setting(precision, **settings)
     for step in range(3):
         loss, g = fast.gradient(setting.batch(seed=step))
         expected_loss, expected = plain.gradient(setting.batch(seed=step))
-        assert loss == pytest.approx(expected_loss, rel=NEAR[precision])
-        assert_near(g, expected, NEAR[precision])
+        assert loss == pytest.approx(expected_loss, rel=TOLERANCE[precision])
+        assert_near(g, expected, TOLERANCE[precision])
     assert not torch.equal(fast.gradient(setting.batch())[1], unsampled.build().gradient(setting.batch())[1])
 
 
 @pytest.mark.parametrize("chains", [0, 3])
-def test_only_binary_units_are_drawn(chains: int) -> None:
-    with pytest.raises(UsageError, match="visible units are drawn where they are binary, not gaussian: take their"):
+def test_sampling_gaussian_visible_units_raises_usage_error(chains: int) -> None:
+    with pytest.raises(UsageError, match="requires Bernoulli units, but got 'gaussian'"):
         Setting(units="gaussian", chains=chains, sampled=True).build()
 
 
 @every_precision
 @every_chain
 @all_units
-def test_descent_goes_where_the_plain_one_goes(
+def test_training_steps_match_the_plain_implementation(
     precision: Precision, settings: dict[str, Any], units: VisibleUnits
 ) -> None:
     setting = Setting(precision, units, **settings)
@@ -125,54 +130,54 @@ def test_descent_goes_where_the_plain_one_goes(
     optimizer, other = rule.build(fast.weights), rule.build(plain.weights)
     for _ in range(5):
         loss = fast.descend(setting.batch(), optimizer)
-        assert loss == pytest.approx(plain.descend(setting.batch(), other), rel=NEAR[precision])
-    assert_near(fast.weights - start, plain.weights - start, NEAR[precision])
+        assert loss == pytest.approx(plain.descend(setting.batch(), other), rel=TOLERANCE[precision])
+    assert_near(fast.weights - start, plain.weights - start, TOLERANCE[precision])
 
 
 @every_precision
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize("weight_cost", [0.0, 0.1])
-def test_descent_is_the_gradient_and_torchs_sgd(precision: Precision, momentum: float, weight_cost: float) -> None:
+def test_fused_step_matches_gradient_then_torch_sgd(precision: Precision, momentum: float, weight_cost: float) -> None:
     setting = Setting(precision, weight_cost=weight_cost)
-    fused, apart = setting.build(), setting.build()
+    fused, unfused = setting.build(), setting.build()
     optimizer = Rule(learning_rate=0.05, momentum=momentum).build(fused.weights)
-    sgd = torch.optim.SGD([apart.weights], lr=0.05, momentum=momentum)
+    sgd = torch.optim.SGD([unfused.weights], lr=0.05, momentum=momentum)
     for step in range(5):
         loss = fused.descend(setting.batch(seed=step), optimizer)
-        expected_loss, apart.weights.grad = apart.gradient(setting.batch(seed=step))
+        expected_loss, unfused.weights.grad = unfused.gradient(setting.batch(seed=step))
         sgd.step()
-        near = 1e-12 if precision == "float64" else 1e-4 if precision == "bf16-mixed" else 1e-6
-        assert loss == pytest.approx(expected_loss, rel=near)
-        assert_near(fused.weights, apart.weights, near)
+        tolerance = 1e-12 if precision == "float64" else 1e-4 if precision == "bf16-mixed" else 1e-6
+        assert loss == pytest.approx(expected_loss, rel=tolerance)
+        assert_near(fused.weights, unfused.weights, tolerance)
 
 
 @every_precision
 @pytest.mark.parametrize("name", ["adagrad", "adam", "adamw"])
-def test_descent_under_other_rules_is_the_gradient_and_their_step(precision: Precision, name: RuleName) -> None:
+def test_descend_with_adaptive_optimizers_equals_gradient_then_step(precision: Precision, name: RuleName) -> None:
     setting, rule = Setting(precision, chains=3), Rule(name, 0.01)
-    one, apart = setting.build(), setting.build()
-    optimizer, other = rule.build(one.weights), rule.build(apart.weights)
+    one, unfused = setting.build(), setting.build()
+    optimizer, other = rule.build(one.weights), rule.build(unfused.weights)
     for step in range(3):
         loss = one.descend(setting.batch(seed=step), optimizer)
-        expected_loss, g = apart.gradient(setting.batch(seed=step))
+        expected_loss, g = unfused.gradient(setting.batch(seed=step))
         other.step(g)
         assert loss == expected_loss
-        assert torch.equal(one.weights, apart.weights)
+        assert torch.equal(one.weights, unfused.weights)
 
 
 @every_precision
 @pytest.mark.parametrize("settings", [{"k": 2}, {"chains": 7}], ids=str)
-def test_batches_may_change_their_size(precision: Precision, settings: dict[str, Any]) -> None:
+def test_batch_size_can_change_between_steps(precision: Precision, settings: dict[str, Any]) -> None:
     setting = Setting(precision, **settings)
     fast, plain = setting.build(), setting.build(PlainContrastiveDivergence)
     for step, n in enumerate([13, 4, 13, 1, 40, 4]):
         loss, g = fast.gradient(setting.batch(n, seed=step))
         expected_loss, expected = plain.gradient(setting.batch(n, seed=step))
-        assert loss == pytest.approx(expected_loss, rel=NEAR[precision])
-        assert_near(g, expected, NEAR[precision])
+        assert loss == pytest.approx(expected_loss, rel=TOLERANCE[precision])
+        assert_near(g, expected, TOLERANCE[precision])
 
 
-def test_patterns_of_any_layout_are_left_as_they_are() -> None:
+def test_non_contiguous_batch_gives_the_same_gradient_and_is_not_modified() -> None:
     setting = Setting()
     x = setting.batch().x
     columns = x.t().contiguous().t()
@@ -182,7 +187,7 @@ def test_patterns_of_any_layout_are_left_as_they_are() -> None:
     assert torch.equal(setting.build().gradient(Batch(x.clone()))[1], g)
 
 
-def test_patterns_may_come_in_the_type_of_the_products() -> None:
+def test_bfloat16_batch_gives_the_same_result_under_mixed_precision() -> None:
     setting = Setting("bf16-mixed")
     batch = setting.batch()
     loss, g = setting.build().gradient(batch)
@@ -192,7 +197,7 @@ def test_patterns_may_come_in_the_type_of_the_products() -> None:
 
 
 @every_precision
-def test_the_global_generator_is_left_alone(precision: Precision) -> None:
+def test_training_leaves_the_global_rng_unchanged(precision: Precision) -> None:
     setting, before = Setting(precision, k=2), torch.random.get_rng_state()
     objective = setting.build()
     objective.descend(setting.batch(), Rule().build(objective.weights))
@@ -200,20 +205,20 @@ def test_the_global_generator_is_left_alone(precision: Precision) -> None:
 
 
 @every_precision
-def test_the_velocity_is_the_optimizers_own(precision: Precision) -> None:
+def test_fused_step_updates_the_optimizer_momentum_buffer(precision: Precision) -> None:
     setting = Setting(precision)
-    objective, apart = setting.build(), setting.build()
+    objective, unfused = setting.build(), setting.build()
     optimizer = Rule(learning_rate=0.05, momentum=0.9).build(objective.weights)
     velocity = torch.zeros_like(objective.weights)
     for _ in range(3):
         objective.descend(setting.batch(), optimizer)
-        velocity = 0.9 * velocity + apart.gradient(setting.batch())[1]
-        apart.weights.sub_(velocity, alpha=0.05)
+        velocity = 0.9 * velocity + unfused.gradient(setting.batch())[1]
+        unfused.weights.sub_(velocity, alpha=0.05)
     assert_near(optimizer.state()["momentum_buffer"], velocity, 1e-12 if precision == "float64" else 1e-3)
 
 
 @every_precision
-def test_a_restored_run_goes_on_bit_for_bit(precision: Precision) -> None:
+def test_resumed_training_is_bitwise_identical(precision: Precision) -> None:
     setting, rule = Setting(precision, chains=5), Rule(learning_rate=0.05, momentum=0.9)
     first = setting.build()
     optimizer = rule.build(first.weights)
@@ -223,32 +228,32 @@ def test_a_restored_run_goes_on_bit_for_bit(precision: Precision) -> None:
     again.weights.copy_(first.weights)
     again.state()["chains"].copy_(first.state()["chains"])
     resumed = rule.build(again.weights)
-    again.descend(setting.batch(), resumed)  # leaves a velocity, which must be forgotten
+    again.descend(setting.batch(), resumed)  # leaves a momentum buffer that restore must overwrite
     again.weights.copy_(first.weights)
     again.state()["chains"].copy_(first.state()["chains"])
     resumed.restore(optimizer.state())
-    for objective, its in ((first, optimizer), (again, resumed)):
+    for objective, its_optimizer in ((first, optimizer), (again, resumed)):
         objective.start_epoch(8)
         for step in range(3):
-            objective.descend(setting.batch(seed=step), its)
+            objective.descend(setting.batch(seed=step), its_optimizer)
     assert torch.equal(again.weights, first.weights)
     assert torch.equal(resumed.state()["momentum_buffer"], optimizer.state()["momentum_buffer"])
 
 
 @every_precision
 @pytest.mark.parametrize("name", ["sgd", "adam"])
-def test_weights_that_nobody_else_touched_need_not_be_read_again(precision: Precision, name: RuleName) -> None:
+def test_reusing_cached_weights_between_steps_gives_identical_results(precision: Precision, name: RuleName) -> None:
     setting, rule = Setting(precision), Rule(name, learning_rate=0.05)
     one, other = setting.build(), setting.build()
-    optimizer, its = rule.build(one.weights), rule.build(other.weights)
+    optimizer, its_optimizer = rule.build(one.weights), rule.build(other.weights)
     for step in range(4):
         loss = one.descend(setting.batch(seed=step), optimizer, again=step > 0)
-        assert other.descend(setting.batch(seed=step), its) == loss
+        assert other.descend(setting.batch(seed=step), its_optimizer) == loss
         assert torch.equal(one.weights, other.weights)
 
 
 @every_precision
-def test_weights_that_were_changed_between_two_steps_count(precision: Precision) -> None:
+def test_external_weight_changes_between_steps_take_effect(precision: Precision) -> None:
     setting, rule = Setting(precision), Rule(learning_rate=0.05)
     changed, fresh = setting.build(), setting.build()
     optimizer = rule.build(changed.weights)
@@ -260,23 +265,23 @@ def test_weights_that_were_changed_between_two_steps_count(precision: Precision)
     assert torch.equal(changed.weights, fresh.weights)
 
 
-def test_steps_apart_and_fused_ones_share_the_velocity() -> None:
+def test_fused_and_unfused_steps_share_the_momentum_buffer() -> None:
     setting, rule = Setting("float64"), Rule(learning_rate=0.05, momentum=0.9)
-    mixed, apart = setting.build(), setting.build()
-    optimizer, other = rule.build(mixed.weights), rule.build(apart.weights)
+    mixed, unfused = setting.build(), setting.build()
+    optimizer, other = rule.build(mixed.weights), rule.build(unfused.weights)
     for step in range(6):
         if step % 2:
             mixed.descend(setting.batch(), optimizer)
         else:
             optimizer.step(mixed.gradient(setting.batch())[1])
-        other.step(apart.gradient(setting.batch())[1])
-    torch.testing.assert_close(mixed.weights, apart.weights, rtol=1e-12, atol=1e-13)
+        other.step(unfused.gradient(setting.batch())[1])
+    torch.testing.assert_close(mixed.weights, unfused.weights, rtol=1e-12, atol=1e-13)
 
 
 @every_precision
 @every_chain
 @all_units
-def test_weights_that_became_infinite_give_no_finite_loss(
+def test_diverged_weights_give_non_finite_loss(
     precision: Precision, settings: dict[str, Any], units: VisibleUnits
 ) -> None:
     setting = Setting(precision, units, **settings)
@@ -293,7 +298,7 @@ def test_weights_that_became_infinite_give_no_finite_loss(
 
 @pytest.mark.parametrize("where", [0, VISIBLE * HIDDEN, -1], ids=["weight", "visible bias", "hidden bias"])
 @every_precision
-def test_a_nan_among_the_weights_is_noticed_within_two_steps(precision: Precision, where: int) -> None:
+def test_nan_parameter_gives_nan_loss_within_two_steps(precision: Precision, where: int) -> None:
     setting = Setting(precision)
     objective = setting.build()
     optimizer = Rule().build(objective.weights)
@@ -303,18 +308,18 @@ def test_a_nan_among_the_weights_is_noticed_within_two_steps(precision: Precisio
 
 
 @pytest.mark.parametrize("shape", [(5, 1), (5, VISIBLE + 1), (VISIBLE,)])
-def test_batches_of_another_width_are_refused(shape: tuple[int, ...]) -> None:
+def test_batch_with_wrong_feature_count_raises_usage_error(shape: tuple[int, ...]) -> None:
     with pytest.raises(UsageError, match=f"does not fit a model with {VISIBLE} inputs"):
         Setting().build().gradient(Batch(torch.zeros(shape)))
 
 
-# A distribution over four units that no independent ones have: two patterns, blurred.
+# Two noisy patterns over four units: a distribution that independent units cannot model.
 PATTERNS = torch.tensor([[1.0, 1.0, 0.0, 0.0]] * 9 + [[0.0, 0.0, 1.0, 1.0]] * 6 + [[1.0, 0.0, 1.0, 0.0]] * 3)
 PATTERNS = torch.cat([PATTERNS, states(4).float()[:12]])
 
 
 def index_of(patterns: Tensor) -> Tensor:
-    """The numbers of binary patterns [n, 4] in the order of `exact.states`."""
+    """Return the index of each binary pattern [n, 4] in `exact.states`."""
     return (patterns @ torch.tensor([8.0, 4.0, 2.0, 1.0])).long()
 
 
@@ -328,7 +333,7 @@ def trained(kind: Kind, precision: Precision, seed: int) -> RBM:
 
 
 def log_likelihood(rbm: RBM) -> float:
-    """The exact mean over the patterns, in nats."""
+    """Return the exact mean log-likelihood of the patterns, in nats."""
     return float(visible_probabilities(rbm).log()[index_of(PATTERNS)].mean())
 
 
@@ -350,7 +355,7 @@ def test_fast_and_plain_training_reach_the_same_likelihood(precision: Precision,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("precision", ["float32", "bf16-mixed"])
-def test_a_trained_machine_dreams_of_its_exact_distribution(precision: Precision) -> None:
+def test_samples_of_a_trained_rbm_match_its_exact_distribution(precision: Precision) -> None:
     rbm, chains = trained(ContrastiveDivergence, precision, seed=20), 50_000
     v = rbm.sample(chains, steps=200, generator=torch.Generator().manual_seed(1))
     found = torch.bincount(index_of(v), minlength=16) / chains
@@ -363,8 +368,8 @@ def test_a_trained_machine_dreams_of_its_exact_distribution(precision: Precision
 
 @pytest.mark.parametrize("kind", [ContrastiveDivergence, PlainContrastiveDivergence])
 @pytest.mark.parametrize(("n", "chains"), [(128, 100), (100, 90), (13, 7), (125, 124), (7, 7)])
-def test_bfloat16_finds_no_difference_between_equal_phases(kind: Kind, n: int, chains: int) -> None:
-    """All units certain in both phases: the statistics are equal, however many patterns and chains there are."""
+def test_bfloat16_gradient_is_zero_when_positive_and_negative_phases_are_equal(kind: Kind, n: int, chains: int) -> None:
+    """Saturated units make the statistics of both phases equal for any number of examples and chains."""
     rbm = RBM(6, 5)
     rbm.weight.zero_()
     rbm.visible_bias.fill_(40)

@@ -20,15 +20,15 @@ from anabranch.optim import Rule, RuleName
 from anabranch.types import Batch
 
 PRECISIONS: list[Precision] = ["float32", "bf16-mixed", "float64"]
-# How far the fast one and torch may lie apart, in units of the largest number. bfloat16: they round at other places.
-NEAR = {"float32": 1e-5, "bf16-mixed": 3e-2, "float64": 1e-12}
+# Tolerances relative to the largest value. In bfloat16, the two implementations round at different points.
+TOLERANCE = {"float32": 1e-5, "bf16-mixed": 3e-2, "float64": 1e-12}
 SIZES, CLASSES, N = [12, 9, 7, 4], 4, 11
 
 every_precision = pytest.mark.parametrize("precision", PRECISIONS)
 
 
 def network(precision: Precision = "float64", *, dropout: float = 0.0, sizes: list[int] = SIZES) -> nn.Sequential:
-    """Always the same weights, and biases that are not zero."""
+    """Build a sigmoid MLP with fixed weights and nonzero biases."""
     generator = torch.Generator().manual_seed(1)
     built = mlp(sizes, activation="sigmoid", dropout=dropout, generator=generator, dtype=torch.float64)
     with torch.no_grad():
@@ -47,36 +47,36 @@ def batch_of(precision: Precision = "float64", n: int = N, seed: int = 0) -> Bat
     return Batch(x.to(weight_dtype(precision)), torch.randint(CLASSES, (n,), generator=generator))
 
 
-def assert_near(actual: Tensor, expected: Tensor, near: float) -> None:
-    assert float((actual - expected).abs().max()) <= near * float(expected.abs().max())
+def assert_near(actual: Tensor, expected: Tensor, tolerance: float) -> None:
+    assert float((actual - expected).abs().max()) <= tolerance * float(expected.abs().max())
 
 
 @every_precision
 @pytest.mark.parametrize("sizes", [[12, 4], [12, 9, 4], SIZES], ids=str)
-def test_loss_and_gradient_are_those_of_torch(precision: Precision, sizes: list[int]) -> None:
+def test_loss_and_gradient_match_autograd(precision: Precision, sizes: list[int]) -> None:
     fast = SigmoidBackPropagation(network(precision, sizes=sizes), precision=precision)
     plain = BackPropagation(network(precision, sizes=sizes), precision=precision)
     loss, g = fast.gradient(batch_of(precision))
     expected_loss, expected = plain.gradient(batch_of(precision))
-    assert loss == pytest.approx(expected_loss, rel=NEAR[precision])
-    assert_near(g, expected, NEAR[precision])
+    assert loss == pytest.approx(expected_loss, rel=TOLERANCE[precision])
+    assert_near(g, expected, TOLERANCE[precision])
 
 
 @every_precision
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
-def test_descent_goes_where_torch_goes(precision: Precision, momentum: float) -> None:
+def test_training_steps_match_autograd(precision: Precision, momentum: float) -> None:
     fast, plain = objective(precision), BackPropagation(network(precision), precision=precision)
     rule, start = Rule(learning_rate=0.1, momentum=momentum), fast.weights.clone()
     optimizer, other = rule.build(fast.weights), rule.build(plain.weights)
     for step in range(20):
         batch = batch_of(precision, seed=step)
         loss = fast.descend(batch, optimizer)
-        assert loss == pytest.approx(plain.descend(batch, other), rel=NEAR[precision])
-    assert_near(fast.weights - start, plain.weights - start, NEAR[precision])
+        assert loss == pytest.approx(plain.descend(batch, other), rel=TOLERANCE[precision])
+    assert_near(fast.weights - start, plain.weights - start, TOLERANCE[precision])
 
 
 @pytest.mark.parametrize("dropout", [0.0, 0.5])
-def test_gradient_against_central_differences(dropout: float) -> None:
+def test_gradient_matches_central_differences(dropout: float) -> None:
     tiny = SigmoidBackPropagation(network(sizes=[12, 3, 2, 4], dropout=dropout), seed=3)
     batch, w, step = batch_of(), tiny.weights, 1e-6
 
@@ -94,7 +94,7 @@ def test_gradient_against_central_differences(dropout: float) -> None:
 
 
 def through_masks(dropped: nn.Sequential, batch: Batch, noise: Noise, keep: float) -> Tensor:
-    """The loss with the masks that the next words of `noise` make, layer by layer, for torch to differentiate."""
+    """Return the differentiable loss with the dropout masks that the next words of `noise` produce."""
     x = batch.x
     for layer in dropped:
         if isinstance(layer, nn.Dropout):
@@ -107,9 +107,9 @@ def through_masks(dropped: nn.Sequential, batch: Batch, noise: Noise, keep: floa
 
 
 @pytest.mark.parametrize("dropout", [0.2, 0.5])
-def test_dropout_has_the_gradient_of_its_masks(dropout: float) -> None:
+def test_dropout_gradient_matches_autograd_with_the_same_masks(dropout: float) -> None:
     fast, plain, noise = objective(dropout=dropout, seed=6), network(dropout=dropout), Noise(6)
-    for step in range(3):  # the noise goes on
+    for step in range(3):  # the RNG stream continues
         batch = batch_of(seed=step)
         loss, g = fast.gradient(batch)
         expected = through_masks(plain, batch, noise, 1 - dropout)
@@ -119,15 +119,15 @@ def test_dropout_has_the_gradient_of_its_masks(dropout: float) -> None:
 
 
 @pytest.mark.parametrize("precision", ["float32", "bf16-mixed"])
-def test_dropout_is_the_same_in_lower_precision(precision: Precision) -> None:
+def test_dropout_in_lower_precision_matches_float64(precision: Precision) -> None:
     fast, exact = objective(precision, dropout=0.5, seed=6), objective(dropout=0.5, seed=6)
     loss, g = fast.gradient(batch_of(precision))
     expected_loss, expected = exact.gradient(batch_of())
-    assert loss == pytest.approx(expected_loss, rel=NEAR[precision])
-    assert_near(g.double(), expected, NEAR[precision])
+    assert loss == pytest.approx(expected_loss, rel=TOLERANCE[precision])
+    assert_near(g.double(), expected, TOLERANCE[precision])
 
 
-def test_dropout_leaves_the_mean_of_a_linear_readout_as_it_was() -> None:
+def test_dropout_preserves_the_mean_of_a_linear_readout() -> None:
     """A layer of which every unit feeds one logit: over many draws the logit's mean is that without dropout."""
     hidden, n, keep = 40, 20_000, 0.6
     dropped = network(sizes=[12, hidden, 2], dropout=1 - keep)
@@ -145,7 +145,7 @@ def test_dropout_leaves_the_mean_of_a_linear_readout_as_it_was() -> None:
 
 
 @every_precision
-def test_an_epochs_dropout_is_a_function_of_its_seed(precision: Precision) -> None:
+def test_epoch_seed_determines_the_dropout_masks(precision: Precision) -> None:
     dropped, batch = objective(precision, dropout=0.5, seed=9), batch_of(precision)
     at_first = dropped.gradient(batch)[1].clone()
     dropped.start_epoch(5)
@@ -160,68 +160,68 @@ def test_an_epochs_dropout_is_a_function_of_its_seed(precision: Precision) -> No
 @every_precision
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize("dropout", [0.0, 0.5])
-def test_descent_is_the_gradient_and_torchs_sgd(precision: Precision, momentum: float, dropout: float) -> None:
-    fused, apart = (objective(precision, dropout=dropout) for _ in range(2))
+def test_fused_step_matches_gradient_then_torch_sgd(precision: Precision, momentum: float, dropout: float) -> None:
+    fused, unfused = (objective(precision, dropout=dropout) for _ in range(2))
     optimizer = Rule(learning_rate=0.1, momentum=momentum).build(fused.weights)
-    sgd = torch.optim.SGD([apart.weights], lr=0.1, momentum=momentum)
-    near = 1e-12 if precision == "float64" else 1e-3 if precision == "bf16-mixed" else 1e-5
+    sgd = torch.optim.SGD([unfused.weights], lr=0.1, momentum=momentum)
+    tolerance = 1e-12 if precision == "float64" else 1e-3 if precision == "bf16-mixed" else 1e-5
     for step in range(5):
         batch = batch_of(precision, seed=step)
         loss = fused.descend(batch, optimizer)
-        expected_loss, apart.weights.grad = apart.gradient(batch)
+        expected_loss, unfused.weights.grad = unfused.gradient(batch)
         sgd.step()
-        assert loss == pytest.approx(expected_loss, rel=near)
-        assert_near(fused.weights, apart.weights, near)
+        assert loss == pytest.approx(expected_loss, rel=tolerance)
+        assert_near(fused.weights, unfused.weights, tolerance)
 
 
 @every_precision
 @pytest.mark.parametrize("name", ["adagrad", "adam", "adamw"])
-def test_descent_under_other_rules_is_the_gradient_and_their_step(precision: Precision, name: RuleName) -> None:
-    one, apart = (objective(precision, dropout=0.5) for _ in range(2))
+def test_descend_with_adaptive_optimizers_equals_gradient_then_step(precision: Precision, name: RuleName) -> None:
+    one, unfused = (objective(precision, dropout=0.5) for _ in range(2))
     rule = Rule(name, 0.01)
-    optimizer, other = rule.build(one.weights), rule.build(apart.weights)
+    optimizer, other = rule.build(one.weights), rule.build(unfused.weights)
     for step in range(3):
         batch = batch_of(precision, seed=step)
         loss = one.descend(batch, optimizer)
-        expected_loss, g = apart.gradient(batch)
+        expected_loss, g = unfused.gradient(batch)
         other.step(g)
         assert loss == expected_loss
-        assert torch.equal(one.weights, apart.weights)
+        assert torch.equal(one.weights, unfused.weights)
 
 
 @every_precision
-def test_a_restored_run_goes_on_bit_for_bit(precision: Precision) -> None:
+def test_resumed_training_is_bitwise_identical(precision: Precision) -> None:
     first, again = (objective(precision, dropout=0.5) for _ in range(2))
     rule = Rule(learning_rate=0.1, momentum=0.9)
     optimizer, resumed = rule.build(first.weights), rule.build(again.weights)
     for step in range(3):
         first.descend(batch_of(precision, seed=step), optimizer)
-    again.descend(batch_of(precision), resumed)  # leaves a velocity, which must be forgotten
+    again.descend(batch_of(precision), resumed)  # leaves a momentum buffer that restore must overwrite
     again.weights.copy_(first.weights)
     resumed.restore(optimizer.state())
-    for trained, its in ((first, optimizer), (again, resumed)):
+    for trained, its_optimizer in ((first, optimizer), (again, resumed)):
         trained.start_epoch(8)
         for step in range(3):
-            trained.descend(batch_of(precision, seed=step), its)
+            trained.descend(batch_of(precision, seed=step), its_optimizer)
     assert torch.equal(again.weights, first.weights)
     assert torch.equal(resumed.state()["momentum_buffer"], optimizer.state()["momentum_buffer"])
 
 
 @every_precision
 @pytest.mark.parametrize("name", ["sgd", "adam"])
-def test_weights_that_nobody_else_touched_need_not_be_read_again(precision: Precision, name: RuleName) -> None:
+def test_reusing_cached_weights_between_steps_gives_identical_results(precision: Precision, name: RuleName) -> None:
     one, other = (objective(precision, dropout=0.5) for _ in range(2))
     rule = Rule(name, learning_rate=0.05)
-    optimizer, its = rule.build(one.weights), rule.build(other.weights)
+    optimizer, its_optimizer = rule.build(one.weights), rule.build(other.weights)
     for step in range(4):
         batch = batch_of(precision, seed=step)
         loss = one.descend(batch, optimizer, again=step > 0)
-        assert other.descend(batch, its) == loss
+        assert other.descend(batch, its_optimizer) == loss
         assert torch.equal(one.weights, other.weights)
 
 
 @every_precision
-def test_weights_that_were_changed_between_two_steps_count(precision: Precision) -> None:
+def test_external_weight_changes_between_steps_take_effect(precision: Precision) -> None:
     changed, fresh = (objective(precision) for _ in range(2))
     rule, batch = Rule(learning_rate=0.05), batch_of(precision)
     optimizer = rule.build(changed.weights)
@@ -233,16 +233,16 @@ def test_weights_that_were_changed_between_two_steps_count(precision: Precision)
 
 
 @every_precision
-def test_batches_may_change_their_size(precision: Precision) -> None:
+def test_batch_size_can_change_between_steps(precision: Precision) -> None:
     fast, plain = objective(precision), BackPropagation(network(precision), precision=precision)
     for step, n in enumerate([11, 3, 11, 1, 40, 3]):
         loss, g = fast.gradient(batch_of(precision, n, seed=step))
         expected_loss, expected = plain.gradient(batch_of(precision, n, seed=step))
-        assert loss == pytest.approx(expected_loss, rel=NEAR[precision])
-        assert_near(g, expected, NEAR[precision])
+        assert loss == pytest.approx(expected_loss, rel=TOLERANCE[precision])
+        assert_near(g, expected, TOLERANCE[precision])
 
 
-def test_examples_and_the_global_generator_are_left_as_they_are() -> None:
+def test_gradient_leaves_the_batch_and_global_rng_unchanged() -> None:
     dropped, before = objective(dropout=0.5), torch.random.get_rng_state()
     batch = batch_of()
     columns = Batch(batch.x.t().contiguous().t(), batch.y)
@@ -255,7 +255,7 @@ def test_examples_and_the_global_generator_are_left_as_they_are() -> None:
 
 
 @every_precision
-def test_weights_that_became_infinite_give_no_finite_loss(precision: Precision) -> None:
+def test_diverged_weights_give_non_finite_loss(precision: Precision) -> None:
     diverging = objective(precision)
     rate = 1e308 if precision == "float64" else 1e38
     optimizer = Rule(learning_rate=rate, momentum=0.9).build(diverging.weights)
@@ -279,13 +279,13 @@ def linear(**options: Any) -> nn.Linear:
     return nn.Linear(3, 3, **options)
 
 
-FITTING: dict[str, nn.Module] = {
+SUPPORTED: dict[str, nn.Module] = {
     "two layers": mlp([4, 3, 2], activation="sigmoid"),
     "four layers": mlp([4, 3, 3, 3, 2], activation="sigmoid"),
     "dropout": mlp([4, 3, 3, 2], activation="sigmoid", dropout=0.3),
     "one layer": nn.Sequential(linear()),
 }
-UNFIT: dict[str, nn.Module] = {
+UNSUPPORTED: dict[str, nn.Module] = {
     "relu": mlp([4, 3, 2], activation="relu"),
     "tanh": mlp([4, 3, 2], activation="tanh"),
     "two dropouts": nn.Sequential(
@@ -304,7 +304,7 @@ UNFIT: dict[str, nn.Module] = {
 
 
 class Doubling(nn.Sequential):
-    """Not what its modules are one after the other."""
+    """A Sequential that overrides `forward`."""
 
     def forward(self, x: Tensor) -> Tensor:
         return 2 * x
@@ -316,25 +316,25 @@ def deceptive(kind: str) -> nn.Module:
     match kind:
         case "a layer used twice":
             return nn.Sequential(below, between, below)
-        case "all left out":
+        case "dropout of 1":
             return nn.Sequential(below, between, nn.Dropout(1.0), top)
         case "a shared matrix":
             top.weight = below.weight
         case "shared biases":
             top.bias = below.bias
-        case "a parameter of its own":
+        case "an extra parameter":
             top.register_parameter("scale", nn.Parameter(torch.ones(1)))
         case "a hook":
             between.register_forward_hook(lambda *_: None)
-        case "a hook before":
+        case "a forward pre-hook":
             top.register_forward_pre_hook(lambda *_: None)
-        case "a hook on the way back":
+        case "a backward hook":
             below.register_full_backward_hook(lambda *_: None)
-        case "a hook before the way back":
+        case "a backward pre-hook":
             between.register_full_backward_pre_hook(lambda *_: None)
         case "a hook of a parameter":
             top.weight.register_hook(lambda gradient: 0 * gradient)  # type: ignore[no-untyped-call]
-        case "a hook behind a gradient":
+        case "a post-accumulate hook":
             top.bias.register_post_accumulate_grad_hook(lambda _: None)  # type: ignore[no-untyped-call]
         case _:
             return Doubling(below, between, top)
@@ -343,41 +343,41 @@ def deceptive(kind: str) -> nn.Module:
 
 DECEPTIVE = [
     "a layer used twice",
-    "all left out",
+    "dropout of 1",
     "a shared matrix",
     "shared biases",
-    "a parameter of its own",
+    "an extra parameter",
     "a hook",
-    "a hook before",
-    "a hook on the way back",
-    "a hook before the way back",
+    "a forward pre-hook",
+    "a backward hook",
+    "a backward pre-hook",
     "a hook of a parameter",
-    "a hook behind a gradient",
-    "a forward of its own",
+    "a post-accumulate hook",
+    "a custom forward",
 ]
 
 
-@pytest.mark.parametrize("kind", FITTING)
-def test_stacks_of_linear_layers_with_sigmoids_are_trained_fast(kind: str) -> None:
-    assert is_sigmoid_mlp(FITTING[kind])
-    assert type(back_propagation(FITTING[kind])) is SigmoidBackPropagation
+@pytest.mark.parametrize("kind", SUPPORTED)
+def test_sigmoid_mlps_use_the_fast_objective(kind: str) -> None:
+    assert is_sigmoid_mlp(SUPPORTED[kind])
+    assert type(back_propagation(SUPPORTED[kind])) is SigmoidBackPropagation
 
 
-@pytest.mark.parametrize("kind", UNFIT)
-def test_other_networks_are_left_to_torch(kind: str) -> None:
-    assert not is_sigmoid_mlp(UNFIT[kind])
-    with pytest.raises(UsageError, match="use BackPropagation"):
-        SigmoidBackPropagation(UNFIT[kind])
+@pytest.mark.parametrize("kind", UNSUPPORTED)
+def test_other_architectures_fall_back_to_autograd(kind: str) -> None:
+    assert not is_sigmoid_mlp(UNSUPPORTED[kind])
+    with pytest.raises(UsageError, match="Use BackPropagation"):
+        SigmoidBackPropagation(UNSUPPORTED[kind])
     if kind != "nothing":
-        assert type(back_propagation(UNFIT[kind])) is BackPropagation
+        assert type(back_propagation(UNSUPPORTED[kind])) is BackPropagation
 
 
 @pytest.mark.parametrize("kind", DECEPTIVE)
-def test_networks_that_only_look_like_such_stacks_are_left_to_torch(kind: str) -> None:
+def test_networks_with_hooks_tied_weights_or_custom_forward_are_not_sigmoid_mlps(kind: str) -> None:
     assert not is_sigmoid_mlp(deceptive(kind))
 
 
-def test_a_hook_of_the_whole_is_respected() -> None:
+def test_forward_hook_on_the_top_level_module_affects_the_loss() -> None:
     built = network(sizes=[12, 12, 4])
     assert is_sigmoid_mlp(built)
     hook = built.register_forward_hook(lambda _module, _inputs, output: 2 * output)
@@ -389,7 +389,7 @@ def test_a_hook_of_the_whole_is_respected() -> None:
     assert is_sigmoid_mlp(built)
 
 
-def test_a_shared_matrix_is_trained_once() -> None:
+def test_tied_weight_is_stored_once_and_gets_the_summed_gradient() -> None:
     built = network(sizes=[12, 12, 12])
     below, top = (module for module in built if isinstance(module, nn.Linear))
     top.weight = below.weight
@@ -400,11 +400,11 @@ def test_a_shared_matrix_is_trained_once() -> None:
     _, g = objective.gradient(batch)
     loss = F.cross_entropy(built(batch.x), batch.y)
     expected = torch.cat([part.flatten() for part in torch.autograd.grad(loss, [below.weight, below.bias, top.bias])])
-    assert_near(g, expected, NEAR["float64"])
+    assert_near(g, expected, TOLERANCE["float64"])
 
 
 @pytest.mark.parametrize("kind", ["mlp", "tanh"])
-def test_seed_and_precision_reach_the_objective(kind: str) -> None:
+def test_objective_seed_determines_dropout_under_mixed_precision(kind: str) -> None:
     built = network("bf16-mixed", dropout=0.5) if kind == "mlp" else nn.Sequential(nn.Dropout(0.5), nn.Linear(12, 4))
     first, same, other = (back_propagation(built, precision="bf16-mixed", seed=seed) for seed in (1, 1, 2))
     g, again, different = (each.gradient(batch_of("bf16-mixed"))[1].clone() for each in (first, same, other))
@@ -412,17 +412,17 @@ def test_seed_and_precision_reach_the_objective(kind: str) -> None:
     assert not torch.equal(g, different)
 
 
-def test_unlabelled_batches_are_refused() -> None:
+def test_unlabeled_batch_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="needs labels"):
         objective().gradient(Batch(torch.zeros(2, SIZES[0], dtype=torch.float64)))
 
 
 @pytest.mark.parametrize("shape", [(2, 1), (2, SIZES[0] + 1), (SIZES[0],)])
-def test_batches_of_another_width_are_refused(shape: tuple[int, ...]) -> None:
+def test_batch_with_wrong_feature_count_raises_usage_error(shape: tuple[int, ...]) -> None:
     with pytest.raises(UsageError, match=f"does not fit a model with {SIZES[0]} inputs"):
         objective().gradient(Batch(torch.zeros(shape, dtype=torch.float64), torch.zeros(2, dtype=torch.int64)))
 
 
-def test_labels_that_are_no_class_are_refused() -> None:
-    with pytest.raises(IndexError, match="label out of range"):
+def test_out_of_range_label_raises_index_error() -> None:
+    with pytest.raises(IndexError, match="label is out of range"):
         objective().gradient(Batch(batch_of(n=1).x, torch.tensor([CLASSES])))

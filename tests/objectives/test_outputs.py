@@ -22,7 +22,7 @@ def batch() -> Batch:
 
 
 def equation_2_8(net: nn.Sequential, data: Batch, penalty: float) -> float:
-    """As it is printed, term by term."""
+    """Compute the loss term by term, as printed in the document."""
     assert data.y is not None
     h, m = torch.sigmoid(net(data.x).detach()), len(data)
     total = 0.0
@@ -35,14 +35,14 @@ def equation_2_8(net: nn.Sequential, data: Batch, penalty: float) -> float:
 
 
 @pytest.mark.parametrize("penalty", [0.0, 0.6987, 30.0])
-def test_the_loss_is_equation_2_8(penalty: float) -> None:
+def test_logistic_loss_with_l2_penalty_matches_the_published_equation(penalty: float) -> None:
     net = network()
     objective = back_propagation(net, outputs="logistic", penalty=penalty, precision="float64")
     assert objective.gradient(batch())[0] == pytest.approx(equation_2_8(net, batch(), penalty), rel=1e-12)
 
 
 @pytest.mark.parametrize("outputs", ["softmax", "logistic"])
-def test_the_gradient_against_central_differences(outputs) -> None:  # type: ignore[no-untyped-def]
+def test_penalized_gradient_matches_central_differences(outputs) -> None:  # type: ignore[no-untyped-def]
     objective = back_propagation(network(), outputs=outputs, penalty=0.5, precision="float64")
     w, step = objective.weights, 1e-6
     g = objective.gradient(batch())[1].clone()
@@ -68,7 +68,7 @@ def test_biases_are_not_penalised() -> None:
         at += parameter.numel()
 
 
-def test_the_fast_objective_serves_where_it_can() -> None:
+def test_fast_objective_is_selected_only_for_sigmoid_mlp_with_softmax_outputs() -> None:
     assert isinstance(back_propagation(network()), SigmoidBackPropagation)
     assert isinstance(back_propagation(network(), outputs="logistic"), BackPropagation)
     assert isinstance(back_propagation(mlp([4, 3, 2])), BackPropagation)
@@ -76,12 +76,12 @@ def test_the_fast_objective_serves_where_it_can() -> None:
 
 
 @pytest.mark.parametrize("penalty", [-1.0, math.nan, math.inf])
-def test_a_penalty_is_no_reward(penalty: float) -> None:
-    with pytest.raises(UsageError, match="must be 0 or more"):
+def test_negative_or_non_finite_penalty_raises_usage_error(penalty: float) -> None:
+    with pytest.raises(UsageError, match=r"--penalty.*0 or more"):
         back_propagation(network(), penalty=penalty)
 
 
-def test_noise_and_buffers_pass_through() -> None:
+def test_penalty_wrapper_forwards_epoch_seed_and_buffers() -> None:
     net = nn.Sequential(nn.Linear(4, 3, dtype=torch.float64), nn.BatchNorm1d(3, dtype=torch.float64), nn.Dropout(0.5))
     objective = back_propagation(net, penalty=0.1, precision="float64")
     assert set(objective.state()) == {"1.running_mean", "1.running_var", "1.num_batches_tracked"}

@@ -1,4 +1,4 @@
-"""What a distributed array brings, and that its way back is the exact adjoint."""
+"""Redistribution of a sharded tensor between layouts, and its adjoint."""
 
 import pytest
 import torch
@@ -29,27 +29,27 @@ WANTED = {
     "another has all": Layout(SHAPE, UNITS, make_full_intervals(4, [True, False, False])),
     **HELD,
 }
-WHOLE = tuple((0, length) for length in (EXAMPLE_COUNT, *SHAPE))
+FULL_BOX = tuple((0, length) for length in (EXAMPLE_COUNT, *SHAPE))
 
 
 @pytest.mark.parametrize("wanted", WANTED)
 @pytest.mark.parametrize("held", HELD)
-def test_windows_and_their_adjoint(held: str, wanted: str) -> None:
-    """⟨F x, y⟩ = ⟨x, F* y⟩, with whole numbers, so that nothing is rounded."""
-    chance = torch.Generator().manual_seed(0)
-    whole = torch.randint(-9, 9, (EXAMPLE_COUNT, *SHAPE), generator=chance).double()
+def test_redistribution_delivers_the_requested_slices_and_has_an_exact_adjoint(held: str, wanted: str) -> None:
+    """Check ⟨F x, y⟩ = ⟨x, F* y⟩ with integers, so that nothing is rounded."""
+    rng = torch.Generator().manual_seed(0)
+    full = torch.randint(-9, 9, (EXAMPLE_COUNT, *SHAPE), generator=rng).double()
 
     def program(comm: Communicator) -> tuple[float, float]:
         exchange = Exchange(comm, HELD[held], WANTED[wanted])
-        mine = get_relative_slices(HELD[held].boxes(EXAMPLE_COUNT)[comm.rank], WHOLE)
-        window = get_relative_slices(WANTED[wanted].boxes(EXAMPLE_COUNT)[comm.rank], WHOLE)
-        x = whole[mine]
-        found = exchange.redistribute(x, EXAMPLE_COUNT)
-        assert torch.equal(found, whole[window])
-        y = torch.randint(-9, 9, found.shape, generator=torch.Generator().manual_seed(comm.rank)).double()
+        local = get_relative_slices(HELD[held].boxes(EXAMPLE_COUNT)[comm.rank], FULL_BOX)
+        window = get_relative_slices(WANTED[wanted].boxes(EXAMPLE_COUNT)[comm.rank], FULL_BOX)
+        x = full[local]
+        received = exchange.redistribute(x, EXAMPLE_COUNT)
+        assert torch.equal(received, full[window])
+        y = torch.randint(-9, 9, received.shape, generator=torch.Generator().manual_seed(comm.rank)).double()
         back = exchange.adjoint(y, EXAMPLE_COUNT)
         exchange.wait_for_sends()
-        return float((found * y).sum()), float((x * back).sum())
+        return float((received * y).sum()), float((x * back).sum())
 
     sums = SimulatedWorld(3).run(program)
     assert sum(ahead for ahead, _ in sums) == sum(back for _, back in sums)

@@ -1,4 +1,4 @@
-"""Whatever the network, its parts learn what the whole one does, or a sentence says why there are none.
+"""A random partitioned network trains like the unpartitioned one, or raises an error that says why it cannot.
 
 NETWORKS=2000 pytest tests/models/parallel/test_random_networks.py
 """
@@ -25,58 +25,63 @@ from anabranch.types import Batch
 
 EXAMPLES = 8
 NETWORKS = int(os.environ.get("NETWORKS", "20"))
-REFUSED = "cannot be computed in parts|has the weights of|with (trained )?weights|too few units|places for|all examples"
+EXPECTED_ERRORS = (
+    "cannot be sharded|shares weights with|needs a layer with|no trainable parameters|too few units"
+    "|rows or units to divide|needs the whole batch"
+)
 
 
-def gradient_in_parts(whole: nn.Sequential, batch: Batch, ranks: int, cut: Cut, penalty: float) -> torch.Tensor:
-    """Of all weights, from those of the parts."""
-    cuts = build_split_plan(whole, batch.x.shape[1:], ranks, cut)
+def partitioned_gradient(model: nn.Sequential, batch: Batch, ranks: int, cut: Cut, penalty: float) -> torch.Tensor:
+    """Return the full gradient, gathered from the shards."""
+    cuts = build_split_plan(model, batch.x.shape[1:], ranks, cut)
 
     def program(comm: Communicator) -> torch.Tensor | None:
-        own = SplitNetwork(cuts, comm)
-        return own.pieces.gather_full(
-            comm, back_propagation(own, penalty=penalty, precision="float64").gradient(batch)[1]
+        shard = SplitNetwork(cuts, comm)
+        return shard.pieces.gather_full(
+            comm, back_propagation(shard, penalty=penalty, precision="float64").gradient(batch)[1]
         )
 
-    found = SimulatedWorld(ranks).run(program)[0]
-    assert found is not None
-    return found
+    actual = SimulatedWorld(ranks).run(program)[0]
+    assert actual is not None
+    return actual
 
 
-def learnt(module: nn.Module, batch: Batch, workers: int, **sharing: Any) -> dict[str, torch.Tensor]:
-    """Weights and running statistics after an update for each minibatch."""
+def fit_state_dict(module: nn.Module, batch: Batch, workers: int, **parallel_options: Any) -> dict[str, torch.Tensor]:
+    """Train for one epoch, and return the weights and running statistics."""
     anabranch.fit(
         *(module, (batch.x, batch.y)),
         **{"test": (batch.x, batch.y), "strategy": "allreduce", "workers": workers, "epochs": 1},
         **{"optimizer": "sgd", "learning_rate": 0.01, "momentum": 0.0, "batch_size": EXAMPLES},
         **{"dtype": "float64", "threads": 1, "progress": False},
-        **sharing,
+        **parallel_options,
     )
     return module.state_dict()
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore")  # of runs that are too short to learn much, and of torch's copies
+@pytest.mark.filterwarnings("ignore")  # warnings about very short runs, and about copies in torch
 @pytest.mark.parametrize("seed", range(NETWORKS))
-def test_parts_learn_what_the_whole_does(seed: int) -> None:
-    chance = random.Random(seed)
+def test_random_partitioned_network_trains_like_the_unpartitioned_one(seed: int) -> None:
+    rng = random.Random(seed)
     torch.manual_seed(seed)
-    whole, shape = network(chance)
+    model, shape = network(rng)
     batch = Batch(torch.rand(2 * EXAMPLES, *shape, dtype=torch.float64), torch.arange(2 * EXAMPLES) % CLASSES)
-    ranks, cut, penalty, workers = (chance.choice(each) for each in ((2, 3, 4), CUTS, (0.0, 0.5), (1, 2)))
-    refused = None
+    ranks, cut, penalty, workers = (rng.choice(each) for each in ((2, 3, 4), CUTS, (0.0, 0.5), (1, 2)))
+    message = None
     try:
-        gradient = gradient_in_parts(whole, batch, ranks, cut, penalty)
+        gradient = partitioned_gradient(model, batch, ranks, cut, penalty)
     except UsageError as error:
-        refused = str(error)
-    if refused:
-        assert re.search(REFUSED, refused), refused
+        message = str(error)
+    if message:
+        assert re.search(EXPECTED_ERRORS, message), message
         return
 
-    def told(what: str) -> str:
-        return f"{cut} on {ranks} ranks: {whole}\n{what}"
+    def describe_failure(detail: str) -> str:
+        return f"{cut} on {ranks} ranks: {model}\n{detail}"
 
-    _, expected = back_propagation(copy.deepcopy(whole), penalty=penalty, precision="float64").gradient(batch)
-    torch.testing.assert_close(gradient, expected, atol=1e-12, rtol=1e-9, msg=told)
-    found = learnt(copy.deepcopy(whole), batch, workers, split=ranks, cut=cut)
-    torch.testing.assert_close(found, learnt(whole, batch, workers), atol=1e-12, rtol=1e-9, msg=told)
+    _, expected = back_propagation(copy.deepcopy(model), penalty=penalty, precision="float64").gradient(batch)
+    torch.testing.assert_close(gradient, expected, atol=1e-12, rtol=1e-9, msg=describe_failure)
+    actual = fit_state_dict(copy.deepcopy(model), batch, workers, model_parallel=ranks, parallelism=cut)
+    torch.testing.assert_close(
+        actual, fit_state_dict(model, batch, workers), atol=1e-12, rtol=1e-9, msg=describe_failure
+    )

@@ -1,8 +1,8 @@
-"""A network on several ranks computes what the whole one does, within rounding."""
+"""A network partitioned over several ranks matches the unpartitioned network, up to rounding."""
 
 import pytest
 import torch
-from networks import MODELS, made, minibatch
+from networks import MODELS, build_network, minibatch
 from torch import nn
 
 from anabranch.comm.base import Communicator
@@ -22,11 +22,13 @@ from anabranch.types import Batch
 @pytest.mark.parametrize("cut", CUTS)
 @pytest.mark.parametrize("ranks", [2, 3, 4])
 @pytest.mark.parametrize("model", MODELS)
-def test_loss_gradient_and_outputs_are_those_of_the_whole(model: str, ranks: int, cut: Cut, microbatches: int) -> None:
-    whole, width = made(model)
+def test_loss_gradient_and_outputs_match_the_unpartitioned_network(
+    model: str, ranks: int, cut: Cut, microbatches: int
+) -> None:
+    whole, width = build_network(model)
     batch = minibatch(width)
-    if cut == "layers" and ranks == 4 and model != "filters":
-        with pytest.raises(UsageError, match="the network has 3 layers with weights for 4 ranks"):
+    if cut == "layers" and ranks == 4 and model != "conv":
+        with pytest.raises(UsageError, match="4 ranks needs a layer with weights, but the network has only 3"):
             build_split_plan(whole, (width,), ranks, cut)
         return
     expected, gradient = BackPropagation(whole).gradient(batch)
@@ -34,19 +36,19 @@ def test_loss_gradient_and_outputs_are_those_of_the_whole(model: str, ranks: int
 
     def program(comm: Communicator) -> torch.Tensor | None:
         network = SplitNetwork(build_split_plan(whole, (width,), ranks, cut), comm, microbatches)
-        loss, own = back_propagation(network).gradient(batch)
+        loss, local_gradient = back_propagation(network).gradient(batch)
         assert loss == pytest.approx(expected, abs=1e-6)
         torch.testing.assert_close(network(batch.x), outputs, atol=1e-6, rtol=1e-5)
-        return network.pieces.gather_full(comm, own)
+        return network.pieces.gather_full(comm, local_gradient)
 
-    found, *others = SimulatedWorld(ranks).run(program)
+    actual, *others = SimulatedWorld(ranks).run(program)
     assert others == [None] * (ranks - 1)
-    assert found is not None
-    torch.testing.assert_close(found, gradient, atol=1e-6, rtol=1e-5)
+    assert actual is not None
+    torch.testing.assert_close(actual, gradient, atol=1e-6, rtol=1e-5)
 
 
-def test_the_penalty_is_that_of_all_weights() -> None:
-    whole, width = made("filters")
+def test_l2_penalty_includes_the_weights_of_all_shards() -> None:
+    whole, width = build_network("conv")
     batch = minibatch(width)
     expected, _ = Penalised(BackPropagation(whole), whole, 3.0).gradient(batch)
 
@@ -58,7 +60,7 @@ def test_the_penalty_is_that_of_all_weights() -> None:
 
 
 @pytest.mark.parametrize("cut", ["units", "layers"])
-def test_a_gradient_is_as_long_as_that_of_the_whole(cut: Cut) -> None:
+def test_gradient_norm_matches_the_unpartitioned_network(cut: Cut) -> None:
     whole, batch = mlp([6, 8, 8, 5]), minibatch(6)
     one = BackPropagation(whole)
     expected = float(one.length(one.gradient(batch)[1]))
@@ -70,8 +72,8 @@ def test_a_gradient_is_as_long_as_that_of_the_whole(cut: Cut) -> None:
     assert SimulatedWorld(2).run(program) == pytest.approx([expected] * 2, rel=1e-5)
 
 
-def test_a_value_crosses_the_cut_once_for_each_rank_that_wants_it() -> None:
-    """Of 784-8-8-10 on two ranks: each layer's own half of 8 units up, and its half of the sums down again."""
+def test_tensor_parallelism_sends_each_activation_once_per_receiving_rank() -> None:
+    """In 784-8-8-10 on two ranks, each rank sends half of a layer's activations and half of their gradients."""
     whole, examples = mlp([784, 8, 8, 10]), 6
 
     def program(comm: Communicator) -> int:
@@ -80,12 +82,12 @@ def test_a_value_crosses_the_cut_once_for_each_rank_that_wants_it() -> None:
         objective.gradient(minibatch(784, examples))
         return counting.nbytes["isend"]
 
-    hidden, outputs = 2 * 2 * 4, 5  # of two layers, up and down, half of 8 units; half of 10 outputs, up
+    hidden, outputs = 2 * 2 * 4, 5  # 2 layers x 2 passes x half of 8 units; half of 10 outputs, forward only
     assert SimulatedWorld(2).run(program) == [4 * examples * (hidden + outputs)] * 2
 
 
 class Doubled(nn.Module):
-    """A layer of a user's own, whose units see one unit each."""
+    """A user-defined elementwise layer that implements the `Divisible` protocol."""
 
     cut_axis = 1
 
@@ -106,23 +108,23 @@ class Doubled(nn.Module):
         return Doubled(stop - start)
 
 
-def test_a_layer_of_a_user_s_own() -> None:
+def test_user_defined_divisible_layer_is_sharded_with_correct_gradient() -> None:
     whole = nn.Sequential(nn.Linear(6, 8), Doubled(8), nn.Tanh(), nn.Linear(8, 5))
     batch = minibatch(6)
     _, gradient = BackPropagation(whole).gradient(batch)
 
     def program(comm: Communicator) -> torch.Tensor | None:
         network = SplitNetwork(build_split_plan(whole, (6,), 2), comm)
-        assert len(network.stages) == 2  # the layer has what it wants
+        assert len(network.stages) == 2  # the custom layer needs no exchange of its own
         return network.pieces.gather_full(comm, back_propagation(network).gradient(batch)[1])
 
-    found = SimulatedWorld(2).run(program)[0]
-    assert found is not None
-    torch.testing.assert_close(found, gradient, atol=1e-6, rtol=1e-5)
+    actual = SimulatedWorld(2).run(program)[0]
+    assert actual is not None
+    torch.testing.assert_close(actual, gradient, atol=1e-6, rtol=1e-5)
 
 
-def sum_of_parts(whole: nn.Module, batch: Batch, ranks: int, cut: Cut) -> torch.Tensor | None:
-    """The gradient of all weights, from those of the parts."""
+def partitioned_gradient(whole: nn.Module, batch: Batch, ranks: int, cut: Cut) -> torch.Tensor | None:
+    """Return the full gradient, gathered from the shards."""
 
     def program(comm: Communicator) -> torch.Tensor | None:
         network = SplitNetwork(build_split_plan(whole, batch.x.shape[1:], ranks, cut), comm)
@@ -131,15 +133,15 @@ def sum_of_parts(whole: nn.Module, batch: Batch, ranks: int, cut: Cut) -> torch.
     return SimulatedWorld(ranks).run(program)[0]
 
 
-def one_for_all() -> nn.Sequential:
-    """The same object behind each layer."""
+def reused_activation_network() -> nn.Sequential:
+    """Build a network that reuses one activation module after every layer."""
     unit = nn.Tanh()
     return nn.Sequential(nn.Linear(6, 8), unit, nn.Linear(8, 7), unit, nn.Linear(7, 5), unit)
 
 
-USUAL = {
-    "an activation that stands everywhere": (one_for_all, (6,)),
-    "no layer behind the last reshaping": (
+ARCHITECTURES = {
+    "reused activation module": (reused_activation_network, (6,)),
+    "ends with flatten": (
         lambda: (
             nn.Sequential(nn.Conv2d(2, 4, 3), nn.Flatten(), nn.Tanh(), nn.Unflatten(1, (4, 6, 4)), nn.MaxPool2d(2))
             .append(nn.Conv2d(4, 5, (3, 2)))
@@ -147,17 +149,17 @@ USUAL = {
         ),
         (2, 8, 6),
     ),
-    "units behind words": (
+    "linear layers on sequences": (
         lambda: nn.Sequential(nn.Linear(6, 4), nn.Tanh(), nn.Linear(4, 3), nn.Flatten(), nn.Linear(12, 5)),
         (4, 6),
     ),
-    "windows with gaps and edges": (
+    "dilation and padding": (
         lambda: nn.Sequential(nn.Conv2d(2, 4, 3, padding=(1, 2)), nn.MaxPool2d(2, 1, dilation=2), nn.Flatten()).append(
             nn.Linear(4 * 6 * 6, 5)
         ),
         (2, 8, 6),
     ),
-    "more edge than window": (
+    "padding larger than kernel": (
         lambda: nn.Sequential(nn.Conv2d(2, 4, 1, padding=2), nn.MaxPool2d(3, 2, 1), nn.Flatten(), nn.Linear(120, 5)),
         (2, 8, 6),
     ),
@@ -165,34 +167,32 @@ USUAL = {
 
 
 @pytest.mark.parametrize("cut", CUTS)
-@pytest.mark.parametrize("name", USUAL)
-def test_what_others_write_is_cut_right(name: str, cut: Cut) -> None:
+@pytest.mark.parametrize("name", ARCHITECTURES)
+def test_common_torch_architectures_are_partitioned_with_correct_gradients(name: str, cut: Cut) -> None:
     torch.manual_seed(0)
-    make, shape = USUAL[name]
+    make, shape = ARCHITECTURES[name]
     whole = make()
     batch = Batch(torch.rand(10, *shape), torch.arange(10) % 5)
     _, expected = BackPropagation(whole).gradient(batch)
-    found = sum_of_parts(whole, batch, 2, cut)
-    assert found is not None
-    torch.testing.assert_close(found, expected, atol=1e-6, rtol=1e-5)
+    actual = partitioned_gradient(whole, batch, 2, cut)
+    assert actual is not None
+    torch.testing.assert_close(actual, expected, atol=1e-6, rtol=1e-5)
 
 
-def test_layers_that_are_not_trained_are_no_part_of_their_own() -> None:
+def test_frozen_layers_do_not_count_as_pipeline_stages() -> None:
     torch.manual_seed(0)
     whole = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 7), nn.Tanh(), nn.Linear(7, 5))
     whole[0].requires_grad_(False)
     batch = minibatch(6)
-    found = sum_of_parts(whole, batch, 2, "layers")
-    assert found is not None
-    torch.testing.assert_close(found, BackPropagation(whole).gradient(batch)[1], atol=1e-6, rtol=1e-5)
-    with pytest.raises(UsageError, match="has 2 layers with trained weights for 3 ranks: use --split 2 or less"):
+    actual = partitioned_gradient(whole, batch, 2, "layers")
+    assert actual is not None
+    torch.testing.assert_close(actual, BackPropagation(whole).gradient(batch)[1], atol=1e-6, rtol=1e-5)
+    with pytest.raises(UsageError, match=r"3 ranks needs a layer with train.* only 2\..*--model-parallel 2 or less"):
         build_split_plan(whole, (6,), 3, "layers")
 
 
-def test_more_ranks_than_there_is_to_do() -> None:
-    with pytest.raises(
-        UsageError, match="too few units for 9 ranks, of which 1 would have nothing to train: use --split 8"
-    ):
+def test_more_ranks_than_units_raises_usage_error() -> None:
+    with pytest.raises(UsageError, match=r"too few units for 9 ranks, so 1 of them.*--model-parallel 8"):
         build_split_plan(mlp([6, 8, 5]), (6,), 9)
 
 
@@ -201,34 +201,38 @@ def twice(layer: nn.Module) -> nn.Sequential:
 
 
 @pytest.mark.parametrize(
-    ("network", "cut", "sentence"),
+    ("network", "cut", "message"),
     [
-        (nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Linear(8, 5)), "units", "layer 1, BatchNorm1d, cannot"),
-        (nn.Sequential(nn.ReLU()), "units", "no layers with weights"),
-        (nn.Bilinear(6, 6, 5), "units", "Bilinear is no sequence of layers"),
-        (twice(nn.Linear(6, 6)), "units", "layer 2, Linear, has the weights of layer 0"),
-        (twice(nn.Linear(6, 6)), "layers", "layer 2, Linear, has the weights of layer 0"),
-        (nn.Sequential(nn.Linear(6, 8), nn.LSTM(8, 5)), "layers", r"LSTM, given \[1, 8\] zeros, makes tuple"),
-        (nn.Sequential(nn.Linear(6, 8), nn.Flatten(0), nn.Linear(8, 5)), "layers", r"Flatten, .* makes \[8\]"),
+        (
+            nn.Sequential(nn.Linear(6, 8), nn.BatchNorm1d(8), nn.Linear(8, 5)),
+            "units",
+            r"Layer 1 \(BatchNorm1d\) cannot be sharded",
+        ),
+        (nn.Sequential(nn.ReLU()), "units", "no trainable parameters"),
+        (nn.Bilinear(6, 6, 5), "units", "Bilinear, because it is not a plain sequence of layers"),
+        (twice(nn.Linear(6, 6)), "units", r"Layer 2 \(Linear\) shares weights with layer 0"),
+        (twice(nn.Linear(6, 6)), "layers", r"Layer 2 \(Linear\) shares weights with layer 0"),
+        (nn.Sequential(nn.Linear(6, 8), nn.LSTM(8, 5)), "layers", r"LSTM.*zeros of shape \[1, 8\], returned tuple"),
+        (nn.Sequential(nn.Linear(6, 8), nn.Flatten(0), nn.Linear(8, 5)), "layers", r"Flatten.* returned \[8\]"),
     ],
 )
-def test_what_cannot_be_cut_is_named(network: nn.Module, cut: Cut, sentence: str) -> None:
-    with pytest.raises(UsageError, match=sentence):
+def test_unpartitionable_network_raises_usage_error_with_the_cause(network: nn.Module, cut: Cut, message: str) -> None:
+    with pytest.raises(UsageError, match=message):
         build_split_plan(network, (6,), 2, cut)
 
 
-def test_hooks_see_whole_layers() -> None:
+def test_module_hooks_require_pipeline_parallelism_and_weight_hooks_are_rejected() -> None:
     network = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 5))
     network[1].register_forward_hook(lambda *_: None)
     assert build_split_plan(network, (6,), 2, "layers").stages
-    with pytest.raises(UsageError, match=r"layer 1, Tanh, has hooks, .* use --cut layers"):
+    with pytest.raises(UsageError, match=r"Layer 1 \(Tanh\) has hooks.*--parallelism pipeline"):
         build_split_plan(network, (6,), 2)
     network[2].weight.register_hook(lambda gradient: gradient / 2)
-    with pytest.raises(UsageError, match=r"weights of layer 2, Linear, have hooks, .* use --split 1"):
+    with pytest.raises(UsageError, match=r"weights of layer 2 \(Linear\) have hooks.*--model-parallel 1"):
         build_split_plan(network, (6,), 2, "layers")
 
 
-def test_running_statistics_are_of_all_examples_or_of_none() -> None:
+def test_hybrid_parallelism_rejects_batch_norm() -> None:
     network = nn.Sequential(nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.Flatten(), nn.Linear(64, 5))
-    with pytest.raises(UsageError, match="layer 1, BatchNorm2d, needs all examples at once: use --cut layers"):
+    with pytest.raises(UsageError, match=r"Layer 1 \(BatchNorm2d\) needs the whole batch.*--parallelism pipeline"):
         build_split_plan(network, (1, 6, 6), 2, "examples")

@@ -1,4 +1,4 @@
-"""A restricted Boltzmann machine on several ranks learns what the whole one does, noise included."""
+"""An RBM sharded over several ranks matches the unsharded RBM, including its random samples."""
 
 from collections.abc import Callable
 
@@ -26,30 +26,30 @@ def rbm() -> RBM:
 
 @pytest.mark.parametrize("ranks", [2, 4])
 @pytest.mark.parametrize("name", OBJECTIVES)
-def test_gradients_are_those_of_the_whole(name: str, ranks: int) -> None:
+def test_sharded_rbm_gradients_match_the_unsharded_rbm(name: str, ranks: int) -> None:
     batches = [Batch(torch.rand(7, 30, generator=torch.Generator().manual_seed(number))) for number in range(3)]
 
     def gradients(objective: Objective) -> list[torch.Tensor]:
         return [objective.gradient(batch)[1].clone() for batch in batches]
 
     def program(comm: Communicator) -> list[torch.Tensor | None]:
-        own = SplitRBM(rbm(), comm)
-        return [own.pieces.gather_full(comm, gradient) for gradient in gradients(OBJECTIVES[name](own))]
+        shard = SplitRBM(rbm(), comm)
+        return [shard.pieces.gather_full(comm, gradient) for gradient in gradients(OBJECTIVES[name](shard))]
 
-    found = SimulatedWorld(ranks).run(program)[0]
-    for ours, whole in zip(found, gradients(OBJECTIVES[name](rbm())), strict=True):
-        assert ours is not None
-        torch.testing.assert_close(ours, whole, atol=1e-5, rtol=1e-4)
+    actual = SimulatedWorld(ranks).run(program)[0]
+    for sharded, expected in zip(actual, gradients(OBJECTIVES[name](rbm())), strict=True):
+        assert sharded is not None
+        torch.testing.assert_close(sharded, expected, atol=1e-5, rtol=1e-4)
 
 
-def test_units_are_those_of_the_whole() -> None:
+def test_sharded_rbm_activations_match_the_unsharded_rbm() -> None:
     x = torch.rand(7, 30, generator=torch.Generator().manual_seed(0))
     hidden = rbm()(x)
 
     def program(comm: Communicator) -> None:
-        own = SplitRBM(rbm(), comm)
-        assert (own.visible, own.hidden) == (30, 22)
-        torch.testing.assert_close(own(x), hidden)
-        torch.testing.assert_close(own.visible_mean(hidden), rbm().visible_mean(hidden))
+        shard = SplitRBM(rbm(), comm)
+        assert (shard.visible, shard.hidden) == (30, 22)
+        torch.testing.assert_close(shard(x), hidden)
+        torch.testing.assert_close(shard.visible_mean(hidden), rbm().visible_mean(hidden))
 
     SimulatedWorld(3).run(program)

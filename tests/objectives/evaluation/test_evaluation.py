@@ -24,7 +24,7 @@ def test_classification_error_is_the_fraction_of_wrong_labels() -> None:
     assert classification_error(nn.Identity(), BATCHES) == 0.25
 
 
-def test_evaluation_switches_dropout_off_and_on_again() -> None:
+def test_evaluation_disables_dropout_and_restores_training_mode() -> None:
     network = nn.Dropout(0.99)
     x = torch.ones(50, 2) * torch.tensor([1.0, 2.0])
     batches = [Batch(x, torch.ones(50, dtype=torch.int64))]
@@ -32,7 +32,7 @@ def test_evaluation_switches_dropout_off_and_on_again() -> None:
     assert network.training
 
 
-def test_the_output_error_is_that_of_the_whole_network_and_leaves_it_as_it_was() -> None:
+def test_squared_output_error_uses_eval_mode_and_restores_module_modes() -> None:
     frozen, free = nn.BatchNorm1d(2).eval(), nn.BatchNorm1d(2)
     network = nn.Sequential(frozen, free, nn.Dropout(0.5))
     assert squared_output_error(network, BATCHES) == squared_output_error(network, BATCHES)
@@ -43,28 +43,28 @@ def test_the_output_error_is_that_of_the_whole_network_and_leaves_it_as_it_was()
     assert [part.training for part in network.modules()] == [True, False, True, True]
 
 
-def test_a_loss_gets_all_examples_at_once_or_the_parts_that_it_and_the_memory_bear() -> None:
-    """Of any nest of tensors that a network makes."""
+def test_mean_loss_uses_one_batch_unless_memory_limit_or_loss_failure_forces_chunks() -> None:
+    """The network's output may be any nested structure of tensors."""
     seen = list[int]()
 
     class Pair(nn.Module):
         def forward(self, x: torch.Tensor) -> dict[str, list[torch.Tensor]]:
             return {"both": [x, x[:, :1]]}
 
-    def loss(bearable: int, output: dict[str, list[torch.Tensor]], y: torch.Tensor) -> torch.Tensor:
+    def loss(max_batch: int, output: dict[str, list[torch.Tensor]], y: torch.Tensor) -> torch.Tensor:
         first, second = output["both"]
-        assert len(first) == len(second) == len(y) <= bearable
+        assert len(first) == len(second) == len(y) <= max_batch
         seen.append(len(y))
         return first[:, 0].sum() / len(y)
 
-    for bearable, most, parts in ((4, 1000, [4]), (4, 1, [3, 1]), (3, 1000, [3, 1])):
+    for max_batch, most, parts in ((4, 1000, [4]), (4, 1, [3, 1]), (3, 1000, [3, 1])):
         seen.clear()
-        found = mean_loss(Pair(), partial(loss, bearable), BATCHES, most)
-        assert found == pytest.approx(float(LOGITS[:, 0].mean()))
+        actual = mean_loss(Pair(), partial(loss, max_batch), BATCHES, most)
+        assert actual == pytest.approx(float(LOGITS[:, 0].mean()))
         assert seen == parts
 
 
-def test_squared_output_error_by_hand() -> None:
+def test_squared_output_error_matches_hand_computed_value() -> None:
     # softmax(0, ln 3) = (1/4, 3/4); target (1, 0): (3/4)² + (3/4)² over two terms
     batch = Batch(torch.tensor([[0.0, math.log(3)]]), torch.tensor([0]))
     squared, terms = squared_output_error(nn.Identity(), [batch])
@@ -72,7 +72,7 @@ def test_squared_output_error_by_hand() -> None:
     assert terms == 2
 
 
-def test_a_layers_fit_is_that_of_its_rbm_on_what_the_layers_below_make_of_the_data() -> None:
+def test_each_dbn_layer_is_evaluated_on_the_outputs_of_the_layer_below() -> None:
     dbn = DBN([6, 4, 3], std=1.0, generator=generator(1), dtype=torch.float64)
     x = torch.rand(50, 6, generator=generator(2), dtype=torch.float64)
     fits, through = evaluate_layers(dbn, [Batch(x[:30]), Batch(x[30:])], generator(3))
@@ -82,23 +82,23 @@ def test_a_layers_fit_is_that_of_its_rbm_on_what_the_layers_below_make_of_the_da
     assert through == pytest.approx(float((x - dbn.reconstruct(x)).square().sum(dim=1).mean()))
 
 
-def test_the_pseudo_likelihood_of_an_rbm_without_weights_is_that_of_fair_coins() -> None:
+def test_pseudo_likelihood_of_zero_weight_rbm_equals_fair_coin_flips() -> None:
     dbn = DBN([8, 2], std=0.0)
     (fit,), _ = evaluate_layers(dbn, [Batch(torch.rand(20, 8, generator=generator(1)))], generator(2))
     assert fit.pseudo_log_likelihood == pytest.approx(8 * math.log(0.5))
 
 
-def test_gaussian_units_have_no_pseudo_likelihood_but_the_layers_above_have() -> None:
+def test_pseudo_likelihood_is_omitted_only_for_the_gaussian_layer() -> None:
     dbn = DBN([5, 4, 3], units="gaussian", std=0.1, generator=generator(1))
     fits, _ = evaluate_layers(dbn, [Batch(torch.randn(10, 5, generator=generator(2)))], generator(3))
     assert fits[0].pseudo_log_likelihood is None
     assert fits[1].pseudo_log_likelihood is not None
 
 
-def test_without_chance_there_are_reconstructions_alone() -> None:
+def test_evaluate_layers_without_a_generator_omits_pseudo_likelihood() -> None:
     dbn = DBN([5, 4, 3], std=0.1, generator=generator(1))
     batches = [Batch(torch.rand(10, 5, generator=generator(2)))]
-    (fits, through), (others, same) = (evaluate_layers(dbn, batches, chance) for chance in (None, generator(3)))
+    (fits, through), (others, same) = (evaluate_layers(dbn, batches, rng) for rng in (None, generator(3)))
     assert [fit.pseudo_log_likelihood for fit in fits] == [None, None]
     assert [fit.reconstruction_error for fit in fits] == [fit.reconstruction_error for fit in others]
     assert through == same

@@ -1,4 +1,4 @@
-"""Whether a classifier learns is told by its losses, beside that of guessing."""
+"""The warning that a classifier's training loss is no better than guessing."""
 
 import math
 
@@ -13,35 +13,35 @@ GUESSING = math.log(4)
 def test_the_loss_of_guessing_is_the_entropy_of_the_labels() -> None:
     labels = torch.tensor([0, 0, 1, 2])
     assert compute_guessing_loss(labels, 4, "softmax") == pytest.approx(1.5 * math.log(2))
-    # Each class for itself: of the first a half, of two others a quarter.
+    # One binary entropy per class, with frequencies 1/2, 1/4 and 1/4.
     quarter = math.log(4) - 0.75 * math.log(3)
     assert compute_guessing_loss(labels, 4, "logistic") == pytest.approx(math.log(2) + 2 * quarter)
     assert compute_guessing_loss(torch.tensor([[1, 0], [1, 1]]), 2, "softmax") == pytest.approx(math.log(2))
 
 
-def remarks(losses: list[float], steps: int = 100, **others: bool) -> list[str]:
-    watch = GuessingCheck(GUESSING, 0.1, **others)
-    return [watch(epoch, steps * epoch, loss, last=epoch == len(losses)) for epoch, loss in enumerate(losses, 1)]
+def collect_warnings(losses: list[float], steps: int = 100, **others: bool) -> list[str]:
+    check = GuessingCheck(GUESSING, 0.1, **others)
+    return [check(epoch, steps * epoch, loss, last=epoch == len(losses)) for epoch, loss in enumerate(losses, 1)]
 
 
-def test_who_learns_hears_nothing() -> None:
-    assert not any(remarks([1.4, 1.39, 1.3, 1.0, 0.5]))
-    assert not any(remarks([0.5, 1.5, 1.5, 0.5]))  # a leap, from which it comes back
-    assert not any(remarks([1.4, 1.4]))  # too early to tell
+def test_no_warning_when_loss_improves_or_stalls_only_briefly() -> None:
+    assert not any(collect_warnings([1.4, 1.39, 1.3, 1.0, 0.5]))
+    assert not any(collect_warnings([0.5, 1.5, 1.5, 0.5]))  # recovers from a spike
+    assert not any(collect_warnings([1.4, 1.4]))  # too early to tell
 
 
-def test_who_does_not_is_told_after_three_epochs() -> None:
-    found = remarks([1.39] * 5)
-    assert found[:2] == ["", ""]
-    assert found[2].startswith("no better than guessing after epoch 3 (loss 1.39): use more epochs")
-    assert "pretrain for more epochs" in remarks([1.39] * 3, pretrained=True)[2]
+def test_warns_after_three_epochs_at_chance_level() -> None:
+    warning = collect_warnings([1.39] * 5)
+    assert warning[:2] == ["", ""]
+    assert warning[2].startswith("no better than guessing after epoch 3 (loss 1.39): train for more epochs")
+    assert "pretrain for more epochs" in collect_warnings([1.39] * 3, pretrained=True)[2]
 
 
-def test_few_steps_are_waited_for() -> None:
-    assert [bool(each) for each in remarks([1.39] * 8, steps=30)] == [False] * 4 + [True] * 4
-    assert [bool(each) for each in remarks([1.39] * 4, steps=3)] == [False] * 3 + [True]
+def test_warning_is_delayed_until_enough_steps_or_the_last_epoch() -> None:
+    assert [bool(message) for message in collect_warnings([1.39] * 8, steps=30)] == [False] * 4 + [True] * 4
+    assert [bool(message) for message in collect_warnings([1.39] * 4, steps=3)] == [False] * 3 + [True]
 
 
-def test_learning_that_was_undone_is_told_with_its_remedy() -> None:
-    found = remarks([0.9, 0.4, 1.5, 1.6, 1.5])[-1]
-    assert found.endswith("nor as epoch 2: use a lower learning rate (try 0.03)")
+def test_loss_rising_back_to_chance_level_suggests_a_lower_learning_rate() -> None:
+    warning = collect_warnings([0.9, 0.4, 1.5, 1.6, 1.5])[-1]
+    assert warning.endswith("worse than in epoch 2: use a lower learning rate (try 0.03)")

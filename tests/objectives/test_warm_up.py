@@ -20,18 +20,18 @@ UNITS: list[VisibleUnits] = ["bernoulli", "gaussian"]
 BYTES = Examples(torch.zeros(5, 6, dtype=torch.uint8))
 
 
-def versions() -> dict[str, int]:
-    """For how many combinations of types each kernel has been compiled, or loaded from the disk."""
-    found: dict[str, Any] = {name: getattr(kernels, name) for name in kernels.__all__}
-    return {name: len(kernel.machine.signatures) for name, kernel in found.items() if hasattr(kernel, "machine")}
+def count_signatures() -> dict[str, int]:
+    """Return the number of compiled or cached signatures of each kernel."""
+    exports: dict[str, Any] = {name: getattr(kernels, name) for name in kernels.__all__}
+    return {name: len(kernel.machine.signatures) for name, kernel in exports.items() if hasattr(kernel, "machine")}
 
 
-def more(later: dict[str, int], earlier: dict[str, int]) -> list[str]:
+def newly_compiled(later: dict[str, int], earlier: dict[str, int]) -> list[str]:
     return [name for name in later if later[name] > earlier[name]]
 
 
-def train_machines(precision: Precision, n: int) -> None:
-    """Contrastive divergence of every kind, and denoising, in batches of `n`."""
+def train_rbms(precision: Precision, n: int) -> None:
+    """Run every variant of contrastive divergence and denoising with batch size `n`."""
     x = torch.rand(n, 6, dtype=weight_dtype(precision))
     for k, chains in ((1, 0), (3, 0), (1, 7), (2, 7)):
         for units in UNITS:
@@ -49,7 +49,7 @@ def train_machines(precision: Precision, n: int) -> None:
 
 
 def train_networks(precision: Precision, n: int) -> None:
-    """Back-propagation with and without dropout, in batches of `n`."""
+    """Run backpropagation with and without dropout, with batch size `n`."""
     dtype = weight_dtype(precision)
     batch = Batch(torch.rand(n, 6, dtype=dtype), torch.zeros(n, dtype=torch.int64))
     for dropout in (0.0, 0.5):
@@ -60,38 +60,38 @@ def train_networks(precision: Precision, n: int) -> None:
 
 
 def compiled_later(precision: Precision) -> tuple[list[str], list[str]]:
-    """Which kernels training compiles after `warm_up`, and which reading bytes does; for a process of its own."""
+    """Return the kernels that training and that loading uint8 data compile after `warm_up`. Needs a fresh process."""
     torch.set_num_threads(1)
     warm_up(precision, augmented=True)
-    ready = versions()
+    ready = count_signatures()
     for n in (1, 6):
-        train_machines(precision, n)
+        train_rbms(precision, n)
         train_networks(precision, n)
-    trained = versions()
+    trained = count_signatures()
     BYTES.take(torch.arange(3), matmul_dtype(precision))  # for contrastive divergence
     BYTES.take(torch.arange(3), weight_dtype(precision))  # for back-propagation
     changed = AugmentedExamples(BYTES, Augmentation.parse("shift=0.1,elastic=1"), (1, 2, 3), seed=0).in_epoch(1)
     for dtype in (matmul_dtype(precision), weight_dtype(precision)):
         changed.take(torch.arange(3), dtype)
-    return more(trained, ready), more(versions(), trained)
+    return newly_compiled(trained, ready), newly_compiled(count_signatures(), trained)
 
 
 def each_compiled_later() -> list[tuple[list[str], list[str]]]:
-    """That of each precision, in a child each of this process, in which nothing is compiled yet."""
+    """Run `compiled_later` for each precision in a forked child, in which nothing is compiled yet."""
     with multiprocessing.get_context("fork").Pool(1, maxtasksperchild=1) as processes:
         return processes.map(compiled_later, PRECISIONS, chunksize=1)
 
 
 @pytest.fixture(scope="module")
 def later() -> dict[Precision, tuple[list[str], list[str]]]:
-    """What `compiled_later` says of each precision; in this process, earlier tests have compiled all."""
+    """The results of `compiled_later` by precision, from a new process, because earlier tests compile kernels here."""
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
         return dict(zip(PRECISIONS, process.submit(each_compiled_later).result(), strict=True))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("precision", PRECISIONS)
-def test_training_compiles_nothing_after_it(
+def test_training_compiles_no_kernels_after_warm_up(
     precision: Precision, later: dict[Precision, tuple[list[str], list[str]]]
 ) -> None:
     assert later[precision][0] == []
@@ -102,15 +102,15 @@ def test_training_compiles_nothing_after_it(
     "precision",
     ["float32", "bf16-mixed", "float64"],
 )
-def test_reading_bytes_compiles_nothing_after_it(
+def test_loading_uint8_data_compiles_no_kernels_after_warm_up(
     precision: Precision, later: dict[Precision, tuple[list[str], list[str]]]
 ) -> None:
     assert later[precision][1] == []
 
 
 @pytest.mark.parametrize("precision", PRECISIONS)
-def test_it_may_be_called_again(precision: Precision) -> None:
+def test_second_warm_up_compiles_no_kernels(precision: Precision) -> None:
     warm_up(precision)
-    ready = versions()
+    ready = count_signatures()
     warm_up(precision)
-    assert versions() == ready
+    assert count_signatures() == ready

@@ -1,4 +1,4 @@
-"""Stages that are computed again on the way back: the same bits, and less that is kept."""
+"""Activation recomputation in pipeline stages gives bitwise identical results with less memory."""
 
 import weakref
 from collections.abc import Callable
@@ -18,11 +18,11 @@ from anabranch.objectives.split import SplitBackPropagation
 from anabranch.simulation.cluster import load_cluster
 from anabranch.simulation.replica import ReplicaLayout, simulate_step_time
 
-Found = list[tuple[float, Tensor, dict[str, Tensor]]]
+RankResults = list[tuple[float, Tensor, dict[str, Tensor]]]
 
 
 class Halved(nn.Module):
-    """Writes into what it is given, and has noise on the way back."""
+    """Halve the input, in place if possible, and add noise in the backward pass."""
 
     def forward(self, x: Tensor) -> Tensor:
         if x.requires_grad:
@@ -31,21 +31,21 @@ class Halved(nn.Module):
         return x.mul_(0.5)
 
 
-def normalised() -> nn.Sequential:
-    """Noise and running statistics on each of two ranks."""
+def normalized_network() -> nn.Sequential:
+    """Build a network with dropout and batch normalization in both pipeline stages."""
     torch.manual_seed(3)
     below = nn.Linear(20, 16), nn.BatchNorm1d(16), nn.Dropout(0.4), nn.Tanh(), nn.Linear(16, 14), Halved()
     return nn.Sequential(*below, nn.Linear(14, 12), nn.BatchNorm1d(12), nn.ReLU(), nn.Dropout(0.4), nn.Linear(12, 5))
 
 
-def writing() -> nn.Sequential:
-    """The first layer changes the examples."""
+def in_place_network() -> nn.Sequential:
+    """Build a network whose first layer modifies its input in place."""
     torch.manual_seed(3)
     return nn.Sequential(Halved(), nn.Linear(20, 16), nn.Tanh(), nn.Linear(16, 5))
 
 
-def trained(make: Callable[[], nn.Sequential], precision: Precision, *, recompute: bool) -> Found:
-    """What each rank has after two gradients."""
+def trained(make: Callable[[], nn.Sequential], precision: Precision, *, recompute: bool) -> RankResults:
+    """Return each rank's loss, gradient and buffers after three backward passes."""
 
     def program(comm: Communicator) -> tuple[float, Tensor, dict[str, Tensor]]:
         network = SplitNetwork(build_split_plan(make(), (20,), 2, "layers"), comm, 3, recompute)
@@ -58,32 +58,35 @@ def trained(make: Callable[[], nn.Sequential], precision: Precision, *, recomput
 
 @pytest.mark.parametrize(
     ("make", "precision"),
-    [(normalised, "float32"), (normalised, "bf16-mixed"), (writing, "bf16-mixed")],  # in float32 torch refuses the last
+    # In float32, torch rejects the in-place network.
+    [(normalized_network, "float32"), (normalized_network, "bf16-mixed"), (in_place_network, "bf16-mixed")],
 )
-def test_the_bits_are_those_of_what_was_kept(make: Callable[[], nn.Sequential], precision: Precision) -> None:
-    kept, again = trained(make, precision, recompute=False), trained(make, precision, recompute=True)
-    for (loss, gradient, buffers), (other_loss, other_gradient, others) in zip(kept, again, strict=True):
+def test_recomputation_gives_bitwise_identical_loss_gradients_and_buffers(
+    make: Callable[[], nn.Sequential], precision: Precision
+) -> None:
+    kept, recomputed = trained(make, precision, recompute=False), trained(make, precision, recompute=True)
+    for (loss, gradient, buffers), (other_loss, other_gradient, others) in zip(kept, recomputed, strict=True):
         assert other_loss == loss
         assert torch.equal(other_gradient, gradient)
         assert buffers.keys() == others.keys()
         assert all(torch.equal(others[name], buffer) for name, buffer in buffers.items())
     counted = [buffers[name] for _, _, buffers in kept for name in buffers if "num_batches" in name]
-    assert counted == ([9, 9] if make is normalised else [])
+    assert counted == ([9, 9] if make is normalized_network else [])
 
 
-def most_kept(recompute: bool) -> int:
-    """Bytes that torch keeps at once on two ranks, for their ways back."""
-    held, most = 0, 0
+def peak_saved_bytes(recompute: bool) -> int:
+    """Return the peak bytes of activations that autograd saves on two ranks."""
+    held, peak = 0, 0
 
-    class Held:
-        """One of these tensors; what is not of the 100 examples of a microbatch is weights."""
+    class SavedTensor:
+        """A saved tensor. Only activations count, which have the 100 rows of a microbatch."""
 
         def __init__(self, tensor: Tensor) -> None:
-            nonlocal held, most
+            nonlocal held, peak
             self.tensor = tensor.detach()
             size = tensor.nbytes if tensor.shape[:1] == (100,) else 0
             held += size
-            most = max(most, held)
+            peak = max(peak, held)
             weakref.finalize(self, release, size)
 
     def release(size: int) -> None:
@@ -94,24 +97,24 @@ def most_kept(recompute: bool) -> int:
         network = SplitNetwork(build_split_plan(mlp([20, *[64] * 9, 5]), (20,), 2, "layers"), comm, 8, recompute)
         SplitBackPropagation(network).gradient(minibatch(20, 800))
 
-    with torch.autograd.graph.saved_tensors_hooks(Held, lambda kept: kept.tensor):
+    with torch.autograd.graph.saved_tensors_hooks(SavedTensor, lambda kept: kept.tensor):
         SimulatedWorld(2).run(program)
     assert held == 0
-    return most
+    return peak
 
 
-def test_less_is_kept() -> None:
-    """Of eight microbatches those inside one alone, on each rank."""
-    assert most_kept(recompute=True) < most_kept(recompute=False) / 4
+def test_recomputation_reduces_peak_activation_memory() -> None:
+    """Each rank stores the activations of only one of the eight microbatches."""
+    assert peak_saved_bytes(recompute=True) < peak_saved_bytes(recompute=False) / 4
 
 
-def test_what_is_computed_again_takes_its_time() -> None:
-    """All but the last microbatch go up twice: a third more products, and no message more."""
+def test_recomputation_adds_a_third_to_simulated_step_time_and_no_traffic() -> None:
+    """All microbatches but the last run the forward pass twice."""
     with torch.device("meta"):
         network = mlp([784, *[784] * 7, 10])
-    kept, again = (
+    kept, recomputed = (
         simulate_step_time(network, 784, 800, ReplicaLayout(2, "layers", 8, recompute), load_cluster("infiniband-hdr"))
         for recompute in (False, True)
     )
-    assert again.sent == kept.sent
-    assert again.seconds / kept.seconds == pytest.approx(4 / 3, rel=0.05)
+    assert recomputed.sent == kept.sent
+    assert recomputed.seconds / kept.seconds == pytest.approx(4 / 3, rel=0.05)
