@@ -30,5 +30,5 @@ def test_uint8_values_scaled_by_a_power_of_two_are_exact(dtype: torch.dtype) -> 
 @pytest.mark.parametrize("row", [-1, 9, 2**40])
 def test_out_of_range_row_raises_index_error(row: int) -> None:
     out, numbers = np.empty((2, 5), np.float32), np.ones(5, np.float32)
-    with pytest.raises(IndexError, match="out of range"):
+    with pytest.raises(IndexError, match="row index is negative or exceeds"):
         gather_scaled(array(STORED), np.array([0, row]), numbers, numbers, out)

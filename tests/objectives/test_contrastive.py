@@ -122,7 +122,7 @@ def test_persistent_chains_continue_across_steps() -> None:
 
 
 def test_rbm_trained_with_pcd_samples_the_training_patterns() -> None:
-    """Two patterns, (1,1,0) and (0,0,1), are what the trained machine mostly dreams of."""
+    """Two patterns, (1,1,0) and (0,0,1), should dominate the samples."""
     generator = torch.Generator().manual_seed(0)
     rbm = RBM(3, 4, std=0.1, generator=generator)
     data = torch.tensor([[1.0, 1.0, 0.0], [0.0, 0.0, 1.0]]).repeat(20, 1)

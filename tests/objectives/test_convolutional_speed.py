@@ -58,11 +58,11 @@ class Strides(TorchDispatchMode):
 
     def __init__(self) -> None:
         super().__init__()
-        self.found: list[tuple[tuple[int, ...], tuple[int, ...]]] = []
+        self.recorded: list[tuple[tuple[int, ...], tuple[int, ...]]] = []
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func is torch.ops.aten.convolution.default and args[1].shape[2:] == (1, 1):
-            self.found.append((args[0].stride(), torch.empty(args[0].shape).stride()))
+            self.recorded.append((args[0].stride(), torch.empty(args[0].shape).stride()))
         return func(*args, **(kwargs or {}))
 
 
@@ -74,7 +74,7 @@ def test_strided_1x1_convolutions_get_contiguous_inputs(text: str) -> None:
     assert forward is not None
     with Strides() as strides, torch.no_grad():
         forward(batch.x)
-    assert [actual == contiguous for actual, contiguous in strides.found] == [True]
+    assert [actual == contiguous for actual, contiguous in strides.recorded] == [True]
 
 
 def test_custom_or_hooked_networks_do_not_use_the_optimized_forward_pass() -> None:

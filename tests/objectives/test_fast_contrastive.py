@@ -358,10 +358,10 @@ def test_fast_and_plain_training_reach_the_same_likelihood(precision: Precision,
 def test_samples_of_a_trained_rbm_match_its_exact_distribution(precision: Precision) -> None:
     rbm, chains = trained(ContrastiveDivergence, precision, seed=20), 50_000
     v = rbm.sample(chains, steps=200, generator=torch.Generator().manual_seed(1))
-    found = torch.bincount(index_of(v), minlength=16) / chains
+    frequencies = torch.bincount(index_of(v), minlength=16) / chains
     expected = visible_probabilities(rbm)
     # The mean of half the sum of |frequency - p| over 16 patterns is at most ½ √(16 / chains).
-    assert float((found - expected).abs().sum()) / 2 < 2 * 0.5 * math.sqrt(16 / chains)
+    assert float((frequencies - expected).abs().sum()) / 2 < 2 * 0.5 * math.sqrt(16 / chains)
     data = torch.bincount(index_of(PATTERNS), minlength=16) / len(PATTERNS)
     assert float((expected - data).abs().sum()) / 2 < 0.2
 

@@ -128,7 +128,7 @@ def test_dropout_in_lower_precision_matches_float64(precision: Precision) -> Non
 
 
 def test_dropout_preserves_the_mean_of_a_linear_readout() -> None:
-    """A layer of which every unit feeds one logit: over many draws the logit's mean is that without dropout."""
+    """All hidden units feed one logit, whose mean over many masks must equal its value without dropout."""
     hidden, n, keep = 40, 20_000, 0.6
     dropped = network(sizes=[12, hidden, 2], dropout=1 - keep)
     with torch.no_grad():

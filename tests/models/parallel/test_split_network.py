@@ -25,17 +25,17 @@ from anabranch.types import Batch
 def test_loss_gradient_and_outputs_match_the_unpartitioned_network(
     model: str, ranks: int, cut: Cut, microbatches: int
 ) -> None:
-    whole, width = build_network(model)
+    full_model, width = build_network(model)
     batch = minibatch(width)
     if cut == "layers" and ranks == 4 and model != "conv":
         with pytest.raises(UsageError, match="4 ranks needs a layer with weights, but the network has only 3"):
-            build_split_plan(whole, (width,), ranks, cut)
+            build_split_plan(full_model, (width,), ranks, cut)
         return
-    expected, gradient = BackPropagation(whole).gradient(batch)
-    outputs = whole(batch.x)
+    expected, gradient = BackPropagation(full_model).gradient(batch)
+    outputs = full_model(batch.x)
 
     def program(comm: Communicator) -> torch.Tensor | None:
-        network = SplitNetwork(build_split_plan(whole, (width,), ranks, cut), comm, microbatches)
+        network = SplitNetwork(build_split_plan(full_model, (width,), ranks, cut), comm, microbatches)
         loss, local_gradient = back_propagation(network).gradient(batch)
         assert loss == pytest.approx(expected, abs=1e-6)
         torch.testing.assert_close(network(batch.x), outputs, atol=1e-6, rtol=1e-5)
@@ -48,12 +48,12 @@ def test_loss_gradient_and_outputs_match_the_unpartitioned_network(
 
 
 def test_l2_penalty_includes_the_weights_of_all_shards() -> None:
-    whole, width = build_network("conv")
+    full_model, width = build_network("conv")
     batch = minibatch(width)
-    expected, _ = Penalised(BackPropagation(whole), whole, 3.0).gradient(batch)
+    expected, _ = Penalised(BackPropagation(full_model), full_model, 3.0).gradient(batch)
 
     def program(comm: Communicator) -> float:
-        network = SplitNetwork(build_split_plan(whole, (width,), 2), comm)
+        network = SplitNetwork(build_split_plan(full_model, (width,), 2), comm)
         return back_propagation(network, penalty=3.0).gradient(batch)[0]
 
     assert SimulatedWorld(2).run(program) == pytest.approx([expected] * 2, rel=1e-5)
@@ -61,12 +61,12 @@ def test_l2_penalty_includes_the_weights_of_all_shards() -> None:
 
 @pytest.mark.parametrize("cut", ["units", "layers"])
 def test_gradient_norm_matches_the_unpartitioned_network(cut: Cut) -> None:
-    whole, batch = mlp([6, 8, 8, 5]), minibatch(6)
-    one = BackPropagation(whole)
+    full_model, batch = mlp([6, 8, 8, 5]), minibatch(6)
+    one = BackPropagation(full_model)
     expected = float(one.length(one.gradient(batch)[1]))
 
     def program(comm: Communicator) -> float:
-        objective = back_propagation(SplitNetwork(build_split_plan(whole, (6,), 2, cut), comm))
+        objective = back_propagation(SplitNetwork(build_split_plan(full_model, (6,), 2, cut), comm))
         return float(objective.length(objective.gradient(batch)[1]))
 
     assert SimulatedWorld(2).run(program) == pytest.approx([expected] * 2, rel=1e-5)
@@ -74,11 +74,11 @@ def test_gradient_norm_matches_the_unpartitioned_network(cut: Cut) -> None:
 
 def test_tensor_parallelism_sends_each_activation_once_per_receiving_rank() -> None:
     """In 784-8-8-10 on two ranks, each rank sends half of a layer's activations and half of their gradients."""
-    whole, examples = mlp([784, 8, 8, 10]), 6
+    full_model, examples = mlp([784, 8, 8, 10]), 6
 
     def program(comm: Communicator) -> int:
         counting = Counting(comm)
-        objective = back_propagation(SplitNetwork(build_split_plan(whole, (784,), 2), counting))
+        objective = back_propagation(SplitNetwork(build_split_plan(full_model, (784,), 2), counting))
         objective.gradient(minibatch(784, examples))
         return counting.nbytes["isend"]
 
@@ -109,12 +109,12 @@ class Doubled(nn.Module):
 
 
 def test_user_defined_divisible_layer_is_sharded_with_correct_gradient() -> None:
-    whole = nn.Sequential(nn.Linear(6, 8), Doubled(8), nn.Tanh(), nn.Linear(8, 5))
+    full_model = nn.Sequential(nn.Linear(6, 8), Doubled(8), nn.Tanh(), nn.Linear(8, 5))
     batch = minibatch(6)
-    _, gradient = BackPropagation(whole).gradient(batch)
+    _, gradient = BackPropagation(full_model).gradient(batch)
 
     def program(comm: Communicator) -> torch.Tensor | None:
-        network = SplitNetwork(build_split_plan(whole, (6,), 2), comm)
+        network = SplitNetwork(build_split_plan(full_model, (6,), 2), comm)
         assert len(network.stages) == 2  # the custom layer needs no exchange of its own
         return network.pieces.gather_full(comm, back_propagation(network).gradient(batch)[1])
 
@@ -123,11 +123,11 @@ def test_user_defined_divisible_layer_is_sharded_with_correct_gradient() -> None
     torch.testing.assert_close(actual, gradient, atol=1e-6, rtol=1e-5)
 
 
-def partitioned_gradient(whole: nn.Module, batch: Batch, ranks: int, cut: Cut) -> torch.Tensor | None:
+def partitioned_gradient(full_model: nn.Module, batch: Batch, ranks: int, cut: Cut) -> torch.Tensor | None:
     """Return the full gradient, gathered from the shards."""
 
     def program(comm: Communicator) -> torch.Tensor | None:
-        network = SplitNetwork(build_split_plan(whole, batch.x.shape[1:], ranks, cut), comm)
+        network = SplitNetwork(build_split_plan(full_model, batch.x.shape[1:], ranks, cut), comm)
         return network.pieces.gather_full(comm, back_propagation(network).gradient(batch)[1])
 
     return SimulatedWorld(ranks).run(program)[0]
@@ -171,24 +171,24 @@ ARCHITECTURES = {
 def test_common_torch_architectures_are_partitioned_with_correct_gradients(name: str, cut: Cut) -> None:
     torch.manual_seed(0)
     make, shape = ARCHITECTURES[name]
-    whole = make()
+    full_model = make()
     batch = Batch(torch.rand(10, *shape), torch.arange(10) % 5)
-    _, expected = BackPropagation(whole).gradient(batch)
-    actual = partitioned_gradient(whole, batch, 2, cut)
+    _, expected = BackPropagation(full_model).gradient(batch)
+    actual = partitioned_gradient(full_model, batch, 2, cut)
     assert actual is not None
     torch.testing.assert_close(actual, expected, atol=1e-6, rtol=1e-5)
 
 
 def test_frozen_layers_do_not_count_as_pipeline_stages() -> None:
     torch.manual_seed(0)
-    whole = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 7), nn.Tanh(), nn.Linear(7, 5))
-    whole[0].requires_grad_(False)
+    full_model = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 7), nn.Tanh(), nn.Linear(7, 5))
+    full_model[0].requires_grad_(False)
     batch = minibatch(6)
-    actual = partitioned_gradient(whole, batch, 2, "layers")
+    actual = partitioned_gradient(full_model, batch, 2, "layers")
     assert actual is not None
-    torch.testing.assert_close(actual, BackPropagation(whole).gradient(batch)[1], atol=1e-6, rtol=1e-5)
+    torch.testing.assert_close(actual, BackPropagation(full_model).gradient(batch)[1], atol=1e-6, rtol=1e-5)
     with pytest.raises(UsageError, match=r"3 ranks needs a layer with train.* only 2\..*--model-parallel 2 or less"):
-        build_split_plan(whole, (6,), 3, "layers")
+        build_split_plan(full_model, (6,), 3, "layers")
 
 
 def test_more_ranks_than_units_raises_usage_error() -> None:
