@@ -123,7 +123,7 @@ CANDIDATES = (
 
 @dataclass(frozen=True)
 class RankJob:
-    """Settings for the ranks of one MPI run. `max_slowdown` is the rank of the slow worker, or -1 for none."""
+    """Settings for the ranks of one MPI run. `slow` is the rank of the slow worker, or -1 for none."""
 
     strategy: str
     server: str

@@ -12,7 +12,7 @@ from anabranch.comm import base, checks
 from anabranch.comm.base import Communicator, Feature, Json, Op, Request, TimeSpent, VirtualTime, Window
 
 
-class CommunicatorWrapper(ABC):
+class Around(ABC):
     """A base class for communicator wrappers that forwards every operation that takes no tensor."""
 
     rank: int
@@ -90,6 +90,9 @@ class CommunicatorWrapper(ABC):
     def virtual_time(self) -> VirtualTime | None:
         """The virtual clock of this rank, or None if the backend runs in real time."""
         return base.get_virtual_time(self._comm)
+
+
+CommunicatorWrapper = Around  # the class keeps its deprecated name, which is public as the base of released classes
 
 
 class Counting(CommunicatorWrapper):

@@ -155,7 +155,7 @@ FORMAT = 1
 _KEY = "anabranch"  # Key of the JSON data in the safetensors metadata.
 
 
-class SaveLoadMixin:
+class Kept:
     """A mixin that adds `save` and `load` to an estimator."""
 
     def __init_subclass__(cls) -> None:
@@ -207,6 +207,9 @@ class SaveLoadMixin:
         except (AnabranchError, AttributeError, KeyError, TypeError, ValueError) as error:
             raise ValueError(f"{path} is damaged ({error!r}). Restore it from a backup.") from error
         return estimator
+
+
+SaveLoadMixin = Kept  # the class keeps its deprecated name, which is public as the base of released classes
 
 
 def _check_metadata(metadata: Any, cls: type, path: str | os.PathLike[str]) -> None:

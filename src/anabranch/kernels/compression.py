@@ -1,4 +1,4 @@
-"""Kernels that encode and decode compressed gradients for `anabranch.comm.compress_option`.
+"""Kernels that encode and decode compressed gradients for `anabranch.comm.compression`.
 
 The encoders use error feedback. `x` [n] is the vector to send, and `error` [n] is the residual of earlier messages.
 They encode v = x + error, and overwrite `error` with the new residual.

@@ -23,7 +23,7 @@ def with_deprecated_names(**wrappers: str) -> Callable[[T], T]:
         pairs = [(name, other) for name, other in permutations(members, 2) if members[name] is members[other]]
         pairs += [pair for names in wrappers.items() for pair in permutations(names, 2)]
 
-        def link_overrides(cls: Any, **options: Any) -> None:
+        def link_overrides(cls: Any, /, **options: Any) -> None:
             super(base, cls).__init_subclass__(**options)
             for name, other in pairs:
                 if name in vars(cls) and other not in vars(cls):

@@ -201,7 +201,7 @@ class SimulatedCommunicator:
         """A communicator of the same ranks that takes no virtual time, for checkpoints and similar traffic."""
         return SimulatedCommunicator(self._group.untimed, self.rank)
 
-    @property
+    @cached_property
     def offstage(self) -> "SimulatedCommunicator":  # deprecated
         """Deprecated alias of `untimed`."""
         return self.untimed

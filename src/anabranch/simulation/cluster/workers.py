@@ -251,7 +251,7 @@ class Placement:
             return self.per_node
         return max(self.nodes.cores, -(-self.workers // self.nodes.count))
 
-    @property
+    @cached_property
     def full(self) -> int:  # deprecated
         """The number of workers on a completely filled node. Deprecated alias of `node_capacity`."""
         return self.node_capacity
