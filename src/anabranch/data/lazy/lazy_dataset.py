@@ -107,7 +107,7 @@ class LazyExamples(Examples):
             return None
         if not self.reads_targets or sample.target is None:
             return self._targets(self.labels.index_select(0, index), dtype)
-        read = tensor_of(sample.target, "the labels of the data")
+        read = tensor_of(sample.target, "the label data")
         if self.variable_targets:
             return self._targets(read, dtype)
         read = read.to(self.labels.dtype)
