@@ -37,7 +37,7 @@ from harness import report
 TABLES = {"wine": datasets.load_wine, "iris": datasets.load_iris, "breast-cancer": datasets.load_breast_cancer}
 TOLERANCE, WARNED_TOLERANCE = 0.03, 0.10
 FEWER_WORKERS_WARNING = "would train equally well"  # part of the warning that a run has too many workers
-WARNED = "told"  # key in runs.jsonl: whether the run printed that warning
+WARNED = "warned"  # key in runs.jsonl: whether the run printed that warning
 CASE = ("data", "model", "strategy", "workers", "others")
 
 

@@ -25,7 +25,7 @@ from hypothesis import settings
 
 if TYPE_CHECKING:
     from running import Ran
-    from tiny_paper import Finished
+    from tiny_paper import CompletedRuns
 
 # Skip the 5 MB HTML report after each of several hundred runs. The report tests enable it themselves.
 os.environ["ANABRANCH_PAGES"] = "none"
@@ -80,7 +80,7 @@ def warm_python() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session")
-def finished(tmp_path_factory: pytest.TempPathFactory) -> "Finished":
+def finished(tmp_path_factory: pytest.TempPathFactory) -> "CompletedRuns":
     """Completed runs of the tiny paper. They take seconds to start, so tests share them and must not modify them."""
     from tiny_paper import run_quick
 

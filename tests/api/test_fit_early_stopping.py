@@ -16,7 +16,7 @@ from torch.nn import functional as F
 sys.path.insert(0, str(Path(__file__).parent.parent / "cli"))
 sys.path.insert(0, str(Path(__file__).parent.parent / "support"))  # ranks import this file, too
 
-from cli_helpers import broken_off, resume, summary, train, write_data
+from cli_helpers import interrupting_training, resume, summary, train, write_data
 from launching import find_mpirun, run_mpi
 
 import anabranch
@@ -147,7 +147,7 @@ def test_resumed_run_selects_the_same_best_epoch(
     assert f"kept epoch {best_epoch}" in capsys.readouterr().out
     for saves in (best_epoch - 1, best_epoch + 2, epochs):  # before the best epoch, after it, and after the last
         out = tmp_path / f"broken-{saves}"
-        with broken_off(monkeypatch, saves=saves):
+        with interrupting_training(monkeypatch, saves=saves):
             train(data, out, *arguments)
         assert resume(out) == 0
         resumed = summary(out)

@@ -12,7 +12,7 @@ from torch.nn import functional as F
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "cli"))
 
-from cli_helpers import record, write_data
+from cli_helpers import read_step_log, write_data
 
 import anabranch
 from anabranch import Epoch
@@ -61,7 +61,7 @@ def test_custom_metrics_are_reported_and_logged_for_each_epoch(data: str, tmp_pa
     assert [epoch.metrics["accuracy"] for epoch in reported] == pytest.approx(
         [1 - (epoch.test_error or 0) for epoch in reported]
     )
-    lines = [line for line in record(tmp_path / "run") if line["kind"] == "epoch"]
+    lines = [line for line in read_step_log(tmp_path / "run") if line["kind"] == "epoch"]
     assert [line["metrics"] for line in lines] == [epoch.metrics for epoch in reported]
     assert reported[-1].metrics == fitted.metrics
 

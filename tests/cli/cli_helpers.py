@@ -33,7 +33,7 @@ def write_data(folder: Path, name: str = "tiny.npz", **arrays: Any) -> str:
     return str(folder / name)
 
 
-def write_pictures(folder: Path) -> str:
+def write_images(folder: Path) -> str:
     """Write the dataset of `write_data` as 4 x 4 images, and return its path."""
     x = np.load(write_data(folder))["x"]
     return write_data(folder, "pictures.npz", x=x.reshape(EXAMPLES, 4, 4))
@@ -59,7 +59,7 @@ def summary(folder: Path) -> dict[str, Any]:
     return content
 
 
-def record(folder: Path) -> list[dict[str, Any]]:
+def read_step_log(folder: Path) -> list[dict[str, Any]]:
     """Return the lines of steps.jsonl without the timings, which differ from run to run."""
     lines = [json.loads(line) for line in (folder / "steps.jsonl").read_text().splitlines()]
     return [{key: value for key, value in line.items() if key != "seconds"} for line in lines]
@@ -68,10 +68,10 @@ def record(folder: Path) -> list[dict[str, Any]]:
 def assert_same_result(one: Path, other: Path) -> None:
     assert summary(one)["weights_sha256"] == summary(other)["weights_sha256"]
     assert summary(one)["test_error"] == summary(other)["test_error"]
-    assert record(one) == record(other)
+    assert read_step_log(one) == read_step_log(other)
 
 
-def sentence(captured: pytest.CaptureFixture[str], code: int, *arguments: str) -> str:
+def error_message_of(captured: pytest.CaptureFixture[str], code: int, *arguments: str) -> str:
     """Run a command, assert that it exits with `code` and prints one expected error line, and return the message."""
     captured.readouterr()
     assert main(list(arguments)) == code
@@ -88,7 +88,7 @@ def checkpoints(folder: Path) -> list[Path]:
 
 
 @contextmanager
-def broken_off(monkeypatch: pytest.MonkeyPatch, *, steps: int = 0, saves: int = 0) -> Iterator[None]:
+def interrupting_training(monkeypatch: pytest.MonkeyPatch, *, steps: int = 0, saves: int = 0) -> Iterator[None]:
     """Interrupt training, as a second Ctrl-C does, after rank 0 has run `steps` steps or saved `saves` checkpoints."""
     remaining = {"on_step": steps, "save": saves}
 

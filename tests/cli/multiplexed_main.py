@@ -39,10 +39,12 @@ def train_all_cases(backend, workers):
 
 if __name__ == "__main__":
     sys.path.append(str(Path(__file__).parents[1] / "comm"))
-    from conformance import checks_of
+    from conformance import select_checks
 
     warnings.simplefilter("ignore")
     backend, workers, out = sys.argv[1:]
     with open_session(backend) as processes:
-        MultiplexedWorld(processes, 5).run(lambda comm: [check(comm) for check in checks_of(comm.provides).values()])
+        MultiplexedWorld(processes, 5).run(
+            lambda comm: [check(comm) for check in select_checks(comm.provides).values()]
+        )
     Path(out, f"{processes.rank}.json").write_text(json.dumps(train_all_cases(backend, int(workers))))

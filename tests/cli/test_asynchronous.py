@@ -13,7 +13,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cli_helpers import TINY, broken_off, checkpoints, record, resume, sentence, summary, train, write_data
+from cli_helpers import (
+    TINY,
+    checkpoints,
+    error_message_of,
+    interrupting_training,
+    read_step_log,
+    resume,
+    summary,
+    train,
+    write_data,
+)
 
 from anabranch.cli.main import main
 from anabranch.utils import launch
@@ -55,7 +65,7 @@ def test_simulated_async_run_applies_all_examples_and_reports_staleness(
     assert "mean staleness" in output
     assert "examples computed" in output
     assert max(map(len, output.splitlines())) <= 80 + len(str(tmp_path))
-    lines = record(tmp_path / "run")
+    lines = read_step_log(tmp_path / "run")
     assert [line["task"] for line in lines if line["kind"] == "traffic"] == [
         task["task"] for task in summary(tmp_path / "run")["tasks"]
     ]
@@ -79,7 +89,7 @@ def test_simulated_64_worker_downpour_run_is_deterministic(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("server", ["window", "ranks:1", "ranks:2", "ranks:2 --copies 2"])
 def test_interrupted_downpour_run_resumes_and_completes_all_epochs(server: str, data: str, tmp_path: Path) -> None:
-    with pytest.MonkeyPatch.context() as patch, broken_off(patch, saves=2):
+    with pytest.MonkeyPatch.context() as patch, interrupting_training(patch, saves=2):
         options = ["--workers", "2", *DOWNPOUR, "--server", *server.split(), "--checkpoint-seconds", "0"]
         assert train(data, tmp_path / "run", *options) == 130
     assert checkpoints(tmp_path / "run")
@@ -103,7 +113,7 @@ def test_traffic_statistics_of_finished_layer_survive_resume(
     server: str, saves: int, data: str, tmp_path: Path
 ) -> None:
     """The run is interrupted in the second layer, when the last checkpoint is from the end of the first layer."""
-    with pytest.MonkeyPatch.context() as patch, broken_off(patch, saves=saves):
+    with pytest.MonkeyPatch.context() as patch, interrupting_training(patch, saves=saves):
         options = ["--workers", "2", *DOWNPOUR, "--server", server, "--checkpoint-seconds", "0"]
         assert train(data, tmp_path / "run", *options) == 130
     assert resume(tmp_path / "run") == 0
@@ -112,7 +122,7 @@ def test_traffic_statistics_of_finished_layer_survive_resume(
 
 def test_quorum_run_adds_a_server_and_resumes_after_interrupt(data: str, tmp_path: Path, capsys: Captured) -> None:
     options = ["--workers", "3", *DOWNPOUR, "--quorum", "0.6", "--checkpoint-seconds", "0"]
-    with pytest.MonkeyPatch.context() as patch, broken_off(patch, saves=2):
+    with pytest.MonkeyPatch.context() as patch, interrupting_training(patch, saves=2):
         assert train(data, tmp_path / "run", *options) == 130
     assert resume(tmp_path / "run") == 0
     output = capsys.readouterr().out
@@ -120,30 +130,30 @@ def test_quorum_run_adds_a_server_and_resumes_after_interrupt(data: str, tmp_pat
     assert "skipped because a quorum ended epochs early" in output
     assert max(map(len, output.splitlines())) <= 80 + len(str(tmp_path))
     assert [task["epochs"] for task in summary(tmp_path / "run")["tasks"]] == [3, 3, 3]
-    epoch_metrics = [line["figures"] for line in record(tmp_path / "run") if line["kind"] == "epoch"]
+    epoch_metrics = [line["figures"] for line in read_step_log(tmp_path / "run") if line["kind"] == "epoch"]
     assert [list(metrics) for metrics in epoch_metrics] == [["examples left out"]] * 9
 
 
 def test_incompatible_parameter_server_options_are_usage_errors(data: str, capsys: Captured) -> None:
     base = ["train", "--data", data, "--workers", "2"]
-    message = sentence(capsys, 2, *base, "--strategy", "averaging", "--server", "ranks:1")
+    message = error_message_of(capsys, 2, *base, "--strategy", "averaging", "--server", "ranks:1")
     assert "--server ranks:1 cannot be combined with --strategy averaging" in message
-    assert "Invalid value --server rank:1" in sentence(capsys, 2, *base, *DOWNPOUR, "--server", "rank:1")
-    assert "--reassign requires server ranks" in sentence(capsys, 2, *base, *DOWNPOUR, "--reassign")
-    message = sentence(capsys, 2, *base, *DOWNPOUR, "--server", "window", "--quorum", "0.75")
+    assert "Invalid value --server rank:1" in error_message_of(capsys, 2, *base, *DOWNPOUR, "--server", "rank:1")
+    assert "--reassign requires server ranks" in error_message_of(capsys, 2, *base, *DOWNPOUR, "--reassign")
+    message = error_message_of(capsys, 2, *base, *DOWNPOUR, "--server", "window", "--quorum", "0.75")
     assert "--quorum 0.75 requires a server rank" in message
     assert "Use --server ranks:1" in message
-    assert "sgd with --momentum 0" in sentence(capsys, 2, *base, *DOWNPOUR, "--momentum", "0.9")
-    assert "needs 1 worker and 1 server" in sentence(
+    assert "sgd with --momentum 0" in error_message_of(capsys, 2, *base, *DOWNPOUR, "--momentum", "0.9")
+    assert "needs 1 worker and 1 server" in error_message_of(
         capsys, 2, "train", "--data", data, *DOWNPOUR, "--server", "ranks:1", "--backend", "single"
     )
 
 
 def test_invalid_strategy_options_are_rejected_before_loading_data(capsys: Captured) -> None:
     base = ["train", "--data", "nowhere.npz", "--workers", "2", "--backend", "mpi"]
-    message = sentence(capsys, 2, *base, "--strategy", "project-adam", "--quorum", "75")
+    message = error_message_of(capsys, 2, *base, "--strategy", "project-adam", "--quorum", "75")
     assert "--quorum must be a number above 0 and up to 1, not 75.0" in message
-    message = sentence(
+    message = error_message_of(
         capsys, 2, *base, "--strategy", "averaging", "--finetune-strategy", "allreduce", "--fetch-every", "2"
     )
     assert "--fetch-every 2 cannot be combined with --strategy a" in message
@@ -220,7 +230,7 @@ def test_async_strategies_finish_on_four_mpi_ranks(data: str, tmp_path: Path) ->
         assert_all_examples_applied(tmp_path / name)
     for traffic in read_traffic(tmp_path / "quorum"):  # With a quorum of 1, every worker completes all three epochs.
         assert (traffic["examples"]["applied"], traffic["examples"]["left_out"]) == (3 * 48, 0)
-    epochs = [line["examples"] for line in record(tmp_path / "quorum") if line["kind"] == "epoch"]
+    epochs = [line["examples"] for line in read_step_log(tmp_path / "quorum") if line["kind"] == "epoch"]
     assert epochs == [48] * 9
 
 
@@ -287,7 +297,7 @@ def test_training_finishes_after_replicated_server_on_rank_0_is_killed(data: str
     examples = traffic["examples"]
     assert (traffic["dead_workers"], traffic["dead_servers"]) == ([], [0])
     assert examples["computed"] == examples["applied"] >= 60 * 48
-    steps = [line for line in record(tmp_path / "run") if line["kind"] == "step"]
+    steps = [line for line in read_step_log(tmp_path / "run") if line["kind"] == "step"]
     assert [step["step"] for step in steps] == list(range(len(steps)))
     assert sum(step["examples"] for step in steps) == examples["applied"]
     assert "server 0 failed" in run.out

@@ -5,7 +5,17 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from cli_helpers import EXAMPLES, assert_same_result, broken_off, record, resume, sentence, summary, train, write_data
+from cli_helpers import (
+    EXAMPLES,
+    assert_same_result,
+    error_message_of,
+    interrupting_training,
+    read_step_log,
+    resume,
+    summary,
+    train,
+    write_data,
+)
 
 from anabranch.cli.main import main
 
@@ -37,7 +47,7 @@ def test_resumed_augmented_run_matches_uninterrupted_run(
     steps: int, options: list[str], data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert train(data, tmp_path / "whole", *AUGMENT, *options) == 0
-    with broken_off(monkeypatch, steps=steps):
+    with interrupting_training(monkeypatch, steps=steps):
         assert train(data, tmp_path / "broken", *AUGMENT, *options, "--checkpoint-seconds", "0") == 130
     assert resume(tmp_path / "broken") == 0
     assert_same_result(tmp_path / "whole", tmp_path / "broken")
@@ -47,7 +57,7 @@ def test_augmentation_changes_loss_of_every_dbn_layer_and_fine_tuning(data: str,
     assert train(data, tmp_path / "plain") == 0
     assert train(data, tmp_path / "augmented", *AUGMENT) == 0
     plain, augmented = (
-        {(line["task"], line["epoch"]): line["loss"] for line in record(tmp_path / name) if "loss" in line}
+        {(line["task"], line["epoch"]): line["loss"] for line in read_step_log(tmp_path / name) if "loss" in line}
         for name in ("plain", "augmented")
     )
     assert len(plain) == 9
@@ -77,5 +87,7 @@ def test_simulate_and_train_give_same_weights_with_augmentation(data: str, tmp_p
 
 def test_augmenting_tabular_data_is_usage_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     data = write_data(tmp_path, x=np.random.default_rng(0).normal(size=(EXAMPLES, 5)))
-    message = sentence(capsys, 2, "train", "--data", data, "--augment", "digits", "--out", str(tmp_path / "run"))
+    message = error_message_of(
+        capsys, 2, "train", "--data", data, "--augment", "digits", "--out", str(tmp_path / "run")
+    )
     assert message.startswith("--augment requires images")

@@ -15,10 +15,10 @@ from cli_helpers import (
     TINY,
     WIDTH,
     assert_same_result,
-    broken_off,
     checkpoints,
+    error_message_of,
+    interrupting_training,
     resume,
-    sentence,
     train,
     write_data,
 )
@@ -40,7 +40,7 @@ def train_error(data: str, tmp_path: Path, capsys: Captured) -> Callable[..., st
 
     def run_and_get_error(*options: str, code: int = 2, data: str = data) -> str:
         out = tmp_path / "refused"
-        message = sentence(capsys, code, "train", "--data", data, *TINY, "--out", str(out), *options)
+        message = error_message_of(capsys, code, "train", "--data", data, *TINY, "--out", str(out), *options)
         assert code != 2 or not out.exists(), "a usage error must not leave a run directory"
         return message
 
@@ -243,8 +243,8 @@ def test_unparsable_option_error_names_closest_valid_spelling(
 
 
 def test_unknown_command_is_usage_error_with_suggestion(capsys: Captured) -> None:
-    assert sentence(capsys, 2, "trian") == "Unknown command 'trian'. Did you mean 'train'?"
-    assert sentence(capsys, 2, "dance").startswith("Unknown command 'dance'.")
+    assert error_message_of(capsys, 2, "trian") == "Unknown command 'trian'. Did you mean 'train'?"
+    assert error_message_of(capsys, 2, "dance").startswith("Unknown command 'dance'.")
 
 
 @pytest.mark.parametrize(
@@ -333,7 +333,7 @@ def test_broken_user_model_is_usage_error_that_names_the_cause(
 def test_divergence_error_names_phase_and_leaves_only_finite_checkpoints(
     options: list[str], where: str, tmp_path: Path, data: str, capsys: Captured
 ) -> None:
-    message = sentence(capsys, 1, "train", "--data", data, *TINY, *options, "--out", str(tmp_path / "run"))
+    message = error_message_of(capsys, 1, "train", "--data", data, *TINY, *options, "--out", str(tmp_path / "run"))
     assert message.startswith(("The loss became ", "The weights became infinite or NaN"))
     assert where in message
     assert "use a lower learning rate (try " in message
@@ -351,11 +351,11 @@ def test_nan_evaluation_loss_with_finite_weights_is_reported_as_divergence(
 ) -> None:
     """The run has one step, whose loss is finite and which leaves huge but finite weights."""
     options = ["--data", data, "--model", "mlp:16-8-3", "--epochs", "1", "--learning-rate", "1e30"]
-    message = sentence(capsys, 1, "train", *options, "--batch-size", "48", "--out", str(tmp_path / "run"))
+    message = error_message_of(capsys, 1, "train", *options, "--batch-size", "48", "--out", str(tmp_path / "run"))
     assert_contains(message, "test loss is nan * use a lower learning rate")
     assert not (tmp_path / "run" / "summary.json").exists()
     monitored = [*options, "--batch-size", "24", "--stop", "convergence", "--workers", "2"]
-    message = sentence(capsys, 1, "train", *monitored, "--out", str(tmp_path / "monitored"))
+    message = error_message_of(capsys, 1, "train", *monitored, "--out", str(tmp_path / "monitored"))
     assert_contains(message, "became nan in training, epoch 1, at learning rate 1e+30 * use a lower learning rate")
 
 
@@ -367,7 +367,7 @@ def test_train_does_not_overwrite_non_empty_output_path(tmp_path: Path, data: st
     out.mkdir()
     (out / "thesis.txt").write_text("mine")
     for path in (out, out / "thesis.txt"):
-        message = sentence(capsys, 2, "train", "--data", data, *TINY, "--out", str(path))
+        message = error_message_of(capsys, 2, "train", "--data", data, *TINY, "--out", str(path))
         assert_contains(message, f"{path} exists and is not empty * another --out * --resume {path}")
     assert [path.name for path in out.iterdir()] == ["thesis.txt"]
     (tmp_path / "empty").mkdir()
@@ -376,7 +376,7 @@ def test_train_does_not_overwrite_non_empty_output_path(tmp_path: Path, data: st
 
 def test_non_utf8_output_path_is_usage_error(tmp_path: Path, capsys: Captured) -> None:
     out = tmp_path / "caf\udce9"
-    message = sentence(capsys, 2, "train", "--out", str(out))
+    message = error_message_of(capsys, 2, "train", "--out", str(out))
     assert r"caf\udce9 is not valid UTF-8" in message
     assert not out.exists()
 
@@ -386,7 +386,7 @@ def test_non_empty_output_directory_is_rejected_before_loading_data(
     command: str, tmp_path: Path, capsys: Captured
 ) -> None:
     (tmp_path / "config.toml").touch()
-    message = sentence(capsys, 2, command, "--data", str(tmp_path / "missing.csv"), "--out", str(tmp_path))
+    message = error_message_of(capsys, 2, command, "--data", str(tmp_path / "missing.csv"), "--out", str(tmp_path))
     assert "another --out" in message
 
 
@@ -394,14 +394,14 @@ def test_unwritable_output_directory_error_names_path_and_os_reason(
     tmp_path: Path, data: str, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "file").write_text("in the way")
-    message = sentence(capsys, 1, "train", "--data", data, *TINY, "--out", str(tmp_path / "file" / "run"))
+    message = error_message_of(capsys, 1, "train", "--data", data, *TINY, "--out", str(tmp_path / "file" / "run"))
     assert message.startswith(f"Cannot write {tmp_path}/file/run: Not a directory.")
 
     def deny_permission(_self: Path, *_rest: object, **_more: object) -> None:
         raise PermissionError(errno.EACCES, "Permission denied")
 
     monkeypatch.setattr(Path, "mkdir", deny_permission)  # chmod would not stop root.
-    message = sentence(capsys, 1, "train", "--data", data, *TINY, "--out", str(tmp_path / "run"))
+    message = error_message_of(capsys, 1, "train", "--data", data, *TINY, "--out", str(tmp_path / "run"))
     assert message.startswith(f"Cannot write {tmp_path}/run: Permission denied.")
 
 
@@ -425,7 +425,7 @@ def test_run_recovers_with_same_result_after_injected_disk_full_error(
     broken = tmp_path / "broken"
     with monkeypatch.context() as patch:
         patch.setattr(os, "fsync", failing)
-        message = sentence(capsys, 1, "train", "--data", data, *TINY, *options, "--out", str(broken))
+        message = error_message_of(capsys, 1, "train", "--data", data, *TINY, *options, "--out", str(broken))
     assert_contains(message, f"No space left to write {broken} * --resume")
     if (broken / "config.toml").exists():
         assert resume(broken) == 0
@@ -458,7 +458,7 @@ def test_run_resumes_with_same_result_after_filling_real_tmpfs(
     out = small_disk / "run"
     ballast = small_disk / "ballast"
     ballast.write_bytes(bytes(16 << 10))
-    message = sentence(capsys, 1, "train", "--data", data, *TINY, *options, "--out", str(out))
+    message = error_message_of(capsys, 1, "train", "--data", data, *TINY, *options, "--out", str(out))
     assert message.startswith(f"No space left to write {out}/")
     assert checkpoints(out)
     assert load_newest(out / "checkpoints", 0) is not None
@@ -473,7 +473,7 @@ def test_run_resumes_with_same_result_after_filling_real_tmpfs(
 @pytest.fixture
 def run(tmp_path: Path, data: str, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The directory of a run that was interrupted after its fifth checkpoint."""
-    with broken_off(monkeypatch, saves=5):
+    with interrupting_training(monkeypatch, saves=5):
         assert train(data, tmp_path / "run", "--checkpoint-seconds", "0") == 130
     return tmp_path / "run"
 
@@ -491,18 +491,18 @@ def run(tmp_path: Path, data: str, monkeypatch: pytest.MonkeyPatch) -> Path:
     ],
 )
 def test_resume_rejects_changed_option(option: str, value: str, original: str, run: Path, capsys: Captured) -> None:
-    message = sentence(capsys, 2, "train", "--resume", str(run), f"--{option}", value)
+    message = error_message_of(capsys, 2, "train", "--resume", str(run), f"--{option}", value)
     assert message.startswith(f"The run in {run} was started with --{option} {original.rstrip('*')}")
     assert f"cannot be resumed with {value}. Remove the option" in message
 
 
 def test_resume_rejects_other_out_and_conflicting_config_or_preset(run: Path, tmp_path: Path, capsys: Captured) -> None:
-    message = sentence(capsys, 2, "train", "--resume", str(run), "--out", str(tmp_path / "other"))
+    message = error_message_of(capsys, 2, "train", "--resume", str(run), "--out", str(tmp_path / "other"))
     assert message.startswith(f"--out {tmp_path}/other cannot be combined with --resume {run}")
     (tmp_path / "c.toml").write_text("[training]\nmomentum = 0.3\n")
-    message = sentence(capsys, 2, "train", "--resume", str(run), "--config", str(tmp_path / "c.toml"))
+    message = error_message_of(capsys, 2, "train", "--resume", str(run), "--config", str(tmp_path / "c.toml"))
     assert_contains(message, "--momentum 0.9 * resumed with 0.3")
-    assert "--model" in sentence(capsys, 2, "train", "--resume", str(run), "--preset", "degrazia")
+    assert "--model" in error_message_of(capsys, 2, "train", "--resume", str(run), "--preset", "degrazia")
 
 
 def flip_a_byte(path: Path) -> None:
@@ -534,14 +534,14 @@ def test_resume_from_corrupt_checkpoint_names_the_damaged_file(
 ) -> None:
     for newest in checkpoints(run):  # Damage them all, because resuming falls back to an intact one.
         damage(newest / name)
-    message = sentence(capsys, 1, "train", "--resume", str(run))
+    message = error_message_of(capsys, 1, "train", "--resume", str(run))
     assert message.startswith(f"Checkpoint {newest} is damaged ({reason}). Delete")
 
 
 def test_resume_rejects_unsupported_checkpoint_format(run: Path, capsys: Captured) -> None:
     state = checkpoints(run)[-1] / "state.json"
     state.write_text(state.read_text().replace('"format": 1', '"format": 3'))
-    assert_contains(sentence(capsys, 1, "train", "--resume", str(run)), "has format 3 * formats 1 and 2")
+    assert_contains(error_message_of(capsys, 1, "train", "--resume", str(run)), "has format 3 * formats 1 and 2")
 
 
 @pytest.mark.parametrize(
@@ -556,7 +556,7 @@ def test_resume_rejects_modified_step_log(
     change: Callable[[Path], object], reason: str, run: Path, capsys: Captured
 ) -> None:
     change(run / "steps.jsonl")
-    message = sentence(capsys, 1, "train", "--resume", str(run))
+    message = error_message_of(capsys, 1, "train", "--resume", str(run))
     assert message.startswith(f"{run}/steps.jsonl has changed since the checkpoint was written (")
     assert reason in message
     assert "Restore the file" in message
@@ -565,7 +565,7 @@ def test_resume_rejects_modified_step_log(
 def test_corrupt_summary_blocks_resume_until_deleted(tmp_path: Path, data: str, capsys: Captured) -> None:
     assert train(data, tmp_path / "run") == 0
     cut_in_half(tmp_path / "run" / "summary.json")
-    message = sentence(capsys, 1, "train", "--resume", str(tmp_path / "run"))
+    message = error_message_of(capsys, 1, "train", "--resume", str(tmp_path / "run"))
     assert message.startswith(f"Cannot read {tmp_path}/run/summary.json. Delete it")
     (tmp_path / "run" / "summary.json").unlink()
     assert resume(tmp_path / "run") == 0
@@ -583,9 +583,9 @@ def test_resume_rejects_user_model_with_changed_parameter_shapes(
         sys.path_importer_cache.clear()
         if width == 4:
             monkeypatch.setattr(sys, "dont_write_bytecode", True)
-            with broken_off(monkeypatch, saves=1):
+            with interrupting_training(monkeypatch, saves=1):
                 assert train(data, tmp_path / "run", "--model", "changing:net", "--checkpoint-seconds", "0") == 130
-    message = sentence(capsys, 1, "train", "--resume", str(tmp_path / "run"))
+    message = error_message_of(capsys, 1, "train", "--resume", str(tmp_path / "run"))
     assert_contains(message, f"checkpoints in {tmp_path}/run * different model * 0.bias differs")
 
 
@@ -597,13 +597,13 @@ def test_missing_mpirun_error_explains_how_to_install_mpi(
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
-    message = sentence(capsys, 2, "train", "--data", data, *TINY, "--backend", "mpi", "--workers", "2")
+    message = error_message_of(capsys, 2, "train", "--data", data, *TINY, "--backend", "mpi", "--workers", "2")
     assert_contains(message, "Cannot find mpirun * MPI module * pip install 'anabranch[mpi]'")
 
 
 @pytest.mark.parametrize("counts", ["", "1,two", "0", "1,-2", "1.5", "1;2"])
 def test_simulate_rejects_malformed_worker_list(counts: str, capsys: Captured) -> None:
-    message = sentence(capsys, 2, "simulate", f"--workers={counts}")
+    message = error_message_of(capsys, 2, "simulate", f"--workers={counts}")
     assert_contains(message, f"Invalid worker counts '{counts}' * 1,2,4,8")
 
 
@@ -611,7 +611,7 @@ def test_simulate_rejects_malformed_worker_list(counts: str, capsys: Captured) -
 def test_simulate_and_compare_reject_resume_and_suggest_same_out(
     command: list[str], tmp_path: Path, capsys: Captured
 ) -> None:
-    message = sentence(capsys, 2, *command, "--resume", str(tmp_path))
+    message = error_message_of(capsys, 2, *command, "--resume", str(tmp_path))
     assert_contains(message, f"anabranch {command[0]} * does not take --resume * same --out")
 
 
@@ -621,12 +621,12 @@ def test_invalid_simulate_options_are_rejected_before_creating_output(
 ) -> None:
     out = tmp_path / "sweep"
     common = ["simulate", "--data", data, *TINY, "--out", str(out)]
-    assert sentence(capsys, 2, *common, "--workers", "1,49").startswith(
+    assert error_message_of(capsys, 2, *common, "--workers", "1,49").startswith(
         ("Cannot split 48 examples among 49 workers", "Batch size 8 is larger than")
     )
-    assert "cannot use --backend mpi" in sentence(capsys, 2, *common, "--backend", "mpi")
-    assert "same --out" in sentence(capsys, 2, *common, "--resume", str(run_folder(tmp_path, data)))
-    assert sentence(capsys, 2, "simulate", "--workers").startswith("--workers needs a comma-separated list")
+    assert "cannot use --backend mpi" in error_message_of(capsys, 2, *common, "--backend", "mpi")
+    assert "same --out" in error_message_of(capsys, 2, *common, "--resume", str(run_folder(tmp_path, data)))
+    assert error_message_of(capsys, 2, "simulate", "--workers").startswith("--workers needs a comma-separated list")
     assert not out.exists()
 
 

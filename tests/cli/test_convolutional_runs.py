@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from cli_helpers import CLASSES, EXAMPLES, resume, sentence, summary, write_data
+from cli_helpers import CLASSES, EXAMPLES, error_message_of, resume, summary, write_data
 from torch.nn import functional as F
 
 from anabranch.cli.main import main
@@ -91,7 +91,7 @@ def _shard(examples: int) -> torch.Tensor:
 def test_invalid_cnn_spec_error_names_the_problem(
     model: str, fragments: list[str], data: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    message = sentence(capsys, 2, "train", "--data", data, "--model", model, "--out", str(tmp_path / "run"))
+    message = error_message_of(capsys, 2, "train", "--data", data, "--model", model, "--out", str(tmp_path / "run"))
     assert all(fragment in message for fragment in fragments), message
 
 
@@ -99,7 +99,7 @@ def test_cnn_on_flat_features_requires_explicit_image_shape(tmp_path: Path, caps
     table = write_data(
         tmp_path, x=np.random.default_rng(0).normal(size=(EXAMPLES, 12)), y=np.arange(EXAMPLES) % CLASSES
     )
-    message = sentence(capsys, 2, "train", "--data", table, "--model", "cnn", "--out", str(tmp_path / "run"))
+    message = error_message_of(capsys, 2, "train", "--data", table, "--model", "cnn", "--out", str(tmp_path / "run"))
     assert "rows of 12 features with no known shape" in message
     assert "--model cnn:" in message
     assert run(table, tmp_path / "named", "--model", "cnn:3x4") == "cnn:1x3x4-conv32@3-512-dropout0.5-3"

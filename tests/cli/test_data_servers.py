@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
-from cli_helpers import TINY, assert_same_result, broken_off, resume, sentence, train, write_pictures
+from cli_helpers import TINY, assert_same_result, error_message_of, interrupting_training, resume, train, write_images
 
 from anabranch.cli.main import main
 
@@ -24,7 +24,7 @@ step_seconds = 1e-3
 
 @pytest.fixture
 def data(tmp_path: Path) -> str:
-    return write_pictures(tmp_path)
+    return write_images(tmp_path)
 
 
 @pytest.mark.slow
@@ -43,7 +43,7 @@ def test_resume_with_any_data_server_count_matches_uninterrupted_run(
     options = [*AUGMENTED, "--workers", "2"]
     assert train(data, tmp_path / "whole", *options) == 0
     for name, resume_options in {"same": [], "more": ["--data-servers", "2"], "none": ["--data-servers", "0"]}.items():
-        with broken_off(monkeypatch, steps=5):
+        with interrupting_training(monkeypatch, steps=5):
             first_options = ["--data-servers", "1", "--checkpoint-seconds", "0"]
             assert train(data, tmp_path / name, *options, *first_options) == 130
         assert resume(tmp_path / name, *resume_options) == 0
@@ -83,7 +83,7 @@ def test_options_incompatible_with_data_servers_are_usage_errors(
 ) -> None:
     run = ["--data", data, "--model", "mlp", "--strategy", "allreduce", "--data-servers", "1"]
     out = ["--out", str(tmp_path / "run")]
-    assert sentence(capsys, 2, "train", *run, *options, *out).startswith(expected)
+    assert error_message_of(capsys, 2, "train", *run, *options, *out).startswith(expected)
     assert not (tmp_path / "run").exists()
 
 
@@ -108,11 +108,11 @@ def test_data_servers_shorten_simulated_epoch_with_costly_augmentation(
     assert fed["computing"] < alone["computing"]
     assert {key: alone[key] for key in rows["alone1"]} == rows["alone1"]
     assert {key: fed[key] for key in rows["fed1"]} == rows["fed1"]
-    message = sentence(capsys, 2, *common, "--data-servers", "1", "--out", str(tmp_path / "fed0"))
+    message = error_message_of(capsys, 2, *common, "--data-servers", "1", "--out", str(tmp_path / "fed0"))
     assert message.startswith(f"The runs in {tmp_path / 'fed0'} used a different --data-servers")
 
 
 def test_simulate_rejects_data_servers_for_dbn(data: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = ["--out", str(tmp_path / "sweep")]
-    message = sentence(capsys, 2, "simulate", "--data", data, "--model", "dbn", "--data-servers", "1", *out)
+    message = error_message_of(capsys, 2, "simulate", "--data", data, "--model", "dbn", "--data-servers", "1", *out)
     assert message.startswith("--data-servers 1 cannot prepare batches for a DBN")

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import tomli_w
-from cli_helpers import broken_off, resume, sentence, summary, train, write_pictures
+from cli_helpers import error_message_of, interrupting_training, resume, summary, train, write_images
 from devices import GPU
 
 from anabranch.utils import gpus
@@ -27,7 +27,7 @@ def read_config(folder: Path) -> dict[str, Any]:
 
 @pytest.fixture(name="data")
 def _data(tmp_path: Path) -> str:
-    return write_pictures(tmp_path)
+    return write_images(tmp_path)
 
 
 @pytest.fixture(name="no_gpu")
@@ -39,7 +39,7 @@ def _no_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_cuda_without_gpu_is_rejected_before_loading_data(tmp_path: Path, capsys: Captured) -> None:
     for backend in ("auto", "mpi", "torch"):
         arguments = ["--data", "nowhere.csv", "--device", "cuda", "--backend", backend, "--workers", "2"]
-        message = sentence(capsys, 2, "train", *arguments, "--out", str(tmp_path / "run"))
+        message = error_message_of(capsys, 2, "train", *arguments, "--out", str(tmp_path / "run"))
         assert message.startswith("--device cuda needs a GPU, but ")
         assert "Use --device cpu, or run `anabranch doctor`" in message
     assert not (tmp_path / "run").exists()
@@ -59,13 +59,13 @@ def test_run_started_on_cuda_resumes_on_cpu_with_notice(
     tmp_path: Path, data: str, monkeypatch: pytest.MonkeyPatch, capsys: Captured
 ) -> None:
     folder = tmp_path / "run"
-    with broken_off(monkeypatch, saves=2):
+    with interrupting_training(monkeypatch, saves=2):
         assert train(data, folder, "--checkpoint-seconds", "0") == 130
     stored = read_config(folder)
     stored["training"]["device"] = "cuda"  # Pretend that the run started on a GPU.
     (folder / "config.toml").write_text(tomli_w.dumps(stored))
     capsys.readouterr()
-    assert "--device cuda needs a GPU" in sentence(capsys, 2, "train", "--resume", str(folder))
+    assert "--device cuda needs a GPU" in error_message_of(capsys, 2, "train", "--resume", str(folder))
     assert resume(folder, "--device", "cpu") == 0
     assert "started on cuda and resumes on cpu" in capsys.readouterr().err
 

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from cli_helpers import sentence
+from cli_helpers import error_message_of
 
 from anabranch.cli.main import main
 
@@ -60,7 +60,7 @@ def test_doctor_runs_remaining_checks_when_torch_import_fails(tmp_path: Path) ->
 
 def test_doctor_under_mpirun_is_usage_error(capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("anabranch.cli.doctor.count_mpi_ranks", lambda: 1)
-    assert "without mpirun or srun" in sentence(capsys, 2, "doctor")
+    assert "without mpirun or srun" in error_message_of(capsys, 2, "doctor")
 
 
 def test_doctor_help_shows_example_command(capsys: Captured) -> None:

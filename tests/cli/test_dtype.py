@@ -4,7 +4,16 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from cli_helpers import TINY, assert_same_result, broken_off, resume, sentence, summary, train, write_data
+from cli_helpers import (
+    TINY,
+    assert_same_result,
+    error_message_of,
+    interrupting_training,
+    resume,
+    summary,
+    train,
+    write_data,
+)
 
 from anabranch.cli.main import main
 from anabranch.training import device
@@ -68,7 +77,7 @@ def test_resume_keeps_dtype_that_auto_selected_initially(
 ) -> None:
     set_matmul_rates(monkeypatch, FAST)
     assert train(data, tmp_path / "whole", "--dtype", "auto") == 0
-    with broken_off(monkeypatch, saves=1):
+    with interrupting_training(monkeypatch, saves=1):
         assert train(data, tmp_path / "broken", "--dtype", "auto") == 130
     assert capsys.readouterr().out.count(BF16_LOG_LINE) == 2
     set_matmul_rates(monkeypatch, SLOW)  # Resume on a machine where bfloat16 is slow.
@@ -81,9 +90,9 @@ def test_resume_keeps_dtype_that_auto_selected_initially(
 def test_resume_rejects_different_dtype(
     tmp_path: Path, data: str, monkeypatch: pytest.MonkeyPatch, capsys: Captured
 ) -> None:
-    with broken_off(monkeypatch, saves=1):
+    with interrupting_training(monkeypatch, saves=1):
         assert train(data, tmp_path / "run") == 130
-    message = sentence(capsys, 2, "train", "--resume", str(tmp_path / "run"), "--dtype", "bf16-mixed")
+    message = error_message_of(capsys, 2, "train", "--resume", str(tmp_path / "run"), "--dtype", "bf16-mixed")
     assert message.startswith(f"The run in {tmp_path}/run was started with --dtype float32")
     assert "resumed with bf16-mixed" in message
 
@@ -97,7 +106,7 @@ def test_unknown_dtype_is_rejected_on_command_line_and_in_config_file(
     assert "auto" in message
     assert "Traceback" not in message
     (tmp_path / "c.toml").write_text("[training]\ndtype = 'nonsense'\n")
-    message = sentence(capsys, 2, "train", "--config", str(tmp_path / "c.toml"))
+    message = error_message_of(capsys, 2, "train", "--config", str(tmp_path / "c.toml"))
     assert message.startswith(f"{tmp_path}/c.toml, [training]: Invalid value dtype = 'nonsense'")
     assert not (tmp_path / "run").exists()
 

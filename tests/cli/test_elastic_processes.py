@@ -10,7 +10,7 @@ from pathlib import Path
 
 import multiplexed_main
 import pytest
-from cli_helpers import assert_same_result, checkpoints, resume, sentence, summary, train, write_data
+from cli_helpers import assert_same_result, checkpoints, error_message_of, resume, summary, train, write_data
 from launching import run_mpi
 from test_restarts import KILLED_MODEL
 
@@ -136,4 +136,4 @@ def test_restarts_stop_early_when_same_failure_repeats(capfd):
     ],
 )
 def test_invalid_processes_or_survive_option_is_usage_error(options, expected, capfd):
-    assert expected in sentence(capfd, 2, "train", "--workers", "4", *options.split())
+    assert expected in error_message_of(capfd, 2, "train", "--workers", "4", *options.split())

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from cli_helpers import CLASSES, sentence, summary, train, write_data
+from cli_helpers import CLASSES, error_message_of, summary, train, write_data
 from PIL import Image
 
 from anabranch.cli.evaluate import classification_metrics_json, format_classification_table
@@ -88,7 +88,7 @@ def test_unlabeled_dbn_is_evaluated_by_per_layer_reconstruction_error(
 
 def test_mismatched_data_or_options_give_one_line_error(folder: Path, tmp_path: Path, capsys: Captured) -> None:
     def error_for(run: str, *options: str, code: int = 2) -> str:
-        return sentence(capsys, code, "evaluate", str(folder / run), *options)
+        return error_message_of(capsys, code, "evaluate", str(folder / run), *options)
 
     narrow = write_data(tmp_path, "narrow.npz", x=np.zeros((60, 9), dtype=np.float32))
     assert "The model has 16 inputs, but" in error_for("dbn", "--data", narrow)
@@ -114,7 +114,7 @@ def test_evaluate_does_not_overwrite_run_directory_files(
     assert set(run.iterdir()) <= set(run_paths)
     monkeypatch.chdir(run)
     for path in (*(path.name for path in run_paths), "checkpoints/000001/state.json"):
-        message = sentence(capsys, 2, "evaluate", str(run), "--json", path)
+        message = error_message_of(capsys, 2, "evaluate", str(run), "--json", path)
         overwrites = f"--json {path} would overwrite {path}, which is part of the run"
         assert message.startswith(f"--json '{path}' is not a file name" if Path(path).is_dir() else overwrites)
     assert summary(run)["test_error"] is not None
@@ -129,14 +129,14 @@ def test_evaluate_does_not_overwrite_input_files(
     monkeypatch.chdir(tmp_path)
     before = training_data.read_bytes(), new.read_bytes()
     for option in ("--predictions", "--json"):
-        message = sentence(capsys, 2, "evaluate", str(run), "--data", str(new), option, "new.npz")
+        message = error_message_of(capsys, 2, "evaluate", str(run), "--data", str(new), option, "new.npz")
         assert message.startswith(f"{option} new.npz would overwrite new.npz, which is the input data")
         for path in (training_data, "link.npz"):
-            message = sentence(capsys, 2, "evaluate", str(run), option, str(path))
+            message = error_message_of(capsys, 2, "evaluate", str(run), option, str(path))
             assert message.startswith(f"{option} {path} would overwrite {path}, which is the run's training data")
     assert (training_data.read_bytes(), new.read_bytes()) == before
     both = "--json", "result", "--predictions", "./result"
-    assert "--json and --predictions both write to result" in sentence(capsys, 2, "evaluate", str(run), *both)
+    assert "--json and --predictions both write to result" in error_message_of(capsys, 2, "evaluate", str(run), *both)
 
 
 def test_sample_does_not_overwrite_training_images(tmp_path: Path, capsys: Captured) -> None:
@@ -146,7 +146,7 @@ def test_sample_does_not_overwrite_training_images(tmp_path: Path, capsys: Captu
     small = "--batch-size", "2", "--finetune-batch-size", "2"
     assert train(str(tmp_path / "data"), tmp_path / "run", *small) == 0
     image = tmp_path / "data" / "day" / "1.png"
-    message = sentence(capsys, 2, "sample", str(tmp_path / "run"), "--steps", "1", "--out", str(image))
+    message = error_message_of(capsys, 2, "sample", str(tmp_path / "run"), "--steps", "1", "--out", str(image))
     assert f"would overwrite {image}, which is the run's training data" in message
     assert main(["evaluate", str(tmp_path / "run"), "--json", str(tmp_path / "data" / "result.json")]) == 0
 
@@ -156,8 +156,8 @@ def test_evaluate_and_sample_reject_run_whose_data_file_changed(tmp_path: Path, 
     assert train(data, tmp_path / "run") == 0
     write_data(tmp_path, x=np.zeros((60, 9), dtype=np.float32))
     changed = "has changed since training"
-    assert changed in sentence(capsys, 2, "evaluate", str(tmp_path / "run"))
-    assert changed in sentence(capsys, 2, "sample", str(tmp_path / "run"), "--class", "1")
+    assert changed in error_message_of(capsys, 2, "evaluate", str(tmp_path / "run"))
+    assert changed in error_message_of(capsys, 2, "sample", str(tmp_path / "run"), "--class", "1")
 
 
 def test_evaluate_supports_user_defined_module(
@@ -169,14 +169,14 @@ def test_evaluate_supports_user_defined_module(
     assert train(write_data(tmp_path), tmp_path / "run", "--model", "evaluated_net:net") == 0
     assert run_evaluate(tmp_path / "run", tmp_path)["error"] == summary(tmp_path / "run")["test_error"]
     narrow = write_data(tmp_path, "narrow.npz", x=np.zeros((60, 9), dtype=np.float32))
-    assert "The model failed on" in sentence(capsys, 2, "evaluate", "run", "--data", narrow)
+    assert "The model failed on" in error_message_of(capsys, 2, "evaluate", "run", "--data", narrow)
 
 
 @pytest.mark.parametrize("command", ["sample", "export"])
 def test_directory_as_output_file_is_usage_error(command: str, folder: Path, tmp_path: Path, capsys: Captured) -> None:
     out = tmp_path / {"sample": "taken.png", "export": "taken.safetensors"}[command]
     out.mkdir()
-    assert "is not a file name" in sentence(capsys, 2, command, str(folder / "dbn"), "--out", str(out))
+    assert "is not a file name" in error_message_of(capsys, 2, command, str(folder / "dbn"), "--out", str(out))
 
 
 @pytest.mark.processes
@@ -185,7 +185,7 @@ def test_evaluate_sample_and_export_under_mpirun_are_usage_errors(
 ) -> None:
     monkeypatch.setattr("anabranch.cli.finished.count_mpi_ranks", lambda: 2)
     for command in ("evaluate", "sample", "export"):
-        assert "without mpirun or srun" in sentence(capsys, 2, command, str(folder / "dbn"))
+        assert "without mpirun or srun" in error_message_of(capsys, 2, command, str(folder / "dbn"))
 
 
 def test_interrupted_evaluate_reports_that_nothing_was_written(
@@ -195,7 +195,7 @@ def test_interrupted_evaluate_reports_that_nothing_was_written(
         raise KeyboardInterrupt
 
     monkeypatch.setattr("anabranch.cli.evaluate.evaluate_classifier", interrupted)
-    assert sentence(capsys, 130, "evaluate", str(folder / "dbn")) == "Stopped immediately. Nothing was written."
+    assert error_message_of(capsys, 130, "evaluate", str(folder / "dbn")) == "Stopped immediately. Nothing was written."
 
 
 def test_large_confusion_matrix_is_replaced_by_most_frequent_confusions() -> None:
@@ -241,7 +241,7 @@ def test_predictions_file_contains_class_names(folder: Path, tmp_path: Path, cap
     assert [row["row"] for row in predictions] == list("0123456")
     assert {row["class"] for row in predictions} <= set(names.tolist())
     assert all(1 / 3 <= float(row["probability"]) <= 1 for row in predictions)
-    message = sentence(capsys, 2, "evaluate", str(folder / "stack"), "--predictions", str(written))
+    message = error_message_of(capsys, 2, "evaluate", str(folder / "stack"), "--predictions", str(written))
     assert "--predictions requires a classifier" in message
     assert "has only RBMs" in message
 

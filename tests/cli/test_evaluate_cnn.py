@@ -6,7 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from cli_helpers import EXAMPLES, sentence, summary, train, write_data
+from cli_helpers import EXAMPLES, error_message_of, summary, train, write_data
 from PIL import Image
 
 from anabranch.cli.main import main
@@ -75,9 +75,11 @@ def test_other_image_shape_warns_if_pixel_count_matches_and_fails_otherwise(
     capsys.readouterr()
     assert main(["evaluate", str(run), "--data", write_random_images(tmp_path, "high.npz", 9, 4)]) == 0
     assert "are 1 x 9 x 4, but the model reshapes them to 1 x 4 x 9" in capsys.readouterr().err
-    message = sentence(capsys, 2, "evaluate", str(run), "--data", write_random_images(tmp_path, "large.npz", 9, 9))
+    message = error_message_of(
+        capsys, 2, "evaluate", str(run), "--data", write_random_images(tmp_path, "large.npz", 9, 9)
+    )
     assert "The model has 36 inputs, but" in message
 
 
 def test_sampling_from_cnn_is_usage_error(run: Path, capsys: Captured) -> None:
-    assert "is not generative" in sentence(capsys, 2, "sample", str(run))
+    assert "is not generative" in error_message_of(capsys, 2, "sample", str(run))

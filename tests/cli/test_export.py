@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from cli_helpers import sentence, train, write_data
+from cli_helpers import error_message_of, train, write_data
 from onnx import checker, load_from_string
 from onnx.reference import ReferenceEvaluator
 from safetensors.torch import load_file
@@ -105,24 +105,26 @@ def net():
     assert printed[-2] == "# logits = model(torch.zeros(1, ...))"  # The input size is unknown.
     with torch.no_grad():
         assert torch.equal(run_loading_code(printed)["model"](X), outputs(Path("run"), X))
-    assert "Cannot determine the input size" in sentence(capsys, 2, "export", "run", "--format", "onnx")
+    assert "Cannot determine the input size" in error_message_of(capsys, 2, "export", "run", "--format", "onnx")
 
 
 def test_onnx_export_without_onnxscript_names_missing_package(
     folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "onnxscript", None)
-    message = sentence(capsys, 2, "export", str(folder / "dbn"), "--format", "onnx")
+    message = error_message_of(capsys, 2, "export", str(folder / "dbn"), "--format", "onnx")
     assert "requires the package onnxscript" in message
     assert "pip install 'anabranch[onnx]'" in message
 
 
 def test_invalid_output_path_or_missing_run_is_usage_error(folder: Path, capsys: Captured) -> None:
     run = str(folder / "dbn")
-    assert "Use --out a.onnx" in sentence(capsys, 2, "export", run, "--format", "onnx", "--out", "a.safetensors")
+    assert "Use --out a.onnx" in error_message_of(
+        capsys, 2, "export", run, "--format", "onnx", "--out", "a.safetensors"
+    )
     for run_file in (f"{run}/model.safetensors", f"{run}/pictures.safetensors"):
-        assert "which is part of the run" in sentence(capsys, 2, "export", run, "--out", run_file)
-    assert "No run found in" in sentence(capsys, 2, "export", f"{run}-not")
+        assert "which is part of the run" in error_message_of(capsys, 2, "export", run, "--out", run_file)
+    assert "No run found in" in error_message_of(capsys, 2, "export", f"{run}-not")
 
 
 def test_export_help_shows_example_command(capsys: Captured) -> None:

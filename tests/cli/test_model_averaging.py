@@ -3,7 +3,16 @@
 from pathlib import Path
 
 import pytest
-from cli_helpers import assert_same_result, broken_off, record, resume, sentence, summary, train, write_data
+from cli_helpers import (
+    assert_same_result,
+    error_message_of,
+    interrupting_training,
+    read_step_log,
+    resume,
+    summary,
+    train,
+    write_data,
+)
 
 Captured = pytest.CaptureFixture[str]
 OPTIONS = ["--model", "mlp:16-6-3", "--activation", "sigmoid", "--outputs", "logistic", "--penalty", "0.7"]
@@ -16,7 +25,7 @@ def test_sampled_averaging_records_errors_but_no_learning_rate_or_peak_speed(tmp
     (task,) = summary(tmp_path / "run")["tasks"]
     assert task["limit_samples_per_second"] is None
     assert task["samples_per_second"] > 0
-    epochs = [line for line in record(tmp_path / "run") if line["kind"] == "epoch"]
+    epochs = [line for line in read_step_log(tmp_path / "run") if line["kind"] == "epoch"]
     assert len(epochs) == 4
     assert all(line["learning_rate"] is None for line in epochs)
     assert epochs[-1]["test_error"] == summary(tmp_path / "run")["test_error"]
@@ -31,7 +40,7 @@ def test_resumed_sampled_averaging_matches_uninterrupted_run(
 ) -> None:
     data = write_data(tmp_path)
     assert train(data, tmp_path / "whole", *OPTIONS, *more) == 0
-    with broken_off(monkeypatch, steps=12):
+    with interrupting_training(monkeypatch, steps=12):
         assert train(data, tmp_path / "broken", *OPTIONS, *more, "--checkpoint-seconds", "0") == 130
     assert resume(tmp_path / "broken") == 0
     assert_same_result(tmp_path / "whole", tmp_path / "broken")
@@ -43,7 +52,7 @@ def test_unit_interval_initialization_has_much_higher_initial_loss_than_glorot(t
     losses = []
     for start in ("glorot", "unit-interval"):
         assert train(data, tmp_path / start, *OPTIONS, "--mlp-start", start, "--epochs", "1") == 0
-        losses.append(record(tmp_path / start)[0]["loss"])
+        losses.append(read_step_log(tmp_path / start)[0]["loss"])
     assert losses[1] > 3 * losses[0]
 
 
@@ -51,10 +60,12 @@ def test_invalid_penalty_draws_and_timing_only_options_are_rejected(tmp_path: Pa
     data = write_data(tmp_path)
     base = ["train", "--data", data, "--out", str(tmp_path / "run")]
     dbn = [*base, "--model", "dbn:16-8", "--penalty", "0.1"]
-    assert "--penalty 0.1 does not apply to RBMs" in sentence(capsys, 2, *dbn)
-    assert "(--penalty) must be finite and 0 or more, but got -1" in sentence(
+    assert "--penalty 0.1 does not apply to RBMs" in error_message_of(capsys, 2, *dbn)
+    assert "(--penalty) must be finite and 0 or more, but got -1" in error_message_of(
         capsys, 2, *base, "--model", "mlp", "--penalty", "-1"
     )
-    assert "--draws own cannot be combined with --strategy averaging" in sentence(capsys, 2, *base, "--draws", "own")
+    assert "--draws own cannot be combined with --strategy averaging" in error_message_of(
+        capsys, 2, *base, "--draws", "own"
+    )
     timing = ["simulate", "--data", data, *OPTIONS, "--timing-only", "--out", str(tmp_path / "timed")]
-    assert "needs actual loss values to choose its steps. Remove --timing-only" in sentence(capsys, 2, *timing)
+    assert "needs actual loss values to choose its steps. Remove --timing-only" in error_message_of(capsys, 2, *timing)

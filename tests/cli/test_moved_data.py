@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from cli_helpers import assert_same_result, sentence, summary, train, write_data
+from cli_helpers import assert_same_result, error_message_of, summary, train, write_data
 
 from anabranch.cli.main import main
 
@@ -29,9 +29,9 @@ def test_resume_accepts_moved_dataset_and_rejects_different_one(workspace: Path,
     Path("data").rename("elsewhere")
     expected = "The run's data are no longer at data/mine.npz. Pass their new location with --data PATH."
     for command in (["train", "--resume", "runs/stopped"], ["evaluate", "runs/whole"]):
-        assert sentence(capsys, 2, *command) == expected
+        assert error_message_of(capsys, 2, *command) == expected
     write_data(workspace, "others.npz", x=np.zeros((60, 16), np.float32))
-    message = sentence(capsys, 1, "train", "--resume", "runs/stopped", "--data", "others.npz")
+    message = error_message_of(capsys, 1, "train", "--resume", "runs/stopped", "--data", "others.npz")
     assert message.startswith(
         "The dataset others.npz has changed since the run in runs/stopped started (different values)"
     )
@@ -70,7 +70,7 @@ def test_compare_resumes_with_moved_dataset_and_rejects_different_one(workspace:
     shutil.rmtree("study/cells/averaging-seed-1")
     write_data(workspace, "others.npz", x=np.zeros((60, 16), np.float32))
     Path("data").rename("elsewhere")
-    message = sentence(capsys, 1, *argv, "others.npz")
+    message = error_message_of(capsys, 1, *argv, "others.npz")
     assert "others.npz has changed since the run in study/cells/" in message
     assert main([*argv, "elsewhere/mine.npz"]) == 0
     assert Path("study/cells/averaging-seed-1/result.json").exists()

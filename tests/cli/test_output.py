@@ -18,8 +18,8 @@ from cli_helpers import (
     CLASSES,
     TINY,
     assert_same_result,
-    broken_off,
-    record,
+    interrupting_training,
+    read_step_log,
     summary,
     train,
     write_data,
@@ -103,7 +103,7 @@ def test_custom_module_reports_samples_per_second_but_no_flops(
 
 
 def test_step_log_contains_every_step_and_epoch(run: Path) -> None:
-    lines = record(run)
+    lines = read_step_log(run)
     steps = [line for line in lines if line["kind"] == "step"]
     epochs = [line for line in lines if line["kind"] == "epoch"]
     assert len(lines) == len(steps) + len(epochs)
@@ -216,7 +216,7 @@ def test_keyboard_interrupt_exits_130_with_command_specific_hint(
 def test_resumed_task_prints_the_epoch_it_resumes_after(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with broken_off(monkeypatch, saves=2):
+    with interrupting_training(monkeypatch, saves=2):
         assert train(write_data(tmp_path), tmp_path / "run", "--checkpoint-seconds", "0") == 130
     assert (
         capsys.readouterr().err

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from cli_helpers import record, sentence, summary, train, write_data
+from cli_helpers import error_message_of, read_step_log, summary, train, write_data
 from safetensors.torch import load_file
 
 from anabranch.cli.main import main
@@ -21,7 +21,9 @@ def test_denoising_pretraining_reduces_loss_with_every_data_parallel_strategy(st
     data = write_data(tmp_path)
     options = ["--workers", "2", "--strategy", strategy, *DENOISING]
     assert train(data, tmp_path / "run", *options, "--finetune-epochs", "0", "--epochs", "6") == 0
-    losses = [line["error"] for line in record(tmp_path / "run") if line.get("quantity") == "reconstruction loss"]
+    losses = [
+        line["error"] for line in read_step_log(tmp_path / "run") if line.get("quantity") == "reconstruction loss"
+    ]
     assert len(losses) == 2 * 6
     assert losses[5] < losses[0]  # These are the losses of the first layer.
 
@@ -30,7 +32,7 @@ def test_denoising_run_cannot_be_sampled_and_has_no_pseudo_likelihood(tmp_path: 
     data, run = write_data(tmp_path), tmp_path / "run"
     assert train(data, run, *DENOISING, "--finetune-epochs", "0") == 0
     assert [task["quantity"] for task in summary(run)["tasks"]] == ["reconstruction loss"] * 2
-    message = sentence(capsys, 2, "sample", str(run))
+    message = error_message_of(capsys, 2, "sample", str(run))
     assert "its layers are denoising autoencoders" in message
     assert message.endswith("--pretraining contrastive.")
     assert main(["evaluate", str(run), "--json", str(tmp_path / "fit.json")]) == 0

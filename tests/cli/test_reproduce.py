@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import slow_net
 import tiny_paper
-from cli_helpers import sentence
+from cli_helpers import error_message_of
 
 from anabranch.cli.main import main
 from anabranch.cli.reproduce import parse
@@ -28,7 +28,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture
-def folder(tmp_path: Path, finished: tiny_paper.Finished) -> Path:
+def folder(tmp_path: Path, finished: tiny_paper.CompletedRuns) -> Path:
     """Return the directory of an experiment whose runs have all finished."""
     shutil.copytree(finished.folder, tmp_path / "results/cells")
     return tmp_path / "results"
@@ -83,7 +83,7 @@ def test_dtype_auto_reuses_dtype_of_existing_runs(folder: Path, capsys: Captured
     quick = ("reproduce", "tiny", "--quick", "--backend", "simulated", "--out", str(folder))
     assert main([*quick, "--dtype", "auto"]) == 0
     assert "--dtype auto: using float32 to match the existing runs.\n2 runs already finished" in capsys.readouterr().out
-    assert "a different experiment. Use another --out" in sentence(capsys, 2, *quick, "--dtype", "float64")
+    assert "a different experiment. Use another --out" in error_message_of(capsys, 2, *quick, "--dtype", "float64")
 
 
 def test_interrupted_reproduce_prints_resume_command(
@@ -95,14 +95,14 @@ def test_interrupted_reproduce_prints_resume_command(
     monkeypatch.setattr(Runner, "run", interrupted)
     monkeypatch.setattr(paper_module, "count_usable_cores", lambda: 1)
     quick = ("reproduce", "tiny", "--quick")
-    message = sentence(capsys, 143, *quick, "--jobs", "1", "--out", str(folder))
+    message = error_message_of(capsys, 143, *quick, "--jobs", "1", "--out", str(folder))
     assert message.endswith(f"Resume with  anabranch reproduce tiny --quick --out {folder}")
     few_repeats = ("--repeats", "1", "--backend", "simulated", "--out", str(folder))
-    assert sentence(capsys, 143, "reproduce", "tiny", *few_repeats).endswith(
+    assert error_message_of(capsys, 143, "reproduce", "tiny", *few_repeats).endswith(
         f"reproduce tiny {shlex.join(few_repeats)}"
     )
     chosen = ("--backend", "simulated", "--dtype", "bf16-mixed", "--out", str(folder.parent / "another"))
-    assert sentence(capsys, 143, *quick, *chosen).endswith(f"reproduce tiny --quick {shlex.join(chosen)}")
+    assert error_message_of(capsys, 143, *quick, *chosen).endswith(f"reproduce tiny --quick {shlex.join(chosen)}")
 
 
 def test_interrupted_reproduce_writes_partial_results_but_keeps_complete_ones(
@@ -222,27 +222,27 @@ def test_reproduce_resumes_unfinished_run_after_sigkill(
 def test_invalid_reproduce_options_give_usage_errors(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert "Unknown paper 'alowaisheq'" in sentence(capsys, 2, "reproduce", "alowaisheq")
-    assert "--jobs must be 1 or more, not 0" in sentence(capsys, 2, "reproduce", "tiny", "--jobs", "0")
+    assert "Unknown paper 'alowaisheq'" in error_message_of(capsys, 2, "reproduce", "alowaisheq")
+    assert "--jobs must be 1 or more, not 0" in error_message_of(capsys, 2, "reproduce", "tiny", "--jobs", "0")
     for paper, dtype in (("ma2014", "float32"), ("alowaisheq2015", "float64")):
-        message = sentence(capsys, 2, "reproduce", paper, "--dtype", "auto")
+        message = error_message_of(capsys, 2, "reproduce", paper, "--dtype", "auto")
         assert message == f"{paper} always trains in {dtype}. Remove --dtype."
     with pytest.raises(SystemExit) as caught:
         parse(["tiny", "--backend", "single"])
     assert caught.value.code == 2
-    assert "--repeats for tiny must be from 1 to 2 tries, not 3" in sentence(
+    assert "--repeats for tiny must be from 1 to 2 tries, not 3" in error_message_of(
         capsys, 2, "reproduce", "tiny", "--repeats", "3"
     )
-    assert "not 0" in sentence(capsys, 2, "reproduce", "degrazia2012", "--repeats", "0")
-    assert "has no repeated runs" in sentence(capsys, 2, "reproduce", "ma2014", "--repeats", "1")
-    assert "has no MPI measurements" in sentence(capsys, 2, "reproduce", "dean2012", "--backend", "mpi")
-    message = sentence(capsys, 2, "reproduce", "tiny", "--quick", "--repeats", "1")
+    assert "not 0" in error_message_of(capsys, 2, "reproduce", "degrazia2012", "--repeats", "0")
+    assert "has no repeated runs" in error_message_of(capsys, 2, "reproduce", "ma2014", "--repeats", "1")
+    assert "has no MPI measurements" in error_message_of(capsys, 2, "reproduce", "dean2012", "--backend", "mpi")
+    message = error_message_of(capsys, 2, "reproduce", "tiny", "--quick", "--repeats", "1")
     assert "--repeats cannot be combined with --quick" in message
     (tmp_path / "file").write_text("")
     simulated = ("--backend", "simulated", "--out", str(tmp_path / "file"))
-    assert "file" in sentence(capsys, 2, "reproduce", "tiny", *simulated)
+    assert "file" in error_message_of(capsys, 2, "reproduce", "tiny", *simulated)
     monkeypatch.setattr("anabranch.cli.reproduce.count_mpi_ranks", lambda: 2)
-    assert "Run it without mpirun" in sentence(capsys, 2, "reproduce", "tiny", "--out", str(tmp_path))
+    assert "Run it without mpirun" in error_message_of(capsys, 2, "reproduce", "tiny", "--out", str(tmp_path))
 
 
 def test_mpi_backend_without_mpirun_gives_usage_error(
@@ -250,7 +250,7 @@ def test_mpi_backend_without_mpirun_gives_usage_error(
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
-    message = sentence(capsys, 2, "reproduce", "tiny", "--backend", "mpi", "--out", str(tmp_path / "results"))
+    message = error_message_of(capsys, 2, "reproduce", "tiny", "--backend", "mpi", "--out", str(tmp_path / "results"))
     assert message.startswith("Cannot find mpirun. Load your cluster's MPI module")
     assert not (tmp_path / "results").exists()
 

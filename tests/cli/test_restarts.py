@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from cli_helpers import assert_same_result, sentence, train, write_data
+from cli_helpers import assert_same_result, error_message_of, train, write_data
 
 from anabranch.errors import RunLost
 from anabranch.training.launch import run_with_restarts
@@ -90,9 +90,9 @@ def test_restart_of_resumed_run_keeps_command_line_options(tmp_path: Path, capfd
 
 
 def test_max_restarts_is_rejected_if_negative_or_no_ranks_are_launched(data: str, capfd: Captured) -> None:
-    message = sentence(capfd, 2, "train", "--data", data, "--max-restarts", "3")
+    message = error_message_of(capfd, 2, "train", "--data", data, "--max-restarts", "3")
     assert message.startswith("--max-restarts applies only when this command launches the processes")
-    message = sentence(
+    message = error_message_of(
         capfd, 2, "train", "--data", data, "--workers", "2", "--backend", "torch", "--max-restarts", "-1"
     )
     assert message == "--max-restarts must be at least 0, got -1."

@@ -17,11 +17,11 @@ from cli_helpers import (
     SIZES,
     WIDTH,
     assert_same_result,
-    broken_off,
     checkpoints,
-    record,
+    error_message_of,
+    interrupting_training,
+    read_step_log,
     resume,
-    sentence,
     summary,
     train,
     write_data,
@@ -66,7 +66,7 @@ def test_repeatedly_interrupted_run_matches_uninterrupted_run(
     interruptions, code = 0, 130
     while code == 130:
         assert interruptions < 30, "no progress from one resumption to the next"
-        with broken_off(monkeypatch, **({"steps": 7} if interruptions % 2 else {"saves": 1})):
+        with interrupting_training(monkeypatch, **({"steps": 7} if interruptions % 2 else {"saves": 1})):
             often = ["--checkpoint-seconds", "0"]
             started = (tmp_path / "broken").exists()
             code = (
@@ -88,7 +88,7 @@ def test_resume_before_first_checkpoint_matches_uninterrupted_run(
 ) -> None:
     data = write_data(tmp_path)
     assert train(data, tmp_path / "whole") == 0
-    with broken_off(monkeypatch, steps=4):
+    with interrupting_training(monkeypatch, steps=4):
         assert train(data, tmp_path / "broken") == 130
     assert checkpoints(tmp_path / "broken") == []
     assert resume(tmp_path / "broken") == 0
@@ -98,7 +98,7 @@ def test_resume_before_first_checkpoint_matches_uninterrupted_run(
 def test_resume_after_final_checkpoint_writes_missing_summary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data = write_data(tmp_path)
     assert train(data, tmp_path / "whole", "--every", "7", "--workers", "3") == 0
-    with broken_off(monkeypatch, saves=3):
+    with interrupting_training(monkeypatch, saves=3):
         assert train(data, tmp_path / "broken", "--every", "7", "--workers", "3") == 130
     assert not (tmp_path / "broken" / "summary.json").exists()
     assert resume(tmp_path / "broken") == 0
@@ -110,7 +110,7 @@ def test_resume_uses_previous_checkpoint_when_newest_is_deleted(
 ) -> None:
     data = write_data(tmp_path)
     assert train(data, tmp_path / "whole") == 0
-    with broken_off(monkeypatch, saves=5):
+    with interrupting_training(monkeypatch, saves=5):
         assert train(data, tmp_path / "broken", "--checkpoint-seconds", "0") == 130
     newest = checkpoints(tmp_path / "broken")[-1]
     for file in newest.iterdir():
@@ -134,7 +134,7 @@ def test_resuming_finished_run_prints_summary_and_changes_no_files(
 def test_resume_accepts_original_options_and_different_backend(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     data = write_data(tmp_path)
     assert train(data, tmp_path / "whole", "--model", "dbn") == 0
-    with broken_off(monkeypatch, saves=1):
+    with interrupting_training(monkeypatch, saves=1):
         assert train(data, tmp_path / "broken", "--model", "dbn") == 130
     assert (
         train(
@@ -148,10 +148,10 @@ def test_resume_accepts_original_options_and_different_backend(tmp_path: Path, m
 def test_resume_is_rejected_while_another_process_locks_run_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with broken_off(monkeypatch, saves=1):
+    with interrupting_training(monkeypatch, saves=1):
         assert train(write_data(tmp_path), tmp_path / "run") == 130
     with RunDirectory(tmp_path / "run").lock():
-        assert sentence(capsys, 2, "train", "--resume", str(tmp_path / "run")) == (
+        assert error_message_of(capsys, 2, "train", "--resume", str(tmp_path / "run")) == (
             f"Another process is training in {tmp_path}/run. Wait for it to finish, or stop it before resuming."
         )
     assert resume(tmp_path / "run") == 0
@@ -207,10 +207,10 @@ def test_resume_is_rejected_until_modified_dataset_is_restored(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Captured
 ) -> None:
     data, out = write_data(tmp_path), tmp_path / "run"
-    with broken_off(monkeypatch, saves=1):
+    with interrupting_training(monkeypatch, saves=1):
         assert train(data, out) == 130
     write_data(tmp_path, x=np.eye(EXAMPLES, WIDTH, dtype=np.float32))
-    message = sentence(capsys, 1, "train", "--resume", str(out))
+    message = error_message_of(capsys, 1, "train", "--resume", str(out))
     assert message.startswith(f"The dataset {data} has changed since the run in {out} started (different values)")
     write_data(tmp_path)
     assert resume(out) == 0
@@ -252,7 +252,7 @@ def test_resume_after_sigkill_at_random_time_matches_uninterrupted_run(
 
 
 def test_uninterrupted_run_logs_every_step(reference_run: tuple[str, Path]) -> None:
-    steps = [line for line in record(reference_run[1]) if line["kind"] == "step"]
+    steps = [line for line in read_step_log(reference_run[1]) if line["kind"] == "step"]
     assert len(steps) == 40 * 24 + 6
     assert summary(reference_run[1])["examples"] == 41 * 48
 
@@ -266,11 +266,11 @@ def test_resume_can_change_model_parallel_size(
     options = [*model, "--workers", "2", "--strategy", "allreduce"]
     assert train(data, tmp_path / "whole", *options) == 0
     folder, sizes = tmp_path / "broken", iter(["1", "2", "1", *["2"] * 20])
-    with broken_off(monkeypatch, saves=1):
+    with interrupting_training(monkeypatch, saves=1):
         assert train(data, folder, *options, "--model-parallel", "2", *often) == 130
     code = 130
     while code == 130:
-        with broken_off(monkeypatch, saves=1):
+        with interrupting_training(monkeypatch, saves=1):
             code = resume(folder, "--model-parallel", next(sizes), *often)
     assert code == 0
     stdout = capsys.readouterr().out

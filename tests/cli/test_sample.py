@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from cli_helpers import sentence, train, write_data
+from cli_helpers import error_message_of, train, write_data
 from matplotlib import image
 from safetensors import safe_open
 from safetensors.torch import load_file
@@ -103,7 +103,9 @@ def test_sampling_needs_the_dataset_only_for_class_option(folder: Path, tmp_path
     capsys.readouterr()
     assert run_sample(tmp_path / "run", tmp_path, "--count", "1")["samples"].shape == (1, 16)
     assert "cannot read the run's data" in capsys.readouterr().out
-    assert "The run's data are no longer at" in sentence(capsys, 2, "sample", str(tmp_path / "run"), "--class", "1")
+    assert "The run's data are no longer at" in error_message_of(
+        capsys, 2, "sample", str(tmp_path / "run"), "--class", "1"
+    )
     moved = write_data(tmp_path, "moved.npz")
     assert run_sample(tmp_path / "run", tmp_path, "--class", "1", "--data", moved)["labels"].tolist() == [1] * 64
 
@@ -151,7 +153,7 @@ def test_standardized_samples_are_drawn_in_original_pixel_scale(tmp_path: Path) 
 
 def test_invalid_sample_options_give_usage_errors(folder: Path, capsys: Captured) -> None:
     def usage_error(run: str, *options: str) -> str:
-        return sentence(capsys, 2, "sample", str(folder / run), *options)
+        return error_message_of(capsys, 2, "sample", str(folder / run), *options)
 
     assert "its model mlp:16-4-3 is not generative" in usage_error("mlp")
     assert "--layer must be from 1 to 2 for" in usage_error("dbn", "--layer", "3")

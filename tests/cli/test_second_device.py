@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import second_device
-from cli_helpers import write_pictures
+from cli_helpers import write_images
 
 pytestmark = pytest.mark.processes
 
@@ -21,7 +21,7 @@ def _results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     folder = tmp_path_factory.mktemp("second")
     if reason := second_device.build(folder / "second.so"):
         pytest.skip(reason)
-    data = write_pictures(folder)
+    data = write_images(folder)
     command = [sys.executable, str(MAIN), str(folder / "second.so"), data, str(folder / "found.json")]
     path = os.pathsep.join([str(Path(second_device.__file__).parent), os.environ.get("PYTHONPATH", "")])
     done = subprocess.run(command, env=os.environ | {"PYTHONPATH": path}, capture_output=True, text=True, check=False)

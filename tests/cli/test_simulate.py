@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from cli_helpers import TINY, broken_off, sentence, summary, train, write_data
+from cli_helpers import TINY, error_message_of, interrupting_training, summary, train, write_data
 
 from anabranch.cli.main import main
 
@@ -43,10 +43,10 @@ def test_simulate_and_split_do_not_overwrite_input_files(tmp_path: Path, capsys:
     before = {path: path.read_text() for path in tmp_path.iterdir()}
     for option, name in (("--cluster", "cluster.toml"), ("--config", "options.toml")):
         path = tmp_path / name
-        message = sentence(capsys, 2, "simulate", option, str(path), "--out", str(tmp_path))
+        message = error_message_of(capsys, 2, "simulate", option, str(path), "--out", str(tmp_path))
         assert message == f"The results would overwrite {path}, which {option} reads. Choose another --out."
     split = "split", "--model", "mlp:16-8-3", "--cluster", str(tmp_path / "cluster.toml"), "--out", str(tmp_path)
-    assert f"would overwrite {tmp_path / 'cluster.toml'}, which --cluster reads" in sentence(capsys, 2, *split)
+    assert f"would overwrite {tmp_path / 'cluster.toml'}, which --cluster reads" in error_message_of(capsys, 2, *split)
     assert {path: path.read_text() for path in tmp_path.iterdir()} == before
 
 
@@ -64,7 +64,7 @@ def test_repeated_sweep_skips_finished_runs_and_resumes_interrupted_ones(
 ) -> None:
     data, out, whole = write_data(tmp_path), tmp_path / "sweep", tmp_path / "whole"
     assert simulate(data, whole, "--workers", "1,2,3") == 0
-    with broken_off(monkeypatch, saves=13):  # 9 of the first run, 4 of the second
+    with interrupting_training(monkeypatch, saves=13):  # 9 of the first run, 4 of the second
         assert simulate(data, out, "--workers", "1,2,3", "--checkpoint-seconds", "0") == 130
     assert (out / "workers-1" / "summary.json").exists()
     assert not (out / "workers-2" / "summary.json").exists()
@@ -85,7 +85,9 @@ def test_existing_sweep_accepts_new_worker_counts_but_rejects_changed_options(tm
     assert simulate(data, out, "--workers", "1") == 0
     assert simulate(data, out, "--workers", "1,2") == 0
     assert [row["workers"] for row in json.loads((out / "sweep.json").read_text())] == [1, 2]
-    message = sentence(capsys, 2, "simulate", "--data", data, *TINY, "--out", str(out), "--workers", "1", "--seed", "4")
+    message = error_message_of(
+        capsys, 2, "simulate", "--data", data, *TINY, "--out", str(out), "--workers", "1", "--seed", "4"
+    )
     assert message.startswith(f"The run in {out}/workers-1 was started with --seed 0, and cannot be resumed with 4.")
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import jsonschema
 import numpy as np
 import pytest
-from cli_helpers import TINY, broken_off, record, sentence, summary, write_data
+from cli_helpers import TINY, error_message_of, interrupting_training, read_step_log, summary, write_data
 
 from anabranch.cli.main import main
 from anabranch.simulation.trace import sum_seconds_by_rank
@@ -166,8 +166,8 @@ def test_simulation_with_failures_is_deterministic(tmp_path: Path, monkeypatch: 
     assert (one / "sweep.svg").read_bytes() == (other / "sweep.svg").read_bytes()
     assert read_rows_without_timings(one) == read_rows_without_timings(other)
     for workers in ("workers-2", "workers-4"):
-        assert record(one / workers) == record(other / workers)
-        assert any("virtual_clock" in line for line in record(one / workers)) or workers == "workers-4"
+        assert read_step_log(one / workers) == read_step_log(other / workers)
+        assert any("virtual_clock" in line for line in read_step_log(one / workers)) or workers == "workers-4"
     hashes = {summary(out / "workers-2")["weights_sha256"] for out in outs}
     assert len(hashes) == 1
     assert read_rows(one)[0]["outcome"] == "finished"
@@ -192,7 +192,7 @@ def test_resumed_simulation_matches_virtual_time_of_uninterrupted_one(
     data, cluster = write_data(tmp_path), cluster_file(tmp_path, SLOW + LOST)
     options = ["--cluster", cluster, "--workers", "2,3", "--checkpoint-seconds", "0"]
     assert simulate(data, tmp_path / "whole", *options) == 0
-    with broken_off(monkeypatch, saves=13):  # 9 of the first run, 4 of the second
+    with interrupting_training(monkeypatch, saves=13):  # 9 of the first run, 4 of the second
         assert simulate(data, tmp_path / "broken", *options) == 130
     assert simulate(data, tmp_path / "broken", *options) == 0
     whole, broken = read_rows_without_timings(tmp_path / "whole"), read_rows_without_timings(tmp_path / "broken")
@@ -208,11 +208,13 @@ def test_resuming_sweep_with_different_cluster_or_settings_is_rejected(tmp_path:
     data, out = write_data(tmp_path), tmp_path / "sweep"
     assert simulate(data, out, "--workers", "1", "--cluster", cluster_file(tmp_path)) == 0
     common = ["simulate", "--data", data, *TINY, "--out", str(out), "--workers", "1"]
-    assert "was started with a different cluster" in sentence(capsys, 2, *common, "--cluster", "laptop")
+    assert "was started with a different cluster" in error_message_of(capsys, 2, *common, "--cluster", "laptop")
     original = (out / "sweep.json").read_bytes()
-    assert "different --out with --timing-only" in sentence(capsys, 2, *common, "--cluster", "laptop", "--timing-only")
+    assert "different --out with --timing-only" in error_message_of(
+        capsys, 2, *common, "--cluster", "laptop", "--timing-only"
+    )
     assert (out / "sweep.json").read_bytes() == original
-    assert "--target-error" in sentence(
+    assert "--target-error" in error_message_of(
         capsys, 2, *common, "--cluster", str(tmp_path / "cluster.toml"), "--target-error", "0.5"
     )
 
@@ -234,12 +236,14 @@ def test_sweep_resumes_with_older_settings_files_but_not_changed_or_corrupt_ones
     assert description.read_text() == current
     description.write_text(current.replace("detection = 0.02", "detection = 0.03"))
     again = ["simulate", "--data", data, *TINY, "--out", str(out), *common]
-    assert f"a different cluster, --tasks-per-node or --target-error (see {description})" in sentence(capsys, 2, *again)
+    assert f"a different cluster, --tasks-per-node or --target-error (see {description})" in error_message_of(
+        capsys, 2, *again
+    )
     description.write_text(current)
     for path, content in ((settings, "["), (settings, "3"), (description, "name =")):
         original = path.read_text()
         path.write_text(content)
-        message = sentence(capsys, 1, *again)
+        message = error_message_of(capsys, 1, *again)
         assert message.startswith("Cannot read ")
         assert message.endswith(f" {path}. Start again in another directory, or delete {out}.")
         path.write_text(original)
@@ -257,7 +261,7 @@ def test_invalid_simulate_options_are_rejected_before_creating_output(tmp_path: 
         (["--trace", "3", "--workers", "1,2"], "--trace 3 is not one of the worker counts (1, 2)"),
         (["--cluster", "laptop", "--tasks-per-node", "2", "--workers", "4"], "4"),
     ]:
-        message = sentence(capsys, 2, *common, *options)
+        message = error_message_of(capsys, 2, *common, *options)
         assert expected in message, message
     assert not (tmp_path / "sweep").exists()
 
@@ -281,6 +285,6 @@ def test_interrupted_timing_only_run_reports_that_it_cannot_resume(
 
     monkeypatch.setattr("anabranch.simulation.timing.TimingTrainer._train_rank", interrupted)
     common = ["simulate", "--data", write_data(tmp_path), *TINY, "--out", str(tmp_path / "sweep"), "--workers", "2"]
-    assert sentence(capsys, 130, *common, "--timing-only") == (
+    assert error_message_of(capsys, 130, *common, "--timing-only") == (
         "Interrupted. A timing-only run saves no checkpoints, so start it again."
     )

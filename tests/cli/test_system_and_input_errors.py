@@ -17,10 +17,10 @@ from cli_helpers import (
     TINY,
     WIDTH,
     assert_same_result,
-    broken_off,
     checkpoints,
+    error_message_of,
+    interrupting_training,
     resume,
-    sentence,
     train,
     write_data,
 )
@@ -66,7 +66,7 @@ def test_translate_system_error_converts_out_of_memory_but_not_bugs_or_io_errors
 
 @pytest.mark.parametrize("option", ["--out", "--data", "--resume"])
 def test_too_long_file_name_gives_usage_error(option: str, data: str, capsys: Captured) -> None:
-    message = sentence(capsys, 2, "train", "--data", data, *TINY, option, "x" * 300 + ".npz")
+    message = error_message_of(capsys, 2, "train", "--data", data, *TINY, option, "x" * 300 + ".npz")
     assert message.startswith("x" * 300 + ".npz")
     assert message.endswith(": File name too long. Choose another path, or change its permissions.")
 
@@ -76,13 +76,13 @@ def test_oversized_layer_is_rejected_before_creating_output(
     model: str, data: str, tmp_path: Path, capsys: Captured
 ) -> None:
     out = tmp_path / "out"
-    message = sentence(capsys, 2, "train", "--data", data, "--model", model, "--out", str(out))
+    message = error_message_of(capsys, 2, "train", "--data", data, "--model", model, "--out", str(out))
     assert "has a layer with more than 999,999,999 units" in message
     assert not out.exists()
 
 
 def test_excessive_thread_count_is_rejected(data: str, capsys: Captured) -> None:
-    message = sentence(capsys, 2, "train", "--data", data, *TINY, "--threads", "100000")
+    message = error_message_of(capsys, 2, "train", "--data", data, *TINY, "--threads", "100000")
     assert message == "Cannot start 100000 threads in one process. Use --threads 1024 or fewer."
 
 
@@ -117,19 +117,19 @@ def test_help_on_full_stdout_fails_without_traceback() -> None:
 
 def test_report_does_not_overwrite_model_file(run: Path, capsys: Captured) -> None:
     before = (run / "model.safetensors").read_bytes()
-    message = sentence(capsys, 2, "report", str(run), "--out", str(run / "model.safetensors"))
+    message = error_message_of(capsys, 2, "report", str(run), "--out", str(run / "model.safetensors"))
     assert message.startswith(f"--out {run / 'model.safetensors'} must end in .html")
     assert (run / "model.safetensors").read_bytes() == before
-    assert "Cannot write to --out" in sentence(capsys, 2, "report", str(run), "--out", "")
+    assert "Cannot write to --out" in error_message_of(capsys, 2, "report", str(run), "--out", "")
 
 
 @pytest.mark.processes
 def test_other_commands_reject_training_run_directory_as_output(run: Path, data: str, capsys: Captured) -> None:
     before = sorted(run.iterdir())
     for command in (["simulate", "--workers", "1,2"], ["compare", "--workers", "2"]):
-        message = sentence(capsys, 2, *command, "--data", data, "--model", "mlp:16-4-3", "--out", str(run))
+        message = error_message_of(capsys, 2, *command, "--data", data, "--model", "mlp:16-4-3", "--out", str(run))
         assert message == f"{run} already contains a training run. Choose another --out directory."
-    message = sentence(capsys, 2, "reproduce", "ma2014", "--quick", "--out", str(run))
+    message = error_message_of(capsys, 2, "reproduce", "ma2014", "--quick", "--out", str(run))
     assert message.startswith(f"{run} already contains a training run")
     assert sorted(run.iterdir()) == before
 
@@ -153,7 +153,7 @@ def test_write_text_writes_through_fifos_and_symlinks(tmp_path: Path) -> None:
 @pytest.mark.parametrize("out", ["", "/"])
 def test_output_path_without_file_name_is_rejected(out: str, run: Path, capsys: Captured) -> None:
     for command in (["export", str(run), "--out"], ["evaluate", str(run), "--json"], ["calibrate", "--out"]):
-        assert "is not a file name" in sentence(capsys, 2, *command, out)
+        assert "is not a file name" in error_message_of(capsys, 2, *command, out)
 
 
 def test_calibrate_findings_option_requires_mpi_launcher(
@@ -161,7 +161,7 @@ def test_calibrate_findings_option_requires_mpi_launcher(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("cluster.toml").write_text("precious = 1")
-    message = sentence(capsys, 2, "calibrate", "--quick", "--findings", "f.json")
+    message = error_message_of(capsys, 2, "calibrate", "--quick", "--findings", "f.json")
     assert message.startswith("--findings only works under mpirun or srun")
     assert Path("cluster.toml").read_text() == "precious = 1"
 
@@ -170,7 +170,7 @@ def test_resume_ignores_backup_copies_of_checkpoints(
     data: str, run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     broken = tmp_path / "broken"
-    with broken_off(monkeypatch, saves=1):
+    with interrupting_training(monkeypatch, saves=1):
         assert train(data, broken, "--checkpoint-seconds", "0") == 130
     newest = checkpoints(broken)[-1]
     for name in (f"{newest.name}.bak", f"{newest.name} copy"):
@@ -183,7 +183,7 @@ def test_resume_ignores_backup_copies_of_checkpoints(
 @pytest.mark.parametrize("content", ['"x"', "[1]", '{"a": 1}'])
 def test_resume_with_malformed_summary_names_the_file(content: str, run: Path, capsys: Captured) -> None:
     (run / "summary.json").write_text(content)
-    message = sentence(capsys, 1, "train", "--resume", str(run))
+    message = error_message_of(capsys, 1, "train", "--resume", str(run))
     assert message == f"Cannot read {run / 'summary.json'}. Delete it and resume the run to recompute it."
 
 
@@ -193,7 +193,7 @@ def test_compare_with_malformed_settings_file_names_the_file(
 ) -> None:
     (tmp_path / "terms.json").write_bytes(content)
     options = ["--data", data, "--model", "mlp:16-4-3", "--workers", "2", "--batch-size", "5"]
-    message = sentence(capsys, 1, "compare", *options, "--out", str(tmp_path))
+    message = error_message_of(capsys, 1, "compare", *options, "--out", str(tmp_path))
     assert message == f"Cannot read {tmp_path / 'terms.json'}. Choose another --out, or delete {tmp_path}."
 
 
@@ -208,7 +208,7 @@ def test_sys_exit_in_user_model_code_gives_usage_error(
     Path(f"ending_{place}.py").write_text(
         "import sys\ndef net():\n    sys.exit(0)\n" + ("sys.exit(0)\n" if place == "module" else "")
     )
-    message = sentence(capsys, 2, "train", "--data", data, "--model", f"ending_{place}:net", "--out", "out")
+    message = error_message_of(capsys, 2, "train", "--data", data, "--model", f"ending_{place}:net", "--out", "out")
     assert "raised SystemExit (0) in" in message
     assert not Path("out").exists()
 
@@ -220,11 +220,11 @@ def test_non_array_members_of_npz_archive_are_ignored(data: str, run: Path, tmp_
     assert_same_result(run, tmp_path / "again")
     with zipfile.ZipFile(tmp_path / "no.npz", "w") as archive:
         archive.writestr("x", b"hello")
-    assert "Cannot identify the features in" in sentence(capsys, 1, "train", "--data", str(tmp_path / "no.npz"))
+    assert "Cannot identify the features in" in error_message_of(capsys, 1, "train", "--data", str(tmp_path / "no.npz"))
 
 
 def test_data_path_with_unknown_home_directory_is_rejected(capsys: Captured) -> None:
-    message = sentence(capsys, 2, "train", "--data", "~nobody-of-that-name/x.npz")
+    message = error_message_of(capsys, 2, "train", "--data", "~nobody-of-that-name/x.npz")
     assert message == "Cannot find the home directory in ~nobody-of-that-name/x.npz. Pass the path without ~."
 
 
@@ -233,25 +233,25 @@ def test_huge_label_is_rejected_with_its_row_number(label: float, tmp_path: Path
     labels = np.arange(EXAMPLES, dtype=np.int64 if isinstance(label, int) else np.float64) % 3
     labels[7] = label
     data = write_data(tmp_path, x=np.zeros((EXAMPLES, WIDTH), np.float32), y=labels)
-    message = sentence(capsys, 1, "train", "--data", data)
+    message = error_message_of(capsys, 1, "train", "--data", data)
     assert message.startswith("Row 7 of the label array of")
     assert f"has the label {labels[7]}, which is too large" in message
 
 
 @pytest.mark.parametrize("option", ["--config", "--preset", "--resume"])
 def test_empty_option_value_is_rejected_instead_of_using_default(option: str, capsys: Captured) -> None:
-    assert sentence(capsys, 2, "train", option, "")
+    assert error_message_of(capsys, 2, "train", option, "")
 
 
 def test_boolean_for_integer_option_in_config_is_rejected(tmp_path: Path, capsys: Captured) -> None:
     (tmp_path / "yes.toml").write_text("[training]\nepochs = true\n")
-    message = sentence(capsys, 2, "train", "--config", str(tmp_path / "yes.toml"))
+    message = error_message_of(capsys, 2, "train", "--config", str(tmp_path / "yes.toml"))
     assert message.endswith("Invalid value epochs = True (this option does not take a boolean).")
 
 
 def test_evaluate_with_corrupt_data_json_names_the_file(run: Path, capsys: Captured) -> None:
     (run / "data.json").write_text("{")
-    message = sentence(capsys, 1, "evaluate", str(run))
+    message = error_message_of(capsys, 1, "evaluate", str(run))
     assert message == f"Cannot read {run / 'data.json'}. Delete it to use the data without checking them."
 
 

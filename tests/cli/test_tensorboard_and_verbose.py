@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from cli_helpers import (
     assert_same_result,
-    broken_off,
-    record,
+    error_message_of,
+    interrupting_training,
+    read_step_log,
     resume,
-    sentence,
     train,
     write_data,
 )
@@ -45,7 +45,9 @@ def test_tensorboard_events_contain_every_epoch_of_every_task(data: str, tmp_pat
     scalars = read_scalars(tmp_path / "run")
     layers = {f"{layer}/{name}" for layer in ("layer_1_16-8", "layer_2_8-6") for name in ("loss", "error")}
     assert layers < set(scalars)
-    epochs = [line for line in record(tmp_path / "run") if line["kind"] == "epoch" and line["task"] == "fine-tuning"]
+    epochs = [
+        line for line in read_step_log(tmp_path / "run") if line["kind"] == "epoch" and line["task"] == "fine-tuning"
+    ]
     for name in ("loss", "error", "test_error", "learning_rate"):
         assert [step for step, _ in scalars[f"fine-tuning/{name}"]] == [line["epoch"] + 1 for line in epochs]
         values = [value for _, value in scalars[f"fine-tuning/{name}"]]
@@ -60,7 +62,7 @@ def test_tensorboard_logs_staleness_of_asynchronous_workers(data: str, tmp_path:
         run = tmp_path / server
         assert train(data, run, *options, "--server", server) == 0
         scalars = read_scalars(run)
-        (traffic,) = [line for line in record(run) if line["kind"] == "traffic"]
+        (traffic,) = [line for line in read_step_log(run) if line["kind"] == "traffic"]
         assert [step for step, _ in scalars["training/staleness"]] == [1, 2, 3]
         assert all(0 <= staleness <= 6 for _, staleness in scalars["training/staleness"])
         ((step, mean),) = scalars["training/mean_staleness"]
@@ -74,7 +76,7 @@ def test_resumed_run_logs_each_epoch_to_tensorboard_once(
 ) -> None:
     assert train(data, tmp_path / "whole", *OPTIONS) == 0
     for attempt, options in enumerate((*[OPTIONS] * 4, [])):
-        with broken_off(monkeypatch, **({"steps": 5} if attempt % 2 else {"saves": 1})):
+        with interrupting_training(monkeypatch, **({"steps": 5} if attempt % 2 else {"saves": 1})):
             often = ["--checkpoint-seconds", "0"]
             code = resume(tmp_path / "run", *often) if attempt else train(data, tmp_path / "run", *options, *often)
             assert code in (0, 130)
@@ -84,7 +86,7 @@ def test_resumed_run_logs_each_epoch_to_tensorboard_once(
 
 
 def test_tensorboard_can_be_enabled_on_resume(data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with broken_off(monkeypatch, saves=2):
+    with interrupting_training(monkeypatch, saves=2):
         assert train(data, tmp_path / "run", "--workers", "2") == 130
     assert not (tmp_path / "run" / "tensorboard").exists()
     assert resume(tmp_path / "run", "--tensorboard") == 0
@@ -95,7 +97,7 @@ def test_missing_tensorboard_package_gives_install_hint(
     data: str, tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("anabranch.training.callbacks.trackers.importlib.util.find_spec", lambda _: None)
-    message = sentence(capsys, 2, "train", "--data", data, "--tensorboard", "--out", str(tmp_path / "run"))
+    message = error_message_of(capsys, 2, "train", "--data", data, "--tensorboard", "--out", str(tmp_path / "run"))
     assert message.startswith("--tensorboard requires the tensorboard package")
     assert "pip install 'anabranch[tensorboard]'" in message
     assert not (tmp_path / "run").exists()

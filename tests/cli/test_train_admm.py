@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from cli_helpers import TINY, record, sentence, summary, train, write_data, write_pictures
+from cli_helpers import TINY, error_message_of, read_step_log, summary, train, write_data, write_images
 from safetensors.torch import load_file
 
 from anabranch.cli.main import main
@@ -46,14 +46,14 @@ REJECTED = {
 def test_invalid_admm_options_are_rejected_with_usage_error(name: str, tmp_path, capsys: Captured) -> None:
     options, message = REJECTED[name]
     arguments = "train", "--data", write_data(tmp_path), *TINY, *options, "--out", str(tmp_path / "run")
-    assert message in sentence(capsys, 2, *arguments)
+    assert message in error_message_of(capsys, 2, *arguments)
 
 
 def test_admm_reports_distance_between_activation_copies(tmp_path, capsys: Captured) -> None:
     assert train(write_data(tmp_path), tmp_path / "run", *ADMM, "--epochs", "3") == 0
     captured = capsys.readouterr()
     assert "copies of the boundary activations (8 units) use up to " in captured.out + captured.err
-    distances = [line["figures"][DISTANCE] for line in record(tmp_path / "run") if "figures" in line]
+    distances = [line["figures"][DISTANCE] for line in read_step_log(tmp_path / "run") if "figures" in line]
     assert len(distances) == 3
     assert all(distance > 0 for distance in distances)
     assert summary(tmp_path / "run")["tasks"][0]["figures"] == {DISTANCE: distances[-1]}
@@ -101,8 +101,8 @@ def test_admm_accepts_residual_blocks_in_sequential_and_rejects_other_modules(
     """A Sequential can be partitioned between its blocks, but another module has no known boundaries."""
     (tmp_path / "residual_modules.py").write_text(MODULES)
     monkeypatch.syspath_prepend(tmp_path)
-    data, out = write_pictures(tmp_path), tmp_path / "run"
+    data, out = write_images(tmp_path), tmp_path / "run"
     assert train(data, out, "--strategy", "admm", "--model", "residual_modules:blocks") == 0
     options = ["--strategy", "admm", "--model", "residual_modules:Across", "--out", str(tmp_path / "other")]
-    message = sentence(capsys, 2, "train", "--data", data, *TINY, *options)
+    message = error_message_of(capsys, 2, "train", "--data", data, *TINY, *options)
     assert message.startswith("Cannot partition Across, because it is not a plain sequence of layers")

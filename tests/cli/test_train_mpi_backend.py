@@ -14,7 +14,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from cli_helpers import TINY, assert_same_result, broken_off, checkpoints, resume, train, write_data
+from cli_helpers import TINY, assert_same_result, checkpoints, interrupting_training, resume, train, write_data
 
 from anabranch.cli.main import main
 from anabranch.utils import launch
@@ -215,7 +215,7 @@ def test_resume_with_different_number_of_mpi_ranks_is_rejected(
 ) -> None:
     """The stored count of one worker equals the default of --workers, but the launcher must not override it."""
     out = tmp_path / "run"
-    with broken_off(monkeypatch, saves=1):
+    with interrupting_training(monkeypatch, saves=1):
         assert train(data, out) == 130
     before = checkpoints(out)
     done = mpirun(2, ["-m", "anabranch", "train", "--resume", str(out), "--backend", "mpi"], scratch)

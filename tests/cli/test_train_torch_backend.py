@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 import pytest
-from cli_helpers import TINY, assert_same_result, checkpoints, resume, sentence, train, write_data
+from cli_helpers import TINY, assert_same_result, checkpoints, error_message_of, resume, train, write_data
 from torch_ranks import run_torch
 
 Captured = pytest.CaptureFixture[str]
@@ -113,11 +113,13 @@ def test_sigint_saves_checkpoint_that_resumes_on_simulated_backend(tmp_path: Pat
 
 
 def test_model_data_mismatch_is_reported_once_for_all_ranks(data: str, capfd: Captured) -> None:
-    message = sentence(capfd, 2, "train", "--data", data, "--model", "dbn:64-8", "--workers", "2", "--backend", "torch")
+    message = error_message_of(
+        capfd, 2, "train", "--data", data, "--model", "dbn:64-8", "--workers", "2", "--backend", "torch"
+    )
     assert message.removesuffix(" (rank 0)").endswith(" has 16 features. Use --model dbn:16-8.")
 
 
 def test_hogwild_on_torch_backend_is_rejected_with_hint_to_use_mpi(data: str, capfd: Captured) -> None:
     common = ["train", "--data", data, *TINY, "--workers", "2", "--backend", "torch"]
-    message = sentence(capfd, 1, *common, "--strategy", "hogwild")
+    message = error_message_of(capfd, 1, *common, "--strategy", "hogwild")
     assert "one-sided windows. Use a dedicated server with --server ranks:1, or use --backend mpi" in message

@@ -576,7 +576,7 @@ CHECKS: dict[str, Callable[[Communicator], None]] = {
 _FEATURE_BY_PREFIX = {"window_": Feature.WINDOW, "shared_": Feature.SHARED}
 
 
-def checks_of(provides: frozenset[Feature]) -> dict[str, Callable[[Communicator], None]]:
+def select_checks(provides: frozenset[Feature]) -> dict[str, Callable[[Communicator], None]]:
     """Return the checks that apply to a communicator with the features `provides`."""
     missing = tuple(prefix for prefix, feature in _FEATURE_BY_PREFIX.items() if feature not in provides)
     return {name: check for name, check in CHECKS.items() if not name.startswith(missing)}

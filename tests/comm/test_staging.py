@@ -2,14 +2,14 @@
 
 import pytest
 import torch
-from conformance import CHECKS, checks_of
+from conformance import CHECKS, select_checks
 
 from anabranch.comm import Communicator, Feature, SimulatedWorld
 from anabranch.comm.staging import StagingCommunicator, wrap_for_device
 from anabranch.errors import Unsupported
 
 CPU = torch.device("cpu")
-STAGED = checks_of(frozenset(Feature) - {Feature.SHARED})
+STAGED = select_checks(frozenset(Feature) - {Feature.SHARED})
 
 
 @pytest.mark.parametrize("size", [1, 3])

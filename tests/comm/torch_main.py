@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 import torch
-from conformance import checks_of, get_error_message
+from conformance import get_error_message, select_checks
 from outcomes import outcome
 
 from anabranch.comm import Communicator, Feature
@@ -35,7 +35,7 @@ def checks(ranks: int) -> dict[str, Callable[[Communicator], None]]:
     """Return the conformance checks and some strategy contracts. Downpour is slow, so it runs on two ranks only."""
     strategies = STRATEGIES | ({"downpour": Downpour(hosting=Hosting("ranks", 1))} if ranks == 2 else {})
     contracts = {name: partial(check_world, strategy) for name, strategy in strategies.items()}
-    return {**checks_of(PROVIDES), "windows_are_unsupported": check_windows_are_unsupported, **contracts}
+    return {**select_checks(PROVIDES), "windows_are_unsupported": check_windows_are_unsupported, **contracts}
 
 
 def main(path: Path) -> None:

@@ -17,7 +17,17 @@ from anabranch.data.config import DataConfig
         (load_unscaled, {"name_or_path", "names", "columns", "label_column", "known"}),
         (
             as_dataset,
-            {"data", "test", "reload_each_epoch", "anew", "length", "as_pictures", "pool", "weights", "find_ids"},
+            {
+                "data",
+                "test",
+                "reload_each_epoch",
+                "anew",
+                "length",
+                "as_pictures",
+                "pool",
+                "weights",
+                "find_ids",
+            },  # anew is deprecated
         ),
     ],
 )

@@ -38,7 +38,7 @@ def test_early_stopping_example_keeps_the_best_epoch(ran: Ran) -> None:
     assert kept == len(ended.epochs) - 5 or len(ended.epochs) == 60
     assert ended.errors[kept - 1] == min(ended.errors)
     assert ended.metrics["among three"] > 1 - ended.test_error
-    assert f"of which {kept} is kept" in result.output
+    assert f"epochs, kept epoch {kept}" in result.output
 
 
 def test_callback_example_stops_at_the_target_loss(ran: Ran) -> None:

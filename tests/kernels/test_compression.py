@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 import torch
-from kernel_types import normal
+from kernel_types import random_normal
 from torch import Tensor
 
 from anabranch.comm.compression import make_codec
@@ -50,7 +50,7 @@ def test_tiny_values_decode_to_finite_numbers(name: str) -> None:
 @pytest.mark.parametrize("length", [1, 1023, 1025, 2**16 + 5])
 @pytest.mark.parametrize("name", NAMES)
 def test_decoded_values_plus_residual_equal_the_input(name: str, length: int, dtype: torch.dtype) -> None:
-    x, error = normal(length, seed=1, dtype=dtype), normal(length, seed=2, dtype=dtype) / 100
+    x, error = random_normal(length, seed=1, dtype=dtype), random_normal(length, seed=2, dtype=dtype) / 100
     total = x + error
     decoded = round_trip(name, x, error)
     torch.testing.assert_close(decoded + error, total, rtol=1e-6, atol=1e-6)
@@ -58,7 +58,7 @@ def test_decoded_values_plus_residual_equal_the_input(name: str, length: int, dt
 
 @pytest.mark.parametrize("fraction", [0.001, 0.01, 0.5])
 def test_topk_codec_selects_the_same_indices_as_torch_topk(fraction: float) -> None:
-    x = normal(2**16, seed=3, dtype=torch.float32)
+    x = random_normal(2**16, seed=3, dtype=torch.float32)
     kept = int(np.ceil(fraction * len(x)))
     decoded = round_trip(f"topk:{fraction}", x, torch.zeros_like(x))
     assert set(decoded.nonzero().view(-1).tolist()) == set(x.abs().topk(kept).indices.tolist())
@@ -67,7 +67,7 @@ def test_topk_codec_selects_the_same_indices_as_torch_topk(fraction: float) -> N
 @pytest.mark.parametrize("bad", [np.nan, np.inf, -np.inf])
 @pytest.mark.parametrize("name", NAMES)
 def test_non_finite_values_stay_non_finite_after_decoding(name: str, bad: float) -> None:
-    x = normal(3000, seed=4, dtype=torch.float32)
+    x = random_normal(3000, seed=4, dtype=torch.float32)
     x[1500] = bad
     assert not torch.isfinite(round_trip(name, x, torch.zeros_like(x))[1500])
 

@@ -3,7 +3,7 @@ import math
 import numpy as np
 import pytest
 import torch
-from kernel_types import ROUNDING, TYPES, array, assert_near, normal, number, weight_type
+from kernel_types import DTYPES, ROUNDING, as_array, assert_near, get_weight_dtype, random_normal, to_scalar
 from torch import Tensor
 from torch.nn import functional as F
 
@@ -14,7 +14,9 @@ ROWS, UNITS = 29, 19
 
 def inputs(dtype: torch.dtype) -> tuple[Tensor, Tensor]:
     """Return random inputs of shape [ROWS, UNITS] and biases."""
-    return 2 * normal(ROWS, UNITS, seed=1, dtype=dtype), normal(UNITS, seed=2, dtype=weight_type(dtype))
+    return 2 * random_normal(ROWS, UNITS, seed=1, dtype=dtype), random_normal(
+        UNITS, seed=2, dtype=get_weight_dtype(dtype)
+    )
 
 
 def kept_units(noise: Noise, rows: int, units: int, keep: float) -> Tensor:
@@ -22,20 +24,20 @@ def kept_units(noise: Noise, rows: int, units: int, keep: float) -> Tensor:
     return torch.from_numpy((noise.words(rows, units) + 0.5 < 65536 * keep).astype(np.float64))
 
 
-@pytest.mark.parametrize("dtype", TYPES)
+@pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("keep", [0.5, 0.75])
 def test_sigmoid_forward_applies_inverted_dropout(dtype: torch.dtype, keep: float) -> None:
     x, bias = inputs(dtype)
     sigmoids = torch.sigmoid(x.to(bias.dtype) + bias)
-    sigmoid_forward(array(x), array(bias), Noise(3).state, number(keep, dtype))
+    sigmoid_forward(as_array(x), as_array(bias), Noise(3).state, to_scalar(keep, dtype))
     assert_near(x, kept_units(Noise(3), ROWS, UNITS, keep) * sigmoids / keep, dtype)
 
 
-@pytest.mark.parametrize("dtype", TYPES)
+@pytest.mark.parametrize("dtype", DTYPES)
 def test_sigmoid_forward_without_dropout_does_not_advance_the_rng(dtype: torch.dtype) -> None:
     x, bias = inputs(dtype)
     expected, noise = torch.sigmoid(x.to(bias.dtype) + bias), Noise(3)
-    sigmoid_forward(array(x), array(bias), noise.state, number(1, dtype))
+    sigmoid_forward(as_array(x), as_array(bias), noise.state, to_scalar(1, dtype))
     assert_near(x, expected, dtype)
     assert np.array_equal(noise.state, Noise(3).state)
 
@@ -44,7 +46,7 @@ def test_sigmoid_forward_without_dropout_does_not_advance_the_rng(dtype: torch.d
 def test_dropout_keeps_the_expected_fraction_and_preserves_the_mean(keep: float) -> None:
     n = 1000 * 1000
     x, bias = torch.full((1000, 1000), 0.3), torch.zeros(1000)
-    sigmoid_forward(array(x), array(bias), Noise(5).state, number(keep, torch.float32))
+    sigmoid_forward(as_array(x), as_array(bias), Noise(5).state, to_scalar(keep, torch.float32))
     deviation = math.sqrt(keep * (1 - keep) / n)  # standard deviation of the kept fraction
     assert abs(float((x > 0).double().mean()) - keep) < 5 * deviation
     sigmoid = 1 / (1 + math.exp(-0.3))
@@ -63,16 +65,16 @@ def test_dropout_keep_probability_is_exact_over_all_16_bit_random_values(keep: f
     assert kept == math.ceil(65536 * keep - 0.5)
 
 
-@pytest.mark.parametrize("dtype", TYPES)
+@pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("keep", [0.75, 1.0])
 def test_sigmoid_backward_matches_autograd(dtype: torch.dtype, keep: float) -> None:
     kept = kept_units(Noise(3), ROWS, UNITS, keep)
-    x = normal(ROWS, UNITS, seed=1, dtype=torch.float64).requires_grad_()
-    g, o = normal(ROWS, UNITS, seed=4, dtype=dtype), torch.sigmoid(x) * kept / keep
+    x = random_normal(ROWS, UNITS, seed=1, dtype=torch.float64).requires_grad_()
+    g, o = random_normal(ROWS, UNITS, seed=4, dtype=dtype), torch.sigmoid(x) * kept / keep
     torch.autograd.backward(o, g.double())
     assert x.grad is not None
-    total = torch.ones(UNITS, dtype=weight_type(dtype))
-    sigmoid_backward(array(g), array(o.detach().to(dtype)), number(keep, dtype), array(total))
+    total = torch.ones(UNITS, dtype=get_weight_dtype(dtype))
+    sigmoid_backward(as_array(g), as_array(o.detach().to(dtype)), to_scalar(keep, dtype), as_array(total))
     if dtype == torch.bfloat16:  # 1 - o is less exact than o
         torch.testing.assert_close(g.double(), x.grad, rtol=0.02, atol=0.005)
     else:
@@ -80,7 +82,7 @@ def test_sigmoid_backward_matches_autograd(dtype: torch.dtype, keep: float) -> N
     assert_near(total, 1 + g.to(total.dtype).sum(0), total.dtype)
 
 
-@pytest.mark.parametrize("dtype", TYPES)
+@pytest.mark.parametrize("dtype", DTYPES)
 def test_softmax_delta_matches_torch_cross_entropy_and_gradient(dtype: torch.dtype) -> None:
     x, bias = inputs(dtype)
     labels = torch.arange(ROWS) % UNITS
@@ -89,7 +91,7 @@ def test_softmax_delta_matches_torch_cross_entropy_and_gradient(dtype: torch.dty
     torch.autograd.backward(expected)
     assert logits.grad is not None
     total = torch.ones_like(bias)
-    loss = softmax_delta(array(x), array(bias), array(labels), array(total))
+    loss = softmax_delta(as_array(x), as_array(bias), as_array(labels), as_array(total))
     assert loss == pytest.approx(expected.item(), rel=1e-12)
     torch.testing.assert_close(x.double(), logits.grad, rtol=ROUNDING[dtype], atol=1e-16)
     assert_near(total, 1 + x.to(total.dtype).sum(0), total.dtype)
@@ -103,12 +105,12 @@ def test_softmax_delta_matches_hand_computed_values() -> None:
     assert total.tolist() == pytest.approx([0.525, -0.525])
 
 
-@pytest.mark.parametrize("dtype", TYPES)
+@pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("size", [1e4, 1e30])
 def test_large_logits_do_not_overflow(dtype: torch.dtype, size: float) -> None:
     x = torch.tensor([[size, 0.0, -size], [-size, -size, -size]], dtype=dtype)
-    size, zeros = float(x[0, 0]), torch.zeros(3, dtype=weight_type(dtype))  # the value after rounding to dtype
-    loss = softmax_delta(array(x), array(zeros), np.array([1, 0]), array(zeros.clone()))
+    size, zeros = float(x[0, 0]), torch.zeros(3, dtype=get_weight_dtype(dtype))  # the value after rounding to dtype
+    loss = softmax_delta(as_array(x), as_array(zeros), np.array([1, 0]), as_array(zeros.clone()))
     assert loss == pytest.approx((size + math.log(3)) / 2)
     expected = torch.tensor([[0.5, -0.5, 0], [-1 / 3, 1 / 6, 1 / 6]])
     torch.testing.assert_close(x.float(), expected, rtol=ROUNDING[dtype], atol=0)
@@ -124,7 +126,7 @@ def test_non_finite_logits_give_non_finite_loss(bad: float) -> None:
 @pytest.mark.parametrize("keep", [0.5, 1.0])
 def test_nan_propagates_through_kept_and_dropped_units(keep: float) -> None:
     x = torch.full((8, 8), math.nan)
-    sigmoid_forward(array(x), np.zeros(8, np.float32), Noise(0).state, number(keep, torch.float32))
+    sigmoid_forward(as_array(x), np.zeros(8, np.float32), Noise(0).state, to_scalar(keep, torch.float32))
     assert bool(x.isnan().all())
 
 

@@ -7,7 +7,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from kernel_types import array
+from kernel_types import as_array
 from torch import Tensor
 
 from anabranch.kernels import gather_scaled, visible_mean
@@ -16,7 +16,7 @@ from anabranch.kernels import gather_scaled, visible_mean
 def sigmoid(x: Tensor) -> Tensor:
     """Apply the kernels' sigmoid to the vector `x`."""
     y = x.reshape(1, -1).clone()
-    visible_mean(array(y), array(torch.zeros_like(x)), False)
+    visible_mean(as_array(y), as_array(torch.zeros_like(x)), False)
     return y.reshape(-1)
 
 
@@ -24,7 +24,7 @@ def rounded(x: Tensor) -> Tensor:
     """Round the float32 vector `x` to bfloat16 with a kernel, which computes 0 · 1 + x."""
     out = torch.empty(1, len(x), dtype=torch.bfloat16)
     zeros, ones = np.zeros((1, len(x)), np.uint8), np.ones(len(x), np.float32)
-    gather_scaled(zeros, np.zeros(1, np.int64), ones, array(x), array(out))
+    gather_scaled(zeros, np.zeros(1, np.int64), ones, as_array(x), as_array(out))
     return out.reshape(-1)
 
 
@@ -55,7 +55,7 @@ def test_visible_mean_propagates_nan(dtype: torch.dtype, linear: bool) -> None:
     x = torch.full((1, 33), math.nan, dtype=dtype)
     x[0, 16:] *= -1  # x86 produces NaNs with the sign bit set
     bias = torch.zeros(33, dtype=torch.float64 if dtype == torch.float64 else torch.float32)
-    visible_mean(array(x), array(bias), linear)
+    visible_mean(as_array(x), as_array(bias), linear)
     assert bool(x.isnan().all())
 
 
@@ -91,5 +91,5 @@ def test_every_bfloat16_number_is_read_and_stored_unchanged() -> None:
     x = torch.arange(65536).to(torch.int16).view(torch.bfloat16)
     x = x[~x.isnan()].reshape(1, -1)
     y = x.clone()
-    visible_mean(array(y), np.zeros(x.shape[1], np.float32), True)
+    visible_mean(as_array(y), np.zeros(x.shape[1], np.float32), True)
     assert torch.equal(y, x)

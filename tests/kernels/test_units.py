@@ -3,7 +3,7 @@ import math
 import numpy as np
 import pytest
 import torch
-from kernel_types import TYPES, array, assert_near, normal, number, weight_type
+from kernel_types import DTYPES, as_array, assert_near, get_weight_dtype, random_normal, to_scalar
 from torch import Tensor
 
 from anabranch.kernels import (
@@ -21,7 +21,9 @@ ROWS, UNITS = 37, 21
 
 def inputs(dtype: torch.dtype) -> tuple[Tensor, Tensor]:
     """Return random inputs of shape [ROWS, UNITS] and biases."""
-    return 2 * normal(ROWS, UNITS, seed=1, dtype=dtype), normal(UNITS, seed=2, dtype=weight_type(dtype))
+    return 2 * random_normal(ROWS, UNITS, seed=1, dtype=dtype), random_normal(
+        UNITS, seed=2, dtype=get_weight_dtype(dtype)
+    )
 
 
 def mean(x: Tensor, bias: Tensor, linear: bool = False) -> Tensor:
@@ -29,12 +31,14 @@ def mean(x: Tensor, bias: Tensor, linear: bool = False) -> Tensor:
     return activation if linear else torch.sigmoid(activation)
 
 
-@pytest.mark.parametrize("dtype", TYPES)
+@pytest.mark.parametrize("dtype", DTYPES)
 def test_sample_hidden_draws_states_and_accumulates_scaled_means(dtype: torch.dtype) -> None:
     x, bias = inputs(dtype)
     p = mean(x, bias)
     states, total = torch.full_like(x, 9), torch.ones_like(bias)
-    sample_hidden(array(x), array(bias), Noise(4).state, number(-0.25, dtype), array(states), array(total))
+    sample_hidden(
+        as_array(x), as_array(bias), Noise(4).state, to_scalar(-0.25, dtype), as_array(states), as_array(total)
+    )
     assert torch.equal(states.to(p.dtype), sample_binary_states(p, Noise(4)))
     assert_near(x, -0.25 * p, dtype)
     assert_near(total, 1 + x.to(bias.dtype).sum(0), bias.dtype)  # the stored values are added to the old total
@@ -45,7 +49,9 @@ def test_rng_stream_continues_across_sample_hidden_calls() -> None:
     noise, other, p = Noise(4), Noise(4), mean(x, bias)
     for _ in range(2):
         states = torch.empty_like(x)
-        sample_hidden(array(x.clone()), array(bias), noise.state, np.float64(1), array(states), array(bias.clone()))
+        sample_hidden(
+            as_array(x.clone()), as_array(bias), noise.state, np.float64(1), as_array(states), as_array(bias.clone())
+        )
         assert torch.equal(states, sample_binary_states(p, other))
 
 
@@ -62,43 +68,43 @@ def test_hidden_activation_probability_is_exact_over_all_16_bit_random_values(x:
     assert on == math.ceil(65536 / (1 + math.exp(-x)) - 0.5)
 
 
-@pytest.mark.parametrize("dtype", TYPES)
+@pytest.mark.parametrize("dtype", DTYPES)
 def test_hidden_means_are_scaled_and_summed(dtype: torch.dtype) -> None:
     x, bias = inputs(dtype)
     expected, total = 0.5 * mean(x, bias), torch.full_like(bias, -2)
-    hidden_mean(array(x), array(bias), number(0.5, dtype), array(total))
+    hidden_mean(as_array(x), as_array(bias), to_scalar(0.5, dtype), as_array(total))
     assert_near(x, expected, dtype)
     assert_near(total, -2 + x.to(bias.dtype).sum(0), bias.dtype)
 
 
-@pytest.mark.parametrize("dtype", TYPES)
+@pytest.mark.parametrize("dtype", DTYPES)
 def test_mean_difference_subtracts_column_means(dtype: torch.dtype) -> None:
-    (x, total), y = inputs(dtype), normal(9, UNITS, seed=3, dtype=dtype)
-    mean_difference(array(x), array(y), array(total))
+    (x, total), y = inputs(dtype), random_normal(9, UNITS, seed=3, dtype=dtype)
+    mean_difference(as_array(x), as_array(y), as_array(total))
     assert_near(total, x.to(total.dtype).mean(0) - y.to(total.dtype).mean(0), total.dtype)
     ones = torch.ones(90, UNITS, dtype=dtype)
-    mean_difference(array(ones), array(ones[:7]), array(total))
+    mean_difference(as_array(ones), as_array(ones[:7]), as_array(total))
     assert float(total.abs().max()) < 1e-6
 
 
-@pytest.mark.parametrize("dtype", TYPES)
+@pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("linear", [False, True])
 def test_visible_mean_matches_torch(dtype: torch.dtype, linear: bool) -> None:
     x, bias = inputs(dtype)
     expected = mean(x, bias, linear)
-    visible_mean(array(x), array(bias), linear)
+    visible_mean(as_array(x), as_array(bias), linear)
     assert_near(x, expected, dtype)
 
 
-@pytest.mark.parametrize("dtype", TYPES)
+@pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("linear", [False, True])
 def test_reconstruct_returns_squared_error_and_accumulates_differences(dtype: torch.dtype, linear: bool) -> None:
     x, bias = inputs(dtype)
-    v = normal(ROWS, UNITS, seed=3, dtype=dtype)
+    v = random_normal(ROWS, UNITS, seed=3, dtype=dtype)
     expected = mean(x, bias, linear)
     difference = expected - v.to(bias.dtype)
     total = torch.ones_like(bias)
-    squares = reconstruct(array(x), array(bias), linear, array(v), number(0.125, dtype), array(total))
+    squares = reconstruct(as_array(x), as_array(bias), linear, as_array(v), to_scalar(0.125, dtype), as_array(total))
     assert squares == pytest.approx(float(difference.square().sum()), rel=1e-12 if dtype == torch.float64 else 1e-5)
     assert_near(x, expected, dtype)
     assert_near(total, 1 + 0.125 * difference.sum(0), bias.dtype)
@@ -107,26 +113,28 @@ def test_reconstruct_returns_squared_error_and_accumulates_differences(dtype: to
 def test_reconstruct_matches_hand_computed_values() -> None:
     x, v, total = torch.tensor([[1.0, 0.0], [3.0, -1.0]]), torch.tensor([[0.5, 1.0], [2.0, 0.0]]), torch.zeros(2)
     bias = torch.tensor([0.5, 1.0])
-    squares = reconstruct(array(x), array(bias), True, array(v), number(0.5, torch.float32), array(total))
+    squares = reconstruct(
+        as_array(x), as_array(bias), True, as_array(v), to_scalar(0.5, torch.float32), as_array(total)
+    )
     assert x.tolist() == [[1.5, 1.0], [3.5, 0.0]]
     assert squares == 1 + 0 + 2.25 + 0
     assert total.tolist() == [1.25, 0]
 
 
-@pytest.mark.parametrize("dtype", TYPES)
+@pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("linear", [False, True])
 @pytest.mark.parametrize("where", ["input", "bias", "pattern"])
 def test_nan_input_gives_nan_reconstruction_error(dtype: torch.dtype, linear: bool, where: str) -> None:
     x, bias = inputs(dtype)
     v, total = torch.zeros_like(x), torch.zeros_like(bias)
     {"input": x, "bias": bias, "pattern": v}[where].view(-1)[UNITS - 1] = math.nan
-    squares = reconstruct(array(x), array(bias), linear, array(v), number(1, dtype), array(total))
+    squares = reconstruct(as_array(x), as_array(bias), linear, as_array(v), to_scalar(1, dtype), as_array(total))
     assert math.isnan(squares)
     assert math.isnan(float(total[-1]))
     assert bool(total[:-1].isfinite().all())
 
 
-@pytest.mark.parametrize("dtype", TYPES)
+@pytest.mark.parametrize("dtype", DTYPES)
 def test_hidden_unit_kernels_propagate_nan(dtype: torch.dtype) -> None:
     for sampled in (False, True):
         x, bias = inputs(dtype)
@@ -134,9 +142,14 @@ def test_hidden_unit_kernels_propagate_nan(dtype: torch.dtype) -> None:
         total = torch.zeros_like(bias)
         if sampled:
             sample_hidden(
-                array(x), array(bias), Noise(0).state, number(1, dtype), array(torch.empty_like(x)), array(total)
+                as_array(x),
+                as_array(bias),
+                Noise(0).state,
+                to_scalar(1, dtype),
+                as_array(torch.empty_like(x)),
+                as_array(total),
             )
         else:
-            hidden_mean(array(x), array(bias), number(1, dtype), array(total))
+            hidden_mean(as_array(x), as_array(bias), to_scalar(1, dtype), as_array(total))
         assert x.isnan().nonzero().tolist() == [[3, 5]]
         assert total.isnan().nonzero().tolist() == [[5]]

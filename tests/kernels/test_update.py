@@ -5,7 +5,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from kernel_types import TYPES, array, assert_near, normal, number, weight_type
+from kernel_types import DTYPES, as_array, assert_near, get_weight_dtype, random_normal, to_scalar
 from torch import Tensor
 
 from anabranch.kernels import finish_momentum_step, momentum_step
@@ -35,17 +35,17 @@ def by_torch(w: Tensor, first: int, gradients: list[Tensor], rate: float, moment
 def test_momentum_step_matches_torch_sgd(
     first: int, rest: int, rate: float, momentum: float, cost: float, after: bool
 ) -> None:
-    start = normal(first + rest, seed=0, dtype=torch.float64)
-    gradients = [normal(first + rest, seed=seed, dtype=torch.float64) for seed in range(1, STEPS + 1)]
+    start = random_normal(first + rest, seed=0, dtype=torch.float64)
+    gradients = [random_normal(first + rest, seed=seed, dtype=torch.float64) for seed in range(1, STEPS + 1)]
     w, v = start.clone(), torch.zeros_like(start)
     for g in gradients:
         if after:
             v[:first].mul_(momentum).add_(g[:first])
-            finish_momentum_step(array(w), array(v), first, array(g[first:]), rate, momentum, cost)
+            finish_momentum_step(as_array(w), as_array(v), first, as_array(g[first:]), rate, momentum, cost)
         else:
             copy = torch.full((first,), 9.0, dtype=torch.float64)
-            doubled, rest_g = array(g[:first] * 2), array(g[first:])
-            momentum_step(array(w), array(v), doubled, 0.5, rest_g, array(copy), rate, momentum, cost)
+            doubled, rest_g = as_array(g[:first] * 2), as_array(g[first:])
+            momentum_step(as_array(w), as_array(v), doubled, 0.5, rest_g, as_array(copy), rate, momentum, cost)
             assert torch.equal(copy, w[:first])
     expected = by_torch(start, first, gradients, rate, momentum, cost)
     torch.testing.assert_close(w, expected, rtol=1e-12, atol=1e-12)
@@ -62,16 +62,16 @@ def test_two_momentum_steps_match_hand_computed_values() -> None:
     assert copy.tolist() == [w[0]]
 
 
-@pytest.mark.parametrize("dtype", TYPES)
+@pytest.mark.parametrize("dtype", DTYPES)
 def test_momentum_step_updates_weights_and_their_copy_in_every_dtype(dtype: torch.dtype) -> None:
-    kind = weight_type(dtype)
-    w, v = normal(50, seed=0, dtype=kind), normal(50, seed=1, dtype=kind)
-    first, rest = normal(40, seed=2, dtype=dtype), normal(10, seed=3, dtype=kind)
+    kind = get_weight_dtype(dtype)
+    w, v = random_normal(50, seed=0, dtype=kind), random_normal(50, seed=1, dtype=kind)
+    first, rest = random_normal(40, seed=2, dtype=dtype), random_normal(10, seed=3, dtype=kind)
     velocity = 0.9 * v + torch.cat([first.to(kind) + 0.01 * w[:40], rest])
     expected = w - 0.1 * velocity
-    one, *numbers = (number(value, dtype) for value in (1.0, 0.1, 0.9, 0.01))
+    one, *numbers = (to_scalar(value, dtype) for value in (1.0, 0.1, 0.9, 0.01))
     copy = torch.zeros_like(first)
-    momentum_step(array(w), array(v), array(first), one, array(rest), array(copy), *numbers)
+    momentum_step(as_array(w), as_array(v), as_array(first), one, as_array(rest), as_array(copy), *numbers)
     assert_near(v, velocity, kind)
     assert_near(w, expected, kind)
     assert torch.equal(copy, w[:40].to(dtype))

@@ -1,7 +1,7 @@
 import numpy as np
 import pytest
 import torch
-from kernel_types import TYPES, array, assert_near, normal
+from kernel_types import DTYPES, as_array, assert_near, random_normal
 
 from anabranch.kernels import smooth_noise, warp
 
@@ -37,12 +37,15 @@ def test_warp_adds_the_displacement_field_to_source_coordinates() -> None:
     ]
 
 
-@pytest.mark.parametrize("dtype", TYPES)
+@pytest.mark.parametrize("dtype", DTYPES)
 def test_warp_shifts_every_channel_of_every_image(dtype: torch.dtype) -> None:
     exact = torch.float64 if dtype == torch.float64 else torch.float32
-    images, out = normal(2, 3 * 5 * 4, seed=1, dtype=exact).view(2, 3, 5, 4), torch.empty(2, 3, 5, 4, dtype=dtype)
+    images, out = (
+        random_normal(2, 3 * 5 * 4, seed=1, dtype=exact).view(2, 3, 5, 4),
+        torch.empty(2, 3, 5, 4, dtype=dtype),
+    )
     sources = np.array([[[1, 0, 1], [0, 1, 0]], [[1, 0, 0], [0, 1, 2]]], np.float32)
-    warp(images.numpy(), sources, np.empty((0, 2, 5, 4), np.float32), array(out))
+    warp(images.numpy(), sources, np.empty((0, 2, 5, 4), np.float32), as_array(out))
     assert_near(out[0, :, :, :3], images[0, :, :, 1:], dtype)
     assert_near(out[1, :, :3], images[1, :, 2:], dtype)
 

@@ -1,6 +1,6 @@
 import pytest
 import torch
-from exact import free_energy, states, tiny_rbm, visible_probabilities
+from exact import enumerate_states, free_energy, tiny_rbm, visible_probabilities
 
 from anabranch.errors import UsageError
 from anabranch.models import RBM, flat_parameters
@@ -9,7 +9,7 @@ from anabranch.models import RBM, flat_parameters
 @pytest.mark.parametrize("units", ["bernoulli", "gaussian"])
 def test_free_energy_is_the_sum_over_all_hidden_states(units: str) -> None:
     rbm = tiny_rbm(3, 4, units)
-    patterns = states(3) if units == "bernoulli" else torch.randn(6, 3, dtype=torch.float64)
+    patterns = enumerate_states(3) if units == "bernoulli" else torch.randn(6, 3, dtype=torch.float64)
     expected = torch.stack([free_energy(rbm, v) for v in patterns])
     torch.testing.assert_close(rbm.free_energy(patterns), expected, rtol=1e-12, atol=1e-12)
 
@@ -17,7 +17,7 @@ def test_free_energy_is_the_sum_over_all_hidden_states(units: str) -> None:
 @pytest.mark.parametrize("units", ["bernoulli", "gaussian"])
 def test_hidden_probabilities_follow_from_the_energies(units: str) -> None:
     rbm = tiny_rbm(3, 1, units)
-    for v in states(3):
+    for v in enumerate_states(3):
         on, off = _energies_of_the_hidden_unit(rbm, v)
         expected = 1 / (1 + torch.exp(torch.tensor(on - off, dtype=torch.float64)))
         torch.testing.assert_close(rbm(v[None])[0, 0], expected, rtol=1e-12, atol=1e-12)
@@ -41,7 +41,7 @@ def test_visible_mean_matches_hand_computed_values() -> None:
 
 def test_gaussian_visible_mean_is_linear() -> None:
     rbm = tiny_rbm(3, 2, "gaussian")
-    h = states(2)
+    h = enumerate_states(2)
     torch.testing.assert_close(rbm.visible_mean(h), rbm.visible_bias + h @ rbm.weight)
 
 
@@ -60,7 +60,7 @@ def test_block_gibbs_samples_have_the_exact_probabilities() -> None:
 def test_gaussian_samples_have_the_exact_mean() -> None:
     rbm = tiny_rbm(2, 2, "gaussian")
     # p(h) ∝ exp(b·h + a·Wᵀh + |Wᵀh|²/2): integrate v out of exp(-E).
-    hidden = states(2)
+    hidden = enumerate_states(2)
     drive = hidden @ rbm.weight
     log_p = hidden @ rbm.hidden_bias + drive @ rbm.visible_bias + drive.square().sum(1) / 2
     expected = rbm.visible_bias + torch.softmax(log_p, 0) @ drive

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 import torch
-from exact import states, visible_probabilities
+from exact import enumerate_states, visible_probabilities
 from torch import Tensor
 
 from anabranch.errors import UsageError
@@ -315,7 +315,7 @@ def test_batch_with_wrong_feature_count_raises_usage_error(shape: tuple[int, ...
 
 # Two noisy patterns over four units: a distribution that independent units cannot model.
 PATTERNS = torch.tensor([[1.0, 1.0, 0.0, 0.0]] * 9 + [[0.0, 0.0, 1.0, 1.0]] * 6 + [[1.0, 0.0, 1.0, 0.0]] * 3)
-PATTERNS = torch.cat([PATTERNS, states(4).float()[:12]])
+PATTERNS = torch.cat([PATTERNS, enumerate_states(4).float()[:12]])
 
 
 def index_of(patterns: Tensor) -> Tensor:

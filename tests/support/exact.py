@@ -8,7 +8,7 @@ from torch import Tensor
 from anabranch.models import RBM
 
 
-def states(units: int) -> Tensor:
+def enumerate_states(units: int) -> Tensor:
     """Return all binary vectors, with shape [2^units, units]."""
     return torch.tensor(list(itertools.product([0.0, 1.0], repeat=units)), dtype=torch.float64)
 
@@ -26,13 +26,13 @@ def energy(rbm: RBM, v: Tensor, h: Tensor) -> float:
 
 def free_energy(rbm: RBM, v: Tensor) -> Tensor:
     """Compute -log Σ_h exp(-E(v, h)) for one visible vector."""
-    energies = torch.tensor([-energy(rbm, v, h) for h in states(rbm.hidden)], dtype=torch.float64)
+    energies = torch.tensor([-energy(rbm, v, h) for h in enumerate_states(rbm.hidden)], dtype=torch.float64)
     return -torch.logsumexp(energies, 0)
 
 
 def visible_probabilities(rbm: RBM) -> Tensor:
     """Compute p(v) for every binary vector v, in the order of `states`."""
-    return torch.softmax(torch.stack([-free_energy(rbm, v) for v in states(rbm.visible)]), 0)
+    return torch.softmax(torch.stack([-free_energy(rbm, v) for v in enumerate_states(rbm.visible)]), 0)
 
 
 def tiny_rbm(visible: int = 3, hidden: int = 2, units: str = "bernoulli", seed: int = 0) -> RBM:

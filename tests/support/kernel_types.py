@@ -8,26 +8,26 @@ from torch import Tensor
 
 from anabranch.kernels import Array, Memory
 
-TYPES = [torch.float32, torch.float64, torch.bfloat16]
+DTYPES = [torch.float32, torch.float64, torch.bfloat16]
 ROUNDING = {torch.float32: 1e-6, torch.float64: 1e-13, torch.bfloat16: 2**-7}  # 2**-7 is one ULP of bfloat16
 
 
-def weight_type(dtype: torch.dtype) -> torch.dtype:
+def get_weight_dtype(dtype: torch.dtype) -> torch.dtype:
     """Return the dtype of biases and sums for activations of `dtype`."""
     return torch.float32 if dtype == torch.bfloat16 else dtype
 
 
-def number(value: float, dtype: torch.dtype) -> Any:
+def to_scalar(value: float, dtype: torch.dtype) -> Any:
     """Convert `value` to the scalar type that kernels use with activations of `dtype`."""
     return np.float64(value) if dtype == torch.float64 else np.float32(value)
 
 
-def normal(*shape: int, seed: int, dtype: torch.dtype) -> Tensor:
+def random_normal(*shape: int, seed: int, dtype: torch.dtype) -> Tensor:
     """Draw standard normal values and round them to `dtype`."""
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed), dtype=torch.float64).to(dtype)
 
 
-def array(tensor: Tensor) -> Array:
+def as_array(tensor: Tensor) -> Array:
     """Return the array through which kernels access the memory of `tensor`."""
     return Memory(tensor).array
 

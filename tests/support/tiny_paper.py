@@ -24,7 +24,7 @@ TRIES = Repeats(2, "tries")
 LONG = ("--epochs", str(EPOCHS), "--model", "slow_net:net")  # slow_net.py is in this directory
 
 
-def cells(*, long: bool = False, dtype: Precision = "float32", measured: bool = True) -> list[Cell]:
+def make_cells(*, long: bool = False, dtype: Precision = "float32", measured: bool = True) -> list[Cell]:
     single = ("train", "--backend", "single", "--dtype", dtype, *OPTIONS, "--test-each-epoch")
     runs = [Cell("short", (*single, *SHORT), 1), Cell("other", (*single, *(LONG if long else SHORT)), 5)]
     if measured:  # nothing is timed, but this run is scheduled exclusively like a timed one
@@ -41,7 +41,7 @@ class Tiny:
     fixed_dtype: Precision | None = None
 
     def cells(self, scope: Scope) -> list[Cell]:
-        runs = cells(long=not scope.quick, dtype=scope.dtype, measured=scope.measured)
+        runs = make_cells(long=not scope.quick, dtype=scope.dtype, measured=scope.measured)
         return [cell for cell in runs if scope.repeats != 1 or cell.name != "other"]
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
@@ -62,20 +62,20 @@ class Tiny:
 
 
 @dataclass(frozen=True)
-class Finished:
+class CompletedRuns:
     """Directory, outcomes and console output of the completed quick version of the tiny paper."""
 
     folder: Path
     outcomes: Mapping[str, Outcome]
-    said: str
+    output: str
 
 
-def run_quick(folder: Path) -> Finished:
-    run, output = runner(folder)
-    return Finished(folder, run.run(cells()), output.getvalue())
+def run_quick(folder: Path) -> CompletedRuns:
+    run, output = make_runner(folder)
+    return CompletedRuns(folder, run.run(make_cells()), output.getvalue())
 
 
-def runner(folder: Path, flag: StopFlag | None = None) -> tuple[Runner, io.StringIO]:
+def make_runner(folder: Path, flag: StopFlag | None = None) -> tuple[Runner, io.StringIO]:
     output = io.StringIO()
     return Runner(folder, 2, ExperimentProgress(Console(file=output, width=200)), flag or StopFlag()), output
 

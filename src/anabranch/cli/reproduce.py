@@ -189,8 +189,8 @@ def _print_results(findings: Findings, folder: Path, console: Console) -> None:
 
 
 def _finish_output_files(findings: Findings, folder: Path, console: Console) -> None:
-    pictures = ", ".join(f"{picture.name}.png" for picture in findings.figures)
-    print_plain(console, f"  results.md, results.json, {pictures}".rstrip(", "))
+    file_names = ", ".join(f"{figure.name}.png" for figure in findings.figures)
+    print_plain(console, f"  results.md, results.json, {file_names}".rstrip(", "))
     write_html_report(folder)
 
 

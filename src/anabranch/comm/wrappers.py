@@ -53,7 +53,7 @@ class Around(ABC):
         return self._wrap(base.split_by_node(self._comm))
 
     def of_node(self) -> Self:  # deprecated
-        """Call `split_by_node`, of which this is a deprecated alias."""
+        """Call `split_by_node`. This name is deprecated."""
         return self.split_by_node()
 
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:

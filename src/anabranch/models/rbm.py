@@ -156,7 +156,7 @@ class RBM(nn.Module):
         return x
 
     def complete(self, x: Tensor) -> Tensor:  # deprecated
-        """Call `reduce_visible_input`, of which this method is a deprecated alias."""
+        """Call `reduce_visible_input`. This name is deprecated."""
         return RBM.reduce_visible_input(self, x)
 
     @property
@@ -200,7 +200,7 @@ class RBM(nn.Module):
         return torch.where(self._potts.alone, odds, mean.clamp(min=min_probability).log()) if self.groups else odds
 
     def field_for(self, mean: Tensor, least: float = 0.001) -> Tensor:  # deprecated
-        """Call `field_from_mean`, of which this method is a deprecated alias."""
+        """Call `field_from_mean`. This name is deprecated."""
         return RBM.field_from_mean(self, mean, least)
 
     def mean_from_field(self, field: Tensor) -> Tensor:

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 import slow_net
 from rich.console import Console
-from tiny_paper import EPOCHS, OPTIONS, SHORT, Finished, cells, runner
+from tiny_paper import EPOCHS, OPTIONS, SHORT, CompletedRuns, make_cells, make_runner
 
 from anabranch.cli.main import main
 from anabranch.errors import AnabranchError, CheckpointError, Interrupted, UsageError
@@ -24,19 +24,19 @@ from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.signals import StopFlag
 
 
-def test_runner_reports_each_outcome_and_does_not_repeat_finished_runs(finished: Finished) -> None:
+def test_runner_reports_each_outcome_and_does_not_repeat_finished_runs(finished: CompletedRuns) -> None:
     outcomes, folder = finished.outcomes, finished.folder
     assert set(outcomes) == {"short", "other", "many"}
     assert outcomes["short"].summary["test_error"] == outcomes["short"].epochs["1"][-1]["test_error"]
     assert [row["workers"] for row in outcomes["many"].rows] == [1, 2]
     assert {workers: len(lines) for workers, lines in outcomes["many"].epochs.items()} == {"1": 2, "2": 2}
-    lines = finished.said.splitlines()
+    lines = finished.output.splitlines()
     assert lines[-1].startswith("3/3 many, ")  # It is exclusive, so it runs last. A sweep shows no single error.
     assert lines[-1].endswith("; all done")
     assert any("other: test error" in line and "left" in line for line in lines[:2])
     before = {path: path.stat().st_mtime_ns for path in folder.rglob("result.json")}
-    run, output = runner(folder)
-    assert run.run(cells()) == outcomes
+    run, output = make_runner(folder)
+    assert run.run(make_cells()) == outcomes
     assert output.getvalue() == "3 runs already finished, 0 remaining.\n"
     assert before == {path: path.stat().st_mtime_ns for path in folder.rglob("result.json")}
 
@@ -44,11 +44,11 @@ def test_runner_reports_each_outcome_and_does_not_repeat_finished_runs(finished:
 def test_interrupted_experiment_resumes_to_bitwise_identical_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    (cell,) = (cell for cell in cells(long=True) if cell.name == "other")
+    (cell,) = (cell for cell in make_cells(long=True) if cell.name == "other")
     monkeypatch.chdir(Path(slow_net.__file__).parent)
     monkeypatch.setenv(slow_net.PAUSE, "0.02")
     flag = StopFlag()
-    run, _ = runner(tmp_path / "stopped", flag=flag)
+    run, _ = make_runner(tmp_path / "stopped", flag=flag)
 
     def stop_midway() -> None:
         record = tmp_path / "stopped/other/run/steps.jsonl"
@@ -63,7 +63,7 @@ def test_interrupted_experiment_resumes_to_bitwise_identical_weights(
     assert not (tmp_path / "stopped/other/result.json").exists()
     assert any((tmp_path / "stopped/other/run/checkpoints").iterdir())
     monkeypatch.delenv(slow_net.PAUSE)
-    (resumed,) = runner(tmp_path / "stopped")[0].run([cell]).values()
+    (resumed,) = make_runner(tmp_path / "stopped")[0].run([cell]).values()
     assert main([*cell.arguments, "--out", str(tmp_path / "whole")]) == 0
     uninterrupted = json.loads((tmp_path / "whole/summary.json").read_text())
     assert resumed.summary["weights_sha256"] == uninterrupted["weights_sha256"]
@@ -72,11 +72,11 @@ def test_interrupted_experiment_resumes_to_bitwise_identical_weights(
 
 def test_second_ctrl_c_does_not_wait_for_end_of_epoch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An epoch takes a minute here."""
-    (cell,) = (cell for cell in cells(long=True) if cell.name == "other")
+    (cell,) = (cell for cell in make_cells(long=True) if cell.name == "other")
     monkeypatch.chdir(Path(slow_net.__file__).parent)
     monkeypatch.setenv(slow_net.PAUSE, "2")
     flag = StopFlag()
-    run, _ = runner(tmp_path, flag=flag)
+    run, _ = make_runner(tmp_path, flag=flag)
 
     def stop_twice() -> None:
         while not (tmp_path / "other/run/steps.jsonl").exists():
@@ -93,10 +93,12 @@ def test_second_ctrl_c_does_not_wait_for_end_of_epoch(tmp_path: Path, monkeypatc
     assert json.loads((tmp_path / "other/spent.json").read_text()) > 0
 
 
-def test_runner_waits_while_another_process_holds_the_run_directory_lock(tmp_path: Path, finished: Finished) -> None:
+def test_runner_waits_while_another_process_holds_the_run_directory_lock(
+    tmp_path: Path, finished: CompletedRuns
+) -> None:
     shutil.copytree(finished.folder / "other", tmp_path / "other")
     (tmp_path / "other/result.json").unlink()
-    run, output = runner(tmp_path)
+    run, output = make_runner(tmp_path)
     directory = RunDirectory(tmp_path / "other/run")
     held = threading.Event()
 
@@ -109,7 +111,7 @@ def test_runner_waits_while_another_process_holds_the_run_directory_lock(tmp_pat
     assert not directory.is_locked()
     threading.Thread(target=hold_lock, daemon=True).start()
     assert held.wait(60)
-    (cell,) = (cell for cell in cells() if cell.name == "other")
+    (cell,) = (cell for cell in make_cells() if cell.name == "other")
     outcome = run.run([cell])[cell.name]
     assert outcome.summary["weights_sha256"] == finished.outcomes["other"].summary["weights_sha256"]
     assert "other: waiting for another process to stop training" in output.getvalue()
@@ -129,10 +131,10 @@ def test_busy_machine_warning_is_printed_only_once() -> None:
     assert "other: other programs" not in output.getvalue()
 
 
-def test_run_time_accumulates_over_interrupted_attempts(tmp_path: Path, finished: Finished) -> None:
+def test_run_time_accumulates_over_interrupted_attempts(tmp_path: Path, finished: CompletedRuns) -> None:
     shutil.copytree(finished.folder / "short", tmp_path / "short")
     (tmp_path / "short/result.json").unlink()
-    (cell,) = cells()[:1]
+    (cell,) = make_cells()[:1]
     for code in (143, 137):
         with pytest.raises(AnabranchError):
             finalize_cell(cell, tmp_path, code, "", 10.0)
@@ -140,14 +142,14 @@ def test_run_time_accumulates_over_interrupted_attempts(tmp_path: Path, finished
     assert not (tmp_path / "short/spent.json").exists()
 
 
-def test_failing_run_reports_its_command_and_stops_the_other_runs(tmp_path: Path, finished: Finished) -> None:
+def test_failing_run_reports_its_command_and_stops_the_other_runs(tmp_path: Path, finished: CompletedRuns) -> None:
     """The run fails because it resumes a run directory that was created with other options."""
     shutil.copytree(finished.folder / "short", tmp_path / "short")
     (tmp_path / "short/result.json").unlink()
-    begun = cells()[0]
+    begun = make_cells()[0]
     wrong = Cell(begun.name, (*begun.arguments, "--learning-rate", "0.2"))
     endless = Cell("endless", ("train", "--backend", "single", *OPTIONS, *SHORT, "--epochs", "1000000"))
-    run, _ = runner(tmp_path)
+    run, _ = make_runner(tmp_path)
     with pytest.raises(AnabranchError) as caught:
         run.run([wrong, endless])
     message = str(caught.value)
@@ -163,7 +165,7 @@ def test_run_killed_by_group_wide_sigterm_is_reported_as_interrupt(
 ) -> None:
     """SIGTERM also reaches the fork server, and Python then reports exit code 255 for the runs."""
     flag = StopFlag()
-    run, _ = runner(tmp_path, flag=flag)
+    run, _ = make_runner(tmp_path, flag=flag)
     original_finalize = runner_module.finalize_cell
 
     def signalled(cell: Cell, folder: Path, code: int, stderr: str, seconds: float, others: float) -> Outcome:
@@ -176,15 +178,17 @@ def test_run_killed_by_group_wide_sigterm_is_reported_as_interrupt(
     assert caught.value.exit_code == 128 + signal.SIGTERM
 
 
-def test_stored_result_with_other_arguments_or_corrupt_json_is_rejected(tmp_path: Path, finished: Finished) -> None:
-    (cell,) = cells()[:1]
+def test_stored_result_with_other_arguments_or_corrupt_json_is_rejected(
+    tmp_path: Path, finished: CompletedRuns
+) -> None:
+    (cell,) = make_cells()[:1]
     shutil.copytree(finished.folder / cell.name, tmp_path / cell.name)
     other = Cell(cell.name, (*cell.arguments, "--learning-rate", "0.2"))
     with pytest.raises(UsageError, match=r"short holds a run of a different experiment.*--out"):
-        runner(tmp_path)[0].run([other])
+        make_runner(tmp_path)[0].run([other])
     (tmp_path / "short/result.json").write_text("{")
     with pytest.raises(CheckpointError, match=r"Cannot read .*result\.json\. Delete the directory"):
-        runner(tmp_path)[0].run([cell])
+        make_runner(tmp_path)[0].run([cell])
 
 
 def test_sigkill_is_reported_as_failure_not_interrupt(tmp_path: Path) -> None:

@@ -138,7 +138,7 @@ class MpiCommunicator:
         return TimeSpent(self.clock() - self._blocked_time.seconds, self._blocked_time.seconds)
 
     def spent(self) -> TimeSpent:  # deprecated
-        """Call `time_spent`, of which this is a deprecated alias."""
+        """Call `time_spent`. This name is deprecated."""
         return self.time_spent()
 
     @property
@@ -279,7 +279,7 @@ class MpiCommunicator:
         return self._derive(MPI.Intracomm(self._comm.Split_type(MPI.COMM_TYPE_SHARED)))
 
     def of_node(self) -> "MpiCommunicator":  # deprecated
-        """Call `split_by_node`, of which this is a deprecated alias."""
+        """Call `split_by_node`. This name is deprecated."""
         return self.split_by_node()
 
     def alone(self) -> "MpiCommunicator":

@@ -246,7 +246,7 @@ class SimulatedCommunicator:
     def spent(  # deprecated
         self,
     ) -> TimeSpent:
-        """Call `time_spent`, of which this is a deprecated alias."""
+        """Call `time_spent`. This name is deprecated."""
         return self.time_spent()
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
@@ -370,7 +370,7 @@ class SimulatedCommunicator:
         return SimulatedCommunicator(*self._run_collective(Call("split", "by node"), None, combine)[self.rank])
 
     def of_node(self) -> "SimulatedCommunicator":  # deprecated
-        """Call `split_by_node`, of which this is a deprecated alias."""
+        """Call `split_by_node`. This name is deprecated."""
         return self.split_by_node()
 
     def alone(self) -> "SimulatedCommunicator":

@@ -208,7 +208,7 @@ class TorchCommunicator:
         return TimeSpent(self.clock() - self._process.blocked_seconds, self._process.blocked_seconds)
 
     def spent(self) -> TimeSpent:  # deprecated
-        """Call `time_spent`, of which this is a deprecated alias."""
+        """Call `time_spent`. This name is deprecated."""
         return self.time_spent()
 
     @_translate_errors
@@ -359,7 +359,7 @@ class TorchCommunicator:
         return node_comm
 
     def of_node(self) -> "TorchCommunicator":  # deprecated
-        """Call `split_by_node`, of which this is a deprecated alias."""
+        """Call `split_by_node`. This name is deprecated."""
         return self.split_by_node()
 
     def alone(self) -> "TorchCommunicator":

@@ -107,11 +107,11 @@ class Alowaisheq2015:
             lambda: [self._build_time_table(outcomes, scope)],
         )
         by_name = PartialResults((table.name, table) for table in tables)
-        pictures = collect_available(
+        figures = collect_available(
             lambda: [_build_accuracy_figure(by_name["Table 1"], quick)],
             lambda: [_build_time_figure(by_name["Table 2"], quick)],
         )
-        return Findings(tuple(tables), tuple(pictures), NOTES)
+        return Findings(tuple(tables), tuple(figures), NOTES)
 
     def _build_accuracy_table(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Comparison:
         quick, entries = scope.quick, []

@@ -78,8 +78,8 @@ class Coates2013:
             lambda: [_build_cpu_equivalent_table(outcomes)],
             lambda: [_build_error_table(outcomes)],
         )
-        pictures = collect_available(lambda: [_build_speed_up_figure(outcomes, scope)])
-        return Findings(tuple(tables), tuple(pictures), NOTES)
+        figures = collect_available(lambda: [_build_speed_up_figure(outcomes, scope)])
+        return Findings(tuple(tables), tuple(figures), NOTES)
 
 
 def make_training_cell(kind: str, ranks: int) -> Cell:

@@ -54,11 +54,11 @@ class Melchior2016:
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
         """Build the table of final log-likelihoods and the figure of log-likelihood during training."""
-        tables, pictures = (
+        tables, figures = (
             collect_available(lambda: [_build_table(outcomes, scope)]),
             collect_available(lambda: [_build_figure(outcomes, scope)]),
         )
-        return Findings(tuple(tables), tuple(pictures), NOTES)
+        return Findings(tuple(tables), tuple(figures), NOTES)
 
 
 def _seeds(scope: Scope) -> range:

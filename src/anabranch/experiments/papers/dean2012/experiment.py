@@ -159,12 +159,12 @@ class Dean2012:
             lambda: [builder.build_time_table()],
             lambda: [model_parallelism.build_speed_up_table(outcomes)],
         )
-        pictures = collect_available(
+        figures = collect_available(
             lambda: [builder.build_error_figure()],
             lambda: [builder.build_time_figure()],
             lambda: [model_parallelism.build_speed_up_figure(outcomes)],
         )
-        return Findings(tuple(tables), tuple(pictures), NOTES)
+        return Findings(tuple(tables), tuple(figures), NOTES)
 
 
 @dataclass(frozen=True)

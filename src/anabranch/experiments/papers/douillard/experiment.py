@@ -183,7 +183,7 @@ class Douillard2026:
             ]
             return [Comparison("Table 1", "Goodput when each chip fails once a year", "%", tuple(entries), 0)]
 
-        def picture() -> list[ResultFigure]:
+        def build_figures() -> list[ResultFigure]:
             plotted, millions = ("1 learner", "4 learners", "16 learners"), tuple(chips / 1e6 for chips in CHIPS)
             lines = [Series(label, millions, ours(label)) for label in plotted]
             lines += [Series(f"{label}, paper", millions, _TABLE_2026[label][1], reference=True) for label in plotted]
@@ -196,7 +196,7 @@ class Douillard2026:
             "2 s steps and no communication cost. The paper's longer outages of individual slices are not modeled."
         )
         tables = collect_available(table, lambda: _build_loss_tables(_TRAINED_2026, outcomes, scope))
-        return Findings(tuple(tables), tuple(collect_available(picture)), (fit_note, _TRANSFORMER_NOTE))
+        return Findings(tuple(tables), tuple(collect_available(build_figures)), (fit_note, _TRANSFORMER_NOTE))
 
     def _make_goodput_cell(self, label: str, scope: Scope) -> Cell:
         pause, steps = fit_downtime(_RIGID if label == "rigid" else _ELASTIC), 8000 if scope.quick else 80_000

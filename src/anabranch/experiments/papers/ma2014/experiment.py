@@ -108,7 +108,7 @@ class Ma2014:
                 [row for method in others for row in builder.rows(method, TASKS)],
             ),
         )
-        pictures = collect_available(
+        figures = collect_available(
             lambda: [builder.build_fixed_work_figure()],
             lambda: [builder.build_scaling_figure("fixed-nodes", "Time to 90% accuracy, two nodes", (NODES,))],
             lambda: [
@@ -119,7 +119,7 @@ class Ma2014:
             lambda: [builder.build_scaling_figure("all", "Time to 90% accuracy, both node layouts", tuple(TABLES))],
             lambda: [builder.build_strategy_figure()],
         )
-        return Findings(tuple(tables), tuple(pictures), NOTES)
+        return Findings(tuple(tables), tuple(figures), NOTES)
 
 
 @dataclass(frozen=True)
