@@ -64,20 +64,20 @@ def test_callback_hooks_are_called_once_per_event_in_order(workers):
     assert tuple(log.epochs) == result.epochs
 
 
-def test_callbacks_see_every_task_of_a_deep_belief_network():
+def test_callbacks_see_every_training_phase_of_a_deep_belief_network():
     log = Log()
     anabranch.fit("dbn:6-5-4", DATA, finetune_epochs=1, callbacks=log, **OPTIONS)
     assert [task.name for task in log.tasks] == ["layer 1 (6-5)", "layer 2 (5-4)", "fine-tuning"]
     assert (log.events.count("end"), log.events.count("close")) == (3, 1)
 
 
-def test_asynchronous_strategies_report_their_traffic():
+def test_asynchronous_strategies_report_communication_statistics_to_callbacks():
     log = Log()
     anabranch.fit("mlp:6-4-2", DATA, workers=3, strategy="downpour", callbacks=[log], **OPTIONS)
     assert log.events[-3:] == ["traffic", "end", "close"]
 
 
-def test_returning_true_stops_all_workers_and_later_callbacks_see_the_last_epoch():
+def test_callback_returning_true_stops_all_workers_and_marks_the_epoch_as_last():
     log, numbers = Log(), []
     options = OPTIONS | {"epochs": 9, "on_epoch": lambda epoch: numbers.append(epoch.number)}
     result = anabranch.fit("mlp:6-4-2", DATA, workers=3, callbacks=[StopAfter(2), log], **options)
@@ -86,7 +86,7 @@ def test_returning_true_stops_all_workers_and_later_callbacks_see_the_last_epoch
     assert [epoch.last for epoch in log.epochs] == [False, True]
 
 
-def test_metrics_from_callback_evaluate_use_averaged_weights_and_are_logged(tmp_path):
+def test_metrics_added_by_a_callback_are_computed_on_averaged_weights_and_logged(tmp_path):
     model = nn.Linear(6, 2)
 
     class WeightNorm(Callback):
@@ -122,7 +122,7 @@ def test_callbacks_that_are_not_callback_instances_are_rejected(callbacks):
         anabranch.fit("mlp:6-4-2", DATA, callbacks=callbacks, **OPTIONS)
 
 
-def test_callback_evaluate_returning_none_raises_usage_error():
+def test_callback_whose_evaluate_method_returns_none_raises_usage_error():
     class Forgetful(Callback):
         def evaluate(self, epoch):
             pass
@@ -143,7 +143,7 @@ def test_status_line_is_printed_or_logged_but_never_both(progress, level, printe
     assert caplog.text.count("3 workers, simulated backend") == logged
 
 
-def test_nested_fit_without_progress_prints_nothing(capsys):
+def test_nested_fit_call_does_not_inherit_progress_output_from_the_outer_call(capsys):
     def inner(epoch):
         anabranch.fit("mlp:6-4-2", DATA, workers=3, **OPTIONS)
 

@@ -34,6 +34,6 @@ def test_color_images_must_be_channels_first() -> None:
             train_weights(COLOR_IMAGES.transpose(0, 2, 3, 1), model)
 
 
-def test_image_shape_that_differs_from_the_model_warns() -> None:
+def test_fit_warns_when_data_and_model_have_different_image_shapes() -> None:
     with pytest.warns(Notice, match="are 1 x 4 x 16, but the model reshapes them to 1 x 16 x 4"):
         train_weights(IMAGES.reshape(40, 4, 16), "cnn:16x4-conv2@3-2")

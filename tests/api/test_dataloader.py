@@ -64,7 +64,7 @@ def test_dataloader_over_a_list_of_dicts_trains() -> None:
     assert result.test_error < 0.2
 
 
-def test_ignored_dataloader_settings_warn() -> None:
+def test_fit_warns_about_dataloader_settings_that_it_ignores() -> None:
     with pytest.warns(Notice) as caught:
         anabranch.fit(RecordingClassifier(), DataLoader(DATA, 16, num_workers=2), **OPTIONS)
     workers, order = (str(warning.message) for warning in caught)
@@ -172,7 +172,7 @@ def test_cached_items_are_fetched_once_with_a_collate_fn_or_sampler() -> None:
     assert seen[1] <= seen[0]
 
 
-def test_mixup_collate_fn_applies_to_training_only_and_images_keep_their_shape() -> None:
+def test_collate_fn_with_mixup_changes_training_batches_but_not_test_batches() -> None:
     shapes = set()
 
     class ImageClassifier(RecordingClassifier):
@@ -195,7 +195,7 @@ def test_mixup_collate_fn_applies_to_training_only_and_images_keep_their_shape()
         assert fitted.test_loss == pytest.approx(float(F.cross_entropy(module.linear(X), Y)), rel=1e-5)
 
 
-def test_collate_fn_on_either_split_disables_byte_scaling_for_both() -> None:
+def test_uint8_inputs_stay_unscaled_if_training_or_test_loader_has_a_collate_fn() -> None:
     seen = set()
 
     class Bytes(RecordingClassifier):
@@ -211,7 +211,7 @@ def test_collate_fn_on_either_split_disables_byte_scaling_for_both() -> None:
 
 
 @pytest.mark.parametrize("collated", ["training", "test"])
-def test_default_collate_on_either_split_does_not_change_the_result(collated: str) -> None:
+def test_passing_default_collate_as_collate_fn_does_not_change_the_result(collated: str) -> None:
     loader = DataLoader(DATA, 10, shuffle=True, collate_fn=lambda items: default_collate(items))
     splits = (loader, DATA) if collated == "training" else (DATA, loader)
     actual, expected = (

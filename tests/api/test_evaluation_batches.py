@@ -61,7 +61,7 @@ def token_loss(logits: Tensor, targets: Tensor, ignore: int = -100) -> Tensor:
     return F.cross_entropy(logits.flatten(0, -2), targets.flatten(), ignore_index=ignore)
 
 
-def test_padded_batches_give_the_loss_and_metrics_of_all_tokens() -> None:
+def test_loss_and_metrics_on_padded_batches_equal_those_on_unpadded_tokens() -> None:
     def collate(items: list[Tensor]) -> tuple[Tensor, Tensor]:
         return pad_sequence(items, True), pad_sequence(items, True, -100)
 
@@ -95,7 +95,7 @@ WEIGHTS = torch.arange(1.0, 6.0)
     ],
     ids=["plain", "ignored", "padding id", "shifted", "class weights", "floats", "hidden weights", "root"],
 )
-def test_batched_loss_is_exact_and_stores_all_outputs_only_if_not_decomposable(
+def test_loss_computed_in_batches_equals_loss_on_the_whole_set(
     loss: Any, logits: Tensor, targets: Tensor, streamed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes, value = list[int](), measures.RunningLoss._compute_loss
@@ -111,7 +111,7 @@ def test_batched_loss_is_exact_and_stores_all_outputs_only_if_not_decomposable(
     assert max(sizes) == (4 if streamed else 40)
 
 
-def test_loss_of_dict_outputs_with_a_cache_is_weighted_by_token_count() -> None:
+def test_mean_loss_is_weighted_by_token_count_when_module_returns_a_dict() -> None:
     class Cached(nn.Module):
         def forward(self, x: Tensor) -> dict[str, Any]:
             return {"logits": x, "cache": object()}

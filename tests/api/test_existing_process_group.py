@@ -16,7 +16,7 @@ from anabranch.errors import UsageError
 
 @pytest.mark.processes
 @pytest.mark.parametrize("backend", ["torch", "mpi"])
-def test_process_group_scenarios_pass_and_agree_on_every_rank(backend, tmp_path):
+def test_training_in_an_existing_process_group_gives_the_same_results_on_every_rank(backend, tmp_path):
     script, arguments = Path(scenarios.__file__), [backend, str(tmp_path)]
     if backend == "torch":
         done = run_torch(3, [str(script), *arguments], tmp_path)
@@ -42,13 +42,13 @@ def test_process_group_scenarios_pass_and_agree_on_every_rank(backend, tmp_path)
         (anabranch.DiLoCo(anabranch.Rule("adam")), {}, "does not accept .* a strategy object with a rule"),
     ],
 )
-def test_spread_rejects_unsupported_strategies_and_options(strategy, options, message):
+def test_spread_function_rejects_unsupported_strategies_and_options(strategy, options, message):
     module = scenarios.network()
     with pytest.raises(UsageError, match=message):
         anabranch.spread(module, torch.optim.SGD(module.parameters()), strategy, **options)
 
 
-def test_module_under_spread_can_be_deep_copied_but_not_cast():
+def test_module_passed_to_spread_can_be_deep_copied_but_not_cast_to_another_dtype():
     module = scenarios.network()
     anabranch.spread(module, optimizer := torch.optim.SGD(module.parameters()))
     assert torch.equal(copy.deepcopy(module)(scenarios.X), module(scenarios.X))
@@ -57,7 +57,7 @@ def test_module_under_spread_can_be_deep_copied_but_not_cast():
         optimizer.step()
 
 
-def test_launched_process_without_a_process_group_raises_or_warns(monkeypatch):
+def test_fit_under_a_launcher_raises_or_warns_if_no_process_group_is_initialized(monkeypatch):
     for name, value in {"RANK": "1", "WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1"}.items():
         monkeypatch.setenv(name, value)
     with pytest.raises(UsageError, match="init_process_group"):
@@ -73,7 +73,7 @@ def test_mpi4py_futures_worker_trains_as_a_single_process(monkeypatch):
     assert trained.summary["world"] == "single"
 
 
-def test_spread_does_not_update_unused_parameters_or_leave_storage_views():
+def test_spread_leaves_unused_parameters_unchanged_and_unflattens_parameters_on_exit():
     module = torch.nn.ModuleList([torch.nn.Linear(2, 1), unused := torch.nn.Linear(2, 1)])
     before = unused.weight.clone()
     with anabranch.spread(module, optimizer := torch.optim.AdamW(module.parameters()), "allreduce"):

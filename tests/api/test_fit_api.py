@@ -120,7 +120,7 @@ def test_strategy_name_class_and_instance_give_identical_weights(data: str) -> N
     assert [fitted.summary["strategy"] for fitted in results] == ["allreduce", *["python:Allreduce"] * 2]
 
 
-def test_custom_loop_over_a_task_is_bitwise_identical_to_fit(data: str) -> None:
+def test_custom_training_loop_is_bitwise_identical_to_fit(data: str) -> None:
     rule = Rule("sgd", 0.1, epochs=3)
     fitted = anabranch.fit(build_mlp(data), data, strategy=Averaging(rule), workers=3, **OPTIONS)
 
@@ -188,7 +188,7 @@ def test_fit_preserves_tied_and_frozen_parameters_and_updates_buffers(strategy: 
     assert fitted.losses[-1] < fitted.losses[0]
 
 
-def test_module_in_eval_mode_trains_in_training_mode_and_is_restored(data: str) -> None:
+def test_module_passed_in_eval_mode_trains_in_train_mode_and_returns_to_eval_mode(data: str) -> None:
     digests = []
     for training in (True, False):
         torch.manual_seed(3)
@@ -239,7 +239,7 @@ def test_non_contiguous_and_non_persistent_buffers_survive_training(strategy: st
 
 
 @pytest.mark.parametrize("name", ["fetch-put", "fetch-add", "downpour", "hogwild"])
-def test_built_in_asynchronous_strategy_has_the_same_defaults_by_name_and_by_class(name: str, data: str) -> None:
+def test_asynchronous_strategy_has_the_same_defaults_whether_passed_as_name_or_class(name: str, data: str) -> None:
     """In particular, the default momentum is 0 in both cases."""
     options: dict[str, Any] = {"workers": 2, "epochs": 1, "learning_rate": 0.02, "progress": False}
     strategy_class: Any = CATALOGUE[name].kind
@@ -278,7 +278,7 @@ def test_regression_trains_on_multidimensional_inputs() -> None:
     assert tested.test_loss == pytest.approx(F.mse_loss(network(x), y.float()).item(), rel=1e-3)
 
 
-def test_custom_loss_on_integer_targets_reports_test_error_only_for_logits(data: str) -> None:
+def test_custom_loss_reports_test_error_only_when_outputs_are_class_logits(data: str) -> None:
     plain = anabranch.fit(nn.Linear(16, 3), data, **OPTIONS)
     smoothed = anabranch.fit(nn.Linear(16, 3), data, loss=nn.CrossEntropyLoss(label_smoothing=0.2), **OPTIONS)
     assert plain.test_loss is None
@@ -317,7 +317,7 @@ class EmptyModuleLoss(nn.ModuleList):
         return F.cross_entropy(output, y, label_smoothing=0.2)
 
 
-def test_falsy_and_compiled_modules_are_accepted(data: str) -> None:
+def test_fit_accepts_compiled_modules_and_modules_that_evaluate_to_false(data: str) -> None:
     """`bool(module)` calls `__len__`, which is 0 for an empty container and raises for a compiled module."""
     compiled: Any = torch.compile(nn.Linear(16, 3), backend="eager")
     for module in (compiled, Stack()):
@@ -364,7 +364,7 @@ def test_non_finite_test_loss_is_reported_without_losing_the_trained_model(
     assert summary(tmp_path / "run")["weights_sha256"] == fitted.summary["weights_sha256"]
 
 
-def test_loss_that_raises_on_the_test_set_gives_no_test_loss(capsys: pytest.CaptureFixture[str]) -> None:
+def test_reported_test_loss_is_none_if_the_loss_raises_on_the_test_set(capsys: pytest.CaptureFixture[str]) -> None:
     def small(output: Tensor, y: Tensor) -> Tensor:
         if len(y) > 8:
             raise ValueError("more than 8")
@@ -421,7 +421,7 @@ def test_augmentation_adds_virtual_time_on_a_simulated_cluster(data: str) -> Non
     assert slow.virtual_seconds > fast.virtual_seconds + OPTIONS["epochs"] * 24 * 16 / 1e3  # 24+ images per worker
 
 
-def test_cluster_name_path_and_object_give_the_same_virtual_time(data: str, tmp_path: Path) -> None:
+def test_simulated_time_is_the_same_whether_cluster_is_given_as_name_path_or_object(data: str, tmp_path: Path) -> None:
     cluster, path = load_cluster("ethernet-1g"), tmp_path / "ours.toml"
     path.write_text('based_on = "ethernet-1g"\n')
     clusters: list[Cluster | str | Path] = ["ethernet-1g", path, str(path), cluster]
@@ -495,14 +495,14 @@ def test_resumed_simulation_requires_the_same_cluster_and_continues_virtual_time
     assert resumed.virtual_seconds == pytest.approx(uninterrupted.virtual_seconds, abs=5e-6)
 
 
-def test_run_without_a_cluster_cannot_be_resumed_with_one(data: str, tmp_path: Path) -> None:
+def test_run_started_without_a_simulated_cluster_cannot_be_resumed_with_one(data: str, tmp_path: Path) -> None:
     options = OPTIONS | {"workers": 2, "out": tmp_path / "run"}
     anabranch.fit(MLP, data, **options)
     with pytest.raises(UsageError, match=r"without a simulated cluster.*same cluster argument.* another out"):
         anabranch.fit(MLP, data, resume=True, cluster="laptop", **options)
 
 
-def test_resumed_run_keeps_its_automatic_thread_count_and_dtype(
+def test_resumed_run_keeps_the_thread_count_and_dtype_chosen_automatically_at_the_start(
     data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both are chosen from the state of the machine, which may differ when the run is resumed."""
@@ -583,7 +583,7 @@ class Fancy:
         (Fancy(map=negated), "python:Fancy(map=<function negated>)"),
     ],
 )
-def test_strategy_instance_is_saved_under_a_stable_description(
+def test_strategy_instance_is_saved_in_config_file_under_a_reproducible_name(
     strategy: Fancy, described: str, data: str, tmp_path: Path
 ) -> None:
     anabranch.fit(build_mlp(data), data, strategy=strategy, workers=2, out=tmp_path / "run", **OPTIONS)
@@ -695,7 +695,7 @@ def test_invalid_data_raises_a_descriptive_error(
         (3, {"workers": 3, "batch_size": 1}, "use fewer workers or more data"),
     ],
 )
-def test_batches_of_one_example_are_rejected_only_for_batch_norm(
+def test_batches_of_one_example_are_rejected_only_if_the_module_has_batch_norm(
     rows: int, options: dict[str, Any], remedy: str
 ) -> None:
     rng = np.random.default_rng(0)

@@ -158,7 +158,7 @@ def test_resumed_run_selects_the_same_best_epoch(
 # --- stopping from on_epoch
 
 
-def test_on_epoch_returning_an_integer_does_not_stop_training(data: str) -> None:
+def test_epoch_callback_returning_an_integer_does_not_stop_training(data: str) -> None:
     log = io.StringIO()
     fitted = anabranch.fit(network(), data, epochs=3, on_epoch=lambda epoch: log.write(f"{epoch.loss}\n"), **OPTIONS)
     assert len(fitted.epochs) == len(log.getvalue().splitlines()) == 3
@@ -166,7 +166,7 @@ def test_on_epoch_returning_an_integer_does_not_stop_training(data: str) -> None
 
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("strategy", ["averaging", "bmuf", "sampled-averaging", "downpour", "easgd", "hogwild"])
-def test_on_epoch_returning_true_stops_training(data: str, strategy: str, workers: int) -> None:
+def test_epoch_callback_returning_true_stops_training(data: str, strategy: str, workers: int) -> None:
     reported: list[int] = []
 
     def should_stop(epoch: Epoch) -> bool:
@@ -180,7 +180,7 @@ def test_on_epoch_returning_true_stops_training(data: str, strategy: str, worker
     assert reported[-1] < 10
 
 
-def test_run_stopped_by_on_epoch_equals_a_run_with_fewer_epochs(data: str) -> None:
+def test_run_stopped_by_epoch_callback_equals_a_run_with_fewer_epochs(data: str) -> None:
     short = anabranch.fit(network(), data, epochs=3, workers=2, **OPTIONS)
     stopped = anabranch.fit(network(), data, epochs=9, workers=2, on_epoch=lambda epoch: epoch.number == 3, **OPTIONS)
     assert stopped.summary["weights_sha256"] == short.summary["weights_sha256"]
@@ -190,7 +190,7 @@ DOWNPOUR_WITH_SERVERS = Downpour(Rule("sgd", 0.1), hosting=Hosting("ranks", 2))
 
 
 @pytest.mark.parametrize("strategy", ["allreduce", "downpour", "easgd", "hogwild", DOWNPOUR_WITH_SERVERS], ids=str)
-def test_resuming_a_run_stopped_by_on_epoch_trains_no_further(data: str, tmp_path: Path, strategy: Any) -> None:
+def test_resuming_a_run_stopped_by_epoch_callback_trains_no_further(data: str, tmp_path: Path, strategy: Any) -> None:
     options = OPTIONS | {"epochs": 9, "workers": 2, "out": tmp_path / "run", "strategy": strategy}
     stopped = anabranch.fit(network(), data, on_epoch=lambda epoch: epoch.number == 3, **options)
     resumed = anabranch.fit(network(), data, resume=True, **options)
@@ -248,6 +248,6 @@ def test_invalid_early_stopping_options_raise_usage_error(data: str, options: di
         anabranch.fit(network(), data, **OPTIONS | options)
 
 
-def test_patience_is_rejected_for_a_deep_belief_network(data: str) -> None:
+def test_early_stopping_patience_is_rejected_for_a_deep_belief_network(data: str) -> None:
     with pytest.raises(UsageError, match=r"patience 2 only applies to an MLP.* the model is dbn:16-8\. Remove"):
         anabranch.fit("dbn:16-8", data, patience=2, **OPTIONS)

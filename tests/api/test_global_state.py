@@ -71,7 +71,7 @@ def test_concurrent_fits_in_threads_keep_their_own_settings() -> None:
     assert run_in_threads(calls) == expected
 
 
-def test_strategy_instance_passed_to_fit_is_not_registered_by_name() -> None:
+def test_passing_a_strategy_instance_to_fit_does_not_register_it_globally() -> None:
     def look_up(_: anabranch.Epoch) -> None:
         with pytest.raises(UsageError):
             find("python:Averaging")
@@ -81,7 +81,7 @@ def test_strategy_instance_passed_to_fit_is_not_registered_by_name() -> None:
     train("mlp:6-8-2", strategy=anabranch.Averaging(), on_epoch=look_up)
 
 
-def test_numpy_and_python_noise_follows_the_seed_of_the_run() -> None:
+def test_fit_seeds_numpy_and_python_rngs_used_by_the_module() -> None:
     first = train(Noisy())
     np.random.seed(1)
     random.seed(1)
@@ -127,7 +127,7 @@ def current_modes() -> tuple[object, ...]:
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("dtype", ["float32", "bf16-mixed"])
-def test_enclosing_torch_mode_does_not_change_trained_weights(mode: str, dtype: str) -> None:
+def test_calling_fit_inside_torch_context_managers_does_not_change_trained_weights(mode: str, dtype: str) -> None:
     models: list[nn.Module | str] = [Noisy(), "mlp:6-8-2"]
     expected = [train(Noisy(), dtype=dtype), train("mlp:6-8-2", dtype=dtype)]
     with MODES[mode]():
@@ -137,7 +137,7 @@ def test_enclosing_torch_mode_does_not_change_trained_weights(mode: str, dtype: 
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_enclosing_torch_mode_is_restored_after_an_exception(mode: str) -> None:
+def test_torch_context_of_the_caller_is_restored_when_fit_raises(mode: str) -> None:
     module = Noisy()
     with MODES[mode]():
         before = current_modes()
@@ -184,7 +184,7 @@ def test_built_in_models_leave_global_rng_state_unchanged(model: str, options: d
 
 
 @pytest.mark.slow
-def test_random_user_code_in_threads_matches_serial_runs_and_preserves_global_rngs() -> None:
+def test_concurrent_fits_that_use_global_rngs_match_sequential_fits() -> None:
     def run(model: nn.Module | str, data: Any, seed: int) -> list[float]:
         result = anabranch.fit(model, data, seed=seed, keep="best", **OPTIONS)
         return [*result.errors, *nn.utils.parameters_to_vector(result.model.parameters()).tolist()]
@@ -198,7 +198,7 @@ def test_random_user_code_in_threads_matches_serial_runs_and_preserves_global_rn
     assert generator_states() == before
 
 
-def test_activation_recomputation_repeats_numpy_and_python_noise() -> None:
+def test_activation_recomputation_draws_the_same_numpy_and_python_random_numbers() -> None:
     module, x = Noisy(), torch.from_numpy(X)
     checkpoint = ActivationCheckpoint(module, x)
     first = module(x)
@@ -206,7 +206,7 @@ def test_activation_recomputation_repeats_numpy_and_python_noise() -> None:
         assert torch.equal(first, second)
 
 
-def test_convolutional_network_is_built_on_the_cpu_under_an_indexed_default_device() -> None:
+def test_convolutional_network_is_built_on_the_cpu_despite_another_default_device() -> None:
     with default_device("meta:0"):
         result = anabranch.fit("cnn", "digits", epochs=1, progress=False)
     assert next(result.model.parameters()).device.type == "cpu"
@@ -214,7 +214,7 @@ def test_convolutional_network_is_built_on_the_cpu_under_an_indexed_default_devi
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
-def test_enclosing_torch_mode_does_not_change_predictions(mode: str, tmp_path: Path) -> None:
+def test_predicting_inside_torch_context_managers_does_not_change_predictions(mode: str, tmp_path: Path) -> None:
     def predict(out: Path) -> list[Any]:
         result = anabranch.fit("mlp:6-8-2", DATA, out=out, **OPTIONS)
         density = anabranch.fit("dbn:6-4", (X > 0, DATA[1]), finetune_epochs=0, **OPTIONS).density
@@ -227,7 +227,7 @@ def test_enclosing_torch_mode_does_not_change_predictions(mode: str, tmp_path: P
         assert predict(tmp_path / "enclosed") == expected
 
 
-def test_task_under_a_default_device_raises_usage_error() -> None:
+def test_creating_a_training_task_with_a_torch_default_device_set_raises_usage_error() -> None:
     module = Noisy()
     with default_device("meta"), pytest.raises(UsageError, match="The default device is meta"):
         anabranch.simulated(1).run(lambda comm: anabranch.task(module, DATA, comm))

@@ -62,7 +62,7 @@ def test_parameter_hooks_run_on_all_workers(workers: int, dtype: Any) -> None:
     assert len(set(calls)) == workers
 
 
-def test_fit_changes_only_the_values_of_parameters_and_buffers() -> None:
+def test_fit_changes_nothing_in_the_module_except_parameter_and_buffer_values() -> None:
     """Identity, storage, dtype and gradients are preserved, because optimizers, hooks and saved files rely on them."""
     module = network().double()
     frozen = next(module.parameters()).requires_grad_(False)
@@ -84,7 +84,7 @@ def test_fit_changes_only_the_values_of_parameters_and_buffers() -> None:
 
 
 @pytest.mark.parametrize("strategy", ["averaging", "easgd", "downpour", "ranks"])
-def test_module_holds_the_evaluated_weights_during_on_epoch(strategy: Any) -> None:
+def test_module_holds_the_evaluated_weights_inside_epoch_callback(strategy: Any) -> None:
     x, y = examples()
     module, errors = network(), list[tuple[float | None, float]]()
 
@@ -102,7 +102,7 @@ def test_module_holds_the_evaluated_weights_during_on_epoch(strategy: Any) -> No
     assert len({reported for reported, _ in errors}) > 1
 
 
-def test_exception_keeps_trained_weights_but_divergence_restores_initial_weights() -> None:
+def test_fit_keeps_trained_weights_after_an_exception_but_resets_them_after_divergence() -> None:
     module = network()
     before = copy.deepcopy(module.state_dict())
     snapshots = list[dict[str, Tensor]]()
@@ -128,7 +128,7 @@ class Locked(nn.Linear):
         self.lock = threading.Lock()
 
 
-def test_uncopyable_module_is_rejected_only_with_several_simulated_workers() -> None:
+def test_uncopyable_module_trains_on_one_worker_but_is_rejected_for_several_simulated_workers() -> None:
     assert anabranch.fit(Locked(), examples(), **OPTIONS).test_error is not None
     with pytest.raises(UsageError, match=r"Cannot copy Locked for the other workers .*, or use mpirun"):
         anabranch.fit(Locked(), examples(), workers=2, **OPTIONS)
@@ -138,7 +138,7 @@ def test_uncopyable_module_is_rejected_only_with_several_simulated_workers() -> 
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_loss_bound_to_the_module_by_partial_sees_the_current_weights(workers: int) -> None:
+def test_loss_given_the_module_through_functools_partial_sees_the_current_weights(workers: int) -> None:
     plain, module = nn.Linear(6, 2), nn.Linear(6, 2)
     anabranch.fit(plain, examples(), loss=F.cross_entropy, workers=workers, **OPTIONS)
     anabranch.fit(
@@ -147,7 +147,7 @@ def test_loss_bound_to_the_module_by_partial_sees_the_current_weights(workers: i
     assert l1_norm(module) < 0.5 < l1_norm(plain)
 
 
-def test_loss_closure_over_the_module_is_rejected_with_several_simulated_workers() -> None:
+def test_loss_closure_that_captures_the_module_is_rejected_with_several_simulated_workers() -> None:
     module = nn.Linear(6, 2)
     options: dict[str, Any] = {"loss": lambda output, y: l1_penalized_loss(module, output, y), "learning_rate": 0.01}
     anabranch.fit(module, examples(), **options, **OPTIONS)
@@ -156,7 +156,7 @@ def test_loss_closure_over_the_module_is_rejected_with_several_simulated_workers
         anabranch.fit(module, examples(), workers=2, **options, **OPTIONS)
 
 
-def test_loss_can_call_and_differentiate_the_module_on_other_inputs() -> None:
+def test_loss_function_can_call_the_module_to_compute_a_gradient_penalty() -> None:
     """The inputs may have any shape, although the training examples are stored as flat rows."""
     x = torch.randn(60, 1, 4, 4)
     module = nn.Sequential(nn.Conv2d(1, 2, 2), nn.Tanh(), nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(2, 1))
@@ -172,7 +172,7 @@ def test_loss_can_call_and_differentiate_the_module_on_other_inputs() -> None:
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_loss_module_runs_in_the_training_dtype_and_is_restored(workers: int) -> None:
+def test_loss_module_is_cast_to_the_training_dtype_and_cast_back_afterwards(workers: int) -> None:
     loss = nn.CrossEntropyLoss(weight=torch.tensor([1.0, 3.0]))
     fitted = anabranch.fit(nn.Linear(6, 2), examples(), loss=loss, workers=workers, dtype="float64", **OPTIONS)
     assert fitted.test_loss is not None
@@ -180,7 +180,7 @@ def test_loss_module_runs_in_the_training_dtype_and_is_restored(workers: int) ->
     assert loss.weight.dtype == torch.float32
 
 
-def test_workers_share_an_uncopyable_loss_without_parameters(tmp_path: Path) -> None:
+def test_uncopyable_loss_is_shared_by_workers_if_it_has_no_parameters(tmp_path: Path) -> None:
     class FileLoggingLoss:
         def __init__(self) -> None:
             self.file = (tmp_path / "losses").open("w")
@@ -250,7 +250,7 @@ def test_loss_parameters_are_trained_and_resumed_with_the_module(
     assert torch.equal(resumed_loss.centers, loss.centers)
 
 
-def test_parameters_captured_by_a_loss_closure_warn_unless_frozen() -> None:
+def test_fit_warns_when_a_loss_closure_captures_trainable_parameters() -> None:
     temperature = nn.Parameter(torch.ones(()))
     options: dict[str, Any] = {"loss": lambda output, y: F.cross_entropy(output * temperature, y)} | OPTIONS
     with pytest.warns(Notice, match=r"not trained with Linear.* torch\.nn\.Module .* requires_grad_\(False\)"):

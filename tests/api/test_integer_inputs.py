@@ -103,7 +103,7 @@ def source(kind: str, x: Any, folder: Path) -> dict[str, Any]:
 @pytest.mark.slow
 @pytest.mark.parametrize("dtype", [np.uint8, np.int8, np.int16, np.uint16, np.int32, np.int64])
 @pytest.mark.parametrize("lookup", LOOKUPS)
-def test_ids_of_every_dtype_arrive_as_int64(lookup: str, dtype: Any) -> None:
+def test_embedding_ids_of_every_dtype_reach_the_module_as_int64(lookup: str, dtype: Any) -> None:
     module = Lookup(LOOKUPS[lookup])
     anabranch.fit(module, (IDS.astype(dtype), Y), **OPTIONS)
     module.check_inputs(IDS)
@@ -113,7 +113,7 @@ def test_ids_of_every_dtype_arrive_as_int64(lookup: str, dtype: Any) -> None:
 @pytest.mark.parametrize(
     "kind", ["arrays", "tensors", "items", "loader", "stream", "mapped", "frame", "npz", "npy", "pt", "csv"]
 )
-def test_ids_reach_the_module_exactly_from_every_data_source(kind: str, x: Any, tmp_path: Path) -> None:
+def test_embedding_ids_reach_the_module_unchanged_from_every_data_source(kind: str, x: Any, tmp_path: Path) -> None:
     module = Lookup(lambda table, x: table[x.long() % 100].mean(1))
     trained = anabranch.fit(module, **source(kind, x, tmp_path), **OPTIONS)
     module.check_inputs(x)
@@ -129,7 +129,7 @@ def test_embedding_learns_with_the_default_learning_rate(device: str, more: dict
     assert anabranch.fit(module, data, device=device, **OPTIONS | more | {"epochs": 10}).test_error == 0
 
 
-def test_ids_train_on_a_simulated_cluster() -> None:
+def test_embedding_ids_reach_the_module_unchanged_on_a_simulated_cluster() -> None:
     module = Lookup()
     anabranch.fit(module, (IDS, Y), workers=2, cluster="ethernet-1g", **OPTIONS)
     module.check_inputs(IDS)
@@ -162,20 +162,20 @@ def mixed(table: Tensor, x: Tensor) -> Tensor:
 @pytest.mark.parametrize(
     ("encode", "dtype"), [(LOOKUPS["long"], np.int64), (LOOKUPS["long"], float), (mixed, np.uint8)]
 )
-def test_id_values_do_not_change_the_default_learning_rate(encode: Encode, dtype: Any) -> None:
+def test_magnitude_of_embedding_ids_does_not_change_the_default_learning_rate(encode: Encode, dtype: Any) -> None:
     rates = [
         anabranch.fit(Lookup(encode), (x.astype(dtype), Y), **OPTIONS).epochs[0].learning_rate for x in (IDS, IDS * 0)
     ]
     assert rates[0] == rates[1]
 
 
-def test_ids_mixed_with_numeric_features_arrive_as_unscaled_floats() -> None:
+def test_inputs_mixing_embedding_ids_and_numeric_features_reach_the_module_as_unscaled_floats() -> None:
     module = Lookup(mixed)
     anabranch.fit(module, (IDS.astype(np.uint8), Y), **OPTIONS)
     module.check_inputs(IDS, torch.float32)
 
 
-def test_ids_that_float32_would_round_are_rejected() -> None:
+def test_embedding_ids_too_large_for_exact_float32_are_rejected() -> None:
     with pytest.raises(UsageError, match=r"float32 cannot represent ids as large as 16,777,3"):
         anabranch.fit(Lookup(mixed), (IDS + np.array([2**24, 0, 0, 0]), Y), **OPTIONS)
     anabranch.fit(Lookup(mixed), (IDS + np.array([0, 2**24, 0, 0]), Y), **OPTIONS)
@@ -199,13 +199,13 @@ def test_uint8_inputs_not_used_as_ids_are_scaled_to_unit_range(encode: Encode) -
     module.check_inputs(torch.tensor(IDS) * torch.tensor(1 / 255), torch.float32)
 
 
-def test_module_that_divides_scaled_pixels_by_255_warns() -> None:
+def test_fit_warns_when_module_divides_already_scaled_pixels_by_255() -> None:
     module, data = Lookup(lambda table, x: x.float() / 255 @ table[:4]), (IDS.astype(np.uint8), Y)
     with pytest.warns(Notice, match="divides its input by 255, but bytes are already scaled"):
         anabranch.fit(module, data, **OPTIONS)
 
 
-def test_trial_forward_pass_leaves_reassigned_buffers_and_extra_state_unchanged() -> None:
+def test_trial_forward_pass_leaves_module_buffers_and_extra_state_unchanged() -> None:
     class Stateful(nn.Linear):
         calls = 0
 
@@ -242,7 +242,7 @@ def test_int16_ids_in_a_dict_of_inputs_are_converted_to_int64() -> None:
 
 
 @pytest.mark.parametrize("lazy", [False, True])
-def test_one_id_per_example_keeps_its_shape(lazy: bool) -> None:
+def test_input_with_one_embedding_id_per_example_keeps_its_shape(lazy: bool) -> None:
     module, x = Lookup(lambda table, x: F.embedding(x, table)), IDS[:, 0]
     trained = anabranch.fit(module, Items(x) if lazy else (x, Y), test=(x, Y), **OPTIONS)
     module.check_inputs(x)
@@ -257,12 +257,12 @@ def test_matrices_of_ids_in_a_file_keep_their_shape(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("option", [{"scale": "minmax"}, {"scale": "standard"}, {"augment": "flip"}])
-def test_options_that_would_change_ids_are_rejected(option: dict[str, Any]) -> None:
+def test_options_that_would_modify_embedding_ids_are_rejected(option: dict[str, Any]) -> None:
     with pytest.raises(UsageError, match=f"takes ids, .*which {next(iter(option))}.* would corrupt"):
         anabranch.fit(Lookup(), (IDS, Y), **OPTIONS, **option)
 
 
-def test_preloaded_dataset_of_ids_is_rejected_if_scaled(tmp_path: Path) -> None:
+def test_dataset_whose_embedding_ids_were_scaled_on_loading_is_rejected(tmp_path: Path) -> None:
     path, module = source("npz", IDS, tmp_path)["data"], Lookup()
     anabranch.fit(module, anabranch.load(path, scale="none"), **OPTIONS)
     module.check_inputs(IDS)
@@ -270,12 +270,12 @@ def test_preloaded_dataset_of_ids_is_rejected_if_scaled(tmp_path: Path) -> None:
         anabranch.fit(Lookup(LOOKUPS["long"]), anabranch.load(path), **OPTIONS)
 
 
-def test_out_of_range_id_raises_usage_error() -> None:
+def test_out_of_range_embedding_id_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="index out of range"):
         anabranch.fit(Lookup(), (IDS + 100, Y), **OPTIONS)
 
 
-def test_predict_rejects_fractional_ids() -> None:
+def test_predict_rejects_non_integer_embedding_ids() -> None:
     trained = anabranch.fit(Lookup(), (IDS, Y), **OPTIONS)
     assert trained.predict(IDS.astype(float)).tolist() == trained.predict(IDS).tolist()
     with pytest.raises(DataError, match=r"takes int64 inputs, but the data contain the value 0\.5"):
@@ -291,7 +291,7 @@ def train_one_epoch(module: nn.Module, data: Any, out: Path) -> None:
         anabranch.fit(module, data, out=out, on_epoch=stop, **OPTIONS)
 
 
-def test_run_on_ids_resumes_exactly(tmp_path: Path) -> None:
+def test_resumed_run_with_embedding_ids_matches_uninterrupted_run(tmp_path: Path) -> None:
     data, uninterrupted, resumed = (IDS.astype(np.uint8), Y), Lookup(), Lookup()
     anabranch.fit(uninterrupted, data, **OPTIONS)
     train_one_epoch(Lookup(), data, tmp_path)
@@ -300,7 +300,9 @@ def test_run_on_ids_resumes_exactly(tmp_path: Path) -> None:
     assert json.loads((tmp_path / "data.json").read_text())["format"] == 4
 
 
-def test_run_started_with_scaled_ids_keeps_scaling_on_resume(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resumed_run_keeps_scaling_integer_inputs_if_the_original_run_scaled_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     data, module = (IDS.astype(np.uint8), Y), Lookup(LOOKUPS["long"])
     with monkeypatch.context() as patch:
         patch.setattr(inputs, "make_id_finder", lambda *_: None)

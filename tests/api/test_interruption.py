@@ -59,7 +59,7 @@ def test_first_ctrl_c_stops_training_at_the_end_of_an_epoch(
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
-def test_discarding_an_interrupted_result_raises_keyboard_interrupt() -> None:
+def test_ctrl_c_stops_a_loop_of_fit_calls_whose_results_are_discarded() -> None:
     started = []
 
     def search() -> None:
@@ -89,7 +89,7 @@ def test_keyboard_interrupt_is_not_lost_in_weakref_callbacks_of_the_module() -> 
     assert len(references) == 1
 
 
-def test_next_fit_raises_keyboard_interrupt_if_interrupted_flag_was_not_read() -> None:
+def test_next_fit_raises_keyboard_interrupt_if_caller_ignored_an_earlier_ctrl_c() -> None:
     first_result = anabranch.fit(nn.Linear(6, 2), DATA, on_epoch=press_ctrl_c, **OPTIONS)
     with pytest.raises(KeyboardInterrupt):
         anabranch.fit(nn.Linear(6, 2), DATA, **OPTIONS)
@@ -97,7 +97,7 @@ def test_next_fit_raises_keyboard_interrupt_if_interrupted_flag_was_not_read() -
     assert not anabranch.fit(nn.Linear(6, 2), DATA, **OPTIONS | {"epochs": 1}).interrupted
 
 
-def test_fit_in_another_thread_leaves_the_ctrl_c_to_the_main_thread() -> None:
+def test_pending_ctrl_c_is_raised_in_the_main_thread_not_in_other_threads() -> None:
     first_result = anabranch.fit(nn.Linear(6, 2), DATA, on_epoch=press_ctrl_c, **OPTIONS)
     with ThreadPoolExecutor(1) as pool:
         other = pool.submit(anabranch.fit, nn.Linear(6, 2), DATA, **OPTIONS | {"epochs": 1})
@@ -134,7 +134,7 @@ def test_fit_does_not_replace_a_custom_sigint_handler() -> None:
     assert len(result.epochs) == 4
 
 
-def test_workers_stop_at_the_same_epoch_if_sigint_arrives_between_their_checks() -> None:
+def test_all_workers_stop_at_the_same_epoch_even_if_they_see_sigint_at_different_times() -> None:
     flag = StopFlag()
     criterion = UntilInterrupted(FixedEpochs(9), flag)
     assert not criterion.done([0.5])
@@ -157,7 +157,7 @@ anabranch.fit(nn.Linear(6, 2), DATA, on_epoch=fail, **OPTIONS)
 
 @pytest.mark.processes
 @pytest.mark.skipif(find_mpirun() is None, reason="no mpirun beside this Python or on the path")
-def test_exception_in_on_epoch_terminates_all_mpi_ranks(tmp_path: Path) -> None:
+def test_exception_in_epoch_callback_terminates_all_mpi_ranks(tmp_path: Path) -> None:
     (tmp_path / "script.py").write_text(SCRIPT)
     done = run_mpi(2, tmp_path / "script.py", [str(Path(__file__).parent)], tmp_path, seconds=60)
     assert done.returncode not in (0, 124, 137), "the job must fail, but not by timeout"

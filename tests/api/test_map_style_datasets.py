@@ -70,7 +70,7 @@ def train(data: Any, **options: Any) -> tuple[RecordingClassifier, anabranch.Fit
     return module, anabranch.fit(module, data, **OPTIONS | options)
 
 
-def test_dataset_noise_varies_by_epoch_and_seed_but_not_by_worker_count() -> None:
+def test_random_dataset_items_depend_on_epoch_and_seed_but_not_on_worker_count() -> None:
     alone, _ = train(Noisy())
     shared, _ = train(Noisy(), workers=3)
     other, _ = train(Noisy(), seed=1)
@@ -79,7 +79,7 @@ def test_dataset_noise_varies_by_epoch_and_seed_but_not_by_worker_count() -> Non
     assert not set(other.seen) & set(alone.seen)
 
 
-def test_torch_numpy_and_python_noise_all_differ_for_every_fetched_item() -> None:
+def test_each_fetched_item_gets_different_torch_numpy_and_python_random_numbers() -> None:
     module, _ = train(Noisy())
     assert [len({row[column] for row in module.seen}) for column in range(4)] == [144, 144, 144, 48]
 
@@ -152,7 +152,7 @@ def test_subset_of_a_dataset_trains_only_on_its_indices() -> None:
     assert set(module.seen) == set(map(tuple, X[10:40].tolist()))
 
 
-def test_random_targets_stay_paired_with_their_inputs() -> None:
+def test_randomly_generated_targets_stay_paired_with_their_inputs() -> None:
     """For example, a segmentation mask is flipped together with its image."""
 
     class Mirrored(Noisy):

@@ -43,7 +43,7 @@ def test_memory_mapped_rows_are_read_only_when_a_batch_needs_them(tmp_path: Path
     assert dataset.train.take(torch.tensor([0])).x.tolist() == [[5, 5, 5]]
 
 
-def test_built_in_model_keeps_only_large_arrays_memory_mapped(tmp_path: Path) -> None:
+def test_large_arrays_stay_memory_mapped_for_built_in_models_and_small_ones_are_loaded(tmp_path: Path) -> None:
     np.save(tmp_path / "x.npy", RNG.random((60, 4), np.float32))
     x = np.load(tmp_path / "x.npy", mmap_mode="r")
     y = (x[:, 0] > 0.5).astype(int)

@@ -127,14 +127,14 @@ def test_learning_rate_warm_up_precedes_the_schedule(data: str, schedule: Any) -
     assert_same(weights(module), run_plain_loop(data, sgd, with_warm_up))
 
 
-def test_accumulate_averages_the_gradients_of_several_minibatches(data: str) -> None:
+def test_gradient_accumulation_averages_the_gradients_of_several_minibatches(data: str) -> None:
     module = network()
     fitted = anabranch.fit(module, data, accumulate=3, **OPTIONS)
     assert_same(weights(module), run_plain_loop(data, sgd, accumulate=3))
     assert fitted.epochs[0].examples == 48
 
 
-def test_decay_weights_excludes_biases_and_norm_parameters(data: str) -> None:
+def test_weight_decay_can_exclude_biases_and_normalization_parameters(data: str) -> None:
     def adamw(module: nn.Module) -> torch.optim.Optimizer:
         parameters = list(module.parameters())
         groups = [

@@ -42,7 +42,7 @@ def test_gibbs_samples_have_the_exact_mean_of_the_rbm(shift: float) -> None:
     assert torch.allclose(samples.mean(dim=0), expected, atol=0.03)
 
 
-def test_sample_returns_visible_means_propagated_down_through_lower_layers() -> None:
+def test_dbn_samples_are_top_layer_samples_propagated_down_to_visible_means() -> None:
     stack = DBN([6, 5, 4], std=1.0, generator=generator(5))
     above = sample(DBN([5, 4], std=0.0), 1, 7, steps=1, generator=generator(1))
     assert torch.equal(above, torch.full((7, 5), 0.5))  # without weights
@@ -60,7 +60,7 @@ def test_samples_are_determined_by_the_seed() -> None:
     assert not torch.equal(one, other)
 
 
-def test_learned_label_weights_match_the_hidden_activations_of_each_class() -> None:
+def test_learned_label_weights_make_rbm_reproduce_mean_hidden_activations_of_each_class() -> None:
     """At a stationary point of log p(v | y), the mean of E[h | v, y] over the examples equals the model's E[h | y]."""
     rbm = dbn(0.5).layers[0]
     before = {name: tensor.clone() for name, tensor in rbm.state_dict().items()}
@@ -85,7 +85,7 @@ def test_sampling_with_a_clamped_label_generates_that_class() -> None:
     assert (samples[50:, 0] < samples[50:, 2]).double().mean() > 0.9
 
 
-def test_progress_callback_receives_the_range_of_steps() -> None:
+def test_sampling_reports_its_steps_to_the_progress_callback() -> None:
     seen: list[int] = []
 
     def record_progress(steps: range) -> range:

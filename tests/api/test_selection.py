@@ -67,7 +67,7 @@ def test_run_with_a_validation_fraction_is_evaluated_on_the_validation_set(tmp_p
     assert len(load_run_split(run, "train").examples) == 12
 
 
-def test_run_that_selected_its_best_epoch_is_evaluated_on_the_test_set(tmp_path: Path) -> None:
+def test_evaluation_defaults_to_test_set_if_validation_set_chose_the_best_epoch(tmp_path: Path) -> None:
     run = apply_tables(config(write_npz(tmp_path, "a.npz"), validation=0.25), {"training": {"keep": "best"}}, "test")
     dataset = with_validation_split(load(run.data.data, seed=3), 0.25, seed=3)
     assert dataset.validation is not None
@@ -76,7 +76,7 @@ def test_run_that_selected_its_best_epoch_is_evaluated_on_the_test_set(tmp_path:
     assert torch.equal(values(load_run_split(run, "validation", data_note=data_record)), dataset.validation.features)
 
 
-def test_new_data_are_used_in_full_unless_a_split_is_requested(tmp_path: Path) -> None:
+def test_all_examples_of_a_new_dataset_are_evaluated_unless_a_split_is_requested(tmp_path: Path) -> None:
     run, other = config(write_npz(tmp_path, "a.npz"), "none"), write_npz(tmp_path, "b.npz")
     everything = load_other_split(run, other)
     assert everything.name.endswith("b.npz, all examples")
@@ -133,7 +133,7 @@ def test_new_data_far_outside_the_training_range_are_rejected(tmp_path: Path) ->
     assert values(load_other_split(run, other, scale="none")).max() == 39
 
 
-def test_new_data_with_wrong_width_or_unknown_scaling_are_rejected(tmp_path: Path) -> None:
+def test_new_data_with_wrong_feature_count_or_unknown_scaling_are_rejected(tmp_path: Path) -> None:
     run = config(write_npz(tmp_path, "a.npz"), "standard")
     narrow = write_npz(tmp_path, "b.npz", X[:, :1])
     with pytest.raises(UsageError, match=r"model has 2 inputs, but .*b\.npz has 1 feature.* same features"):
@@ -274,7 +274,7 @@ def test_label_column_is_guessed_with_a_warning_if_the_run_did_not_record_it(tmp
         assert load_other_split(run, str(tmp_path / "b.csv"), data_note=data_record).examples.labels is None
 
 
-def test_missing_columns_and_values_are_reported_before_extra_columns(tmp_path: Path) -> None:
+def test_missing_column_or_value_is_reported_even_if_the_csv_has_extra_columns(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("a,b,class\n1,10,x\n2,30,y\n3,20,x\n4,10,y\n")
     run, other = config(str(tmp_path / "a.csv"), "none"), tmp_path / "b.csv"
     for text, message in (
@@ -304,7 +304,7 @@ def test_columns_with_unknown_names_are_matched_by_position_with_a_warning(tmp_p
         assert values(load_other_split(run, str(other))).tolist() == [[1, 10], [2, 20]]
 
 
-def test_data_record_suffices_to_scale_new_data_after_training_data_are_deleted(tmp_path: Path) -> None:
+def test_new_data_are_scaled_from_saved_metadata_after_training_data_are_deleted(tmp_path: Path) -> None:
     run = config(write_npz(tmp_path, "a.npz"))
     dataset = load(run.data.data, seed=3)
     data_record = DataRecord.from_json(

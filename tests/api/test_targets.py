@@ -137,9 +137,7 @@ class OneHotClassifier(nn.Module):
     ],
     ids=["numeric", "one-hot", "an embedding", "small", "below zero"],
 )
-def test_large_non_negative_integer_inputs_are_scaled_unless_used_as_ids(
-    x: Any, module: nn.Module, largest: int
-) -> None:
+def test_large_integer_inputs_are_scaled_unless_used_as_embedding_ids(x: Any, module: nn.Module, largest: int) -> None:
     scaled = pytest.warns(Notice, match=r"scaled to \[0, 1\]\. Scale the inputs of the trained module")
     with scaled if largest == 1 else nullcontext():
         needs_scaling = needs_integer_scaling(module, x)
@@ -215,7 +213,7 @@ def test_module_may_have_more_outputs_than_classes_but_not_fewer() -> None:
     assert embedding.test_error is None, "with a custom loss, five outputs are not logits of three classes"
 
 
-def test_loss_error_names_the_source_line_only_for_user_code() -> None:
+def test_error_in_loss_function_names_the_source_line_if_the_loss_is_user_defined() -> None:
     def custom_loss(outputs: Tensor, targets: Tensor) -> Tensor:
         return F.cross_entropy(outputs[:, :0], targets)
 

@@ -35,7 +35,7 @@ def kill_one(out: Path, *options: str) -> tuple[dict[str, Any], str]:
     return row, printed
 
 
-def test_downpour_and_balancing_tolerate_a_simulated_straggler(tmp_path: Path) -> None:
+def test_downpour_and_load_balancing_keep_throughput_with_a_simulated_straggler(tmp_path: Path) -> None:
     content, printed = run("stragglers", tmp_path, "--backends", "simulated", "--data", "digits", "--epochs", "4")
     window, served, synchronous, balanced, portions = content["rows"]
     assert [window["server"], served["server"], synchronous["server"]] == ["window", "ranks:1", "synchronous"]
@@ -52,7 +52,7 @@ def test_downpour_and_balancing_tolerate_a_simulated_straggler(tmp_path: Path) -
     assert f"at least {content['least_of_ideal']:.3f} of the ideal" in printed
 
 
-def test_run_with_server_survives_a_killed_worker(tmp_path: Path) -> None:
+def test_run_with_dedicated_parameter_server_survives_a_killed_worker(tmp_path: Path) -> None:
     row, _ = kill_one(tmp_path)
     assert row["victim"] in (1, 2)  # Rank 0 is the server.
     assert row["dead_workers"] == [row["victim"] - 1]
@@ -62,7 +62,7 @@ def test_run_with_server_survives_a_killed_worker(tmp_path: Path) -> None:
     assert 0 <= row["error"] < 0.5
 
 
-def test_run_with_windows_aborts_with_one_message_when_a_worker_is_killed(tmp_path: Path) -> None:
+def test_run_using_mpi_windows_aborts_with_one_message_when_a_worker_is_killed(tmp_path: Path) -> None:
     row, printed = kill_one(tmp_path, "--server", "window")
     assert row["victim"] in (0, 1)
     assert row["code"] != 0

@@ -37,7 +37,7 @@ def check_speeds(rows: list[dict[str, Any]], rounds: int) -> None:
     assert rows[0]["of_float32_limit"] == rows[0]["of_own_limit"] == rows[len(PRECISIONS) - 1]["of_own_limit"] == 1
 
 
-def test_cd_throughput_reports_speed_and_quality(tmp_path: Path) -> None:
+def test_contrastive_divergence_benchmark_reports_speed_and_model_quality(tmp_path: Path) -> None:
     content = run("cd_throughput", tmp_path, "--data", "digits", "--hidden", "50")
     assert (content["settings"]["visible"], content["settings"]["hidden"]) == (64, 50)
     check_speeds(content["contestants"], rounds=3)
@@ -46,7 +46,7 @@ def test_cd_throughput_reports_speed_and_quality(tmp_path: Path) -> None:
         assert 0 < row["reconstruction_error"] < 64
 
 
-def test_cd_throughput_accepts_random_data_of_any_width(tmp_path: Path) -> None:
+def test_contrastive_divergence_benchmark_accepts_random_data_with_any_feature_count(tmp_path: Path) -> None:
     content = run("cd_throughput", tmp_path, "--data", "random", "--visible", "30", "--hidden", "20")
     assert content["settings"]["examples"] == 1000
     check_speeds(content["contestants"], rounds=3)
@@ -66,7 +66,7 @@ def test_estimators_benchmark_reports_speed_up_over_sklearn(tmp_path: Path) -> N
     assert rows[0]["speed_up"] == rows[1]["speed_up"] == 1
 
 
-def test_missing_peer_is_reported_and_other_candidates_still_run(tmp_path: Path) -> None:
+def test_benchmark_reports_a_missing_competitor_library_and_still_runs_the_others(tmp_path: Path) -> None:
     version = f"py{sys.version_info[0]}.{sys.version_info[1]}"
     for peer in ("scikit-learn-1.9.1", "rbms-0.6.0"):
         pretend_to_install(tmp_path / f"{peer}-{version}")
@@ -90,7 +90,7 @@ def pretend_to_install(environment: Path) -> None:
     (environment / "installed").touch()
 
 
-def test_dbn_pretrain_reports_each_layer_and_the_total(tmp_path: Path) -> None:
+def test_dbn_pretraining_benchmark_reports_each_layer_and_the_total(tmp_path: Path) -> None:
     options = ["--data", "digits", "--layers", "64-30-20", "--cores", "1x1", "2x1"]
     content = run("dbn_pretrain", tmp_path, *options)
     rows = content["pretraining"]

@@ -18,7 +18,7 @@ def run(*options: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, str(SCRIPT), *options], capture_output=True, text=True, check=False)
 
 
-def test_all_candidates_run_and_reach_similar_losses(tmp_path: Path) -> None:
+def test_ddp_and_anabranch_reach_similar_losses_in_the_benchmark(tmp_path: Path) -> None:
     done = run("--rounds", "2", "--seconds", "0.01", "--examples", "400", "--out", str(tmp_path))
     assert done.returncode == 0, done.stdout + done.stderr
     assert (tmp_path / "compare_ddp.md").read_text().strip() in done.stdout

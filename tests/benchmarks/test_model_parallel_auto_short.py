@@ -12,7 +12,7 @@ ROOT = Path(__file__).parent.parent.parent
 pytestmark = pytest.mark.benchmark
 
 
-def test_chosen_plan_is_within_ten_percent_of_the_best(tmp_path: Path) -> None:
+def test_automatically_chosen_parallelism_plan_is_within_ten_percent_of_the_fastest(tmp_path: Path) -> None:
     command = [
         sys.executable,
         str(ROOT / "benchmarks" / "model_parallel_auto.py"),

@@ -27,7 +27,7 @@ def rows(out: Path, name: str, *options: str) -> list[dict[str, Any]]:
     return results
 
 
-def test_averaging_sends_less_and_finishes_sooner_than_allreduce(tmp_path: Path) -> None:
+def test_model_averaging_sends_fewer_bytes_and_finishes_sooner_than_allreduce(tmp_path: Path) -> None:
     results = rows(tmp_path, "transformer", "--strategies", "allreduce,averaging,downpour")
     allreduce, averaging, downpour = results
     assert [row["name"] for row in results] == ["allreduce", "averaging", "downpour"]
@@ -42,7 +42,7 @@ def test_averaging_sends_less_and_finishes_sooner_than_allreduce(tmp_path: Path)
     assert downpour["sent_mb"] > averaging["sent_mb"]
 
 
-def test_tune_reports_each_learning_rate(tmp_path: Path) -> None:
+def test_tune_option_reports_a_result_for_each_learning_rate(tmp_path: Path) -> None:
     (row,) = rows(tmp_path, "transformer-rates", "--strategies", "allreduce", "--tune")
     assert all(0 < row[f"{factor}"] < 8 for factor in (0.5, 1.0, 2.0))
     assert len({row[f"{factor}"] for factor in (0.5, 1.0, 2.0)}) == 3

@@ -53,7 +53,7 @@ def read_traffic(folder: Path) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("strategy", ["downpour", "easgd", "fetch-add", "fetch-put", "hogwild"])
-def test_simulated_async_run_applies_all_examples_and_reports_staleness(
+def test_simulated_async_run_applies_updates_from_all_examples_and_reports_staleness(
     strategy: str, data: str, tmp_path: Path, capsys: Captured
 ) -> None:
     assert train(data, tmp_path / "run", "--workers", "3", "--strategy", strategy) == 0
@@ -98,7 +98,9 @@ def test_interrupted_downpour_run_resumes_and_completes_all_epochs(server: str, 
 
 
 @pytest.mark.parametrize("strategy", [["easgd", "--every", "5"], ["downpour", "--overlap"]])
-def test_waiting_fraction_on_slow_network_is_high_but_at_most_one(strategy: list[str], tmp_path: Path) -> None:
+def test_fraction_of_time_spent_waiting_on_a_slow_network_is_between_80_and_100_percent(
+    strategy: list[str], tmp_path: Path
+) -> None:
     cluster = tmp_path / "slow.toml"
     cluster.write_text('based_on = "ethernet-1g"\n[network.between]\nlatency = 5e-3\nbandwidth = 1e7\n')
     options = ["--cluster", str(cluster), "--workers", "4", "--tasks-per-node", "1", "--server", "ranks:1"]
@@ -109,7 +111,7 @@ def test_waiting_fraction_on_slow_network_is_high_but_at_most_one(strategy: list
 
 
 @pytest.mark.parametrize(("server", "saves"), [("window", 3), ("ranks:1", 4), ("ranks:2", 4)])
-def test_traffic_statistics_of_finished_layer_survive_resume(
+def test_communication_statistics_of_a_finished_dbn_layer_are_kept_after_resume(
     server: str, saves: int, data: str, tmp_path: Path
 ) -> None:
     """The run is interrupted in the second layer, when the last checkpoint is from the end of the first layer."""
@@ -120,7 +122,7 @@ def test_traffic_statistics_of_finished_layer_survive_resume(
     assert [traffic["examples"]["computed"] >= 3 * 48 for traffic in read_traffic(tmp_path / "run")] == [True] * 3
 
 
-def test_quorum_run_adds_a_server_and_resumes_after_interrupt(data: str, tmp_path: Path, capsys: Captured) -> None:
+def test_downpour_run_with_quorum_option_resumes_after_interrupt(data: str, tmp_path: Path, capsys: Captured) -> None:
     options = ["--workers", "3", *DOWNPOUR, "--quorum", "0.6", "--checkpoint-seconds", "0"]
     with pytest.MonkeyPatch.context() as patch, interrupting_training(patch, saves=2):
         assert train(data, tmp_path / "run", *options) == 130
@@ -179,7 +181,7 @@ def test_mpi_launcher_starts_one_worker_and_one_dedicated_server(
 
 
 @on_mpi
-def test_server_auto_uses_placement_chosen_by_mpi_window_probe(
+def test_automatic_parameter_server_placement_follows_the_mpi_window_speed_test(
     data: str, tmp_path: Path, scratch: Path, capfd: Captured
 ) -> None:
     """The outcome of the probe depends on the machine's load, so either placement is accepted."""
@@ -304,7 +306,7 @@ def test_training_finishes_after_replicated_server_on_rank_0_is_killed(data: str
 
 
 @on_mpi
-def test_killed_unreplicated_server_fails_run_with_resume_hint(data: str, tmp_path: Path) -> None:
+def test_killing_an_unreplicated_server_fails_the_run_with_a_resume_hint(data: str, tmp_path: Path) -> None:
     run = RunWithKilledRank(data, tmp_path / "run", 0, "--workers", "2", "--server", "ranks:1")
     assert run.code == 1
     message = " ".join(run.error.split())
@@ -327,7 +329,7 @@ def test_error_for_killed_model_parallel_rank_names_its_worker(backend: str, dat
 
 
 @on_mpi
-def test_killed_mpi_window_owner_fails_run_with_resume_hint(data: str, tmp_path: Path) -> None:
+def test_killing_a_rank_that_hosts_an_mpi_window_fails_the_run_with_a_resume_hint(data: str, tmp_path: Path) -> None:
     run = RunWithKilledRank(data, tmp_path / "run", 1, "--workers", "2", "--server", "window")
     assert run.code == 1
     assert "anabranch: Lost contact with rank 1, which reported no error" in run.error

@@ -233,7 +233,7 @@ def test_invalid_train_option_is_usage_error_with_specific_message(
         (["simulate", "--epoks", "3"], "--epochs"),
     ],
 )
-def test_unparsable_option_error_names_closest_valid_spelling(
+def test_unparsable_option_is_reported_with_the_closest_valid_spelling(
     arguments: list[str], near: str, capsys: Captured
 ) -> None:
     assert main(arguments) == 2
@@ -330,7 +330,7 @@ def test_broken_user_model_is_usage_error_that_names_the_cause(
         (["--model", "mlp:16-8-3", "--learning-rate", "1e38"], "training, epoch 1, at learning rate 1e+38"),
     ],
 )
-def test_divergence_error_names_phase_and_leaves_only_finite_checkpoints(
+def test_divergence_error_names_the_training_phase_and_saved_checkpoints_stay_finite(
     options: list[str], where: str, tmp_path: Path, data: str, capsys: Captured
 ) -> None:
     message = error_message_of(capsys, 1, "train", "--data", data, *TINY, *options, "--out", str(tmp_path / "run"))
@@ -496,7 +496,9 @@ def test_resume_rejects_changed_option(option: str, value: str, original: str, r
     assert f"cannot be resumed with {value}. Remove the option" in message
 
 
-def test_resume_rejects_other_out_and_conflicting_config_or_preset(run: Path, tmp_path: Path, capsys: Captured) -> None:
+def test_resume_rejects_a_different_output_directory_config_or_preset(
+    run: Path, tmp_path: Path, capsys: Captured
+) -> None:
     message = error_message_of(capsys, 2, "train", "--resume", str(run), "--out", str(tmp_path / "other"))
     assert message.startswith(f"--out {tmp_path}/other cannot be combined with --resume {run}")
     (tmp_path / "c.toml").write_text("[training]\nmomentum = 0.3\n")
@@ -608,7 +610,7 @@ def test_simulate_rejects_malformed_worker_list(counts: str, capsys: Captured) -
 
 
 @pytest.mark.parametrize("command", [["simulate", "--workers", "1,2"], ["compare"]], ids=["simulate", "compare"])
-def test_simulate_and_compare_reject_resume_and_suggest_same_out(
+def test_simulate_and_compare_reject_resume_option_and_suggest_reusing_the_output_directory(
     command: list[str], tmp_path: Path, capsys: Captured
 ) -> None:
     message = error_message_of(capsys, 2, *command, "--resume", str(tmp_path))

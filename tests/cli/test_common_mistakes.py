@@ -24,7 +24,7 @@ def parse_train(arguments: str) -> TrainArguments:
 
 
 @pytest.mark.parametrize("model", ["resnet18", "mynet.py", "lenet.py"])
-def test_unknown_model_lists_built_in_models_and_explains_import_paths(
+def test_unknown_model_error_lists_built_in_models_and_explains_import_paths(
     capsys: pytest.CaptureFixture[str], model: str
 ) -> None:
     message = usage_error(capsys, f"train --model {model}")
@@ -33,7 +33,7 @@ def test_unknown_model_lists_built_in_models_and_explains_import_paths(
     assert "did you mean" not in message.lower()
 
 
-def test_python_file_as_model_is_shown_as_an_import_path(capsys: pytest.CaptureFixture[str]) -> None:
+def test_passing_a_python_file_as_model_suggests_the_equivalent_import_path(capsys: pytest.CaptureFixture[str]) -> None:
     assert "--model tinynet:build" in usage_error(capsys, "train --model tinynet.py")
 
 
@@ -59,14 +59,16 @@ def test_misspelled_model_suggests_the_built_in_name(capsys: pytest.CaptureFixtu
         ("split --model mlp:8-8-2 --parallelism rows", ["--parallelism", "rows", "tensor, pipeline, hybrid"]),
     ],
 )
-def test_mistake_points_to_the_right_option(capsys: pytest.CaptureFixture[str], command: str, hints: list[str]) -> None:
+def test_error_for_a_misused_option_suggests_the_right_option_or_command(
+    capsys: pytest.CaptureFixture[str], command: str, hints: list[str]
+) -> None:
     message = usage_error(capsys, command)
     for hint in hints:
         assert hint in message
 
 
 @pytest.mark.parametrize(("option", "other"), [("--target", "--labels"), ("--labels", "--target")])
-def test_misspelled_column_names_the_option_that_was_passed(
+def test_misspelled_column_error_names_the_option_alias_that_the_user_typed(
     capsys: pytest.CaptureFixture[str], option: str, other: str
 ) -> None:
     Path("houses.csv").write_text("area,price\n1,2\n3,4\n5,6\n")
@@ -76,7 +78,7 @@ def test_misspelled_column_names_the_option_that_was_passed(
     assert other not in message
 
 
-def test_values_that_look_like_files_or_options_are_not_mistakes() -> None:
+def test_option_values_that_look_like_files_or_flags_are_parsed_normally() -> None:
     options = parse_train("--verbose --data wine.csv --seed -1 --out=run.d --ignore a --ignore b")
     assert (options.data.data, options.training.seed, options.data.ignore) == ("wine.csv", -1, "a,b")
 

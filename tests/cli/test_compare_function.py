@@ -33,7 +33,9 @@ def raise_interrupt(*_: object, **__: object) -> None:
 
 
 @pytest.mark.processes
-def test_interrupted_compare_call_resumes_with_same_out(monkeypatch: pytest.MonkeyPatch, capsys: Captured) -> None:
+def test_interrupted_compare_call_resumes_when_given_the_same_output_directory(
+    monkeypatch: pytest.MonkeyPatch, capsys: Captured
+) -> None:
     script = ModuleType("__main__")
     script.__file__ = "must-not-be-run-again.py"
     monkeypatch.setitem(sys.modules, "__main__", script)
@@ -81,7 +83,7 @@ def test_invalid_compare_argument_raises_before_creating_runs(options: dict[str,
 
 
 @pytest.mark.processes
-def test_timing_only_compare_reports_same_time_as_simulate(capsys: Captured) -> None:
+def test_compare_and_simulate_report_the_same_time_in_timing_only_mode(capsys: Captured) -> None:
     names, options = "sandblaster,allreduce,averaging", ["--workers", "4", "--epochs", "1", "--timing-only"]
     result = anabranch.compare(strategies=names, epochs=1, timing_only=True)
     assert [row.place for row in result.ranking] == [1, 2, 3, None]

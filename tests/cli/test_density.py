@@ -73,7 +73,7 @@ def test_incompatible_rbm_options_are_usage_errors(options):
     assert main(f"{RBM} {options}".split()) == 2
 
 
-def test_potts_rbm_scores_imputes_and_samples_categorical_table():
+def test_potts_rbm_can_score_impute_and_sample_categorical_data():
     kind = np.random.default_rng(0).integers(0, 3, 300)
     table = pd.DataFrame({"kind": np.array(["fish", "bird", "dog"])[kind], "legs": 2 * kind, "wet": (kind == 0) * 1})
     anabranch.fit("dbn", table, labels="none", units="potts", centred=True, out="run", progress=False)
@@ -87,7 +87,7 @@ def test_potts_rbm_scores_imputes_and_samples_categorical_table():
 
 
 @pytest.mark.slow
-def test_bernoulli_rbm_estimator_scores_imputes_and_samples():
+def test_bernoulli_rbm_estimator_can_score_impute_and_sample():
     x = np.repeat([[1.0, 1, 0, 0], [0, 0, 1, 1]], 50, 0)
     rbm = anabranch.BernoulliRBM(
         3, learning_rate=0.5, n_iter=40, centred=True, temperatures=3, bias_start="data", random_state=0

@@ -50,7 +50,7 @@ def stopped_after(steps):
         yield
 
 
-def test_workers_multiplexed_on_mpi_conform_and_match_simulated_weights(tmp_path):
+def test_workers_sharing_mpi_processes_give_the_same_weights_as_simulated_workers(tmp_path):
     done = run_mpi(2, Path(multiplexed_main.__file__), ["mpi", "3", str(tmp_path)], tmp_path)
     assert done.returncode == 0, done.stderr
     expected = multiplexed_main.train_all_cases("simulated", 3)

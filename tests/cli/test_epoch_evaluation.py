@@ -29,7 +29,7 @@ def train_and_read_log(out: Path, *options: str) -> tuple[dict[str, Any], list[d
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES, ids=" ".join)
-def test_per_epoch_test_error_equals_final_error_of_run_ending_at_that_epoch(
+def test_per_epoch_test_error_equals_that_of_a_run_stopped_at_the_same_epoch(
     strategy: list[str], tmp_path: Path
 ) -> None:
     """bmuf and diloco are not compared, because they take an extra outer optimizer step when training ends."""

@@ -60,7 +60,7 @@ def test_evaluate_defaults_to_validation_set_if_run_used_one(folder: Path, tmp_p
     assert run_evaluate(folder / "chosen", tmp_path, "--part", "train")["examples"] == 36
 
 
-def test_test_set_loaded_from_another_file_gives_same_metrics(folder: Path, tmp_path: Path) -> None:
+def test_evaluating_the_test_set_from_another_file_gives_the_same_metrics(folder: Path, tmp_path: Path) -> None:
     dataset = load(write_data(tmp_path))
     x, y = dataset.test.features.numpy(), dataset.test.labels
     assert y is not None
@@ -246,7 +246,7 @@ def test_predictions_file_contains_class_names(folder: Path, tmp_path: Path, cap
     assert "has only RBMs" in message
 
 
-def test_column_headers_with_common_prefix_are_truncated_at_the_start() -> None:
+def test_long_column_headers_with_a_common_prefix_are_shortened_from_the_left() -> None:
     names = ("Iris-setosa", "Iris-versicolor", "Iris-virginica")
     lines = format_classification_table(ClassificationResult(torch.tensor([1, 1, 1]), Counter(), 0.5), names)
     assert lines[2].split()[-3:] == ["…setosa", "…icolor", "…ginica"]

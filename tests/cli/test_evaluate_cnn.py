@@ -69,7 +69,7 @@ def test_predictions_and_report_identify_images_by_file_name(tmp_path: Path, mon
     assert worst.tags[0].words[-1] == Path(mistakes[0]["file"]).name
 
 
-def test_other_image_shape_warns_if_pixel_count_matches_and_fails_otherwise(
+def test_different_image_shape_warns_if_pixel_count_matches_and_fails_otherwise(
     run: Path, tmp_path: Path, capsys: Captured
 ) -> None:
     capsys.readouterr()

@@ -54,7 +54,9 @@ def test_train_evaluate_and_predict_pass_large_integer_ids_unchanged(options: li
     assert pd.read_csv("classes.csv")["class"].tolist() == Y.tolist()
 
 
-def test_run_started_with_scaled_ids_keeps_scaling_on_resume(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resumed_run_keeps_scaling_integer_inputs_if_the_original_run_scaled_them(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     Path("id_model.py").write_text(MODEL.replace("ids % 10", "ids.long() % 10"))
     with monkeypatch.context() as patch:
         patch.setattr("anabranch.training.data.make_id_finder", lambda *_: None)

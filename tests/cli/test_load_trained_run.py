@@ -73,7 +73,7 @@ def test_loading_missing_unfinished_or_corrupt_run_raises(folder: Path, tmp_path
         load_trained_run(tmp_path)
 
 
-def test_loading_model_or_data_passed_as_python_objects_raises_usage_error(folder: Path, tmp_path: Path) -> None:
+def test_loading_a_run_trained_on_in_memory_model_or_data_raises_usage_error(folder: Path, tmp_path: Path) -> None:
     text = (folder / "stack" / "config.toml").read_text()
     (tmp_path / "config.toml").write_text(re.sub(r'^(data|model) = ".*"', r'\1 = "python:Thing"', text, flags=re.M))
     (tmp_path / "model.safetensors").write_bytes(b"")

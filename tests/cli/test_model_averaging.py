@@ -19,7 +19,7 @@ OPTIONS = ["--model", "mlp:16-6-3", "--activation", "sigmoid", "--outputs", "log
 OPTIONS += ["--strategy", "sampled-averaging", "--mlp-start", "glorot", "--dtype", "float64", "--epochs", "4"]
 
 
-def test_sampled_averaging_records_errors_but_no_learning_rate_or_peak_speed(tmp_path: Path) -> None:
+def test_sampled_averaging_strategy_logs_test_error_but_no_learning_rate(tmp_path: Path) -> None:
     data = write_data(tmp_path)
     assert train(data, tmp_path / "run", *OPTIONS, "--test-each-epoch") == 0
     (task,) = summary(tmp_path / "run")["tasks"]
@@ -46,7 +46,7 @@ def test_resumed_sampled_averaging_matches_uninterrupted_run(
     assert_same_result(tmp_path / "whole", tmp_path / "broken")
 
 
-def test_unit_interval_initialization_has_much_higher_initial_loss_than_glorot(tmp_path: Path) -> None:
+def test_initializing_weights_between_0_and_1_gives_much_higher_initial_loss_than_glorot(tmp_path: Path) -> None:
     """With the initialization of Alowaisheq & Dhami, all logits start high and saturate the outputs."""
     data = write_data(tmp_path)
     losses = []
@@ -56,7 +56,7 @@ def test_unit_interval_initialization_has_much_higher_initial_loss_than_glorot(t
     assert losses[1] > 3 * losses[0]
 
 
-def test_invalid_penalty_draws_and_timing_only_options_are_rejected(tmp_path: Path, capsys: Captured) -> None:
+def test_invalid_model_averaging_options_are_usage_errors(tmp_path: Path, capsys: Captured) -> None:
     data = write_data(tmp_path)
     base = ["train", "--data", data, "--out", str(tmp_path / "run")]
     dbn = [*base, "--model", "dbn:16-8", "--penalty", "0.1"]

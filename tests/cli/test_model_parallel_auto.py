@@ -72,18 +72,18 @@ def test_simulated_step_time_matches_planner_estimate(folder: Path) -> None:
         (["--workers", "0"], "at least one worker"),
     ],
 )
-def test_model_parallel_auto_rejects_options_without_cost_model(
+def test_automatic_model_parallelism_rejects_options_that_its_cost_model_does_not_cover(
     options: list[str], message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["train", *AUTO, "--workers", "2", *options]) == 2
     assert message in capsys.readouterr().err
 
 
-def test_model_parallel_auto_rejects_multiple_worker_counts(capsys: pytest.CaptureFixture[str]) -> None:
+def test_automatic_model_parallelism_rejects_multiple_worker_counts(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", *AUTO, "--workers", "2,4"]) == 2
     assert "needs a single process count, but --workers lists 2" in capsys.readouterr().err
 
 
-def test_train_rejects_cluster_option_without_model_parallel_auto(capsys: pytest.CaptureFixture[str]) -> None:
+def test_train_rejects_cluster_option_unless_model_parallelism_is_automatic(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["train", "--cluster", "laptop"]) == 2
     assert "only uses --cluster to plan --model-parallel auto" in capsys.readouterr().err

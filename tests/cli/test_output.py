@@ -63,7 +63,7 @@ def test_summary_json_contains_run_settings_and_results(run: Path) -> None:
     assert [task["epochs"] for task in content["tasks"]] == [3, 3, 3]
 
 
-def test_summary_json_contains_throughput_of_every_task(run: Path) -> None:
+def test_summary_json_contains_throughput_of_every_training_phase(run: Path) -> None:
     flop = [5 * 2 * 16 * 8, 5 * 2 * 8 * 6, 2 * (2 * 16 * 8) + 3 * (2 * 8 * 6) + 3 * (2 * 6 * 3)]
     for task, flop_per_example in zip(summary(run)["tasks"], flop, strict=True):
         assert task["examples"] / task["samples_per_second"] == pytest.approx(task["seconds"], rel=0.01, abs=0.001)
@@ -71,7 +71,7 @@ def test_summary_json_contains_throughput_of_every_task(run: Path) -> None:
         assert {"limit_samples_per_second", "fraction_of_limit"} <= set(task)
 
 
-def test_tasks_above_minimum_duration_report_fraction_of_peak_matmul_speed(
+def test_long_enough_training_phases_report_their_fraction_of_peak_matmul_speed(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("anabranch.training.roofline.MIN_TASK_SECONDS", 0.0)
@@ -213,7 +213,7 @@ def test_keyboard_interrupt_exits_130_with_command_specific_hint(
     assert capsys.readouterr().err == f"anabranch: {message}\n"
 
 
-def test_resumed_task_prints_the_epoch_it_resumes_after(
+def test_resumed_run_prints_the_epoch_it_continues_from(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with interrupting_training(monkeypatch, saves=2):
@@ -347,7 +347,7 @@ def test_unexpected_error_prints_one_line_unless_traceback_is_enabled(
     assert "Traceback" in capsys.readouterr().err
 
 
-def test_unused_array_notice_is_one_line_on_stderr(tmp_path: Path, capsys: Captured) -> None:
+def test_notice_about_an_unused_data_array_is_one_line_on_stderr(tmp_path: Path, capsys: Captured) -> None:
     data = write_data(tmp_path, weights=np.zeros(3))
     assert main(["train", "--data", data, *TINY, "--out", str(tmp_path / "run")]) == 0
     stderr = capsys.readouterr().err.splitlines()

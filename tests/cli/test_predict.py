@@ -127,7 +127,7 @@ def test_classification_metrics_match_scikit_learn(table):
     assert (float(worst["cells"]["size"]), worst["cells"]["place"]) == (row["size"], row.place)
 
 
-def test_chunked_predict_keeps_line_numbers_and_protects_existing_files(table, monkeypatch):
+def test_predicting_in_chunks_keeps_csv_line_numbers_and_does_not_overwrite_files_on_error(table, monkeypatch):
     train("kind")
     unchunked, before = run_predict("t.csv"), Path("p.csv").read_bytes()
     table.assign(size=[*table["size"][:-1], "big"]).to_csv("bad.csv", index=False)
@@ -185,13 +185,13 @@ def test_class_weight_matches_equivalent_sample_weight(table):
         fit("mlp", data, target="kind", class_weight="daer=2")
 
 
-def test_config_of_subsampled_time_limited_run_can_be_rerun():
+def test_saved_config_of_a_run_with_subsampling_and_time_limit_can_be_rerun():
     assert train("kind", "--max-seconds", "0", "--sample", "0.25")["examples"] == 40
     assert main(["train", "--config", "run/config.toml"]) == 0
     assert len(list(Path("runs").glob("*/summary.json"))) == 1
 
 
-def test_tracker_failure_does_not_stop_training(monkeypatch, capsys):
+def test_failing_experiment_tracker_does_not_stop_training(monkeypatch, capsys):
     monkeypatch.setitem(sys.modules, "mlflow", mlflow := MagicMock(__spec__=True))
     mlflow.log_metrics.side_effect = [None, ConnectionError("down")]
     assert train("kind", "--track", "mlflow")["tasks"][0]["epochs"] == 8

@@ -28,7 +28,9 @@ def test_denoising_pretraining_reduces_loss_with_every_data_parallel_strategy(st
     assert losses[5] < losses[0]  # These are the losses of the first layer.
 
 
-def test_denoising_run_cannot_be_sampled_and_has_no_pseudo_likelihood(tmp_path: Path, capsys: Captured) -> None:
+def test_run_pretrained_with_denoising_autoencoders_has_no_sampling_or_pseudo_likelihood(
+    tmp_path: Path, capsys: Captured
+) -> None:
     data, run = write_data(tmp_path), tmp_path / "run"
     assert train(data, run, *DENOISING, "--finetune-epochs", "0") == 0
     assert [task["quantity"] for task in summary(run)["tasks"]] == ["reconstruction loss"] * 2

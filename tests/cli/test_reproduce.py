@@ -79,7 +79,7 @@ def test_skipped_mpi_measurements_are_reported_with_reason(
     assert f"- No runs were timed with MPI ({reason}).\n" in (folder / "results.md").read_text()
 
 
-def test_dtype_auto_reuses_dtype_of_existing_runs(folder: Path, capsys: Captured) -> None:
+def test_automatic_dtype_reuses_the_dtype_of_existing_runs(folder: Path, capsys: Captured) -> None:
     quick = ("reproduce", "tiny", "--quick", "--backend", "simulated", "--out", str(folder))
     assert main([*quick, "--dtype", "auto"]) == 0
     assert "--dtype auto: using float32 to match the existing runs.\n2 runs already finished" in capsys.readouterr().out
@@ -105,7 +105,7 @@ def test_interrupted_reproduce_prints_resume_command(
     assert error_message_of(capsys, 143, *quick, *chosen).endswith(f"reproduce tiny --quick {shlex.join(chosen)}")
 
 
-def test_interrupted_reproduce_writes_partial_results_but_keeps_complete_ones(
+def test_interrupted_reproduce_command_never_replaces_complete_results_with_partial_ones(
     folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(*_: object) -> None:

@@ -73,7 +73,7 @@ def test_failure_is_raised_once_max_restarts_is_exhausted(capfd: Captured) -> No
     assert capfd.readouterr().err.count("Restart") == 2
 
 
-def test_restart_of_resumed_run_keeps_command_line_options(tmp_path: Path, capfd: Captured) -> None:
+def test_automatic_restart_of_a_resumed_run_keeps_its_command_line_options(tmp_path: Path, capfd: Captured) -> None:
     """The run directory stores the original backend, with which each rank would now train separately."""
     launches = []
 

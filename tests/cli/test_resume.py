@@ -162,7 +162,7 @@ def test_zero_checkpoint_interval_saves_after_every_epoch(tmp_path: Path) -> Non
     assert [path.name for path in checkpoints(tmp_path / "run")] == ["000008", "000009"]
 
 
-def test_checkpoint_is_saved_at_end_of_every_task(tmp_path: Path) -> None:
+def test_checkpoint_is_saved_at_end_of_every_training_phase(tmp_path: Path) -> None:
     assert train(write_data(tmp_path), tmp_path / "run") == 0
     assert [path.name for path in checkpoints(tmp_path / "run")] == ["000002", "000003"]
 

@@ -39,7 +39,7 @@ def runs(trained: Path, tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_runs_lists_state_of_each_run_within_80_columns(runs: Path, capsys: Captured) -> None:
+def test_runs_command_lists_state_of_each_run_within_80_columns(runs: Path, capsys: Captured) -> None:
     other = shutil.copytree(runs / "finished", runs / ("long\n" * 30))
     (other / "summary.json").write_text(json.dumps({"test_error": None, "seconds": 2, "regression": {"r2": 0.8126}}))
     with RunDirectory(runs / "running").lock():
@@ -57,7 +57,7 @@ def test_runs_command_does_not_import_torch(runs: Path) -> None:
     subprocess.run([sys.executable, "-c", code, "runs", runs], check=True)
 
 
-def test_clean_deletes_only_failed_runs_and_checkpoints_of_finished_runs(runs: Path) -> None:
+def test_clean_option_deletes_failed_runs_and_finished_runs_checkpoints_but_nothing_else(runs: Path) -> None:
     expected_deleted = {*list_files(runs / "dead"), *list_files(runs / "finished/checkpoints")}
     (next(runs.glob("finished/checkpoints/0*")) / "notes.txt").touch()
     linked = shutil.copytree(runs / "finished", runs / "linked", ignore=shutil.ignore_patterns("checkpoints"))
@@ -73,7 +73,7 @@ def test_clean_deletes_only_failed_runs_and_checkpoints_of_finished_runs(runs: P
 
 
 @pytest.mark.parametrize(("typed", "code"), [("y\n", 0), ("\n", 0), ("", 2)])
-def test_clean_deletes_only_after_confirmation(
+def test_clean_option_asks_for_confirmation_before_deleting(
     runs: Path, monkeypatch: pytest.MonkeyPatch, typed: str, code: int
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO(typed))
@@ -81,7 +81,7 @@ def test_clean_deletes_only_after_confirmation(
     assert (runs / "dead").exists() == (typed != "y\n")
 
 
-def test_clean_keeps_run_that_is_resumed_during_confirmation_prompt(runs: Path) -> None:
+def test_clean_option_keeps_a_run_that_is_resumed_during_the_confirmation_prompt(runs: Path) -> None:
     (deletable,) = find_deletable_files(describe_run(RunDirectory(runs / "dead")))
     with RunDirectory(runs / "dead").lock():
         assert not delete_run_files(deletable)

@@ -96,7 +96,9 @@ def test_samples_are_written_to_run_directory_by_default(folder: Path) -> None:
     assert (folder / "stack" / "samples.safetensors").exists()
 
 
-def test_sampling_needs_the_dataset_only_for_class_option(folder: Path, tmp_path: Path, capsys: Captured) -> None:
+def test_sampling_works_without_the_dataset_unless_a_class_is_requested(
+    folder: Path, tmp_path: Path, capsys: Captured
+) -> None:
     data = write_data(tmp_path, "gone.npz")
     assert train(data, tmp_path / "run") == 0
     Path(data).unlink()
@@ -120,7 +122,7 @@ def test_sampling_needs_the_dataset_only_for_class_option(folder: Path, tmp_path
         (40, (2, 4, 5), (1, 40)),
     ],
 )
-def test_choose_image_shape_falls_back_to_square_or_single_row(
+def test_unknown_image_shape_falls_back_to_a_square_or_a_single_row(
     inputs: int, known: tuple[int, ...] | None, shape: tuple[int, ...]
 ) -> None:
     assert choose_image_shape(inputs, known) == shape

@@ -30,7 +30,7 @@ def _results(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return content
 
 
-def test_errors_on_second_device_match_cpu(results: dict[str, Any]) -> None:
+def test_training_errors_on_a_non_cpu_device_match_those_on_the_cpu(results: dict[str, Any]) -> None:
     """A device has its own RNG, so the results of stochastic runs match only approximately."""
     stochastic = {"layers", "persistent", "denoising", "split layers", "vectors"}
     for name, (cpu, second) in results["results"].items():

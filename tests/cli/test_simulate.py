@@ -36,7 +36,7 @@ def test_simulate_prints_and_saves_one_row_per_worker_count(tmp_path: Path, caps
     assert max(len(line) for line in stdout.splitlines() if str(tmp_path) not in line) <= 80
 
 
-def test_simulate_and_split_do_not_overwrite_input_files(tmp_path: Path, capsys: Captured) -> None:
+def test_simulate_and_split_commands_do_not_overwrite_input_files(tmp_path: Path, capsys: Captured) -> None:
     """The commands write their own cluster.toml and options.toml to the output directory."""
     (tmp_path / "cluster.toml").write_text('based_on = "laptop"  # mine\n')
     (tmp_path / "options.toml").write_text("[training]\nepochs = 3  # mine\n")
@@ -101,7 +101,9 @@ def test_training_with_40_workers_is_deterministic(tmp_path: Path) -> None:
     assert summary(tmp_path / "a")["workers"] == 40
 
 
-def test_simulate_reports_stragglers_and_failures_that_affect_no_run(tmp_path: Path, capsys: Captured) -> None:
+def test_simulate_notes_configured_stragglers_and_failures_that_never_take_effect(
+    tmp_path: Path, capsys: Captured
+) -> None:
     data, cluster = write_data(tmp_path), tmp_path / "ours.toml"
     laws = "".join(f'[[stragglers]]\nlaw = "slow-node"\nnodes = [{node}]\nfactor = 2.0\n' for node in (0, 3, 4))
     failures = "".join(f'[[failures]]\nkind = "die"\nrank = {rank}\nat = 1e6\n' for rank in (1, 2))

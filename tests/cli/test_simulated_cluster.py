@@ -118,7 +118,9 @@ def test_simulate_notes_unused_network_when_workers_fit_on_one_node(tmp_path: Pa
     assert "network" not in capsys.readouterr().out
 
 
-def test_timing_only_sweep_without_trace_removes_stale_timeline(tmp_path: Path, capsys: Captured) -> None:
+def test_rerunning_a_sweep_with_tracing_disabled_removes_the_old_timeline_files(
+    tmp_path: Path, capsys: Captured
+) -> None:
     data, out = write_data(tmp_path), tmp_path / "sweep"
     common = ["--cluster", cluster_file(tmp_path), "--workers", "2", "--timing-only"]
     assert simulate(data, out, *common) == 0
@@ -175,7 +177,7 @@ def test_simulation_with_failures_is_deterministic(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.slow
-def test_timing_only_matches_times_of_full_simulation_and_writes_no_runs(tmp_path: Path) -> None:
+def test_timing_only_mode_gives_same_times_as_full_simulation_without_writing_run_directories(tmp_path: Path) -> None:
     data, cluster = write_data(tmp_path), cluster_file(tmp_path)
     for out, timing in ((tmp_path / "whole", []), (tmp_path / "times", ["--timing-only"])):
         assert simulate(data, out, "--cluster", cluster, "--workers", "1,3", *timing) == 0
@@ -220,7 +222,7 @@ def test_resuming_sweep_with_different_cluster_or_settings_is_rejected(tmp_path:
 
 
 @pytest.mark.slow
-def test_sweep_resumes_with_older_settings_files_but_not_changed_or_corrupt_ones(
+def test_sweep_resumes_from_settings_of_an_older_version_but_rejects_changed_or_corrupt_settings(
     tmp_path: Path, capsys: Captured
 ) -> None:
     """Files from an earlier version lack the newer options, which then count as having their defaults."""
@@ -267,7 +269,7 @@ def test_invalid_simulate_options_are_rejected_before_creating_output(tmp_path: 
 
 
 @pytest.mark.slow
-def test_timing_only_simulates_model_too_large_for_memory(tmp_path: Path) -> None:
+def test_timing_only_mode_simulates_a_model_too_large_for_memory(tmp_path: Path) -> None:
     """The weights of each of the 200 workers would take 160 GB."""
     x = np.random.default_rng(0).random((500, 16), np.float32)
     data, out = write_data(tmp_path, x=x, y=None), tmp_path / "sweep"

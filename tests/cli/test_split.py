@@ -21,7 +21,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_split_prints_table_within_80_columns_and_best_plan(
+def test_split_command_prints_best_parallelism_plan_and_a_table_within_80_columns(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("COLUMNS", "80")
@@ -36,7 +36,7 @@ def test_split_prints_table_within_80_columns_and_best_plan(
     assert "to average 70.4 million weights" in answer
 
 
-def test_split_writes_plans_plots_trace_and_html_report(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_split_command_writes_plans_plots_trace_and_html_report(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(REPORTS_ENV_VAR, raising=False)
     assert main(["split", "--model", "mlp:64-2000-2000-10", *SLOW, "--ranks", "2,4", "--out", "shared"]) == 0
     content = json.loads((folder / "shared" / "shares.json").read_text())

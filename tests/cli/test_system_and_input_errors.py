@@ -48,14 +48,14 @@ def run(data: str, tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("number", [errno.EACCES, errno.EROFS, errno.ENAMETOOLONG])
-def test_path_os_errors_become_usage_errors(number: int) -> None:
+def test_os_errors_about_file_paths_become_usage_errors(number: int) -> None:
     """The error is constructed by hand, because root can access every path."""
     error = translate_system_error(OSError(number, os.strerror(number), "/there/x.npz"))
     assert isinstance(error, UsageError)
     assert str(error) == f"/there/x.npz: {os.strerror(number)}. Choose another path, or change its permissions."
 
 
-def test_translate_system_error_converts_out_of_memory_but_not_bugs_or_io_errors() -> None:
+def test_out_of_memory_becomes_a_user_facing_error_but_bugs_and_io_errors_do_not() -> None:
     assert translate_system_error(ValueError("a bug")) is None
     assert translate_system_error(OSError(errno.EIO, "Input/output error")) is None
     assert isinstance(translate_system_error(MemoryError()), AnabranchError)
@@ -105,7 +105,7 @@ def test_training_finishes_when_stdout_is_full_or_closed(end: str, run: Path, da
 
 
 @pytest.mark.processes
-def test_help_on_full_stdout_fails_without_traceback() -> None:
+def test_printing_help_to_a_full_disk_fails_without_traceback() -> None:
     with Path("/dev/full").open("w") as full:
         done = subprocess.run([*SCRIPT[:3], "--help"], stdout=full, stderr=subprocess.PIPE, text=True, check=False)
     assert "Traceback" not in done.stderr
@@ -124,7 +124,9 @@ def test_report_does_not_overwrite_model_file(run: Path, capsys: Captured) -> No
 
 
 @pytest.mark.processes
-def test_other_commands_reject_training_run_directory_as_output(run: Path, data: str, capsys: Captured) -> None:
+def test_simulate_compare_and_reproduce_reject_a_training_run_directory_as_output(
+    run: Path, data: str, capsys: Captured
+) -> None:
     before = sorted(run.iterdir())
     for command in (["simulate", "--workers", "1,2"], ["compare", "--workers", "2"]):
         message = error_message_of(capsys, 2, *command, "--data", data, "--model", "mlp:16-4-3", "--out", str(run))
@@ -156,7 +158,7 @@ def test_output_path_without_file_name_is_rejected(out: str, run: Path, capsys: 
         assert "is not a file name" in error_message_of(capsys, 2, *command, out)
 
 
-def test_calibrate_findings_option_requires_mpi_launcher(
+def test_calibrate_command_rejects_findings_option_outside_mpirun_or_srun(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Captured
 ) -> None:
     monkeypatch.chdir(tmp_path)

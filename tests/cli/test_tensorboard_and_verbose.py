@@ -40,7 +40,9 @@ def drop_timings(scalars: Scalars) -> Scalars:
 OPTIONS = ["--tensorboard", "--workers", "2", "--test-each-epoch"]
 
 
-def test_tensorboard_events_contain_every_epoch_of_every_task(data: str, tmp_path: Path, capsys: Captured) -> None:
+def test_tensorboard_events_contain_every_epoch_of_every_training_phase(
+    data: str, tmp_path: Path, capsys: Captured
+) -> None:
     assert train(data, tmp_path / "run", *OPTIONS) == 0
     scalars = read_scalars(tmp_path / "run")
     layers = {f"{layer}/{name}" for layer in ("layer_1_16-8", "layer_2_8-6") for name in ("loss", "error")}
@@ -114,7 +116,9 @@ def test_verbose_prints_throughput_of_every_rank(data: str, tmp_path: Path, caps
     assert_same_result(tmp_path / "run", tmp_path / "quiet")
 
 
-def test_verbose_simulation_prints_waiting_fraction_per_rank(data: str, tmp_path: Path, capsys: Captured) -> None:
+def test_verbose_simulation_prints_fraction_of_time_each_rank_spent_waiting(
+    data: str, tmp_path: Path, capsys: Captured
+) -> None:
     from anabranch.cli.main import main
 
     sizes = ["--model", "mlp:16-8-3", "--epochs", "2", "--batch-size", "4", "--threads", "1", "--trace", "0"]

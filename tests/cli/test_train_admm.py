@@ -49,7 +49,7 @@ def test_invalid_admm_options_are_rejected_with_usage_error(name: str, tmp_path,
     assert message in error_message_of(capsys, 2, *arguments)
 
 
-def test_admm_reports_distance_between_activation_copies(tmp_path, capsys: Captured) -> None:
+def test_admm_training_reports_its_residual_in_log_summary_and_report(tmp_path, capsys: Captured) -> None:
     assert train(write_data(tmp_path), tmp_path / "run", *ADMM, "--epochs", "3") == 0
     captured = capsys.readouterr()
     assert "copies of the boundary activations (8 units) use up to " in captured.out + captured.err
@@ -95,7 +95,7 @@ def blocks():
 """
 
 
-def test_admm_accepts_residual_blocks_in_sequential_and_rejects_other_modules(
+def test_admm_accepts_a_sequential_with_residual_blocks_but_rejects_non_sequential_modules(
     tmp_path, monkeypatch: pytest.MonkeyPatch, capsys: Captured
 ) -> None:
     """A Sequential can be partitioned between its blocks, but another module has no known boundaries."""

@@ -42,7 +42,7 @@ def draw_options(rng: random.Random) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("draw", range(16))
-def test_run_with_random_options_learns_or_reports_a_reason(
+def test_training_with_random_options_either_learns_or_says_why_it_did_not(
     draw: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     rng = random.Random(f"left out {draw}")
@@ -72,7 +72,7 @@ def unlearnable_data(tmp_path: Path) -> Path:
 
 
 @pytest.mark.slow
-def test_chance_level_training_is_flagged_in_progress_summary_report_and_sweep(
+def test_training_no_better_than_chance_is_flagged_in_console_output_and_reports(
     unlearnable_data: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     options = ["--data", str(unlearnable_data), "--model", "mlp", "--epochs", "20", "--learning-rate", "1e-7"]

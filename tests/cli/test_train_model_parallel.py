@@ -160,7 +160,7 @@ def test_model_parallel_mlp_and_dbn_match_unsharded_in_float64(tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_timing_only_matches_virtual_time_of_model_parallel_run(tmp_path: Path) -> None:
+def test_timing_only_mode_gives_the_same_simulated_time_as_a_full_model_parallel_run(tmp_path: Path) -> None:
     """The times differ slightly, because only a full run synchronizes its ranks before a task."""
     data = write_data(tmp_path)
     seconds = []
@@ -174,7 +174,7 @@ def test_timing_only_matches_virtual_time_of_model_parallel_run(tmp_path: Path) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", [0, 1])
-def test_losing_a_model_parallel_rank_is_survived_only_by_asynchronous_workers(
+def test_only_asynchronous_training_survives_losing_a_rank_of_a_model_parallel_worker(
     part: int, tmp_path: Path, capsys: Captured
 ) -> None:
     """There are one server and three workers with two ranks each, and a rank of the last worker fails."""

@@ -144,7 +144,7 @@ def test_mpi_backend_is_bitwise_identical_to_simulated_backend(
     assert_nothing_runs(tmp_path)
 
 
-def test_server_used_only_for_fine_tuning_does_not_change_pretraining(
+def test_adding_a_parameter_server_for_fine_tuning_does_not_change_pretraining(
     tmp_path: Path, data: str, scratch: Path, capfd: Captured
 ) -> None:
     options = ["--workers", "2", "--every", "8", "--finetune-strategy", "sandblaster"]
@@ -190,7 +190,7 @@ def test_four_mpi_ranks_match_simulated_backend_in_every_configuration(
         assert_same_result(tmp_path / name, tmp_path / f"mpi {name}")
 
 
-def test_dtype_auto_uses_choice_of_rank_0_on_all_ranks(tmp_path: Path, data: str, scratch: Path) -> None:
+def test_all_ranks_use_the_dtype_that_rank_0_selects_automatically(tmp_path: Path, data: str, scratch: Path) -> None:
     """The script makes bfloat16 appear slow on the other ranks."""
     options = ["--data", data, *TINY, *RUNS["allreduce"], "--dtype", "auto", "--out", str(tmp_path / "mpi")]
     done = mpirun(2, [str(Path(__file__).parent / "mpi_dtype.py"), "train", *options], scratch)
@@ -385,7 +385,7 @@ def test_mpirun_failure_without_rank_error_shows_its_output_and_exit_code(
     )
 
 
-def test_missing_mpi_fault_tolerance_is_reported_only_with_parameter_server(
+def test_warning_about_missing_mpi_fault_tolerance_appears_only_with_a_parameter_server(
     fake_mpirun: Path, tmp_path: Path, data: str, capfd: Captured
 ) -> None:
     fake_mpirun.write_text('#!/bin/sh\n[ "$1" = --version ] && echo "mpirun (Open MPI) 4.1.4"\nexit 0\n')
@@ -397,7 +397,7 @@ def test_missing_mpi_fault_tolerance_is_reported_only_with_parameter_server(
 
 
 @pytest.mark.parametrize("name", ["INT", "USR1"])  # Ctrl-C, and Slurm's --signal=B:USR1
-def test_signal_before_ranks_start_exits_130_and_restores_handler(
+def test_signal_before_ranks_start_exits_with_code_130_and_restores_the_signal_handler(
     name: str, fake_mpirun: Path, tmp_path: Path, data: str, capfd: Captured
 ) -> None:
     fake_mpirun.write_text(f'#!/bin/sh\n[ "$1" = --version ] && exit\nkill -{name} $PPID\nexec sleep 30\n')

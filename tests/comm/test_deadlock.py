@@ -18,7 +18,7 @@ def get_error_message(size: int, program: Program, kind: type[CommunicationError
     return str(caught.value)
 
 
-def test_allreduce_against_recv_is_reported_as_deadlock() -> None:
+def test_one_rank_in_allreduce_and_another_in_recv_is_reported_as_deadlock() -> None:
     def program(comm: SimulatedCommunicator) -> None:
         comm.barrier()
         comm.barrier()
@@ -83,7 +83,7 @@ def test_deadlock_message_is_truncated_for_many_ranks() -> None:
     assert len(text) < 600
 
 
-def test_rank_lists_are_abbreviated_and_waiting_ranks_are_listed_first() -> None:
+def test_deadlock_message_abbreviates_rank_lists_and_names_waiting_ranks_first() -> None:
     assert format_ranks([3]) == "rank 3"
     assert format_ranks([4, 0, 1, 2]) == "ranks 0-2 and 4"
     assert format_ranks(range(0, 80, 2)) == "ranks 0, 2, 4, 6, 8, 10 and 34 more"

@@ -74,7 +74,7 @@ def test_early_receiver_is_charged_waiting_and_then_transfer_time() -> None:
     assert simulate(program).ledger.accounts() == [Account(8, 5, 1, 2, 4), Account(8, 0, 6, 2, 0)]
 
 
-def test_window_operations_are_charged_queueing_and_transfer_time() -> None:
+def test_window_operations_count_both_queueing_and_transfer_time() -> None:
     def program(comm: SimulatedCommunicator) -> None:
         with comm.window(torch.zeros(2)) as window:
             if comm.rank == 0:
@@ -106,7 +106,9 @@ class OneNode(TwoSeconds):
 
 
 @pytest.mark.parametrize(("costs", "clock"), [(TwoSeconds(), 2 + 4 + 2), (OneNode(), 2 + 3 + 4 + 2)])
-def test_window_get_overlaps_computation_only_between_nodes(costs: TwoSeconds, clock: float) -> None:
+def test_window_read_overlaps_with_computation_across_nodes_but_not_within_a_node(
+    costs: TwoSeconds, clock: float
+) -> None:
     """The get takes 3 s and the computation 4 s. Opening and closing the window take 2 s each."""
 
     def program(comm: SimulatedCommunicator) -> Account:
@@ -131,7 +133,7 @@ def test_shared_memory_requires_all_ranks_on_one_node() -> None:
         SimulatedWorld(2, TwoSeconds()).run(program)
 
 
-def test_gather_cost_depends_on_the_largest_record_not_on_arrival_order() -> None:
+def test_gather_time_depends_on_the_largest_message_not_on_arrival_order() -> None:
     class Bytes(TwoSeconds):
         def links(self) -> "Bytes":
             return self
@@ -174,7 +176,7 @@ def test_time_until_a_timeout_or_peer_failure_counts_as_waiting() -> None:
     assert simulate(lose).ledger.accounts()[0] == Account(5, 0, 5, 0, 0)
 
 
-def test_adjacent_spans_with_the_same_name_are_merged() -> None:
+def test_adjacent_trace_intervals_with_the_same_name_are_merged() -> None:
     def program(comm: SimulatedCommunicator) -> None:
         for _ in range(3):
             comm.elapse(0.5)
@@ -186,7 +188,7 @@ def test_adjacent_spans_with_the_same_name_are_merged() -> None:
     ]
 
 
-def test_span_limit_truncates_the_trace_but_not_the_totals() -> None:
+def test_limit_on_trace_length_does_not_affect_time_totals() -> None:
     def program(comm: SimulatedCommunicator) -> None:
         for number in range(10):
             comm.elapse(1, f"step {number}")
@@ -197,7 +199,7 @@ def test_span_limit_truncates_the_trace_but_not_the_totals() -> None:
     assert ledger.accounts() == [Account(10, 10, 0, 0, 0)]
 
 
-def test_ledger_keeps_only_totals_when_spans_are_disabled() -> None:
+def test_time_totals_are_still_recorded_when_tracing_is_disabled() -> None:
     ledger = simulate(lambda comm: comm.elapse(1), size=1, spans=0).ledger
     assert ledger.spans == []
     assert ledger.cut == math.inf
@@ -235,7 +237,7 @@ def test_resumed_simulation_has_the_same_time_totals_as_an_uninterrupted_one() -
 
 
 @given(st.lists(st.tuples(st.integers(0, 2), st.sampled_from(["elapse", "allreduce", "send"])), max_size=30), st.data())
-def test_computing_waiting_and_communicating_add_up_to_the_clock(
+def test_compute_wait_and_communication_times_add_up_to_total_simulated_time(
     plan: list[tuple[int, str]], data: st.DataObject
 ) -> None:
     seconds = data.draw(st.lists(st.floats(0, 10), min_size=len(plan), max_size=len(plan)))
@@ -259,5 +261,5 @@ def test_computing_waiting_and_communicating_add_up_to_the_clock(
         assert math.isclose(sum(account[1:4]), clock, abs_tol=1e-9)
 
 
-def test_new_ledger_has_zero_totals() -> None:
+def test_time_and_byte_totals_start_at_zero() -> None:
     assert Ledger(2).accounts() == [Account(), Account()]

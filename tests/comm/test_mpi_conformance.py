@@ -37,7 +37,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Runs:
 
 @pytest.mark.parametrize("ranks", [2, 4])
 @pytest.mark.parametrize("name", [*CHECKS, "unordered", "staged"])
-def test_mpi_communicator_passes_conformance_check(name: str, ranks: int, runs: Runs) -> None:
+def test_mpi_communicator_implements_communication_operations_correctly(name: str, ranks: int, runs: Runs) -> None:
     table, output = runs.outcomes(ranks)
     assert name in table, f"the check did not finish: {output}"
     for rank, trace in enumerate(table[name]):

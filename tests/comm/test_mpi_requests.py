@@ -13,7 +13,7 @@ pytestmark = [
 MAIN = Path(__file__).parent / "mpi_requests.py"
 
 
-def test_mpi_passes_all_nonblocking_request_checks_on_two_ranks(tmp_path: Path) -> None:
+def test_nonblocking_mpi_operations_work_on_two_ranks(tmp_path: Path) -> None:
     done = run_mpi(2, MAIN, [str(tmp_path)], tmp_path)
     output = f"mpirun ended with {done.returncode}\n{done.stdout}\n{done.stderr}"
     tables = [json.loads((tmp_path / f"{rank}.json").read_text()) for rank in range(2)]

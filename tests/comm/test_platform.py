@@ -57,7 +57,7 @@ def test_mpi_uses_the_temporary_directory_when_dev_shm_is_small(monkeypatch):
     assert files.choose_mpi_folder(8) != files.DEV_SHM
 
 
-def test_shared_tensor_avoids_a_directory_with_too_little_space_for_mpi(tmp_path, monkeypatch):
+def test_shared_tensor_is_not_placed_in_a_nearly_full_directory(tmp_path, monkeypatch):
     free = {tmp_path / "small": 1 << 20, tmp_path / "large": 1 << 30}
     for folder in free:
         folder.mkdir()
@@ -66,7 +66,7 @@ def test_shared_tensor_avoids_a_directory_with_too_little_space_for_mpi(tmp_path
     assert Path(mapped._create_file(100, 2)).parent.name == "large"
 
 
-def test_space_is_reserved_without_posix_fallocate(tmp_path, monkeypatch):
+def test_file_space_is_reserved_even_if_posix_fallocate_is_unavailable(tmp_path, monkeypatch):
     monkeypatch.delattr(os, "posix_fallocate")
     with (tmp_path / "file").open("wb") as file:
         files.reserve_space(file.fileno(), 1_500_000)
@@ -78,7 +78,7 @@ def test_empty_exit_report_file_is_ignored(tmp_path):
     assert ExitReport.read(tmp_path / "report") is None
 
 
-def test_barriers_are_fenced_on_weakly_ordered_processors(monkeypatch):
+def test_barrier_is_surrounded_by_memory_fences_on_weakly_ordered_processors(monkeypatch):
     calls = MagicMock()
     monkeypatch.setattr(reduce, "_STRONGLY_ORDERED", False)
     monkeypatch.setattr("anabranch.kernels.machine.memory_fence", calls.fence)

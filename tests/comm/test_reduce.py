@@ -6,7 +6,7 @@ import torch
 from anabranch.comm.reduce import compute_chunks, reduce_in_order
 
 
-def test_reduction_adds_in_rank_order() -> None:
+def test_reduction_sums_tensors_in_rank_order() -> None:
     rows = torch.tensor([[1e8], [1.0], [-1e8], [1.0]])  # 1e8 + 1 = 1e8 in float32
     out = torch.empty(1)
     reduce_in_order(rows, "sum", out)

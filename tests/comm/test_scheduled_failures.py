@@ -135,7 +135,7 @@ def test_two_failures_are_reported_in_order_of_detection() -> None:
     assert both.run(receive_on_rank_0) == [[[2], [1, 2]], None, None, None]
 
 
-def test_send_to_a_failed_rank_raises_even_if_its_irecv_was_posted() -> None:
+def test_send_to_a_failed_rank_raises_even_if_it_posted_a_receive_before_failing() -> None:
     def program(comm: SimulatedCommunicator) -> float:
         if comm.rank == 1:
             comm.irecv(torch.zeros(1), 0)

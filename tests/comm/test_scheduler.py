@@ -67,7 +67,7 @@ def test_ranks_resume_in_rank_order_after_a_collective() -> None:
     assert order == [0, 1, 2, 3]
 
 
-def test_blocking_send_and_recv_finish_at_the_later_of_the_two_clocks() -> None:
+def test_blocking_send_and_recv_advance_both_clocks_to_the_later_one() -> None:
     def program(comm: SimulatedCommunicator) -> list[float]:
         x, clocks = torch.zeros(1), []
         if comm.rank == 0:
@@ -156,7 +156,7 @@ def test_allreduce_works_on_a_thousand_simulated_ranks() -> None:
 
 
 @pytest.mark.parametrize("seconds", [-1.0, float("nan"), float("inf")])
-def test_elapse_rejects_negative_and_non_finite_durations(seconds: float) -> None:
+def test_advancing_the_clock_rejects_negative_and_non_finite_durations(seconds: float) -> None:
     with pytest.raises(UsageError, match=f"non-negative duration, but got {seconds} seconds"):
         SimulatedWorld(1).run(lambda comm: comm.elapse(seconds))
 

@@ -14,7 +14,7 @@ STAGED = select_checks(frozenset(Feature) - {Feature.SHARED})
 
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("name", STAGED)
-def test_staging_communicator_passes_conformance_check(name: str, size: int) -> None:
+def test_communication_operations_stay_correct_when_staged_through_host_memory(name: str, size: int) -> None:
     SimulatedWorld(size).run(lambda comm: CHECKS[name](StagingCommunicator(comm, CPU)))
 
 
@@ -28,7 +28,7 @@ def test_staging_communicator_rejects_shared_memory() -> None:
     SimulatedWorld(2).run(program)
 
 
-def test_simulated_communicator_is_not_wrapped_for_staging() -> None:
+def test_simulated_communicator_does_not_stage_tensors_through_host_memory() -> None:
     def program(comm: Communicator) -> bool:
         return wrap_for_device(comm, CPU) is comm and wrap_for_device(comm, torch.device("cuda")) is comm
 

@@ -33,7 +33,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Runs:
 
 @pytest.mark.processes
 @pytest.mark.parametrize(("name", "ranks"), [(name, ranks) for ranks in (2, 4) for name in checks(ranks)])
-def test_torch_communicator_passes_conformance_check(name: str, ranks: int, runs: Runs) -> None:
+def test_torch_communicator_implements_communication_operations_correctly(name: str, ranks: int, runs: Runs) -> None:
     table, output = runs.outcomes(ranks)
     assert name in table, f"the check did not finish: {output}"
     for rank, trace in enumerate(table[name]):

@@ -13,7 +13,7 @@ from anabranch.data import DataRecord, compute_fingerprint, load
 FORMAT_1_JSON = '{"examples": 3, "test_examples": 1, "features": 2, "classes": 2, "values": [[0.5, 1.0, 2.0], [0.0]]}'
 
 
-def test_data_record_round_trips_through_json(tmp_path: Path) -> None:
+def test_data_json_contents_survive_saving_and_loading(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=np.random.default_rng(0).normal(size=(30, 3)) * [1, 100, 1e-5], y=list("abc") * 10)
     dataset = load(str(tmp_path / "a.npz"))
     assert dataset.preparation is not None
@@ -32,7 +32,7 @@ def test_data_record_round_trips_through_json(tmp_path: Path) -> None:
     assert original.span == restored.span
 
 
-def test_format_1_record_has_a_fingerprint_but_no_preprocessing() -> None:
+def test_data_json_in_format_1_loads_with_a_fingerprint_but_no_preprocessing() -> None:
     record = DataRecord.from_json(FORMAT_1_JSON)
     assert record.preparation is None
     assert (record.sketch.examples, record.sketch.values) == (3, ((0.5, 1.0, 2.0), (0.0,)))
@@ -40,7 +40,7 @@ def test_format_1_record_has_a_fingerprint_but_no_preprocessing() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"format": 2}', '{"format": 3}', '{"format": 2, "sketch": {}}'])
-def test_malformed_data_record_raises_value_error(text: str) -> None:
+def test_malformed_data_json_raises_value_error(text: str) -> None:
     with pytest.raises(ValueError, match=r".+"):
         DataRecord.from_json(text)
 
@@ -48,7 +48,7 @@ def test_malformed_data_record_raises_value_error(text: str) -> None:
 @pytest.mark.parametrize(
     ("number", "options"), [(2, {}), (3, {"binarise": "threshold"}), (4, {"find_ids": lambda *_: "int64"})]
 )
-def test_record_is_written_in_the_oldest_format_that_can_represent_its_fields(
+def test_data_json_is_written_in_the_oldest_format_that_can_hold_its_fields(
     number: int, options: dict[str, Any], tmp_path: Path
 ) -> None:
     np.savez(tmp_path / "a.npz", x=np.arange(120).reshape(30, 2, 2), y=np.arange(30) % 2)

@@ -128,7 +128,7 @@ def test_values_outside_the_unit_interval_raise_with_range_and_row(value: float,
     )
 
 
-def test_unit_interval_check_reads_only_some_chunks_of_memory_mapped_data(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_range_check_of_memory_mapped_data_reads_only_a_sample_of_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("anabranch.data.dataset.CHUNK_ROWS", 1)
     monkeypatch.setattr("anabranch.data.dataset._MAPPED_CHUNKS", 3)
     for row in range(7):

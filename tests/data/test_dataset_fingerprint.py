@@ -28,7 +28,7 @@ def fingerprint(data: Dataset) -> Fingerprint:
     return compute_fingerprint(data.train, data.test, data.classes)
 
 
-def test_fingerprint_matches_manually_computed_values() -> None:
+def test_fingerprint_of_a_small_dataset_has_the_expected_sizes_and_weighted_row_sums() -> None:
     """The weights are 1, 8/7 and 9/7, so the row (7, 7, 7) gives 7 + 8 + 9."""
     rows = Examples(torch.tensor([[7.0, 7.0, 7.0], [7.0, 0.0, 14.0]]), torch.tensor([0, 1]))
     result = fingerprint(Dataset("by hand", rows, rows, 2))
@@ -63,7 +63,7 @@ def test_rounding_errors_are_not_reported_as_a_difference() -> None:
         (dataset(seed=1), "different values"),
     ],
 )
-def test_difference_describes_the_mismatching_size_or_values(other: Dataset, description: str) -> None:
+def test_comparing_fingerprints_describes_how_the_datasets_differ(other: Dataset, description: str) -> None:
     assert fingerprint(dataset()).difference(fingerprint(other)) == description
 
 
@@ -78,7 +78,7 @@ def test_reordered_features_and_changed_labels_are_detected() -> None:
             assert fingerprint(data).difference(fingerprint(other)) == "different values"
 
 
-def test_changed_labels_and_regression_targets_are_detected_despite_large_features() -> None:
+def test_fingerprint_detects_changed_targets_even_when_feature_values_are_large() -> None:
     """Labels are compared on their own scale, so features of 1e6 do not hide a change."""
     large = Examples(torch.full((4, 2), 1e6), torch.tensor([0, 1, 0, 1]))
     other = replace(large, labels=torch.tensor([0, 1, 1, 1]))

@@ -22,7 +22,7 @@ def mapped(tmp_path: Path, values: list[list[float]]) -> Examples:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_take_gathers_converts_and_scales(dtype: torch.dtype) -> None:
+def test_take_method_returns_selected_rows_scaled_and_in_the_requested_dtype(dtype: torch.dtype) -> None:
     batch = scaled().take(INDEX, dtype)
     assert batch.x.dtype == dtype
     assert torch.equal(batch.x, torch.tensor([[4, 5.5, 7], [1, 2.5, 4], [4, 5.5, 7]], dtype=dtype))
@@ -30,7 +30,7 @@ def test_take_gathers_converts_and_scales(dtype: torch.dtype) -> None:
     assert batch.y.tolist() == [2, 3, 2]
 
 
-def test_take_without_scaling_is_a_copy() -> None:
+def test_take_method_returns_a_copy_even_without_scaling() -> None:
     data = Examples(FEATURES.float())
     batch = data.take(INDEX)
     assert batch.y is None
@@ -65,7 +65,7 @@ def test_subset_keeps_values_labels_and_storage_dtype() -> None:
     assert part.width == 3
 
 
-def test_in_memory_applies_scaling_up_front() -> None:
+def test_loading_into_memory_stores_already_scaled_features() -> None:
     features = FEATURES.to(torch.int32)
     data = in_memory(features, LABELS, torch.tensor(0.5, dtype=torch.float64), torch.tensor([1.0, 2.0, 3.0]))
     assert data.features.dtype == torch.float32
@@ -74,12 +74,14 @@ def test_in_memory_applies_scaling_up_front() -> None:
     assert data.shift.item() == 0
 
 
-def test_in_memory_does_not_copy_float32_features_that_need_no_scaling() -> None:
+def test_loading_into_memory_does_not_copy_float32_features_that_need_no_scaling() -> None:
     features = FEATURES.float()
     assert in_memory(features, None, torch.tensor(1.0), torch.tensor(0.0)).features is features
 
 
-def test_in_memory_keeps_int16_features_when_float32_exceeds_the_memory_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loading_into_memory_keeps_int16_features_when_float32_would_exceed_the_memory_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(examples, "FLOAT32_LIMIT_BYTES", 47)
     half, features = torch.tensor(0.5, dtype=torch.float64), FEATURES.to(torch.int16)
     data = in_memory(features, LABELS, half, half)

@@ -25,7 +25,7 @@ def test_classes_missing_from_the_training_set_trigger_a_warning() -> None:
         warn_unseen_classes(dataset([0, 1], list(range(9))))
 
 
-def test_no_warning_when_the_test_set_has_no_unseen_classes() -> None:
+def test_no_warning_when_all_test_classes_occur_in_the_training_set() -> None:
     with warnings.catch_warnings(record=True) as warned:
         warnings.simplefilter("always")
         warn_unseen_classes(dataset([0, 1, 3, 0], [0, 1]))
@@ -48,7 +48,7 @@ def test_no_warning_when_the_test_set_has_no_unseen_classes() -> None:
         ("a.npz", [n % 120 for n in range(240)], "^The 240 rows .* 120 distinct"),
     ],
 )
-def test_many_distinct_integer_labels_trigger_a_regression_warning(
+def test_many_distinct_integer_labels_trigger_a_warning_that_suggests_regression(
     name: str, labels: list[int | str], message: str, tmp_path: Path
 ) -> None:
     x = np.random.default_rng(0).normal(size=(len(labels), 2))

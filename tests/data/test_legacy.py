@@ -36,14 +36,16 @@ def write_array(path: Path, name: str, array: np.ndarray) -> None:
 
 
 @pytest.mark.parametrize("suffix", [".npz", ".mat", ".pt", ".h5", ".parquet", ".csv", ".tra"])
-def test_only_the_current_loader_version_finds_a_separate_label_file(tmp_path: Path, suffix: str) -> None:
+def test_separate_label_file_is_found_by_the_current_loader_but_not_by_the_legacy_one(
+    tmp_path: Path, suffix: str
+) -> None:
     write_array(path := tmp_path / f"x_train{suffix}", "array", X)
     write_array(tmp_path / f"y_train{suffix}", "y", Y)
     assert load_unscaled(str(path)).classes == 3
     assert load_unscaled(str(path), rules=3).classes == 0
 
 
-def test_legacy_loader_ignores_a_label_file_when_the_header_is_given(tmp_path: Path) -> None:
+def test_legacy_loader_ignores_a_separate_label_file_when_the_header_option_is_set(tmp_path: Path) -> None:
     write_array(path := tmp_path / "x_train.csv", "x", X)
     write_array(tmp_path / "y_train.csv", "y", Y)
     assert load_unscaled(str(path), header="no").classes == 3

@@ -58,7 +58,7 @@ def test_sizes_accepted_by_check_sharding_never_give_an_empty_batch(n: int, size
 
 @settings(max_examples=100, deadline=None)
 @given(n=st.integers(1, 200), size=st.integers(1, 20), batch_size=st.integers(1, 40))
-def test_smallest_batch_equals_the_minimum_actual_batch_length(n: int, size: int, batch_size: int) -> None:
+def test_predicted_smallest_batch_size_equals_the_smallest_actual_batch(n: int, size: int, batch_size: int) -> None:
     assume(size <= n and batch_size <= n // size)
     assume(batch_size > 1 or n % size == 0)
     lengths = [

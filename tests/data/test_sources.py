@@ -154,7 +154,7 @@ def test_labels_option_for_a_builtin_dataset_is_ignored_with_a_warning() -> None
         load("digits", labels="last")
 
 
-def test_float_test_targets_make_integer_training_targets_float(tmp_path: Path) -> None:
+def test_integer_training_targets_are_cast_to_float_if_test_targets_are_float(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=np.eye(3), y=[1, 2, 0], x_test=np.eye(3), y_test=[0.5, 1, 2])
     dataset = load(str(tmp_path / "a.npz"), regression=True)
     assert dataset.train.labels is not None
@@ -251,7 +251,7 @@ def test_invalid_load_options_raise_usage_error(tmp_path: Path, options: dict[st
 
 
 @pytest.mark.parametrize("kind", ["i8", "u1"])
-def test_int64_images_become_float32_unless_narrow_storage_is_requested(tmp_path: Path, kind: str) -> None:
+def test_int64_images_are_stored_as_float32_by_default_and_as_uint8_on_request(tmp_path: Path, kind: str) -> None:
     images = np.arange(40 * 16).reshape(40, 4, 4) % 241
     np.savez(tmp_path / "a.npz", x=images.astype(kind), y=np.arange(40) % 2)
     loaded, narrow = (load(str(tmp_path / "a.npz"), narrow=narrow).train for narrow in (False, True))
@@ -270,7 +270,7 @@ def test_float64_features_are_loaded_without_loss_of_precision(tmp_path: Path) -
 
 
 @pytest.mark.parametrize(("rules", "n"), [(3, 10), (2, 40)])
-def test_loader_version_decides_whether_rows_starting_with_a_comment_character_are_kept(
+def test_rows_starting_with_a_comment_character_are_kept_except_by_the_legacy_loader(
     tmp_path: Path, rules: Rules, n: int
 ) -> None:
     """Earlier releases skipped these rows, and their runs must resume with the same data."""
@@ -285,7 +285,7 @@ def test_loader_version_decides_whether_rows_starting_with_a_comment_character_a
     ("names", "rules", "kind"),
     [("pixel{}", 2, "pictures"), ("{}x7", 2, "pictures"), ("question {}", 3, "pictures"), ("question {}", 2, "table")],
 )
-def test_square_column_count_means_images_only_with_pixel_names_or_the_legacy_loader(
+def test_csv_rows_count_as_images_only_with_pixel_column_names_except_in_the_legacy_loader(
     tmp_path: Path, names: str, rules: Rules, kind: str
 ) -> None:
     x = np.random.default_rng(0).integers(0, 2, (40, 64)) * np.array([[80, *[1] * 63]])
@@ -310,7 +310,7 @@ def test_classes_option_for_unlabeled_data_raises_usage_error(tmp_path: Path) ->
         load(str(tmp_path / "a.npy"), classes=3)
 
 
-def test_builtin_datasets_are_coursera_digits_digits_and_mnist() -> None:
+def test_builtin_dataset_list_has_exactly_the_three_expected_names() -> None:
     assert sorted(SOURCES) == ["coursera-digits", "digits", "mnist"]
 
 

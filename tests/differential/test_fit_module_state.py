@@ -57,7 +57,7 @@ def test_statistics_of_batch_norm_in_eval_mode_stay_bitwise_identical():
     assert all(map(torch.equal, before, (norm.running_mean, norm.running_var)))
 
 
-def test_buffers_come_from_a_worker_that_trained_when_few_clients_participate():
+def test_buffers_come_from_a_participating_worker_when_client_fraction_is_small():
     for seed in range(4):
         module = ZOO["reassigned_buffer"].build()
         fit(module, strategy=anabranch.Averaging(client_fraction=0.1), workers=12, epochs=1, batch_size=2, seed=seed)

@@ -102,7 +102,7 @@ def test_single_worker_fit_equals_plain_pytorch_loop(ranks: RankPair, name: str,
 
 
 @pytest.mark.parametrize(("name", "rule"), cases(2, ["momentum", "adamw"]))
-def test_spread_allreduce_equals_ddp(ranks: RankPair, name: str, rule: str) -> None:
+def test_allreduce_training_through_spread_gives_the_same_weights_as_ddp(ranks: RankPair, name: str, rule: str) -> None:
     first, second = ranks.run(runs.run_ddp, name, rule)
     assert_same(select(second, "parameter"), select(first, "parameter"), "the reference's ranks")
     assert_trained(name, first, exact_gradients=True)
@@ -154,7 +154,7 @@ def test_fit_gives_identical_state_on_all_ranks_and_in_simulation(ranks: RankPai
 
 
 @pytest.mark.parametrize("name", ZOO)
-def test_reference_training_loop_updates_every_test_module(name: str) -> None:
+def test_plain_pytorch_reference_loop_trains_every_module_in_the_zoo(name: str) -> None:
     assert_trained(name, runs.run_plain_loop(name, "adamw", []), exact_gradients=True)
 
 
@@ -163,7 +163,7 @@ def test_reference_training_loop_updates_every_test_module(name: str) -> None:
     [(int, "x", "ValueError"), (time.sleep, 600, "no answer"), (signal.raise_signal, signal.SIGKILL, "died")],
     ids=["exception", "hang", "crash"],
 )
-def test_rank_pair_restarts_its_processes_after_exception_hang_or_crash(
+def test_two_rank_test_fixture_restarts_its_processes_after_exception_hang_or_crash(
     ranks: RankPair, function: Any, argument: Any, message: str
 ) -> None:
     ranks.run(dist.barrier)

@@ -26,7 +26,7 @@ def assert_errors(results, kind, text):
 
 @pytest.mark.parametrize("fused", [False, True])
 @pytest.mark.parametrize("unscale_first", [False, True])
-def test_overflow_on_one_rank_is_skipped_as_under_ddp(ranks, fused, unscale_first):
+def test_gradient_overflow_on_one_rank_skips_the_same_steps_as_ddp(ranks, fused, unscale_first):
     expected, _ = ranks.run(loops.train_with_scaler, "DDP", fused, unscale_first)
     assert expected["skipped"] == loops.OVERFLOWS
     for result in ranks.run(loops.train_with_scaler, "allreduce", fused, unscale_first):
@@ -36,7 +36,7 @@ def test_overflow_on_one_rank_is_skipped_as_under_ddp(ranks, fused, unscale_firs
 
 @pytest.mark.parametrize("fused", [False, True])
 @pytest.mark.parametrize("strategy", [*loops.OPTIONS, "fedprox"])
-def test_every_strategy_survives_an_overflow_on_one_rank(ranks, strategy, fused):
+def test_every_strategy_survives_a_gradient_overflow_on_one_rank(ranks, strategy, fused):
     first, second = ranks.run(loops.train_with_scaler, strategy, fused, False)
     assert second["skipped"] == loops.OVERFLOWS
     assert_equal([first["weights"], second["weights"]])
@@ -75,7 +75,7 @@ def test_every_strategy_keeps_weights_loaded_between_synchronizations(ranks, str
 
 
 @pytest.mark.slow
-def test_loading_before_the_first_step_equals_loading_before_spread():
+def test_loading_weights_before_the_first_step_equals_loading_them_before_calling_spread():
     inside, before = loops.network(), loops.network(seed=1)
     for module in (inside, before):
         with loops.spread(module, optimizer := loops.sgd(module), "diloco"):
@@ -85,7 +85,7 @@ def test_loading_before_the_first_step_equals_loading_before_spread():
     assert_equal([loops.weights(inside), loops.weights(before)])
 
 
-def test_swapping_weights_for_an_evaluation_on_one_rank_changes_nothing(ranks):
+def test_temporarily_swapping_weights_for_evaluation_on_one_rank_does_not_affect_training(ranks):
     assert_equal([*ranks.run(loops.evaluate_other_weights, True), *ranks.run(loops.evaluate_other_weights, False)])
 
 
@@ -121,7 +121,7 @@ def test_rounding_differences_between_ranks_are_reported_and_removed(ranks):
 
 
 @pytest.mark.parametrize("strategy", loops.OPTIONS)
-def test_state_dict_on_one_rank_needs_no_other_rank_and_changes_nothing(ranks, strategy):
+def test_calling_state_dict_on_one_rank_neither_blocks_nor_affects_training(ranks, strategy):
     assert_equal(
         [*ranks.run(loops.save_on_one_rank, strategy, True), *ranks.run(loops.save_on_one_rank, strategy, False)]
     )
@@ -141,7 +141,7 @@ def test_buffers_stay_local_if_broadcasting_is_turned_off(ranks, how):
     assert ranks.run(loops.count_in_buffer, None) == [loops.STEPS, loops.STEPS]
 
 
-def test_layer_frozen_within_a_round_stays_fixed_under_outer_momentum(ranks):
+def test_layer_frozen_between_synchronizations_is_not_moved_by_outer_momentum(ranks):
     when_frozen, final = zip(*ranks.run(loops.freeze_within_round), strict=True)
     assert_equal([sum(when_frozen) / 2, *final])
 
@@ -151,7 +151,7 @@ def test_freezing_a_layer_after_the_last_step_does_not_change_final_weights(rank
 
 
 @pytest.mark.parametrize("custom", [False, True])
-def test_loading_weights_of_rank_0_on_all_ranks_keeps_those_weights(ranks, custom):
+def test_weights_of_rank_0_loaded_on_all_ranks_become_the_final_weights(ranks, custom):
     (loaded, first), (_, second) = ranks.run(loops.load_first_ranks_weights, custom)
     assert_equal([loaded, first, second])
 
@@ -160,7 +160,7 @@ def test_manually_updated_frozen_parameters_end_identical_on_all_ranks(ranks):
     assert_equal(ranks.run(loops.train_with_teacher))
 
 
-def test_ddp_wrapper_around_compiled_module_does_not_average_gradients_inside_spread(ranks):
+def test_wrapping_a_compiled_module_in_ddp_does_not_change_training_inside_spread_block(ranks):
     assert_equal([*ranks.run(loops.train_compiled, True), *ranks.run(loops.train_compiled, False)])
 
 
@@ -219,7 +219,7 @@ def test_outer_updates_smaller_than_bfloat16_resolution_accumulate():
     assert module.weight.item() == 1 - 64 * 2**-11
 
 
-def test_hooks_and_flags_are_removed_after_an_exception():
+def test_spread_removes_its_hooks_from_module_and_optimizer_after_an_exception():
     module = loops.network()
     optimizer = torch.optim.SGD(module.parameters(), 0.1)
     attributes = set(vars(optimizer))

@@ -26,7 +26,7 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> dict[int, dict[str, li
 
 @pytest.mark.parametrize("ranks", [2, 4])
 @pytest.mark.parametrize("name", [*group_collectives.CHECKS, *group_training.CHECKS])
-def test_process_group_passes_each_collective_and_training_check(
+def test_collectives_and_training_work_through_the_custom_process_group(
     name: str, ranks: int, outcomes: dict[int, dict[str, list[str | None]]]
 ) -> None:
     assert name in outcomes.get(ranks, {}), "the check did not finish"

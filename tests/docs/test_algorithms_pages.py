@@ -80,7 +80,7 @@ def test_strategy_page_cites_the_paper_listed_in_the_index(name: str) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_page_cites_a_paper_quotes_existing_code_and_has_required_sections(page: str) -> None:
+def test_algorithm_page_has_a_citation_valid_code_excerpts_and_required_sections(page: str) -> None:
     _, _, source, *_ = read(page).split("\n\n")
     assert re.search(r"\b(19|20)\d\d\b", source)
     assert quotes(page)

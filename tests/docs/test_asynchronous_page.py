@@ -14,7 +14,7 @@ PAGE = "docs/asynchronous.md"
 (PROGRAM,) = texts(PAGE, "python")
 
 
-def test_commands_write_run_summaries(ran: Ran) -> None:
+def test_documented_commands_write_run_summaries(ran: Ran) -> None:
     assert len(ran.command_results("anabranch")) >= 5
     summaries = list(ran.folder.glob("runs/*/summary.json"))
     assert len(summaries) >= 5

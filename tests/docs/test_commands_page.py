@@ -6,7 +6,7 @@ from safetensors.torch import load_file
 PAGE = "docs/commands.md"
 
 
-def test_commands_write_exported_model_and_samples(ran: Ran) -> None:
+def test_documented_commands_write_exported_model_and_samples(ran: Ran) -> None:
     named = {item.command[1] for item in ran.command_results("anabranch")}
     assert named == {"train", "evaluate", "sample", "export", "doctor"}
     assert {path.name for path in (ran.folder / "runs/digits").iterdir()} >= {

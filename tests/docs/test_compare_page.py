@@ -14,7 +14,7 @@ from anabranch.training.config.arguments import parse
 PAGE = "docs/compare.md"
 
 
-def test_examples_compare_at_least_three_candidates(ran: Ran) -> None:
+def test_each_documented_compare_command_compares_at_least_three_strategies(ran: Ran) -> None:
     result = ran.command_results("anabranch", "compare")
     assert len(result) == 4
     for item in result:

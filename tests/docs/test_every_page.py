@@ -29,7 +29,7 @@ def test_page_discovery_finds_the_main_pages() -> None:
 
 
 @pytest.mark.parametrize("page", OTHERS)
-def test_code_blocks_run(page: str, tmp_path: Path) -> None:
+def test_code_blocks_of_every_page_run_without_error(page: str, tmp_path: Path) -> None:
     result = run_page(page, tmp_path / "stage").steps
     assert len(result) >= len([block for block in blocks(page) if block.language in ("python", "{command-output}")])
 
@@ -47,7 +47,7 @@ def test_internal_links_resolve(page: str) -> None:
 
 
 @pytest.mark.parametrize("page", pages())
-def test_files_named_by_directives_exist(page: str) -> None:
+def test_source_files_referenced_by_code_blocks_exist(page: str) -> None:
     named = [(block, target) for block in blocks(page) for target in files(block)]
     folder = (ROOT / page).parent
     assert [f"{block.location}: {target}" for block, target in named if not (folder / target).exists()] == []

@@ -5,6 +5,6 @@ import re
 PAGE = "docs/likelihood.md"
 
 
-def test_example_imputes_the_missing_number_of_legs(ran):
+def test_documented_example_imputes_the_missing_table_value(ran):
     (python,) = ran.python_results()
     assert re.search(r"dog +4", python.output)

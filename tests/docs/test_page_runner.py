@@ -36,7 +36,7 @@ def page(folder: Path, text: str) -> str:
         ("```\nx\n```\n", ":1: ", "unsupported language ''"),
     ],
 )
-def test_invalid_block_fails_with_its_location_and_cause(
+def test_failing_code_block_is_reported_with_its_location_and_cause(
     text: str, location: str, message: str, tmp_path: Path
 ) -> None:
     with pytest.raises(AssertionError) as caught:
@@ -66,7 +66,7 @@ cat output.txt
     assert (ran.folder / "mine.py").read_text() == "# mine.py\nvalue = 1\n"
 
 
-def test_shell_is_split_into_commands() -> None:
+def test_shell_script_is_split_into_individual_commands() -> None:
     text = "export A=1\nB=2 run 'x y' \\\n  --last && again  # a remark\n"
     assert commands(text) == [
         Command(1, (("A", "1"),), ()),
@@ -95,7 +95,7 @@ def test_pipes_redirections_and_control_flow_require_a_real_shell(text: str) -> 
         ("report runs/x", "report runs/x"),
     ],
 )
-def test_commands_are_shortened(given: str, run: str | None) -> None:
+def test_documented_commands_are_rewritten_to_run_fewer_epochs(given: str, run: str | None) -> None:
     expected = run or "simulate --model mlp:64-10 --workers 1,4 --epochs 1 --finetune-epochs 1"
     assert shorten_command(given.split()) == expected.split()
 

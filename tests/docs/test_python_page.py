@@ -63,7 +63,7 @@ def test_shifted_digits_example_reaches_low_test_error(ran: Ran) -> None:
     assert result_of(ran, SHIFTED).names["trained"].test_error < 0.3
 
 
-def test_train_commands_use_several_workers(ran: Ran) -> None:
+def test_documented_train_commands_use_several_workers(ran: Ran) -> None:
     result = ran.command_results("anabranch", "train")
     assert len(result) == 2
     for item in result:

@@ -12,7 +12,7 @@ from anabranch.training.report_assets import GIBBS_STEPS, MAX_LAYERS, MAX_MAPS, 
 PAGE = "docs/report.md"
 
 
-def test_commands_write_html_reports_unless_disabled(ran: Ran) -> None:
+def test_documented_commands_write_html_reports_unless_disabled(ran: Ran) -> None:
     assert len(ran.command_results("anabranch", "report")) == 2
     for name in ("runs/first/report.html", "page.html"):
         assert (ran.folder / name).exists()
@@ -20,7 +20,7 @@ def test_commands_write_html_reports_unless_disabled(ran: Ran) -> None:
     assert "report.html" not in pageless.output
 
 
-def test_documented_limits_match_the_constants() -> None:
+def test_documented_report_limits_match_the_constants_in_the_code() -> None:
     page = read(PAGE)
     assert f"up to {MAX_CLASSES} classes" in page
     assert f"the {MAX_MISTAKES} misclassified test examples" in page

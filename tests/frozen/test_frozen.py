@@ -41,7 +41,7 @@ def _at_home(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_text_matches_the_stored_snapshot(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([command, "--help"]) == 0
     said = re.sub(r"\x1b\[[\d;]*m", "", capsys.readouterr().out)
     check(HERE / "help" / f"{command}.txt", "".join(f"{line.rstrip()}\n" for line in said.splitlines()))
@@ -49,13 +49,13 @@ def test_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", RUNS)
-def test_what_a_run_notes_of_its_options(name: str) -> None:
+def test_config_file_written_by_a_run_matches_the_stored_snapshot(name: str) -> None:
     assert main(["train", *shlex.split(RUNS[name]), "--threads", "1", "--out", "run"]) == 0
     check(HERE / "configs" / f"{name}.toml", Path("run/config.toml").read_text())
 
 
 @pytest.mark.slow
-def test_refusals(capsys: pytest.CaptureFixture[str]) -> None:
+def test_usage_error_messages_match_the_stored_snapshot(capsys: pytest.CaptureFixture[str]) -> None:
     found = []
     for words, _ in REFUSED:
         assert main(shlex.split(words)) == 2, words

@@ -242,7 +242,7 @@ def test_all_checks_pass_on_healthy_machine() -> None:
     ],
     ids=lambda value: None if isinstance(value, MachineFacts) else str(value)[:30],
 )
-def test_check_reports_expected_state_text_and_remedy(
+def test_each_diagnostic_check_reports_the_expected_status_message_and_remedy(
     facts: MachineFacts, name: str, state: str, text: str, remedy: str
 ) -> None:
     finding = get_finding(facts, name)
@@ -264,7 +264,7 @@ def test_mpirun_of_unknown_vendor_is_not_reported_as_problem() -> None:
     assert (finding.state, finding.text) == ("ok", "unknown vendor, /opt/vendor/bin/mpirun")
 
 
-def test_gpu_undetected_by_cuda_build_suggests_nvidia_smi() -> None:
+def test_check_suggests_nvidia_smi_when_cuda_build_of_torch_finds_no_gpu() -> None:
     facts = replace(HEALTHY, torch=replace(TORCH, cuda="13.0"), environment=replace(ENVIRONMENT, gpus=1))
     assert get_finding(facts, "GPU").text == "1 NVIDIA GPU installed, but torch detects none"
     assert "nvidia-smi" in get_finding(facts, "GPU").remedy
@@ -277,7 +277,7 @@ def test_mpi_without_cuda_support_is_reported_as_note() -> None:
     assert "not CUDA-aware: tensors are copied through pinned" in via_host.text
 
 
-def test_mpi_self_test_outcomes_map_to_ok_note_or_problem() -> None:
+def test_mpi_self_test_result_is_classified_as_ok_note_or_problem() -> None:
     passed, survival = run_self_test_checks(SELF_TEST)
     assert passed.text == "allreduce, send passed; latency 1.5 µs; allreduce of 6.6 MB in 3.3 ms (2.0 GB/s)"
     assert survival.state == "ok"
@@ -301,7 +301,7 @@ def test_summary_line_counts_problems_and_notes() -> None:
     assert summarize_findings([good, minor]) == "No problems, 1 note."
 
 
-def test_finding_requires_remedy_exactly_when_not_ok() -> None:
+def test_problem_finding_must_have_a_remedy_and_ok_finding_must_not() -> None:
     with pytest.raises(ValueError, match="'a' must have a remedy"):
         Finding("a", "problem", "b")
     with pytest.raises(ValueError, match="'a' must have a remedy"):
@@ -318,7 +318,7 @@ def test_formatted_finding_fits_80_columns_and_keeps_all_words(text: str, remedy
     assert " ".join(shown).split() == ["note", "name", *text.split(), "→", *remedy.split()]
 
 
-def test_slurm_is_reported_as_not_detected_by_default() -> None:
+def test_slurm_is_reported_as_not_detected_on_a_machine_without_it() -> None:
     assert get_finding(HEALTHY, "Slurm").text == "not detected"
     assert HostEnvironment(root=False, container=False, shared_memory=None).srun_plugins == ()
 

@@ -30,7 +30,7 @@ def shell(script: str, seconds: float = 20.0) -> CommandResult:
 
 
 @pytest.mark.processes
-def test_run_with_timeout_returns_exit_code_output_and_failure_reason() -> None:
+def test_running_a_command_with_timeout_returns_exit_code_output_and_failure_reason() -> None:
     result = shell("echo out; echo err >&2; exit 3")
     assert result == CommandResult(3, "out\n", "err\n")
     assert result.reason == "err"
@@ -113,7 +113,7 @@ def test_cgroup_v1_cpu_limit_is_read_from_cfs_quota(tmp_path: Path) -> None:
     assert core_limit(tmp_path, cgroup_membership) == 0.5
 
 
-def test_inspection_reports_cores_env_variables_and_datasets_of_host(
+def test_inspection_reports_cpu_cores_environment_variables_and_available_datasets(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.setenv("OMP_NUM_THREADS", "3")
@@ -151,7 +151,7 @@ def test_unloadable_mpi_library_is_named_in_error(monkeypatch: pytest.MonkeyPatc
     assert "libmpi.so" in inspect_mpi().library.error
 
 
-def test_only_nvidia_display_controllers_on_pci_bus_count_as_gpus(tmp_path: Path) -> None:
+def test_pci_gpu_count_ignores_other_vendors_and_non_display_devices(tmp_path: Path) -> None:
     for name, vendor, device_class in (
         ("01:00.0", "0x10de", "0x030200"),  # a GPU without a display
         ("02:00.0", "0x10de", "0x030000"),

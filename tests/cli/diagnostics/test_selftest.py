@@ -20,7 +20,7 @@ NO_ERRORS = {"allreduce": "", "send": "", "window get": "", "window accumulate":
 
 
 @pytest.mark.parametrize("ranks", [2, 3])
-def test_operation_checks_pass_on_simulated_backend(ranks: int) -> None:
+def test_self_test_of_communication_operations_passes_on_simulated_backend(ranks: int) -> None:
     assert SimulatedWorld(ranks).run(check_operations)[0] == NO_ERRORS
 
 
@@ -42,7 +42,7 @@ class FaultyCommunicator(Counting):
         return sender
 
 
-def test_operation_checks_detect_wrong_allreduce_and_recv_results() -> None:
+def test_self_test_detects_wrong_allreduce_and_recv_results() -> None:
     def run_rank(comm: Communicator) -> dict[str, str]:
         return check_operations(FaultyCommunicator(comm))
 
@@ -100,7 +100,7 @@ def test_failing_mpirun_is_reported_with_exit_code_and_stderr(tmp_path: Path) ->
 
 
 @pytest.mark.processes
-def test_mpirun_that_starts_isolated_processes_is_reported_as_mismatch(tmp_path: Path) -> None:
+def test_self_test_reports_mpi_mismatch_when_mpirun_starts_unconnected_processes(tmp_path: Path) -> None:
     """The mpirun of another MPI implementation starts processes that each have a world size of 1."""
     result = run_self_test(
         fake_mpirun(tmp_path, 'while [ "$1" != -m ]; do python="$1"; shift; done; exec "$python" "$@"')
@@ -109,7 +109,7 @@ def test_mpirun_that_starts_isolated_processes_is_reported_as_mismatch(tmp_path:
     assert "reports 1. Launch with that library's mpirun" in result.error
 
 
-def test_self_test_succeeds_only_if_mpirun_exits_and_ranks_wrote_results() -> None:
+def test_self_test_fails_if_mpirun_hangs_or_ranks_write_no_results() -> None:
     content = {"operations": NO_ERRORS, "latency": 1e-6, "allreduce_seconds": 0.01}
     assert parse_self_test(CommandResult(0, "", ""), content).operations == NO_ERRORS
     assert "finished, but mpirun did not exit" in parse_self_test(CommandResult(None, "", ""), content).error

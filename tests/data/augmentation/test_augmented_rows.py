@@ -79,7 +79,7 @@ def test_images_are_not_augmented_outside_a_training_epoch() -> None:
     assert torch.equal(torch.cat([batch.x for batch in rows.chunks(7)]), dataset.train.take(torch.arange(N)).x)
 
 
-def test_chunks_and_take_return_the_same_augmented_images() -> None:
+def test_augmented_images_are_the_same_whether_read_in_chunks_or_by_index() -> None:
     rows = augment(make_images()).in_epoch(2)
     assert torch.equal(torch.cat([batch.x for batch in rows.chunks(7)]), rows.take(torch.arange(N)).x)
 
@@ -116,7 +116,7 @@ def test_flip_is_applied_to_some_images_of_a_torch_dataset() -> None:
     assert any(unchanged)
 
 
-def test_rows_with_a_square_feature_count_are_augmented_as_images() -> None:
+def test_flat_rows_are_augmented_as_images_if_their_length_is_a_perfect_square() -> None:
     part = Examples(torch.rand(4, 81))
     assert augment(Dataset("rows", part, part)).shape == (1, 9, 9)
 

@@ -28,7 +28,7 @@ def test_outlier_in_first_row_is_kept_as_data(read, names, first):
     assert (len(table.x), table.x[0].tolist(), table.notes) == (41, first, ())
 
 
-def test_text_in_first_data_row_raises_instead_of_being_skipped_as_units(read):
+def test_text_in_first_data_row_raises_instead_of_being_skipped_as_a_units_row(read):
     with pytest.raises(DataError, match=r"number in line 2, .* found 'low'"):
         read(f"u,v,w,label\nlow,low,low,a\n{ROWS}")
 
@@ -39,7 +39,7 @@ def test_title_and_unit_lines_are_skipped_and_reported(read):
     assert table.notes[0].endswith("skipped 2 lines without data, such as 'Our trees'.")
 
 
-def test_first_row_of_years_and_a_label_name_is_read_as_header(read):
+def test_first_row_with_years_as_column_names_is_read_as_header(read):
     table = read(f"1990,1991,1992,label\n{ROWS.replace('a', '0').replace('b', '1')}")
     assert (len(table.x), table.columns) == (40, ("1990", "1991", "1992"))
 
@@ -52,7 +52,7 @@ def test_ambiguous_numeric_header_is_reported_and_can_be_overridden(read, rows, 
     assert (len(table.x), len(explicit.x), explicit.notes) == (examples, 81 - examples, ())
 
 
-def test_sep_line_resolves_an_ambiguous_separator(read):
+def test_excel_sep_directive_resolves_an_ambiguous_separator(read):
     text = "".join(f"{1 + i % 7} 500,{1 + i % 5} 300,{i % 2}\n" for i in range(40))
     assert read(text).x[0].tolist() == [1500, 1300]
     assert read(text).notes[0].endswith("add the first line 'sep= '.")

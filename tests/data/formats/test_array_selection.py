@@ -96,13 +96,15 @@ def test_unused_and_validation_arrays_are_listed_in_a_note() -> None:
         ([(9, 4), (5, 4), (9,), (5,)], ["x", "x_test", "y", "y_test"]),
     ],
 )
-def test_unnamed_arrays_are_assigned_by_order_and_shape(shapes: list[tuple[int, ...]], roles: list[str]) -> None:
+def test_unnamed_arrays_become_features_or_labels_based_on_order_and_shape(
+    shapes: list[tuple[int, ...]], roles: list[str]
+) -> None:
     selection = select_arrays(arrays(**{f"arr_{number}": np.zeros(shape) for number, shape in enumerate(shapes)}), PATH)
     assert selection.names == {role: f"arr_{number}" for number, role in enumerate(roles)}
     assert selection.notes[0].startswith(f"a.npz has no array named x. Using arr_0 {list(shapes[0])} as features")
 
 
-def test_arrays_with_unknown_names_are_assigned_when_shapes_are_unambiguous() -> None:
+def test_arrays_with_unknown_names_become_features_or_labels_if_shapes_are_unambiguous() -> None:
     selection = select_arrays(arrays(meas=X, species=[["a"], ["b"], ["b"], ["a"]], when="today"), PATH)
     assert selection.names == {"x": "meas", "y": "species"}
     assert selection.notes == ["a.npz has no array named x. Using meas [4, 3] as features, species [4, 1] as labels."]
@@ -127,7 +129,7 @@ def test_unidentifiable_features_raise_an_error_that_lists_the_arrays(
         select_arrays(arrays(**content), PATH)
 
 
-def test_per_class_arrays_are_concatenated_and_labeled_by_their_number() -> None:
+def test_arrays_stored_one_per_class_are_concatenated_and_labeled_by_the_number_in_their_name() -> None:
     """The mnist_all.mat file of many MATLAB courses has this layout."""
     parts = {f"train{label}": np.full((label + 1, 3), label) for label in (2, 0, 1)}
     contents = content_from_arrays(arrays(**parts, test0=X[:1], test2=X[1:3]), PATH)
@@ -140,7 +142,7 @@ def test_per_class_arrays_are_concatenated_and_labeled_by_their_number() -> None
     assert contents.notes == ("a.npz has one array per class, train0 to train2. Using their numbers as labels.",)
 
 
-def test_minibatches_stacked_as_in_hintons_code_are_flattened_to_rows() -> None:
+def test_minibatches_stacked_in_a_3d_array_are_flattened_to_one_row_per_example() -> None:
     rows, one_hot = np.arange(24.0).reshape(6, 4), np.eye(3)[[0, 1, 2, 2, 1, 0]]
     batches = {"batchdata": rows, "batchtargets": one_hot, "testbatchdata": rows, "testbatchtargets": one_hot}
     stacked = {name: np.stack([array[:2], array[2:4], array[4:]], axis=2) for name, array in batches.items()}

@@ -81,7 +81,7 @@ def test_unrelated_train_bin_file_is_not_detected_as_cifar(tmp_path: Path) -> No
     assert not is_cifar(tmp_path / "train.bin")
 
 
-def test_invalid_label_option_and_truncated_or_missing_batches_raise(cifar10: Path) -> None:
+def test_cifar_reader_rejects_invalid_label_option_and_truncated_or_missing_batches(cifar10: Path) -> None:
     with pytest.raises(UsageError, match=r"--labels fine is not valid .* Remove the option"):
         read_cifar_folder(cifar10, "fine")
     path = cifar10 / "data_batch_1.bin"

@@ -79,7 +79,7 @@ def test_missing_idx_file_raises_usage_error(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("separator", ["-", "."])
 @pytest.mark.parametrize("compress", [True, False])
-def test_folder_is_read_with_dash_or_dot_file_names_gzipped_or_not(
+def test_idx_files_are_read_whether_gzipped_or_not_and_named_with_dash_or_dot(
     tmp_path: Path, separator: str, compress: bool
 ) -> None:
     folder = write_idx_folder(tmp_path, separator=separator, compress=compress)

@@ -148,7 +148,7 @@ def test_accented_class_names_from_macos_are_unicode_normalized(tmp_path: Path) 
     assert labels.tolist() == ["f", "z", "\xe9t\xe9"]
 
 
-def test_empty_folder_or_labels_option_raises_usage_error(tmp_path: Path) -> None:
+def test_image_folder_reader_rejects_an_empty_folder_and_the_labels_option(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=re.escape(f"Found no images in {tmp_path}. Add images")):
         read_image_folder(tmp_path)
     with pytest.raises(UsageError, match=r"labeled by their subfolders. Remove --labels kind"):

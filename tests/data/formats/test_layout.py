@@ -93,7 +93,9 @@ def test_column_wise_features_and_one_hot_labels_are_transposed() -> None:
         ((20, 28, 20), True, False),
     ],
 )
-def test_unlabeled_array_that_may_be_transposed_gets_a_note(shape: tuple[int, ...], matlab: bool, warns: bool) -> None:
+def test_reader_notes_when_an_unlabeled_array_looks_transposed(
+    shape: tuple[int, ...], matlab: bool, warns: bool
+) -> None:
     x = np.broadcast_to(np.uint8(0), shape)
     notes = to_standard_layout({"x": x}, Path("a"), [], matlab=matlab).notes
     assert [note.endswith("save it transposed.") for note in notes] == [True] * warns

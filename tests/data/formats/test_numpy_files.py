@@ -94,7 +94,7 @@ def test_label_file_next_to_npy_is_found_by_name(tmp_path: Path, name: str, labe
     assert content.notes == (() if labels == f"{name}.labels" else (note,))
 
 
-def test_test_set_next_to_npy_is_used_only_with_matching_labels(tmp_path: Path) -> None:
+def test_npy_test_features_are_ignored_if_only_the_training_set_has_labels(tmp_path: Path) -> None:
     path = tmp_path / "x_train.npy"
     for name, array in {"x_train": X, "y_train": Y, "labels": Y, "x_test": X[:2], "x_val": X[:3]}.items():
         np.save(tmp_path / f"{name}.npy", array)
@@ -193,7 +193,7 @@ def test_scalar_npy_raises_data_error(tmp_path: Path) -> None:
         read_npy(tmp_path / "a.npy")
 
 
-def test_oversized_header_is_reported_as_truncation_not_out_of_memory(tmp_path: Path) -> None:
+def test_header_declaring_a_huge_array_is_reported_as_truncated_file_not_out_of_memory(tmp_path: Path) -> None:
     path = tmp_path / "a.npz"
     with zipfile.ZipFile(path, "w") as archive, archive.open("x.npy", "w") as file:
         np.lib.format.write_array_header_1_0(file, {"shape": (10**9, 10**6), "fortran_order": False, "descr": "|u1"})

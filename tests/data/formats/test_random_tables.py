@@ -79,7 +79,7 @@ def describe_mismatch(path: Path, seed: int) -> str:
     return "" if read == y else f"seed {seed}: labels {sorted(set(y))} were read as {sorted(set(read))}"
 
 
-def test_random_tables_are_read_exactly_or_rejected(tmp_path: Path) -> None:
+def test_randomly_generated_csv_files_are_either_read_correctly_or_rejected(tmp_path: Path) -> None:
     count = int(os.environ.get("TABLES", "60"))
     result = [each for seed in range(count) if (each := describe_mismatch(tmp_path / "t.csv", seed))]
     assert not result, "\n".join(result)

@@ -255,7 +255,7 @@ def test_ambiguous_or_unknown_label_column_raises_usage_error(
         read_table(write_table(tmp_path, text), labels)
 
 
-def test_ignored_columns_and_guessed_labels_and_encodings_are_reported(tmp_path: Path) -> None:
+def test_reader_reports_ignored_columns_guessed_label_column_and_guessed_text_encoding(tmp_path: Path) -> None:
     path = write_table(tmp_path, "1,0.5,u\n2,0.7,v\n3,0.9,u\n")
     assert read_table(path).notes == (
         f"Ignoring column 1 of {path}: row numbers or IDs.",
@@ -359,7 +359,9 @@ def test_cell_with_several_numbers_raises_data_error(tmp_path: Path) -> None:
         ("a,b,label\n1,255,0\n2,0,1\n3,99,0\n", ""),
     ],
 )
-def test_likely_missing_value_sentinels_are_reported(tmp_path: Path, text: str, expected_note: str) -> None:
+def test_values_that_probably_stand_for_missing_data_are_reported(
+    tmp_path: Path, text: str, expected_note: str
+) -> None:
     path = write_table(tmp_path, text)
     notes = read_table(path).notes
     assert len(notes) == bool(expected_note)
@@ -373,7 +375,7 @@ def test_multiline_cells_are_read_and_counted_in_line_numbers(tmp_path: Path) ->
         read_table(write_table(tmp_path, text + "5,,x\n"))
 
 
-def test_r_table_with_row_names_is_read(tmp_path: Path) -> None:
+def test_table_written_by_r_with_row_names_is_read(tmp_path: Path) -> None:
     for separator in " \t":
         text = "mpg cyl am\nMazda 21.5 6 1\nFiat 32 4 1\nDatsun 22 4 0\n".replace(" ", separator)
         assert as_lists(read_table(write_table(tmp_path, text), "am")) == ([[21.5, 6], [32, 4], [22, 4]], [1, 1, 0])

@@ -56,7 +56,7 @@ def test_training_and_test_sets_are_read_from_one_file(tmp_path: Path, content: 
     assert loaded.y_test.tolist() == Y[:2].tolist()
 
 
-def test_test_pt_next_to_training_pt_is_used_when_compatible(tmp_path: Path) -> None:
+def test_compatible_test_pt_file_next_to_training_pt_file_becomes_the_test_set(tmp_path: Path) -> None:
     torch.save((X.byte(), Y), tmp_path / "training.pt")
     torch.save((X[:2].byte(), Y[:2]), tmp_path / "test.pt")
     loaded = read_torch(tmp_path / "training.pt")
@@ -73,7 +73,7 @@ def test_test_pt_next_to_training_pt_is_used_when_compatible(tmp_path: Path) -> 
         assert loaded.notes[0].startswith(f"Ignoring test.pt next to {tmp_path / 'training.pt'}, because ")
 
 
-def test_single_tensor_files_are_combined_by_name(tmp_path: Path) -> None:
+def test_features_and_labels_in_separate_pt_files_are_paired_by_file_name(tmp_path: Path) -> None:
     for name, tensor in {"X_train": X, "y_train": Y, "X_test": X[:2], "y_test": Y[:2]}.items():
         torch.save(tensor, tmp_path / f"{name}.pt")
     loaded = read_torch(tmp_path / "X_train.pt")
