@@ -1,6 +1,6 @@
-"""What people read of the options, word for word: help, refusals, and what runs write down.
+"""Snapshots of the help pages, the usage errors, and the config.toml that runs write.
 
-Whoever means a change writes it down by  FREEZE=1 pytest -m "" tests/frozen  and reads the difference.
+After an intended change, update them with `FREEZE=1 pytest -m "" tests/frozen` and review the diff.
 """
 
 import os
@@ -20,7 +20,7 @@ REFUSED = re.findall(r"^\$ anabranch (.*)\n(.*)$", (HERE / "refusals.txt").read_
 
 
 def check(path: Path, text: str) -> None:
-    """The `text` is that of the file at `path`."""
+    """Assert that `text` equals the snapshot at `path`."""
     if os.environ.get("FREEZE"):
         path.parent.mkdir(exist_ok=True)
         path.write_text(text)
@@ -28,11 +28,11 @@ def check(path: Path, text: str) -> None:
 
 
 @pytest.fixture(autouse=True)
-def _at_home(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def _small_data_in_empty_directory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     digits = sources._digits_table()[:200]
     monkeypatch.setattr(sources, "_digits_table", lambda: digits)
     monkeypatch.setattr("os.fsync", lambda _: None)
-    monkeypatch.delitem(PAPERS, "tiny", raising=False)  # which other tests add
+    monkeypatch.delitem(PAPERS, "tiny", raising=False)  # registered by other tests
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "table.csv").write_text(
@@ -43,8 +43,8 @@ def _at_home(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 @pytest.mark.parametrize("command", COMMANDS)
 def test_help_text_matches_the_stored_snapshot(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([command, "--help"]) == 0
-    said = re.sub(r"\x1b\[[\d;]*m", "", capsys.readouterr().out)
-    check(HERE / "help" / f"{command}.txt", "".join(f"{line.rstrip()}\n" for line in said.splitlines()))
+    output = re.sub(r"\x1b\[[\d;]*m", "", capsys.readouterr().out)
+    check(HERE / "help" / f"{command}.txt", "".join(f"{line.rstrip()}\n" for line in output.splitlines()))
 
 
 @pytest.mark.slow
@@ -56,10 +56,10 @@ def test_config_file_written_by_a_run_matches_the_stored_snapshot(name: str) -> 
 
 @pytest.mark.slow
 def test_usage_error_messages_match_the_stored_snapshot(capsys: pytest.CaptureFixture[str]) -> None:
-    found = []
-    for words, _ in REFUSED:
-        assert main(shlex.split(words)) == 2, words
-        said = capsys.readouterr().err.strip()
-        assert said.startswith("anabranch: "), said
-        found.append(f"$ anabranch {words}\n{said.removeprefix('anabranch: ')}\n")
-    check(HERE / "refusals.txt", "\n".join(found))
+    entries = []
+    for arguments, _ in REFUSED:
+        assert main(shlex.split(arguments)) == 2, arguments
+        output = capsys.readouterr().err.strip()
+        assert output.startswith("anabranch: "), output
+        entries.append(f"$ anabranch {arguments}\n{output.removeprefix('anabranch: ')}\n")
+    check(HERE / "refusals.txt", "\n".join(entries))
