@@ -66,7 +66,7 @@ def test_star_import_and_attribute_access_work_on_legacy_modules():
     assert anabranch.strategies.own_pace.Hosting is anabranch.strategies.Hosting
 
 
-def test_legacy_submodule_and_package_resolve_pace_to_the_same_class():
+def test_legacy_submodule_and_its_package_export_the_same_class():
     assert importlib.import_module("anabranch.cluster.pace").Pace is anabranch.cluster.Pace
 
 

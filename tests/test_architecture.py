@@ -56,7 +56,7 @@ def test_test_folders_mirror_the_packages() -> None:
     assert folders - {"benchmarks", "differential", "docs", "frozen"} == set(PACKAGES)
 
 
-def test_contributing_package_list_matches_package_docstrings() -> None:
+def test_package_list_in_contributing_guide_matches_package_docstrings() -> None:
     for package, line in PACKAGE_SUMMARIES:
         documented = ast.get_docstring(ast.parse((ROOT / package / "__init__.py").read_text()))
         assert documented is not None

@@ -23,7 +23,7 @@ def draw_from(noise: ModuleNoise) -> tuple[float, ...]:
 
 
 @pytest.mark.parametrize("draws_before", [1, 2])  # after an odd number, a normal deviate is cached
-def test_generators_are_restored_when_blocks_end_out_of_order(draws_before: int) -> None:
+def test_global_rngs_are_restored_when_seeding_contexts_exit_out_of_order(draws_before: int) -> None:
     seed_global_generators(7)
     expected = [draw() for _ in range(draws_before + 2)]
     seed_global_generators(7)
@@ -37,13 +37,13 @@ def test_generators_are_restored_when_blocks_end_out_of_order(draws_before: int)
     assert [*drawn, draw(), draw()] == expected
 
 
-def test_module_noise_differs_between_steps_and_workers() -> None:
+def test_random_numbers_drawn_by_a_module_differ_between_steps_and_workers() -> None:
     workers = ModuleNoise(CPU, 1), ModuleNoise(CPU, 2)
     values = [value for noise in workers for _ in range(3) for value in draw_from(noise)]
     assert len(set(values)) == len(values)
 
 
-def test_module_noise_resumes_from_saved_rng_states() -> None:
+def test_random_numbers_drawn_by_a_module_continue_from_saved_rng_states() -> None:
     noise, resumed = ModuleNoise(CPU, 1), ModuleNoise(CPU, 2)
     draw_from(noise)
     for saved, stream in zip(noise.streams(), resumed.streams(), strict=True):

@@ -61,7 +61,7 @@ def test_train_on_two_processes_equals_simulation(run, backend, tmp_path, warm_p
     ],
     ids=lambda value: value[0] if isinstance(value, list) else "",
 )
-def test_command_writes_its_output_file(run, arguments, output, tmp_path):
+def test_each_file_producing_command_writes_a_non_empty_file(run, arguments, output, tmp_path):
     assert main([str(run) if word == "RUN" else word for word in arguments]) == 0
     assert (tmp_path / output).stat().st_size
 
@@ -103,7 +103,7 @@ def test_fit_reaches_a_test_error_well_below_chance():
     assert anabranch.fit(nn.Linear(64, 10), "digits", workers=2, epochs=2, progress=False).test_error < CHANCE_ERROR / 2
 
 
-def test_custom_training_loop_converges_inside_spread():
+def test_custom_training_loop_converges_inside_the_distributed_context_manager():
     module = nn.Linear(2, 1)
     with anabranch.spread(module, optimizer := torch.optim.SGD(module.parameters(), 0.1), "averaging", every=2):
         for _ in range(30):

@@ -49,7 +49,7 @@ def test_cnn_learns_to_classify_images_with_various_layers(options: dict[str, An
     np.testing.assert_allclose(fitted.predict_proba(IMAGES).sum(1), 1, atol=1e-6)
 
 
-def test_flat_tensor_list_and_sparse_images_give_identical_weights() -> None:
+def test_images_give_identical_weights_whether_flattened_sparse_tensors_or_lists() -> None:
     fitted = clone(CNN).fit(ROWS, NAMES)
     assert (fitted.image_shape_, fitted.n_features_in_) == ((1, 8, 8), 64)
     assert fitted.model_ == "cnn:1x8x8-conv4@3-max2-8-3"
@@ -59,7 +59,7 @@ def test_flat_tensor_list_and_sparse_images_give_identical_weights() -> None:
         np.testing.assert_allclose(fitted.predict_proba(x), fitted.predict_proba(ROWS), atol=1e-6)
 
 
-def test_image_shape_parameter_equals_passing_reshaped_images() -> None:
+def test_flat_images_with_image_shape_parameter_train_like_reshaped_images() -> None:
     wide = clone(CNN).set_params(image_shape=(4, 16)).fit(ROWS, NAMES)
     assert wide.image_shape_ == (1, 4, 16)
     assert_bitwise_equal(wide, clone(CNN).fit(ROWS.reshape(90, 4, 16), NAMES))
@@ -123,7 +123,7 @@ def test_saved_and_loaded_cnn_predicts_and_trains_identically(tmp_path: Path) ->
     assert_bitwise_equal(fitted.partial_fit(IMAGES, NAMES), again.partial_fit(IMAGES, NAMES))
 
 
-def test_warm_start_continues_with_early_stopping_and_rejects_changed_layers() -> None:
+def test_warm_start_continues_training_and_raises_if_the_layers_changed() -> None:
     fitted = clone(CNN).set_params(warm_start=True, early_stopping=True, validation_fraction=0.2)
     first = fitted.fit(IMAGES, NAMES).best_validation_score_
     assert fitted.fit(IMAGES, NAMES).best_validation_score_ >= first

@@ -47,7 +47,7 @@ def test_weights_of_the_best_validation_epoch_are_restored(options: dict[str, An
     assert fitted.best_loss_ is None
 
 
-def test_training_stops_n_iter_no_change_epochs_after_the_best_score() -> None:
+def test_training_stops_after_patience_epochs_without_a_better_score() -> None:
     for patience, n_iter_no_change in ((10, None), (4, 4)):
         fitted = clone(MLP).set_params(n_iter_no_change=n_iter_no_change).fit(CLOUDS, NOISE)
         scores = fitted.validation_scores_
@@ -101,7 +101,7 @@ def test_warm_start_keeps_previous_weights_when_the_score_does_not_improve() -> 
     assert len(fitted.validation_scores_) == len(scores) + 2
 
 
-def test_validation_scores_are_none_without_early_stopping_and_after_partial_fit() -> None:
+def test_validation_scores_are_none_unless_the_last_fit_used_early_stopping() -> None:
     fitted = clone(MLP).set_params(early_stopping=False, max_iter=3).fit(CLOUDS, NAMES)
     assert (fitted.validation_scores_, fitted.best_validation_score_) == (None, None)
     assert fitted.best_loss_ == min(fitted.loss_curve_)
@@ -109,7 +109,7 @@ def test_validation_scores_are_none_without_early_stopping_and_after_partial_fit
     assert again.validation_scores_ is None
 
 
-def test_n_iter_no_change_applies_to_training_error_without_early_stopping() -> None:
+def test_patience_monitors_training_error_when_early_stopping_is_off() -> None:
     """`tol` then monitors the RMS error, with a default patience of three epochs."""
     options = {"early_stopping": False, "tol": 0.9}
     assert clone(MLP).set_params(**options).fit(CLOUDS, NAMES).n_iter_ == 4

@@ -200,7 +200,7 @@ def test_standardized_inputs_to_binary_units_trigger_a_warning(estimator: BaseEs
         clone(estimator).fit(x, NAMES)
 
 
-def test_no_range_warning_without_binary_units_or_for_slightly_large_inputs() -> None:
+def test_input_range_warning_is_skipped_for_non_binary_units_or_slightly_large_inputs() -> None:
     x = (CLOUDS - CLOUDS.mean(0)) / CLOUDS.std(0)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", Notice)

@@ -53,7 +53,7 @@ def test_old_pickle_of_a_subclass_gets_the_missing_base_class_parameters():
     assert load_without_newer_attributes(Subclass()).fit(X, Y).steps == "plain"
 
 
-def test_current_pickle_keeps_its_parameters():
+def test_unpickling_an_up_to_date_estimator_keeps_its_parameters():
     assert pickle.loads(pickle.dumps(MLPClassifier())).steps == "auto"
 
 

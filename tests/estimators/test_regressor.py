@@ -9,7 +9,7 @@ X = np.random.default_rng(0).random((90, 3))
 Y = X @ [3e5, -2e5, 0] + 1e6
 
 
-def test_regressor_fits_large_targets_with_fit_partial_fit_and_early_stopping(tmp_path):
+def test_regressor_learns_large_target_values_in_every_fitting_mode(tmp_path):
     full_fit = MLPRegressor(8, max_iter=10, random_state=0).fit(X, Y)
     assert full_fit.score(X, Y) > 0.95
     incremental = MLPRegressor(8, random_state=0)
@@ -20,7 +20,7 @@ def test_regressor_fits_large_targets_with_fit_partial_fit_and_early_stopping(tm
     assert 0.9 < MLPRegressor(8, early_stopping=True, random_state=0).fit(X, Y).best_validation_score_ < 1
 
 
-def test_sample_and_class_weights_equal_repeating_rows():
+def test_sample_and_class_weights_have_the_same_effect_as_repeating_rows():
     y, options = X[:, 0] > 0.7, {"batch_size": 1000, "max_iter": 5, "dtype": "float64", "random_state": 0}
     weights = np.where(y, 3, 1)
     repeated = MLPClassifier(4, **options).fit(X.repeat(weights, 0), y.repeat(weights)).coefs_[0]

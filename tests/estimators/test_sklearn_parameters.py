@@ -84,7 +84,7 @@ DIFFERENT: list[tuple[dict[str, Any], dict[str, Any]]] = [
 @pytest.mark.parametrize(
     ("one", "other", "same"), [(*pair, True) for pair in EQUIVALENT] + [(*pair, False) for pair in DIFFERENT], ids=str
 )
-def test_parameter_aliases_give_equal_weights_and_changed_values_do_not(
+def test_fitted_weights_depend_on_parameter_values_not_on_which_alias_is_used(
     one: dict[str, Any], other: dict[str, Any], same: bool
 ) -> None:
     first, second = (clone(MLP).set_params(**options).fit(CLOUDS, NAMES) for options in (one, other))
@@ -92,7 +92,7 @@ def test_parameter_aliases_give_equal_weights_and_changed_values_do_not(
     assert np.isfinite(first.predict_proba(CLOUDS)).all()
 
 
-def test_dbn_learning_rate_constant_equals_schedule_constant() -> None:
+def test_dbn_constant_schedule_can_be_selected_through_the_learning_rate_parameter() -> None:
     dbn = DBNClassifier((8,), pretrain_iter=1, max_iter=4, batch_size=5, random_state=5)
     options: list[dict[str, Any]] = [{"learning_rate": "constant"}, {"schedule": "constant"}, {}]
     via_learning_rate, via_schedule, cosine = (
@@ -139,7 +139,7 @@ def test_adam_learning_rate_defaults_to_0_001() -> None:
     np.testing.assert_allclose(default.coefs_[0], explicit.coefs_[0], atol=0.02)
 
 
-def test_divergence_error_names_learning_rate_init_when_that_alias_was_used() -> None:
+def test_divergence_error_names_the_learning_rate_alias_that_the_user_passed() -> None:
     with pytest.raises(ValueError, match=r"Lower learning_rate_init \(now 1e\+30\)"):
         clone(MLP).set_params(learning_rate_init=1e30).fit(CLOUDS, NAMES)
 

@@ -19,7 +19,7 @@ def two_threads() -> Iterator[None]:
 
 
 @pytest.mark.parametrize(("units", "used"), [(10, 1), (3000, 2)])
-def test_only_small_networks_train_on_one_thread_and_the_thread_count_is_restored(
+def test_thread_count_is_temporarily_reduced_to_one_for_small_networks(
     units: int, used: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)

@@ -9,7 +9,7 @@ ROWS, UNITS = 37, 150
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_corrupt_zeroes_a_random_fraction_of_the_inputs(dtype: torch.dtype) -> None:
+def test_input_corruption_zeroes_a_random_fraction_of_the_inputs(dtype: torch.dtype) -> None:
     x, corrupted = random_normal(ROWS, UNITS, seed=1, dtype=dtype), torch.full((ROWS, UNITS), 9, dtype=dtype)
     noise = Noise(4)
     corrupt(as_array(x), noise.state, to_scalar(0.7, dtype), as_array(corrupted))
@@ -22,7 +22,7 @@ def test_corrupt_zeroes_a_random_fraction_of_the_inputs(dtype: torch.dtype) -> N
 
 @pytest.mark.parametrize("linear", [False, True])
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_visible_loss_and_gradient_match_torch(dtype: torch.dtype, linear: bool) -> None:
+def test_reconstruction_loss_and_gradient_match_torch(dtype: torch.dtype, linear: bool) -> None:
     x, bias = (
         3 * random_normal(ROWS, UNITS, seed=1, dtype=dtype),
         random_normal(UNITS, seed=2, dtype=get_weight_dtype(dtype)),

@@ -31,7 +31,7 @@ DAMAGE = {
 
 @pytest.mark.parametrize("damage", DAMAGE)
 @pytest.mark.parametrize("suffix", ["nbi", "nbc"])
-def test_damaged_file_is_rebuilt(suffix, damage, tmp_path):
+def test_kernel_is_recompiled_when_its_cache_file_is_damaged(suffix, damage, tmp_path):
     assert not is_cached()
     (file,) = tmp_path.rglob(f"*.{suffix}")
     file.write_bytes(DAMAGE[damage](file.read_bytes()))
@@ -39,7 +39,7 @@ def test_damaged_file_is_rebuilt(suffix, damage, tmp_path):
     assert is_cached()
 
 
-def test_damaged_callback_is_rebuilt(tmp_path):
+def test_callback_is_recompiled_when_its_cache_file_is_damaged(tmp_path):
     assert compile_callback(double, "int64(int64)")(4) == 8
     (file,) = tmp_path.rglob("*.nbc")
     file.write_bytes(b"")
@@ -47,7 +47,7 @@ def test_damaged_callback_is_rebuilt(tmp_path):
     assert file.stat().st_size
 
 
-def test_code_stored_under_another_key_is_not_loaded(tmp_path):
+def test_cached_code_for_a_different_signature_is_not_loaded(tmp_path):
     assert not is_cached(1)
     assert not is_cached(1.5)
     first, second = sorted(tmp_path.rglob("*.nbc"))
@@ -57,7 +57,7 @@ def test_code_stored_under_another_key_is_not_loaded(tmp_path):
     assert is_cached(1.5)
 
 
-def test_editing_a_helper_invalidates_a_cache_in_another_folder(tmp_path, monkeypatch):
+def test_editing_a_helper_source_file_invalidates_cached_kernels(tmp_path, monkeypatch):
     helper = tmp_path / "helper.py"
     monkeypatch.setattr(cache, "SOURCES", tmp_path)
     for source in ("x = 1", "x = 2"):
@@ -67,7 +67,7 @@ def test_editing_a_helper_invalidates_a_cache_in_another_folder(tmp_path, monkey
         assert is_cached()
 
 
-def test_memory_fence_is_a_fence_instruction():
+def test_memory_fence_compiles_to_an_llvm_fence_instruction():
     memory_fence()
     uncached = numba.njit(memory_fence.py_func)
     uncached()

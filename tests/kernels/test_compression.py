@@ -21,7 +21,7 @@ def round_trip(name: str, x: Tensor, error: Tensor) -> Tensor:
     return out
 
 
-def test_int8_quantization_matches_hand_computed_values() -> None:
+def test_int8_quantization_rounds_to_the_nearest_level_and_keeps_the_residual() -> None:
     """The step size is 254 / 127 = 2, and ties round to even."""
     x, error = torch.tensor([254.0, -254.0, 3.0, 4.9, 0.0]), torch.zeros(5)
     assert round_trip("int8", x, error).tolist() == [254, -254, 4, 4, 0]

@@ -83,7 +83,7 @@ def test_sigmoid_backward_matches_autograd(dtype: torch.dtype, keep: float) -> N
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_softmax_delta_matches_torch_cross_entropy_and_gradient(dtype: torch.dtype) -> None:
+def test_softmax_kernel_matches_torch_cross_entropy_and_gradient(dtype: torch.dtype) -> None:
     x, bias = inputs(dtype)
     labels = torch.arange(ROWS) % UNITS
     logits = (x.to(bias.dtype) + bias).double().requires_grad_()
@@ -97,7 +97,7 @@ def test_softmax_delta_matches_torch_cross_entropy_and_gradient(dtype: torch.dty
     assert_near(total, 1 + x.to(total.dtype).sum(0), total.dtype)
 
 
-def test_softmax_delta_matches_hand_computed_values() -> None:
+def test_softmax_kernel_returns_hand_computed_loss_and_gradient() -> None:
     x, total = np.log(np.array([[1.0, 3.0], [4.0, 1.0]])), np.zeros(2)
     loss = softmax_delta(x, np.zeros(2), np.array([1, 1]), total)
     assert loss == pytest.approx((math.log(4 / 3) + math.log(5)) / 2)
@@ -124,7 +124,7 @@ def test_non_finite_logits_give_non_finite_loss(bad: float) -> None:
 
 
 @pytest.mark.parametrize("keep", [0.5, 1.0])
-def test_nan_propagates_through_kept_and_dropped_units(keep: float) -> None:
+def test_nan_input_stays_nan_after_dropout(keep: float) -> None:
     x = torch.full((8, 8), math.nan)
     sigmoid_forward(as_array(x), np.zeros(8, np.float32), Noise(0).state, to_scalar(keep, torch.float32))
     assert bool(x.isnan().all())

@@ -21,7 +21,7 @@ def words(request: pytest.FixtureRequest) -> Array:
 
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("columns", [1, 4, 6, 13])
-def test_random_words_match_numpy_sfc64(seed: int, columns: int) -> None:
+def test_random_integers_match_numpy_sfc64(seed: int, columns: int) -> None:
     outputs_per_row = -(-columns // 4)  # 64-bit outputs per row; the rest of the last one is discarded
     raw = np.random.SFC64(seed).random_raw(10 * outputs_per_row).reshape(10, outputs_per_row)
     expected = np.stack([raw >> np.uint64(16 * part) & np.uint64(0xFFFF) for part in range(4)], axis=2)
@@ -39,7 +39,7 @@ def test_same_seed_repeats_the_stream_and_different_seeds_differ() -> None:
     assert not np.array_equal(Noise(6).words(3, 8), first)
 
 
-def test_random_words_have_uniform_mean_and_variance(words: Array) -> None:
+def test_random_integers_have_the_mean_and_variance_of_a_uniform_distribution(words: Array) -> None:
     variance = (65536**2 - 1) / 12
     assert abs(words.mean() - 65535 / 2) < 5 * math.sqrt(variance / N)
     # The fourth central moment of a uniform variable is 9/5 of its squared variance.
@@ -54,7 +54,7 @@ def test_random_bytes_pass_chi_square_uniformity_test(words: Array, shift: int) 
 
 
 @pytest.mark.parametrize("lag", [*range(1, 9), 784])
-def test_random_words_have_no_autocorrelation(words: Array, lag: int) -> None:
+def test_random_integers_have_no_autocorrelation(words: Array, lag: int) -> None:
     centred = words - words.mean()
     correlation = (centred[lag:] * centred[:-lag]).mean() / centred.var()
     assert abs(correlation) < 5 / math.sqrt(N - lag)
@@ -101,5 +101,7 @@ def test_sampling_probability_is_rounded_to_16_bit_resolution(p: float) -> None:
     ("p", "words"),
     [(0, 0), (2**-17, 0), (1.5 * 2**-17, 1), (2**-16, 1), (0.5, 32768), (1 - 2**-16, 65535), (1, 65536)],
 )
-def test_sampling_thresholds_match_hand_computed_counts(p: float, words: int, dtype: torch.dtype) -> None:
+def test_number_of_random_values_that_activate_a_unit_matches_its_probability(
+    p: float, words: int, dtype: torch.dtype
+) -> None:
     assert count_active(p, dtype) == words

@@ -8,7 +8,7 @@ from anabranch.kernels import sample_per_example
 from anabranch.kernels.noise import _words
 
 
-def test_random_words_match_splitmix64_reference_values() -> None:
+def test_random_integers_match_splitmix64_reference_values() -> None:
     """The expected values come from the published implementation, with seed 1234567."""
     known = [6457827717110365317, 3203168211198807973, 9817491932198370423, 4593380528125082431]
     actual = _words(torch.tensor([0, 1]).numpy(), 8, seed=1234567)  # a row takes two outputs

@@ -23,7 +23,7 @@ def random_integers(rows, columns, density, transposed, dtype):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "name"), BACKENDS)
-def test_integer_matmul_is_exact_in_every_layout_and_writes_only_its_output(dtype, name):
+def test_integer_matmul_is_exact_in_every_memory_layout_and_stays_within_its_output(dtype, name):
     torch.manual_seed(0)
     densities = [(1, 1), (0.1, 1), (1, 0.05)]
     for (m, k, n), (left, right), *transposed, beta in itertools.product(SHAPES, densities, (0, 1), (0, 1), (0.0, 0.5)):

@@ -43,7 +43,7 @@ def test_float64_sigmoid_matches_torch() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_sigmoid_saturates(dtype: torch.dtype) -> None:
+def test_sigmoid_saturates_for_inputs_of_large_magnitude(dtype: torch.dtype) -> None:
     x = torch.tensor([-math.inf, -1e38, -1000, 0, 1000, 1e38, math.inf], dtype=dtype)
     expected = torch.tensor([0, 0, 0, 0.5, 1, 1, 1], dtype=dtype)
     torch.testing.assert_close(sigmoid(x), expected, rtol=0, atol=2e-7)

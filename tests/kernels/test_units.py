@@ -32,7 +32,7 @@ def mean(x: Tensor, bias: Tensor, linear: bool = False) -> Tensor:
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_sample_hidden_draws_states_and_accumulates_scaled_means(dtype: torch.dtype) -> None:
+def test_hidden_sampling_kernel_draws_states_and_accumulates_scaled_probabilities(dtype: torch.dtype) -> None:
     x, bias = inputs(dtype)
     p = mean(x, bias)
     states, total = torch.full_like(x, 9), torch.ones_like(bias)
@@ -44,7 +44,7 @@ def test_sample_hidden_draws_states_and_accumulates_scaled_means(dtype: torch.dt
     assert_near(total, 1 + x.to(bias.dtype).sum(0), bias.dtype)  # the stored values are added to the old total
 
 
-def test_rng_stream_continues_across_sample_hidden_calls() -> None:
+def test_rng_stream_continues_across_calls_of_the_hidden_sampling_kernel() -> None:
     x, bias = inputs(torch.float64)
     noise, other, p = Noise(4), Noise(4), mean(x, bias)
     for _ in range(2):
@@ -69,7 +69,7 @@ def test_hidden_activation_probability_is_exact_over_all_16_bit_random_values(x:
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_hidden_means_are_scaled_and_summed(dtype: torch.dtype) -> None:
+def test_hidden_mean_kernel_scales_probabilities_and_accumulates_their_column_sums(dtype: torch.dtype) -> None:
     x, bias = inputs(dtype)
     expected, total = 0.5 * mean(x, bias), torch.full_like(bias, -2)
     hidden_mean(as_array(x), as_array(bias), to_scalar(0.5, dtype), as_array(total))
@@ -78,7 +78,7 @@ def test_hidden_means_are_scaled_and_summed(dtype: torch.dtype) -> None:
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_mean_difference_subtracts_column_means(dtype: torch.dtype) -> None:
+def test_mean_difference_kernel_subtracts_the_column_means_of_two_matrices(dtype: torch.dtype) -> None:
     (x, total), y = inputs(dtype), random_normal(9, UNITS, seed=3, dtype=dtype)
     mean_difference(as_array(x), as_array(y), as_array(total))
     assert_near(total, x.to(total.dtype).mean(0) - y.to(total.dtype).mean(0), total.dtype)
@@ -98,7 +98,9 @@ def test_visible_mean_matches_torch(dtype: torch.dtype, linear: bool) -> None:
 
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("linear", [False, True])
-def test_reconstruct_returns_squared_error_and_accumulates_differences(dtype: torch.dtype, linear: bool) -> None:
+def test_reconstruction_kernel_returns_squared_error_and_accumulates_differences(
+    dtype: torch.dtype, linear: bool
+) -> None:
     x, bias = inputs(dtype)
     v = random_normal(ROWS, UNITS, seed=3, dtype=dtype)
     expected = mean(x, bias, linear)
@@ -110,7 +112,7 @@ def test_reconstruct_returns_squared_error_and_accumulates_differences(dtype: to
     assert_near(total, 1 + 0.125 * difference.sum(0), bias.dtype)
 
 
-def test_reconstruct_matches_hand_computed_values() -> None:
+def test_reconstruction_kernel_returns_hand_computed_output_and_squared_error() -> None:
     x, v, total = torch.tensor([[1.0, 0.0], [3.0, -1.0]]), torch.tensor([[0.5, 1.0], [2.0, 0.0]]), torch.zeros(2)
     bias = torch.tensor([0.5, 1.0])
     squares = reconstruct(

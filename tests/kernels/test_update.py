@@ -51,7 +51,7 @@ def test_momentum_step_matches_torch_sgd(
     torch.testing.assert_close(w, expected, rtol=1e-12, atol=1e-12)
 
 
-def test_two_momentum_steps_match_hand_computed_values() -> None:
+def test_two_momentum_steps_give_hand_computed_weights_and_velocities() -> None:
     w, v, copy = np.array([1.0, 1.0]), np.zeros(2), np.zeros(1)
     momentum_step(w, v, np.array([1.0]), 2.0, np.array([3.0]), copy, 0.1, 0.5, 0.25)
     assert v.tolist() == [2.25, 3]  # 2 + ¼ · 1; the second element has no weight decay
@@ -63,7 +63,7 @@ def test_two_momentum_steps_match_hand_computed_values() -> None:
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_momentum_step_updates_weights_and_their_copy_in_every_dtype(dtype: torch.dtype) -> None:
+def test_momentum_step_updates_master_weights_and_compute_copy_in_every_dtype(dtype: torch.dtype) -> None:
     kind = get_weight_dtype(dtype)
     w, v = random_normal(50, seed=0, dtype=kind), random_normal(50, seed=1, dtype=kind)
     first, rest = random_normal(40, seed=2, dtype=dtype), random_normal(10, seed=3, dtype=kind)

@@ -23,7 +23,7 @@ def test_only_the_lowest_rbm_has_gaussian_units() -> None:
     assert [rbm.units for rbm in DBN([3, 4, 5], units="gaussian").layers] == ["gaussian", "bernoulli"]
 
 
-def test_dbn_classifier_copies_the_dbn_as_its_hidden_layers() -> None:
+def test_classifier_built_from_a_dbn_uses_copies_of_its_layers() -> None:
     dbn = DBN([6, 5, 4], std=1.0, generator=generator())
     network = dbn.classifier(3, generator=generator(1))
     x = torch.rand(2, 6, generator=generator(2))
@@ -51,7 +51,7 @@ def test_dbn_samples_are_visible_unit_probabilities() -> None:
     assert not torch.equal(v, dbn.sample(8, steps=3, generator=generator(2)))
 
 
-def test_each_dbn_layer_flattens_to_its_weights_and_biases() -> None:
+def test_flat_parameter_vector_of_each_dbn_layer_holds_its_weights_and_biases() -> None:
     assert [flat_parameters(rbm).numel() for rbm in DBN([6, 5, 4]).layers] == [6 * 5 + 11, 5 * 4 + 9]
 
 
@@ -71,7 +71,7 @@ def test_mlp_has_the_expected_layers_and_seeded_weights() -> None:
     assert float(network.get_parameter("0.weight").detach().abs().max()) <= 0.5  # 1/√4
 
 
-def test_flat_parameters_is_idempotent_and_keeps_values() -> None:
+def test_flattening_parameters_is_idempotent_and_keeps_their_values() -> None:
     network = nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2))
     before = [p.detach().clone() for p in network.parameters()]
     flat = flat_parameters(network)
@@ -81,7 +81,7 @@ def test_flat_parameters_is_idempotent_and_keeps_values() -> None:
     assert all(float(p.detach().abs().sum()) == 0 for p in network.parameters())
 
 
-def test_flat_parameters_stores_a_tied_weight_once() -> None:
+def test_flattening_parameters_stores_a_tied_weight_once() -> None:
     class Tied(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -94,7 +94,7 @@ def test_flat_parameters_stores_a_tied_weight_once() -> None:
     assert float(tied.get_parameter("a.weight").detach().sum()) == 18.0
 
 
-def test_flat_parameters_rejects_mixed_dtypes_and_models_without_parameters() -> None:
+def test_flattening_parameters_rejects_mixed_dtypes_and_parameterless_models() -> None:
     network = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2, dtype=torch.float64))
     with pytest.raises(UsageError, match=r"one dtype and on one device\. Found: torch.float32 on cpu"):
         flat_parameters(network)

@@ -15,7 +15,7 @@ def test_free_energy_is_the_sum_over_all_hidden_states(units: str) -> None:
 
 
 @pytest.mark.parametrize("units", ["bernoulli", "gaussian"])
-def test_hidden_probabilities_follow_from_the_energies(units: str) -> None:
+def test_hidden_probabilities_match_those_derived_from_the_energy_function(units: str) -> None:
     rbm = tiny_rbm(3, 1, units)
     for v in enumerate_states(3):
         on, off = _energies_of_the_hidden_unit(rbm, v)
@@ -76,7 +76,7 @@ def test_sampling_is_reproducible_and_uses_the_given_start_state() -> None:
     assert torch.equal(rbm.sample(7, steps=0, generator=torch.Generator(), start=start), start)
 
 
-def test_pseudo_likelihood_averages_to_the_exact_sum_over_units() -> None:
+def test_mean_of_stochastic_pseudo_likelihood_matches_the_exact_value() -> None:
     rbm = tiny_rbm(3, 2)
     v = torch.tensor([1.0, 0.0, 1.0], dtype=torch.float64)
     exact = torch.zeros((), dtype=torch.float64)

@@ -60,7 +60,7 @@ class EmbeddingNetwork(nn.Module):
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
-def test_descend_is_bitwise_identical_to_gradient_then_optimizer_step(momentum: float) -> None:
+def test_fused_step_is_bitwise_identical_to_separate_gradient_and_optimizer_step(momentum: float) -> None:
     """Covers dense, missing and sparse parameter gradients."""
     batch = batch_of(dtype=torch.float32)
     for make in (lambda: mlp([4, 5, 3]), lambda: EmbeddingNetwork(False), lambda: EmbeddingNetwork(True)):
@@ -121,7 +121,7 @@ def test_gradient_is_computed_even_under_no_grad() -> None:
         assert torch.equal(objective.gradient(batch_of())[1], expected)
 
 
-def test_bf16_mixed_stays_near_float32() -> None:
+def test_mixed_bfloat16_results_are_close_to_float32_results() -> None:
     network = mlp([4, 50, 3], generator=torch.Generator().manual_seed(1))
     batch = batch_of(dtype=torch.float32)
     loss, g = BackPropagation(network).gradient(batch)
@@ -160,7 +160,7 @@ def test_unlabeled_batch_raises_usage_error() -> None:
     "make", [lambda: mlp([4, 5, 3]), lambda: mlp([4, 5, 3], activation="relu"), lambda: EmbeddingNetwork(True)]
 )
 @pytest.mark.parametrize("penalty", [0.0, 0.5])
-def test_incrementally_reported_gradient_chunks_equal_the_full_gradient(make: Any, penalty: float) -> None:
+def test_gradient_chunks_reported_during_backward_make_up_the_full_gradient(make: Any, penalty: float) -> None:
     torch.manual_seed(3)
     network = make()
     plain = back_propagation(network)

@@ -148,7 +148,7 @@ def test_epoch_seed_determines_the_sampling_noise() -> None:
     assert not torch.equal(first, second)
 
 
-def test_bf16_mixed_stays_near_float32() -> None:
+def test_mixed_bfloat16_results_are_close_to_float32_results() -> None:
     generator = torch.Generator().manual_seed(0)
     rbm = RBM(100, 80, std=0.1, generator=generator)
     batch = Batch(torch.rand(64, 100, generator=generator))

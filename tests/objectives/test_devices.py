@@ -84,7 +84,7 @@ def test_loss_weights_and_state_stay_on_the_device(kind: str, device: str) -> No
     assert {x.device.type for x in (objective.weights, *objective.state().values())} == {device}
 
 
-def test_cpu_uses_kernel_objectives_and_other_devices_use_plain_torch() -> None:
+def test_objectives_use_compiled_kernels_on_cpu_and_plain_torch_on_other_devices() -> None:
     assert type(build_contrastive_divergence(rbm())) is ContrastiveDivergence
     assert (
         type(build_denoising_autoencoder(rbm(), corruption=0.3, weight_cost=0, precision="float32"))

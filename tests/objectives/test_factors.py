@@ -47,22 +47,22 @@ def test_rbm_sufficient_factors_reproduce_the_weight_gradient(settings):
     check_that_products_are_the_gradient(rbm(**settings), batch(), [0], 0.01 if "precision" in settings else 1e-5)
 
 
-def test_plain_torch_rbm_factors_reproduce_the_weight_gradient():
+def test_sufficient_factors_of_plain_torch_rbm_reproduce_the_weight_gradient():
     check_that_products_are_the_gradient(PlainContrastiveDivergence(RBM(12, 5), weight_cost=0.1), batch(), [0])
 
 
-def test_tied_autoencoder_factors_reproduce_the_weight_gradient():
+def test_sufficient_factors_of_tied_autoencoder_reproduce_the_weight_gradient():
     check_that_products_are_the_gradient(DenoisingAutoencoder(RBM(12, 5), weight_cost=0.1), batch(), [0])
 
 
 @pytest.mark.parametrize("activation", ["sigmoid", "relu"])  # covers different backward implementations
-def test_mlp_factors_reproduce_the_weight_gradient_of_every_layer(activation):
+def test_sufficient_factors_of_mlp_reproduce_the_weight_gradient_of_every_layer(activation):
     torch.manual_seed(0)
     network = mlp([12, 7, 4], activation=activation)
     check_that_products_are_the_gradient(back_propagation(network, penalty=0.5), batch(), [0, 12 * 7 + 7])
 
 
-def test_linear_layer_on_sequences_has_one_factor_row_per_position():
+def test_sufficient_factors_of_sequence_input_have_one_row_per_position():
     torch.manual_seed(0)
     layers = nn.Linear(3, 5), nn.Tanh(), nn.Flatten(), nn.Linear(20, 4)
     objective = BackPropagation(nn.Sequential(nn.Unflatten(1, (4, 3)), *layers))
@@ -70,7 +70,7 @@ def test_linear_layer_on_sequences_has_one_factor_row_per_position():
     assert objective.gradient_and_factors(batch())[2][0].above.shape == (24, 5)
 
 
-def test_cnn_has_factors_only_for_its_linear_layers():
+def test_cnn_has_sufficient_factors_only_for_its_linear_layers():
     torch.manual_seed(0)
     filters = nn.Unflatten(1, (1, 3, 4)), nn.Conv2d(1, 6, 2), nn.MaxPool2d(2, ceil_mode=True), nn.ReLU(), nn.Flatten()
     network = nn.Sequential(*filters, nn.Linear(12, 5), nn.ReLU(), nn.Linear(5, 4))
@@ -86,7 +86,7 @@ class UsedTwice(nn.Module):
         return self.second(torch.tanh(self.first(x) @ self.first.weight))
 
 
-def test_layer_whose_weight_is_used_outside_its_forward_has_no_factors():
+def test_layer_whose_weight_is_used_outside_its_forward_has_no_sufficient_factors():
     torch.manual_seed(0)
     check_that_products_are_the_gradient(BackPropagation(UsedTwice()), batch(), [12 * 12 + 12])
 
@@ -107,7 +107,7 @@ def anchored_loss(outputs, y):
     return nn.functional.cross_entropy(outputs[0], y) + outputs[1]
 
 
-def test_layer_loses_its_factors_once_a_weight_penalty_becomes_nonzero():
+def test_layer_stops_providing_sufficient_factors_once_its_weight_penalty_is_nonzero():
     torch.manual_seed(0)
     objective = BackPropagation(Anchored(), loss=anchored_loss)
     second = 12 * 7 + 7
@@ -116,13 +116,13 @@ def test_layer_loses_its_factors_once_a_weight_penalty_becomes_nonzero():
     check_that_products_are_the_gradient(objective, batch(), [second])
 
 
-def test_factors_of_a_layer_called_twice_cover_both_calls():
+def test_sufficient_factors_of_a_layer_called_twice_cover_both_calls():
     torch.manual_seed(0)
     layer = nn.Linear(12, 12)
     objective = BackPropagation(nn.Sequential(layer, nn.Tanh(), layer, nn.Tanh(), nn.Linear(12, 4)))
     check_that_products_are_the_gradient(objective, batch(), [0, 12 * 12 + 12])
 
 
-def test_module_without_linear_layers_has_no_factors():
+def test_module_without_linear_layers_has_no_sufficient_factors():
     objective = BackPropagation(nn.Sequential(nn.Unflatten(1, (1, 12)), nn.Conv1d(1, 4, 12), nn.Flatten()))
     assert objective.gradient_and_factors(batch())[2] == []

@@ -153,7 +153,9 @@ def test_fused_step_matches_gradient_then_torch_sgd(precision: Precision, moment
 
 @every_precision
 @pytest.mark.parametrize("name", ["adagrad", "adam", "adamw"])
-def test_descend_with_adaptive_optimizers_equals_gradient_then_step(precision: Precision, name: RuleName) -> None:
+def test_fused_step_with_adaptive_optimizers_equals_separate_gradient_and_step(
+    precision: Precision, name: RuleName
+) -> None:
     setting, rule = Setting(precision, chains=3), Rule(name, 0.01)
     one, unfused = setting.build(), setting.build()
     optimizer, other = rule.build(one.weights), rule.build(unfused.weights)

@@ -176,7 +176,9 @@ def test_fused_step_matches_gradient_then_torch_sgd(precision: Precision, moment
 
 @every_precision
 @pytest.mark.parametrize("name", ["adagrad", "adam", "adamw"])
-def test_descend_with_adaptive_optimizers_equals_gradient_then_step(precision: Precision, name: RuleName) -> None:
+def test_fused_step_with_adaptive_optimizers_equals_separate_gradient_and_step(
+    precision: Precision, name: RuleName
+) -> None:
     one, unfused = (objective(precision, dropout=0.5) for _ in range(2))
     rule = Rule(name, 0.01)
     optimizer, other = rule.build(one.weights), rule.build(unfused.weights)
@@ -242,7 +244,7 @@ def test_batch_size_can_change_between_steps(precision: Precision) -> None:
         assert_near(g, expected, TOLERANCE[precision])
 
 
-def test_gradient_leaves_the_batch_and_global_rng_unchanged() -> None:
+def test_computing_the_gradient_leaves_the_batch_and_global_rng_unchanged() -> None:
     dropped, before = objective(dropout=0.5), torch.random.get_rng_state()
     batch = batch_of()
     columns = Batch(batch.x.t().contiguous().t(), batch.y)
@@ -358,13 +360,13 @@ DECEPTIVE = [
 
 
 @pytest.mark.parametrize("kind", SUPPORTED)
-def test_sigmoid_mlps_use_the_fast_objective(kind: str) -> None:
+def test_sigmoid_mlps_use_the_optimized_backprop_implementation(kind: str) -> None:
     assert is_sigmoid_mlp(SUPPORTED[kind])
     assert type(back_propagation(SUPPORTED[kind])) is SigmoidBackPropagation
 
 
 @pytest.mark.parametrize("kind", UNSUPPORTED)
-def test_other_architectures_fall_back_to_autograd(kind: str) -> None:
+def test_networks_other_than_sigmoid_mlps_fall_back_to_autograd(kind: str) -> None:
     assert not is_sigmoid_mlp(UNSUPPORTED[kind])
     with pytest.raises(UsageError, match="Use BackPropagation"):
         SigmoidBackPropagation(UNSUPPORTED[kind])
@@ -373,7 +375,7 @@ def test_other_architectures_fall_back_to_autograd(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", DECEPTIVE)
-def test_networks_with_hooks_tied_weights_or_custom_forward_are_not_sigmoid_mlps(kind: str) -> None:
+def test_hooks_tied_weights_or_custom_forward_rule_out_optimized_backprop(kind: str) -> None:
     assert not is_sigmoid_mlp(deceptive(kind))
 
 

@@ -56,7 +56,7 @@ def test_penalized_gradient_matches_central_differences(outputs) -> None:  # typ
         assert (ends[0] - ends[1]) / (2 * step) == pytest.approx(float(g[i]), abs=1e-7)
 
 
-def test_biases_are_not_penalised() -> None:
+def test_weight_penalty_excludes_biases() -> None:
     net = network()
     plain, penalised = (back_propagation(net, penalty=p, precision="float64") for p in (0.0, 6.0))
     difference = penalised.gradient(batch())[1] - plain.gradient(batch())[1]
@@ -68,7 +68,7 @@ def test_biases_are_not_penalised() -> None:
         at += parameter.numel()
 
 
-def test_fast_objective_is_selected_only_for_sigmoid_mlp_with_softmax_outputs() -> None:
+def test_optimized_backprop_is_selected_only_for_sigmoid_mlp_with_softmax_outputs() -> None:
     assert isinstance(back_propagation(network()), SigmoidBackPropagation)
     assert isinstance(back_propagation(network(), outputs="logistic"), BackPropagation)
     assert isinstance(back_propagation(mlp([4, 3, 2])), BackPropagation)
@@ -81,7 +81,7 @@ def test_negative_or_non_finite_penalty_raises_usage_error(penalty: float) -> No
         back_propagation(network(), penalty=penalty)
 
 
-def test_penalty_wrapper_forwards_epoch_seed_and_buffers() -> None:
+def test_penalized_objective_keeps_the_seeding_and_buffers_of_the_wrapped_objective() -> None:
     net = nn.Sequential(nn.Linear(4, 3, dtype=torch.float64), nn.BatchNorm1d(3, dtype=torch.float64), nn.Dropout(0.5))
     objective = back_propagation(net, penalty=0.1, precision="float64")
     assert set(objective.state()) == {"1.running_mean", "1.running_var", "1.num_batches_tracked"}

@@ -25,14 +25,14 @@ class Quadratic:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
 @pytest.mark.parametrize("directions", DIRECTIONS)
-def test_minimize_finds_the_minimum_of_a_quadratic(directions: Directions, dtype: torch.dtype) -> None:
+def test_line_search_finds_the_minimum_of_a_quadratic(directions: Directions, dtype: torch.dtype) -> None:
     w = torch.tensor([4.0, -7.0], dtype=dtype)
     costs = minimize(Quadratic(w), w, 60, directions)
     torch.testing.assert_close(w, torch.linalg.solve(A, B).to(dtype), rtol=1e-4, atol=1e-4)
     assert costs == sorted(costs, reverse=True)
 
 
-def test_minimize_returns_the_cost_before_each_step() -> None:
+def test_minimizer_returns_the_loss_before_each_step() -> None:
     for directions in DIRECTIONS:
         w = torch.tensor([4.0, -7.0], dtype=torch.float64)
         quadratic = Quadratic(w)
@@ -67,7 +67,7 @@ def test_conjugate_gradient_converges_faster_than_steepest_descent_on_a_quadrati
     assert distances["conjugate-gradient"] < distances["gradient"] / 10
 
 
-def test_minimize_leaves_the_weights_unchanged_at_zero_gradient() -> None:
+def test_minimizer_leaves_the_weights_unchanged_at_zero_gradient() -> None:
     for directions in DIRECTIONS:
         w = torch.zeros(2, dtype=torch.float64)
         costs = minimize(lambda: (1.0, torch.zeros(2, dtype=torch.float64)), w, 5, directions)
@@ -75,7 +75,7 @@ def test_minimize_leaves_the_weights_unchanged_at_zero_gradient() -> None:
         assert torch.equal(w, torch.zeros(2, dtype=torch.float64))
 
 
-def test_minimize_evaluates_each_point_only_once() -> None:
+def test_minimizer_evaluates_each_point_only_once() -> None:
     w = torch.tensor([4.0, -7.0], dtype=torch.float64)
     quadratic, points = Quadratic(w), set()
 
@@ -87,7 +87,7 @@ def test_minimize_evaluates_each_point_only_once() -> None:
     assert quadratic.evaluations == len(points)
 
 
-def test_minimize_rejects_meta_tensors_and_unknown_directions() -> None:
+def test_minimizer_rejects_meta_tensors_and_unknown_search_directions() -> None:
     w = torch.zeros(2)
     with pytest.raises(UsageError, match="Remove --timing-only"):
         minimize(Quadratic(w), torch.empty(2, device="meta"), 1, "gradient")

@@ -39,7 +39,7 @@ def test_nesterov_without_momentum_is_plain_sgd() -> None:
     assert float(w) == pytest.approx(-0.1)
 
 
-def test_weights_without_look_ahead_follow_the_original_nesterov_formula() -> None:
+def test_undoing_the_look_ahead_gives_the_weights_of_the_original_nesterov_formula() -> None:
     """v ← μ v - η g(x + μ v), x ← x + v, on ½ w²."""
     w, x, v = torch.tensor([8.0], dtype=torch.float64), 8.0, 0.0
     optimizer = Rule("sgd", learning_rate=0.25, momentum=0.5, nesterov=True).build(w)
@@ -52,7 +52,7 @@ def test_weights_without_look_ahead_follow_the_original_nesterov_formula() -> No
         assert float(optimizer.without_look_ahead()) == x == expected
 
 
-def test_look_ahead_is_undone_with_the_rate_and_momentum_of_the_last_step() -> None:
+def test_nesterov_look_ahead_is_undone_with_the_hyperparameters_of_the_last_step() -> None:
     rule = Rule(
         "sgd", 1.0, momentum=0.5, early_momentum=0.25, early_epochs=1, schedule="linear", epochs=4, nesterov=True
     )
@@ -67,7 +67,7 @@ def test_look_ahead_is_undone_with_the_rate_and_momentum_of_the_last_step() -> N
 
 
 @pytest.mark.parametrize("rule", [Rule(), Rule(momentum=0.9), Rule(nesterov=True), Rule("adam")])
-def test_without_look_ahead_returns_the_weights_if_there_is_no_nesterov_momentum(rule: Rule) -> None:
+def test_undoing_the_look_ahead_is_a_no_op_without_nesterov_momentum(rule: Rule) -> None:
     w = torch.zeros(2)
     optimizer = rule.build(w)
     optimizer.step(torch.ones(2))
@@ -96,7 +96,7 @@ def test_momentum_rises_after_the_early_epochs() -> None:
     assert float(w) == pytest.approx(-2.5 - 2.35)
 
 
-def test_first_step_with_momentum_uses_the_previous_gradient_as_velocity() -> None:
+def test_velocity_starts_from_the_previous_gradient_when_momentum_is_switched_on() -> None:
     w = torch.zeros(1)
     optimizer = Rule("sgd", learning_rate=1.0, momentum=0.5, early_momentum=0.0, early_epochs=1).build(w)
     optimizer.step(torch.tensor([1.0]))

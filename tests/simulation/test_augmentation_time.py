@@ -107,7 +107,7 @@ def test_one_data_server_is_the_bottleneck_for_two_workers(tmp_path: Path) -> No
     ],
     ids=["modeled", "no augmentation", "unmodeled", "unmodeled with servers", "servers without augmentation"],
 )
-def test_unmodeled_augmentation_and_reading_costs_are_described(
+def test_warning_names_augmentation_and_reading_costs_that_are_not_simulated(
     run: ResolvedRun, cluster: Cluster, warning: str | None
 ) -> None:
     assert describe_unmodeled_costs(run, replace(cluster, name="free")) == warning

@@ -42,7 +42,7 @@ def run_sweep(folder: Path, capsys: pytest.CaptureFixture[str], *options: str) -
         ("latency", "700ns", "7e-7"),
     ],
 )
-def test_string_with_unit_is_rejected_with_the_number_to_write(
+def test_error_for_a_value_with_a_unit_suggests_the_equivalent_plain_number(
     key: str, text: str, number: str, tmp_path: Path
 ) -> None:
     with pytest.raises(UsageError) as raised:
@@ -56,12 +56,14 @@ def test_string_with_unit_is_rejected_with_the_number_to_write(
 
 
 @pytest.mark.parametrize(("key", "text"), [("bandwidth", "fast"), ("bandwidth", "10G"), ("latency", "3 hops")])
-def test_string_without_clear_unit_is_rejected_with_an_example(key: str, text: str, tmp_path: Path) -> None:
+def test_error_for_a_value_with_an_unclear_unit_shows_a_valid_example(key: str, text: str, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=rf"\[network.inside\].*'{text}'.*For example, write {key} = "):
         load_cluster(write_cluster(tmp_path, f'{key} = "{text}"', "inside"))
 
 
-def test_sweep_shows_implausible_link_with_units(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_sweep_warns_about_implausible_bandwidth_and_latency_and_states_their_units(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     cluster = write_cluster(tmp_path, "bandwidth = 10\nlatency = 50")
     output = run_sweep(tmp_path, capsys, "--cluster", cluster, "--workers", "1,2", "--tasks-per-node", "1")
     assert output.count("Link between nodes: 10 bytes/s, latency 50.0 s") == 1
@@ -78,7 +80,7 @@ def test_sweep_shows_implausible_link_with_units(tmp_path: Path, capsys: pytest.
         ("4", "Link between nodes: 117 MB/s, latency 30.0 µs; within a node: 5 GB/s, 700 ns"),
     ],
 )
-def test_sweep_shows_the_links_that_it_uses(
+def test_sweep_prints_the_network_links_that_it_uses(
     workers: str, line: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     output = run_sweep(tmp_path, capsys, "--cluster", "ethernet-1g", "--workers", workers, "--tasks-per-node", "2")
@@ -87,13 +89,13 @@ def test_sweep_shows_the_links_that_it_uses(
 
 
 @pytest.mark.parametrize("name", list_builtin_clusters())
-def test_builtin_links_are_plausible_and_fit_on_one_line(name: str) -> None:
+def test_builtin_network_links_have_plausible_values_and_one_line_descriptions(name: str) -> None:
     network = load_cluster(name).network
     links = {key: link for key, link in (("between", network.between), ("inside", network.inside)) if link}
     assert describe_implausible_values(links) == []
     assert len(describe_links(links)) <= 80
 
 
-def test_ideal_link_is_plausible() -> None:
+def test_zero_latency_and_unlimited_bandwidth_are_not_flagged_as_implausible() -> None:
     assert format_bandwidth(math.inf) == "unlimited"
     assert describe_implausible_values({"inside": Link(0.0, math.inf)}) == []

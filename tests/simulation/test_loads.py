@@ -16,7 +16,7 @@ def dataset(width: int) -> Dataset:
     return Dataset("random", examples, examples, classes=3)
 
 
-def test_contrastive_divergence_load_matches_hand_calculation() -> None:
+def test_contrastive_divergence_operation_counts_match_hand_calculation() -> None:
     """A 784-500 RBM makes three Gibbs passes and computes the statistics of both phases."""
     load = estimate_step_load(contrastive_divergence_matmuls(784, 500, k=1), "contrastive")
     assert load == Load("contrastive", 784 * 500 + 784 + 500, 5 * 2 * 784 * 500, 500 + 784 + 500)
@@ -27,13 +27,13 @@ def test_contrastive_divergence_load_matches_hand_calculation() -> None:
     )
 
 
-def test_denoising_step_has_the_same_load_as_contrastive_divergence() -> None:
+def test_denoising_step_has_the_same_operation_counts_as_contrastive_divergence() -> None:
     assert estimate_step_load(denoising_matmuls(784, 500), "contrastive") == estimate_step_load(
         contrastive_divergence_matmuls(784, 500, k=1), "contrastive"
     )
 
 
-def test_backprop_load_matches_hand_calculation() -> None:
+def test_backprop_operation_counts_match_hand_calculation() -> None:
     """An 8-4-3 MLP has two forward matmuls, one input gradient (none for the first layer) and two weight gradients."""
     load = estimate_step_load(mlp_matmuls([8, 4, 3]), "backprop")
     assert load == Load("backprop", 8 * 4 + 4 + 4 * 3 + 3, 2 * (8 * 4 + 4 * 3) * 2 + 2 * 4 * 3, 4 + 3 + 4)
@@ -46,7 +46,7 @@ def test_overlapping_convolution_windows_count_each_activation_once() -> None:
     assert estimate_step_load(matmuls, "autograd").activities == (32 + 16 + 3) + (16 + 32)
 
 
-def test_traced_module_load_matches_the_analytic_estimate() -> None:
+def test_operation_counts_of_a_traced_module_match_the_analytic_estimate() -> None:
     counted, expected = (
         count_module_load(mlp([8, 4, 3], activation="relu"), dataset(8)),
         estimate_step_load(mlp_matmuls([8, 4, 3]), "autograd"),
@@ -55,7 +55,7 @@ def test_traced_module_load_matches_the_analytic_estimate() -> None:
     assert counted.activities == 2 * (4 + 4 + 3)  # outputs of linear, relu, linear, in both passes
 
 
-def test_counting_a_cnn_load_does_not_change_its_state() -> None:
+def test_counting_the_operations_of_a_cnn_does_not_change_its_state() -> None:
     module = nn.Sequential(
         nn.Unflatten(1, (1, 6, 6)), nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2), nn.ReLU(), nn.Flatten(), nn.Linear(32, 3)
     )

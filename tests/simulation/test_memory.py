@@ -22,7 +22,7 @@ def test_invalid_memory_size_raises_usage_error(text: str) -> None:
         parse_memory(text)
 
 
-def test_values_per_weight_include_gradient_and_optimizer_state() -> None:
+def test_memory_per_weight_includes_gradient_and_optimizer_state() -> None:
     assert (
         count_values_per_weight("sgd", 0.0),
         count_values_per_weight("sgd", 0.9),

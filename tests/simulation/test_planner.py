@@ -32,7 +32,7 @@ def make_problem(model: str, cluster: str, processes: int = 4, batch: int = 40) 
 @pytest.mark.slow
 @pytest.mark.parametrize("cluster", ["laptop", "ethernet-1g"])
 @pytest.mark.parametrize("model", ["mlp:64-30-10", "mlp:64-1000-1000-10", SMALL_CNN])
-def test_chosen_plan_is_within_the_margin_of_the_fastest(model: str, cluster: str) -> None:
+def test_chosen_parallelism_plan_is_nearly_as_fast_as_the_fastest(model: str, cluster: str) -> None:
     problem = make_problem(model, cluster, processes=2 if model == SMALL_CNN else 4)
     seconds_by_plan = {
         candidate.plan: estimate_plan_cost(problem, candidate).seconds
@@ -52,7 +52,7 @@ def test_plan_cost_is_at_least_its_lower_bound() -> None:
         assert estimate_plan_cost(problem, candidate).seconds >= candidate.min_seconds * (1 - 1e-9), candidate.plan
 
 
-def test_model_parallelism_is_chosen_for_large_models_on_slow_networks_only() -> None:
+def test_planner_shards_a_large_model_on_a_slow_network_but_not_a_small_one_on_a_fast_one() -> None:
     assert choose_plan(make_problem("mlp:64-2000-2000-10", "ethernet-1g")).best.plan.layout.ranks > 1
     assert choose_plan(make_problem("cnn:1x28x28-conv16@5-max2-10", "infiniband-hdr")).best.plan.layout.ranks == 1
 
@@ -67,7 +67,7 @@ def test_every_candidate_plan_uses_all_processes() -> None:
         assert all(plan.replicas * plan.layout.ranks == processes for plan in plans)
 
 
-def test_slow_node_scales_the_step_time_but_not_the_exchange_time() -> None:
+def test_slow_node_increases_compute_time_but_not_communication_time() -> None:
     problem = make_problem("mlp:64-30-10", "ethernet-1g")
     slow = replace(problem.cluster, stragglers=(Straggling("slow-node", factor=3.0, nodes=(2,)),))
     baseline, slowed = (
@@ -151,7 +151,7 @@ def test_non_sequential_module_stays_unsharded_and_the_reason_is_reported() -> N
         choose_plan(replace(problem, batch=1))
 
 
-def test_choice_description_compares_the_best_plan_with_data_parallelism() -> None:
+def test_planner_report_compares_the_best_plan_with_data_parallelism() -> None:
     choice = choose_plan(make_problem("mlp:64-2000-2000-10", "ethernet-1g"))
     unsharded = next(cost for cost in choice.costs if cost.plan.layout.ranks == 1)
     assert str(choice.best.plan) in describe_choice(choice)

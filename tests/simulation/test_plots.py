@@ -120,12 +120,12 @@ def test_long_timeline_states_the_ranks_and_time_range_shown(tmp_path: Path) -> 
     assert ">32</text>" not in text
 
 
-def test_timeline_without_spans_can_be_drawn(tmp_path: Path) -> None:
+def test_empty_timeline_can_be_drawn(tmp_path: Path) -> None:
     png, _ = draw_timeline([], 2, "nothing", tmp_path / "timeline")
     assert size_of(png)[0] == 1650
 
 
-def test_adjacent_spans_of_the_same_rank_and_kind_are_merged() -> None:
+def test_adjacent_timeline_bars_of_the_same_rank_and_activity_are_merged() -> None:
     spans = [
         Span(0, "computing", "b", 1.0, 2.0),
         Span(0, "computing", "a", 0.0, 1.0),
@@ -136,7 +136,7 @@ def test_adjacent_spans_of_the_same_rank_and_kind_are_merged() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 3), st.sampled_from(KINDS), st.integers(1, 5)), max_size=30))
-def test_merging_spans_preserves_the_total_time_of_each_kind(steps: list[tuple[int, Any, int]]) -> None:
+def test_merging_timeline_bars_preserves_the_total_time_of_each_activity(steps: list[tuple[int, Any, int]]) -> None:
     spans, clocks = [], [0.0] * 4
     for rank, kind, seconds in steps:
         spans.append(Span(rank, kind, "", clocks[rank], clocks[rank] + seconds))
@@ -146,7 +146,7 @@ def test_merging_spans_preserves_the_total_time_of_each_kind(steps: list[tuple[i
         assert before == after
 
 
-def test_truncation_ends_where_the_first_dropped_span_begins() -> None:
+def test_truncated_timeline_ends_where_the_first_omitted_bar_begins() -> None:
     spans = merge_spans(SPANS)
     assert truncate_spans(spans, 5) == (spans, 0.25)
     shown, until = truncate_spans(spans, 2)
@@ -156,7 +156,7 @@ def test_truncation_ends_where_the_first_dropped_span_begins() -> None:
     assert describe_truncation(SPANS, 2, 0.25) == []
 
 
-def test_timeline_ends_where_span_recording_stopped() -> None:
+def test_timeline_ends_where_event_recording_stopped() -> None:
     shown, until = truncate_spans(merge_spans(SPANS), 5, cut=0.15)
     assert until == 0.15
     assert [(s.rank, s.kind, s.end) for s in shown] == [(0, KINDS[0], 0.15), (1, KINDS[0], 0.1), (1, KINDS[1], 0.15)]

@@ -18,7 +18,7 @@ TASKS = [
 ]
 
 
-def test_timing_row_reports_fractions_of_total_worker_time() -> None:
+def test_result_row_reports_time_breakdown_as_fractions_of_total_worker_time() -> None:
     row = make_timing_row(make_context(2), ACCOUNTS, TASKS, FINISHED)
     assert (row["workers"], row["nodes"], row["oversubscribed"]) == (2, 1, False)
     assert row["virtual_seconds"] == 10.0  # the slowest worker's clock
@@ -43,7 +43,7 @@ def test_aborted_run_has_no_time_per_epoch() -> None:
     assert row["outcome"] == "rank 1 was lost at 9 s"
 
 
-def test_empty_run_has_zero_time_and_no_fractions() -> None:
+def test_empty_run_reports_zero_time_and_no_time_breakdown() -> None:
     row = make_timing_row(make_context(1), [Account()], [], FINISHED)
     assert [row[key] for key in ("computing", "seconds_per_epoch", "virtual_seconds")] == [None, None, 0.0]
 

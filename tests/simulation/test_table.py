@@ -148,7 +148,7 @@ def test_table_adds_test_error_and_target_columns_when_available() -> None:
     assert notes[1:] == ["time to target: time to reach 2.00% test error (-: not reached)", OVERSUBSCRIBED]
 
 
-def test_describe_nodes_gives_the_range_of_node_counts() -> None:
+def test_node_description_gives_the_range_of_node_counts() -> None:
     rows = [make_row(1, 6.0, nodes=1), make_row(4, 3.0, nodes=1), make_row(8, 3.0, nodes=2)]
     assert describe_nodes(rows[:2], "lab") == "1 node of lab"
     assert describe_nodes(rows, "lab") == "1 to 2 nodes of lab"

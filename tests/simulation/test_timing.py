@@ -120,7 +120,7 @@ def test_hogwild_on_several_nodes_raises_usage_error() -> None:
     ids=lambda parallel: "-".join(str(value) for value in parallel.values()),
 )
 @pytest.mark.parametrize("workers", [1, 5])
-def test_timing_only_matches_real_training_time_for_each_strategy(
+def test_timing_only_simulation_matches_full_simulation_time_for_each_strategy(
     workers: int, parallel: dict[str, Any], tmp_path: Path
 ) -> None:
     run = make_run(workers, examples=workers * SHARD, **parallel)
@@ -144,7 +144,7 @@ def test_timing_only_matches_real_training_time_for_each_strategy(
     ],
     ids=str,
 )
-def test_timing_only_matches_real_training_time_with_augmentation(
+def test_timing_only_simulation_matches_full_simulation_time_with_augmentation(
     model: str, parallel: dict[str, Any], tmp_path: Path
 ) -> None:
     run = make_run(3, model, augment="shift=1,elastic=5", **parallel)
@@ -170,7 +170,7 @@ def test_timing_only_matches_real_training_time_with_augmentation(
     ],
     ids=str,
 )
-def test_timing_only_matches_real_training_time_with_model_parallelism(
+def test_timing_only_simulation_matches_full_simulation_time_with_model_parallelism(
     model: str, augment: str | None, parallel: dict[str, Any], tmp_path: Path
 ) -> None:
     """For a DBN, this includes the exchange of each layer's outputs between the shards."""
@@ -183,7 +183,7 @@ def test_timing_only_matches_real_training_time_with_model_parallelism(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["window", "ranks:1", "ranks:2"])
-def test_timing_only_matches_real_training_time_with_batch_norm_buffers(
+def test_timing_only_simulation_matches_full_simulation_time_with_batch_norm(
     server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Buffers are sent to the server with each push."""
@@ -210,7 +210,7 @@ def test_compression_and_overlap_save_time_on_a_slow_network() -> None:
     assert seconds(compress="int8") < half < plain
 
 
-def test_post_local_before_its_local_phase_takes_the_time_of_allreduce() -> None:
+def test_post_local_sgd_takes_as_long_as_allreduce_before_it_switches_to_local_steps() -> None:
     """A layer's 15 steps are not a multiple of `every`, but no local round has started, so none is completed."""
     assert (
         run_timing_only(make_run(5, strategy="post-local", every=2, local_after=3))[1]
@@ -218,7 +218,7 @@ def test_post_local_before_its_local_phase_takes_the_time_of_allreduce() -> None
     )
 
 
-def test_timing_only_matches_real_training_time_when_one_worker_fine_tunes(tmp_path: Path) -> None:
+def test_timing_only_simulation_matches_full_simulation_time_when_one_worker_fine_tunes(tmp_path: Path) -> None:
     run = make_run(4, finetune_workers="one")
     _, accounts = run_timing_only(run)
     _, full_accounts = run_training(run, tmp_path / "run")
@@ -229,7 +229,7 @@ def test_timing_only_matches_real_training_time_when_one_worker_fine_tunes(tmp_p
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "finetune_strategy"), [("averaging", "downpour"), ("downpour", "allreduce")])
-def test_timing_only_matches_real_training_time_with_a_separate_finetune_strategy(
+def test_timing_only_simulation_matches_full_simulation_time_with_a_fine_tuning_strategy(
     strategy: str, finetune_strategy: str, tmp_path: Path
 ) -> None:
     run = make_run(3, strategy=strategy, finetune_strategy=finetune_strategy, server="ranks:2")
@@ -239,7 +239,7 @@ def test_timing_only_matches_real_training_time_with_a_separate_finetune_strateg
     assert len(accounts) == 5
 
 
-def test_worker_failure_raises_peer_lost_in_timing_only_and_real_runs(tmp_path: Path) -> None:
+def test_worker_failure_raises_peer_lost_error_in_timing_only_and_full_simulation(tmp_path: Path) -> None:
     cluster = dataclasses.replace(CLUSTER, failures=(Failure("die", rank=2, at=0.002),))
     run = make_run(4, strategy="allreduce")
     with pytest.raises(PeerLost, match="Lost contact with rank 2"):
@@ -254,33 +254,33 @@ def test_timing_is_deterministic_and_depends_on_the_cluster_seed() -> None:
     assert run_timing_only(run)[1] != run_timing_only(run, dataclasses.replace(CLUSTER, seed=6))[1]
 
 
-def test_timing_only_rejects_stopping_on_convergence() -> None:
+def test_timing_only_simulation_rejects_stopping_on_convergence() -> None:
     run = make_run(2, stop="convergence")
     context: SimulationContext = make_simulation_context(run, CLUSTER, None)
     with pytest.raises(UsageError, match=r"cannot detect convergence\. Use --stop epochs"):
         TimingTrainer(run, backend=ClusterBackend(context))
 
 
-def test_timing_only_rejects_line_search_strategies() -> None:
+def test_timing_only_simulation_rejects_line_search_strategies() -> None:
     run = make_run(2, "mlp:16-8-3", strategy="sandblaster")
     with pytest.raises(UsageError, match="line search of --strategy sandblaster"):
         check_timing_only(run)
 
 
-def test_timing_only_rejects_patience() -> None:
+def test_timing_only_simulation_rejects_early_stopping_by_patience() -> None:
     run = make_run(2, "mlp:16-8-3", patience=2)
     with pytest.raises(UsageError, match="--patience cannot be combined with --timing-only"):
         check_timing_only(run)
 
 
-def test_placeholder_rows_return_batches_of_the_requested_length() -> None:
+def test_placeholder_dataset_returns_batches_of_the_requested_length() -> None:
     rows = PlaceholderRows(7)
     assert len(rows) == 7
     assert len(rows.take(torch.tensor([1, 5]), torch.float32)) == 2
     assert [len(batch) for batch in rows.chunks(3, torch.float32)] == [3, 3, 1]
 
 
-def test_placeholder_rows_are_meta_tensors_sized_like_the_template_batch() -> None:
+def test_placeholder_dataset_returns_meta_tensors_shaped_like_the_template_batch() -> None:
     like = Batch(torch.zeros(1, 2, 4, 4), torch.zeros(1, dtype=torch.int64))
     batch = PlaceholderRows(7, like).take(torch.arange(3), torch.float64)
     assert batch.y is not None

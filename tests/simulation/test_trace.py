@@ -30,7 +30,7 @@ def events(trace: dict[str, Any], ph: str) -> list[dict[str, Any]]:
     return [event for event in trace["traceEvents"] if event["ph"] == ph]
 
 
-def test_a_span_becomes_a_complete_event() -> None:
+def test_recorded_time_interval_is_exported_as_a_chrome_trace_duration_event() -> None:
     first, _, last = events(example_trace(), "X")
     assert first == {
         "ph": "X",
@@ -45,7 +45,7 @@ def test_a_span_becomes_a_complete_event() -> None:
     assert (last["ts"], last["dur"]) == (500000.0, 1.5)
 
 
-def test_trace_names_and_orders_nodes_and_ranks() -> None:
+def test_trace_lists_nodes_and_ranks_by_name_and_in_order() -> None:
     named = [(e["name"], e["pid"], e.get("tid"), *e["args"].values()) for e in events(example_trace(), "M")]
     assert named[:4] == [
         ("process_name", 0, None, "node 0"),
@@ -101,7 +101,7 @@ def test_truncated_trace_records_the_truncation_time() -> None:
     assert [event["ts"] for event in events(cut, "i")] == [250000.0]
 
 
-def test_sum_seconds_by_rank_totals_events_per_kind() -> None:
+def test_event_durations_are_summed_per_rank_and_activity() -> None:
     result = sum_seconds_by_rank(example_trace())
     assert result[0] == pytest.approx({"computing": 0.5, "waiting": 0.0, "communicating": 1.5e-6})
     assert result[1] == {"computing": 0.0, "waiting": 0.25, "communicating": 0.0}
@@ -112,7 +112,7 @@ durations = st.lists(st.tuples(st.sampled_from(KINDS), st.floats(1e-9, 10.0)), m
 
 
 @given(durations)
-def test_trace_totals_match_the_ledger(row: list[tuple[Any, float]]) -> None:
+def test_trace_durations_sum_to_the_times_recorded_by_the_simulator(row: list[tuple[Any, float]]) -> None:
     ledger, now = Ledger(1, spans=1000), 0.0
     for kind, seconds in row:
         ledger.span(0, kind, "work", now, now + seconds)
@@ -125,7 +125,7 @@ def test_trace_totals_match_the_ledger(row: list[tuple[Any, float]]) -> None:
 
 
 @given(durations)
-def test_spans_do_not_overlap_after_perfetto_rounds_to_nanoseconds(row: list[tuple[Any, float]]) -> None:
+def test_events_do_not_overlap_after_perfetto_rounds_to_nanoseconds(row: list[tuple[Any, float]]) -> None:
     spans, now = [], 0.0
     for kind, seconds in row:
         spans.append(Span(0, kind, "work", now, now := round(now + seconds, 9)))

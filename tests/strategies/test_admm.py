@@ -43,19 +43,19 @@ def test_proximal_step_matches_numerical_minimizer() -> None:
     )
 
 
-def test_proximal_step_without_penalty_moves_downhill_by_relative_stride() -> None:
+def test_unpenalized_proximal_step_moves_downhill_by_a_fixed_fraction_of_the_norm() -> None:
     x, g = randn(3, 4), randn(3, 4, seed=1)
     moved = proximal_step(x, g, x, torch.zeros_like(x), 1e-12, STRIDE) - x
     torch.testing.assert_close(moved.norm() / x.norm(), torch.tensor(STRIDE, dtype=torch.float64))
     assert F.cosine_similarity(moved.flatten(), -g.flatten(), dim=0) > 0.999999
 
 
-def test_proximal_step_moves_all_zero_activations() -> None:
+def test_proximal_step_moves_activations_that_start_at_zero() -> None:
     x, g = torch.zeros(3, 4, dtype=torch.float64), randn(3, 4)
     assert 0 < proximal_step(x, g, x, x, 1e-12, STRIDE).norm() < 1e-3
 
 
-def test_lower_part_cost_has_minimum_and_gradient_of_augmented_lagrangian() -> None:
+def test_lower_stage_loss_has_the_same_minimizer_and_gradient_as_the_augmented_lagrangian() -> None:
     tie = Tie(5, (4,), randn(1), upper=False)
     tie.x.copy_(randn(5, 4))
     tie.multiplier.copy_(randn(5, 4, seed=1))
@@ -72,7 +72,7 @@ def test_lower_part_cost_has_minimum_and_gradient_of_augmented_lagrangian() -> N
     torch.testing.assert_close(slope * 2 * BETA, BETA * (y - tie.x[rows]).detach() - tie.multiplier[rows])
 
 
-def test_schedule_staggers_example_groups_across_network_parts() -> None:
+def test_each_network_stage_processes_a_data_group_one_turn_after_the_stage_above() -> None:
     table = ["0 1 2 3 0 1 2 3", ". 0 1 2 3 0 1 2", ". . 0 1 2 3 0 1"]
     for part, row in zip((2, 1, 0), table, strict=True):
         result = [get_visit(turn, part, groups=4, parts=3) for turn in range(8)]
@@ -80,7 +80,7 @@ def test_schedule_staggers_example_groups_across_network_parts() -> None:
     assert [visit.round for turn in range(8) if (visit := get_visit(turn, 0, 4, 3))] == [0, 0, 0, 0, 1, 1]
 
 
-def test_single_example_group_activates_one_network_part_per_turn() -> None:
+def test_network_stages_run_one_at_a_time_when_there_is_a_single_data_group() -> None:
     busy = [[part for part in range(3) if get_visit(turn, part, groups=1, parts=3)] for turn in range(6)]
     assert busy == [[2], [1], [0], [2], [1], [0]]
 
@@ -127,7 +127,7 @@ def test_admm_converges_to_least_squares_solution() -> None:
     torch.testing.assert_close((upper.weight @ lower.weight).T.detach(), solution[:3], atol=1e-3, rtol=0)
 
 
-def test_admm_with_one_part_equals_allreduce_bitwise() -> None:
+def test_admm_on_an_unsplit_network_is_bitwise_identical_to_allreduce() -> None:
     x, y = randn(90, 6).float(), torch.arange(90) % 3
     rule, hashes = Rule("sgd", learning_rate=0.1), set()
     for strategy in (ADMM(rule, parts=1), Allreduce(rule)):

@@ -61,13 +61,13 @@ def test_every_builtin_strategy_is_assigned_to_a_test_suite() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("check", CHECKS)
 @pytest.mark.parametrize("case", CASES, ids=case_id)
-def test_asynchronous_strategy_passes_contract_check(case: Case, check: str) -> None:
+def test_asynchronous_strategy_converges_resumes_and_is_reproducible(case: Case, check: str) -> None:
     CHECKS[check](build(case))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", [Elastic(every=4), Hogwild()])
-def test_check_strategy_accepts_easgd_and_hogwild(strategy: Strategy) -> None:
+def test_strategy_checker_accepts_easgd_and_hogwild(strategy: Strategy) -> None:
     """Cover a strategy with a non-default option, and one without a `hosting` field."""
     check_strategy(strategy)
 
@@ -197,6 +197,6 @@ def test_momentum_and_adam_require_server_rank(rule: Rule) -> None:
         ),
     ],
 )
-def test_invalid_hosting_or_strategy_option_raises_usage_error(make: Any, message: str) -> None:
+def test_invalid_server_or_strategy_option_raises_usage_error(make: Any, message: str) -> None:
     with pytest.raises(UsageError, match=message):
         make()

@@ -122,7 +122,7 @@ def test_one_worker_with_mpi_windows_equals_unfused_adagrad_bitwise(objective: C
 
 @pytest.mark.parametrize("hosting", [Hosting(), RANKS], ids=str)
 @pytest.mark.parametrize("objective", OBJECTIVES)
-def test_one_worker_fetch_put_and_fetch_add_match_serial_training(
+def test_overwriting_and_additive_pushes_match_serial_training_with_one_worker(
     objective: Callable[[], Objective], hosting: Hosting
 ) -> None:
     rule = Rule("sgd", 0.1, momentum=0.9)
@@ -192,7 +192,7 @@ def run_constant(
     return SimulatedWorld(servers + workers).run(program), journal.traffic
 
 
-def test_downpour_pushes_after_first_batch_then_every_n_push() -> None:
+def test_downpour_pushes_after_the_first_batch_and_then_at_the_push_interval() -> None:
     """With n_fetch = n_push = 4, 12 batches and η = 0.5, pushes follow batches 1, 5, 9 and 12.
 
     Between fetches, a replica sees its local steps of 0.5. A fetch replaces them with the server's weights. The pushes
@@ -212,7 +212,7 @@ def test_downpour_fetch_and_push_intervals_are_independent() -> None:
     assert objective.weights.tolist() == [-6.0] * 4
 
 
-def test_overlapped_downpour_replica_includes_its_latest_local_step() -> None:
+def test_downpour_reapplies_its_local_step_to_weights_fetched_in_the_background() -> None:
     """Weights fetched during a step lack that step's push, so the replica applies its local step on top of them."""
     ((objective,), traffic) = run_constant(Downpour(Rule("sgd", 0.5), overlap=True), 1)
     assert objective.seen == [-0.5 * step for step in range(12)]
@@ -236,7 +236,7 @@ class SlowMessages(ZeroCosts):
     [PLAIN, Rule("sgd", 0.1, 0.9), Rule("sgd", 0.1, 0.9, early_epochs=1), ADAGRAD, Rule("adam", 0.01)],
     ids=["plain", "momentum", "late-momentum", "adagrad", "adam"],
 )
-def test_one_worker_with_overlap_matches_serial_training(
+def test_single_worker_with_overlapped_communication_matches_serial_training(
     make: Callable[[Rule], Strategy], rule: Rule, costs: Costs | None
 ) -> None:
     def program(comm: SimulatedCommunicator) -> Tensor:
@@ -253,7 +253,9 @@ def test_one_worker_with_overlap_matches_serial_training(
 
 @pytest.mark.parametrize("workers", [1, 4])
 @pytest.mark.parametrize("hosting", [RANKS, Hosting("ranks", 2, copies=2)], ids=["single", "replicated"])
-def test_overlap_staleness_stays_bounded_when_compute_takes_no_time(workers: int, hosting: Hosting) -> None:
+def test_staleness_with_overlapped_communication_is_bounded_when_compute_takes_no_time(
+    workers: int, hosting: Hosting
+) -> None:
     """With n equal workers, a push is stale by one round of n pushes plus the earlier pushes of its own round."""
     journal = TrafficJournal()
     journals = [journal, *(TrafficJournal() for _ in range(hosting.servers - 1 + workers))]
@@ -266,7 +268,9 @@ def test_overlap_staleness_stays_bounded_when_compute_takes_no_time(workers: int
 
 @pytest.mark.parametrize("workers", [2, 3, 4])
 @pytest.mark.parametrize("hosting", [Hosting(), RANKS], ids=str)
-def test_fetch_put_loses_concurrent_updates_but_fetch_add_keeps_them(workers: int, hosting: Hosting) -> None:
+def test_overwriting_pushes_lose_concurrent_updates_but_additive_pushes_keep_them(
+    workers: int, hosting: Hosting
+) -> None:
     """Workers of equal speed fetch and put at the same time, so one of the n puts of each round survives."""
     rule, servers = Rule("sgd", 1.0), hosting.servers
     put, _ = run_constant(FetchPut(rule, hosting), workers, servers=servers)

@@ -47,7 +47,7 @@ def train_timed(kind: type = Allreduce, *, balance: bool, epochs: int) -> tuple[
     return results[0], max(account.clock for account in world.ledger.accounts())
 
 
-def test_balancing_changes_weights_only_by_rounding() -> None:
+def test_load_balancing_changes_weights_only_by_rounding_error() -> None:
     (plain, _), (balanced, _) = (train_timed(balance=balance, epochs=3) for balance in (False, True))
     torch.testing.assert_close(balanced.weights, plain.weights, rtol=1e-4, atol=1e-6)
     assert balanced.errors == pytest.approx(plain.errors, rel=1e-5)
@@ -61,18 +61,18 @@ def test_balancing_gives_near_optimal_epoch_time_with_slow_worker(kind: type) ->
     assert train_timed(kind, balance=False, epochs=1)[1] == EXAMPLES / WORKERS * 4
 
 
-def test_split_proportionally_keeps_total_and_gives_each_worker_at_least_one() -> None:
+def test_proportional_split_keeps_the_total_and_gives_each_worker_at_least_one_example() -> None:
     assert split_proportionally([4 / 13, 4 / 13, 4 / 13, 1 / 13], 80) == [25, 25, 24, 6]
     assert split_proportionally([0.997, 0.001, 0.001, 0.001], 10) == [7, 1, 1, 1]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", [Allreduce(balance=True), Averaging(every=4, balance=True)])
-def test_balanced_strategy_passes_contract_checks(strategy: Strategy) -> None:
+def test_load_balanced_strategy_converges_resumes_and_is_reproducible(strategy: Strategy) -> None:
     for check in ("converges", "steps", "repeats", "resumes"):
         synchronous.CHECKS[check](strategy)
 
 
-def test_balance_with_overlap_raises_usage_error() -> None:
+def test_load_balancing_with_overlapped_communication_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="--balance cannot be combined with --overlap"):
         Allreduce(balance=True, overlap=True)

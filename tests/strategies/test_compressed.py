@@ -18,7 +18,7 @@ def build(name: str, compress: str, rule: Rule = synchronous.RULE) -> Strategy:
     return strategy(name, rule, Options(EVERY.get(name), compress=compress))
 
 
-def test_expected_synchronous_strategies_support_compression() -> None:
+def test_list_of_synchronous_strategies_that_support_compression_is_unchanged() -> None:
     assert SYNCHRONOUS == [
         "allreduce",
         "averaging",
@@ -34,7 +34,7 @@ def test_expected_synchronous_strategies_support_compression() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("check", [name for name in synchronous.CHECKS if name != "resumes"])
 @pytest.mark.parametrize("name", SYNCHRONOUS)
-def test_synchronous_strategy_with_int8_passes_contract_check(name: str, check: str) -> None:
+def test_synchronous_strategy_with_int8_converges_and_is_reproducible(name: str, check: str) -> None:
     synchronous.CHECKS[check](build(name, "int8"))
 
 
@@ -47,12 +47,12 @@ def test_resume_with_topk_restores_compression_residuals(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("check", ["converges", "accounts", "repeats", "diverges"])
 @pytest.mark.parametrize(("kind", "compress"), [(Downpour, "topk:0.5"), (FetchAdd, "int8"), (Elastic, "bf16")])
-def test_compressed_asynchronous_strategy_passes_contract_check(kind: type, compress: str, check: str) -> None:
+def test_compressed_asynchronous_strategy_converges_and_is_reproducible(kind: type, compress: str, check: str) -> None:
     asynchronous.CHECKS[check](kind(asynchronous.RULE, hosting=Hosting("ranks", 2, "hashed"), compress=compress))
 
 
 @pytest.mark.parametrize("workers", [1, 2, 5])
-def test_allreduce_with_overlap_is_bitwise_identical(workers: int) -> None:
+def test_overlapping_allreduce_with_compute_gives_bitwise_identical_weights(workers: int) -> None:
     plain, overlapped = (
         train(Allreduce(synchronous.RULE, overlap=enabled), workers, classifier) for enabled in (False, True)
     )

@@ -49,7 +49,7 @@ def build(case: tuple[str, int | None], rule: Rule = RULE) -> Strategy:
 @pytest.mark.slow
 @pytest.mark.parametrize("check", [name for name in CHECKS if name != "resumes"])
 @pytest.mark.parametrize("case", CASES)
-def test_synchronous_strategy_passes_contract_check(case: tuple[str, int | None], check: str) -> None:
+def test_synchronous_strategy_converges_and_is_reproducible(case: tuple[str, int | None], check: str) -> None:
     CHECKS[check](build(case))
 
 
@@ -143,7 +143,7 @@ class Broken:
         ("no steps", r"ranks yielded \[0, 0, 0, 0, 0, 0, 0\] steps in three epochs"),
     ],
 )
-def test_check_strategy_explains_each_contract_violation(defect: str, message: str) -> None:
+def test_strategy_checker_explains_each_defect_of_a_faulty_strategy(defect: str, message: str) -> None:
     with pytest.raises(BrokenContract, match=message):
         check_strategy(Broken(defect))
 
@@ -174,10 +174,10 @@ class SignSGD:
 
 
 @pytest.mark.slow
-def test_check_strategy_accepts_fixed_length_sign_steps() -> None:
+def test_strategy_checker_accepts_sign_sgd() -> None:
     check_strategy(SignSGD())
 
 
 @pytest.mark.slow
-def test_check_strategy_accepts_averaging() -> None:
+def test_strategy_checker_accepts_model_averaging() -> None:
     check_strategy(Averaging(every=4))

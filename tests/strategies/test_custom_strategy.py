@@ -112,5 +112,5 @@ class Undeclared:
         return Allreduce(self.rule).run(task, comm)
 
 
-def test_check_strategy_accepts_class_that_is_not_a_dataclass() -> None:
+def test_strategy_checker_accepts_a_class_that_is_not_a_dataclass() -> None:
     check_strategy(Undeclared(Rule("sgd", 0.1)))

@@ -79,13 +79,13 @@ def test_new_strategy_takes_options_from_flags_and_config_file(folder: Path) -> 
 
 
 @pytest.mark.processes
-def test_compare_accepts_new_strategy(folder: Path) -> None:
+def test_compare_command_accepts_a_newly_registered_strategy(folder: Path) -> None:
     comparison = json.loads((folder / "compare" / "comparison.json").read_text())
     assert "tethered --pull-every 3" in json.dumps(comparison)
 
 
 @pytest.mark.processes
-def test_new_strategy_flags_are_rejected_out_of_range_or_with_other_strategy(folder: Path) -> None:
+def test_flags_of_a_new_strategy_are_checked_for_range_and_selected_strategy(folder: Path) -> None:
     foreign, out_of_range = ((folder / f"{name}.txt").read_text() for name in ("foreign", "range"))
     assert "--pull-every 3 cannot be combined with --strategy averaging." in foreign
     assert "supports it: tethered." in foreign

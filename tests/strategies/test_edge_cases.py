@@ -93,7 +93,7 @@ def test_powersgd_recovers_from_a_zero_gradient(rank, zero_step):
     assert torch.equal(low_rank_means(gradients, rank, resume_at=zero_step + 1), outputs)
 
 
-def test_powersgd_transmits_block_whose_gradient_starts_late():
+def test_powersgd_transmits_gradient_entries_that_become_nonzero_later():
     gradients = torch.zeros(40, 12, 10)
     gradients[:, :4, :4] = 1
     gradients[2:, 4:, 4:] = 1
@@ -101,12 +101,12 @@ def test_powersgd_transmits_block_whose_gradient_starts_late():
 
 
 @pytest.mark.parametrize(("every", "count", "delay"), [(1, None, 0), (2, 1, 1), (3, 1, 2), (2, None, 1), (24, None, 2)])
-def test_default_streaming_delay_is_shorter_than_a_round(every, count, delay):
+def test_default_streaming_diloco_delay_is_shorter_than_the_sync_interval(every, count, delay):
     assert Fragments.create(every, count, None).delay == delay
 
 
 @pytest.mark.parametrize("kind", [StreamingDiLoCo, DecoupledDiLoCo])
-def test_delay_of_a_whole_round_is_rejected(kind):
+def test_delay_as_long_as_the_sync_interval_is_rejected(kind):
     with pytest.raises(UsageError, match="must be less than"):
         kind(every=8, delay=8)
 
@@ -116,19 +116,19 @@ def fit_digits(strategy, cluster):
     return anabranch.fit("mlp:64-30-10", "digits", strategy=strategy, cluster=cluster, **options)
 
 
-def test_decoupled_diloco_with_one_fragment_converges_when_latency_exceeds_a_round():
+def test_decoupled_diloco_converges_when_latency_exceeds_the_sync_interval():
     assert fit_digits(DecoupledDiLoCo(RULE, 8, 1), "distant-1g").test_error < 0.2
 
 
 @pytest.mark.parametrize("every", [5, 7, 11, 50])
-def test_async_local_equals_diloco_when_the_last_round_is_short(every):
+def test_asynchronous_local_sgd_equals_diloco_when_the_last_round_is_short(every):
     expected = train(DiLoCo(RULE, every), 3, classifier)[-1]
     actual = train(AsyncLocal(RULE, every), 3, classifier, servers=1)[-1]
     assert len(actual.losses) == 12
     torch.testing.assert_close(actual.weights, expected.weights, atol=1e-6, rtol=0)
 
 
-def test_async_local_trains_requested_epochs_with_slow_or_failed_worker():
+def test_asynchronous_local_sgd_completes_all_epochs_despite_a_slow_or_failed_worker():
     strategy, cluster = AsyncLocal(RULE, 100), load_cluster("ethernet-25g")
     healthy = fit_digits(strategy, cluster)
     examples, seconds = sum(worker.examples for worker in healthy.workers), healthy.virtual_seconds
@@ -142,7 +142,7 @@ def test_async_local_trains_requested_epochs_with_slow_or_failed_worker():
 
 
 @pytest.mark.parametrize(("every", "fragments", "delay"), [(10, 1, 0), (10, 2, 0), (10, 1, 1)])
-def test_decoupled_diloco_takes_delay_extra_steps_after_last_epoch(every, fragments, delay):
+def test_decoupled_diloco_extends_training_by_its_communication_delay(every, fragments, delay):
     ranks = train(DecoupledDiLoCo(RULE, every, fragments, delay), 3, classifier, servers=1)
     assert [len(rank.losses) for rank in ranks[1:]] == [12 + delay] * 3
 
@@ -157,7 +157,7 @@ def test_large_dirichlet_concentration_gives_every_worker_the_class_frequencies(
         torch.testing.assert_close(shares, frequencies, atol=0.04, rtol=0)
 
 
-def test_dirichlet_prior_makes_no_difference_for_equal_classes():
+def test_choice_of_dirichlet_prior_has_no_effect_when_classes_are_balanced():
     labels = torch.arange(600) % 6
     assert torch.equal(
         *(order_for_partition(labels, "dirichlet:0.3", 4, 1, uniform_prior=uniform) for uniform in (False, True))
@@ -204,7 +204,7 @@ def run_sandblaster(workers, servers=1, dropout=0.0, shift=0.0):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("randomness", [{"dropout": 0.3}, {"shift": 0.01}])
-def test_sandblaster_redraws_dropout_and_augmentation(randomness):
+def test_sandblaster_resamples_dropout_masks_and_augmentation_during_training(randomness):
     weights, draws = run_sandblaster(1, **randomness)
     assert draws > 3
     assert torch.equal(run_sandblaster(3, servers=2, **randomness)[0], weights)
@@ -222,7 +222,7 @@ def test_stored_config_without_dirichlet_prior_defaults_to_uniform(tmp_path):
     assert stored_config(path).parallel.dirichlet_prior == "uniform"
 
 
-def test_checkpoint_from_before_an_algorithm_fix_resumes_without_the_fix():
+def test_run_resumed_from_an_old_checkpoint_keeps_the_old_algorithm_behavior():
     def resumed(state):
         return anabranch.Task(BackPropagation(mlp((2, 2))), None, FixedEpochs(1), restored=state)
 

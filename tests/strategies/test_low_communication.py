@@ -61,13 +61,13 @@ def targets(workers):
         Allreduce(compress="powersgd:1"),
     ],
 )
-def test_low_communication_strategy_passes_contract(strategy):
+def test_low_communication_strategy_converges_resumes_and_is_reproducible(strategy):
     check_strategy(strategy)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("check", ["converges", "repeats", "resumes", "diverges"])
-def test_averaging_with_client_fraction_passes_contract_check(check):
+def test_averaging_over_a_fraction_of_clients_converges_resumes_and_is_reproducible(check):
     CHECKS[check](Averaging(every=3, client_fraction=0.6))
 
 
@@ -92,7 +92,7 @@ def test_streaming_diloco_with_one_fragment_equals_diloco(every):
         (SlowMo(RULE, 5), BMUF(RULE, 5, block_momentum=0.5, nesterov=False)),
     ],
 )
-def test_special_case_of_strategy_matches_simpler_strategy(one, other):
+def test_strategy_reduces_to_a_simpler_strategy_with_limiting_hyperparameters(one, other):
     torch.testing.assert_close(train_last_worker(one).weights, train_last_worker(other).weights, atol=1e-6, rtol=0)
 
 
@@ -157,7 +157,7 @@ def test_majority_vote_and_radial_merge_match_hand_computed_values():
     assert actual.tolist() == pytest.approx([11 * 0.6, 11 * 0.8])
 
 
-def test_demo_sends_largest_dct_coefficients_and_keeps_residual():
+def test_demo_optimizer_sends_largest_dct_coefficients_and_keeps_residual():
     m = torch.randn(8, 12, generator=generator(0))
     before, spectrum = m.clone(), Spectrum(m, 4, 3)
     sent = spectrum.merge_messages(spectrum.extract_message().expand(2, -1)).view(8, 12)
@@ -215,7 +215,7 @@ def test_synchronous_run_with_absent_worker_takes_longer_but_gives_same_weights(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["async-local", "decoupled-diloco"])
-def test_syncer_strategies_tolerate_absent_failed_or_slow_worker(strategy):
+def test_strategies_with_a_sync_server_tolerate_an_absent_failed_or_slow_worker(strategy):
     time = fit_digits(strategy).virtual_seconds
     for faults in (
         {"failures": (Failure("leave", 2, time / 4, seconds=time / 2),)},

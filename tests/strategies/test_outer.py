@@ -134,7 +134,7 @@ class EvaluationJournal(NullJournal):
 )
 @pytest.mark.parametrize("epochs", [1, 2, 3])
 @pytest.mark.parametrize("evaluates", [True, False])
-def test_epoch_is_evaluated_on_weights_that_training_would_return(
+def test_per_epoch_evaluation_uses_the_weights_that_stopping_there_would_return(
     method: Strategy, epochs: int, evaluates: bool
 ) -> None:
     """Epochs have six steps, so most end within a round. The stopping criterion sees the same weights."""

@@ -39,7 +39,7 @@ def assert_same_run(
 @pytest.mark.parametrize("local_after", [3, 4])
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("objective", OBJECTIVES)
-def test_switch_after_last_epoch_equals_allreduce(
+def test_switching_to_local_sgd_after_the_last_epoch_equals_allreduce(
     objective: Callable[[], Objective], workers: int, local_after: int
 ) -> None:
     assert_same_run(PostLocal(RULE, 5, local_after), Allreduce(RULE), workers, objective)
@@ -48,7 +48,9 @@ def test_switch_after_last_epoch_equals_allreduce(
 @pytest.mark.parametrize("every", [1, 5])
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("objective", OBJECTIVES)
-def test_switch_at_epoch_zero_equals_averaging(objective: Callable[[], Objective], workers: int, every: int) -> None:
+def test_switching_to_local_sgd_at_epoch_zero_equals_model_averaging(
+    objective: Callable[[], Objective], workers: int, every: int
+) -> None:
     assert_same_run(PostLocal(RULE, every, 0), Averaging(RULE, every), workers, objective)
 
 
@@ -62,7 +64,9 @@ class SavingJournal(NullJournal):
 
 @pytest.mark.parametrize("rule", [RULE, Rule("adamw", 0.01)])
 @pytest.mark.parametrize("objective", OBJECTIVES)
-def test_post_local_equals_allreduce_resumed_with_averaging(objective: Callable[[], Objective], rule: Rule) -> None:
+def test_post_local_sgd_equals_an_allreduce_run_resumed_with_model_averaging(
+    objective: Callable[[], Objective], rule: Rule
+) -> None:
     """Averaging takes over the optimizer state after two epochs of allreduce. The result is bitwise identical."""
     journals = [SavingJournal() for _ in range(3)]
     train(Allreduce(rule), 3, objective, stopping=FixedEpochs(2), journals=list(journals))
@@ -78,7 +82,7 @@ def test_default_switch_to_local_sgd_is_after_half_of_epochs(epochs: int, half: 
     assert_same_run(PostLocal(RULE, 5), PostLocal(RULE, 5, half), 3, quadratic, epochs)
 
 
-def test_default_switch_uses_half_of_epoch_limit_with_early_stopping() -> None:
+def test_with_early_stopping_local_sgd_starts_after_half_of_the_epoch_limit() -> None:
     stopping = Convergence(0.0, 6)
     one, other = (train(PostLocal(RULE, 5, after), 2, pcd, stopping=stopping)[0] for after in (None, 3))
     assert torch.equal(one.weights, other.weights)
@@ -100,7 +104,7 @@ def test_post_local_matches_hand_computed_weights() -> None:
         torch.testing.assert_close(outcome.weights, (ends[0] + ends[1]) / 2, rtol=1e-5, atol=1e-6)
 
 
-def test_options_are_passed_to_post_local() -> None:
+def test_options_are_passed_to_the_post_local_sgd_strategy() -> None:
     assert strategy("post-local", RULE, Options(every=7, local_after=2)) == PostLocal(RULE, 7, 2)
 
 

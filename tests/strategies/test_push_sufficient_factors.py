@@ -103,13 +103,13 @@ def test_sufficient_factors_include_penalty_gradient_that_starts_at_zero(strateg
 
 @pytest.mark.slow
 @pytest.mark.parametrize("check", synchronous.CHECKS)
-def test_allreduce_with_push_auto_passes_contract_check(check):
+def test_allreduce_with_automatic_gradient_format_converges_and_is_reproducible(check):
     synchronous.CHECKS[check](Allreduce(synchronous.RULE, push="auto"))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("check", ["converges", "accounts", "repeats", "diverges"])
-def test_downpour_with_push_auto_passes_contract_check(check):
+def test_downpour_with_automatic_gradient_format_converges_and_is_reproducible(check):
     asynchronous.CHECKS[check](Downpour(asynchronous.RULE, hosting=TWO_SERVERS, push="auto"))
 
 
@@ -123,13 +123,13 @@ def test_sufficient_factors_without_linear_layer_raise_usage_error(strategy):
         train(strategy, 4, quadratic)
 
 
-def test_downpour_push_auto_without_server_rank_raises_usage_error():
+def test_downpour_with_automatic_gradient_format_requires_a_server_rank():
     with pytest.raises(UsageError, match=r"--push auto requires a server rank .* Use --server ranks:1"):
         Downpour(push="auto")
 
 
 @pytest.mark.parametrize("other", [{"compress": "bf16"}, {"overlap": True}, {"balance": True}])
-def test_sufficient_factors_reject_compress_overlap_and_balance(other):
+def test_sufficient_factors_cannot_be_combined_with_compression_overlap_or_balancing(other):
     with pytest.raises(UsageError, match="cannot be combined with") as caught:
         Allreduce(push="sufficient-factors", **other)
     assert "--push sufficient-factors" in str(caught.value)

@@ -60,7 +60,7 @@ def test_required_worker_count_is_quorum_fraction_rounded_up(fraction: float, n_
     assert tracker.reached
 
 
-def test_end_epoch_returns_number_of_skipped_examples() -> None:
+def test_ending_an_epoch_returns_the_number_of_skipped_examples() -> None:
     """Of three workers with 20 examples each the last has pushed 5, then 15, and in the third epoch nothing."""
     tracker, workers = quorum(0.5, 3)
     for pushed, left in ((5, 15), (15, 5), (0, 20)):
@@ -90,7 +90,7 @@ def test_failed_workers_count_toward_neither_quorum_nor_skipped_examples() -> No
     assert not tracker.reached
 
 
-def test_pass_lengths_include_examples_reassigned_from_failed_workers() -> None:
+def test_examples_per_worker_include_those_reassigned_from_failed_workers() -> None:
     """The lengths match `Shard.redistribute` for 11 examples in shards of 3, 3, 3 and 2."""
     assert compute_pass_lengths(11, 4, range(4), reassign=True) == {0: 3, 1: 3, 2: 3, 3: 2}
     assert compute_pass_lengths(11, 4, [0, 3], reassign=False) == {0: 3, 3: 2}
@@ -251,7 +251,7 @@ def test_every_example_is_applied_or_counted_as_skipped(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("check", ["converges", "resumes"])
 @pytest.mark.parametrize("name", ["infrequent", "easgd"])
-def test_strategy_with_quorum_passes_contract_check(name: str, check: str) -> None:
+def test_strategy_with_quorum_converges_and_resumes_from_a_checkpoint(name: str, check: str) -> None:
     CHECKS[check](STRATEGIES[name](0.5))
 
 
@@ -340,7 +340,7 @@ def test_quorum_without_server_rank_raises_usage_error() -> None:
         assert kind(quorum=0.75, hosting=RANKS).quorum == 0.75
 
 
-def test_unpushed_examples_at_end_of_pass_raise_usage_error() -> None:
+def test_finishing_a_shard_with_unpushed_gradients_raises_usage_error() -> None:
     """The examples would otherwise arrive after the end of their epoch."""
 
     def work(task: Task, replica: Replica) -> Iterator[Step]:

@@ -71,7 +71,7 @@ def test_epoch_over_redistributed_shard_yields_each_example_once(
     assert sorted(torch.cat(batches).int().tolist()) == sorted(local.members.tolist())
 
 
-def test_redistribute_assigns_examples_round_robin() -> None:
+def test_redistribution_assigns_examples_round_robin() -> None:
     """Nine examples in three shards. Rank 1 fails, and then rank 0."""
     zero, middle, two = (shard(9, rank, 3, SEED).tolist() for rank in range(3))
     first, last = numbered(9, 0, 3), numbered(9, 2, 3)
@@ -89,7 +89,7 @@ def test_redistributed_shard_order_is_reproducible_and_differs_between_epochs() 
     assert not torch.equal(first, second)
 
 
-def test_redistribute_without_failures_leaves_shard_unchanged() -> None:
+def test_redistribution_without_failures_leaves_the_shard_unchanged() -> None:
     local = numbered(60, 1, 3, 5)
     same = local.redistribute(frozenset())
     assert same.adopted == 0
@@ -182,7 +182,7 @@ def rows_of(taken: list[tuple[float, int]]) -> set[int]:
 
 
 @pytest.mark.parametrize("dead", [0, 1, 2])
-def test_survivors_train_on_failed_workers_examples_with_reassign(dead: int) -> None:
+def test_survivors_train_on_examples_of_failed_workers_when_reassignment_is_enabled(dead: int) -> None:
     journal, taken = run_recorded(True, {dead + 1: 1.5})
     assert journal.traffic["dead_workers"] == [dead]
     alive = [rank for rank in range(3) if rank != dead]
@@ -194,7 +194,7 @@ def test_survivors_train_on_failed_workers_examples_with_reassign(dead: int) -> 
     assert rows_of([each for rank in alive for each in taken[rank]]) == set(range(60))
 
 
-def test_survivors_keep_their_shards_without_reassign() -> None:
+def test_survivors_keep_their_shards_when_reassignment_is_disabled() -> None:
     journal, taken = run_recorded(False, {2: 1.5})
     assert journal.traffic["dead_workers"] == [1]
     for rank in (0, 2):
@@ -207,7 +207,7 @@ def test_last_survivor_trains_on_all_examples() -> None:
     assert rows_of(taken[1]) == set(range(60))
 
 
-def test_reassign_has_no_effect_without_failures() -> None:
+def test_reassignment_has_no_effect_without_failures() -> None:
     journal, taken = run_recorded(True, {})
     assert journal.traffic["dead_workers"] == []
     for rank in range(3):

@@ -44,7 +44,7 @@ def test_same_failure_schedule_gives_same_result() -> None:
     assert one.errors == other.errors
 
 
-def test_losing_all_copies_of_a_shard_raises_peer_lost() -> None:
+def test_losing_all_copies_of_a_shard_raises_peer_lost_error() -> None:
     with pytest.raises(PeerLost, match="servers 0, 1 failed, and all copies of some parameters were lost"):
         Schedule(replace(TWO_COPIES, placing="contiguous"), 2, {0: 4.0, 1: 4.0}).run()
 
@@ -82,7 +82,7 @@ def test_replication_and_server_failures_leave_weights_bitwise_identical(
 @pytest.mark.parametrize(
     "strategy", [Downpour(hosting=TWO_COPIES, compress="int8"), ProjectAdam(hosting=TWO_COPIES)], ids=["int8", "adam"]
 )
-def test_replicated_servers_pass_contract_check(check: str, strategy: Strategy) -> None:
+def test_training_with_replicated_servers_converges_and_is_reproducible(check: str, strategy: Strategy) -> None:
     asynchronous.CHECKS[check](strategy)
 
 

@@ -28,13 +28,13 @@ def test_one_worker_equals_serial_minimization(objective, directions) -> None:  
 
 
 @pytest.mark.parametrize("workers", [2, 4])
-def test_identical_samples_make_worker_count_irrelevant(workers: int) -> None:
+def test_result_is_independent_of_worker_count_when_all_workers_draw_the_same_sample(workers: int) -> None:
     alone, together = train(SAME, 1, classifier), train(SAME, workers, classifier)
     for outcome in together:
         torch.testing.assert_close(outcome.weights, alone[0].weights, rtol=1e-6, atol=1e-7)
 
 
-def test_result_on_quadratic_is_mean_of_shard_means() -> None:
+def test_averaged_solution_of_a_quadratic_is_the_mean_of_the_shard_means() -> None:
     """On a quadratic, a long search ends at the mean of the sample."""
     outcomes = train(SampledAveraging(iterations=20, draws="shard", sample=1.0), 3)
     data = examples().features
@@ -61,7 +61,7 @@ def test_shard_samples_contain_only_local_examples() -> None:
     assert {tuple(row.tolist()) for row in batch.x} < rows
 
 
-def test_draws_same_gives_all_ranks_the_same_sample() -> None:
+def test_shared_sampling_mode_gives_all_ranks_the_same_examples() -> None:
     first, second = (make_shard(rank, 4).draw(3, 0.5, "same") for rank in (0, 3))
     assert torch.equal(first.x, second.x)
 
@@ -97,7 +97,7 @@ def test_zero_iterations_raise_usage_error() -> None:
         SampledAveraging(iterations=0)
 
 
-def test_divergence_error_omits_learning_rate_value_without_optimizer() -> None:
+def test_divergence_error_quotes_no_learning_rate_when_the_strategy_has_no_optimizer() -> None:
     class NanLoss(Quadratic):
         def gradient(self, batch: Batch) -> tuple[float, torch.Tensor]:
             return float("nan"), super().gradient(batch)[1]

@@ -102,7 +102,7 @@ def run_timed(
     return common_weights(actual), max(account.clock for account in world.ledger.accounts()), journal
 
 
-def test_backup_portions_speed_up_run_with_slow_worker(expected: torch.Tensor) -> None:
+def test_backup_tasks_speed_up_a_run_with_a_slow_worker(expected: torch.Tensor) -> None:
     """The last worker is ten times slower. Its portions are duplicated once they are overdue."""
     actual, seconds, journal = run_timed({3: 10.0})
     assert torch.equal(actual, expected)
@@ -117,7 +117,7 @@ def test_worker_failure_leaves_weights_bitwise_identical(at: float, expected: to
     assert journal.traffic["dead_workers"] == [1]
 
 
-def test_failure_of_all_workers_raises_peer_lost() -> None:
+def test_failure_of_all_workers_raises_peer_lost_error() -> None:
     with pytest.raises(PeerLost):
         run_timed(
             {}, {1: ScheduledFailure(70.0, 70.1), 2: ScheduledFailure(75.0, 75.1), 3: ScheduledFailure(80.0, 80.1)}
@@ -131,12 +131,12 @@ def test_training_stops_early_at_minimum() -> None:
 
 
 @pytest.mark.parametrize("check", ["repeats", "resumes"])
-def test_sandblaster_passes_contract_check(check: str) -> None:
+def test_sandblaster_is_reproducible_and_resumes_from_a_checkpoint(check: str) -> None:
     for servers in (1, 2):
         asynchronous.CHECKS[check](Sandblaster(RULE, Hosting("ranks", servers), backups=0))
 
 
-def test_weight_penalty_does_not_depend_on_portion_size() -> None:
+def test_weight_penalty_does_not_depend_on_the_size_of_data_chunks() -> None:
     def penalized() -> Objective:
         return back_propagation(mlp([FEATURES, 5, CLASSES], generator=generator(1)), penalty=0.1)
 
@@ -150,7 +150,7 @@ def test_weight_penalty_does_not_depend_on_portion_size() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [{"sample": 0.5}, {"minimiser": "conjugate-gradient"}, {"search": "backtracking"}])
-def test_sampling_conjugate_gradient_and_backtracking_reduce_error(options: dict[str, object]) -> None:
+def test_error_decreases_with_subsampling_conjugate_gradient_or_backtracking(options: dict[str, object]) -> None:
     results = train(make_sandblaster(warm_start=0.0, **options), 2, classifier, stopping=FixedEpochs(20), servers=1)
     common_weights(results)
     assert results[0].errors[-1] < results[0].errors[0] - 0.02

@@ -88,7 +88,7 @@ def run_timed(
 
 @pytest.mark.parametrize("objective", [quadratic, rbm, classifier])
 @pytest.mark.parametrize("worker_index", [0, 2])
-def test_single_active_worker_on_shared_replica_equals_private_replica(
+def test_shared_replica_with_one_active_worker_trains_like_a_private_replica(
     worker_index: int, objective: Callable[[], Objective]
 ) -> None:
     private, shared = (
@@ -105,7 +105,7 @@ def test_single_active_worker_on_shared_replica_equals_private_replica(
         assert one.losses == other.losses
 
 
-def test_single_active_worker_with_overlap_equals_private_replica() -> None:
+def test_shared_replica_with_one_active_worker_matches_a_private_one_under_overlap() -> None:
     """Parameters that arrive during a computation replace the replica's at the same step."""
     private, shared = (
         run_timed(
@@ -172,7 +172,7 @@ def test_shared_replica_keeps_training_after_worker_failure(worker_index: int, d
     ids=["two", "three"],
 )
 @pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
-def test_shared_replica_passes_contract_check(strategy: Downpour, check: str) -> None:
+def test_downpour_with_a_shared_replica_converges_and_is_reproducible(strategy: Downpour, check: str) -> None:
     asynchronous.CHECKS[check](strategy)
 
 
@@ -186,20 +186,20 @@ class Nodes(ZeroCosts):
         return one // self._ranks == other // self._ranks
 
 
-def test_replicas_do_not_span_nodes_and_smaller_replica_warns() -> None:
+def test_warning_is_given_when_a_node_boundary_leaves_a_replica_with_fewer_workers() -> None:
     """The server takes one of four slots on the first node, which leaves three workers there."""
     strategy = Downpour(PLAIN, hosting=RANKS, workers_per_replica=2)
     with pytest.warns(Notice, match="1 of 4 replicas have fewer than 2 workers, because .* on a node"):
         train(strategy, 7, servers=1, costs=Nodes(4))
 
 
-def test_workers_per_replica_without_shared_memory_raises_unsupported() -> None:
+def test_sharing_a_replica_without_shared_memory_raises_an_error() -> None:
     with pytest.raises(
         Unsupported, match="--workers-per-replica 2 requires workers that share memory, but no two workers do"
     ):
         train(Downpour(hosting=RANKS, workers_per_replica=2), 3, servers=1, costs=Nodes(1))
 
 
-def test_workers_per_replica_without_server_rank_raises_usage_error() -> None:
+def test_sharing_a_replica_without_a_server_rank_raises_usage_error() -> None:
     with pytest.raises(UsageError, match=r"--server window has none. Use --server ranks:1"):
         Downpour(workers_per_replica=2)

@@ -12,7 +12,7 @@ from anabranch.strategies.parameter_server.transport import FINISHED
 from anabranch.testing.tasks import Quadratic, make_shard
 
 
-def test_fixed_epochs_is_done_after_given_count() -> None:
+def test_fixed_epoch_criterion_stops_after_the_given_number_of_epochs() -> None:
     assert [FixedEpochs(2).done(errors) for errors in ([5.0], [5.0, 4.0])] == [False, True]
 
 
@@ -80,7 +80,7 @@ def test_zero_epochs_raise_usage_error() -> None:
         FixedEpochs(0)
 
 
-def test_epochs_completed_by_one_push_count_once_for_convergence() -> None:
+def test_push_spanning_several_epochs_counts_once_toward_convergence() -> None:
     """Each asynchronous push completes five epochs of 60 examples, which all get its mean loss."""
     task = Task(Quadratic(), make_shard(0, 1), Convergence(0.1, limit=99))
     task.mark_asynchronous()

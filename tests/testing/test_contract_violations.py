@@ -73,7 +73,7 @@ class Local:
         yield from self._work(task, replica)
 
 
-def test_check_strategy_accepts_correct_asynchronous_strategy() -> None:
+def test_strategy_checker_accepts_a_correct_asynchronous_strategy() -> None:
     check_strategy(Local())
 
 
@@ -88,14 +88,14 @@ def test_check_strategy_accepts_correct_asynchronous_strategy() -> None:
         ("resets weights", BrokenContract, "resumed after . epochs continued with an error of"),
     ],
 )
-def test_check_strategy_explains_each_asynchronous_contract_violation(
+def test_strategy_checker_explains_each_defect_of_a_faulty_asynchronous_strategy(
     defect: str, error_type: type[Exception], message: str
 ) -> None:
     with pytest.raises(error_type, match=message):
         check_strategy(Local(defect))
 
 
-def test_check_strategy_tries_every_hosting_that_strategy_supports() -> None:
+def test_strategy_checker_tries_every_supported_parameter_server_setup() -> None:
     def hostings(strategy: Strategy) -> list[str]:
         return [str(each.hosting) for each in make_hosting_variants(strategy)]  # type: ignore[attr-defined]
 

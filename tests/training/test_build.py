@@ -42,7 +42,7 @@ def test_default_layer_sizes_depend_on_input_width_and_image_shape(
     assert [str(resolve_model(ModelDescription.parse(kind), data)) for kind in ("dbn", "mlp")] == [dbn, mlp]
 
 
-def test_runs_from_release_0_1_0_keep_its_default_layer_sizes() -> None:
+def test_runs_from_release_0_1_0_keep_the_old_default_layer_sizes() -> None:
     assert str(resolve_model(ModelDescription.parse("dbn"), dataset(13), translate_rules(1))) == "dbn:13-200-200-500"
 
 
@@ -86,7 +86,7 @@ def test_building_a_meta_model_does_not_import_torch_dynamo() -> None:
     assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
-def test_flat_parameters_of_a_meta_model_is_a_meta_tensor() -> None:
+def test_flattening_the_parameters_of_a_meta_model_gives_a_meta_tensor() -> None:
     with torch.device("meta"):
         network = nn.Sequential(nn.Linear(4, 3), nn.Linear(3, 2))
     flat = flat_parameters(network)

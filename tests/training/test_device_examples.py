@@ -63,7 +63,7 @@ def test_device_batches_match_cpu_batches(kind: str, dtype: torch.dtype, device:
             assert_same(actual, expected, device, tolerance)
 
 
-def test_examples_are_copied_to_a_device_once_unless_mapped_or_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dataset_is_cached_on_the_device_unless_memory_mapped_or_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
     rows, meta = tasks.examples(), torch.device("meta")  # a second device that needs no memory
     first, second = place_on_device(rows, meta), place_on_device(rows, meta)
     assert isinstance(first, DeviceExamples)

@@ -84,7 +84,9 @@ def module_on(device: str) -> Any:
 
 
 @pytest.mark.parametrize(("current", "module", "expected"), [(0, "cpu", 1), (3, "cpu", 3), (3, "cuda:2", 2)])
-def test_chosen_gpu_is_kept_and_restored(cuda: SimpleNamespace, current: int, module: str, expected: int) -> None:
+def test_run_uses_the_gpu_chosen_by_the_user_and_restores_the_current_device(
+    cuda: SimpleNamespace, current: int, module: str, expected: int
+) -> None:
     cuda.current = current
     with gpus.using(1, module_on(module)):
         resolve_device(resolve_backend(config("cuda")))
@@ -92,7 +94,7 @@ def test_chosen_gpu_is_kept_and_restored(cuda: SimpleNamespace, current: int, mo
     assert cuda.current == current
 
 
-def test_warning_when_ranks_may_share_the_first_gpu(cuda: SimpleNamespace) -> None:
+def test_warning_is_given_when_ranks_may_share_the_first_gpu(cuda: SimpleNamespace) -> None:
     with pytest.warns(Notice, match=r"call torch.cuda.set_device\(1\)"), gpus.using(1, module_on("cuda:0")):
         assert cuda.current == 0
 

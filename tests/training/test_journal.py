@@ -28,7 +28,7 @@ def report(epoch: int) -> EpochReport:
 
 
 @pytest.mark.parametrize(("paused_fraction", "seconds"), [(1.0, 9.0), (0.25, 19.5)])
-def test_task_seconds_exclude_time_paused_for_evaluation(
+def test_reported_training_time_excludes_evaluation_pauses(
     paused_fraction: float, seconds: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Three epochs take 3 s each and every evaluation 7 s. The last evaluation never counts."""
@@ -50,7 +50,7 @@ def test_task_seconds_exclude_time_paused_for_evaluation(
     assert journal.finished[0]["seconds"] == seconds
 
 
-def test_evaluation_pauses_only_one_worker_with_asynchronous_shared_parameters() -> None:
+def test_evaluation_pauses_one_worker_in_serverless_asynchronous_runs_and_otherwise_all() -> None:
     """This holds on real ranks. A simulated world has one process, so evaluation pauses all of its workers."""
 
     class Ranks:

@@ -45,12 +45,12 @@ def parse_train(line):
         ("--finetune-strategy fedavg", "--finetune-strategy averaging"),
     ],
 )
-def test_both_spellings_on_the_command_line_give_the_same_config(standard, older, capsys):
+def test_option_and_its_alias_give_the_same_config_on_the_command_line(standard, older, capsys):
     assert parse_train(standard) == parse_train(older) != parse_train("")
     assert capsys.readouterr() == ("", "")
 
 
-def test_values_of_other_options_are_not_rewritten():
+def test_option_values_that_look_like_aliases_are_not_rewritten():
     config = parse_train("--data ddp --target pipeline --out gloo")
     assert (config.data.data, config.data.target, config.run.out) == ("ddp", "pipeline", "gloo")
 
@@ -70,7 +70,7 @@ def test_config_file_accepts_standard_names(tmp_path):
     assert read_toml(path, Config()) == Config().with_options(world="mpi", strategy="averaging", take_part=0.5)
 
 
-def test_fit_stores_standard_names_under_the_older_keys(tmp_path):
+def test_fit_saves_renamed_options_under_their_old_config_keys(tmp_path):
     options = {"strategy": "ddp", "backend": "simulated", "partition": "sorted", "matmul": "plain", "defaults": "plain"}
     anabranch.fit("mlp:4-2", (X, Y), workers=3, epochs=1, out=tmp_path, progress=False, **options)
     tables = tomllib.loads((tmp_path / "config.toml").read_text())
@@ -80,7 +80,7 @@ def test_fit_stores_standard_names_under_the_older_keys(tmp_path):
     assert not stored.keys() & STANDARD_NAMES.values()
 
 
-def test_fit_passes_model_parallel_options_on(tmp_path):
+def test_fit_saves_model_parallel_options_in_the_run_config(tmp_path):
     options = {"model_parallel": 2, "parallelism": "pipeline"}
     anabranch.fit("mlp:4-6-2", (X, Y), epochs=1, out=tmp_path, progress=False, **options)
     parallel = tomllib.loads((tmp_path / "config.toml").read_text())["parallel"]
@@ -97,7 +97,7 @@ def test_fit_passes_model_parallel_options_on(tmp_path):
         lambda **options: anabranch.spread(m := torch.nn.Linear(2, 2), torch.optim.SGD(m.parameters()), **options),
     ],
 )
-def test_different_values_under_both_names_are_rejected(train):
+def test_conflicting_values_for_an_option_and_its_alias_are_rejected(train):
     with pytest.raises((UsageError, ValueError), match=r"backend='single'.*world='simulated'"):
         train(backend="single", world="simulated")
 
@@ -112,7 +112,7 @@ def test_strategy_objects_accept_standard_names():
 
 
 @pytest.mark.filterwarnings("ignore::sklearn.exceptions.ConvergenceWarning")
-def test_estimators_train_the_same_under_both_names():
+def test_estimators_train_identically_with_old_and_new_parameter_names():
     common = {"workers": 3, "max_iter": 2, "random_state": 0}
     standard = anabranch.MLPClassifier(strategy="ddp", backend="simulated", defaults="plain", matmul="plain", **common)
     older = anabranch.MLPClassifier(strategy="allreduce", world="simulated", steps="plain", products="plain", **common)
@@ -127,6 +127,6 @@ def test_compare_accepts_strategy_aliases_and_keeps_their_labels():
         check_candidate_options(["--backend", "mpi"], "ddp")
 
 
-def test_error_messages_use_the_standard_name():
+def test_error_messages_use_the_current_option_name_not_its_alias():
     with pytest.raises(UsageError, match="--client-fraction"):
         Averaging(take_part=2)

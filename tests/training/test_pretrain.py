@@ -56,7 +56,7 @@ def test_invalid_gibbs_steps_or_corruption_raises_usage_error() -> None:
         Pretraining(Averaging(), FixedEpochs(1), corruption=1.5)
 
 
-def test_propagated_outputs_stay_on_the_rank_that_holds_the_examples() -> None:
+def test_each_rank_computes_layer_outputs_for_its_own_shard() -> None:
     rbm = network().layers[0]
     for rank in range(3):
         shard = make_shard(rank, 3)

@@ -12,7 +12,7 @@ from anabranch.strategies import Throughput
 from anabranch.training.callbacks.progress import MAX_LISTED_RANKS, BarDisplay, PlainDisplay, format_rank_lines
 
 
-def test_rank_lines_show_summary_throughput_bars_and_waiting_time() -> None:
+def test_rank_display_shows_a_summary_with_throughput_bars_and_waiting_time() -> None:
     rates, waits = (1000, 500, 2000, 1500), (1.0, 0.0, 3.0, 0.25)
     throughputs = [
         Throughput(rank, rate, 1.0, wait) for rank, (rate, wait) in enumerate(zip(rates, waits, strict=True))
@@ -35,7 +35,7 @@ def test_only_the_slowest_of_forty_ranks_are_listed() -> None:
     assert not any("waited" in line for line in lines)
 
 
-def test_no_rank_lines_without_throughput_data() -> None:
+def test_rank_display_is_empty_without_throughput_data() -> None:
     assert format_rank_lines([]) == format_rank_lines([Throughput(0, 0, 1.0)]) == []
 
 
@@ -44,7 +44,7 @@ SECONDS = st.floats(0, 1e5)
 
 
 @given(st.lists(st.tuples(NUMBERS, SECONDS, st.none() | SECONDS), max_size=200))
-def test_rank_lines_stay_within_width_and_line_limits(rows: list[tuple[int, float, float | None]]) -> None:
+def test_rank_display_stays_within_width_and_line_limits(rows: list[tuple[int, float, float | None]]) -> None:
     lines = format_rank_lines([Throughput(rank, n, max(work, 0.1), wait) for rank, (n, work, wait) in enumerate(rows)])
     assert len(lines) <= 1 + MAX_LISTED_RANKS
     assert all(len(line) < 100 for line in lines)
@@ -53,7 +53,7 @@ def test_rank_lines_stay_within_width_and_line_limits(rows: list[tuple[int, floa
 
 
 @pytest.mark.parametrize("kind", [PlainDisplay, BarDisplay])
-def test_rank_lines_are_printed_below_the_epoch_line(
+def test_rank_display_is_printed_below_the_epoch_line(
     kind: type[PlainDisplay] | type[BarDisplay], capsys: pytest.CaptureFixture[str]
 ) -> None:
     display = kind(Console(force_terminal=kind is BarDisplay, width=80))

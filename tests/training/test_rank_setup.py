@@ -36,7 +36,7 @@ def test_all_ranks_raise_the_error_of_the_lowest_failing_rank() -> None:
     ]
 
 
-def test_run_and_sync_errors_returns_each_rank_result_on_success() -> None:
+def test_each_rank_gets_its_own_result_when_no_rank_raises() -> None:
     assert SimulatedWorld(3).run(lambda comm: run_and_sync_errors(comm, lambda: comm.rank)) == [0, 1, 2]
 
 

@@ -24,7 +24,7 @@ def lines():
         (False, "ranks:1", 2, "parameters are held by server rank 0: it was quick"),
     ],
 )
-def test_one_sided_probe_selects_windows_or_a_server_rank(
+def test_server_rank_is_used_when_the_one_sided_communication_probe_fails(
     works: bool, server: str, workers: int, message: str, lines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(world, "probe", lambda _: ProbeResult(works, "it was quick"))

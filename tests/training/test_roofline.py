@@ -89,7 +89,7 @@ def shapes(monkeypatch: pytest.MonkeyPatch) -> list[tuple[list[int], list[int], 
 
 
 @pytest.mark.parametrize("precision", ["float32", "bf16-mixed", "float64"])
-def test_matmul_step_runs_exactly_the_expected_matmul_shapes(
+def test_matmul_benchmark_multiplies_matrices_of_the_expected_shapes(
     precision: Precision, shapes: list[tuple[list[int], list[int], list[int]]]
 ) -> None:
     make_matmul_step(contrastive_divergence_matmuls(7, 5, 1), 3, precision)()
@@ -97,7 +97,7 @@ def test_matmul_step_runs_exactly_the_expected_matmul_shapes(
     assert shapes == [up, down, up, across, across]
 
 
-def test_matmul_step_executes_the_predicted_flops(
+def test_matmul_benchmark_executes_the_predicted_flops(
     shapes: list[tuple[list[int], list[int], list[int]]],
 ) -> None:
     matmuls = mlp_matmuls([6, 5, 4])
@@ -131,7 +131,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return fake_clock
 
 
-def test_median_seconds_discards_the_warmup_round(clock: Clock) -> None:
+def test_median_timing_discards_the_warmup_round(clock: Clock) -> None:
     runs = [clock.make_run(9.0, 0.1, 5.0, 0.2), clock.make_run(7.0, 0.4)]
     assert median_seconds(runs, budget=0) == pytest.approx([0.2, 0.4])
     assert clock.now == pytest.approx(
@@ -139,12 +139,12 @@ def test_median_seconds_discards_the_warmup_round(clock: Clock) -> None:
     )  # at least three rounds, whatever the budget
 
 
-def test_median_seconds_repeats_until_the_time_budget_is_used(clock: Clock) -> None:
+def test_median_timing_repeats_until_the_time_budget_is_used(clock: Clock) -> None:
     assert median_seconds([clock.make_run(0.5, 0.01)], budget=1) == pytest.approx([0.01])
     assert clock.now == pytest.approx(0.5 + 1.0, abs=0.02)
 
 
-def test_time_matmuls_returns_the_time_of_one_full_step(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_matmul_benchmark_returns_the_time_of_one_full_step(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[tuple[Matmuls, int, Precision]] = []
 
     def fake_step(*arguments: tuple[Matmuls, int, Precision]) -> Callable[[], None]:

@@ -56,7 +56,7 @@ def test_fine_tuning_can_use_a_different_strategy() -> None:
     assert run.finetuning.plan.strategy.history == 4
 
 
-def test_option_supported_by_neither_strategy_raises_usage_error() -> None:
+def test_option_unsupported_by_both_training_and_fine_tuning_strategy_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="--local-after 3 cannot be combined with --strategy averaging"):
         resolved(parallel={"local_after": 3}, finetuning={"finetune_strategy": "sandblaster"})
 

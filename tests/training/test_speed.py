@@ -39,7 +39,7 @@ def measured(monkeypatch: pytest.MonkeyPatch) -> list[tuple[Matmuls, int, Precis
     return calls
 
 
-def test_fraction_of_limit_is_throughput_over_matmul_only_throughput(
+def test_efficiency_is_training_throughput_divided_by_pure_matmul_throughput(
     measured: list[tuple[Matmuls, int, Precision]],
 ) -> None:
     assert roofline.compute_speed_metrics(100_000, 5.0, WORK, "bf16-mixed") == {
@@ -51,19 +51,19 @@ def test_fraction_of_limit_is_throughput_over_matmul_only_throughput(
     assert measured == [(WORK.matmuls, 125, "bf16-mixed")]
 
 
-def test_speed_limit_scales_with_the_number_of_processes() -> None:
+def test_peak_throughput_scales_with_the_number_of_processes() -> None:
     result = roofline.compute_speed_metrics(100_000, 2.5, replace(WORK, processes=4), "float32")
     assert (result["limit_samples_per_second"], result["fraction_of_limit"]) == (100_000.0, 0.4)
 
 
-def test_speed_limit_is_not_measured_for_short_tasks(measured: list[tuple[Matmuls, int, Precision]]) -> None:
+def test_peak_throughput_is_not_measured_for_short_runs(measured: list[tuple[Matmuls, int, Precision]]) -> None:
     result = roofline.compute_speed_metrics(5000, 0.5, WORK, "float32")
     assert (result["samples_per_second"], result["gflop_per_second"]) == (10_000.0, 39.2)
     assert result["limit_samples_per_second"] is result["fraction_of_limit"] is None
     assert measured == []
 
 
-def test_tasks_with_unknown_flops_report_only_samples_per_second(
+def test_training_with_unknown_flops_reports_only_samples_per_second(
     measured: list[tuple[Matmuls, int, Precision]],
 ) -> None:
     tasks = with_speeds([{"task": "training", "examples": 300, "seconds": 3.0}], {}, "float32")
@@ -81,7 +81,7 @@ def test_tasks_with_unknown_flops_report_only_samples_per_second(
     assert measured == []
 
 
-def test_zero_duration_task_has_no_speed_metrics() -> None:
+def test_training_with_zero_duration_has_no_speed_metrics() -> None:
     assert set(roofline.compute_speed_metrics(0, 0.0, WORK, "float32").values()) == {None}
 
 
@@ -105,7 +105,7 @@ def run(
     return resolve(config, Dataset("zeros", rows, rows, classes=3), 1, user_objects)
 
 
-def test_dbn_step_work_is_listed_per_layer_and_for_fine_tuning() -> None:
+def test_dbn_matmul_counts_are_listed_for_each_layer_and_for_fine_tuning() -> None:
     dbn = DBN([8, 6, 5])
     assert get_work_by_task(run("dbn:8-6-5", gibbs_steps=2), dbn, dbn.classifier(3, dropout=0.5)) == {
         "layer 1 (8-6)": StepWork(contrastive_divergence_matmuls(8, 6, 2), 125, 1),
@@ -117,7 +117,7 @@ def test_dbn_step_work_is_listed_per_layer_and_for_fine_tuning() -> None:
     assert [work.matmuls for work in autoencoders.values()] == [denoising_matmuls(8, 6), denoising_matmuls(6, 5)]
 
 
-def test_step_work_counts_the_mpi_processes_that_train_each_task() -> None:
+def test_flop_estimate_counts_the_processes_used_in_pretraining_and_fine_tuning() -> None:
     dbn = DBN([8, 6])
     network = dbn.classifier(3)
     result = get_work_by_task(run("dbn:8-6", backend="mpi"), dbn, network)
@@ -126,11 +126,11 @@ def test_step_work_counts_the_mpi_processes_that_train_each_task() -> None:
     assert {name: work.processes for name, work in result.items()} == {"layer 1 (8-6)": 4, "fine-tuning": 1}
 
 
-def test_mlp_step_work_uses_the_actual_mean_batch_size() -> None:
+def test_mlp_flop_estimate_uses_the_actual_mean_batch_size() -> None:
     result = get_work_by_task(run("mlp:8-6-3", examples=1200), mlp([8, 6, 3]), None)
     assert result == {"training": StepWork(mlp_matmuls([8, 6, 3]), 100, 1)}  # 300 on each worker, in 3 steps
 
 
-def test_custom_module_has_no_step_work_estimate() -> None:
+def test_custom_module_has_no_flop_estimate() -> None:
     network = nn.Sequential(nn.Linear(8, 3))
     assert get_work_by_task(run("mine:net", user_objects=UserObjects(lambda *_: network)), network, network) == {}

@@ -47,7 +47,7 @@ def fit(**options):
     ("options", "limit"),
     [(MLP, "1e6"), ([*MLP, "--workers", "2", "--strategy", "diloco"], "inf"), (DBN, "None")],
 )
-def test_continued_run_equals_unlimited_run(options, limit):
+def test_run_resumed_after_its_time_limit_matches_an_uninterrupted_run(options, limit):
     assert set(epochs(train(*options, "--max-seconds", "0"))) == {1}
     assert set(epochs(resume())) == {1}
     continued, unlimited = resume("--max-seconds", limit), train(*options, out="whole")
@@ -96,12 +96,12 @@ def test_fit_resumed_with_a_larger_time_limit_matches_an_unlimited_run(limit):
 
 @pytest.mark.filterwarnings("ignore:The time limit ended")
 @pytest.mark.parametrize("limit", [0, 1e5])
-def test_run_ended_by_a_callback_stays_ended(limit):
+def test_run_stopped_by_a_callback_does_not_train_further_on_resume(limit):
     fit(max_seconds=limit, on_epoch=lambda *_: True)
     assert epochs(fit(max_seconds=1e6, resume=True).summary) == [1]
 
 
-def test_run_ended_by_patience_stays_ended():
+def test_run_stopped_by_patience_does_not_train_further_on_resume():
     options = {"epochs": 20, "patience": 1, "learning_rate": 1e-30}
     before = epochs(fit(max_seconds=1e5, **options).summary)
     assert epochs(fit(max_seconds=1e6, resume=True, **options).summary) == before == [2]

@@ -71,7 +71,7 @@ def test_existing_mlflow_parameters_are_kept(mlflow):
     assert mlflow.status == "RUNNING"
 
 
-def test_epochs_are_logged_when_options_are_rejected(mlflow):
+def test_epoch_metrics_are_logged_even_if_mlflow_rejects_the_run_parameters(mlflow):
     mlflow.log_params = MagicMock(side_effect=ValueError("too long"))
     with pytest.warns(UserWarning, match="did not store the options"):
         fit("mlflow")

@@ -72,7 +72,7 @@ def test_single_process_in_a_multi_task_slurm_job_warns_about_unused_tasks(monke
     assert "Slurm job has 8 tasks" in capsys.readouterr().err
 
 
-def test_slurm_task_with_single_backend_trains_independently(monkeypatch, capsys):
+def test_slurm_task_trains_independently_when_the_single_process_backend_is_selected(monkeypatch, capsys):
     monkeypatch.setenv("SLURM_PROCID", "1")
     monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "2")
     assert [main([*TRAIN, "--backend=single"]) for _ in range(2)] == [0, 2]
@@ -130,7 +130,7 @@ def test_kernels_run_when_the_numba_cache_exceeds_the_disk_quota(monkeypatch):
     assert make_dispatcher(lambda x: x + 1, [])(1) == 2
 
 
-def test_doctor_parses_old_slurm_output_and_finds_debian_libmpi(monkeypatch):
+def test_doctor_command_parses_old_slurm_output_and_finds_debian_libmpi(monkeypatch):
     result = SimpleNamespace(output="", stderr="srun: MPI types are...\nsrun: none\nsrun: pmix\n")
     monkeypatch.setattr(inspection, "run_with_timeout", lambda *_: result)
     assert inspection._list_srun_plugins() == ("none", "pmix")

@@ -72,7 +72,7 @@ def test_all_cores_are_usable_without_affinity_masks(monkeypatch):
     assert len(get_affinity()) == os.cpu_count()
 
 
-def test_cpu_quota_keys_identify_a_cgroup_regardless_of_mount_path(tmp_path):
+def test_cpu_quota_of_a_cgroup_is_identified_regardless_of_mount_path(tmp_path):
     for name in ("a", "b"):
         write(tmp_path / name / "cpu.max", "200000 100000\n")
     inside_container = read_cpu_quotas(tmp_path / "a", "0::/\n")

@@ -19,7 +19,7 @@ def test_library_calls_an_override_of_a_deprecated_alias():
     assert torch.equal(dbn.propagate_up(x, 1), 2 * DBN.propagate_up(dbn, x, 1))
 
 
-def test_override_of_a_deprecated_wrapper_can_call_super():
+def test_subclass_overriding_a_deprecated_method_can_call_super():
     class Shifted(RBM):
         def complete(self, x):
             return super().complete(x) + 1
@@ -42,6 +42,6 @@ def test_monitor_hook_is_found_under_its_new_or_deprecated_name(base, name):
     assert get_hook(monitor, "is_evaluating")()
 
 
-def test_notice_spells_options_under_their_standard_names():
+def test_warning_uses_the_current_option_name_not_its_alias():
     with pytest.warns(Notice, match="^Use --matmul tiled.$"):
         notice(f"Use {flag('products', 'tiled')}.")

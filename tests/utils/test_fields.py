@@ -24,7 +24,7 @@ class Samovar(Kettle):
     litres: float = 2.5
 
 
-def test_options_of_reports_name_flag_and_default_of_each_field() -> None:
+def test_each_dataclass_field_is_listed_with_its_name_flag_and_default() -> None:
     litres, cups, whistles = options_of(Kettle)
     assert (litres.name, litres.flag, litres.default, litres.default_text) == ("litres", "litres", 1.5, "1.5")
     assert (cups.name, cups.flag, cups.default, cups.default_text) == ("cups", "servings", None, "unlimited")
@@ -60,7 +60,9 @@ def test_range_error_names_both_flag_and_field() -> None:
         (Range(), "", -7, float("inf")),
     ],
 )
-def test_range_describes_and_checks_its_bounds(numbers: Range, text: str, inside: float, outside: float) -> None:
+def test_numeric_range_formats_its_bounds_and_checks_membership(
+    numbers: Range, text: str, inside: float, outside: float
+) -> None:
     assert str(numbers) == text
     assert inside in numbers
     assert outside not in numbers

@@ -17,7 +17,7 @@ from anabranch.utils.cores import choose_thread_count, compute_core_share
 from anabranch.utils.launch import ExitReport, MpirunResult, mpirun_command, report_run_directory, run_local, supervise
 
 
-def test_small_workloads_get_one_thread_and_large_ones_all_cores(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_training_jobs_get_one_thread_and_large_ones_all_cores(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("OMP_NUM_THREADS", raising=False)
     assert choose_thread_count(parameters=150_000, batch=22, cores=8) == 1
     assert choose_thread_count(parameters=1_600_000, batch=125, cores=8) == 8
@@ -99,7 +99,7 @@ def test_mpirun_forwards_partial_lines_on_a_terminal(tmp_path: Path) -> None:
 
 @pytest.mark.processes
 @pytest.mark.parametrize("ignores_sigterm", [False, True])
-def test_mpirun_is_killed_if_it_hangs_after_a_rank_reported_its_exit(ignores_sigterm: bool, tmp_path: Path) -> None:
+def test_mpirun_is_killed_if_it_hangs_after_a_rank_has_exited(ignores_sigterm: bool, tmp_path: Path) -> None:
     setup = "signal.signal(signal.SIGTERM, signal.SIG_IGN);" if ignores_sigterm else ""
     program = f"import pathlib, signal, time; {setup} pathlib.Path('report').write_text('1'); time.sleep(100)"
     begin = time.monotonic()

@@ -35,7 +35,7 @@ SRUN = BATCH | {"SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "2", "SLURM_TASK_P
         (signal.SIGUSR1, SRUN, SAVING_MESSAGE),
     ],
 )
-def test_stop_message_promises_a_checkpoint_only_if_the_launcher_leaves_time(
+def test_stop_message_mentions_a_checkpoint_only_if_the_launcher_allows_time_to_save_it(
     number: signal.Signals, environment: dict[str, str], expected: str
 ) -> None:
     assert format_stop_message(number, environment) == expected

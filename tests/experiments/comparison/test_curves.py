@@ -8,14 +8,14 @@ from anabranch.experiments.comparison.curves import LearningCurve, extract_learn
 RUN = LearningCurve((1.0, 2.0, 3.0), (0.5, 0.2, 0.3), 3, 3.5, 0.1)
 
 
-def test_seconds_to_returns_first_time_at_which_target_error_is_reached() -> None:
+def test_time_to_target_is_the_first_time_that_the_curve_reaches_the_target_error() -> None:
     assert RUN.seconds_to(0.5) == 1
     assert RUN.seconds_to(0.2) == 2
     assert RUN.seconds_to(0.1) == 3.5  # Only the final evaluation reaches 0.1, not the last epoch.
     assert RUN.seconds_to(0.05) is None
 
 
-def test_error_at_returns_error_of_last_epoch_completed_by_given_time() -> None:
+def test_error_at_a_given_time_comes_from_the_last_completed_epoch() -> None:
     assert RUN.error_at(0.9) is None
     assert RUN.error_at(2.5) == 0.2
     assert RUN.error_at(3.2) == 0.2
@@ -34,7 +34,7 @@ def test_simulated_curve_takes_times_from_virtual_clock() -> None:
     assert run == LearningCurve((20.0, 30.0), (0.4, 0.3), 3, 31.0, 0.2, 5.0, 0.25, 1.5)
 
 
-def test_wall_clock_curve_includes_time_of_earlier_training_phases() -> None:
+def test_wall_clock_curve_includes_time_spent_on_pretraining() -> None:
     tasks = [{"task": "layer 1", "seconds": 5.0}, {"task": "fine-tuning", "seconds": 2.0, "traffic": None}]
     summary = {"tasks": tasks, "seconds": 7.0, "test_error": 0.2}
     lines = [epoch("layer 1", 5), epoch("fine-tuning", 1, 0.4), epoch("fine-tuning", 2, 0.3)]
@@ -51,6 +51,6 @@ def test_diverged_run_never_reaches_target_error() -> None:
     assert run.error_at(1e9) is None
 
 
-def test_outcome_with_several_worker_counts_raises_value_error() -> None:
+def test_extracting_one_curve_from_a_sweep_over_worker_counts_raises_value_error() -> None:
     with pytest.raises(ValueError, match="too many"):
         extract_learning_curve(Outcome(1.0, rows=[{}], epochs={"1": [], "2": []}))

@@ -58,7 +58,7 @@ def test_highest_log_likelihood_ranks_first_and_unreliable_estimate_is_flagged(l
 
 
 @pytest.mark.processes
-def test_diverged_candidates_rank_last_and_output_files_flag_unreliable_estimates(tmp_path: Path) -> None:
+def test_diverged_strategies_rank_last_and_output_files_flag_unreliable_estimates(tmp_path: Path) -> None:
     study = run_fake_study(lost=["allreduce-seed-1", "averaging-every-8-seed-0"])
     assert [(place.number, place.name == BASELINE_NAME) for place in study.places] == [
         (1, True),
@@ -80,7 +80,7 @@ def test_equal_time_budget_does_not_add_fine_tuning_to_unsupervised_run() -> Non
 
 
 @pytest.mark.processes
-def test_compare_on_unlabeled_random_bits_reports_their_known_log_likelihood(
+def test_comparison_on_random_bits_reports_their_known_log_likelihood(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     x = np.random.default_rng(0).integers(2, size=(300, 6))

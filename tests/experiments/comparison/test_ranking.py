@@ -41,18 +41,18 @@ def places(*results: Result, target: float = 0.06) -> dict[str, int]:
 SLOW = result(BASELINE_NAME, [10, 10.1, 9.9])
 
 
-def test_candidates_are_ranked_by_time_to_target_when_differences_are_significant() -> None:
+def test_strategies_with_significantly_different_times_to_target_are_ranked_by_time() -> None:
     fast, faster = result("fast", [5, 5.1, 4.9]), result("faster", [2, 2.1, 2.2])
     assert places(SLOW, fast, faster) == {"faster": 1, "fast": 2, BASELINE_NAME: 3}
 
 
-def test_candidates_without_significant_difference_share_a_place() -> None:
+def test_strategies_without_significant_difference_tie_in_the_ranking() -> None:
     a, b = result("a", [4.0, 4.5, 5.0]), result("b", [4.6, 4.4, 5.3])
     assert not differ_significantly(a, b, 0.06)
     assert places(SLOW, b, a) == {"a": 1, "b": 1, BASELINE_NAME: 3}
 
 
-def test_candidates_that_miss_target_error_are_compared_by_final_error() -> None:
+def test_strategies_that_miss_target_error_are_ranked_by_final_error() -> None:
     late = result("late", [1, 1, 1], [0.05, 0.05, 0.09])
     worse = result("worse", [1, 1, 1], [0.2, 0.21, 0.22])
     assert places(worse, late, SLOW) == {BASELINE_NAME: 1, "late": 1, "worse": 3}
@@ -61,13 +61,13 @@ def test_candidates_that_miss_target_error_are_compared_by_final_error() -> None
     assert last.error.mean == pytest.approx(0.21)
 
 
-def test_single_seed_gives_a_tie_and_a_caveat_in_the_verdict() -> None:
+def test_comparison_with_one_seed_reports_a_tie_and_mentions_the_single_seed() -> None:
     one, other = result(BASELINE_NAME, [10]), result("fast", [1])
     assert places(one, other) == {"fast": 1, BASELINE_NAME: 1}
     assert "with a single seed" in format_verdict(rank_candidates([one, other], 0.06), 0.06)
 
 
-def test_verdict_describes_winner_tie_no_speed_up_and_unreached_target() -> None:
+def test_verdict_text_describes_each_possible_outcome_of_the_comparison() -> None:
     fast, also = result("fast", [5, 5.1, 4.9]), result("also", [5.2, 4.9, 5.0])
     assert (
         format_verdict(rank_candidates([SLOW, fast], 0.06), 0.06)
@@ -86,7 +86,7 @@ def test_verdict_describes_winner_tie_no_speed_up_and_unreached_target() -> None
     assert unreached.startswith("No candidate reached 1.00% test error with every seed")
 
 
-def test_verdict_names_significant_winner_when_fastest_candidate_is_too_noisy() -> None:
+def test_verdict_names_a_significant_winner_when_the_fastest_strategy_is_too_noisy() -> None:
     baseline = result(BASELINE_NAME, [10, 10.4, 9.7, 10.1, 9.9])
     noisy, steady = result("noisy", [3, 10, 9, 10.5, 3.5]), result("steady", [8, 8.4, 7.7, 8.1, 7.9])
     verdict = format_verdict(rank_candidates([baseline, noisy, steady], 0.06), 0.06)
@@ -166,7 +166,7 @@ def test_error_difference_is_not_significant_on_a_small_test_set() -> None:
         assert differ_significantly(one, other, 0.001) is significant
 
 
-def test_tied_candidates_are_ordered_by_worker_seconds() -> None:
+def test_tied_strategies_are_ordered_by_run_time_multiplied_by_worker_count() -> None:
     """Four workers for one second cost more than one worker for two seconds."""
     baseline = result(BASELINE_NAME, [2, 9, 3])
     baseline = dataclasses.replace(baseline, candidate=Candidate(BASELINE_NAME, "averaging", 1))
@@ -210,7 +210,7 @@ def test_recommendation_names_best_strategy_for_a_short_time_limit() -> None:
     assert unreached.endswith("against 31.00% for one process.")
 
 
-def test_no_strategy_is_recommended_for_a_time_limit_without_significant_lead() -> None:
+def test_time_limit_recommendation_is_omitted_when_no_strategy_leads_significantly() -> None:
     like = two_point_result("like", [0.10, 0.31, 0.50], [0.05, 0.05, 0.05])
     assert describe_best_within_time([SLOW_STARTING_BASELINE, like], 1.5) is None
     assert describe_best_within_time([SLOW_STARTING_BASELINE, result("late", [20, 20, 20])], 1.5) is None
@@ -227,7 +227,7 @@ def test_time_limit_recommendation_names_strategies_tied_with_the_best() -> None
     assert description.endswith("against 31.00% for one process. like did not differ significantly from best.")
 
 
-def test_recommendation_equals_verdict_when_a_strategy_wins() -> None:
+def test_recommendation_repeats_the_verdict_when_one_strategy_is_clearly_fastest() -> None:
     faster = two_point_result("faster", [0.01, 0.011, 0.012], [0.01, 0.01, 0.01])
     places = rank_candidates([SLOW_STARTING_BASELINE, faster], 0.03)
     assert (

@@ -35,7 +35,7 @@ def test_identical_values_give_zero_width_interval() -> None:
     assert not confidence_interval([0.0, 0.0]).excludes_zero
 
 
-def test_min_std_is_a_lower_bound_on_the_standard_deviation() -> None:
+def test_confidence_interval_uses_at_least_the_given_minimum_standard_deviation() -> None:
     assert confidence_interval([2.0, 2.0], min_std=0.5).half_width == pytest.approx(
         12.706 * 0.5 / math.sqrt(2), rel=1e-4
     )
@@ -68,7 +68,7 @@ def test_p_value_is_five_percent_when_confidence_interval_touches_zero() -> None
     ) == (1, 0, 1)
 
 
-def test_find_significant_applies_holm_correction() -> None:
+def test_significance_test_applies_holm_correction() -> None:
     """The thresholds are 0.05 / 3, 0.05 / 2 and 0.05. The procedure stops at the first p-value that is too large."""
 
     def significant(*p_values: float) -> set[int]:
@@ -79,11 +79,11 @@ def test_find_significant_applies_holm_correction() -> None:
     assert significant(0.02, 0.02, 0.02) == set()
 
 
-def test_paired_ratio_is_on_a_log_scale() -> None:
+def test_ratio_of_paired_values_is_computed_on_a_log_scale() -> None:
     assert paired_ratio([2.0, 8.0], [1.0, 4.0]).mean == pytest.approx(math.log(2))
     assert paired_ratio([2.0, 8.0], [1.0, 4.0]).excludes_zero
 
 
-def test_interval_scale_multiplies_mean_and_bounds() -> None:
+def test_scaling_an_interval_multiplies_its_mean_and_bounds() -> None:
     assert Interval(1.0, 0.5, 1.5).scale(100) == Interval(100.0, 50.0, 150.0)
     assert Interval(1.0, None, None).scale(2) == Interval(2.0, None, None)

@@ -60,7 +60,7 @@ def study() -> Study:
     return run_study(make_settings(epochs=4, seeds=3), None, Landscape())
 
 
-def test_each_candidate_tries_budgeted_number_of_learning_rates_and_selects_the_best(study: Study) -> None:
+def test_each_strategy_tries_the_allowed_number_of_learning_rates_and_keeps_the_best(study: Study) -> None:
     assert {name: len(trials.errors) for name, trials in study.trials.items()} == dict.fromkeys(study.results, 4)
     assert study.results[BASELINE_NAME].rate == 0.1
     assert study.results["allreduce"].rate == 0.316
@@ -82,7 +82,7 @@ def test_tuning_runs_use_validation_set_and_only_final_runs_use_test_set() -> No
     assert len(tuning[0]) == 9  # The first three rates of all candidates run together.
 
 
-def test_study_ranks_by_speed_and_takes_common_time_limit_from_fastest_candidate(study: Study) -> None:
+def test_study_ranks_strategies_by_speed_and_the_fastest_sets_the_shared_time_limit(study: Study) -> None:
     assert [place.result.candidate.name for place in study.places] == [
         "averaging --every 8",
         "allreduce",
@@ -117,7 +117,7 @@ def test_equal_time_budget_scales_fine_tuning_epochs_by_the_same_factor() -> Non
     assert averaging[averaging.index("--finetune-epochs") + 1] == "12"
 
 
-def test_study_raises_when_baseline_diverges_without_target_or_all_runs_diverge() -> None:
+def test_study_raises_when_divergence_leaves_no_target_error_or_no_finished_run() -> None:
     class Diverging(Landscape):
         def _outcome(self, cell: Cell) -> Outcome:
             return (
@@ -134,7 +134,7 @@ def test_study_raises_when_baseline_diverges_without_target_or_all_runs_diverge(
         run_study(make_settings(), 0.06, landscape)
 
 
-def test_candidate_with_diverged_seed_does_not_set_the_common_time_limit() -> None:
+def test_strategy_that_diverged_with_one_seed_does_not_set_the_shared_time_limit() -> None:
     """Averaging finishes first with one of its two seeds, but diverges with the other."""
 
     class OneSeedDiverges(Landscape):

@@ -38,7 +38,7 @@ def make_settings(**changes: Any) -> ComparisonSettings:
     return ComparisonSettings(**(defaults | changes))
 
 
-def test_parse_candidates_puts_baseline_first_and_keeps_per_strategy_options() -> None:
+def test_parsed_strategy_list_starts_with_the_baseline_and_keeps_per_strategy_options() -> None:
     assert parse_candidates("allreduce, averaging --every 8", 4) == (
         Candidate(BASELINE_NAME, "averaging", 1),
         Candidate("allreduce", "allreduce", 4),
@@ -93,7 +93,7 @@ def test_out_of_range_comparison_setting_raises_usage_error(change: dict[str, An
         make_settings(**change)
 
 
-def test_tuning_and_final_run_commands_parse_to_expected_config() -> None:
+def test_commands_for_tuning_runs_and_final_runs_parse_to_the_expected_config() -> None:
     settings = make_settings()
     cell = make_tuning_run(settings, settings.candidates[2], 0.0316)
     assert cell.name == "averaging-every-8-rate-0.0316"
@@ -119,7 +119,7 @@ def test_optimizer_options_are_not_passed_to_line_search_strategy() -> None:
     assert {"--optimizer", "adam", "--schedule", "cosine", "--learning-rate"} <= set(stepping)
 
 
-def test_mpi_runs_are_marked_exclusive() -> None:
+def test_mpi_runs_are_marked_to_run_alone_on_the_machine() -> None:
     settings = make_settings(world="mpi", place=())
     baseline, other = (make_final_run(settings, one, 0.1, 0, 3) for one in settings.candidates[:2])
     assert baseline.arguments[:3] == ("train", "--world", "single")
@@ -155,7 +155,7 @@ def test_non_default_options_round_trip_through_command_line_arguments() -> None
         ("averaging --no-test-each-epoch", "--no-test-each-epoch"),
     ],
 )
-def test_shared_option_given_to_a_single_strategy_is_rejected(strategy: str, flag: str) -> None:
+def test_option_common_to_all_strategies_cannot_be_set_for_just_one(strategy: str, flag: str) -> None:
     (_, candidate) = parse_candidates(strategy, 4)
     with pytest.raises(UsageError) as caught:
         check_candidate_options(candidate.options, candidate.name)

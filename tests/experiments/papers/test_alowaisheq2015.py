@@ -42,7 +42,7 @@ def outcome_of(cell: Cell) -> Outcome:
     return Outcome(1.0, epochs={workers: lines})
 
 
-def test_tables_match_hand_computed_values() -> None:
+def test_tables_report_accuracy_and_timing_computed_from_run_results() -> None:
     paper = Alowaisheq2015()
     outcomes = {cell.name: outcome_of(cell) for cell in paper.cells(Scope(quick=True))}
     accuracy, variants, seconds = paper.findings(outcomes, Scope(quick=True)).tables
@@ -65,7 +65,7 @@ def test_tables_match_hand_computed_values() -> None:
 
 
 @pytest.mark.parametrize("quick", [False, True])
-def test_without_mpi_only_measured_rows_are_omitted(quick: bool) -> None:
+def test_without_mpi_tables_keep_simulated_rows_and_omit_measured_rows(quick: bool) -> None:
     paper, scope = Alowaisheq2015(), Scope(quick, measured=False)
     cells, all_cells = paper.cells(scope), paper.cells(Scope(quick))
     assert [cell.name for cell in all_cells if cell not in cells] == ["timed-1", "timed-2"]
@@ -80,7 +80,7 @@ def test_without_mpi_only_measured_rows_are_omitted(quick: bool) -> None:
     assert (entries[0].label, entries[0].series) == ("100 epochs", "parallel (2)")
 
 
-def test_fewer_repeats_use_a_subset_of_the_train_test_splits() -> None:
+def test_lowering_the_repeat_count_uses_a_subset_of_the_train_test_splits() -> None:
     paper, scope = Alowaisheq2015(), Scope(repeats=3)
     subset = paper.cells(scope)
     left_out = {cell.name for cell in paper.cells(Scope())} - {cell.name for cell in subset}

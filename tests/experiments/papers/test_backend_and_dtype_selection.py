@@ -45,14 +45,14 @@ def test_simulated_backend_does_not_start_mpirun(mpirun: Path) -> None:
     assert not mpirun.with_name("mpirun.started").exists()
 
 
-def test_single_core_skips_mpi_runs_unless_mpi_backend_is_requested(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mpi_runs_are_skipped_on_a_single_core_unless_mpi_is_requested(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(paper, "count_usable_cores", lambda: 1)
     monkeypatch.setattr(paper, "check_mpi_launch", lambda: None)
     assert "needs at least two cores" in get_mpi_skip_reason("auto")
     assert get_mpi_skip_reason("mpi") == ""
 
 
-def test_missing_mpirun_skips_mpi_runs_with_auto_backend_and_raises_with_mpi_backend(
+def test_missing_mpirun_raises_if_mpi_is_requested_and_otherwise_skips_mpi_runs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))

@@ -52,7 +52,7 @@ def wait_for(path: Path) -> None:
         time.sleep(0.02)
 
 
-def test_subprocess_inherits_cwd_and_environment_without_changing_the_parents(
+def test_subprocess_inherits_cwd_and_environment_and_leaves_the_parent_unchanged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -36,7 +36,7 @@ def outcome_of(cell: Cell) -> Outcome:
     return Outcome(1.0, epochs={str(MACHINES): errors})
 
 
-def test_tables_match_hand_computed_values() -> None:
+def test_tables_report_errors_and_speed_ups_computed_from_run_results() -> None:
     outcomes = {cell.name: outcome_of(cell) for cell in PAPER.cells(Scope())}
     findings = PAPER.findings(outcomes, Scope())
     errors, speed_ups = findings.tables

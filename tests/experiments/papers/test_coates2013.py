@@ -37,7 +37,7 @@ def outcome_of(cell: Cell) -> Outcome:
     return Outcome(1.0, rows=[{"workers": 1, "test_error": 0.1}])
 
 
-def test_tables_match_hand_computed_values() -> None:
+def test_tables_report_speed_ups_and_errors_computed_from_run_results() -> None:
     paper = Coates2013()
     outcomes = {cell.name: outcome_of(cell) for cell in paper.cells(Scope())}
     speed_ups, work, errors = paper.findings(outcomes, Scope()).tables

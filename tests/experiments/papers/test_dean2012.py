@@ -93,7 +93,7 @@ def outcome_of(cell: Cell) -> Outcome:
     return Outcome(1.0, rows=[row], epochs={str(machines): lines})
 
 
-def test_tables_match_hand_computed_values() -> None:
+def test_tables_report_strategy_ranking_and_time_to_target_from_run_results() -> None:
     paper = Dean2012()
     outcomes = {cell.name: outcome_of(cell) for cell in paper.cells(Scope())}
     order, times, shared = paper.findings(outcomes, Scope()).tables

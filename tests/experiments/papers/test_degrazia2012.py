@@ -103,7 +103,7 @@ def test_run_commands_parse_and_train_on_mnist(quick: bool) -> None:
         assert config.run.out is None
 
 
-def test_improved_recipes_change_batch_size_but_keep_epochs_and_fine_tuning() -> None:
+def test_improved_training_settings_change_batch_size_but_keep_epochs_and_fine_tuning() -> None:
     cells = {cell.name: cell for cell in PAPER.cells(Scope())}
     preset = config_of(cells["fixed-40-network-0"])
     for recipe in FULL.recipes:
@@ -115,14 +115,14 @@ def test_improved_recipes_change_batch_size_but_keep_epochs_and_fine_tuning() ->
     assert set(QUICK.recipes) <= set(FULL.recipes)
 
 
-def test_only_timed_mpi_runs_are_marked_exclusive() -> None:
+def test_only_timed_mpi_runs_are_marked_to_run_alone_on_the_machine() -> None:
     exclusive = [cell for cell in PAPER.cells(Scope()) if cell.exclusive]
     assert [config_of(cell).parallel.world for cell in exclusive] == ["mpi", "mpi"]
     assert [config_of(cell).parallel.workers for cell in exclusive] == [1, 2]
 
 
 @pytest.mark.parametrize("quick", [True, False])
-def test_dtype_option_affects_only_untimed_training_runs(quick: bool) -> None:
+def test_dtype_option_changes_training_runs_but_not_timing_runs(quick: bool) -> None:
     for plain, mixed in zip(PAPER.cells(Scope(quick)), PAPER.cells(Scope(quick, dtype="bf16-mixed")), strict=True):
         changes = [pair for pair in zip(plain.arguments, mixed.arguments, strict=True) if len(set(pair)) > 1]
         assert (plain.name, plain.cost, plain.exclusive) == (mixed.name, mixed.cost, mixed.exclusive)
@@ -152,14 +152,14 @@ def test_figure_1_tables_match_hand_computed_errors_and_times(findings: Findings
     assert [entry.paper for entry in table(findings, "Figure 1, time").entries] == [16_500, 900]
 
 
-def test_time_to_convergence_sums_epochs_times_epoch_time_over_layers(findings: Findings) -> None:
+def test_time_to_convergence_is_the_sum_of_the_training_times_of_all_layers(findings: Findings) -> None:
     assert ours(findings, "Figure 2a, time") == [(38,), (0.95,)]  # 3 · 2 + 2 · 1 + 6 · 5
     assert ours(findings, "Figure 2b")[:3] == [(6,), (2,), (30,)]
     assert ours(findings, "Figure 2b, epochs")[3:] == [(3,), (2,), (6,)]
     assert "2 of 10 layers reached the limit of 6 epochs" in findings.notes[-1]
 
 
-def test_follow_up_rows_are_labeled_with_batch_size_times_workers(findings: Findings) -> None:
+def test_follow_up_experiment_labels_rows_with_the_global_batch_size(findings: Findings) -> None:
     labels = [entry.label for entry in table(findings, "Follow-up, epochs").entries]
     assert labels == ["100 x 1 = 100", "400 x 1 = 400", "100 x 4 = 400", "400 x 4 = 1600"]
     assert set(ours(findings, "Follow-up, epochs")) == {(3,)}
@@ -178,7 +178,7 @@ def test_two_worker_table_shows_measured_and_simulated_speed_up(findings: Findin
     assert "simulated" in table(findings, "Two workers").entries[1].note
 
 
-def test_without_mpi_only_measured_rows_are_omitted(findings: Findings) -> None:
+def test_without_mpi_tables_keep_simulated_rows_and_omit_measured_rows(findings: Findings) -> None:
     scope = Scope(quick=True, measured=False)
     cells = PAPER.cells(scope)
     left_out = set(PAPER.cells(Scope(quick=True))) - set(cells)
@@ -191,7 +191,7 @@ def test_without_mpi_only_measured_rows_are_omitted(findings: Findings) -> None:
     assert (without_mpi.figures, without_mpi.notes) == (findings.figures, findings.notes)
 
 
-def test_recipe_accuracy_loss_is_relative_to_one_worker(findings: Findings) -> None:
+def test_accuracy_loss_of_improved_settings_is_measured_against_one_worker(findings: Findings) -> None:
     preset, recipe = table(findings, "Improved recipe, loss").entries
     assert (preset.label, preset.note) == ("preset, 40 workers", "more than 0.1 points")
     assert preset.ours == pytest.approx((0.72,))
@@ -217,7 +217,7 @@ def test_full_experiment_reports_std_over_five_networks() -> None:
     assert not [note for note in full.notes if "reached the limit of" in note]
 
 
-def test_fewer_repeats_use_a_subset_of_the_runs() -> None:
+def test_lowering_the_repeat_count_uses_a_subset_of_the_runs() -> None:
     all_cells = PAPER.cells(Scope())
     subset = PAPER.cells(Scope(repeats=4))
     assert [cell for cell in all_cells if cell not in subset] == [
@@ -240,6 +240,6 @@ def test_all_figures_can_be_saved(findings: Findings, tmp_path: Path) -> None:
         assert all(path.exists() for path in save_result_figure(figure, tmp_path))
 
 
-def test_quick_mode_has_fewer_runs_and_lists_its_differences() -> None:
+def test_quick_mode_has_fewer_runs_and_states_how_it_differs_from_the_full_experiment() -> None:
     assert "one network instead of five" in PAPER.quick_differences
     assert len(PAPER.cells(Scope(quick=True))) < len(PAPER.cells(Scope())) / 5

@@ -29,7 +29,7 @@ def test_run_commands_parse_and_worker_counts_match_run_names() -> None:
         assert options.timing_only == cell.name.startswith("time")
 
 
-def test_half_random_network_freezes_its_lower_two_layers() -> None:
+def test_partly_random_network_has_its_lower_two_layers_frozen() -> None:
     linear = [layer for layer in half_at_random() if isinstance(layer, nn.Linear)]
     assert [layer.weight.requires_grad for layer in linear] == [False, False, True, True]
 
@@ -43,7 +43,7 @@ def outcome_of(cell: Cell) -> Outcome:
     return Outcome(1.0, epochs={"1": lines})
 
 
-def test_tables_match_hand_computed_values() -> None:
+def test_tables_report_time_to_target_or_state_that_it_was_not_reached() -> None:
     outcomes = {cell.name: outcome_of(cell) for cell in PAPER.cells(Scope())}
     findings = PAPER.findings(outcomes, Scope())
     errors, penalties, two, four = findings.tables

@@ -61,11 +61,11 @@ def test_compared_strategies_use_same_learning_rate_and_batch_size() -> None:
     }
 
 
-def test_the_quick_form_is_part_of_the_full_one() -> None:
+def test_quick_runs_are_a_subset_of_full_experiment() -> None:
     assert set(Ma2014().cells(Scope(quick=True))) < set(Ma2014().cells(Scope()))
 
 
-def test_tasks_per_node_grows_with_fixed_node_count_and_is_constant_otherwise() -> None:
+def test_ranks_per_node_grow_with_core_count_only_when_the_node_count_is_fixed() -> None:
     def tasks(fixed: str, cores: int) -> str:
         arguments = make_training_cell(MA, fixed, cores).arguments
         return arguments[arguments.index("--tasks-per-node") + 1]
@@ -97,7 +97,7 @@ def findings(
     return {table.name: table for table in results.tables}, results
 
 
-def test_tables_match_hand_computed_values() -> None:
+def test_tables_report_time_to_target_and_speed_up_for_each_core_count() -> None:
     tables, _ = findings(quick=False)
     seconds, speed_ups = tables["Table 1"].entries, tables["Table 1, speed-up"].entries
     assert [one.label for one in seconds] == [f"{cores} cores" for cores in TABLES[NODES]]
@@ -139,7 +139,7 @@ def test_speed_up_for_fixed_iteration_count_matches_hand_computed_values() -> No
     assert (times.x[0], times.y[0]) == (1, 100 * 100.0)  # one epoch was simulated
 
 
-def test_without_mpi_only_measured_rows_are_omitted() -> None:
+def test_without_mpi_tables_keep_simulated_rows_and_omit_measured_rows() -> None:
     left_out = set(Ma2014().cells(Scope())) - set(Ma2014().cells(Scope(measured=False)))
     assert {cell.name for cell in left_out} == {"iterations-measured-1", "iterations-measured-2"}
     (with_mpi, complete), (without, reduced) = findings(quick=True), findings(quick=True, measured=False)
@@ -149,7 +149,7 @@ def test_without_mpi_only_measured_rows_are_omitted() -> None:
     assert (reduced.tables[1:], reduced.figures[1:]) == (complete.tables[1:], complete.figures[1:])
 
 
-def test_strategies_not_in_the_paper_get_a_table_and_figure_without_paper_values() -> None:
+def test_strategies_absent_from_the_paper_are_reported_without_reference_values() -> None:
     tables, results = findings(quick=False)
     entries = tables["Beyond 20 cores"].entries
     assert list(dict.fromkeys(one.series for one in entries)) == [method.name for method in OTHERS]

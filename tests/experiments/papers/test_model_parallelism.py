@@ -34,7 +34,7 @@ def test_speed_up_table_is_built_from_output_of_split_command(tmp_path: Path) ->
     assert [entry.ours for entry in entries] == [(seconds[0] / each,) for each in seconds[1:]]
 
 
-def test_rows_and_curves_match_hand_computed_values() -> None:
+def test_table_rows_and_curves_show_simulated_and_published_speed_ups() -> None:
     outcomes = {"small": shared_networks.outcome_of(SMALL.cell)}
     two, sixteen = SMALL.entries(outcomes)
     assert (two.paper, two.ours, two.note) == (None, (2.0,), "simulated; paper: hardly faster")

@@ -34,7 +34,7 @@ def names(findings: Findings) -> set[str]:
     return {table.name for table in findings.tables} | {figure.name for figure in findings.figures}
 
 
-def test_collect_available_skips_builders_that_need_a_pending_result() -> None:
+def test_report_items_that_need_an_unfinished_run_are_skipped() -> None:
     known = PartialResults({"a": 1, "b": 2})
     assert collect_available(
         lambda: [known["a"]], lambda: [known["c"], known["a"]], lambda: [known["b"], known["a"]]

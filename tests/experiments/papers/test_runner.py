@@ -203,7 +203,7 @@ def test_sigkill_is_reported_as_failure_not_interrupt(tmp_path: Path) -> None:
             finalize_cell(cell, tmp_path, code, "", 1.0)
 
 
-def test_remaining_time_is_estimated_from_relative_run_costs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_remaining_time_is_estimated_from_the_relative_cost_of_each_run(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = iter([0.0, 0.0, 30.0, 90.0, 90.0])
     output = io.StringIO()
     console = Console(file=output, width=200)

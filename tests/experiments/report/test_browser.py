@@ -151,9 +151,7 @@ def test_skip_link_and_chart_data_tables_work_with_keyboard(window: Browser, pag
 
 
 @pytest.mark.parametrize("kind", ["run", "simulation"])
-def test_charts_are_resized_to_paper_width_for_printing_and_restored_afterwards(
-    window: Browser, pages: dict[str, Path], kind: str
-) -> None:
+def test_charts_are_resized_to_page_width_while_printing(window: Browser, pages: dict[str, Path], kind: str) -> None:
     window.open(pages[kind], theme="dark")
     note = "window.addEventListener('beforeprint', () => { window.printed = arguments[0](); });"
     measure = "() => [...document.querySelectorAll('.chart svg.main-svg')].map((svg) => svg.clientWidth)"

@@ -113,7 +113,7 @@ def test_dense_series_has_no_markers_and_reference_series_is_gray() -> None:
     assert "color" not in traces[0]["line"]  # The theme supplies it.
 
 
-def test_confusion_matrix_color_scale_covers_only_misclassifications() -> None:
+def test_confusion_matrix_color_scale_ignores_the_diagonal() -> None:
     wrong, right = build_confusion_chart([[5, 1, 0], [0, 6, 0], [2, 0, 4]]).figure["data"]
     assert wrong["z"] == [[None, 1, None], [None, None, None], [2, None, None]]
     assert right["z"] == [[5, None, None], [None, 6, None], [None, None, 4]]

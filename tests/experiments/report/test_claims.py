@@ -30,7 +30,7 @@ def test_every_built_in_paper_has_claims_to_check() -> None:
         ("degrazia2012", "3 findings reproduced, 1 not reproduced"),
     ],
 )
-def test_headline_counts_reproduced_findings_of_published_results(name: str, expected: str) -> None:
+def test_headline_states_how_many_findings_of_the_paper_were_reproduced(name: str, expected: str) -> None:
     paper, scope = PAPERS[name], Scope(False, None, measured=False)
     folder = Path(__file__).parents[3] / "benchmarks" / "results" / name / "cells"
     known = PartialResults({cell.name: done for cell in paper.cells(scope) if (done := load_outcome(cell, folder))})

@@ -187,7 +187,7 @@ def test_simulation_report_shows_speed_up_efficiency_and_failed_runs(tmp_path: P
     assert section(page, "cluster").text == ("Two nodes.",)
 
 
-def test_simulation_report_handles_timing_only_sweep_and_sweep_without_finished_runs(tmp_path: Path) -> None:
+def test_simulation_report_says_when_no_model_was_trained_or_no_run_finished(tmp_path: Path) -> None:
     folder = write_sweep(tmp_path / "sweep", runs=False)
     page = build_page(folder)
     assert page.lede.endswith("timing-only simulation, so no model was trained.")
@@ -330,7 +330,7 @@ def test_long_loss_history_is_averaged_into_100_points() -> None:
     assert bin_losses([]) == []
 
 
-def test_read_run_can_skip_per_step_records(run: Path) -> None:
+def test_reading_a_run_can_skip_the_per_step_log(run: Path) -> None:
     full, quick = read_run(run), read_run(run, steps=False)
     assert quick.epochs == full.epochs
     assert quick.steps == {}

@@ -7,7 +7,7 @@ from anabranch.experiments.report.page import BLUE, YELLOW, Page, Picture, Secti
 from anabranch.utils.charts import Axis, Series
 
 
-def test_charts_share_colors_by_series_name_and_avoid_colors_used_by_images() -> None:
+def test_series_keep_their_color_across_charts_and_avoid_colors_reserved_by_images() -> None:
     axes = Axis("x"), Axis("y")
     parts = (
         build_line_chart("a", "", "", [Series(name, [1], [1.0]) for name in ("one", "waiting")], *axes),

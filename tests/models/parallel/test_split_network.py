@@ -108,7 +108,7 @@ class Doubled(nn.Module):
         return Doubled(stop - start)
 
 
-def test_user_defined_divisible_layer_is_sharded_with_correct_gradient() -> None:
+def test_user_defined_shardable_layer_gets_the_correct_gradient() -> None:
     full_model = nn.Sequential(nn.Linear(6, 8), Doubled(8), nn.Tanh(), nn.Linear(8, 5))
     batch = minibatch(6)
     _, gradient = BackPropagation(full_model).gradient(batch)
@@ -191,7 +191,7 @@ def test_frozen_layers_do_not_count_as_pipeline_stages() -> None:
         build_split_plan(full_model, (6,), 3, "layers")
 
 
-def test_more_ranks_than_units_raises_usage_error() -> None:
+def test_sharding_a_layer_over_more_ranks_than_it_has_units_raises_usage_error() -> None:
     with pytest.raises(UsageError, match=r"too few units for 9 ranks, so 1 of them.*--model-parallel 8"):
         build_split_plan(mlp([6, 8, 5]), (6,), 9)
 
@@ -221,7 +221,7 @@ def test_unpartitionable_network_raises_usage_error_with_the_cause(network: nn.M
         build_split_plan(network, (6,), 2, cut)
 
 
-def test_module_hooks_require_pipeline_parallelism_and_weight_hooks_are_rejected() -> None:
+def test_module_hooks_need_pipeline_parallelism_and_weight_hooks_are_always_rejected() -> None:
     network = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 5))
     network[1].register_forward_hook(lambda *_: None)
     assert build_split_plan(network, (6,), 2, "layers").stages

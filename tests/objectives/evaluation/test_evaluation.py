@@ -43,7 +43,7 @@ def test_squared_output_error_uses_eval_mode_and_restores_module_modes() -> None
     assert [part.training for part in network.modules()] == [True, False, True, True]
 
 
-def test_mean_loss_uses_one_batch_unless_memory_limit_or_loss_failure_forces_chunks() -> None:
+def test_mean_loss_is_computed_in_chunks_only_if_one_batch_is_too_large() -> None:
     """The network's output may be any nested structure of tensors."""
     seen = list[int]()
 
@@ -88,14 +88,14 @@ def test_pseudo_likelihood_of_zero_weight_rbm_equals_fair_coin_flips() -> None:
     assert fit.pseudo_log_likelihood == pytest.approx(8 * math.log(0.5))
 
 
-def test_pseudo_likelihood_is_omitted_only_for_the_gaussian_layer() -> None:
+def test_pseudo_likelihood_is_reported_for_binary_layers_but_not_gaussian_ones() -> None:
     dbn = DBN([5, 4, 3], units="gaussian", std=0.1, generator=generator(1))
     fits, _ = evaluate_layers(dbn, [Batch(torch.randn(10, 5, generator=generator(2)))], generator(3))
     assert fits[0].pseudo_log_likelihood is None
     assert fits[1].pseudo_log_likelihood is not None
 
 
-def test_evaluate_layers_without_a_generator_omits_pseudo_likelihood() -> None:
+def test_layer_evaluation_omits_pseudo_likelihood_when_no_rng_is_given() -> None:
     dbn = DBN([5, 4, 3], std=0.1, generator=generator(1))
     batches = [Batch(torch.rand(10, 5, generator=generator(2)))]
     (fits, through), (others, same) = (evaluate_layers(dbn, batches, rng) for rng in (None, generator(3)))

@@ -52,7 +52,7 @@ def test_calibrate_under_mpirun_with_two_ranks_writes_a_cluster_file(tmp_path: P
 
 
 @pytest.mark.slow
-def test_calibrate_without_mpi_uses_the_links_of_the_laptop_cluster(
+def test_calibration_without_mpi_copies_network_links_from_the_builtin_laptop_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(calibrate, "find_mpirun", no_mpirun)
@@ -72,7 +72,7 @@ def test_calibrate_without_mpi_uses_the_links_of_the_laptop_cluster(
     )  # depends on this machine's load
 
 
-def test_ranks_option_fails_without_mpirun(
+def test_calibrating_several_ranks_fails_if_mpirun_is_missing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(calibrate, "find_mpirun", no_mpirun)
@@ -113,7 +113,7 @@ def test_unwritable_output_path_is_reported_before_measuring(
         ),
     ],
 )
-def test_invalid_out_or_ranks_option_is_a_usage_error(
+def test_invalid_output_path_or_rank_count_is_a_usage_error(
     arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_failing(capsys, 2, *arguments) == message

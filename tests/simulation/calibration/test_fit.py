@@ -66,7 +66,7 @@ def test_fit_is_robust_to_a_few_outliers() -> None:
     assert speed_parameters(fit_speed(with_outliers)) == pytest.approx(speed_parameters(TRUE), rel=0.02)
 
 
-def test_terms_that_add_no_time_are_fitted_as_infinite_speed() -> None:
+def test_cost_components_that_take_no_time_are_fitted_with_infinite_speed() -> None:
     load = FULL.shapes[0].load
     constant = [StepMeasurement(load, batch, "float32", fused, 1e-3) for batch in (1, 2, 4) for fused in (True, False)]
     fitted = fit_speed(constant)
@@ -74,7 +74,7 @@ def test_terms_that_add_no_time_are_fitted_as_infinite_speed() -> None:
     assert fitted.step_seconds + load.parameters / fitted.parameters_per_second == pytest.approx(1e-3)
 
 
-def test_one_speed_is_fitted_per_step_kind_and_precision() -> None:
+def test_separate_speed_is_fitted_for_each_training_algorithm_and_precision() -> None:
     loads = [FULL.shapes[0].load, FULL.shapes[-1].load]
     measurements = [
         StepMeasurement(load, batch, precision, True, 1e-3 * batch)
@@ -92,7 +92,7 @@ def test_one_speed_is_fitted_per_step_kind_and_precision() -> None:
     assert fitted.worst_error < 1e-6
 
 
-def test_fit_terms_recovers_linear_coefficients_despite_an_outlier() -> None:
+def test_cost_model_fit_recovers_linear_coefficients_despite_an_outlier() -> None:
     """The true line is 2 + 3 n. The last point of the second fit is twice too high."""
     assert fit_terms([(1, 1), (1, 2)], [5.0, 8.0]) == pytest.approx([2, 3])
     assert fit_terms([(1, 1), (1, 2), (1, 4), (1, 8), (1, 16)], [5, 8, 14, 26, 100]) == pytest.approx([2, 3], rel=0.02)

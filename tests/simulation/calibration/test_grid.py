@@ -19,7 +19,7 @@ def test_mlp_shape_counts_parameters_flops_and_activations() -> None:
     assert load.activities == 3 + 2 + 3
 
 
-def test_grid_has_all_combinations_below_the_flop_limit() -> None:
+def test_grid_contains_every_benchmark_case_below_the_flop_limit() -> None:
     small, large = Shape("contrastive", (10, 10)), Shape("contrastive", (2000, 2000))
     cases = Grid((small, large), (1, 100), rounds=1, seconds=1.0).cases("float32")
     assert 100 * large.products.flop > MAX_STEP_FLOPS
@@ -35,13 +35,13 @@ def test_grid_has_all_combinations_below_the_flop_limit() -> None:
 
 
 @pytest.mark.parametrize("grid", [FULL, QUICK])
-def test_grid_has_more_than_five_cases_per_step_kind(grid: Grid) -> None:
+def test_grid_has_more_than_five_benchmark_cases_per_training_algorithm(grid: Grid) -> None:
     kinds = [case.shape.kind for case in grid.cases("float32")]
     assert set(kinds) == {"contrastive", "backprop", "autograd"}
     assert min(kinds.count(kind) for kind in set(kinds)) > 5
 
 
-def test_grid_excludes_the_shapes_and_batch_sizes_of_the_prediction_benchmark() -> None:
+def test_calibration_grid_does_not_overlap_the_cases_used_to_validate_predictions() -> None:
     layers = {(784, 128), (128, 64), (784, 500), (500, 250), (784, 1000), (1000, 500)}
     assert not layers & {shape.sizes for shape in FULL.shapes}
     assert not {50, 200} & set(FULL.batches)

@@ -112,7 +112,7 @@ def test_idle_ranks_wait_while_the_selected_rank_runs_alone() -> None:
     assert results[0][1] > 0  # the wake-up message takes time
 
 
-def test_rank_hosts_picks_rank_pairs_within_and_between_nodes() -> None:
+def test_benchmark_rank_pairs_are_chosen_within_and_between_nodes() -> None:
     one, two = RankHosts(("a", "a", "a"), 4), RankHosts(("a", "b", "b"), 4)
     assert (one.nodes, one.max_per_node, one.inside, one.between) == (1, 3, (0, 1), None)
     assert (two.nodes, two.max_per_node, two.inside, two.between) == (2, 2, (1, 2), (0, 1))

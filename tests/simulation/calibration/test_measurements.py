@@ -39,11 +39,11 @@ FOUR = Measurements(
 )
 
 
-def test_average_rounds_takes_the_mean_per_key() -> None:
+def test_repeated_measurements_are_averaged_per_key() -> None:
     assert average_rounds([[("a", 1.0), ("b", 5.0)], [("a", 3.0)]]) == [("a", 2.0), ("b", 5.0)]
 
 
-def test_allreduce_time_is_the_maximum_of_in_training_and_standalone_times() -> None:
+def test_allreduce_time_is_the_slower_of_standalone_and_in_training_measurements() -> None:
     plain = {("allreduce", 4): 1.0, ("allreduce", 100): 2.0, ("allreduce", 1000): 2.0, ("barrier", 0): 7.0}
     slow = Contention(500, alone=10.0, together=12.0, lockstep=17.0)
     fast = Contention(900, alone=10.0, together=12.0, lockstep=12.5)
@@ -53,13 +53,13 @@ def test_allreduce_time_is_the_maximum_of_in_training_and_standalone_times() -> 
     )
 
 
-def test_collective_times_are_round_means_without_contention_samples() -> None:
+def test_collective_times_are_averaged_over_repeats_when_contention_was_not_measured() -> None:
     assert build_collective_tables([{("allreduce", 4): 1.0}, {("allreduce", 4): 2.0}], [], 3) == (
         Measured("allreduce", 3, (4,), (1.5,)),
     )
 
 
-def test_the_slowdown_is_the_median_over_networks_and_rounds() -> None:
+def test_contention_slowdown_is_the_median_of_all_measurements() -> None:
     contended = [Contention(8, 10.0, together, 30.0) for together in (11.0, 12.0, 19.0)]
     measurements = combine_rounds(RankHosts(("a", "a"), 2), 1e-6, [[(1000, 2e-6), (9000, 10e-6)]], [], [], contended)
     assert measurements.slowdown == pytest.approx(1.2)
@@ -79,7 +79,7 @@ def test_reading_a_missing_measurements_file_raises(tmp_path: Path) -> None:
         Measurements.read(tmp_path / "none.json")
 
 
-def test_link_comes_from_the_smallest_run_and_slowdowns_from_all_runs() -> None:
+def test_cluster_takes_its_link_from_the_fewest_ranks_and_slowdowns_from_all_rank_counts() -> None:
     cluster = build_calibrated_cluster("mine", "about", COMPUTE, [FOUR, TWO], LAPTOP)
     assert TWO.inside is not None
     assert cluster.network.inside == Link(0.0, TWO.inside.bandwidth)  # the call overhead exceeds the measured latency
@@ -113,11 +113,11 @@ def test_calibrated_cluster_round_trips_through_toml(tmp_path: Path) -> None:
     assert "median error of 2.1% and a maximum error of 15.0%" in cluster.about
 
 
-def test_round_floats_leaves_integers_and_strings_unchanged() -> None:
+def test_rounding_floats_leaves_integers_and_strings_unchanged() -> None:
     assert round_floats({"a": [1.23456e-6, 123_456], "b": "1.23456"}) == {"a": [1.235e-6, 123_456], "b": "1.23456"}
 
 
-def test_summary_lists_compute_speed_links_and_next_command() -> None:
+def test_summary_shows_compute_speed_and_network_links_and_suggests_a_command() -> None:
     lines = summarize_calibration(COMPUTE, [FOUR, TWO], LAPTOP, Path("mine.toml"))
     assert lines == [
         "matmul throughput: 100 GFLOP/s in float32",

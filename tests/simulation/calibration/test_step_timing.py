@@ -44,7 +44,7 @@ def test_measure_step_seconds_runs_the_requested_steps_after_warmup() -> None:
 
 @pytest.mark.parametrize("kind", ["contrastive", "backprop", "autograd"])
 @pytest.mark.parametrize("fused", [True, False])
-def test_step_time_is_positive_for_every_step_kind(kind: str, fused: bool) -> None:
+def test_measured_step_time_is_positive_for_every_training_algorithm(kind: str, fused: bool) -> None:
     sizes = (12, 8) if kind == "contrastive" else (12, 8, CLASSES)
     case = Case(Shape(kind, sizes), 4, "float32", fused)  # type: ignore[arg-type]
     assert SimulatedWorld(1).run(lambda comm: measure_step_seconds(case, comm, seconds=0.001))[0] > 0
@@ -84,7 +84,7 @@ def test_time_training_steps_returns_one_measurement_per_case() -> None:
     assert lines[0] == "timing training steps: 1 of 8"
 
 
-def test_contention_derives_slowdown_and_allreduce_time() -> None:
+def test_slowdown_and_allreduce_time_are_derived_from_contention_timings() -> None:
     contention = Contention(gradient_bytes=4, alone=2.0, together=3.0, lockstep=7.0)
     assert (contention.slowdown, contention.allreduce) == (1.5, 4.0)
 

@@ -26,7 +26,7 @@ from anabranch.simulation.cluster.collectives import (
 BLOCKS = st.integers(2, 40).flatmap(lambda ranks: st.builds(block, st.just(ranks), st.integers(1, ranks)))
 
 
-def test_a_round_takes_as_long_as_its_slowest_message() -> None:
+def test_communication_round_takes_as_long_as_its_slowest_message() -> None:
     net = network()
     assert round_seconds(net, Round(0, True), 64) == 1 + 4
     assert round_seconds(net, Round(1, False), 64) == 4 + 8
@@ -55,13 +55,13 @@ def test_more_streams_on_one_nic_are_never_faster(streams: int, size: int, share
 
 
 @given(st.integers(1, 5000))
-def test_distances_and_floor_power_of_two_match_log2(ranks: int) -> None:
+def test_round_count_and_largest_power_of_two_follow_log2_of_the_rank_count(ranks: int) -> None:
     assert len(distances(ranks)) == math.ceil(math.log2(ranks))
     assert floor_power_of_two(ranks) == 2 ** math.floor(math.log2(ranks))
 
 
 @given(BLOCKS, st.data())
-def test_shift_round_matches_brute_force_count(shape: Shape, data: st.DataObject) -> None:
+def test_inter_node_messages_of_a_cyclic_shift_match_brute_force_count(shape: Shape, data: st.DataObject) -> None:
     by = data.draw(st.integers(1, shape.ranks - 1))
     pairs = [(rank, (rank + by) % shape.ranks) for rank in range(shape.ranks)]
     assert shift_round(shape, by) == count_round(pairs, shape.max_per_node)
@@ -74,14 +74,16 @@ def test_pairwise_exchange_sends_from_each_rank_to_every_remote_rank(shape: Shap
 
 
 @given(BLOCKS, st.data())
-def test_tree_round_matches_brute_force_count(shape: Shape, data: st.DataObject) -> None:
+def test_inter_node_messages_of_a_binomial_tree_round_match_brute_force_count(
+    shape: Shape, data: st.DataObject
+) -> None:
     distance = data.draw(st.sampled_from(distances(shape.ranks)))
     pairs = [(rank - distance, rank) for rank in range(shape.ranks) if rank % (2 * distance) == distance]
     assert tree_round(shape, distance) == count_round(pairs, shape.max_per_node)
     assert tree_round(shape, distance).streams <= 1
 
 
-def test_exchange_and_fold_rounds_count_inter_node_messages() -> None:
+def test_recursive_doubling_rounds_count_their_inter_node_messages() -> None:
     assert [exchange_round(block(8, 4), distance) for distance in (1, 2, 4)] == [(0, True), (0, True), (4, False)]
     assert [exchange_round(flat(8), distance) for distance in (1, 2, 4)] == [(0, True)] * 3
     # Six ranks on two nodes: 0 and 2 fold into 1 and 3, and then 1, 3, 4, 5 exchange.
@@ -95,7 +97,7 @@ def test_group_shape_counts_ranks_nodes_and_ranks_per_node() -> None:
     assert get_group_shape([0, 3, 6], lambda rank: rank // 3) == Shape(3, 3, 1)
 
 
-def test_shape_cache_computes_a_group_once_and_notices_changed_lists() -> None:
+def test_rank_group_layout_is_cached_until_its_rank_list_changes() -> None:
     lookups = []
 
     def node(rank: int) -> int:

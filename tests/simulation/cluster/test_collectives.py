@@ -36,13 +36,13 @@ NAMES = st.sampled_from(["allreduce", *OPERATIONS])
         ("shrink", 3 * 2, 0, "agreement"),
     ],
 )
-def test_collective_costs_for_four_ranks_on_one_node(
+def test_collective_costs_match_hand_calculation_for_four_ranks_on_one_node(
     operation: str, seconds: float, sent: float, algorithm: str
 ) -> None:
     assert get_collective_cost(cluster(network()), operation, 64, flat(4)) == (seconds, sent, algorithm)
 
 
-def test_collective_times_for_two_ranks_on_each_of_two_nodes() -> None:
+def test_collective_times_match_hand_calculation_for_four_ranks_on_two_nodes() -> None:
     net, shape = network(), block(4, 2)
     assert allgather_ring(net, shape, 64).seconds == 3 * (4 + 8)
     assert allgather_doubling(net, shape, 64).seconds == (1 + 4) + (4 + 2 * 16)
@@ -53,7 +53,7 @@ def test_collective_times_for_two_ranks_on_each_of_two_nodes() -> None:
     assert get_collective_cost(cluster(net), "gather", 64, shape).seconds == (1 + 4) + (4 + 16)
 
 
-def test_allgather_and_broadcast_costs_for_three_ranks() -> None:
+def test_allgather_and_broadcast_costs_match_hand_calculation_for_three_ranks() -> None:
     net = network()
     assert bruck(net, flat(3), 64)[:2] == (2 * 1 + 2 * 4, 128)
     assert allgather_ring(net, flat(3), 64).seconds == 2 * 5
@@ -77,7 +77,7 @@ def test_call_overhead_is_added_to_collective_time() -> None:
 
 
 @pytest.mark.parametrize(("mode", "seconds"), [("ordered", 2 + 12 + 3), ("cheapest", 10.75), ("master", 28)])
-def test_allreduce_time_follows_the_cluster_allreduce_mode(mode: Allreduce, seconds: float) -> None:
+def test_allreduce_time_depends_on_the_algorithm_configured_for_the_cluster(mode: Allreduce, seconds: float) -> None:
     assert get_collective_cost(cluster(network(allreduce=mode)), "allreduce", 64, flat(4)).seconds == seconds
 
 
@@ -98,7 +98,7 @@ def test_collective_time_and_traffic_never_decrease_with_size(
 TABLE = Measured("allreduce", 4, (100, 10_000, 20_000), (1.0, 100.0, 300.0))
 
 
-def test_matching_measurements_take_precedence_over_the_cost_model() -> None:
+def test_measured_collective_times_take_precedence_over_the_cost_model() -> None:
     measured = cluster(network(call=0.5), TABLE)
     assert get_collective_cost(measured, "allreduce", 100, flat(4)) == (
         1.0,

@@ -52,7 +52,7 @@ SIZES = st.integers(0, 10**9)
         (4, 64, master, 3 * 6.0 + 10, 96),
     ],
 )
-def test_allreduce_time_and_traffic_on_one_node(
+def test_allreduce_time_and_traffic_match_hand_calculation_on_one_node(
     ranks: int, size: int, algorithm: Algorithm, seconds: float, sent: float
 ) -> None:
     assert algorithm(network(), flat(ranks), size)[:2] == (seconds, sent)
@@ -69,14 +69,14 @@ def test_allreduce_time_and_traffic_on_one_node(
         (master, (5 + 1) + 2 * (12 + 1) + (5 + 12), 49),
     ],
 )
-def test_allreduce_time_on_two_nodes_with_shared_and_dedicated_nics(
+def test_two_node_allreduce_time_matches_hand_calculation_with_shared_or_dedicated_nics(
     algorithm: Algorithm, shared: float, dedicated: float
 ) -> None:
     assert algorithm(network(), block(4, 2), 64).seconds == shared
     assert algorithm(network(shared_card=False), block(4, 2), 64).seconds == dedicated
 
 
-def test_allreduce_time_for_two_ranks_on_each_of_four_nodes() -> None:
+def test_allreduce_time_matches_hand_calculation_for_eight_ranks_on_four_nodes() -> None:
     net, shape = network(), block(8, 2)
     assert recursive_doubling(net, shape, 64).seconds == 6 + 21 + 21
     assert ring(net, shape, 64).seconds == 14 * 5 + 7 * 0.125
@@ -110,7 +110,7 @@ def test_ring_allreduce_sends_each_byte_about_twice_on_1024_ranks() -> None:
 
 
 @given(st.integers(3, 70), SIZES)
-def test_rank_ordered_allreduce_is_not_faster_than_the_cheapest_on_one_node(ranks: int, size: int) -> None:
+def test_fixed_order_allreduce_is_no_faster_than_the_best_algorithm_on_one_node(ranks: int, size: int) -> None:
     slower, faster = ordered(network(), flat(ranks), size).seconds, cheapest(network(), flat(ranks), size).seconds
     # Bruck's allgather needs one round less than folded recursive doubling, so it may save one small message.
     folded = ranks.bit_count() > 1 and ranks * size < SMALL

@@ -38,7 +38,7 @@ def test_unspecified_speeds_add_no_step_time() -> None:
     assert step_seconds([Speed(300.0)], LOAD, 4, "float32", fused=False) == 4 * 2
 
 
-def test_first_speed_matching_precision_and_kind_is_used() -> None:
+def test_step_time_uses_the_first_speed_entry_that_matches_precision_and_algorithm() -> None:
     speeds = [
         Speed(1.0, precision="bf16-mixed"),
         Speed(2.0, kind="backprop"),
@@ -87,7 +87,7 @@ def test_slowdown_is_interpolated_between_measured_process_counts() -> None:
     assert [slowdown(nodes, n) for n in (12, 16)] == [3.0, 4.0]  # processes share cores
 
 
-def test_without_measurements_only_oversubscription_causes_slowdown() -> None:
+def test_without_measurements_a_node_slows_down_only_when_oversubscribed() -> None:
     assert [slowdown(Nodes(1, 4), n) for n in (1, 4, 6, 8)] == [1, 1, 1.5, 2]
 
 

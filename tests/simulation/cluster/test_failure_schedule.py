@@ -77,13 +77,13 @@ def test_random_failure_times_are_exponential_and_seeded_per_rank() -> None:
     assert schedule_failures(dataclasses.replace(random, seed=1), 10) != schedule_failures(random, 10)
 
 
-def test_two_random_failures_of_one_worker_differ() -> None:
+def test_two_random_message_losses_on_one_worker_occur_at_different_times() -> None:
     both = cluster(Failure("lose", mean=10.0), Failure("lose", mean=10.0))
     (first, _), (second, _) = schedule_message_losses(both, 1)[0]
     assert first < second
 
 
-def test_random_slow_periods_differ_by_rank_and_ignore_worker_count() -> None:
+def test_random_slow_periods_depend_on_the_rank_but_not_on_the_worker_count() -> None:
     slow = cluster(Failure("slow", mean=10.0, factor=2.0, seconds=1.0))
     scheduled = [find_slow_periods(slow, 50, rank) for rank in range(50)]
     assert len({periods[0][0] for periods in scheduled}) == 50

@@ -92,7 +92,7 @@ def test_puts_to_different_ranks_do_not_wait_for_each_other() -> None:
     assert [net.transfer("put", 64, 0, 1, 0), net.transfer("put", 64, 2, 3, 0)] == [(0, 5), (0, 5)]
 
 
-def test_each_message_loss_applies_once_and_not_before_its_time() -> None:
+def test_scheduled_message_loss_delays_one_transfer_at_or_after_its_time() -> None:
     net = links(r0=[(5, 2.0), (30, 1.0), (31, 4.0)])
     assert net.transfer("send", 64, 0, 1, 4) == (4, 9)
     assert net.transfer("send", 64, 1, 0, 6) == (6, 11)
@@ -109,7 +109,7 @@ def test_local_operations_are_not_affected_by_message_loss() -> None:
     assert net.transfer("send", 64, 0, 1, 20) == (20, 25 + 2)
 
 
-def test_same_node_follows_the_placement() -> None:
+def test_two_ranks_share_a_node_only_if_the_placement_puts_them_together() -> None:
     net = links(per_node=2)
     assert [net.same_node(0, other) for other in range(4)] == [True, True, False, False]
 
@@ -139,7 +139,7 @@ CALLS = st.lists(
 
 
 @given(CALLS, st.integers(1, 16))
-def test_new_links_start_idle_and_contention_never_speeds_up_a_transfer(
+def test_transfer_on_a_busy_network_is_never_faster_than_on_an_idle_one(
     calls: list[tuple[str, int, int, int, float]], per_node: int
 ) -> None:
     costs = NetworkCosts(cluster(network()), Block(16, per_node))

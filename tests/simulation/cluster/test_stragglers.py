@@ -70,7 +70,7 @@ def test_pauses_take_the_expected_fraction_of_time() -> None:
     assert now == pytest.approx(20_000 * (1 + 1 / 9), rel=0.01)
 
 
-def test_past_pauses_add_no_time() -> None:
+def test_pauses_that_ended_before_a_step_do_not_delay_it() -> None:
     worker = pace(4, Straggling("pauses", every=0.01, seconds=0.005))
     assert worker.stretch(1e-9, 1e3) <= 1e-9 + 0.005  # a hundred thousand pauses later
 

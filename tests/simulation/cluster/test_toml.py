@@ -100,7 +100,7 @@ def test_builtin_clusters_load_with_expected_properties() -> None:
     assert [link.latency for link in speeds if link] == sorted((link.latency for link in speeds if link), reverse=True)
 
 
-def test_based_on_inherits_and_overrides_another_cluster(tmp_path: Path) -> None:
+def test_cluster_file_inherits_and_overrides_settings_of_its_base_cluster(tmp_path: Path) -> None:
     (tmp_path / "base.toml").write_text('based_on = "ethernet-1g"\nname = "base"\n[nodes]\ncount = 7\n')
     path = tmp_path / "derived.toml"
     path.write_text(
@@ -183,7 +183,7 @@ def test_saved_cluster_is_compared_by_value_not_as_text(tmp_path: Path) -> None:
     assert matches_saved_cluster(replace(cluster, nodes=lists), path)
 
 
-def test_saved_cluster_without_augmentation_speed_matches_only_unaugmented_runs(tmp_path: Path) -> None:
+def test_cluster_file_without_augmentation_speed_is_compatible_only_with_unaugmented_runs(tmp_path: Path) -> None:
     """Files of earlier versions have no augmentation speed, and their runs did not augment."""
     path, before = tmp_path / "cluster.toml", replace(load_cluster("laptop"), augmentation=None)
     path.write_text(to_toml(before), encoding="utf-8")
@@ -207,7 +207,7 @@ def test_damaged_saved_cluster_raises_checkpoint_error(content: bytes, tmp_path:
     )
 
 
-def test_cyclic_based_on_raises_usage_error(tmp_path: Path) -> None:
+def test_cyclic_inheritance_between_cluster_files_raises_usage_error(tmp_path: Path) -> None:
     for name, other in (("a", "b"), ("b", "a")):
         (tmp_path / f"{name}.toml").write_text(f'based_on = "{other}.toml"\n')
     with pytest.raises(UsageError, match="based on"):

@@ -35,7 +35,7 @@ def gradient(weights, all_factors):
 
 @pytest.mark.parametrize("cuts", [[0, 24], [0, 12, 24], [0, 5, 6, 17, 24], [0, 1, 2, 24]])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
-def test_gradient_is_rebuilt_from_factors_for_any_shard_boundaries(cuts, dtype):
+def test_gradient_is_rebuilt_from_sufficient_factors_for_any_shard_boundaries(cuts, dtype):
     """A [3, 4] matrix starts at index 2, with a gradient that sums two products. A [2, 3] matrix starts at 15."""
     weights = torch.linspace(-1, 1, 24, dtype=torch.float64 if dtype == torch.float64 else torch.float32)
     layer_factors = [
@@ -51,7 +51,7 @@ def test_gradient_is_rebuilt_from_factors_for_any_shard_boundaries(cuts, dtype):
     torch.testing.assert_close(actual, g, rtol=1e-2 if dtype == torch.bfloat16 else 1e-5, atol=1e-2)
 
 
-def test_factor_message_size_matches_project_adam_formula():
+def test_sufficient_factor_message_size_matches_the_project_adam_paper():
     """The message has k (M + N) numbers for k examples, and the 15 numbers that belong to no matrix."""
     layer_factors, g = make_factors(5, 3, 3, 2), torch.zeros(24)
     cuts, message = encode(g, [layer_factors], 0, 24)
@@ -59,7 +59,7 @@ def test_factor_message_size_matches_project_adam_formula():
     assert estimate_multiply_cost(cuts) == round(2 * 9 / 40)
 
 
-def test_push_auto_selects_factors_only_when_smaller_than_gradient():
+def test_auto_format_sends_sufficient_factors_only_when_smaller_than_the_gradient():
     few, many = make_factors(0, 8, 8, 3), make_factors(64, 8, 8, 4)  # 3 · 16 < 64, 4 · 16 = 64
     one_shard = make_size_test([(0, 128)], itemsize=4)
     assert select_factors([few, many], "auto", one_shard) == [few]
@@ -68,7 +68,7 @@ def test_push_auto_selects_factors_only_when_smaller_than_gradient():
     assert select_factors([few, few], "auto", one_shard) == []  # summed, they are twice as many
 
 
-def test_push_auto_counts_activations_once_per_shard():
+def test_auto_format_accounts_for_sending_activations_to_every_shard():
     layer_factors = make_factors(0, 8, 8, 3)
     assert (
         select_factors([layer_factors], "auto", make_size_test([(0, 32), (32, 64)], itemsize=4)) == []

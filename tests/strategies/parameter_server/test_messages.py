@@ -27,13 +27,15 @@ def test_request_header_round_trips_through_tensor(header: RequestHeader) -> Non
 
 
 @given(st.builds(Answer, EXACT, EXACT, EXACT, EXACT))
-def test_answer_round_trips_through_tensor(answer: Answer) -> None:
+def test_server_reply_round_trips_through_tensor(answer: Answer) -> None:
     assert Answer.new_buffer().shape == answer.to_tensor().shape == (4,)
     assert Answer.from_tensor(answer.to_tensor()) == answer
 
 
 @given(st.builds(TaskStatus, EXACT, EXACT, EXACT, EXACT), EXACT)
-def test_answers_carry_task_status_and_only_epoch_answer_carries_epoch(status: TaskStatus, version: int) -> None:
+def test_server_replies_carry_training_status_and_only_the_long_form_has_the_epoch(
+    status: TaskStatus, version: int
+) -> None:
     """Only runs with a quorum need the epoch, so other runs keep the shorter message."""
     long, short = (kind.from_tensor(kind.from_status(status, version).to_tensor()) for kind in (EpochAnswer, Answer))
     assert long.version == short.version == version

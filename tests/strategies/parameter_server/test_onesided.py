@@ -76,7 +76,7 @@ def test_adagrad_on_sharded_windows_matches_serial_adagrad(ranks: int) -> None:
         torch.testing.assert_close(actual, weights, rtol=3e-7, atol=3e-7)
 
 
-def test_adagrad_with_two_ranks_matches_hand_computed_values() -> None:
+def test_adagrad_accumulates_squared_gradients_from_both_ranks() -> None:
     """Gradients of 3 and then 4 give sums of 9 and 25, so the steps are 1 and 0.8 times the learning rate."""
 
     def program(comm: SimulatedCommunicator) -> tuple[Tensor, Tensor]:
@@ -128,7 +128,7 @@ def test_last_completed_put_determines_weights(seconds: tuple[float, float], exp
         assert weights.tolist() == [expected] * P
 
 
-def test_versions_and_staleness_match_hand_computed_timeline() -> None:
+def test_staleness_counts_other_workers_pushes_between_fetch_and_push() -> None:
     """Time runs from left to right. There are two shards, so each push counts twice.
 
     rank 0   fetch (0)   push, stale by 0               fetch (2)   push, stale by 1

@@ -26,7 +26,7 @@ def test_shards_cover_all_parameters_once_in_order(shards: Partition) -> None:
 
 
 @given(PARTITIONS)
-def test_shards_of_each_owner_fill_its_memory_without_gaps(shards: Partition) -> None:
+def test_shards_of_each_server_are_stored_contiguously(shards: Partition) -> None:
     for owner in range(shards.owners):
         end = 0
         for slot, piece in enumerate(shards.owned_by(owner)):
@@ -45,14 +45,14 @@ def test_contiguous_shard_lengths_differ_by_at_most_one(parameters: int, owners:
     assert held == sorted(held, reverse=True)
 
 
-def test_contiguous_partition_matches_hand_computed_shards() -> None:
+def test_contiguous_partition_splits_ten_parameters_into_four_three_and_three() -> None:
     assert partition(10, 3, "contiguous") == Partition(
         (Piece(0, 4, 0, 0, 0), Piece(4, 7, 1, 0, 0), Piece(7, 10, 2, 0, 0)), 3
     )
 
 
 @pytest.mark.parametrize("placing", ["contiguous", "hashed"])
-def test_surplus_owners_get_no_parameters(placing: str) -> None:
+def test_servers_beyond_the_shard_count_get_no_parameters(placing: str) -> None:
     shards = partition(2, 5, placing)  # type: ignore[arg-type]
     held = [shards.count_owned(owner) for owner in range(5)]
     assert held == ([1, 1, 0, 0, 0] if placing == "contiguous" else [2, 0, 0, 0, 0])
@@ -67,7 +67,7 @@ def test_hashed_shards_are_one_megabyte_except_last() -> None:
     assert doubles == [MEGABYTE // 2] * 2
 
 
-def test_single_owner_holds_all_hashed_shards_in_order() -> None:
+def test_single_server_holds_all_hashed_shards_in_order() -> None:
     assert hashed(10, 1, 4).pieces == (Piece(0, 4, 0, 0, 0), Piece(4, 8, 0, 4, 1), Piece(8, 10, 0, 8, 2))
 
 
@@ -79,7 +79,7 @@ def test_hashed_shards_are_assigned_evenly_and_deterministically(parameters: int
     assert max(counts) - min(counts) <= 1
 
 
-def test_adjacent_hashed_shards_get_random_owners() -> None:
+def test_hashed_shards_are_assigned_to_servers_randomly_rather_than_round_robin() -> None:
     """With round-robin assignment, no adjacent shards would share an owner. With random assignment, a quarter do."""
     owners = [piece.owner for piece in partition(400 * MEGABYTE, 4, "hashed").pieces]
     together = sum(one == other for one, other in itertools.pairwise(owners))
@@ -88,6 +88,6 @@ def test_adjacent_hashed_shards_get_random_owners() -> None:
 
 @pytest.mark.parametrize("placing", ["contiguous", "hashed"])
 @pytest.mark.parametrize(("parameters", "owners"), [(0, 1), (-3, 2), (5, 0), (5, -1)])
-def test_non_positive_parameter_or_owner_count_raises_usage_error(parameters: int, owners: int, placing: str) -> None:
+def test_non_positive_parameter_or_server_count_raises_usage_error(parameters: int, owners: int, placing: str) -> None:
     with pytest.raises(UsageError, match=f"Cannot shard {parameters} parameters over {owners} ranks"):
         partition(parameters, owners, placing)  # type: ignore[arg-type]

@@ -27,7 +27,9 @@ from anabranch.strategies.parameter_server.update import Add, Descend
 @pytest.mark.parametrize(
     ("slot", "expected"), [(0, (1, 2, 3, 0)), (1, (1, 3, 0, 2)), (2, (1, 0, 2, 3)), (3, (1, 2, 3, 0))]
 )
-def test_server_priority_starts_with_owner_and_rotates_backups_by_shard(slot: int, expected: tuple[int, ...]) -> None:
+def test_each_shard_prefers_its_primary_server_and_rotates_the_backup_order(
+    slot: int, expected: tuple[int, ...]
+) -> None:
     assert get_server_priority(Piece(0, 5, 1, 0, slot), 4) == expected
 
 
@@ -43,11 +45,13 @@ def test_server_priority_starts_with_owner_and_rotates_backups_by_shard(slot: in
         (2, [0, 1, 2], (3,)),
     ],
 )
-def test_shard_is_held_by_first_surviving_servers(copies: int, dead: list[int], expected: tuple[int, ...]) -> None:
+def test_shard_copies_go_to_the_highest_priority_surviving_servers(
+    copies: int, dead: list[int], expected: tuple[int, ...]
+) -> None:
     assert select_holders(Piece(0, 5, 1, 0, 0), 4, copies, dead) == expected
 
 
-def test_holders_are_updated_once_per_server_failure() -> None:
+def test_shard_copies_are_reassigned_once_per_server_failure() -> None:
     holders = Holders(contiguous(9, 3), 2)
     assert [holders.get_holders(shard) for shard in range(3)] == [(0, 1), (1, 2), (2, 0)]
     assert holders.get_predecessors(0, 2) == {0, 1}  # a request to the third server implies that these two have failed

@@ -124,7 +124,7 @@ def push_once(comm: SimulatedCommunicator, client: Client) -> tuple[FinalHeader,
 
 
 @pytest.mark.parametrize("servers", [1, 2, 3, 5])
-def test_versions_and_staleness_match_hand_computed_timeline(servers: int) -> None:
+def test_staleness_counts_other_workers_pushes_between_fetch_and_push(servers: int) -> None:
     """There are three shards, so each push counts three times.
 
     worker 0   fetch (0) at 0 s   push 1 at 1 s, stale by 0                      fetch (2), push 4 at 4 s, stale by 0
@@ -164,7 +164,7 @@ def test_versions_and_staleness_match_hand_computed_timeline(servers: int) -> No
     [(Add(), 3.0), (Put(), 2.0), (Descend(Rule("sgd", 0.5, momentum=0.5)), -0.5 * (1 + (0.5 + 2)))],
     ids=["add", "put", "momentum"],
 )
-def test_server_applies_add_put_and_momentum_updates(update: Update, expected: float) -> None:
+def test_server_applies_additive_overwriting_and_momentum_updates(update: Update, expected: float) -> None:
     def program(comm: SimulatedCommunicator, client: Client) -> Tensor:
         for x in (1.0, 2.0):
             push(client, x, fetch(client)[1])
@@ -175,7 +175,7 @@ def test_server_applies_add_put_and_momentum_updates(update: Update, expected: f
     assert w.tolist() == [expected] * P
 
 
-def test_worker_status_counts_all_examples_including_its_last_push() -> None:
+def test_example_count_seen_by_a_worker_includes_its_own_latest_push() -> None:
     """The first worker counts its own examples immediately, and the other worker's after the next fetch."""
 
     def first(comm: SimulatedCommunicator, client: Client) -> list[TaskStatus]:
@@ -206,7 +206,7 @@ def test_worker_status_counts_all_examples_including_its_last_push() -> None:
     assert status == [TaskStatus(5), TaskStatus(8), TaskStatus(15, 130)]
 
 
-def test_worker_that_only_pushes_still_exchanges_status_and_stop_request() -> None:
+def test_worker_that_pushes_without_fetching_still_exchanges_progress_and_stop_requests() -> None:
     """A push exchanges the status only if no fetch preceded it, so this starts with the second push."""
 
     def seldom(comm: SimulatedCommunicator, client: Client) -> list[TaskStatus]:
@@ -433,7 +433,7 @@ def receive_without_replying(comm: SimulatedCommunicator) -> None:
 @pytest.mark.parametrize("failing_rank", [0, 1, 2])
 @pytest.mark.parametrize("at", [0.0, 2.0], ids=["before", "meanwhile"])
 @pytest.mark.parametrize("step", ["fetch", "push", "finish"])
-def test_server_failure_raises_peer_lost_on_workers(failing_rank: int, at: float, step: str) -> None:
+def test_server_failure_raises_peer_lost_error_on_workers(failing_rank: int, at: float, step: str) -> None:
     """The workers start to fetch, push or finish at 1 s."""
     lost_ranks: list[frozenset[int]] = []
 
@@ -461,7 +461,7 @@ def test_server_failure_raises_peer_lost_on_workers(failing_rank: int, at: float
 
 
 @pytest.mark.parametrize("failing_rank", [0, 1])
-def test_server_failure_aborts_training_with_peer_lost(failing_rank: int) -> None:
+def test_server_failure_aborts_training_with_peer_lost_error(failing_rank: int) -> None:
     with pytest.raises(PeerLost) as caught:
         run_downpour([1.0, 1.0], {failing_rank: 3.5}, Downpour(hosting=Hosting("ranks", 2)))
     assert caught.value.ranks == {failing_rank}
@@ -550,7 +550,7 @@ def test_unpushed_examples_of_failed_worker_are_counted_as_lost(
 
 
 @pytest.mark.parametrize("servers", [1, 2])
-def test_failure_of_all_workers_raises_peer_lost_suggesting_resume(servers: int) -> None:
+def test_failure_of_all_workers_raises_an_error_that_suggests_resuming(servers: int) -> None:
     stops = {servers: 1.5, servers + 1: 2.5, servers + 2: 3.5}
     with pytest.raises(PeerLost, match=r"All workers have failed during training.* Restart with --resume") as caught:
         run_downpour([1.0] * 3, stops, Downpour(hosting=Hosting("ranks", servers)), epochs=50)
@@ -617,7 +617,7 @@ def test_in_flight_push_of_worker_marked_as_failed_is_discarded() -> None:
 
 @pytest.mark.parametrize("n_fetch", [4, 10])
 @pytest.mark.parametrize("overlap", [False, True])
-def test_failed_worker_that_pushed_more_than_it_announced_loses_no_examples(n_fetch: int, overlap: bool) -> None:
+def test_no_examples_count_as_lost_when_a_failed_worker_pushed_all_it_reported(n_fetch: int, overlap: bool) -> None:
     """The worker takes one step and one push per second, but announces the examples it started only when fetching.
 
     Its last fetch is before its fifth step, or before its first. The server never learns of its eighth step.
@@ -640,13 +640,13 @@ def test_workers_that_never_fetch_again_still_stop_on_time(overlap: bool) -> Non
 
 
 @pytest.mark.parametrize("hosting", [RANKS, Hosting()], ids=str)
-def test_one_worker_with_overlap_has_staleness_one(hosting: Hosting) -> None:
+def test_single_worker_with_overlapped_communication_has_staleness_one(hosting: Hosting) -> None:
     """A gradient's parameters were requested before the previous push. The first two gradients share parameters."""
     record, _ = run_downpour([1.0], {}, Downpour(overlap=True, hosting=hosting))
     assert record.traffic["staleness"] == {"0": 1, "1": 35}
 
 
-def test_overlap_staleness_counts_pushes_since_parameters_were_fetched() -> None:
+def test_staleness_with_overlapped_communication_counts_pushes_since_the_fetch() -> None:
     """Four workers push in turn every second, so seven pushes lie between a gradient's fetch and its push."""
     record, _ = run_downpour([1.0] * 4, {}, Downpour(overlap=True, hosting=RANKS))
     assert record.traffic["staleness"] == {**{str(age): 1 for age in range(7)}, "7": 35}
@@ -689,7 +689,7 @@ class RecordingTask(Task):
         self.advanced_to.append(epoch)
 
 
-def test_all_servers_advance_schedule_by_epochs_that_a_push_completes() -> None:
+def test_push_spanning_two_epochs_advances_the_schedule_by_two_on_every_server() -> None:
     """A push of 24 batches of five completes two epochs of 60 examples, so every shard's schedule advances by two."""
     strategy = Downpour(Rule("sgd", 0.1), n_fetch=24, n_push=24, hosting=Hosting("ranks", 2))
 

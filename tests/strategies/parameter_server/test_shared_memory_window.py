@@ -54,6 +54,6 @@ def test_windows_on_same_tensor_share_memory() -> None:
     assert memory.tolist() == [2, 2, 2]
 
 
-def test_fetch_add_raises_not_implemented_error() -> None:
+def test_atomic_fetch_and_add_raises_not_implemented_error() -> None:
     with pytest.raises(NotImplementedError, match=r"does not support atomic fetch_add. Use an MPI window"):
         ramp().fetch_add(0, 0, 1)

@@ -45,7 +45,7 @@ def test_sum_worker_totals_adds_each_field(all_totals: list[WorkerTotals]) -> No
         assert getattr(total, f.name) == sum(getattr(totals, f.name) for totals in all_totals)
 
 
-def test_sum_worker_totals_matches_hand_computed_values() -> None:
+def test_sum_of_two_workers_traffic_counters_matches_hand_computed_totals() -> None:
     assert sum_worker_totals([FIRST, SECOND]) == WorkerTotals(80, 70, 16, 14, 640, 560, 6.0, 2.0)
     assert sum_worker_totals([]) == WorkerTotals()
 
@@ -55,7 +55,7 @@ def test_combine_traffic_merges_totals_and_staleness_histograms() -> None:
     assert traffic == Traffic(80, 70, 70, 0, [], Counter({0: 3, 1: 7, 7: 1}), sum_worker_totals([FIRST, SECOND]))
 
 
-def test_traffic_json_matches_hand_computed_values() -> None:
+def test_traffic_json_reports_counts_rates_and_staleness() -> None:
     """Two workers ran for 6 s in total, or 3 s on average."""
     record = combine_traffic([FIRST, SECOND], [Counter({2: 1, 0: 3, 10: 1})]).as_json(2)
     assert record == {

@@ -15,7 +15,7 @@ def test_declared_option_requirements_match_the_implemented_checks() -> None:
     assert {need for option in OPTION_DECLARATIONS.values() for need in option.needs} == set(get_args(Need))
 
 
-def test_config_of_a_local_strategy_class_is_stored_and_pickled_without_the_class() -> None:
+def test_config_can_be_saved_and_pickled_when_its_strategy_class_is_defined_in_a_function() -> None:
     @dataclass(frozen=True)
     class Local(Downpour):
         pass

@@ -119,7 +119,7 @@ def test_adaptive_optimizers_get_lower_default_rates_and_no_momentum(optimizer: 
     assert (values["learning_rate"], values["momentum"]) == (rate, 0.0)
 
 
-def test_explicit_learning_rate_selects_plain_defaults_unless_overridden() -> None:
+def test_explicit_learning_rate_disables_strategy_specific_defaults_unless_requested() -> None:
     values = resolve_hyperparameters("averaging", 8, learning_rate=0.1)
     assert values == {"learning_rate": 0.1, "momentum": 0.9, "batch_size": 2, "clip_norm": None, "every": None}
     suited = resolve_hyperparameters("averaging", 8, learning_rate=0.3, defaults="suited")
@@ -132,7 +132,7 @@ def test_high_momentum_lowers_the_default_rate() -> None:
     assert resolve_hyperparameters("averaging", 1, momentum=0.5)["learning_rate"] == 0.1
 
 
-def test_large_input_offset_lowers_the_default_rate_of_an_mlp() -> None:
+def test_inputs_far_from_zero_lower_the_default_learning_rate_of_an_mlp() -> None:
     for model, offset, rate in ((MLP, 1600, 0.025), (MLP, 400, 0.1), ({"model": {"model": "cnn"}}, 1600, 0.1)):
         resolved = resolve_defaults(apply_tables(Config(), model, "a test"), DIGITS, offset=offset)
         assert resolved.training.learning_rate == rate

@@ -93,7 +93,7 @@ def test_default_batch_size_shrinks_for_small_datasets(examples: int, workers: i
     assert default_batch_size(examples, workers) == batch
 
 
-def test_runs_from_release_0_1_0_keep_its_default_batch_sizes() -> None:
+def test_runs_from_release_0_1_0_keep_the_old_default_batch_sizes() -> None:
     """A sweep started with that release may have remaining runs that still need defaults."""
     assert [default_batch_size(examples, 1, translate_rules(1)) for examples in (455, 120, 3, 6400)] == [7, 2, 2, 100]
     config = apply_tables(Config(), {"run": {"rules": 1}}, "test")
@@ -112,7 +112,7 @@ PHASE = {
 }
 
 
-def test_training_and_finetune_prefixed_options_give_the_same_phase_settings() -> None:
+def test_training_and_fine_tuning_options_are_parsed_into_the_same_settings() -> None:
     tables = {"training": PHASE, "finetuning": {f"finetune_{name}": value for name, value in PHASE.items()}}
     config = apply_tables(Config(), tables, "a test")
     training, tuning = PhaseOptions.of(config.training), PhaseOptions.of(config.finetuning)
@@ -124,7 +124,7 @@ def test_training_and_finetune_prefixed_options_give_the_same_phase_settings() -
     assert tuning.apply_to(FineTuningOptions()) == config.finetuning
 
 
-def test_unresolved_phase_options_raise_on_optimizer_or_batch_access() -> None:
+def test_reading_optimizer_or_batch_size_before_defaults_are_resolved_raises() -> None:
     phase = PhaseOptions.of(TrainingOptions())
     assert phase.stopping == FixedEpochs(20)
     with pytest.raises(ValueError, match="phase option is still None"):
@@ -134,7 +134,9 @@ def test_unresolved_phase_options_raise_on_optimizer_or_batch_access() -> None:
 
 
 @pytest.mark.parametrize("options", [{"patience": 2}, {"keep": "best"}])
-def test_convergence_stop_cannot_be_combined_with_patience_or_keep_best(options: dict[str, Any]) -> None:
+def test_stopping_on_convergence_cannot_be_combined_with_patience_or_keeping_best_weights(
+    options: dict[str, Any],
+) -> None:
     phase = PhaseOptions.of(apply_tables(Config(), {"training": {"stop": "convergence"} | options}, "test").training)
     with pytest.raises(UsageError, match=r"--stop convergence .* cannot be combined with --patience or --keep best"):
         _ = phase.stopping

@@ -72,7 +72,7 @@ def test_learned_variances_do_not_explode(options):
 
 
 @pytest.mark.parametrize(("hidden", "rate"), [(10, 0.008), (10_000, 0.001)])
-def test_adam_default_rate_is_raised_in_short_epochs_only_for_a_small_module(hidden, rate):
+def test_adam_default_rate_on_a_small_dataset_is_higher_only_for_small_modules(hidden, rate):
     x = torch.rand(200, 13, generator=torch.Generator().manual_seed(0))
     module = nn.Sequential(nn.Linear(13, hidden), nn.Linear(hidden, 3))
     trained = anabranch.fit(module, (x, x[:, :3].argmax(1)), optimizer="adam", epochs=1, progress=False)
