@@ -82,7 +82,7 @@ def test_replication_and_server_failures_leave_weights_bitwise_identical(
 @pytest.mark.parametrize(
     "strategy", [Downpour(hosting=TWO_COPIES, compress="int8"), ProjectAdam(hosting=TWO_COPIES)], ids=["int8", "adam"]
 )
-def test_training_with_replicated_servers_converges_and_is_reproducible(check: str, strategy: Strategy) -> None:
+def test_replicated_servers_count_every_example_and_resume_from_a_checkpoint(check: str, strategy: Strategy) -> None:
     asynchronous.CHECKS[check](strategy)
 
 
