@@ -54,7 +54,7 @@ ALIASES = {
 
 
 class _AliasImporter:  # not derived from `importlib.abc`, whose import would slow down every command
-    """An importer that makes each former module forward attribute lookups to its successor."""
+    """An importer that keeps old module paths working by forwarding attribute lookups to the renamed modules."""
 
     def find_spec(
         self, fullname: str, _path: Sequence[str] | None, _target: ModuleType | None = None
@@ -65,7 +65,7 @@ class _AliasImporter:  # not derived from `importlib.abc`, whose import would sl
         return ModuleSpec(fullname, self, loader_state=ALIASES[name], is_package=True)  # type: ignore[arg-type]
 
     def create_module(self, _spec: ModuleSpec) -> None:
-        """Request the default module object."""
+        """Return None, so that Python creates the module object in the default way."""
 
     def exec_module(self, module: ModuleType) -> None:
         # Sharing the successor's module object would share its `__path__`, and import its submodules a second time.
@@ -81,12 +81,12 @@ class _AliasImporter:  # not derived from `importlib.abc`, whose import would sl
 
 
 def import_alias(package: str, name: str) -> ModuleType:
-    """Return a former submodule that is looked up as an attribute of `package`, or raise `AttributeError`."""
+    """Import the submodule `name` of `package` by its old name, or raise `AttributeError` if no such alias exists."""
     if f"{package}.{name}".removeprefix("anabranch.") not in ALIASES:
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
     return importlib.import_module(f"{package}.{name}")
 
 
 def install_aliases() -> None:
-    """Make the former modules importable."""
+    """Install the import hook that keeps the module paths of earlier releases working."""
     sys.meta_path.append(_AliasImporter())

@@ -14,7 +14,7 @@ _RESUME = "resume"  # takes a directory on the command line, but True in Python
 
 
 def flag(name: str, value: object = None) -> str:
-    """Return a placeholder for the option `name`, for use in the message of an `AnabranchError`.
+    """Return a placeholder that an error message later renders as a command-line flag or a Python argument name.
 
     The placeholder is shown as `--batch-size` on the command line and as `batch_size` in Python.
 
@@ -39,7 +39,7 @@ class AnabranchError(Exception):
 
     @property
     def marked(self) -> str:
-        """The message with its option placeholders (see `flag`) intact, for embedding in another error's message."""
+        """The raw error message, with option names still as placeholders (see `flag`), for reuse in another error."""
         return super().__str__()
 
     def in_python(self) -> str:
@@ -155,7 +155,7 @@ def no_mpi_library() -> UsageError:
 
 
 def unknown_name(kind: str, name: str, known: Iterable[str]) -> UsageError:
-    """Return the error for an unknown `name` of a `kind` of thing, such as "strategy".
+    """Return the error for an unrecognized `name`. `kind` says what was looked up, such as "strategy".
 
     The message suggests the closest of the `known` names, or lists them all if none is close.
     """

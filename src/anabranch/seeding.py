@@ -54,7 +54,7 @@ def seed_global_generators(seed: int, device: torch.device = _CPU) -> None:
 
 
 def private_generators(seed: int, device: torch.device = _CPU) -> AbstractContextManager[None]:
-    """Return a context for user code in which the global generators of NumPy, Python and torch start from `seed`.
+    """Return a context that temporarily seeds the global RNGs of NumPy, Python and torch with `seed`.
 
     The program's generators are restored afterwards. Other threads wait to enter such a context, so keep it short.
     """
@@ -62,7 +62,7 @@ def private_generators(seed: int, device: torch.device = _CPU) -> AbstractContex
 
 
 class _PrivateGenerators:
-    """The context behind `private_generators`.
+    """A context manager that seeds the global RNGs on entry and restores their previous state on exit.
 
     It surrounds every training step. Copying NumPy's state out and back takes over 100 µs, so NumPy gets a spare bit
     generator instead, and the program's is left untouched.
@@ -98,7 +98,10 @@ _SMALL_BITS = np.random.SFC64(0)
 
 
 def _numpy_holds_deviate() -> bool:
-    """Return whether NumPy's global generator may have a cached normal deviate, without copying its 624 words."""
+    """Return whether NumPy's global RNG may hold a cached Gaussian sample.
+
+    This avoids copying the 624 words of the generator's state.
+    """
     bits = get_bit_generator()
     try:
         legacy: Any = np.random.mtrand._rand

@@ -61,7 +61,7 @@ class Batch:
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """The record of one training step on one rank.
+    """The result of one training step on one rank.
 
     Attributes:
         index: Number of the step, counted from the start of the task (the training phase).

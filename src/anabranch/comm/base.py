@@ -1,4 +1,4 @@
-"""The communicator protocol, its optional features, and simple requests.
+"""The `Communicator` protocol, its optional features, and basic request handles for non-blocking operations.
 
 Every operation works on a contiguous CPU tensor, without a copy where the transport allows. All ranks must call
 collective operations in the same order. Every backend reduces in rank order, `((x0 + x1) + x2) + …`, so a synchronous
@@ -66,31 +66,31 @@ class Window(Protocol):
 
     @property
     def local(self) -> Tensor:
-        """The local buffer of this rank, [n]. Access it directly only while no other rank can be writing to it."""
+        """The 1-D buffer of this rank. Access it directly only while no other rank can be writing to it."""
         ...
 
     def get(self, owner: int, out: Tensor, start: int = 0) -> None:
-        """Copy `owner`'s elements `[start : start + len(out)]` into `out`."""
+        """Copy the slice `[start : start + len(out)]` of rank `owner`'s buffer into `out`."""
         ...
 
     def put(self, owner: int, x: Tensor, start: int = 0) -> None:
-        """Overwrite `owner`'s elements `[start : start + len(x)]` with `x`."""
+        """Overwrite the slice `[start : start + len(x)]` of rank `owner`'s buffer with `x`."""
         ...
 
     def accumulate(self, owner: int, x: Tensor, start: int = 0) -> None:
-        """Add `x` to `owner`'s elements `[start : start + len(x)]`. Concurrent additions are never lost."""
+        """Add `x` to rank `owner`'s buffer at offset `start`. Concurrent additions are never lost."""
         ...
 
     def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
-        """Add `x` to `owner`'s elements at offset `start`, and atomically fetch their previous values into `out`."""
+        """Add `x` to rank `owner`'s buffer at offset `start`, and atomically fetch the previous values into `out`."""
         ...
 
     def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
-        """Start a non-blocking copy of `owner`'s elements at offset `start` into `out`."""
+        """Start a non-blocking copy from rank `owner`'s buffer at offset `start` into `out`."""
         ...
 
     def start_accumulate(self, owner: int, x: Tensor, start: int = 0) -> Request:
-        """Start a non-blocking addition of `x` to `owner`'s elements at offset `start`."""
+        """Start a non-blocking addition of `x` to rank `owner`'s buffer at offset `start`."""
         ...
 
     def fetch_add(self, owner: int, index: int, by: int) -> int:
@@ -119,7 +119,7 @@ class Communicator(Protocol):
         ...
 
     def allgather(self, x: Tensor, out: Tensor) -> None:
-        """Concatenate every rank's `x` [n] in rank order into `out` [size * n]."""
+        """Concatenate every rank's `x`, in rank order, into `out`, which has `size` times as many elements."""
         ...
 
     def broadcast(self, x: Tensor, root: int) -> None:
@@ -153,7 +153,9 @@ class Communicator(Protocol):
         ...
 
     def shared(self, local: Tensor) -> AbstractContextManager[Tensor]:
-        """Open a shared tensor [n] that all ranks read and write directly, with no ordering or atomicity guarantees.
+        """Open a 1-D tensor in memory that all ranks share.
+
+        All ranks read and write it directly, with no ordering or atomicity guarantees.
 
         It is initialized from rank 0's `local` [n]. On the other ranks, `local` only gives the size and dtype. Opening
         and closing are collective.
@@ -161,7 +163,7 @@ class Communicator(Protocol):
         ...
 
     def window(self, local: Tensor) -> AbstractContextManager[Window]:
-        """Open a window for one-sided access, initialized from each rank's `local` [n].
+        """Open a window for one-sided access, initialized from each rank's 1-D tensor `local`.
 
         Opening and closing are collective. The window has its own buffer, `Window.local`, because MPI libraries make
         passive progress only on memory that they allocated.
@@ -205,7 +207,10 @@ class Communicator(Protocol):
 
 
 class TimeSpent(NamedTuple):
-    """The seconds that one rank has spent working and waiting since the backend started, by the backend's clock."""
+    """The seconds that one rank has spent working and waiting since the backend started.
+
+    They are virtual seconds in a simulation, and wall-clock seconds otherwise.
+    """
 
     working: float
     waiting: float | None
@@ -213,7 +218,7 @@ class TimeSpent(NamedTuple):
 
 
 class VirtualTime(Protocol):
-    """One rank's access to the virtual clock of a simulation, in which all ranks take turns in one process."""
+    """One rank's interface to the virtual clock of a simulation."""
 
     @property
     def world_rank(self) -> int:
@@ -235,16 +240,16 @@ class VirtualTime(Protocol):
         ...
 
     def elapse(self, seconds: float, name: str = "computing") -> None:
-        """Advance this rank's clock by `seconds` of work, recorded under `name`."""
+        """Advance this rank's virtual clock by `seconds` of work, labeled `name` in the timeline."""
         ...
 
     def accounts(self) -> list[Account]:
-        """Return the time breakdown of every simulated rank, in rank order."""
+        """Return each simulated rank's computing, waiting and communication time, in rank order."""
         ...
 
 
 def _get_optional_member(comm: Communicator, name: str, deprecated_name: str) -> object:
-    """Return the optional member of `comm` under its current or its deprecated name, or None if it has neither.
+    """Return the attribute `name` or `deprecated_name` of `comm`, or None if it has neither.
 
     The deprecated name has priority, so that an override of it in a user's subclass or wrapper is called. The exception
     is a class that defines only the current name: its `__getattr__` might forward the other name past it.
@@ -288,7 +293,7 @@ def kill_this_rank(comm: Communicator) -> NoReturn:
 
 
 def sum_over_shards(comm: Communicator, sums: Tensor) -> Tensor:
-    """Add up this rank's partial `sums` over all model shards of its replica.
+    """Sum the tensor `sums` over the model-parallel ranks that hold the shards of this rank's model.
 
     Without model parallelism, `sums` is returned unchanged.
     """

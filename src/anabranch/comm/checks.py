@@ -1,4 +1,4 @@
-"""Argument checks and record encoding that all communicators share."""
+"""Argument checks and JSON encoding that all communicators share."""
 
 import json
 import math
@@ -69,10 +69,10 @@ def check_allgather(x: Tensor, out: Tensor, size: int) -> None:
         )
 
 
-def check_rank(rank: int, size: int, role: str) -> None:
-    """Raise UsageError unless 0 <= `rank` < `size`. `role` names the argument, such as "broadcast's root"."""
+def check_rank(rank: int, size: int, argument: str) -> None:
+    """Raise UsageError unless 0 <= `rank` < `size`. `argument` is its label, such as "broadcast's root"."""
     if not 0 <= rank < size:
-        raise UsageError(f"Invalid rank {rank} for {role}. Use a rank from 0 to {size - 1}.")
+        raise UsageError(f"Invalid rank {rank} for {argument}. Use a rank from 0 to {size - 1}.")
 
 
 def check_send(x: Tensor, rank: int, size: int, to: int, tag: int) -> None:
@@ -94,11 +94,11 @@ def check_recv(out: Tensor, rank: int, size: int, source: int | None, tag: int, 
         _check_tag(tag)
 
 
-def _check_peer(rank: int, size: int, peer: int, role: str, tag: int) -> None:
-    check_rank(peer, size, role)
+def _check_peer(rank: int, size: int, peer: int, argument: str, tag: int) -> None:
+    check_rank(peer, size, argument)
     _check_tag(tag)
     if peer == rank:
-        raise UsageError(f"Rank {rank} cannot use itself as {role}, because it would deadlock. Use another rank.")
+        raise UsageError(f"Rank {rank} cannot use itself as {argument}, because it would deadlock. Use another rank.")
 
 
 def _check_tag(tag: int) -> None:
@@ -125,7 +125,10 @@ def make_timeout_error(source: int | None, tag: int, timeout: float | None) -> R
 
 
 def make_mismatch_error(source: int, received: str, out: Tensor) -> CommunicationError:
-    """Return the error for a message whose size or dtype, described by `received`, does not match `out`."""
+    """Return the error for a received message whose size or dtype does not match the buffer `out`.
+
+    `received` describes the message.
+    """
     return CommunicationError(
         f"recv() expected {describe_tensor(out)}, but rank {source} sent {received}. "
         "Use the same size and dtype on both ranks."
@@ -160,7 +163,10 @@ def check_shared(local: Tensor) -> None:
 
 
 def check_slice(x: Tensor, start: int, local: Tensor, owner: int, length: int, operation: str) -> None:
-    """Raise UsageError unless `x` has the window's dtype and fits into `owner`'s `length` elements at `start`."""
+    """Raise UsageError unless `x` has the window's dtype and fits into rank `owner`'s buffer at offset `start`.
+
+    `length` is the number of elements in that buffer.
+    """
     check_tensor(x, operation)
     if x.dtype != local.dtype:
         raise UsageError(
@@ -185,7 +191,7 @@ def check_get_accumulate(x: Tensor, out: Tensor) -> None:
 
 
 def check_fetch_add(local: Tensor, owner: int, index: int, length: int) -> None:
-    """Raise UsageError unless the window is int64 and `index` is within `owner`'s `length` elements."""
+    """Raise UsageError unless the window is int64 and `index` is within the `length` of rank `owner`'s buffer."""
     if local.dtype != torch.int64:
         raise UsageError(
             f"fetch_add() requires an int64 window, but got {dtype_name(local)}. Open a separate window for counters."

@@ -1,4 +1,4 @@
-"""Virtual time: the cost of communication, scheduled rank failures, and the ledger of each rank's time."""
+"""Communication cost models, scheduled rank failures and per-rank time accounting for simulations."""
 
 import math
 from collections.abc import Sequence
@@ -24,7 +24,7 @@ Price = CollectiveCost  # deprecated
 
 
 class Transfer(NamedTuple):
-    """The interval, in virtual seconds, in which a message or window operation is in flight, excluding queuing."""
+    """The virtual start and end time of a data transfer, in seconds, excluding time spent in a queue."""
 
     begin: float
     end: float
@@ -66,7 +66,7 @@ class ZeroCosts:
     """A cost model in which communication takes no time."""
 
     def links(self) -> Links:
-        """Return this object, which has no state and also serves as the network."""
+        """Return `self` as the simulated network, because a zero-cost network needs no state."""
         return self
 
     def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> CollectiveCost:  # noqa: ARG002
@@ -111,7 +111,10 @@ KINDS: tuple[Kind, ...] = get_args(Kind)
 
 
 class Span(NamedTuple):
-    """An interval of one rank's timeline, in virtual seconds, that covers `times` consecutive `name` operations."""
+    """One interval in a simulated rank's timeline, with its operation name and its virtual start and end time.
+
+    Consecutive operations with the same `name` are merged into one interval, and `times` counts them.
+    """
 
     rank: int
     kind: Kind
@@ -122,7 +125,7 @@ class Span(NamedTuple):
 
 
 class Account(NamedTuple):
-    """One rank's virtual clock, its breakdown into computing, waiting and communicating seconds, and the bytes sent."""
+    """One simulated rank's totals: its clock, its computing, waiting and communication seconds, and its bytes sent."""
 
     clock: float = 0.0
     computing: float = 0.0
@@ -132,7 +135,7 @@ class Account(NamedTuple):
 
 
 class Ledger:
-    """A record of how each simulated rank spends its virtual time: totals, and optionally a timeline of spans.
+    """A log of how each simulated rank spends its virtual time, with totals and an optional timeline.
 
     Args:
         size: Number of ranks.
@@ -175,17 +178,20 @@ class Ledger:
         self._ends[rank] = at
 
     def accounts(self) -> list[Account]:
-        """Return the time breakdown of every rank, in rank order."""
+        """Return each rank's computing, waiting and communication time, in rank order."""
         sums = [self._sums[kind] for kind in KINDS]
         return [Account(*row) for row in zip(self._clocks, *sums, self._sent, strict=True)]
 
     def account(self, rank: int) -> Account:
-        """Return the time breakdown of `rank`."""
+        """Return the computing, waiting and communication time of `rank`."""
         computing, waiting, communicating = (self._sums[kind][rank] for kind in KINDS)
         return Account(self._clocks[rank], computing, waiting, communicating, self._sent[rank])
 
     def close(self) -> None:
-        """Append each rank's last, still open span to `spans`. No spans may be recorded afterwards."""
+        """Finish the timeline by appending each rank's last interval to `spans`.
+
+        No intervals may be recorded afterwards.
+        """
         remaining = sorted((span for span in self._open if span), key=lambda span: (span.end, span.rank))
         self.spans += remaining
         self._open = [None] * len(self._open)

@@ -83,7 +83,7 @@ def _list_directories() -> list[Path]:
 
 
 def _create_file(size: int, ranks: int) -> str:
-    """Create a file with `size` allocated bytes and return its path, or "" if no folder has room."""
+    """Create a shared-memory file of `size` bytes and return its path, or "" if no folder has room."""
     # Prefer a folder that keeps room for MPI, whose sparse files would otherwise end the ranks with SIGBUS.
     for folder in sorted(
         _list_directories(), key=lambda folder: get_free_bytes(folder) < size + ranks * MPI_BYTES_PER_RANK

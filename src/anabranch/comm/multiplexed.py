@@ -26,7 +26,10 @@ _CHUNK = 1 << 16  # Elements per chunk of a pipelined sum: one chunk is forwarde
 
 
 def get_process_ranks(process: int, processes: int, ranks: int) -> range:
-    """Return the contiguous logical ranks that run on `process`. The counts per process differ by at most one."""
+    """Return the range of logical ranks that run on `process`, when `ranks` are divided evenly over `processes`.
+
+    The numbers of ranks per process differ by at most one.
+    """
     return range(ranks * process // processes, ranks * (process + 1) // processes)
 
 
@@ -40,7 +43,7 @@ class Address(NamedTuple):
 
 @dataclass(eq=False)
 class Envelope:
-    """A message's source rank and bytes, or a posted receive that is waiting for them.
+    """A container for one message's sender and bytes. It is empty while a receive waits for the message.
 
     A posted receive has no `content` yet, and its `source` is None if it accepts any sender.
     """
@@ -50,7 +53,9 @@ class Envelope:
 
 
 class Multiplexer:
-    """The scheduler and message router for this process's share of `size` logical ranks.
+    """The scheduler and message router for the logical ranks that take turns running in this process.
+
+    `size` is the number of logical ranks in all processes together.
 
     It needs exclusive use of the communicator `processes`. Sends copy their data and return immediately, so only
     receivers block. When all local ranks are blocked, the process waits for a message from another process.
@@ -84,7 +89,7 @@ class Multiplexer:
         self._pending_sends.append(self.processes.isend(content, process, _CONTENT))
 
     def post_receive(self, source: int | None, address: Address) -> Envelope:
-        """Return the next unclaimed message from `source`, or an empty envelope that is filled when one arrives."""
+        """Return an `Envelope` for the next message from `source`. It stays empty until the message arrives."""
         arrived = self._arrived.get(address, [])
         if envelope := next((message for message in arrived if source in (None, message.source)), None):
             arrived.remove(envelope)
@@ -115,7 +120,10 @@ class Multiplexer:
             self._pending_sends.popleft().wait()
 
     def allreduce(self, rank: int, x: Tensor, op: Op) -> None:
-        """Reduce `x` [n] over all logical ranks. The last local rank to arrive does the work for this process."""
+        """Reduce the flat tensor `x` over all logical ranks.
+
+        The last rank of this process to call it does the work for the whole process.
+        """
         if self.size == self.processes.size:
             self.processes.allreduce(x, op)
             return
@@ -129,7 +137,7 @@ class Multiplexer:
         self.wait_until(rank, lambda: rank not in self._terms)
 
     def _reduce_along_processes(self, rows: list[Tensor], op: Op) -> Tensor:
-        """Reduce the local `rows` with those of all other processes, by passing a running total along the processes.
+        """Reduce `rows`, one tensor per local rank, over all processes by passing a running total between them.
 
         Adding per-process partial sums instead would round differently from a reduction in rank order.
         """
@@ -175,7 +183,10 @@ _COLLECTIVE = -1  # A tag reserved for collectives. Point-to-point tags are non-
 
 @dataclass(frozen=True)
 class MultiplexedWorld:
-    """A group of `size` logical ranks that are multiplexed on `processes`, with at least one rank per process."""
+    """A group of `size` logical ranks that run on a smaller or equal number of real processes.
+
+    Each of the `processes` runs at least one rank.
+    """
 
     processes: Communicator
     size: int
@@ -205,7 +216,10 @@ class MultiplexedWorld:
 
 
 class MultiplexedCommunicator:
-    """A `Communicator` for logical ranks that are multiplexed on processes. `members` are global logical ranks."""
+    """The `Communicator` of one logical rank, when several logical ranks take turns in each process.
+
+    `members` are the global indices of its logical ranks.
+    """
 
     provides = frozenset({Feature.ANY_SOURCE})
 
@@ -226,7 +240,7 @@ class MultiplexedCommunicator:
         self.broadcast(x, 0)
 
     def allgather(self, x: Tensor, out: Tensor) -> None:
-        """Concatenate every rank's `x` [n] in rank order into `out` [size * n]."""
+        """Concatenate every rank's `x`, in rank order, into `out`, which has `size` times as many elements."""
         checks.check_allgather(x, out, self.size)
         if rows := self._gather_bytes(x, 0):
             out.view(-1).copy_(torch.cat(rows).view(x.dtype))
@@ -286,7 +300,10 @@ class MultiplexedCommunicator:
         return self._start_receive(out, source, tag)
 
     def split(self, color: int | None, key: int = 0) -> "MultiplexedCommunicator | None":
-        """Return a communicator of the ranks with the same `color`, ordered by (`key`, rank), or None for no color."""
+        """Return a communicator of the ranks that pass the same `color`, or None if `color` is None.
+
+        The new ranks are ordered by (`key`, rank).
+        """
         checks.check_color(color)
         self._splits += 1
         for subgroup in group_by_color(all_gather_object(self, [color, key])):
@@ -314,7 +331,10 @@ class MultiplexedCommunicator:
         )
 
     def failed(self) -> frozenset[int]:
-        """Return an empty set, because a process failure ends the whole group. The survivors may start a new one."""
+        """Return an empty set: multiplexed ranks never see failed ranks, because one failure ends the whole group.
+
+        The surviving processes may start a new group.
+        """
         return frozenset()
 
     def shrink(self) -> NoReturn:
@@ -350,7 +370,10 @@ class MultiplexedCommunicator:
 
 @dataclass
 class _Receiving:
-    """A pending receive of the global logical rank `rank`. `out` is set to None once the message is copied into it."""
+    """The request handle of a logical rank's non-blocking receive.
+
+    `rank` is the receiver's global rank. `out` is set to None once the message is copied into it.
+    """
 
     multiplexer: Multiplexer
     rank: int

@@ -36,7 +36,10 @@ _SHARED_ERRORS = {kind.__name__: kind for kind in (UsageError, DataError, Diverg
 
 
 class Session(Protocol):
-    """The ranks' connection for one library call. The user's program outlives it, even if the call fails."""
+    """A connection among all ranks that lasts for one library call, such as `fit`.
+
+    The user's program continues after the session ends, even if the call fails.
+    """
 
     @property
     def comm(self) -> Communicator:
@@ -71,7 +74,7 @@ class BackendModule(Protocol):
         ...
 
     def speaks(self) -> bool:
-        """Return whether this failing rank should print its error on behalf of all ranks. Call this only once."""
+        """Return whether this failing rank is the one that should print the error message. Call this only once."""
         ...
 
     def leave(self) -> None:

@@ -26,7 +26,9 @@ BinaryOp = Callable[[Tensor, Tensor], Tensor]
 
 
 def reduce_in_order(rows: Sequence[Tensor] | Tensor, op: Op | BinaryOp, out: Tensor) -> None:
-    """Reduce `rows` (one [n] per rank, or [size, n]) into `out` [n].
+    """Reduce `rows`, which holds one flat tensor per rank, into `out` in rank order.
+
+    `rows` is a sequence of tensors of shape [n], or one tensor of shape [size, n]. `out` has shape [n].
 
     `out` may be the first row, but no other. A NaN in any row makes the result NaN, also for "max" and "min".
     """
@@ -50,12 +52,12 @@ def reduce_in_order(rows: Sequence[Tensor] | Tensor, op: Op | BinaryOp, out: Ten
 
 
 def divide(x: Tensor, size: int) -> None:
-    """Divide the float32 or float64 sum `x` [n] by the number of ranks, `size`, in place."""
+    """Turn the float32 or float64 sum `x` into a mean by dividing it in place by the number of ranks, `size`."""
     x.div_(size)
 
 
 def _add_remaining(rows: Iterator[Tensor], total: Tensor) -> None:
-    """Add all rows but the first, which `total` already contains."""
+    """Add `rows[1:]` to `total` in place. `total` must already contain `rows[0]`."""
     next(rows)
     for row in rows:
         total.add_(row)
@@ -77,7 +79,10 @@ def _fold(rows: Sequence[Tensor] | Tensor, op: BinaryOp, out: Tensor) -> None:
 
 
 def compute_chunks(length: int, size: int) -> tuple[list[int], list[int]]:
-    """Return the lengths and starts of `size` chunks of `length` elements. The lengths differ by at most one."""
+    """Split `length` elements into `size` nearly equal chunks, and return the chunks' lengths and offsets.
+
+    The lengths differ by at most one.
+    """
     base, extra = divmod(length, size)
     counts = [base + (rank < extra) for rank in range(size)]
     starts = [rank * base + min(rank, extra) for rank in range(size)]
@@ -110,7 +115,7 @@ class OrderedReducer(ABC):
         self._rows, self._chunk = Workspace(), Workspace()
 
     def allreduce(self, x: Tensor, op: Op | BinaryOp) -> None:
-        """Reduce the flat `x` [n] over all ranks, in place."""
+        """Reduce the flat tensor `x` over all ranks, in place."""
         if self._try_native_allreduce(x, op):
             return
         if x.nbytes * self._size < SMALL:
@@ -124,14 +129,20 @@ class OrderedReducer(ABC):
             self._allgather_chunks(chunk, x, counts)
 
     def reduce_scatter(self, x: Tensor, counts: Sequence[int], out: Tensor, op: Op | BinaryOp) -> None:
-        """Reduce `x` [sum(counts)] over all ranks, and write this rank's chunk to `out`, which may overlap `x`."""
+        """Reduce `x` over all ranks, and write this rank's chunk of the result to `out`.
+
+        `counts` holds the length of each rank's chunk. `out` may overlap `x`.
+        """
         count = counts[self._rank]
         rows = self._rows.take(self._size * count, x)
         self._alltoall(x, counts, rows)
         reduce_in_order(rows.view(self._size, count).unbind(), op, out)
 
     def _try_native_allreduce(self, x: Tensor, op: Op | BinaryOp) -> bool:  # noqa: ARG002
-        """Reduce `x` with the library's own allreduce if its result is acceptable. Return whether it was used."""
+        """Try to reduce `x` with the built-in allreduce of MPI or Gloo, and return whether it was used.
+
+        A subclass uses the built-in allreduce only where its result is acceptable.
+        """
         return False
 
     def _count_chunks(self, length: int) -> list[int]:
@@ -144,15 +155,21 @@ class OrderedReducer(ABC):
 
     @abstractmethod
     def _allgather(self, x: Tensor, rows: Tensor) -> None:
-        """Concatenate every rank's `x` [n] into `rows` [size * n]."""
+        """Concatenate every rank's `x` into the flat tensor `rows`."""
 
     @abstractmethod
     def _alltoall(self, x: Tensor, counts: Sequence[int], rows: Tensor) -> None:
-        """Send chunk r of `x` to rank r, and concatenate the received chunks into `rows` [size * counts[rank]]."""
+        """Send the r-th chunk of `x` to rank r, and concatenate the received chunks into the flat tensor `rows`.
+
+        `rows` has `size * counts[rank]` elements.
+        """
 
     @abstractmethod
     def _allgather_chunks(self, chunk: Tensor, x: Tensor, counts: Sequence[int]) -> None:
-        """Concatenate every rank's `chunk`, a buffer from `_get_chunk_buffer`, into `x` [sum(counts)]."""
+        """Concatenate every rank's reduced `chunk` into `x`, which has `sum(counts)` elements.
+
+        `chunk` must be a buffer from `_get_chunk_buffer`.
+        """
 
 
 _MIN_SHARED_BYTES = 128 << 10  # Smaller tensors are reduced faster with messages.
@@ -176,7 +193,7 @@ class SharedReducer:
         return x.nbytes >= _MIN_SHARED_BYTES and x.is_cpu and self._memory is not None
 
     def allreduce(self, x: Tensor, op: Op) -> None:
-        """Reduce the flat `x` [n] over all ranks, in place."""
+        """Reduce the flat tensor `x` over all ranks, in place."""
         assert self._memory is not None
         comm, (*rows, result) = self._comm, self._memory.view(x.dtype)
         for piece in torch.split(x, len(result)):
@@ -201,7 +218,7 @@ class SharedReducer:
 
     @cached_property
     def _memory(self) -> Tensor | None:
-        """The shared byte buffer [ranks + 1, n], or None if shared memory cannot be used.
+        """The shared byte buffer of shape [ranks + 1, n], or None if shared memory cannot be used.
 
         Fault-tolerant communicators do not use it, because a rank failure could leave some ranks without the buffer.
         """

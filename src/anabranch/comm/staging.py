@@ -89,12 +89,12 @@ class StagingCommunicator(CommunicatorWrapper):
         return type(self)(comm, self._device)
 
     def _is_direct(self, x: Tensor) -> bool:
-        """Return whether the wrapped communicator accepts `x` without staging."""
+        """Return whether the wrapped communicator accepts `x` directly, without a copy in CPU memory."""
         return self._direct or x.device.type != self._device.type
 
     @contextmanager
     def _stage(self, x: Tensor, operation: str, *, read: bool = True, written: bool = True) -> Iterator[Tensor]:
-        """Yield `x`, or a CPU buffer for it if it needs staging.
+        """Yield a CPU buffer in place of `x` if the wrapped communicator cannot use `x` directly, and else `x`.
 
         With `read`, the buffer is filled from `x` first. With `written`, it is copied back to `x` afterwards.
         """

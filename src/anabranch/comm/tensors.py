@@ -20,7 +20,10 @@ def broadcast_tensors(comm: Communicator, tensors: Iterable[Tensor], root: int =
 
 
 def broadcast_named_tensors(comm: Communicator, tensors: Mapping[str, Tensor], root: int = 0) -> dict[str, Tensor]:
-    """Return `root`'s `tensors` as CPU tensors on every rank. Only `root` needs their names and shapes. Collective."""
+    """Broadcast the dict `tensors` from rank `root`, and return it with CPU tensors on every rank. Collective.
+
+    The other ranks do not need to know the names and shapes.
+    """
     layout = [[name, str(x.dtype).removeprefix("torch."), list(x.shape)] for name, x in tensors.items()]
     shared = {}
     for name, dtype, shape in json.loads(broadcast_text(comm, json.dumps(layout), root)):
@@ -34,13 +37,19 @@ def broadcast_named_tensors(comm: Communicator, tensors: Mapping[str, Tensor], r
 
 
 def all_gather_object(comm: Communicator, record: Any) -> list[Any]:
-    """Return the list of all ranks' `record` on every rank, after a round trip through JSON. Collective."""
+    """Gather a JSON-serializable `record` from each rank, and return the list on every rank. Collective.
+
+    Every record is encoded as JSON and decoded again.
+    """
     records: list[Any] = json.loads(broadcast_text(comm, json.dumps(comm.gather(record))))
     return records
 
 
 def all_gather_rows(comm: Communicator, rows: Tensor) -> Tensor:
-    """Return the concatenation of all ranks' `rows` [n, …] on every rank. n and dtype may differ. Collective."""
+    """Concatenate all ranks' `rows` along the first dimension, and return the result on every rank. Collective.
+
+    The number of rows and the dtype may differ between ranks.
+    """
     layouts = all_gather_object(comm, [len(rows), str(rows.dtype).removeprefix("torch.")])
     parts = [torch.empty(count, *rows.shape[1:], dtype=getattr(torch, dtype)) for count, dtype in layouts]
     parts[comm.rank].copy_(rows)

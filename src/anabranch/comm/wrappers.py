@@ -13,7 +13,7 @@ from anabranch.comm.base import Communicator, Feature, Json, Op, Request, TimeSp
 
 
 class Around(ABC):
-    """A base class for communicator wrappers that forwards every operation that takes no tensor."""
+    """A base class for communicator wrappers. It forwards operations without tensor arguments, such as `barrier`."""
 
     rank: int
     size: int
@@ -53,7 +53,7 @@ class Around(ABC):
         return self._wrap(base.split_by_node(self._comm))
 
     def of_node(self) -> Self:  # deprecated
-        """Call `split_by_node`. This name is deprecated."""
+        """Return `split_by_node()`. This method is a deprecated alias."""
         return self.split_by_node()
 
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:

@@ -1,4 +1,4 @@
-"""Registration of the MPI backend with `torch.distributed`, its rendezvous, and job abort on uncaught exceptions."""
+"""Setup of the MPI backend for `torch.distributed`: registration, rendezvous, and aborting on uncaught exceptions."""
 
 import os
 import socket
@@ -23,7 +23,7 @@ def register() -> None:
 
 
 def _make_group(options: _DistributedBackendOptions, _backend_options: object) -> object:
-    """Create the process group for `init_process_group` or `new_group`. Collective over the group's members only."""
+    """Create the MPI process group for `init_process_group` or `new_group`. Only the group's members call this."""
     from anabranch.comm.mpi.library import MPI
     from anabranch.distributed.group import MpiProcessGroup
 

@@ -34,18 +34,21 @@ def check_dense_cpu(x: Tensor, operation: str) -> None:
 
 
 def flatten_contiguous(x: Tensor) -> Tensor:
-    """Return `x` flattened to [n], as a view if it is contiguous and as a copy otherwise."""
+    """Return `x` flattened to 1-D, as a view if it is contiguous and as a copy otherwise."""
     return x.detach().contiguous().view(-1)
 
 
 def copy_back(values: Tensor, x: Tensor) -> None:
-    """Copy the flat tensor `values` [n] into `x`, unless they already share memory."""
+    """Copy the flat tensor `values` into `x`, unless they already share memory."""
     if values.data_ptr() != x.data_ptr():
         x.detach().copy_(values.view(x.shape))
 
 
 def as_raw_array(x: Tensor) -> NDArray[Any]:
-    """View `x` [n] as a NumPy array with the same element size, so that MPI can copy (but not reduce) any dtype."""
+    """View the flat tensor `x` as a NumPy array with the same element size, so that MPI can transfer any dtype.
+
+    The array is suitable for copying, but not for reductions.
+    """
     return x.view(_DTYPE_BY_ITEMSIZE[x.itemsize]).numpy()
 
 
@@ -133,14 +136,17 @@ def check_reduction(x: Tensor, op: ReduceOp.RedOpType, operation: str) -> None:
 
 
 class GroupReducer(OrderedReducer):
-    """Rank-ordered reductions of flat tensors for one process group. `op` arguments are values of `OPS`."""
+    """Reductions of flat tensors over one process group, computed in rank order.
+
+    The `op` arguments are values of `OPS`.
+    """
 
     def __init__(self, collectives: Collectives) -> None:
         super().__init__(collectives.rank, collectives.size)
         self._collectives = collectives
 
     def reduce(self, x: Tensor, op: Op | BinaryOp, root: int) -> None:
-        """Reduce `x` [n] over all ranks into the `x` of `root`."""
+        """Reduce the flat tensor `x` over all ranks, and store the result in `x` on rank `root`."""
         counts = self._count_chunks(len(x))
         chunk = self._get_chunk_buffer(x, counts)
         self.reduce_scatter(x, counts, chunk, op)

@@ -224,7 +224,9 @@ class MpiProcessGroup(ProcessGroup):
     def all_to_all_single(
         self, out: Tensor, x: Tensor, out_rows: Sequence[int], rows: Sequence[int], opts: Any = None
     ) -> Work:
-        """Exchange row chunks between all ranks, with split sizes `rows` for `x` and `out_rows` for `out`.
+        """Send one chunk of `x` to each rank, and receive one chunk from each rank into `out`.
+
+        `rows` and `out_rows` are the chunk sizes of `x` and `out`, in rows.
 
         Empty split sizes mean equal chunks.
         """
@@ -274,7 +276,10 @@ class MpiProcessGroup(ProcessGroup):
         return work
 
     def _check_parts(self, parts: Sequence[Tensor], local: Tensor, operation: str) -> None:
-        """Raise a UsageError unless `parts` has one tensor per rank and matches `local` in dtype and local size."""
+        """Raise a UsageError unless the list `parts` has one tensor per rank and is compatible with `local`.
+
+        All tensors must have the dtype of `local`, and this rank's tensor must also have its size.
+        """
         for x in (*parts, local):
             check_dense_cpu(x, operation)
         if len(parts) != self._size:
@@ -286,7 +291,7 @@ class MpiProcessGroup(ProcessGroup):
             )
 
     def _check_full_size(self, full: Tensor, part: Tensor, operation: str) -> None:
-        """Raise a UsageError unless `full` has the dtype of `part` and exactly one such part per rank."""
+        """Raise a UsageError unless `full` has the dtype of `part` and world-size times as many elements."""
         check_dense_cpu(full, operation)
         check_dense_cpu(part, operation)
         if full.numel() != self._size * part.numel() or full.dtype != part.dtype:

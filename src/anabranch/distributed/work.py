@@ -182,7 +182,9 @@ class CollectiveQueue:
         _QUEUES.append(self)
 
     def start(self, work: CollectiveWork, waited_for: bool) -> None:
-        """Run `work` after all earlier collectives. It runs inline if the queue is empty and the caller will wait.
+        """Schedule the collective `work` to run after all earlier ones.
+
+        It runs on the calling thread if the queue is empty and the caller will wait for it (`waited_for`).
 
         A collective started from a future's callback also runs inline, because that is already the background thread.
         """
@@ -308,7 +310,7 @@ class AnySourceReceive:
         return ended
 
     def take(self, comm: MpiCommunicator) -> bool:
-        """Receive the next message if one has arrived. Return whether this receive has completed or failed."""
+        """Receive the next message if one has arrived. Return True if this receive has completed or failed."""
         try:
             self.source = comm.recv(self._out, tag=self._tag, timeout=0)
         except ReceiveTimeout:

@@ -56,7 +56,7 @@ class _CheckedFiles(IndexDataCacheFile):
         return {}
 
     def _checksum(self, key: Any, payload: bytes) -> bytes:
-        """Hash the code together with the signature, processor and sources that it was compiled for."""
+        """Return a checksum of the compiled code `payload` and its cache `key` (signature, processor and sources)."""
         return hashlib.sha256(repr((key, self._source_stamp, self._version)).encode() + payload).digest()
 
 

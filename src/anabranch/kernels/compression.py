@@ -16,7 +16,7 @@ _TINY = np.uint32(0x0D000000)  # 4e-31: a smaller scale might have no inverse
 
 @compiled
 def to_bfloat16(x: Array, error: Array, message: Array) -> None:
-    """Round x + error to bfloat16 in `message` [n], and store the rounding error in `error`."""
+    """Round x + error to bfloat16, write the result to `message`, and store the rounding error in `error`."""
     for i in range(len(x)):
         v = x[i] + error[i]
         message[i] = store(_canonical(v), message)
@@ -25,7 +25,7 @@ def to_bfloat16(x: Array, error: Array, message: Array) -> None:
 
 @compiled
 def to_int8(x: Array, error: Array, scales: Array, message: Array) -> None:
-    """Quantize x + error to int8 in `message` [n], with one scale per block, and store the residual in `error`.
+    """Quantize x + error to int8 in `message`, with one scale per block, and store the rounding error in `error`.
 
     Each of `scales` [n / BLOCK] is its block's largest magnitude / 127. A non-finite value makes its whole block NaN.
     """
@@ -46,7 +46,7 @@ def to_int8(x: Array, error: Array, scales: Array, message: Array) -> None:
 
 @compiled
 def from_int8(scales: Array, message: Array, out: Array) -> None:
-    """Dequantize the int8 `message` with its per-block `scales` into `out` [n]."""
+    """Dequantize the int8 `message` with its per-block `scales` into the flat array `out`."""
     for block in range(len(scales)):
         window = slice(block * BLOCK, (block + 1) * BLOCK)
         codes, decoded = message[window], out[window]
@@ -92,7 +92,7 @@ def to_top_k(x: Array, error: Array, indices: Array, values: Array) -> None:
 
 @compiled
 def from_top_k(indices: Array, values: Array, out: Array) -> None:
-    """Decode a top-k message: write `values` at `indices` of `out` [n], and 0 elsewhere."""
+    """Decode a top-k message: write `values` at `indices` of the flat array `out`, and 0 elsewhere."""
     out[:] = 0
     for i in range(len(indices)):
         out[indices[i]] = load(values[i])
@@ -100,7 +100,10 @@ def from_top_k(indices: Array, values: Array, out: Array) -> None:
 
 @kernel_helper
 def _canonical(x: float) -> np.float32:
-    """Convert to float32 with the default NaN. Rounding 0x7FFFFFFF, the NaN of CUDA, to bfloat16 would give -0."""
+    """Convert `x` to float32, replacing any NaN with NumPy's standard NaN.
+
+    Rounding CUDA's NaN, 0x7FFFFFFF, to bfloat16 would give -0.
+    """
     return np.float32(np.nan) if np.isnan(x) else np.float32(x)
 
 
@@ -134,7 +137,9 @@ _TOP = 14  # the code of the value 1, which 1-bit codes combine with their sign 
 
 @compiled
 def to_few_bits(x: Array, bits: int, scales: Array, codes: Array) -> None:
-    """Quantize `x` [n] to 1 or 4 `bits` per value, with one scale per group, and leave the residual in `x`.
+    """Quantize the flat array `x` to 1 or 4 `bits` per value, and overwrite `x` with the quantization error.
+
+    Each group of values has one scale.
 
     The results go to `scales` and to the bit-packed `codes`, which must be zero on entry.
     """
@@ -155,7 +160,7 @@ def to_few_bits(x: Array, bits: int, scales: Array, codes: Array) -> None:
 
 @compiled
 def from_few_bits(out: Array, bits: int, scales: Array, codes: Array) -> None:
-    """Dequantize the 1-bit or 4-bit `codes` with their per-group `scales` into `out` [n]."""
+    """Dequantize the 1-bit or 4-bit `codes` with their per-group `scales` into the flat array `out`."""
     for i in range(len(out)):
         code = codes[i * bits >> 3] >> (i * bits & 7) & ((1 << bits) - 1)
         out[i] = scales[i // GROUP] * _VALUES[code | _TOP * (bits == 1)]

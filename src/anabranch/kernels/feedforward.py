@@ -16,7 +16,9 @@ _ZERO, _MIDDLE, _ONE = np.float32(0), np.float32(0.5), np.float32(1)  # a Python
 
 @compiled
 def sigmoid_forward(x: Array, bias: Array, noise: Array, keep: float) -> None:
-    """Set x [rows, units] = sigmoid(x + bias) in place, with inverted dropout at the keep probability `keep`.
+    """Set x = sigmoid(x + bias) in place, then apply inverted dropout with keep probability `keep`.
+
+    `x` has shape [rows, units].
 
     `noise` [4] is the state of an RNG stream (`Noise.state`). It is not used if `keep` is 1.
     """
@@ -49,7 +51,10 @@ def sigmoid_backward(g: Array, o: Array, keep: float, total: Array) -> None:
 
 @compiled
 def relu_forward(x: Array, bias: Array, noise: Array, keep: float) -> None:
-    """Set x [rows, units] = relu(x + bias) in place, with inverted dropout at the keep probability `keep`."""
+    """Set x = relu(x + bias) in place, then apply inverted dropout with keep probability `keep`.
+
+    `x` has shape [rows, units].
+    """
     row = np.empty(count_words64(x.shape[1]), np.uint64)
     words = row.view(np.uint16)
     threshold, scale = np.float32(65536 * keep), _ONE / keep  # without dropout, the threshold exceeds every word
@@ -77,7 +82,7 @@ def relu_backward(g: Array, o: Array, keep: float, total: Array) -> None:
 
 @compiled
 def tanh_forward(x: Array, bias: Array, _noise: Array, _keep: float) -> None:
-    """Set x [rows, units] = tanh(x + bias) in place. Dropout is not supported."""
+    """Set x = tanh(x + bias) in place, for `x` of shape [rows, units]. Dropout is not supported."""
     for i in range(x.shape[0]):
         for j in range(x.shape[1]):
             x[i, j] = store(tanh(load(x[i, j]) + bias[j]), x)
@@ -94,7 +99,9 @@ def tanh_backward(g: Array, o: Array, _keep: float, total: Array) -> None:
 
 @compiled
 def softmax_delta(x: Array, bias: Array, labels: Array, total: Array) -> float:
-    """Overwrite `x` [rows, classes] with the gradient of the mean softmax cross-entropy, and return that loss in nats.
+    """Return the mean softmax cross-entropy of the logits x + bias, and overwrite `x` with its gradient.
+
+    `x` has shape [rows, classes], and the loss is in nats.
 
     The gradient is (softmax(x + bias) - one_hot(labels)) / rows, and its column sums are added to `total`. A label that
     is out of range raises `IndexError`.

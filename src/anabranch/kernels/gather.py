@@ -7,7 +7,7 @@ from anabranch.kernels.kernel import Array, compiled, store
 
 @compiled
 def gather_scaled(features: Array, index: Array, scale: Array, shift: Array, out: Array) -> None:
-    """Write features[index] * scale + shift to `out` [rows, features], converting bytes to floats on the fly.
+    """Write features[index] * scale + shift to `out` of shape [rows, features], converting bytes to floats.
 
     `scale` and `shift` [features] are float32, or float64 for a float64 result. Reading bytes moves a quarter of the
     memory of float32, which matters for scattered rows. A negative or too large index raises `IndexError`.

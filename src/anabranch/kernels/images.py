@@ -13,7 +13,9 @@ INACTIVE = 255  # stored instead of the argmax pixel if the ReLU is inactive; ev
 
 @compiled
 def im2col(rows: Array, channels: int, height: int, width: int, size: int, padding: int, out: Array) -> None:
-    """Unfold the convolution windows of a batch of images into `out` [channels · size², n, out_height, out_width].
+    """Unfold the convolution windows of a batch of images into `out`, so that a convolution becomes a matmul.
+
+    `out` has shape [channels · size², n, out_height, out_width].
 
     `rows` [n, channels · height · width] holds the flattened images, which are padded with zeros.
     """
@@ -117,7 +119,9 @@ def max_pool_relu_backward(g: Array, chosen: Array, size: int, stride: int, x: A
 
 @compiled
 def warp(images: Array, affine: Array, displacements: Array, out: Array) -> None:
-    """Resample `images` [n, channels, height, width] into `out` along affine maps plus optional displacement fields.
+    """Warp each of the `images` by an affine transform and an optional displacement field, writing to `out`.
+
+    `images` has shape [n, channels, height, width].
 
     Output pixel (x, y) of image i is interpolated bilinearly at affine[i] · (x, y, 1) + displacements[i, :, y, x].
     `affine` is [n, 2, 3], and `displacements` is [n, 2, height, width] or empty; both are float32. Positions outside
@@ -147,7 +151,9 @@ def warp(images: Array, affine: Array, displacements: Array, out: Array) -> None
 
 @compiled
 def smooth_noise(seeds: Array, down: Array, across: Array, out: Array) -> None:
-    """Write two smoothed random fields for each of `seeds` [n] uint64 to `out` [n, 2, height, width] float32.
+    """Generate smooth random displacement fields for elastic image distortion, one pair of fields per seed.
+
+    `seeds` is uint64 of shape [n], and `out` is float32 of shape [n, 2, height, width].
 
     Each field is `down` · noise · `across`, with the float32 smoothing matrices `down` [height, height] and `across`
     [width, width]. The noise is uniform in [-1, 1) and depends only on its seed.
@@ -173,7 +179,10 @@ def smooth_noise(seeds: Array, down: Array, across: Array, out: Array) -> None:
 
 @kernel_helper
 def _fill_uniform(state: np.uint64, noise: Array) -> np.uint64:
-    """Fill `noise` [2, n] from the SplitMix64 `state`, two values per 64-bit word, and return the next state."""
+    """Fill `noise` with uniform random values from the SplitMix64 generator `state`, and return the next state.
+
+    `noise` has shape [2, n]. Each 64-bit word yields two values.
+    """
     for x in range(noise.shape[1]):
         state += np.uint64(0x9E3779B97F4A7C15)
         z = (state ^ (state >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)

@@ -45,13 +45,16 @@ def _with_cache(compiled: Any, function: Callable[..., Any]) -> Any:
 
 
 def get_target() -> tuple[str, str, str]:
-    """Return the triple, processor name and features that Numba compiles for."""
+    """Return the LLVM target triple, CPU name and CPU features that Numba compiles for."""
     triple, name, features = cpu_target.target_context.codegen().magic_tuple()
     return triple, name, features
 
 
 def has_fma() -> bool:
-    """Return whether Numba's target has a fused multiply-add. Without it LLVM makes a library call for each one."""
+    """Return whether the CPU that Numba compiles for has a fused multiply-add instruction.
+
+    Without one, LLVM makes a library call for each fused multiply-add.
+    """
     triple, _, features = get_target()
     return not triple.startswith("x86") or {"+fma", "+avx"} <= set(features.split(","))
 

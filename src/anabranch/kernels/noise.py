@@ -1,4 +1,4 @@
-"""Fast RNGs for sampling binary units, in which one 64-bit word serves four units.
+"""Fast random number generators for sampling binary units, using 16 random bits per unit.
 
 Sixteen bits decide a unit's state, so its probability is rounded to a multiple of 2^-16.
 
@@ -65,7 +65,7 @@ class Noise:
         self.state[:] = state.numpy().view(np.uint64)
 
     def words(self, rows: int, columns: int, offsets: UnitOffsets = ALL_UNITS) -> Array:
-        """Draw [rows, columns] random 16-bit words.
+        """Draw random 16-bit integers of shape [rows, columns].
 
         Each row consumes whole 64-bit words, including the words for the units of other shards.
         """
@@ -82,7 +82,9 @@ def count_words64(columns: int) -> int:
 
 
 def sample_binary_states(probability: Tensor, noise: Noise, offsets: UnitOffsets = ALL_UNITS) -> Tensor:
-    """Sample binary states with the given `probability` [rows, columns], in its dtype, from the stream `noise`.
+    """Draw a Bernoulli sample (0 or 1) for each element of `probability`, using the RNG `noise`.
+
+    The result has the shape [rows, columns] and the dtype of `probability`.
 
     This is the unfused equivalent of the sampling in `sample_hidden`, and consumes the same random words.
     """
@@ -92,7 +94,10 @@ def sample_binary_states(probability: Tensor, noise: Noise, offsets: UnitOffsets
 
 
 def words_to_states(probability: Tensor, words: Array) -> Tensor:
-    """Turn random 16-bit `words` [rows, columns] into binary states: 1 where (word + 0.5) / 2^16 < probability."""
+    """Turn random 16-bit integers `words` into Bernoulli samples: 1 where (word + 0.5) / 2^16 < probability.
+
+    `words` has shape [rows, columns].
+    """
     numbers = torch.from_numpy(words.astype(np.int32)).to(probability.device)
     return ((numbers + 0.5) < probability * 65536).to(probability.dtype)
 
@@ -105,7 +110,7 @@ def _draw(state: Array, words: Array) -> None:
 
 @kernel_helper
 def draw_shard_words(state: Array, words: Array) -> None:
-    """Fill `words` with one row's random words for this rank's units, skipping the words for other shards.
+    """Fill `words` with random bits for this rank's shard of one row of units, skipping the other shards' bits.
 
     `state` comes from `Noise.get_shard_state`.
     """
@@ -125,7 +130,7 @@ def _skip(state: Array, count: Any) -> None:
 
 @kernel_helper
 def sfc64(state: Array, words: Array) -> None:
-    """Fill `words` [n] uint64 from the SFC64 generator, and advance its `state` in place."""
+    """Fill the uint64 array `words` from the SFC64 generator, and advance its `state` in place."""
     a, b, c, counter = state[0], state[1], state[2], state[3]
     for i in range(len(words)):
         word = a + b + counter
@@ -149,7 +154,7 @@ def sample_per_example(probability: Tensor, indices: Tensor, seed: int) -> Tenso
 
 
 def _words(indices: Array, columns: int, seed: int) -> Array:
-    """Return [rows, columns] random 16-bit words, where each row depends only on its index and `seed`."""
+    """Return random 16-bit integers of shape [rows, columns]. Row i depends only on `indices[i]` and `seed`."""
     width = count_words64(columns)
     counter = indices.astype(np.uint64)[:, None] * np.uint64(width) + np.arange(1, width + 1, dtype=np.uint64)
     z: Array = counter * _GAMMA + np.uint64(seed)

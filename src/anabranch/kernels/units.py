@@ -18,7 +18,9 @@ _MIDDLE = np.float32(0.5)
 
 @compiled
 def sample_hidden(x: Array, bias: Array, noise: Array, scale: float, states: Array, total: Array) -> None:
-    """Sample binary `states` [rows, units] with probabilities p = sigmoid(x + bias), and set x = scale · p.
+    """Sample binary hidden `states` with probabilities p = sigmoid(x + bias), and set x = scale · p.
+
+    `states` has shape [rows, units].
 
     The column sums of the new `x` are added to `total`. A state is 1 if the next 16-bit word of the RNG stream `noise`,
     plus 0.5, is less than 2^16 p.
@@ -45,7 +47,7 @@ def hidden_mean(x: Array, bias: Array, scale: float, total: Array) -> None:
 
 @compiled
 def mean_difference(x: Array, y: Array, total: Array) -> None:
-    """Write the column means of `x` minus the column means of `y` to `total` [units]."""
+    """Write the column means of `x` minus the column means of `y` to the vector `total`."""
     other = np.zeros_like(total)
     total[:] = 0
     for i in range(x.shape[0]):
@@ -70,7 +72,7 @@ def visible_mean(x: Array, bias: Array, linear: bool) -> None:
 
 @compiled
 def reconstruct(x: Array, bias: Array, linear: bool, v: Array, scale: float, total: Array) -> float:
-    """Reconstruct the visible data `v` in `x`, and return the total squared error Σ (v - x)².
+    """Turn the pre-activations `x` into a reconstruction of the data `v`, and return the squared error Σ (v - x)².
 
     `x` becomes sigmoid(x + bias), or x + bias if the units are `linear`. The column sums of scale · (x - v) are added
     to `total`.
@@ -95,7 +97,7 @@ _BLOCK = 64  # a product of this many factors in [0.5, 1] does not underflow flo
 
 @compiled
 def corrupt(x: Array, noise: Array, keep: float, corrupted: Array) -> None:
-    """Copy `x` [rows, units] to `corrupted`, keeping each element with probability `keep` and zeroing the others.
+    """Copy the matrix `x` to `corrupted`, keeping each element with probability `keep` and zeroing the others.
 
     `noise` [4] is the state of an RNG stream (`Noise.state`).
     """
@@ -138,7 +140,10 @@ def visible_delta(x: Array, bias: Array, linear: bool, v: Array, scale: float, t
 
 @kernel_helper
 def _log_product(factors: Array) -> float:
-    """Return the sum of the logarithms of `factors` [n], each in [0.5, 1], with one logarithm per block."""
+    """Return the sum of the logarithms of `factors`, which must be in [0.5, 1].
+
+    The factors are multiplied in blocks, so that each block needs only one logarithm.
+    """
     total = 0.0
     for start in range(0, len(factors), _BLOCK):
         product: Any = _ONE

@@ -36,9 +36,10 @@ def momentum_step(
 def finish_momentum_step(
     w: Array, v: Array, first: int, rest: Array, rate: float, momentum: float, decay: float
 ) -> None:
-    """Finish an SGD step with momentum, where the `first` leading elements of `v` already hold momentum · v + g.
+    """Finish an SGD step with momentum whose momentum buffer `v` has been partly updated already.
 
-    Weight decay applies only to those elements. `rest` is the gradient of the remaining weights.
+    `v[:first]` must already hold momentum · v + g. Weight decay applies only to those elements. `rest` is the gradient
+    of the remaining weights.
     """
     for i in range(first):
         v[i] += decay * w[i]
@@ -48,7 +49,7 @@ def finish_momentum_step(
 
 @compiled
 def momentum_step_without_decay(w: Array, v: Array, g: Array, rate: float, momentum: float) -> None:
-    """Apply one SGD step with momentum and no weight decay to `w` and `v` in place, given the gradient `g` [P]."""
+    """Apply one SGD step with momentum and no weight decay to the weights `w` and momentum buffer `v`, in place."""
     for i in range(len(w)):
         v[i] = momentum * v[i] + g[i]
         w[i] -= rate * v[i]

@@ -88,12 +88,15 @@ class ChartSpec:
 
     @property
     def values(self) -> list[float]:
-        """The known y values of all series."""
+        """The y values of all series, excluding missing values."""
         return [y for series in self.series for y in series.y if y is not None]
 
 
 def thin_log_ticks(positions: Sequence[float]) -> tuple[float, ...]:
-    """Select the ascending `positions` whose labels fit on a logarithmic axis. The largest is always kept."""
+    """Return a subset of the sorted tick `positions` whose labels do not overlap on a logarithmic axis.
+
+    The largest position is always kept.
+    """
     positive = [position for position in positions if position > 0]
     if not positive:
         return ()
@@ -106,7 +109,7 @@ def thin_log_ticks(positions: Sequence[float]) -> tuple[float, ...]:
 
 
 def data_ticks(chart: ChartSpec) -> tuple[float, ...]:
-    """Choose x ticks at the positions of the data; none if a linear axis has no room for them all."""
+    """Return x-axis ticks at the data points, or no ticks if too many would crowd a linear axis."""
     positions = chart.positions
     if chart.x.log:
         return thin_log_ticks(positions)

@@ -64,9 +64,10 @@ def compute_cores_per_rank(ranks: Sequence[CpuLimits]) -> int:
 
 
 def estimate_standalone_cores() -> int:
-    """Return the number of cores for a single-process run that may share the machine with its launcher's other tasks.
+    """Estimate how many cores this process may use when a launcher started it as an independent single-process run.
 
-    The process does not communicate with those tasks, so its share is estimated from the environment.
+    The launcher's other tasks may be on the same machine. The process does not communicate with them, so its share is
+    estimated from the environment.
     """
     limits = get_cpu_limits()
     bound = len(limits.cores) < (os.cpu_count() or 1) and "LOCAL_WORLD_SIZE" not in os.environ  # torchrun binds nothing
@@ -74,7 +75,7 @@ def estimate_standalone_cores() -> int:
 
 
 def choose_thread_count(parameters: int, batch: int, cores: int) -> int:
-    """Return the thread count for a rank: all of its `cores`, or 1 if a step is too small to gain from threads.
+    """Return the number of torch threads for a rank: `cores`, or 1 if the training step is too small to benefit.
 
     Matmuls with 10 million multiplications take 0.2 ms on one core, which is about the cost of synchronizing two
     threads when another process competes for a core. The result never exceeds OMP_NUM_THREADS.
@@ -83,7 +84,10 @@ def choose_thread_count(parameters: int, batch: int, cores: int) -> int:
 
 
 def _omp_threads() -> int:
-    """Parse OMP_NUM_THREADS, whose first entry is for the outermost level. Return 0 if it is unset or invalid."""
+    """Return the first number in OMP_NUM_THREADS, or 0 if the variable is unset or invalid.
+
+    The first number applies to the outermost level of nested parallelism.
+    """
     first = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
     return int(first) if first.isdecimal() else 0
 
@@ -210,7 +214,7 @@ def using_threads(threads: int | None = None) -> AbstractContextManager[None]:
 
 
 def set_threads(threads: int) -> None:
-    """Set torch's number of threads: inside `using_threads` for the calling thread only, otherwise for the process."""
+    """Set torch's number of threads for the process or, inside a `using_threads` block, for the calling thread."""
     _THREAD_COUNTS.set(threads)
 
 
@@ -220,7 +224,7 @@ _BUSY_COLUMNS = (0, 1, 2, 5, 6, 7)  # columns of /proc/stat: user, nice, system,
 
 
 class LoadMonitor:
-    """A monitor of the CPU time used by other programs, which are all processes but this one and its descendants."""
+    """A monitor of the CPU time used by all processes other than this one and its descendants."""
 
     def __init__(self) -> None:
         self._start = _read_cpu_times()
@@ -238,7 +242,10 @@ class LoadMonitor:
 
 
 def format_load_warning(share: float) -> str:
-    """Return a warning that other programs used `share` of the CPU time during a measurement, or "" if it is small."""
+    """Return a warning that other programs loaded the CPU during a benchmark, or "" if the load was low.
+
+    `share` is the fraction of the CPU time that they used.
+    """
     if share < MIN_DISTURBING_LOAD:
         return ""
     return (
@@ -248,7 +255,7 @@ def format_load_warning(share: float) -> str:
 
 
 def _read_cpu_times() -> tuple[float, float, float]:
-    """Return the clock, the busy time of the available cores, and this process tree's CPU time, all in seconds."""
+    """Return the current time, the busy time of the usable cores, and this process tree's CPU time, in seconds."""
     stat_file = Path("/proc/stat")
     if not stat_file.exists():
         return time.monotonic(), 0.0, 0.0

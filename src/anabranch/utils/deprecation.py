@@ -8,7 +8,9 @@ T = TypeVar("T", bound=type)
 
 
 def with_deprecated_names(**wrappers: str) -> Callable[[T], T]:
-    """Return a class decorator that makes an override of a renamed member take effect under both of its names.
+    """Return a class decorator that lets subclasses override a renamed method under its old or its new name.
+
+    The override takes effect under both names.
 
     Without it, the library would call the new name and silently skip a subclass's override of the old one. Aliases that
     are assigned in the class body (`old = new`) are found automatically.

@@ -1,4 +1,4 @@
-"""Dataclass fields that declare options, of a strategy or of a run.
+"""Declaration of configuration options as dataclass fields, with help text and valid ranges.
 
 The command line, `config.toml`, validation and the documentation are all derived from these declarations.
 """
@@ -15,7 +15,7 @@ _KEY = "option"  # in a field's metadata
 
 
 class DefaultFloat(float):
-    """A float that marks a default rather than a user's choice, so a value that suits the run may replace it."""
+    """A float subclass that marks an option value as a default, which Anabranch may adjust to suit the run."""
 
 
 Usual = DefaultFloat  # deprecated
@@ -23,7 +23,10 @@ Usual = DefaultFloat  # deprecated
 
 @dataclass(frozen=True)
 class Range:
-    """An interval from `least` or `above` to `most` or `below`. None leaves that side unbounded."""
+    """The valid range of a numeric option.
+
+    `least` and `most` are inclusive bounds, and `above` and `below` are exclusive bounds. None means no bound.
+    """
 
     least: float | None = None
     above: float | None = None
@@ -115,7 +118,9 @@ def option(
 
 
 def options_of(cls: Any, *, undeclared: bool = False) -> tuple[Option, ...]:
-    """Return the options of a dataclass in field order, including its plain fields if `undeclared` is true.
+    """Return the options that the dataclass `cls` declares with `option`, in field order.
+
+    If `undeclared` is true, its other fields are included too.
 
     A subclass that only overrides the default of a field inherits the rest of its declaration.
     """
@@ -125,7 +130,10 @@ def options_of(cls: Any, *, undeclared: bool = False) -> tuple[Option, ...]:
 
 
 def check_ranges(record: Any) -> None:
-    """Reject values outside their declared ranges. Call it in the `__post_init__` of a dataclass with options."""
+    """Raise `UsageError` if an option of the dataclass instance `record` is outside its declared range.
+
+    Call this function in the dataclass's `__post_init__`.
+    """
     for declaration in options_of(type(record)):
         value = getattr(record, declaration.name)
         if value is None or not str(declaration.range) or value in declaration.range:
@@ -138,7 +146,7 @@ def check_ranges(record: Any) -> None:
 
 
 def to_stored_options(options: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> dict[str, Any]:
-    """Return `options` with the names and values under which they are stored.
+    """Convert option names and values to the form used in `config.toml`, such as `backend` to `world`.
 
     Args:
         options: Values by their standard or stored names. None under a standard name means that it is not set.

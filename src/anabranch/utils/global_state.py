@@ -15,7 +15,9 @@ _open: defaultdict[type, list[AbstractContextManager[Any]]] = defaultdict(list)
 
 @contextmanager
 def exclusive(change: AbstractContextManager[T]) -> Iterator[T]:
-    """Enter the context manager `change` under a global lock, because it alters and restores process-wide state.
+    """Enter the context manager `change` while holding a global lock.
+
+    Use this function for context managers that alter and restore process-wide state.
 
     Simulated ranks share a thread and may leave their blocks in any order. Changes of one type are therefore undone
     newest first, whichever block ends, so that the last one restores the program's state.

@@ -18,7 +18,7 @@ _STANDARD_LIBRARY = Path(sysconfig.get_path("stdlib"))
 
 @dataclass(frozen=True)
 class ImportOption:
-    """The wording of error messages for an option that takes an import path (module:name).
+    """The text fragments for error messages about an option whose value is an import path (module:name).
 
     Attributes:
         option: Name of the option, such as "model".

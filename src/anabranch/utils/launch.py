@@ -67,7 +67,10 @@ class ExitReport:
 
 
 def report_run_directory(path: Path) -> None:
-    """Pass the run directory to the launcher, if there is one, so that it knows the path even if all ranks die."""
+    """Tell the launcher process, if there is one, the path of the run directory.
+
+    The launcher then knows the path even if all ranks die.
+    """
     report = os.environ.get(REPORT)
     if report is not None:
         with contextlib.suppress(OSError):
@@ -75,7 +78,10 @@ def report_run_directory(path: Path) -> None:
 
 
 def read_run_directory(report: Path) -> str | None:
-    """Return the run directory that the ranks recorded next to the file `report`, or None if they have not yet."""
+    """Return the run directory that the ranks have reported to the launcher, or None if they have not yet.
+
+    The ranks write the path to a file next to `report`.
+    """
     path = report.with_suffix(_RUN_DIRECTORY_SUFFIX)
     return (path.read_text(encoding="utf-8") or None) if path.exists() else None
 
@@ -150,7 +156,10 @@ def _run(
     launcher_name: str = MPIRUN,
     describe_rank: RankDescriber = "rank {}".format,
 ) -> int:
-    """Start the ranks and return the exit code. `launcher` builds its command from the run's temporary directory."""
+    """Start the ranks, wait for them to exit, and return the exit code.
+
+    `launcher` is a function that takes the run's temporary directory and returns the launch command.
+    """
     with tempfile.TemporaryDirectory(prefix="anabranch-", dir=_shared_memory(ranks)) as temp_dir:
         report = Path(temp_dir) / "report"
         environment = os.environ | {
@@ -293,7 +302,9 @@ def supervise(
 
 @contextmanager
 def _guarding(launcher: subprocess.Popen[bytes], temp_dir: str) -> Iterator[None]:
-    """Start a guard shell that kills `launcher` and deletes `temp_dir` if this process dies inside the block.
+    """Start a helper shell that cleans up if this process dies inside the block.
+
+    The shell kills the process `launcher` and deletes `temp_dir`.
 
     The shell detects the death because its input pipe closes.
     """
@@ -344,7 +355,9 @@ def _find_rank_pids(mpirun: int) -> set[str]:
 
 
 def _forward_stderr(stream: IO[bytes] | None, diagnostics: list[str]) -> None:
-    """Forward the ranks' stderr, and collect mpirun's own messages, which are framed by dashes, in `diagnostics`.
+    """Forward the ranks' stderr from `stream`, and collect mpirun's own messages in `diagnostics`.
+
+    mpirun's messages are recognized by the lines of dashes around them.
 
     Those messages are redundant if the failed rank has reported its error.
     """
@@ -362,7 +375,10 @@ def _forward_stderr(stream: IO[bytes] | None, diagnostics: list[str]) -> None:
 def _handle_exit(
     report_path: Path, result: MpirunResult, abort_message: str, launcher_name: str, describe_rank: RankDescriber
 ) -> int:
-    """Return the exit code of a finished run and print its error message. Raise if it was aborted or lost a rank."""
+    """Print the error message of a finished run, if any, and return its exit code.
+
+    Raise `Interrupted` if the run was aborted, or `RunLost` if a rank died.
+    """
     report, folder = ExitReport.read(report_path), read_run_directory(report_path)
     if report and report.lost and not result.signals:  # a run that was asked to stop must not be restarted
         raise RunLost(report.lost, report.message.removeprefix("anabranch: "), folder)

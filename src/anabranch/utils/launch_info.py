@@ -51,7 +51,10 @@ class _RankAndSize(NamedTuple):
 
 @contextmanager
 def ignoring_launcher(alone: bool = True) -> Iterator[None]:
-    """Ignore the launcher inside the block if `alone` is true, so that each launched process is a separate run."""
+    """Temporarily treat this process as if no launcher (mpirun, srun or torchrun) had started it.
+
+    Each launched process is then a separate run. This applies only if `alone` is true.
+    """
     token = _STANDALONE.set(alone)
     try:
         yield
@@ -112,7 +115,10 @@ def count_process_group_ranks() -> int:
 
 
 def count_env_init_ranks(environment: Mapping[str, str] = os.environ) -> int:
-    """Return WORLD_SIZE if the environment sets up a multi-process `init_process_group`, as Kubeflow does; else 0."""
+    """Return WORLD_SIZE if the environment has the variables of a multi-process torch.distributed job, and else 0.
+
+    Launchers such as Kubeflow set these variables for `init_process_group`.
+    """
     size = _read_int(environment, "WORLD_SIZE") or 0
     return size if size > 1 and {"RANK", "MASTER_ADDR", "MASTER_PORT"} <= environment.keys() else 0
 
@@ -127,7 +133,7 @@ def is_in_mpi_pool() -> bool:
 
 
 def count_unlaunched_slurm_tasks(environment: Mapping[str, str] = os.environ) -> int:
-    """Return the task count of a multi-task Slurm job if this process was started in it without srun; else 0."""
+    """Return the Slurm job's number of tasks if it has several but this process was not started by srun; else 0."""
     tasks = _read_first_int(environment, ("SLURM_NTASKS", "SLURM_NPROCS")) or 0
     return (
         tasks
@@ -168,12 +174,15 @@ def is_single_node(environment: Mapping[str, str] = os.environ) -> bool:
 
 
 def count_joinable_ranks(environment: Mapping[str, str] = os.environ) -> int:
-    """Return the MPI world size that the launcher set up: 1 for a single task or an unknown size, 0 without one."""
+    """Return the number of MPI ranks that the launcher started, or 0 if there is no launcher.
+
+    The result is 1 if the launcher started a single task or does not report the number.
+    """
     return count_mpi_ranks(environment) or int(_read_rank_and_size(environment) is not None)
 
 
 def detach_from_slurm_step(environment: MutableMapping[str, str] = os.environ) -> None:
-    """Remove the PMI variables that Slurm's MPI plugins set for a single-task step.
+    """Remove Slurm's PMI environment variables in a single-task job step, so that MPI does not attach to the step.
 
     With these variables, MPI would join the Slurm step. Then mpirun could not start its own ranks, and Slurm would kill
     the shell or notebook as soon as a program exits without finalizing MPI.
@@ -195,7 +204,7 @@ def is_user_terminal(stream: IO[str], environment: Mapping[str, str] = os.enviro
 
 
 def find_killing_launcher(environment: Mapping[str, str] = os.environ) -> str:
-    """Return the launcher that would kill this process soon after a Ctrl-C: "mpirun", "srun", or "" if none would.
+    """Return "mpirun" or "srun" if that launcher would kill this process soon after Ctrl-C, and otherwise "".
 
     Open MPI's mpirun kills its ranks within two seconds of SIGINT or SIGTERM. An mpirun that Anabranch started is
     shielded from both. srun kills its tasks immediately, unless --pty gave them a terminal that forwards the Ctrl-C.
@@ -233,7 +242,9 @@ def _read_rank_and_size(environment: Mapping[str, str]) -> _RankAndSize | None:
 
 
 def _is_interactive_command(environment: Mapping[str, str]) -> bool:
-    """Return whether this command was typed in an `srun --pty` shell, where the step's other tasks have exited.
+    """Return whether this command was typed in an interactive `srun --pty` shell.
+
+    In such a shell, the other tasks of the job step have exited.
 
     An interactive shell gives each command its own process group. A program that is itself the Slurm task, or that the
     task's script runs, stays in the task's process group.
@@ -242,7 +253,10 @@ def _is_interactive_command(environment: Mapping[str, str]) -> bool:
 
 
 def _is_slurm_task(environment: Mapping[str, str]) -> bool:
-    """Return whether this process is a Slurm step's first task on its node, or was started by that task's script."""
+    """Return whether this process belongs to the first task that srun started on this node.
+
+    It may be the task itself, or a process that the task's script started.
+    """
     return "SLURM_STEP_ID" in environment and _read_int(environment, "SLURM_TASK_PID") == os.getpgrp()
 
 

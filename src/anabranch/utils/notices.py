@@ -12,7 +12,10 @@ _PACKAGE_DIR = str(Path(__file__).parents[1])
 
 
 class Notice(UserWarning):
-    """The category of Anabranch's warnings. Commands print them, and Python programs receive them as usual."""
+    """The warning category for problems that do not stop a run.
+
+    The command line prints these warnings, and Python programs receive them through `warnings`.
+    """
 
 
 def notice(message: str) -> None:

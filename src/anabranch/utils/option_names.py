@@ -1,4 +1,4 @@
-"""The standard names of options and their values, and the older names under which they are stored.
+"""Conversion between user-facing option names, such as `backend`, and their `config.toml` names, such as `world`.
 
 Help, messages and docs use the standard names. `Config` and `config.toml` keep the stored ones. Every entry point
 accepts both, and converts with the functions here.
@@ -37,27 +37,30 @@ _STORED_VALUES = {
 
 
 def to_stored_name(name: str) -> str:
-    """Return the name under which the option `name` is stored."""
+    """Return the `config.toml` name of the option `name`, such as "world" for "backend"."""
     return _STORED_NAMES.get(name, name)
 
 
 def to_stored_value(name: str, value: Any) -> Any:
-    """Return `value` of the option `name` as it is stored."""
+    """Return the `config.toml` spelling of an option's `value`, such as "layers" for "pipeline"."""
     return _STORED_VALUES.get(to_stored_name(name), {}).get(value, value) if isinstance(value, str) else value
 
 
 def to_standard_name(name: str) -> str:
-    """Return the standard name of the option that is stored as `name`."""
+    """Return the user-facing name of the `config.toml` option `name`, such as "backend" for "world"."""
     return STANDARD_NAMES.get(name, name)
 
 
 def to_standard_value(name: str, value: Any) -> Any:
-    """Return the standard name of a stored `value` of the option `name`."""
+    """Return the user-facing spelling of an option's `config.toml` value, such as "pipeline" for "layers"."""
     return STANDARD_VALUES.get(name, {}).get(value, value) if isinstance(value, str) else value
 
 
 def standardize_arguments(arguments: Iterable[str]) -> list[str]:
-    """Rewrite a command line as the parsers expect it, with standard flags and stored values."""
+    """Normalize aliases in command-line `arguments` for the parser, such as `--world` to `--backend`.
+
+    Flags get their standard names, and values get their `config.toml` spellings.
+    """
     rewritten, pending = [], ""  # pending: the option whose value is the next argument
     for argument in arguments:
         if not argument.startswith("--"):

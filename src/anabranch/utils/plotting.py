@@ -53,7 +53,7 @@ LOG_MARGIN = 1.6  # around the values on a logarithmic axis; leaves room for a t
 
 @contextmanager
 def styled_figure(width: float, height: float) -> Iterator[Figure]:
-    """Create a figure, sized in inches. Inside the block, our style replaces the user's matplotlib settings."""
+    """Yield a figure of the given size in inches, with Anabranch's style in place of the user's matplotlib settings."""
     from matplotlib import style
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure

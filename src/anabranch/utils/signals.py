@@ -33,7 +33,9 @@ class StopFlag:
 
     @contextmanager
     def listening(self, *, announce: bool, saving: bool = True) -> Iterator["StopFlag"]:
-        """Record stop signals inside the block instead of exiting. A further SIGINT raises `KeyboardInterrupt`.
+        """Catch stop signals inside the block and set a flag instead of exiting.
+
+        A further SIGINT raises `KeyboardInterrupt`.
 
         Python lets only the main thread handle signals, so in other threads this does nothing.
 
@@ -71,7 +73,9 @@ def format_stop_message(number: int, environment: Mapping[str, str] = os.environ
 
 
 def format_stop_advice(environment: Mapping[str, str] = os.environ) -> str:
-    """Return advice on how to stop with a checkpoint if the launcher kills its ranks on Ctrl-C, and otherwise "".
+    """Return advice on how to stop a run with a checkpoint, or "" if Ctrl-C already does that.
+
+    The advice is needed under launchers that kill their ranks on Ctrl-C.
 
     A run prints this at its start, because the launcher may discard output after a Ctrl-C.
     """

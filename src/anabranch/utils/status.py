@@ -1,4 +1,4 @@
-"""Status lines, which are sent through `logging`, and progress bars for slow reading.
+"""Status messages, which are sent through `logging`, and progress bars for slow data loading.
 
 A thread that shows progress prints its own status lines above the progress bars. Every other line goes to the logger
 `anabranch` at level INFO, so it appears only if the program has configured logging for that level.
@@ -38,7 +38,7 @@ logger.addHandler(_Router())
 
 @contextmanager
 def printing_status(printer: Callable[[str], None] | None) -> Iterator[None]:
-    """Send this thread's status lines to `printer`, or with None to the program's log handlers."""
+    """Send this thread's status messages to `printer` inside the block, or to `logging` handlers if it is None."""
     thread = threading.get_ident()
     previous, _printers[thread] = _printers.get(thread), printer
     try:
@@ -51,13 +51,13 @@ def printing_status(printer: Callable[[str], None] | None) -> Iterator[None]:
 
 
 def hiding_status() -> AbstractContextManager[None]:
-    """Discard this thread's status lines, as ranks other than the leader do."""
+    """Return a context that discards this thread's status messages, for ranks that should not print."""
     return printing_status(lambda _: None)
 
 
 @contextmanager
 def logging_after(seconds: float, get_message: Callable[[], str | None]) -> Iterator[None]:
-    """Log a status line of this thread if the block is still running after `seconds` and there is a message."""
+    """Log the result of `get_message()`, unless it is empty, if the block is still running after `seconds`."""
     thread = threading.get_ident()
 
     def log() -> None:

@@ -46,7 +46,10 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: dict[str,
 
 
 def _with_separate_storage(tensor: Tensor) -> Tensor:
-    """Return a tensor on the same memory with a separate storage object, because safetensors rejects views."""
+    """Return a tensor that shares the memory of `tensor` but has its own storage object.
+
+    safetensors rejects tensors that are views of one storage.
+    """
     memory = tensor.view(-1).view(torch.uint8) if tensor.dim() else tensor.view(1).view(torch.uint8)
     if not len(memory):
         return tensor.clone()
@@ -54,7 +57,7 @@ def _with_separate_storage(tensor: Tensor) -> Tensor:
 
 
 def allocate_file_backed(length: int, dtype: torch.dtype = torch.float32, folder: Path | None = None) -> Tensor:
-    """Return a tensor [length] backed by an unnamed temporary file in `folder`, so that the OS can page it out."""
+    """Return a 1-D tensor backed by an unnamed temporary file in `folder`, so that the OS can page it out."""
     size = length * dtype.itemsize
     with tempfile.TemporaryFile(dir=folder) as file:
         try:

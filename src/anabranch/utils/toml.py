@@ -1,4 +1,4 @@
-"""Reading TOML files, and converting between nested tables and dataclasses with a check of every name and type."""
+"""Reading of TOML files, and validated conversion between TOML sections and dataclasses."""
 
 import dataclasses
 import json
@@ -58,7 +58,7 @@ def _decode(content: bytes, path: Path) -> str:
 
 @dataclasses.dataclass(frozen=True)
 class _Location:
-    """The location of a TOML table, for use in error messages.
+    """The file and section name of a TOML section, for use in error messages.
 
     Attributes:
         source: The name of the file.
@@ -78,7 +78,9 @@ class _Location:
 
 
 def load_dataclass(kind: type[T], table: dict[str, Any], source: str, remedy: str = "add it") -> T:
-    """Create the dataclass `kind` from `table`, converting nested tables, lists and integers to the fields' types.
+    """Create an instance of the dataclass `kind` from the parsed TOML dict `table`.
+
+    Nested tables, lists and integers are converted to the types of the fields.
 
     The dataclass validates the values of `Literal` fields itself. Error messages name the file `source`, and advise
     `remedy` for a missing option.
@@ -88,7 +90,11 @@ def load_dataclass(kind: type[T], table: dict[str, Any], source: str, remedy: st
 
 
 def update_dataclass(base: T, table: object, source: str, name: str) -> T:
-    """Return the flat dataclass `base` with the values of the table `[name]` of `source`, which are not converted."""
+    """Return a copy of the dataclass `base` with fields overridden by the parsed TOML section `table`.
+
+    `base` must be flat. The values are type-checked but not converted. Errors name the section `name` and the file
+    `source`.
+    """
     where = _Location(source, name)
     values = _as_table(table, where)
     for option, hint in _field_types(type(base), values, where).items():
@@ -97,7 +103,10 @@ def update_dataclass(base: T, table: object, source: str, name: str) -> T:
 
 
 def dump_dataclass(instance: Any) -> dict[str, Any]:
-    """Return a dataclass as nested tables, without defaults that are None, infinite or empty. TOML has no null."""
+    """Convert a dataclass to nested dicts for writing as TOML.
+
+    Fields at a default that is None, infinite or empty are omitted, because TOML has no null.
+    """
     table = {}
     for option in dataclasses.fields(instance):
         value = getattr(instance, option.name)
@@ -160,7 +169,7 @@ def _as_table(value: object, where: _Location) -> dict[str, Any]:
 
 
 def _field_types(kind: type, table: dict[str, Any], where: _Location) -> dict[str, Any]:
-    """Return the type of each option in `table`, and reject names that are not fields of `kind`."""
+    """Return the type of each key in the TOML section `table`, and reject keys that are not fields of `kind`."""
     hints = get_type_hints(kind)
     for name in table:
         if name not in hints:

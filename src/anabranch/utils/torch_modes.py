@@ -18,7 +18,7 @@ R = TypeVar("R")
 
 @contextmanager
 def default_modes(device: str = "cpu") -> Iterator[None]:
-    """Run a block as if the program had set no default device, grad mode, inference mode or autocast.
+    """Temporarily reset torch's default device, grad mode, inference mode and autocast to their defaults.
 
     Args:
         device: Device of the user's module. Unless it is the CPU, the user's code keeps the program's default
@@ -48,7 +48,7 @@ def with_default_modes(function: Callable[P, R]) -> Callable[P, R]:
 
 @contextmanager
 def _outside_autocast() -> Iterator[None]:
-    """Leave all enclosing autocast blocks.
+    """Temporarily disable autocast, as if the code ran outside all enclosing `torch.autocast` blocks.
 
     `autocast(enabled=False)` is not enough: torch caches cast weights until the outermost block ends, so a
     mixed-precision run would compute with its initial weights in every step.
@@ -104,7 +104,9 @@ _restore = ExitStack()
 
 @contextmanager
 def allowing_tf32(allow: bool) -> Iterator[None]:
-    """Allow or forbid TF32 in matmuls and cuDNN, and restore the program's settings when the last such block ends.
+    """Temporarily allow or forbid TF32 in matmuls and cuDNN.
+
+    The program's settings are restored when the last of these blocks ends.
 
     Blocks may end in any order, as happens with simulated ranks. A thread waits while other threads need the opposite
     setting.
@@ -139,7 +141,9 @@ def _set_tf32(allow: bool) -> None:
 
 
 def _new_switches() -> tuple[list[Any], list[Any]]:
-    """Return the GPU and CPU backends that have an `fp32_precision` switch which the `allow_tf32` API overwrites.
+    """Return the `torch.backends` objects that have an `fp32_precision` setting, as a GPU list and a CPU list.
+
+    These are the settings that the older `allow_tf32` API overwrites.
 
     Both lists are empty in torch 2.8.
     """

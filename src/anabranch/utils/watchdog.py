@@ -52,7 +52,7 @@ def _watch(pid: int) -> None:
 
 
 def _read_cpu_time(pid: int) -> list[str]:
-    """Return the CPU time used by process `pid`, as unparsed fields that are only compared for equality."""
+    """Return the CPU time counters of process `pid` as raw text, to detect whether the process is still running."""
     if not Path("/proc/self/stat").exists():  # macOS
         return subprocess.run(["ps", "-o", "time=", "-p", str(pid)], capture_output=True, text=True).stdout.split()
     return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()[11:13]

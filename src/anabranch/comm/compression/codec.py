@@ -41,11 +41,11 @@ _DEFAULT_FRACTION = 0.01  # Used for `topk` without a fraction.
 
 
 class Codec(Protocol):
-    """An encoding of flat float32 or float64 tensors as messages whose size is known in advance."""
+    """A compression scheme that encodes flat float32 or float64 tensors as messages of a predictable size."""
 
     @property
     def effort(self) -> float:
-        """The cost of encoding and decoding one element, relative to updating one weight by SGD with momentum."""
+        """The time to encode and decode one element, as a multiple of one weight's SGD-with-momentum update time."""
         ...
 
     def size(self, count: int, dtype: torch.dtype) -> int:
@@ -53,11 +53,11 @@ class Codec(Protocol):
         ...
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
-        """Encode `x` + `error` (both [n]) into the bytes of `message`, and store the new residual in `error`."""
+        """Compress the 1-D tensor `x` + `error` into `message`, and store the new compression error in `error`."""
         ...
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        """Decode `message` into `out` [n]."""
+        """Decode `message` into the 1-D tensor `out`."""
         ...
 
 
@@ -139,9 +139,9 @@ class FewBits:
 
 @dataclass(frozen=True)
 class TopKCodec:
-    """A top-k codec that sends the largest-magnitude values of each region with their indices.
+    """A top-k codec that sends the largest-magnitude values in each fixed-size region of a tensor.
 
-    The other values stay in the residual.
+    The indices are sent with the values. The other values stay in the residual.
 
     Attributes:
         fraction: Fraction of the values that is sent, in (0, 1].
@@ -168,7 +168,10 @@ class TopKCodec:
         return min(count, math.ceil(self.fraction * count))
 
     def _split_regions(self, x: Tensor, error: Tensor, message: Tensor) -> list[tuple[Tensor, Tensor, Tensor]]:
-        """Return each region's views of `x`, of `error`, and of its indices and values [2, k] in `message`."""
+        """Split `x`, `error` and `message` into one triple of views per region of `REGION` elements.
+
+        Each view of `message` has shape [2, k] and holds the region's indices and values.
+        """
         regions = torch.split(x, REGION)
         counts = [self._count_selected(len(region)) for region in regions]
         pairs = torch.split(message[: 4 * sum(counts)].view(torch.uint16), [2 * count for count in counts])
@@ -187,7 +190,7 @@ class DeviceCodec:
         self.effort, self.size = codec.effort, codec.size
 
     def encode(self, x: Tensor, error: Tensor, message: Tensor) -> None:
-        """Encode `x` + `error` into `message`, which is on the CPU, and store the new residual in `error`."""
+        """Encode `x` + `error` into the CPU buffer `message`, and store the new compression error in `error`."""
         residual = error.cpu()
         self._codec.encode(x.cpu(), residual, message)
         error.copy_(residual)
@@ -199,7 +202,7 @@ class DeviceCodec:
 
 
 def prepare_codec(codec: Codec, like: Tensor) -> Codec:
-    """Adapt `codec` to the device of `like`, and compile its kernels for that dtype before training needs them."""
+    """Return `codec` adapted to the device of the tensor `like`, with its kernels precompiled for `like`'s dtype."""
     if like.device.type not in ("cpu", "meta"):
         codec = DeviceCodec(codec)
     sample = torch.zeros(1, dtype=like.dtype, device=like.device)
@@ -210,7 +213,10 @@ def prepare_codec(codec: Codec, like: Tensor) -> Codec:
 
 
 def allocate_message(codec: Codec, like: Tensor) -> Tensor:
-    """Allocate a byte buffer for the encoding of `like`. It is on the CPU unless `like` is a meta tensor."""
+    """Allocate a byte buffer for the compressed form of the tensor `like`.
+
+    The buffer is on the CPU unless `like` is a meta tensor.
+    """
     size = codec.size(len(like), like.dtype)
     return torch.empty(size, dtype=torch.uint8, device="meta" if like.is_meta else "cpu")
 
@@ -225,7 +231,7 @@ def _view_bfloat16(message: Tensor, count: int) -> Tensor:
 
 
 def _split_int8_message(message: Tensor, count: int) -> tuple[Tensor, Tensor]:
-    """Return the views of an int8 `message` that hold the scales [n / BLOCK] and the quantized values [n]."""
+    """Split an int8 `message` into two views: the per-block scales and the `count` quantized values."""
     scales = 4 * -(-count // BLOCK)
     return message[:scales].view(torch.float32), message[scales : scales + count].view(torch.int8)
 
@@ -237,8 +243,8 @@ def make_codec(name: str) -> Codec | None:
     codecs |= {"fp4": FewBits(4), "1bit": FewBits(1)}
     if parse_powersgd_rank(name):
         raise UsageError(
-            f"{flag('compress')} {name} requires two synchronous allreduces over complete weight matrices, which this "
-            "configuration does not perform. Use fp4, 1bit or topk."
+            f"{flag('compress')} {name} cannot be used in this configuration, because PowerSGD requires two "
+            "synchronous allreduces over complete weight matrices. Use fp4, 1bit or topk."
         )
     if kind == "topk":
         return TopKCodec(_parse_fraction(fraction, name) if separator else _DEFAULT_FRACTION)

@@ -1,4 +1,4 @@
-"""Compressed means over all ranks: bucket by bucket, or by low-rank approximation.
+"""Averaging of tensors over all ranks with compression, either in buckets or by low-rank approximation.
 
 The bucketed mean is DoubleSqueeze (Tang, Yu, Lian, Zhang & Liu 2019): the messages to the server and its replies are
 both compressed, with error feedback on both sides. With codec Q, residual δ and n ranks:
@@ -28,7 +28,9 @@ _TO_SERVER, _TO_ALL = 110, 111  # Message tags.
 
 
 class BucketedMean:
-    """An optionally compressed mean of a flat tensor over all ranks, sent in buckets from the last to the first.
+    """An allreduce that averages a flat tensor over all ranks in buckets, with optional compression.
+
+    The buckets are sent from the last to the first.
 
     Args:
         comm: Communicator of the ranks to average over.
@@ -52,12 +54,15 @@ class BucketedMean:
         self._charge, self._cost = charge, round(codec.effort * len(like)) if codec else 0
 
     def __call__(self, x: Tensor) -> None:
-        """Replace `x` [P] with its mean over all ranks. Collective."""
+        """Replace the flat tensor `x` with its mean over all ranks. Collective."""
         self.mark_ready(x, 0, len(x))
         self.finish()
 
     def mark_ready(self, x: Tensor, start: int, stop: int) -> None:
-        """Mark `x[start:stop]` as final, send the buckets that are now complete, and advance the pending ones."""
+        """Mark `x[start:stop]` as ready to send, and start averaging every bucket that is now complete.
+
+        This also advances the buckets that were started earlier.
+        """
         for number, bucket in enumerate(self._buckets):
             self._missing[number] -= max(0, min(stop, bucket.stop) - max(start, bucket.start))
         while self._num_started < len(self._buckets) and not self._missing[self._num_started]:
@@ -66,12 +71,15 @@ class BucketedMean:
         self._advance()
 
     def begin(self, x: Tensor) -> None:
-        """Start sending all buckets of `x` [P], without blocking."""
+        """Start sending all buckets of the flat tensor `x`, without blocking."""
         for bucket in self._buckets:
             bucket.begin(x, self.error)
 
     def serve(self) -> None:
-        """Wait for the other ranks' contributions to this rank's chunks, and send the means back."""
+        """Average the chunks that are assigned to this rank, and send the means to all ranks.
+
+        This blocks until the other ranks' values for those chunks have arrived.
+        """
         for bucket in self._buckets:
             bucket.wait_for_rows()
 
@@ -86,14 +94,17 @@ class BucketedMean:
             self._charge(self._cost)
 
     def _advance(self) -> None:
-        """Average and send this rank's chunks whose contributions have arrived, in bucket order, without blocking."""
+        """Average and send each of this rank's chunks that has arrived from all ranks, without blocking.
+
+        The chunks are handled in bucket order.
+        """
         for bucket in self._buckets[: self._num_started]:
             if not bucket.try_serve():
                 return
 
 
 class _Bucket:
-    """The elements `start` to `stop` of a flat tensor, split into one chunk per rank, with their message buffers."""
+    """The slice `[start:stop]` of a flat tensor, split into one chunk per rank, with its message buffers."""
 
     def __init__(self, comm: Communicator, start: int, stop: int, like: Tensor, codec: Codec) -> None:
         self.start, self.stop = start, stop
@@ -112,7 +123,7 @@ class _Bucket:
         self._mean_receives = RequestGroup(())
 
     def begin(self, x: Tensor, error: Tensor) -> None:
-        """Send each chunk of `x` [P] to the rank that averages it, and post the receives for this rank's chunk."""
+        """Send each chunk of `x` to the rank that averages it, and start receiving this rank's chunk from all."""
         self._x, self._error = x, error
         for rank in self._peers:
             chunk = self._chunks[rank]
@@ -123,13 +134,13 @@ class _Bucket:
         )
 
     def try_serve(self) -> bool:
-        """Average and send this rank's chunk if all contributions have arrived. Return whether it has been sent."""
+        """Average and send this rank's chunk if it has arrived from all ranks. Return whether the mean was sent."""
         if self._row_receives is not None and self._row_receives.done():
             self._serve()
         return self._row_receives is None
 
     def wait_for_rows(self) -> None:
-        """Wait for all contributions to this rank's chunk, then average it and send the mean to all ranks."""
+        """Wait until this rank's chunk has arrived from all ranks, then send its mean to all ranks."""
         if self._row_receives is not None:
             self._row_receives.wait()
             self._serve()
@@ -194,7 +205,7 @@ class LowRankMean:
         self._initial = torch.split(self.warm.clone(), self._q_sizes)
 
     def __call__(self, x: Tensor) -> None:
-        """Replace `x` [P] with the approximate mean over all ranks. Collective."""
+        """Replace the flat tensor `x` with its approximate mean over all ranks. Collective."""
         uncompressed, matrices = [], []
         layouts = (
             (x, self._sizes),
@@ -224,7 +235,9 @@ class LowRankMean:
 
 
 def _fill_zeros(Q: Tensor, initial: Tensor) -> None:
-    """Replace the exact zeros of the warm start `Q` [n, rank] with scaled entries of its random `initial` value.
+    """Replace exact zeros in PowerSGD's factor `Q` with scaled entries of the random matrix `initial`.
+
+    `Q` has shape [n, rank] and is the warm start of the next power iteration.
 
     Power iteration never finds a direction that is exactly orthogonal to its start, so a part of a matrix whose
     gradient was once zero might never be sent. A column of zeros starts again. In other columns the new entries are

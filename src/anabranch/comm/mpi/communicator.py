@@ -27,12 +27,15 @@ _MPI_OPS = {"sum": MPI.SUM, "mean": MPI.SUM, "max": MPI.MAX, "min": MPI.MIN}
 
 
 def _chunked_buffer(x: Tensor, counts: Sequence[int]) -> list[object]:
-    """Describe `x` to MPI as consecutive chunks of `counts` elements."""
+    """Return an MPI buffer specification that splits `x` into consecutive chunks of `counts` elements."""
     return [as_mpi_buffer(x), (counts, [0, *accumulate(counts[:-1])])]
 
 
 class MpiReducer(OrderedReducer):
-    """Allreduce over one MPI communicator. Without `ordered`, MPI chooses the order for the dtypes that it supports."""
+    """An allreduce over one MPI communicator, in rank order by default.
+
+    If `ordered` is false, MPI chooses the order for the dtypes that it supports.
+    """
 
     def __init__(self, comm: MPI.Comm, ordered: bool) -> None:
         super().__init__(comm.Get_rank(), comm.Get_size())
@@ -47,7 +50,10 @@ class MpiReducer(OrderedReducer):
         return True
 
     def _allows_native(self, dtype: torch.dtype, op: Op) -> bool:
-        """Return whether MPI's own reduction is bitwise identical to the rank order, or need not be."""
+        """Return whether MPI's built-in allreduce may replace the rank-ordered one for `dtype` and `op`.
+
+        It may if its result is bitwise identical, or if no order is required and MPI handles the dtype correctly.
+        """
         if dtype in (torch.int64, torch.int32):
             return True
         if dtype not in (torch.float32, torch.float64):
@@ -127,7 +133,7 @@ class MpiCommunicator:
         return cls(MPI.COMM_WORLD.Dup(), ordered)
 
     def clock(self) -> float:
-        """Return the wall-clock seconds since the root communicator, from which this one derives, was created."""
+        """Return the wall-clock seconds since this process created its initial communicator."""
         return time.monotonic() - self._start_time
 
     def time_spent(self) -> TimeSpent:
@@ -138,7 +144,7 @@ class MpiCommunicator:
         return TimeSpent(self.clock() - self._blocked_time.seconds, self._blocked_time.seconds)
 
     def spent(self) -> TimeSpent:  # deprecated
-        """Call `time_spent`. This name is deprecated."""
+        """Return `time_spent()`. This method is a deprecated alias."""
         return self.time_spent()
 
     @property
@@ -158,7 +164,7 @@ class MpiCommunicator:
 
     @_translate_errors
     def allgather(self, x: Tensor, out: Tensor) -> None:
-        """Concatenate every rank's `x` [n] in rank order into `out` [size * n]."""
+        """Concatenate every rank's `x`, in rank order, into `out`, which has `size` times as many elements."""
         checks.check_allgather(x, out, self.size)
         self._failures.guard_collective()
         self._comm.Allgather(as_mpi_buffer(x), as_mpi_buffer(out))
@@ -232,7 +238,7 @@ class MpiCommunicator:
 
     @contextmanager
     def shared(self, local: Tensor) -> Iterator[Tensor]:
-        """Open a tensor [n] in memory that all ranks share. Opening and closing are collective.
+        """Open a 1-D tensor in memory that all ranks share. Opening and closing are collective.
 
         Raises:
             Unsupported: The ranks are on more than one node.
@@ -247,7 +253,7 @@ class MpiCommunicator:
 
     @contextmanager
     def window(self, local: Tensor) -> Iterator[Window]:
-        """Open a one-sided window initialized with each rank's `local` [n]. Opening and closing are collective.
+        """Open a one-sided window initialized with each rank's tensor `local`. Opening and closing are collective.
 
         Raises:
             Unsupported: The ranks are on more than one node.
@@ -279,7 +285,7 @@ class MpiCommunicator:
         return self._derive(MPI.Intracomm(self._comm.Split_type(MPI.COMM_TYPE_SHARED)))
 
     def of_node(self) -> "MpiCommunicator":  # deprecated
-        """Call `split_by_node`. This name is deprecated."""
+        """Return `split_by_node()`. This method is a deprecated alias."""
         return self.split_by_node()
 
     def alone(self) -> "MpiCommunicator":
@@ -313,7 +319,10 @@ class MpiCommunicator:
         return self._derive(survivors, self.provides)
 
     def _try_shrink(self) -> MPI.Intracomm | None:
-        """Return a communicator of the surviving ranks, or None on all of them if another rank failed meanwhile."""
+        """Try to create a communicator of the surviving ranks. Return None if another rank fails meanwhile.
+
+        Either all surviving ranks get a communicator, or all get None.
+        """
         survivors = None
         with suppress(MPI.Exception):
             survivors = MPI.Intracomm(self._comm.Shrink())

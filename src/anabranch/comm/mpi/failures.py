@@ -12,7 +12,7 @@ _GRACE_SECONDS = 0.5
 
 
 class Alarm:
-    """Signal with which a rank that raised an exception wakes the ranks that are waiting for it.
+    """A failure notification: a rank that raises an exception uses it to wake the ranks that are waiting for it.
 
     MPI cannot leave a collective that one rank never enters. Each collective is therefore preceded by a non-blocking
     barrier, during which ranks also wait for this signal. `comm` must carry no other messages.
@@ -93,12 +93,18 @@ class FailureTracker:
         self._comm = comm
 
     def check_alarm(self) -> None:
-        """Raise RankFailed if another rank has signaled an exception. Does nothing without an alarm."""
+        """Raise RankFailed if another rank has reported an exception.
+
+        This does nothing if the tracker has no `Alarm`.
+        """
         if self.alarm:
             self.alarm.check()
 
     def guard_collective(self) -> None:
-        """Wait until all ranks reach the next collective, or raise RankFailed. Does nothing without an alarm."""
+        """Wait at a barrier before a collective, and raise RankFailed if another rank reports an exception.
+
+        This does nothing if the tracker has no `Alarm`.
+        """
         if self.alarm:
             self.alarm.wait(self._comm.Ibarrier())
 
@@ -108,7 +114,10 @@ class FailureTracker:
         return self.reported
 
     def check_new_failures(self) -> None:
-        """Raise PeerLost for rank failures not yet reported, and acknowledge them so any-source receives continue."""
+        """Raise PeerLost if a rank has failed since the last report, or if the communicator was revoked.
+
+        The failures are acknowledged to MPI, so that receives from any source can continue.
+        """
         if not self.ulfm_enabled:
             return
         dead = self._query_failed_ranks()
@@ -119,7 +128,7 @@ class FailureTracker:
             raise PeerLost(self.reported)
 
     def agree(self, succeeded: bool) -> bool:
-        """Return whether all surviving ranks passed True and no rank failed meanwhile.
+        """Return whether `succeeded` is true on all surviving ranks and no rank failed during this call.
 
         Collective. The result is the same on every surviving rank.
         """

@@ -1,4 +1,4 @@
-"""Point-to-point messages on MPI: non-blocking requests, and fair receives with a timeout."""
+"""Point-to-point messages on MPI: non-blocking requests, and receives with a timeout that starve no sender."""
 
 import threading
 import time
@@ -25,7 +25,10 @@ _SLEEP_SECONDS = (
 
 @dataclass
 class BlockedTime:
-    """Seconds that a rank has spent blocked in communication, shared by a communicator and those derived from it."""
+    """A counter of the seconds that a rank has spent blocked in communication.
+
+    A communicator shares its counter with the communicators that are derived from it.
+    """
 
     seconds: float = 0.0
 
@@ -38,7 +41,10 @@ class _Transfer(Protocol):
         ...
 
     def is_moving(self) -> bool:
-        """Return whether the peer is known to have started its side, so that the transfer will finish soon."""
+        """Return whether the other rank is known to have started its matching send or receive.
+
+        If it has, the transfer will finish soon.
+        """
         ...
 
 
@@ -143,7 +149,7 @@ class _PendingReceive:
         return self._handle is not None
 
     def take(self) -> bool:
-        """Start receiving the next message if one has arrived. Return whether this receive was matched or failed."""
+        """Start receiving the next message if one has arrived. Return True on a match or an error."""
         try:
             return self._take()
         except MPI.Exception as error:
@@ -207,7 +213,7 @@ def start_sending(
 def get_receive_buffer(
     status: MPI.Status, source: int, out: Tensor
 ) -> tuple[NDArray[Any] | None, CommunicationError | None]:
-    """Return the receive buffer for a probed message, and an error if its size differs from that of `out`.
+    """Return the buffer into which to receive an incoming message, plus an error if its size differs from `out`'s.
 
     A mismatched message is received into a scratch buffer, because its sender would otherwise block forever. The
     buffer is None if MPI cannot determine the size.

@@ -42,7 +42,7 @@ class MpiWindow:
         self._type = _TYPES[local.dtype]
 
     def get(self, owner: int, out: Tensor, start: int = 0) -> None:
-        """Copy `owner`'s elements `[start : start + len(out)]` into `out`."""
+        """Copy the slice `[start : start + len(out)]` of rank `owner`'s buffer into `out`."""
         self._check("get", owner, out, start)
         result = as_mpi_buffer(out)
         empty_origin = [result, 0, self._type]
@@ -50,17 +50,20 @@ class MpiWindow:
         self._win.Flush(owner)
 
     def put(self, owner: int, x: Tensor, start: int = 0) -> None:
-        """Overwrite `owner`'s elements from `start` on with `x`."""
+        """Write `x` to rank `owner`'s buffer at offset `start`."""
         self._check("put", owner, x, start)
         self._combine(owner, x, start, MPI.REPLACE)
 
     def accumulate(self, owner: int, x: Tensor, start: int = 0) -> None:
-        """Add `x` to `owner`'s elements from `start` on."""
+        """Add `x` to rank `owner`'s buffer at offset `start`."""
         self._check("accumulate", owner, x, start)
         self._combine(owner, x, start, MPI.SUM)
 
     def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
-        """Add `x` to `owner`'s elements from `start` on, and copy their old values to `out`, a separate tensor."""
+        """Add `x` to rank `owner`'s buffer at offset `start`, and copy the old values to `out`.
+
+        `out` must be a different tensor from `x`.
+        """
         self._check("get_accumulate", owner, x, start)
         self._check("get_accumulate", owner, out, start)
         check_get_accumulate(x, out)
@@ -70,12 +73,18 @@ class MpiWindow:
         self._win.Flush(owner)
 
     def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
-        """Run `get` and return a completed request. Within a node, the calling process does the copy itself."""
+        """Copy from rank `owner`'s buffer into `out` immediately, and return an already completed request.
+
+        Within a node, the calling process does the copy itself.
+        """
         self.get(owner, out, start)
         return CompletedRequest()
 
     def start_accumulate(self, owner: int, x: Tensor, start: int = 0) -> Request:
-        """Run `accumulate` and return a completed request. Within a node, the calling process does the addition."""
+        """Add `x` to rank `owner`'s buffer immediately, and return an already completed request.
+
+        Within a node, the calling process does the addition itself.
+        """
         self.accumulate(owner, x, start)
         return CompletedRequest()
 
@@ -103,7 +112,10 @@ class MpiWindow:
 
 @contextmanager
 def open_window(comm: MPI.Intracomm, local: Tensor, failures: FailureTracker) -> Iterator[MpiWindow]:
-    """Open an MPI window over the ranks of `comm`. On exit, its memory is freed and `local` becomes a copy."""
+    """Open an MPI window over the ranks of `comm`, initialized with each rank's tensor `local`.
+
+    On exit, the window's memory is freed, and its `local` attribute keeps a copy of the final values.
+    """
     failures.guard_collective()
     lengths = _gather_lengths(comm, local)
     _check_space(comm, sum(lengths) * local.element_size())
@@ -126,7 +138,7 @@ def open_window(comm: MPI.Intracomm, local: Tensor, failures: FailureTracker) ->
 
 
 def _check_space(comm: MPI.Intracomm, size: int) -> None:
-    """Raise NoRoom on every rank if the file behind a window of `size` bytes does not fit. Collective.
+    """Raise SharedMemoryUnavailable on all ranks if shared memory has no room for a `size`-byte window. Collective.
 
     MPI itself would fail on one rank only, or create a sparse file that ends in SIGBUS.
     """
@@ -139,13 +151,13 @@ def _check_space(comm: MPI.Intracomm, size: int) -> None:
     needed = size + size // 20 + (1 << 20)  # Open MPI demands 5% more, and adds its own state.
     if int(free) < needed:
         raise SharedMemoryUnavailable(
-            f"An MPI window needs {needed:,} bytes of shared memory, but {folder} has {int(free):,} free. Free or "
-            f"enlarge it (Docker: --shm-size), or use {flag('server', 'ranks:1')}."
+            f"An MPI window needs {needed:,} bytes of shared memory, but {folder} has {int(free):,} bytes free. "
+            f"Free up space there, enlarge it (Docker: --shm-size), or use {flag('server', 'ranks:1')}."
         )
 
 
 def _gather_lengths(comm: MPI.Intracomm, local: Tensor) -> list[int]:
-    """Return every rank's element count, after checking that all ranks use the same dtype."""
+    """Return the length of every rank's window buffer `local`, after checking that all have the same dtype."""
     local_info = torch.tensor([local.numel(), _CODES[local.dtype]])
     gathered = torch.empty(comm.Get_size(), 2, dtype=torch.int64)
     comm.Allgather(as_mpi_buffer(local_info), as_mpi_buffer(gathered))

@@ -81,7 +81,10 @@ session = MpiSession
 
 
 def speaks() -> bool:
-    """Return whether this rank should print its error. Always true, because MPI aborts the others before they print."""
+    """Return True, meaning that this failing rank should print its own error.
+
+    MPI aborts the other ranks before they can print theirs.
+    """
     return True
 
 

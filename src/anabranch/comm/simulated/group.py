@@ -34,7 +34,7 @@ class Group:
         return self.scheduler.coroutines[self.members[rank]]
 
     def record_sent(self, world_rank: int, size: float) -> None:
-        """Record in the ledger that `world_rank` has sent `size` bytes."""
+        """Add `size` bytes to the total that the global rank `world_rank` has sent."""
         self.ledger.sent(world_rank, size)
 
     def failed_ranks(self) -> frozenset[int]:
@@ -76,7 +76,7 @@ class Call(NamedTuple):
 
 
 class Collective(PeerWait):
-    """A collective operation in progress: the payloads of the ranks that have arrived, and finally the result."""
+    """A simulated collective in progress, which holds the ranks' inputs and, once all have joined, the result."""
 
     def __init__(self, group: Group, call: Call, number: int) -> None:
         super().__init__(group)
@@ -102,7 +102,7 @@ class SurvivorCollective(Collective):
     """A collective operation among the surviving ranks of a group."""
 
     def needs(self, rank: int) -> bool:  # noqa: ARG002
-        """Return False, because the collective can finish without any particular rank."""
+        """Return False: this collective never has to be aborted when `rank` fails."""
         return False
 
     def have_all_arrived(self) -> bool:
@@ -113,7 +113,9 @@ class SurvivorCollective(Collective):
 def run_collective(
     group: Group, rank: int, call: Call, number: int, payload: P, combine: Callable[[list[P]], R], size: int = 0
 ) -> R:
-    """Contribute `payload` to the group's collective call `number`, wait for all ranks, and return the result.
+    """Join a simulated collective with this rank's `payload`, wait for all ranks, and return the result.
+
+    `number` is the collective's sequence number in the group.
 
     `combine` is called once, with all payloads in rank order. All ranks share its result and must not modify it. `size`
     is this rank's data size in bytes, and the largest size determines the cost. Raise CommunicationError if the ranks'
@@ -163,14 +165,17 @@ def revoke(group: Group, at: float) -> None:
 
 
 def leave_collective(stopped: RankCoroutine) -> None:
-    """Remove a stopped rank's payload from its pending collective, so that the collective cannot finish with it."""
+    """Withdraw a stopped rank from the collective that it is waiting in, so that its input is never used."""
     collective = stopped.wait
     if isinstance(collective, Collective) and not collective.finished:
         del collective.payloads[collective.group.ranks[stopped.rank]]
 
 
 def notify_failure(scheduler: Scheduler, failed: RankCoroutine) -> None:
-    """Raise `PeerLost` in the ranks that are waiting for a failed rank, and wake those in a survivors' collective."""
+    """Notify the blocked ranks that the rank `failed` has died.
+
+    Ranks that depend on it get `PeerLost`. Ranks in a collective among the survivors are woken.
+    """
     for coroutine in scheduler.coroutines:
         wait = coroutine.wait
         if not isinstance(wait, PeerWait) or failed.rank not in wait.group.ranks:
@@ -197,7 +202,7 @@ def _join(collective: Collective, kind: str, rank: int, call: Call, payload: obj
 
 
 def _wait(collective: Collective, coroutine: RankCoroutine) -> None:
-    """Block until the collective finishes or the rank is woken early, and record the elapsed time in the ledger."""
+    """Block a rank until the collective finishes or the rank is woken early, and record the time spent."""
     arrival, ledger, name = coroutine.clock, collective.group.ledger, collective.call.name
     try:
         collective.group.scheduler.wait(coroutine, collective)

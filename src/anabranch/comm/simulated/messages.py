@@ -20,7 +20,10 @@ from anabranch.errors import CommunicationError, PeerLost, ReceiveTimeout
 
 
 class Message(PeerWait):
-    """A tensor in flight, on which its sender blocks. `source` and `to` are ranks within the group."""
+    """A tensor that one simulated rank is sending to another.
+
+    `source` and `to` are ranks within the group. The sender may block on the message until it is delivered.
+    """
 
     def __init__(self, group: Group, source: int, to: int, tag: int, x: Tensor) -> None:
         super().__init__(group)
@@ -59,11 +62,17 @@ class PendingReceive(PeerWait):
         return f"recv from {source} (tag {self.tag})"
 
     def accepts(self, message: Message) -> bool:
-        """Return whether the source of `message` matches. The caller has checked the group, receiver and tag."""
+        """Return whether `message` comes from a sender that this receive accepts.
+
+        The caller has already checked the group, receiver and tag.
+        """
         return self.source is None or self.source == message.source
 
     def needs(self, rank: int) -> bool:
-        """Return whether `rank` is a possible sender and no matching message is in flight yet."""
+        """Return whether this receive still depends on `rank` to send a message.
+
+        It does if `rank` is a possible sender and no matching message is in flight yet.
+        """
         return self.source in (None, rank) and self.mailbox.find_match(self) is None
 
 
@@ -115,7 +124,10 @@ class Mailbox:
             receive.group.scheduler.wake(sender, max(message.arrival[0], receive.group.get_coroutine(receive.to).clock))
 
     def is_sent(self, message: Message) -> bool:
-        """Return whether the sender may reuse its tensor: the message was taken, or has reached a posted receive."""
+        """Return whether the send of `message` has completed, so that the sender may reuse its tensor.
+
+        A send completes when the message was received, or has reached a posted receive.
+        """
         if not message.taken and _get_delivery_time(message) <= message.group.get_coroutine(message.source).clock:
             message.taken = True
             message.x = message.x.clone()  # The receiver has not copied the data yet.
@@ -144,7 +156,7 @@ class Mailbox:
             queue.remove(message)
 
     def is_ready(self, receive: PendingReceive) -> bool:
-        """Return whether `receive` would not block, because its message has arrived or can never arrive."""
+        """Return whether `receive` can finish without blocking: its message has arrived, or can never arrive."""
         message = self.find_match(receive)
         if message is None:
             return receive.source in receive.group.failed_ranks() or receive.group.revoked
@@ -193,7 +205,10 @@ class Mailbox:
         return message
 
     def find_match(self, receive: PendingReceive) -> Message | None:
-        """Return the message reserved for `receive`, or else the matching message that arrives first, if any."""
+        """Return the message that `receive` should get next, or None if there is none.
+
+        That is the message reserved for it, or else the matching message that arrives first.
+        """
         return receive.message or next(filter(receive.accepts, self._queue(receive.to, receive.tag)), None)
 
     def _assign(self, message: Message, receive: PendingReceive) -> None:
@@ -226,7 +241,7 @@ class Mailbox:
 
 
 def _get_delivery_time(message: Message) -> float:
-    """Return the arrival time of `message` if a running rank has posted a receive for it, and infinity otherwise."""
+    """Return the arrival time of `message`, or infinity if no running rank has posted a receive for it."""
     expected = message.receive is not None and not message.group.get_coroutine(message.to).stopped
     return message.arrival[0] if expected else math.inf
 
@@ -234,7 +249,10 @@ def _get_delivery_time(message: Message) -> float:
 def _record_blocked_time(
     name: str, ledger: Ledger, coroutine: RankCoroutine, since: float, message: Message | None
 ) -> None:
-    """Record a rank's blocked time in the ledger: as communicating while `message` was in flight, else as waiting."""
+    """Record the time that a rank was blocked on `message`, split into waiting and communication time.
+
+    The time counts as communication while `message` was in flight.
+    """
     begin, end = message.transfer if message else (math.inf, math.inf)
     begin, end = (min(max(at, since), coroutine.clock) for at in (begin, end))
     ledger.span(coroutine.rank, "waiting", name, since, begin)

@@ -17,7 +17,7 @@ class Modes(NamedTuple):
 
 
 class _Guard(threading.local):
-    """The holder of the active inference-mode guard.
+    """A container for the guard object that keeps torch's inference mode enabled.
 
     Destroying a guard would reset the mode, so each guard is kept alive until the next one replaces it.
     """

@@ -1,4 +1,4 @@
-"""A virtual-time scheduler with one greenlet per rank, which always runs the runnable rank with the earliest clock.
+"""A virtual-time scheduler that runs each rank as a greenlet, always resuming the one with the earliest clock.
 
 Ties go to the rank that has had fewer turns at that instant, and then to the lower rank. Without counting turns, a rank
 that polls without computing would starve the other ranks forever.
@@ -136,7 +136,7 @@ class Scheduler:
         return coroutine.seconds + time.perf_counter() - self._resumed_at
 
     def elapse(self, coroutine: RankCoroutine, seconds: float) -> None:
-        """Advance the running coroutine's clock by `seconds`, and first run the ranks that are due before then."""
+        """Advance the virtual clock of `coroutine` by `seconds`, letting ranks with earlier clocks run first."""
         self.wait(coroutine, None, coroutine.clock + seconds)
 
     def wait(self, coroutine: RankCoroutine, wait: Wait | None, until: float = math.inf) -> None:
@@ -157,13 +157,16 @@ class Scheduler:
             raise error
 
     def wake(self, coroutine: RankCoroutine, at: float) -> None:
-        """Resume a suspended `coroutine` at time `at` (immediately if that is past), unless it is due earlier."""
+        """Schedule a suspended `coroutine` to resume no later than virtual time `at`.
+
+        If `at` is in the past, the coroutine resumes immediately.
+        """
         at = max(at, coroutine.clock)
         if at < coroutine.due:
             self.schedule(coroutine, at, coroutine.turn + 1 if at == coroutine.clock else 0)
 
     def interrupt(self, coroutine: RankCoroutine, at: float, error: Exception) -> None:
-        """Raise `error` in a suspended `coroutine` at time `at`, or immediately if that is past."""
+        """Raise `error` in a suspended `coroutine` at virtual time `at`, or immediately if `at` is in the past."""
         if coroutine.stopped:
             return
         coroutine.error = error
@@ -171,7 +174,10 @@ class Scheduler:
         self.wake(coroutine, at)
 
     def schedule(self, coroutine: RankCoroutine, at: float, turn: int) -> None:
-        """Reschedule a suspended `coroutine` for time `at` and `turn`, or for its failure if that comes first."""
+        """Queue a suspended `coroutine` to resume at virtual time `at`.
+
+        `turn` orders coroutines with equal times. If the rank is scheduled to fail earlier, it resumes at that time.
+        """
         if coroutine.stopped:
             return
         if at > coroutine.stops:
@@ -198,7 +204,10 @@ class Scheduler:
             self._resumed_at = time.perf_counter()
 
     def _stop(self, coroutine: RankCoroutine) -> None:
-        """Stop `coroutine` at its scheduled failure, and raise RankDied once the other ranks can detect it."""
+        """Simulate the scheduled failure of a rank by suspending its `coroutine` and then raising RankDied.
+
+        RankDied is raised once the other ranks can detect the failure.
+        """
         self.on_stop(coroutine)
         coroutine.stops = math.inf
         if coroutine.noticed < math.inf:
@@ -220,7 +229,11 @@ class Scheduler:
             modes.restore(saved_modes)
 
     def _step(self) -> None:
-        """Run one step of the scheduler's greenlet, which gets control only when a rank ends or all are blocked."""
+        """Switch from the scheduler to the next runnable rank, or raise DeadlockError if none can run.
+
+        The scheduler's greenlet gets control only when a rank ends or all are blocked. With an `on_idle` callback, it
+        calls that instead of raising.
+        """
         while (next_coroutine := self._pop()) is None:
             if self.on_idle is None:
                 raise DeadlockError(format_deadlock(self._describe_states()))

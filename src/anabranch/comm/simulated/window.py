@@ -47,30 +47,30 @@ class SimulatedWindow:
 
     @property
     def local(self) -> Tensor:
-        """The local buffer [n] of this rank, after all operations that have completed by now."""
+        """The 1-D buffer of this rank, with all window operations applied that have completed by now."""
         self._memory.apply_due(self._coroutine.clock)
         return self._local
 
     def get(self, owner: int, out: Tensor, start: int = 0) -> None:
-        """Copy `owner`'s elements `[start : start + len(out)]` into `out`."""
+        """Copy the slice `[start : start + len(out)]` of rank `owner`'s buffer into `out`."""
         region = self._get_region("get", owner, out, start)
         self._wait_for_transfer("get", owner, out.nbytes)
         _copy(region, out)
 
     def put(self, owner: int, x: Tensor, start: int = 0) -> None:
-        """Overwrite `owner`'s elements at offset `start` with `x`."""
+        """Write `x` to rank `owner`'s buffer at offset `start`."""
         region = self._get_region("put", owner, x, start)
         self._wait_for_transfer("put", owner, x.nbytes)
         _copy(x, region)
 
     def accumulate(self, owner: int, x: Tensor, start: int = 0) -> None:
-        """Add `x` to `owner`'s elements at offset `start`."""
+        """Add `x` to rank `owner`'s buffer at offset `start`."""
         region = self._get_region("accumulate", owner, x, start)
         self._wait_for_transfer("accumulate", owner, x.nbytes)
         _add(x, region)
 
     def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
-        """Add `x` to `owner`'s elements at offset `start`, and write their previous values to `out`."""
+        """Add `x` to rank `owner`'s buffer at offset `start`, and write the previous values to `out`."""
         check_get_accumulate(x, out)
         region = self._get_region("get_accumulate", owner, x, start)
         self._wait_for_transfer("get_accumulate", owner, x.nbytes)
@@ -78,12 +78,18 @@ class SimulatedWindow:
         _add(x, region)
 
     def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
-        """Start a non-blocking `get`. Within a node it blocks, because this rank does the copying itself."""
+        """Start copying from rank `owner`'s buffer into `out`, and return a request.
+
+        Within a node the call blocks, because this rank does the copying itself.
+        """
         region = self._get_region("get", owner, out, start)
         return self._start("get", owner, out.nbytes, lambda: _copy(region, out))
 
     def start_accumulate(self, owner: int, x: Tensor, start: int = 0) -> Request:
-        """Start a non-blocking `accumulate`. Within a node it blocks, because this rank does the addition itself."""
+        """Start adding `x` to rank `owner`'s buffer, and return a request.
+
+        Within a node the call blocks, because this rank does the addition itself.
+        """
         region = self._get_region("accumulate", owner, x, start)
         return self._start("accumulate", owner, x.nbytes, lambda: _add(x, region))
 
@@ -156,7 +162,10 @@ class _WindowRequest:
         self._window, self._operation, self._owner, self._begin, self._end = window, operation, owner, begin, end
 
     def done(self) -> bool:
-        """Return whether the operation's end time has been reached. If so, raise PeerLost if the owner has failed."""
+        """Return whether the operation has completed in virtual time.
+
+        Once it has, raise PeerLost if the rank that owns the buffer has failed.
+        """
         window = self._window
         if window._coroutine.clock < self._end:
             return False

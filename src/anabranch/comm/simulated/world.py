@@ -162,7 +162,7 @@ class _Shared(Group):
 
 
 class _UntimedGroup(_Shared):
-    """A group for traffic that is not part of the algorithm, and is therefore neither timed nor counted."""
+    """A group of simulated ranks whose messages are neither timed nor counted, used for checkpoints and reports."""
 
     def make_subgroup(self, ranks: Sequence[int]) -> "_UntimedGroup":
         """Return a new untimed group that contains the given `ranks` of this group."""
@@ -208,7 +208,7 @@ class SimulatedCommunicator:
 
     @property
     def virtual_time(self) -> "SimulatedCommunicator":
-        """The communicator itself, which implements the `VirtualTime` protocol."""
+        """The virtual clock of this rank. The communicator implements `VirtualTime`, so this is `self`."""
         return self
 
     @property
@@ -226,7 +226,7 @@ class SimulatedCommunicator:
             self._group.ledger.span(self._coroutine.rank, "computing", name, start, self._coroutine.clock)
 
     def accounts(self) -> list[Account]:
-        """Return the time breakdown of every simulated rank, in rank order."""
+        """Return each simulated rank's computing, waiting and communication time, in rank order."""
         return self._group.ledger.accounts()
 
     def clock(self) -> float:
@@ -246,7 +246,7 @@ class SimulatedCommunicator:
     def spent(  # deprecated
         self,
     ) -> TimeSpent:
-        """Call `time_spent`. This name is deprecated."""
+        """Return `time_spent()`. This method is a deprecated alias."""
         return self.time_spent()
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
@@ -262,7 +262,7 @@ class SimulatedCommunicator:
         _fill(x, self._run_collective(_make_call("allreduce", x, op), x, combine, x.nbytes))
 
     def allgather(self, x: Tensor, out: Tensor) -> None:
-        """Concatenate every rank's `x` [n] in rank order into `out` [size * n]."""
+        """Concatenate every rank's `x`, in rank order, into `out`, which has `size` times as many elements."""
         checks.check_allgather(x, out, self.size)
         flat = self._run_collective(
             _make_call("allgather", x), x.view(-1), lambda rows: x if x.is_meta else torch.cat(rows), x.nbytes
@@ -329,7 +329,9 @@ class SimulatedCommunicator:
 
     @contextmanager
     def shared(self, local: Tensor) -> Iterator[Tensor]:
-        """Open a tensor [n] that all ranks share, initialized from rank 0's `local`. Collective to open and to close.
+        """Open a 1-D tensor that all ranks share, initialized from rank 0's `local`.
+
+        Opening and closing are collective.
 
         Raises:
             Unsupported: If the ranks are on several nodes.
@@ -343,7 +345,7 @@ class SimulatedCommunicator:
 
     @contextmanager
     def window(self, local: Tensor) -> Iterator[Window]:
-        """Open a one-sided window, initialized from each rank's `local` [n]. Collective to open and to close."""
+        """Open a one-sided window initialized with each rank's tensor `local`. Opening and closing are collective."""
         checks.check_window(local)
         call = Call("window", dtype=local.dtype)  # The shape is omitted, because it may differ between ranks.
         yield SimulatedWindow(
@@ -352,7 +354,10 @@ class SimulatedCommunicator:
         self._run_collective(Call("window's close"), None, lambda _: None)
 
     def split(self, color: int | None, key: int = 0) -> "SimulatedCommunicator | None":
-        """Return a communicator of the ranks with the same `color`, ordered by (`key`, rank), or None for no color."""
+        """Return a communicator of the ranks that pass the same `color`, or None if `color` is None.
+
+        The new ranks are ordered by (`key`, rank).
+        """
         checks.check_color(color)
 
         def combine(rows: list[tuple[int | None, int]]) -> dict[int, tuple[_Shared, int]]:
@@ -370,7 +375,7 @@ class SimulatedCommunicator:
         return SimulatedCommunicator(*self._run_collective(Call("split", "by node"), None, combine)[self.rank])
 
     def of_node(self) -> "SimulatedCommunicator":  # deprecated
-        """Call `split_by_node`. This name is deprecated."""
+        """Return `split_by_node()`. This method is a deprecated alias."""
         return self.split_by_node()
 
     def alone(self) -> "SimulatedCommunicator":

@@ -39,19 +39,19 @@ class LocalWindow:
         self.local = local.clone()
 
     def get(self, owner: int, out: Tensor, start: int = 0) -> None:
-        """Copy elements `[start : start + len(out)]` into `out`."""
+        """Copy the slice `[start : start + len(out)]` of the window's buffer into `out`."""
         out.view(-1).copy_(self._get_slice("get", owner, out, start))
 
     def put(self, owner: int, x: Tensor, start: int = 0) -> None:
-        """Overwrite the elements from `start` on with `x`."""
+        """Write `x` to the window's buffer at offset `start`."""
         self._get_slice("put", owner, x, start).copy_(x.view(-1))
 
     def accumulate(self, owner: int, x: Tensor, start: int = 0) -> None:
-        """Add `x` to the elements from `start` on."""
+        """Add `x` to the window's buffer at offset `start`."""
         self._get_slice("accumulate", owner, x, start).add_(x.view(-1))
 
     def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
-        """Add `x` to the elements from `start` on, and copy their old values to `out`."""
+        """Add `x` to the window's buffer at offset `start`, and copy the old values to `out`."""
         check_get_accumulate(x, out)
         part = self._get_slice("get_accumulate", owner, x, start)
         out.view(-1).copy_(part)
@@ -190,14 +190,17 @@ class TorchCommunicator:
             self._process.router.close()
 
     def fail(self, reason: str) -> str:
-        """Notify the other ranks of a failure and disconnect. Return `reason`, or another rank's if it is empty."""
+        """Notify the other ranks of a failure, disconnect, and return the failure message.
+
+        The message is `reason`, or another rank's message if `reason` is empty.
+        """
         first_reason = self._process.router.fail(reason) if self._process.router else reason
         for group in self._process.groups:
             disconnect(group)
         return first_reason
 
     def clock(self) -> float:
-        """Return the wall-clock seconds since the root communicator, from which this one derives, was created."""
+        """Return the wall-clock seconds since this process created its initial communicator."""
         return time.monotonic() - self._process.start_time
 
     def time_spent(self) -> TimeSpent:
@@ -208,7 +211,7 @@ class TorchCommunicator:
         return TimeSpent(self.clock() - self._process.blocked_seconds, self._process.blocked_seconds)
 
     def spent(self) -> TimeSpent:  # deprecated
-        """Call `time_spent`. This name is deprecated."""
+        """Return `time_spent()`. This method is a deprecated alias."""
         return self.time_spent()
 
     @_translate_errors
@@ -223,7 +226,7 @@ class TorchCommunicator:
 
     @_translate_errors
     def allgather(self, x: Tensor, out: Tensor) -> None:
-        """Concatenate every rank's `x` [n] in rank order into `out` [size * n]."""
+        """Concatenate every rank's `x`, in rank order, into `out`, which has `size` times as many elements."""
         checks.check_allgather(x, out, self.size)
         checks.check_memory(x)
         self._allgather(x, out)
@@ -308,7 +311,7 @@ class TorchCommunicator:
 
     @contextmanager
     def shared(self, local: Tensor) -> Iterator[Tensor]:
-        """Open a tensor [n] in memory that all ranks share. Opening and closing are collective.
+        """Open a 1-D tensor in memory that all ranks share. Opening and closing are collective.
 
         Raises:
             Unsupported: The ranks are on more than one machine.
@@ -323,7 +326,7 @@ class TorchCommunicator:
 
     @contextmanager
     def window(self, local: Tensor) -> Iterator[Window]:
-        """Open a one-sided window initialized with `local` [n]. Only a single rank is supported.
+        """Open a one-sided window initialized with the 1-D tensor `local`. Only a single rank is supported.
 
         Raises:
             Unsupported: The communicator has more than one rank.
@@ -359,7 +362,7 @@ class TorchCommunicator:
         return node_comm
 
     def of_node(self) -> "TorchCommunicator":  # deprecated
-        """Call `split_by_node`. This name is deprecated."""
+        """Return `split_by_node()`. This method is a deprecated alias."""
         return self.split_by_node()
 
     def alone(self) -> "TorchCommunicator":

@@ -1,4 +1,4 @@
-"""Gloo process groups, their rendezvous and their allreduce, independent of torch's global group."""
+"""Setup of Gloo process groups that are separate from torch's default group, and an allreduce over them."""
 
 import hashlib
 import json
@@ -123,7 +123,7 @@ def _find_local_address(store: Store) -> str:
 
 
 def _find_route_address(hosts: Sequence[str]) -> str:
-    """Return the local IP address that routes to the first non-loopback host in `hosts`, or an empty string."""
+    """Return the local IP address used to reach the first non-loopback host in `hosts`, or "" if there is none."""
     for host in filter(None, hosts):
         with suppress(OSError):
             family, kind, _, _, sockaddr = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]
@@ -141,7 +141,10 @@ GLOO_TIMEOUT = timedelta(days=365)
 
 
 class ProcessGroup(Protocol):
-    """Type stub for the Gloo methods that torch's annotations omit. Byte tensors work for all transfers."""
+    """Type stub for the Gloo process-group methods that are missing from torch's type annotations.
+
+    Byte tensors work for all transfers.
+    """
 
     def rank(self) -> int:
         """Return the rank of this process in the group."""
@@ -206,7 +209,10 @@ def as_bytes(x: Tensor) -> Tensor:
 
 
 class GlooReducer(OrderedReducer):
-    """Rank-ordered allreduce over a Gloo group. Gloo's ring allreduce rounds differently for each tensor length."""
+    """An allreduce over a Gloo group that adds in rank order, for bitwise reproducible results.
+
+    Gloo's own ring allreduce rounds differently for each tensor length.
+    """
 
     _NATIVE_DTYPES = frozenset({torch.float32, torch.float64, torch.int32, torch.int64})  # Gloo's sums match torch's.
 

@@ -56,7 +56,7 @@ class Group:
     members: tuple[int, ...]
 
     def make_peer_lost_error(self, ranks: Iterable[int]) -> PeerLost:
-        """Return a PeerLost error for the global `ranks`, converted to ranks of this communicator."""
+        """Return a PeerLost error for the failed global `ranks`, renumbered as ranks of this communicator."""
         return PeerLost(self.members.index(rank) for rank in ranks if rank in self.members)
 
 
@@ -88,7 +88,9 @@ class GlooReceiveRequest:
         self.header = header
 
     def done(self) -> bool:
-        """Return whether the message has arrived. Once its header has arrived, this blocks for the content.
+        """Return whether the message has been received.
+
+        Once its header has arrived, this blocks until the content has arrived too.
 
         Raises PeerLost if the sender has failed or exited, and CommunicationError for a size or dtype mismatch.
         """
@@ -222,7 +224,9 @@ class MessageRouter:
         return group.make_peer_lost_error(lost) if lost else error
 
     def close(self, reason: str = "") -> None:
-        """Announce shutdown to all peers and wait for theirs. A nonempty `reason` reports a failure.
+        """Tell all other ranks that this rank is shutting down, and wait until they do the same.
+
+        A nonempty `reason` reports a failure.
 
         Without this handshake, peers would mistake the closed connection for a crash.
         """
@@ -232,7 +236,10 @@ class MessageRouter:
         self._await_readers()
 
     def fail(self, reason: str) -> str:
-        """Send the failure `reason` to all peers, disconnect and return it. If it is empty, use a peer's reason."""
+        """Send the failure message `reason` to all other ranks, disconnect, and return the message.
+
+        If `reason` is empty, another rank's message is used.
+        """
         with self._changed:
             self._changed.wait_for(lambda: reason or self._failure, NOTICE_SECONDS)
         self.close(reason := reason or self._failure)
@@ -241,7 +248,9 @@ class MessageRouter:
         return reason
 
     def _find_lost_sources(self, receipt: GlooReceiveRequest) -> list[int] | None:
-        """Return the global ranks whose absence prevents a pending receive from completing, or None.
+        """Return the failed or exited ranks that keep the receive `receipt` from completing, or None.
+
+        The ranks are global ranks.
 
         One failed source is enough, because all ranks then stop. Sources that exited normally count only if all did.
         """

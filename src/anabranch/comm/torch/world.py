@@ -37,7 +37,10 @@ session = TorchSession
 
 
 def speaks() -> bool:
-    """Return whether this rank should print its error. Only the first rank to fail does, as it caused the others to."""
+    """Return whether this rank should print its error, which is true only for the first rank that failed.
+
+    Its failure is the cause of the other ranks' errors.
+    """
     try:
         return find_store()[0].add(f"failures {os.environ.get('TORCHELASTIC_RESTART_COUNT')}", 1) == 1
     except (UsageError, RuntimeError):  # The process that hosts the store has exited.

@@ -37,7 +37,10 @@ class Multiply(Protocol):
     """A matmul backend: a function that multiplies two matrices into an output tensor."""
 
     def __call__(self, a: Tensor, b: Tensor, out: Tensor, beta: float = 0.0) -> None:
-        """Set the contiguous `out` [m, n] to beta · out + a [m, k] @ b [k, n]. If beta is 0, `out` is not read."""
+        """Set `out` = beta · out + a @ b. If beta is 0, `out` is not read.
+
+        `a` has shape [m, k], `b` has shape [k, n], and `out` is contiguous with shape [m, n].
+        """
 
 
 def _torch(a: Tensor, b: Tensor, out: Tensor, beta: float = 0.0) -> None:
@@ -69,7 +72,10 @@ def _onednn(a: Tensor, b: Tensor, out: Tensor, beta: float = 0.0) -> None:
 
 
 def _openblas(a: Tensor, b: Tensor, out: Tensor, beta: float = 0.0) -> None:
-    """Compute out = beta · out + a @ b with SciPy's BLAS, as the transposed product because BLAS is column-major."""
+    """Compute out = beta · out + a @ b with SciPy's BLAS.
+
+    BLAS is column-major, so the transposed product is computed.
+    """
     routines, pools = _scipy()
     left, right = ((x.t() if x.is_contiguous() else x).detach().numpy() for x in (b, a))
     with _BLAS_LOCK, pools.limit(limits=torch.get_num_threads()):
@@ -107,7 +113,10 @@ def _add(product: Tensor, out: Tensor, beta: float) -> None:
 
 
 def get_available_backends(dtype: torch.dtype) -> dict[str, Multiply]:
-    """Return this machine's matmul backends for `dtype` by name, in order of preference at equal speed."""
+    """Return a dict of the matmul backends that support `dtype` on this machine, keyed by name.
+
+    Earlier entries are preferred if their speed is equal.
+    """
     if dtype == torch.bfloat16:
         return {"torch": _torch, "transposed": _transposed, "padded": _padded}
     if dtype != torch.float32:
@@ -117,7 +126,7 @@ def get_available_backends(dtype: torch.dtype) -> dict[str, Multiply]:
 
 
 class MatmulBackends(NamedTuple):
-    """The matmul backends for a layer's forward pass (up), input gradient (down) and weight gradient (across)."""
+    """The backends for a layer's three matmuls: forward (`up`), input gradient (`down`), weight gradient (`across`)."""
 
     up: Multiply
     down: Multiply
@@ -125,7 +134,10 @@ class MatmulBackends(NamedTuple):
 
     @classmethod
     def named(cls, name: str, dtype: torch.dtype) -> "MatmulBackends":
-        """Look up the backends for `name`: one backend for all three matmuls, or three separated by commas."""
+        """Look up the backends for a layer's forward, input-gradient and weight-gradient matmuls.
+
+        `name` is one backend for all three matmuls, or three backends separated by commas.
+        """
         known, names = get_available_backends(dtype), ["torch"] if name == PLAIN else name.split(",")
         if len(names) not in (1, 3) or not known.keys() >= set(names):
             raise UsageError(
@@ -142,7 +154,7 @@ _CURRENT_BACKEND = ContextVar("products", default=PLAIN)
 
 
 def get_matmul_backend() -> str:
-    """Return the name of the current matmul backend, which newly created objectives will use."""
+    """Return the name of the current matmul backend, which newly created models will use for training."""
     return _CURRENT_BACKEND.get()
 
 
@@ -207,7 +219,9 @@ def _read_cached_choice(path: Path, dtype: torch.dtype) -> str | None:
 
 
 def make_operands(rows: int, inputs: int, outputs: int, dtype: torch.dtype, nonzero: float = 1.0) -> list[Operands]:
-    """Return random operands for a layer's three matmuls (up, down, across), with the memory layouts of training.
+    """Return random operands for benchmarking a layer's forward, input-gradient and weight-gradient matmuls.
+
+    The operands have the same memory layouts as in training.
 
     `nonzero` is the fraction of activations that are not zero.
     """
@@ -225,7 +239,9 @@ def make_operands(rows: int, inputs: int, outputs: int, dtype: torch.dtype, nonz
 def find_fastest_backend(
     backends: Mapping[str, Multiply], cases: Sequence[Operands], margin: float = _MARGIN, seconds: float = _SECONDS
 ) -> str:
-    """Return the name of the first backend whose median time on `cases` is within a factor `margin` of the best.
+    """Time the matmul `backends` on `cases`, and return the name of the fastest.
+
+    The first backend whose median time is within a factor `margin` of the best wins.
 
     Timing uses the CPU time of one thread, so neither the run's thread count nor other programs affect the choice.
     """
