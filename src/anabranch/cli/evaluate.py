@@ -262,7 +262,10 @@ def _check_output_paths(options: Arguments, trained: TrainedRun) -> None:
 
 
 def _evaluate(trained: TrainedRun, selection: Selection, options: Arguments) -> tuple[list[str], dict[str, Any]]:
-    """Evaluate the supervised model, or the RBMs if that is not possible, and return text lines and JSON metrics."""
+    """Evaluate the trained model, and return the lines to print and the metrics for the JSON output.
+
+    If supervised evaluation is not possible, the model's RBMs are evaluated instead.
+    """
     config, batches = trained.config, iterate_batches(trained, selection)
     data_note = trained.folder.read_data_record()
     preparation = data_note.preparation if data_note else None

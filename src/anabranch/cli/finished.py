@@ -24,7 +24,10 @@ def check_single_process(command: str) -> None:
 
 
 def use_threads(config: Config) -> None:
-    """Set torch's thread count to the one used in training, which affects rounding, but at most the available cores."""
+    """Set torch's thread count to the value used in training, capped at the number of available cores.
+
+    The thread count affects rounding.
+    """
     torch.set_num_threads(min(config.parallel.threads or 1, count_usable_cores()))
 
 

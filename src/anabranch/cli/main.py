@@ -227,7 +227,7 @@ def _abort_torch_ranks(error: AnabranchError) -> int:
 
 
 def _wait_for_rank_0() -> None:
-    """Wait briefly, so that if all ranks fail alike, rank 0 reports the error and aborts them before they repeat it."""
+    """Give rank 0 time to report an error and abort the job, so that other ranks do not print the same error."""
     # Initializing MPI blocks until rank 0 joins. A failed rank 0 joins after reporting, just before it aborts.
     with contextlib.suppress(UsageError):
         importlib.import_module("anabranch.comm.mpi.world")

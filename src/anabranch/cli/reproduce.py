@@ -148,7 +148,7 @@ def _check_repeats(options: Arguments, paper: Paper) -> None:
 
 
 def _print_partial_results(reproduction: Reproduction, console: Console) -> None:
-    """Print the tables whose runs have all finished, and write them unless complete results already exist."""
+    """Print the result tables for which all runs have finished. Also save them, unless complete results exist."""
     outcomes, total, folder = reproduction.read_finished(), len(reproduction.cells), reproduction.folder
     findings = reproduction.make_findings(outcomes)
     for table in findings.tables:

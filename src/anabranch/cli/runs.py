@@ -140,4 +140,6 @@ def _confirm(question: str) -> bool:
         return input(question).strip().lower() in ("y", "yes")
     except EOFError:
         print()
-        raise UsageError("Could not read a confirmation, so nothing was deleted. Add --yes to skip it.") from None
+        raise UsageError(
+            "Could not read a confirmation, so nothing was deleted. Add --yes to delete without confirmation."
+        ) from None

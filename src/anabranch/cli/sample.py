@@ -141,7 +141,10 @@ def _check_options(options: Arguments, trained: TrainedRun) -> tuple[DBN, int]:
 
 
 def _load_training_set(options: Arguments, trained: TrainedRun) -> Selection | None:
-    """Load the run's training set. Return None if it is unreadable and neither --class nor --data requires it."""
+    """Load the run's training set, or return None if it cannot be read.
+
+    With --class or --data the training set is required, so the error is raised instead.
+    """
     config = trained.config
     if options.data is not None:
         config = config.with_options(data=options.data)

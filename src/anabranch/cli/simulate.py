@@ -122,7 +122,11 @@ def _make_checked_config(options: SimulateArguments) -> Config:
 
 
 def _print_notes(run: ResolvedRun, stage: SimulationContext, options: SimulateArguments) -> None:
-    """Print a note if even the largest run uses no network, has unmodeled costs or is unaffected by disturbances."""
+    """Print notes about limitations of the simulation that could make its results misleading.
+
+    A note is printed if even the largest run uses no network, has unmodeled costs or is unaffected by the simulated
+    disturbances.
+    """
     needs_no_network = run.workers == 1 or stage.cluster.nodes.count == 1 or bool(run.shared_memory_strategy)
     if options.tasks_per_node is None and stage.placement.nodes_used == 1 and not needs_no_network:
         for line in describe_unused_network(run.workers, stage.cluster.name):

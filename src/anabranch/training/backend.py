@@ -24,7 +24,7 @@ _SHORT_WAITS = {"GOMP_SPINCOUNT", "OMP_WAIT_POLICY"}
 
 
 class Backend:
-    """The default backend, which runs all ranks in this process: one worker, or simulated workers that take turns.
+    """The default backend, which runs a single worker or all simulated workers inside this process.
 
     Attributes:
         comm: Communicator of the processes, or None if this process runs all ranks.
@@ -49,16 +49,21 @@ class Backend:
         return SimulatedWorld(ranks).run(program)
 
     def wrap_objective(self, objective: Objective, name: str, comm: Communicator) -> Objective:
-        """Return the objective to train in the task `name`. The simulated backend overrides this to add its cost."""
+        """Return `objective` unchanged. The simulated backend wraps it to advance the virtual clock at each step.
+
+        `name` is the name of the training task, such as "fine-tuning".
+        """
         return objective
 
     def wrap_rows(self, rows: Rows, comm: Communicator) -> Rows:
-        """Return the examples that this rank reads. The simulated backend overrides this to add augmentation cost."""
+        """Return the examples `rows` unchanged. The simulated backend wraps them to model the augmentation time."""
         return rows
 
 
 class ProcessBackend(Backend):
-    """The backend for MPI or torch.distributed processes. Ranks are multiplexed if they outnumber the processes.
+    """The backend for MPI or torch.distributed processes, each of which runs one or more ranks.
+
+    Ranks are multiplexed if they outnumber the processes.
 
     Args:
         comm: Communicator of the processes.

@@ -30,7 +30,7 @@ from anabranch.utils.torch_modes import default_modes
 
 
 def resolve_cnn(model: ModelDescription, dataset: Dataset) -> ModelDescription:
-    """Return the CNN description `model` with its input shape and outputs filled in and checked against `dataset`."""
+    """Complete the CNN description `model` with the input shape and number of outputs of `dataset`, and validate it."""
     if not dataset.outputs:
         raise UsageError(f"The model {model.kind} needs labels, but {dataset.name} has none. Provide labeled data.")
     architecture = model.network
@@ -62,7 +62,7 @@ def build_cnn_model(
 
 
 def _add_output_layer(kind: str, architecture: Convolutional, classes: int) -> Convolutional:
-    """Add the output layer to the description of a predefined architecture, and reject custom hidden layers."""
+    """Return a predefined CNN `architecture` with an output layer for `classes`. Raise if it lists hidden layers."""
     if len(architecture.layers) > 1:
         raise UsageError(
             f"The layers of {kind} are predefined. Specify only the image shape and the number of outputs, as in "
@@ -114,7 +114,7 @@ _MODEL_OPTION = ImportOption("model", "function", "Use dbn:…, mlp:…, or a mo
 
 
 def resolve_model(model: ModelDescription, dataset: Dataset, behavior: Behavior = CURRENT) -> ModelDescription:
-    """Return the description `model` with layer sizes that match `dataset`. A bare 'dbn' or 'mlp' gets defaults."""
+    """Validate the model description against `dataset`, and fill in default layer sizes if none were given."""
     if model.is_convolutional:
         return resolve_cnn(model, dataset)
     if not model.is_built_in:
@@ -243,7 +243,10 @@ def _default_sizes(model: ModelDescription, dataset: Dataset, behavior: Behavior
 
 
 def _has_images(dataset: Dataset) -> bool:
-    """Return whether the examples are images, according to the data reader or else to a square feature count."""
+    """Return whether the examples in `dataset` are images.
+
+    If the data reader does not know, examples whose number of features is a perfect square count as images.
+    """
     kind = dataset.preparation.kind if dataset.preparation else "given"
     known = dataset.shape is not None or dataset.image_shape is not None or kind == "pictures"
     return known or (kind == "given" and is_square(dataset.train.width))

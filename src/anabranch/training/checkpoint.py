@@ -61,7 +61,7 @@ class Progress:
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A loaded checkpoint: the run's progress, the model's tensors, and this rank's task state."""
+    """A loaded checkpoint: the run's progress, the model's tensors, and this rank's training state."""
 
     number: int
     progress: Progress
@@ -70,7 +70,7 @@ class Checkpoint:
 
 
 class CheckpointManager:
-    """A rank's checkpoint manager, which loads the newest checkpoint, decides when the next is due, and writes it.
+    """The manager that loads, schedules and writes checkpoints for one rank.
 
     Args:
         folder: Run directory. If None, nothing is loaded and no checkpoint is ever due.
@@ -103,12 +103,18 @@ class CheckpointManager:
         return self.folder is not None and time.monotonic() - self._saved_at >= self._interval
 
     def continue_after_newest(self) -> None:
-        """Continue numbering after the newest checkpoint on disk, which a failed leader may have written alone."""
+        """Set the checkpoint counter to the number of the newest checkpoint on disk.
+
+        A failed leader may have written a checkpoint that the other ranks do not know of.
+        """
         if self.folder:
             self._number = get_newest_number(self.folder.checkpoints)
 
     def save(self, progress: Progress, state: TaskState, comm: Communicator, *, warn_if_slow: bool = False) -> None:
-        """Write a checkpoint and delete outdated ones. Collective. A failed write leaves earlier checkpoints intact."""
+        """Write a checkpoint and delete outdated ones. All ranks must call this method.
+
+        A failed write leaves earlier checkpoints intact.
+        """
         assert self.folder is not None
         start, model = time.monotonic(), self._get_model()
         self._number += 1
@@ -140,7 +146,7 @@ class CheckpointManager:
 
 @dataclass(frozen=True)
 class MemoryCheckpoints:
-    """One rank's task states, kept in memory between two calls of an estimator's `partial_fit`.
+    """An in-memory checkpoint store that keeps a rank's training state between `partial_fit` calls.
 
     Attributes:
         restored: States from which tasks resume, by task name.
@@ -151,7 +157,10 @@ class MemoryCheckpoints:
     saved: dict[str, TaskState] = field(default_factory=dict)
 
     def save(self, task: str, state: TaskState) -> None:
-        """Store a copy of `state`, because a strategy may still average its replicas after the last epoch."""
+        """Store a CPU copy of the training `state` under the name `task`.
+
+        A copy is needed because a strategy may still average its replicas after the last epoch.
+        """
         tensors = {name: tensor.to("cpu", copy=True) for name, tensor in state.tensors.items()}
         self.saved[task] = replace(state, tensors=tensors)
 
@@ -189,7 +198,7 @@ def _check_same_model(
 
 
 def load_newest(folder: Path, rank: int) -> Checkpoint | None:
-    """Load the newest checkpoint in `folder` with the task state of `rank`, or return None if there is none."""
+    """Load the newest checkpoint in `folder` with the training state of `rank`, or return None if there is none."""
     checkpoints = list_checkpoints(folder)
     if not checkpoints:
         return None
@@ -206,7 +215,10 @@ def load_newest(folder: Path, rank: int) -> Checkpoint | None:
 
 
 def find_time_limited_checkpoint(folder: Path, limit: float) -> Path | None:
-    """Return the oldest intact checkpoint at which the time limit of `limit` seconds ended a task, or None."""
+    """Return the oldest intact checkpoint that was saved when training hit its time limit, or None.
+
+    `limit` is the run's time limit in seconds.
+    """
     for checkpoint in list_checkpoints(folder):
         progress = _read_progress(checkpoint)
         task = progress["running"]
@@ -220,7 +232,10 @@ def find_time_limited_checkpoint(folder: Path, limit: float) -> Path | None:
 
 
 def reopen_checkpoint(checkpoint: Path) -> None:
-    """Delete all checkpoints after `checkpoint`, and clear its "ended" flag so that its task can be resumed."""
+    """Roll a run back to `checkpoint`, and mark that checkpoint as unfinished so that training continues from it.
+
+    This deletes all later checkpoints and clears the "ended" flag of the checkpoint's task.
+    """
     for later in reversed(list_checkpoints(checkpoint.parent)):
         if int(later.name) > int(checkpoint.name):
             try:

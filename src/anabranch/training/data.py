@@ -48,7 +48,10 @@ def load_data(config: Config, data_note: DataRecord | None = None) -> Dataset:
 
 
 def make_config_id_finder(config: Config, data_note: DataRecord | None) -> FindIds | None:
-    """Return the function that detects index inputs for a `module:function` model, or None for a built-in model."""
+    """Return a function that detects whether a user-defined model takes integer ids, such as tokens, as input.
+
+    Return None unless the model is given as `module:function`.
+    """
     if config.model.description.kind != "function":
         return None
     numerics = Numerics("float64" if config.training.dtype == "float64" else "float32")
@@ -76,7 +79,7 @@ def log_dataset(dataset: Dataset) -> None:
 
 
 def check_same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory | None) -> Dataset:
-    """Check that this rank's dataset matches rank 0's and the fingerprint in the run directory, and return it.
+    """Return `dataset` after checking that it matches rank 0's dataset and the run's stored data fingerprint.
 
     Collective. A run that was started with release 0.1.0 gets the dataset with that release's scaling.
     """
@@ -94,7 +97,7 @@ def check_same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory |
 
 
 def _describe(dataset: Dataset) -> str:
-    """Return the subject of an error message about `dataset`. In-memory data have no name of their own."""
+    """Return "The dataset NAME" to begin an error message, or "The dataset" for unnamed in-memory data."""
     return "The dataset" if dataset.name == "the data" else f"The dataset {dataset.name}"
 
 
@@ -109,7 +112,7 @@ def check_data_unchanged(dataset: Dataset, folder: RunDirectory) -> None:
 
 
 def _load_or_store_fingerprint(dataset: Dataset, folder: RunDirectory) -> Fingerprint:
-    """Return the dataset fingerprint stored in the run directory. For a new run, store that of `dataset` first."""
+    """Return the dataset fingerprint stored in the run directory. A new run first stores `dataset`'s fingerprint."""
     check_data_unchanged(dataset, folder)
     data_note = folder.read_data_record()
     if data_note is None:
@@ -118,7 +121,7 @@ def _load_or_store_fingerprint(dataset: Dataset, folder: RunDirectory) -> Finger
 
 
 def _match_fingerprint(expected: Fingerprint, dataset: Dataset) -> tuple[Dataset, str | None]:
-    """Compare `dataset` with an expected fingerprint, and return it with a description of any difference.
+    """Return `dataset` and a description of how it differs from the `expected` fingerprint (None if it matches).
 
     If only the scaling of release 0.1.0 matches the fingerprint, the dataset is returned with that scaling.
     """

@@ -61,7 +61,7 @@ class Prefetcher:
         self._pending: deque[_PendingBatch] = deque()
 
     def batches(self, rows: Rows, epoch: int, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-        """Yield the minibatch of `rows` for each index tensor in `indices`, as augmented for `epoch`.
+        """Yield one minibatch per index tensor in `indices`, fetched from the data servers and augmented for `epoch`.
 
         If a data server fails, its batches are built locally.
         """
@@ -84,7 +84,10 @@ class Prefetcher:
                 self._comm.send(torch.tensor([0, signal_number]), server, REQUEST_TAG)
 
     def _request_ahead(self, epoch: int, remaining: deque[Tensor], template: Batch) -> None:
-        """Request batches from `remaining` up to the prefetch limit. `template` gives their shapes and dtypes."""
+        """Send requests for the `remaining` batches to the data servers until the prefetch queue is full.
+
+        `template` is a sample batch that gives the shapes and dtypes of the receive buffers.
+        """
         while remaining and len(self._pending) < PREFETCH_DEPTH * len(self._servers):
             self._request_count += 1
             server = self._servers[self._request_count % len(self._servers)]
@@ -127,7 +130,9 @@ class Prefetcher:
 
 @dataclass(frozen=True, eq=False)
 class PrefetchedRows:
-    """A view of the training examples that fetches `take_each` batches from data servers and builds others locally.
+    """A view of the training examples whose minibatches are prefetched from data servers.
+
+    Only `take_each` uses the data servers. The other methods build their batches locally.
 
     Attributes:
         rows: This worker's local examples.
@@ -152,7 +157,7 @@ class PrefetchedRows:
         return replace(self, rows=get_epoch_rows(epoch, self.rows), epoch=epoch)
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """Build the batch of the examples at `index` [batch] locally."""
+        """Build a batch locally from the examples at the 1-D tensor of indices `index`."""
         return self.rows.take(index, dtype)
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:

@@ -104,7 +104,9 @@ def measure_matmul_rates() -> MatmulRates:
 def resolve_matmul(
     numerics: Numerics, network: nn.Module, examples: int, batch: int, *, fused: bool = True
 ) -> Numerics:
-    """Return `numerics` with matmul "auto" replaced by the fastest backends for the largest layer of `network`.
+    """Return `numerics` with the matmul setting "auto" resolved to the fastest implementations for `network`.
+
+    The choice is made for the network's largest layer.
 
     An explicit choice is validated and kept. `fused` is whether the loss and the parallelism allow the built-in fused
     forward and backward passes of a dense network.

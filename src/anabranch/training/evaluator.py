@@ -67,7 +67,7 @@ class Evaluator:
         return error, loss if self.run.user_objects.loss is None and math.isfinite(loss) else None
 
     def estimate_likelihood(self, model: nn.Module) -> dict[str, Any]:
-        """Return the summary entry with a DBN's estimated log-likelihood, or {} if the run did not request one."""
+        """Estimate a DBN's log-likelihood and return it as a dict for the run summary, or {} if not requested."""
         config, dataset = self.run.config, self.run.dataset
         if not (isinstance(model, DBN) and config.training.likelihood_each):
             return {}
@@ -100,7 +100,7 @@ class Evaluator:
         return values
 
     def check_finite(self, network: nn.Module, loss: float | None) -> None:
-        """Report a test loss that is not finite.
+        """Raise an error or log a hint if the test `loss` is NaN or infinite.
 
         Raise `DivergedError` if the loss on some training examples is not finite either. Otherwise the test data is the
         likely cause, and only a hint is logged.

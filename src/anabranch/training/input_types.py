@@ -1,4 +1,4 @@
-"""Detection of whether a user's module takes integer ids (such as tokens), and in which dtype, by tracing a pass.
+"""Tracing of a user's module to detect whether it expects integer ids, such as tokens, and in which dtype.
 
 The data alone is ambiguous, because the same bytes may be pixels or tokens. So are the layers: a vision transformer has
 an embedding, and `F.one_hot` needs none.
@@ -101,7 +101,10 @@ class InputTrace(TorchFunctionMode):
 
 @contextmanager
 def _uncompiled(module: nn.Module) -> Iterator[None]:
-    """Run a compiled module eagerly within the block, to avoid recompiling it for the trace and for every dtype."""
+    """Temporarily disable `torch.compile` if `module` uses it.
+
+    This avoids recompiling the module for the trace and for every dtype.
+    """
     if any(
         hasattr(submodule, "_orig_mod") or getattr(submodule, "_compiled_call_impl", None)
         for submodule in module.modules()
@@ -113,7 +116,7 @@ def _uncompiled(module: nn.Module) -> Iterator[None]:
 
 
 def _rescales(name: str, operands: list[Any]) -> bool:
-    """Return whether an operation treats its input as a magnitude rather than an id, as in `(255 * x).long()`."""
+    """Return whether the torch operation `name` rescales its input, as in `255 * x`, so the input cannot be an id."""
     if any(isinstance(x, nn.Parameter) or (isinstance(x, float) and not x.is_integer()) for x in operands):
         return True
     return name in _MULTIPLICATIONS and any(isinstance(x, int | float) for x in operands)
@@ -195,7 +198,7 @@ def _find_ids(
 
 
 def _find_ids_in_multiple_inputs(module: nn.Module, train: Examples) -> IdType | None:
-    """Return the id dtype for a module with several inputs, or None.
+    """Return how to pass integer ids to a module with several inputs: "int64", "float", or None for no change.
 
     Such inputs are never scaled. They keep their dtypes, unless the module needs narrow integers widened to int64.
     """
@@ -221,7 +224,9 @@ class _Probe:
     dtype: torch.dtype
 
     def trace(self, values: Tensor, dtype: torch.dtype) -> InputTrace:
-        """Trace a forward pass on `values` [batch, features] in the first input shape that works.
+        """Trace a forward pass on the batch `values`, trying each possible input shape until one works.
+
+        `values` has shape [batch, features].
 
         If every shape fails, return the trace that got furthest.
         """

@@ -1,4 +1,4 @@
-"""The run journal, which connects a rank's training tasks to the run's callbacks and checkpoints."""
+"""`RunJournal`, which forwards training progress on each rank to the callbacks and saves checkpoints."""
 
 import math
 import time
@@ -31,7 +31,7 @@ _MAX_INTERVAL_GROWTH = (
 
 
 class PollSchedule:
-    """The schedule on which synchronous ranks poll each other for stop and checkpoint requests within an epoch.
+    """The schedule for checking, in mid-epoch, whether any rank of a synchronous run wants to stop or checkpoint.
 
     All ranks must poll after the same step, and rarely, because a poll makes them wait for the slowest. So each poll
     also sets the number of steps before the next.
@@ -50,12 +50,12 @@ class PollSchedule:
         self._began = self._last = time.monotonic()
 
     def is_due(self) -> bool:
-        """Count one training step, and return whether the ranks should poll after it."""
+        """Count one training step, and return whether it is time to check for stop and checkpoint requests."""
         self._steps += 1
         return self._steps >= self.interval
 
     def propose_interval(self) -> int:
-        """Return this rank's preferred number of steps until the next poll, and restart the step count."""
+        """Propose the number of steps until the ranks next check for stop requests, and reset the step counter."""
         before, self._last, self._steps = self._last, time.monotonic(), 0
         return max(1, int(self.interval * POLL_SECONDS / max(self._last - before, POLL_SECONDS / _MAX_INTERVAL_GROWTH)))
 
@@ -66,7 +66,9 @@ class PollSchedule:
 
 
 class RunJournal(NullJournal):
-    """One rank's `Journal`, which summarizes each training task, calls the callbacks, and saves checkpoints.
+    """The per-rank training logger, which collects result summaries, invokes the callbacks and saves checkpoints.
+
+    It implements the `Journal` interface.
 
     Args:
         comm: Communicator of all training ranks. Its rank 0 is the leader, which calls the callbacks.
@@ -133,7 +135,9 @@ class RunJournal(NullJournal):
 
     @contextmanager
     def evaluating(self, evaluator: Callback | None, paused_fraction: float) -> Iterator[None]:
-        """Run `evaluator` after each epoch within the block, before other evaluators. All ranks must enter the block.
+        """Return a context in which the callback `evaluator` runs after each epoch.
+
+        It runs before the other evaluators. All ranks must enter the context.
 
         Args:
             evaluator: Callback whose `evaluate` method is called on the leader.
@@ -196,7 +200,7 @@ class RunJournal(NullJournal):
         self._spent_before, self._examples = self._time_spent() if self._time_spent else TimeSpent(0.0, None), 0
 
     def on_epoch(self, report: EpochReport) -> bool:
-        """Update the task's summary and call the callbacks. Return whether one of them ends the task."""
+        """Record the epoch's results and invoke the callbacks. Return whether a callback asked to stop early."""
         self._running["epochs"] = report.epoch + 1
         self._running["quantity"], self._running["error"] = report.quantity, report.error
         self._running["examples"] += report.examples
@@ -252,11 +256,17 @@ class RunJournal(NullJournal):
             callback.on_task_end(self.finished[-1]["task"])
 
     def record_kept_epoch(self, epoch: int) -> None:
-        """Record that the last finished task kept the weights of `epoch`, counted from 0."""
+        """Record the zero-based `epoch` whose weights were restored as the best at the end of training.
+
+        The entry is added to the summary of the last finished task.
+        """
         self.finished[-1]["kept_epoch"] = epoch + 1
 
     def close(self) -> None:
-        """Call `on_train_end` on the callbacks that this journal created. Shared callbacks may outlive its rank."""
+        """Call `on_train_end` on the callbacks that were created for this rank alone.
+
+        Callbacks that all ranks share are not ended here, because they may outlive this rank.
+        """
         end_callbacks(self._local_callbacks)
 
     def checkpoint_due(self) -> bool:

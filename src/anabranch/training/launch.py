@@ -43,7 +43,10 @@ from anabranch.utils.status import printing_status
 
 
 def make_launcher(config: Config) -> Callable[[Sequence[str]], int] | None:
-    """Return a function that launches the run's processes with given arguments, or None if none need launching."""
+    """Return a function that starts the run's MPI or torch.distributed processes, or None if none must be started.
+
+    The function takes the command-line arguments for the processes.
+    """
     count = config.layout.processes
     multiplexed = count < config.layout.ranks
     if config.parallel.world == "mpi" and not count_mpi_ranks() and count_joinable_ranks() < count:
@@ -119,7 +122,10 @@ def run_with_restarts(
 
 
 def check_restarts(max_restarts: int, *, starting: bool) -> None:
-    """Validate `--max-restarts`, which requires that this command launches the ranks itself (`starting`)."""
+    """Reject a `--max-restarts` that is negative, or that is set although another launcher starts the ranks.
+
+    `starting` is whether this command launches the ranks itself.
+    """
     if max_restarts < 0:
         raise UsageError(f"--max-restarts must be at least 0, got {max_restarts}.")
     if max_restarts and not starting and not is_launched_by_anabranch():
@@ -130,7 +136,10 @@ def check_restarts(max_restarts: int, *, starting: bool) -> None:
 
 
 def find_run_to_resume(options: TrainArguments) -> str | None:
-    """Return the `--out` directory if its run should resume automatically, by `--auto-resume` or a job restart."""
+    """Return the `--out` directory if it holds a run that should resume automatically, otherwise None.
+
+    A run resumes automatically with `--auto-resume`, or when its job is restarted.
+    """
     out = options.run.out
     if options.overwrite and (options.auto_resume or options.resume):
         raise UsageError("--overwrite cannot be combined with --resume or --auto-resume. Remove one of them.")
@@ -143,7 +152,7 @@ def find_run_to_resume(options: TrainArguments) -> str | None:
 
 
 def use_current_processes(config: Config, arguments: Sequence[str]) -> Config:
-    """Return the config of a resumed run, adapted to the processes that are available or requested now."""
+    """Adapt a resumed run's backend and process count to the current launcher and command-line `arguments`."""
     flags = {argument.partition("=")[0] for argument in standardize_arguments(arguments)}
     started = count_mpi_ranks() or count_torchrun_ranks()
     single_process = config.parallel.world not in PROCESS_BACKENDS
@@ -168,7 +177,7 @@ def train_in_this_process(
     test_each_epoch: bool,
     agree: Callable[[Config, Communicator], Config] | None = None,
 ) -> None:
-    """Train the ranks of this process, after joining the other processes if there are any.
+    """Connect to the run's other processes, if there are any, and run this process's share of the training.
 
     Args:
         config: Run configuration, with the backend already resolved.

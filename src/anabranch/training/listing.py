@@ -176,7 +176,9 @@ def find_deletable_files(entry: Entry) -> list[DeletableFiles]:
 
 
 def delete_run_files(waste: DeletableFiles) -> bool:
-    """Delete a run's unneeded files and any emptied directories, and return True.
+    """Delete the unneeded run files listed in `waste`, and return whether they were deleted.
+
+    Directories that become empty are deleted too.
 
     If the run has changed since the files were listed, delete nothing and return False.
     """

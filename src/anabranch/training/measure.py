@@ -1,11 +1,16 @@
-"""The metrics by which comparisons rank runs, and their formatting. HTML reports use this, so it avoids torch."""
+"""The metrics used to rank runs in a strategy comparison, and their formatting.
+
+HTML reports use this module, so it does not import torch.
+"""
 
 from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
 class Measure:
-    """A metric on held-out examples. Comparisons convert it to an error, for which lower is better.
+    """A test metric, such as the error rate or log-likelihood, by which a strategy comparison ranks runs.
+
+    Comparisons convert the metric to an error, for which lower is better.
 
     Attributes:
         key: Key in `comparison.json`.
@@ -40,7 +45,7 @@ class Measure:
         return f"{self.name} ({self.unit})"
 
     def to_display_value(self, error: float) -> float:
-        """Convert an error to the value that is displayed, in this metric's unit."""
+        """Convert a lower-is-better `error` to the metric's display value, such as 0.031 to 3.1 (percent)."""
         return self.sign * self.scale * error
 
     def format_error(self, error: float) -> str:
@@ -48,7 +53,10 @@ class Measure:
         return f"{self.to_display_value(error):.2f}{'' if self.unit == '%' else ' '}{self.unit}"
 
     def to_recorded_value(self, error: float) -> float | None:
-        """Convert an error back to the recorded value. Return None for infinity, which JSON cannot represent."""
+        """Convert a lower-is-better `error` back to the metric's original sign, as logged in `steps.jsonl`.
+
+        Return None for infinity, which JSON cannot represent.
+        """
         return None if error == float("inf") else self.sign * error
 
 

@@ -87,7 +87,10 @@ def check_user_module(
 
 
 def limit_trial_batch(dataset: Dataset, batch_size: int | None) -> Dataset:
-    """Return `dataset` limited to single-example batches if `batch_size` is 1. Trial passes otherwise use two."""
+    """Return `dataset` with its maximum batch size set to 1 if `batch_size` is 1, and otherwise unchanged.
+
+    Without this limit, the trial forward passes that check a user's module use two examples.
+    """
     return dataset.with_max_batch(1) if batch_size == 1 else dataset
 
 
@@ -123,7 +126,10 @@ def candidate_shapes(shape: tuple[int, ...] | None, *, ids: bool) -> list[tuple[
 
 
 def trial_rows(examples: Examples) -> Tensor:
-    """Return the indices of the examples of a trial pass: two, because batch normalization rejects one."""
+    """Return the indices of the first two examples, for a trial forward pass.
+
+    Two are needed because batch normalization rejects a batch of one.
+    """
     return torch.arange(min(2, len(examples)))
 
 
@@ -144,7 +150,7 @@ def check_single_example(name: str, module: nn.Module, dataset: Dataset, remedy:
 def run_trial_forward(
     module: nn.Module, batch: Batch, max_batch: int | None = None, forward: Callable[[Batch], Any] | None = None
 ) -> Any:
-    """Compute a copy of the output of `module` for a trial batch, and leave the module unchanged.
+    """Run a trial forward pass on `batch` without changing the module's state, and return a copy of the output.
 
     Args:
         module: The user's module.
@@ -189,7 +195,10 @@ def _check_device(name: str, module: nn.Module, device: torch.device) -> None:
 
 
 def _pick_trial_indices(labels: Tensor) -> Tensor:
-    """Return the indices of up to two trial examples. One has the highest label, which exposes a missing output."""
+    """Pick up to two example indices for a trial forward pass, including one with the highest class label.
+
+    The highest label exposes a model that has too few outputs.
+    """
     if len(labels) < 2:
         return torch.arange(1)
     highest = 1 if labels.is_floating_point() else int(labels.long().reshape(len(labels), -1).amax(dim=1).argmax())
@@ -197,7 +206,10 @@ def _pick_trial_indices(labels: Tensor) -> Tensor:
 
 
 def _is_classification_loss(loss: Loss) -> bool:
-    """Return whether `loss` is a torch classification loss, which accepts more logits than the data has classes."""
+    """Return whether `loss` is one of torch's classification losses, such as cross-entropy.
+
+    These losses accept more logits than the data has classes.
+    """
     functions = (F.cross_entropy, F.nll_loss, F.multi_margin_loss)
     return getattr(loss, "func", loss) in functions or isinstance(loss, _CLASSIFICATION_LOSSES)
 
@@ -237,9 +249,9 @@ def _check_loss_parameters(
         )
     if original is not None and foreign_ids & {id(p) for p in original.parameters()}:
         raise UsageError(
-            f"The loss refers to {name} directly, but when several workers share a process, all except the first train "
-            "copies of it. Pass functools.partial(loss, module) or a torch.nn.Module that contains the module, which "
-            "are copied along with it, or start the workers with mpirun."
+            f"The loss refers to {name} directly, but workers that share a process train copies of that module, "
+            "which the loss would not use. Pass functools.partial(loss, module), or a torch.nn.Module that contains "
+            "the module, so that the loss is copied too. Alternatively, start the workers with mpirun."
         )
     if foreign_ids:
         notice(

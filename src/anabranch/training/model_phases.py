@@ -1,4 +1,4 @@
-"""The workload that trains a run's model: per-rank setup, the training phases, and the final evaluation."""
+"""The per-rank steps of a training run: setup, pretraining or supervised training, fine-tuning and evaluation."""
 
 import math
 import time
@@ -51,7 +51,10 @@ from anabranch.utils.status import logger
 
 @dataclass(frozen=True)
 class ModelWorkload:
-    """The `Workload` that trains and evaluates the model of a run. `Trainer` documents the attributes."""
+    """The job that `Trainer` runs on each rank to train and evaluate a run's model.
+
+    `Trainer` documents the attributes.
+    """
 
     run: ResolvedRun
     backend: Backend
@@ -69,7 +72,10 @@ class ModelWorkload:
         return self.run.threads
 
     def run_rank(self, comm: Communicator, callbacks: Sequence[Callback], run_phases: RunPhases) -> Summary | None:
-        """Give this rank its own module and strategy objects, and run it as a trainer or as a data server."""
+        """Run one rank of the training job, which either trains the model or serves minibatches to the workers.
+
+        The rank gets its own module and strategy objects.
+        """
         run = self.run.for_rank(comm.rank)
         run = replace(run, dataset=check_same_data(run.dataset, comm, self.folder))
         workload = replace(self, run=run)
@@ -88,7 +94,7 @@ class ModelWorkload:
     def _train_rank(
         self, callbacks: Sequence[Callback], run_phases: RunPhases, comm: Communicator, prefetcher: Prefetcher | None
     ) -> Summary | None:
-        """Train and evaluate the model, and write the results. Return the summary on the leader, and None elsewhere."""
+        """Train and evaluate the model, and write the results. Return the run summary on the lead rank, else None."""
         start_time, run = time.monotonic(), self.run
         replica: ModelReplica = (
             SingleRankReplica(comm, run)
@@ -150,7 +156,7 @@ class ModelWorkload:
         return self.backend.wrap_rows(make_training_rows(self.run), comm)
 
     def make_shard(self, phase: Phase[Any], comm: Communicator, prefetcher: Prefetcher | None) -> Shard:
-        """Return this rank's shard of the training data, from which its task draws batches."""
+        """Return this rank's shard of the training data for the training or fine-tuning `phase`."""
         run = self.run
         rows = place_on_device(with_prefetching(self._make_rows(comm), prefetcher), run.numerics.device)
         if run.dataset.partitions:
@@ -161,7 +167,10 @@ class ModelWorkload:
 
 
 class ResolvedPhases(RankPhases):
-    """Base class for the training phases of a `ResolvedRun`. It excludes failed ranks before fine-tuning."""
+    """Base class that runs training and then fine-tuning on one rank, as described by a `ResolvedRun`.
+
+    Ranks that have failed are excluded before fine-tuning.
+    """
 
     def __init__(self, run: ResolvedRun, team: Communicator) -> None:
         super().__init__(team, run.training, run.finetuning)
@@ -175,7 +184,7 @@ class ResolvedPhases(RankPhases):
 
 
 class ModelPhases(ResolvedPhases):
-    """One rank's model, with the methods that pretrain it and train it on labels.
+    """The pretraining, supervised training and fine-tuning of one rank's copy or shard of the model.
 
     Attributes:
         model: The run's model, or this rank's shard of it under model parallelism.
@@ -261,7 +270,10 @@ class ModelPhases(ResolvedPhases):
             journal.record_kept_epoch(kept_epoch)
 
     def _make_guessing_check(self, name: str, phase: Phase[Any]) -> GuessingCheck | None:
-        """Return a check that the classifier's loss beats guessing, or None if the check does not apply."""
+        """Return a progress check that compares the classifier's loss with the loss of random guessing.
+
+        Return None if the check does not apply, as with a custom loss or without class labels.
+        """
         run = self._run
         # A rank's own partition of the training data may have only a few of the classes.
         labels = run.dataset.test.labels if run.dataset.partitions else run.dataset.train.labels
@@ -278,7 +290,10 @@ class ModelPhases(ResolvedPhases):
         return GuessingCheck(guessing_loss, rate, pretrained=name == FINE_TUNING)
 
     def share_state(self) -> None:
-        """Copy the workers' module state, such as buffers, to all ranks. Parameter servers never update their own."""
+        """Copy the workers' module state, such as batch normalization statistics, to all ranks.
+
+        Parameter servers never update their own module state.
+        """
         run, network, team = self._run, self.network, self._replica.team
         if network is None or (
             run.model.is_built_in and next(self._replica.get_full_model(network).buffers(), None) is None
@@ -306,7 +321,10 @@ def _describe_hardware(run: ResolvedRun) -> str:
 
 
 def _describe_layer_copies(run: ResolvedRun, network: SplitNetwork) -> str:
-    """Describe the memory for ADMM's copies of boundary layers, which is large for wide layers and many examples."""
+    """Return a log line with the memory per rank that ADMM needs to store activations between model stages.
+
+    This memory is large for wide layers and many examples.
+    """
     layers = [math.prod(stage.output_layout.shape) for stage in network.plan.stages[:-1]]
     size = estimate_copy_bytes(layers, -(-len(run.dataset.train) // run.workers), run.numerics.weight_dtype.itemsize)
     return (

@@ -1,4 +1,4 @@
-"""Partitioned datasets, of which each rank loads only its own partition.
+"""Support for `partitioned=True`, where each rank loads only its own part of the dataset.
 
 The ranks agree on one class numbering, one feature scaling and one test set. Training examples stay on their rank.
 Validation and test examples are copied to every rank.
@@ -30,7 +30,10 @@ _MAX_SIZE_RATIO = 1.25  # warn if the largest partition exceeds the smallest by 
 
 
 def check_partitioned(strategy: Strategy, span: int = 1) -> None:
-    """Raise if the strategy needs other ranks' examples, or if each worker has several ranks (`span` > 1)."""
+    """Raise unless `strategy` supports partitioned data and each worker has a single rank.
+
+    A strategy is unsupported if it needs other ranks' examples. `span` is the number of ranks per worker.
+    """
     if span > 1 or not is_self_contained(strategy):
         raise UsageError(
             "partitioned=True requires a synchronous strategy in which each rank trains only on its own examples. "
@@ -51,7 +54,7 @@ def gather_partition_sizes(comm: Communicator, examples: int) -> tuple[int, ...]
 
 
 def pool_partitions(comm: Communicator, splits: DataSplits, scale: Scale) -> tuple[DataSplits, Scaling]:
-    """Make this rank's data consistent with the other ranks' partitions, and fit one scaling to all. Collective.
+    """Give all ranks' data partitions the same class numbering, feature scaling and test set. Collective.
 
     The classes are renumbered, regression targets are standardized, and the test sets are merged. With `comm` bound,
     this function is an `anabranch.data.division.Pool`.
@@ -120,7 +123,10 @@ def _fit_global_scaling(comm: Communicator, splits: DataSplits, scale: Scale) ->
 
 
 def _gather_held_out(comm: Communicator, held_out: Examples) -> Examples:
-    """Concatenate the held-out examples of all ranks, unless they are identical or lazily loaded. Collective."""
+    """Gather the validation or test examples of all ranks into one set. Collective.
+
+    `held_out` is returned unchanged if the ranks' examples are identical or lazily loaded.
+    """
     if len(set(all_gather_object(comm, compute_fingerprint(held_out, held_out, 0).as_json()))) == 1:
         return held_out
     if any(all_gather_object(comm, isinstance(held_out, LazyExamples))):

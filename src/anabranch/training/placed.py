@@ -60,7 +60,7 @@ class DeviceExamples:
         return len(self.features)
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """Return the examples at `index` [batch]. The index may be on the CPU."""
+        """Return the batch of examples at the 1-D tensor of indices `index`, which may be on the CPU."""
         return self._gather_batch(tensor_to_device(index, self.device), dtype)
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
@@ -108,15 +108,18 @@ class TransferredRows:
         return isinstance(self.rows, EpochVaryingRows) and self.rows.is_stream
 
     def in_epoch(self, epoch: int) -> "TransferredRows":
-        """Return a wrapper of the rows for `epoch`, which can differ between epochs, as with augmentation."""
+        """Return a view of the examples as augmented for `epoch`, whose batches are copied to the same device."""
         return replace(self, rows=get_epoch_rows(epoch, self.rows))
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """Return the examples at `index` [batch], copied to the device."""
+        """Build a batch from the examples at the 1-D tensor of indices `index`, and copy it to the device."""
         return batch_to_device(self.rows.take(index, dtype), self.device)
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-        """Return one batch on the device for each tensor in `indices`. The wrapped rows may prefetch them."""
+        """Return one batch per index tensor in `indices`, each copied to the device.
+
+        The wrapped rows may prefetch the batches.
+        """
         return (batch_to_device(batch, self.device) for batch in iter_row_batches(self.rows, indices, dtype))
 
     def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:

@@ -53,7 +53,10 @@ _QUICK_ESTIMATE_OPTIONS = {"steps": 1000, "max_exact_units": 20, "checked": Fals
 
 
 class LikelihoodMonitor(Callback):
-    """A callback that estimates a DBN's log-likelihood after a layer's first and last epoch and every `each` epochs."""
+    """A callback that periodically estimates a DBN's log-likelihood during pretraining.
+
+    It does so after each layer's first and last epoch, and every `each` epochs.
+    """
 
     def __init__(self, dbn: DBN, dataset: Dataset, each: int, epochs: int) -> None:
         self._dbn, self._dataset, self._interval, self._epochs = dbn, dataset, each, epochs
@@ -195,7 +198,10 @@ def pretrain(
 
 
 def _estimate_feature_means(rows: Rows) -> Tensor:
-    """Estimate the feature means from up to `CHUNK` evenly spaced rows. All ranks agree without communicating."""
+    """Estimate the mean of each feature from up to `CHUNK` evenly spaced examples.
+
+    The choice of examples is deterministic, so all ranks get the same result without communicating.
+    """
     return rows.take(torch.arange(0, len(rows), -(-len(rows) // CHUNK)), torch.float32).x.mean(0)
 
 
@@ -205,12 +211,15 @@ def layer_seed(plan: Pretraining, number: int, rank: int) -> int:
 
 
 def layer_name(number: int, rbm: RBM) -> str:
-    """Return the task name of layer `number` (from 0), such as "layer 1 (64-30)"."""
+    """Return the name of the DBN layer with zero-based index `number`, such as "layer 1 (64-30)".
+
+    This is also the name of the task that pretrains the layer.
+    """
     return f"layer {number + 1} ({rbm.visible}-{rbm.hidden})"
 
 
 def propagate(shard: Shard, rbm: RBM, rows: Tensor | None = None, seed: int | None = None) -> Shard:
-    """Return the hidden activations of this rank's examples as the training shard of the next layer.
+    """Pass this rank's examples through the trained `rbm` to produce the training data for the next DBN layer.
 
     The activations of in-memory examples are computed once and stored. If the examples are memory-mapped or change in
     every epoch, the activations are computed batch by batch instead.
@@ -238,7 +247,9 @@ def propagate(shard: Shard, rbm: RBM, rows: Tensor | None = None, seed: int | No
 
 @dataclass(frozen=True)
 class HiddenActivations:
-    """An RBM's hidden activations for the rows of `source`, computed on access so that data can exceed memory.
+    """A dataset view that computes an RBM's hidden activations for the examples in `source` on demand.
+
+    The activations are not stored, so the data can exceed the available memory.
 
     With a `seed`, the activations are sampled binary states, and a row gives the same states every time it is read.
     """
@@ -256,15 +267,18 @@ class HiddenActivations:
         return False
 
     def in_epoch(self, epoch: int) -> "HiddenActivations":
-        """Return the hidden activations of the source's rows for `epoch`, which can differ between epochs."""
+        """Return a view of the hidden activations for the examples as augmented in `epoch`."""
         return replace(self, source=get_epoch_rows(epoch, self.source))
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """Return the hidden activations of the examples at `index` [batch]."""
+        """Return the hidden activations of the examples at the 1-D tensor of indices `index`."""
         return self._propagate_batch(self.source.take(index, self.rbm.weight.dtype), index, dtype)
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-        """Return a batch of activations for each tensor in `indices`. Only the source examples may be prefetched."""
+        """Return one batch of hidden activations per index tensor in `indices`.
+
+        The source examples may be prefetched, but the activations are computed on demand.
+        """
         batches = iter_row_batches(self.source, indices, self.rbm.weight.dtype)
         return (self._propagate_batch(batch, index, dtype) for index, batch in zip(indices, batches, strict=True))
 
@@ -276,7 +290,10 @@ class HiddenActivations:
             start += len(batch)
 
     def compute_activations(self, inputs: Tensor, index: Tensor) -> Tensor:
-        """Compute the hidden activations for `inputs` [batch, visible]. The row indices `index` seed the sampling."""
+        """Compute the RBM's hidden activations for `inputs` of shape [batch, visible].
+
+        `index` holds the examples' indices in the dataset, which seed the sampling.
+        """
         probability: Tensor = self.rbm(inputs)
         return probability if self.seed is None else sample_per_example(probability, index, self.seed)
 

@@ -65,7 +65,7 @@ class ReplicaJournal(RunJournal):
         self._allocate_full = partial(allocate_file_backed, folder=folder)
 
     def restored(self, task: str) -> TaskState | None:
-        """Return this rank's shard of the checkpointed state of `task`, or None if there is no such state."""
+        """Return this rank's shard of the training state to resume `task` from, or None if no checkpoint has one."""
         state = super().restored(task)
         if state is None:
             return None
@@ -119,12 +119,18 @@ class ReplicaJournal(RunJournal):
         self._replica.barrier()
 
     def end(self) -> None:
-        """Finish the current task. Its weights are gathered first, so that later checkpoints include them."""
+        """Gather the sharded weights into the full model, and mark the current training task as finished.
+
+        Gathering first ensures that later checkpoints include the weights.
+        """
         self.gather_full_model(str(self._running["task"]))
         super().end()
 
     def gather_full_model(self, task: str) -> None:
-        """Gather the first replica's shards of the model that `task` trains into the full model on the leader."""
+        """Gather the sharded weights of the model being trained into the full model on rank 0.
+
+        `task` names the training task whose model is gathered. Only the first replica takes part.
+        """
         shard, full_model = self.parts[task]
         if self._in_first_replica:
             out = None if self._replica.rank else flat_parameters(full_model)
@@ -184,11 +190,14 @@ class ModelReplica(Protocol):
         ...
 
     def may_change(self, name: str) -> bool:
-        """Return whether training may create or resize the model tensor called `name`."""
+        """Return whether training is allowed to create or resize the parameter or buffer called `name`."""
         ...
 
     def get_state_tensors(self) -> dict[str, Tensor]:
-        """Return the full model's parameters and buffers by name. Only the shapes are reliable except on the leader."""
+        """Return the full model's parameters and buffers by name.
+
+        The values are only valid on the leader. Other ranks can rely only on the shapes.
+        """
         ...
 
     def prepare_model(self, journal: RunJournal) -> nn.Module:
@@ -200,7 +209,10 @@ class ModelReplica(Protocol):
         ...
 
     def get_full_model(self, shard: nn.Module) -> nn.Module:
-        """Return the full model of which `shard` is this rank's shard. After `gather`, the leader has its weights."""
+        """Return the full, unsharded model that `shard` belongs to.
+
+        After `gather`, the leader's full model has the trained weights.
+        """
         ...
 
     def handle_peer_lost(self, error: PeerLost) -> PeerLost:
@@ -211,7 +223,7 @@ class ModelReplica(Protocol):
         ...
 
     def gather(self, shard: nn.Module, journal: RunJournal) -> None:
-        """Gather the trained weights of all shards into the full model on the leader. Collective."""
+        """Gather the trained weights of all shards into the full model on the lead rank (normally 0). Collective."""
         ...
 
 
@@ -251,7 +263,10 @@ class SingleRankReplica:
 
 
 def split_into_replicas(comm: Communicator, ranks: int) -> tuple[Communicator, Communicator]:
-    """Split `comm` into replicas of `ranks` ranks. Return this rank's replica and data-parallel group. Collective."""
+    """Split `comm` into model replicas of `ranks` ranks each. Collective.
+
+    Return the communicators of this rank's replica and of its data-parallel group.
+    """
     replica, team = comm.split(comm.rank // ranks), comm.split(comm.rank % ranks)
     assert replica is not None
     assert team is not None
@@ -310,7 +325,10 @@ class ShardedReplica:
         return state_tensors(self._model)
 
     def prepare_model(self, journal: RunJournal) -> nn.Module:
-        """Build this rank's model shard: some hidden units of each DBN layer, or its share of another network."""
+        """Build and return this rank's shard of the model.
+
+        For a DBN, the shard holds some of the hidden units of each layer.
+        """
         assert isinstance(journal, ReplicaJournal)
         run, full_model = self._run, self._model
         source_layers = self._iter_layers(journal)
@@ -327,7 +345,7 @@ class ShardedReplica:
         return shard
 
     def build_classifier(self, dbn: DBN, journal: RunJournal) -> nn.Module:
-        """Build this rank's classifier shard from its hidden units of `dbn` and its share of a new output layer."""
+        """Build this rank's shard of the fine-tuning classifier from the pretrained `dbn` and a new output layer."""
         run, tuning = self._run, self._run.config.finetuning
         with torch.device("meta"):
             meta_model = run.build_classifier(cast(DBN, self._build_meta_model()))
@@ -347,7 +365,10 @@ class ShardedReplica:
         return shard
 
     def get_full_model(self, shard: nn.Module) -> nn.Module:
-        """Return the full model for `shard`. Only the leader allocates it, unless a `finished` hook needs it."""
+        """Return the full, unsharded model that `shard` belongs to.
+
+        Only the leader allocates its weights, unless a `finished` hook needs them on other ranks.
+        """
         return self._full_models[shard]
 
     def handle_peer_lost(self, error: PeerLost) -> PeerLost:
@@ -405,7 +426,10 @@ class ShardedReplica:
         return build_for_shapes(run.user_objects.build, run.config.model, run.dataset, run.seed, run.numerics)
 
     def _allocate_full_model(self, meta_model: nn.Module) -> nn.Module:
-        """Allocate uninitialized, file-backed parameters for `meta_model`, on the ranks that need the full model."""
+        """Allocate storage for the parameters of `meta_model` if this rank needs the full, unsharded model.
+
+        The storage is file-backed and uninitialized.
+        """
         if self._is_leader or self._run.user_objects.finished is not NO_OBJECTS.finished:
             for module in meta_model.layers if isinstance(meta_model, DBN) else [meta_model]:
                 allocate_flat_parameters(module, partial(allocate_file_backed, folder=self._folder))
@@ -413,7 +437,9 @@ class ShardedReplica:
 
 
 def _redistribute_layer(rbm: SplitRBM, cell: PlannedLayer) -> tuple[Tensor, Tensor]:
-    """Return the weights and hidden biases that this rank needs for the classifier layer `cell`.
+    """Return this rank's weights and biases for initializing a classifier layer from the sharded `rbm`.
+
+    `cell` is the layer's entry in the model parallelism plan.
 
     If the layer belongs to a single rank, the other ranks send their shards of `rbm` to it and get empty tensors.
     """

@@ -138,7 +138,10 @@ def _is_image(value: Any) -> bool:
 
 
 def _select_most_active(maps: Tensor, layer: int, modules: tuple[str, ...]) -> FeatureMaps:
-    """Select the feature maps with the largest norm, and copy them because the next module may work in place."""
+    """Return copies of the `MAX_MAPS` feature maps with the largest norm, downsampled for the report.
+
+    Copies are needed because the next module may modify its input in place.
+    """
     chosen = maps.float().flatten(1).norm(dim=1).argsort(descending=True, stable=True)[:MAX_MAPS]
     window = math.ceil(max(maps.shape[1:]) / MAX_PIXELS)
     values = F.avg_pool2d(maps[chosen].float(), window, ceil_mode=True)
@@ -201,7 +204,10 @@ def write_report_assets(
 
 
 def annotate_mistakes(mistakes: list[dict[str, Any]], examples: Examples, preparation: Preparation | None) -> None:
-    """Add to each entry of `mistakes` the example's location in the source data and, for a narrow table, its values."""
+    """Annotate each mispredicted example in `mistakes` with its location in the source data.
+
+    For tabular data with few columns, the example's feature values are added too.
+    """
     narrow = (
         preparation
         and preparation.kind == "table"
@@ -229,7 +235,10 @@ def _image_shape(dataset: Dataset, recording: FeatureRecording) -> tuple[int, ..
 
 
 def _take_images(test: Examples, mistakes: list[int], dtype: torch.dtype) -> dict[str, Tensor]:
-    """Return the inputs of the first test examples ("originals") and of the worst mistakes ("mistakes")."""
+    """Return the images for the report: the first few test examples and the worst mispredicted ones.
+
+    The keys are "originals" and "mistakes".
+    """
     images = {"originals": test.take(torch.arange(min(SHOWN_EXAMPLES, len(test))), dtype).x}
     if mistakes:
         images["mistakes"] = test.take(torch.tensor(mistakes), dtype).x
@@ -237,7 +246,7 @@ def _take_images(test: Examples, mistakes: list[int], dtype: torch.dtype) -> dic
 
 
 def _undo_pixel_scaling(images: dict[str, Tensor], dataset: Dataset) -> dict[str, Tensor]:
-    """Undo per-pixel scaling to restore the images' brightness, or return {} if pixels were not scaled separately."""
+    """Return `images` with the dataset's per-pixel scaling undone, or {} if it has no per-pixel scaling."""
     if dataset.preparation is None:
         return {}
     unscaled = {name: dataset.preparation.scaling.brightness(values) for name, values in images.items()}
@@ -256,7 +265,10 @@ def _find_first_weight_name(model: nn.Module, first_called: nn.Module | None) ->
 
 @torch.no_grad()
 def make_layer_images(dbn: DBN, originals: Tensor, seed: int, *, sampled: bool = True) -> dict[str, Tensor]:
-    """Return the reconstructions and Gibbs samples of `originals` [n, input] for each DBN layer, each [n, input]."""
+    """Return each DBN layer's reconstructions of the images `originals`, and Gibbs samples if `sampled` is true.
+
+    `originals` and each returned tensor have shape [n, input].
+    """
     images, layer_input = dict[str, Tensor](), originals
     for number, rbm in enumerate(dbn.layers, 1):
         if sampled:
@@ -279,7 +291,7 @@ def get_display_range(originals: Tensor) -> tuple[float, float]:
 def to_uint8_images(
     images: dict[str, Tensor], shape: tuple[int, ...], limits: tuple[float, float]
 ) -> dict[str, Tensor]:
-    """Convert flat images [n, values] to uint8 [n, height, width], or to [n, height, width, 3] if `shape` is RGB.
+    """Convert flattened images to uint8 images of shape [n, height, width], or [n, height, width, 3] for RGB.
 
     Values outside `limits` are clipped.
     """

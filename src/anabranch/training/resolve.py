@@ -1,4 +1,7 @@
-"""Resolution of a `Config` into a run: device, data, model, hyperparameters, threads and precision, in this order."""
+"""Conversion of a `Config` into a `ResolvedRun`, by choosing a value for every automatic setting.
+
+The settings are chosen in this order: device, data, model, hyperparameters, threads and precision.
+"""
 
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -175,7 +178,10 @@ def _prepare_kernels(run: ResolvedRun, meta_model: nn.Module) -> ResolvedRun:
 
 
 def _partition_by_class(run: ResolvedRun) -> Dataset | None:
-    """Reorder the training set so that the workers' shards follow `--partition`. Return None for random shards."""
+    """Return the dataset reordered so that classes are distributed across workers as `--partition` specifies.
+
+    Return None if the workers get random shards.
+    """
     dataset, train, partition = run.dataset, run.dataset.train, run.config.data.deal
     if partition == SHUFFLED:
         return None

@@ -1,4 +1,4 @@
-"""Reopening a stored run: reconciling its settings with the requested ones, and finding its data and checkpoints.
+"""Helpers for resuming a stored run: checking its settings, and locating its data and checkpoints.
 
 `train`, `fit`, `simulate` and `compare` all resume in the same two steps. `inherit_settings` fills in the settings that
 the user left unset with the values that the original run chose. `find_changed_settings` then lists the settings that
@@ -37,7 +37,7 @@ def load_run_config(directory: RunDirectory) -> Config:
 
 
 def inherit_settings(config: C, stored: Config | Mapping[str, Any], names: Iterable[str]) -> C:
-    """Return `config` with the stored value for each option in `names` that the user left unset or automatic.
+    """Fill in the options in `names` from the original run's `stored` config, if they are unset or "auto".
 
     Choosing again could give a different value, because timings vary and defaults change between releases.
     """
@@ -70,7 +70,10 @@ def find_changed_settings(
 
 
 def resume_config(directory: RunDirectory, stored: Config, requested: Config) -> Config:
-    """Return the settings for `anabranch train --resume`: `stored`, with the resumable ones taken from `requested`."""
+    """Return the config for `anabranch train --resume`: the `stored` config with the permitted changes applied.
+
+    Only options that may change when a run is resumed are taken from `requested`.
+    """
     if any(str(stored[name]).startswith(PYTHON_OBJECT_PREFIX) for name in OPTION_DECLARATIONS):
         raise UsageError(
             f"The run in {directory.path} uses Python objects that the command line cannot recreate. Resume it from "
@@ -90,7 +93,10 @@ def resume_config(directory: RunDirectory, stored: Config, requested: Config) ->
 
 
 def check_same_settings(directory: RunDirectory, requested: Config, stored: Config | None = None) -> None:
-    """Raise if a requested setting would change the result of a resumed run. `stored` defaults to its `config.toml`."""
+    """Raise if resuming with the `requested` settings would change the run's result.
+
+    `stored` holds the original settings, and defaults to the run's `config.toml`.
+    """
     stored = stored or directory.read_config()
     fixed = [name for name, terms in OPTION_DECLARATIONS.items() if not terms.resumable]
     equivalences = {
@@ -131,14 +137,16 @@ def check_same_workers(directory: RunDirectory, config: Config) -> None:
 
 
 def recover_checkpoints(directory: RunDirectory) -> None:
-    """Set aside a damaged newest checkpoint of an unfinished run, so that it resumes from the one before."""
+    """Rename the newest checkpoint of an unfinished run if it is damaged, so that the previous one is used."""
     if not directory.summary.exists():
         with directory.lock():
             set_aside_damaged(directory.checkpoints)
 
 
 def update_time_limit(directory: RunDirectory, seconds: float | None) -> None:
-    """Store the time limit of a resumed run. If it has grown, reopen the first task that the old limit ended.
+    """Store a resumed run's new time limit. If it is longer, continue from where the old limit stopped training.
+
+    This reopens the first task that the old limit ended.
 
     Later tasks are discarded, because they were trained on that task's output. Call this before any rank reads a
     checkpoint. Every step can be repeated after a crash.
@@ -187,7 +195,7 @@ def check_data_exists(config: Config) -> None:
 
 
 def _relocate_data(config: Config, run_path: Path) -> Config:
-    """Return `config` with a new data path if the stored one is missing and the data are near the run.
+    """Search near the run directory for a dataset that has moved, and return `config` with the path found.
 
     The stored path is tried relative to the run and its parents, and then the file name alone in and beside the run.
     """

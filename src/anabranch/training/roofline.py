@@ -205,12 +205,15 @@ class StepWork:
     processes: int
 
     def measure_limit(self, precision: Precision) -> float:
-        """Measure the examples per second that the matmuls alone allow, if all processes are as fast as this one."""
+        """Measure an upper bound on training throughput, in examples per second, by timing only the matmuls.
+
+        The bound assumes that all processes are as fast as this one.
+        """
         return self.processes * self.batch / time_matmuls(self.matmuls, self.batch, precision)
 
 
 def get_work_by_task(run: ResolvedRun, model: nn.Module, network: nn.Module | None) -> dict[str, StepWork]:
-    """Return the computation per step of each training task, by task name.
+    """Return the matmul work per training step for each pretrained layer or supervised stage, by task name.
 
     The result is empty for a user-defined module, whose matmuls are unknown.
 
@@ -238,7 +241,10 @@ def get_work_by_task(run: ResolvedRun, model: nn.Module, network: nn.Module | No
 def with_speeds(
     tasks: Sequence[dict[str, Any]], work_by_task: Mapping[str, StepWork], precision: Precision
 ) -> list[dict[str, Any]]:
-    """Return the task summaries with throughput metrics added. This process measures the matmul limits now."""
+    """Add throughput metrics to the summary of each training task, and return the new summaries.
+
+    This call times matmuls in this process, to find the upper bound on the throughput.
+    """
     return [
         task | compute_speed_metrics(task["examples"], task["seconds"], work_by_task.get(task["task"]), precision)
         for task in tasks
@@ -269,7 +275,10 @@ def _pretraining_matmuls(plan: Pretraining, rbm: RBM) -> Matmuls:
 
 
 def _make_step_work(run: ResolvedRun, phase: Phase[Pretraining] | Phase[Supervision], matmuls: Matmuls) -> StepWork:
-    """Return the computation per step in `phase`, using the actual batch size, which can be below the requested one."""
+    """Return the matmul work per training step in `phase`.
+
+    It uses the actual batch size, which can be below the requested one.
+    """
     examples, workers = len(run.dataset.train), phase.workers
     steps = steps_per_epoch(examples, workers, phase.batch)
     batch = -(-shard_length(examples, 0, workers) // (steps * phase.plan.accumulate))

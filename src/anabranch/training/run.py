@@ -64,7 +64,7 @@ class UserObjects:
     class_weight: Mapping[Any, float] | None = None
 
     def for_rank(self, rank: int) -> "UserObjects":
-        """Return the user objects for `rank`, with its own module and loss if `replicas` is set."""
+        """Return a copy with the module and loss that belong to `rank`, or `self` if there are no per-rank copies."""
         if not self.replicas:
             return self
         module, loss = self.replicas[rank - self.first_rank]
@@ -146,7 +146,7 @@ class ResolvedRun:
 
     @property
     def uneven_shards(self) -> bool:
-        """Whether the workers' examples may come from different distributions."""
+        """Whether the workers' data may be non-IID, because it is partitioned by class or loaded per rank."""
         return self.reordered_dataset is not None or self.dataset.partitions is not None
 
     @property
@@ -156,11 +156,14 @@ class ResolvedRun:
         return next((phase.capabilities.name for phase in phases), "")
 
     def get_phase(self, task: str) -> Phase[Pretraining] | Phase[Supervision]:
-        """Return the training phase that contains the task named `task`."""
+        """Return the fine-tuning settings if `task` names fine-tuning, and otherwise the main training settings."""
         return self.finetuning if task == plans.FINE_TUNING and self.finetuning else self.training
 
     def plan_model_parallelism(self, network: nn.Module, inputs: tuple[int, ...], task: str) -> SplitPlan:
-        """Plan how `network`, which `task` trains on inputs of shape `inputs`, is sharded across a worker's ranks."""
+        """Plan how to shard `network` across the ranks of one worker.
+
+        `inputs` is the network's input shape, and `task` is the name of the task that trains it.
+        """
         step = UNIT_ALIGNMENT if task == plans.FINE_TUNING else 1  # match the shard boundaries of the pretrained RBMs
         if self.get_phase(task).capabilities.parts is not None:
             return build_split_plan(network, inputs, self.model_parallel_size, "layers", balance_by_count=True)
@@ -199,7 +202,10 @@ def get_surviving_ranks(run: ResolvedRun, comm: C, servers: int) -> C:
 
 
 def count_surviving_servers(run: ResolvedRun, alive: Communicator, comm: Communicator, servers: int) -> int:
-    """Count the surviving parameter servers among the first `servers` ranks of `comm`. Collective over `alive`."""
+    """Return the number of parameter servers that have not failed.
+
+    The servers are the first `servers` ranks of `comm`. The call is collective over `alive`.
+    """
     if not (servers and run.has_replicated_servers):
         return servers
     count = torch.tensor(int(comm.rank < servers))
@@ -208,7 +214,7 @@ def count_surviving_servers(run: ResolvedRun, alive: Communicator, comm: Communi
 
 
 def run_on_leader(run: ResolvedRun, comm: Communicator, take_over: Callable[[], None], fn: Callable[[], T]) -> T | None:
-    """Call `fn` on the leader, and return its result there and None on other ranks.
+    """Call `fn` on rank 0, or on its successor if it has failed. Return the result there, and None elsewhere.
 
     With replicated servers rank 0 may have failed. The call is then collective, and the first surviving rank calls
     `take_over` before `fn`.

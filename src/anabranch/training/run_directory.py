@@ -1,4 +1,4 @@
-"""The files of a training run or a sweep: their names, how they are read and written, and the lock of a run.
+"""File layout, reading, writing and locking for the output directories of training runs and sweeps.
 
     config.toml          all settings, resolved; also the file that is locked during training
     environment.json     versions, machine and commit
@@ -121,7 +121,10 @@ class RunDirectory:
 
     @property
     def own_paths(self) -> tuple[Path, ...]:
-        """Paths of all files and directories that a run can write. Commands on a finished run must not replace them."""
+        """Paths of all files and directories that a run can write.
+
+        Commands that work on a finished run must not overwrite them.
+        """
         files = (self.config, self.steps, self.summary, self.model, self.environment, self.data, self.cluster)
         return (*files, self.events, self.checkpoints, self.evaluation, self.images, self.report, self.simulation)
 
@@ -177,7 +180,7 @@ class RunDirectory:
             raise unreadable_error(self.data, "Delete it to use the data without checking them.") from error
 
     def read_record(self, *, steps: bool = False) -> Iterator[dict[str, Any]]:
-        """Yield the epoch and traffic entries of the run's `steps.jsonl`, and with `steps` the step entries too."""
+        """Yield the entries of the run's `steps.jsonl` log. Per-step entries are skipped unless `steps` is true."""
         return read_record(self.steps, steps=steps)
 
     def read_epochs(self) -> list[dict[str, Any]]:
@@ -267,7 +270,10 @@ class RunDirectory:
             notice(f"Kept files in {self.path} that do not belong to the overwritten run: {', '.join(remaining)}.")
 
     def check_free(self) -> None:
-        """Raise unless the directory is empty or does not exist. Call this before loading data, which can be slow."""
+        """Raise if the directory exists and is not empty.
+
+        Call this before loading data, which can be slow.
+        """
         if self.path.exists() and (not self.path.is_dir() or any(self.path.iterdir())):
             raise UsageError(
                 f"{self.path} exists and is not empty. Choose another {flag('out')} directory, or resume the run with "
@@ -275,7 +281,7 @@ class RunDirectory:
             )
 
     def check_no_run(self) -> None:
-        """Raise if the path is a file or holds a training run, so that another command cannot use it for output."""
+        """Raise if the path cannot be used as an output directory, because it is a file or holds a training run."""
         if self.path.exists() and not self.path.is_dir():
             raise UsageError(f"The output path {self.path} is not a directory. Choose another {flag('out')}.")
         if self.config.exists():
@@ -331,12 +337,15 @@ class SweepDirectory:
 
     @property
     def conditions(self) -> Path:
-        """Path of the settings that affect simulated time and must not change on resuming."""
+        """Path of the file with the settings that affect simulated time, which must not change on resuming."""
         return self.path / "simulation.json"
 
     @property
     def options(self) -> Path:
-        """Path of the training options. A timing-only sweep has no run directories to read them from."""
+        """Path of the file with the sweep's training options.
+
+        They are stored here because a timing-only sweep has no run directories to read them from.
+        """
         return self.path / "options.toml"
 
     @property
@@ -373,7 +382,10 @@ def default_run_path(config: "Config") -> Path:
 
 
 def claim_run_path(config: "Config") -> Path:
-    """Create a directory at the default path atomically: the tasks of a job array can all start in the same second."""
+    """Create a new run directory at the default path, and return the path.
+
+    Creation is atomic, because the tasks of a job array can all start in the same second.
+    """
     while True:
         make_folder((path := default_run_path(config)).parent)
         try:
@@ -386,13 +398,18 @@ def claim_run_path(config: "Config") -> Path:
 
 
 def list_checkpoints(folder: Path) -> list[Path]:
-    """Return the complete checkpoints in `folder`, oldest first. A user's copy, such as "000007 old", is ignored."""
+    """Return the complete checkpoints in `folder`, oldest first.
+
+    Directories with other names, such as a user's copy "000007 old", are ignored.
+    """
     candidates = folder.glob("[0-9]*") if folder.is_dir() else []
     return sorted(path for path in candidates if path.name.isdecimal() and path.is_dir())
 
 
 def read_record(path: Path, *, steps: bool = False) -> Iterator[dict[str, Any]]:
-    """Yield the epoch and traffic lines of a `steps.jsonl`, and with `steps` the far more numerous step lines too.
+    """Yield the parsed entries of a `steps.jsonl` log. Per-step entries are skipped unless `steps` is true.
+
+    Step entries are far more numerous than the epoch and traffic entries.
 
     A half-written last line is skipped, and a missing file has no lines.
     """

@@ -74,7 +74,10 @@ def set_up(
 
 
 def broadcast_matmul_choice(comm: Communicator, products: str) -> str:
-    """Return rank 0's automatic choice of matmul backends, without `tiled` if that is slow on any rank. Collective."""
+    """Broadcast rank 0's automatically chosen matmul implementations, and return them. Collective.
+
+    The `tiled` implementation is replaced by torch's if it would be slow on any rank.
+    """
     products = broadcast_text(comm, products)
     if "tiled" not in products:
         return products
@@ -87,7 +90,7 @@ def broadcast_matmul_choice(comm: Communicator, products: str) -> str:
 
 
 def _with_common_dtype(config: Config, comm: Communicator) -> Config:
-    """Resolve dtype auto to float32 if the ranks' processors differ and bfloat16 is slow on any of them. Collective."""
+    """Resolve dtype "auto" to float32 on all ranks if their CPUs differ and one is slow at bfloat16. Collective."""
     if config.training.dtype != "auto" or config.training.device != "cpu":
         return config
     if len(set(all_gather_object(comm, get_processor_name()))) == 1:

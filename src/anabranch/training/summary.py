@@ -112,7 +112,9 @@ def write_results(
 def restore_finished(
     folder: RunDirectory, model: nn.Module, network: nn.Module | None, tasks: list[dict[str, Any]]
 ) -> None:
-    """Load the stored model if the run had already finished with these `tasks`.
+    """Load the saved final weights into the model if the resumed run had already finished.
+
+    The stored summary must list the same training `tasks`.
 
     Resuming a finished run then cannot change its model, even if the last checkpoint does not reproduce it.
     """
@@ -216,14 +218,17 @@ def describe_ranks(
 
 
 def _format_strategy_metrics(task: dict[str, Any]) -> list[str]:
-    """Format the strategy's metrics of the last epoch, one per line. `_format_traffic` reports skipped examples."""
+    """Format the strategy-specific metrics of the last epoch, one per line.
+
+    The count of skipped examples is omitted, because `_format_traffic` reports it.
+    """
     metrics = {name: x for name, x in task.get("figures", {}).items() if name != LEFT_OUT}
     formatted = {name: format(x, "," if isinstance(x, int) else ".3g") for name, x in metrics.items()}
     return [f"  {task['task']:<22} {METRIC_LABELS.get(name, name)} {text}" for name, text in formatted.items()]
 
 
 def _format_traffic(task: dict[str, Any]) -> list[str]:
-    """Format the staleness, traffic and example counts of an asynchronous task. Other tasks give no lines."""
+    """Format the staleness, traffic and example counts of asynchronous training. Return no lines if synchronous."""
     traffic = task.get("traffic")
     if not traffic:
         return []
@@ -246,7 +251,10 @@ def _format_traffic(task: dict[str, Any]) -> list[str]:
 
 
 def _format_failures(traffic: dict[str, Any]) -> str:
-    """Describe failed ranks, examples lost with them, and work that was reassigned after a failure or delay."""
+    """Return text for the run summary that lists failed ranks, lost examples and reassigned work.
+
+    Work is reassigned after a failure or a delay.
+    """
     failed_workers, lost, reassigned = (
         traffic["dead_workers"],
         traffic["examples"]["lost"],

@@ -71,7 +71,7 @@ class Supervision:
     max_batch: int | None = None
 
     def with_weighted_loss(self) -> "Supervision":
-        """Return a copy of the settings that trains on and monitors the loss weighted by sample weights."""
+        """Return a copy of these settings that uses the sample-weighted loss for both training and monitoring."""
         return replace(self, loss=partial(weighted_loss, self.outputs), monitor_rms_error=False, progress_check=None)
 
 
@@ -85,7 +85,7 @@ def supervise(
     wrap_objective: ObjectiveWrapper = identity_wrapper,
     held_out: Measure | None = None,
 ) -> int | None:
-    """Train `network` in place on labeled data, as the task called `name`.
+    """Train `network` in place on labeled data. `name` identifies this training in logs and checkpoints.
 
     Every rank calls this function with its own shard and an identical `network`. `wrap_objective` is applied to the
     network's objective before training. If `held_out` is given, the stopping criterion monitors the validation error

@@ -26,7 +26,9 @@ from anabranch.utils.status import logger
 
 @dataclass(frozen=True)
 class Trainer:
-    """The driver of all training: it starts the ranks, and runs pretraining or supervised training, then fine-tuning.
+    """The training driver, which starts the ranks and runs pretraining, supervised training and fine-tuning.
+
+    Pretraining or supervised training comes first, and is followed by fine-tuning if the run has any.
 
     Attributes:
         run: The resolved run, or another workload such as an estimator's fit.
@@ -47,7 +49,7 @@ class Trainer:
     stop: StopFlag = field(default_factory=StopFlag)
 
     def train(self) -> Summary:
-        """Train on all ranks, and return the run's summary. It is empty except in the leader's process.
+        """Train on all ranks. Return the run's summary in the lead process (normally rank 0), and {} in the others.
 
         Raises:
             AnabranchError: A GPU's memory is full.
@@ -68,7 +70,10 @@ class Trainer:
                 end_callbacks(self.callbacks)
 
     def _train_on_survivors(self, run: ResolvedRun, processes: int, survivors: Communicator) -> Summary:
-        """Train on the surviving processes, from the last checkpoint. `processes` is their number before failures."""
+        """Continue training from the last checkpoint on the processes that have not failed.
+
+        `processes` is the number of processes before any failure.
+        """
         trainer = replace(self, backend=ProcessBackend(survivors, always_multiplex=True))
         if n_failed := processes - survivors.size:
             if survivors.rank == 0:
@@ -97,7 +102,10 @@ class Trainer:
 
 
 class _UsageFlag(Callback):
-    """A callback that records whether this process has invoked the callbacks, which only the leader does."""
+    """A callback that records whether any callback hook has run in this process.
+
+    Hooks run only on the leader.
+    """
 
     called = False
 
@@ -127,7 +135,7 @@ def survives_failures(config: Config, comm: Communicator | None) -> bool:
 
 @contextmanager
 def _stopping_together(comm: Communicator, group: Communicator | None) -> Iterator[None]:
-    """Raise `Interrupted` on the idle ranks of `comm` too if a signal stops the `group` that runs a phase."""
+    """Propagate a stop signal from the training ranks in `group` to the idle ranks of `comm`, as `Interrupted`."""
     if group is comm or Feature.FAILURES in comm.provides:  # fault-tolerant ranks continue or exit independently
         yield
         return

@@ -1,4 +1,7 @@
-"""The interface between the `Trainer` and its workloads: a training run, a timing-only run or an estimator's fit."""
+"""The interface for jobs that a `Trainer` can run, such as training a model or fitting an estimator.
+
+A timing-only run is another such job.
+"""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -12,7 +15,9 @@ Summary = dict[str, Any]
 
 
 class RankPhases(ABC):
-    """Base class for one rank's work in each training phase. The `Trainer` orders the phases and selects their ranks.
+    """Base class for the training and fine-tuning code that runs on one rank.
+
+    The `Trainer` orders the training phases and selects their ranks.
 
     Attributes:
         team: This rank's data-parallel group: the ranks that train the same shard of the model.
@@ -25,7 +30,7 @@ class RankPhases(ABC):
 
     @abstractmethod
     def train(self, name: str, phase: Phase[Any], comm: Communicator) -> None:
-        """Run the tasks of one phase together with the other ranks of `comm`."""
+        """Run the training or fine-tuning `phase` on this rank, together with the other ranks of `comm`."""
 
     def finish_pretraining(self) -> None:  # noqa: B027 - optional
         """Prepare the model for fine-tuning. The trainer calls this on all ranks, even if no fine-tuning follows."""
@@ -40,7 +45,7 @@ RunPhases = Callable[[RankPhases], None]
 
 
 class Workload(Protocol):
-    """The work that a `Trainer` distributes over the ranks of its backend."""
+    """A job, such as training a model or fitting an estimator, that a `Trainer` runs on every rank."""
 
     @property
     def ranks(self) -> int:
@@ -53,5 +58,8 @@ class Workload(Protocol):
         ...
 
     def run_rank(self, comm: Communicator, callbacks: Sequence[Callback], run_phases: RunPhases) -> Summary | None:
-        """Set up one rank and pass its `RankPhases` to `run_phases`. Return the summary on the leader, else None."""
+        """Run the job on one rank. Return the run summary on the lead rank (normally 0), and None elsewhere.
+
+        Implementations set up the rank and pass its `RankPhases` to `run_phases`.
+        """
         ...

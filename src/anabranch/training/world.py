@@ -50,7 +50,9 @@ R = TypeVar("R")
 
 
 def resolve_backend(config: Config) -> Config:
-    """Return `config` with the backend resolved, and with the worker count that mpirun, srun or torchrun started.
+    """Return `config` with a concrete backend, and a worker count that matches the launched processes.
+
+    Processes may have been launched by mpirun, srun or torchrun.
 
     A rank that a launcher has started also selects its GPU here.
     """
@@ -83,7 +85,8 @@ def resolve_backend(config: Config) -> Config:
     ):
         if processes not in (None, count):
             raise UsageError(
-                f"Got {flag('processes')} {processes}, but the launcher started {count}. Remove {flag('processes')}."
+                f"Got {flag('processes')} {processes}, but the launcher started {count} processes. "
+                f"Remove {flag('processes')}."
             )
         if count < config.layout.ranks and (processes or workers > 1):
             _check_can_multiplex(config, processes := count)
@@ -103,12 +106,13 @@ def resolve_backend(config: Config) -> Config:
 
 
 def _check_can_multiplex(config: Config, processes: int) -> None:
-    """Raise if the run needs one process per rank, so that its ranks cannot be multiplexed on fewer `processes`."""
+    """Raise if the run cannot place several ranks in one process, as it must with only `processes` processes."""
     shares_memory = any(entry.one_node for entry in config.all_capabilities) or config.layout.workers_per_replica > 1
     if shares_memory or config.parallel.server == "window":
         raise UsageError(
-            f"Shared memory and MPI windows require one process per rank, but got {processes} for "
-            f"{config.layout.ranks} ranks. Start {config.layout.ranks} processes, or use {flag('world')} simulated."
+            f"Shared memory and MPI windows require one process per rank, but the run has {config.layout.ranks} ranks "
+            f"and a process count of {processes}. Start {config.layout.ranks} processes, or use {flag('world')} "
+            "simulated."
         )
 
 
@@ -129,14 +133,16 @@ def detect_launched_ranks(requested: World) -> tuple[World, int]:
 
 
 def is_standalone(requested: World) -> bool:
-    """Return whether the `requested` backend trains within this process, ignoring any other launched ranks."""
+    """Return whether the `requested` backend trains in this process alone, even if a launcher started others."""
     return requested in SINGLE_PROCESS_BACKENDS or (
         requested == "auto" and not count_process_group_ranks() and is_in_mpi_pool()
     )
 
 
 def check_ranks_launched(backend: World, ranks: int) -> None:
-    """Raise if a script requests a multi-process backend whose `ranks` processes were not launched or connected.
+    """Raise if a script requests a multi-process backend but was started without a launcher or process group.
+
+    `ranks` is the number of processes that the run needs.
 
     With the backend "auto", processes that were launched but have no process group only cause a warning.
     """
@@ -202,7 +208,10 @@ def resolve_server(config: Config, comm: Communicator) -> Config:
 
 
 def _check_features(config: Config, comm: Communicator) -> None:
-    """Try the shared memory and windows that the run needs, so that an unsuitable backend fails before data loading."""
+    """Check that the backend supports the shared memory and MPI windows that the run needs.
+
+    Trying them here makes an unsuitable backend fail before the data is loaded.
+    """
     if any(entry.one_node for entry in config.all_capabilities) and not comm.provides >= SHARED_MEMORY_FEATURES:
         with comm.shared(torch.zeros(0)), comm.window(torch.zeros(0)):
             pass
@@ -255,7 +264,10 @@ def check_shared_directory(folder: Path, comm: Communicator) -> None:
 
 
 def _format_option_value(value: Any) -> str:
-    """Format an option value for comparison. Defaults are marked, because other options depend on what the user set."""
+    """Format an option value for comparison across ranks, marking a default value as "unset".
+
+    The mark matters because other options depend on whether the user set this one.
+    """
     return f"unset (default {value:g})" if isinstance(value, DefaultFloat) else str(value)
 
 

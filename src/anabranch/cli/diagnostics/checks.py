@@ -191,7 +191,7 @@ def check_library(mpi: Mpi) -> Finding:
 
 
 def check_launcher(mpi: Mpi, environment: HostEnvironment) -> list[Finding]:
-    """Check that the mpirun that Anabranch starts works, and matches the vendor and version of the MPI library."""
+    """Check that the mpirun used by Anabranch works and has the same vendor and version as the MPI library."""
     launcher, library = mpi.launcher, mpi.library
     if launcher is None and library.error:
         return []
@@ -223,7 +223,7 @@ def check_launcher(mpi: Mpi, environment: HostEnvironment) -> list[Finding]:
 
 
 def _check_shell_mpirun(mpi: Mpi, launcher: Mpirun) -> list[Finding]:
-    """Return a warning if the mpirun on PATH has a different vendor or version than the one that Anabranch starts."""
+    """Return a warning if the mpirun on PATH differs in vendor or version from the mpirun used by Anabranch."""
     shell_launcher = mpi.typed
     if (
         shell_launcher is None

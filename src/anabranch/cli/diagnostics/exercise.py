@@ -1,4 +1,7 @@
-"""Communication operations with known results, and their timings, for the self-test. They work on any backend."""
+"""Correctness tests and timings of communication operations, for the self-test of `anabranch doctor`.
+
+They work on any backend.
+"""
 
 import json
 
@@ -13,7 +16,7 @@ LATENCY_BYTES = 8  # bytes in a message that is small enough to measure only lat
 
 
 def check_operations(comm: Communicator) -> dict[str, str]:
-    """Test allreduce, send and one-sided operations, and return the errors of all ranks by operation, on rank 0.
+    """Test allreduce, send and one-sided MPI operations. On rank 0, return an error message per operation.
 
     An operation without errors maps to "". This call is collective, and all ranks must be on one machine.
     """
@@ -61,7 +64,7 @@ def _check_send(comm: Communicator) -> str:
 
 
 def _check_window(comm: Communicator) -> tuple[str, str]:
-    """Test the one-sided get and accumulate between all ranks. Return a description of each one's error, or ""."""
+    """Test one-sided get and accumulate between all ranks. Return an error message for each, or "" if it passed."""
     start, out = torch.arange(LENGTH) + float(comm.rank), torch.zeros(LENGTH)
     get_error, accumulate_error = "", ""
     with comm.window(start) as window:

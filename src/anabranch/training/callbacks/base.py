@@ -1,4 +1,4 @@
-"""The `Callback` base class, and the task and epoch records that callbacks receive."""
+"""The `Callback` base class, and the `TaskInfo` and `Epoch` objects that are passed to its hooks."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
@@ -12,7 +12,7 @@ from anabranch.types import Step
 
 @dataclass(frozen=True)
 class TaskInfo:
-    """Information about a training task that is starting or resuming, passed to `Callback.on_task_begin`.
+    """Information passed to `Callback.on_task_begin` when a training stage, such as fine-tuning, starts or resumes.
 
     Attributes:
         name: Name of the task: "training", a layer of a deep belief network, or "fine-tuning".
@@ -75,7 +75,7 @@ class Epoch:
 
     @classmethod
     def from_report(cls, report: EpochReport, seconds: float) -> "Epoch":
-        """Create an `Epoch` from a task's `EpochReport`, without any evaluation results."""
+        """Convert a strategy's `EpochReport` to an `Epoch`, leaving the test metrics unset."""
         return cls(
             report.task,
             report.epoch + 1,
@@ -118,13 +118,16 @@ class Callback:
     """
 
     def on_task_begin(self, task: TaskInfo) -> None:
-        """Handle the start of a task, or its resumption from a checkpoint."""
+        """Handle the start or resumption of a task: supervised training, pretraining of a layer, or fine-tuning."""
 
     def on_step(self, task: str, step: Step) -> None:
-        """Handle a weight update on rank 0. On a GPU, steps are reported in groups, after they have run."""
+        """Handle one training step (a weight update) on rank 0.
+
+        On a GPU, steps are reported in groups, after they have run.
+        """
 
     def evaluate(self, epoch: Epoch) -> Epoch:
-        """Return `epoch` with measurements added, before any callback's `on_epoch` receives it.
+        """Return `epoch` with this callback's evaluation metrics added. This hook runs before all `on_epoch` hooks.
 
         During the call, the model holds the weights that the strategy would return if training ended now, even if the
         workers' weights differ. Time spent in this method is not counted as training time.
@@ -132,16 +135,19 @@ class Callback:
         return epoch
 
     def on_epoch(self, epoch: Epoch) -> bool | None:
-        """Handle the end of an epoch. Return True to end the task on all ranks."""
+        """Handle the end of an epoch. Return True to stop the current training task early on all ranks."""
 
     def on_traffic(self, task: str, traffic: dict[str, Any]) -> None:
-        """Handle the push, fetch and staleness statistics at the end of an asynchronous task."""
+        """Handle the parameter server statistics (pushes, fetches, staleness) at the end of asynchronous training."""
 
     def on_task_end(self, task: str) -> None:
-        """Handle the end of a task."""
+        """Handle the end of a task: supervised training, pretraining of a layer, or fine-tuning."""
 
     def on_train_end(self) -> None:
-        """Release resources when training ends. Called once if any task has begun, even if training raises."""
+        """Release the callback's resources when training ends.
+
+        This hook is called once if any task has begun, even if training raises.
+        """
 
 
 def end_callbacks(callbacks: Sequence[Callback]) -> None:

@@ -1,4 +1,4 @@
-"""Progress displays: bars on a terminal, one changing line in a notebook, and plain lines elsewhere."""
+"""Training progress displays: progress bars for terminals, a live line for notebooks, and plain text for logs."""
 
 import os
 import time
@@ -24,7 +24,9 @@ BAR_WIDTH = 30  # width in columns of the fastest rank's bar
 
 
 def format_rank_lines(throughputs: Sequence[Throughput]) -> list[str]:
-    """Format each rank's throughput as a summary line and up to `MAX_LISTED_RANKS` bars of at most 79 columns.
+    """Format the ranks' throughputs as a summary line followed by a text bar chart.
+
+    The chart shows at most `MAX_LISTED_RANKS` ranks and is at most 79 columns wide.
 
     Rates are per second of working time, so that a slow rank stands out in synchronous training, too:
 
@@ -86,7 +88,7 @@ class Display(Callback):
         """Print a status line."""
 
     def activate(self) -> "Display":
-        """Return the display to use once this rank has become the leader."""
+        """Return the display that this rank uses after it takes over progress reporting from a failed rank 0."""
         return self
 
     def close(self) -> None:
@@ -94,7 +96,7 @@ class Display(Callback):
 
 
 class StandbyDisplay(Display):
-    """A display that shows nothing until its rank takes over from a failed leader."""
+    """A display for ranks other than 0, which stays silent unless its rank takes over from a failed rank 0."""
 
     def __init__(self) -> None:
         self._active: Display | None = None
@@ -113,7 +115,10 @@ class StandbyDisplay(Display):
 
 
 class RateMeter:
-    """A meter for the examples per second of all ranks together since `task` began or resumed."""
+    """A meter of training throughput in examples per second, summed over all ranks.
+
+    It measures from the time at which `task` began or resumed.
+    """
 
     def __init__(self, task: TaskInfo) -> None:
         self._began, self._examples = time.monotonic(), 0
@@ -128,7 +133,10 @@ class RateMeter:
 
 
 class PlainDisplay(Display):
-    """A display that prints a line per epoch, at most every few seconds, and one at the end of each task."""
+    """A plain-text progress display that prints one line per epoch.
+
+    It prints at most one line every few seconds, and always one at the end of each task.
+    """
 
     pause = PLAIN_SECONDS
 

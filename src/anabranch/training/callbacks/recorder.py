@@ -33,7 +33,7 @@ _RECORDED_IF_MEASURED = ("virtual_clock", "staleness", "test_error", "test_loss"
 
 @dataclass(frozen=True)
 class LogPrefix:
-    """The prefix of `steps.jsonl` that a checkpoint covers: its length in bytes and its SHA-256."""
+    """The length in bytes and the SHA-256 hash of `steps.jsonl` at the time of a checkpoint."""
 
     length: int
     sha256: str
@@ -72,7 +72,7 @@ class Recorder(Callback):
 
     @classmethod
     def from_state(cls, path: Path, state: list[Any]) -> "Recorder":
-        """Create a recorder from the last `state` of a failed rank's recorder, and discard any later lines."""
+        """Recreate a failed rank's recorder from its saved `state`, and drop log lines written after that state."""
         length, digest, pending = state
         recorder = cls(path, LogPrefix(length, digest))
         recorder._buffered = [(task, Step(*step)) for task, *step in pending]

@@ -1,4 +1,4 @@
-"""Callbacks for Weights & Biases, MLflow, TensorBoard and the time limit."""
+"""Callbacks that log to Weights & Biases, MLflow or TensorBoard, and a callback that limits the training time."""
 
 import importlib
 import importlib.util
@@ -104,13 +104,16 @@ def make_task_tag(task: str) -> str:
 
 
 def _total_seconds(lines: Sequence[dict[str, Any]]) -> float:
-    """Return the total training time of all tasks in the lines of a step log."""
+    """Return the total training time in seconds, computed from the parsed `lines` of `steps.jsonl`."""
     last: dict[str, float] = {line["task"]: line["seconds"] for line in lines if line["kind"] == "epoch"}
     return sum(last.values())
 
 
 class TimeLimit(Callback):
-    """A callback that ends a task when another epoch would exceed `seconds`. At least one epoch always runs."""
+    """A callback that stops training early if one more epoch would exceed the time limit `seconds`.
+
+    It ends only the current task, and at least one epoch always runs.
+    """
 
     def __init__(self, seconds: float) -> None:
         self._total_seconds = seconds
@@ -129,7 +132,10 @@ def check_tracker(name: str) -> None:
 
 
 class Tracker(Callback):
-    """A callback that logs options and metrics to the active wandb or MLflow run, or to a new one if there is none."""
+    """A callback that logs options and metrics to Weights & Biases or MLflow.
+
+    It logs to the tracker's active run, or starts a new run if there is none.
+    """
 
     def __init__(self, name: str, config: Config) -> None:
         self._name = name
@@ -176,7 +182,10 @@ class Tracker(Callback):
 
 
 def _avoid_conflicts(options: dict[str, Any], existing: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options that the tracker's run lacks, with a prefix on each name that already has another value."""
+    """Return the `options` that still need logging, renamed to avoid overwriting the tracker's `existing` values.
+
+    A name that already has a different value gets the prefix `anabranch_`, with a number if that is taken too.
+    """
     renamed = {}
     for name, value in options.items():
         numbered = (f"anabranch{number}_{name}" for number in itertools.count(2))
@@ -188,7 +197,7 @@ def _avoid_conflicts(options: dict[str, Any], existing: Mapping[str, Any]) -> di
 
 
 class _Service(Protocol):
-    """The interface to one run of an experiment tracker."""
+    """The common interface for logging to a Weights & Biases or MLflow run."""
 
     def get_options(self) -> Mapping[str, Any]: ...
 
@@ -243,7 +252,10 @@ class _Mlflow:
             self._mlflow.end_run("FINISHED" if error is None else "KILLED" if interrupted else "FAILED")
 
     def _get_key(self, name: str) -> str:
-        """Return a distinct key that MLflow accepts: a normalized relative path of at most 250 plain characters."""
+        """Convert `name` to a unique key that is valid in MLflow.
+
+        MLflow requires a normalized relative path of at most 250 plain characters.
+        """
         if name not in self._keys:
             parts = re.sub(r"[^\w\-. :/]", "_", name)[:240].split("/")
             key = "/".join(part if part.strip(".") else "_" for part in parts)

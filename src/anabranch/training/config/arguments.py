@@ -95,7 +95,9 @@ def parse(arguments: Sequence[str], command: str, description: str, kind: type[A
 
 
 def check_choices(arguments: Sequence[str]) -> None:
-    """Reject an invalid `--backend` or `--parallelism` in standardized `arguments`, and list the standard choices.
+    """Raise `UsageError` with the list of valid choices if `--backend` or `--parallelism` has an invalid value.
+
+    The option names and values in `arguments` must already be standardized.
 
     tyro would list the values as they are stored, which differ from the documented ones.
     """
@@ -141,13 +143,19 @@ def _find_values(arguments: Sequence[str], option: str) -> list[str]:
 
 
 def _merge_repeated_option(arguments: Sequence[str], option: str) -> list[str]:
-    """Append `option` with all of its values joined by commas if it is repeated, since only the last one counts."""
+    """Merge the values of a repeated command-line `option` into one comma-separated argument.
+
+    The merged argument is appended to `arguments`, because the parser uses only the last occurrence.
+    """
     values = _find_values(arguments, option)
     return [*arguments, *([f"{option}={','.join(values)}"] if len(values) > 1 else [])]
 
 
 def _load_defaults(arguments: Sequence[str], base: Config) -> Config:
-    """Return the defaults for the full parser: `base` with the model's defaults, --resume, --preset and --config."""
+    """Return the `Config` that supplies the default values for parsing the command-line `arguments`.
+
+    It is `base`, updated with the model's defaults and then with --resume, --preset and --config.
+    """
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     for name in ("--resume", "--preset", "--config", "--model", "--target"):
         parser.add_argument(name)
@@ -161,7 +169,7 @@ def _load_defaults(arguments: Sequence[str], base: Config) -> Config:
 
 
 def _apply_config_sources(known: argparse.Namespace, config: Config) -> Config:
-    """Return `config` updated from the run, preset and file that --resume, --preset and --config name."""
+    """Return `config` updated with the options loaded by --resume, --preset and --config."""
     if known.resume is not None and (folder := RunDirectory(Path(known.resume))).config.is_file():
         config = load_run_config(folder)  # The command itself reports a missing run.
     if known.preset is not None:
@@ -171,7 +179,7 @@ def _apply_config_sources(known: argparse.Namespace, config: Config) -> Config:
 
 
 def as_config(arguments: Arguments) -> Config:
-    """Return the run's `Config` from parsed arguments, without the options that only concern the command."""
+    """Extract the run's `Config` from parsed arguments, dropping command-line-only options such as --resume."""
     return with_default_scale(Config(**{f.name: getattr(arguments, f.name) for f in dataclasses.fields(Config)}))
 
 

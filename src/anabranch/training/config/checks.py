@@ -38,7 +38,7 @@ MAX_THREADS = 1024  # With several thousand threads, thread creation fails and t
 
 
 def check_before_launch(config: Config) -> None:
-    """Reject invalid options that can be detected without the data, before any rank is started."""
+    """Validate the options that do not depend on the dataset, before any rank is started."""
     check_minimums(config)
     if config.data.target and config.data.labels:
         raise UsageError(f"{flag('target')} and {flag('labels')} both name the column to predict. Remove one of them.")
@@ -55,13 +55,16 @@ def check_before_launch(config: Config) -> None:
 
 
 def check_resolved_config(config: Config, strategy: Strategy) -> None:
-    """Reject invalid combinations in a fully resolved config, whose first phase trains with `strategy`."""
+    """Raise `UsageError` for conflicting options in `config`, after all defaults have been filled in.
+
+    `strategy` is the strategy of the first training phase.
+    """
     name, options = config.parallel.strategy, config.training
     PhaseOptions.of(options).check_momentum()
     if options.decay != "all" and options.optimizer != "adamw":
         raise UsageError(
             f"{flag('decay')} {options.decay} requires the adamw optimizer, not {options.optimizer}. Remove "
-            f"{flag('decay')}; {flag('penalty')} never applies to biases anyway."
+            f"{flag('decay')}. With this optimizer, {flag('penalty')} already excludes biases."
         )
     _check_needs(config, *get_args(Need), asynchronous=capabilities_of(strategy).asynchronous)
     _check_model_parallelism(config)
@@ -83,12 +86,12 @@ def check_resolved_config(config: Config, strategy: Strategy) -> None:
 
 
 def check_pretraining(config: Config) -> None:
-    """Reject the options of the pretraining method that was not chosen."""
+    """Reject denoising options in contrastive divergence pretraining, and vice versa."""
     _check_needs(config, "denoising", "contrastive")
 
 
 def check_minimums(config: Config) -> None:
-    """Reject values below their declared minimum, and too many threads."""
+    """Reject numeric options that are below their minimum, and a thread count above `MAX_THREADS`."""
     for name, option in OPTION_DECLARATIONS.items():
         value, minimum = config[name], option.range.least
         if minimum is not None and isinstance(value, int | float) and not value >= minimum:  # NaN, too
@@ -102,7 +105,10 @@ def check_minimums(config: Config) -> None:
 
 
 def _check_needs(config: Config, *needs: Need, asynchronous: bool = False) -> None:
-    """Reject options that were changed from their default although the run lacks a requirement in `needs`."""
+    """Reject options that the user set but that do not apply to this run, such as DBN options for an MLP.
+
+    Only the requirements listed in `needs` are checked. An option counts as set if it differs from its default.
+    """
     finetuning = config.capabilities(config.finetuning_strategy)
     defaults = with_model_defaults(Config(), config.model.model, config.data.target).with_options(
         momentum=fixed_default_momentum(config.training.optimizer, config.capabilities()),
@@ -123,7 +129,10 @@ def _check_needs(config: Config, *needs: Need, asynchronous: bool = False) -> No
 
 
 def _unmet_need_message(config: Config, need: Need, options: list[str], *, asynchronous: bool) -> str | None:
-    """Return the error message for `options` if the run does not meet their requirement `need`, otherwise None."""
+    """Return an error message saying why `options` do not apply to this run, or None if they do apply.
+
+    `need` is the requirement that the options share, such as "dbn".
+    """
     model, pretraining, name = config.model.description, config.training.pretraining, config.parallel.strategy
     is_dbn, strategy_flag, first_option = model.kind == "dbn", f"{flag('strategy')} {name}", options[0]
 
@@ -173,7 +182,11 @@ def _unmet_need_message(config: Config, need: Need, options: list[str], *, async
 
 
 def _check_likelihood(config: Config) -> None:
-    """Reject options that `MaximumLikelihood` does not support, and a patience shorter than its evaluation interval."""
+    """Validate the RBM options for Potts units, learned variances, centering, tempering and likelihood monitoring.
+
+    The options must be supported by `MaximumLikelihood`, and the patience must not be shorter than the interval between
+    log-likelihood estimates.
+    """
     units, options = config.model.units, config.training
     has_special_units = units in ("potts", "learnt-gaussian")
     if has_special_units and (options.pretraining != "contrastive" or config.layout.span > 1):
@@ -196,13 +209,13 @@ def _check_likelihood(config: Config) -> None:
 
 
 def _check_draw(config: Config) -> None:
-    """Reject `--draw` for states that the run does not have or samples anyway."""
+    """Reject values of `--draw` (which RBM units to sample) that are unsupported or would have no effect."""
     model, options = config.model, config.training
     draw = Draw.parse(options.draw)
     if draw.outputs and len(model.description.sizes) == 2:
         raise UsageError(
-            f"{flag('draw')} outputs samples the inputs of the next layer, but {model.model} has only one layer. "
-            "Remove the option."
+            f"{flag('draw')} outputs applies to the activations passed between layers, but {model.model} has only one "
+            "layer. Remove the option."
         )
     if draw.reconstruction and model.units != "bernoulli":
         raise UsageError(
@@ -240,7 +253,10 @@ def _check_parallelism(config: Config) -> None:
 
 
 def _check_ranks(config: Config, ranks: int, option: str) -> None:
-    """Reject options that conflict with workers of several `ranks`. Messages name `option`, which set that count."""
+    """Reject options that conflict with sharding each worker's model across `ranks` ranks.
+
+    `option` is the name of the option that set the number of ranks, for use in error messages.
+    """
     _check_width(config.model.description, ranks, option)
     if shared_memory_strategy := next(
         (name for name in config.strategy_names if config.capabilities(name).one_node), None
@@ -271,7 +287,10 @@ def check_recomputing(cut: Cut, microbatches: int, *, recompute: bool) -> None:
 
 
 def _check_width(model: ModelDescription, ranks: int, option: str) -> None:
-    """Reject a DBN so narrow that a rank would get no units. Hidden units are divided in groups of four."""
+    """Reject a DBN whose hidden layers are too narrow to shard across `ranks` ranks.
+
+    Hidden units are divided in groups of four, and every rank needs at least one group.
+    """
     max_ranks = max(model.sizes[1:], default=0) // UNIT_ALIGNMENT if model.kind == "dbn" else ranks
     if max_ranks < ranks:
         suggest_fewer = max_ranks > 1 or option == "parts"  # Removing --parts would not help, because its default is 2.
@@ -282,7 +301,7 @@ def _check_width(model: ModelDescription, ranks: int, option: str) -> None:
 
 
 def _check_parts(config: Config, count: int) -> None:
-    """Reject options that conflict with training `count` parts of the network separately."""
+    """Reject options that conflict with splitting the network into `count` separately trained groups of layers."""
     parallel, training = config.parallel, config.training
     kind = config.model.description.kind
     if kind == "dbn" and config.capabilities().parts is not None:
@@ -317,21 +336,25 @@ def _check_parts(config: Config, count: int) -> None:
 
 
 def _check_data_servers(config: Config) -> None:
-    """Reject data servers where batches cannot be prepared in advance."""
+    """Reject `--data-servers` if the model, strategy or other options do not allow prefetching minibatches."""
     count, strategy = config.parallel.data_servers, config.parallel.strategy
     if not count:
         return
-    option, remedy = f"{flag('data_servers')} {count}", f"Remove {flag('data_servers')}"
+    option = f"{flag('data_servers')} {count}"
     if config.model.description.kind == "dbn":
         raise UsageError(
             f"{option} cannot prepare batches for a DBN, whose upper layers train on activations that the workers "
-            f"compute. {remedy}, or use {flag('model')} mlp."
+            f"compute. Remove {flag('data_servers')}, or use {flag('model')} mlp."
         )
     if config.layout.span > 1:
-        raise UsageError(f"{option} requires one rank per worker, but each worker has {config.layout.span}. {remedy}.")
+        raise UsageError(
+            f"{option} requires one rank per worker, but each worker has {config.layout.span} ranks. "
+            f"Remove {flag('data_servers')}."
+        )
     if not config.capabilities().prefetchable:
         raise UsageError(
-            f"{option} prepares minibatches in advance, which {flag('strategy')} {strategy} does not allow. {remedy}."
+            f"{option} prepares minibatches in advance, which {flag('strategy')} {strategy} does not allow. "
+            f"Remove {flag('data_servers')}."
         )
     if config.parallel.explicit_strategy_options().get("balance"):
         raise UsageError(

@@ -104,7 +104,7 @@ class Heuristics:
 
     @property
     def learns_slowly(self) -> bool:
-        """Whether there are enough asynchronous or elastic workers that an epoch moves the weights only a little."""
+        """Whether training is expected to progress slowly per epoch, due to many asynchronous or elastic workers."""
         return self.workers > 2 * _ASYNC_WORKERS and self.entry.steps in ("late", "elastic")
 
     def choose_learning_rate(self, rule: RuleName, base_rate: float, momentum: float) -> float:
@@ -135,18 +135,21 @@ class Heuristics:
         return _SIGMOID_FACTOR * (2 if self.convolutional else 1)
 
     def _adam_factor(self, rule: RuleName) -> float:
-        """Return the factor by which Adam's learning rate is raised for short epochs."""
+        """Return the multiplier for Adam's learning rate, which exceeds 1 if an epoch has few steps."""
         applies = self.entry.ruled and (self.sigmoid or self.pretrained or self.small_module)
         return self._short_epoch_factor() if applies and rule in ("adam", "adamw") else 1
 
     def _short_epoch_factor(self) -> float:
-        """Return the factor by which fixed-length steps must grow to make up for an epoch with few steps."""
+        """Return the learning rate multiplier (at least 1) that compensates for having few steps per epoch.
+
+        It applies to optimizers whose steps have a fixed length.
+        """
         return max(
             1, TARGET_EPOCH_STEPS / max(MIN_EPOCH_STEPS, self.examples / self.workers / self.choose_batch_size())
         )
 
     def choose_momentum(self, rule: RuleName) -> float:
-        """Return the default momentum for the optimizer `rule`, which is 0 for all but SGD."""
+        """Return the default momentum for the optimizer `rule`. Only SGD gets a nonzero momentum."""
         if rule == "sgd" and self.entry.minimises:
             return _WARM_MOMENTUM
         if rule != "sgd" or self.entry.signed or self.entry.steps in ("late", "otherwise"):
@@ -172,7 +175,10 @@ class Heuristics:
         return _batch_for_shard(self.examples // self.workers, MIN_BATCH if self.workers == 1 else MIN_LOCAL_BATCH)
 
     def choose_strategy_options(self, epochs: int, user_options: Collection[str]) -> dict[str, float | str]:
-        """Return better values, by option name, for the strategy options that are not in `user_options`."""
+        """Return heuristic defaults for strategy options, such as the synchronization interval, by option name.
+
+        Options that are in `user_options` are omitted.
+        """
         chosen: dict[str, float | str] = {}
         if every := self._sync_interval():
             chosen["every"] = every
@@ -189,7 +195,7 @@ class Heuristics:
         return {name: value for name, value in chosen.items() if name not in user_options}
 
     def _sync_interval(self) -> int | None:
-        """Return a shorter synchronization interval in steps if the strategy's default is too long, otherwise None."""
+        """Return a shortened number of steps between synchronizations, or None to keep the strategy's default."""
         default = self.entry.defaults.get("every")
         if not isinstance(default, int):
             return None
@@ -216,7 +222,10 @@ class RBMHeuristics(Heuristics):
     learns_variance: bool = False
 
     def choose_learning_rate(self, rule: RuleName, base_rate: float, momentum: float) -> float:
-        """Return the initial learning rate of a DBN layer, at most `base_rate` because gradients are not clipped."""
+        """Return the initial learning rate for pretraining a DBN layer.
+
+        It is at most `base_rate`, because gradients are not clipped.
+        """
         rate = min(base_rate, super().choose_learning_rate(rule, base_rate, momentum))
         if not self.entry.ruled:
             return rate
@@ -235,17 +244,20 @@ class RBMHeuristics(Heuristics):
         return min(super().choose_momentum(rule), _VARIANCE_MOMENTUM if self.learns_variance else 1.0)
 
     def choose_clip_norm(self, batch: int) -> float | None:
-        """Return the gradient clipping norm of a DBN layer, or None unless the layer learns its variances."""
+        """Return the gradient clipping norm for an RBM with learned variances, and None for any other layer."""
         return _VARIANCE_CLIP_NORM if self.learns_variance and super().choose_clip_norm(batch) else None
 
     def choose_batch_size(self) -> int:
-        """Return the default batch size per worker, raised for persistent chains so that there are enough chains."""
+        """Return the default batch size per worker for pretraining a DBN layer.
+
+        With persistent chains the batch size is raised, so that there are enough chains.
+        """
         min_chains = _batch_for_shard(self.examples // self.workers, MIN_BATCH) if self.persistent else 0
         return max(super().choose_batch_size(), min_chains)
 
 
 def default_batch_size(examples: int, workers: int, behavior: Behavior = CURRENT) -> int:
-    """Return the default per-worker batch size for `workers` that take every step together.
+    """Return the default per-worker batch size for synchronous training with `workers` workers.
 
     The batch size is 100. For small datasets, the global batch is 1/64 of the examples but at least 20, or 1/8 of the
     examples if there are fewer than 160. Without `behavior.minimum_batch`, it is 1/64 however small the dataset is.
@@ -254,7 +266,10 @@ def default_batch_size(examples: int, workers: int, behavior: Behavior = CURRENT
 
 
 def _batch_for_shard(shard_size: int, minimum: int) -> int:
-    """Return the batch size for a shard of `shard_size` examples: `minimum` or more, if that leaves enough steps."""
+    """Return the default batch size for a worker that has `shard_size` training examples.
+
+    The batch size is at least `minimum`, unless that would leave too few steps per epoch.
+    """
     return max(
         min(DEFAULT_BATCH_SIZE, max(shard_size // TARGET_EPOCH_STEPS, min(minimum, shard_size // MIN_EPOCH_STEPS))),
         min(2, shard_size),
@@ -263,7 +278,10 @@ def _batch_for_shard(shard_size: int, minimum: int) -> int:
 
 
 def warn_of_excess_workers(examples: int, workers: int, entry: Capabilities) -> None:
-    """Warn if fewer workers would train equally well, because the dataset is small or updates overwrite each other."""
+    """Warn if the run has more workers than it can benefit from.
+
+    This is the case if the dataset is small, or if the workers overwrite each other's updates.
+    """
     if examples < SMOKE_TEST_EXAMPLES:
         return
     useful_workers = max(1, examples // MIN_WORKER_EXAMPLES)

@@ -1,4 +1,7 @@
-"""Options for distributed training, including those that the built-in strategies declare, and the rank layout."""
+"""The distributed training options, and the assignment of ranks to workers, parameter servers and data servers.
+
+The options include those that the built-in strategies declare.
+"""
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, fields, make_dataclass
@@ -35,7 +38,7 @@ _CUSTOM_STRATEGY_HELP = "module:Class: your own strategy (see docs/extending.md)
 
 
 def strategy_fields() -> list[tuple[str, Any, Any]]:
-    """Return the name, type and default of a dataclass field for every option that a built-in strategy declares.
+    """Return a dataclass field specification (name, type, default) for each option of the built-in strategies.
 
     Strategies that declare the same flag share one field. It defaults to None, or False for a switch, which means that
     each strategy uses its own default.
@@ -68,7 +71,9 @@ def _make_field(flag: str, declared: Mapping[str, tuple[Option, Any]]) -> tuple[
 
 
 def flag_help(options: Mapping[str, Option]) -> str:
-    """Return the `--help` text of one flag from its declarations, which `options` maps by strategy name.
+    """Return the `--help` text for a command-line flag that one or more strategies share.
+
+    `options` maps each strategy's name to its declaration of the flag.
 
     Strategies with the same description share a line: "bmuf, diloco: momentum. Default: 0 for bmuf, 0.9 for diloco."
     """
@@ -154,7 +159,7 @@ class _Workers:
 if TYPE_CHECKING:
 
     class StrategyOptions:
-        """Static stand-in for the dataclass of strategy options, whose fields are generated at import time."""
+        """A placeholder for type checkers. The real dataclass of strategy options is generated at import time."""
 
 else:
     StrategyOptions = make_dataclass("StrategyOptions", strategy_fields(), frozen=True)
@@ -200,7 +205,10 @@ class _Processes:
 
     @property
     def model_parallel_size(self) -> int:
-        """The number of ranks per worker. `split` must already be resolved from "auto"."""
+        """The number of ranks across which each worker's model is sharded.
+
+        The `split` option must already be resolved from "auto".
+        """
         if self.split == "auto":
             raise UsageError(
                 f"{flag('split')} auto is only supported by `anabranch train` and `anabranch simulate`. Pass a number "
@@ -221,7 +229,7 @@ class ParallelOptions(_Processes, StrategyOptions, _Workers):  # The fields of t
 
 @dataclass(frozen=True)
 class RankLayout:
-    """The number and roles of a run's ranks, which are ordered as parameter servers, workers, data servers.
+    """The assignment of a run's ranks to roles: parameter servers first, then workers, then data servers.
 
     Attributes:
         workers: Number of workers.
@@ -246,7 +254,7 @@ class RankLayout:
 
     @classmethod
     def of(cls, options: ParallelOptions, entries: Collection[Capabilities]) -> "RankLayout":
-        """Return the layout of a run with these `options`, whose strategies have the capabilities `entries`."""
+        """Compute the rank layout from the parallel `options` and the strategies' capabilities (`entries`)."""
         strategy_options, copies = options.explicit_strategy_options(), options.copies
         parts = next((strategy_options.get("parts", entry.parts) for entry in entries if entry.parts is not None), None)
         span = parts or options.model_parallel_size
@@ -265,7 +273,7 @@ class RankLayout:
             if copies > 1 and span > 1:
                 raise UsageError(
                     f"{flag('copies')} {copies} requires one rank per parameter server, but model parallelism gives "
-                    f"each server {span}. Remove {flag('copies')}, or disable model parallelism."
+                    f"each server {span} ranks. Remove {flag('copies')}, or disable model parallelism."
                 )
             chosen = f"ranks:{max(copies, 1)}" if needs_server else "window"
             server = chosen if options.server == "auto" else options.server
@@ -290,7 +298,7 @@ class RankLayout:
         return self.carriers or self.ranks
 
     def count_workers(self, started: int) -> int:
-        """Return the number of workers when a launcher has started `started` ranks, or raise if that cannot fit."""
+        """Return the number of workers for `started` launched ranks. Raise if the options need another count."""
         server_ranks = self.servers * self.span + self.data_servers
         if (started - server_ranks) % self.span:
             raise UsageError(
@@ -307,7 +315,7 @@ class RankLayout:
             )
         if started <= server_ranks:
             raise UsageError(
-                f"{started} ranks were started, but the servers need {server_ranks}, which leaves none for workers. "
-                f"Start {server_ranks + self.span} or more."
+                f"{started} ranks were started, but the servers need {server_ranks} ranks, which leaves none for "
+                f"workers. Start at least {server_ranks + self.span} ranks."
             )
         return (started - server_ranks) // self.span

@@ -28,7 +28,10 @@ N = TypeVar("N", int, float)
 
 @dataclass(frozen=True)
 class PhaseOptions:
-    """The options of one training phase, without the `finetune_` prefix. Fine-tuning has no early momentum."""
+    """The hyperparameters of either training or fine-tuning, under common names without the `finetune_` prefix.
+
+    Fine-tuning has no early momentum.
+    """
 
     epochs: int
     batch_size: int | None
@@ -50,11 +53,11 @@ class PhaseOptions:
 
     @classmethod
     def of(cls, table: TrainingOptions | FineTuningOptions) -> "PhaseOptions":
-        """Extract the phase options from the training or fine-tuning options `table`."""
+        """Create `PhaseOptions` from `table`, which is a `TrainingOptions` or a `FineTuningOptions`."""
         return cls(**{name: getattr(table, table_name) for name, table_name in _table_field_names(table).items()})
 
     def apply_to(self, table: Table) -> Table:
-        """Return a copy of the training or fine-tuning options `table` with this phase's values."""
+        """Return a copy of `table` (`TrainingOptions` or `FineTuningOptions`) updated with these hyperparameters."""
         changes: dict[str, Any] = {
             table_name: getattr(self, name) for name, table_name in _table_field_names(table).items()
         }
@@ -79,7 +82,7 @@ class PhaseOptions:
     def with_fixed_defaults(
         self, strategy: Capabilities, workers: int, examples: int, behavior: Behavior = CURRENT
     ) -> "PhaseOptions":
-        """Return a copy whose unset momentum and batch size have the fixed defaults of `--defaults plain`.
+        """Return a copy with an unset momentum or batch size filled in from fixed defaults (`--defaults plain`).
 
         The early momentum is at most the later one, so that `--momentum 0` disables momentum from the first epoch.
         """
@@ -145,7 +148,10 @@ def _require_resolved(value: N | None) -> N:
 
 
 def _table_field_names(table: TrainingOptions | FineTuningOptions) -> dict[str, str]:
-    """Map each field of `PhaseOptions` that `table` has to its name in `table`."""
+    """Map `PhaseOptions` field names to those of the dataclass `table`, such as epochs to finetune_epochs.
+
+    Fields that `table` does not have are omitted.
+    """
     prefix = "finetune_" if isinstance(table, FineTuningOptions) else ""
     table_fields = {field.name for field in fields(table)}
     return {
@@ -156,7 +162,10 @@ def _table_field_names(table: TrainingOptions | FineTuningOptions) -> dict[str, 
 
 
 def fixed_default_momentum(rule: RuleName, strategy: Capabilities) -> float:
-    """Return the fixed default momentum: 0.9 for SGD, or 0 for other optimizers or if the strategy's paper has none."""
+    """Return the fixed default momentum: 0.9 for SGD and 0 for other optimizers.
+
+    It is also 0 if the paper that introduced `strategy` uses no momentum.
+    """
     return _MOMENTUM if rule == "sgd" and not strategy.plain else 0.0
 
 
@@ -174,7 +183,7 @@ class Draw:
 
     @classmethod
     def parse(cls, text: str | None) -> "Draw":
-        """Parse comma-separated field names. None or an empty string selects no field."""
+        """Parse the comma-separated value of `--draw`. With None or an empty string, all fields are False."""
         known = [field.name for field in fields(cls)]
         names = [name.strip() for name in text.split(",")] if text else []
         for name in names:

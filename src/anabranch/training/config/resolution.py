@@ -98,7 +98,10 @@ def _resolve_initial_std(config: Config, heuristics: Heuristics) -> ModelOptions
 
 
 def _resolve_strategy_options(config: Config, heuristics: Heuristics) -> ParallelOptions:
-    """Return the parallel options with heuristic defaults for the strategy, if all phases use the same strategy."""
+    """Return `config.parallel` with heuristic defaults for the strategy's options.
+
+    The options are unchanged if fine-tuning uses a different strategy.
+    """
     options = config.parallel
     if config.finetuning_strategy != options.strategy or not _uses_heuristics(config, PhaseOptions.of(config.training)):
         return options
@@ -121,7 +124,9 @@ def _resolve_finetuning(config: Config, examples: int, *, layerwise: bool, few: 
 
 
 def describe_hyperparameters(config: Config, resolved: Config) -> str:
-    """Return a log line with the hyperparameters that the heuristics chose for the first phase, or "" if none.
+    """Return a log line with the automatically chosen training hyperparameters, or "" if there are none.
+
+    Fine-tuning hyperparameters are not included.
 
     The first argument holds the user's options, and the second the same config with its defaults resolved.
     """

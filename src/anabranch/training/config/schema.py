@@ -337,7 +337,10 @@ class RunOptions:
 
     @property
     def behavior(self) -> Behavior:
-        """The compatibility settings that the `rules` version selects."""
+        """The version-dependent behavior of the run, so that runs from older releases can be reproduced.
+
+        The `rules` field selects the version.
+        """
         return translate_rules(self.rules)
 
 
@@ -369,11 +372,11 @@ class Config:
         return RankLayout.of(self.parallel, self.all_capabilities)
 
     def is_user_strategy(self, name: str) -> bool:
-        """Return whether `name` is the label of a strategy that was passed as an object or a class."""
+        """Return whether `name` refers to a custom strategy that the user passed as a Python object or class."""
         return self.user_strategy is not None and name == self.parallel.strategy
 
     def capabilities(self, name: str | None = None) -> Capabilities:
-        """Return the capabilities of the run's strategy `name`, by default that of the first phase."""
+        """Return the capabilities of the strategy `name`, which defaults to the run's `--strategy`."""
         name = self.parallel.strategy if name is None else name
         return self.user_strategy if self.user_strategy and self.is_user_strategy(name) else find(name)
 
@@ -398,7 +401,10 @@ class Config:
         return {self.parallel.strategy, *([self.finetuning_strategy] if self.finetuning.finetune_epochs else [])}
 
     def strategy_options(self, strategy: str) -> Options:
-        """Return the options to pass to `strategy`, without those that only the run's other strategy accepts."""
+        """Return the options to pass to `strategy`.
+
+        If training and fine-tuning use different strategies, options that only the other one accepts are omitted.
+        """
         capabilities = self.capabilities(strategy)
         excluded = {name for other in self.all_capabilities for name in other.takes} - set(capabilities.takes)
         values = {
@@ -438,7 +444,10 @@ class Config:
 
     @property
     def evaluation_split(self) -> Literal["test", "validation"]:
-        """The split on which the final result is measured. A validation set that guided training is never used."""
+        """The name of the data split used for the final evaluation: "validation" or "test".
+
+        A validation set that guided early stopping or best-epoch selection is never used.
+        """
         return "validation" if self.data.validation_fraction and not self.monitored_fraction else "test"
 
 
@@ -451,7 +460,7 @@ OPTION_DECLARATIONS = {spec.name: spec for _, spec in _OPTIONS}
 
 
 def group_options(options: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """Sort a flat mapping of option values into the tables of `config.toml`."""
+    """Group a flat dict of options by their section in `config.toml`."""
     tables: dict[str, dict[str, Any]] = {}
     for name, value in options.items():
         tables.setdefault(GROUP_OF[name], {})[name] = value

@@ -93,7 +93,10 @@ def stored_config(path: Path) -> Config:
 
 
 def apply_tables(config: Config, tables: dict[str, Any], source: str) -> Config:
-    """Return `config` with the values of `tables`, after checking every name and type. Errors name `source`."""
+    """Return `config` updated from the parsed TOML sections `tables`, after validating option names and types.
+
+    `source` identifies the origin of the values in error messages.
+    """
     changes = {}
     for name, table in tables.items():
         if name not in GROUPS:
@@ -109,7 +112,10 @@ def to_toml_tables(config: Config) -> dict[str, dict[str, Any]]:
 
 
 def with_model_defaults(config: Config, model: str, target: str | None = None) -> Config:
-    """Return `config` with the default training options for a `--model` value and, if set, a `--target` column."""
+    """Return `config` with the training defaults for the architecture `model` applied.
+
+    An MLP gets different defaults if a `target` column is set.
+    """
     try:
         kind = ModelDescription.parse(model).kind
     except UsageError:
