@@ -1,4 +1,4 @@
-"""ADMM: the parts of a network train independently, coupled by copies of the activations between them.
+"""ADMM model-parallel training: the stages of a network train independently, coupled by copies of activations.
 
 Dziwulski, "Distributed neural network training", sections 5 and 6. The network is split across machines, and both
 sides of a boundary hold its activations, as x and y. Equation 5.5 is minimized by alternating these steps:
@@ -45,7 +45,7 @@ _MAX_PENALTY = 1e6  # above this, the penalty swamps all other terms in float32
 )
 @dataclass(frozen=True)
 class ADMM:
-    """ADMM training: parts of a network train independently, and a penalty aligns the activations between them."""
+    """ADMM training: the stages of a split network train independently, and a penalty aligns their activations."""
 
     rule: Rule = option(DEFAULT_RULE, "optimizer of the weights", flag=None)
     parts: int = option(2, "number of consecutive parts to split the network into, one per rank", least=1)
@@ -82,7 +82,7 @@ class ADMM:
             )
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train this rank's part of the network."""
+        """Train this rank's stage (its consecutive layers) of the network with ADMM."""
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
         task.keep("weights", w)

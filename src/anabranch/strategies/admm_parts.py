@@ -1,4 +1,4 @@
-"""One rank's part of a network under ADMM, and its coupling to the parts below and above.
+"""One rank's stage (or part) of a network in ADMM training, and its coupling to the adjacent stages.
 
 Adjacent parts each hold a copy of the activations at their boundary: x is the input of the upper part, and y is the
 output of the lower part. For each example, a Lagrange multiplier and a penalty couple them:
@@ -33,29 +33,34 @@ _MIN_STEP = 1e-4
 
 
 class Visit(NamedTuple):
-    """A group of examples at one part of the network, and the round in which the part processes it."""
+    """A slot in the ADMM pipeline schedule: which group of examples a stage processes, and in which round."""
 
     round: int
     group: int
 
     def rows(self, examples: int, groups: int) -> Tensor:
-        """Return the positions of the group's examples in the shard."""
+        """Return the indices of this group's examples in the worker's data shard."""
         return torch.arange(self.group, examples, groups)
 
 
 def count_turns(groups: int, parts: int) -> int:
-    """Return the number of pipeline turns in a round, in which the top part processes every group once."""
+    """Return the number of pipeline steps per ADMM round.
+
+    In one round, the last stage processes every group of examples once.
+    """
     return max(groups, parts)
 
 
 def get_visit(turn: int, part: int, groups: int, parts: int) -> Visit | None:
-    """Return the group of examples that `part` processes in pipeline step `turn`, or None if it is idle."""
+    """Return the example group that network stage `part` processes in pipeline step `turn`, or None if it is idle."""
     current = Visit(*divmod(turn - (parts - 1 - part), count_turns(groups, parts)))
     return current if current.round >= 0 and current.group < groups else None
 
 
 class Tie:
-    """One side's copy of the activations between two parts of a network, for all examples of a worker.
+    """The ADMM variables that one network stage stores for a boundary: activation copies and Lagrange multipliers.
+
+    They cover all examples of a worker.
 
     Args:
         examples: Number of examples.
@@ -78,7 +83,9 @@ class Tie:
         return {"x": self.x, "y": self.y, "multiplier": self.multiplier}
 
     def cost(self, rows: Tensor, penalty: float) -> OutputLoss:
-        """Return the lower part's loss function for `rows`: half the squared distance of its output from x + λ/β.
+        """Return the loss function that pulls the lower stage's output towards the upper stage's input.
+
+        For the examples `rows`, it is half the squared distance of the output from x + λ/β.
 
         This is the coupling term divided by β.
         """
@@ -92,7 +99,10 @@ class Tie:
         )
 
     def update_multiplier(self, rows: Tensor, y: Tensor, penalty: float) -> Tensor:
-        """Apply λ ← λ + β (x − y) to `rows`, and return the sums of (x − y)² and of x², as a tensor [2]."""
+        """Update the Lagrange multipliers of the examples `rows`: λ ← λ + β (x − y).
+
+        Returns the sums of (x − y)² and of x², as a tensor of shape [2].
+        """
         x = select_rows(self.x, rows)
         difference = x - y
         assign_rows(self.multiplier, rows, select_rows(self.multiplier, rows) + penalty * difference)
@@ -110,7 +120,7 @@ def assign_rows(copies: Tensor, rows: Tensor, values: Tensor) -> None:
 
 
 def estimate_copy_bytes(layers: Sequence[int], examples: int, size: int) -> int:
-    """Return the largest number of bytes that any part of the network needs for its ADMM copies.
+    """Return the largest memory, in bytes, that any network stage needs for its ADMM activation copies.
 
     `layers` holds the number of units at each boundary, and `size` is the number of bytes per element.
     """
@@ -119,7 +129,9 @@ def estimate_copy_bytes(layers: Sequence[int], examples: int, size: int) -> int:
 
 
 def proximal_step(x: Tensor, gradient: Tensor, y: Tensor, multiplier: Tensor, penalty: float, stride: float) -> Tensor:
-    """Return the z that minimizes gᵀ z + τ/2 ‖z − x‖² + λᵀ z + β/2 ‖z − y‖², with the loss linearized around x.
+    """Return the activation copy `x` after one proximal gradient step on the ADMM objective.
+
+    The result z minimizes gᵀ z + τ/2 ‖z − x‖² + λᵀ z + β/2 ‖z − y‖², with the loss linearized around x.
 
     τ is chosen so that, without λ and β, the RMS of the step would be `stride` times the RMS of x.
     """
@@ -156,7 +168,7 @@ class PenaltySchedule:
 
 
 class TiedPart:
-    """One rank's part of a network, with its copies of the activations at the part's boundaries.
+    """One rank's stage of a network in ADMM training, with its copies of the input and output activations.
 
     Args:
         task: Task whose objective is this part.
@@ -198,12 +210,15 @@ class TiedPart:
             self._init_copies()
 
     def turns(self, epoch: int) -> range:
-        """Return the indices of the pipeline turns in `epoch`, counted from the start of training."""
+        """Return the indices of the pipeline steps in `epoch`, counted from the start of training."""
         per_epoch = count_turns(self._groups, self._parts)
         return range(epoch * per_epoch, (epoch + 1) * per_epoch)
 
     def train_turn(self, turn: int) -> list[float]:
-        """Update the weights and input copies on this turn's examples, and return the loss of each minibatch."""
+        """Train this network stage for pipeline step `turn`, and return the loss of each minibatch.
+
+        This updates the weights and the copies of the input activations.
+        """
         current = get_visit(turn, self._number, self._groups, self._parts)
         if current is None:
             return []
@@ -213,7 +228,10 @@ class TiedPart:
         ]
 
     def exchange(self, turn: int) -> None:
-        """Exchange activations with the adjacent parts: updated copies go down, and the next turn's outputs go up."""
+        """Exchange activations with the previous and the next stage of the network.
+
+        Updated input copies go to the previous stage, and the outputs for the next pipeline step go to the next.
+        """
         below, above, replica, sent = self._below, self._above, self._replica, []
         if replica and below and (rows := self._rows(turn, self._number)) is not None:
             sent.append(replica.isend(select_rows(below.x, rows), self._number - 1, _DOWN))
@@ -230,7 +248,10 @@ class TiedPart:
             request.wait()
 
     def update_multipliers(self, turn: int) -> None:
-        """Update the multipliers at both boundaries for the examples that begin a new round in the next turn."""
+        """Update the Lagrange multipliers of the examples that start a new ADMM round in the next pipeline step.
+
+        Both boundaries of the stage are updated.
+        """
         for tie, upper in ((self._below, self._number), (self._above, self._number + 1)):
             upcoming = get_visit(turn + 1, upper, self._groups, self._parts) if tie else None
             if tie and upcoming and upcoming.round:
@@ -239,7 +260,7 @@ class TiedPart:
                 self._squared_sums += tie.update_multiplier(rows, y, self._schedule(upcoming.round - 1))
 
     def broadcast_losses(self, turn: int, losses: list[float]) -> list[tuple[float, int]]:
-        """Broadcast the top part's minibatch losses to all parts, and return (loss, examples) for each minibatch."""
+        """Broadcast the last stage's losses to all stages, and return (loss, example count) for each minibatch."""
         top = get_visit(turn, self._parts - 1, self._groups, self._parts)
         if top is None:
             return []
@@ -251,7 +272,10 @@ class TiedPart:
         return list(zip(top_losses.tolist(), sizes, strict=True))
 
     def collect_metrics(self) -> dict[str, float]:
-        """Return the epoch's relative distance between the copies x and y as a named metric, and reset it."""
+        """Return a metric of how far adjacent stages' activation copies differed in this epoch, and reset it.
+
+        The metric is the relative distance between x and y.
+        """
         if not self._replica:
             return {}
         self._replica.allreduce(self._squared_sums)
@@ -263,7 +287,7 @@ class TiedPart:
         return {DISTANCE: sqrt(distance / size)} if size else {}
 
     def _init_copies(self) -> None:
-        """Initialize both copies at every boundary with a forward pass under the initial weights."""
+        """Initialize the activation copies between network stages with a forward pass using the initial weights."""
         if self._replica and self._below:
             self._replica.recv(self._below.y, self._number - 1, _UP)
             self._below.x.copy_(self._below.y)
@@ -273,7 +297,10 @@ class TiedPart:
             self._replica.send(self._above.x, self._number + 1, _UP)
 
     def _train_minibatch(self, rows: Tensor, beta: float) -> float:
-        """Update the weights and input copies on the examples `rows`, and return the loss before the updates."""
+        """Train this stage on the examples `rows`, and return the loss before the update.
+
+        Both the weights and the copies of the input activations are updated.
+        """
         batch = self._shard.batch_at(rows)
         x = select_rows(self._below.y, rows) if self._below else batch.x
         cost = self._above.cost(rows, beta) if self._above else None
@@ -296,6 +323,6 @@ class TiedPart:
         return self._part.outputs(select_rows(self._below.x, rows) if self._below else self._shard.batch_at(rows).x)
 
     def _rows(self, turn: int, part: int) -> Tensor | None:
-        """Return the positions of the examples that `part` processes in `turn`, or None if it is idle."""
+        """Return the indices of the examples that stage `part` processes in pipeline step `turn`, or None if idle."""
         current = get_visit(turn, part, self._groups, self._parts)
         return current and current.rows(len(self._shard), self._groups)

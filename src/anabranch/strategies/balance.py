@@ -70,7 +70,10 @@ class LoadBalancer:
         self._round += torch.tensor([len(batch), self._step_examples])
 
     def weight(self) -> float:
-        """Return this rank's weight in a mean over ranks, from its share of the examples since the last call."""
+        """Return the factor that scales this rank's update before averaging, proportional to its example count.
+
+        Examples are counted since the previous call.
+        """
         local, total = self._round.tolist()
         self._round.zero_()
         return local * self._comm.size / total if total else 1.0
@@ -80,7 +83,7 @@ class LoadBalancer:
         return torch.split(rows, split_proportionally(self._fractions.tolist(), len(rows)))[self._comm.rank]
 
     def _rebalance(self) -> None:
-        """Gather the speeds of all ranks since the last call, and update each rank's fraction of the examples."""
+        """Resize each rank's share of a batch in proportion to its speed since the previous call."""
         speed = torch.tensor([self._examples / self._seconds if self._seconds > 0 else 0.0], dtype=torch.float64)
         speeds = torch.empty(self._comm.size, dtype=torch.float64)
         self._comm.allgather(speed, speeds)
@@ -90,7 +93,10 @@ class LoadBalancer:
 
 
 def split_proportionally(parts: Sequence[float], examples: int) -> list[int]:
-    """Split `examples` into counts in the proportions `parts`, at least 1 each. The largest parts get the remainder."""
+    """Divide a number of `examples` into integer counts of at least 1, proportional to the fractions `parts`.
+
+    The remainder goes to the largest fractions.
+    """
     counts = [max(1, int(part * examples)) for part in parts]
     while sum(counts) > examples:
         counts[counts.index(max(counts))] -= 1

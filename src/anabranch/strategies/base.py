@@ -1,4 +1,7 @@
-"""The `Strategy` protocol: an SPMD training loop that follows the pseudocode of its paper."""
+"""The `Strategy` protocol, which every distributed training algorithm implements.
+
+A strategy is an SPMD training loop that follows the pseudocode of its paper.
+"""
 
 from collections.abc import Callable, Iterator
 from typing import Protocol
@@ -48,12 +51,15 @@ ObjectiveWrapper = Callable[[Objective, str, Communicator], Objective]
 
 
 def identity_wrapper(objective: Objective, name: str, comm: Communicator) -> Objective:  # noqa: ARG001
-    """Return `objective` unchanged. This is the `ObjectiveWrapper` of backends that run in real time."""
+    """Return `objective` unchanged, for backends that do not simulate compute time.
+
+    This is the `ObjectiveWrapper` of backends that run in real time.
+    """
     return objective
 
 
 def run_task(strategy: Strategy, task: Task, comm: Communicator, journal: Journal) -> None:
-    """Train `task` to completion with `strategy`, and record its start and end in `journal`."""
+    """Run one training phase (`task`) to completion with `strategy`, and log its start and end in `journal`."""
     journal.begin(task.name, task.stopping.limit, task.shard.steps, task.epoch)
     for _ in strategy.run(task, comm):
         pass

@@ -47,7 +47,10 @@ new one at the end."""
 
 
 class Options(dict[str, Any]):
-    """A strategy's options other than its optimizer settings, by flag. Values of None are dropped."""
+    """A dict of a strategy's options, keyed by command-line flag name.
+
+    It excludes the optimizer settings. Values of None are dropped.
+    """
 
     def __init__(self, every: int | None = None, **others: Any) -> None:
         super().__init__({flag: value for flag, value in {"every": every, **others}.items() if value is not None})
@@ -70,7 +73,7 @@ _NAMED = ImportOption(
 
 
 def find(name: str) -> Capabilities:
-    """Return the capabilities of the built-in strategy `name`, or of the class at that Python path."""
+    """Look up a strategy by built-in name or Python import path, and return its `Capabilities`."""
     if entry := CATALOGUE.get(STRATEGY_ALIASES.get(name, name)):
         return entry
     if is_import_path(name):
@@ -79,7 +82,7 @@ def find(name: str) -> Capabilities:
 
 
 def inspect_strategy(user_strategy: UserStrategy) -> Capabilities:
-    """Return the capabilities of a strategy class or object."""
+    """Return the `Capabilities` (options and requirements) of a strategy class or object."""
     return (
         _inspect_factory(user_strategy, user_strategy.__name__)
         if isinstance(user_strategy, type)
@@ -88,7 +91,7 @@ def inspect_strategy(user_strategy: UserStrategy) -> Capabilities:
 
 
 def _inspect_factory(factory: Callable[..., Strategy], name: str) -> Capabilities:
-    """Return the capabilities of a user's class, or of a function that returns a strategy.
+    """Infer the `Capabilities` of a user-defined strategy from the signature of its class or factory function.
 
     The factory receives the optimizer settings if it has a parameter `rule`, the options that it declares, and any
     built-in options that match its parameter names. Its other parameters keep their defaults.
@@ -127,7 +130,7 @@ def name_of(strategy: Strategy) -> str | None:
 
 
 def is_self_contained(strategy: Strategy) -> bool:
-    """Return whether the workers of `strategy` are synchronous and need only their own batches."""
+    """Return whether `strategy` is synchronous and each worker reads only its own batches."""
     return capabilities_of(strategy).self_contained
 
 
@@ -148,7 +151,7 @@ def strategy(name: str, rule: Rule, options: Mapping[str, Any]) -> Strategy:
 def make_strategy(
     name: str, rule: Rule, options: Mapping[str, Any], user_strategy: UserStrategy | None = None
 ) -> Strategy:
-    """Create the strategy called `name`, or instantiate a user's class if one is passed.
+    """Create a strategy from its `name`, or from `user_strategy` (a class or object) if that is given.
 
     A user's object is returned unchanged, with its own optimizer and options. With a user's class or object, `name`
     only appears in error messages.

@@ -1,4 +1,4 @@
-"""The capabilities of a strategy: everything that code outside a strategy knows about it.
+"""The `Capabilities` of a strategy: the options and requirements that it declares to the rest of the library.
 
 A built-in strategy declares them with `@declared`. For a user-defined class or object, only this module infers them
 from its attributes.
@@ -84,12 +84,12 @@ class Capabilities:
 
     @property
     def hosted(self) -> bool:
-        """Whether the `server` option decides where the parameters are: on server ranks or in MPI windows."""
+        """Whether the strategy accepts `--server`, which places its parameters on server ranks or in MPI windows."""
         return "hosting" in self.takes
 
     @property
     def served(self) -> bool:
-        """Whether the parameters are on server ranks by default."""
+        """Whether the strategy stores its parameters on dedicated server ranks by default."""
         return self.hosting is not None and self.hosting.servers > 0
 
     @property
@@ -98,9 +98,9 @@ class Capabilities:
         return {option.name: option.default for option in options_of(self.kind)} if self.kind else {}
 
     def make(self, rule: Rule, **options: Any) -> Strategy:
-        """Create the built-in strategy from optimizer settings and from options given by field name."""
+        """Instantiate this built-in strategy with the optimizer settings `rule` and the given keyword options."""
         if self.kind is None:
-            raise TypeError("Only a built-in strategy can be created from its capabilities.")
+            raise TypeError("Capabilities.make() supports only built-in strategies. Instantiate your class directly.")
         return self.kind(**options, **({"rule": rule} if self.ruled else {}))
 
 
@@ -181,12 +181,15 @@ def capabilities_of(strategy: Any) -> Capabilities:
 
 
 def declaration_of(kind: Any) -> Capabilities | None:
-    """Return the capabilities that exactly this class has declared, or None."""
+    """Return the capabilities that the class `kind` declared with `@declared`, or None.
+
+    Declarations of base classes are ignored.
+    """
     return _DECLARED.get(kind) if isinstance(kind, type) else None
 
 
 def declared_flags(kind: Any) -> dict[str, str]:
-    """Return the options that a class declares, as a map from flag to field name."""
+    """Return the command-line options of the strategy class `kind`, as a map from flag to field name."""
     declares = isinstance(kind, type) and is_dataclass(kind)
     return {option.flag: option.name for option in options_of(kind) if option.flag is not None} if declares else {}
 
@@ -198,7 +201,7 @@ def rule_of(strategy: object) -> Rule | None:
 
 
 def hosting_of(strategy: Any) -> Hosting | None:
-    """Return where a strategy object or class keeps its parameters (its `hosting`), or None if it has no such field."""
+    """Return the parameter-server placement (`hosting`) of a strategy object or class, or None if it has none."""
     hosting = getattr(strategy, "hosting", None)
     return hosting if isinstance(hosting, Hosting) else None
 
@@ -208,7 +211,9 @@ def _get_standard_name(declaration: Option) -> str:
 
 
 def _accept_standard_names(kind: Any) -> None:
-    """Let a strategy class take the standard names of its options and values, and expose them as attributes.
+    """Make a strategy class accept the public aliases of its options, such as `client_fraction` for `take_part`.
+
+    This covers option names and values. The names also become attributes.
 
     The fields keep their stored names, which pickles and saved estimators contain.
     """

@@ -139,7 +139,10 @@ class DecoupledDiLoCo:
 
 
 def merge_updates(deltas: Tensor, weights: Tensor, how: Merge) -> Tensor:
-    """Merge the updates `deltas` [learners, n] into one update [n], weighted by `weights` [learners]."""
+    """Merge the workers' updates `deltas` into one update by a weighted average.
+
+    `deltas` has shape [learners, n], `weights` has shape [learners], and the result has shape [n].
+    """
     shares = weights / weights.sum()
     if how == "mean":
         return shares @ deltas

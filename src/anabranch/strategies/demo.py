@@ -81,7 +81,9 @@ class DeMo:
 
 
 class Spectrum:
-    """A codec for the `k` largest DCT coefficients of each chunk of a `momentum` matrix [rows, columns].
+    """A codec that keeps the `k` largest DCT coefficients in each chunk of a momentum matrix.
+
+    `momentum` has shape [rows, columns].
 
     Attributes:
         bytes: Size of a message, which has a float32 value and an int16 index for each coefficient.
@@ -110,7 +112,10 @@ class Spectrum:
         return torch.cat([x.flatten().view(torch.uint8) for x in (values.float(), indices.short())])
 
     def merge_messages(self, messages: Tensor) -> Tensor:
-        """Average the DCT coefficients in `messages` [workers, bytes], and return their flattened inverse transform."""
+        """Average the DCT coefficients that all workers sent, and return the inverse DCT as a flat tensor.
+
+        `messages` has shape [workers, bytes].
+        """
         total, senders = self._m.new_zeros(2, self._chunks, self._size)
         for message in messages:  # one at a time, because a GPU scatter adds in nondeterministic order
             buffer, count = message.clone(), self._chunks * self._k

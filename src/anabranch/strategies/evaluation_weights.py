@@ -12,7 +12,10 @@ EvaluationWeights = Callable[[Communicator], Tensor]
 
 
 def mean_of(w: Tensor) -> EvaluationWeights:
-    """Return a function for `Task.evaluate_with` that averages the weights `w` [P] over all ranks."""
+    """Return a function for `Task.evaluate_with` that averages the weights `w` over all ranks.
+
+    `w` has shape [P].
+    """
 
     def mean(comm: Communicator) -> Tensor:
         average = w.clone()

@@ -11,7 +11,7 @@ _FRAGMENTS, _DELAY = 4, 2
 
 
 def fragments_option() -> Any:
-    """Declare the `fragments` field of a strategy."""
+    """Return the dataclass field for the `fragments` option: the number of separately synchronized weight slices."""
     default = f"{_FRAGMENTS} (fewer if --every is small)"
     return option(
         None, "number of equal weight fragments, synchronized in turn", default_text=default, least=1, paper="P"
@@ -19,7 +19,7 @@ def fragments_option() -> Any:
 
 
 def delay_option() -> Any:
-    """Declare the `delay` field of a strategy."""
+    """Return the dataclass field for the `delay` option: the local steps taken while a weight slice is in flight."""
     default = f"{_DELAY} (fewer if --every is small)"
     return option(
         None, "local steps that a worker takes while a fragment is in flight", default_text=default, least=0, paper="τ"
@@ -39,7 +39,10 @@ class Fragments:
 
     @classmethod
     def create(cls, every: int, count: int | None, delay: int | None) -> "Fragments":
-        """Create and validate a schedule. A `count` or `delay` of None gets its default, reduced to fit `every`."""
+        """Create and validate a schedule that synchronizes `count` weight fragments once per `every` steps.
+
+        A `count` or `delay` of None gets its default, reduced to fit `every`.
+        """
         count = count or max(1, min(_FRAGMENTS, every // (delay or 1)))
         delay = min(_DELAY, every // count, every - 1) if delay is None else delay
         if (min_every := count * max(delay, 1)) > every:
@@ -55,13 +58,19 @@ class Fragments:
         return cls(every, count, delay)
 
     def slices(self, weights: int) -> list[slice]:
-        """Return each fragment's slice of a flat vector with `weights` elements."""
+        """Return one slice per fragment, which together cover a flat weight vector of length `weights`."""
         return [slice(*ends) for ends in pairwise(weights * p // self.count for p in range(self.count + 1))]
 
     def send_step(self, turn: int) -> int:
-        """Return the step after which transfer number `turn` (zero-based) sends fragment `turn % count`."""
+        """Return the training step after which the fragment transfer with the zero-based index `turn` starts.
+
+        That transfer sends fragment `turn % count`.
+        """
         return self.every + turn * self.every // self.count
 
     def latest_turn(self, steps: int) -> int:
-        """Return the index of the last fragment transfer that has started after `steps` steps, or below 0 if none."""
+        """Return the index of the latest fragment transfer started within the first `steps` training steps.
+
+        The result is negative if none has started.
+        """
         return ((steps - self.every + 1) * self.count - 1) // self.every

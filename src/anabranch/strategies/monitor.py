@@ -1,4 +1,4 @@
-"""The interface through which a task reports progress and asks whether to save or stop.
+"""The observer interface through which training reports progress and asks whether to checkpoint or stop.
 
 Every rank has a monitor, and its methods may be collective. To observe a run, write an `anabranch.Callback` instead.
 """
@@ -90,7 +90,7 @@ class Throughput:
 
 @dataclass(frozen=True)
 class TaskState:
-    """The state that one rank needs to resume a task.
+    """The checkpoint state that one rank needs to resume a training phase.
 
     Attributes:
         errors: Error of each finished epoch.
@@ -108,17 +108,17 @@ class TaskState:
 
 
 class Monitor(Protocol):
-    """An observer of one rank's task, which can also request a checkpoint or a stop.
+    """An observer of training on one rank, which can also request a checkpoint or a stop.
 
     The results of `checkpoint_due` and `stop_signal` may differ between ranks. The task combines them.
     """
 
     def on_step(self, step: Step) -> None:
-        """Handle a finished update."""
+        """Receive the result of a finished training step."""
         ...
 
     def on_epoch(self, report: EpochReport) -> object:
-        """Handle a finished epoch. Return a true value on any rank to end the task on all ranks."""
+        """Receive the report of a finished epoch. Returning a true value on any rank stops training on all ranks."""
         ...
 
     def on_epoch_sync(self, comm: Communicator) -> None:
@@ -126,7 +126,7 @@ class Monitor(Protocol):
         ...
 
     def is_evaluating(self) -> bool:
-        """Return whether `on_epoch` evaluates the task's weights. The result must be the same on every rank."""
+        """Return whether `on_epoch` evaluates the model. The result must be the same on every rank."""
         ...
 
     def on_throughput(self, each: Sequence[Throughput], staleness: float | None = None) -> None:
@@ -137,7 +137,7 @@ class Monitor(Protocol):
         ...
 
     def on_traffic(self, traffic: dict[str, Any]) -> None:
-        """Receive the push and fetch statistics of an asynchronous task."""
+        """Receive the parameter-server communication statistics of asynchronous training."""
         ...
 
     def checkpoint_due(self) -> bool:
@@ -149,7 +149,7 @@ class Monitor(Protocol):
         ...
 
     def save(self, state: TaskState, comm: Communicator) -> None:
-        """Write a checkpoint. All ranks of the task call this together."""
+        """Write a checkpoint. All ranks of `comm` call this together."""
         ...
 
     if not TYPE_CHECKING:  # An implementation does not need the old names.
@@ -164,7 +164,7 @@ class Monitor(Protocol):
 
 
 def get_hook(monitor: Monitor, name: str) -> Callable[..., Any]:
-    """Return the method `name` of `monitor`, or its deprecated spelling if the monitor overrides that one instead."""
+    """Return the hook method `name` of `monitor`, also if the monitor implements it under its deprecated name."""
     old_name = _OLD_HOOK_NAMES[name]
     for namespace in (getattr(monitor, "__dict__", {}), *map(vars, type(monitor).__mro__)):
         if name in namespace or old_name in namespace:
@@ -177,27 +177,35 @@ def get_hook(monitor: Monitor, name: str) -> Callable[..., Any]:
 
 
 class Journal(Monitor, Protocol):
-    """A `Monitor` for a run of several tasks, which also provides their saved progress when the run is resumed."""
+    """A training observer that also tracks the phases of a run and provides their saved state for resuming.
+
+    A phase, such as one DBN layer or fine-tuning, is a `Task`.
+    """
 
     def is_finished(self, task: str) -> bool:
-        """Return whether the task named `task` has already finished."""
+        """Return whether the training phase named `task` has already finished."""
         ...
 
     def restored(self, task: str) -> TaskState | None:
-        """Return the state from which to resume the task named `task`, or None if it starts from scratch."""
+        """Return the checkpoint state for resuming the training phase `task`, or None if it starts from scratch."""
         ...
 
     def begin(self, task: str, epochs: int, steps: int, done: int) -> None:
-        """Record the start of a task of at most `epochs` epochs of `steps` steps, with `done` epochs finished."""
+        """Record the start of the training phase named `task`.
+
+        It runs for at most `epochs` epochs of `steps` steps each. `done` epochs are already finished.
+        """
         ...
 
     def end(self) -> None:
-        """Record the end of the current task."""
+        """Record the end of the current training phase."""
         ...
 
 
 class NullJournal:
-    """A `Journal` that ignores everything. Subclass it to observe a task in your own training loop.
+    """A training observer (`Journal`) whose hooks all do nothing.
+
+    Subclass it to observe a task in your own training loop.
 
     Attributes:
         polls: Whether `poll_requests` is called between the steps of an epoch.
@@ -216,7 +224,7 @@ class NullJournal:
         """Do nothing when the ranks synchronize after an epoch."""
 
     def is_evaluating(self) -> bool:
-        """Return False, because this journal does not evaluate the model."""
+        """Return False, because this no-op observer does not evaluate the model."""
         return False
 
     def on_throughput(self, each: Sequence[Throughput], staleness: float | None = None) -> None:
@@ -226,32 +234,35 @@ class NullJournal:
         """Ignore the communication statistics."""
 
     def checkpoint_due(self) -> bool:
-        """Return False, because this journal never requests a checkpoint."""
+        """Return False, because this no-op observer never requests a checkpoint."""
         return False
 
     def stop_signal(self) -> int:
-        """Return 0, because this journal never requests a stop."""
+        """Return 0, because this no-op observer never requests a stop."""
         return 0
 
     def save(self, state: TaskState, comm: Communicator) -> None:
         """Discard `state` without writing a checkpoint."""
 
     def is_finished(self, task: str) -> bool:
-        """Return False, so that every task is run."""
+        """Return False, so that no training phase is skipped."""
         return False
 
     def restored(self, task: str) -> TaskState | None:
-        """Return None, so that every task starts from scratch."""
+        """Return None, so that every training phase starts from scratch."""
         return None
 
     def begin(self, task: str, epochs: int, steps: int, done: int) -> None:
-        """Ignore the start of a task."""
+        """Ignore the start of a training phase."""
 
     def end(self) -> None:
-        """Ignore the end of a task."""
+        """Ignore the end of a training phase."""
 
     def poll_requests(self, comm: Communicator) -> tuple[int, bool]:
-        """Return the stop signal (or 0) and whether a checkpoint is due, as agreed by all ranks. Collective."""
+        """Return the stop signal (or 0) and whether a checkpoint is due, as agreed by all ranks.
+
+        This is a collective call.
+        """
         return 0, False
 
     def failover_state(self) -> dict[str, Any]:
@@ -259,10 +270,10 @@ class NullJournal:
         return {}
 
     def load_failover_state(self, state: dict[str, Any]) -> None:
-        """Restore the `failover_state` of the leader."""
+        """Restore the state that the reporting rank exported with `failover_state`, so this rank can replace it."""
 
     def take_over(self) -> None:
-        """Make this rank the leader, which records and displays the run."""
+        """Make this rank responsible for logging and displaying the run."""
 
     def meet(self, comm: Communicator) -> None:  # deprecated
         """Call `on_epoch_sync`. This name is deprecated."""

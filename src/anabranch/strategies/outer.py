@@ -42,12 +42,12 @@ class OuterOptions(Protocol):
 
 
 def rate_option(default: float, paper: str = "the learning rate of OuterOpt") -> Any:
-    """Declare the `outer_learning_rate` field of a strategy."""
+    """Return the dataclass field for a strategy's `outer_learning_rate` option."""
     return option(default, "learning rate applied to the averaged update", above=0, paper=paper)
 
 
 def momentum_option(default: float, paper: str = "the Nesterov momentum of OuterOpt") -> Any:
-    """Declare the `outer_momentum` field of a strategy."""
+    """Return the dataclass field for a strategy's `outer_momentum` option."""
     return option(default, "momentum of the averaged updates", least=0, below=1, paper=paper)
 
 
@@ -92,7 +92,10 @@ def train_in_rounds(
 
 
 def outer_step(w: Tensor, common: Tensor, outer: FlatOptimizer, averager: Averager) -> None:
-    """Update the `common` weights [P] with the mean outer gradient, and copy them to the local weights `w` [P]."""
+    """Take one outer optimizer step on the global weights `common`, and copy them to the local `w`.
+
+    The gradient is the mean of `common - w` over all ranks. `common` and `w` have shape [P].
+    """
     torch.sub(common, w, out=w)
     averager(w)  # g
     outer.step(w)

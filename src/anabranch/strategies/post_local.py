@@ -52,7 +52,7 @@ class PostLocal:
         check_compression(self.compress)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train with gradient averaging until the switch, and with local SGD afterwards."""
+        """Average the gradients at every step for the first epochs, then switch to local SGD."""
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
         common = w.clone()

@@ -62,6 +62,9 @@ class Rounds:
             self.synchronize()
 
     def end(self) -> None:
-        """Synchronize after an unfinished last round. After a finished one, this would apply outer momentum again."""
+        """Synchronize the replicas if training ended in the middle of a round of local steps.
+
+        After a finished round, synchronizing would apply the outer momentum again.
+        """
         if self.is_mid_round:
             self.synchronize()

@@ -1,4 +1,4 @@
-"""Sandblaster L-BFGS: full-batch minimization, in which workers compute the gradient in small portions.
+"""Sandblaster L-BFGS: full-batch minimization, in which workers compute gradients for small chunks of the batch.
 
 Dean, Corrado, Monga et al. 2012, "Large scale distributed deep networks", Algorithm 1.2:
 

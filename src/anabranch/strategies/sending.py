@@ -34,7 +34,9 @@ from anabranch.utils.fields import option
 
 
 class FactorMean:
-    """A gradient average that sends weight matrices as sufficient factors. All ranks get bitwise identical results.
+    """A gradient allreduce that exchanges layer activations and errors (sufficient factors), not weight gradients.
+
+    All ranks get bitwise identical results.
 
     Xie, Kim, Zhou, Ho, Kumar, Yu & Xing 2014, "Distributed machine learning via sufficient factor broadcasting". For k
     examples and a matrix [M, N], each of n ranks receives (n - 1) · k (M + N) numbers and multiplies the factors. An
@@ -52,7 +54,10 @@ class FactorMean:
         self._offsets: list[int] | None = None  # offsets of the matrices that may be sent as factors
 
     def __call__(self, gradient: Tensor, factors: Sequence[SufficientFactors]) -> None:
-        """Average `gradient` [P] over all ranks in place, using its sufficient `factors`. Collective."""
+        """Average `gradient` over all ranks in place, by exchanging the activations and errors in `factors`.
+
+        `gradient` has shape [P]. This is a collective call.
+        """
         if self._offsets is None:
             self._offsets = self._select_matrices(factors)
         layouts = self._gather_layouts(
@@ -66,7 +71,10 @@ class FactorMean:
             self._multiply(gradient, layouts, self._gather_messages(layouts, torch.cat(vectors)))
 
     def _select_matrices(self, factors: Sequence[SufficientFactors]) -> list[int]:
-        """Return the offsets of the weight matrices that all ranks choose to send as factors. Collective."""
+        """Return the offsets of the weight matrices that all ranks agree to send as activations and errors.
+
+        This is a collective call.
+        """
         requested = [factor.start for factor in select_factors(factors, self._push, self._saves_bytes)]
         max_count = torch.tensor([len(requested)])
         self._comm.allreduce(max_count, op="max")
@@ -94,7 +102,10 @@ class FactorMean:
             span.copy_(mean)
 
     def _gather_layouts(self, local_cuts: Mapping[int, FactorSlice], offsets: Sequence[int]) -> list[list[FactorSlice]]:
-        """Gather each rank's message layout, for the matrices that have factors on all ranks in this step."""
+        """Gather from every rank the layout of its message of sufficient factors (activations and errors).
+
+        Only matrices that have factors on all ranks in this step are included.
+        """
         if not offsets:
             return [[]]
         size, width = self._comm.size, len(FactorSlice.new_buffer())
@@ -108,7 +119,7 @@ class FactorMean:
         return [sort_factor_slices(compress(cuts, common)) for cuts in layouts]
 
     def _gather_messages(self, layouts: list[list[FactorSlice]], local_message: Tensor) -> Tensor:
-        """Gather the messages of all ranks, padded to the same length, as a tensor [ranks, bytes]."""
+        """Gather the byte messages of all ranks, padded to equal length, into a tensor of shape [ranks, bytes]."""
         longest = max(sum(cut.nbytes for cut in layout) for layout in layouts)
         longest = -(-longest // 8) * 8  # keeps every message aligned for any dtype
         message = torch.cat([local_message, local_message.new_zeros(longest - len(local_message))])
@@ -133,7 +144,7 @@ PUSH_HELP = (
 
 
 def compress_option(default: str = NONE) -> Any:
-    """Declare the `compress` field of a strategy that sends gradients or updates."""
+    """Return the dataclass field for a strategy's `compress` option, which selects the compression codec."""
     return option(
         default,
         "compress messages, and add the compression error to the next message. The codecs, each with its relative "
@@ -144,7 +155,7 @@ def compress_option(default: str = NONE) -> Any:
 
 
 def balance_option() -> Any:
-    """Declare the `balance` field of a synchronous strategy."""
+    """Return the dataclass field for a synchronous strategy's `balance` option, which enables load balancing."""
     return option(False, "divide each step's examples by worker speed, so that a slow worker does not delay the others")
 
 
@@ -158,7 +169,9 @@ def check_not_model_parallel(comm: Communicator, feature: str) -> None:
 
 
 class Averager:
-    """A collective mean of gradients or updates [P], with optional compression, overlap and load balancing.
+    """An allreduce that averages flat gradients or updates, with optional compression, overlap and load balancing.
+
+    The tensors have shape [P].
 
     Args:
         task: This rank's task. The compression residual is saved in its checkpoints.
@@ -201,13 +214,20 @@ class Averager:
         self._factors = FactorMean(comm, task.objective, push) if comm.size > 1 and push != GRADIENTS else None
 
     def set_step_size(self, step_size: float) -> None:
-        """Set the step size per unit of gradient, and rescale the compression residual to preserve its effect."""
+        """Set the learning rate of future gradients, and rescale the compression residual to match.
+
+        `step_size` is the weight change per unit of gradient. The residual's effect on the weights is unchanged.
+        """
         if self._gradual and step_size and step_size != float(self._step_size):
             self._gradual.error.mul_((float(self._step_size) or step_size) / step_size)
             self._step_size.fill_(step_size)
 
     def __call__(self, x: Tensor) -> None:
-        """Average `x` [P] over all ranks in place, weighted by their examples under load balancing. Collective."""
+        """Average the tensor `x` over all ranks in place.
+
+        With load balancing, each rank is weighted by its number of examples. `x` has shape [P]. This is a collective
+        call.
+        """
         if self._balancer:
             x.mul_(self._balancer.weight())
         if self._gradual:
@@ -216,7 +236,10 @@ class Averager:
             self.comm.allreduce(x, op="mean")
 
     def sum(self, x: Tensor) -> None:
-        """Sum `x` [P] over all ranks in place. Collective."""
+        """Sum `x` over all ranks in place.
+
+        `x` has shape [P]. This is a collective call.
+        """
         if self._gradual:
             self._gradual(x)
             x.mul_(self.size)
@@ -224,7 +247,10 @@ class Averager:
             self.comm.allreduce(x, op="sum")
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Return the loss of this rank's minibatch, and the gradient [P] averaged over all ranks. Collective."""
+        """Return the loss of this rank's minibatch, and the flat gradient averaged over all ranks.
+
+        This is a collective call.
+        """
         if self._balancer:
             with self._balancer.measure_compute(batch):
                 loss, g = self._task.objective.gradient(batch)

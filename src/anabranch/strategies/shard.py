@@ -51,7 +51,7 @@ def iter_row_batches(rows: Rows, indices: Sequence[Tensor], dtype: torch.dtype) 
 
 
 def get_epoch_rows(epoch: int, rows: Rows) -> Rows:
-    """Return the examples `rows` as they appear in `epoch`, with that epoch's augmentation if they have any."""
+    """Return the dataset `rows` with the random augmentation of `epoch`, or unchanged if it has no augmentation."""
     return rows.in_epoch(epoch) if isinstance(rows, EpochVaryingRows) else rows
 
 
@@ -132,7 +132,9 @@ class Shard:
     def from_local_data(
         cls, source: Rows, comm: Communicator, sizes: Sequence[int], batch_size: int, seed: int, dtype: torch.dtype
     ) -> "Shard":
-        """Return a shard with all of `source`, for data that is already partitioned among the ranks.
+        """Wrap this rank's local dataset `source` in a shard, without partitioning it further.
+
+        Use it for data that is already partitioned among the ranks.
 
         `sizes` holds the number of examples on each rank. Ranks with fewer examples get smaller batches.
 
@@ -143,14 +145,17 @@ class Shard:
         if most > least * batch_size:
             raise UsageError(
                 f"Rank {sizes.index(least)} has {least:,} examples, too few to take as many steps as rank "
-                f"{sizes.index(most)} with {most:,}. Partition the data more evenly, or use {flag('batch_size')} "
-                f"{-(-most // least)}."
+                f"{sizes.index(most)} with {most:,} examples. Partition the data more evenly, or use "
+                f"{flag('batch_size')} {-(-most // least)}."
             )
         shard = cls(source, torch.arange(len(source)), sum(sizes), comm.rank, comm.size, batch_size, seed, dtype)
         return replace(shard, ordered=_is_stream(source), largest=most)
 
     def redistribute(self, dead: frozenset[int]) -> "Shard":
-        """Return this rank's shard extended by an equal share of the examples of the failed workers `dead`."""
+        """Return this rank's data shard plus an equal share of the failed workers' examples.
+
+        `dead` holds the indices of the failed workers.
+        """
         alive = [rank for rank in range(self.size) if rank not in dead]
         position = alive.index(self.rank)
         original, *others = (
@@ -193,7 +198,10 @@ class Shard:
         yield from iter_row_batches(source, torch.split(rows, [len(batch) for batch in positions]), self.dtype)
 
     def group(self, epoch: int, number: int, groups: int) -> list[Tensor]:
-        """Return the shard positions of each batch in `epoch`, for group `number` of `groups` fixed example groups."""
+        """Return the example indices of each batch in `epoch`, restricted to the example group `number`.
+
+        The shard is divided into `groups` fixed groups. The indices are positions in the shard.
+        """
         order = torch.cat(sharding.epoch_batches(self.total, epoch, self.rank, self.size, self.seed, self.batch_size))
         longest = len(range(number, sharding.shard_length(self.total, 0, self.size), groups))
         return list(torch.tensor_split(order[order % groups == number], -(-longest // self.batch_size)))
@@ -203,7 +211,7 @@ class Shard:
         return self.source.take(self.members[positions], self.dtype)
 
     def draw(self, number: int, fraction: float, draws: Draws) -> Batch:
-        """Sample a `fraction` of the examples without replacement, with the draw's index `number` as a seed.
+        """Return a random batch with a `fraction` of the examples, sampled without replacement and seeded by `number`.
 
         `draws` selects whether to sample from this shard or from all the data, and whether ranks sample identically.
 

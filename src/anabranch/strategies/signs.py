@@ -8,7 +8,10 @@ from anabranch.utils.fields import option
 
 
 def weight_decay_option() -> Any:
-    """Declare the `weight_decay` field. It has its own flag because `--weight-decay` defaults to AdamW's 0.01."""
+    """Return the dataclass field for the `weight_decay` option of signSGD and DeMo.
+
+    It has its own flag because `--weight-decay` defaults to AdamW's 0.01.
+    """
     return option(
         0.0,
         "weight decay: each step shrinks a parameter by this fraction times the learning rate",
@@ -19,7 +22,10 @@ def weight_decay_option() -> Any:
 
 
 def sign_update(signs: Tensor, source: Tensor, weights: Tensor, weight_decay: float) -> Tensor:
-    """Turn `signs` [P] into `signs + weight_decay * weights` in place, with NaN where `source` [P] is not finite.
+    """Add weight decay to the sign update `signs` in place, and propagate non-finite values from `source`.
+
+    The result is `signs + weight_decay * weights`, with NaN where `source` is not finite. `signs` and `source` have
+    shape [P].
 
     Taking a sign turns NaN and infinity into ordinary numbers. Adding zero times the values whose signs were taken
     passes them on to the weights, where divergence is detected, and needs no device synchronization.

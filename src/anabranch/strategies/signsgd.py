@@ -67,7 +67,9 @@ class SignSGD:
 
 
 def zero_votes_positive(step: int, rank: int, size: int) -> bool:
-    """Return whether worker `rank` of `size` counts a momentum of exactly 0 as positive in `step`.
+    """Return whether this worker votes +1 rather than -1 in `step` for a momentum of exactly 0.
+
+    `rank` is the worker's index among `size` workers.
 
     Half of the workers do, so their votes cancel, and every second step inverts the choice, so a weight without any
     gradient does not drift. The halves rotate: with an odd `size`, a worker that always belonged to the smaller half
@@ -77,7 +79,10 @@ def zero_votes_positive(step: int, rank: int, size: int) -> bool:
 
 
 def majority(votes: Tensor, comm: Communicator) -> Tensor:
-    """Return the majority of the boolean `votes` [P] over all ranks, as 1, -1 or 0 for a tie. Collective."""
+    """Return the elementwise majority of all ranks' boolean `votes`: 1 for true, -1 for false, 0 for a tie.
+
+    `votes` has shape [P]. This is a collective call.
+    """
     ballots = torch.empty(comm.size, -(-len(votes) // 8), dtype=torch.uint8, device="meta" if votes.is_meta else "cpu")
     comm.allgather(ballots[0] if votes.is_meta else torch.from_numpy(np.packbits(votes.cpu().numpy())), ballots)
     if votes.is_meta:

@@ -27,7 +27,10 @@ class Stopping(Protocol):
 
 @dataclass(frozen=True)
 class FixedEpochs:
-    """A criterion that stops after `limit` epochs (the first of De Filippo De Grazia et al. 2012, section 3)."""
+    """A stopping criterion that ends training after `limit` epochs.
+
+    This is the first criterion of De Filippo De Grazia et al. 2012, section 3.
+    """
 
     limit: int
 
@@ -102,7 +105,7 @@ def _check_limit(limit: int) -> None:
 
 @dataclass
 class EpochLog:
-    """A task's progress, from which it decides when to stop, and from which another rank can take over.
+    """The per-epoch errors and step count of a training phase, used for stopping decisions and failover.
 
     Attributes:
         errors: The error of each finished epoch.
@@ -117,7 +120,7 @@ class EpochLog:
     asynchronous: bool = False
 
     def meets(self, criterion: Stopping) -> bool:
-        """Return whether `criterion` ends the task after these epochs."""
+        """Return whether the stopping `criterion` is met by the epochs recorded so far."""
         errors = [error for error, _ in itertools.groupby(self.errors)] if self.asynchronous else self.errors
         return len(self.errors) >= criterion.limit or criterion.done(errors)
 

@@ -1,4 +1,6 @@
-"""Streaming DiLoCo: the weights are synchronized one fragment at a time, in four bits, while training continues.
+"""Streaming DiLoCo: the weights are synchronized one fragment at a time, while training continues.
+
+By default, updates are quantized to four bits.
 
 Douillard et al. 2025, "Streaming DiLoCo with overlapping communication", Algorithm 2, with Θ the common weights:
 
@@ -111,7 +113,10 @@ class StreamingDiLoCo:
 
 
 class _Fragment:
-    """One replica's weight fragment number `p`, with its outer optimizer. `w` [n] is a view of the local weights."""
+    """One slice of a replica's weights that is synchronized separately, with its own outer optimizer.
+
+    `p` is the fragment's index. `w` is a view of the local weights, of shape [n].
+    """
 
     def __init__(self, task: Task, comm: Communicator, options: StreamingDiLoCo, p: int, w: Tensor) -> None:
         self._w, self._common, self._delta = w, w.clone(), torch.zeros_like(w)
@@ -143,7 +148,7 @@ class _Fragment:
             self._mean.serve()
 
     def settle(self) -> None:
-        """Wait for this fragment's average if it is in flight, without applying it."""
+        """Wait for this fragment's pending allreduce to finish, without applying the result."""
         if self._is_in_flight:
             self._mean.finish()
             self._keep(self._message)

@@ -1,4 +1,4 @@
-"""The `Task` that a strategy trains: an objective, this rank's batches and a stopping criterion.
+"""`Task`, one phase of training: the model's loss, this rank's batches and a stopping criterion.
 
 Every decision that ranks must share (ending, saving a checkpoint, stopping on a signal) is made in one place.
 Synchronous ranks make it together in `_end_epoch`, after a small allreduce, because a rank that left its loop alone
@@ -109,23 +109,34 @@ class Task:
         self._state.register(name, tensor)
 
     def restored_tensors(self, prefix: str) -> dict[str, Tensor]:
-        """Return the tensors of the resumed checkpoint whose names begin with `prefix`, without the prefix."""
+        """Return the tensors from the loaded checkpoint whose names start with `prefix`, with the prefix removed."""
         return self._state.restored(prefix)
 
     def uses_correction(self, name: str) -> bool:
-        """Return whether to apply the algorithm fix `name`. It is off when resuming a run that began without it."""
+        """Return whether the algorithm bug fix called `name` is enabled for this run.
+
+        It is disabled when resuming a run that began without it.
+        """
         return self._state.register_correction(name)
 
     def pool_statistics(self) -> None:
-        """Pool batch-norm statistics after each epoch, because the first worker's do not represent the others'."""
+        """Combine the batch-norm statistics of all workers after each epoch.
+
+        Use it when the first worker's statistics do not represent the others'.
+        """
         self._pools = True
 
     def keep_all(self, prefix: str, tensors: Mapping[str, Tensor]) -> None:
-        """Save `tensors` in all future checkpoints, with `prefix` before their names. This does not restore them."""
+        """Add `tensors` to all future checkpoints, with their names prefixed by `prefix`.
+
+        Unlike `keep`, this does not restore them.
+        """
         self._state.registered |= {prefix + name: tensor for name, tensor in tensors.items()}
 
     def optimizer(self, rule: Rule, weights: Tensor) -> FlatOptimizer:
-        """Build an optimizer for `weights` [P] from the settings in `rule`.
+        """Build an optimizer for `weights` from the settings in `rule`.
+
+        `weights` has shape [P].
 
         The task advances its learning rate schedule every epoch, and saves its state in every checkpoint.
         """
@@ -135,14 +146,16 @@ class Task:
         return optimizer
 
     def evaluate_with(self, weights: EvaluationWeights) -> None:
-        """Evaluate the model with the result of `weights(comm)` after each epoch, instead of this rank's weights.
+        """Register a function `weights(comm)` that returns the weights to evaluate after each epoch.
+
+        They are evaluated instead of this rank's weights.
 
         Use it if the workers' weights differ at the end of an epoch. The call takes no simulated time.
         """
         self._get_evaluation_weights = weights
 
     def before_saving(self, settle: Callable[[], None]) -> None:
-        """Register `settle` to be called before each checkpoint, to complete the messages that are in flight."""
+        """Register the callback `settle`, which finishes pending communication before each checkpoint."""
         self._settle = settle
 
     def random_permutation(self, n: int, number: int) -> list[int]:
@@ -199,12 +212,18 @@ class Task:
         return self.errors.index(min(self.errors))
 
     def restore_best(self, comm: Communicator) -> None:
-        """Load the weights and buffers that rank 0 evaluated at `best_epoch` on all ranks. Collective."""
+        """Load the weights and buffers that rank 0 evaluated at `best_epoch` on all ranks.
+
+        This is a collective call.
+        """
         if self._state.best:
             self._state.best.restore(get_untimed(comm))
 
     def unused(self, comm: Communicator) -> Sequence[int]:
-        """Return the parameters that no rank's last gradient has reached, for `FlatOptimizer.step`. Collective."""
+        """Return the indices of the parameters that got no gradient on any rank in the last backward pass.
+
+        Pass the result to `FlatOptimizer.step`. This is a collective call.
+        """
         local = self.objective.unused()
         if local is None or comm.size == 1:
             return local or ()
@@ -214,7 +233,10 @@ class Task:
         return [index for index, ranks in enumerate(unused.tolist()) if ranks == comm.size]
 
     def mark_asynchronous(self) -> None:
-        """Declare the workers asynchronous, so epochs that end at once count as one for the stopping criterion."""
+        """Mark training as asynchronous.
+
+        The stopping criterion then counts epochs that end at the same time as one.
+        """
         self._log.asynchronous = True
 
     def passes(self) -> Iterator[Batch]:
@@ -292,17 +314,20 @@ class Task:
         return self._log.state() | {"monitor": self._journal.failover_state()}
 
     def load_failover_state(self, state: dict[str, Any]) -> None:
-        """Restore progress from the `failover_state` of the leader."""
+        """Restore the progress that another rank exported with `failover_state`."""
         self._log.load_state(state)
         if state["monitor"]:
             self._journal.load_failover_state(state["monitor"])
 
     def take_over(self) -> None:
-        """Make this rank the leader, whose monitor records and displays steps and epochs."""
+        """Make this rank responsible for logging and displaying training progress."""
         self._journal.take_over()
 
     def interrupted(self, signal_number: int) -> Interrupted:
-        """Return the exception to raise when a signal stops the task. Write a checkpoint before raising it."""
+        """Return the exception to raise when a signal stops training.
+
+        Write a checkpoint before raising it.
+        """
         return Interrupted(signal_number, f"Stopped by a signal in {self.name} after epoch {self.epoch}.")
 
     def _iter_interruptible(self, comm: Communicator) -> Iterator[Batch]:
@@ -351,7 +376,10 @@ class Task:
             raise self.interrupted(signal_number)
 
     def _use_evaluation_weights(self, comm: Communicator) -> AbstractContextManager[None]:
-        """Return a context that swaps in the weights of `evaluate_with`, if anything evaluates them."""
+        """Return a context manager that temporarily loads the evaluation weights into the model.
+
+        They come from `evaluate_with`. If nothing evaluates them, the context does nothing.
+        """
         if self._get_evaluation_weights is None or not (self._measure or get_hook(self._monitor, "is_evaluating")()):
             return nullcontext()
         return swap_weights(self.objective.weights, self._get_evaluation_weights(get_untimed(comm)))
@@ -379,11 +407,11 @@ class Task:
         return last or self._log.stop_requested
 
     def settle(self) -> None:
-        """Wait for the strategy's messages that are in flight. The other ranks must call this too."""
+        """Wait for the strategy's pending communication to finish. All ranks must call this."""
         self._settle()
 
     def state(self, *, settle: bool = True) -> TaskState:
-        """Return this rank's checkpoint state. With `settle`, first wait for messages that are in flight."""
+        """Return this rank's checkpoint state. If `settle` is true, first wait for pending communication."""
         if settle:
             self._settle()
         return TaskState(tuple(self.errors), self._log.steps, self._state.collect(), self._log.stop_requested)

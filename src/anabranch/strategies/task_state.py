@@ -1,4 +1,4 @@
-"""The state of a task: its running loss, the tensors that it saves in checkpoints, and its best epoch."""
+"""The state of a training phase: its running loss, its checkpointed tensors and its best weights."""
 
 import math
 from collections.abc import Callable, Mapping
@@ -24,7 +24,9 @@ checkpoint in memory until the garbage collector runs.
 
 
 class Tally:
-    """The running sum of an epoch's losses, which passes each step to a callback once its loss is a Python float.
+    """A running sum of the training losses in an epoch.
+
+    It passes each step to a callback once the step's loss is a Python float.
 
     Losses on a device are read in bulk, because each read synchronizes with the device.
 
@@ -42,11 +44,14 @@ class Tally:
         self.start()
 
     def start(self) -> None:
-        """Reset the sums for a new epoch."""
+        """Reset the loss sum and example count for a new epoch."""
         self.loss, self.examples = 0.0, 0
 
     def add(self, step: Step, diverged: Diverged) -> None:
-        """Add a step, whose loss may still be a tensor on a device (see `objectives.base.number`)."""
+        """Add the loss of a training step to the running sum.
+
+        The loss may still be a tensor on a device (see `objectives.base.number`).
+        """
         loss: object = step.loss
         if isinstance(loss, Tensor):
             self._unread.append(step)
@@ -56,7 +61,7 @@ class Tally:
             self.read(diverged)
 
     def read(self, diverged: Diverged) -> None:
-        """Read the losses that are still on a device, and add them to the sums."""
+        """Copy the pending loss tensors from the device, and add them to the running sum."""
         steps, self._unread = self._unread, []
         if steps:
             losses = torch.stack([torch.as_tensor(step.loss) for step in steps]).tolist()
@@ -83,7 +88,7 @@ _STATE = "state."
 
 
 class CheckpointState:
-    """The named tensors that one rank's task saves in checkpoints and restores from them.
+    """The named tensors that one rank saves in checkpoints and restores from them.
 
     Args:
         objective: The task's objective. Its state is restored immediately, and saved in every checkpoint.
@@ -105,7 +110,7 @@ class CheckpointState:
         self.best = Snapshot(objective, self.restored(_BEST)) if keep_best else None
 
     def restored(self, prefix: str) -> dict[str, Tensor]:
-        """Return the restored tensors whose names begin with `prefix`, without the prefix."""
+        """Return the tensors from the loaded checkpoint whose names start with `prefix`, with the prefix removed."""
         return {name.removeprefix(prefix): x for name, x in self._restored.items() if name.startswith(prefix)}
 
     def register(self, name: str, tensor: Tensor) -> None:
@@ -115,8 +120,8 @@ class CheckpointState:
             return
         if saved.numel() != tensor.numel():
             raise CheckpointError(
-                f"'{name}' has {saved.numel():,} elements in the checkpoint, but {tensor.numel():,} in this run. Use "
-                "the same model and strategy, with the same parameters frozen, or start a new run."
+                f"The tensor '{name}' has {saved.numel():,} elements in the checkpoint, but {tensor.numel():,} in this "
+                "run. Use the same model and strategy, with the same parameters frozen, or start a new run."
             )
         tensor.copy_(saved)
 
@@ -126,7 +131,9 @@ class CheckpointState:
         self.optimizers.append(optimizer)
 
     def register_correction(self, name: str) -> bool:
-        """Return whether the algorithm fix `name` applies, and if so record that in future checkpoints.
+        """Return whether the algorithm bug fix called `name` is enabled for this run.
+
+        If it is, future checkpoints record that.
 
         It applies to new runs, and to resumed runs whose checkpoint has its marker.
         """
@@ -146,7 +153,7 @@ class CheckpointState:
         return tensors
 
     def collect_within_epoch(self, tally: Tally) -> dict[str, Tensor]:
-        """Return the extra tensors of a checkpoint within an epoch: the loss so far and the random generators."""
+        """Return the extra tensors of a mid-epoch checkpoint: the running loss and the RNG states."""
         tensors = {"tally": torch.tensor([tally.loss, tally.examples], dtype=torch.float64)}
         tensors |= {f"noise.{number}": stream.get_state() for number, stream in enumerate(self._objective.streams())}
         # Model-parallel checkpoints would mistake 1-D tensors for weights and 2-D tensors for activations.
@@ -163,7 +170,7 @@ class CheckpointState:
 
 
 class Snapshot:
-    """A copy of the weights, buffers and state of an objective.
+    """A copy of a model's weights, buffers and training state, used to restore the best epoch.
 
     Args:
         objective: The objective to copy and restore.
@@ -180,7 +187,7 @@ class Snapshot:
             self.update()
 
     def update(self) -> None:
-        """Replace the snapshot with the objective's current values."""
+        """Overwrite the snapshot with the model's current weights, buffers and state."""
         state = self._objective.state()
         in_state = {tensor.data_ptr() for tensor in state.values()}
         tensors = {"weights": self._objective.weights} | {_STATE + name: tensor for name, tensor in state.items()}
@@ -189,7 +196,10 @@ class Snapshot:
         self.tensors |= {name: tensor.detach().clone() for name, tensor in tensors.items()}
 
     def restore(self, comm: Communicator) -> None:
-        """Give the objectives of all ranks the values of rank 0's snapshot. Collective."""
+        """Load rank 0's snapshot into the model on all ranks.
+
+        This is a collective call.
+        """
         objective = self._objective
         objective.load_state({k.removeprefix(_STATE): x for k, x in self.tensors.items() if k.startswith(_STATE)})
         objective.weights.copy_(self.tensors["weights"])

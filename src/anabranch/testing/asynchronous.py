@@ -1,4 +1,4 @@
-"""Contract tests for asynchronous strategies.
+"""Correctness checks that every asynchronous strategy must pass.
 
     converges   It finds the minimum of a quadratic with 1, 2 and 5 workers, and all ranks end with the same results.
     accounts    Every computed gradient is pushed and applied to the parameters.
@@ -55,7 +55,10 @@ def count_servers(strategy: Strategy) -> int:
 
 
 def make_hosting_variants(strategy: Strategy) -> list[Strategy]:
-    """Return a copy of `strategy` for each parameter placement that it supports, with the test optimizer."""
+    """Return a copy of `strategy` for each parameter-server configuration (`hosting`) that it supports.
+
+    The copies use the optimizer settings of these tests.
+    """
     instance: Any = strategy
     fields = {field.name for field in dataclasses.fields(instance)} if dataclasses.is_dataclass(instance) else set()
     if "hosting" not in fields:
@@ -113,7 +116,8 @@ def check_resumes(strategy: Strategy) -> None:
         saved = [dataclasses.replace(journal.saved, errors=journals[0].saved.errors) for journal in journals]
     else:
         raise BrokenContract(
-            "The strategy ignored a stop request. Take the batches from replica.batches(), which ends on a request."
+            "The strategy ignored a stop request. Take the batches from replica.batches(), which ends when a stop is "
+            "requested."
         )
     before = list(saved[0].errors)
     after = train(strategy, 3, stopping=stopping, restored=saved, servers=n_servers)[0].errors[len(before) :]
@@ -125,7 +129,9 @@ def check_resumes(strategy: Strategy) -> None:
 
 
 def check_world(strategy: Strategy, comm: Communicator) -> None:
-    """Check that `strategy` converges on the ranks of `comm`, with the same final weights on all. Collective.
+    """Check that `strategy` converges on the ranks of `comm`, with the same final weights on all.
+
+    This is a collective call.
 
     It uses the strategy's own `hosting`. Under MPI the order of pushes varies, so results are not bitwise reproducible.
     """
@@ -153,8 +159,8 @@ def _check_at_minimum(outcome: RankResult, workers: int) -> None:
     if not distance < TOLERANCE:
         raise BrokenContract(
             f"With {workers} workers, the strategy ended {distance:.3g} from the minimum of a quadratic after {EPOCHS} "
-            f"epochs at learning rate {RULE.learning_rate}. Push the values that the plan's update expects: gradients "
-            "for Descend, differences for Add, or weights for Put."
+            f"epochs at learning rate {RULE.learning_rate}. Push the values that Plan.update expects: gradients "
+            "for Descend, weight differences for Add, or weights for Put."
         )
 
 

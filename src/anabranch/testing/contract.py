@@ -1,4 +1,7 @@
-"""Entry points of the strategy contract tests, which run the checks in `synchronous.py` or `asynchronous.py`."""
+"""Entry points for checking that a synchronous or asynchronous strategy behaves correctly.
+
+They run the checks in `synchronous.py` or `asynchronous.py`.
+"""
 
 from anabranch.comm.base import Communicator
 from anabranch.strategies import Strategy

@@ -46,7 +46,10 @@ class Schedule:
 
     @classmethod
     def from_seed(cls, seed: int) -> "Schedule":
-        """Return a random schedule that fails fewer servers than there are copies, and under half of the workers."""
+        """Return a random schedule of rank failures that training should survive.
+
+        Fewer servers fail than there are copies of a shard, and fewer than half of the workers.
+        """
         rng = random.Random(seed)
         servers, workers = rng.randint(2, 4), rng.randint(1, 4)
         copies = rng.randint(2, servers)
@@ -108,20 +111,23 @@ class Links(ZeroCosts):
 
 
 class _BatchSizeObjective(Quadratic):
-    """An objective whose gradient is the batch size. A step takes about a second, and longer on higher ranks."""
+    """A fake objective for counting examples: every element of its gradient equals the batch size.
+
+    A step takes about one simulated second, and longer on higher ranks.
+    """
 
     def __init__(self, comm: SimulatedCommunicator) -> None:
         super().__init__()
         self._comm = comm
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Advance the simulated clock, and return a loss of 1 and a gradient [FEATURES] filled with the batch size."""
+        """Advance the simulated clock, and return a loss of 1 and a gradient filled with the batch size."""
         self._comm.elapse(1 + 0.07 * self._comm.rank)
         return 1.0, torch.full((FEATURES,), float(len(batch)))
 
 
 class _Run:
-    """One simulated run of a failure schedule."""
+    """One simulated training run in which ranks fail at scheduled times."""
 
     def __init__(self, schedule: Schedule) -> None:
         self._schedule, self.ending = schedule, RunOutcome()

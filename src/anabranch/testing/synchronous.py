@@ -1,4 +1,4 @@
-"""Contract tests for synchronous strategies.
+"""Correctness checks that every synchronous strategy must pass.
 
     converges   It finds the minimum of a quadratic with 1, 2 and 5 workers.
     steps       Ranks with different shard sizes take the same number of steps.
@@ -85,7 +85,7 @@ def check_repeats(strategy: Strategy) -> None:
 
 
 def check_resumes(strategy: Strategy) -> None:
-    """Check that resuming is exact for every test optimizer and objective."""
+    """Check that a resumed run is bitwise identical to an uninterrupted one, for several optimizers and models."""
     for rule in RULES if has_rule(strategy) else RULES[:1]:
         for objective in OBJECTIVES:
             check_resumes_on(with_rule(strategy, rule), objective)
@@ -102,7 +102,8 @@ def check_resumes_on(strategy: Strategy, objective: Callable[[], Objective]) -> 
         saved = [journal.saved for journal in journals]
     else:
         raise BrokenContract(
-            "The strategy ignored a stop request. Take the batches from task.epochs(comm), which raises on a request."
+            "The strategy ignored a stop request. Take the batches from task.epochs(comm), which raises Interrupted "
+            "when a stop is requested."
         )
     if [len(state.errors) for state in saved] != [STOP_EPOCH] * 3:
         raise BrokenContract(
@@ -119,14 +120,17 @@ def check_resumes_on(strategy: Strategy, objective: Callable[[], Objective]) -> 
 
 
 def check_world(strategy: Strategy, comm: Communicator) -> None:
-    """Check that training on the ranks of `comm` is bitwise identical to a simulated run. Collective."""
+    """Check that training on the ranks of `comm` is bitwise identical to a simulated run.
+
+    This is a collective call.
+    """
     for objective in OBJECTIVES:
         actual = train_on(comm, with_rule(strategy, RULE), objective)
         simulated = train(with_rule(strategy, RULE), comm.size, objective)[comm.rank]
         if not is_identical(actual, simulated):
             raise BrokenContract(
-                f"The result on rank {comm.rank} of {comm.size} differs from a simulated run. Use no state outside the "
-                "task, and sum with comm.allreduce, which adds in rank order."
+                f"The result on rank {comm.rank} of {comm.size} differs from a simulated run. Keep no state outside "
+                "the Task object, and sum across ranks with comm.allreduce, which adds in a fixed order."
             )
 
 

@@ -1,4 +1,4 @@
-"""Small tasks for testing strategies, and the checks that the synchronous and asynchronous contract tests share."""
+"""Small training problems for testing strategies, and checks shared by synchronous and asynchronous tests."""
 
 import dataclasses
 from collections.abc import Callable, Sequence
@@ -41,7 +41,7 @@ class Quadratic(Objective):
 
     @property
     def weights(self) -> Tensor:
-        """The weight vector [FEATURES]."""
+        """The weight vector, of length `FEATURES`."""
         return self._weights
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
@@ -64,7 +64,10 @@ def rbm() -> Objective:
 
 
 def pcd() -> Objective:
-    """Return a persistent contrastive divergence objective, whose chains are state that checkpoints must save."""
+    """Return a persistent contrastive divergence objective for a small RBM.
+
+    Its Markov chains are state that checkpoints must save.
+    """
     return ContrastiveDivergence(RBM(FEATURES, 5, std=0.1, generator=generator(1)), chains=4)
 
 
@@ -86,13 +89,16 @@ def examples(n: int = 60) -> Examples:
 
 
 def make_shard(rank: int, size: int, batch_size: int = 5, n: int = 60, seed: int = 4) -> Shard:
-    """Return the test data shard of worker `rank` of `size`. A negative rank is a server, and gets no examples."""
+    """Return the shard of the synthetic dataset for worker `rank` out of `size` workers.
+
+    A negative rank is a server, and gets no examples.
+    """
     members = shard(n, rank, size, seed) if rank >= 0 else torch.empty(0, dtype=torch.int64)
     return Shard(examples(n), members, n, max(rank, -1), size, batch_size, seed)
 
 
 class TrafficJournal(NullJournal):
-    """A journal that stores the push and fetch statistics of an asynchronous task."""
+    """A training observer that stores the communication statistics of asynchronous training."""
 
     def __init__(self) -> None:
         self.traffic: dict[str, Any] = {}
@@ -129,7 +135,7 @@ def train(
     servers: int = 0,
     costs: Costs | None = None,
 ) -> list[RankResult]:
-    """Train a small task with `strategy` on simulated ranks, and return each rank's result, servers first.
+    """Train a small model with `strategy` on simulated ranks, and return each rank's result, servers first.
 
     Args:
         strategy: The strategy to test.
@@ -168,7 +174,10 @@ def train_on(
     journal: Journal | None = None,
     restored: TaskState | None = None,
 ) -> RankResult:
-    """Train a small task with `strategy` as one rank of `comm`, on any backend, and return this rank's result."""
+    """Train a small model with `strategy` on this rank of `comm`, and return this rank's result.
+
+    It works on any backend.
+    """
     part = make_shard(comm.rank, comm.size) if part is None else part
     task = Task(
         objective(),
@@ -193,7 +202,10 @@ class BrokenContract(AnabranchError, AssertionError):
 
 
 class StoppingJournal(TrafficJournal):
-    """A journal that requests a stop in epoch `stop_after` (never if 0), and keeps the checkpoint in memory."""
+    """A training observer that requests a stop in epoch `stop_after`, and keeps the checkpoint in memory.
+
+    If `stop_after` is 0, it never requests a stop.
+    """
 
     def __init__(self, stop_after: int) -> None:
         super().__init__()
@@ -203,7 +215,7 @@ class StoppingJournal(TrafficJournal):
         self.reports += 1
 
     def stop_signal(self) -> int:
-        """Return a signal number once epoch `stop_after` is running, and 0 before."""
+        """Return a nonzero signal number to request a stop from epoch `stop_after` onwards, and 0 before that."""
         return SIGNAL if self.stop_after and self.reports + 1 >= self.stop_after else 0
 
     def save(self, state: TaskState, comm: Communicator) -> None:  # noqa: ARG002
@@ -218,7 +230,10 @@ def has_rule(strategy: object) -> bool:
 
 
 def with_rule(strategy: Strategy, rule: Rule) -> Strategy:
-    """Return a copy of `strategy` with the optimizer settings `rule`, or `strategy` itself if it has no such field."""
+    """Return a copy of `strategy` that uses the optimizer settings `rule`.
+
+    A strategy without a `rule` field is returned unchanged.
+    """
     instance: Any = strategy
     return dataclasses.replace(instance, rule=rule) if has_rule(strategy) else strategy
 

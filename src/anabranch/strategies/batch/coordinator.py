@@ -38,14 +38,14 @@ _OVERDUE_FACTOR = 2.0  # a portion is overdue after this multiple of the typical
 
 @dataclass
 class _Assignment:
-    """A portion of a batch that is being computed, with its start time and the workers assigned to it."""
+    """A chunk of a batch that workers are computing, with its start time and the assigned workers."""
 
     start_time: float
     workers: list[Hashable] = field(default_factory=list)
 
 
 class PortionScheduler:
-    """A scheduler that assigns the portions of one batch to idle workers, so that faster workers compute more of them.
+    """A scheduler that hands out chunks (portions) of a batch to idle workers, so faster workers compute more.
 
     It follows Dean et al. 2012, section 4.2. Portions are much smaller than a worker's share of the batch. A worker
     gets consecutive portions, because it has already read the adjacent data. Near the end, idle workers duplicate
@@ -76,11 +76,11 @@ class PortionScheduler:
 
     @property
     def is_complete(self) -> bool:
-        """Whether all portions of the batch have been computed."""
+        """Whether the gradients of all chunks of the batch have been computed."""
         return not self._free and not self._assignments
 
     def assign(self, worker: Hashable, now: float = 0.0) -> int | None:
-        """Assign a portion of the batch to `worker` and return its index, or None if no work is available now."""
+        """Assign a chunk of the batch to `worker`, and return its index, or None if no work is available now."""
         if self._free:
             number = self._select_portion(worker)
             self._free.remove(number)
@@ -103,7 +103,10 @@ class PortionScheduler:
         return number
 
     def next_duplicate_time(self, workers: Collection[Hashable]) -> float | None:
-        """Return the earliest time at which one of `workers` may duplicate an unfinished portion, or None if never."""
+        """Return the earliest time at which one of `workers` may start a backup computation of a straggling chunk.
+
+        Returns None if none of them ever may.
+        """
         deadlines = [
             self._get_deadline(assignment)
             for assignment in self._assignments.values()
@@ -112,7 +115,7 @@ class PortionScheduler:
         return min(deadlines) if deadlines and min(deadlines) < inf else None
 
     def mark_done(self, number: int, now: float = 0.0) -> bool:
-        """Mark portion `number` as complete. Return False if it was already complete."""
+        """Mark the batch chunk with index `number` as computed. Return False if it already was."""
         assignment = self._assignments.pop(number, None)
         if assignment is None:
             return False
@@ -121,7 +124,7 @@ class PortionScheduler:
         return True
 
     def remove_worker(self, worker: Hashable) -> None:
-        """Remove a failed `worker`, and make its portions available again unless another worker is computing them."""
+        """Remove a failed `worker`, and requeue the batch chunks that no other worker is computing."""
         for number, assignment in list(self._assignments.items()):
             if worker in assignment.workers:
                 assignment.workers.remove(worker)
@@ -136,7 +139,9 @@ class PortionScheduler:
         return worker not in assignment.workers and len(assignment.workers) <= self._backups
 
     def _select_portion(self, worker: Hashable) -> int:
-        """Return the unassigned portion that follows the worker's last one, or else start a new range of portions.
+        """Choose the next batch chunk for `worker`, preferring the one right after its previous chunk.
+
+        If that one is taken, the worker starts a new range.
 
         A new range starts in the middle of the longest unassigned range, because another worker will reach its start.
         """
@@ -173,7 +178,7 @@ def run_coordinator(task: Task, comm: Communicator, server_comm: Communicator, p
 
 
 class _Coordinator:
-    """The rank that evaluates the loss and gradient of a batch by distributing the work, and tracks training progress.
+    """The coordinator rank of distributed L-BFGS, which hands out gradient computations and tracks progress.
 
     Attributes:
         vectors: The optimizer's vectors, which are stored on the shard servers.
@@ -203,7 +208,7 @@ class _Coordinator:
 
     @property
     def should_stop(self) -> bool:
-        """Whether the task is done, or was asked to stop."""
+        """Whether training has finished or has received a stop signal."""
         return self._task.is_done or bool(self._task.stop_signal())
 
     def warm_up(self) -> Step:
@@ -216,7 +221,7 @@ class _Coordinator:
         return self.record_iteration(cost, self.examples_processed - examples_before)
 
     def draw_batch(self) -> bool:
-        """Select the examples and random draws of the next iteration; return whether they have changed.
+        """Select the batch and random seed for the next optimizer iteration, and return whether they changed.
 
         They are fixed within an iteration, because its line search and curvature pair need a deterministic loss.
         """
@@ -253,7 +258,7 @@ class _Coordinator:
         return step
 
     def end(self) -> None:
-        """Stop the workers, save a checkpoint, and send the final weights and the task's outcome to all ranks."""
+        """Stop the workers, save a checkpoint, and send the final weights and training status to all ranks."""
         worker_totals = [self._stop_worker(rank) for rank in sorted(self._workers)]
         self._gather_weights(END)
         task, stop = self._task, self._task.stop_signal()
@@ -274,7 +279,7 @@ class _Coordinator:
             raise task.interrupted(stop)
 
     def _compute_portions(self, count: int) -> float:
-        """Distribute `count` portions of work to the workers, wait for all results, and return the mean loss."""
+        """Distribute `count` chunks of the batch to the workers, wait for all results, and return the mean loss."""
         self._evaluation += 1
         self.vectors.begin(self._evaluation, count)
         self._scheduler = PortionScheduler(count, self._plan.backups, self._typical_seconds)
@@ -310,7 +315,7 @@ class _Coordinator:
         self._idle = [rank for rank in still_idle if rank in self._workers]
 
     def _receive_report(self) -> WorkReport | None:
-        """Handle one incoming message, and return it if it confirms that a slice of a partial gradient has arrived.
+        """Handle the next message to the coordinator, and return it only if it reports a received gradient slice.
 
         Return None for any other message, or if a portion becomes overdue before a message arrives.
         """
@@ -340,7 +345,7 @@ class _Coordinator:
             self._remove_failed_workers(error)
 
     def _remove_failed_workers(self, error: PeerLost) -> None:
-        """Remove failed workers and release their portions of the batch. Raise if a server has failed."""
+        """Remove failed workers and requeue their chunks of the batch. Raise `PeerLost` if a server has failed."""
         check_servers(error, self._plan.servers)
         for rank in error.ranks & self._workers:
             self._workers.discard(rank)

@@ -48,16 +48,22 @@ class BatchPlan:
 
     @property
     def owners(self) -> range:
-        """The ranks that store vector shards: all servers except the coordinator, unless it is the only server."""
+        """The ranks that store shards of the optimizer's vectors.
+
+        These are all servers except the coordinator, unless it is the only server.
+        """
         return range(min(1, self.servers - 1), self.servers)
 
     def pieces(self, parameters: int) -> list[Piece]:
-        """Split a vector of `parameters` values into one contiguous piece per shard server, whose rank is `owner`."""
+        """Split a vector of length `parameters` into one contiguous piece per shard server.
+
+        Each piece's `owner` is the rank of its server.
+        """
         pieces = contiguous(parameters, len(self.owners)).pieces
         return [Piece(piece.start, piece.stop, self.owners[piece.owner], 0, 0) for piece in pieces]
 
     def portions(self, shard: Shard, batch: int) -> list[Tensor]:
-        """Split batch number `batch` into portions of work, and return the row indices of each portion.
+        """Split batch number `batch` into small chunks for the workers, and return the example indices of each chunk.
 
         The result is the same on every rank.
         """

@@ -17,7 +17,7 @@ _NAMED_VECTORS = (POINT, GRADIENT)  # servers know these vectors by name, and al
 
 
 class VectorShard:
-    """One server's slice [n] of each vector of a batch optimizer, including the gradient that workers push.
+    """One server's slice of every vector that L-BFGS stores, such as the weights and the gradient.
 
     Args:
         point: This server's slice of the initial weights.
@@ -29,11 +29,14 @@ class VectorShard:
         self._sum, self._evaluation = OrderedSum(1), 0
 
     def begin(self, evaluation: int, portions: int) -> None:
-        """Start summing a new gradient from `portions` partial gradients. Earlier evaluations are discarded."""
+        """Start summing a new gradient from `portions` partial gradients, and discard the previous sum."""
         self._sum, self._evaluation = OrderedSum(portions), evaluation
 
     def add(self, evaluation: int, portion: int, x: Tensor) -> bool:
-        """Add the partial gradient `x` [n] to the sum. Return False if it is stale or a duplicate, and was ignored."""
+        """Add a worker's partial gradient `x` to the sum. Return False if it was ignored as stale or duplicate.
+
+        `x` has shape [n].
+        """
         return evaluation == self._evaluation and self._sum.add(portion, x)
 
     def finish(self, examples: int) -> None:
@@ -68,7 +71,10 @@ class OrderedSum:
         return self._widths[0] - len(self._seen)
 
     def add(self, number: int, x: Tensor) -> bool:
-        """Add `x` as term `number`, and return True, unless that term was added before. `x` may be overwritten."""
+        """Add the tensor `x` to the sum as term `number`. Return False if that term was already added.
+
+        `x` may be overwritten.
+        """
         if number in self._seen:
             return False
         self._seen.add(number)
@@ -85,12 +91,14 @@ class OrderedSum:
         return True
 
     def total(self) -> Tensor:
-        """Return the sum [n]. All terms must have been added."""
+        """Return the sum of all added tensors. No term may be missing."""
         return self._partial_sums[len(self._widths) - 1, 0]
 
 
 class DistributedVectors:
-    """The coordinator's implementation of `Vectors`, which sends each vector operation to all shard servers.
+    """The L-BFGS vectors as seen by the coordinator, which forwards each vector operation to all shard servers.
+
+    This implements `Vectors`.
 
     Args:
         comm: Communicator of all ranks.
@@ -176,7 +184,7 @@ def _vector_ids(comm: Communicator, count: int) -> list[float]:
 
 
 class ShardEndpoint:
-    """A server rank's endpoint for its vector shard, which handles the workers' weight fetches and gradient pushes.
+    """The handler of workers' weight fetches and gradient pushes for one server's shard.
 
     Args:
         task: This rank's task.
@@ -214,7 +222,10 @@ class ShardEndpoint:
         self._pending_sends.append(self._comm.isend(x, to, tag))
 
     def gather_weights(self) -> None:
-        """Gather the current weights from all shards into the task's weight vector on every server. Collective."""
+        """Assemble the full weight vector from all shards on every server.
+
+        This is a collective call.
+        """
         for piece in self._pieces:
             shard_weights = self._weights[piece.start : piece.stop]
             if piece.owner == self._server_comm.rank:
@@ -224,7 +235,7 @@ class ShardEndpoint:
 
 
 def run_shard_server(task: Task, comm: Communicator, server_comm: Communicator, plan: BatchPlan) -> None:
-    """Run a shard server: handle the coordinator's commands and the workers' requests until the task ends."""
+    """Run a shard server, which handles coordinator commands and worker requests until training ends."""
     endpoint = ShardEndpoint(task, comm, server_comm, plan)
     assert endpoint.shard is not None
     report = WorkReport(ReportKind.BEGIN)

@@ -1,4 +1,4 @@
-"""The worker in distributed batch optimization, which computes gradients for the portions of a batch assigned to it."""
+"""The worker in distributed batch optimization, which computes gradients for its assigned chunks of a batch."""
 
 from functools import cached_property
 
@@ -19,7 +19,7 @@ _PROBE_EXAMPLES = (
 
 
 def run_batch_worker(task: Task, comm: Communicator, plan: BatchPlan) -> None:
-    """Compute the gradients that the coordinator requests until the task ends, then receive the final weights."""
+    """Compute the gradients that the coordinator requests until training ends, then receive the final weights."""
     worker = _Worker(task, comm, plan)
     while (order := worker.request_order()).kind != OrderKind.END:
         worker.execute(order)
@@ -48,7 +48,7 @@ class _Worker:
         return WorkOrder.from_tensor(buffer)
 
     def execute(self, order: WorkOrder) -> None:
-        """Compute the gradient or the warm start that `order` requests, and push the result to the servers."""
+        """Run the coordinator's `order` (a gradient or warm-start training), and push the result to the servers."""
         if order.evaluation != self._fetched_evaluation:
             self._fetch()
             self._fetched_evaluation = order.evaluation
@@ -61,7 +61,10 @@ class _Worker:
         self._push(WorkReport(ReportKind.PUSH, order.evaluation, order.portion, loss, examples, int(is_random)))
 
     def end(self) -> None:
-        """Send this worker's statistics to the coordinator, and receive the final weights, errors and stop code."""
+        """Send this worker's statistics to the coordinator, and receive the final weights and training status.
+
+        The status consists of the per-epoch errors and the stop code.
+        """
         self._pending_push.wait()
         self._totals.seconds = self._comm.clock() - self._start_time
         self._comm.send(self._totals.to_tensor(), 0, BatchTag.ENDING)
@@ -86,7 +89,7 @@ class _Worker:
         self._totals.fetched_bytes += self._weights.nbytes
 
     def _compute(self, order: WorkOrder) -> tuple[float, int, bool]:
-        """Sum the gradients of the examples that `order` assigns into `_result`.
+        """Compute the summed gradient of the examples assigned by `order`, and store it in `_result`.
 
         Return the summed loss, the number of examples, and whether the loss is stochastic.
         """

@@ -28,7 +28,9 @@ CompressedShards = dict[int, tuple[Mirror, Tensor, Tensor]]
 
 
 class PendingReply:
-    """A pending request to the servers. On completion it decodes the answers and reports the task's status.
+    """A pending request to the parameter servers, which decodes their replies on completion.
+
+    It also passes the training status in the replies to a callback.
 
     Args:
         request: Request that completes when all answers have arrived.
@@ -54,14 +56,14 @@ class PendingReply:
         self._on_status, self._compressed = on_status, compressed
 
     def done(self) -> bool:
-        """Return whether all answers have arrived."""
+        """Return whether the replies of all servers have arrived."""
         if self._request.done():
             self._read_answers()
             return True
         return False
 
     def wait(self) -> None:
-        """Block until all answers have arrived."""
+        """Block until the replies of all servers have arrived."""
         self._request.wait()
         self._read_answers()
 
@@ -103,13 +105,19 @@ class BaseClient(ABC):
 
     @abstractmethod
     def start_fetch(self, out: Tensor, taken: int) -> PendingReply:
-        """Start fetching the parameters into `out` [P]. `taken` counts the examples that this worker has drawn."""
+        """Start fetching the parameters from the servers into `out`.
+
+        `taken` counts the examples that this worker has drawn. `out` has shape [P].
+        """
 
     @abstractmethod
     def start_push(
         self, x: Tensor, versions: Sequence[int], info: PushInfo, factors: Sequence[SufficientFactors] = ()
     ) -> Request:
-        """Start pushing `x` [P], which was computed from shards of these `versions`."""
+        """Start pushing the update `x` to the servers.
+
+        `versions` are the versions of the parameter shards from which it was computed. `x` has shape [P].
+        """
 
     @abstractmethod
     def await_end(self, epoch: int) -> Request:
@@ -120,10 +128,13 @@ class BaseClient(ABC):
 
     @abstractmethod
     def get_failed_workers(self, workers: int) -> frozenset[int]:
-        """Return the indices, below `workers`, of the workers that are known to have failed."""
+        """Return the indices of the workers that are known to have failed.
+
+        `workers` is the initial number of workers.
+        """
 
     def request_stop(self, stop_code: int) -> None:
-        """Ask all workers to stop. The stop code is sent with the next request."""
+        """Ask all workers to stop, by attaching `stop_code` to the next request to the servers."""
         self._stop_reason = stop_code
 
     def send_header(self, server: int, header: RequestHeader) -> Request:
@@ -141,7 +152,9 @@ class BaseClient(ABC):
         info: PushInfo,
         factors: Sequence[SufficientFactors],
     ) -> Iterator[tuple[RequestHeader, Body]]:
-        """Yield the request that pushes each shard of `x` [P], and then count the push.
+        """Encode the update `x`, and yield one request (header and body) per parameter shard.
+
+        The push is counted after the last request. `x` has shape [P].
 
         Shards are encoded on demand, so the caller can send one while the next is encoded. The first shard's server
         counts the progress, so only that shard carries `info` and the model buffers.
@@ -166,7 +179,10 @@ class BaseClient(ABC):
     def _receive_shard(
         self, shard: int, server: int, header: Tensor, out: Tensor, compressed: CompressedShards
     ) -> list[Request]:
-        """Start receiving the answer to a fetch into `header` and the shard's slice of `out` [P]."""
+        """Start receiving one fetched parameter shard from `server` into its slice of `out`.
+
+        The header of the reply is received into `header`. `out` has shape [P].
+        """
         piece = self.shards.pieces[shard]
         message = destination = out[piece.start : piece.stop]
         if mirror := self._get_mirror(shard, server):
@@ -176,7 +192,10 @@ class BaseClient(ABC):
         return [self._comm.irecv(header, server, Tag.ANSWER), self._comm.irecv(message, server, Tag.WEIGHTS)]
 
     def _get_mirror(self, shard: int, server: int) -> Mirror | None:
-        """Return the decoder for a shard from `server`, or None without compression. A new server gets a new one."""
+        """Return the decoder for compressed fetches of `shard` from `server`, or None without compression.
+
+        The decoder is replaced when the shard's server changes.
+        """
         codec = self.encoder.codec
         if codec and self._mirrors.get(shard, (None,))[0] != server:
             self._mirrors[shard] = server, Mirror(codec)
@@ -185,12 +204,14 @@ class BaseClient(ABC):
     def _track_reply(
         self, request: Request, headers: Sequence[Tensor], compressed: CompressedShards | None = None
     ) -> PendingReply:
-        """Wrap a request that was just sent, so that its answer updates `status`."""
+        """Wrap a sent request so that the server's reply updates this client's `status`."""
         on_status = partial(self._merge_status, self._pushed_examples)
         return PendingReply(request, headers, self._answer_type, on_status, compressed or {})
 
     def _merge_status(self, pushed_before_request: int, reported: TaskStatus) -> None:
-        """Update `status` from an answer, adding the examples that this worker has pushed since it asked.
+        """Merge the training progress that a server `reported` into this client's `status`.
+
+        The examples that this worker has pushed since its request are added.
 
         Answers may be read out of order, so no counter ever decreases.
         """
@@ -210,7 +231,10 @@ class Client(BaseClient):
     _fetched_since_push = False
 
     def start_fetch(self, out: Tensor, taken: int) -> PendingReply:
-        """Request every shard from its owner, into `out` [P]."""
+        """Start fetching every parameter shard from its server into `out`.
+
+        `out` has shape [P].
+        """
         self._taken, self._fetched_since_push = taken, True
         pieces = self.shards.pieces
         requests = [
@@ -225,7 +249,10 @@ class Client(BaseClient):
     def start_push(
         self, x: Tensor, versions: Sequence[int], info: PushInfo, factors: Sequence[SufficientFactors] = ()
     ) -> Request:
-        """Send every shard of `x` [P] to its owner. The servers do not acknowledge pushes."""
+        """Start sending each shard of the update `x` to its server.
+
+        The servers do not acknowledge pushes. `x` has shape [P].
+        """
         requests: list[Request] = []
         for header, body in self._encode_push(RequestHeader(Kind.PUSH), x, versions, info, factors):
             requests += self._send_request(self.shards.pieces[header.piece].owner, header, body)
@@ -244,7 +271,9 @@ class Client(BaseClient):
         return frozenset(dead.nonzero().view(-1).tolist())
 
     def finish_task(self, totals: WorkerTotals, out: Tensor, left_out: int = 0) -> tuple[FinalHeader, list[float]]:
-        """Report that this worker has finished, wait for the others, and receive the final parameters into `out` [P].
+        """Tell the servers that this worker is done, and receive the final parameters into `out`.
+
+        This waits for all other workers to finish. `out` has shape [P].
 
         `left_out` counts the examples that the worker skipped because a quorum ended the epoch.
         Returns the final header, which contains the stop code, and the error of each epoch.
@@ -265,7 +294,10 @@ class Client(BaseClient):
         return final, errors.tolist()
 
     def _request_status(self, requests: list[Request], kind: Kind = Kind.STATUS, epoch: int = 0) -> PendingReply:
-        """Ask the first server for the task's status. The returned reply also waits for `requests`."""
+        """Ask the first server for the training status, and return the pending reply.
+
+        The reply also waits for `requests`.
+        """
         answer = self._answer_type.new_buffer()
         header = RequestHeader(kind, version=epoch, taken=self._taken, stop=self._stop_reason)
         requests += [self.send_header(0, header), self._comm.irecv(answer, 0, Tag.STATUS)]

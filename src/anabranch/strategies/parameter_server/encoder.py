@@ -1,4 +1,6 @@
-"""Encoding and decoding of parameter-server messages: dense, compressed or factored pushes, and compressed fetches.
+"""Encoding and decoding of the updates and weights that workers exchange with a parameter server.
+
+Pushes are dense, compressed or factored. Fetches are dense or compressed.
 
 Fetches are compressed as in the dual-way method of Yan 2019, "Gradient sparsification for asynchronous distributed
 training". The parameters are dense, but their change since a worker's last fetch is compressible. Server and worker
@@ -31,7 +33,9 @@ from anabranch.strategies.parameter_server.vectors import (
 
 
 class Encoder:
-    """One worker's encoder for pushes, which compresses them or replaces gradients with sufficient factors.
+    """An encoder for the updates that one worker pushes to the parameter server.
+
+    It compresses them, or replaces gradients with sufficient factors (activations and output gradients).
 
     Args:
         codec: Codec for pushes and fetches, or None without compression.
@@ -55,7 +59,10 @@ class Encoder:
         self.unsent, self._step_scale = torch.empty(0) if unsent is None else unsent, 1.0
 
     def set_step_scale(self, step_scale: float) -> None:
-        """Set the weight change per unit of future pushes, and rescale the residual so that its effect is unchanged."""
+        """Set the step size (such as the learning rate) of future pushes, and rescale the compression residual.
+
+        `step_scale` is the weight change per unit of a push. The residual's effect on the weights is unchanged.
+        """
         if step_scale and step_scale != self._step_scale:
             self.unsent.mul_(self._step_scale / step_scale)
             self._step_scale = step_scale
@@ -63,7 +70,10 @@ class Encoder:
     def select_factors(
         self, factors: Sequence[SufficientFactors], shards: Partition, itemsize: int
     ) -> list[SufficientFactors]:
-        """Return the sufficient factors to send in place of dense gradients, whose elements have `itemsize` bytes."""
+        """Select the layers to send as sufficient factors (activations and errors), and return their factors.
+
+        They replace dense gradients, whose elements have `itemsize` bytes.
+        """
         return select_factors(
             factors, self._push, make_size_test([(piece.start, piece.stop) for piece in shards.pieces], itemsize)
         )
@@ -71,7 +81,10 @@ class Encoder:
     def encode_shard(
         self, x: Tensor, piece: Piece, factors: Sequence[SufficientFactors]
     ) -> tuple[list[FactorSlice], Tensor]:
-        """Encode one shard of the update `x` [P]. Return the layout of its factor slices, and the payload."""
+        """Encode the slice of the update `x` that belongs to the parameter shard `piece`.
+
+        Returns the layout of its sufficient-factor slices, and the payload. `x` has shape [P].
+        """
         cuts, message = encode(x, factors, piece.start, piece.stop) if factors else ([], x)
         return cuts, message if cuts else self._compress(x, piece)
 
@@ -86,7 +99,7 @@ class Encoder:
 
 
 class Mirror:
-    """A copy of a shard [n] as one worker has received it, for delta compression of fetches.
+    """A record of the shard weights that one worker last fetched, used to send only compressed differences.
 
     The worker and the shard's server each keep one. It is empty before the first fetch.
     """
@@ -96,7 +109,10 @@ class Mirror:
         self._copy: Tensor | None = None
 
     def encode(self, shard: Tensor) -> Tensor:
-        """Return the server's message for `shard` [n]: the full shard the first time, then a compressed delta."""
+        """Encode the weights `shard` for a worker: in full the first time, then as a compressed difference.
+
+        `shard` has shape [n].
+        """
         if self._copy is None:
             self._copy = shard.clone()
             return self._copy.clone()
@@ -106,11 +122,17 @@ class Mirror:
         return message
 
     def get_receive_buffer(self, out: Tensor) -> Tensor:
-        """Return the worker's receive buffer for the next fetch. The first fetch goes directly into `out` [n]."""
+        """Return the worker's receive buffer for the next fetch. The first fetch goes directly into `out`.
+
+        `out` has shape [n].
+        """
         return out if self._copy is None else allocate_message(self._codec, out)
 
     def decode(self, message: Tensor, out: Tensor) -> None:
-        """Reconstruct the shard in `out` [n] from a `message` that the worker has fetched."""
+        """Reconstruct the shard in `out` from a `message` that the worker has fetched.
+
+        `out` has shape [n].
+        """
         if self._copy is None:
             self._copy = out.clone()
         else:
@@ -165,11 +187,14 @@ class ReceivedPush:
 
     @property
     def decode_cost(self) -> int:
-        """The cost of multiplying the push's sufficient factors, in weight updates."""
+        """The simulated cost of rebuilding the gradient from activations and errors, in single-weight updates."""
         return estimate_multiply_cost(self.cuts)
 
     def decode(self, out: Tensor, weights: Tensor, codec: Codec | None) -> None:
-        """Decode the push into `out` [n]. The shard's `weights` [n] are needed for the L2 term of factored pushes."""
+        """Decode the pushed update into the dense tensor `out`.
+
+        The shard's `weights` are needed for the L2 term of pushes that contain sufficient factors. `out` has shape [n].
+        """
         if self.cuts:
             decode(self.message, self.cuts, self.start, weights, out)
         elif codec:

@@ -1,4 +1,4 @@
-"""Epoch tracking, throughput measurement and end-of-task communication for asynchronous training.
+"""Epoch tracking, throughput measurement and final synchronization in asynchronous training.
 
 One rank counts the examples of all workers, ends the epochs and the task, and writes checkpoints. By default an epoch
 ends when the count has grown by the size of the training set, so a fast worker makes more passes over its data than a
@@ -37,7 +37,7 @@ number of epochs that end, and whether to write a checkpoint afterwards."""
 
 
 class EpochTracker(TaskTracker):
-    """A tracker that counts the examples of all workers and ends the task's epochs.
+    """A tracker that counts the examples processed by all asynchronous workers and decides when an epoch ends.
 
     Args:
         task: This rank's task.
@@ -74,7 +74,7 @@ class EpochTracker(TaskTracker):
         return int(self._counts[0]), float(self._counts[1])
 
     def status(self) -> TaskStatus:
-        """Return the current progress and stop code of the task."""
+        """Return the global training progress and whether workers should stop."""
         return TaskStatus(int(self._counts[0]), self.stop, len(self.dead), self._task.epoch)
 
     def record_push(self, examples: int, loss: float) -> None:
@@ -83,7 +83,7 @@ class EpochTracker(TaskTracker):
         self.update_totals(int(self._counts[0]) + examples, float(self._counts[1]) + loss)
 
     def update_totals(self, examples: int, loss: float) -> None:
-        """Set the example count and summed loss since the start of the task, and end any completed epochs.
+        """Set the cumulative example count and loss, and end any epochs that the new count completes.
 
         If several epochs end at once, the examples are divided equally among them.
         """
@@ -106,11 +106,11 @@ class EpochTracker(TaskTracker):
             self._end_epochs(1)
 
     def request_stop(self, stop_code: int) -> None:
-        """Set the stop code for all workers, unless one is already set."""
+        """Tell all workers to stop with `stop_code` as the reason, unless a stop was already requested."""
         self.stop = self.stop or stop_code
 
     def record_failure(self, worker: Worker) -> None:
-        """Record that `worker` has failed, and count its drawn but unapplied examples as lost."""
+        """Record that `worker` has failed, and count the examples whose updates it never delivered as lost."""
         self.dead |= {worker.number}
         if self._quorum:
             self._quorum.record_failure(worker.number)
@@ -119,7 +119,9 @@ class EpochTracker(TaskTracker):
         self.applied_of_dead += worker.applied
 
     def build_traffic(self, worker_totals: Iterable[WorkerTotals], left_out: int) -> Traffic:
-        """Combine the statistics of the surviving workers with the tracker's counts for the failed ones.
+        """Return the example counts and communication statistics of all workers, including failed ones.
+
+        Survivors report `worker_totals`. The counts of failed workers come from this tracker.
 
         `left_out` is the number of examples that the survivors skipped because a quorum ended the epoch.
         """
@@ -154,7 +156,7 @@ class EpochTracker(TaskTracker):
             self._quorum.load_state_dict(state["quorum"])
 
     def become_leader(self) -> None:
-        """Make this rank the task's leader in place of a failed server."""
+        """Make this rank take over logging and progress reporting from a failed server."""
         self._task.take_over()
 
     def _end_epochs(self, epochs: int) -> None:
@@ -227,7 +229,10 @@ The first rank saves them when a task stops or ends. A killed worker's residual 
 
 
 def broadcast_task_outcome(task: Task, comm: Communicator, stop_code: int) -> int:
-    """Broadcast rank 0's per-epoch errors into every rank's `task`, and return rank 0's stop code. Collective."""
+    """Broadcast rank 0's per-epoch errors to all ranks, and return rank 0's reason for stopping (its stop code).
+
+    The errors are stored in `task.errors`. This is a collective call.
+    """
     header = torch.tensor([stop_code, len(task.errors)])
     comm.broadcast(header, root=0)
     errors = torch.tensor(task.errors, dtype=torch.float64)
@@ -248,7 +253,9 @@ def no_workers_error(task: Task, ranks: Iterable[int]) -> PeerLost:
 
 
 def scatter_residuals(task: Task, comm: Communicator, worker_indices: Sequence[int]) -> Tensor:
-    """Distribute the compression residuals in rank 0's checkpoint, and return this worker's residual [P]. Collective.
+    """Send each worker its compression residual from rank 0's checkpoint, and return this rank's residual.
+
+    The result has shape [P]. This is a collective call.
 
     The checkpoint may come from a run with more or fewer workers. Without saved residuals, the result is zero.
 
@@ -271,7 +278,9 @@ def scatter_residuals(task: Task, comm: Communicator, worker_indices: Sequence[i
 
 
 def gather_residuals(comm: Communicator, workers: Sequence[int], residual: Tensor) -> list[Tensor]:
-    """Gather the compression residuals [P] of `workers` on rank 0, which is a server. Collective.
+    """Gather the workers' compression residuals (error feedback) on rank 0, which is a server.
+
+    Each residual has shape [P]. This is a collective call.
 
     Returns an empty list on the other ranks.
     """
@@ -285,6 +294,9 @@ def gather_residuals(comm: Communicator, workers: Sequence[int], residual: Tenso
 
 
 def register_residuals(task: Task, residuals: Sequence[Tensor]) -> None:
-    """Include the workers' compression residuals [P] in the task's next checkpoints."""
+    """Include the workers' compression residuals (error feedback) in future checkpoints.
+
+    Each residual has shape [P].
+    """
     if residuals:
         task.keep_all("", {UNSENT: torch.stack(list(residuals))})

@@ -1,4 +1,4 @@
-"""The placement of an asynchronous strategy's global parameters, and the grouping of workers into shared replicas."""
+"""Placement of the global parameters in asynchronous training, and grouping of workers that share a model replica."""
 
 from dataclasses import dataclass, fields
 from typing import Any, Literal
@@ -117,7 +117,7 @@ def replica_option() -> Any:
 
 
 def check_replicas(workers: int, hosting: Hosting) -> None:
-    """Raise `UsageError` if several `workers` are to share a model replica in a run without server ranks."""
+    """Raise `UsageError` if more than one worker per model replica is requested without server ranks."""
     if workers > 1 and hosting.kind != "ranks":
         raise UsageError(
             f"{flag('workers_per_replica')} {workers} requires server ranks, but {flag('server')} {hosting} has none. "
@@ -126,7 +126,9 @@ def check_replicas(workers: int, hosting: Hosting) -> None:
 
 
 def find_replica_group(comm: Communicator, servers: int, group_size: int, initial_workers: int) -> Communicator | None:
-    """Return a communicator of the workers that share this rank's model replica. Collective.
+    """Return a communicator of the workers that share this rank's model replica.
+
+    This is a collective call.
 
     Returns None on a server, and on a worker that has a replica to itself. The workers left over on a node share a
     smaller replica. Raises `Unsupported` if no two workers share memory.
@@ -152,7 +154,7 @@ def find_replica_group(comm: Communicator, servers: int, group_size: int, initia
 
 
 def _check_sizes(sizes: Tensor, group_size: int, *, warn: bool) -> None:
-    """Raise if no worker shares its replica, and warn about replicas with fewer than `group_size` workers.
+    """Warn if a model replica has fewer than `group_size` workers, and raise if no two workers share one.
 
     `sizes` [workers] contains the size of each worker's replica group.
     """

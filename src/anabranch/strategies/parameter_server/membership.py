@@ -1,4 +1,4 @@
-"""Membership of a task with replicated shards, and collective operations that are retried after rank failures."""
+"""Agreement on the surviving ranks of a replicated parameter server, and collectives that retry after failures."""
 
 import json
 from collections.abc import Callable
@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Membership:
-    """The ranks that take part in a task, servers first, and the state from which they start.
+    """The server and worker ranks that take part in a training phase, and their starting state.
 
     Attributes:
         comm: Communicator of these ranks.
@@ -53,7 +53,9 @@ class Membership:
 
 
 def rendezvous(task: Task, alive: Communicator, original_rank: int, plan: Plan) -> Membership:
-    """Agree on the surviving servers and workers, their replica groups and the starting state. Collective.
+    """Agree on the surviving servers and workers, their replica groups and the starting state.
+
+    This is a collective call.
 
     The starting state is that of the first rank. Raises `PeerLost` if no server or no worker has survived.
     """
@@ -80,7 +82,9 @@ def rendezvous(task: Task, alive: Communicator, original_rank: int, plan: Plan) 
 
 
 def run_on_first_survivor(comm: Communicator, fn: Callable[[], T]) -> T | None:
-    """Call `fn` on the first surviving rank of `comm`, and return its result there and None elsewhere. Collective.
+    """Call `fn` on the first surviving rank of `comm`, and return its result there and None elsewhere.
+
+    This is a collective call.
 
     If that rank fails during the call, the next survivor calls `fn` again.
     """
@@ -95,7 +99,9 @@ def run_on_first_survivor(comm: Communicator, fn: Callable[[], T]) -> T | None:
 
 
 def run_on_survivors(comm: Communicator, fn: Callable[[Communicator], T]) -> T:
-    """Call `fn` on all surviving ranks of `comm`, retrying until no rank fails during the call. Collective.
+    """Call `fn` on all surviving ranks of `comm`, retrying until no rank fails during the call.
+
+    This is a collective call.
 
     `fn` receives the communicator of the survivors, and its result is returned. A failure may let some ranks complete
     `fn` and not others, so all ranks shrink the communicator afterwards. They all get the same size, and an unchanged

@@ -97,12 +97,12 @@ class Answer(NumericRecord):
 
     @classmethod
     def from_status(cls, status: TaskStatus, version: int) -> Self:
-        """Build the header that reports `status`."""
+        """Build a reply header from the training `status` and a shard's `version`."""
         return cls(version, status.examples, status.stop, status.deaths)
 
     @property
     def status(self) -> TaskStatus:
-        """The task's status in this header."""
+        """The training progress and stop code that this reply header carries."""
         return TaskStatus(self.examples, self.stop, self.deaths)
 
 
@@ -120,18 +120,18 @@ class EpochAnswer(Answer):
 
     @classmethod
     def from_status(cls, status: TaskStatus, version: int) -> Self:
-        """Build the header that reports `status`."""
+        """Build a reply header from the training `status`, including its epoch, and a shard's `version`."""
         return cls(version, status.examples, status.stop, status.deaths, status.epoch)
 
     @property
     def status(self) -> TaskStatus:
-        """The task's status in this header."""
+        """The training progress, epoch and stop code that this reply header carries."""
         return TaskStatus(self.examples, self.stop, self.deaths, self.epoch)
 
 
 @dataclass(frozen=True)
 class FinalHeader(NumericRecord):
-    """The header of a server's last answer to a worker: the stop code, and the number of epoch errors that follow."""
+    """The header of a server's final reply: why training stopped, and how many per-epoch errors follow."""
 
     stop: int
     epochs: int
@@ -169,7 +169,10 @@ class Outbox:
 
 
 def pack_buffers(buffers: Sequence[Tensor]) -> Tensor:
-    """Copy `buffers` into one byte tensor, which stays unchanged while the worker continues."""
+    """Copy the model's `buffers` into one byte tensor for sending.
+
+    The copy stays unchanged while the worker continues.
+    """
     return torch.cat([buffer.reshape(-1).view(torch.uint8) for buffer in buffers])
 
 

@@ -34,7 +34,10 @@ STATS_PER_RANK = 5  # statistics that rank 0 holds for each rank
 
 
 def check_one_sided(update: Update) -> None:
-    """Raise `UsageError` if the optimizer cannot be expressed as one-sided additions. Plain SGD and Adagrad can."""
+    """Raise `UsageError` unless the optimizer works with one-sided MPI, as only plain SGD and Adagrad do.
+
+    Its step must be expressible as additions.
+    """
     if not isinstance(update, Descend):
         return
     rule = update.rule
@@ -94,7 +97,10 @@ class OneSided:
         self._schedule = RateSchedule(update.rule) if isinstance(update, Descend) else None
 
     def start_fetch(self, out: Tensor, taken: int) -> "_PendingFetch":  # noqa: ARG002 - only servers track it
-        """Start fetching the parameters into `out` [P]."""
+        """Start fetching the parameters into `out`.
+
+        `out` has shape [P].
+        """
         self.fetched_bytes += out.nbytes
         versions = self._versions(0)  # read first, so that the versions are never newer than the weights
         gets = [self._weights.start_get(piece.owner, part, piece.offset) for piece, part in self._shards.split(out)]
@@ -108,7 +114,10 @@ class OneSided:
         info: PushInfo,
         factors: Sequence[SufficientFactors] = (),  # noqa: ARG002 - only servers can multiply factors
     ) -> Request:
-        """Start applying the update `x` [P] directly to the shards in their owners' windows."""
+        """Start applying the update `x` directly to the shards in their owners' windows.
+
+        `x` has shape [P].
+        """
         self.pushed_bytes += x.nbytes
         rate = self._get_learning_rate()  # read before counting these examples, which may end their epoch
         if info.examples:
@@ -138,7 +147,10 @@ class OneSided:
         return _PendingPush(self, requests, versions)
 
     def snapshot(self, out: Tensor, squares: Tensor | None) -> None:
-        """Read the current weights into `out` [P], and Adagrad's sums of squares, if any, into `squares`."""
+        """Read the current weights into `out`, and Adagrad's sums of squares, if any, into `squares`.
+
+        `out` has shape [P].
+        """
         for piece, part in self._shards.split(out):
             self._read(self._weights, piece.owner, part, piece.offset)
             if self._squares is not None and squares is not None:
@@ -152,7 +164,9 @@ class OneSided:
         return int(examples), loss
 
     def read_stats(self) -> Tensor:
-        """Return the cumulative statistics of all ranks as a float64 tensor [ranks, 5].
+        """Return each rank's cumulative loss, example count, waiting time and staleness statistics.
+
+        The result is a float64 tensor of shape [ranks, 5].
 
         The columns are loss, examples, seconds blocked, summed staleness of shard pushes, and number of shard pushes.
         """
@@ -161,7 +175,10 @@ class OneSided:
         return out.view(-1, STATS_PER_RANK)
 
     def request_stop(self, stop_code: int) -> None:
-        """Ask all workers to stop. Concurrent stop codes are summed, so only a nonzero value is meaningful."""
+        """Ask all workers to stop by adding `stop_code` to a shared counter.
+
+        Concurrent stop codes are summed, so only a nonzero value is meaningful.
+        """
         if not self.status.stop:
             self._counters.fetch_add(0, STOP, stop_code)
             self._sync_status(0)
@@ -181,7 +198,10 @@ class OneSided:
         ]
 
     def _compute_adagrad_step(self, x: Tensor, rate: float) -> Tensor:
-        """Add the squared gradient `x` [P] to the global sums of squares, and return the Adagrad step in `x`."""
+        """Convert the gradient `x` in place into an Adagrad step, and update the shared sums of squares.
+
+        `x` has shape [P].
+        """
         assert self._squares is not None
         squared = x * x
         sums = torch.empty_like(x)
@@ -230,7 +250,7 @@ class _PendingFetch(RequestGroup):
 
 
 class _PendingPush(RequestGroup):
-    """A pending one-sided push, which increments the shard versions once it is seen to be complete."""
+    """A pending one-sided push, which increments the shards' version counters when `done` or `wait` sees it finish."""
 
     def __init__(self, transport: OneSided, requests: Sequence[Request], versions: Sequence[int]) -> None:
         super().__init__(requests)
@@ -263,7 +283,9 @@ def open_windows(
     used: tuple[int, float],
     memory: Tensor | None = None,
 ) -> Iterator[OneSided]:
-    """Create the MPI windows that hold the parameter shards, and yield this rank's transport to them. Collective.
+    """Create the MPI windows that hold the parameter shards, and yield this rank's transport to them.
+
+    This is a collective call.
 
     Args:
         comm: Communicator of all ranks.
@@ -300,13 +322,18 @@ def open_windows(
 
 
 def _copy_local_shards(x: Tensor, shards: Partition, rank: int) -> Tensor:
-    """Return a copy of the shards of `x` [P] that `rank` owns, concatenated in storage order."""
+    """Return a concatenated copy of the slices of the flat tensor `x` that `rank` owns.
+
+    They are in storage order. `x` has shape [P].
+    """
     parts = [x[piece.start : piece.stop] for piece in shards.owned_by(rank)]
     return torch.cat(parts) if parts else x[:0].clone()
 
 
 class SharedMemoryWindow:
-    """Lock-free shared memory `local` [n] with the interface of an MPI window, as used by Hogwild.
+    """A lock-free shared-memory tensor with the interface of an MPI window, as used by Hogwild.
+
+    `local` is that tensor, of shape [n].
 
     Operations are not atomic, and are complete on return. An addition may be lost when two workers write to the same
     element at once, which does little harm if steps are small (Niu, Recht, Ré & Wright 2011).
@@ -316,19 +343,19 @@ class SharedMemoryWindow:
         self.local = local
 
     def get(self, owner: int, out: Tensor, start: int = 0) -> None:  # noqa: ARG002 - there is one owner
-        """Copy the elements from index `start` into `out`. Concurrent writes may be partly visible."""
+        """Copy the shared memory, starting at index `start`, into `out`. Concurrent writes may be partly visible."""
         out.copy_(self._slice(out, start))
 
     def put(self, owner: int, x: Tensor, start: int = 0) -> None:  # noqa: ARG002
-        """Overwrite the elements from index `start` with `x`."""
+        """Write `x` into the shared memory, starting at index `start`."""
         self._slice(x, start).copy_(x)
 
     def accumulate(self, owner: int, x: Tensor, start: int = 0) -> None:  # noqa: ARG002
-        """Add `x` to the elements from index `start`, non-atomically. Concurrent writes may be lost."""
+        """Add `x` to the shared memory, starting at index `start`. Concurrent writes may be lost."""
         self._slice(x, start).add_(x)
 
     def get_accumulate(self, owner: int, x: Tensor, out: Tensor, start: int = 0) -> None:
-        """Copy the elements from index `start` into `out`, then add `x`. Other workers may write in between."""
+        """Read the shared memory at offset `start` into `out`, then add `x` to it, non-atomically."""
         self.get(owner, out, start)
         self.accumulate(owner, x, start)
 
@@ -341,7 +368,7 @@ class SharedMemoryWindow:
         return CompletedRequest()
 
     def fetch_add(self, owner: int, index: int, by: int) -> int:
-        """Raise `NotImplementedError`, because counters need atomic updates."""
+        """Raise `NotImplementedError`, because lock-free shared memory has no atomic fetch-and-add."""
         raise NotImplementedError("Lock-free shared memory does not support atomic fetch_add. Use an MPI window.")
 
     def _slice(self, x: Tensor, start: int) -> Tensor:
@@ -363,7 +390,10 @@ class ProbeResult:
 
 
 def probe(comm: Communicator) -> ProbeResult:
-    """Test whether other ranks can access rank 0's MPI window while rank 0 is busy computing. Collective."""
+    """Test whether other ranks can access rank 0's MPI window while rank 0 is busy computing.
+
+    This is a collective call.
+    """
     if comm.size == 1:
         return ProbeResult(True, "the run has only one rank")
     if Feature.WINDOW not in comm.provides:
@@ -381,7 +411,10 @@ def probe(comm: Communicator) -> ProbeResult:
 
 
 def _time_slowest_access(comm: Communicator) -> float:
-    """Time one window access on every rank, and return the longest time in seconds. Collective."""
+    """Time one window access on every rank, and return the longest time in seconds.
+
+    This is a collective call.
+    """
     slowest = torch.tensor(_time_access(comm), dtype=torch.float64)
     comm.allreduce(slowest, op="max")
     return float(slowest)

@@ -50,13 +50,19 @@ class Piece:
 
 @dataclass(frozen=True)
 class Partition:
-    """A division of the flat parameter vector into shards (`pieces`, in parameter order) over `owners` ranks."""
+    """A division of the flat parameter vector into shards, each assigned to one of `owners` ranks.
+
+    `pieces` holds the shards in parameter order.
+    """
 
     pieces: tuple[Piece, ...]
     owners: int
 
     def split(self, x: Tensor) -> Iterator[tuple[Piece, Tensor]]:
-        """Return pairs of each shard and its slice of `x` [P]."""
+        """Split the flat tensor `x` by shard, and return (shard, slice) pairs.
+
+        `x` has shape [P].
+        """
         return zip(self.pieces, x.split_with_sizes([piece.length for piece in self.pieces]), strict=True)
 
     def owned_by(self, owner: int) -> list[Piece]:
@@ -69,7 +75,10 @@ class Partition:
 
 
 def partition(parameters: int, owners: int, placing: Placing, itemsize: int = 4) -> Partition:
-    """Shard `parameters` values of `itemsize` bytes each over `owners` ranks, with contiguous or hashed placement."""
+    """Divide the flat parameter vector into shards over `owners` ranks, with contiguous or hashed placement.
+
+    The vector has `parameters` values of `itemsize` bytes each.
+    """
     if parameters < 1 or owners < 1:
         raise UsageError(f"Cannot shard {parameters} parameters over {owners} ranks. Both numbers must be at least 1.")
     if placing == "contiguous":
@@ -78,7 +87,10 @@ def partition(parameters: int, owners: int, placing: Placing, itemsize: int = 4)
 
 
 def contiguous(parameters: int, owners: int) -> Partition:
-    """Give each owner one contiguous shard. Lengths differ by at most one, and surplus owners get no shard."""
+    """Divide the parameters into one contiguous shard for each of `owners` ranks.
+
+    Lengths differ by at most one, and surplus owners get no shard.
+    """
     base, extra = divmod(parameters, owners)
     ends = [(owner + 1) * base + min(owner + 1, extra) for owner in range(owners)]
     spans = zip([0, *ends], ends, range(owners), strict=False)

@@ -21,7 +21,7 @@ Work = Callable[[Task, Replica], Iterator[Step]]
 
 @dataclass(frozen=True)
 class Plan:
-    """The configuration of an asynchronous task: parameter placement, server-side update and communication.
+    """The configuration of asynchronous training: parameter placement, server-side update and communication.
 
     Attributes:
         hosting: Placement of the global parameters.

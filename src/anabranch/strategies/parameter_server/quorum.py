@@ -48,7 +48,7 @@ def check_quorum(fraction: float | None, hosting: Hosting) -> None:
 
 
 class Quorum:
-    """A server's record of which workers have finished the current epoch, and whether enough have to end it.
+    """A tracker of which workers have finished the current epoch, which ends once enough of them have.
 
     Args:
         fraction: Fraction of the surviving workers that must finish. The resulting count is rounded up.
@@ -84,7 +84,10 @@ class Quorum:
         self._finished.discard(number)
 
     def end_epoch(self) -> int:
-        """Start the next epoch, and return the number of examples that surviving workers had not pushed in this one."""
+        """Start the next epoch, and return how many examples slow workers skipped in the one that ended.
+
+        These are the examples that surviving workers had not pushed.
+        """
         skipped = 0
         for number in self._survivors.keys() - self._finished:
             pushed = self._survivors[number].applied - self._applied_at_start[number]
@@ -94,11 +97,14 @@ class Quorum:
         return skipped
 
     def state_dict(self) -> list[tuple[int, int]]:
-        """Return each surviving worker's index and its count of applied examples at the start of the epoch."""
+        """Return (worker index, examples applied before this epoch) for each surviving worker."""
         return [(number, self._applied_at_start[number]) for number in self._survivors]
 
     def load_state_dict(self, state: Iterable[tuple[int, int]]) -> None:
-        """Restore the quorum from another server's state. Waiting workers report again that they have finished."""
+        """Restore this quorum tracker from another server's `state_dict`.
+
+        Waiting workers report again that they have finished.
+        """
         before = dict(state)
         for number in self._survivors.keys() - before.keys():
             self.record_failure(number)
@@ -123,14 +129,19 @@ def compute_pass_lengths(total: int, size: int, alive: Collection[int], *, reass
 
 
 def build_quorum(fraction: float | None, workers: Iterable[Worker], shard: Shard, *, reassign: bool) -> Quorum | None:
-    """Build the quorum of `workers` for the dataset that `shard` belongs to. Return None if `fraction` is None."""
+    """Build a `Quorum` that ends an epoch once `fraction` of `workers` have finished, or None if `fraction` is None.
+
+    `shard` supplies the size of the dataset and the number of workers.
+    """
     if fraction is None:
         return None
     return Quorum(fraction, workers, partial(compute_pass_lengths, shard.total, shard.size, reassign=reassign))
 
 
 class QuorumBatches:
-    """One worker's source of batches when a quorum ends the epochs: at most one pass over its data per epoch.
+    """A worker's batch source that makes at most one pass over its data per epoch, then waits for other workers.
+
+    It is used when a quorum of workers ends the epochs.
 
     Args:
         task: This rank's task.
@@ -147,7 +158,9 @@ class QuorumBatches:
         self.left_out, self.at_end = 0, False
 
     def batches(self, warm_start: int) -> Iterator[tuple[int, Batch]]:
-        """Yield numbered batches until the task stops. The numbers restart at 0 after each wait for an epoch's end.
+        """Yield (index, batch) pairs until training stops.
+
+        The index restarts at 0 after each wait for the end of an epoch.
 
         Warm-start batches come before the first pass, until `warm_start` examples have been processed.
         """

@@ -22,7 +22,7 @@ from anabranch.types import Batch, Step
 
 
 class FactorCollector:
-    """A wrapper that computes gradients and collects their sufficient factors until the next push.
+    """A gradient wrapper that collects sufficient factors (layer activations and errors) until the next push.
 
     Args:
         objective: Objective whose gradients are computed.
@@ -36,7 +36,7 @@ class FactorCollector:
         self._common_starts: set[int] | None = None  # start indices of the matrices that have factors in every gradient
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Return the loss and gradient [P] of `batch`, and collect the gradient's sufficient factors."""
+        """Return the loss and flat gradient of `batch`, and save its sufficient factors (activations and errors)."""
         self._earlier += [matrix.clone() for matrix in self._last]
         loss, gradient, factors = self._objective.gradient_and_factors(batch)
         if self._required and not factors:
@@ -48,7 +48,10 @@ class FactorCollector:
         return loss, gradient
 
     def scale(self, factor: Tensor) -> None:
-        """Scale the last gradient's factors by the scalar `factor`, to match clipping. Meta tensors are ignored."""
+        """Apply the gradient-clipping coefficient `factor` to the last gradient's sufficient factors.
+
+        Meta tensors are ignored.
+        """
         if factor.is_meta or float(factor) == 1:
             return
         multiplier = float(factor)
@@ -57,7 +60,7 @@ class FactorCollector:
         ]
 
     def take(self) -> list[SufficientFactors]:
-        """Return and clear the sufficient factors collected since the previous call.
+        """Return and clear the sufficient factors (activations and errors) collected since the previous call.
 
         Only matrices that have factors in every gradient are included. The next gradient overwrites their memory.
         """
@@ -144,7 +147,7 @@ class Replica:
 
     @property
     def at_end_of_pass(self) -> bool:
-        """Whether the current batch is this worker's last before it waits for a quorum to end the epoch.
+        """Whether the current batch is this worker's last in an epoch that ends by a quorum of workers.
 
         If so, the training loop must push all accumulated updates after this batch.
         """
@@ -152,11 +155,11 @@ class Replica:
 
     @property
     def left_out(self) -> int:
-        """The number of examples that this worker has skipped because a quorum ended the epoch first."""
+        """The number of examples that this worker skipped because enough other workers finished the epoch first."""
         return self._passes.left_out if self._passes else 0
 
     def batches(self, warm_start: int = 0) -> Iterator[tuple[int, Batch]]:
-        """Yield this worker's minibatches, numbered from 0, until the workers together have completed the task.
+        """Yield (index, minibatch) pairs for this worker, from index 0, until training ends for all workers.
 
         If a quorum ends the epochs, the numbers restart at 0 after each wait for the end of an epoch.
 
@@ -193,7 +196,10 @@ class Replica:
             self._announce_warm_start_end()
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Return the loss and clipped gradient [P] of `batch`, and keep any sufficient factors for the next push."""
+        """Return the loss and the flat, clipped gradient of `batch`.
+
+        Any sufficient factors (activations and errors) are kept for the next push.
+        """
         loss, gradient = (self._factors or self._task.objective).gradient(batch)
         if self._clip_norm is not None:
             factor = clip(gradient, self._clip_norm, self._task.objective.length)
@@ -209,7 +215,10 @@ class Replica:
         return self._task.step(loss, batch)
 
     def fetch(self, into: Tensor | None = None) -> None:
-        """Fetch the global parameters into `weights`, or into the tensor `into` [P], and block until they arrive."""
+        """Fetch the global parameters into `weights`, or into the tensor `into`, and block until they arrive.
+
+        `into` has shape [P].
+        """
         self._begin_fetch(self.weights if into is None else into)
         self._wait(self._fetching)
         self._complete_fetch()
@@ -242,7 +251,9 @@ class Replica:
         *,
         step_scale: float | None = None,
     ) -> Tensor:
-        """Push the update `x` [P] to the parameter server, and return a zeroed tensor to use in its place.
+        """Push the update `x` to the parameter server, and return a zeroed buffer for the next update.
+
+        `x` has shape [P].
 
         Args:
             x: Gradient, weight delta or weights, depending on `Plan.update`. The replica takes ownership of it.
@@ -265,7 +276,7 @@ class Replica:
         return spare.zero_()
 
     def end(self) -> None:
-        """Wait for the pending push and fetch, and record this worker's total time and bytes."""
+        """Wait for any pending push and fetch, and record this worker's elapsed time and transferred bytes."""
         self._wait(self._pushing)
         self._wait(self._fetching)
         self.totals.seconds = self._clock() - self._began
@@ -321,7 +332,10 @@ class Replica:
         return get_virtual_time(self._comm) is not None and self._clock() == self._fetch_start
 
     def _poll_push(self) -> None:
-        """Poll the pending push. With MPI windows, the sender increments the versions when it sees the push finish."""
+        """Check whether the pending push has completed, without blocking.
+
+        With MPI windows, the sender increments the shard versions when it sees the push finish.
+        """
         if self._pushing is not None:
             self._pushing.done()
 
@@ -373,13 +387,19 @@ class SharedParameters:
         self._seen_fetches = 0  # fetch count when this worker last checked
 
     def read(self, out: Tensor) -> list[int]:
-        """Copy the shared parameters into `out` [P], and return a lower bound on the version of each shard."""
+        """Copy the shared parameters into `out`, and return each shard's version (its number of updates).
+
+        The versions are lower bounds. `out` has shape [P].
+        """
         versions: list[int] = self._versions.tolist()
         out.copy_(self.memory)
         return versions
 
     def replace(self, weights: Tensor, versions: Sequence[int]) -> None:
-        """Overwrite the shared parameters with the fetched `weights` [P] and their `versions`."""
+        """Overwrite the shared parameters with the fetched `weights` and their `versions`.
+
+        `weights` has shape [P].
+        """
         self.memory.copy_(weights)
         self._versions.copy_(torch.tensor(versions))
         self._fetch_state[FETCHED] += 1
@@ -387,7 +407,10 @@ class SharedParameters:
         self.release_fetch()
 
     def should_fetch(self) -> bool:
-        """Return whether this worker should fetch: no live worker is fetching, or has fetched since the last call."""
+        """Return whether this worker should fetch new parameters for the shared replica.
+
+        It should not if another live worker is fetching, or if one has fetched since the previous call.
+        """
         fetcher, fetched = self._fetch_state.tolist()
         seen, self._seen_fetches = self._seen_fetches, fetched
         return fetched == seen and (not fetcher or fetcher - 1 in self._workers.failed())
@@ -397,7 +420,7 @@ class SharedParameters:
         self._fetch_state[FETCHER] = self._workers.rank + 1
 
     def release_fetch(self) -> None:
-        """Withdraw this worker's announcement that it is fetching."""
+        """Clear the shared flag that marks this worker as fetching parameters."""
         if int(self._fetch_state[FETCHER]) == self._workers.rank + 1:
             self._fetch_state[FETCHER] = 0
 

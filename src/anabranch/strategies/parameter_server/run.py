@@ -1,4 +1,4 @@
-"""The entry point for asynchronous tasks, and the runner for tasks without dedicated server ranks."""
+"""The entry point for asynchronous training, and its implementation without dedicated server ranks."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -82,7 +82,10 @@ def run_one_sided(task: Task, comm: Communicator, plan: Plan, work: Work) -> Ite
 
 
 def _read_progress(transport: OneSided) -> tuple[dict[int, WorkerProgress], int, int]:
-    """Return each worker's progress, the summed staleness of all shard pushes, and the number of these pushes."""
+    """Return each worker's progress, the total staleness of all pushed updates, and the number of pushes.
+
+    Pushes are counted per shard.
+    """
     stats = transport.read_stats()
     progress = {number: WorkerProgress(int(row[1]), row[2]) for number, row in enumerate(stats.tolist())}
     return progress, int(stats[:, 3].sum()), int(stats[:, 4].sum())
@@ -96,7 +99,10 @@ def _init_adagrad_sums(plan: Plan, w: Tensor) -> Tensor | None:
 def _broadcast_initial_state(
     comm: Communicator, tracker: EpochTracker | None, global_weights: Tensor, squares: Tensor | None
 ) -> tuple[int, float]:
-    """Broadcast rank 0's parameters and counts, which may come from a checkpoint. Return the examples and loss."""
+    """Broadcast rank 0's parameters and progress, and return the number of examples and summed loss so far.
+
+    The state may come from a checkpoint.
+    """
     comm.broadcast(global_weights, root=0)
     if squares is not None:
         comm.broadcast(squares, root=0)
@@ -108,7 +114,7 @@ def _broadcast_initial_state(
 def _finish_task(
     task: Task, comm: Communicator, tracker: EpochTracker | None, worker_totals: WorkerTotals, staleness: Counter[int]
 ) -> None:
-    """Gather the workers' statistics, write a checkpoint, and agree on whether a signal interrupted the task."""
+    """Gather the workers' statistics, write a checkpoint, and raise on all ranks if a signal stopped training."""
     task.check_finite()
     record: Json = {
         "totals": list(worker_totals.to_list()),

@@ -45,7 +45,9 @@ Histogram = list[tuple[int, int]]
 
 
 def get_surviving_comm(comm: C, servers: int, *, replicated: bool = False) -> C:
-    """Return a communicator of the live ranks, in order, or `comm` if it cannot survive failures. Collective.
+    """Return a communicator of the ranks that have not failed, in their original order.
+
+    If the backend cannot survive failures, `comm` itself is returned. This is a collective call.
 
     The first `servers` ranks are servers. `PeerLost` is raised if all workers have failed, or any server has. With
     replicated shards (`replicated`), one live server is enough.
@@ -65,7 +67,7 @@ def get_surviving_comm(comm: C, servers: int, *, replicated: bool = False) -> C:
 
 
 def run_with_servers(task: Task, comm: Communicator, plan: Plan, work: Work) -> Iterator[Step]:
-    """Run this rank's part of `task`, as a server or a worker, without shard replication."""
+    """Run asynchronous training on this rank, as either a parameter server or a worker, without shard replication."""
     servers, objective = plan.hosting.servers, task.objective
     comm = get_surviving_comm(comm, servers)
     worker_indices = torch.zeros(comm.size, dtype=torch.int64)
@@ -90,7 +92,10 @@ def run_with_servers(task: Task, comm: Communicator, plan: Plan, work: Work) -> 
 
 
 def build_encoder(task: Task, plan: Plan, unsent: Tensor | None) -> Encoder:
-    """Build a worker's encoder. `unsent` [P] is its initial compression residual, or None without compression."""
+    """Build the encoder for the updates that a worker pushes to the parameter server.
+
+    `unsent` is its initial compression residual, of shape [P], or None without compression.
+    """
     return Encoder(plan.codec(task.objective.weights), task.objective.applied, plan.push, unsent)
 
 
@@ -126,7 +131,10 @@ def run_worker(
 
 
 def summarize_traffic(tracker: EpochTracker, server: RequestHandler[Any], histograms: Iterable[Histogram]) -> Traffic:
-    """Combine the first server's counts with the staleness histograms of all servers."""
+    """Return the communication statistics of asynchronous training, with the staleness histograms of all servers.
+
+    The counts come from the first server.
+    """
     traffic = tracker.build_traffic(server.worker_totals.values(), sum(server.left_out.values()))
     for histogram in histograms:
         traffic.staleness.update(Counter(dict(histogram)))
@@ -134,7 +142,7 @@ def summarize_traffic(tracker: EpochTracker, server: RequestHandler[Any], histog
 
 
 class ServerRole(ABC):
-    """The lifecycle of a server rank in one task: serving requests, ending epochs and sharing the final weights.
+    """The lifecycle of a parameter-server rank: serving requests, ending epochs and sharing the final weights.
 
     A subclass builds the request loop.
     """
@@ -160,7 +168,10 @@ class ServerRole(ABC):
         return EpochTracker(self._task, self._end_epochs, self._failed_earlier, self._quorum)
 
     def _conclude_epochs(self, conclude: Callable[[], None], staleness: float | None) -> None:
-        """Report the workers' throughput and start the next epoch. The task must have the current weights."""
+        """Report the workers' throughput and start the next epoch.
+
+        `task.objective.weights` must already hold the current global weights.
+        """
         totals = {worker.number: WorkerProgress(worker.applied, worker.waiting) for worker in self._workers}
         self._task.report_throughput(self._meter.measure_throughput(totals), staleness)
         conclude()
@@ -172,7 +183,7 @@ class ServerRole(ABC):
 
     @abstractmethod
     def _finish(self) -> None:
-        """Save the result and share it with all ranks."""
+        """Save the final checkpoint and send the trained weights to all ranks."""
 
 
 class _ShardServerRole(ServerRole):
@@ -228,14 +239,17 @@ class _ShardServerRole(ServerRole):
             self._task.save(self._server_group)
 
     def _follow_epoch_end(self, header: RequestHeader) -> None:
-        """Join the weight gather, and the checkpoint if any, that the first server starts at the end of an epoch."""
+        """Take part in the end-of-epoch weight gather that the first server started, and save a checkpoint if asked."""
         self._gather_weights()
         self._task.advance(header.version)
         if header.kind == Kind.SAVE:
             self._task.save(self._server_group)
 
     def _gather_weights(self) -> None:
-        """Copy all shards into the task's weights, on every server. Collective."""
+        """Assemble the full weight vector from all shards on every server.
+
+        This is a collective call.
+        """
         weights = self._task.objective.weights
         for owner in range(self._shards.owners):
             is_owner = owner == self._server_group.rank

@@ -40,13 +40,13 @@ class Worker(NumericRecord):
 
 
 class TaskTracker:
-    """The interface through which a server records a task's progress and reads its status.
+    """The interface through which a parameter server records and reads global training progress.
 
     This base class does nothing. Only the first server tracks progress, with the subclass `EpochTracker`.
     """
 
     def status(self) -> TaskStatus:
-        """Return the current progress and stop code of the task."""
+        """Return the global training progress and whether workers should stop."""
         return TaskStatus()
 
     def record_push(self, examples: int, loss: float) -> None:
@@ -72,7 +72,7 @@ class TaskTracker:
         return {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore progress from the state of the leading server's tracker."""
+        """Restore training progress from the `state_dict` of another server's tracker."""
 
     def become_leader(self) -> None:
         """Take over progress tracking from a failed server."""
@@ -212,12 +212,15 @@ class RequestHandler(ABC, Generic[HeaderT]):
         self._send(self._build_answer(version).to_tensor(), to, tag)
 
     def _receive_buffers(self, source: int, header: HeaderT) -> None:
-        """Receive the model buffers that follow a push to the first shard."""
+        """Receive the model buffers (such as batch-norm statistics) that a worker sends with its push to shard 0."""
         if header.piece == 0 and self._buffers:
             self._comm.recv(self._packed_buffers, source, Tag.BUFFERS)
 
     def _record_push(self, source: int, header: HeaderT) -> PushReports:
-        """Count an applied push, and copy its model buffers if it comes from the first live worker."""
+        """Add an applied update to the progress counts, and yield its example count and loss.
+
+        If it comes from the first live worker, the model buffers sent with it are copied.
+        """
         if header.piece == 0 and self._buffers and source == min(self._get_live_workers()):
             unpack_buffers(self._packed_buffers, self._buffers)
         worker = self._workers[source]
@@ -249,7 +252,7 @@ class RequestHandler(ABC, Generic[HeaderT]):
 
     @abstractmethod
     def _handle_finish(self, source: int, header: HeaderT) -> None:
-        """Record that the worker `source` has finished the task."""
+        """Record that the worker `source` has finished training."""
 
     @abstractmethod
     def _handle_failure(self, error: PeerLost) -> None:
@@ -261,11 +264,11 @@ class RequestHandler(ABC, Generic[HeaderT]):
 
     @abstractmethod
     def _read_shard(self, shard: int) -> tuple[Tensor, int]:
-        """Return a copy of a shard's weights [n], and its version."""
+        """Return a copy of the weights of `shard`, and its version (the number of updates applied)."""
 
     @abstractmethod
     def _build_answer(self, version: int) -> Answer:
-        """Return the header that reports the task's status and a shard's `version`."""
+        """Return the reply header that reports the training status and a shard's `version`."""
 
     @abstractmethod
     def _send(self, x: Tensor, to: int, tag: int) -> None:
@@ -310,7 +313,7 @@ class ShardServer(RequestHandler[RequestHeader]):
         self._pending_sends: list[tuple[int, Request]] = []  # with the receiver's rank
 
     def send_final_results(self, final: FinalHeader, errors: list[float]) -> None:
-        """Send every finished worker the stop code, the error of each epoch and the final weights.
+        """Send every finished worker the final weights, the per-epoch errors and the reason for stopping.
 
         All servers go through the workers in rank order. A worker receives its shards one after another from different
         servers, so servers that used different orders could deadlock.
@@ -328,7 +331,10 @@ class ShardServer(RequestHandler[RequestHeader]):
         self._prune_sends()
 
     def notify_servers(self, kind: Kind, epoch: int) -> None:
-        """Send GATHER, SAVE or CLOSE from the first server to the others. `epoch` is the one that starts next."""
+        """Send the command `kind` (gather weights, save or close) from the first server to all other servers.
+
+        `epoch` is the epoch that starts next.
+        """
         for server in range(1, self._shards.owners):
             self._comm.send(RequestHeader(kind, version=epoch).to_tensor(), server, Tag.REQUEST)
 
@@ -409,7 +415,7 @@ class ShardServer(RequestHandler[RequestHeader]):
         self._pending_sends.append((to, self._comm.isend(x, to, tag)))
 
     def _prune_sends(self) -> None:
-        """Drop the completed sends, and handle the failures that they reveal."""
+        """Forget the non-blocking sends that have completed, and handle any receivers that have failed."""
         pending, failed = [], frozenset[int]()
         for to, request in self._pending_sends:
             try:

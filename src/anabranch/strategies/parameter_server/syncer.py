@@ -1,4 +1,4 @@
-"""The protocol of asynchronous local SGD: learners push outer gradients to one server rank, the syncer.
+"""The protocol of asynchronous local SGD, in which workers (learners) push updates to one server (the syncer).
 
 The weights are divided into fragments, which are merged in round-robin order, one per turn. The strategy decides when
 the syncer merges and answers.
@@ -63,7 +63,9 @@ def check_syncer(hosting: Hosting, compress: str) -> None:
 def create_syncer_role(
     task: Task, comm: Communicator, fragments: Sequence[slice], rule: Rule, compress: str
 ) -> "Syncer | Learner":
-    """Broadcast rank 0's weights, and return a `Syncer` on rank 0 and a `Learner` on the other ranks. Collective.
+    """Broadcast rank 0's weights, and return the server (`Syncer`) on rank 0 or a worker (`Learner`) elsewhere.
+
+    This is a collective call.
 
     `fragments` are the slices of the weights that are synchronized separately.
     """
@@ -83,7 +85,7 @@ def create_syncer_role(
 
 @dataclass(frozen=True)
 class Push:
-    """A learner's outer gradient and progress report, as received by the syncer.
+    """A worker's weight change (outer gradient) and progress report, as received by the server.
 
     Attributes:
         rank: Rank of the learner.
@@ -105,7 +107,7 @@ class Push:
 
 
 class Syncer:
-    """The server rank of asynchronous local SGD, which holds the global weights in its task and counts the epochs.
+    """The server of asynchronous local SGD, which holds the global weights and counts the epochs.
 
     Attributes:
         turn: Number of merges so far. The next fragment to merge is `turn % fragments`.
@@ -138,7 +140,10 @@ class Syncer:
         )
 
     def receive(self, until: float | None = None) -> Push | None:
-        """Return the next push, or None if the deadline `until` passes or a learner finishes or fails first."""
+        """Wait for the next update from a worker, and return it.
+
+        Returns None if the deadline `until` passes, or if a worker finishes or fails first.
+        """
         report = torch.empty(6 + 2 * len(self._fragments), dtype=torch.float64)
         working = len(self.learner_turns)
         self._pending_sends = [request for request in self._pending_sends if not self._is_send_done(request)]
@@ -158,17 +163,19 @@ class Syncer:
         return self.clock() + max(seconds, _MIN_GRACE)
 
     def steps_left(self) -> int:
-        """Return the number of steps that each remaining learner must take to reach the epoch limit, at least 1."""
+        """Return the number of steps that each remaining worker must take to reach the epoch limit, at least 1."""
         shard = self._task.shard
         examples = shard.total * self._task.stopping.limit - self._tracker.totals[0]
         return max(1, -(-examples * shard.steps // (shard.total * len(self.learner_turns))))
 
     def request_push(self, rank: int) -> None:
-        """Ask the learner `rank` to push the fragment of the current turn."""
+        """Ask the worker `rank` to push its update for the weight fragment that is merged next."""
         self._send(rank, [torch.tensor([self.turn])], _CALL)
 
     def answer(self, pushes: Sequence[Push], steps: Callable[[Push], int]) -> Iterator[Step]:
-        """Count the examples in `pushes`, and send each learner the fragments that were merged since its last update.
+        """Reply to each worker in `pushes` with the weight fragments that changed since its previous reply.
+
+        The examples in `pushes` are counted first.
 
         `steps` returns the number of steps after which the sender of a push should push again.
         """
@@ -183,7 +190,9 @@ class Syncer:
             self._send(push.rank, [header, *(copies[p] for p in missed)], _DOWN)
 
     def end(self) -> Iterator[Step]:
-        """Write a checkpoint and send the final weights to all learners. Merge `final_pushes` before calling it.
+        """Write a checkpoint and send the final weights to all workers.
+
+        Merge `final_pushes` into the weights before calling it.
 
         Raises `Interrupted` if a signal stopped the task, and `PeerLost` if all learners have failed.
         """
@@ -264,7 +273,7 @@ class Syncer:
 
 
 class Learner:
-    """A worker that trains its local weights and periodically pushes the change in one fragment to the syncer."""
+    """A worker of asynchronous local SGD, which periodically sends the server its update to one weight fragment."""
 
     def __init__(self, task: Task, comm: Communicator, fragments: Sequence[slice], rule: Rule, codec: Codec) -> None:
         self._task, self._comm, self._fragments, self._codec = task, comm, fragments, codec
@@ -281,7 +290,9 @@ class Learner:
         self._call_request, self._answer = comm.irecv(self._call_buffer, 0, _CALL), list[Request]()
 
     def train(self, first: int, delay: int, *, waits: bool = True) -> Iterator[Step]:
-        """Train until the syncer stops the task, pushing after `first` steps and then whenever the syncer specifies.
+        """Train locally and push updates to the server until it ends training.
+
+        The first push follows `first` steps. The server specifies when each later one is due.
 
         Each answer is applied `delay` steps after its push. If the answer is late, the learner blocks at once if
         `waits` is true, and otherwise only when the next push is due.
@@ -380,5 +391,5 @@ class Learner:
 
 
 def _find_missed_fragments(since: int, turn: int, fragments: int) -> list[int]:
-    """Return the indices of the fragments that were merged from turn `since` up to, but excluding, `turn`."""
+    """Return the indices of the weight fragments that the server updated in merges `since` through `turn - 1`."""
     return [merge % fragments for merge in range(since, min(turn, since + fragments))]

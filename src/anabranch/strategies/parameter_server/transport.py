@@ -30,12 +30,12 @@ class NumericRecord:
         return cls(*(value if kind is float else int(value) for kind, value in zip(kinds, values, strict=True)))
 
     def to_tensor(self) -> Tensor:
-        """Return the field values as a float64 tensor [fields]."""
+        """Return the field values as a one-dimensional float64 tensor."""
         return torch.tensor(self.to_list(), dtype=torch.float64)
 
     @classmethod
     def new_buffer(cls) -> Tensor:
-        """Return a zeroed float64 tensor [fields] into which one record can be received."""
+        """Return a zeroed float64 receive buffer with one element per dataclass field."""
         return torch.zeros(len(cls.__dataclass_fields__), dtype=torch.float64)
 
     @classmethod
@@ -63,7 +63,7 @@ class PushInfo:
 
 @dataclass(frozen=True)
 class TaskStatus:
-    """The global progress of a task, as last reported to a worker.
+    """The global progress of asynchronous training, as last reported to a worker.
 
     Attributes:
         examples: Number of examples that all workers have processed since the start of the task.
@@ -86,7 +86,9 @@ class Fetch(Request, Protocol):
 
 
 class Transport(Protocol):
-    """A worker's interface for fetching and pushing the sharded parameters [P] of one task.
+    """A worker's interface for fetching sharded parameters and pushing updates to them.
+
+    The parameters form one flat vector of shape [P].
 
     Attributes:
         status: Last known progress of the task.
@@ -101,26 +103,31 @@ class Transport(Protocol):
     pushed_bytes: int
 
     def start_fetch(self, out: Tensor, taken: int) -> Fetch:
-        """Start fetching the parameters into `out` [P]. `taken` counts the examples that this worker has drawn."""
+        """Start fetching the global parameters into `out`.
+
+        `taken` counts the examples that this worker has drawn. `out` has shape [P].
+        """
         ...
 
     def start_push(
         self, x: Tensor, versions: Sequence[int], info: PushInfo, factors: Sequence[SufficientFactors] = ()
     ) -> Request:
-        """Start pushing the update `x` [P], which was computed from shards of these `versions`.
+        """Start pushing the update `x` to the parameter server.
+
+        `versions` are the versions of the parameter shards from which it was computed. `x` has shape [P].
 
         `x` may be overwritten. Its sufficient `factors` may be sent in place of the corresponding slices.
         """
         ...
 
     def request_stop(self, stop_code: int) -> None:
-        """Ask all workers to stop, with the given stop code."""
+        """Ask all workers to stop training, with `stop_code` as the reason."""
         ...
 
 
 @dataclass
 class WorkerTotals(NumericRecord):
-    """One worker's self-reported statistics for a task.
+    """One worker's totals of examples, fetches, pushes, bytes and time in a training phase.
 
     Attributes:
         computed: Number of examples whose gradients were computed.
@@ -145,7 +152,7 @@ class WorkerTotals(NumericRecord):
 
 @dataclass
 class Traffic:
-    """The example counts and communication statistics of all workers in a task.
+    """The example counts and communication statistics of all workers in a training phase.
 
     Attributes:
         computed: Number of examples whose gradients were computed. For a failed worker, the last reported number of

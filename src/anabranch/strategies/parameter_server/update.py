@@ -14,7 +14,9 @@ from anabranch.strategies.parameter_server.partition import Piece
 
 @dataclass(frozen=True)
 class Descend:
-    """The update type for pushes that are raw summed gradients: the server runs the optimizer `rule` on them.
+    """The server update mode in which workers push summed gradients, and the server runs the optimizer on them.
+
+    `rule` holds the optimizer settings.
 
     The server owns the optimizer state and the learning rate, as in Dean et al. 2012.
     """
@@ -39,12 +41,12 @@ class Descend:
 
 @dataclass(frozen=True)
 class Add:
-    """The update type for pushes that are weight deltas, which the server adds to its weights: w ← w + x."""
+    """The server update mode in which workers push weight deltas, and the server adds them: w ← w + x."""
 
 
 @dataclass(frozen=True)
 class Put:
-    """The update type for pushes that overwrite the server's weights: w ← x.
+    """The server update mode in which the pushed weights overwrite the server's weights: w ← x.
 
     Updates that other workers have pushed in the meantime are lost.
     """
@@ -66,7 +68,7 @@ class RateSchedule:
 
     @property
     def step_scale(self) -> float:
-        """The current weight change per unit of gradient: the learning rate for SGD, and 1 for other optimizers."""
+        """The factor from gradient to weight change: the current learning rate for SGD, and 1 for other optimizers."""
         return self._optimizer.step_scale
 
 
@@ -98,11 +100,11 @@ class ShardStore:
         )
 
     def read(self, slot: int) -> Tensor:
-        """Return a copy of the weights [n] of the shard in `slot`."""
+        """Return a copy of the weights of this server's shard with the local index `slot`."""
         return self._shard_weights[slot].clone()
 
     def weights(self, slot: int) -> Tensor:
-        """Return the weights [n] of the shard in `slot`, without copying them."""
+        """Return the weights of this server's shard with the local index `slot`, without copying them."""
         return self._shard_weights[slot]
 
     def get_receive_buffer(self, slot: int) -> Tensor:
@@ -110,7 +112,10 @@ class ShardStore:
         return self._receive_buffers[slot]
 
     def apply(self, slot: int, x: Tensor, base: int) -> None:
-        """Apply the push `x` to the shard in `slot`, and record its staleness relative to the version `base`."""
+        """Apply a worker's update `x` to the local shard `slot`, and record the update's staleness.
+
+        `base` is the shard version from which the update was computed.
+        """
         match self._update:
             case Descend():
                 self._optimizers[slot].step(x)

@@ -1,4 +1,6 @@
-"""Encoding of gradients as sufficient factors, which the receiver multiplies to rebuild each weight gradient.
+"""Encoding of a linear layer's gradient as sufficient factors: its input activations and output gradients.
+
+The receiver multiplies them to rebuild the weight gradient.
 
 For k examples, a fully connected layer [M, N] sends its k (M + N) errors δ and activations o in place of M · N gradient
 values (Chilimbi, Suzue, Apacible & Kalyanaraman 2014, "Project Adam"). Biases and convolution filters have no such
@@ -31,7 +33,10 @@ _DTYPES = {2: torch.bfloat16, 4: torch.float32, 8: torch.float64}  # by element 
 
 
 def check_push(push: Push, compress: str) -> None:
-    """Raise `UsageError` if the push format is unknown, or if sufficient factors are combined with compression."""
+    """Raise `UsageError` if the `--push` value is unknown or cannot be combined with `compress`.
+
+    Sufficient factors cannot be compressed.
+    """
     if push not in get_args(Push):
         raise UsageError(f"Invalid value {flag('push')} {push}. Choose gradients, sufficient-factors or auto.")
     if push != GRADIENTS and compress != NONE:
@@ -42,7 +47,7 @@ def check_push(push: Push, compress: str) -> None:
 
 
 def no_factors_error() -> UsageError:
-    """Return the error to raise when sufficient factors are requested for a model that has none."""
+    """Return the error for `--push sufficient-factors` on a model without a suitable fully connected layer."""
     return UsageError(
         f"{flag('push', 'vectors')} requires a fully connected layer whose gradient is a single matmul, but this model "
         f"has none (model-parallel layers do not qualify). Use {flag('push')} gradients."
@@ -51,7 +56,9 @@ def no_factors_error() -> UsageError:
 
 @dataclass(frozen=True)
 class FactorSlice(NumericRecord):
-    """The layout of one weight matrix's sufficient factors in a message, restricted to a range of the flat weights.
+    """The message layout of one weight matrix's sufficient factors (activations and errors).
+
+    It covers only one range of the flat weights.
 
     Attributes:
         start: Index of the range's first weight in the flat weights.
@@ -79,7 +86,7 @@ class FactorSlice(NumericRecord):
 
     @classmethod
     def from_factors(cls, factors: SufficientFactors, start: int, stop: int) -> "FactorSlice":
-        """Return the layout of the part of `factors` that the weights from `start` to `stop` need."""
+        """Return the message layout of the `factors` needed for the gradient of flat weights `start:stop`."""
         start, stop, (rows, into) = max(start, factors.start), min(stop, factors.stop), factors.below.shape
         first, last = (start - factors.start) // into, -(-(stop - factors.start) // into)
         itemsize = factors.below.element_size()
@@ -87,14 +94,16 @@ class FactorSlice(NumericRecord):
 
     @property
     def nbytes(self) -> int:
-        """The size of both factor slices in bytes."""
+        """The size in bytes of the activations and errors that this layout describes."""
         return self.rows * (self.last - self.first + self.in_features) * self.itemsize
 
 
 def select_factors(
     factors: Iterable[SufficientFactors], push: Push, saves: Callable[[list[SufficientFactors]], bool]
 ) -> list[SufficientFactors]:
-    """Return the sufficient factors to send in place of dense gradients, according to the push format.
+    """Select the layers to send as sufficient factors (activations and errors), and return their factors.
+
+    They replace dense gradients, according to the push format.
 
     "vectors" selects all factors, and "auto" selects the matrices for which `saves` returns True. `saves` receives all
     factors of one matrix. There are several if gradients were accumulated.
@@ -110,7 +119,7 @@ def select_factors(
 
 
 def make_size_test(shards: Sequence[tuple[int, int]], itemsize: int) -> Callable[[list[SufficientFactors]], bool]:
-    """Return a predicate that checks whether a matrix's sufficient factors are smaller than its dense gradient.
+    """Return a predicate for whether a layer's activations and errors take fewer bytes than its dense gradient.
 
     `shards` contains the (start, stop) range of each shard, and `itemsize` is the gradient's element size in bytes.
     Each shard that overlaps the matrix needs its own copy of the activations.
@@ -130,7 +139,10 @@ def make_size_test(shards: Sequence[tuple[int, int]], itemsize: int) -> Callable
 
 
 def pack_factors(factors: Iterable[SufficientFactors], start: int, stop: int) -> tuple[list[FactorSlice], list[Tensor]]:
-    """Return the layouts and byte tensors of the factor slices that the weights from `start` to `stop` need."""
+    """Serialize the sufficient factors (activations and errors) needed for the flat weights `start:stop`.
+
+    Returns their layouts and byte tensors.
+    """
     overlapping = [factor for factor in factors if factor.start < stop and factor.stop > start]
     overlapping.sort(
         key=lambda factor: (-factor.below.element_size(), factor.start)
@@ -143,12 +155,17 @@ def pack_factors(factors: Iterable[SufficientFactors], start: int, stop: int) ->
 
 
 def sort_factor_slices(cuts: Iterable[FactorSlice]) -> list[FactorSlice]:
-    """Sort the factor layouts of whole matrices into message order: by decreasing element size, then by position."""
+    """Sort sufficient-factor layouts into message order: largest element size first, then by weight offset.
+
+    Each layout must cover a whole matrix.
+    """
     return sorted(cuts, key=lambda cut: (-cut.itemsize, cut.start))
 
 
 def encode(x: Tensor, factors: Iterable[SufficientFactors], start: int, stop: int) -> tuple[list[FactorSlice], Tensor]:
-    """Encode the slice from `start` to `stop` of the gradient `x` [P]. Return the factor layouts and the message.
+    """Encode the gradient slice `x[start:stop]` as a message, using sufficient factors where available.
+
+    `x` has shape [P]. Returns the factor layouts and the message.
 
     The message contains the dense values of the ranges that `factors` do not cover, followed by the factors.
     """
@@ -159,13 +176,18 @@ def encode(x: Tensor, factors: Iterable[SufficientFactors], start: int, stop: in
 
 
 def compute_message_size(cuts: Sequence[FactorSlice], start: int, stop: int, itemsize: int) -> int:
-    """Return the size in bytes of a push to the weights from `start` to `stop` with the factor slices `cuts`."""
+    """Return the size in bytes of the encoded gradient for the flat weights `start:stop`.
+
+    `cuts` describes the slices that are sent as sufficient factors.
+    """
     plain = sum(end - begin for begin, end in iter_dense_ranges(cuts, start, stop)) * itemsize
     return plain + sum(cut.nbytes for cut in cuts)
 
 
 def decode(message: Tensor, cuts: Sequence[FactorSlice], start: int, weights: Tensor, out: Tensor) -> None:
-    """Rebuild a shard's gradient in `out` [n] from a `message` of dense values and sufficient factors.
+    """Rebuild a shard's gradient in `out` from a `message` of dense values and sufficient factors.
+
+    `out` has shape [n].
 
     `weights` [n] are the shard's weights, which begin at index `start` of the flat weights.
     """
@@ -179,7 +201,9 @@ def decode(message: Tensor, cuts: Sequence[FactorSlice], start: int, weights: Te
 
 
 def add_products(message: Tensor, cuts: Iterable[FactorSlice], start: int, weights: Tensor, out: Tensor) -> None:
-    """Multiply the sufficient factors in `message`, and add the resulting gradients and L2 terms to `out` [n].
+    """Rebuild weight gradients from the activations and errors in `message`, and add them to `out`.
+
+    Their L2 terms are added too.
 
     `out` and `weights` [n] begin at index `start` of the flat weights.
     """
@@ -194,12 +218,15 @@ def add_products(message: Tensor, cuts: Iterable[FactorSlice], start: int, weigh
 
 
 def estimate_multiply_cost(cuts: Iterable[FactorSlice]) -> int:
-    """Return the cost of multiplying the sufficient factors described by `cuts`, in weight updates."""
+    """Estimate the cost of rebuilding gradients from activations and errors, in units of single-weight updates.
+
+    `cuts` describes these sufficient factors.
+    """
     return round(sum(MULTIPLY_ADD_COST * cut.rows * (cut.stop - cut.start) for cut in cuts))
 
 
 def iter_dense_ranges(cuts: Iterable[FactorSlice], start: int, stop: int) -> Iterator[tuple[int, int]]:
-    """Yield the (start, stop) ranges of weights that no factor slice covers, and that are therefore sent dense."""
+    """Yield the (start, stop) ranges of weights whose gradients are sent dense, not as sufficient factors."""
     for begin, end in sorted({(cut.start, cut.stop) for cut in cuts}):
         if begin > start:
             yield start, begin
@@ -209,7 +236,10 @@ def iter_dense_ranges(cuts: Iterable[FactorSlice], start: int, stop: int) -> Ite
 
 
 def _multiply(above: Tensor, below: Tensor, cut: FactorSlice, out: Tensor) -> None:
-    """Add the scaled product of two factors to `out` [n], which may begin or end in the middle of a matrix row."""
+    """Add the weight gradient `cut.scale * above.T @ below` to the flat slice `out`.
+
+    The slice may begin or end in the middle of a matrix row. `out` has shape [n].
+    """
     if above.dtype == out.dtype and len(out) == (cut.last - cut.first) * cut.in_features:
         out.view(-1, cut.in_features).addmm_(above.t(), below, alpha=cut.scale)
         return

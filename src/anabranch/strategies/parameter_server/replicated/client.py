@@ -103,7 +103,7 @@ class RetryingRequest:
 
 
 class ReplicatedClient(BaseClient):
-    """A worker's connection to `ReplicatedServer`s, which hold `copies` copies of each shard."""
+    """A worker's connection to parameter servers that replicate each shard `copies` times."""
 
     def __init__(
         self,
@@ -118,7 +118,10 @@ class ReplicatedClient(BaseClient):
         self._pushes = 0
 
     def start_fetch(self, out: Tensor, taken: int) -> PendingReply:
-        """Start fetching every shard from its primary server into the flat weight vector `out` [P]."""
+        """Start fetching every shard from its primary server into the flat weight vector `out`.
+
+        `out` has shape [P].
+        """
         self._taken = taken
         answers, compressed = [self._answer_type.new_buffer() for _ in self.shards.pieces], CompressedShards()
 
@@ -131,7 +134,9 @@ class ReplicatedClient(BaseClient):
     def start_push(
         self, x: Tensor, versions: Sequence[int], info: PushInfo, factors: Sequence[SufficientFactors] = ()
     ) -> Request:
-        """Start sending every shard of the update `x` [P] to its primary server.
+        """Start sending every shard of the update `x` to its primary server.
+
+        `x` has shape [P].
 
         The push completes when all backups have it. Until then `x` must not change, because it may be sent again.
         """
@@ -147,7 +152,7 @@ class ReplicatedClient(BaseClient):
         return self._track_reply(self._request_all_shards(send), answers)
 
     def await_end(self, epoch: int) -> Request:
-        """Return a request that completes when the leader server reports that `epoch` has ended."""
+        """Return a request that completes when the coordinating server reports that `epoch` has ended."""
         header = ReplicatedHeader(Kind.WAIT, version=epoch, taken=self._taken, stop=self._stop_reason)
         answer = self._answer_type.new_buffer()
         return self._track_reply(self._request_leader(header, answer, Tag.STATUS), [answer])
@@ -172,7 +177,10 @@ class ReplicatedClient(BaseClient):
         return RetryingRequest(self._comm, self._holders, range(len(self.shards.pieces)), send)
 
     def _request_leader(self, header: ReplicatedHeader, answer: Tensor, tag: Tag, body: Body = ()) -> RetryingRequest:
-        """Send a request to the leader server, and start receiving its reply, which has `tag`, into `answer`."""
+        """Send a request to the coordinating server (the leader), and start receiving its reply into `answer`.
+
+        The reply has the message tag `tag`.
+        """
 
         def send(server: int, _shard: int) -> Iterator[Request]:
             self._send_request(server, header, body)

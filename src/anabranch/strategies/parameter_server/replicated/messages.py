@@ -99,7 +99,10 @@ class Payload:
         return cls(json.loads(text.numpy().tobytes()), content)
 
     def broadcast(self, comm: Communicator) -> Self:
-        """Return rank 0's payload on every rank. Collective."""
+        """Return rank 0's payload on every rank.
+
+        This is a collective call.
+        """
         metadata = json.loads(broadcast_text(comm, json.dumps(self.metadata | {"size": len(self.content)})))
         content = self.content if comm.rank == 0 else self.content.new_empty(metadata["size"])
         if metadata["size"]:
@@ -112,7 +115,9 @@ LEADER_SHARD = 0
 
 
 def get_server_priority(piece: Piece, servers: int) -> tuple[int, ...]:
-    """Return the ranks of all `servers` servers, in order of their priority for storing the shard `piece`.
+    """Return all server ranks, ordered by their priority for storing the parameter shard `piece`.
+
+    `servers` is the number of servers.
 
     The shard's owner comes first. The other servers follow in a rotation that differs between the owner's shards, so
     the shards of a failed server are spread evenly over the survivors. The first surviving servers hold the shard, and
@@ -176,7 +181,10 @@ class Holders:
         return [shard for shard, servers in enumerate(self._holders_by_shard) if servers[0] == server]
 
     def remove_failed(self, ranks: Iterable[int]) -> bool:
-        """Record failed ranks, and return whether they include a newly failed server. Raise if no server is left."""
+        """Mark `ranks` as failed, and return whether any server among them was not yet known to have failed.
+
+        Raises `AllCopiesLost` if no server is left.
+        """
         newly_failed = {rank for rank in ranks if rank < self.servers} - self.dead
         if not newly_failed:
             return False
@@ -187,7 +195,10 @@ class Holders:
         return True
 
     def get_predecessors(self, shard: int, server: int) -> frozenset[int]:
-        """Return the servers that must have failed for `server` to be the primary of `shard`."""
+        """Return the servers that precede `server` in the failover order of `shard`.
+
+        All of them must have failed for `server` to be the primary.
+        """
         priority = get_server_priority(self._shards.pieces[shard], self.servers)
         return frozenset(priority[: priority.index(server)])
 

@@ -56,12 +56,15 @@ class ShardCopy:
 
     @property
     def weights(self) -> Tensor:
-        """The shard's weights [n], as a reference to the stored tensor."""
+        """The weights of this parameter shard, returned without copying.
+
+        They have shape [n].
+        """
         return self._store.memory
 
     @property
     def version(self) -> int:
-        """The number of applied pushes."""
+        """The number of worker updates applied to this shard."""
         return self._store.versions[0]
 
     @property
@@ -74,7 +77,10 @@ class ShardCopy:
         return self._last_push.get(worker, 0) >= number
 
     def apply(self, x: Tensor, base: int, worker: int, number: int, epoch: int) -> None:
-        """Apply a worker's update `x` [n], computed from version `base` of the weights. `x` may be overwritten."""
+        """Apply a worker's update `x`, computed from version `base` of the weights. `x` may be overwritten.
+
+        `x` has shape [n].
+        """
         if self._optimizer is not None and epoch > self.epoch:
             self._optimizer.advance(epoch)
         self._store.apply(0, x, min(base, self.version))  # a failed primary may not have forwarded its last pushes
@@ -104,7 +110,7 @@ class ShardCopy:
         return Payload.pack(metadata, tensors, self.weights.device)
 
     def restore(self, payload: Payload) -> None:
-        """Overwrite this copy with the result of another copy's `export`."""
+        """Overwrite this shard's weights, counters and optimizer state with another server's exported `payload`."""
         metadata, tensors = payload.metadata, payload.tensors()
         self.sequence, self.epoch = metadata["sequence"], metadata["epoch"]
         self._store.versions[0] = metadata["version"]
@@ -155,7 +161,10 @@ class Snapshot:
                 stored[shard] = tensor
 
     def state(self, piece: Piece) -> dict[str, Tensor]:
-        """Return the optimizer state for the weight range `piece`, which need not match a stored shard."""
+        """Return the saved optimizer state for the slice `piece` of the flat weights.
+
+        The slice need not match a stored shard.
+        """
         if _STARTS not in self.tensors:
             return {}
         shard = int((self.tensors[_STARTS] <= piece.start).sum()) - 1
@@ -185,7 +194,7 @@ class Backups:
         return bool(self._deferred)
 
     def add(self, server: int) -> None:
-        """Add a backup that was sent the shard and has not acknowledged it yet."""
+        """Register `server` as a new backup, which has not yet acknowledged its copy of the shard."""
         self._acknowledged[server] = -1
 
     def acknowledge(self, server: int, sequence: int) -> None:
@@ -204,11 +213,14 @@ class Backups:
         self._deferred.append((sequence, rank, tag))
 
     def get_committed(self, last: int) -> int:
-        """Return the sequence number of the last log entry that all backups have, or `last` if there are no backups."""
+        """Return the sequence number of the newest replication log entry that all backups have acknowledged.
+
+        Returns `last` if there are no backups.
+        """
         return min(self._acknowledged.values(), default=last)
 
     def pop_due_replies(self) -> Iterator[tuple[int, int]]:
-        """Dequeue the replies whose log entries all backups have acknowledged, and yield their ranks and tags."""
+        """Dequeue the replies to workers that no longer wait for a backup, and yield (rank, tag) for each."""
         while self._deferred and self._deferred[0][0] <= self.get_committed(self._deferred[0][0]):
             _, rank, tag = self._deferred.popleft()
             yield rank, tag
@@ -271,7 +283,7 @@ class Replication:
             copy.resume(snapshot.state(self._shards.pieces[shard]))
 
     def receive_push(self, source: int, header: ReplicatedHeader) -> ReceivedPush:
-        """Receive from rank `source` the pushed update that `header` announces."""
+        """Receive a worker's update from rank `source`, as described by `header`."""
         piece, weights = self._shards.pieces[header.piece], self._copies[header.piece].weights
         return ReceivedPush.receive(
             self._comm, source, header.cuts, piece.start, torch.empty_like(weights), self._codec
@@ -290,7 +302,10 @@ class Replication:
         return True
 
     def replicate(self, header: ReplicatedHeader, pushed: ReceivedPush | None = None) -> None:
-        """Send the shard's next log entry to its backups. If `pushed` is None, the entry has only the leader state."""
+        """Forward an applied update to the shard's backup servers as the next replication log entry.
+
+        If `pushed` is None, the entry has only the leader state.
+        """
         shard, copy = header.piece, self._copies[header.piece]
         copy.sequence += 1
         self._unreplicated = None
@@ -319,7 +334,10 @@ class Replication:
         return self._backups[shard].has_deferred_replies
 
     def get_committed(self, shard: int) -> int:
-        """Return the sequence number of the last log entry of `shard` that would survive a failure of its primary."""
+        """Return the sequence number of the newest log entry of `shard` that all backup servers have acknowledged.
+
+        That entry would survive a failure of the primary.
+        """
         return self._backups[shard].get_committed(self._copies[shard].sequence)
 
     def apply_from_primary(self, source: int, header: ReplicatedHeader) -> None:
@@ -358,7 +376,10 @@ class Replication:
                 self._initialize_backups(shard)
 
     def _initialize_backups(self, shard: int) -> None:
-        """Send a full copy of `shard` to each backup that lacks one, or that was updated by a previous primary."""
+        """Send a full copy of `shard` to each backup server that this primary has not yet initialized.
+
+        This includes backups that were updated by a previous primary.
+        """
         for server in self._holders.get_holders(shard)[1:]:
             if server not in self._backups[shard]:
                 copy = self[shard]

@@ -60,7 +60,7 @@ def run_replicated(task: Task, comm: Communicator, plan: Plan, work: Work) -> It
 
 
 class _ReplicatedServerRole(ServerRole):
-    """Driver of a rank that runs a `ReplicatedServer`.
+    """The code that sets up, runs and shuts down a `ReplicatedServer` on one rank.
 
     Every server has an epoch tracker, because any of them may become the leader.
     """
@@ -109,7 +109,7 @@ class _ReplicatedServerRole(ServerRole):
 
 @dataclass(frozen=True)
 class _Shutdown:
-    """The final phase of a task, in which all surviving ranks receive the trained weights and the task's outcome.
+    """The end of training with replicated servers, in which all surviving ranks receive the final weights and status.
 
     Attributes:
         task: Task that is ending.
@@ -138,7 +138,7 @@ class _Shutdown:
         saved = False
 
         def save_on_first(alive: Communicator) -> str:
-            """Save a checkpoint on the first surviving rank, and return that rank's task state on all ranks.
+            """Save a checkpoint on the first surviving rank, and broadcast its training progress as JSON.
 
             If that rank fails, `run_on_survivors` calls this function again, and the next rank saves.
             """
@@ -158,7 +158,10 @@ class _Shutdown:
             raise task.interrupted(outcome["stop"] - SIGNALLED)
 
     def _share_result(self, alive: Communicator) -> dict[str, Any]:
-        """Send the final weights to all surviving ranks, and return the task's outcome on each of them. Collective."""
+        """Send the final weights to all surviving ranks, and return the final training status and statistics.
+
+        This is a collective call.
+        """
         members = self.members
         ranks = torch.zeros(alive.size, dtype=torch.int64)
         alive.allgather(torch.tensor([members.comm.rank]), ranks)
@@ -202,7 +205,7 @@ class _Shutdown:
         return snapshot
 
     def _describe_outcome(self, histograms: list[Histogram], dead: frozenset[int]) -> dict[str, Any]:
-        """Return the task's progress, stop code and traffic statistics.
+        """Return the final training progress, the reason for stopping and the communication statistics as a dict.
 
         This runs on the first surviving rank, which is a server.
         """

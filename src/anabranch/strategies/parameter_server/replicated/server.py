@@ -71,7 +71,10 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
 
     @property
     def is_leader(self) -> bool:
-        """Whether this server is the leader, that is, the primary of the first shard."""
+        """Whether this server tracks training progress for all servers.
+
+        This server, the leader, is the primary of the first shard.
+        """
         return self._holders.primary(LEADER_SHARD) == self._comm.rank
 
     def count_staleness(self, shards: Iterable[int]) -> Counter[int]:
@@ -79,7 +82,10 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
         return sum((self.copies[shard].staleness for shard in shards), Counter())
 
     def gather_shards(self, epoch: int, *, with_optimizer: bool) -> Iterator[tuple[int, Payload]]:
-        """Advance all servers to `epoch`, and yield each shard's index and exported state. Called on the leader."""
+        """Collect all parameter shards from their primary servers, and yield (shard index, exported state) pairs.
+
+        It is called on the leader, and first advances all servers to `epoch`.
+        """
         self._epoch = max(self._epoch, epoch)
         self._notify_servers(ReplicatedHeader(ServerKind.ADVANCE, epoch=epoch))
         remaining, requested_from = deque(range(len(self._shards.pieces))), dict[int, int]()
@@ -103,7 +109,10 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
                     yield shard, payload
 
     def remove_failed(self, ranks: frozenset[int]) -> None:
-        """Remove the failed `ranks`, and take over as primary or leader if this server is next in line."""
+        """Remove the failed `ranks`, and take over the duties of failed servers if this server is next in line.
+
+        It may become the primary of some shards, or the leader.
+        """
         newly_dead = ranks - self._dead
         if not newly_dead:
             return
@@ -141,7 +150,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
         return self._open
 
     def _release_waiting_workers(self) -> None:
-        """End the epoch if a quorum of workers has finished it, and queue the replies to the workers that wait for it.
+        """End the epoch if enough workers have finished it, and queue the replies that let waiting workers continue.
 
         The replies are sent once the backups have recorded the end of the epoch.
         """
@@ -157,7 +166,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
                 self.copies.defer_reply(LEADER_SHARD, rank, Tag.STATUS)
 
     def _close(self) -> None:
-        """Notify all servers and workers that the task has finished.
+        """Notify all servers and workers that training has finished.
 
         Every server repeats the notification, because the leader may fail while sending it.
         """
@@ -197,7 +206,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
                 self.copies.apply_from_primary(source, header)
 
     def _accept_primary(self, shard: int, server: int) -> None:
-        """Mark all servers that precede `server` in the priority order of `shard` as failed.
+        """Treat `server` as the primary of `shard`, and mark all servers ahead of it in the failover order as failed.
 
         A message that treats `server` as the shard's primary implies these failures.
         """
@@ -234,7 +243,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
         return copy.weights.clone(), copy.version
 
     def _queue_status(self) -> None:
-        """Queue the current task status, which workers may see only after the backups have acknowledged it.
+        """Queue the current training status, to be shown to workers once the backup servers have acknowledged it.
 
         A worker exits when it learns that the task has ended, so a server failure must not undo that status.
         """
@@ -251,7 +260,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
         self._outbox.send(x, to, tag)
 
     def _export_leader_state(self) -> Payload:
-        """Serialize the training progress and the model buffers, which a server needs to take over as leader."""
+        """Serialize the training progress and model buffers, so that another server can take over if this one fails."""
         metadata = {  # sent as JSON, so simulated times depend on the lengths of these keys
             "task": self._tracker.state_dict(),
             "epoch": self._epoch,
