@@ -1,4 +1,4 @@
-"""Trained RBMs as a generative model: likelihoods, outlier scores, imputation and sampling."""
+"""Use of trained RBMs as a generative model: likelihoods, outlier scores, imputation and sampling."""
 
 import os
 import warnings
@@ -93,7 +93,9 @@ class Density:
 
     @with_default_modes
     def score_samples(self, rows: Any, log_partition: LogPartition | None = None) -> Array:
-        """Return the log-likelihood of each row in nats, [n]. For a DBN with several layers it is a lower bound.
+        """Return the log-likelihood of each row in nats, or a lower bound on it for a DBN with several layers.
+
+        The result has shape [n].
 
         Args:
             rows: Examples to score.
@@ -103,7 +105,7 @@ class Density:
 
     @with_default_modes
     def free_energy(self, rows: Any) -> Array:
-        """Return the free energy of each row under the first RBM, [n].
+        """Return the free energy of each row under the first RBM, as one value per row.
 
         Less likely rows have a higher free energy, so it serves as an outlier score that needs no partition function.
         """
@@ -165,7 +167,9 @@ class Density:
 
     @with_default_modes
     def sample(self, count: int, *, steps: int = 1000, temperatures: int = 10, seed: int = 0) -> Any:
-        """Generate `count` new rows by parallel tempering in the top RBM, each from an independent set of chains.
+        """Generate `count` new data rows by sampling the top RBM with parallel tempering.
+
+        Each row comes from an independent set of chains.
 
         Args:
             count: Number of rows.
@@ -191,7 +195,9 @@ class Density:
         return examples.take(torch.arange(len(examples)), self._rbm.weight.dtype).x
 
     def _decode(self, v: Tensor, *, allow_missing: bool = False) -> Array:
-        """Convert visible units `v` [n, visible] to the original column values, an object array [n, columns].
+        """Convert the RBM's visible values `v` back to the data's original column values.
+
+        `v` has shape [n, visible]. The result is an object array of shape [n, columns].
 
         With `allow_missing`, a value is NaN where the units encode a missing value.
         """

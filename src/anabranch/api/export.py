@@ -55,7 +55,7 @@ class WithPreprocessing(nn.Module):
         self.encoder = Encoder(preparation.encoding) if preparation.encoding else nn.Identity()
 
     def forward(self, x: Tensor) -> Tensor:
-        """Map unscaled inputs [batch, columns] to outputs [batch, outputs]."""
+        """Map unscaled inputs of shape [batch, columns] to outputs of shape [batch, outputs]."""
         scaling, targets = self._preparation.scaling, self._preparation.targets
         if scaling.ids is None:
             x = self.encoder(x) * scaling.scale.to(x.dtype) + scaling.shift.to(x.dtype)
@@ -113,7 +113,10 @@ def export_onnx(trained: TrainedRun, network: nn.Module, preparation: Preparatio
 
 
 def _make_example_ids(network: nn.Module, data_note: DataRecord, dtype: torch.dtype) -> Tensor | None:
-    """Return a trial batch of integer ids in the dtype and shape that `network` takes, or None if it takes no ids."""
+    """Return an example input for ONNX export if `network` takes integer ids (as embeddings do), or else None.
+
+    It has the dtype and shape that `network` expects.
+    """
     if data_note.preparation is None or not data_note.preparation.scaling.ids:
         return None
     # The ids are ones, because zero is often the padding id.
@@ -198,7 +201,7 @@ def _loads_with_torch(trained: TrainedRun, network: nn.Module) -> bool:
 
 
 def _get_layer_sources(network: nn.Module) -> list[str]:
-    """Return the source code of the Anabranch layer classes that `network` uses, each class once."""
+    """Return the source code of each Anabranch layer class that `network` uses, without duplicates."""
     classes = dict.fromkeys(type(layer) for layer in network.children() if _is_anabranch_layer(layer))
     blocks = [block for kind in classes for block in ("", "", inspect.getsource(kind).rstrip())]
     return ["from torch import Tensor, nn", *blocks, ""] if classes else []

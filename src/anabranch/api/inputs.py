@@ -62,7 +62,7 @@ _SAMPLE_ROWS = 100  # rows that are inspected to decide whether integer features
 
 
 def needs_integer_scaling(module: nn.Module, x: Array, batch_size: int | None = None) -> bool:
-    """Return whether the integer features `x` [n, ...] are too large for `module` and must be scaled to [0, 1].
+    """Return whether the integer features `x` should be scaled to [0, 1] before they are fed to `module`.
 
     They are left unscaled if the module uses them as ids, as an embedding does, or if it can learn from inputs of any
     magnitude. A notice tells the user when they are scaled.
@@ -143,7 +143,7 @@ class FitInputs:
             )
 
     def to_options(self) -> dict[str, Any]:
-        """Return the configuration options that record which model and data were passed."""
+        """Return the config.toml options that describe the model and data passed to `fit`."""
         data = self.data if isinstance(self.data, str) else f"{PYTHON_OBJECT_PREFIX}{type(self.data).__name__}"
         model: dict[str, Any] = {"model": self.model}
         if isinstance(self.model, DBN):
@@ -155,7 +155,9 @@ class FitInputs:
         return {"data": data, **model}
 
     def load(self, config: Config, comm: Communicator | None = None) -> tuple[Dataset, UserObjects]:
-        """Load the dataset, check that the module can train on it, and return it with the objects for the trainer.
+        """Load the dataset and check that the module can train on it.
+
+        Return the dataset together with the Python objects that the trainer needs.
 
         Pass `comm` only if each of its ranks has its own shard of the data. The call is then collective.
         """
@@ -224,7 +226,7 @@ class FitInputs:
         )
 
     def _compute_epoch_length(self, config: Config, workers: int) -> int | None:
-        """Return the number of examples that all `workers` read from an `IterableDataset` in an epoch, or None."""
+        """Return the total number of examples that the workers read per epoch from an `IterableDataset`, or None."""
         stream = self.data.dataset if isinstance(self.data, DataLoader) else self.data
         if self.steps_per_epoch is None:
             return None
@@ -248,19 +250,25 @@ class FitInputs:
 
     @cached_property
     def module(self) -> nn.Module | None:
-        """The module to train, bundled with the loss if that has trainable parameters. None for a named model."""
+        """The module to train, or None if the model was given by name.
+
+        If the loss has trainable parameters, the module is bundled with it.
+        """
         if isinstance(self.model, str):
             return None
         return self.model if self.legacy.frozen_loss else bundle_with_loss(self.model, self.loss)
 
     def for_resuming(self, folder: RunDirectory) -> "FitInputs":
-        """Return a copy with the preprocessing and legacy behavior of the run in `folder`, for resuming that run."""
+        """Return a copy of these inputs that is set up to resume the run in `folder`.
+
+        The copy uses that run's stored preprocessing, and the behavior of the release that started it.
+        """
         begun = self.legacy if isinstance(self.model, str) else infer_legacy_behavior(folder, self.model)
         return dataclasses.replace(self, legacy=begun, data_note=folder.read_data_record())
 
     @contextmanager
     def converted_for_training(self, config: Config) -> Iterator[None]:
-        """Convert the user's module to the run's dtype and device within the context, and back afterwards."""
+        """Temporarily convert the user's module to the run's dtype and device."""
         if self.module is None:
             yield
             return
@@ -298,7 +306,10 @@ def build_fit_config(inputs: FitInputs, options: dict[str, Any]) -> Config:
 
 
 def _make_trial_strategy(config: Config, inputs: FitInputs) -> Strategy:
-    """Create the strategy with default optimizer settings, because the run's actual settings depend on the data."""
+    """Create a provisional instance of the training strategy, with default optimizer settings.
+
+    The run's actual optimizer settings depend on the data.
+    """
     return strategy_factory(config, config.parallel.strategy, DEFAULT_RULE, inputs.strategy)()
 
 
@@ -332,7 +343,7 @@ def resolve_fit_run(config: Config, inputs: FitInputs, dataset: Dataset, parts: 
 
 
 def _count_local_replicas(config: Config) -> int:
-    """Return the maximum number of logical ranks per process, each of which needs its own copy of the module."""
+    """Return the largest number of ranks that run in one process. Each needs its own copy of the module."""
     return -(-config.layout.ranks // (config.layout.processes if config.parallel.world in PROCESS_BACKENDS else 1))
 
 
@@ -378,7 +389,10 @@ def describe_strategy(strategy: StrategyLike, options: Mapping[str, Any]) -> dic
 
 
 def _format_strategy(strategy: object, rule: object) -> str:
-    """Format `strategy` as its class name with its non-default fields and any optimizer settings without an option."""
+    """Format `strategy` like a constructor call, such as `DiLoCo(every=100)`, for storing in config.toml.
+
+    It lists the non-default fields, and the optimizer settings that have no configuration option of their own.
+    """
     name = type(strategy).__name__
     if not dataclasses.is_dataclass(strategy):
         return name

@@ -20,7 +20,7 @@ from anabranch.utils.signals import StopFlag
 
 
 class _InterruptOnCollect(weakref.ref[Any]):
-    """A weak reference that triggers a `KeyboardInterrupt` when an interrupted result is garbage-collected.
+    """A weak reference that raises `KeyboardInterrupt` when the result of an interrupted `fit` is discarded.
 
     Its callback is `interrupt_main` itself, which receives this object as the signal number. A callback written in
     Python would not work, because exceptions raised inside a weakref callback are discarded.
@@ -31,7 +31,9 @@ class _InterruptOnCollect(weakref.ref[Any]):
 
 
 class _Last:
-    """A sentinel that an interrupted result releases after all its other attributes.
+    """A marker object whose garbage collection signals that the result of an interrupted `fit` was discarded.
+
+    The result releases it after all its other attributes.
 
     Releasing the model can run other weakref callbacks, such as those of torch's compiler, which would swallow the
     `KeyboardInterrupt`.
@@ -39,7 +41,10 @@ class _Last:
 
 
 class InterruptedFlag:
-    """The descriptor behind `Fit.interrupted`. Reading the attribute cancels the pending `KeyboardInterrupt`."""
+    """The descriptor for `Fit.interrupted`, which tells whether Ctrl-C stopped the training.
+
+    Reading the attribute cancels the pending `KeyboardInterrupt`.
+    """
 
     _pending: _InterruptOnCollect | None = None  # only the latest interrupted result can have an interrupt pending
 
@@ -58,7 +63,7 @@ class InterruptedFlag:
 
     @staticmethod
     def raise_if_pending() -> None:
-        """Raise `KeyboardInterrupt` if the previous result was interrupted and its flag was never read."""
+        """Raise `KeyboardInterrupt` if Ctrl-C stopped the previous `fit` and nobody checked `Fit.interrupted`."""
         if threading.current_thread() is not threading.main_thread():
             return  # only the main thread catches Ctrl-C
         pending, InterruptedFlag._pending = InterruptedFlag._pending, None
@@ -67,7 +72,9 @@ class InterruptedFlag:
 
 
 class UntilInterrupted:
-    """A stopping criterion that wraps `criterion` and also stops after the epoch in which a signal set `flag`.
+    """A stopping criterion that extends `criterion` to also stop at the end of the epoch after Ctrl-C.
+
+    The signal handler reports Ctrl-C by setting `flag`.
 
     Workers in one process query it in turn, and a signal may arrive between two queries. The first answer for each
     epoch is therefore cached, so that all workers stop together.
@@ -90,7 +97,10 @@ class UntilInterrupted:
 
 @contextmanager
 def catching_ctrl_c() -> Iterator[StopFlag]:
-    """Yield a flag that the first Ctrl-C sets instead of raising. A custom SIGINT handler is left in place."""
+    """Within this context, make the first Ctrl-C set the yielded flag instead of raising `KeyboardInterrupt`.
+
+    A custom SIGINT handler is left in place.
+    """
     flag = StopFlag()
     main = threading.current_thread() is threading.main_thread()
     if not main or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:

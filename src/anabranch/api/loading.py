@@ -136,7 +136,10 @@ _UNIT_RANGE_LIMIT = 2.0  # data with values up to this limit still counts as sca
 
 
 def load_run_data(config: Config, data_note: DataRecord | None = None) -> DataSplits:
-    """Load the data that a run was trained on, unscaled but with the categorical encoding stored in `data_note`."""
+    """Reload a run's dataset without scaling, encoding categorical columns as in training.
+
+    `data_note`, the contents of the run's data.json, holds that encoding.
+    """
     options = config.data
     if options.data.startswith(PYTHON_OBJECT_PREFIX):
         raise UsageError(

@@ -1,4 +1,4 @@
-"""Building blocks for stepping through a strategy manually: a task for each worker, and communicators.
+"""Building blocks for running a training strategy by hand: each worker's `Task`, and communicators.
 
 Every worker runs the same function::
 
@@ -50,7 +50,9 @@ def task(
     stopping: Stopping | None = None,
     monitor: Monitor | None = None,
 ) -> Task:
-    """Create the `Task` that trains `model` in place on this worker's shard of `data`.
+    """Create one worker's `Task`: the model, loss and shard of `data` that a strategy needs to train.
+
+    The strategy trains `model` in place.
 
     A task bundles the model, the data and the stopping criterion of one worker. Iterate over
     `strategy.run(task, comm)` to train it step by step, as in the example of `anabranch.simulated`.

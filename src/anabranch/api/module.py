@@ -33,7 +33,10 @@ class _Casts(Enum):
 
 
 class _Choice:
-    """The level of casting that made `forward` succeed, shared by all workers' copies of a module."""
+    """Record of which dtype casts (none, weights, or weights and inputs) the module's `forward` needs.
+
+    All workers' copies of a module share one instance.
+    """
 
     def __init__(self) -> None:
         self.casts = _Casts.NOTHING
@@ -43,7 +46,9 @@ class _Choice:
 
 
 def original_dtype_fallback(module: nn.Module) -> AbstractContextManager[None]:
-    """Return a context in which `module` falls back to its current dtypes if `forward` fails with float32 weights.
+    """Return a context in which a half-precision `module` still runs after its weights are converted to float32.
+
+    If `forward` fails with float32 weights, it is retried in the dtypes that the module has at this call.
 
     A half-precision or mixed-dtype module may have casts like `x.bfloat16()` in its code, which clash with the float32
     weights of `fit`. The weights then stay in float32 as master copies and are cast to their original dtypes for each
@@ -55,7 +60,7 @@ def original_dtype_fallback(module: nn.Module) -> AbstractContextManager[None]:
 
 
 class _Forward:
-    """A replacement for `module.forward` that retries after a dtype error, with casts to the original dtypes."""
+    """A wrapper for `module.forward` that handles a dtype error by retrying in the module's original dtypes."""
 
     def __init__(self, module: nn.Module) -> None:
         self.__wrapped__: Callable[..., Any] = module.forward
@@ -72,7 +77,7 @@ class _Forward:
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Replace the module's `forward` with this object within the context."""
+        """Temporarily replace the module's `forward` with this wrapper, which retries after dtype errors."""
         attributes = vars(self._module)
         previous = {name: value for name, value in attributes.items() if name == "forward"}
         attributes["forward"] = self
@@ -118,7 +123,10 @@ class _Forward:
         return _cast(output, master)
 
     def _begin_backward(self, casts: list[Tensor], _: Tensor) -> None:
-        """Reinstall the cast tensors for the backward pass, where activation checkpointing reruns the forward pass."""
+        """Swap the original-dtype copies of the module's tensors back in for the duration of the backward pass.
+
+        Activation checkpointing needs them, because it reruns the forward pass.
+        """
         if not self._displaced:
             self._displaced = [table[name] for table, name, _ in self._slots]
             self._assign(casts)
@@ -138,7 +146,10 @@ def _cast(values: Any, dtype: torch.dtype) -> Any:
 
 
 class WithLoss(nn.Module):
-    """A container that makes the parameters of `loss` train with those of `module`. `forward` calls only `module`."""
+    """A wrapper that holds `module` and `loss`, so that the loss's parameters are trained too.
+
+    Its `forward` calls only `module`.
+    """
 
     def __init__(self, module: nn.Module, loss: nn.Module) -> None:
         super().__init__()
@@ -216,7 +227,10 @@ def _move_back(
 
 
 def _get_named_tensors(module: nn.Module, device: torch.device) -> list[tuple[str, Tensor]]:
-    """Return the named parameters and buffers, except lazy ones and those on neither the CPU nor `device`."""
+    """Return the parameters and buffers of `module` that are on the CPU or on `device`, with their names.
+
+    Uninitialized lazy tensors are omitted.
+    """
     tensors = [*module.named_parameters(), *module.named_buffers()]
     device_types = ("cpu", device.type)
     return [(name, tensor) for name, tensor in tensors if not is_lazy(tensor) and tensor.device.type in device_types]
@@ -259,7 +273,10 @@ def make_replicas(module: nn.Module, loss: Loss | None, count: int) -> list[tupl
 
 def _copy_with_loss(module: nn.Module, loss: Loss | None) -> tuple[nn.Module, Loss | None]:
     def memo() -> dict[int, Any]:
-        """Copy the tensors that deepcopy rejects for having a graph, such as the weight of the `weight_norm` hook."""
+        """Return a deepcopy memo with detached copies of the module's non-leaf tensors, which deepcopy rejects.
+
+        An example is the weight that the `weight_norm` hook computes.
+        """
         values = (x for part in module.modules() for x in (*vars(part).values(), *part.buffers(recurse=False)))
         return {id(x): x.detach().clone() for x in values if isinstance(x, Tensor) and not x.is_leaf}
 

@@ -133,7 +133,9 @@ class Predictor:
         return [*names, *map(str, range(len(names), outputs))]
 
     def predict(self, rows: Any) -> Array:
-        """Return the most likely class of each row, [n], or for a regression the predicted values.
+        """Return the most likely class of each row, or the predicted values for a regression model.
+
+        The classes have shape [n].
 
         Regression values are in the original units of the targets, [n] or [n, outputs].
         """
@@ -154,13 +156,16 @@ class Predictor:
         return outputs[:, 0] if outputs.shape[1:] == (1,) else outputs
 
     def predict_proba(self, rows: Any) -> Array:
-        """Return the class probabilities of each row, [n, classes], in the order of `classes`."""
+        """Return the class probabilities of each row, of shape [n, classes], in the order of `classes`."""
         if not self.classifies:
             raise UsageError("This model is not a classifier, so it has no probabilities. Use predict or transform.")
         return self._compute_outputs(rows)
 
     def transform(self, rows: Any) -> Array:
-        """Return the activations of the last hidden layer, [n, units]. The model must be a `Sequential` or a DBN."""
+        """Return the activations of the last hidden layer, of shape [n, units].
+
+        The model must be a `Sequential` or a DBN.
+        """
         if not isinstance(self.model, DBN | nn.Sequential):
             raise UsageError(
                 "transform cannot find the last hidden layer of a model that is not a torch.nn.Sequential. Call that "
@@ -276,7 +281,7 @@ class Predictor:
 
 
 def _parse_class_names(names: list[str]) -> Array:
-    """Convert class names to an array of booleans or integers if they all parse as such, or else of strings."""
+    """Convert class names to an array of booleans or integers if possible, and otherwise to an array of strings."""
     if set(names) <= {"False", "True"}:
         return np.array([name == "True" for name in names])
     return np.array(names).astype(np.int64 if all(name.removeprefix("-").isdecimal() for name in names) else np.str_)

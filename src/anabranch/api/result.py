@@ -60,18 +60,18 @@ class Fit:
     predictor: Predictor | None = field(default=None, compare=False)
 
     def predict(self, rows: Any) -> Array:
-        """Return the predicted class or regression values of each row, [n] or [n, outputs].
+        """Return the predicted class or regression values of each row, of shape [n] or [n, outputs].
 
         Pass `rows` unscaled, like the data that `fit` received. `Predictor` lists the accepted formats.
         """
         return self._predictor.predict(rows)
 
     def predict_proba(self, rows: Any) -> Array:
-        """Return the class probabilities of the unscaled `rows`, [n, classes], in the order of `classes`."""
+        """Return the class probabilities of the unscaled `rows`, of shape [n, classes], in the order of `classes`."""
         return self._predictor.predict_proba(rows)
 
     def transform(self, rows: Any) -> Array:
-        """Return the activations of the last hidden layer for the unscaled `rows`, [n, units]."""
+        """Return the activations of the last hidden layer for the unscaled `rows`, with shape [n, units]."""
         return self._predictor.transform(rows)
 
     @property
@@ -101,12 +101,17 @@ class Fit:
 
     @property
     def losses(self) -> tuple[float, ...]:
-        """Mean training loss of each epoch of the last training phase."""
+        """Mean training loss of each epoch.
+
+        If training had several phases (DBN layers, then fine-tuning), only the last is included.
+        """
         return tuple(epoch.loss for epoch in self._last_task_epochs)
 
     @property
     def errors(self) -> tuple[float, ...]:
-        """The value that the stopping criterion monitored in each epoch of the last training phase.
+        """The error that the stopping criterion monitored, with one value per epoch.
+
+        If training had several phases (DBN layers, then fine-tuning), only the last is included.
 
         `Epoch.quantity` names it. With early stopping it is the validation loss.
         """
@@ -120,12 +125,15 @@ class Fit:
 
     @property
     def test_loss(self) -> float | None:
-        """The value of `fit`'s `loss` on the test set, or None if no loss was passed or it could not be computed."""
+        """The test-set value of the loss function passed to `fit`, or None if none was passed or it failed."""
         return self.summary.get("test_loss")
 
     @property
     def metrics(self) -> dict[str, float | None]:
-        """The values of `fit`'s `metrics` on the test set, by name. A metric that failed or is not a number is None."""
+        """The test-set value of each metric passed to `fit`, by name.
+
+        The value is None if the metric failed or did not return a number.
+        """
         return dict(self.summary.get("metrics", {}))
 
     @property
@@ -207,7 +215,10 @@ def format_text(fit: Fit) -> str:
 
 
 def format_html(fit: Fit) -> str:
-    """Render `fit` for a notebook: the one-line summary and the learning curve of the last training phase."""
+    """Render the result `fit` as HTML for a notebook, with a one-line summary and a learning curve.
+
+    The curve shows only the last training phase, such as fine-tuning.
+    """
     if not fit.epochs:
         return f"<div>{escape(format_text(fit))}</div>"
     last, errors = fit.epochs[-1], fit.errors

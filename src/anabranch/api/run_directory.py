@@ -23,7 +23,10 @@ from anabranch.utils.notices import notice
 
 
 def inherit_stored_settings(config: Config) -> Config:
-    """Return `config` with the automatically chosen settings of the stored run that it resumes, if there is one."""
+    """Return `config` with its automatic settings taken from the run that is being resumed.
+
+    If the run directory holds no run, return `config` unchanged.
+    """
     if config.run.out is None or not (directory := RunDirectory(Path(config.run.out))).config.is_file():
         return config
     names = [
@@ -42,7 +45,9 @@ def open_fit_directory(config: Config, cluster: Cluster | None = None, *, resume
     """
     if config.run.out is None:
         if resume:
-            raise UsageError("resume=True requires out. Pass the directory of the run to resume as out.")
+            raise UsageError(
+                "resume=True requires out=DIRECTORY. Pass the directory of the run that you want to resume."
+            )
         return None
     folder = RunDirectory(Path(config.run.out))
     if resume and folder.config.is_file():
@@ -86,7 +91,7 @@ class LegacyBehavior:
 
 
 def infer_legacy_behavior(folder: RunDirectory, module: nn.Module) -> LegacyBehavior:
-    """Infer from the stored run in `folder`, if there is one, which legacy behavior it used to train `module`."""
+    """Detect which behaviors of an older release must be kept to resume the run in `folder`."""
     note = folder.read_data_record()
     return LegacyBehavior(
         _read_tensor_names(folder) == set(state_tensors(module)), note is not None and note.sketch.classes > 0
@@ -105,7 +110,7 @@ def _read_tensor_names(folder: RunDirectory) -> set[str]:
 
 
 def warn_broadcast_targets() -> None:
-    """Warn that a run from release 0.1.0 broadcasts its targets against its outputs."""
+    """Warn that the resumed run keeps a bug of release 0.1.0: the loss broadcasts targets against outputs."""
     notice(
         "This run was started with release 0.1.0, which broadcasts the targets against the outputs, so the network "
         "learns only the mean target. Start a new run to compare each output with its own target."

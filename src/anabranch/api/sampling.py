@@ -62,7 +62,9 @@ def learn_label_weights(
     steps: int = LEARNING_STEPS,
     progress: ProgressWrapper = iter,
 ) -> Tensor:
-    """Learn the weights U [classes, hidden] between new label units and the hidden units of the frozen `rbm`.
+    """Learn weights that connect class labels to the hidden units of `rbm`, for class-conditional sampling.
+
+    The weights U have shape [classes, hidden]. `rbm` itself is not changed.
 
     Args:
         rbm: RBM that was trained without labels.
@@ -103,7 +105,9 @@ def sample(
     progress: ProgressWrapper = iter,
     temperatures: int = 1,
 ) -> Tensor:
-    """Sample `count` inputs from `dbn` with independent Gibbs chains, and return their mean activations [count, input].
+    """Generate `count` samples from `dbn` with independent Gibbs chains.
+
+    Return the mean activations of the input layer, of shape [count, input].
 
     Args:
         dbn: Stack of RBMs.
@@ -127,7 +131,9 @@ def sample(
 
 
 def make_mosaic(tiles: Tensor, columns: int) -> Tensor:
-    """Arrange `tiles` [n, height, width] with values in [0, 1] in a grid, row by row, with gray lines between them.
+    """Arrange the images `tiles` in a grid, row by row, with gray lines between them.
+
+    `tiles` has shape [n, height, width] and values in [0, 1].
 
     Color tiles have a last dimension of size 3, which the result keeps.
     """
@@ -142,7 +148,9 @@ def make_mosaic(tiles: Tensor, columns: int) -> Tensor:
 
 
 def encode_png(picture: Tensor) -> bytes:
-    """Encode `picture`, [height, width] or [height, width, 3] with values from 0 (black) to 1, as a PNG.
+    """Encode a grayscale or RGB image as a PNG.
+
+    `picture` has shape [height, width] or [height, width, 3], and values from 0 (black) to 1.
 
     Small images are enlarged.
     """
@@ -162,7 +170,7 @@ RGB_CHANNELS = 3  # red, green and blue
 
 @dataclass(frozen=True, eq=False)
 class Clamping:
-    """The class conditioning of a set of Gibbs chains.
+    """The class that each Gibbs chain must generate, and the hidden bias offsets that condition it on that class.
 
     Attributes:
         labels: Class of each chain, [count].
@@ -197,7 +205,10 @@ def learn_clamping(
     steps: int,
     seed: int,
 ) -> Clamping:
-    """Learn label units for `classes` on RBM number `layer` (from 1), and assign `count` Gibbs chains to each class."""
+    """Prepare class-conditional sampling, with `count` Gibbs chains for each of the `classes`.
+
+    This learns label units for the RBM `layer`, counted from 1.
+    """
     rng = generator(_LABEL_STREAM, seed)
     patterns = [dbn.propagate_up(_draw_examples(data.examples, label, rng, dbn), layer - 1) for label in classes]
     noun = "classes" if len(classes) > 1 else "class"
@@ -209,14 +220,14 @@ def learn_clamping(
 
 
 def _draw_examples(examples: Examples, label: int, rng: torch.Generator, dbn: DBN) -> Tensor:
-    """Return up to `MAX_EXAMPLES` random examples of a class, [n, input]."""
+    """Return up to `MAX_EXAMPLES` random examples of the class `label`, as a tensor of shape [n, input]."""
     rows = torch.arange(0) if examples.labels is None else (examples.labels == label).nonzero().view(-1)
     chosen = rows[torch.randperm(len(rows), generator=rng)[:MAX_EXAMPLES]]
     return examples.take(chosen, dbn.layers[0].weight.dtype).x
 
 
 def make_progress_wrapper(unit: str) -> ProgressWrapper:
-    """Return a wrapper for a range of steps that logs its progress."""
+    """Return a function that wraps a range of steps and logs progress while it is iterated, like tqdm."""
     return lambda steps: log_progress(steps, len(steps), unit)
 
 
@@ -230,7 +241,10 @@ def write_samples(
     row_per_class: bool,
     metadata: dict[str, Any],
 ) -> None:
-    """Write `samples` [count, inputs] to `out` as a PNG grid of images of `shape`, and next to it as safetensors."""
+    """Save `samples` as a PNG grid of images at `out`, and as a safetensors file next to it.
+
+    `samples` has shape [count, inputs], and each image has the given `shape`.
+    """
     tiles = _to_brightness(samples, trained).view(-1, *shape)
     columns = math.ceil(math.sqrt(len(samples)))
     if clamping is not None and row_per_class:
@@ -252,7 +266,9 @@ def _to_brightness(images: Tensor, trained: TrainedRun) -> Tensor:
 
 
 def choose_image_shape(inputs: int, data_shape: tuple[int, ...] | None) -> tuple[int, ...]:
-    """Return the shape, (height, width) or (3, height, width), in which to draw a sample with `inputs` values.
+    """Choose the image shape for displaying a flat sample of `inputs` values.
+
+    The shape is (height, width) or (3, height, width).
 
     This is `data_shape` if that is a grayscale or color image, or else a square or a single row.
     """

@@ -153,7 +153,7 @@ def load_other_split(
 
 
 def _get_run_labels(config: Config, preparation: Preparation | None) -> str | None:
-    """Return the label column or array that the run was configured with, or None.
+    """Return the name of the column or array that held the run's labels, or None if the user specified none.
 
     A table column is returned by name, because its position may differ in another file.
     """
@@ -163,7 +163,10 @@ def _get_run_labels(config: Config, preparation: Preparation | None) -> str | No
 
 
 def _read_with_labels(read: Callable[..., DataSplits], labels: str | None) -> DataSplits:
-    """Read a dataset with its labels in `labels`. If that fails, detect the labels or read the data without any."""
+    """Load a dataset by calling `read`, taking its labels from the column or array named `labels`.
+
+    If that fails, detect the labels automatically or load the data without any.
+    """
     if labels is not None:
         with suppress(UsageError):
             return read(labels=labels)
@@ -171,7 +174,10 @@ def _read_with_labels(read: Callable[..., DataSplits], labels: str | None) -> Da
 
 
 def _is_unscaled_in_legacy_run(method: Scale, division: DataSplits) -> bool:
-    """Return whether release 0.1.0 left this data unscaled, regardless of the run's training data."""
+    """Return whether release 0.1.0 would have left this dataset unscaled under the scaling `method`.
+
+    That release decided this regardless of the run's training data.
+    """
     dtype = division.train.features.dtype
     return method == "none" or (method == "auto" and (dtype.is_floating_point or dtype == torch.bool))
 

@@ -105,7 +105,7 @@ def execute_fit(
 
 
 def _simulates_despite_group(config: Config, cluster: Cluster | None) -> bool:
-    """Return whether each process must simulate its own workers, although the user has created a process group.
+    """Return whether to ignore the user's torch.distributed process group and simulate the workers instead.
 
     This is the case if `workers` does not match the size of the group or `cluster` is set. A notice tells the user.
     """

@@ -59,7 +59,10 @@ def align_targets(dataset: Dataset, module: nn.Module, loss: Loss | None, numeri
 
 
 def _pick_trial_rows(labels: Tensor) -> Tensor:
-    """Return the indices of the first example and of a second one, with a different target if there is any."""
+    """Return the indices of two examples for a trial loss computation, with different targets if possible.
+
+    The first index is always 0.
+    """
     others = (labels != labels[0]).reshape(len(labels), -1).any(dim=1).nonzero()
     return torch.tensor([0, int(others[0]) if len(others) else 1])
 
@@ -82,7 +85,10 @@ def _needs_reshape(output: Tensor, targets: Tensor, loss: Loss) -> bool:
 
 
 def _is_per_example_loss(loss: Loss, shape: torch.Size, targets: Tensor) -> bool:
-    """Return whether the loss of two examples equals the mean of their separate losses, so nothing is broadcast."""
+    """Return whether `loss` compares each output only with its own target, without broadcasting across examples.
+
+    It does if the loss of two examples equals the mean of their separate losses.
+    """
     # The trial outputs lie between the targets, because elsewhere a broadcast L1 loss can equal the correct one. For
     # targets 0 and 1 they are also valid both as logits and as probabilities.
     low, high = float(targets.min()), float(targets.max())
@@ -100,7 +106,7 @@ def _is_per_example_loss(loss: Loss, shape: torch.Size, targets: Tensor) -> bool
 
 
 def _iter_target_formats(targets: Tensor) -> Iterator[tuple[torch.Size, torch.dtype]]:
-    """Yield the per-example shapes and dtypes to try when the loss rejects the integer `targets`."""
+    """Yield alternative (per-example shape, dtype) pairs to try if the loss function rejects the integer `targets`."""
     shape = targets.shape[1:]
     if targets.dtype != torch.int64:
         yield shape, torch.int64

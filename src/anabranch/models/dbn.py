@@ -76,11 +76,11 @@ class DBN(nn.Module):
         return [self.layers[0].visible] + [rbm.hidden for rbm in self.layers]
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return the top layer's mean-field activations [batch, top] for the inputs `x` [batch, input]."""
+        """Map the inputs `x` of shape [batch, input] to the top layer's mean-field activations."""
         return self.propagate_up(x, len(self.layers))
 
     def propagate_up(self, x: Tensor, layer: int) -> Tensor:
-        """Return the mean-field activations of hidden layer `layer` for the inputs `x` [batch, input].
+        """Return the mean-field activations of hidden layer `layer` for the inputs `x` of shape [batch, input].
 
         Layer 1 is the lowest hidden layer. Layer 0 is the input itself.
         """
@@ -89,7 +89,7 @@ class DBN(nn.Module):
         return x
 
     def propagate_down(self, h: Tensor, layer: int) -> Tensor:
-        """Map the activations `h` of hidden layer `layer` down to mean-field inputs [batch, input].
+        """Map the activations `h` of hidden layer `layer` down to mean-field inputs of shape [batch, input].
 
         Layer 1 is the lowest hidden layer. Layer 0 is the input itself.
         """
@@ -101,7 +101,7 @@ class DBN(nn.Module):
     down_from = propagate_down  # deprecated
 
     def reconstruct(self, x: Tensor) -> Tensor:
-        """Reconstruct `x` [batch, input] with a mean-field pass up to the top layer and back down."""
+        """Reconstruct `x` of shape [batch, input] with a mean-field pass up to the top layer and back down."""
         return self.propagate_down(self(x), len(self.layers))
 
     def sample(self, count: int, *, steps: int, generator: torch.Generator) -> Tensor:

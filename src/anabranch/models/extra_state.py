@@ -15,7 +15,7 @@ _SEQUENCES: dict[str, type] = {"list": list, "tuple": tuple, "set": set, "Size":
 
 
 def encode(name: str, value: object) -> Tensor:
-    """Encode `value` as JSON text in a uint8 tensor [n]. `name` identifies the state dict entry in errors."""
+    """Encode `value` as JSON text in a uint8 tensor of shape [n]. `name` identifies the state dict entry in errors."""
     try:
         text = json.dumps(_to_json(value))
     except TypeError as error:

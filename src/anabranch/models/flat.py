@@ -14,7 +14,9 @@ from anabranch.errors import UsageError
 
 @dataclass(frozen=True)
 class Alias:
-    """Record that one tensor in a list (at `index`) is a strided view of another (at `owner`).
+    """Description of a tensor that shares memory with another, such as a tied weight.
+
+    `index` and `owner` are the list positions of the view and of the tensor that it views.
 
     Separate parameters can share memory, as after `decoder.weight.data = encoder.weight.data.t()`. Copying, converting
     or flattening a module would silently untie them. `find_aliases` records the sharing, and `restore_aliases` sets it
@@ -28,12 +30,15 @@ class Alias:
     offset: int
 
     def view_of(self, owner: Tensor) -> Tensor:
-        """Apply the recorded shape, stride and offset to `owner`, a contiguous tensor of the owner's shape."""
+        """Recreate the aliased tensor as a strided view of the contiguous tensor `owner`.
+
+        `owner` must have the same shape as the tensor that was originally viewed.
+        """
         return owner.as_strided(self.shape, self.stride, owner.storage_offset() + self.offset)
 
 
 def find_aliases(tensors: Sequence[Tensor]) -> list[Alias]:
-    """Find the tensors that lie entirely within the memory of another, contiguous one."""
+    """Find the tensors that are views into another, contiguous tensor of the list, such as tied weights."""
     spans = [
         (tensor.data_ptr(), tensor.data_ptr() + _extent(tensor), index)
         for index, tensor in enumerate(tensors)
@@ -59,7 +64,7 @@ def restore_aliases(tensors: Sequence[Tensor], aliases: Sequence[Alias]) -> None
 
 
 def _extent(tensor: Tensor) -> int:
-    """Return the number of bytes from the first element to the end of the last."""
+    """Return the number of bytes of memory that `tensor` spans, including any gaps between its elements."""
     last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
     return (last + 1) * tensor.element_size()
 
@@ -68,7 +73,7 @@ M = TypeVar("M", bound=nn.Module)
 
 
 def flat_parameters(module: nn.Module) -> Tensor:
-    """Return the trained parameters of `module` as one contiguous tensor [P]; the parameters become views of it.
+    """Return the trained parameters of `module` as one flat tensor. The parameters become views of it.
 
     Repeated calls return the same memory, unless the parameters were replaced, for example by `module.to(...)`.
 
@@ -79,7 +84,7 @@ def flat_parameters(module: nn.Module) -> Tensor:
 
 
 class FlatParameters:
-    """Flat tensor that backs a list of parameters and stays consistent when user code modifies them.
+    """A list of parameters stored in one flat tensor, which is kept up to date when user code modifies them.
 
     Most parameters become views of `weights`. These do not:
 
@@ -138,7 +143,7 @@ class FlatParameters:
                 self._take_values(index)
 
     def push(self) -> None:
-        """Write `weights` to the parameters that are not views of it."""
+        """Copy the flat weights into the parameters that have their own storage."""
         for index in self._copied - self._aliased - self.frozen:
             self.parameters[index].data.copy_(self.parts[index])
 
@@ -179,7 +184,10 @@ class FlatParameters:
 
 
 def _with_own_storage(view: Tensor) -> Tensor:
-    """Return a tensor that shares memory with the contiguous `view`, but whose storage spans only that memory."""
+    """Return a tensor on the same memory as `view`, with a storage object that covers only that memory.
+
+    `view` must be contiguous.
+    """
     start = int(view.storage_offset()) * view.element_size()
     return view.new_empty(0).set_(view.untyped_storage()[start : start + view.nbytes], 0, view.shape, view.stride())
 
@@ -212,7 +220,7 @@ def build_uninitialized(factory: Callable[[], M]) -> M:
 
 
 def allocate_flat_parameters(meta_module: nn.Module, allocate: Callable[[int, torch.dtype], Tensor]) -> None:
-    """Materialize a meta-device module, with its parameters as views of one flat tensor.
+    """Allocate one flat tensor for a module on the meta device, and make its parameters views of that tensor.
 
     `allocate(size, dtype)` returns the flat tensor [P]. Buffers become separate zero tensors on the CPU.
     """
@@ -227,7 +235,7 @@ def allocate_flat_parameters(meta_module: nn.Module, allocate: Callable[[int, to
 
 
 def split_into_views(flat: Tensor, like: list[nn.Parameter]) -> list[Tensor]:
-    """Split `flat` [P] into consecutive views with the shapes of the parameters in `like`."""
+    """Split `flat` of shape [P] into consecutive views with the shapes of the parameters in `like`."""
     parts = torch.split(flat, [p.numel() for p in like])
     return [part.view(p.shape) for part, p in zip(parts, like, strict=True)]
 

@@ -1,4 +1,6 @@
-"""Gibbs sampling between independent units and an RBM, as used by annealing and parallel tempering.
+"""Tempered Gibbs sampling of an RBM, for annealed importance sampling and parallel tempering.
+
+The inverse temperature β interpolates between independent units and the RBM.
 
 With the input ("field") η₀ of the independent visible units, the RBM's own visible bias field η, and the gain
 U(v, h) = (η - η₀)·v + h·(b + Wv):
@@ -54,7 +56,10 @@ class Gibbs:
         self.generator.set_state(state[self._noise.state.nbytes :].clone())
 
     def hidden_logits(self, v: Tensor) -> Tensor:
-        """Return the hidden units' logits b + Wv, [rows, hidden], at inverse temperature β = 1."""
+        """Return the logits b + Wv of the hidden units for the visible states `v`, with shape [rows, hidden].
+
+        No tempering is applied (inverse temperature β = 1).
+        """
         if self.ways:
             self.ways.up(v, self.rbm.weight.t(), out := self.rbm.hidden_bias.repeat(len(v), 1), 1.0)
             return out
@@ -70,7 +75,7 @@ class Gibbs:
         return states
 
     def sample_visible(self, h: Tensor, beta: Tensor | float | None = None) -> Tensor:
-        """Sample visible states from p(v | h) at the inverse temperature `beta`. Default: 1."""
+        """Sample visible states from p(v | h) at the inverse temperature `beta`, which defaults to 1."""
         if self.ways:
             self.ways.down(h, self.rbm.weight, field := self.rbm.bias_field.repeat(len(h), 1), 1.0)
         else:
@@ -90,7 +95,9 @@ class Gibbs:
         return v
 
     def run_tempering_step(self, h: Tensor) -> tuple[Tensor, Tensor]:
-        """Run one step of parallel tempering (Desjardins et al. 2010) on `h` [temperatures, chains, hidden], in place.
+        """Advance the hidden states `h` in place by one step of parallel tempering (Desjardins et al. 2010).
+
+        `h` has shape [temperatures, chains, hidden].
 
         Each temperature takes one Gibbs step, with β evenly spaced from 1 down to 0. Then the even pairs of neighboring
         temperatures may swap states, followed by the odd pairs.
@@ -117,7 +124,7 @@ class Gibbs:
 
 
 def sample_tempered_states(gibbs: Gibbs, count: int, temperatures: int, steps: Iterable[int]) -> Tensor:
-    """Sample hidden states [count, hidden] from `count` independent parallel tempering runs.
+    """Sample hidden states of shape [count, hidden] from `count` independent parallel tempering runs.
 
     Each run has `temperatures` chains, starts from random states, and takes one step per item of `steps`.
     """
@@ -132,7 +139,7 @@ def sample_tempered_states(gibbs: Gibbs, count: int, temperatures: int, steps: I
 
 
 def impute_by_gibbs_sampling(gibbs: Gibbs, x: Tensor, steps: int) -> Tensor:
-    """Return `x` [n, visible] with each NaN replaced by its expected value, given the rest of its row.
+    """Return `x` of shape [n, visible] with each NaN replaced by its expected value, given the rest of its row.
 
     Each row runs a Gibbs chain with the known units clamped. The first fifth of the steps is discarded as burn-in, and
     the conditional means of the remaining steps are averaged.

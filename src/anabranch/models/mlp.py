@@ -38,7 +38,7 @@ def mlp(
     generator: torch.Generator | None = None,
     dtype: torch.dtype = torch.float32,
 ) -> nn.Sequential:
-    """Build a multilayer perceptron that maps inputs [batch, input] to logits [batch, output].
+    """Build a multilayer perceptron that maps inputs of shape [batch, input] to logits of shape [batch, output].
 
     Args:
         sizes: Number of units in each layer: the input, any hidden layers, and the output.
@@ -99,7 +99,10 @@ def iter_mlp_layers(
 
 
 def _empty_linear(fan_in: int, fan_out: int, dtype: torch.dtype) -> nn.Linear:
-    """Return an uninitialized linear layer. `torch.nn.utils.skip_init` would spend a second importing the compiler."""
+    """Return a linear layer with uninitialized parameters.
+
+    This avoids `torch.nn.utils.skip_init`, which spends a second importing the compiler.
+    """
     layer = nn.Linear(fan_in, fan_out, device="meta")
     layer.weight = nn.Parameter(torch.empty(fan_out, fan_in, dtype=dtype))
     layer.bias = nn.Parameter(torch.empty(fan_out, dtype=dtype))

@@ -10,14 +10,14 @@ from anabranch.seeding import private_generators
 
 
 def fixed_noise(network: nn.Module) -> AbstractContextManager[None]:
-    """Return a context in which `network` draws from a fixed seed and leaves the global RNG state unchanged."""
+    """Return a context that fixes the random seed for `network` and restores the global RNG state on exit."""
     devices = (parameter.device for parameter in network.parameters())
     return private_generators(0, next(devices, torch.device("cpu")))
 
 
 @contextmanager
 def evaluating(network: nn.Module) -> Iterator[None]:
-    """Evaluate `network` reproducibly, even if it draws random numbers in evaluation mode."""
+    """Temporarily put `network` in evaluation mode with a fixed random seed, so that its outputs are reproducible."""
     with fixed_noise(network), eval_mode(network):
         yield
 

@@ -45,15 +45,15 @@ class PottsGroups:
         self.alone = torch.tensor([n == 1 for n in sizes for _ in range(n)]).to(device)
 
     def to_padded(self, field: Tensor) -> Tensor:
-        """Convert logits [batch, units] to a table [batch, groups, states], padding smaller groups with -∞."""
+        """Reshape logits from [batch, units] to [batch, groups, states], padding smaller groups with -∞."""
         return F.pad(F.pad(field, (0, 1)), (0, 1), value=-torch.inf)[:, self._table]
 
     def from_padded(self, table: Tensor) -> Tensor:
-        """Convert a padded table [batch, groups, states] back to [batch, units]."""
+        """Reshape `table` from [batch, groups, states] back to [batch, units], dropping the padding."""
         return table.flatten(1)[:, self._units]
 
     def sample(self, field: Tensor, generator: torch.Generator) -> Tensor:
-        """Sample one state per group from the logits `field` [batch, units], and return the states one-hot encoded."""
+        """Sample a one-hot state for each group from the logits `field`, which have shape [batch, units]."""
         cumulative = self.to_padded(field).softmax(2).cumsum(2)
         total = cumulative[:, :, -1:]
         chosen = (cumulative < torch.empty_like(total).uniform_(generator=generator) * total).sum(2, keepdim=True)
@@ -126,7 +126,7 @@ class RBM(nn.Module):
     def from_parameters(
         cls, weight: Tensor, visible_bias: Tensor, hidden_bias: Tensor, *, units: VisibleUnits = "bernoulli"
     ) -> "RBM":
-        """Build an RBM from copies of `weight` [hidden, visible], `visible_bias` and `hidden_bias`."""
+        """Build an RBM from copies of `weight` of shape [hidden, visible], `visible_bias` and `hidden_bias`."""
         rbm = cls.__new__(cls)
         nn.Module.__init__(rbm)
         rbm._set_parameters(weight.clone(), visible_bias.clone(), hidden_bias.clone(), units)
@@ -149,14 +149,14 @@ class RBM(nn.Module):
     """Number of hidden units that other ranks hold before and after this rank's shard, under tensor parallelism."""
 
     def reduce_visible_input(self, x: Tensor) -> Tensor:
-        """Sum the input `x` [batch, visible] to the visible units over all ranks that hold hidden units.
+        """Sum the visible units' pre-activations `x`, of shape [batch, visible], over the ranks that share this RBM.
 
         An unsharded RBM holds all hidden units, so it returns `x` unchanged.
         """
         return x
 
     def complete(self, x: Tensor) -> Tensor:  # deprecated
-        """Call `reduce_visible_input`. This name is deprecated."""
+        """Sum the visible pre-activations `x` over ranks. Deprecated alias of `reduce_visible_input`."""
         return RBM.reduce_visible_input(self, x)
 
     @property
@@ -176,21 +176,26 @@ class RBM(nn.Module):
 
     @property
     def variance(self) -> Tensor:
-        """Variance σ² of each visible unit, [visible]. It is 1 unless `units` is "learnt-gaussian"."""
+        """Variance σ² of each visible unit, of shape [visible]. It is 1 unless the RBM learns its variances.
+
+        Variances are learned if `units` is "learnt-gaussian".
+        """
         learned = self.units == "learnt-gaussian"
         return MIN_VARIANCE + self.log_variance.exp() if learned else torch.ones_like(self.visible_bias)
 
     @property
     def bias_field(self) -> Tensor:
-        """Input to the visible units when all hidden units are off: `visible_bias / variance`, [visible]."""
+        """Pre-activations of the visible units when all hidden units are 0, which is `visible_bias / variance`."""
         return self.visible_bias / self.variance if self.units == "learnt-gaussian" else self.visible_bias
 
     def field(self, h: Tensor) -> Tensor:
-        """Return the total input ("field") [batch, visible] to the visible units, given hidden states `h`."""
+        """Return the pre-activations ("field") of the visible units given `h`, with shape [batch, visible]."""
         return F.linear(h, self.weight.t(), self.bias_field)
 
     def field_from_mean(self, mean: Tensor, min_probability: float = 0.001) -> Tensor:
-        """Return the total input ("field") [visible] that gives the visible units the expected values `mean`.
+        """Return the pre-activations ("field") at which the visible units have the expected values `mean`.
+
+        The result has shape [visible].
 
         Probabilities are clamped to at least `min_probability`, which keeps the result finite.
         """
@@ -200,17 +205,17 @@ class RBM(nn.Module):
         return torch.where(self._potts.alone, odds, mean.clamp(min=min_probability).log()) if self.groups else odds
 
     def field_for(self, mean: Tensor, least: float = 0.001) -> Tensor:  # deprecated
-        """Call `field_from_mean`. This name is deprecated."""
+        """Return the visible pre-activations that produce `mean`. Deprecated alias of `field_from_mean`."""
         return RBM.field_from_mean(self, mean, least)
 
     def mean_from_field(self, field: Tensor) -> Tensor:
-        """Return the expected values of the visible units, given their total input `field` [batch, visible]."""
+        """Return the visible units' expected values from their pre-activations `field` of shape [batch, visible]."""
         if self.groups:
             return self._potts.from_padded(self._potts.to_padded(field).softmax(2))
         return field * self.variance if self.gaussian else torch.sigmoid(field)
 
     def sample_from_field(self, field: Tensor, generator: torch.Generator) -> Tensor:
-        """Sample the visible units, given their total input `field` [batch, visible]."""
+        """Sample the visible units from their pre-activations `field` of shape [batch, visible]."""
         if self.groups:
             return self._potts.sample(field, generator)
         mean = self.mean_from_field(field)
@@ -222,7 +227,9 @@ class RBM(nn.Module):
     drawn_in = sample_from_field  # deprecated
 
     def log_normaliser(self, field: Tensor) -> Tensor:
-        """Return the log normalizing constant [batch] of the visible units, given their total input `field`.
+        """Return the log normalizing constant of the visible units' distribution for each row of `field`.
+
+        `field` holds the pre-activations of the visible units. The result has shape [batch].
 
         This is log Σ_v exp(-`visible_energy`(v) + (field - `bias_field`) · v), with an integral for Gaussian units.
         """
@@ -234,7 +241,7 @@ class RBM(nn.Module):
         return F.softplus(field).sum(1)
 
     def visible_energy(self, v: Tensor) -> Tensor:
-        """Return the energy E(v, 0) [batch] of the visible states `v` [batch, visible] with all hidden units off."""
+        """Return the energy E(v, h = 0) of each row of the visible states `v`, which have shape [batch, visible]."""
         if self.gaussian:
             return 0.5 * ((v - self.visible_bias).square() / self.variance).sum(dim=1)
         return -F.linear(v, self.visible_bias)
@@ -244,7 +251,7 @@ class RBM(nn.Module):
         return potts_groups(self.groups, self.weight.device)
 
     def forward(self, v: Tensor, shift: Tensor | None = None) -> Tensor:
-        """Return the hidden probabilities p(h = 1 | v), [batch, hidden].
+        """Return the hidden probabilities p(h = 1 | v) of shape [batch, hidden].
 
         Args:
             v: Visible states [batch, visible].
@@ -254,7 +261,10 @@ class RBM(nn.Module):
         return torch.sigmoid(activation if shift is None else activation + shift)
 
     def visible_mean(self, h: Tensor) -> Tensor:
-        """Return E[v | h], [batch, visible], for `h` [batch, hidden]. For Bernoulli units these are probabilities."""
+        """Return the expected visible values E[v | h], of shape [batch, visible], for the hidden states `h`.
+
+        `h` has shape [batch, hidden]. For Bernoulli units the values are probabilities.
+        """
         return self.mean_from_field(self.field(h))
 
     def sample_hidden(self, v: Tensor, generator: torch.Generator, shift: Tensor | None = None) -> Tensor:
@@ -262,19 +272,19 @@ class RBM(nn.Module):
         return bernoulli(self(v, shift), generator)
 
     def sample_visible(self, h: Tensor, generator: torch.Generator) -> Tensor:
-        """Sample visible states [batch, visible] from p(v | h)."""
+        """Sample visible states of shape [batch, visible] from p(v | h)."""
         return self.sample_from_field(self.field(h), generator)
 
     def free_energy(self, v: Tensor) -> Tensor:
-        """Return the free energy F(v) = -log Σ_h exp(-E(v, h)) of each row of `v` [batch, visible]."""
+        """Return the free energy F(v) = -log Σ_h exp(-E(v, h)) of each row of `v` of shape [batch, visible]."""
         return self.visible_energy(v) - F.softplus(F.linear(v, self.weight, self.hidden_bias)).sum(dim=1)
 
     def reconstruction_error(self, v: Tensor) -> Tensor:
-        """Return the squared error [batch] of a mean-field reconstruction of `v`, summed over the visible units."""
+        """Return the squared error of the mean-field reconstruction of each row of `v`, summed over visible units."""
         return (v - self.visible_mean(self(v))).square().sum(dim=1)
 
     def pseudo_likelihood(self, v: Tensor, generator: torch.Generator) -> Tensor:
-        """Estimate the log pseudo-likelihood of each binary row of `v` [batch, visible] by flipping one random unit.
+        """Estimate the log pseudo-likelihood of each binary row of `v` by flipping one random visible unit.
 
         Raises:
             UsageError: The visible units are not Bernoulli units.
@@ -282,7 +292,9 @@ class RBM(nn.Module):
         return self.pseudo_likelihood_at(v, torch.randint(self.visible, (len(v),), generator=generator))
 
     def pseudo_likelihood_at(self, v: Tensor, unit: Tensor) -> Tensor:
-        """Estimate the log pseudo-likelihood of each binary row of `v` by flipping the unit given in `unit` [batch].
+        """Estimate the log pseudo-likelihood of each binary row of `v` by flipping one chosen visible unit.
+
+        `unit`, of shape [batch], holds the index of the unit to flip in each row.
 
         The estimate is visible · log σ(F(v with unit i flipped) - F(v)), as in scikit-learn's `score_samples`. It is
         unbiased if the int64 index i is chosen uniformly.
@@ -300,7 +312,7 @@ class RBM(nn.Module):
         return self.visible * F.logsigmoid(self.free_energy(flipped) - self.free_energy(v))
 
     def sample(self, count: int, *, steps: int, generator: torch.Generator, start: Tensor | None = None) -> Tensor:
-        """Return visible states [count, visible] after `steps` full steps of block Gibbs sampling.
+        """Return visible states of shape [count, visible] after `steps` full steps of block Gibbs sampling.
 
         Args:
             count: Number of independent chains.
@@ -314,7 +326,7 @@ class RBM(nn.Module):
         return v
 
     def random_visible(self, count: int, generator: torch.Generator) -> Tensor:
-        """Sample visible states [count, visible] independently of the weights: uniform, or zero-mean Gaussian."""
+        """Sample `count` rows of random visible states (uniform or zero-mean Gaussian), ignoring the weights."""
         v = torch.empty(count, self.visible, dtype=self.weight.dtype)
         if self.units == "bernoulli":
             return v.bernoulli_(0.5, generator=generator)
@@ -322,5 +334,8 @@ class RBM(nn.Module):
 
 
 def bernoulli(probability: Tensor, generator: torch.Generator) -> Tensor:
-    """Sample 0/1 values in the dtype of `probability`, in a quarter of the time that `torch.bernoulli` takes."""
+    """Sample 0/1 values that are 1 with the given `probability`, in the same dtype.
+
+    This is about four times as fast as `torch.bernoulli`.
+    """
     return (torch.empty_like(probability).uniform_(generator=generator) < probability).to(probability.dtype)

@@ -24,12 +24,15 @@ _EXTRA_STATE = "_extra_state"
 
 
 def state_tensors(module: nn.Module) -> dict[str, Tensor]:
-    """Return `module.state_dict()` for safetensors, with every entry that is not a dense tensor encoded as one."""
+    """Return `module.state_dict()` in a form that safetensors can store.
+
+    Entries that are not dense tensors are encoded as dense tensors.
+    """
     return dict(_as_tensor(name, value) for name, value in module.state_dict().items())
 
 
 def load_state_tensors(module: nn.Module, tensors: Mapping[str, Tensor]) -> None:
-    """Load tensors that Anabranch has stored into `module`.
+    """Load a state dict that Anabranch saved, such as the result of `state_tensors`, into `module`.
 
     Unlike `load_state_dict`, this restores extra state that is not a tensor, and buffers that were created or resized
     during training.
@@ -58,7 +61,10 @@ def load_state_tensors(module: nn.Module, tensors: Mapping[str, Tensor]) -> None
 
 
 def is_not_a_parameter(module: nn.Module, name: str) -> bool:
-    """Return whether the state dict key `name` can refer to a buffer or extra state of `module` or a submodule."""
+    """Return whether the state dict key `name` may be a buffer or extra state rather than a parameter of `module`.
+
+    Keys of submodules are supported.
+    """
     path, _, attribute = name.rpartition(".")
     owner = dict(module.named_modules(remove_duplicate=False)).get(path)
     if owner is None:
@@ -67,7 +73,7 @@ def is_not_a_parameter(module: nn.Module, name: str) -> bool:
 
 
 class ModuleState:
-    """State of a module that changes during training but is not part of its flat weight tensor.
+    """A module's state other than its trained weights: buffers, extra state and some frozen parameters.
 
     The state consists of all dense buffers, extra state, and frozen parameters that were either trainable at the start
     or are changed by the module itself, such as a moving average.
@@ -84,7 +90,7 @@ class ModuleState:
         self._constants = {name: fingerprint(p) for name, p in self._frozen_parameters() if not all_frozen}
 
     def tensors(self) -> dict[str, Tensor]:
-        """Return the current state. Buffers are not copied."""
+        """Return the module's state other than its trained weights, by name. Buffers are not copied."""
         tensors: dict[str, Tensor] = {}
         for prefix, owner in _owners(self.module):
             for name, buffer in owner._buffers.items():
@@ -123,7 +129,7 @@ class ModuleState:
 
     @torch.no_grad()
     def load_buffers(self, tensors: Mapping[str, Tensor]) -> None:
-        """Restore only the buffers among `tensors`."""
+        """Restore the module's buffers from `tensors`, ignoring all other entries."""
         device, owners = _device_of(self.module), dict(_owners(self.module))
         restored: set[int] = set()
         for name, tensor in tensors.items():
@@ -148,7 +154,7 @@ class ModuleState:
             restored.add(id(buffer))
 
     def check_trainable(self) -> None:
-        """Raise a `UsageError` if a parameter requires a gradient but is not in the flat weights."""
+        """Raise a `UsageError` if a parameter requires a gradient but is not among the weights being trained."""
         for name, parameter in self.module.named_parameters():
             if parameter.requires_grad and id(parameter) not in self._trained:
                 raise UsageError(
@@ -157,7 +163,10 @@ class ModuleState:
                 )
 
     def _frozen_parameters(self) -> list[tuple[str, nn.Parameter]]:
-        """List the frozen parameters, except for flat weights that never required a gradient, as in an RBM."""
+        """List the module's frozen parameters with their names.
+
+        Parameters that are trained without autograd, as in an RBM, do not count as frozen.
+        """
         named = self.module.named_parameters()
         return [(name, p) for name, p in named if not p.requires_grad and self._trained.get(id(p), True)]
 
@@ -168,7 +177,7 @@ class ModuleState:
 
 
 class CurrentBuffers(Sequence[Tensor]):
-    """Sequence of a module's dense buffers, which are looked up again on each access.
+    """Live view of a module's dense buffers, which stays current when the module replaces a buffer.
 
     Messages between ranks need fixed sizes. If a buffer's shape or dtype has changed, the initial buffer is returned.
     """
@@ -191,7 +200,9 @@ class CurrentBuffers(Sequence[Tensor]):
 
 
 def unfreeze_trained(module: nn.Module, checkpoint: Container[str], prefix: str) -> None:
-    """Unfreeze the parameters that were frozen midway through a checkpointed run, to keep the flat weights' layout.
+    """Before resuming a run, unfreeze the parameters that were frozen partway through it.
+
+    The flat weight tensor then has the same layout as in the checkpoint.
 
     `checkpoint` holds the names from `ModuleState.tensors` with `prefix`. Loading it freezes the parameters again.
     """
@@ -248,7 +259,10 @@ def preserving(module: nn.Module) -> Iterator[None]:
 
 
 def is_dense(tensor: Tensor) -> bool:
-    """Return whether `tensor` is not sparse. Sparse buffers, such as a graph's adjacency matrix, count as constants."""
+    """Return whether `tensor` is dense rather than sparse.
+
+    Sparse buffers, such as a graph's adjacency matrix, are treated as constants.
+    """
     return tensor.layout is torch.strided
 
 
@@ -274,7 +288,7 @@ def _device_of(module: nn.Module) -> torch.device:
 
 
 def _needs_new_buffer(owner: nn.Module, name: str, tensor: Tensor) -> bool:
-    """Return whether `name` is a buffer that is missing or has another shape than `tensor`."""
+    """Return whether the buffer `name` of `owner` is missing or has a different shape than `tensor`."""
     if name in owner._buffers:
         return (buffer := owner._buffers[name]) is None or buffer.shape != tensor.shape
     return not hasattr(owner, name) and name not in owner.state_dict()
@@ -288,7 +302,10 @@ def _assign_buffer(owner: nn.Module, name: str, tensor: Tensor, *, persistent: b
 
 
 def _is_writable(buffer: Tensor, restored: set[int]) -> bool:
-    """Return whether writing to `buffer` affects neither a graph, nor a restored buffer, nor itself (if expanded)."""
+    """Return whether `buffer` can safely be overwritten in place.
+
+    It cannot if it requires a gradient, is an expanded view, or has its id in `restored`.
+    """
     expanded = any(stride == 0 and size > 1 for size, stride in zip(buffer.shape, buffer.stride(), strict=True))
     return not (buffer.requires_grad or expanded or id(buffer) in restored)
 
@@ -305,7 +322,10 @@ def _equal(a: object, b: Tensor) -> bool:
 
 
 def fingerprint(tensor: Tensor) -> Tensor:
-    """Hash the bits of `tensor` on its device. Version counters would miss changes that are made through `.data`."""
+    """Return a hash of the contents of `tensor`, computed on its device, for detecting modifications.
+
+    Version counters would miss changes that are made through `.data`.
+    """
     content = _bytes(tensor)
     aligned = len(content) and not (len(content) % 4 or content.storage_offset() % 4)
     words = content.view(torch.int32) if aligned else content.int()

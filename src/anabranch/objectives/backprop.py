@@ -101,7 +101,7 @@ class BackPropagation(Objective):
 
     @property
     def weights(self) -> Tensor:
-        """Flat tensor [P] of the trained parameters, in the order of `module.parameters()`."""
+        """The trained parameters as one flat tensor of shape [P], in the order of `module.parameters()`."""
         return self._weights
 
     def shapes(self) -> Shapes:
@@ -140,7 +140,7 @@ class BackPropagation(Objective):
             share_state(comm, self._loss_state, examples, pool=pool)
 
     def adopt_changes(self) -> bool:
-        """Pick up external changes to the parameters, and return whether any parameter was frozen or unfrozen.
+        """Copy outside edits of the parameters into the flat weights. Return whether any was frozen or unfrozen.
 
         Raises:
             UsageError: A parameter requires a gradient but is not among the weights.
@@ -151,11 +151,14 @@ class BackPropagation(Objective):
         return frozen != self._flat.frozen
 
     def unused(self) -> Sequence[int] | None:
-        """Return the indices of the parameters that received no gradient, or None if the model always uses all."""
+        """Return the indices of the parameters that received no gradient from the last batch.
+
+        Return None if the model always uses all of its parameters.
+        """
         return None if self._uses_all else self._unused
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Return the mean loss over the batch and its gradient [P].
+        """Return the mean loss over the batch and its flat gradient of shape [P].
 
         Raises:
             UsageError: The batch has no labels.
@@ -217,13 +220,13 @@ class BackPropagation(Objective):
         return loss
 
     def part(self) -> NetworkPart:
-        """Return the whole module as a single group of layers, for strategies that train such groups separately."""
+        """Return the whole module as one `NetworkPart`, for strategies that train groups of layers separately."""
         return LocalNetworkPart(self, self._module)
 
     def differentiate(
         self, outputs: Callable[[], Tensor], cost: OutputLoss | None, y: Tensor | None
     ) -> tuple[float, Tensor]:
-        """Call `outputs()` to run a forward pass, and return the loss of the result and its gradient [P].
+        """Run the forward pass `outputs()`, apply the loss function `cost`, and return the loss and flat gradient.
 
         The loss is `cost(result)` or, if `cost` is None, the objective's loss with the targets `y`.
         """
@@ -244,7 +247,7 @@ class BackPropagation(Objective):
         return self._loss(output, y)
 
     def _backward(self, outputs: Callable[[], Tensor], cost: OutputLoss) -> float:
-        """Backpropagate `cost(outputs())`, leave the gradients in `.grad`, and return the loss."""
+        """Compute the loss `cost(outputs())`, backpropagate it into the parameters' `.grad`, and return it."""
         for parameter in self._parameters:
             parameter.grad = None  # Otherwise autograd would add to the previous gradient.
         device = "cpu" if self.weights.is_meta else self.weights.device.type

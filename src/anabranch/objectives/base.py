@@ -21,7 +21,7 @@ LossAndGradients = tuple[float, Tensor, Tensor | None]
 
 
 class NetworkPart(Protocol):
-    """Consecutive layers of a network that can be trained without the outputs or gradients of the other layers.
+    """Group of consecutive layers that is trained on its own, without waiting for the rest of the network.
 
     Attributes:
         number: Index of this part, counted from the input.
@@ -36,11 +36,13 @@ class NetworkPart(Protocol):
     shapes: tuple[Shape, Shape]
 
     def outputs(self, x: Tensor) -> Tensor:
-        """Return the outputs [batch, …] of these layers in evaluation mode."""
+        """Run these layers on `x` in evaluation mode, and return their outputs of shape [batch, …]."""
         ...
 
     def gradient(self, x: Tensor, cost: OutputLoss | None = None, y: Tensor | None = None) -> LossAndGradients:
-        """Return the loss and its gradients with respect to the weights [P] and to the inputs [batch, …].
+        """Return the loss on inputs `x` and its gradients with respect to the flat weights and to `x`.
+
+        The gradients have the shapes [P] and [batch, …].
 
         The input gradient is None for the first part, whose inputs are data.
 
@@ -76,7 +78,10 @@ def matmul_dtype(precision: Precision) -> torch.dtype:
 
 
 def check_width(batch: Batch, width: int) -> None:
-    """Raise a `UsageError` unless the batch has shape [n, width]. `copy_` would silently broadcast a single column."""
+    """Raise a `UsageError` unless the batch has shape [n, width].
+
+    Without this check, `copy_` would silently broadcast a single column.
+    """
     if batch.x.dim() != 2 or batch.x.shape[1] != width:
         shape = " x ".join(str(size) for size in batch.x.shape)
         raise UsageError(
@@ -93,7 +98,7 @@ def loss_to_scalar(loss: Tensor) -> float:
 
 
 class Objective(Protocol):
-    """Loss as a function of a batch and a flat weight tensor: the interface between a model and a strategy.
+    """Interface through which a training strategy accesses a model's flat weights, loss and gradient.
 
     To write an objective, inherit from this class and implement `weights`, `gradient` and `start_epoch`. The other
     methods have defaults. An objective that draws random numbers, for example for dropout, keeps its own RNG state.
@@ -102,7 +107,7 @@ class Objective(Protocol):
 
     @property
     def weights(self) -> Tensor:
-        """Contiguous tensor [P] of all trained weights. The model's parameters are views of it."""
+        """All trained weights as one contiguous tensor of shape [P]. The model's parameters are views of it."""
         ...
 
     def shapes(self) -> Shapes | None:
@@ -113,7 +118,7 @@ class Objective(Protocol):
         return None
 
     def length(self, x: Tensor) -> Tensor:
-        """Return the L2 norm of a vector `x` [P] that has the layout of `weights`.
+        """Return the L2 norm of `x`, a flat vector with one value per weight.
 
         Under model parallelism, the norm covers the shards of all ranks.
         """
@@ -121,7 +126,9 @@ class Objective(Protocol):
         return compute_total_norm([len(x)] if shapes is None else [shape.numel() for shape in shapes], x)
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Return the mean loss over the batch and its gradient [P]. The next call overwrites the gradient tensor.
+        """Return the mean loss over the batch and its flat gradient of shape [P].
+
+        The next call overwrites the gradient tensor.
 
         On devices other than the CPU, the loss may be a scalar tensor instead of a float, to avoid a device sync.
         """
@@ -138,7 +145,9 @@ class Objective(Protocol):
         return loss, gradient
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
-        """Return the loss, the gradient, and sufficient factors: matrix pairs whose product is a layer's gradient.
+        """Return the loss, the gradient, and each layer's sufficient factors (its inputs and output gradients).
+
+        The product of a layer's two factors is its weight gradient.
 
         Each weight matrix has at most one pair, and the default implementation returns none. The next call overwrites
         both the gradient and the factors.
@@ -169,7 +178,9 @@ class Objective(Protocol):
         return None
 
     def pieces_of(self, examples: int) -> None:  # noqa: ARG002
-        """Declare that subsequent batches are pieces of minibatches of size `examples`, whose gradients are summed.
+        """Tell the objective that the following batches are parts of a larger minibatch of size `examples`.
+
+        The caller sums the gradients of the parts.
 
         Override this if the loss has a term that depends on the minibatch size, such as an L2 penalty.
         """
@@ -187,7 +198,7 @@ class Objective(Protocol):
         )
 
     def applied(self, weights: int) -> None:  # noqa: ARG002
-        """Record that the strategy updated `weights` weight values, so that a simulation can charge time for it.
+        """Tell the simulated clock that the strategy has just updated `weights` values (a count), which takes time.
 
         Strategies call this for work outside `descend`, such as applying another rank's update. The default
         implementation does nothing.
@@ -234,7 +245,7 @@ class Objective(Protocol):
         return
 
     def adopt_changes(self) -> bool:
-        """Pick up changes that an evaluation or a callback made to the parameters.
+        """Update the flat weights after an evaluation or a callback has modified the model's parameters.
 
         Returns:
             Whether any parameter was frozen or unfrozen.
@@ -246,7 +257,7 @@ class RandomStream(Protocol):
     """RNG whose state can be saved and restored, such as a `torch.Generator`."""
 
     def get_state(self) -> Tensor:
-        """Return the RNG state as a byte tensor [n]."""
+        """Return the RNG state as a byte tensor of shape [n]."""
         ...
 
     def set_state(self, state: Tensor, /) -> object:
@@ -266,7 +277,10 @@ N = TypeVar("N", bound=SeedableStream)
 
 
 class FlatObjective(Objective, Generic[N]):
-    """Base class for objectives that train all parameters of `module` in place and draw from one RNG, `noise`."""
+    """Base class for objectives that train all parameters of `module` as one flat tensor and use a single RNG.
+
+    The parameters are updated in place. The RNG is `noise`.
+    """
 
     def __init__(self, module: nn.Module, noise: N) -> None:
         self._weights, self._shapes = flat_parameters(module), [p.shape for p in module.parameters()]
@@ -275,7 +289,7 @@ class FlatObjective(Objective, Generic[N]):
 
     @property
     def weights(self) -> Tensor:
-        """Flat tensor [P] of the module's parameters, in the order of `module.parameters()`."""
+        """The module's parameters as one flat tensor of shape [P], in the order of `module.parameters()`."""
         return self._weights
 
     def shapes(self) -> Shapes:

@@ -83,11 +83,14 @@ class ContrastiveDivergence(RBMObjective):
         self._spaces: dict[int, _Workspace] = {}
 
     def state(self) -> dict[str, Tensor]:
-        """Return the hidden states of the persistent chains [chains, hidden], if there are any."""
+        """Return the hidden states of any persistent Gibbs chains, with shape [chains, hidden]."""
         return {"chains": self._chains.tensor} if len(self._chains.tensor) else {}
 
     def _factors(self, batch: Batch, *, again: bool = False) -> tuple[float, "_Workspace"]:
-        """Run the positive and negative phase, write the bias gradients, and return the loss and the workspace."""
+        """Run both phases of contrastive divergence on `batch`, and return the loss and the workspace.
+
+        The bias gradients are written in place. The workspace holds the factors of the weight gradient.
+        """
         n, layer = len(batch), self._layer
         space = self._spaces.get(n) or self._new_workspace(n)
         check_width(batch, layer.w.shape[1])
@@ -157,7 +160,7 @@ class ContrastiveDivergence(RBMObjective):
             visible_mean(mean.array, self._a, self._linear)
 
     def _write_visible_bias_gradient(self, space: "_Workspace") -> None:
-        """Write the visible bias gradient ⟨v⟩⁻ - ⟨v⟩⁺ from the chain's final visible states and the data."""
+        """Compute the visible bias gradient: the mean of the Gibbs chain's final visible states minus the data mean."""
         mean_difference(space.v_minus.array, space.v_plus.array, self._g_a)
 
     def _new_workspace(self, n: int) -> "_Workspace":

@@ -83,7 +83,9 @@ def _convolve_contiguous(convolution: nn.Conv2d, x: Tensor) -> Tensor:
 
 
 def _is_strided_pointwise(convolution: nn.Conv2d) -> bool:
-    """Return whether `convolution` is a strided 1x1 convolution, which must not run in channels-last format.
+    """Return whether `convolution` is a 1x1 convolution with a stride above 1.
+
+    Such a convolution must not run in channels-last format.
 
     With few channels, oneDNN's weight gradient for such a layer may write out of bounds.
     """
@@ -96,12 +98,15 @@ def _prefers_im2col(convolution: nn.Conv2d) -> bool:
 
 
 def _has_small_window(pooling: nn.MaxPool2d) -> bool:
-    """Return whether the index of a pixel within a pooling window fits in one byte."""
+    """Return whether the pooling window is small enough to store the position of its maximum in one byte."""
     return _size_and_stride(pooling)[0] ** 2 < INACTIVE
 
 
 def _size_and_stride(pooling: nn.MaxPool2d) -> tuple[int, int]:
-    """Return the window size and stride of `pooling`. If either is a tuple, return values too large for the kernels."""
+    """Return the window size and stride of `pooling` as integers.
+
+    If either is a tuple, return values that are too large for the fused kernels, so that they are not used.
+    """
     size, stride = pooling.kernel_size, pooling.stride
     return (size, stride) if isinstance(size, int) and isinstance(stride, int) else (INACTIVE, INACTIVE)
 
@@ -132,7 +137,7 @@ class _Im2ColConvolution(torch.autograd.Function):
     def forward(
         ctx: Any, x: Tensor, filters: Tensor, shape: tuple[int, ...], padding: int, dtype: torch.dtype
     ) -> Tensor:
-        """Convolve flattened images [n, pixels] and return feature maps [n, filters, height, width]."""
+        """Convolve flattened images of shape [n, pixels] into feature maps of shape [n, filters, height, width]."""
         (channels, height, width), size = shape, filters.shape[2]
         size_change = 2 * padding - size + 1
         output_shape = len(x), height + size_change, width + size_change
@@ -156,7 +161,7 @@ class _BiasReluPool(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, bias: Tensor, size: int, stride: int) -> Tensor:
-        """Add `bias` to `x` [n, channels, height, width], then apply max pooling and ReLU."""
+        """Add `bias` to `x` of shape [n, channels, height, width], then apply max pooling and ReLU."""
         rows, columns = (compute_pooled_size(side, size, stride) for side in x.shape[2:])
         out, ctx.chosen = (_empty_images(len(x), rows, columns, len(bias), dtype) for dtype in (x.dtype, torch.uint8))
         max_pool_relu(
@@ -188,5 +193,5 @@ def _empty_images(n: int, height: int, width: int, channels: int, dtype: torch.d
 
 
 def _channels_last_array(x: Tensor) -> Array:
-    """Return `x` [n, channels, height, width] as a channels-last array for the kernels."""
+    """Convert the images `x` of shape [n, channels, height, width] to a channels-last array for the CPU kernels."""
     return Memory(x.permute(0, 2, 3, 1).contiguous()).array

@@ -26,7 +26,9 @@ from anabranch.types import Batch
 
 
 class DenoisingAutoencoder(RBMObjective):
-    """Denoising autoencoder objective: the loss of reconstructing corrupted examples, summed over the visible units.
+    """Objective that trains one layer as a denoising autoencoder, with fused CPU kernels.
+
+    The loss is the error of reconstructing corrupted examples, summed over the visible units.
 
     Args:
         rbm: RBM whose parameters serve as the autoencoder's tied weights and biases. They are trained in place.
@@ -55,7 +57,10 @@ class DenoisingAutoencoder(RBMObjective):
         self._spaces: dict[int, _Workspace] = {}
 
     def _factors(self, batch: Batch, *, again: bool = False) -> tuple[float, "_Workspace"]:
-        """Run the forward and backward pass, write the bias gradients, and return the loss and the workspace."""
+        """Run the autoencoder's forward and backward pass on `batch`, and return the loss and the workspace.
+
+        The bias gradients are written in place. The workspace holds the factors of the weight gradient.
+        """
         n, layer = len(batch), self._layer
         space = self._spaces.get(n) or self._new_workspace(n)
         check_width(batch, layer.w.shape[1])

@@ -23,7 +23,9 @@ ROUNDINGS = 32  # Tolerance, in machine epsilons, between a gradient and the pro
 
 @dataclass(frozen=True)
 class SufficientFactors:
-    """Gradient of a weight matrix W [out, in] in factored form: scale · aboveᵀ × below + cost · W.
+    """Gradient of a weight matrix W, stored as two smaller matrices whose product gives the gradient.
+
+    W has shape [out, in], and its gradient is scale · aboveᵀ × below + cost · W.
 
     Attributes:
         start: Offset of W in the flat weights.
@@ -41,7 +43,7 @@ class SufficientFactors:
 
     @property
     def shape(self) -> tuple[int, int]:
-        """Shape [out, in] of the weight matrix."""
+        """Shape of the weight matrix, as (outputs, inputs)."""
         return self.above.shape[1], self.below.shape[1]
 
     @property
@@ -51,12 +53,15 @@ class SufficientFactors:
         return self.start + out * into
 
     def clone(self) -> "SufficientFactors":
-        """Return a copy of the factors that the next gradient computation does not overwrite."""
+        """Return a copy of these sufficient factors, which stays valid after the next gradient computation."""
         return replace(self, above=self.above.clone(), below=self.below.clone())
 
 
 def linear_layers(module: nn.Module) -> dict[nn.Linear, int]:
-    """Map each linear layer with trained, untied weights to the offset of its weight matrix in the flat weights."""
+    """Return each linear layer of `module` with the offset of its weight matrix in the flat weights.
+
+    Layers with frozen or tied weights are omitted.
+    """
     parameters = trained_parameters(module)
     offsets = dict(zip(map(id, parameters), accumulate([0, *(p.numel() for p in parameters)]), strict=False))
     owners = Counter(id(p) for layer in module.modules() for p in layer.parameters(recurse=False))
@@ -86,7 +91,7 @@ class LinearFactors:
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
-        """Record the factors of the forward and backward passes that run inside this context."""
+        """Record each linear layer's inputs and output gradients while this context is active."""
         self._found = {}
         hooks = [
             layer.register_forward_hook(partial(self._record_call, offset)) for layer, offset in self._layers.items()
@@ -98,7 +103,10 @@ class LinearFactors:
                 hook.remove()
 
     def get_verified_factors(self, gradient: Tensor) -> Sequence[SufficientFactors]:
-        """Return the recorded factors that reproduce `gradient` [P], one entry per layer, in weight order."""
+        """Return the recorded inputs and output gradients of each layer for which their product matches `gradient`.
+
+        `gradient` is the flat gradient of shape [P]. The layers are in the order of their weights.
+        """
         candidates = []
         for offset, uses in sorted(self._found.items()):
             above, below = map(_concatenate, zip(*uses, strict=True))

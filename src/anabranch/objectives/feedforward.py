@@ -70,7 +70,7 @@ class FusedBackPropagation(FlatObjective[Noise]):
         self._velocities: tuple[Tensor, ...] = ()
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Return the mean cross-entropy over the batch and its gradient [P].
+        """Return the mean cross-entropy over the batch and its flat gradient of shape [P].
 
         Raises:
             UsageError: The batch has no labels, or has the wrong number of features.
@@ -111,7 +111,10 @@ class FusedBackPropagation(FlatObjective[Noise]):
         return loss
 
     def _forward(self, batch: Batch, *, again: bool = False) -> tuple[float, "_Workspace"]:
-        """Run the forward pass, overwrite the logits with their gradients, and return the loss and the workspace."""
+        """Run the forward pass, and return the loss and the workspace that holds the activations.
+
+        The logits in the workspace are overwritten with their gradients.
+        """
         if batch.y is None:
             raise UsageError("Backpropagation needs labels, but the data has none. Add labels, or only pretrain a DBN.")
         labels, batch = batch.y.numpy(), Batch(batch.x.flatten(1)) if self._flattens else batch
@@ -128,14 +131,17 @@ class FusedBackPropagation(FlatObjective[Noise]):
         return softmax_delta(outputs, top.weights.biases, labels, top.gradient.biases), space
 
     def _backward_through(self, space: "_Workspace", index: int) -> None:
-        """Backpropagate through layer `index` to get the previous layer's output and bias gradients, if it exists."""
+        """Backpropagate through layer `index`, computing the output and bias gradients of the layer before it.
+
+        This does nothing for the first layer.
+        """
         if index:
             below, bias = space.deltas[index - 1], self._layers[index - 1].gradient.biases
             self._layers[index].down(space.deltas[index].tensor, below.tensor)
             self._delta(below.array, space.activities[index].array, self._keep, bias)
 
     def _split_by_layer(self, flat: Tensor) -> tuple[Tensor, ...]:
-        """Split a flat tensor [P] into one view per layer."""
+        """Split a flat tensor of shape [P] into one view per layer."""
         return torch.split(flat, self._sizes)
 
     def _new_workspace(self, n: int) -> "_Workspace":
@@ -163,7 +169,7 @@ class SigmoidBackPropagation(FusedBackPropagation):
 
 
 def _ignore_ready(_gradient: Tensor, _start: int, _stop: int) -> None:
-    """Ignore the notification that a gradient slice is final."""
+    """Do nothing. This is the `ready` callback for callers that do not need gradient slices early."""
 
 
 class _Workspace:
@@ -190,7 +196,7 @@ def is_on_cpu(network: nn.Module) -> bool:
 
 
 def find_fused_activation(network: nn.Module) -> type[nn.Module] | None:
-    """Return the activation class of `network` if `FusedBackPropagation` supports its structure, otherwise None.
+    """Return the activation class of the MLP `network`, or None if `FusedBackPropagation` cannot train it.
 
     The network must be an `nn.Sequential` of the form `[Flatten] Linear (activation [Dropout] Linear)*`, with a single
     dropout probability below 1. Each linear layer needs a bias and untied parameters. Nothing may be frozen or have

@@ -24,7 +24,7 @@ from anabranch.types import Batch
 
 
 class Block:
-    """Views of a flat tensor [P] that holds a weight matrix followed by biases.
+    """One layer's weight matrix and biases, as views of a single flat tensor.
 
     Attributes:
         weight: Weight matrix [out, in].
@@ -65,21 +65,33 @@ class Layer:
         self.number = self.weights.all.dtype.type
 
     def refresh(self, *, unchanged: bool = False) -> None:
-        """Prepare a step: zero the bias gradients, and update the bfloat16 weights unless they are `unchanged`."""
+        """Zero the bias gradients and refresh the bfloat16 copy of the weights, before a training step.
+
+        The copy is skipped if the weights are `unchanged`.
+        """
         if self._mixed and not unchanged:
             self.w.copy_(self.weights.weight)
         self.gradient.biases.fill(0)
 
     def up(self, below: Tensor, out: Tensor) -> None:
-        """Write `below` [rows, in] times the transposed weight matrix to `out` [rows, out], without biases."""
+        """Compute the layer's forward matmul, `out = below @ weight.T`, without biases.
+
+        `below` has shape [rows, in], and `out` has shape [rows, out].
+        """
         self._ways.up(below, self._w_t, out)
 
     def down(self, above: Tensor, out: Tensor) -> None:
-        """Write `above` [rows, out] times the weight matrix to `out` [rows, in], without biases."""
+        """Compute the layer's backward matmul, `out = above @ weight`, without biases.
+
+        `above` has shape [rows, out], and `out` has shape [rows, in].
+        """
         self._ways.down(above, self.w, out)
 
     def differentiate(self, above_t: Tensor, below: Tensor, scale: float = 1.0) -> None:
-        """Set the gradient of the weight matrix to scale · above_t [out, rows] × below [rows, in]."""
+        """Set the weight gradient to `scale * above_t @ below` (transposed output gradients times layer inputs).
+
+        `above_t` has shape [out, rows], and `below` has shape [rows, in].
+        """
         self._ways.across(above_t, below, self._product)
         if self._mixed:
             self.gradient.weight.copy_(self._product)
@@ -96,7 +108,9 @@ class Layer:
         scale: float = 1.0,
         cost: float = 0.0,
     ) -> None:
-        """Take an SGD step with the weight gradient scale · above_t × below and the stored bias gradients.
+        """Take an SGD step on this layer, using `scale * above_t @ below` as the weight gradient.
+
+        The biases are updated with their stored gradients.
 
         The L2 penalty `cost` applies only to the weight matrix. Without mixed precision, the matmul accumulates
         directly into `velocity` [P].
@@ -121,7 +135,10 @@ def check_weight_cost(weight_cost: float) -> None:
 
 
 class Factors(Protocol):
-    """Factors of an RBM's weight gradient, which is scale · h_t [hidden, rows] × v [rows, visible]."""
+    """Hidden and visible activations whose product, `scale * h_t @ v`, is an RBM's weight gradient.
+
+    `h_t` has shape [hidden, rows], and `v` has shape [rows, visible].
+    """
 
     h_t: Tensor
     v: Tensor
@@ -129,7 +146,10 @@ class Factors(Protocol):
 
 
 class RBMObjective(FlatObjective[Noise]):
-    """Base class for CPU objectives on an RBM's parameters. Subclasses compute the factors of the weight gradient."""
+    """Base class for objectives that train an RBM's parameters with fused CPU kernels.
+
+    Subclasses compute the two matrices whose product is the weight gradient.
+    """
 
     def __init__(self, rbm: RBM, *, weight_cost: float, precision: Precision, seed: int) -> None:
         check_weight_cost(weight_cost)
@@ -143,7 +163,10 @@ class RBMObjective(FlatObjective[Noise]):
         self._g_a, self._g_b = np.split(self._layer.gradient.biases, [rbm.visible])
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Return the mean loss over the batch and its gradient [P]. Only the gradient includes the L2 penalty."""
+        """Return the mean loss over the batch and its flat gradient of shape [P].
+
+        The L2 penalty is included in the gradient but not in the loss.
+        """
         loss, gradient, _ = self.gradient_and_factors(batch)
         return loss, gradient
 
@@ -166,13 +189,16 @@ class RBMObjective(FlatObjective[Noise]):
         return loss
 
     def _down(self, hidden: Tensor, out: Tensor) -> None:
-        """Write the input that `hidden` [rows, hidden] sends to the visible units to `out`, without biases."""
+        """Compute the visible pre-activations without biases, `out = hidden @ weight`.
+
+        `hidden` has shape [rows, hidden].
+        """
         self._layer.down(hidden, out)
         self._complete(out)
 
     @abstractmethod
     def _factors(self, batch: Batch, *, again: bool = False) -> tuple[float, Factors]:
-        """Write the bias gradients, and return the loss and the factors of the weight gradient.
+        """Compute the bias gradients, and return the loss and two matrices whose product is the weight gradient.
 
         `again` means that the weights are unchanged since the last `descend`.
         """

@@ -61,12 +61,18 @@ class MaximumLikelihood(FlatObjective[Gibbs]):
         self._sliding = rbm.weight.new_ones(1)  # Update rate of μ. It is 1 for the first batch.
 
     def state(self) -> dict[str, Tensor]:
-        """Return the centering offsets and any persistent chains' hidden states [temperatures · chains, hidden]."""
+        """Return the state to checkpoint: the centering offsets and the hidden states of any persistent chains.
+
+        The hidden states have shape [temperatures · chains, hidden].
+        """
         offsets = {"visible offsets": self._mu, "hidden offsets": self._lambda, "sliding": self._sliding}
         return offsets | ({"chains": self._chains.flatten(0, 1)} if self._chains.numel() else {})
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Return the squared reconstruction error of a few examples, and the negative log-likelihood's gradient [P]."""
+        """Return a loss for monitoring and the estimated flat gradient of the negative log-likelihood.
+
+        The loss is the squared reconstruction error of a few examples.
+        """
         return self.gradient_and_factors(batch)[:2]
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
@@ -89,7 +95,7 @@ class MaximumLikelihood(FlatObjective[Gibbs]):
         return loss_to_scalar(loss), self._gradient, [SufficientFactors(0, h, v, 1.0, self._weight_cost)]
 
     def _differentiate(self, v: Tensor, h: Tensor, signs: Tensor) -> None:
-        """Write the gradient, given the visible and hidden activations `v` and `h` of both phases.
+        """Compute and store the RBM's gradient from the activations `v` and `h` of the positive and negative phases.
 
         `signs` holds each row's weight in ⟨·⟩⁻ - ⟨·⟩⁺. `v` and `h` are overwritten with the factors of ∇W.
         """
@@ -113,7 +119,7 @@ class MaximumLikelihood(FlatObjective[Gibbs]):
 
 @torch.no_grad()
 def init_biases_from_mean(rbm: RBM, mean: Tensor, *, centred: bool) -> None:
-    """Initialize the biases so that the visible units have the data's `mean` [visible] (Hinton 2010, section 8)."""
+    """Initialize the biases so that the visible units match the data's per-feature `mean` (Hinton 2010, section 8)."""
     field = rbm.field_from_mean(mean)
     if centred:  # Convert the biases of a centered RBM with μ = mean and λ = 1/2 to uncentered ones.
         field = field - rbm.weight.sum(0) / 2

@@ -1,4 +1,4 @@
-"""Precision settings and RNGs of the objectives."""
+"""Precision settings and random number generators for training objectives."""
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -40,12 +40,15 @@ class Numerics:
 
     @property
     def matmul_dtype(self) -> torch.dtype:
-        """Data type of matmul operands. RBM training data is stored in this dtype."""
+        """Data type in which matrix multiplications are computed.
+
+        RBM training data is stored in this dtype.
+        """
         return matmul_dtype(self.precision)
 
     @contextmanager
     def activate(self) -> Iterator[None]:
-        """Apply the settings for a block: select the CPU matmul implementation, or turn TF32 on or off on a GPU.
+        """Apply these settings within a `with` block: the matmul implementation on a CPU, or TF32 on a GPU.
 
         TF32 is turned off explicitly for other precisions, because torch uses it for convolutions by default.
         """
@@ -112,7 +115,7 @@ TorchStates = TorchSampler  # deprecated
 
 
 class _SeedSequence:
-    """A stream of seeds, whose state is the last seed."""
+    """Generator of successive random seeds. Its checkpointed state is the most recent seed."""
 
     def __init__(self, seed: int) -> None:
         self.seed(seed)
@@ -151,7 +154,7 @@ class ModuleNoise:
         ]
 
     def streams(self) -> list[RandomStream]:
-        """Return the RNG streams that a checkpoint must hold: torch's, then the seeds for NumPy and Python.
+        """Return the two RNGs to checkpoint: one for torch, and one that generates the seeds for NumPy and Python.
 
         They are separate because older checkpoints hold only the first.
         """
@@ -167,7 +170,7 @@ class ModuleNoise:
 
     @contextmanager
     def activate(self) -> Iterator[None]:
-        """Load this worker's RNG state into the global generators for a block, and restore them afterwards."""
+        """Temporarily replace the state of the global RNGs with this worker's RNG state."""
         with private_generators(self._seeds.next(), self._device):
             for generator, state in zip(self._generators, self._states, strict=True):
                 generator.set_state(state)

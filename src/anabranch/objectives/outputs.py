@@ -71,7 +71,7 @@ document. "linear" is for regression.
 
 
 def logistic_loss(logits: Tensor, labels: Tensor) -> Tensor:
-    """Return the binary cross-entropy of `logits` [batch, classes], summed over classes and averaged over the batch.
+    """Return the binary cross-entropy of `logits`, summed over classes (axis 1) and averaged over the batch.
 
     `labels` holds either class indices [batch], which are one-hot encoded, or zeros and ones [batch, classes].
     """
@@ -80,7 +80,7 @@ def logistic_loss(logits: Tensor, labels: Tensor) -> Tensor:
 
 
 def squared_loss(outputs: Tensor, targets: Tensor) -> Tensor:
-    """Return half the mean squared error of `outputs` [batch, outputs], as in scikit-learn."""
+    """Return half the mean squared error of `outputs` of shape [batch, outputs], as in scikit-learn."""
     return F.mse_loss(outputs, targets) / 2
 
 
@@ -88,7 +88,7 @@ LOSSES: dict[Outputs, Loss] = {"softmax": F.cross_entropy, "logistic": logistic_
 
 
 def append_sample_weights(labels: Tensor, weights: Tensor) -> Tensor:
-    """Append the sample `weights` [n], scaled to a mean of 1, to `labels` [n] or [n, k] as a last column.
+    """Append the sample `weights`, scaled to a mean of 1, as a last column to `labels` of shape [n] or [n, k].
 
     This keeps each weight with its label through shuffling and sharding.
     """
@@ -96,7 +96,10 @@ def append_sample_weights(labels: Tensor, weights: Tensor) -> Tensor:
 
 
 def weighted_loss(kind: Outputs, outputs: Tensor, weighted: Tensor) -> Tensor:
-    """Return the mean of the weighted per-example losses. `weighted` holds the labels, then a column of weights."""
+    """Return the mean loss of a batch with per-example sample weights.
+
+    `weighted` holds the labels, with the sample weights appended as its last column.
+    """
     labels, weights = weighted[:, :-1], weighted[:, -1]
     if kind == "linear":
         losses = (outputs - labels).square().mean(1) / 2

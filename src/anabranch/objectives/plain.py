@@ -49,11 +49,11 @@ class PlainContrastiveDivergence(FlatObjective[BinarySampler]):
         self._chains = rbm.weight.new_zeros(chains, len(rbm.weight))
 
     def state(self) -> dict[str, Tensor]:
-        """Return the hidden states of the persistent chains [chains, hidden], if there are any."""
+        """Return the hidden states of any persistent Gibbs chains, with shape [chains, hidden]."""
         return {"chains": self._chains} if len(self._chains) else {}
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Return the loss and the gradient [P], which is the negative of the contrastive divergence update."""
+        """Return the loss and the gradient of shape [P], which is the negative of the contrastive divergence update."""
         rbm, n = self._rbm, len(batch)
         weight = rbm.weight.to(self._products)
         v_plus = batch.x.to(rbm.weight.dtype)
@@ -96,7 +96,10 @@ class PlainContrastiveDivergence(FlatObjective[BinarySampler]):
         return self._noise.sample(v) if self._sampled else v
 
     def _correlate(self, h_plus: Tensor, v_plus: Tensor, h_minus: Tensor, v_minus: Tensor) -> None:
-        """Write the weight gradient ⟨h v⟩⁻ - ⟨h v⟩⁺ with one matmul, so that bfloat16 rounds only the difference."""
+        """Compute the contrastive divergence weight gradient: negative-phase minus positive-phase correlations.
+
+        The difference ⟨h v⟩⁻ - ⟨h v⟩⁺ is computed in one matmul, so that bfloat16 rounds only the result.
+        """
         m, n = len(h_minus), len(h_plus)
         # Scale by integers, because bfloat16 would round 1/m and 1/n differently.
         h = torch.cat([h_minus * n, h_plus * -m]).to(self._products)
@@ -136,7 +139,10 @@ class PlainDenoisingAutoencoder(FlatObjective[BinarySampler]):
         self._g_weight, self._g_visible, self._g_hidden = split_into_views(self._gradient, list(rbm.parameters()))
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Return the mean loss over the batch and its gradient [P]. Only the gradient includes the L2 penalty."""
+        """Return the mean loss over the batch and its flat gradient of shape [P].
+
+        The L2 penalty is included in the gradient but not in the loss.
+        """
         rbm, n = self._rbm, len(batch)
         x, w = batch.x.to(rbm.weight.dtype), rbm.weight
         corrupted = x * self._noise.sample(torch.full_like(x, self._keep))

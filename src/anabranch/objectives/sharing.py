@@ -47,7 +47,10 @@ def share_state(comm: Communicator, state: ModuleState, examples: int | None = N
 
 
 def _find_statistics(tensors: Mapping[str, Tensor]) -> list[tuple[str, str]]:
-    """List the names of the running means, each with the name that its variance would have."""
+    """Return the (running mean, running variance) name pairs for the normalization statistics in `tensors`.
+
+    The variance is named even if `tensors` does not contain it.
+    """
     return [
         (name, name.removesuffix(mean) + variance)
         for name, tensor in tensors.items()
@@ -63,7 +66,9 @@ def _pool(
     reference: Mapping[str, Tensor],
     weight: float,
 ) -> dict[str, Tensor]:
-    """Combine the running means and variances named in `pairs` over all ranks. This rank contributes with `weight`.
+    """Pool batch-norm running means and variances over all ranks, counting this rank in proportion to `weight`.
+
+    `pairs` holds the names of the statistics.
 
     Each variance includes the variance between the ranks' means, which is large if they see different classes. The sums
     are over differences from `reference`, so that values on which all ranks agree stay bitwise identical.

@@ -57,7 +57,9 @@ class SplitBackPropagation(BackPropagation):
         return self.network.compute_squared_norm(x).sqrt().to(x)
 
     def state(self) -> dict[str, Tensor]:
-        """Return this rank's buffers, keyed by their names in the full network if their layer is not sharded.
+        """Return this rank's buffers by name, for checkpointing.
+
+        The buffers of unsharded layers have the names that they have in the full network.
 
         With these names, a resumed run can assign the layer to a different rank.
         """
@@ -80,7 +82,7 @@ class SplitBackPropagation(BackPropagation):
         return Objective.gradient_in_parts(self, batch, ready)
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
-        """Return the loss and gradient with no sufficient factors, which model parallelism does not collect."""
+        """Return the loss and the gradient. Sufficient factors are not collected under model parallelism."""
         return Objective.gradient_and_factors(self, batch)
 
     def part(self) -> NetworkPart:
@@ -132,7 +134,7 @@ class SplitBackPropagation(BackPropagation):
             yield
 
     def _sync_gradients_and_loss(self, loss: Tensor) -> None:
-        """Sum the gradients of replicated parameters across ranks, and send the loss to ranks without outputs."""
+        """Sum the gradients of replicated parameters across ranks, and share the loss with all ranks."""
         comm = self.network.comm
         if self._shared:
             gradients = [p.grad if p.grad is not None else torch.zeros_like(p) for p in self._shared]

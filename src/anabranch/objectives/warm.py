@@ -55,7 +55,10 @@ def warm_up(
 
 
 def _minimal_objectives(names: Collection[str], precision: Precision) -> Iterator[Objective]:
-    """Yield an objective on a minimal model, with one unit per layer, for each kernel group in `names`."""
+    """Yield one tiny objective for each group of CPU kernels in `names`. Running it compiles those kernels.
+
+    Its model has one unit per layer.
+    """
     dtype, generator = weight_dtype(precision), torch.Generator()
     rbm = RBM(1, 1, generator=generator, dtype=dtype)
     if "contrastive" in names or "chains" in names:

@@ -27,12 +27,12 @@ class Wrapped(Objective):
 
     @property
     def inner(self) -> Objective:
-        """Objective that this one wraps."""
+        """The wrapped objective."""
         return self._objective
 
     @property
     def weights(self) -> Tensor:
-        """Flat weights [P] of the wrapped objective."""
+        """The wrapped objective's flat weights, of shape [P]."""
         return self._objective.weights
 
     def shapes(self) -> Shapes | None:
@@ -40,7 +40,7 @@ class Wrapped(Objective):
         return self._objective.shapes()
 
     def pieces_of(self, examples: int) -> None:
-        """Inform the wrapped objective that subsequent batches are pieces of minibatches of size `examples`."""
+        """Tell the wrapped objective that the following batches are parts of a larger minibatch of size `examples`."""
         self._objective.pieces_of(examples)
 
     def part(self) -> NetworkPart:
@@ -48,7 +48,7 @@ class Wrapped(Objective):
         return self._objective.part()
 
     def length(self, x: Tensor) -> Tensor:
-        """Return the L2 norm of `x` [P], as computed by the wrapped objective."""
+        """Return the L2 norm of `x` of shape [P], as computed by the wrapped objective."""
         return self._objective.length(x)
 
     def is_finite(self) -> bool:
@@ -80,7 +80,7 @@ class Wrapped(Objective):
         self._objective.share_state(comm, examples, pool=pool)
 
     def adopt_changes(self) -> bool:
-        """Pick up external changes to the parameters, and return whether any parameter was frozen or unfrozen."""
+        """Copy outside edits of the parameters into the flat weights. Return whether any was frozen or unfrozen."""
         return self._objective.adopt_changes()
 
     def unused(self) -> Sequence[int] | None:
@@ -107,7 +107,7 @@ class Accumulated(Wrapped):
         return self._unused
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Return the mean loss over all examples and the mean [P] of the minibatch gradients."""
+        """Return the mean loss over the batch and the average of its minibatches' flat gradients."""
         parts = min(self._parts, len(batch))
         total = 0.0
         self._sum.zero_()
@@ -149,19 +149,22 @@ class Penalised(Wrapped):
         self._mask = mask.to(self._held.device)  # [P]
 
     def pieces_of(self, examples: int) -> None:
-        """Scale the penalty by the minibatch size `examples` from now on, instead of by each batch's own size."""
+        """From now on, divide the L2 penalty by the full minibatch size `examples` instead of each batch's size."""
         super().pieces_of(examples)
         self._examples = examples
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Return the mean loss over the batch, including the penalty, and its gradient [P]."""
+        """Return the mean loss over the batch, including the penalty, and its flat gradient of shape [P]."""
         loss, gradient = self._objective.gradient(batch)
         masked_weights, rate = self._penalty_terms(batch)
         gradient.add_(masked_weights, alpha=rate)
         return loss + self._penalty_loss(masked_weights, rate), gradient
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
-        """Return the penalized loss and gradient, and sufficient factors whose `cost` includes the penalty."""
+        """Return the loss, the gradient and each layer's sufficient factors, all including the L2 penalty.
+
+        The factors carry the penalty in their `cost` attribute.
+        """
         loss, gradient, factors = self._objective.gradient_and_factors(batch)
         masked_weights, rate = self._penalty_terms(batch)
         gradient.add_(masked_weights, alpha=rate)
@@ -183,7 +186,10 @@ class Penalised(Wrapped):
         return loss + self._penalty_loss(masked_weights, rate), gradient
 
     def _penalty_terms(self, batch: Batch) -> tuple[Tensor, float]:
-        """Return the weights [P] with the biases zeroed, and the penalty coefficient divided by the minibatch size."""
+        """Return the two terms of the L2 penalty's gradient: the flat weights with biases zeroed, and a coefficient.
+
+        The coefficient is the penalty divided by the minibatch size.
+        """
         return torch.mul(self.weights, self._mask, out=self._held), self._penalty / (self._examples or len(batch))
 
     def _penalty_loss(self, masked_weights: Tensor, rate: float) -> float:

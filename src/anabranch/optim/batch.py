@@ -28,12 +28,15 @@ class Vectors(Protocol):
         ...
 
     def combine(self, name: str, terms: Terms) -> None:
-        """Set the vector `name` to the linear combination `terms`, which may include `name` itself."""
+        """Set the vector `name` to a weighted sum of stored vectors. `terms` maps their names to coefficients.
+
+        `terms` may include `name` itself.
+        """
         ...
 
 
 class LocalVectors:
-    """A store of named vectors [P] that are held unsharded in this process.
+    """A store of named flat vectors that are held unsharded in this process.
 
     Args:
         initial: Initial vectors by name, which are updated in place.
@@ -44,18 +47,24 @@ class LocalVectors:
         self._like = next(iter(self._tensors.values()))
 
     def dots(self, pairs: Sequence[tuple[str, str]]) -> list[float]:
-        """Return the dot product of each pair of named vectors, in float64, where float32 products are exact."""
+        """Return the dot product of each pair of named vectors.
+
+        It is computed in float64, in which products of float32 values are exact.
+        """
         return [float(torch.dot(self[left].double(), self[right].double())) for left, right in pairs]
 
     def combine(self, name: str, terms: Terms) -> None:
-        """Set the vector `name` to the linear combination `terms`, adding the terms in order."""
+        """Set the vector `name` to a weighted sum of stored vectors. `terms` maps their names to coefficients.
+
+        The terms are added in order.
+        """
         total = torch.zeros_like(self._like)
         for term, factor in terms.items():
             total.add_(self[term], alpha=factor)
         self[name].copy_(total)
 
     def __getitem__(self, name: str) -> Tensor:
-        """Return the vector [P] called `name`, creating it as zeros if necessary."""
+        """Return the flat vector called `name`, creating it as zeros if necessary."""
         if name not in self._tensors:
             self._tensors[name] = torch.zeros_like(self._like)
         return self._tensors[name]
@@ -74,7 +83,10 @@ class Direction(Protocol):
         ...
 
     def update(self, vectors: Vectors, length: float) -> None:
-        """Update the state after a step of `length` along `DIRECTION`, using the new and the previous gradient."""
+        """Update the history after a line search has taken a step of size `length`.
+
+        `vectors` holds the search direction and the new and previous gradients.
+        """
         ...
 
     def reset(self) -> None:
@@ -105,7 +117,10 @@ class LBFGS:
     _slots: list[int] = field(default_factory=list)  # Storage slots of the pairs, oldest first.
 
     def terms(self, vectors: Vectors) -> Terms:
-        """Return the direction -H g from the two-loop recursion, or -g if no pairs are stored."""
+        """Return the L-BFGS search direction as coefficients of the stored vectors.
+
+        This is -H g from the two-loop recursion, or the negative gradient if the history is empty.
+        """
         steps, changes = ([f"{kind}{slot}" for slot in self._slots] for kind in "sy")
         basis = [*steps, *changes, GRADIENT]
         pairs = [(left, right) for index, left in enumerate(basis) for right in basis[index:]]
@@ -115,7 +130,10 @@ class LBFGS:
         return dict(zip(basis, _two_loop_recursion(products, len(steps)), strict=True))
 
     def update(self, vectors: Vectors, length: float) -> None:
-        """Store the pair (s, y) of the last step if it has positive curvature or can be damped."""
+        """Add the last step's weight change s and gradient change y to the L-BFGS history.
+
+        The pair is skipped unless it has positive curvature or can be damped.
+        """
         free = set(range(self.history + 1)) - set(self._slots)
         slot = min(free)
         s, y = f"s{slot}", f"y{slot}"
@@ -133,12 +151,15 @@ class LBFGS:
         self._slots = [*self._slots, slot][-self.history :]
 
     def reset(self) -> None:
-        """Discard all stored pairs."""
+        """Clear the L-BFGS history."""
         self._slots = []
 
 
 def _two_loop_recursion(products: np.ndarray, m: int) -> list[float]:
-    """Return the coefficients of -H g in the basis [s_1 … s_m, y_1 … y_m, g], given its Gram matrix `products`."""
+    """Run the L-BFGS two-loop recursion on `products`, the dot products of the `m` history pairs and the gradient.
+
+    Return the coefficients of the direction -H g in the basis [s_1 … s_m, y_1 … y_m, g].
+    """
     coefficients = np.zeros(2 * m + 1)
     coefficients[-1] = -1.0
     alphas = np.zeros(m)
@@ -162,7 +183,10 @@ class ConjugateGradients:
     _beta: float = 0.0
 
     def terms(self, vectors: Vectors) -> Terms:
-        """Return the direction -g + β d, or -g if that is not a descent direction."""
+        """Return the conjugate gradient direction as coefficients of the stored vectors.
+
+        This is -g + β d for the gradient g and the previous direction d, or -g if that is not a descent direction.
+        """
         if self._beta:
             gg, gd = vectors.dots([(GRADIENT, GRADIENT), (GRADIENT, DIRECTION)])
             if self._beta * gd < gg:
@@ -170,7 +194,7 @@ class ConjugateGradients:
         return {GRADIENT: -1.0}
 
     def update(self, vectors: Vectors, length: float) -> None:  # noqa: ARG002
-        """Compute β while the current and the previous gradient are both stored."""
+        """Compute the Polak-Ribière coefficient β from the current and the previous gradient."""
         gg, g_previous, previous_previous = vectors.dots(
             [(GRADIENT, GRADIENT), (GRADIENT, PREVIOUS_GRADIENT), (PREVIOUS_GRADIENT, PREVIOUS_GRADIENT)]
         )
@@ -270,7 +294,9 @@ Evaluate = Callable[[], float]
 
 
 class Minimizer:
-    """A full-batch minimizer that updates the weight vector `POINT` with one line search per step.
+    """A full-batch optimizer that takes one line search per step.
+
+    It updates the weights that are stored in the vector named `POINT`.
 
     Args:
         vectors: Store for the weights and all work vectors.
@@ -322,7 +348,7 @@ class Minimizer:
         return self._is_steepest
 
     def _set_direction(self) -> float:
-        """Store the next search direction in `DIRECTION`, and return the slope of the loss along it."""
+        """Compute and store the next search direction, and return the directional derivative of the loss along it."""
         vectors = self._vectors
         terms = self._direction.terms(vectors)
         self._is_steepest = set(terms) == {GRADIENT}

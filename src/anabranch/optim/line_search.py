@@ -54,7 +54,7 @@ minimise = minimize  # deprecated
 
 
 def check_gradient(cost: float, *, finite: bool) -> None:
-    """Raise DivergedError if the gradient is not `finite` at a point where the loss `cost` is finite.
+    """Raise DivergedError if the loss `cost` is finite but its gradient is not, as the flag `finite` indicates.
 
     A line search would treat this as a failed step and continue silently. A non-finite loss is not an error: it means
     that the trial step was too long, and the search shortens it.

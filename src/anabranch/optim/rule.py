@@ -1,4 +1,4 @@
-"""Optimizer settings, and torch.optim optimizers over one flat tensor with per-epoch schedules."""
+"""Optimizer settings, and wrappers that apply a torch.optim optimizer and its schedule to one flat tensor."""
 
 import inspect
 import math
@@ -203,7 +203,9 @@ class FlatOptimizer:
 
     @property
     def step_scale(self) -> float:
-        """The weight change per unit of gradient: the current learning rate for SGD, and 1 for adaptive optimizers.
+        """The factor that converts a gradient into a weight change: the learning rate for SGD.
+
+        It is 1 for adaptive optimizers.
 
         The steps of adaptive optimizers do not grow with the gradient.
         """
@@ -213,14 +215,20 @@ class FlatOptimizer:
 
     @property
     def has_cheap_step(self) -> bool:
-        """Whether a step costs little compared with computing the gradient, which holds for SGD without Nesterov."""
+        """Whether an optimizer step is cheap compared with computing the gradient.
+
+        This is true for SGD without Nesterov momentum.
+        """
         return self._rule.name == "sgd" and not self._rule.nesterov
 
     is_light = has_cheap_step  # deprecated
 
     @property
     def momentum(self) -> Momentum | None:
-        """The SGD state for a fused update, or None for other optimizers, Nesterov momentum or gradient clipping."""
+        """The SGD momentum state for fused update kernels, or None if they do not support this optimizer.
+
+        They support only SGD without Nesterov momentum or gradient clipping.
+        """
         return self._get_sgd_state() if self.has_cheap_step and self._rule.clip_norm is None else None
 
     def _get_sgd_state(self) -> Momentum:
@@ -266,7 +274,10 @@ class FlatOptimizer:
             self._optimizer.state[self._weights][AHEAD] = ahead
 
     def _step_each_parameter(self, gradient: Tensor, skip: Container[int]) -> None:
-        """Run torch's optimizer on per-parameter views, each with its own step count, except for those in `skip`."""
+        """Update each parameter separately, leaving the parameters whose indices are in `skip` unchanged.
+
+        Torch's optimizer runs on one view per parameter, each with its own step count.
+        """
         optimizer, group = self._optimizer, self._optimizer.param_groups[0]
         state = self._initial_state() | optimizer.state[self._weights]
         skipped = state[_SKIPPED].tolist() if _SKIPPED in state else [0] * len(self._sizes)
@@ -292,7 +303,10 @@ class FlatOptimizer:
             state[_SKIPPED] = torch.tensor([count + (n in skip) for n, count in enumerate(skipped)], device="cpu")
 
     def _initial_state(self) -> dict[str, Tensor]:
-        """Create the missing flat state tensors, which torch would otherwise create separately for each view."""
+        """Create any missing optimizer state (such as momentum) as flat tensors that cover all parameters.
+
+        Torch would otherwise create separate state tensors for each parameter.
+        """
         state, weights = self._optimizer.state[self._weights], self._weights
         if self._rule.name in ("adam", "adamw"):
             names = [name for name in ("exp_avg", "exp_avg_sq") if name not in state]
@@ -302,7 +316,9 @@ class FlatOptimizer:
         return {"momentum_buffer": torch.zeros_like(weights)} if needs_velocity else {}
 
     def step_in_parts(self, weights: list[Tensor], gradients: list[Tensor]) -> bool:
-        """Update `weights`, views that cover the flat tensor, with one gradient each. Return False if unsupported.
+        """Take an optimizer step from a list of gradients instead of one flat gradient. Return False if unsupported.
+
+        `weights` are views that together cover the flat tensor, with one entry of `gradients` each.
 
         The result is bitwise identical to `step`. Only SGD without momentum or clipping is supported, because only its
         rounding is independent of how the tensor is split. Otherwise nothing is updated.
@@ -314,7 +330,7 @@ class FlatOptimizer:
         return True
 
     def without_look_ahead(self) -> Tensor:
-        """Return the weights [P] without the look-ahead of Nesterov momentum. Do not modify the result.
+        """Return the flat weights with the look-ahead step of Nesterov momentum undone. Do not modify the result.
 
         Torch stores w = x - η μ v, the point at which the next gradient is computed. This returns x, using η and μ of
         the last step. Without Nesterov momentum, it returns the weights themselves.
@@ -324,7 +340,7 @@ class FlatOptimizer:
         return torch.add(self._weights, state["momentum_buffer"], alpha=ahead) if ahead else self._weights
 
     def preview_step(self, gradient: Tensor) -> Tensor:
-        """Return the weights [P] that a step with `gradient` [P] would produce, without changing the optimizer.
+        """Return the flat weights that a step with `gradient` would produce, without changing the optimizer.
 
         Schedules are ignored: the step uses the settings of the first epoch.
         """
@@ -337,7 +353,10 @@ class FlatOptimizer:
     would_make = preview_step  # deprecated
 
     def advance(self, epoch: int) -> None:
-        """Advance the learning rate and momentum schedules to the start of the 0-based `epoch`. They never go back."""
+        """Advance the learning rate and momentum schedules to the start of `epoch`, counted from 0.
+
+        The schedules are never rewound.
+        """
         with exclusive(warnings.catch_warnings()):
             # A resumed run advances the schedule before this process has made its first update.
             warnings.filterwarnings("ignore", "Detected call of `lr_scheduler.step", UserWarning)
@@ -350,18 +369,27 @@ class FlatOptimizer:
         self._set_momentum()
 
     def state(self) -> dict[str, Tensor]:
-        """Return the momentum buffers, accumulators and counters by name. They may be absent before the first step."""
+        """Return the optimizer's state tensors by name: momentum buffers, accumulators and step counters.
+
+        They may be absent before the first step.
+        """
         return dict(self._optimizer.state.get(self._weights, {}))
 
     def restore(self, state: dict[str, Tensor]) -> None:
-        """Load a copy of the result of `state()` from any device. Use `advance` to restore the schedule."""
+        """Load optimizer state that the method `state` returned, copying it to the right device.
+
+        Use `advance` to restore the schedule.
+        """
         if state:
             self._optimizer.state[self._weights] = {
                 name: self._copy_state_tensor(name, tensor) for name, tensor in state.items()
             }
 
     def _copy_state_tensor(self, name: str, tensor: Tensor) -> Tensor:
-        """Copy a state tensor to the device on which torch expects it. Counters that no kernel reads are on the CPU."""
+        """Copy an optimizer state tensor to the device on which torch expects it.
+
+        Counters are kept on the CPU, unless a fused kernel reads them.
+        """
         is_fused_counter = name == "step" and self._optimizer.param_groups[0]["fused"]
         device = (
             self._weights.device if (tensor.dim() and name != _SKIPPED) or is_fused_counter else torch.device("cpu")
@@ -369,7 +397,10 @@ class FlatOptimizer:
         return tensor.to(device, copy=True)
 
     def _decay_weights(self, skip: Container[int]) -> None:
-        """Apply AdamW's weight decay to the parameters with two or more dimensions. Torch's own decay is disabled."""
+        """Apply AdamW's weight decay to the parameters with two or more dimensions, so that biases do not decay.
+
+        Torch's own decay is disabled.
+        """
         if self._rule.name != "adamw":
             return
         for index, part in enumerate(torch.split(self._weights, self._sizes)):
@@ -377,7 +408,7 @@ class FlatOptimizer:
                 part.mul_(1 - self.learning_rate * self._rule.weight_decay)
 
     def _store_velocity(self, gradient: Tensor) -> None:
-        """Set the momentum buffer to `gradient` while the momentum is 0.
+        """Store `gradient` as the momentum buffer during epochs with zero momentum, when torch does not update it.
 
         Torch skips v ← 0 · v + g in that case, but the first step with momentum needs v.
         """
@@ -393,7 +424,7 @@ class FlatOptimizer:
 
 
 def clip(gradient: Tensor, norm: float, length: NormFunction) -> Tensor:
-    """Clip `gradient` [P] in place to a maximum `norm`, like `clip_grad_norm_`, and return the scalar scale factor.
+    """Clip the flat `gradient` in place to a maximum `norm`, like `clip_grad_norm_`, and return the factor applied.
 
     `length` is the function that computes the gradient's norm.
     """
@@ -404,7 +435,7 @@ def clip(gradient: Tensor, norm: float, length: NormFunction) -> Tensor:
 
 
 def compute_total_norm(sizes: list[int], x: Tensor) -> Tensor:
-    """Return the L2 norm of the flat `x` [P], computed from the norms of its consecutive segments of these `sizes`."""
+    """Return the L2 norm of the flat tensor `x` by combining the norms of its segments, whose lengths are `sizes`."""
     norms = torch.stack(torch._foreach_norm(x.split_with_sizes(sizes)))
     total_norm: Tensor = torch.linalg.vector_norm(norms)
     return total_norm

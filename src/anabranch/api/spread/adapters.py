@@ -1,4 +1,4 @@
-"""Adapters that present the user's optimizer, gradient scaler and weight edits to a strategy."""
+"""Adapters that connect a distributed strategy to the user's own training loop, optimizer and `GradScaler`."""
 
 import math
 import sys
@@ -30,7 +30,9 @@ def _wait_for_loop() -> None:
 
 
 class UserLoop(Objective):
-    """An adapter that presents the user's training loop to a strategy as both its objective and its optimizer.
+    """An adapter that lets a strategy take gradients from the user's training loop and step the user's optimizer.
+
+    The strategy uses it as both its objective and its optimizer.
 
     Args:
         flat: Flattened parameters.
@@ -55,7 +57,7 @@ class UserLoop(Objective):
 
     @property
     def weights(self) -> Tensor:
-        """The flat weights [P], in at least float32 precision."""
+        """The flat weights of shape [P], in at least float32 precision."""
         return self._flat.weights
 
     @property
@@ -72,7 +74,7 @@ class UserLoop(Objective):
         return [p.shape for p in self._flat.parameters]
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:  # noqa: ARG002
-        """Return the flat gradient [P] from the user's backward pass, with zeros for unused parameters."""
+        """Return the flat gradient of shape [P] from the user's backward pass, with zeros for unused parameters."""
         while self._agree:
             self._agree()
             if not self.overflow:
@@ -96,7 +98,7 @@ class UserLoop(Objective):
         return 0.0
 
     def step(self, gradient: Tensor, skip: Sequence[int] = ()) -> None:  # noqa: ARG002 - `used` makes `skip` redundant
-        """Let the user's optimizer take a step with `gradient` [P]. Parameters that no rank used get no gradient."""
+        """Step the user's optimizer with the flat `gradient`. Parameters that no rank used get no gradient."""
         for index, part in enumerate(split_into_views(gradient, self._flat.parameters)):
             if self.used[index] and not self.overflow:
                 self._set_gradient(index, part)
@@ -135,7 +137,7 @@ def find_sparse_parameters(module: nn.Module, parameters: Sequence[nn.Parameter]
 
 
 class UserLoopTask(Task):
-    """A task that yields a placeholder batch for each step of the user's training loop, until that loop ends."""
+    """A stand-in `Task` that gives the strategy one dummy batch per step of the user's own training loop."""
 
     def __init__(self, loop: UserLoop, steps_per_epoch: int | None, restored: TaskState) -> None:
         super().__init__(loop, cast(Shard, SimpleNamespace(seed=0)), FixedEpochs(sys.maxsize), restored=restored)
@@ -172,7 +174,7 @@ class UserLoopTask(Task):
 
 
 class CheckedCommunicator:
-    """A communicator that calls `check` before each of the operations named in `exchanges`."""
+    """A communicator wrapper that runs the callback `check` before each communication method listed in `exchanges`."""
 
     def __init__(self, comm: Communicator, exchanges: Sequence[str], check: Callable[[], object]) -> None:
         self._comm, self._exchanges, self._check = comm, exchanges, check
@@ -288,11 +290,13 @@ class WeightEditDetector:
         self._sample = self._weights[self._indices]
 
     def record_step(self) -> None:
-        """Set the detection threshold from the size of the step that the optimizer has just taken."""
+        """Use the size of the optimizer's latest step to set how large a weight change counts as a user's edit."""
         self._threshold = _JUMP_FACTOR * (self._change() * self._optimized).max()
 
     def record_exchange(self) -> None:
-        """Raise the detection threshold to cover the strategy's weight update, and record a new baseline.
+        """Record the weights after the strategy has synchronized them, so that this change is not taken for an edit.
+
+        The detection threshold is raised to cover the change.
 
         The user's weight clipping may undo that update, which must not count as loading weights.
         """
@@ -300,7 +304,10 @@ class WeightEditDetector:
         self.record_baseline()
 
     def inspect(self, *, any_size: bool = False) -> None:
-        """Set `loaded` if the weights moved from the baseline by more than the threshold, or at all if `any_size`."""
+        """Check whether the user has overwritten the weights since the last check, and set `loaded` if so.
+
+        Only changes above the detection threshold count, unless `any_size` is true.
+        """
         change = self._change()
         if self.announced:
             self.loaded |= bool(change.any())
@@ -309,7 +316,7 @@ class WeightEditDetector:
         self.record_baseline()
 
     def clear(self) -> None:
-        """Reset the flags `announced` and `loaded`."""
+        """Forget any detected weight edit or `load_state_dict` call."""
         self.announced = self.loaded = False
 
     def state(self) -> Tensor:
@@ -317,7 +324,10 @@ class WeightEditDetector:
         return torch.tensor([self.announced, self.loaded, float(self._threshold)], dtype=torch.float64, device="cpu")
 
     def restore(self, state: Tensor | None) -> None:
-        """Restore the flags and threshold from `state`, if one was saved, and record the weights as the baseline."""
+        """Restore the detector from the checkpointed `state`, which may be None.
+
+        The current weights become the baseline for detecting changes.
+        """
         announced, loaded, threshold = (0, 0, math.inf) if state is None else state.tolist()
         self.announced, self.loaded = bool(announced), bool(loaded)
         self._threshold = self._sample.real.new_tensor(threshold)

@@ -129,7 +129,10 @@ def spread(
 
 
 def _group_parameters(module: nn.Module, optimizers: Sequence[Optimizer]) -> list[dict[str, nn.Parameter]]:
-    """Return each optimizer's trainable parameters by name. Parameters without an optimizer go to the first one."""
+    """Return each optimizer's trainable parameters by name.
+
+    Parameters that belong to no optimizer are listed under the first optimizer.
+    """
     names = {id(p): name for name, p in module.named_parameters()}
     owners: dict[int, int] = {}
     for number, optimizer in enumerate(optimizers):
@@ -147,7 +150,9 @@ def _group_parameters(module: nn.Module, optimizers: Sequence[Optimizer]) -> lis
     for parameter in trained_parameters(module):
         groups[owners.get(id(parameter), 0)][names[id(parameter)]] = parameter
     if not all(groups):
-        raise UsageError(f"Optimizer {groups.index({})} has no parameter that requires a gradient. Remove it.")
+        raise UsageError(
+            f"The optimizer at index {groups.index({})} has no parameter that requires a gradient. Remove it."
+        )
     return groups
 
 

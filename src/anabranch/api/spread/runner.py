@@ -1,4 +1,4 @@
-"""Execution of a strategy, driven by the steps of one of the user's optimizers.
+"""Execution of a distributed strategy from hooks on the user's `optimizer.step()`.
 
 A strategy is itself a training loop, the same code that `fit` runs. Here it runs in a greenlet, which pauses whenever
 the strategy needs a batch or would update the weights. Hooks before and after the optimizer's step resume it.
@@ -43,7 +43,7 @@ _CHECK_EVERY = 1024  # steps between two comparisons of the ranks' weights; they
 
 @dataclass(frozen=True)
 class Setup:
-    """The objects that the runners of one module share.
+    """The module, communicator and settings that are shared by all optimizers passed to one `spread` call.
 
     Attributes:
         guard: Context manager that wraps each hook and reports its errors to the other ranks.
@@ -59,7 +59,9 @@ class Setup:
 
 @dataclass(frozen=True)
 class _GroupStatus:
-    """The status flags of all ranks, combined by an allreduce before the strategy communicates.
+    """Summary of which ranks have loaded weights, changed buffers or frozen parameters.
+
+    An allreduce combines these flags before the strategy communicates.
 
     Attributes:
         any_loaded: Whether any rank has replaced its weights.
@@ -77,7 +79,7 @@ class _GroupStatus:
 
 
 class Runner:
-    """A driver that advances `strategy` on `parameters` whenever one of the user's optimizers takes a step.
+    """Driver that runs one step of `strategy` on `parameters` each time the user's optimizer takes a step.
 
     `number` is the index of that optimizer in `setup.optimizers`. Construction is collective.
     """
@@ -116,7 +118,10 @@ class Runner:
             yield
 
     def finish(self) -> bool:
-        """Let the strategy complete its last round, and return whether any rank has just loaded weights. Collective."""
+        """Run the strategy's final synchronization. Collective.
+
+        Return whether any rank has just loaded weights.
+        """
         self.flat.pull(freeze=False)  # a GAN may end with one network frozen, whose last round still counts
         self._inspect(self.edits, any_size=True)
         self._loop.finishing, self._agreement = True, None
@@ -133,7 +138,7 @@ class Runner:
         return {"steps": torch.tensor(self.steps, device="cpu")} | {name: x.clone() for name, x in tensors.items()}
 
     def check_state(self, state: Mapping[str, Tensor]) -> None:
-        """Raise a `UsageError` unless `state` has the entries of this strategy and these parameters."""
+        """Raise a `UsageError` unless the checkpoint `state` matches the current strategy and parameters."""
         optional: tuple[str, ...] = (_EDITS, CORRECTION)
         expected = {name: x for name, x in self.state().items() if not name.startswith((*optional, "optimizer."))}
         mismatched = [name for name, x in expected.items() if name not in state or state[name].shape != x.shape]
@@ -210,7 +215,7 @@ class Runner:
             self._end_step()
 
     def _begin_step(self, *, overflow: bool = False) -> None:
-        """Run the strategy up to its update of the weights."""
+        """Before the user's optimizer step, run the strategy until it is about to update the weights."""
         self._check_parameters()
         self.flat.pull()
         self._inspect(self.edits)
@@ -232,7 +237,7 @@ class Runner:
             raise UsageError(_UNEQUAL_LOADS)
 
     def _end_step(self) -> None:
-        """Run the strategy from the weight update until it requests the next batch."""
+        """After the user's optimizer step, run the strategy until it requests the next batch."""
         if not self._loop.updating:
             return
         self.flat.pull()
@@ -249,7 +254,10 @@ class Runner:
         self.edits.record_exchange()
 
     def _resume_after_update(self) -> None:
-        """Resume the strategy, and keep it from treating loaded weights as an update."""
+        """Resume the paused strategy after the optimizer has updated the weights.
+
+        Weights that the user has loaded are not treated as a training update.
+        """
         weights, edits = self.flat.weights, self.edits
         local = weights.clone() if (edits.loaded or edits.announced) and not self._lockstep else None
         self._greenlet.switch()
@@ -264,7 +272,9 @@ class Runner:
         self.flat.push()
 
     def _apply_agreement(self, agreement: _GroupStatus, local: Tensor | None) -> None:
-        """Average newly frozen parameters across ranks, and restart the strategy if all ranks have loaded weights.
+        """Handle parameters that the user froze or reloaded, once all ranks have reported these changes.
+
+        Newly frozen parameters are averaged across ranks. If all ranks have loaded weights, the strategy restarts.
 
         The restart uses the mean over the ranks of `local`, the weights before the strategy's update.
         """
@@ -297,7 +307,10 @@ class Runner:
         self._lockstep = self._built_in
 
     def _sync_status(self) -> _GroupStatus:
-        """Combine the status flags of all ranks once per step, and check that their step counts match. Collective."""
+        """Share across ranks whether weights were loaded or frozen, and check that the step counts match. Collective.
+
+        The flags are exchanged at most once per step.
+        """
         if self._agreement:
             return self._agreement
         loop, edits, count = self._loop, self.edits, len(self.flat.parameters)

@@ -20,7 +20,9 @@ from anabranch.utils.notices import notice
 
 
 class BufferBroadcast:
-    """The broadcast of rank 0's buffers after each step, which makes `allreduce` match `DistributedDataParallel`.
+    """Broadcaster of rank 0's module buffers after each step, as `DistributedDataParallel` does.
+
+    This makes the `allreduce` strategy match DDP.
 
     Two optimizations save messages without changing the result. The running statistics of torch's batch normalization
     are skipped, because training does not read them. And nothing is sent as long as no rank has changed a buffer.
@@ -106,12 +108,14 @@ def check_module(module: nn.Module) -> None:
 
 
 def _class_names(value: object) -> set[str]:
-    """Return the names of the class of `value` and its bases, to test for classes that are slow to import."""
+    """Return the class names of `value` and its base classes, for type checks that avoid slow imports."""
     return {kind.__name__ for kind in type(value).__mro__}
 
 
 class NoSyncHook:
-    """A forward pre-hook that stops `DistributedDataParallel` from averaging gradients until `undo` closes.
+    """A forward pre-hook that turns off the gradient averaging of `DistributedDataParallel`.
+
+    Closing `undo` turns the averaging back on.
 
     If the DDP wrapper has `broadcast_buffers=False`, the hook also disables the broadcast `buffers`.
     """
@@ -127,7 +131,10 @@ class NoSyncHook:
                     self._disable_sync(wrapper)
 
     def __call__(self, *_: object) -> None:
-        """Disable a DDP wrapper around the module, which can be detected only during its forward pass."""
+        """Turn off gradient averaging in the `DistributedDataParallel` wrapper that is running the module, if any.
+
+        Such a wrapper can be detected only during its forward pass.
+        """
         self._disable_sync(DistributedDataParallel._active_ddp_module)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -147,7 +154,10 @@ class NoSyncHook:
 
 
 class LoadHook:
-    """A `load_state_dict` hook that calls `callback`. In a copy of the module it does nothing."""
+    """A hook that calls `callback` when the module loads a state dict.
+
+    It does nothing in a copy of the module.
+    """
 
     def __init__(self, callback: Callable[[], None] | None = None) -> None:
         self._callback = callback

@@ -124,7 +124,10 @@ class FullyConnected:
 
 
 def compute_pooled_size(side: int, size: int, stride: int) -> int:
-    """Return the output length of pooling along a `side` of the image, as torch does with `ceil_mode=True`."""
+    """Return the output height or width of a pooling layer for the input height or width `side`.
+
+    The result is rounded as in torch with `ceil_mode=True`.
+    """
     count = -(-(side - size) // stride) + 1
     return count - 1 if (count - 1) * stride >= side else count
 
@@ -168,13 +171,19 @@ def _invalid_layer_error(text: str) -> UsageError:
 
 @dataclass(frozen=True)
 class _NumberParser:
-    """Parser for the numbers in a layer's `text`. `options` holds the suffixes, such as `p2`, not yet consumed."""
+    """Parser and validator for the numbers in one layer's description, such as `conv32@5p2`.
+
+    `options` holds the suffixes of `text`, such as `p2`, that have not been parsed yet.
+    """
 
     text: str
     options: dict[str, str]
 
     def option(self, letter: str, default: int) -> int:
-        """Consume the option `letter` and return its integer value, or `default` if it is absent."""
+        """Parse the layer suffix that starts with `letter` (`p2` gives 2), or return `default` if it is absent.
+
+        The suffix is removed from `options`.
+        """
         return self.count(self.options.pop(letter, str(default)), minimum=min(default, 1))
 
     def count(self, number: str | None, minimum: int = 1) -> int:
@@ -240,7 +249,7 @@ class Convolutional:
         return last.units if isinstance(last, FullyConnected) else None
 
     def with_default_layers(self, outputs: int) -> "Convolutional":
-        """Return this description, adding default layers with `outputs` output units if it has no layers."""
+        """Return this description if it lists layers, or else the default CNN with `outputs` output units."""
         assert self.shape is not None  # The caller has resolved the shape.
         return self if self.layers else replace(self, layers=build_default_layers(self.shape, outputs))
 

@@ -60,7 +60,7 @@ def lenet5(
     generator: torch.Generator | None = None,
     dtype: torch.dtype = torch.float32,
 ) -> nn.Sequential:
-    """Build LeNet-5, which maps flattened grayscale images [batch, pixels] to logits.
+    """Build LeNet-5, which maps flattened grayscale images of shape [batch, pixels] to logits.
 
     Images have 32x32 pixels, or 28x28 and are padded. The logits are the scaled negative squared distances to fixed
     bitmaps of the ten digits. With `softmax`, they come from a linear layer instead, for any number of classes.
@@ -83,7 +83,10 @@ def lenet5(
 
 
 def build_digit_codes() -> Tensor:
-    """Return the 7x12 bitmaps of the digits 0 to 9, the targets of layer F6, as a tensor [10, 84] of -1 and 1."""
+    """Return LeNet-5's fixed class codes: one 7x12 bitmap of each digit, as a tensor of shape [10, 84].
+
+    The values are -1 and 1. They are the targets of layer F6.
+    """
     rows = [line.split() for line in _DIGITS.strip().splitlines()]
     ink = [[row[digit][column] == "#" for row in rows for column in range(7)] for digit in range(10)]
     return torch.where(torch.tensor(ink, device="cpu"), 1.0, -1.0)
@@ -106,7 +109,10 @@ def _build_layers(shape: Shape, codes: Tensor | None, classes: int) -> nn.Sequen
 
 
 def _init_layer(module: nn.Module, generator: torch.Generator | None) -> None:
-    """Initialize a layer: uniform weights with variance 1 / fan_in, zero biases, and subsampling that averages."""
+    """Initialize the parameters of one LeNet-5 layer in place.
+
+    Weights are uniform with variance 1 / fan_in, and biases are zero. Subsampling layers start as average pooling.
+    """
     if isinstance(module, Codes):
         module.codes.copy_(build_digit_codes())
     bound = math.sqrt(3 / _fan_in(module))
@@ -120,7 +126,10 @@ def _init_layer(module: nn.Module, generator: torch.Generator | None) -> None:
 
 
 def _fan_in(module: nn.Module) -> int:
-    """Return the fan-in of a layer's units. C3 filters, which read three to six feature maps, count as reading four."""
+    """Return the number of inputs per unit of a LeNet-5 layer.
+
+    The filters of layer C3 read three to six feature maps each, and are counted as reading four.
+    """
     match module:
         case nn.Conv2d():
             return module.in_channels * module.kernel_size[0] ** 2

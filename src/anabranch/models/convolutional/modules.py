@@ -1,4 +1,7 @@
-"""Layers that `torch.nn` lacks. They may depend only on torch, because a model export includes their source code."""
+"""CNN layers that `torch.nn` does not provide.
+
+They may depend only on torch, because a model export includes their source code.
+"""
 
 import torch
 from torch import Tensor, nn
@@ -39,7 +42,7 @@ class PartialConvolution(nn.Module):
         self.places = [filter * inputs + channel for filter, channel in pairs]
 
     def forward(self, x: Tensor) -> Tensor:
-        """Convolve `x` with full filters whose unconnected channels are zero."""
+        """Convolve `x`, using zero weights for the input channels that a filter is not connected to."""
         indices = torch.tensor(self.places, device=x.device)
         full = self.weight.new_zeros(len(self.table) * self.inputs, self.size, self.size)
         filters = full.index_copy(0, indices, self.weight).view(len(self.table), self.inputs, self.size, self.size)
@@ -55,7 +58,7 @@ class Subsampling(nn.Module):
         self.bias = nn.Parameter(torch.empty(maps))
 
     def forward(self, x: Tensor) -> Tensor:
-        """Pool `x` [batch, maps, height, width] to half its height and width."""
+        """Pool `x` of shape [batch, maps, height, width] to half its height and width."""
         total = 4 * nn.functional.avg_pool2d(x, 2)
         return total * self.weight.view(-1, 1, 1) + self.bias.view(-1, 1, 1)
 
@@ -68,14 +71,20 @@ class ScaledTanh(nn.Module):
 
 
 class Contrast(nn.Module):
-    """Rescaling of pixels from [0, 1] to [-0.1, 1.175], which gives MNIST a mean near 0 and a variance near 1."""
+    """Layer that rescales pixels from [0, 1] to [-0.1, 1.175], as in LeNet-5.
+
+    This gives MNIST a mean near 0 and a variance near 1.
+    """
 
     def forward(self, x: Tensor) -> Tensor:
         return 1.275 * x - 0.1
 
 
 class Codes(nn.Module):
-    """Output layer that scores each class by the negative squared distance to its fixed code vector, divided by 10."""
+    """LeNet-5's output layer, which scores each class by how close the input is to a fixed vector for that class.
+
+    The score is the negative squared distance, divided by 10.
+    """
 
     codes: Tensor
 
@@ -84,5 +93,5 @@ class Codes(nn.Module):
         self.register_buffer("codes", torch.empty(classes, units))
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return the class scores [batch, classes] for `x` [batch, units]."""
+        """Return the class scores of shape [batch, classes] for `x` of shape [batch, units]."""
         return -(x.unsqueeze(1) - self.codes).square().sum(2) / 10

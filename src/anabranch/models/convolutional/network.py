@@ -26,7 +26,7 @@ _K, _BETA = 2.0, 0.75  # Constants of local response normalization.
 
 
 class ConvolutionalNetwork(nn.Sequential):
-    """Sequential CNN that maps flattened images [batch, pixels] to logits [batch, outputs]."""
+    """Sequential CNN that maps flattened images of shape [batch, pixels] to logits of shape [batch, outputs]."""
 
 
 def build_cnn(
@@ -102,7 +102,7 @@ def _build_module(layer: Layer, input_shape: Shape, output_shape: Shape) -> nn.M
 
 @torch.no_grad()
 def _rescale_for_sigmoid(module: nn.Module, *, takes_sigmoids: bool, feeds_sigmoids: bool) -> None:
-    """Turn the initial parameters of a layer between tanh units into the equivalent ones between sigmoid units.
+    """Rescale a layer's initial parameters, which were chosen for tanh activations, to suit sigmoid activations.
 
     This uses tanh(x) = 2 sigmoid(2x) - 1. Without it, every layer shrinks the differences between examples to a quarter
     and adds a constant offset, and the network starts on a long plateau.

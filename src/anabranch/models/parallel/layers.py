@@ -32,22 +32,27 @@ class Divisible(Protocol):
 
     @property
     def cut_axis(self) -> int:
-        """Axis of the outputs [batch, …] that is sharded: 1 for units or channels, 2 for image rows."""
+        """Axis along which the layer's output is sharded: 1 for units or channels, 2 for image rows."""
         ...
 
     def needs(self, start: int, stop: int) -> Interval | None:
-        """Return the input range along `cut_axis` that outputs `start:stop` depend on, or None for all inputs."""
+        """Return the range of the layer's inputs that is needed to compute its outputs `start:stop`.
+
+        The range is along `cut_axis`. None means that the whole input is needed.
+        """
         ...
 
     def pieces(self, start: int, stop: int) -> SliceSpecs:
-        """Return the slice (dimension, start, stop) of each sharded parameter that outputs `start:stop` use.
+        """Return the parameter slices needed to compute the outputs `start:stop`, each as (dimension, start, stop).
 
         The keys are parameter names. Unlisted parameters are replicated on all ranks, and their gradients are summed.
         """
         ...
 
     def part(self, start: int, stop: int) -> nn.Module:
-        """Return a module that computes outputs `start:stop` from the input range that `needs` returns.
+        """Return a module that computes only the outputs `start:stop` of this layer.
+
+        Its input is the range of the layer's input that `needs` returns.
 
         Its parameters must have the same names as the layer's. The caller replaces them with this rank's shards.
         """
@@ -56,7 +61,7 @@ class Divisible(Protocol):
 
 @dataclass(frozen=True)
 class _UnitSharding:
-    """Adapter that shards a linear or convolutional layer by output units or channels, with their weights."""
+    """Adapter that shards a linear or convolutional layer and its weights by output units or channels."""
 
     module: nn.Module
     cut_axis: int = UNITS
@@ -68,7 +73,10 @@ class _UnitSharding:
         return dict.fromkeys(("weight", "bias"), (0, start, stop))
 
     def part(self, _start: int, _stop: int) -> nn.Module:
-        """Return a shallow copy of the layer. The shapes of its parameters determine the number of output units."""
+        """Return a shallow copy of the layer, whose parameters the caller replaces with this rank's shards.
+
+        The shapes of those parameters determine the number of output units.
+        """
         return copy.copy(self.module)
 
 
@@ -116,13 +124,19 @@ class _RowSharding:
         return min(max(0, first), self.height), max(0, min(self.height, last))
 
     def pieces(self, start: int, stop: int) -> SliceSpecs:
-        """Return the parameter slices of a locally connected layer. Convolution filters are replicated instead."""
+        """Return the parameter slices needed to compute the output rows `start:stop`.
+
+        Only locally connected layers have such slices. Convolution filters are replicated on all ranks.
+        """
         if not self.columns:
             return {}
         return {"weight": (0, start * self.columns, stop * self.columns), "bias": (1, start, stop)}
 
     def part(self, start: int, stop: int) -> nn.Module:
-        """Return a copy of the layer that pads vertically only where output rows `start:stop` reach past the image."""
+        """Return a copy of the layer that computes only the output rows `start:stop`.
+
+        It adds vertical padding only at the top and bottom edges of the full image.
+        """
         module = copy.copy(self.module)
         if isinstance(module, LocallyConnected):
             module.shape = module.shape[0], stop - start, module.shape[2]
@@ -140,7 +154,7 @@ class _RowSharding:
 
 
 class _Padded(nn.Module):
-    """Wrapper that adds zero rows above and below its input [batch, channels, height, width] before `module`."""
+    """Wrapper that pads a batch of images with zero rows at the top and bottom, and then applies `module`."""
 
     def __init__(self, module: nn.Module, above: int, below: int) -> None:
         super().__init__()
@@ -152,7 +166,7 @@ class _Padded(nn.Module):
 
 
 def shard_by_units(module: nn.Module, inputs: Shape) -> Divisible | None:
-    """Return a `Divisible` that shards `module` by units or channels, or None if that is unsupported.
+    """Return an adapter that shards `module` by output units or channels, or None if that is unsupported.
 
     `inputs` is the input shape of one example.
     """
@@ -168,7 +182,7 @@ def shard_by_units(module: nn.Module, inputs: Shape) -> Divisible | None:
 
 
 def shard_by_rows(module: nn.Module, inputs: Shape) -> Divisible | None:
-    """Return a `Divisible` that shards `module` by image rows, or None if that is unsupported.
+    """Return an adapter that shards `module` by image rows, or None if that is unsupported.
 
     `inputs` is the input shape of one example.
     """
@@ -191,7 +205,10 @@ def shard_by_rows(module: nn.Module, inputs: Shape) -> Divisible | None:
 
 
 def _copy_parameters(module: nn.Module, pieces: SliceSpecs) -> list[tuple[str, nn.Parameter]]:
-    """Return named copies of the parameters of `module`, with those listed in `pieces` narrowed to their slices."""
+    """Return copies of the parameters of `module` by name, keeping only the slice that `pieces` gives for each.
+
+    Parameters that `pieces` does not list are copied in full.
+    """
     copies = []
     for name, parameter in module.named_parameters():
         values = parameter.detach()

@@ -44,7 +44,10 @@ class Layout:
     intervals: tuple[Interval, ...]
 
     def boxes(self, examples: int) -> list[Box]:
-        """Return each rank's region of a tensor with batch size `examples`. A region may be empty."""
+        """Return the index ranges that each rank holds of an activation tensor with batch size `examples`.
+
+        A rank's region may be empty.
+        """
         return [self._box(examples, interval) for interval in self.intervals]
 
     def _box(self, examples: int, interval: Interval) -> Box:
@@ -62,14 +65,14 @@ def is_image_shape(shape: Shape) -> bool:
 
 
 def split_evenly(length: int, ranks: int, step: int = 1) -> tuple[Interval, ...]:
-    """Split `length` indices into `ranks` nearly equal ranges whose inner boundaries are multiples of `step`."""
+    """Split `length` indices into one nearly equal range per rank, cutting only at multiples of `step`."""
     blocks = -(-length // step)
     edges = [min(length, blocks * rank // ranks * step) for rank in range(ranks + 1)]
     return tuple(pairwise(edges))
 
 
 def make_full_intervals(length: int, ranks: Sequence[bool]) -> tuple[Interval, ...]:
-    """Return the full range (0, `length`) for each true entry of `ranks`, and an empty range for the others."""
+    """Return one index range per rank: (0, `length`) if its flag in `ranks` is true, and otherwise (0, 0)."""
     return tuple((0, length if selected else 0) for selected in ranks)
 
 
@@ -114,11 +117,17 @@ class Exchange:
         self._pending_sends: list[tuple[Request, Tensor]] = []  # Each tensor must stay alive until its send completes.
 
     def redistribute(self, x: Tensor, examples: int) -> Tensor:
-        """Return this rank's slice in the target layout, from its source shard `x`. `examples` is the batch size."""
+        """Exchange activations with the other ranks, and return this rank's shard in the target layout.
+
+        `x` is this rank's shard in the source layout, and `examples` is the batch size.
+        """
         return self._redistribute(x, self._get_transfers(examples, backward=False), torch.Tensor.copy_)
 
     def adjoint(self, x: Tensor, examples: int) -> Tensor:
-        """Return the gradient of this rank's source shard, summed over ranks, from the gradient `x` of its slice."""
+        """Run the backward pass of `redistribute`: send the gradient `x` back to the ranks that supplied the values.
+
+        Return the gradient of this rank's shard in the source layout, summed over ranks.
+        """
         return self._redistribute(x, self._get_transfers(examples, backward=True), torch.Tensor.add_)
 
     def wait_for_sends(self) -> None:
@@ -157,7 +166,10 @@ class Exchange:
         return out
 
     def _redistribute_meta(self, x: Tensor, transfers: "_Transfers") -> Tensor:
-        """Exchange meta tensors for a timing-only run, using cached ones because slicing a meta tensor is slow."""
+        """Send and receive meta tensors in place of activations, for a simulation that only measures time.
+
+        The tensors are cached, because slicing a meta tensor is slow.
+        """
         outgoing, incoming = transfers.get_meta_tensors(x.dtype)
         self._pending_sends += [(self._comm.isend(part, other, TAG), part) for other, part in outgoing]
         for request in [self._comm.irecv(part, other, TAG) for other, part in incoming]:

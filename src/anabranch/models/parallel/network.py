@@ -45,7 +45,9 @@ _GeneratorStates = tuple[list[Tensor], dict[str, Any], tuple[Any, ...]]  # RNG s
 
 
 class ActivationCheckpoint:
-    """Activation checkpoint that replays a stage's next forward pass with the same RNG state, buffers and precision.
+    """Saved input of a pipeline stage, from which its activations are recomputed during the backward pass.
+
+    Create it just before the forward pass, which is then replayed with the same RNG state, buffers and precision.
 
     This saves memory as in GPipe (Huang et al. 2019, section 2.3). `torch.utils.checkpoint` is unsuitable: it would
     recompute inside the autograd engine, keep the outputs, and update batch normalization statistics twice.
@@ -161,7 +163,7 @@ class SplitNetwork(nn.Module):
         )
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return the full outputs [batch, outputs] on every rank, without tracking gradients."""
+        """Return the full outputs of shape [batch, outputs] on every rank, without tracking gradients."""
         with torch.no_grad():
             _, local_outputs = self._run_stages(x)
             outputs = self._to_all_ranks.redistribute(local_outputs, len(x))
@@ -211,7 +213,7 @@ class SplitNetwork(nn.Module):
         return index, module if index else nn.Sequential(self.data, module), partial(self._report_pass, index)
 
     def replicated_parameters(self) -> list[nn.Parameter]:
-        """Return the parameters that are replicated on all ranks of the replica, whose gradients must be summed."""
+        """Return the parameters that are replicated rather than sharded, whose gradients must be summed over ranks."""
         pairs = zip(trained_parameters(self), self.pieces.ranks[self.comm.rank], strict=True)
         return [parameter for parameter, piece in pairs if piece.shared]
 
@@ -226,7 +228,10 @@ class SplitNetwork(nn.Module):
         }
 
     def compute_squared_norm(self, x: Tensor) -> Tensor:
-        """Return the squared L2 norm of a flat parameter vector [P], from this rank's shard `x`. Collective."""
+        """Return the squared L2 norm of a vector that is sharded like the parameters. Collective.
+
+        `x` is this rank's shard of the vector.
+        """
         if x.is_meta:  # A timing-only run has no values, but must still send the message.
             self.comm.allreduce(torch.zeros(1, dtype=torch.float64))
             return x.new_zeros(())
@@ -269,7 +274,10 @@ class SplitNetwork(nn.Module):
     def _run_stage(
         self, module: nn.Module, inputs: Tensor, scope: Scope, *, keep: bool
     ) -> tuple[Tensor | ActivationCheckpoint, Tensor]:
-        """Run one stage, and return the value to save for the backward pass and the detached output to send."""
+        """Run one stage's forward pass, and return what the backward pass needs and the output for the next stage.
+
+        The first value is the output with its graph, or an activation checkpoint. The second is detached.
+        """
         with scope():
             checkpoint = None if keep else ActivationCheckpoint(module, inputs)
             outputs: Tensor = module(inputs)
@@ -292,11 +300,11 @@ class SplitNetwork(nn.Module):
         self._report_pass(index, examples, back=True)
 
     def _prepare_for_send(self, outputs: Tensor) -> Tensor:
-        """Detach `outputs` and cast them to the parameter dtype, which messages use regardless of autocast."""
+        """Detach `outputs` and cast them to the parameters' dtype for sending to other ranks, even under autocast."""
         return outputs.detach().to(next(self.parameters()).dtype)
 
     def _make_zeros(self, layout: Layout, examples: int) -> Tensor:
-        """Return zeros with the shape of this rank's slice in `layout`, for a stage that produced no values here."""
+        """Return zeros in the shape of this rank's shard in `layout`, in place of values that it did not compute."""
         like = next(self.parameters())
         return like.detach().new_zeros(get_box_shape(layout.boxes(examples)[self.comm.rank]))
 

@@ -68,7 +68,7 @@ class ParameterShards:
         return cls(shapes, tuple(ranks))
 
     def extract_shard(self, rank: int, full: Tensor) -> Tensor:
-        """Return the flat shard of `rank` from the full parameter vector `full` [P]."""
+        """Return the flat shard of `rank` from the full parameter vector `full` of shape [P]."""
         views = self._split_into_views(full)
         return torch.cat([piece.select(views[piece.name]).reshape(-1) for piece in self.ranks[rank]])
 
@@ -78,13 +78,15 @@ class ParameterShards:
         return sum(shape.numel() for shape in self.shapes.values())
 
     def gather_full(self, comm: Communicator, part: Tensor, allocate: TensorAllocator = torch.empty) -> Tensor | None:
-        """Gather every rank's `part` into a newly allocated full vector [P]. Return it on rank 0, None elsewhere."""
+        """Gather every rank's parameter shard `part` into a new flat vector on rank 0. Other ranks return None."""
         full = None if comm.rank else allocate(self.length, dtype=part.dtype)
         self.gather(comm, part, full)
         return full
 
     def gather(self, comm: Communicator, part: Tensor, full: Tensor | None) -> None:
-        """Gather every rank's `part` into `full` [P] on rank 0, one slice at a time to save memory.
+        """Gather every rank's parameter shard `part` into the flat vector `full` on rank 0.
+
+        The slices are transferred one at a time to save memory.
 
         The other ranks pass `full=None`.
         """

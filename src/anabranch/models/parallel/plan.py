@@ -63,7 +63,10 @@ class PlannedLayer:
 
 
 def trace_layers(network: nn.Module, inputs: Shape, option: str) -> Iterator[PlannedLayer]:
-    """Yield the layers of `network` in order, with their output shapes. Error messages suggest changing `option`."""
+    """Yield the layers of `network` in order, with their output shapes.
+
+    `option` names the setting that error messages advise the user to change.
+    """
     layers = list(iter_leaf_layers(network))
     if not layers:
         raise UsageError(
@@ -132,7 +135,7 @@ def check_independent_weights(layers: Sequence[PlannedLayer], option: str) -> No
 
 
 def format_rank_advice(option: str, ranks: int) -> str:
-    """Return the error message fragment that advises setting `option` to at most `ranks`."""
+    """Return the advice to use at most `ranks` ranks, such as "use --parts 3 or less", for an error message."""
     return f"use {flag(option)} {ranks} or less" if ranks > 1 else f"use {flag(option)} 1"
 
 
@@ -142,7 +145,10 @@ def is_trainable_layer(layer: PlannedLayer) -> bool:
 
 
 def estimate_layer_cost(layer: PlannedLayer) -> int:
-    """Estimate a layer's relative compute cost: its parameter count, times its output positions for a convolution."""
+    """Estimate a layer's relative compute cost as its number of parameters.
+
+    For a convolution, this is multiplied by the number of output positions.
+    """
     weights = sum(p.numel() for p in layer.module.parameters())
     positions = 1
     if isinstance(layer.module, nn.Conv2d):
@@ -157,7 +163,7 @@ _RESHAPING = (nn.Flatten, nn.Unflatten)
 
 @dataclass(frozen=True, eq=False)
 class Stage:
-    """Consecutive layers that ranks compute without communication.
+    """Group of consecutive layers that need no communication between ranks from one layer to the next.
 
     Attributes:
         input_layout: Slice of the inputs that each rank needs.
@@ -201,7 +207,10 @@ class SplitPlan:
 
     @property
     def computes_loss(self) -> list[bool]:
-        """One flag per rank that is true if the rank computes some outputs, and so gathers them all for the loss."""
+        """Whether each rank computes the loss, as one flag per rank.
+
+        A rank does so if it holds part of the network's outputs. It then gathers the rest.
+        """
         return [start < stop for start, stop in self.outputs.intervals]
 
 
@@ -261,7 +270,7 @@ def build_split_plan(
 def _build_stage(
     layer: PlannedLayer, input_shape: Shape, ranks: int, cut: Cut, owners: Sequence[int], step: int
 ) -> Stage:
-    """Build a stage that contains only `layer`."""
+    """Build a stage (a group of layers without communication) that contains only `layer`."""
     if owners:
         return _build_single_rank_stage([layer], input_shape, ranks, owners[layer.number])
     if any(map(has_hooks, layer.module.modules())):
@@ -303,7 +312,7 @@ def _build_stage(
 
 
 def _build_single_rank_stage(layers: Sequence[PlannedLayer], input_shape: Shape, ranks: int, owner: int) -> Stage:
-    """Build a stage that only the rank `owner` computes."""
+    """Build a stage whose `layers` all run on the single rank `owner`."""
     is_owner = [rank == owner for rank in range(ranks)]
     assigned = tuple(replace(layer, intervals=make_full_intervals(1, is_owner)) for layer in layers)
     return Stage(
@@ -314,7 +323,7 @@ def _build_single_rank_stage(layers: Sequence[PlannedLayer], input_shape: Shape,
 
 
 def _append_stage(stages: list[Stage], new_stage: Stage, reshapes: Sequence[PlannedLayer]) -> list[Stage]:
-    """Return `stages` followed by the pending reshape layers and `new_stage`.
+    """Return `stages` with `new_stage` appended, after the reshape layers (such as Flatten) that precede it.
 
     The new stage is merged into the last one if every rank already holds the inputs that it needs.
     """
@@ -337,7 +346,10 @@ def _append_stage(stages: list[Stage], new_stage: Stage, reshapes: Sequence[Plan
 
 
 def _reshape_layout(wanted: Layout, shape: Shape) -> Layout | None:
-    """Return the layout that selects the same values for examples of `shape`, or None if there is no such layout."""
+    """Convert the sharding layout `wanted` to activations of another `shape`, or return None if impossible.
+
+    Each rank holds the same values in both layouts.
+    """
     if wanted.axis == EXAMPLES:
         return replace(wanted, shape=shape)
     full_range = 0, wanted.shape[wanted.axis - 1]
@@ -351,7 +363,7 @@ def _make_unsharded_layout(shape: Shape, selected: Sequence[bool]) -> Layout:
 
 
 def _reject_batch_norm(layer: PlannedLayer) -> None:
-    """Raise UsageError for batch normalization, which cannot run on a part of the batch."""
+    """Raise UsageError if `layer` is batch normalization, which fails when the batch is split across ranks."""
     if isinstance(layer.module, nn.modules.batchnorm._BatchNorm):
         raise UsageError(
             f"Layer {layer.name} ({type(layer.module).__name__}) needs the whole batch, which hybrid parallelism "
@@ -362,7 +374,10 @@ def _reject_batch_norm(layer: PlannedLayer) -> None:
 def _assign_pipeline_ranks(
     layers: Sequence[PlannedLayer], ranks: int, option: str, *, balance_by_count: bool
 ) -> list[int]:
-    """Return the pipeline rank of each layer, choosing consecutive runs that minimize the largest cost per rank."""
+    """Assign consecutive layers to pipeline ranks so that the load is balanced, and return each layer's rank.
+
+    The assignment minimizes the largest compute cost of any rank.
+    """
     trained = [layer.number for layer in layers if is_trainable_layer(layer)]
     if len(trained) < ranks:
         alternative = "" if option == "parts" else f", or switch to {flag('cut', 'units')}"
@@ -401,7 +416,9 @@ def _assign_pipeline_ranks(
 
 
 class StageCost(NamedTuple):
-    """Compute cost of one stage on one rank, per example of the replica's minibatch.
+    """Per-example compute cost of one stage of a model-parallel network on one rank.
+
+    Costs are divided by the minibatch size of the whole model replica.
 
     Attributes:
         forward_flops: Matmul FLOPs of the forward pass.

@@ -53,31 +53,34 @@ class SplitRBM(RBM):
         return self._hidden
 
     def reduce_visible_input(self, x: Tensor) -> Tensor:
-        """Sum `x` [batch, visible] over all ranks in place, and return it."""
+        """Sum `x` of shape [batch, visible] over all ranks in place, and return it."""
         self.comm.allreduce(x)
         return x
 
     def forward(self, v: Tensor, shift: Tensor | None = None) -> Tensor:
-        """Return the probabilities of all hidden units [batch, hidden] on every rank."""
+        """Return the probabilities of all hidden units on every rank, with shape [batch, hidden]."""
         local = super().forward(v, None if shift is None else self.select_local_hidden(shift))
         probabilities = self._exchange.redistribute(local, len(v))
         self._exchange.wait_for_sends()
         return probabilities
 
     def visible_mean(self, h: Tensor) -> Tensor:
-        """Return the mean of the visible units, given the states `h` [batch, hidden] of all hidden units."""
+        """Return the mean of the visible units, given the states `h` of shape [batch, hidden] of all hidden units."""
         field = self.reduce_visible_input(self.select_local_hidden(h) @ self.weight) + self.visible_bias
         return field.sigmoid_() if self.units == "bernoulli" else field
 
     def gather_hidden(self, states: Tensor) -> Tensor:
-        """Gather each rank's hidden `states` into a tensor [rows, hidden] on every rank, at no simulated cost."""
+        """Gather the hidden `states` of all ranks into a tensor of shape [rows, hidden] on every rank.
+
+        This communication does not advance the simulated clock.
+        """
         exchange = Exchange(get_untimed(self.comm), self._sharded_layout, self._full_layout)
         gathered = exchange.redistribute(states, len(states))
         exchange.wait_for_sends()
         return gathered
 
     def select_local_hidden(self, states: Tensor) -> Tensor:
-        """Return the columns of `states` [rows, hidden] that belong to this rank's hidden units."""
+        """Select this rank's hidden units from `states`, which has shape [rows, hidden]."""
         return states[:, slice(*self._interval)]
 
     @property

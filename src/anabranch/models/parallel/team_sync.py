@@ -48,7 +48,10 @@ class LockstepCommunicator(CommunicatorWrapper):
             self._comm.send(x, to, tag)
 
     def recv(self, out: Tensor, source: int | None = None, tag: int = 0, timeout: float | None = None) -> int:
-        """Receive into `out` and return the sender. The replica's first rank decides the sender and any timeout."""
+        """Receive a message into `out` and return the sender's rank.
+
+        The replica's first rank decides which sender is received from and whether the call times out.
+        """
         if source is not None and timeout is None:
             return self._comm.recv(out, source, tag)
         lost = torch.zeros(self.size, dtype=torch.int64)
@@ -105,7 +108,7 @@ class LockstepCommunicator(CommunicatorWrapper):
 
     @contextmanager
     def _fail_with_replica(self) -> Iterator[None]:
-        """Report the failure of any rank in the replica as a failure of this rank, which cannot continue alone."""
+        """Treat the failure of any rank of this model replica as a failure of this rank, which needs all shards."""
         try:
             yield
         except PeerLost as lost:
@@ -113,7 +116,7 @@ class LockstepCommunicator(CommunicatorWrapper):
 
 
 class _LockstepRequest:
-    """A request that completes when the matching request of the replica's first rank completes."""
+    """Nonblocking request that completes in lockstep with the same request on the model replica's first rank."""
 
     def __init__(self, request: Request, broadcast: Callable[[Tensor], Tensor]) -> None:
         self._request, self._broadcast_from_first, self._finished = request, broadcast, False

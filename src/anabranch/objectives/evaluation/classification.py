@@ -22,7 +22,9 @@ MAX_CLASSES = 100  # with more classes, the confusion matrix, per-class scores a
 
 @dataclass(frozen=True, order=True)
 class Mistake:
-    """A misclassified example. Instances sort by the probability of the true class, so the worst mistake comes first.
+    """A misclassified example.
+
+    Instances sort by the probability of the true class, so the worst mistake comes first.
 
     Attributes:
         true_probability: Probability that the classifier assigned to the true class.
@@ -75,7 +77,10 @@ class ClassificationResult:
 
     @property
     def baseline_warning(self) -> str:
-        """A warning if the classifier does not significantly beat always predicting the most frequent class, or ""."""
+        """A warning message if the classifier is not significantly better than always predicting the commonest class.
+
+        It is an empty string otherwise.
+        """
         baseline_error = 1 - int(self.counts.max()) / self.examples
         if not baseline_error or self.error < baseline_error - _SIGNIFICANCE_MARGIN * math.sqrt(
             baseline_error * (1 - baseline_error) / self.examples
@@ -93,7 +98,7 @@ class ClassificationResult:
 
     @property
     def confusion(self) -> Tensor:
-        """The confusion matrix, [classes, classes] int64, with true classes as rows and predictions as columns."""
+        """The confusion matrix as a square int64 tensor, with true classes as rows and predictions as columns."""
         matrix = self.counts.diag()
         for (label, predicted), count in self.misclassified.items():
             matrix[label, predicted] += count
@@ -183,7 +188,9 @@ def _compute_auc(scores: Tensor, labels: Tensor) -> float | None:
 def _find_worst_mistakes(
     logits: Tensor, labels: Tensor, predicted: Tensor, missed: Tensor, outputs: Outputs, row_offset: int
 ) -> list[Mistake]:
-    """Return the worst mistakes among the misclassified rows `missed` of one batch.
+    """Return the misclassified examples of one batch whose true class got the lowest probability.
+
+    `missed` identifies the misclassified rows.
 
     `row_offset` is the number of examples in earlier batches.
     """
@@ -240,7 +247,7 @@ class GuessingCheck:
         self._best_loss, self._best_epoch, self._stalled_epochs = math.inf, 0, 0
 
     def __call__(self, epoch: int, steps: int, loss: float, *, last: bool) -> str:
-        """Record the training `loss` of `epoch`, and return a warning if it has stayed at the level of guessing.
+        """Record the training `loss` of `epoch`, and return a warning if it is still no better than random guessing.
 
         Return "" otherwise. This implements `ProgressCheck`.
         """
@@ -258,5 +265,8 @@ class GuessingCheck:
         return f"{state}: train for more epochs, or change the learning rate{self._format_rate_hint('currently', 1)}"
 
     def _format_rate_hint(self, word: str, factor: float) -> str:
-        """Format the learning rate times `factor` as a hint such as " (try 0.03)", or return "" if there is no rate."""
+        """Return a learning rate suggestion for a warning, such as " (try 0.03)".
+
+        The value is the current learning rate times `factor`. Return "" if the learning rate is unknown.
+        """
         return "" if self._rate is None else f" ({word} {self._rate * factor:.1g})"

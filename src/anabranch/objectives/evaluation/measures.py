@@ -95,7 +95,7 @@ class RunningLoss:
         self._outputs, self._targets, self._bytes = [], [], 0
 
     def _check_divisors(self, output: Any, targets: Tensor) -> None:
-        """Discard the candidate denominators of the mean loss that do not match this loss function.
+        """Narrow down what the loss function divides by when it averages, by testing each possibility on one batch.
 
         A candidate matches if the losses of the two halves of the batch, weighted by it, average to the batch's loss.
         """
@@ -153,12 +153,17 @@ def _join(sizes: Sequence[int], *parts: Any) -> Tensor | None:
 
 
 def _select_rows(rows: slice, count: int, x: Tensor) -> Tensor:
-    """Select the examples `rows` from `x`, which has shape [count, ...] or [count * time, ...]."""
+    """Select the examples `rows` from `x`, a tensor that holds a batch of `count` examples.
+
+    `x` has shape [count, ...], or [count * time, ...] for flattened sequences.
+    """
     return x if not x.ndim or len(x) % count else x.reshape(count, -1, *x.shape[1:])[rows].flatten(0, 1)
 
 
 def _make_unbalanced_targets(targets: Tensor) -> Tensor:
-    """Return a copy of `targets` with the lowest class in the first half and the highest class in the second.
+    """Return artificial targets for detecting class weights: half the lowest class and half the highest.
+
+    They have the same shape as `targets`.
 
     This reveals class weights in a loss, even if they happen to have the same sum in both halves of the real targets.
     """
@@ -210,7 +215,7 @@ def classification_error(network: nn.Module, batches: Iterable[Batch]) -> float:
 
 @dataclass(frozen=True)
 class LayerFit:
-    """Metrics of how well one layer of a DBN models the activations of the layer below, averaged over examples.
+    """Metrics of how well one RBM of a deep belief network models its input, averaged over examples.
 
     Attributes:
         reconstruction_error: Squared error of a mean-field pass up and down again, summed over the visible units.
@@ -250,7 +255,10 @@ def evaluate_layers(
 
 
 def mean_loss(network: nn.Module, loss: Loss, batches: Iterable[Batch], max_bytes: int = MAX_OUTPUT_BYTES) -> float:
-    """Return the `loss` of `network` over all batches that have targets, buffering about `max_bytes` of outputs."""
+    """Return the mean `loss` of `network` over all labeled batches.
+
+    About `max_bytes` of outputs are buffered at a time.
+    """
     running = RunningLoss(loss, max_bytes)
     with evaluating(network):
         for batch in batches:
@@ -262,7 +270,7 @@ def mean_loss(network: nn.Module, loss: Loss, batches: Iterable[Batch], max_byte
 
 
 def compute_metric(network: nn.Module, metric: Metric, batches: Iterable[Batch]) -> float | None:
-    """Return `metric` of the network's outputs and the targets of all batches, or None if it is not finite.
+    """Compute `metric(outputs, targets)` over all batches together. Return None if the result is not finite.
 
     The metric is computed on the CPU.
     """
@@ -280,7 +288,9 @@ def compute_metric(network: nn.Module, metric: Metric, batches: Iterable[Batch])
 def squared_output_error(
     network: nn.Module, batches: Iterable[Batch], outputs: Outputs = "softmax"
 ) -> tuple[float, int]:
-    """Return the sum of (output - target)² over all labeled examples and classes, and the number of terms in it.
+    """Return the total squared error of a classifier's outputs, and the number of values summed.
+
+    The sum of (output - target)² runs over all labeled examples and all classes.
 
     The square root of their ratio is the RMS error, which De Filippo De Grazia et al. 2012 use as the stopping
     criterion of backpropagation.
@@ -303,7 +313,10 @@ _COLLATED_BYTES = 2**24  # approximate limit on the size of the examples that ar
 
 
 def evaluation_batches(examples: Examples, dtype: torch.dtype, rows: Tensor | None = None) -> Iterator[Batch]:
-    """Iterate in order over `examples`, or over only the indices `rows`, in batches of at most `examples.max_batch`."""
+    """Yield unshuffled batches of `examples` for evaluation, restricted to the indices `rows` if they are given.
+
+    Each batch has at most `examples.max_batch` examples.
+    """
     size = examples.max_batch
     if size is None and rows is None:
         return examples.chunks(EVAL_BATCH_SIZE, dtype)
@@ -316,7 +329,7 @@ def evaluation_batches(examples: Examples, dtype: torch.dtype, rows: Tensor | No
 
 
 def count_batches(examples: Examples) -> int:
-    """Return the number of batches that `evaluation_batches` yields for array-backed `examples`."""
+    """Return the number of batches that `evaluation_batches` yields for `examples` that are stored in arrays."""
     return -(-len(examples) // (examples.max_batch or EVAL_BATCH_SIZE))
 
 

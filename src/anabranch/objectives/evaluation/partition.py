@@ -78,7 +78,10 @@ class LogPartition:
 
     @property
     def interval(self) -> tuple[float, float]:
-        """The confidence interval log(Z ± 3 standard errors). The lower end is -∞ if 3 standard errors reach Z."""
+        """Confidence interval for log Z, computed as log(Z ± 3 standard errors).
+
+        The lower end is -∞ if Z minus 3 standard errors is not positive.
+        """
         width = 3 * self.standard_error
         return self.value + math.log1p(-width) if width < 1 else -math.inf, self.value + math.log1p(width)
 
@@ -246,7 +249,10 @@ def _compute_exact_log_z(rbm: RBM, max_units: int) -> float | None:
 
 
 def _logsumexp_over_states(term: Callable[[Tensor], Tensor], groups: Sequence[int], block: int) -> float:
-    """Return log Σ exp(term(state)) over all states of unit groups with sizes `groups`, `block` states at a time."""
+    """Return the logsumexp of `term(state)` over all joint states of an RBM layer.
+
+    The layer has groups of units with the sizes `groups`. The states are enumerated `block` at a time.
+    """
     count = math.prod(max(2, size) for size in groups)
     starts = with_progress(range(0, count, block), -(-count // block), "summing all states")
     sums = [
@@ -257,7 +263,9 @@ def _logsumexp_over_states(term: Callable[[Tensor], Tensor], groups: Sequence[in
 
 
 def _decode_states(numbers: Tensor, groups: Sequence[int]) -> Tensor:
-    """Decode state indices into unit states [n, units] in float64.
+    """Convert the integers `numbers`, which enumerate a layer's states, to unit values of shape [n, units].
+
+    The result is in float64.
 
     Each index is a mixed-radix number with one digit per group. A group of size 1 is a binary unit.
     """
@@ -274,7 +282,10 @@ _TOLERANCE = 1e-6  # tolerance for recognizing 0 or 1 after scaling
 
 
 def compute_top_log_partition(dbn: DBN, examples: Rows | None, **annealing: Any) -> LogPartition:
-    """Return log Z of the top RBM of `dbn`, using a subset of `examples` to initialize the AIS estimate."""
+    """Return the log partition function (log Z) of the top RBM of `dbn`.
+
+    A subset of `examples` initializes annealed importance sampling.
+    """
     top = dbn.layers[-1]
     if examples is None:
         return log_partition(top, **annealing)
@@ -284,7 +295,9 @@ def compute_top_log_partition(dbn: DBN, examples: Rows | None, **annealing: Any)
 
 @torch.no_grad()
 def log_likelihoods(dbn: DBN, examples: Rows, log_z: float) -> tuple[Tensor, bool]:
-    """Return the log-likelihood of each example, [n] float64, and whether non-binary inputs had to be sampled.
+    """Return the log-likelihood of each example, and whether the inputs had to be binarized by sampling.
+
+    The log-likelihoods are a float64 tensor of shape [n].
 
     For a DBN with several layers, the values are single-sample estimates of the lower bound of Salakhutdinov & Murray
     2008, which is applied layer by layer up to the top RBM. With Q the lowest RBM's p(h | v):
@@ -319,7 +332,7 @@ def score_examples(dbn: DBN, examples: Rows, log_z: LogPartition | None = None) 
 
 
 def is_valid_one_hot(groups: Sequence[int], v: Tensor) -> Tensor:
-    """Return a mask [n] of the rows of `v` in which each group of categorical (Potts) units is one-hot."""
+    """Return a boolean for each row of `v`: whether all of its categorical (Potts) groups are valid one-hot codes."""
     valid = torch.ones(len(v), dtype=torch.bool)
     for group in torch.split(v, list(groups), 1) if groups else ():
         if group.shape[1] > 1:

@@ -17,7 +17,7 @@ _MAX_PLOTTED = 500  # maximum number of examples in the chart of predictions aga
 
 @dataclass(frozen=True, eq=False)
 class RegressionResult:
-    """A regression model's predictions and the true targets, each a float64 tensor [n, outputs]."""
+    """A regression model's predictions and the true targets, each a float64 tensor of shape [n, outputs]."""
 
     targets: Tensor
     predictions: Tensor
