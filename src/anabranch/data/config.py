@@ -1,4 +1,4 @@
-"""The options with which data are loaded, including the behavior of earlier releases."""
+"""Data loading options, and compatibility settings for runs started with earlier releases."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -13,7 +13,9 @@ from anabranch.data.scaling import Binary, Scale
 
 @dataclass(frozen=True, kw_only=True)
 class Behavior:
-    """Settings that a stored run needs in order to get the data and defaults that it started with.
+    """Compatibility settings that let an old run load its data as the release that started it did.
+
+    They also preserve the defaults of that release.
 
     The defaults apply to this release. `anabranch.data.legacy.rules` has the values for earlier releases.
 

@@ -25,7 +25,9 @@ _MAX_CHANNELS = 4
 
 
 def check_split(examples: Examples, classes: int, data_name: str) -> None:
-    """Validate one split: it is not empty, has one label per row, labels in [0, classes) and finite values.
+    """Check that a training or test set is non-empty and has finite features and valid labels.
+
+    There must be one label per row, in the range [0, classes).
 
     Memory-mapped features are not read here. `Examples.take` checks them when they are used.
     """
@@ -51,7 +53,7 @@ def check_label_count(rows: int, labels: int, data_name: str) -> None:
 
 
 def check_labels(labels: Tensor, classes: int, data_name: str) -> None:
-    """Raise `DataError` if any of the `labels` ([n], int64) is outside [0, classes)."""
+    """Raise `DataError` if any of the integer `labels` is outside the range [0, classes)."""
     bad = ((labels < 0) | (labels >= classes)).nonzero()
     if len(bad):
         row = int(bad[0, 0])
@@ -101,7 +103,7 @@ def _chunk_indices(n: int, bounded: bool) -> list[Tensor]:
 
 @dataclass(frozen=True)
 class Partitions:
-    """Statistics of the full training set when each rank holds only its own partition.
+    """Statistics of the full training set, for runs in which each rank loads a different subset of it.
 
     Attributes:
         sizes: Number of training examples on each rank.
@@ -160,7 +162,10 @@ class Dataset:
 
     @property
     def targets(self) -> Scaling | None:
-        """Scaling of the regression targets of a built-in model, or None if targets are not scaled."""
+        """The scaling applied to the regression targets, or None if they are not scaled.
+
+        Targets are scaled only for built-in models.
+        """
         return self.preparation.targets if self.preparation else None
 
     @property
@@ -182,7 +187,10 @@ class Dataset:
     in_shape = with_shape  # deprecated
 
     def with_max_batch(self, size: int) -> "Dataset":
-        """Return a copy that limits forward passes to `size` examples. An existing test set limit is kept."""
+        """Return a copy of the dataset that limits forward passes to `size` examples at a time.
+
+        If the test set already has a limit, it keeps that limit.
+        """
         test = self.test
         return self.map_splits(lambda part: part if part is test and part.max_batch else replace(part, max_batch=size))
 
@@ -192,7 +200,7 @@ class Dataset:
         return replace(self, train=change(self.train), test=change(self.test), validation=validation)
 
     def align_labels(self, outputs: int | None) -> "Dataset":
-        """Return the dataset with its labels numbered to match a model that has `outputs` outputs.
+        """Return the dataset with its labels renumbered to fit a model with the given number of `outputs`.
 
         If the source labels run from 1 to K and the model has K + 1 outputs, the labels are used as output indices and
         output 0 is unused. In all other cases the dataset is returned unchanged.

@@ -1,4 +1,4 @@
-"""The steps from the examples of a source to a `Dataset`: checking, splitting, encoding and scaling."""
+"""Construction of a `Dataset` from raw examples: validation, splitting, encoding and scaling."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -72,7 +72,10 @@ class DataSplits:
     each = map_splits  # deprecated
 
     def with_targets(self, scaling: Scaling) -> "DataSplits":
-        """Return a copy whose regression targets use `scaling` instead of their current scaling."""
+        """Return a copy of the splits with their regression targets rescaled by `scaling`.
+
+        `scaling` replaces their current scaling.
+        """
 
         def scaled(part: Examples) -> Examples:
             assert part.labels is not None
@@ -87,7 +90,9 @@ Division = DataSplits  # deprecated
 
 @dataclass(frozen=True, eq=False)
 class RawSplits(DataSplits):
-    """Examples in the splits in which their source stores them, with the source metadata that `assemble` needs.
+    """The training and test examples as read from their source, before validation and encoding.
+
+    They carry the source metadata that `assemble` needs.
 
     Before `split_and_encode`, the examples are not validated, `classes` is 0 and `class_names` may be empty.
 
@@ -118,7 +123,7 @@ takes the ids, or None if the inputs are ordinary numeric features.
 def assemble(
     name: str, parts: RawSplits, config: DataConfig, *, pool: Pool | None = None, find_ids: FindIds | None = None
 ) -> Dataset:
-    """Split, encode and scale the examples of a source."""
+    """Build a `Dataset` by splitting, encoding and scaling the raw examples in `parts`."""
     division = split_and_encode(name, parts, config)
     if config.classes is None and not config.regression:
         check_plausible_classes(division.classes, len(parts.train) + len(parts.test or ()), division.classes - 1, name)
@@ -147,7 +152,10 @@ def assemble(
 def _fit_scaling(
     division: DataSplits, config: DataConfig, ids: IdType | None, pool: Pool | None
 ) -> tuple[DataSplits, Scaling]:
-    """Fit the feature scaling. Also return the splits, which `pool` and `ids` can modify."""
+    """Fit the feature scaling to the training set, and return the data splits and the scaling.
+
+    The splits are returned because `pool` and `ids` can modify them.
+    """
     scale, binarise = config.scale, config.binarise
     if scale not in ("auto", "none") or binarise:
         check_unscaled(ids, flag("binarise", binarise) if binarise else flag("scale", scale))
@@ -164,7 +172,7 @@ def _fit_scaling(
 
 
 def _summarize(division: DataSplits, held_out: Examples, scaling: Scaling) -> str:
-    """Return the summary that starts a run's output: "142 training and 36 test examples, 13 features; ..."."""
+    """Return a one-line summary of the dataset, such as "142 training and 36 test examples, 13 features; ..."."""
     pixels = None if scaling.ids else division.image_shape or division.shape
     size = f"{' x '.join(map(str, pixels))} pixels" if pixels else format_count(division.train.width, "feature")
     targets = "no labels" if division.train.labels is None else "numeric targets"
@@ -179,7 +187,7 @@ def _summarize(division: DataSplits, held_out: Examples, scaling: Scaling) -> st
 
 
 def split_and_encode(name: str, parts: RawSplits, config: DataConfig, known: Preparation | None = None) -> DataSplits:
-    """Check, split and encode the examples of a source.
+    """Validate raw examples, split them into training, test and validation sets, and encode their columns.
 
     The encoding and the scaling of regression targets come from `known`, the preprocessing of a trained model, if it is
     given. Otherwise they are fitted to the training examples.

@@ -28,7 +28,7 @@ _MNIST_SUBFOLDERS = ("mnist", "MNIST", "MNIST/raw", "mnist/MNIST/raw", "mnist/ra
 
 
 def data_folder() -> Path | None:
-    """Return the directory in `$ANABRANCH_DATA`, or None if the variable is unset or empty."""
+    """Return the data directory named by `$ANABRANCH_DATA`, or None if that variable is unset or empty."""
     value = os.environ.get("ANABRANCH_DATA", "")
     if value and not Path(value).is_dir():
         raise UsageError(f"ANABRANCH_DATA is {value}, which is not a directory. Create it or unset the variable.")
@@ -105,7 +105,7 @@ def find_coursera_digits(home: Path) -> Path | None:
 
 
 def read_coursera_digits(path: Path) -> Content:
-    """Read the Coursera digits as images [5000, 20, 20] and labels from 0 to 9.
+    """Read the Coursera digits file as images of shape [5000, 20, 20] and labels from 0 to 9.
 
     The file labels the digit 0 as 10, because MATLAB counts from 1, and stores each image in column-major order.
     """

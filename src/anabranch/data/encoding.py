@@ -35,7 +35,10 @@ class Column:
 
     @property
     def groups(self) -> list[int]:
-        """Sizes of the groups of Potts (softmax) units that the encoded column occupies."""
+        """Sizes of the groups of RBM visible units that represent this column.
+
+        A categorical column is one group of Potts (softmax) units. Any other column has groups of size 1.
+        """
         return [len(self.categories)] if self.categories else [1] * (1 + self.indicator)
 
 
@@ -100,7 +103,10 @@ def encode_examples(examples: Examples, category_names: CategoryNames, encoding:
 
 
 def _factorize(values: Tensor, names: Sequence[str] | None) -> tuple[Sequence[str], Tensor]:
-    """Return a column's category names and each row's category index. Without `names`, each number is a category."""
+    """Return a column's category names and the category index of each row.
+
+    If `names` is not given, each distinct number is a category.
+    """
     if names is not None:
         return names, values.long()
     distinct, codes = np.unique(values.double().numpy(), return_inverse=True)
@@ -121,7 +127,7 @@ def _match_categories(names: Sequence[str], categories: Sequence[str]) -> list[i
 
 
 class Encoder(nn.Module):
-    """Module that one-hot encodes and imputes table rows [n, columns] into model inputs [n, inputs].
+    """A module that converts raw table rows to model inputs by one-hot encoding and imputing missing values.
 
     Categorical values are passed as category indices, and missing numeric values as NaN.
     """
@@ -144,7 +150,7 @@ class Encoder(nn.Module):
             self.register_buffer(name, torch.tensor(values, dtype=dtype))
 
     def forward(self, x: Tensor) -> Tensor:
-        """Encode rows [n, columns] as model inputs [n, inputs]."""
+        """Encode table rows of shape [n, columns] as model inputs of shape [n, inputs]."""
         x = x.index_select(1, self.source)
         numbers = torch.where(self.marks, x.isnan().to(x.dtype), torch.where(x.isnan(), self.fill, x))
         return torch.where(self.category >= 0, (x == self.category).to(x.dtype), numbers)

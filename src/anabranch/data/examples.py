@@ -22,7 +22,10 @@ IdType = Literal["int64", "int32", "int16", "int8", "uint8", "float"]
 
 
 def cast_ids(stored: Tensor, ids: IdType, dtype: torch.dtype) -> Tensor:
-    """Convert `stored` to the dtype that `ids` names, which is `dtype` for "float"."""
+    """Cast ID features, such as token IDs, to the dtype that the model expects.
+
+    `ids` names that dtype. If it is "float", `dtype` is used.
+    """
     if ids == "float":
         return stored.to(dtype)
     target: torch.dtype = getattr(torch, ids)
@@ -40,12 +43,15 @@ FLOAT32_LIMIT_BYTES = 1 << 30  # Narrow dtypes are kept if the data would exceed
 
 
 class Rows(Protocol):
-    """Examples that are read by index: `Examples`, or a source that computes them on demand."""
+    """Protocol for a collection of examples that can be read in batches by index.
+
+    It is implemented by `Examples` and by sources that compute examples on demand.
+    """
 
     def __len__(self) -> int: ...
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """Return the examples at `index` ([batch], int64)."""
+        """Return the batch of examples selected by the int64 tensor `index`."""
         ...
 
     def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
@@ -110,7 +116,9 @@ class Examples:
         return self.labels is not None and (self.uncounted or self.labels.is_floating_point())
 
     def take(self, index: Tensor, dtype: torch.dtype = torch.float32) -> Batch:
-        """Return the examples at `index` ([batch], int64) in that order, converted to `dtype` and scaled.
+        """Return the batch of examples selected by the int64 tensor `index`, converted to `dtype` and scaled.
+
+        The examples are in the order of `index`.
 
         Raises:
             DataError: The features are memory-mapped, and one of these rows has a NaN or an infinite value.
@@ -136,7 +144,9 @@ class Examples:
             yield self.take(torch.arange(start, stop), dtype) if self.mapped else self._view(start, stop, dtype)
 
     def subset(self, index: Tensor) -> "Examples":
-        """Copy the examples at `index` ([k], int64) into memory in their stored dtype, for example as a worker's shard.
+        """Return an in-memory copy of the examples selected by the int64 tensor `index`, such as a worker's shard.
+
+        The features keep their stored dtype.
 
         Raises:
             DataError: The features are memory-mapped, and one of these rows has a NaN or an infinite value.
@@ -204,7 +214,9 @@ class Examples:
 def in_memory(
     features: Tensor, labels: Tensor | None, scale: Tensor, shift: Tensor, dtype: torch.dtype = torch.float32
 ) -> Examples:
-    """Return `Examples` with the features [n, features] scaled and converted to `dtype` once, so `take` only gathers.
+    """Build in-memory `Examples`, scaling the features and converting them to `dtype` in advance.
+
+    `features` has shape [n, features]. Converting them once leaves `take` with only a gather.
 
     `scale` and `shift` are float64, [] or [features]. uint8 features are kept and scaled per batch, because gathering
     them needs a quarter of the memory bandwidth, which outweighs the scaling. Other narrow dtypes are kept if they
@@ -222,7 +234,7 @@ def in_memory(
 
 
 def check_finite(x: Tensor, rows: Tensor | None, data_name: str) -> None:
-    """Raise `DataError` if `x` [n, features] has a NaN or an infinite value.
+    """Raise `DataError` if the feature matrix `x` contains a NaN or an infinite value.
 
     `rows` [n] gives the row numbers to report. None means 0, 1, 2, …
     """

@@ -26,7 +26,10 @@ def normalize_name(text: str) -> str:
 
 
 def match_normalized_names(unknown: Sequence[str], names: Sequence[str]) -> dict[str, str]:
-    """Map each unknown string to the entry of `names` that equals it after normalization, if exactly one does."""
+    """Match each `unknown` name to an entry of `names`, ignoring case and punctuation.
+
+    Names with no match or with several matches are left out.
+    """
     normalized = [normalize_name(name) for name in names]
     return {
         text: names[normalized.index(normalize_name(text))]
@@ -36,7 +39,10 @@ def match_normalized_names(unknown: Sequence[str], names: Sequence[str]) -> dict
 
 
 def find_name_indices(wanted: Sequence[str], names: Sequence[str]) -> list[int | None]:
-    """Return the index in `names` of each `wanted` name, or None, tolerating differences in case and punctuation."""
+    """Return the index in `names` of each `wanted` name, or None for a name that is not found.
+
+    Differences in case and punctuation are tolerated.
+    """
     keys, others = _make_unique(wanted), _make_unique(names)
     index_by_name = {name: index for index, name in enumerate(others)}
     fuzzy_matches = match_normalized_names(
@@ -64,7 +70,7 @@ _MAX_CLASS_NAMES = 100_000
 
 @dataclass(frozen=True, eq=False)
 class EncodedLabels:
-    """Class indices ([n], int64) for each split, and the original name of each class."""
+    """The int64 class indices of each dataset split, and the original name of each class."""
 
     parts: tuple[Tensor, ...]
     names: tuple[str, ...]
@@ -116,7 +122,10 @@ def encode_labels(
 
 
 def check_plausible_classes(classes: int, examples: int, high: int, name: str) -> None:
-    """Raise `DataError` if labels look like years or ids, because a model gets an output per integer up to `high`."""
+    """Raise `DataError` if the largest label, `high`, is implausibly large for a class index.
+
+    Such labels are probably years or IDs, and the model would get one output per integer up to `high`.
+    """
     if classes > max(examples, PLAUSIBLE_CLASSES):
         raise DataError(
             f"The labels of {name} go up to {high:,}, but there are only {examples:,} examples. Number the classes "
@@ -160,7 +169,10 @@ def _warn_similar_classes(names: Sequence[str], data_name: str) -> None:
 
 
 def _match_misspelled_labels(unknown: Sequence[str], names: Sequence[str], data_name: str) -> dict[str, int]:
-    """Map unknown labels to the indices of classes that differ only in case or punctuation, with a warning for each."""
+    """Map unknown labels to the indices of known classes, ignoring case and punctuation.
+
+    Each match causes a warning.
+    """
     matches = match_normalized_names(unknown, names)
     for text, name in matches.items():
         notice(f"The label '{text}' in {data_name} is treated as '{name}'.")
@@ -168,7 +180,10 @@ def _match_misspelled_labels(unknown: Sequence[str], names: Sequence[str], data_
 
 
 def _shifted_class_names(values: Array, names: Sequence[str]) -> tuple[str, ...] | None:
-    """Return the class `names` shifted by one if `values` count from 1 and `names` from 0, or vice versa; else None."""
+    """Shift the integer class `names` by one if they and the labels `values` disagree on counting from 0 or 1.
+
+    Return None if no shift is needed.
+    """
     first, count = names[0] if names else "", len(names)
     if values.dtype.kind == "U" or first not in ("0", "1") or tuple(names) != integer_class_names(int(first), count):
         return None
@@ -187,7 +202,7 @@ def integer_class_names(first: int, count: int) -> tuple[str, ...]:
 
 
 def parse_labels(array: Array, data_name: str) -> Array:
-    """Convert stored labels to a flat array [n] of int64, or of strings if they are not all integers."""
+    """Convert raw labels to a one-dimensional int64 array, or to a string array if they are not all integers."""
     if array.dtype.kind in "OSU":
         return _parse_text_labels(array, data_name)
     if array.ndim == 2 and 1 not in array.shape and array.dtype.kind in "biuf":
@@ -283,7 +298,7 @@ def is_regression(y: Array | None, problem: Problem | None, data_name: str) -> b
 
 
 def weight_tensor(weights: object, examples: int) -> Tensor:
-    """Validate one sample weight per example and return them as a float64 tensor [examples]."""
+    """Validate the sample weights, one per example, and return them as a one-dimensional float64 tensor."""
     try:
         values = torch.tensor(np.array(array_of(weights), np.float64))
     except (TypeError, ValueError):

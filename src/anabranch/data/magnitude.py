@@ -1,4 +1,7 @@
-"""Statistics and warnings for data that silently train badly: unscaled inputs or targets, and suspicious labels."""
+"""Warnings about data that would train poorly, such as unscaled inputs or targets and suspicious labels.
+
+The module also computes the statistics behind these warnings.
+"""
 
 from typing import Protocol
 
@@ -21,7 +24,7 @@ class Rows(Protocol):
     def __len__(self) -> int: ...
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """Return the examples at `index` ([batch], int64)."""
+        """Return the batch of examples selected by the int64 tensor `index`."""
         ...
 
 
@@ -42,19 +45,25 @@ def warn_large_inputs(rows: Rows, name: str, remedy: str, *, binary: bool = Fals
 
 
 def mean_feature_variance(rows: Rows) -> float:
-    """Estimate the mean variance of the features from a sample of `rows`. Return 1 for ids and other integers."""
+    """Estimate the mean variance of the features from a sample of `rows`.
+
+    Return 1 for integer features, such as token IDs.
+    """
     x = _sample_features(rows)
     return 1.0 if x is None else float(x.double().var(0, correction=0).mean())
 
 
 def squared_mean_norm(rows: Rows) -> float:
-    """Estimate the squared norm of the mean input from a sample of `rows`. Return 0 for ids and other integers."""
+    """Estimate the squared norm of the mean feature vector from a sample of `rows`.
+
+    Return 0 for integer features, such as token IDs.
+    """
     x = _sample_features(rows)
     return 0.0 if x is None else float(x.double().flatten(1).mean(0).square().sum())
 
 
 def _sample_features(rows: Rows) -> Tensor | None:
-    """Return the features of a small sample of `rows`, or None for ids and other integer inputs."""
+    """Return the features of a small sample of `rows`, or None for integer features such as token IDs."""
     if getattr(rows, "ids", None):
         return None
     x = rows.take(sample_rows(rows), torch.float32).x
@@ -69,7 +78,7 @@ def sample_rows(rows: Rows) -> Tensor:
 
 
 def warn_large_targets(targets: Tensor, name: str) -> None:
-    """Warn if the regression `targets` [n, …] are so large that training is likely to stall or diverge."""
+    """Warn if the regression `targets` are so large that training is likely to stall or diverge."""
     if targets.is_floating_point() and float(targets.double().square().mean().sqrt()) > _MAX_TARGET_RMS:
         low, high = (float(value) for value in torch.aminmax(targets))
         notice(

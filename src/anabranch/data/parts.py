@@ -1,4 +1,4 @@
-"""Conversion of the arrays that a reader returns to tensors: features of one type, and labels numbered from 0."""
+"""Conversion of the arrays read from a data file to feature tensors and 0-based label tensors."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -36,7 +36,9 @@ def from_arrays(
     mapped: bool = False,
     regression: bool = False,
 ) -> RawSplits:
-    """Convert the arrays x [n, ...], y [n], x_test [m, ...] and y_test [m] to training and test examples.
+    """Convert the NumPy arrays x, y, x_test and y_test to training and test examples.
+
+    Their shapes are [n, ...], [n], [m, ...] and [m].
 
     Labels are used as class indices, starting at 0. With `regression`, y may be [n, ...] and keeps its values, unless
     they look like class indices (see `looks_like_classes`). `data_name` names the data in messages.
@@ -75,7 +77,9 @@ def _convert_split(
 def from_content(
     content: Content, data_name: str, config: DataConfig, *, keep_features: bool, own_numbers: bool
 ) -> RawSplits:
-    """Convert the arrays that a file reader returned to training and test examples with class indices or targets.
+    """Convert the arrays read from a data file to training and test examples.
+
+    The labels become class indices or regression targets.
 
     Args:
         content: Arrays to convert.
@@ -115,7 +119,10 @@ def from_content(
 
 
 def _with_targets(content: Content, data_name: str, *, as_matrix: bool) -> RawSplits:
-    """Convert content with regression targets, which become float64 [n, outputs] if `as_matrix` is set."""
+    """Convert the arrays of a regression dataset to training and test examples.
+
+    With `as_matrix`, the targets become a float64 array of shape [n, outputs].
+    """
     y, y_test = (None if targets is None else _as_column_vector(targets, x) for targets, x in _pairs(content))
     if as_matrix:
         y, y_test = (
@@ -125,7 +132,7 @@ def _with_targets(content: Content, data_name: str, *, as_matrix: bool) -> RawSp
 
 
 def _with_classes(content: Content, data_name: str, config: DataConfig, *, own_numbers: bool) -> RawSplits:
-    """Convert content with class labels, which are numbered from 0."""
+    """Convert the arrays of a classification dataset to training and test examples, with classes numbered from 0."""
     _reject_test_labels(content.y_test if content.x_test is None else None, data_name)
     unlabeled = from_arrays(content.x, None, content.x_test, None, data_name, mapped=content.mapped)
     labels = {part: y for part, y in (("", content.y), ("test ", content.y_test)) if y is not None}
@@ -145,7 +152,7 @@ def _with_classes(content: Content, data_name: str, config: DataConfig, *, own_n
 
 
 def widen_integers(parts: RawSplits) -> RawSplits:
-    """Convert features that were narrowed to uint8 back to a wider integer dtype, so they are scaled as integers."""
+    """Undo the downcast of integer features to uint8, so that they are scaled as integers and not as pixels."""
     if not parts.narrowed:
         return parts
     test = parts.test and _as_type(parts.test, torch.int16)
@@ -168,7 +175,7 @@ def _as_column_vector(targets: Array, features: Array | None) -> Array:
 def normalize_dtypes(
     train: Examples, test: Examples | None, kind: Kind, data_name: str
 ) -> tuple[Examples, Examples | None]:
-    """Convert features to a dtype that depends on their values rather than on how the file stored them.
+    """Choose the dtype of the features from their values, regardless of the dtype in the file, and convert them.
 
     Equal values must give bitwise identical inputs, because rounding differences change the trained model. Images with
     integers from 0 to 255 become uint8, which takes the least memory. Tables stored as uint8 become float32.
@@ -195,7 +202,7 @@ def _as_type(part: Examples, dtype: torch.dtype) -> Examples:
 
 
 def _check_same_scale(all_bounds: Sequence[Ranges], data_name: str) -> None:
-    """Raise `DataError` if only one of the training and test sets is already scaled to [0, 1]."""
+    """Raise `DataError` if the training set is scaled to [0, 1] and the test set is not, or vice versa."""
     if (
         any(bounds.in_unit_interval for bounds in all_bounds)
         and max(bounds.maximum for bounds in all_bounds) >= BRIGHT_PIXEL

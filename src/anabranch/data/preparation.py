@@ -1,4 +1,4 @@
-"""The record of a run's preprocessing, and its storage in `data.json`.
+"""The description of a run's data preprocessing, which is saved in the run's `data.json`.
 
 Format 1 (release 0.1.0) holds only the dataset fingerprint. Format 2 adds the preprocessing, so that new data can be
 scaled and their labels numbered without the training data. Format 3 adds the encoding of categorical and missing
@@ -23,7 +23,7 @@ FORMAT, _ENCODED_FORMAT, _PLAIN_FORMAT = 4, 3, 2
 
 @dataclass(frozen=True, eq=False)
 class Preparation:
-    """The preprocessing that was applied to a dataset, from which new data can be prepared in the same way.
+    """The preprocessing fitted to a dataset, kept so that new data can be preprocessed in the same way.
 
     Attributes:
         scaling: Feature scaling, fitted to the training set.
@@ -55,7 +55,7 @@ class Preparation:
         return self.says
 
     def decode_row(self, inputs: Tensor) -> dict[str, str]:
-        """Convert model `inputs` [features] back to the original table row, as text by column name."""
+        """Convert one example's model `inputs` back to its original table row, as a map from column name to text."""
         values = self.scaling.inverse_transform(inputs)
         values[(values * self.scaling.scale).abs() < 1e-6] = 0  # Remove the rounding error around zero.
         remaining, row = iter(values.tolist()), dict[str, str]()
@@ -117,7 +117,7 @@ class DataRecord:
         return self.sketch
 
     def as_json(self) -> str:
-        """Serialize the record as JSON text that `from_json` can read."""
+        """Serialize the dataset's fingerprint and preprocessing as the JSON text of `data.json`."""
         sketch = asdict(self.sketch)
         # The counts are repeated at the top level, where format 1 has them.
         counts = {name: count for name, count in sketch.items() if name != "values"}
@@ -126,7 +126,7 @@ class DataRecord:
 
     @property
     def _format(self) -> int:
-        """The oldest format version that can hold this record."""
+        """The oldest `data.json` format version that can represent this dataset's preprocessing."""
         if (preparation := self.preparation) is None:
             return _PLAIN_FORMAT
         if preparation.scaling.ids:
@@ -139,7 +139,7 @@ class DataRecord:
 
     @classmethod
     def from_json(cls, text: str) -> "DataRecord":
-        """Parse JSON text written by `as_json` or by release 0.1.0.
+        """Parse the text of a run's `data.json`, including files written by release 0.1.0.
 
         Raises:
             ValueError: The text is malformed or was written by a newer release.

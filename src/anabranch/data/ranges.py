@@ -20,7 +20,10 @@ _MIN_IMAGE_SIDE = 8  # Smallest side, in pixels, at which a flat row can count a
 
 @dataclass(frozen=True, eq=False)
 class Ranges:
-    """The minimum and maximum of each feature ([features], float64), and whether all values are integers."""
+    """The minimum and maximum of each feature, and whether all values are integers.
+
+    The minima and maxima are float64, of shape [features].
+    """
 
     low: Tensor
     high: Tensor

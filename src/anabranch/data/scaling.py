@@ -85,7 +85,7 @@ class Scaling:
         return replace(examples, features=scaled.features, scale=scaled.scale, shift=scaled.shift)
 
     def transform(self, stored: Tensor) -> Tensor:
-        """Scale the unscaled values `stored` [n, features] and return them as float64."""
+        """Scale the raw features `stored`, of shape [n, features], and return them as float64."""
         return stored.double() * self.scale + self.shift
 
     def inverse_transform(self, values: Tensor) -> Tensor:
@@ -114,7 +114,9 @@ class Scaling:
         )
 
     def brightness(self, values: Tensor) -> Tensor | None:
-        """Convert scaled `values` [n, features] to pixel intensities for display, with `span` mapped to [0, 1].
+        """Convert scaled features back to pixel intensities in [0, 1] for display.
+
+        `values` has shape [n, features]. The original value range, `span`, is mapped to [0, 1].
 
         Per-feature scaling makes images unrecognizable, so it is undone first. Return None if `span` is unknown, or if
         all features share one scale and the images can be shown directly.
@@ -155,14 +157,17 @@ def affine(
 
 
 def keep_ids(ids: IdType) -> Scaling:
-    """Return the scaling that leaves ids unchanged and passes them to a module as `ids`."""
+    """Return an identity scaling for ID features, such as token IDs.
+
+    `ids` names the dtype in which they are passed to the model.
+    """
     return replace(
         affine(1.0, description="ids, not scaled" if ids == "float" else f"ids as {ids}, not scaled"), ids=ids
     )
 
 
 def check_unscaled(ids: IdType | None, option: str) -> None:
-    """Raise `UsageError` if the features are `ids`, which `option` would change."""
+    """Raise `UsageError` if the preprocessing `option` would alter ID features, such as token IDs."""
     if ids:
         raise UsageError(f"The module takes ids, such as tokens, which {option} would corrupt. Remove that option.")
 
@@ -208,7 +213,9 @@ def _divide_by(maximum: float) -> Scaling:
 
 
 def _full_scale(train: Examples) -> float:
-    """Return the uint8 value that is scaled to 1: 255 if any value reaches `BRIGHT_PIXEL`, otherwise the maximum.
+    """Return the divisor that scales uint8 features to [0, 1]: 255 for pixel data, or else their maximum.
+
+    The features count as pixel data if any value reaches `BRIGHT_PIXEL`.
 
     Small values are probably not pixel intensities: binary data are often stored as uint8, and MATLAB stores all small
     integers that way.

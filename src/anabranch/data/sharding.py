@@ -1,4 +1,6 @@
-"""Assignment of examples to workers and batches, as pure functions of (n, rank, size, seed, epoch).
+"""Deterministic assignment of training examples to workers and batches.
+
+The functions are pure: they depend only on (n, rank, size, seed, epoch).
 
     n = 7 examples, size = 2 workers, batch_size = 2, seed = 0
 
@@ -44,7 +46,10 @@ def shard(n: int, rank: int, size: int, seed: int) -> Tensor:
 
 @lru_cache(maxsize=1)
 def _order(n: int, seed: int) -> Tensor:
-    """Return the permutation that is sliced into shards. It is cached because each simulated rank requests it."""
+    """Return the random permutation of the `n` example indices from which the workers' shards are sliced.
+
+    It is cached because each simulated rank requests it.
+    """
     return torch.randperm(n, generator=generator(_SHARD_STREAM, seed))
 
 
@@ -54,7 +59,9 @@ def shard_length(n: int, rank: int, size: int) -> int:
 
 
 def steps_per_epoch(n: int, size: int, batch_size: int) -> int:
-    """Return the number of batches per epoch on every rank: the largest shard divided by `batch_size`, rounded up.
+    """Return the number of batches that every rank processes per epoch.
+
+    This is the size of the largest shard divided by `batch_size`, rounded up.
 
     Raises:
         UsageError: There are more workers than examples, or `batch_size` does not fit the shards.
@@ -75,7 +82,9 @@ def smallest_batch(n: int, size: int, batch_size: int) -> int:
 
 
 def epoch_batches(n: int, epoch: int, rank: int, size: int, seed: int, batch_size: int) -> list[Tensor]:
-    """Return the batches of `rank` in `epoch`, as `steps_per_epoch` int64 tensors of positions in its shard.
+    """Return the shuffled batches of worker `rank` for one epoch, as tensors of indices into its shard.
+
+    There are `steps_per_epoch` of them, all int64.
 
     Each position occurs exactly once. Batch sizes differ by at most one and never exceed `batch_size`.
 
@@ -99,7 +108,7 @@ def pass_batches(length: int, epoch: int, rank: int, seed: int, batch_size: int)
 
 
 def sample_indices(n: int, fraction: float, number: int, stream: int, seed: int) -> Tensor:
-    """Sample a `fraction` of the indices 0..n-1 without replacement, and at least one.
+    """Sample a `fraction` of the indices 0..n-1 without replacement. At least one index is returned.
 
     `number` counts the successive samples of one RNG `stream`, such as a rank. Streams are independent.
     """
@@ -159,7 +168,9 @@ _STREAM = int.from_bytes(b"deal")
 def order_for_partition(
     labels: Tensor, partition: str, workers: int, seed: int, *, uniform_prior: bool = False
 ) -> Tensor:
-    """Return a permutation [n] of the examples after which `shard` yields a non-IID partition by class.
+    """Reorder the examples so that the workers' shards have skewed (non-IID) class distributions.
+
+    Return a permutation of shape [n], to be applied before `shard`.
 
     Shard sizes are unchanged. Two partitions from federated learning are supported:
 

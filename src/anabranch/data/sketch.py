@@ -1,4 +1,4 @@
-"""Dataset fingerprints, which detect changed data without reading all examples."""
+"""Dataset fingerprints: checksums that detect changed data without reading all examples."""
 
 import json
 from dataclasses import asdict, dataclass
@@ -77,7 +77,7 @@ sketch = compute_fingerprint  # deprecated
 
 
 def _values(examples: Examples) -> list[tuple[float, ...]]:
-    """Return the checksums of `examples`, or an empty list if two reads give different values."""
+    """Return checksums of `examples`, or an empty list if reading them is not deterministic."""
     if not isinstance(examples, LazyExamples):
         return _read(examples)
     if (
@@ -103,7 +103,7 @@ def _read(examples: Examples) -> list[tuple[float, ...]]:
 
 
 def _weighted_row_sums(x: Tensor) -> tuple[float, ...]:
-    """Return a weighted sum of each row. The weights make it sensitive to the order of the values."""
+    """Return a checksum for each row of `x`: a weighted sum that depends on the order of the values."""
     flat = x.double().reshape(len(x), -1)
     weights = 1 + torch.arange(flat.shape[1], dtype=torch.float64) % 7 / 7
     return tuple((flat @ weights).tolist())

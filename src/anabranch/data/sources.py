@@ -154,7 +154,10 @@ def build_config(arguments: Mapping[str, Any]) -> DataConfig:
 
 @contextmanager
 def report_out_of_memory(name: str) -> Iterator[None]:
-    """Convert an out-of-memory error during loading to a `UsageError` that blames the data rather than the model."""
+    """Report running out of memory while loading the dataset `name` as a `UsageError`.
+
+    The message blames the data rather than the model.
+    """
     try:
         yield
     except (MemoryError, RuntimeError) as error:
@@ -233,7 +236,9 @@ def _digits() -> RawSplits:
 
 
 def _digits_table() -> Array:
-    """Return scikit-learn's digits as an int16 array [1797, 65] of 64 pixels and the label.
+    """Return scikit-learn's digits dataset as an int16 array in which each row has 64 pixels and a label.
+
+    The shape is [1797, 65].
 
     The data file is read directly if possible, because importing scikit-learn takes as long as importing torch.
     """
@@ -249,7 +254,10 @@ def _digits_table() -> Array:
 
 
 def _convert_named(content: Content, name: str) -> RawSplits:
-    """Convert the arrays of a named dataset, whose features are scaled by their dtype in every release."""
+    """Convert the arrays of a built-in dataset, such as MNIST, to training and test examples.
+
+    In every release, their features are scaled according to their dtype.
+    """
     return from_arrays(content.x, content.y, content.x_test, content.y_test, name)
 
 
@@ -264,7 +272,9 @@ _CHUNK_VALUES = 1 << 22
 
 
 def iter_prediction_chunks(rows: Any, labels: str | None, schema: Schema, header: Header | None) -> Iterator[Content]:
-    """Yield the rows to predict in chunks, with the source location of each row. Test rows come last.
+    """Yield the input data for prediction in chunks, along with each row's location in its source.
+
+    If the source has a test set, its rows come last.
 
     `rows` is a path, a dataset name or in-memory data. Text tables and memory-mapped arrays need not fit in memory.
     """

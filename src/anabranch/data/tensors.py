@@ -1,4 +1,4 @@
-"""Conversion of arrays to feature and label tensors, transfer to a device, and source locations of examples."""
+"""Helpers that convert arrays to tensors, move batches to a device and track where examples came from."""
 
 from dataclasses import dataclass, replace
 from typing import Any, Literal
@@ -20,7 +20,9 @@ _WIDER: dict[str, type] = {"uint16": np.int32, "uint32": np.int64, "uint64": np.
 
 
 def feature_tensor(array: Array, data_name: str) -> tuple[Tensor, ImageShape]:
-    """Flatten features [n, ...] to a tensor [n, features], and also return (h, w) if they are grayscale images.
+    """Convert a feature array to a tensor of shape [n, features], with one flat row per example.
+
+    Also return (h, w) if the examples are grayscale images.
 
     Arrays [n, h, w] and [n, 1, h, w] count as grayscale images. A memory-mapped array in C order stays mapped, unless
     torch does not support its dtype.
@@ -39,7 +41,10 @@ def feature_tensor(array: Array, data_name: str) -> tuple[Tensor, ImageShape]:
 
 
 def example_shape_of(array: Array) -> tuple[int, ...] | None:
-    """Return the shape of one example in `array`, with a channel axis added to 2-D images, or None for flat rows."""
+    """Return the shape of one example in `array`, or None if the examples are flat vectors.
+
+    A channel axis is added to 2-D images.
+    """
     shape = tuple(int(size) for size in array.shape[1:])
     return (1, *shape) if len(shape) == 2 else shape if len(shape) > 1 else None
 
@@ -51,7 +56,10 @@ def looks_like_classes(array: Array) -> bool:
 
 
 def label_tensor(array: Array, data_name: str) -> Tensor:
-    """Convert integer-valued labels [n], [n, 1] or [1, n] of any real dtype to an int64 tensor [n]."""
+    """Convert integer-valued labels to a one-dimensional int64 tensor.
+
+    The labels may have any real dtype, and the shape [n], [n, 1] or [1, n].
+    """
     _check_real(array, data_name)
     if array.ndim == 0 or array.ndim > 2 or (array.ndim == 2 and 1 not in array.shape):
         raise DataError(f"Labels must have shape [n], one per row, but {data_name} has shape {list(array.shape)}.")
@@ -72,7 +80,7 @@ def label_tensor(array: Array, data_name: str) -> Tensor:
 
 
 def target_tensor(array: Array, data_name: str) -> Tensor:
-    """Convert targets [n, ...] for a custom loss to a tensor, keeping their dtype and shape."""
+    """Convert the targets of a custom loss function to a tensor, keeping their dtype and shape."""
     if array.ndim == 0:
         raise DataError(f"Targets must have shape [n] or [n, ...], one entry per row, but {data_name} is a scalar.")
     return tensor_of(array, data_name)
@@ -123,7 +131,9 @@ def batch_to_device(batch: Batch, device: torch.device) -> Batch:
 
 @dataclass(frozen=True, eq=False)
 class Origin:
-    """The location of each example in its source, for reporting predictions and errors.
+    """The file name, line number or array index from which each example came.
+
+    It is used to report predictions and errors.
 
     Attributes:
         kind: Type of location: a file name, a line in a table, or a zero-based index in an array.
@@ -134,7 +144,7 @@ class Origin:
     places: Array
 
     def select(self, rows: Tensor) -> "Origin":
-        """Return the locations of the examples at `rows`."""
+        """Return the source locations (file names, line numbers or indices) of the examples at `rows`."""
         return replace(self, places=self.places[rows.numpy()])
 
 

@@ -1,4 +1,4 @@
-"""Training of `BernoulliRBM`: full epochs under a strategy for `fit`, and single steps for `partial_fit`."""
+"""The training loops behind `BernoulliRBM.fit` (whole epochs) and `BernoulliRBM.partial_fit` (one update)."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -64,13 +64,15 @@ class RBMLearner:
     temperatures: int
 
     def make_zero_states(self, rbm: RBM) -> Tensor:
-        """Return all-zero initial hidden states for the persistent chains, of shape [chains, hidden]."""
+        """Return all-zero initial hidden states for the persistent Gibbs chains, of shape [chains, hidden]."""
         return torch.zeros(self.chains, rbm.hidden, dtype=rbm.weight.dtype)
 
     def fit(
         self, start: RBM, rows: Rows, epochs: int, seed: int, describe: Callable[[RBM, Epoch, float], str] | None
     ) -> tuple[RBM, Tensor]:
-        """Train a copy of `start`, and return it with the hidden states of the first worker's chains.
+        """Train a copy of the RBM `start`, and return it with the hidden states of its persistent Gibbs chains.
+
+        The chains are those of the first worker.
 
         `describe` returns the progress line to print after each epoch.
         """
@@ -84,7 +86,7 @@ class RBMLearner:
     def step(
         self, rbm: RBM, batch: Batch, states: Tensor, velocity: Tensor | None, seed: int
     ) -> tuple[Tensor, Tensor | None]:
-        """Update `rbm` in place on one batch, and return the new chain states and momentum buffer.
+        """Update `rbm` in place on one batch, and return the new Gibbs chain states and momentum buffer.
 
         `states` holds the hidden states of the persistent chains, and `velocity` the previous momentum buffer.
         """
@@ -121,7 +123,10 @@ class RBMLearner:
 
 
 class _RBMWorkload(EstimatorWorkload):
-    """The workload of `BernoulliRBM.fit`. `rbm` and `objective` belong to this process's first rank."""
+    """The training job that `BernoulliRBM.fit` passes to the `Trainer`.
+
+    `rbm` and `objective` belong to the first rank in this process.
+    """
 
     rbm: RBM
     objective: Objective
@@ -155,5 +160,8 @@ class _RBMPhases(RankPhases):
 
 
 def _get_chain_states(objective: Objective, rbm: RBM) -> Tensor:
-    """Return the hidden states [chains, hidden] of the persistent chains on the CPU, with no rows if there are none."""
+    """Return a CPU tensor with the hidden states of the persistent Gibbs chains, of shape [chains, hidden].
+
+    The tensor has no rows if there are no persistent chains.
+    """
     return objective.state().get("chains", torch.empty(0, rbm.hidden)).to("cpu", rbm.weight.dtype)

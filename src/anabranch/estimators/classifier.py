@@ -31,7 +31,7 @@ from anabranch.utils.torch_modes import with_default_modes
 
 
 def validate_class_targets(y: Any) -> Array:
-    """Validate `y`, and return it as class labels [n] or as a multilabel indicator matrix [n, labels]."""
+    """Validate `y`, and return it as a vector of class labels or as a multilabel indicator matrix."""
     y = y.toarray() if issparse(y) else y
     check_classification_targets(y)
     if type_of_target(y) == "multilabel-indicator":
@@ -45,12 +45,18 @@ def validate_class_targets(y: Any) -> Array:
 
 
 def find_classes(y: Array) -> Array:
-    """Return the classes in `y` in the order of the outputs. For multilabel targets, return the column indices."""
+    """Return the distinct classes in `y`, ordered like the network's outputs.
+
+    For multilabel targets, return the column indices.
+    """
     return np.arange(y.shape[1]) if y.ndim > 1 else np.unique(y)
 
 
 def resolve_partial_fit_classes(y: Array, classes: Any) -> Array:
-    """Return the classes from the `classes` argument of `partial_fit`, which is optional for multilabel targets."""
+    """Return the list of classes for `partial_fit`, taken from its `classes` argument.
+
+    That argument is optional for multilabel targets.
+    """
     if y.ndim > 1 and (classes is None or len(classes) == y.shape[1]):
         return find_classes(y)
     if classes is None:
@@ -63,7 +69,7 @@ def resolve_partial_fit_classes(y: Array, classes: Any) -> Array:
 
 
 def encode_labels(y: Array, classes: Array) -> Tensor:
-    """Encode `y` as int64 class indices [n], or as a float32 multilabel matrix [n, labels]."""
+    """Encode `y` as a vector of int64 class indices, or as a float32 multilabel matrix of shape [n, labels]."""
     if y.ndim > 1:
         return torch.from_numpy(y.astype(np.float32))
     unknown = np.setdiff1d(y, classes)

@@ -216,7 +216,7 @@ class CNNClassifier(NetworkClassifier):
         )
 
     def _make_data_options(self) -> DataOptions:
-        """Validate `augment`, and return the data options that hold it."""
+        """Validate the estimator's `augment` parameter, and return it as `DataOptions`."""
         if not isinstance(self.augment, str | None):
             raise UsageError(f"augment must be a string such as 'digits' or 'rotate=15,shift=2', got {self.augment!r}.")
         options = DataOptions(augment=self.augment)
@@ -225,7 +225,7 @@ class CNNClassifier(NetworkClassifier):
         return options
 
     def _describe_model(self) -> str:
-        """Return the description of the network in the notation of `--model`."""
+        """Return the network architecture as a string in the format of the `--model` command-line option."""
         classes = len(self.classes_)
         network = Convolutional(self.image_shape_, _parse_layers(self.layers, classes)).with_default_layers(classes)
         network.shapes()  # Raises if the layers do not fit the image size.
@@ -293,7 +293,10 @@ class CNNClassifier(NetworkClassifier):
 
 
 def _parse_layers(text: Any, classes: int) -> tuple[Any, ...]:
-    """Parse the hidden layers in `text` and append the output layer. Return no layers if `text` is None."""
+    """Parse the hidden layer specification `text`, and append the output layer.
+
+    Return no layers if `text` is None.
+    """
     if text is None:
         return ()
     if not isinstance(text, str):

@@ -40,7 +40,7 @@ def split_validation_indices(labels: Tensor, fraction: float, random_state: Any)
 
 @dataclass(frozen=True, eq=False)
 class ValidationSet:
-    """The validation set of early stopping.
+    """The held-out examples on which early stopping evaluates the network.
 
     Attributes:
         rows: Validation examples. Every worker holds all of them.
@@ -53,7 +53,9 @@ class ValidationSet:
 
     @torch.no_grad()
     def sum_errors(self, network: nn.Module, rank: int = 0, size: int = 1) -> tuple[float, int]:
-        """Return the summed validation error and the number of examples in the shard of worker `rank` of `size`.
+        """Evaluate `network` on one worker's share of the validation set, and return (summed error, example count).
+
+        The share is that of worker `rank` out of `size` workers.
 
         For a classifier, an example counts as one error if its class or any of its labels is wrong.
         """
@@ -76,7 +78,9 @@ class ValidationSet:
 
 
 class BestWeights(Callback):
-    """A callback that keeps the weights of the first epoch with the highest validation score.
+    """A callback that keeps the weights from the epoch with the highest validation score.
+
+    The earliest epoch wins a tie.
 
     It ignores the epochs before `track` is called, which belong to pretraining.
 
@@ -114,7 +118,7 @@ class BestWeights(Callback):
 
 @dataclass(frozen=True)
 class EarlyStopping:
-    """The validation examples of a fit, and the callback that keeps its best weights.
+    """The state of early stopping: the validation set and the callback that keeps the best weights.
 
     Attributes:
         held_out: The examples that are not trained on.

@@ -1,4 +1,4 @@
-"""Conversion of scikit-learn's rows, images and sample weights for training."""
+"""Conversion of the arrays passed to an estimator (features, images and weights) to tensors for training."""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -61,14 +61,16 @@ LabeledRows = SparseRows | Examples
 
 
 def wrap_rows(x: Any, labels: Tensor | None = None) -> LabeledRows:
-    """Wrap a validated array or CSR matrix [n, features] and its optional labels as training examples."""
+    """Wrap a validated feature matrix (dense or CSR) and its optional labels as training examples."""
     return SparseRows(x, labels) if issparse(x) else Examples(as_tensor(x), labels)
 
 
 def warn_if_unscaled(
     x: Any, remedy: str = "scale it first, for example with sklearn.preprocessing.MinMaxScaler", *, binary: bool = False
 ) -> None:
-    """Warn if the values in `x` are too large for a network to learn from, because estimators do not scale inputs.
+    """Warn if the features `x` are too large for a network to train well.
+
+    Estimators do not scale their inputs.
 
     `remedy` is the advice in the warning. `binary` means that the inputs feed binary RBM units.
     """
@@ -119,7 +121,10 @@ ImageShape = tuple[int, int] | tuple[int, int, int] | None
 
 
 def flatten_images(X: Matrix) -> tuple[Matrix, Shape | None]:
-    """Flatten the images in X to rows, and return them with the image shape, which is None if X was already flat."""
+    """Flatten the images in X to rows, and return the rows and the image shape.
+
+    The image shape is None if X was already flat.
+    """
     x = X if hasattr(X, "shape") else np.asarray(X)
     if len(x.shape) < 3:
         return X, None
@@ -156,7 +161,10 @@ def resolve_image_shape(requested: Any, input_shape: Shape | None, n_features: i
 
 
 def _suggest_shape(n_features: int) -> str:
-    """Return the `image_shape` to suggest in an error: a square grayscale or RGB shape if one fits, else a template."""
+    """Return a plausible `image_shape` for `n_features` pixels, to suggest in an error message.
+
+    It is a square grayscale or RGB shape if one fits, and a template otherwise.
+    """
     for channels in (1, 3):
         side = math.isqrt(n_features // channels)
         if side > 1 and channels * side**2 == n_features:

@@ -119,7 +119,7 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
 
     @abstractmethod
     def _make_config(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
-        """Convert the estimator's parameters to a `Config` for training on x [n, n_features]."""
+        """Convert the estimator's parameters to a `Config` for training on the feature matrix `x`."""
 
     @abstractmethod
     def _build_empty_network(self, dtype: torch.dtype) -> nn.Module:
@@ -127,7 +127,7 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
 
     @abstractmethod
     def _forward(self, rows: Rows) -> Tensor:
-        """Return the logits [n, outputs] of the fitted network for `rows`."""
+        """Run the fitted network on `rows`, and return its logits, of shape [n, outputs]."""
 
     @abstractmethod
     def _check_same_architecture(self, config: Config) -> None:
@@ -135,10 +135,16 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
 
     @abstractmethod
     def _encode_targets(self, y: Any, workers: Workers, *, warm: bool) -> Tensor:
-        """Encode `y` as training targets. Unless this is a warm start, also derive the network's outputs from `y`."""
+        """Encode `y` as training targets.
+
+        Unless this is a warm start, also derive the network's outputs from `y`.
+        """
 
     def _make_plan(self, config: Config, phase: Phase[Supervision], *, warm: bool) -> NetworkPlan:
-        """Return the plan that ends with `phase`. It begins with the fitted weights if `warm`, else with new ones."""
+        """Return the training plan: how to build the model, and the training phases up to the supervised `phase`.
+
+        The model starts from the fitted weights if `warm` is set, and from new weights otherwise.
+        """
         return NetworkPlan(self._rebuild_network if warm else partial(self._build_model, config), phase)
 
     def _build_model(self, config: Config) -> nn.Module:
@@ -153,7 +159,7 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
         return None if sample_weight is None else weight_tensor(sample_weight, len(labels))
 
     def _make_monitor(self, config: Config, labels: Tensor, phase: Phase[Supervision]) -> ProgressCheck | None:  # noqa: ARG002
-        """Return a monitor that detects when the network is not learning, or None if there is none."""
+        """Return a monitor that detects when the network is not learning, or None to disable this check."""
         return None
 
     def _prepare_training_rows(self, rows: Rows, config: Config) -> Rows:  # noqa: ARG002 - used by subclasses
@@ -218,7 +224,7 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
         return self
 
     def _resolve_config(self, x: Any, schedule: Schedule, workers: Workers) -> Config:
-        """Return the `Config` for training on x [n, n_features], with every automatic option resolved."""
+        """Return the `Config` for training on the feature matrix `x`, with "auto" options set to concrete values."""
         offset = float(np.square(np.asarray(x.mean(axis=0), np.float64)).sum()) if x.ndim == 2 else 0.0
         examples, options = workers.count_examples(x.shape[0]), self._make_config(x, schedule, workers)
         options = options.with_options(seed=workers.all_gather_object(options.training.seed)[0])
@@ -293,7 +299,10 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
         return NetworkWorkload(plan, workers, config, self._prepare_training_rows(rows, config), early_stopping)
 
     def _train(self, workload: NetworkWorkload, config: Config, callbacks: Sequence[Callback] = ()) -> list[float]:
-        """Train, give all processes the network of rank 0, and return the losses of the supervised epochs."""
+        """Train the network, broadcast rank 0's weights to all processes, and return the loss of each epoch.
+
+        The losses cover supervised training only.
+        """
         workers, curves = workload.workers, LossCurves()
         printer = [EpochPrinter(self._describe_epoch)] if self.verbose else []
         Trainer(workload, make_backend(workers.comm), callbacks=[curves, *callbacks, *printer]).train()
@@ -324,7 +333,7 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
         )
 
     def _extend_optimizer_settings(self, rule: Rule) -> Rule:
-        """Return `rule` with the optimizer settings that only estimators have, such as Nesterov momentum."""
+        """Return the optimizer settings `rule`, extended with estimator-only settings such as Nesterov momentum."""
         return rule
 
     def _make_stopping(self, default: Stopping) -> Stopping:
@@ -375,7 +384,7 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
 
     @property
     def _outputs(self) -> Outputs:
-        """The output activation; softmax before the targets have been seen."""
+        """The activation function of the output layer. It defaults to "softmax" until the estimator is fitted."""
         return getattr(self, "out_activation_", "softmax")
 
     def _make_parallel_options(self, workers: Workers) -> ParallelOptions:

@@ -58,7 +58,10 @@ def get_optional_float_parameter(estimator: Any, name: str, below: float = inf) 
 
 
 def get_parameter(estimator: Any, name: str) -> Any:
-    """Return the parameter that is stored as `name`, whether it was set under that name or under its standard one."""
+    """Return the value of the estimator parameter `name`, which the user may also have set through its alias.
+
+    `name` is the stored name, and the alias is the standard name.
+    """
     standard = to_standard_name(name)
     options = {name: getattr(estimator, name), standard: getattr(estimator, standard, None)}
     return to_stored_options(options, {name: "auto"})[name]
@@ -73,7 +76,9 @@ def get_choice_parameter(estimator: Any, name: str, kind: Any) -> Any:
 
 
 def resolve_estimator_precision(arithmetic: Arithmetic, dtype: np.dtype[Any]) -> Precision:
-    """Return the training precision, given the estimator's `dtype` parameter `arithmetic` and the dtype of the data.
+    """Return the floating-point precision to train in.
+
+    It depends on `arithmetic`, the estimator's `dtype` parameter, and on `dtype`, the dtype of the data.
 
     When training continues, X is converted to the dtype of the fitted weights. That dtype wins if the parameter has
     been changed in between.
@@ -84,7 +89,10 @@ def resolve_estimator_precision(arithmetic: Arithmetic, dtype: np.dtype[Any]) ->
 
 
 def get_accepted_dtypes(arithmetic: Arithmetic) -> list[type]:
-    """Return the dtypes that X may have at this precision. X is converted to the first if it has any other dtype."""
+    """Return the dtypes of X that the precision `arithmetic` accepts without conversion.
+
+    X of any other dtype is converted to the first one in the list.
+    """
     if arithmetic == "input":
         return [np.float64, np.float32]
     return [np.float64 if arithmetic == "float64" else np.float32]
@@ -107,7 +115,10 @@ def clip_batch_size(batch: int, examples: int, workers: int) -> int:
 
 
 def get_strategy_name(strategy: Any) -> str:
-    """Return the registered name for a strategy name, alias or object. Unregistered objects count as "averaging"."""
+    """Return the canonical name of a training strategy given as a name, an alias or an object.
+
+    Unregistered objects count as "averaging".
+    """
     if isinstance(strategy, str):
         return STRATEGY_ALIASES.get(strategy, strategy)
     if isinstance(strategy, type) or not callable(getattr(strategy, "run", None)):
@@ -157,7 +168,7 @@ def resolve_estimator_strategy(strategy: Any, configured: Strategy) -> Strategy:
 
 @contextmanager
 def sklearn_error_handling(estimator: Any, *rates: str) -> Iterator[None]:
-    """Convert Anabranch errors to the `ValueError` that scikit-learn users expect, and undo a failed fit.
+    """Re-raise Anabranch errors as `ValueError`, as scikit-learn does, and restore the estimator if a fit fails.
 
     Any exception restores the estimator's attributes. `rates` names the learning rate parameters to suggest lowering if
     training diverges.
@@ -213,7 +224,10 @@ def get_learning_rate(estimator: Any) -> float:
 
 
 def get_rate_parameter(estimator: Any, name: str) -> float:
-    """Return the learning rate parameter `name`. Its default value is marked so that a better rate may replace it."""
+    """Return the value of the estimator's learning rate parameter `name`.
+
+    A value equal to the default is returned as a `DefaultFloat`, so that a better rate may replace it.
+    """
     value = get_float_parameter(estimator, name, positive=True)
     return DefaultFloat(value) if value == _get_default(estimator, name) else value
 
@@ -262,7 +276,9 @@ def get_momentum(estimator: Any) -> float | None:
 
 
 def check_unsupported_parameters(estimator: Any, remedies: dict[str, str]) -> None:
-    """Raise if a parameter that exists only for scikit-learn compatibility differs from its default.
+    """Raise `UsageError` if the user set a scikit-learn parameter that this estimator does not implement.
+
+    Such parameters exist only for compatibility, and must keep their defaults.
 
     `remedies` maps the name of each such parameter to the rest of its error message.
     """
@@ -279,7 +295,7 @@ def _get_default(estimator: Any, name: str) -> Any:
 
 @cache
 def _get_constructor_defaults(kind: type) -> list[dict[str, Any]]:
-    """Return the constructor defaults of `kind` and of each base class.
+    """Return the default constructor arguments of the class `kind` and of each of its base classes.
 
     The result is cached, because inspecting the signatures takes longer than training on a small batch.
     """
@@ -290,7 +306,7 @@ def _get_constructor_defaults(kind: type) -> list[dict[str, Any]]:
 def make_training_options(
     estimator: Any, x: Any, *, schedule: Schedule, batch_size: int | None, tolerance: float | None
 ) -> TrainingOptions:
-    """Validate the estimator's parameters, and convert them to options for training on x [n, n_features].
+    """Validate the estimator's parameters, and convert them to options for training on the feature matrix `x`.
 
     If `tolerance` is None, training runs for all epochs.
     """

@@ -131,7 +131,7 @@ def unpack(packed: Json, tensors: Mapping[str, Tensor]) -> Any:
 
 
 def upgrade_state(cls: type, state: Mapping[str, Any]) -> dict[str, Any]:
-    """Complete the attributes of an estimator that an older version saved or pickled.
+    """Fill in the attributes that are missing from an estimator saved or pickled by an older version.
 
     Parameters added since then get the values that keep its behavior. For a user's subclass, these are the parameters
     of the built-in estimator that it extends.

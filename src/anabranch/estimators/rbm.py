@@ -316,7 +316,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
 
     @with_default_modes
     def impute(self, X: Matrix, *, steps: int = 500) -> Array:
-        """Return a copy of X in which each NaN is replaced by its probability given the rest of its row.
+        """Return a copy of X with each NaN replaced by the probability that the feature is 1, given the observed ones.
 
         The probabilities are estimated with `steps` Gibbs steps.
         """
@@ -351,7 +351,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
 
     @classmethod
     def _from_rbm(cls, rbm: RBM, learning_rate: float) -> Self:
-        """Return a fitted estimator that shares the weights of `rbm`, with all chain states set to zero."""
+        """Return a fitted estimator that shares the weights of `rbm`, with its persistent Gibbs chains set to zero."""
         estimator = cls(rbm.hidden, learning_rate=learning_rate)
         estimator.n_features_in_ = rbm.visible
         states = torch.zeros(estimator.batch_size, rbm.hidden, dtype=rbm.weight.dtype)
@@ -432,7 +432,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
         return RBM.from_parameters(*(as_tensor(np.asarray(array, dtype)) for array in arrays))
 
     def _validate_for_inference(self, X: Matrix) -> Any:
-        """Validate X for inference, and convert it to the wider of its dtype and the dtype of the weights."""
+        """Validate X for inference, and cast it to the dtype of the weights if that has higher precision."""
         check_is_fitted(self, "components_")
         x = self._validate_inputs(X, [np.float64, np.float32], reset=False)
         return x.astype(np.result_type(x.dtype, self.components_.dtype), copy=False)

@@ -139,7 +139,10 @@ class MLPRegressor(RegressorMixin, BaseMLP):
 
     @with_default_modes
     def predict(self, X: Matrix) -> Array:
-        """Predict the targets for X [n, n_features]. The result has shape [n], or [n, outputs] for several targets."""
+        """Predict the regression targets for X.
+
+        X has shape [n, n_features]. The result has shape [n], or [n, outputs] for several targets.
+        """
         return self._predict_logits(X).squeeze(1).double().numpy()
 
     def _encode_targets(self, y: Any, workers: Workers, *, warm: bool) -> Tensor:

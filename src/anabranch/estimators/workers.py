@@ -1,4 +1,4 @@
-"""The workers that train an estimator: simulated ones, or the processes of a group."""
+"""The workers that train an estimator, which are either simulated or real distributed processes."""
 
 import re
 from collections.abc import Iterable, Iterator
@@ -40,7 +40,7 @@ R = TypeVar("R")
 
 @dataclass(frozen=True)
 class Workers:
-    """The workers of one call to `fit`, and the collective operations between their processes.
+    """The workers that take part in one `fit` call, with helpers for communication between their processes.
 
     Attributes:
         count: Number of workers.
@@ -90,11 +90,16 @@ class Workers:
             broadcast_tensors(self.comm, tensors)
 
     def sync_seed(self, random_state: RandomState) -> RandomState:
-        """Return a seed drawn on rank 0, or `random_state` if there is no group. All processes must call this."""
+        """Return a random seed that all processes share, drawn on rank 0.
+
+        Without a process group, return `random_state` itself. All processes must call this.
+        """
         return self.all_gather_object(random_state_to_seed(random_state))[0] if self.comm else random_state
 
     def bind_data(self, x: Any, labels: Tensor | None, *, partitioned: bool) -> "Workers":
-        """Check that the data is consistent across processes, and return the workers with any partition sizes set.
+        """Check that the training data are consistent across processes, and return the `Workers` to train with.
+
+        If `partitioned` is set, the result holds the number of examples on each rank.
 
         All processes must call this.
         """
@@ -119,7 +124,7 @@ class Workers:
         return self
 
     def check_strategy(self, strategy: Strategy) -> Strategy:
-        """Return `strategy`, or raise if these workers cannot run it."""
+        """Check that these workers can run the training `strategy`, and return it unchanged."""
         if self.sizes:
             check_partitioned(strategy)
         if (
@@ -148,7 +153,7 @@ class Workers:
 
 @contextmanager
 def open_workers(estimator: Any) -> Iterator[Workers]:
-    """Set up the workers that the estimator's parameters request, and yield them.
+    """Yield the `Workers` for one fit, set up according to the estimator's parameters.
 
     In a process group, all processes must enter this context, and all fail if one does. Without a `backend` or
     `partitioned`, no group is joined, because ranks often fit separate estimators, or one rank fits while the others

@@ -1,4 +1,4 @@
-"""The workloads that estimators give to the `Trainer`, and the callbacks that observe them."""
+"""The training jobs that estimators pass to the `Trainer`, and callbacks that record or print progress."""
 
 import time
 from abc import ABC, abstractmethod
@@ -37,7 +37,10 @@ from anabranch.utils.signals import StopFlag
 
 
 class LossCurves(Callback):
-    """A callback that records the training loss of each epoch in `losses`, by task name."""
+    """A callback that records each epoch's training loss, with one curve per pretrained layer or training phase.
+
+    `losses` maps the task name to its curve.
+    """
 
     def __init__(self) -> None:
         self.losses: dict[str, list[float]] = {}
@@ -47,7 +50,10 @@ class LossCurves(Callback):
 
 
 class EpochPrinter(Callback):
-    """A callback that prints the line `describe(epoch, seconds)` after each epoch, given the time that it took."""
+    """A callback that prints a progress line after each epoch.
+
+    The line is `describe(epoch, seconds)`, where `seconds` is the duration of the epoch.
+    """
 
     def __init__(self, describe: Callable[[Epoch, float], str]) -> None:
         self._describe, self._began = describe, time.monotonic()
@@ -61,7 +67,9 @@ class EpochPrinter(Callback):
 
 
 class EstimatorWorkload(ABC):
-    """A `Workload` on in-memory data, in which every rank is a worker and no files are written.
+    """The base class of the training jobs that estimators pass to the `Trainer`.
+
+    It implements `Workload` for in-memory data. Every rank is a worker, and no files are written.
 
     All processes must create it together, because they agree on the matmul backend.
 
@@ -89,7 +97,10 @@ class EstimatorWorkload(ABC):
         self._rows, self._seed = place_on_device(rows, numerics.device), seed
 
     def run_rank(self, comm: Communicator, callbacks: Sequence[Callback], run_phases: RunPhases) -> Summary:
-        """Train on one rank. The summary is empty, because the estimator reads the workload and its callbacks."""
+        """Run the training on one rank, and return an empty summary.
+
+        The estimator reads the results from this object and from the callbacks instead.
+        """
         with self.numerics.activate():
             comm = wrap_for_device(comm, self.numerics.device)
             no_files = CheckpointManager(None, comm.rank, dict, inf)
@@ -104,12 +115,12 @@ class EstimatorWorkload(ABC):
 
     @abstractmethod
     def _make_phases(self, comm: Communicator, journal: RunJournal) -> RankPhases:
-        """Build one rank's model, and return its phases."""
+        """Build the model for one rank, and return the training phases, such as pretraining and fine-tuning."""
 
 
 @dataclass(frozen=True)
 class NetworkPlan:
-    """The model and the phases of a classifier or regressor.
+    """The model factory and training phases (such as pretraining and fine-tuning) of a classifier or regressor.
 
     Attributes:
         make_model: Returns the initial model of a rank.
@@ -125,7 +136,7 @@ class NetworkPlan:
 
 
 class NetworkWorkload(EstimatorWorkload):
-    """The workload of a classifier or regressor.
+    """The training job that a classifier or regressor passes to the `Trainer`.
 
     Attributes:
         network: The trained network of this process's first rank.
@@ -196,7 +207,10 @@ class _NetworkPhases(RankPhases):
             workload.network = network.cpu()
 
     def _score(self, held_out: ValidationSet) -> float:
-        """Return the validation score of the current weights. Collective if the data are partitioned."""
+        """Return the validation score of the current weights.
+
+        If each rank holds different data, all ranks must call this.
+        """
         workers, local = self._workload.workers, held_out.sum_errors(self._model)
         total_error, examples = np.sum(workers.all_gather_object(local), 0).tolist() if workers.sizes else local
         return float(1 - total_error / examples)

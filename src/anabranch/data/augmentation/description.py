@@ -60,7 +60,7 @@ _EXAMPLE_TERMS = ("rotate=15", "scale=0.12", "shear=0.2", "shift=2", "elastic=34
 
 
 def _parse_term(text: str, term: str) -> dict[str, Any]:
-    """Parse one comma-separated `term` of `text` into values for the fields of `Augmentation`."""
+    """Parse one entry of the augmentation list `text`, such as `rotate=15`, into `Augmentation` field values."""
     name, equals, value = term.partition("=")
     if name == "flip" and not equals:
         return {"flip": True}

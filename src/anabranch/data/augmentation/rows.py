@@ -30,7 +30,7 @@ _DRAWS = 8  # Random numbers per image. Each transform has its own, so enabling 
 
 @dataclass(frozen=True, eq=False)
 class AffineParams:
-    """The parameters of one affine transform per image, each a float64 array [n].
+    """The parameters of one affine transform per image, each a float64 array of shape [n].
 
     The transforms are applied about the image center, in the order of the attributes.
 
@@ -52,7 +52,10 @@ class AffineParams:
 
     @classmethod
     def sample(cls, ranges: Augmentation, seeds: Array) -> "AffineParams":
-        """Sample one transform per image uniformly within `ranges`, from the images' `seeds` ([n], uint64)."""
+        """Sample one affine transform per image, uniformly within `ranges`.
+
+        `seeds` is a uint64 array with one seed per image.
+        """
         draws = (derive_item_seeds(seeds, np.arange(_DRAWS)[:, None]) >> np.uint64(11)) * 2.0**-53  # in [0, 1)
         turn, size, slant, right, down = 2 * draws[:5] - 1
         across, along = np.floor(draws[5:7] * (2 * ranges.crop + 1)) - ranges.crop
@@ -66,7 +69,10 @@ class AffineParams:
         )
 
     def inverse_matrices(self, height: int, width: int) -> Array:
-        """Return the inverse affine matrices ([n, 2, 3], float32) that `kernels.warp` uses to find source pixels."""
+        """Return each image's inverse affine matrix, which maps output pixels to source pixels.
+
+        The result is a float32 array of shape [n, 2, 3], for `kernels.warp`.
+        """
         cos, sin = np.cos(self.turn) / self.size, np.sin(self.turn) / self.size
         linear = np.array(
             [[self.mirrored * (cos + self.slant * sin), self.mirrored * (sin - self.slant * cos)], [-sin, cos]]
@@ -78,12 +84,17 @@ class AffineParams:
 
 
 def noise_seeds(seeds: Array) -> Array:
-    """Derive the seeds of the elastic noise from the images' `seeds` ([n], uint64), independent of the affine draws."""
+    """Derive one seed per image for the elastic distortion noise.
+
+    `seeds` holds the images' uint64 seeds. The noise is independent of the affine transforms drawn from them.
+    """
     return derive_item_seeds(seeds, np.array(_DRAWS))
 
 
 def smoothing_matrix(side: int, deviation: float) -> Array:
-    """Return the float32 matrix [side, side] that smooths a line of noise with a Gaussian of the given `deviation`.
+    """Return a Gaussian blur matrix of shape [side, side] with the standard deviation `deviation`.
+
+    It is float32, and smooths one row or column of noise.
 
     Near the borders, where the Gaussian is truncated, the weights are rescaled so that the noise has the same variance
     everywhere.
@@ -104,7 +115,9 @@ _STREAM = int.from_bytes(b"augment")
 def augment_training_set(
     dataset: Dataset, ranges: Augmentation | None, seed: int, *, prefetch: bool = False
 ) -> "Examples | AugmentedExamples":
-    """Return the training examples of `dataset` with random augmentation within `ranges`, or unchanged for None.
+    """Return the training examples of `dataset` with random image augmentation.
+
+    The transforms are drawn within `ranges`. If `ranges` is None, the examples are returned unchanged.
 
     With `prefetch`, a thread prefetches batches. Lazily read datasets are never prefetched, because user code
     produces their items and may use shared state.
@@ -118,7 +131,9 @@ def augment_training_set(
 
 @dataclass(frozen=True, eq=False)
 class AugmentedExamples:
-    """A view of training images that applies random transforms once an epoch is selected with `in_epoch`.
+    """A view of the training images that applies different random transforms in each epoch.
+
+    The transforms apply only after an epoch is selected with `in_epoch`.
 
     The transform of an image depends only on (seed, epoch, image index), not on the rank or the batch that reads it.
 
@@ -152,7 +167,7 @@ class AugmentedExamples:
         return replace(self, examples=examples, epoch=epoch)
 
     def take(self, index: Tensor, dtype: torch.dtype = torch.float32) -> Batch:
-        """Return the scaled images at `index` [batch], augmented if an epoch is selected."""
+        """Return the batch of scaled images at `index`, augmented if an epoch was selected with `in_epoch`."""
         if self.epoch is None:
             return self.examples.take(index, dtype)
         exact = torch.float64 if dtype == torch.float64 else torch.float32
@@ -181,7 +196,10 @@ class AugmentedExamples:
         return derive_seed(self.seed, _STREAM, self.epoch or 0)
 
     def _elastic_fields(self, seeds: Array) -> Array:
-        """Return the elastic displacement fields [n, 2, height, width] for `warp`, with n = 0 if they are disabled."""
+        """Return one random displacement field per image for elastic distortion.
+
+        The shape is [n, 2, height, width], as `warp` expects, with n = 0 if elastic distortion is disabled.
+        """
         displacements = np.empty((len(seeds) if self.ranges.elastic else 0, 2, *self.shape[1:]), np.float32)
         if len(displacements):
             smooth_noise(noise_seeds(seeds), *self._smoothing, displacements)

@@ -44,7 +44,10 @@ UNSUPPORTED_FORMATS: dict[str, str] = {
 
 
 def _lazy_reader(module: str, name: str, **options: Behavior) -> TableReader:
-    """Return a table reader that is imported on first use, because importing pandas doubles the start-up time."""
+    """Return a table reader that imports its module on first use.
+
+    Importing pandas eagerly would double the start-up time.
+    """
 
     def read(path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content:
         reader = partial(getattr(import_module(f"anabranch.data.{module}"), name), **options)
@@ -55,7 +58,7 @@ def _lazy_reader(module: str, name: str, **options: Behavior) -> TableReader:
 
 
 def _table_readers(behavior: Behavior) -> dict[str, TableReader]:
-    """Return the readers for table formats that can have column names, by file extension."""
+    """Return a map from file extension to reader for the table formats that support column names."""
     text_module = "legacy.tables" if behavior.line_by_line_tables else "formats.tables.delimited"
     read_parquet = _lazy_reader("formats.tables.parquet", "read_parquet", behavior=behavior)
     return {

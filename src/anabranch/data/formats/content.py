@@ -49,7 +49,7 @@ class Content:
 
 @dataclass(frozen=True)
 class Schema:
-    """The columns expected in a table, known from the options or from the data on which a model was trained.
+    """The columns that a table is expected to have, according to the user's options or a model's training data.
 
     Attributes:
         columns: Names of the features, in order. Empty if any names are accepted.
@@ -83,8 +83,11 @@ class Reader(Protocol):
 
 
 class TableReader(Protocol):
-    """A function that reads a table format that can have column names."""
+    """Protocol for a function that reads a table file whose columns may have names."""
 
     def __call__(self, path: Path, labels: str | None = None, schema: Schema | None = None, /) -> Content:
-        """Read the table at `path`, with labels from the column `labels` and features matched by name to `schema`."""
+        """Read the table at `path`, taking the labels from the column `labels`.
+
+        The feature columns are matched to `schema` by name.
+        """
         ...

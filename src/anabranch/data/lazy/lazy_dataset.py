@@ -15,7 +15,10 @@ from anabranch.types import Batch
 
 
 class Source(Protocol):
-    """Protocol for the source of lazy examples, which is read one batch at a time: `ItemSource` or `ArraySource`."""
+    """Protocol for a data source that is read on demand, one batch at a time.
+
+    It is implemented by `ItemSource` and `ArraySource`.
+    """
 
     def __len__(self) -> int: ...
 
@@ -25,7 +28,7 @@ class Source(Protocol):
 
 
 class LazyArray(np.ndarray[Any, Any]):
-    """A placeholder array with the shape [n, ...] and dtype of lazily read features, but without their values."""
+    """A placeholder array that has the shape and dtype of lazily loaded features, but holds no values."""
 
     source: Source
     multi_input: bool
@@ -33,13 +36,19 @@ class LazyArray(np.ndarray[Any, Any]):
 
     @classmethod
     def of(cls, source: Source, shape: tuple[int, ...], dtype: Any, *, multi_input: bool) -> "LazyArray":
-        """Create a placeholder for `source`, whose examples have this `shape` and may hold multiple inputs."""
+        """Create a placeholder array for the features that `source` loads on demand.
+
+        `shape` is the shape of one example. `multi_input` says whether an example holds several model inputs.
+        """
         placeholder = np.broadcast_to(np.zeros((), dtype), (len(source), *shape)).view(cls)
         placeholder.source, placeholder.multi_input = source, multi_input
         return placeholder
 
     def examples(self, empty: Tensor, labels: Tensor | None) -> "LazyExamples":
-        """Return the lazy examples behind this placeholder. `empty` [0, features] gives their width and dtype."""
+        """Return the `LazyExamples` that this placeholder array stands for.
+
+        `empty` has shape [0, features] and gives their width and dtype.
+        """
         features = empty.new_empty(()).expand(len(self), empty.shape[1])
         return LazyExamples(
             features,
@@ -53,7 +62,9 @@ class LazyArray(np.ndarray[Any, Any]):
 
 @dataclass(frozen=True, eq=False)
 class LazyExamples(Examples):
-    """Examples that are read from `source` for every batch. `features` has their shape and dtype, but no storage.
+    """Examples that are loaded from their source for every batch instead of being kept in memory.
+
+    `features` has their shape and dtype, but no storage.
 
     Attributes:
         source: Source from which the values are read.
@@ -74,7 +85,10 @@ class LazyExamples(Examples):
 
     @property
     def can_split(self) -> bool:
-        """Whether examples can be held out, which requires that each epoch contains every example once."""
+        """Whether a test or validation set can be split off from these examples.
+
+        That requires every epoch to contain each example exactly once.
+        """
         return not self.is_stream and (not isinstance(self.source, ItemSource) or self.source.order is None)
 
     def in_epoch(self, epoch: int) -> "LazyExamples":
@@ -82,7 +96,7 @@ class LazyExamples(Examples):
         return replace(self, epoch=epoch)
 
     def take(self, index: Tensor, dtype: torch.dtype = torch.float32) -> Batch:
-        """Read the examples at `index` ([batch], int64) from the source, converted to `dtype` and scaled."""
+        """Load the batch of examples selected by the int64 tensor `index`, converted to `dtype` and scaled."""
         rows = self._rows(index)
         sample = self.source.read(rows.numpy(), self.epoch)
         y = self._read_targets(sample, index, dtype)
@@ -98,7 +112,7 @@ class LazyExamples(Examples):
         return Batch(self._shaped(scaled.take(torch.arange(len(rows)), dtype).x), y)
 
     def subset(self, index: Tensor) -> Examples:
-        """Return the examples at `index` ([k], int64), still read lazily."""
+        """Return a lazily loaded view of the examples selected by the int64 tensor `index`."""
         labels, origin = self.labels, self.origin and self.origin.select(index)
         return replace(self, rows=self._rows(index), labels=None if labels is None else labels[index], origin=origin)
 
@@ -115,7 +129,10 @@ class LazyExamples(Examples):
 
 
 def _multi_input_batch(sample: Sample, y: Tensor | None, rows: Tensor, dtype: torch.dtype, *, widen: bool) -> Batch:
-    """Build a batch with each input in its own shape: floats in `dtype`, integers unchanged or widened to int64."""
+    """Build a batch for a model with several inputs, keeping the shape of each input.
+
+    Floats are converted to `dtype`. Integers are unchanged, or widened to int64 if `widen` is set.
+    """
     tensors = []
     for array in sample.inputs:
         tensor = tensor_of(array, "the data")
@@ -130,7 +147,10 @@ def _multi_input_batch(sample: Sample, y: Tensor | None, rows: Tensor, dtype: to
 
 
 def scan_items(items: ItemSource) -> tuple[LazyArray, Array | None]:
-    """Read the items once to validate them, and return a placeholder for their features together with their labels."""
+    """Scan the items of a PyTorch dataset to validate them and collect their labels.
+
+    Return a placeholder array for the features, and the labels.
+    """
     first_batch, dtypes, targets = None, set[Any](), list[Array]()
     for rows, sample in items.blocks():
         first_batch = first_batch or sample
@@ -153,7 +173,10 @@ def scan_items(items: ItemSource) -> tuple[LazyArray, Array | None]:
 
 
 def make_placeholder(source: Source, sample: Sample, dtype: Any) -> LazyArray:
-    """Return a placeholder for the features of `source`, with the shape inferred from the batch `sample`."""
+    """Return a placeholder array for the lazily loaded features of `source`.
+
+    Its shape is inferred from the batch `sample`.
+    """
     shape = (
         sample.args[0].shape[1:] if not sample.multi_input else (sum(int(np.prod(x.shape[1:])) for x in sample.inputs),)
     )
@@ -170,5 +193,5 @@ class ArraySource:
         return len(self.arrays.inputs[0])
 
     def read(self, rows: Array, epoch: int) -> Sample:  # noqa: ARG002 - required by the protocol
-        """Return the given `rows` of all arrays, which are the same in every epoch."""
+        """Return the given `rows` of all arrays as one batch. `epoch` has no effect."""
         return self.arrays.map_arrays(lambda array: array[rows])

@@ -33,12 +33,15 @@ class Sample:
 
     @property
     def inputs(self) -> tuple[Array, ...]:
-        """All inputs: first the positional ones, then the keyword ones."""
+        """All model inputs in this sample: the positional arguments, followed by the keyword arguments."""
         return *self.args, *self.kwargs.values()
 
     @property
     def structure(self) -> tuple[object, ...]:
-        """Structure that all samples in a batch must share: input count, keyword names and presence of a target."""
+        """The sample's number of inputs, keyword names and whether it has a target.
+
+        All samples in a batch must have the same structure.
+        """
         return len(self.args), *self.kwargs, self.target is None
 
     def __str__(self) -> str:
@@ -68,7 +71,10 @@ def merge_samples(samples: Sequence[Sample], join: Callable[[list[Array]], Array
 def check_same_structure(
     sample: Sample, first: Sample, row: int, first_row: int, data_name: str, *, shapes: bool = True
 ) -> None:
-    """Raise `DataError` if `sample` cannot be batched with `first`, because their fields or `shapes` differ."""
+    """Raise `DataError` if `sample` and `first` differ in structure and so cannot be in the same batch.
+
+    `shapes` says whether their array shapes are compared, too.
+    """
     if sample.structure != first.structure:
         raise DataError(
             f"Item {row} of {data_name} has the fields {sample}, but item {first_row} has {first}. "

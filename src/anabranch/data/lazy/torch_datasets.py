@@ -47,7 +47,7 @@ class ItemSource:
 
     @property
     def scan_length(self) -> int:
-        """Number of items that are read before training to determine labels and shapes: all of them."""
+        """Number of items to scan before training for labels and shapes, which here is the whole dataset."""
         return len(self)
 
     def read(self, rows: Array, epoch: int) -> Sample:
@@ -71,7 +71,10 @@ class ItemSource:
         return replace(batch, multi_input=batch.multi_input or self.as_is)
 
     def blocks(self) -> Iterator[tuple[Array, Sample]]:
-        """Yield (indices, batch) for the first `scan_length` items of epoch 0, checking that the items match."""
+        """Yield (indices, batch) pairs for the scan before training, checking that all items have the same structure.
+
+        The scan covers the first `scan_length` items of epoch 0.
+        """
         if not len(self):
             raise DataError(f"No examples in {self.data_name}. Provide at least one.")
         size = _BLOCK if self.collate is None else 1  # With one item per batch, the collate function adds no padding.
@@ -133,7 +136,10 @@ class StreamSource(ItemSource):
         return min(STREAM_SCAN_LENGTH, self.length)
 
     def read(self, rows: Array, epoch: int) -> Sample:
-        """Return the items at the indices `rows` of `epoch` as one batch. Reading backward starts a new iterator."""
+        """Return the stream's items at the positions `rows` in `epoch` as one batch.
+
+        Reading an earlier position starts a new iterator.
+        """
         positions = epoch * self.length + rows
         order = np.argsort(positions)
         reader = self._reader_before(int(positions[order[0]]))
@@ -142,7 +148,7 @@ class StreamSource(ItemSource):
             return self.batch([items[position] for position in positions.tolist()], rows)
 
     def _reader_before(self, position: int) -> "_Reader":
-        """Return the reader that is closest to `position` without being past it, creating one if necessary."""
+        """Return the stream iterator that is closest to `position` and has not passed it, creating one if needed."""
         near = [reader for reader in self._readers if reader.place <= position]
         if near:
             return max(near, key=lambda reader: reader.place)
@@ -162,7 +168,10 @@ class _Reader:
         self._items = self._cycle(dataset, seed, data_name)
 
     def at(self, position: int) -> Any:
-        """Advance to `position`, which must not have been passed yet, and return the item there."""
+        """Advance the iterator to `position` and return the item there.
+
+        The iterator must not have passed `position` yet.
+        """
         while True:
             item = next(self._items)
             self.place += 1

@@ -1,4 +1,4 @@
-"""Array readers and scaling of release 0.1.0, for runs that started under it.
+"""The array readers and feature scaling of release 0.1.0, kept for runs that were started with it.
 
 That release knew four array names, used labels as class indices, and scaled features by their stored type.
 """
@@ -29,7 +29,10 @@ _ROLES = {
 
 
 def read_legacy_arrays(path: Path, *, regression: bool = False) -> RawSplits:
-    """Read a file with one of `SUFFIXES` as release 0.1.0 did. See `from_arrays` for `regression`."""
+    """Read features and labels from an array file in the same way as release 0.1.0.
+
+    The file must have one of the `SUFFIXES`. See `from_arrays` for `regression`.
+    """
     try:
         arrays, mapped = _load_arrays(path)
         x, y, x_test, y_test = (_find_array(arrays, names) for names in _ROLES.values())
@@ -69,7 +72,7 @@ def _find_array(arrays: dict[str, Array], names: tuple[str, ...]) -> Array | Non
 
 
 def _shift_matlab_labels(parts: RawSplits) -> RawSplits:
-    """Shift MATLAB labels to start at 0, unless one of them is 0 already."""
+    """Convert 1-based MATLAB labels to 0-based labels. If any label is 0, leave them unchanged."""
     both = [part for part in (parts.train, parts.test) if part is not None]
     labels = [part.labels for part in both if part.labels is not None and len(part.labels)]
     if not labels or min(int(label.min()) for label in labels) < 1:

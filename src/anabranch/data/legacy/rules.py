@@ -1,4 +1,4 @@
-"""Translation of the `rules` version that a run stores into named settings."""
+"""Translation of a run's data loading version number (`rules`) into compatibility settings."""
 
 from dataclasses import replace
 from typing import Literal
@@ -36,7 +36,7 @@ _FIRST_RELEASE = replace(
 
 
 def translate_rules(rules: Rules) -> Behavior:
-    """Return the settings that a `rules` version stands for."""
+    """Return the compatibility settings for the data loading version number `rules`."""
     if rules == CURRENT_RULES:
         return CURRENT
     return _FIRST_RELEASE if rules == 1 else _INTERMEDIATE

@@ -1,4 +1,6 @@
-"""Layout detection of text tables under rules 1 and 3: line by line, skipping every line that starts like a comment.
+"""The older, line-by-line detection of a text table's layout, kept for compatibility with earlier runs.
+
+It applies to `rules` versions 1 and 3, and skips every line that starts like a comment.
 
 A run that started under these rules is resumed and evaluated on the rows that it was trained on.
 """
@@ -34,7 +36,7 @@ def read_table(
 
 @dataclass(frozen=True)
 class _LegacyLayout(TableLayout):
-    """A layout in which comments are recognized by their first character alone."""
+    """A text table layout that treats every line starting with a comment character as a comment."""
 
     def blank_skipped_lines(self, blocks: Iterable[str], skipped: list[str], starts: object = None) -> Iterator[str]:  # noqa: ARG002
         return (_without_comments(block, self.separator) for block in blocks)
@@ -87,7 +89,10 @@ def detect(text: str) -> TableLayout:
 def _choose_separator(
     separators: Sequence[str], lines: list[str], quote: str
 ) -> tuple[str, list[tuple[int, list[str]]]]:
-    """Return the separator that gives the most equal-width rows and numeric cells, and the rows split by it."""
+    """Choose the column separator of a text table, and return it with the rows split by it.
+
+    The best separator gives the most rows of equal width and the most numeric cells.
+    """
     best, best_rows, best_score = ",", list[tuple[int, list[str]]](), -1.0
     for separator in separators:
         plain = split_lines(_without_comments("".join(lines), separator))
@@ -108,7 +113,10 @@ def _is_uneven(rows: Sequence[tuple[int, list[str]]]) -> bool:
 
 
 def _common_width(rows: Sequence[tuple[int, list[str]]]) -> int:
-    """Return the most common number of cells per row. The first third may hold titles, so it only breaks ties."""
+    """Return the most common number of cells per row.
+
+    The first third of the rows may hold titles, so those rows only break ties.
+    """
     widths = [len(trim_empty_cells(cells)) for _, cells in rows]
     below, all_rows = Counter(widths[len(rows) // 3 :]), Counter(widths)
     return max(below, key=lambda width: (below[width], all_rows[width], width), default=0)

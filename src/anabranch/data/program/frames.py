@@ -23,7 +23,7 @@ def features_of(data: object) -> Any:
 
 
 def is_table(data: object, schema: Schema) -> bool:
-    """Return whether `data` must be read as a table rather than as a numeric array.
+    """Return whether `data` must be parsed like a table file, column by column, instead of as a numeric array.
 
     This holds for a single DataFrame, and for a pair whose features are a DataFrame with non-numeric, missing, ignored
     or weight columns.
@@ -37,7 +37,10 @@ def is_table(data: object, schema: Schema) -> bool:
 
 
 def align_test_columns(test: Any, data: object) -> Any:
-    """Reorder the columns of a `test` pair to match `data`, if both hold DataFrames with the same columns."""
+    """Reorder the test DataFrame's columns to match the training DataFrame in `data`.
+
+    This applies only if both are pairs that hold DataFrames with the same columns.
+    """
     x, train_x = features_of(test), features_of(data)
     same_columns = (
         x is not test and is_frame(x) and is_frame(train_x) and x.columns.is_unique and set(x) == set(train_x)
@@ -46,14 +49,20 @@ def align_test_columns(test: Any, data: object) -> Any:
 
 
 def frame_content(frame: Any, labels: str | None, schema: Schema) -> Content:
-    """Split the columns of a DataFrame into features, labels and weights. See `roles.content`."""
+    """Split the columns of a DataFrame into features, labels and sample weights.
+
+    See `roles.extract_content`.
+    """
     from anabranch.data.formats.tables import roles, table
 
     return roles.extract_content(table.table_from_frame(frame), labels, schema)
 
 
 def table_content(data: Any, test: Any, labels: str | None, schema: Schema) -> Content:
-    """Convert training and optional test DataFrames, or (DataFrame, targets) pairs, to arrays, and emit any notices."""
+    """Convert the training DataFrame and the optional test DataFrame to feature and label arrays.
+
+    Each may also be a pair (DataFrame, targets). Any notices for the user are emitted.
+    """
     paired, frames = not is_frame(data), [features_of(part) for part in (data, test) if part is not None]
     if test is not None and (is_frame(test) == paired or not is_frame(frames[1]) or set(frames[0]) != set(frames[1])):
         raise UsageError(

@@ -36,7 +36,9 @@ from anabranch.errors import DataError, UsageError, flag
 def arrays_from_torch(
     dataset: TorchDataset[Any] | ItemSource, data_name: str, seed: int, *, lazy: bool
 ) -> tuple[Array, Array | None]:
-    """Return the features and labels of a PyTorch dataset, with a `LazyArray` placeholder for lazily read features.
+    """Return the features and labels of a PyTorch dataset as arrays.
+
+    Features that are loaded on demand are represented by a `LazyArray` placeholder.
 
     Args:
         dataset: Map-style dataset, or a source that wraps a dataset. Items may hold multiple inputs.
@@ -62,7 +64,9 @@ def arrays_from_torch(
 
 
 def arrays_from_pair(x: Any, y: Any, data_name: str, *, mapped: bool) -> tuple[Array, Array | None]:
-    """Return the features and labels of a pair (x, y), with a `LazyArray` placeholder for lazily read features.
+    """Convert the user's features `x` and labels `y` to arrays.
+
+    Features that are loaded on demand are represented by a `LazyArray` placeholder.
 
     Args:
         x: Feature array, or a tuple or dict of arrays for a module with multiple inputs.
@@ -103,19 +107,22 @@ def _tensor_dataset_arrays(dataset: TorchDataset[Any]) -> Sample | None:
 
 
 def _is_multi_input(x: tuple[Any, ...], labels: Array | None) -> bool:
-    """Return whether the tuple `x` holds multiple model inputs rather than one row per label."""
+    """Return whether the tuple `x` holds one array per model input, as opposed to one row per example."""
     if labels is None or not all(isinstance(part, Tensor | np.ndarray) and part.ndim > 0 for part in x):
         return False
     return len(x) != len(labels) or {len(part) for part in x} == {len(labels)}
 
 
 def _is_mapped(x: Any) -> bool:
-    """Return whether `x` is backed by a file. Arrays computed from a memmap have its type, but no file."""
+    """Return whether the array `x` is memory-mapped from a file.
+
+    Checking its type is not enough: arrays computed from a memmap have that type, but no file.
+    """
     return isinstance(x, np.memmap) and getattr(x, "_mmap", None) is not None
 
 
 def _check_lazy_options(x: Array, config: DataConfig, *, tested: bool) -> Scale:
-    """Check that lazily read training features support the options, and return the scale to use for them.
+    """Reject options that lazily loaded training data do not support, and return the feature scaling method.
 
     `tested` says whether the user passed test data.
     """
@@ -153,7 +160,9 @@ def _check_source(x: LazyArray, *, own_module: bool, tested: bool) -> None:
 
 
 def match_input_form(x: Array, y: Array | None, others: Array | None) -> tuple[Array, Array | None]:
-    """Convert the features `x` and labels `y` of one split to the multi-input form, if either split uses that form.
+    """Give the training and test sets the same input format if either has multiple model inputs.
+
+    Return the features `x` and the labels `y` of one of the two sets, converted if necessary.
 
     `others` holds the features of the other split. Multiple inputs and collated batches reach the module unscaled, in
     their original shape and dtype, so both splits must be treated the same way.
@@ -301,7 +310,10 @@ def _convert_table(data: Source, test: Source | None, config: DataConfig) -> Raw
 
 
 def _check_applicable(data: Source, test: Source | None, config: DataConfig) -> None:
-    """Reject options that do not apply to this kind of data, which is not a data frame."""
+    """Raise `UsageError` for loading options that do not apply to the type of `data`.
+
+    `data` must not be a DataFrame.
+    """
     if (config.schema.ignored or config.schema.weights) and not isinstance(data, str):
         raise UsageError("ignore and sample_weight select columns by name. Pass a DataFrame or a table file.")
     if isinstance(data, str | Dataset):
@@ -319,7 +331,7 @@ def _check_applicable(data: Source, test: Source | None, config: DataConfig) -> 
 
 
 def _check_loaded(dataset: Dataset, config: DataConfig, *, weighted: bool, pooled: bool) -> None:
-    """Reject options that would have had to be applied when `dataset` was loaded."""
+    """Raise `UsageError` for loading options that cannot be applied to an already loaded `dataset`."""
     if pooled:
         raise UsageError(
             "partitioned=True cannot be used with an anabranch.Dataset, because each rank has already scaled its "
@@ -335,7 +347,10 @@ def _check_loaded(dataset: Dataset, config: DataConfig, *, weighted: bool, poole
 def _collect_arrays(
     data: Source, test: Source | None, config: DataConfig, *, lazy: bool, length: int | None
 ) -> tuple[Content, bool]:
-    """Return the arrays of the training and test data, and whether each example was a single integer."""
+    """Convert the training and test data to arrays.
+
+    Also return whether each example is a single integer, such as a token ID.
+    """
     lazy = lazy and not (config.categorical or config.binarise)
     arrays_of = partial(_extract_arrays, seed=config.seed, lazy=lazy, own_module=config.own_module)
     x, y = arrays_of(data, "the training data", length=length, trained=True)
@@ -353,7 +368,7 @@ def _collect_arrays(
 
 
 def _resolve_config(content: Content, config: DataConfig, as_pictures: Callable[[Array], bool] | None) -> DataConfig:
-    """Return `config` with the problem type and the scaling resolved for arrays passed from Python."""
+    """Return `config` with the problem type (classification or regression) and scaling chosen for these arrays."""
     x, y = content.x, content.y
     scale = _check_lazy_options(x, config, tested=content.x_test is not None)
     regressed = not (config.regression or isinstance(x, LazyArray)) and is_regression(y, config.problem, "the data")
@@ -387,14 +402,17 @@ def _convert_arrays(content: Content, config: DataConfig) -> RawSplits:
 
 
 def _as_column(x: Array) -> Array:
-    """Turn one id per example [n] into rows [n, 1]."""
+    """Reshape a vector with one ID per example from shape [n] to [n, 1]."""
     if x.ndim != 1:
         return x
     return LazyArray.of(x.source, (1,), x.dtype, multi_input=x.multi_input) if isinstance(x, LazyArray) else x[:, None]
 
 
 def _with_ids(dataset: Dataset, find_ids: FindIds) -> Dataset:
-    """Mark the features of a loaded dataset as ids, such as tokens, if `find_ids` reports that the module needs ids."""
+    """Mark the features of `dataset` as IDs, such as token IDs, if the user's model expects them.
+
+    `find_ids` probes the model to find out.
+    """
     train, preparation = dataset.train, dataset.preparation
     scaling = preparation.scaling if preparation else Scaling(train.scale, train.shift)
     if train.ids or scaling.binary:

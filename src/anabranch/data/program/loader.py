@@ -43,7 +43,9 @@ def batch_size_of(data: object) -> int | None:
 def unwrap_loader(
     loader: DataLoader[Any], data_name: str, seed: int, length: int | None, *, trained: bool, lazy: bool
 ) -> TorchDataset[Any] | ItemSource:
-    """Return the dataset of `loader`, wrapped in an `ItemSource` if its sampler or collate function must be kept.
+    """Extract the dataset from a `DataLoader`, preserving a custom sampler or collate function.
+
+    To preserve them, the dataset is wrapped in an `ItemSource`.
 
     Args:
         loader: Loader of a map-style or iterable dataset.
@@ -73,14 +75,17 @@ def unwrap_loader(
 
 
 def _is_standard_sampler(sampler: Any) -> bool:
-    """Return whether `sampler` only shuffles or shards the dataset, so that the run's own sharding can replace it."""
+    """Return whether `sampler` merely shuffles or shards the dataset, so that Anabranch's sharding can replace it."""
     if type(sampler) is RandomSampler:
         return not sampler.replacement and sampler.num_samples == len(sampler.data_source)
     return type(sampler) in (SequentialSampler, DistributedSampler)
 
 
 def _make_epoch_order(sampler: Any, seed: int) -> Callable[[int], Array]:
-    """Return a function that maps an epoch to the indices that `sampler` draws, identically on every rank and call."""
+    """Return a function that gives the indices drawn by `sampler` in a given epoch.
+
+    The indices are the same on every rank and in every call.
+    """
 
     @lru_cache(maxsize=2)
     def order(epoch: int) -> Array:
@@ -127,7 +132,7 @@ def from_torch(
     scale: Scale = "auto",
     classes: int | None = None,
 ) -> Dataset:
-    """Read map-style PyTorch datasets with items (x, y) or x into an in-memory `Dataset`.
+    """Load map-style PyTorch datasets into an in-memory `Dataset`. Each item is either x or a pair (x, y).
 
     Items may be tensors, arrays, or anything that `numpy.asarray` accepts, such as PIL images. The tensors of a
     `TensorDataset` are used directly. Without `test`, a test set is split from `train`. `name` is used in messages, and
@@ -144,7 +149,7 @@ def from_torch(
 
 
 def arrays_of(dataset: TorchDataset[Any], data_name: str) -> tuple[Array, Array | None]:
-    """Stack all items of `dataset` into features [n, ...] and labels [n, ...]."""
+    """Stack all items of a PyTorch dataset into a feature array and a label array."""
     if isinstance(dataset, TensorDataset):
         return _from_tensors(dataset.tensors, data_name)
     if isinstance(dataset, IterableDataset) or not isinstance(dataset, Sized):

@@ -1,4 +1,6 @@
-"""Selection of the feature and label arrays in a file: by name, or by shape if the shapes are unambiguous.
+"""Selection of the feature and label arrays in a file, by their names or shapes.
+
+Shapes are used only if they are unambiguous.
 
 Names are compared without case, `_`, `-`, `.` and spaces, so `X_train`, `xTrain` and `train-x` are the same name.
 """
@@ -45,7 +47,7 @@ _NON_DATA_WORD = re.compile(r"weights?|bias(es)?|kernel|gamma|beta|vars|optimize
 
 
 class NameInfo(NamedTuple):
-    """The role and dataset split that the name of an array or file indicates, such as test labels for `y_test`.
+    """What an array or file name says about its contents: for example, `y_test` means labels of the test set.
 
     Attributes:
         role: "x" for features or "y" for labels.
@@ -63,7 +65,10 @@ class NameInfo(NamedTuple):
 
     @property
     def is_ambiguous(self) -> bool:
-        """Whether the name often has another meaning. For example, `t` may be time, and `test` may hold indices."""
+        """Whether the array name is only weak evidence of what the array contains.
+
+        For example, `t` may mean time instead of targets, and `test` may hold indices.
+        """
         return not self.keyword or self.keyword in _AMBIGUOUS_KEYWORDS
 
     @property
@@ -74,7 +79,7 @@ class NameInfo(NamedTuple):
 
 @cache
 def _known_names() -> dict[str, NameInfo]:
-    """Return the role and split for every recognized array name, keyed by the normalized name."""
+    """Return a map from each recognized array name, normalized, to its role (features or labels) and split."""
     known_names: dict[str, NameInfo] = {
         part: NameInfo("x", key) for key, words in _SPLITS.items() for part in words[:2]
     }
@@ -113,7 +118,10 @@ def parse_array_name(name: str) -> NameInfo | None:
 
 
 def is_label_keyword(text: str) -> bool:
-    """Return whether `text`, in lowercase and without separators, is a standard name for a label array."""
+    """Return whether `text` is a conventional name for a label array.
+
+    `text` must be in lowercase and without separators.
+    """
     return text in _ROLES["y"]
 
 
@@ -139,14 +147,20 @@ _MAX_CLASSES = 100  # Maximum number of classes in a column that is recognized a
 
 @dataclass(frozen=True)
 class ArraySelection:
-    """The array name selected for each role (x, y, x_test, y_test), with notes about guesses and unused arrays."""
+    """The names of the arrays chosen as x, y, x_test and y_test, with notes for the user.
+
+    The notes report guesses and unused arrays.
+    """
 
     names: dict[str, str]
     notes: list[str] = field(default_factory=list)
 
 
 def select_arrays(arrays: Arrays, path: Path, labels: str | None = None) -> ArraySelection:
-    """Select the feature and label arrays of a file. `labels` is the name of the label array, or "none"."""
+    """Select the feature and label arrays of a file.
+
+    `labels` is the name of the label array, or "none" for unlabeled data.
+    """
     label_name = None if labels in (None, NO_LABELS) else _resolve_label_name(arrays, path, labels)
     others = {name: array for name, array in arrays.items() if name != label_name}
     x = _find_by_name(others, path, "x", "train")
@@ -187,7 +201,10 @@ def _find_test_labels(arrays: Arrays, labels: str) -> str | None:
 def _find_by_name(
     arrays: Arrays, path: Path, role: Role, part: SplitName, features: StoredArray | None = None
 ) -> str | None:
-    """Return the name of the array that best matches a role and split. Labels should match `features` in length."""
+    """Find the array whose name best indicates the features or labels (`role`) of the split `part`.
+
+    Return its name, or None. Label arrays that match `features` in length are preferred.
+    """
     candidates: dict[tuple[bool, int, bool], list[str]] = {}
     for name, array in arrays.items():
         info = parse_array_name(name)
@@ -242,7 +259,10 @@ def _assign_by_order(arrays: Arrays) -> dict[str, str] | None:
 
 
 def infer_roles_by_order(arrays: Sequence[StoredArray]) -> tuple[str, ...] | None:
-    """Return the role (x, y, x_test, y_test) of each unnamed array, or None unless exactly one order fits."""
+    """Infer from their order and shapes which unnamed arrays are x, y, x_test and y_test.
+
+    Return None if no assignment fits, or if several do.
+    """
     matching = [
         order
         for order in _ORDERS
@@ -264,7 +284,10 @@ def _shapes_match_roles(arrays: dict[str, StoredArray]) -> bool:
 
 
 def labels_match_features(y: StoredArray, x: StoredArray) -> bool:
-    """Return whether `y` could be the labels of `x`: one label per row or column, or a one-hot row per row."""
+    """Return whether the shape of `y` allows it to be the labels of the features `x`.
+
+    That requires one label per row or column of `x`, or one one-hot row per row of `x`.
+    """
     return _has_matching_length(y, x) if y.is_vector else len(y.shape) == 2 and y.shape[:1] == x.shape[:1]
 
 
@@ -321,7 +344,10 @@ def has_feature_name(names: Iterable[str]) -> bool:
 
 
 def is_column_position(labels: str | None, names: Iterable[str]) -> bool:
-    """Return whether `labels` is a column position ("first", "last" or a 1-based number) and not one of `names`."""
+    """Return whether `labels` selects a column by position: "first", "last" or a 1-based number.
+
+    A value that is one of `names` is not a position.
+    """
     is_position = labels is not None and (labels.lower() in _ENDS or labels.isdecimal())
     return is_position and normalize_array_name(str(labels)) not in map(normalize_array_name, names)
 
@@ -349,7 +375,7 @@ def _drop_column(table: Array, index: int) -> Array:
 
 
 def describe_possible_label_column(x: Array, path: Path) -> list[str]:
-    """Return a note if the first or last column of unlabeled features looks like class labels."""
+    """Return a hint for the user if the first or last column of the features `x` looks like class labels."""
     if x.ndim != 2 or x.shape[1] < 3 or is_square(x.shape[1]) or x.dtype.kind not in "biuf":
         return []
     rows = x[:: -(-len(x) // _SAMPLE_ROWS) or 1]

@@ -1,4 +1,4 @@
-"""Conversion of the arrays of a file to a `Content` in the standard layout.
+"""Conversion of the arrays in a data file to the standard axis order, returned as a `Content`.
 
 Examples come first, [n, ...], and color images are [n, channels, height, width].
 """
@@ -41,7 +41,7 @@ def channels_first(x: Array) -> Array:
 
 
 def examples_first(x: Array, y: Array | None, *, matlab: bool = False, like: Array | None = None) -> Array:
-    """Return `x` with the example axis first, moving it from the last position if necessary.
+    """Return the features `x` with examples along the first axis, moving the last axis to the front if needed.
 
     The example axis is the one whose length matches the labels `y`. Without labels, the examples must have the same
     shape as those of the array `like`. Without either, MATLAB images are assumed to be [h, w, n] or [h, w, c, n].
@@ -57,7 +57,10 @@ def examples_first(x: Array, y: Array | None, *, matlab: bool = False, like: Arr
 
 
 def describe_ambiguous_layout(shape: tuple[int, ...], path: Path, *, matlab: bool, behavior: Behavior) -> list[str]:
-    """Return a note if unlabeled features may have their examples in columns, as is common in MATLAB."""
+    """Return a warning for the user if an unlabeled feature matrix may be transposed.
+
+    MATLAB files often store one example per column.
+    """
     if (
         matlab
         and len(shape) == 3
@@ -94,12 +97,18 @@ def _has_examples_last(shape: tuple[int, ...]) -> bool:
 
 
 def labels_first(y: Array, examples: int) -> Array:
-    """Transpose labels of shape [1, n] or one-hot labels [classes, n], and return other labels unchanged."""
+    """Transpose labels of shape [1, n] or [classes, n] so that each row belongs to one example.
+
+    Other labels are returned unchanged.
+    """
     return y.T if y.ndim == 2 and y.shape[0] != examples == y.shape[1] else y
 
 
 def flatten_batches(array: Array) -> Array:
-    """Flatten Hinton's batch layout [batch size, features, batches] to [n, features]. Leave other arrays unchanged."""
+    """Reshape a pre-batched array of shape [batch size, features, batches] to [n, features].
+
+    Hinton's MATLAB code uses this layout. Other arrays are returned unchanged.
+    """
     return array.transpose(2, 0, 1).reshape(-1, array.shape[1]) if array.ndim == 3 else array
 
 
@@ -163,7 +172,10 @@ def read_with_sidecars(
 
 
 def _has_only_features(arrays: Arrays) -> bool:
-    """Return whether a file contains exactly one array, which could be features rather than labels or model weights."""
+    """Return whether a file contains a single array that could hold features.
+
+    Labels and model weights do not count.
+    """
     if len(arrays) != 1:
         return False
     ((name, array),) = arrays.items()
@@ -176,7 +188,10 @@ def _has_only_features(arrays: Arrays) -> bool:
 
 
 def _single_array_opener(opened: Callable[[Path], Arrays]) -> HeaderReader:
-    """Return a cached function that opens a file's only array, or gives an empty placeholder if it has several."""
+    """Return a cached function that maps a file path to the single array in that file.
+
+    If the file does not contain exactly one array, the function returns an empty placeholder.
+    """
 
     def header(path: Path) -> StoredArray:
         arrays = list(opened(path).values())
@@ -207,7 +222,7 @@ def to_standard_layout(
     mapped: bool = False,
     behavior: Behavior = CURRENT,
 ) -> Content:
-    """Build a `Content` from arrays keyed by role (x, y, x_test, y_test), with examples first and channels first.
+    """Reorder the axes of x, y, x_test and y_test to examples first and channels first, and return a `Content`.
 
     If `labels` is given but there is no label array, it selects a column of the features.
     """

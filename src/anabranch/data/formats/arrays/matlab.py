@@ -60,7 +60,10 @@ def read_hdf5(path: Path, labels: str | None = None, /, *, behavior: Behavior = 
 
 
 def _open_hdf5(path: Path, behavior: Behavior) -> Arrays:
-    """Return lazy handles to the arrays in an HDF5 file, which stays open while they are referenced."""
+    """Open an HDF5 file and return lazy handles to its arrays.
+
+    The file stays open as long as the handles are referenced.
+    """
     import h5py
 
     arrays: dict[str, StoredArray] = {}

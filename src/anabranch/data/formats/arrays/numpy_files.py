@@ -31,7 +31,10 @@ def read_npz(path: Path, labels: str | None = None, /, *, behavior: Behavior = C
 
 
 def _open_npz(path: Path) -> Arrays:
-    """Return lazy handles to the arrays in a `.npz` archive, which stays open while they are referenced."""
+    """Open a `.npz` archive and return lazy handles to its arrays.
+
+    The archive stays open as long as the handles are referenced.
+    """
     with translate_read_errors(path):
         archive = zipfile.ZipFile(path)
     members = [name for name in archive.namelist() if name.endswith(".npy")]
@@ -70,7 +73,10 @@ def _read_header(file: IO[bytes]) -> tuple[tuple[int, ...], bool, np.dtype[Any]]
 
 
 def _check_not_truncated(path: Path, expected_bytes: int, actual_bytes: int) -> None:
-    """Raise `DataError` if a file is truncated, before allocating the possibly huge array that its header declares."""
+    """Raise `DataError` if a file is shorter than its header declares.
+
+    This check runs before the possibly huge array is allocated.
+    """
     if expected_bytes > actual_bytes:
         raise DataError(
             f"{path} is truncated: its header declares {expected_bytes:,} bytes, but it contains {actual_bytes:,}. "
@@ -95,7 +101,7 @@ def _read_values(
 def read_npy(
     path: Path, labels: str | None = None, /, *, map_above_bytes: int = MAP_ABOVE_BYTES, behavior: Behavior = CURRENT
 ) -> Content:
-    """Read features [n, ...] from a `.npy` file, and the labels and test set from neighboring files.
+    """Read features from a `.npy` file, and the labels and test set from other files in the same folder.
 
     The labels of NAME.npy are in NAME.labels.npy or in a file with another standard name. For example, x_train.npy is
     paired with y_train.npy, and x_test.npy and y_test.npy form the test set.

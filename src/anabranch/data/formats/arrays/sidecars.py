@@ -1,4 +1,7 @@
-"""Discovery of sidecar files: labels and test data stored next to a feature file, as y_train.npy is for x_train.npy."""
+"""Discovery of sidecar files, which hold the labels or test data for a feature file in the same folder.
+
+For example, y_train.npy is a sidecar of x_train.npy.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -21,7 +24,10 @@ HeaderReader = Callable[[Path], StoredArray]
 
 @dataclass(frozen=True)
 class Sidecars:
-    """The label and test files found next to a feature file, by role (y, x_test, y_test), with notes for the user."""
+    """The paths of the label and test files found next to a feature file, with notes for the user.
+
+    The paths are keyed by role: y, x_test or y_test.
+    """
 
     files: dict[str, Path] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
@@ -130,7 +136,10 @@ def _guess_label_file(
 
 
 def _matching_label_name(path: Path, word: str) -> str:
-    """Return the normalized name of a feature file with `word` in place of its role: "ytrain" for `x_train` and "y"."""
+    """Return the expected name of the label file for the feature file `path`.
+
+    The name is normalized, with `word` in place of the feature keyword: `x_train` and "y" give "ytrain".
+    """
     info = parse_array_name(path.stem)
     return normalize_array_name(path.stem).replace(info.keyword, word, 1) if info is not None and info.keyword else ""
 

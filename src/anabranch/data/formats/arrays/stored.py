@@ -126,7 +126,10 @@ def translate_read_errors(path: Path, name: str = "", size: int | None = None) -
 
 
 def _summarize_error(error: Exception) -> str:
-    """Return the first sentence of an error message, or the exception type if it is one word, as for a KeyError."""
+    """Return the first sentence of an exception's message.
+
+    If that is a single word, as for a KeyError, return the name of the exception type instead.
+    """
     first = re.split(r"\. |\n", str(error).strip())[0].rstrip(".:")
     return shorten(first, 120, placeholder=" …") if " " in first else type(error).__name__
 

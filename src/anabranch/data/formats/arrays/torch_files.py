@@ -87,7 +87,7 @@ def _load(path: Path) -> Any:
 
 
 def _safe_globals() -> list[Any]:
-    """Return the extra globals that are safe for `torch.load(weights_only=True)`: NumPy arrays and TensorDataset."""
+    """Return the NumPy and `TensorDataset` types to allowlist for `torch.load(weights_only=True)`."""
     rebuild = np.zeros(0).__reduce__()[0]
     types = {type(np.dtype(code)) for code in "?bBhHiIlLqQefd"}
     names = [(rebuild, f"numpy.{core}.multiarray._reconstruct") for core in ("core", "_core")]

@@ -100,7 +100,9 @@ def _has_transparency(image: Image.Image) -> bool:
 
 
 def _decode_image(file: Path, *, gray: bool, exact: bool, background: str) -> Array:
-    """Decode one image to [h, w] if `gray`, or to [3, h, w] otherwise, filling transparent pixels with `background`.
+    """Decode one image file to an array of shape [h, w] if `gray`, or [3, h, w] otherwise.
+
+    Transparent pixels are filled with `background`.
 
     16-bit grayscale values are scaled to [0, 255], and rounded unless `exact` is set.
     """
@@ -163,7 +165,9 @@ def _describe_rounding(mode: str, pixels: Array) -> str:
 def _size_mismatch_error(
     sizes: Sequence[tuple[int, int]], files: Sequence[Path], other: int, folder: Path
 ) -> DataError:
-    """Return the error for images of different sizes, with a shell command that makes resized copies of them.
+    """Build the error that reports images of different sizes.
+
+    Its message includes a shell command that makes resized copies.
 
     `other` is the index of an image whose size differs from that of the first image.
     """

@@ -38,7 +38,10 @@ class ImageListing:
 
 
 def list_images(folder: Path) -> ImageListing:
-    """List the images in the subfolders of `folder` recursively or, if there are none, those directly in `folder`."""
+    """List the images in the subfolders of `folder`, recursively.
+
+    If there are none, list the images in `folder` itself.
+    """
     files, classes, top_level, non_images = list[Path](), list[str](), list[Path](), list[Path]()
     for entry in list_entries(folder):
         descendants = sorted(_walk_files(entry), key=path_sort_key) if entry.is_dir() else []
@@ -88,12 +91,12 @@ def list_entries(folder: Path) -> list[Path]:
 
 
 def list_subfolders(folder: Path) -> list[Path]:
-    """Return the visible subfolders that the user may enter, which excludes folders such as lost+found."""
+    """Return the subfolders of `folder`, skipping hidden ones and inaccessible ones such as lost+found."""
     return [entry for entry in list_entries(folder) if entry.is_dir() and os.access(entry, os.R_OK | os.X_OK)]
 
 
 def is_visible(name: str) -> bool:
-    """Return whether a file or folder name is neither hidden nor that of an operating system file."""
+    """Return False for the names of hidden files and operating system files, and True otherwise."""
     return not name.startswith(".") and name.lower() not in _SYSTEM_FILES
 
 
@@ -107,7 +110,10 @@ _GZIP = b"\x1f\x8b"
 
 
 def read_decompressed(path: Path, kind: str) -> bytes:
-    """Return a file's bytes, decompressed if it is gzipped. `kind` names the format in errors, as in "an IDX file"."""
+    """Return the bytes of a file, decompressed if it is gzipped.
+
+    `kind` names the format in error messages, as in "an IDX file".
+    """
     if not path.is_file():
         raise UsageError(f"File {path} does not exist. Pass the path of {kind}.")
     try:

@@ -1,4 +1,4 @@
-"""Readers for folders, which hold IDX files, CIFAR batches or image files.
+"""Readers for dataset folders that contain IDX files, CIFAR batches or image files.
 
 Image files are stored in one subfolder per class, optionally below one folder per split, such as `train` and `test`.
 
@@ -42,7 +42,9 @@ _LABEL_KINDS = ("coarse", "fine")  # The two labels of CIFAR-100, in the order i
 
 
 def is_cifar(file: Path) -> bool:
-    """Return whether a file is a binary CIFAR batch. Generic names such as train.bin also require a matching size.
+    """Return whether a file is a batch of the binary CIFAR format.
+
+    A file with a generic name, such as train.bin, must also have a matching size.
 
     A neighboring fine_label_names.txt identifies a CIFAR-100 batch regardless of its size.
     """
@@ -53,7 +55,10 @@ def is_cifar(file: Path) -> bool:
 
 
 def find_cifar_folders(folder: Path) -> list[Path]:
-    """Return `folder` if it contains binary or pickled CIFAR batches, and otherwise its subfolders that do."""
+    """Return the folders that contain CIFAR batches: `folder` itself, or else its subfolders.
+
+    Both binary and pickled batches count.
+    """
     if _list_batches(folder) or _is_pickled(folder):
         return [folder]
     return [inner for inner in list_subfolders(folder) if _list_batches(inner) or _is_pickled(inner)]
@@ -156,7 +161,9 @@ _LISTED_UNUSED = 5  # Maximum number of unused files named in a note.
 
 
 def read_image_folder(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content:
-    """Read a folder of images as [n, h, w] or [n, 3, h, w], with the names of their subfolders as labels.
+    """Read a folder of images, labeling each image with the name of its subfolder.
+
+    The images have shape [n, h, w] or [n, 3, h, w].
 
     Images are sorted by path. They have no labels if they are directly in the folder or all in one subfolder.
     Subfolders named `train` and `test` define the splits. `val` is used as the test set if there is no usable `test`.
@@ -198,7 +205,10 @@ def _describe_unused(top: Path, split_folders: list[Path], unused_inside: list[P
 
 
 def _skip_wrapper_folders(folder: Path) -> Path:
-    """Descend through wrapper folders, as left by unpacking an archive, to the folder of the classes or splits."""
+    """Descend through redundant nested folders to the one that contains the class or train/test folders.
+
+    Unpacking an archive often leaves such wrapper folders.
+    """
     while not any(map(is_image_file, list_entries(folder))):
         inside = list(islice(filter(has_images, list_subfolders(folder)), 2))
         if len(inside) != 1 or not any(map(has_images, list_subfolders(inside[0]))):
@@ -225,7 +235,10 @@ def _find_split_folders(folder: Path) -> dict[str, Path]:
 
 
 def _select_test_set(train: ImageListing, splits: dict[str, Path]) -> tuple[ImageListing | None, list[str]]:
-    """Return the images of the first usable folder among test and validation, and notes about the folders skipped."""
+    """Choose the test images: those in the test folder if it is usable, or else those in the validation folder.
+
+    Also return notes for the user about the skipped folders.
+    """
     test, notes = None, []
     for split in ("test", "validation"):
         if split not in splits:
@@ -247,7 +260,10 @@ def _select_test_set(train: ImageListing, splits: dict[str, Path]) -> tuple[Imag
 
 
 def _class_labels(images: ImageListing, notes: list[str]) -> Array | None:
-    """Return the class name of each image, or None if there are fewer than two classes. One class adds to `notes`."""
+    """Return the class name of each image, or None if there are fewer than two classes.
+
+    If there is exactly one class, append an explanation to `notes`.
+    """
     if images.classes is None:
         return None
     if len(set(images.classes)) > 1:

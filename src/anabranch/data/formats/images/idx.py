@@ -60,7 +60,9 @@ def _is_candidate(file: Path) -> bool:
 
 
 def find_idx_datasets(folder: Path) -> dict[str, Files]:
-    """Group the IDX files in a folder by dataset name, which is "" for MNIST's names such as `train-images-idx3-ubyte`.
+    """Group the IDX files in a folder by the dataset name in their file names.
+
+    The name is "" for MNIST's files, such as `train-images-idx3-ubyte`.
 
     Among duplicates that differ only by `.gz` or a browser's "(1)", the file with the shortest name is used.
     """
@@ -89,7 +91,7 @@ def infer_split(file: Path) -> SplitName:
 
 
 def infer_role(file: Path) -> Role:
-    """Return whether an IDX file holds "images" or "labels", based on its name or its number of dimensions."""
+    """Return "images" or "labels" for an IDX file, based on its name or its number of dimensions."""
     name = file.name.lower()
     if _LABELS.search(name):
         return "labels"
@@ -172,7 +174,7 @@ def has_idx_files(folder: Path) -> bool:
 
 
 def find_idx_folders(folder: Path) -> list[Path]:
-    """Return `folder` if it contains IDX files, and otherwise its subfolders that do, such as MNIST/raw."""
+    """Return the folders that contain IDX files: `folder` itself, or else subfolders such as MNIST/raw."""
     if find_idx_datasets(folder):
         return [folder]
     candidates = [
@@ -182,7 +184,10 @@ def find_idx_folders(folder: Path) -> list[Path]:
 
 
 def read_idx_folder(path: Path, labels: str | None = None, /) -> Content:
-    """Read images [n, h, w] and labels [n] from the IDX files in a folder, or in a subfolder such as MNIST/raw."""
+    """Read images and labels from the IDX files in a folder or in a subfolder such as MNIST/raw.
+
+    The images have shape [n, h, w] and the labels have shape [n].
+    """
     if not path.is_dir():
         raise UsageError(f"Folder {path} does not exist. Pass a folder that contains the four IDX files.")
     if labels is not None:
@@ -224,7 +229,9 @@ def _select_dataset(datasets: dict[str, Files], folder: Path) -> tuple[Files, li
 
 
 def read_idx_file(path: Path, labels: str | None = None, /) -> Content:
-    """Read an IDX image file with the labels from the same folder, and the test set if these are training images.
+    """Read an IDX image file and its label file from the same folder.
+
+    For a file of training images, also read the test set.
 
     `labels` selects a different label file, by its path or by its name in the folder of the images.
     """
@@ -293,14 +300,17 @@ _QMNIST = 8  # Label values per image in QMNIST: the class, followed by the writ
 
 
 def transpose_emnist(images: Array, file: Path) -> tuple[Array, list[str]]:
-    """Transpose the images if `file` belongs to EMNIST, which stores them transposed. Return them with any note."""
+    """Transpose EMNIST images, which are stored transposed, and leave those of other datasets unchanged.
+
+    Return the images and any note for the user.
+    """
     if "emnist" not in infer_dataset_name(file) or images.ndim != 3:
         return images, []
     return np.ascontiguousarray(images.transpose(0, 2, 1)), [EMNIST_NOTE]
 
 
 def decode_idx_labels(labels: Array, file: Path) -> tuple[Array, list[str]]:
-    """Return the class of each image, and notes for the user.
+    """Convert the labels of an IDX file to each image's class, and return the classes with notes for the user.
 
     For QMNIST, the class is the first of 8 label values. For EMNIST, it is a character if a mapping file exists.
     """

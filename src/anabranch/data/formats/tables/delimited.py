@@ -110,7 +110,7 @@ def _detect_with_schema(schema: Schema, header: Header | None, text: str) -> Tab
 
 
 def _categories(schema: Schema, layout: TableLayout) -> CategoryNames:
-    """Return the category names of each column that was categorical in training, by its index in this file."""
+    """Map the index of each categorical column in this file to the category names seen in training."""
     indices = (
         find_name_indices(schema.columns, layout.names)
         if layout.names
@@ -132,7 +132,7 @@ def _encoding(path: Path) -> str:
 
 
 def make_reader_with_header(header: Header, behavior: Behavior = CURRENT) -> TableReader:
-    """Return a text table reader that takes the presence of a header row from `header` instead of detecting it."""
+    """Return a text table reader that is told by `header` whether the table has a header row."""
     return partial(read_table, detect=partial(detect, header=header), behavior=behavior)
 
 
@@ -147,7 +147,7 @@ def _open_table(path: Path) -> Table:
 
 
 def _check_label_encoding(content: Content, path: Path, encoding: str) -> Content:
-    """Add a note to `content` if its labels have non-ASCII characters that were decoded with a guessed encoding.
+    """Warn the user, in the notes of `content`, if non-ASCII labels were decoded with a guessed text encoding.
 
     Raises `DataError` if a label is valid UTF-8, which means that the file mixes encodings.
     """
@@ -168,7 +168,9 @@ def _check_label_encoding(content: Content, path: Path, encoding: str) -> Conten
 
 
 class _TextFeed:
-    """A file-like object that feeds text blocks to pandas and records any exception, whose details pandas discards.
+    """A file-like object that feeds blocks of text to the pandas CSV parser.
+
+    It stores any exception raised while reading, because pandas discards the details.
 
     It is not an `io.TextIOBase`, because pandas splits the output of those into small pieces and is ten times slower.
     """
@@ -330,7 +332,10 @@ class _TableParser:
             yield block
 
     def line_numbers(self, rows: int) -> Array:
-        """Return the 1-based line number at which each of the `rows` data rows starts. Call `parse_table` first."""
+        """Return the 1-based line number in the file at which each data row starts.
+
+        `rows` is the number of data rows. Call `parse_table` first.
+        """
         first = self._layout.preamble_lines + 1
         if self._line_count == rows:  # There are no skipped lines and no multi-line rows.
             return np.arange(first, first + rows)
@@ -341,7 +346,9 @@ class _TableParser:
             )
 
     def locate_row(self, row: int | None) -> str:
-        """Return the location of a data row, such as "line 7", raising `DataError` if it has the wrong number of cells.
+        """Return the location of a data row in the file, such as "line 7".
+
+        Raise `DataError` if the row has the wrong number of cells.
 
         If `row` is None, check the number of cells in every row.
         """
@@ -366,7 +373,10 @@ class _TableParser:
 
 
 def _dtype_category(dtype: Any) -> str:
-    """Return the category of a dtype, which must be the same for a column in all chunks. All numbers share one."""
+    """Return "number" for an integer or float dtype, and the NumPy kind code for any other dtype.
+
+    A column must have the same category in all chunks of a file.
+    """
     return "number" if dtype.kind in "iuf" else str(dtype.kind)
 
 

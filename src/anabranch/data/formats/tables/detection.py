@@ -108,7 +108,9 @@ def find_header(
 
 
 def _is_header_like(cells: list[str], columns: list[ColumnStats], *, last: bool) -> bool:
-    """Return whether a row looks like a title or header, because it has text that is unusual for its columns.
+    """Return whether a row looks like a title or header rather than data.
+
+    Such a row has text that is unusual for its columns.
 
     If the row is the `last` one, there is nothing to compare it with, so it qualifies if it contains no numbers.
     """
@@ -128,7 +130,7 @@ def _is_header_like(cells: list[str], columns: list[ColumnStats], *, last: bool)
 
 
 def _count_header_signs(cells: list[str], columns: list[ColumnStats]) -> int:
-    """Count the signs (0 to 3) that a row of numbers is a header, such as a row of wavelengths or years.
+    """Score from 0 to 3 how much a numeric row looks like a header, such as a row of wavelengths or years.
 
     The signs are that the numbers increase, that they are unusual for their columns, and that the row's text cells
     never occur again.
@@ -146,7 +148,10 @@ def _count_header_signs(cells: list[str], columns: list[ColumnStats]) -> int:
 
 
 def is_range_header(cells: list[str], below: list[str]) -> bool:
-    """Return whether a row is pandas' default header 0, 1, 2, ..., and the row `below` does not continue the count."""
+    """Return whether a row is the default pandas header 0, 1, 2, ... rather than data.
+
+    The next row, `below`, helps to tell them apart: for example, data may continue the count.
+    """
     counted = [cell for cell in cells if is_number(cell)]
     if counted != [str(index) for index in range(len(counted))]:
         return False
@@ -158,7 +163,10 @@ def is_range_header(cells: list[str], below: list[str]) -> bool:
 def parse_uneven_header(
     cells: list[str], rows: list[list[str]], separator: str
 ) -> tuple[tuple[str, ...] | None, tuple[str, ...]]:
-    """Return the column names, or None, and any notes for a header line that differs in length from the data rows."""
+    """Parse a header line that has a different number of cells than the data rows.
+
+    Return the column names, or None if the header is unusable, and notes for the user.
+    """
     names, width = tuple(trim_empty_cells(cells)), len(rows[0])
     if len(names) < 2:
         return None, ()
@@ -194,7 +202,7 @@ _MIN_IMPROVEMENT = 1.02  # A later separator must beat the best score by this fa
 
 @dataclass(frozen=True)
 class _Candidate:
-    """One candidate interpretation of a text table: a layout, the resulting rows, and a score for how well it fits."""
+    """One possible way to parse a text table: a layout, the rows that it produces, and a plausibility score."""
 
     layout: TableLayout
     rows: tuple[list[str], ...] = ()
@@ -234,7 +242,9 @@ def detect(text: str, header: Header | None = None) -> TableLayout:
 
 
 def _describe_alternatives(best: _Candidate, candidates: Sequence[_Candidate]) -> Iterator[str]:
-    """Yield a note for each other separator that fits equally well but gives different values.
+    """Yield a note for the user about each alternative column separator that is as plausible as the chosen one.
+
+    Separators that give the same values are skipped.
 
     For example, `1 500,2 300` has two numbers if split at commas, and three if split at spaces.
     """
@@ -316,7 +326,7 @@ def _infer_width(rows: Sequence[list[str]]) -> tuple[int, bool]:
 
 
 def _mean_cell_score(rows: Sequence[Sequence[str]]) -> float:
-    """Score from 0 to 1 how much the cells look like single values rather than wrongly split text."""
+    """Score from 0 to 1 how cleanly a separator has split the rows into single values."""
     sampled = [cell for cells in rows[:100] for cell in cells[:100]]
     return sum(map(_cell_score, sampled)) / max(len(sampled), 1)
 

@@ -79,7 +79,10 @@ def parse_any_number(text: str) -> float | int | None:
 
 
 def infer_decimal_marks(texts: Iterable[str]) -> set[str]:
-    """Return the decimal marks that the strings require. "1,5" requires a comma, and the ambiguous "1,234" neither."""
+    """Return the set of decimal marks ("." or ",") used by the numbers in `texts`.
+
+    "1,5" implies a comma. An ambiguous number such as "1,234" is ignored.
+    """
     marks = set()
     for text in texts:
         if "." not in text and "," not in text:

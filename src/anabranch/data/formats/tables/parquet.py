@@ -18,7 +18,10 @@ from anabranch.errors import DataError, UsageError
 def read_parquet(
     path: Path, labels: str | None = None, schema: Schema | None = None, /, *, behavior: Behavior = CURRENT
 ) -> Content:
-    """Read features and labels from a Parquet or Feather file. See `roles.extract_with_sidecar` for their selection."""
+    """Read features and labels from a Parquet or Feather file.
+
+    See `roles.extract_with_sidecar` for how the columns are selected.
+    """
     index = list[str]()
     content = extract_with_sidecar(_open_table(path, labels, index), labels, schema, _open_table, behavior)
     notes = [
@@ -30,7 +33,9 @@ def read_parquet(
 
 
 def _open_table(path: Path, labels: str | None = None, dropped: list[str] | None = None) -> Table:
-    """Read a Parquet or Feather table without the index columns saved by pandas, unless `labels` names one.
+    """Read a Parquet or Feather table, dropping the index columns saved by pandas.
+
+    An index column is kept if `labels` names it.
 
     The names of the dropped columns are appended to `dropped`.
     """

@@ -129,7 +129,7 @@ def extract_content(table: Table, labels: str | None, schema: Schema | None = No
 
 
 def _describe_positional_match(table: Table, columns: list[int], schema: Schema) -> list[str]:
-    """Return a note that columns are matched to the training columns by position, because their names differ.
+    """Return a note for the user that the columns are matched to the training data by position, not by name.
 
     There is no note if the number of columns differs too, because that raises an error later.
     """
@@ -142,7 +142,7 @@ def _describe_positional_match(table: Table, columns: list[int], schema: Schema)
 
 
 def _select_training_columns(table: Table, labels: str | None, schema: Schema) -> Content:
-    """Select by name the feature columns that the model was trained on, and the label column if it is present."""
+    """Select the table columns whose names match the model's training features, and the label column if any."""
     names = table.names or []
     indices = find_name_indices(schema.columns, names)
     for index, name in zip(indices, schema.columns, strict=True):
@@ -170,7 +170,9 @@ def _select_training_columns(table: Table, labels: str | None, schema: Schema) -
 
 
 def _find_training_label(table: Table, others: list[int], name: str | None) -> tuple[int | None, str]:
-    """Find the label column among the non-feature columns `others`, given its `name` in the training data.
+    """Find the column that served as the labels in training, among the non-feature columns `others`.
+
+    `name` is its name in the training data.
 
     Returns the column index or None, and a note for the user, which may be empty.
     """
@@ -214,7 +216,7 @@ def _build_content(
 
 
 def has_labels(table: Table) -> bool:
-    """Return whether a table appears to contain its own labels.
+    """Return whether a table appears to contain a label column.
 
     It does if a column has a standard label name, or if it has a text column and the file name does not indicate
     unlabeled data.
@@ -229,7 +231,10 @@ def find_id_columns(table: Table) -> list[int]:
 
 
 def _drop_ids_and_dates(table: Table, label_index: int | None, ignored: set[int | None], notes: list[str]) -> list[int]:
-    """Return the columns other than ID, date and `ignored` columns, and report the ID and date columns in `notes`."""
+    """Return the columns that remain after dropping ID, date and `ignored` columns.
+
+    The dropped ID and date columns are reported in `notes`.
+    """
     others = [index for index in table.columns if index != label_index and index not in ignored]
     id_indices = [index for index in others if _is_id_column(table, index)]
     date_indices = [index for index in others if index not in id_indices and _is_date_column(table, index)]
@@ -245,7 +250,10 @@ def _drop_ids_and_dates(table: Table, label_index: int | None, ignored: set[int 
 
 
 def _find_sentinels(x: Array) -> dict[int, int]:
-    """Return the sentinel, such as -999, of each column whose minimum looks like a marker for missing values."""
+    """Find the columns that seem to mark missing values with a number such as -999, and return those numbers.
+
+    Only the minimum of each column is considered.
+    """
     minima = x.min(axis=0) if x.dtype.kind in "if" else np.zeros(0)
     candidates = {int(index): int(minima[index]) for index in np.flatnonzero(np.isin(minima, _MISSING_SENTINELS))}
     return {
@@ -256,7 +264,10 @@ def _find_sentinels(x: Array) -> dict[int, int]:
 
 
 def _resolve_column(table: Table, labels: str, option: str = "labels") -> int | None:
-    """Return the index of the column that the user specified by name, number, "first" or "last", or None for "none"."""
+    """Return the index of the column that `labels` selects by name, number, "first" or "last".
+
+    Return None if `labels` is "none".
+    """
     names = list(table.names or [])
     for normalize in (str, str.lower):
         matches = [index for index in table.columns if names and normalize(names[index]) == normalize(labels)]
@@ -384,7 +395,7 @@ def _is_free_text(table: Table, index: int) -> bool:
 
 
 def _distinct_fraction(table: Table, index: int) -> float:
-    """Return the number of distinct values in a column divided by the number of rows, or 0 if any is fractional."""
+    """Return the ratio of distinct values to rows in a column, or 0 if the column contains non-integer numbers."""
     if index in table.texts:
         return len(table.texts[index].values) / len(table)
     values = np.concatenate([frame[index].dropna().to_numpy() for frame in table.frames])
@@ -463,7 +474,9 @@ def extract_with_sidecar(
 
 
 def _sidecar_labels(label_table: Table, table: Table) -> Array | None:
-    """Return the only non-ID column of `label_table`, or None if there is not exactly one.
+    """Return the labels in a separate label file, which are its single non-ID column.
+
+    Return None if `label_table` does not have exactly one such column.
 
     Raises `DataError` if both tables have row IDs and these differ.
     """

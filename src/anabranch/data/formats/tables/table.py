@@ -1,4 +1,7 @@
-"""The in-memory form of a parsed table, with numeric columns and text columns that may hold localized numbers."""
+"""The in-memory representation of a parsed table and of its text columns.
+
+Text columns may hold numbers in a localized format.
+"""
 
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -74,7 +77,9 @@ class TextColumn:
     codes: npt.NDArray[np.int64]
 
     def find_rows(self, mask: Iterable[bool]) -> tuple[int, int]:
-        """Return the first row (-1 if none) and the number of rows whose string is flagged in `mask`.
+        """Return the index of the first row whose string is selected by `mask`, and the number of such rows.
+
+        The index is -1 if there is no such row.
 
         `mask` has one flag per distinct string.
         """
@@ -110,7 +115,7 @@ class TextColumn:
 
 @dataclass
 class Table:
-    """A parsed table whose columns have not yet been assigned to features or labels.
+    """A parsed table, before its columns are divided into features and labels.
 
     Attributes:
         path: File from which the table was read.
@@ -198,7 +203,10 @@ class Table:
         return np.asarray(texts.values, dtype=np.str_)[texts.codes]
 
     def features(self, columns: list[int]) -> Array:
-        """Return numeric columns as one array [rows, columns] of the smallest dtype that fits, emptying the table."""
+        """Move numeric columns out of the table into one array of shape [rows, columns].
+
+        The array has the smallest dtype that fits. The table is empty afterwards.
+        """
         self.check_numeric(columns)
         from_text = {index: self.texts[index].to_numbers() for index in columns if index in self.texts}
         native = {index: position for position, index in enumerate(columns) if index not in from_text}
@@ -229,7 +237,10 @@ class Table:
         return bool(floats) and any(np.isnan(frame[floats].to_numpy()).any() for frame in self.frames)
 
     def has_categories(self, index: int) -> bool:
-        """Return whether a column is categorical: text other than dates, numbers with units or lists of numbers."""
+        """Return whether a column contains categorical text.
+
+        Dates, numbers with units and lists of numbers are not categorical.
+        """
         if not self.is_text(index):
             return False
         texts = self.texts[index]
@@ -250,7 +261,9 @@ class Table:
         return distinct.tolist(), merged[codes]
 
     def encode_features(self, columns: list[int], categorical: Container[int]) -> tuple[Array, CategoryNames]:
-        """Return columns as one float array, with NaN for missing values and codes for the `categorical` columns.
+        """Return the given columns as one float array, with category codes for the `categorical` columns.
+
+        Missing values become NaN.
 
         The second result maps the position of each categorical column to its category names. Raises `DataError` if
         another column contains text or an infinite value, or if a row is too short.

@@ -1,4 +1,4 @@
-"""Decompression and decoding of a text file, and its division into rows and cells by a `TableLayout`."""
+"""Reading of text tables: decompression, decoding, and splitting into rows and cells."""
 
 import bz2
 import codecs
@@ -168,7 +168,9 @@ class TableLayout:
     first_column_categories: tuple[str, ...] = ()
 
     def is_comment(self, cells: Sequence[str]) -> bool:
-        """Return whether a line's cells are a comment: they start with a comment marker and do not match the width.
+        """Return whether a line, split into `cells`, is a comment rather than a data row.
+
+        A comment starts with a comment marker, and its number of cells does not match the table's width.
 
         A commented-out data row also counts, if the first column is numeric and a number follows the marker.
         """
@@ -190,7 +192,9 @@ class TableLayout:
     def blank_skipped_lines(
         self, blocks: Iterable[str], skipped: list[str], starts: list[int] | None = None
     ) -> Iterator[str]:
-        """Yield the text blocks with lines that contain no data blanked out, except inside multi-line cells.
+        """Yield the text blocks with comment lines and other non-data lines replaced by empty lines.
+
+        Lines inside multi-line cells are left unchanged.
 
         Skipped comments are appended to `skipped`, and the 1-based line number of each data row to `starts`.
         """
@@ -213,7 +217,10 @@ class TableLayout:
             yield "\n".join(lines)
 
     def split_footer(self, block: str) -> tuple[str, list[str]]:
-        """Blank out the footer, such as a source note, in a file's last text block. Return the block and the footer."""
+        """Separate a footer, such as a source note, from the last block of text in a table file.
+
+        Return the block with the footer blanked out, and the footer.
+        """
         lines, footer = block.split("\n"), list[str]()
         for index in reversed(range(len(lines))):
             cells = next(iter_records([lines[index]], self.separator, self.quote), (0, []))[1]
@@ -231,7 +238,10 @@ class TableLayout:
 
 
 def split_lines(text: str) -> list[str]:
-    """Split text at LF only, unlike `str.splitlines`, which also splits at characters that can occur in cells."""
+    """Split text into lines at line feed characters only.
+
+    `str.splitlines` also splits at characters that can occur inside cells.
+    """
     return io.StringIO(text).readlines()
 
 
