@@ -261,7 +261,9 @@ class Dataset:
             )
         if examples.has_targets:
             if self.classes:
-                raise UsageError(f"Dataset {self.name} has regression targets, but classes={self.classes}. Use 0.")
+                raise UsageError(
+                    f"Dataset {self.name} has regression targets, but classes={self.classes}. Set classes=0."
+                )
         elif self.classes < 1 and examples.labels is not None:
             raise UsageError(f"Dataset {self.name} has class labels, but classes={self.classes}. Use 1 or more.")
 

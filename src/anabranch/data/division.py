@@ -261,8 +261,8 @@ def with_validation_split(dataset: Dataset, fraction: float, seed: int) -> Datas
     """
     if isinstance(dataset.train, LazyExamples) and not dataset.train.can_split:
         raise UsageError(
-            f"{flag('patience')} and {flag('keep')} best need a validation set, which cannot be split from an "
-            "IterableDataset or a DataLoader with a custom sampler. Remove these options."
+            f"The options {flag('patience')} and {flag('keep')} best need a validation set, which cannot be split from "
+            "an IterableDataset or a DataLoader with a custom sampler. Remove these options."
         )
     train, validation = split(dataset.train, seed, fraction, _VALIDATION_STREAM)
     return replace(dataset, train=train, validation=validation)

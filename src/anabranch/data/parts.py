@@ -210,5 +210,5 @@ def _check_same_scale(all_bounds: Sequence[Ranges], data_name: str) -> None:
         spans = [f"{bounds.minimum:g} to {bounds.maximum:g}" for bounds in all_bounds]
         raise DataError(
             f"The training set of {data_name} ranges from {spans[0]}, but the test set from {spans[1]}. "
-            "Store both on the same scale."
+            "Store the features of both sets on the same scale."
         )

@@ -148,12 +148,12 @@ class DataRecord:
         if not isinstance(content, dict) or "format" not in content:
             return cls(Fingerprint.from_json(text))
         if content["format"] not in (_PLAIN_FORMAT, _ENCODED_FORMAT, FORMAT):
-            raise ValueError(f"The data record has format {content['format']}, which requires a newer release")
+            raise ValueError(f"The run's data.json has format {content['format']}, which requires a newer release")
         try:
             sketch = Fingerprint.from_json(json.dumps(content["sketch"]))
             return cls(sketch, Preparation.from_json(content) if "scaling" in content else None)
         except (KeyError, TypeError) as error:
-            raise ValueError("The data record has missing or invalid fields") from error
+            raise ValueError("The run's data.json has missing or invalid fields") from error
 
 
 Note = DataRecord  # deprecated

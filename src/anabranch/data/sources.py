@@ -180,7 +180,9 @@ def read(name_or_path: str, config: DataConfig) -> RawSplits:
 
 def _read_named(name: str, config: DataConfig) -> RawSplits:
     if config.problem == "regression":
-        raise UsageError(f"Cannot run a regression on {name}, which is a classification dataset. Use other data.")
+        raise UsageError(
+            f"Cannot run a regression on {name}, which is a classification dataset. Use a dataset with numeric targets."
+        )
     if config.labels is not None:
         notice(f"Ignoring labels '{config.labels}', because the dataset {name} has fixed labels.")
     if config.header is not None:
@@ -198,7 +200,8 @@ def _read_path(path: Path, config: DataConfig) -> RawSplits:
     if behavior.raw_labels:
         if content.words is not None:
             raise UsageError(
-                f"{flag('rules')} 1 does not support the categorical or missing values in {path}. Remove the option."
+                f"{path} has categorical or missing values, which the legacy data loading of {flag('rules')} 1 does "
+                "not support. Remove the option."
             )
         return from_arrays(content.x, content.y, content.x_test, content.y_test, str(path))
     # Only MATLAB counts from 1. In all other files the labels are the output indices of a user's module.

@@ -177,8 +177,8 @@ class NetworkClassifier(ClassifierMixin, NetworkEstimator):
             self.classes_, self.n_outputs_, self.out_activation_ = classes, len(classes), outputs
         elif outputs != self._outputs or not np.array_equal(np.unique(classes), self.classes_):
             multilabel = f"{len(self.classes_)} label columns"
-            expected = multilabel if self._outputs == "logistic" else f"the classes {self.classes_.tolist()}"
-            raise UsageError(f"{earlier_fit} used {expected}, but this call does not. Pass the same classes.")
+            fitted_classes = multilabel if self._outputs == "logistic" else f"the classes {self.classes_.tolist()}"
+            raise UsageError(f"{earlier_fit} used {fitted_classes}, but this call does not. Pass the same classes.")
 
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()

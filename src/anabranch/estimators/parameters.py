@@ -161,7 +161,10 @@ def resolve_estimator_strategy(strategy: Any, configured: Strategy) -> Strategy:
     if rule and is_dataclass(strategy):
         if rule not in [f.default for f in fields(strategy) if f.name == "rule"]:
             name = type(strategy).__name__
-            raise UsageError(f"The estimator's parameters configure the optimizer. Remove `rule` from {name}(...).")
+            raise UsageError(
+                "A strategy cannot have its own optimizer settings here, because the estimator's parameters configure "
+                f"the optimizer. Remove `rule` from {name}(...)."
+            )
         result = replace(cast(Any, strategy), rule=rule_of(configured) or rule)
     return cast(Strategy, result)
 

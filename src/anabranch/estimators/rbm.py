@@ -392,8 +392,8 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
             (centred or temperatures > 1) and self.dtype == "bf16-mixed"
         ):
             raise UsageError(
-                "temperatures above 1 requires algorithm='pcd', and neither temperatures nor centred can be combined "
-                "with dtype='bf16-mixed'. Change or remove the conflicting parameter."
+                "Conflicting parameters: temperatures above 1 requires algorithm='pcd', and dtype='bf16-mixed' cannot "
+                "be combined with temperatures above 1 or centred=True. Change one of these parameters."
             )
         return RBMLearner(
             centred=centred,

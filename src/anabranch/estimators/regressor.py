@@ -159,7 +159,10 @@ class MLPRegressor(RegressorMixin, BaseMLP):
             self.target_mean_, self.target_scale_ = means.mean(0), np.where(deviation > 0, deviation, 1.0)
             self.n_outputs_, self.out_activation_ = y.shape[1], "linear"
         elif y.shape[1] != self.n_outputs_:
-            raise UsageError(f"y has {y.shape[1]} columns, but the model was fitted with {self.n_outputs_} outputs.")
+            raise UsageError(
+                f"y has {y.shape[1]} columns, but the model was fitted with {self.n_outputs_} outputs. "
+                "Pass one target column per output."
+            )
         return torch.from_numpy((y - self.target_mean_) / self.target_scale_)
 
     def _set_fitted_attributes(self, network: nn.Module, losses: list[float], epochs: int) -> Self:

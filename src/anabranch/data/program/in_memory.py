@@ -131,7 +131,10 @@ def _check_lazy_options(x: Array, config: DataConfig, *, tested: bool) -> Scale:
         return scale
     _check_source(x, own_module=own_module, tested=tested)
     if x.variable_targets and not config.regression:
-        raise UsageError("The targets have more than one value per example. Pass a loss that accepts them.")
+        raise UsageError(
+            "The targets have more than one value per example, so they cannot be class labels. Pass a loss function "
+            "that accepts such targets."
+        )
     if not x.multi_input:
         return scale
     if not own_module:
@@ -141,7 +144,8 @@ def _check_lazy_options(x: Array, config: DataConfig, *, tested: bool) -> Scale:
         )
     if scale not in ("auto", "none"):
         raise UsageError(
-            f"{flag('scale')} {scale} supports only a single input, but the data have several. Scale each beforehand."
+            f"{flag('scale')} {scale} supports only a single input, but the data have several "
+            "model inputs. Remove the option and scale each input yourself."
         )
     return "none"
 
@@ -154,7 +158,9 @@ def _check_source(x: LazyArray, *, own_module: bool, tested: bool) -> None:
     else:
         return
     if not own_module:
-        raise UsageError(f"Built-in models cannot train on {source}. Pass a torch.nn.Module, or other data.")
+        raise UsageError(
+            f"Built-in models cannot train on {source}. Pass your own torch.nn.Module, or pass the data as arrays."
+        )
     if not tested:
         raise UsageError(f"Cannot split a test set from {source}, because {reason}. Pass test data with test=.")
 
@@ -315,7 +321,10 @@ def _check_applicable(data: Source, test: Source | None, config: DataConfig) -> 
     `data` must not be a DataFrame.
     """
     if (config.schema.ignored or config.schema.weights) and not isinstance(data, str):
-        raise UsageError("ignore and sample_weight select columns by name. Pass a DataFrame or a table file.")
+        raise UsageError(
+            "The ignore and sample_weight options select columns by name, but the data have no column names. "
+            "Pass a DataFrame or a table file."
+        )
     if isinstance(data, str | Dataset):
         if test is not None:
             raise UsageError(
@@ -339,8 +348,8 @@ def _check_loaded(dataset: Dataset, config: DataConfig, *, weighted: bool, poole
         )
     if weighted or config.binarise or config.subsample != 1 or (config.problem == "regression" and not dataset.targets):
         raise UsageError(
-            "Sample weights, binarise, subsample and problem cannot be applied to an anabranch.Dataset that is already "
-            "loaded. Pass them to anabranch.load instead."
+            "Sample weights and the options binarise, subsample and problem cannot be applied to an anabranch.Dataset "
+            "that is already loaded. Pass them to anabranch.load instead."
         )
 
 
@@ -426,8 +435,8 @@ def _with_ids(dataset: Dataset, find_ids: FindIds) -> Dataset:
     rounded = train.features.dtype == torch.float32 and not train.mapped and float(train.features.max()) >= 2**24
     if rounded or not scaling.changes_nothing:
         raise UsageError(
-            f"The module takes ids, but loading {dataset.name} has {'rounded' if rounded else 'scaled'} them. Pass the "
-            "path or the arrays instead of an anabranch.Dataset."
+            f"The module takes ids, such as tokens, but loading the dataset {dataset.name} has "
+            f"{'rounded' if rounded else 'scaled'} them. Pass the path or the arrays instead of an anabranch.Dataset."
         )
     preparation = replace(preparation or Preparation(scaling, dataset.class_names), scaling=keep_ids(ids))
     return replace(dataset.map_splits(preparation.scaling.apply), preparation=preparation)

@@ -163,7 +163,10 @@ def arrays_of(dataset: TorchDataset[Any], data_name: str) -> tuple[Array, Array 
     x = _stack_items([x for x, _ in items], data_name)
     labels = [y for _, y in items if y is not None]
     if len(labels) not in (0, len(items)):
-        raise DataError(f"Only {len(labels)} of the {len(items)} items in {data_name} have labels. Label all or none.")
+        raise DataError(
+            f"Only {len(labels)} of the {len(items)} items in {data_name} have labels. "
+            "Provide labels for all items or for none."
+        )
     return x, _stack_items(labels, f"the labels of {data_name}") if labels else None
 
 

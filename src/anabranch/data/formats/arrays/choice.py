@@ -47,7 +47,7 @@ _NON_DATA_WORD = re.compile(r"weights?|bias(es)?|kernel|gamma|beta|vars|optimize
 
 
 class NameInfo(NamedTuple):
-    """What an array or file name says about its contents: for example, `y_test` means labels of the test set.
+    """The contents that an array or file name indicates: for example, `y_test` means labels of the test set.
 
     Attributes:
         role: "x" for features or "y" for labels.
@@ -218,7 +218,8 @@ def _find_by_name(
     best = candidates[min(candidates)]
     if len(best) > 1:
         remedy = f"Select the labels with {flag('labels')}" if role == "y" else "Keep only one of them as the features"
-        raise DataError(f"{path} contains two candidate arrays, '{best[0]}' and '{best[1]}'. {remedy}.")
+        features_or_labels = "labels" if role == "y" else "features"
+        raise DataError(f"Both '{best[0]}' and '{best[1]}' in {path} could be the {features_or_labels}. {remedy}.")
     return best[0]
 
 

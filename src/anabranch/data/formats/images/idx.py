@@ -159,10 +159,10 @@ def _parse_values(content: bytes, path: Path) -> Array:
     shape = [int.from_bytes(content[offset : offset + 4], "big") for offset in range(4, start, 4)]
     expected, actual = math.prod(shape) * dtype.itemsize, len(content) - start
     if actual != expected:
-        problem = "is truncated" if actual < expected else "has trailing bytes"
+        is_truncated_or_too_long = "is truncated" if actual < expected else "has trailing bytes"
         raise DataError(
-            f"{path} {problem}: its shape {shape} needs {expected} bytes of data, but found {actual}. "
-            "Download it again."
+            f"{path} {is_truncated_or_too_long}: its shape {shape} needs {expected} bytes of data, but found "
+            f"{actual}. Download it again."
         )
     return np.frombuffer(content, dtype, offset=start).reshape(shape).astype(dtype.newbyteorder("="))
 

@@ -80,8 +80,10 @@ def read_table(
             origin = Origin("line", parser.line_numbers(len(content.x)))
             content = replace(content, notes=(*parser.notes, *content.notes), origin=origin)
             return _check_label_encoding(content, path, encoding) if encoding in FALLBACK_ENCODINGS else content
-    name = declared.removesuffix("-sig").upper()
-    raise DataError(f"{path} appears to be {name}, but contains bytes that are invalid in {name}. Save it as UTF-8.")
+    encoding_name = declared.removesuffix("-sig").upper()
+    raise DataError(
+        f"{path} appears to be {encoding_name}, but contains bytes that are invalid in that encoding. Save it as UTF-8."
+    )
 
 
 def read_table_chunks(
@@ -132,7 +134,7 @@ def _encoding(path: Path) -> str:
 
 
 def make_reader_with_header(header: Header, behavior: Behavior = CURRENT) -> TableReader:
-    """Return a text table reader that is told by `header` whether the table has a header row."""
+    """Return a text table reader for which `header` specifies whether the table has a header row."""
     return partial(read_table, detect=partial(detect, header=header), behavior=behavior)
 
 
@@ -362,10 +364,10 @@ class _TableParser:
                 if (len(cells) < layout.width and not layout.ragged) or len(trim_empty_cells(cells)) > layout.width:
                     if any("\n" in cell for cell in cells):
                         raise DataError(f"{self._path} has an unmatched quote in line {line}. Add the closing quote.")
-                    reference = "the header has" if layout.names and index == 0 else "other rows have"
+                    other_rows_have = "the header has" if layout.names and index == 0 else "other rows have"
                     raise DataError(
-                        f"Line {line} of {self._path} has {len(cells)} cell{'s' * (len(cells) > 1)}, but {reference} "
-                        f"{layout.width}. Correct that line."
+                        f"Line {line} of {self._path} has {len(cells)} cell{'s' * (len(cells) > 1)}, but "
+                        f"{other_rows_have} {layout.width}. Correct that line."
                     )
                 if row is not None:
                     return f"line {line}"

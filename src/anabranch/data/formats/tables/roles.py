@@ -73,8 +73,8 @@ def extract_content(table: Table, labels: str | None, schema: Schema | None = No
             len(all_columns) != expected.width
         ):  # Without names, there is no way to tell which empty columns are features.
             raise DataError(
-                f"{table.path} has {len(all_columns)} columns, but the model was trained on {expected.width}. "
-                f"Provide those {expected.width}, or add a header with the training column names."
+                f"{table.path} has {len(all_columns)} columns, but the model was trained on {expected.width} columns. "
+                "Provide the same columns as in training, or add a header with the training column names."
             )
         return _build_content(
             table, None, None, all_columns, _describe_positional_match(table, all_columns, expected), expected
@@ -147,8 +147,12 @@ def _select_training_columns(table: Table, labels: str | None, schema: Schema) -
     indices = find_name_indices(schema.columns, names)
     for index, name in zip(indices, schema.columns, strict=True):
         if index is None or not (schema.encoding or index in table.columns):
-            problem, remedy = ("missing from", "Add it") if index is None else ("empty in", "Fill in its values")
-            raise DataError(f"The model was trained on column '{name}', which is {problem} {table.path}. {remedy}.")
+            missing_or_empty, remedy = (
+                ("missing from", "Add it") if index is None else ("empty in", "Fill in its values")
+            )
+            raise DataError(
+                f"The model was trained on column '{name}', which is {missing_or_empty} {table.path}. {remedy}."
+            )
     columns = [index for index in indices if index is not None]
     others = [index for index in table.columns if index not in set(columns)]
     if labels is None or schema.width is not None:

@@ -30,7 +30,6 @@ _BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
 _CORRUPTION_ERRORS = (EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzipFile, NotImplementedError)
-_WORKBOOK = "is an Excel workbook, despite its extension. Export it from Excel as CSV."
 
 
 @contextmanager
@@ -74,14 +73,14 @@ def open_decompressed(path: Path) -> Iterator[IO[bytes]]:
             archive = stack.enter_context(zipfile.ZipFile(raw))
             stream = stack.enter_context(archive.open(_only_member(archive, path)))
         elif start == b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1":
-            raise DataError(f"{path} {_WORKBOOK}")
+            raise DataError(f"{path} is an Excel workbook, despite its extension. Export it from Excel as CSV.")
         yield stream
 
 
 def _only_member(archive: zipfile.ZipFile, path: Path) -> zipfile.ZipInfo:
     files = [file for file in archive.infolist() if not file.is_dir() and not file.filename.startswith("__MACOSX/")]
     if any(file.filename == "[Content_Types].xml" for file in files):
-        raise DataError(f"{path} {_WORKBOOK}")
+        raise DataError(f"{path} is an Excel workbook, despite its extension. Export it from Excel as CSV.")
     if len(files) != 1:
         names = ", ".join(file.filename for file in files[:5])
         raise DataError(f"The archive {path} contains {len(files)} files ({names}). Extract it and pass one of them.")
