@@ -1,4 +1,4 @@
-"""Experiment cells: single `anabranch` commands that run in subprocesses and store their results on disk.
+"""The runs ("cells") of an experiment. Each is one `anabranch` command in a subprocess, with results on disk.
 
 Each cell has a directory of its own, so an interrupted experiment can skip its finished cells. Cell processes are
 forked from a server that has already imported everything, so they start in milliseconds instead of seconds.
@@ -85,7 +85,10 @@ class CellProcess:
         return 1 if code is None else code
 
     def has_exited(self, timeout: float) -> bool:
-        """Return whether the subprocess has exited, waiting up to `timeout` seconds for `wait` to return."""
+        """Return whether the subprocess has exited, waiting up to `timeout` seconds.
+
+        The exit is noticed only when another thread's call to `wait` returns.
+        """
         return self._ended.wait(timeout)
 
     def read_stderr(self) -> str:
@@ -98,7 +101,7 @@ class CellProcess:
             self._process.terminate()
 
     def interrupt(self) -> None:
-        """Send SIGINT after `terminate`, so that the subprocess stops without finishing the epoch."""
+        """Send SIGINT, so that the subprocess stops without finishing the epoch. Call `terminate` first."""
         if not self.has_exited(0):
             os.kill(self.pid, signal.SIGINT)
 
@@ -122,7 +125,10 @@ def _hide_main_module() -> Iterator[None]:
 
 
 def _start_fork_server() -> None:
-    """Start the fork server with one thread, because numerical libraries read their thread count at import time."""
+    """Start multiprocessing's fork server with OpenMP and BLAS limited to one thread.
+
+    The limit must be set now, because numerical libraries read their thread count at import time.
+    """
     _context.set_forkserver_preload([PRELOADED])
     saved_environment = {name: os.environ.get(name) for name in SINGLE_THREAD_ENV}
     os.environ.update(SINGLE_THREAD_ENV)
@@ -191,11 +197,11 @@ class Cell:
 
     @property
     def command(self) -> str:
-        """Shell command that runs this cell."""
+        """Shell command that starts this experiment run."""
         return self.format_command(())
 
     def format_command(self, extra_arguments: Sequence[str]) -> str:
-        """Return the shell command of this cell, with `extra_arguments` appended if the command accepts them."""
+        """Return the shell command of this experiment run, with `extra_arguments` appended if it accepts them."""
         if self.arguments[0] == MODULE:
             return shlex.join(["python", *self.arguments, "--out", self.name])
         return shlex.join(["anabranch", *self.arguments, *(() if self.arguments[0] == "split" else extra_arguments)])
@@ -232,7 +238,7 @@ class Outcome:
 
 
 def load_outcome(cell: Cell, folder: Path) -> Outcome | None:
-    """Load the stored outcome of `cell` from `folder`, or return None if the cell has not finished."""
+    """Load the stored results of the experiment run `cell` from `folder`, or return None if it has not finished."""
     content = _read_result(cell, folder)
     if content is None:
         return None
@@ -245,7 +251,7 @@ def load_outcome(cell: Cell, folder: Path) -> Outcome | None:
 
 
 def read_cell_dtype(cell: Cell, folder: Path) -> Precision | None:
-    """Return the dtype with which `cell` was started in `folder`, or None if it has not been started."""
+    """Return the dtype of the experiment run `cell` stored in `folder`, or None if the run has not been started."""
     content, run = _read_result(cell, folder), RunDirectory(folder / cell.name / "run")
     if content is not None:
         return next((dtype for dtype in get_args(Precision) if dtype in content["arguments"]), None)
@@ -253,7 +259,7 @@ def read_cell_dtype(cell: Cell, folder: Path) -> Precision | None:
 
 
 def start_cell(cell: Cell, folder: Path, extra_arguments: Sequence[str] = ()) -> CellProcess:
-    """Start `cell` in `folder`, or resume it if it was interrupted.
+    """Start the experiment run `cell` in a subprocess, or resume it from `folder` if it was interrupted.
 
     `extra_arguments` are not part of the cell's stored identity. Examples are the current location of the data and
     the set of defaults with which the run began.
@@ -270,7 +276,7 @@ def start_cell(cell: Cell, folder: Path, extra_arguments: Sequence[str] = ()) ->
 
 
 def is_cell_locked(cell: Cell, folder: Path) -> bool:
-    """Return whether another process is training in a run of `cell`."""
+    """Return whether another process is currently training in the directory of the experiment run `cell`."""
     path = folder / cell.name / "run"
     return any(run.is_locked() for run in (RunDirectory(path), *SweepDirectory(path).find_runs()))
 
@@ -278,7 +284,7 @@ def is_cell_locked(cell: Cell, folder: Path) -> bool:
 def finalize_cell(
     cell: Cell, folder: Path, exit_code: int, stderr: str, seconds: float, others: float = 0.0
 ) -> Outcome:
-    """Read the results of a cell whose process has exited, store them in `result.json` and return them.
+    """Read the results of an experiment run whose process has exited, store them in `result.json` and return them.
 
     A cell that was stopped by a signal raises `Interrupted`, and a failed cell raises `AnabranchError`.
     """
@@ -316,7 +322,7 @@ def _check_exit_code(cell: Cell, exit_code: int, stderr: str, *, diverged: bool)
 
 
 def _read_previous_seconds(cell_directory: Path) -> float:
-    """Return the seconds of a cell's earlier, interrupted attempts."""
+    """Return the seconds already spent on earlier, interrupted attempts at this experiment run."""
     return float(read_json(cell_directory / ELAPSED_FILE, _RERUN) or 0.0)
 
 

@@ -1,4 +1,6 @@
-"""Reporting of a subprocess's error class to the experiment that started it. An exit code is too coarse for that.
+"""A file through which a subprocess reports the class of its exception to the experiment that started it.
+
+An exit code is too coarse for that.
 
 The experiment names a file in an environment variable, which MPI ranks inherit. The command line imports this module at
 start-up, so it must stay light.
@@ -15,7 +17,7 @@ FAILURE_FILE = "ANABRANCH_FAILURE_FILE"
 
 
 def record_failure(error: AnabranchError) -> None:
-    """Record the class of `error` if an experiment has asked for it."""
+    """Append the class name of `error` to the file named by `ANABRANCH_FAILURE_FILE`, if that variable is set."""
     if path := os.environ.get(FAILURE_FILE):
         with suppress(OSError), Path(path).open("a", encoding="utf-8") as file:  # a full disk must not hide the error
             file.write(f"{type(error).__name__}\n")

@@ -122,7 +122,7 @@ class ResultFigure:
 
 
 def chart_to_json(chart: ChartSpec) -> dict[str, Any]:
-    """Convert a line chart to a panel as `results.json` stores it."""
+    """Convert a line chart to the dict that represents one figure panel in `results.json`."""
     lines = [
         {"name": series.name, "x": series.x, "y": series.y, "spread": series.spread, "paper": series.reference}
         for series in chart.series
@@ -132,7 +132,7 @@ def chart_to_json(chart: ChartSpec) -> dict[str, Any]:
 
 
 def chart_from_json(panel: Mapping[str, Any]) -> ChartSpec:
-    """Convert a panel as `results.json` stores it to a chart."""
+    """Convert the dict that represents one figure panel in `results.json` back to a chart."""
     series = [
         Series(line["name"], line["x"], line["y"], line["spread"] or (), reference=line["paper"])
         for line in panel["lines"]
@@ -157,7 +157,7 @@ def format_markdown_table(table: Comparison) -> str:
 
 
 def summarize_differences(findings: Findings) -> list[str]:
-    """Return one line per table that names the row with the largest difference from the paper.
+    """Return one summary line per result table, naming the row that differs most from the paper.
 
     Tables are summarized separately because their units differ. Tables without reference values are skipped.
     """

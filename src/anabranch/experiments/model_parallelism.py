@@ -11,7 +11,7 @@ from anabranch.utils.formatting import format_count
 
 @dataclass(frozen=True)
 class ScalingBenchmark:
-    """Network whose training step `anabranch split` times on a simulated cluster for several rank counts.
+    """A benchmark that simulates one network's model-parallel training step for several numbers of ranks.
 
     Attributes:
         name: Display name in tables and figures.
@@ -37,7 +37,7 @@ class ScalingBenchmark:
 
     @property
     def cell(self) -> Cell:
-        """Experiment cell that times the network at every rank count."""
+        """The experiment run that times the network at every rank count with `anabranch split`."""
         counts = ",".join(map(str, self.ranks))
         return Cell(
             self.folder, ("split", "--model", self.model, *self.cluster_arguments, "--ranks", counts), self.cost
@@ -58,7 +58,7 @@ class ScalingBenchmark:
         ]
 
     def lines(self, outcomes: Mapping[str, Outcome]) -> list[Series]:
-        """Return the curves of speed-up against rank count: the paper's, if there is one, and the reproduced one."""
+        """Return the chart lines of speed-up against rank count: the published one, if any, and the reproduced one."""
         speed_ups = self._speed_ups(outcomes)
         paper = Series(f"{self.name}, paper", tuple(self.paper), tuple(self.paper.values()), reference=True)
         return [*[paper] * bool(self.paper), Series(self.name, tuple(speed_ups), tuple(speed_ups.values()))]

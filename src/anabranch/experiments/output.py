@@ -42,7 +42,10 @@ def write_html_report(folder: Path) -> None:
 
 
 class _WordWrappedTable(Table):
-    """Table that fits the terminal by wrapping between words. Rich narrows columns evenly, which cuts words."""
+    """Terminal table that wraps its text only between words.
+
+    By default, Rich narrows all columns evenly, which cuts words.
+    """
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         widths, longest_words = [], []

@@ -26,7 +26,7 @@ PLAIN_DEFAULTS = ("--steps", "plain")
 
 @dataclass(frozen=True)
 class Repeats:
-    """Number of repetitions of an experiment, and a plural noun for the thing that varies, such as "seeds"."""
+    """Number of repetitions of an experiment (`count`), and what varies between them (`noun`, such as "seeds")."""
 
     count: int
     noun: str
@@ -50,7 +50,10 @@ class Scope:
 
 
 class Paper(Protocol):
-    """Experiment of a published paper. Its runs are described as data, so they can be listed, costed and resumed."""
+    """Interface for reproducing the experiment of a published paper.
+
+    Its runs are described as data, so they can be listed, costed and resumed.
+    """
 
     @property
     def title(self) -> str:
@@ -73,11 +76,11 @@ class Paper(Protocol):
         ...
 
     def cells(self, scope: Scope) -> list[Cell]:
-        """Return all runs of the experiment for `scope`."""
+        """Return the runs that make up the experiment, in the full or shortened version that `scope` selects."""
         ...
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
-        """Build the result tables and figures from `outcomes`, which maps cell names to their results.
+        """Build the result tables and figures from `outcomes`, which maps run names to their results.
 
         If `outcomes` is a `PartialResults`, tables and figures that need an unfinished run are omitted.
         """
@@ -88,7 +91,7 @@ BackendChoice = Literal["auto", "simulated", "mpi"]
 
 
 def get_mpi_skip_reason(world: BackendChoice) -> str:
-    """Return the reason why no run will be timed with MPI, or an empty string if MPI will be used."""
+    """Return why the wall-clock MPI runs will be skipped, or an empty string if they will run."""
     if world == "simulated":
         return "--backend simulated"
     if world == "auto" and count_usable_cores() < 2:
@@ -118,7 +121,10 @@ def resolve_scope_dtype(scope: Scope, requested: DtypeOption, paper: Paper, fold
 
 
 def _find_stored_dtype(folder: Path, paper: Paper, scope: Scope) -> Precision | None:
-    """Return the dtype of the first started run in `folder` that depends on `Scope.dtype`, or None."""
+    """Return the dtype that the experiment's existing runs in `folder` were started with, or None if there are none.
+
+    Only runs that depend on `Scope.dtype` count, and the first one that has started decides.
+    """
     return next(
         (dtype for cell in _list_dtype_dependent_cells(paper, scope) if (dtype := read_cell_dtype(cell, folder))), None
     )

@@ -1,4 +1,4 @@
-"""One reproduction of a paper: running its cells, and writing complete or partial results."""
+"""Running the experiment that reproduces a paper, and writing its complete or partial results."""
 
 import dataclasses
 from collections.abc import Mapping, Sequence
@@ -17,7 +17,7 @@ from anabranch.utils.signals import StopFlag
 
 @dataclasses.dataclass(frozen=True)
 class Reproduction:
-    """Experiment of a paper, bound to an output directory.
+    """The reproduction of one paper's experiment, with the directory in which its runs and results are stored.
 
     Attributes:
         paper: Experiment to run.
@@ -37,14 +37,14 @@ class Reproduction:
         return self.paper.cells(self.scope)
 
     def run(self, jobs: int, console: Console) -> dict[str, Outcome]:
-        """Run the unfinished cells, `jobs` at a time, and return the outcomes of all cells."""
+        """Execute the experiment's unfinished runs, `jobs` at a time, and return the results of all runs."""
         with StopFlag().listening(announce=False) as flag:
             return Runner(
                 self.folder / "cells", jobs, ExperimentProgress(console, sample=jobs), flag, PLAIN_DEFAULTS
             ).run(self.cells)
 
     def read_finished(self) -> PartialResults[Outcome]:
-        """Return the outcomes of the cells that have finished so far."""
+        """Return the results of the experiment runs that have finished so far."""
         return PartialResults(
             {cell.name: outcome for cell in self.cells if (outcome := load_outcome(cell, self.folder / "cells"))}
         )
@@ -58,5 +58,5 @@ class Reproduction:
         return dataclasses.replace(findings, notes=(*findings.notes, note))
 
     def write(self, outcomes: Mapping[str, Outcome], findings: Findings) -> None:
-        """Write the result files."""
+        """Write the reproduction's tables and figures to its output directory."""
         write_results(self.folder, self.paper, self.scope, self.cells, outcomes, findings)

@@ -30,7 +30,7 @@ def list_omissions(paper: Paper, scope: Scope) -> list[str]:
 def write_results(
     folder: Path, paper: Paper, scope: Scope, cells: Sequence[Cell], outcomes: Mapping[str, Outcome], findings: Findings
 ) -> None:
-    """Write the findings into `folder`. Cells without an outcome are listed as missing."""
+    """Write a paper reproduction's tables and figures into `folder`. Unfinished runs are listed as missing."""
     omissions, missing = list_omissions(paper, scope), [cell.name for cell in cells if cell.name not in outcomes]
     done = [cell for cell in cells if cell.name in outcomes]
     if missing:
@@ -72,7 +72,10 @@ def save_result_figure(picture: ResultFigure, folder: Path) -> list[Path]:
 
 
 def has_complete_results(folder: Path) -> bool:
-    """Check whether `folder` holds complete results, which a later interrupted experiment must not overwrite."""
+    """Return whether `folder` holds the results of a completed reproduction.
+
+    A later, interrupted experiment must not overwrite them.
+    """
     try:
         content = json.loads((folder / NAME).read_text(encoding="utf-8"))
     except (OSError, ValueError):

@@ -49,11 +49,14 @@ class ExperimentProgress:
         self._finished_count, self._count, self._reused_count, self._warned_about_load = 0, 0, 0, False
 
     def expect(self, count: int, cost: float) -> None:
-        """Include `count` later runs with a total cost of `cost` in the progress estimate."""
+        """Tell the progress estimate that `count` more runs with a total relative cost of `cost` will follow."""
         self._later_count, self._later_cost = count, cost
 
     def begin(self, cells: Sequence[Cell], finished_count: int) -> None:
-        """Start displaying the progress of `cells`. `finished_count` more runs were already finished on disk."""
+        """Start displaying the progress of the pending runs `cells`.
+
+        `finished_count` is the number of other runs whose results were already on disk.
+        """
         if not self._finished_count:
             self._start_time = time.monotonic()
         self._total_cost = self._finished_cost + sum(cell.cost for cell in cells) + self._later_cost
@@ -70,7 +73,7 @@ class ExperimentProgress:
             self._start_time, self._has_started = time.monotonic(), True
 
     def on_cell_waiting(self, cell: Cell) -> None:
-        """Report that `cell` is waiting for another process to release its run directory."""
+        """Report that the run `cell` is waiting for another process to unlock its directory."""
         self._print(f"{cell.name}: waiting for another process to stop training in this directory.")
 
     def on_cell_finished(self, cell: Cell, outcome: Outcome) -> None:
@@ -110,7 +113,10 @@ class ExperimentProgress:
 
 
 class DurationEstimator:
-    """Estimator that logs the total time of `count` in-process runs, based on the mean of the finished ones."""
+    """Logger of the expected total time of `count` runs, extrapolated from the runs that have finished so far.
+
+    It is meant for runs that execute in this process.
+    """
 
     def __init__(self, count: int, log: Callable[[str], None]) -> None:
         self._left, self._log = count, log
@@ -156,7 +162,7 @@ POLL_SECONDS = 0.2
 
 
 class Runner:
-    """Executor that runs experiment cells in subprocesses and skips those that have already finished.
+    """Executor that starts an experiment's runs in subprocesses and skips those that have already finished.
 
     Args:
         folder: Directory that holds one subdirectory per cell.
@@ -175,7 +181,7 @@ class Runner:
         self._lock, self._stopped = threading.Lock(), False
 
     def run(self, cells: Sequence[Cell]) -> dict[str, Outcome]:
-        """Run the unfinished `cells` and return the outcomes of all cells, keyed by name.
+        """Execute the unfinished runs among `cells`, and return the results of all runs, keyed by name.
 
         A signal raises `Interrupted`. Finished cells are kept, and running cells resume from their checkpoints on the
         next call. A failed cell raises `AnabranchError`.
@@ -250,7 +256,7 @@ class Runner:
         )
 
     def _wait_until_unlocked(self, cell: Cell) -> None:
-        """Wait until no other process locks the cell's run directory.
+        """Wait until no other process holds the lock on the directory of the run `cell`.
 
         A subprocess left behind by a killed experiment keeps training until the end of its epoch.
         """

@@ -124,7 +124,7 @@ class SplitArguments:
 
 
 def make_job(options: SplitArguments, ranks: int) -> PlanningProblem:
-    """Validate the options and return the planner's description of the model, the cluster and the `ranks` ranks."""
+    """Validate the options of `anabranch split`, and return the parallelism planner's input for `ranks` ranks."""
     if options.batch_size < 1:
         raise UsageError(f"{flag('batch_size')} must be at least 1, got {options.batch_size}.")
     if options.microbatches < 1:
@@ -159,7 +159,7 @@ def check_partitionable(options: SplitArguments, job: PlanningProblem, ranks: in
 
 
 def time_step(options: SplitArguments, job: PlanningProblem, ranks: int) -> StepTime:
-    """Simulate a step of one replica on `ranks` ranks."""
+    """Simulate the time of one training step of a model that is partitioned over `ranks` ranks."""
     sharing = ReplicaLayout(ranks, options.cut, options.microbatches, options.recompute)
     timing = simulate_step_time(job.network, job.width, job.batch, sharing, job.cluster, job.per_node, job.precision)
     logger.info(f"{format_count(ranks, 'rank')}: {format_duration(timing.seconds)} per step")

@@ -55,7 +55,7 @@ def make_planned_arguments(arguments: Sequence[str], config: Config) -> list[str
 def resolve_auto_for_simulation(
     config: Config, counts: Sequence[int], cluster: Cluster, per_node: int | None
 ) -> tuple[Config, list[int]]:
-    """Choose and log the parallelism plan for `anabranch simulate`. Return the new config and its worker count.
+    """Choose and log the parallelism plan for `anabranch simulate`, and return the updated config and worker count.
 
     Args:
         config: Configuration of the sweep.
@@ -87,7 +87,7 @@ def make_local_cluster(core_count: int) -> Cluster:
 
 
 def get_machine_memory(groups: Path = CGROUPS) -> int:
-    """Return the bytes of memory that this process may use: the machine's, or the limit of its container or job.
+    """Return this process's memory limit in bytes: the machine's RAM, or the limit of its container or batch job.
 
     Args:
         groups: Mount point of the cgroup file system.

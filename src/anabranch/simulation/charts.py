@@ -55,7 +55,10 @@ def error_chart(rows: Sequence[Row], split: str) -> ChartSpec:
 
 
 def time_to_target_chart(rows: Sequence[Row], split: str, target: float) -> ChartSpec:
-    """Build the chart of virtual seconds until the error on the data split `split` reached the fraction `target`."""
+    """Build the chart of the simulated time to reach the `target` error against the number of workers.
+
+    `target` is a fraction, and `split` is "test" or "validation".
+    """
     y = Axis("virtual seconds", log=_is_wide(rows), from_zero=True)
     return _column_chart("target", f"time to {100 * target:.2f}% {split} error", rows, "seconds_to_target", y)
 
@@ -78,12 +81,14 @@ def time_shares_chart(rows: Sequence[Row]) -> ChartSpec:
 
 
 def staleness_histograms(rows: Sequence[Row]) -> dict[str, Mapping[str, int]]:
-    """Collect the staleness histograms of the asynchronous runs, named by their numbers of workers."""
+    """Return the gradient staleness histogram of each asynchronous run, labeled with the run's worker count."""
     return {format_count(row["workers"], "worker"): row["staleness"] for row in rows if "staleness" in row}
 
 
 def staleness_chart(histograms: Mapping[str, Mapping[str, int]]) -> ChartSpec | None:
-    """Build a bar chart of the percentage of gradient pushes at each staleness, or return None without pushes.
+    """Build a bar chart of how often each gradient staleness occurred, in percent.
+
+    Return None if no gradients were pushed.
 
     `histograms` maps the name of each series to its number of pushes by staleness.
     """
@@ -109,7 +114,10 @@ def staleness_chart(histograms: Mapping[str, Mapping[str, int]]) -> ChartSpec | 
 
 
 def staleness_bins(max_staleness: int) -> list[tuple[int, int]]:
-    """Return the inclusive bounds of each histogram bin: one per staleness, or 0, 1, 2, 3-4, 5-8, ... for many."""
+    """Return the inclusive (low, high) bounds of the bins of a gradient staleness histogram.
+
+    Each staleness value gets its own bin if there are few. Otherwise the bins widen: 0, 1, 2, 3-4, 5-8, and so on.
+    """
     if max_staleness < MAX_UNIT_BINS:
         return [(age, age) for age in range(max_staleness + 1)]
     bins, low, high = [(0, 0), (1, 1)], 2, 2

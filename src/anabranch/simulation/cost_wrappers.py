@@ -1,4 +1,4 @@
-"""Objectives that charge their work to the virtual clock, with or without computing it."""
+"""Training objectives that advance the simulated clock by the cost of each step. Some skip the computation."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -61,19 +61,21 @@ class ChargedObjective(Wrapped):
         self._nominal_seconds: dict[tuple[int, bool], float] = {}
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Compute the loss and gradient, and charge one step to the virtual clock."""
+        """Compute the loss and gradient, and advance the simulated clock by the time of one training step."""
         result = self._objective.gradient(batch)
         self._time.elapse(self._get_step_seconds(len(batch), fused=False))
         return result
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
-        """Compute the loss, gradient and sufficient factors, and charge one step to the virtual clock."""
+        """Compute the loss, gradient and sufficient factors (activations and errors), and simulate the step's time."""
         result = self._objective.gradient_and_factors(batch)
         self._time.elapse(self._get_step_seconds(len(batch), fused=False))
         return result
 
     def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
-        """Compute the gradient, and pass it to `ready` in equal buckets, last to first, as virtual time advances.
+        """Compute the gradient, and pass it to the callback `ready` bucket by bucket as the simulated clock advances.
+
+        The buckets have equal sizes, and the last one is passed first.
 
         The buckets of the wrapped objective are ignored, so that a timing-only run takes the same virtual time.
         """
@@ -89,21 +91,21 @@ class ChargedObjective(Wrapped):
         return loss, gradient
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:
-        """Take an optimizer step on `batch`, and charge it to the virtual clock."""
+        """Take an optimizer step on `batch`, and advance the simulated clock by its cost."""
         loss = self._objective.descend(batch, optimizer, again=again)
         self._time.elapse(self._get_step_seconds(len(batch), fused=optimizer.has_cheap_step))
         return loss
 
     def part(self) -> NetworkPart:
-        """Return this rank's pipeline stage, wrapped so that each gradient is charged to the virtual clock."""
+        """Return this rank's pipeline stage, wrapped so that computing a gradient advances the simulated clock."""
         return _ChargedPart(self._objective.part(), lambda n: self._time.elapse(self._get_step_seconds(n, fused=False)))
 
     def applied(self, weights: int) -> None:
-        """Charge the virtual clock for a parameter server's update of `weights` parameters."""
+        """Advance the simulated clock by the time that a parameter server needs to update `weights` parameters."""
         self._time.elapse(self._pace.stretch(self._update(weights), self._time.clock()), "updating")
 
     def start_epoch(self, seed: int) -> None:
-        """Seed the objective's noise and the worker's random slowdowns for the next epoch."""
+        """Seed the training objective's RNG and the worker's random slowdowns for the next epoch."""
         super().start_epoch(seed)
         self._pace.start(seed, self._time.clock())
 
@@ -132,7 +134,9 @@ class _ChargedPart:
 
 
 class TimingOnlyObjective(Objective):
-    """An objective for timing-only runs, which computes nothing and keeps its tensors on the meta device.
+    """A stand-in training objective that computes nothing, for simulations that only measure time.
+
+    Its tensors are on the meta device.
 
     Args:
         parameters: Number of weights.
@@ -160,15 +164,15 @@ class TimingOnlyObjective(Objective):
 
     @property
     def weights(self) -> Tensor:
-        """The flat weights, as a meta tensor of shape [P]."""
+        """A placeholder for the flattened weights: a 1-D tensor on the meta device."""
         return self._weights
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:  # noqa: ARG002
-        """Return a loss of zero and a meta tensor of shape [P] in place of the gradient."""
+        """Return a loss of zero and a placeholder gradient, a meta tensor with one entry per weight."""
         return 0.0, self._gradient
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
-        """Return a loss of zero, and meta tensors in place of the gradient and the sufficient factors."""
+        """Return a loss of zero, and meta tensors for the gradient and sufficient factors (activations and errors)."""
         factors = []
         for start, rows, columns, per_example in self._matrices:
             above, below = (
@@ -187,11 +191,11 @@ class TimingOnlyObjective(Objective):
         return self._shapes or None
 
     def is_finite(self) -> bool:
-        """Return True, because a timing-only objective has no values that could diverge."""
+        """Return True, because this stand-in objective has no weight values that could become NaN or infinite."""
         return True
 
     def start_epoch(self, seed: int) -> None:
-        """Do nothing, because a timing-only objective has no noise to seed."""
+        """Do nothing, because this stand-in objective uses no random numbers."""
 
     def buffers(self) -> list[Tensor]:
         """Return a single meta tensor with the total size of the model's buffers, or [] if it has none."""
@@ -199,7 +203,7 @@ class TimingOnlyObjective(Objective):
 
 
 def make_stage_charger(network: SplitNetwork, time: VirtualTime, pace: Pace, speed: Speed) -> StageCallback:
-    """Return a callback that charges this rank's clock for a forward or backward pass through a stage of `network`."""
+    """Return a callback that advances the simulated clock for each forward or backward pass of a network stage."""
     works = compute_stage_costs(network.plan, network.comm.rank)
     # Every microbatch reads all weights and pays the fixed overhead in both passes. Without microbatching, the load
     # from `get_remaining_load` covers these costs.
@@ -219,7 +223,7 @@ def make_stage_charger(network: SplitNetwork, time: VirtualTime, pace: Pace, spe
 
 
 def get_remaining_load(load: Load, objective: Objective) -> Load:
-    """Return the load per step to charge to one model-parallel rank, given the `load` of the full model.
+    """Return the computation per step to simulate for one model-parallel rank, given the full model's `load`.
 
     A partitioned network charges its stages separately, so only reading and updating the local weights remain. A rank
     with a shard of a DBN layer gets a proportional share of the full load.
@@ -241,7 +245,7 @@ def find_split_network(objective: Objective) -> SplitNetwork | None:
 
 
 class TimingOnlyNetwork(Wrapped):
-    """A timing-only wrapper for a model-parallel objective, which sends the usual messages but computes nothing.
+    """A wrapper that runs a model-parallel objective on meta tensors, so that it communicates but computes nothing.
 
     Args:
         objective: The objective, with its network on the meta device.
@@ -253,7 +257,7 @@ class TimingOnlyNetwork(Wrapped):
         self._width = width
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Run the forward and backward pass on meta tensors, and return a loss of zero and a meta gradient [P]."""
+        """Run the forward and backward pass on meta tensors, and return a loss of zero and a placeholder gradient."""
         x = torch.empty(len(batch), self._width, dtype=self.weights.dtype, device="meta")
         _, gradient = self._objective.gradient(Batch(x, torch.empty(len(batch), dtype=torch.int64, device="meta")))
         return 0.0, gradient
@@ -265,18 +269,18 @@ class TimingOnlyNetwork(Wrapped):
         return loss
 
     def part(self) -> NetworkPart:
-        """Return a timing-only version of this rank's pipeline stage."""
+        """Return a stand-in for this rank's pipeline stage that advances the simulated clock without computing."""
         network = find_split_network(self)
         assert network is not None
         return TimingOnlyPart(self._objective.part(), network, torch.empty_like(self.weights))
 
     def is_finite(self) -> bool:
-        """Return True, because a timing-only objective has no values that could diverge."""
+        """Return True, because weights on the meta device have no values that could become NaN or infinite."""
         return True
 
 
 class TimingOnlyPart:
-    """A timing-only pipeline stage, which charges the cost of its layers without computing them.
+    """A stand-in pipeline stage that advances the simulated clock by the cost of its layers without computing them.
 
     Args:
         part: The pipeline stage, on the meta device.
@@ -290,19 +294,19 @@ class TimingOnlyPart:
         _, _, self._charge_pass = network.get_pipeline_stage()
 
     def outputs(self, x: Tensor) -> Tensor:
-        """Charge a forward pass, and return a meta tensor with the shape of the stage's outputs."""
+        """Advance the simulated clock by one forward pass, and return a meta tensor shaped like the stage's outputs."""
         self._charge_pass(len(x), back=False)
         return self._gradient.new_empty(len(x), *self.shapes[1])
 
     def gradient(self, x: Tensor, cost: OutputLoss | None = None, y: Tensor | None = None) -> LossAndGradients:  # noqa: ARG002
-        """Charge a forward and a backward pass, and return a loss of zero and meta tensors for the gradients."""
+        """Simulate the time of a forward and backward pass, and return a loss of zero and placeholder gradients."""
         self._charge_pass(len(x), back=False)
         self._charge_pass(len(x), back=True)
         return 0.0, self._gradient, x if self.number else None
 
 
 class TimingOnlyLayer(TimingOnlyObjective):
-    """A timing-only objective for one rank's shard of a DBN layer, which simulates the allreduces of each step.
+    """A stand-in objective for one rank's shard of a DBN layer. It simulates the allreduces but computes nothing.
 
     Args:
         parameters: Number of weights on this rank.
@@ -317,7 +321,7 @@ class TimingOnlyLayer(TimingOnlyObjective):
         self._comm, self._visible, self._sums = comm, visible, sums
 
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
-        """Simulate the allreduces of one step, and return a loss of zero and a meta gradient [P]."""
+        """Simulate the allreduces of one training step, and return a loss of zero and a placeholder gradient."""
         for _ in range(self._sums):
             self._comm.allreduce(torch.empty(len(batch), self._visible, dtype=self.weights.dtype, device="meta"))
         return super().gradient(batch)
@@ -328,7 +332,9 @@ class TimingOnlyLayer(TimingOnlyObjective):
 
 
 def make_timing_only_shard(run: ResolvedRun, task: str, comm: Communicator) -> Objective:
-    """Create the timing-only objective of this rank's model shard for the training task named `task`.
+    """Create a stand-in objective that simulates the time of training this rank's model shard, without computing.
+
+    `task` names the training phase, such as a DBN layer or fine-tuning.
 
     `comm` is the communicator of the ranks that share one replica.
     """

@@ -43,7 +43,9 @@ def estimate_step_load(products: Matmuls, kind: LoadKind) -> Load:
 
 
 def estimate_task_loads(run: ResolvedRun, model: nn.Module, network: nn.Module | None) -> dict[str, Load]:
-    """Return the computational load of one step of each training task of `run`, keyed by task name.
+    """Estimate the computation per step in each training phase of `run`, such as a DBN layer or fine-tuning.
+
+    The result is keyed by the name of the phase.
 
     Args:
         run: The resolved run.

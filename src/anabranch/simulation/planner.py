@@ -123,7 +123,10 @@ class PlanningProblem:
         return Placement(self.cluster.nodes, self.processes, self.per_node)
 
     def make_network_costs(self, ranks: int = 1) -> NetworkCosts:
-        """Return the communication cost model, without message losses, for replicas of `ranks` ranks each."""
+        """Return the communication cost model for model replicas that span `ranks` ranks each.
+
+        Message losses are not modeled.
+        """
         return NetworkCosts(self.cluster, self.placement, span=ranks)
 
     @cached_property
@@ -137,7 +140,7 @@ class PlanningProblem:
 
     @cached_property
     def uniform_cluster(self) -> Cluster:
-        """A copy of the cluster in which every process is as slow as the slowest one when all replicas are busy."""
+        """A copy of the cluster in which every process runs at the speed of the slowest one under full load."""
         cores = max(self.cluster.nodes.cores, self.placement.node_capacity)
         nodes = replace(self.cluster.nodes, cores=cores, processes=(1,), slowdown=(self.max_slowdown,))
         return replace(self.cluster, nodes=nodes, stragglers=(), failures=())
@@ -153,7 +156,7 @@ class PlanningProblem:
         return sum(p.numel() for p in self.network.parameters())
 
     def get_replica_cluster(self, ranks: int) -> tuple[Cluster, int]:
-        """Return the cluster and the ranks per node with which to simulate a single replica of `ranks` ranks.
+        """Return the cluster and the number of ranks per node for simulating one model replica in isolation.
 
         If replicas do not fill nodes evenly, some nodes hold parts of two replicas. That worst case is then assumed
         for all replicas: each spans at least two nodes and shares their NICs.
@@ -168,7 +171,7 @@ class PlanningProblem:
         return -(-self.batch // replicas)
 
     def estimate_memory(self, candidate: "PlanCandidate") -> float:
-        """Return the bytes that the most loaded process needs under `candidate`, excluding activations."""
+        """Return the peak bytes per process that the parallelism plan `candidate` needs, excluding activations."""
         return self.bytes_per_weight * self.copies * candidate.parameters
 
 
@@ -253,7 +256,7 @@ def choose_plan(job: PlanningProblem) -> PlanChoice:
 
 
 def _get_tie_threshold(costs: Sequence[PlanCost]) -> float:
-    """Return the time per update up to which a plan counts as tied with the fastest of `costs`."""
+    """Return the slowest update time that still counts as a tie with the fastest parallelism plan."""
     return (1 + MARGIN) * min(cost.seconds for cost in costs)
 
 
@@ -263,7 +266,10 @@ def _complexity(cost: PlanCost) -> tuple[int, int, float]:
 
 
 def generate_plan_candidates(job: PlanningProblem, reasons: list[str] | None = None) -> Iterator[PlanCandidate]:
-    """Yield every parallelism plan that uses all processes. Errors of rejected partitions are appended to `reasons`."""
+    """Yield every feasible parallelism plan that uses all processes.
+
+    If the network cannot be partitioned in some way, the error message is appended to `reasons`.
+    """
     if job.processes <= job.batch:
         yield _make_data_parallel_candidate(job)
     for ranks in range(2, job.processes + 1):
@@ -301,7 +307,7 @@ def estimate_plan_cost(job: PlanningProblem, candidate: PlanCandidate) -> PlanCo
 
 
 def _make_data_parallel_candidate(job: PlanningProblem) -> PlanCandidate:
-    """Return the purely data-parallel candidate, whose step time has a closed form."""
+    """Return the plan that uses only data parallelism, with its step time computed by formula instead of simulated."""
     load = estimate_step_load(
         trace_matmuls(job.network, job.width), "backprop" if is_sigmoid_mlp(job.network) else "autograd"
     )
@@ -443,7 +449,10 @@ def get_plan_options(config: Config) -> dict[str, Any]:
 
 
 def broadcast_plan(config: Config, comm: Communicator) -> Config:
-    """Return `config` with rank 0's parallelism plan, as ranks with less memory may choose another. Collective."""
+    """Return `config` with the parallelism plan that rank 0 chose, so that all ranks use the same plan.
+
+    Ranks with less memory may have chosen another one. All ranks must call this function.
+    """
     return config.with_options(**json.loads(broadcast_text(comm, json.dumps(get_plan_options(config)))))
 
 
@@ -466,7 +475,9 @@ def _check_supported_options(config: Config) -> None:
             f"Use {flag('strategy')} {_STRATEGY}, or {alternative}."
         )
     if options := [flag(name) for name in parallel.explicit_strategy_options()]:
-        raise UsageError(f"{auto} cannot predict the cost of {', '.join(options)}. Use the defaults, or {alternative}.")
+        raise UsageError(
+            f"{auto} cannot predict the cost of {', '.join(options)}. Remove these options, or {alternative}."
+        )
     if (parallel.cut, parallel.microbatches) != (defaults.cut, defaults.microbatches):
         raise UsageError(
             f"{auto} also chooses {flag('cut')} and {flag('microbatches')}. Remove these options, or {alternative}."

@@ -37,7 +37,9 @@ DARK_FRACTION = 0.55  # Labels are white on this dark fraction of the color scal
 
 
 def draw_sweep(rows: Sequence[Row], title: str, path: Path) -> list[Path]:
-    """Plot a sweep's time per epoch, speed-up, efficiency, time breakdown, error and staleness in one figure.
+    """Plot the results of runs with different worker counts in one figure, and save it to `path`.
+
+    It shows time per epoch, speed-up, efficiency, time breakdown, error and staleness.
 
     `rows` must come from `add_speed_ups` and must not be empty.
     """
@@ -68,7 +70,9 @@ def _sweep_notes(rows: Sequence[Row]) -> list[str]:
 
 
 def draw_timeline(spans: Sequence[Span], size: int, title: str, path: Path, cut: float = math.inf) -> list[Path]:
-    """Draw a Gantt chart of `size` ranks. A large run is truncated to its first ranks and spans, as the title notes.
+    """Draw a Gantt chart of the activities of `size` simulated ranks over time.
+
+    A large run is truncated to its first ranks and activities, as the title notes.
 
     `cut` is the time in seconds after which spans were not recorded, as in `Ledger.cut`.
     """
@@ -98,7 +102,7 @@ def draw_timeline(spans: Sequence[Span], size: int, title: str, path: Path, cut:
 
 
 def merge_spans(spans: Sequence[Span]) -> list[Span]:
-    """Sort timeline spans by start time, and merge adjacent spans of the same rank and kind."""
+    """Sort the time intervals of a timeline by start, and merge adjacent ones with the same rank and activity."""
     last_index: dict[int, int] = {}  # by rank
     merged: list[Span] = []
     for span in sorted(spans, key=attrgetter("begin", "rank")):
@@ -112,14 +116,17 @@ def merge_spans(spans: Sequence[Span]) -> list[Span]:
 
 
 def truncate_spans(spans: Sequence[Span], limit: int, cut: float = math.inf) -> tuple[list[Span], float]:
-    """Truncate sorted timeline spans to at most `limit`. Return the remaining spans and the time at which they end."""
+    """Keep at most the first `limit` intervals of a sorted timeline, and return them with their end time."""
     until = spans[limit].begin if len(spans) > limit else max((span.end for span in spans), default=0.0)
     until = min(until, cut)
     return [span._replace(end=min(span.end, until)) for span in spans if span.begin < until], until
 
 
 def describe_truncation(spans: Sequence[Span], size: int, until: float, cut: float = math.inf) -> list[str]:
-    """Return a title line that names the ranks and time range of a truncated timeline, or [] if it is complete."""
+    """Return a subtitle that says which ranks and times a truncated timeline plot shows.
+
+    The result is a list of one line, or an empty list if the timeline is complete.
+    """
     ranks = [f"ranks 0 to {MAX_TIMELINE_RANKS - 1} of {size}"] if size > MAX_TIMELINE_RANKS else []
     end = min(cut, max((span.end for span in spans), default=0.0))
     total = f"more than {format_duration(end)}" if cut < math.inf else format_duration(end)

@@ -1,4 +1,4 @@
-"""Timing-only simulation of a training step of one model-parallel replica, and estimates of its memory."""
+"""Estimates of the step time and memory of one model-parallel replica, simulated without computing gradients."""
 
 import math
 import re
@@ -134,8 +134,8 @@ def build_meta_network(options: ModelOptions, precision: Precision = "float32") 
     description = options.description
     if description.kind == "dbn":
         raise UsageError(
-            f"{flag('model')} {options.model} is a deep belief network, which is trained layer by layer. Pass the "
-            "network that it is fine-tuned as, such as mlp:784-500-10."
+            f"{flag('model')} {options.model} is a deep belief network, which is trained layer by layer. Pass an "
+            "MLP with the layer sizes of its classifier instead, such as mlp:784-500-10."
         )
     if not description.is_built_in:
         raise UsageError(

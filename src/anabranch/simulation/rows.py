@@ -51,7 +51,10 @@ def make_timing_row(
 
 
 def _summarize_staleness(tasks: Sequence[dict[str, Any]]) -> Row:
-    """Return the histogram and mean of gradient staleness over all tasks, or an empty dict if nothing was pushed."""
+    """Return the histogram and mean of gradient staleness over all training phases.
+
+    Return an empty dict if no gradients were pushed.
+    """
     histogram: Counter[int] = Counter()
     for task in tasks:
         for staleness, count in task.get("traffic", {}).get("staleness", {}).items():

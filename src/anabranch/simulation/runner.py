@@ -47,7 +47,10 @@ MAX_TIMELINE_SPANS = 200_000  # Limit per timeline: more than a trace viewer can
 
 @dataclass(frozen=True)
 class SweepResult:
-    """The results of one run of a sweep, and its recorded timeline if the run was traced in this process."""
+    """The results of one simulated run in a sweep over worker counts, with its timeline if one was recorded.
+
+    Only a run that was traced in this process has a timeline.
+    """
 
     row: Row
     ledger: Ledger | None
@@ -202,7 +205,7 @@ class Sweep:
         return runs
 
     def _log_links(self, contexts: Sequence[SimulationContext]) -> None:
-        """Log the bandwidth and latency of the links that the runs use, so that a wrong unit is noticed early."""
+        """Log the bandwidth and latency of the simulated network links, so that the user notices a wrong unit early."""
         network, links = self.cluster.network, {}
         if network.between and any(context.placement.nodes_used > 1 for context in contexts):
             links["between"] = network.between
@@ -216,7 +219,10 @@ class Sweep:
     def _check_same_conditions(self, config: Config) -> None:
         """Raise `UsageError` if a setting that affects virtual time has changed since the sweep started."""
         if self.timing_only:
-            raise UsageError(f"{self.folder} already holds training runs. Use a different --out with --timing-only.")
+            raise UsageError(
+                f"The directory {self.folder} already holds full training runs, which cannot be mixed with timing-only "
+                "runs. Use a different --out with --timing-only."
+            )
 
         def make_mismatch_error(path: Path) -> UsageError:
             return UsageError(

@@ -1,4 +1,4 @@
-"""The backend that runs training on a simulated cluster and charges each rank's work to a virtual clock."""
+"""The backend that trains on a simulated cluster, where each rank's work advances a simulated clock."""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -82,7 +82,7 @@ class SimulationContext:
 
     @property
     def ranks(self) -> int:
-        """The total number of ranks of parameter servers, workers and data servers."""
+        """The total number of ranks, counting parameter servers, workers and data servers."""
         return (self.servers + self.workers) * self.split + self.data_servers
 
     @cached_property
@@ -91,7 +91,11 @@ class SimulationContext:
         return Placement(self.cluster.nodes, self.ranks, self.per_node)
 
     def make_world(self, *, spans: int = 0, start: Sequence[Account] = ()) -> SimulatedWorld:
-        """Create a `SimulatedWorld` with the cluster's network costs and failures, passing on `spans` and `start`."""
+        """Create a `SimulatedWorld` with the cluster's network costs and failures.
+
+        `spans` is the maximum number of timeline intervals to record. `start` holds each rank's time so far, if the run
+        resumes.
+        """
         lost = schedule_message_losses(self.cluster, self.ranks)
         if start:  # A resumed run must not repeat the message losses from before its checkpoint.
             lost = {rank: [(at, delay) for at, delay in lost[rank] if at >= start[rank].clock] for rank in lost}
@@ -100,7 +104,10 @@ class SimulationContext:
         return SimulatedWorld(self.ranks, costs, failures=failures, spans=spans, start=start)
 
     def wrap_objective(self, objective: Objective, name: str, comm: Communicator) -> Objective:
-        """Wrap `objective` so that each step of the task `name` advances this rank's virtual clock."""
+        """Wrap `objective` so that each training step advances this rank's simulated clock.
+
+        `name` is the training phase, such as a DBN layer or fine-tuning, whose step cost applies.
+        """
         time = _require_virtual_time(comm)
         data_server_ranks = range(self.ranks - self.data_servers, self.ranks) if self.augmenting else ()
         pace = self._create_pace(time, name, (*time.members, *data_server_ranks) if self.split == 1 else None)
@@ -118,7 +125,10 @@ class SimulationContext:
         )
 
     def wrap_rows(self, rows: Rows, comm: Communicator) -> Rows:
-        """Wrap `rows` so that augmenting them advances this rank's virtual clock, if augmentation has a cost."""
+        """Wrap the training examples `rows` so that data augmentation advances this rank's simulated clock.
+
+        Return `rows` unchanged if augmentation has no cost.
+        """
         if (get_seconds := self.augmenting) is None:
             return rows
         time = _require_virtual_time(comm)
@@ -132,7 +142,10 @@ class SimulationContext:
         return ChargedRows(rows, charge)
 
     def make_step_cost(self, name: str, load: Load | None = None) -> StepCostFunction:
-        """Return a function that gives the nominal seconds of a step of the task `name`, or of `load` if passed."""
+        """Return a function that estimates the seconds of one training step, before any slowdowns.
+
+        The step's computation is `load`, or by default the load of the training phase `name`.
+        """
 
         def seconds(load: Load, batch: int, fused: bool) -> float:
             return step_seconds(self.cluster.compute, load, batch, self.precision, fused=fused)
@@ -140,17 +153,26 @@ class SimulationContext:
         return partial(seconds, load or self.loads[name])
 
     def make_update_cost(self, name: str) -> UpdateCostFunction:
-        """Return a function that gives the nominal seconds of a parameter server's update in the task `name`."""
+        """Return a function that estimates the seconds of a parameter server's weight update, before any slowdowns.
+
+        `name` is the training phase, such as a DBN layer or fine-tuning.
+        """
         compute, load = self.cluster.compute, self.loads[name]
         return lambda weights: update_seconds(compute, load, weights, self.precision)
 
     @cached_property
     def _paces(self) -> dict[int, Pace]:
-        """The speed model of each active rank. Training and augmentation share it, so a pause applies only once."""
+        """The simulated slowdowns (contention, straggling and pauses) of each active rank, keyed by rank.
+
+        Training and augmentation share one entry, so a pause applies only once.
+        """
         return {}
 
     def _create_pace(self, time: VirtualTime, name: str, busy: Sequence[int] | None) -> Pace:
-        """Create and register this rank's speed model for the task `name`, in which the ranks `busy` compute."""
+        """Create and store the model of this rank's slowdowns (contention, straggling and pauses).
+
+        `name` is the training phase, and `busy` lists the ranks that compute during it.
+        """
         pace = self._paces[time.world_rank] = Pace(
             self.cluster, self.placement, time.world_rank, busy, self.checkpoints
         )
@@ -160,7 +182,7 @@ class SimulationContext:
 
 
 class ClusterBackend(Backend):
-    """The backend that runs all ranks in this process and charges their work to the virtual clock of a cluster.
+    """A backend that runs all ranks in this process and simulates the time that they would take on a cluster.
 
     Args:
         context: The cluster and the costs of the run's tasks.
@@ -202,7 +224,7 @@ def _require_virtual_time(comm: Communicator) -> VirtualTime:
 
 @dataclass(frozen=True, eq=False)
 class ChargedRows:
-    """A wrapper for training examples that charges their augmentation to the virtual clock.
+    """A wrapper for training examples that advances the simulated clock by the cost of augmenting them.
 
     Attributes:
         rows: The wrapped examples.
@@ -223,19 +245,19 @@ class ChargedRows:
         return isinstance(self.rows, EpochVaryingRows) and self.rows.is_stream
 
     def in_epoch(self, epoch: int) -> "ChargedRows":
-        """Return the examples as they are augmented in `epoch`, with charging turned on."""
+        """Return a view of the examples that augments them for `epoch` and advances the simulated clock when read."""
         return replace(self, rows=get_epoch_rows(epoch, self.rows), is_augmenting=True)
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """Return the examples at `index`, a tensor of shape [batch], and charge their augmentation."""
+        """Return the examples at the 1-D `index`, and advance the simulated clock by their augmentation time."""
         return self._charge_batch(self.rows.take(index, dtype))
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-        """Yield one batch for each tensor in `indices`, and charge its augmentation."""
+        """Yield one batch for each tensor in `indices`, and advance the simulated clock by its augmentation time."""
         return map(self._charge_batch, iter_row_batches(self.rows, indices, dtype))
 
     def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
-        """Yield all examples in order, in batches of at most `size`, and charge their augmentation."""
+        """Yield all examples in order, in batches of at most `size`, and simulate the time to augment them."""
         return map(self._charge_batch, self.rows.chunks(size, dtype))
 
     def _charge_batch(self, batch: Batch) -> Batch:
@@ -278,7 +300,7 @@ def make_simulation_context(run: ResolvedRun, cluster: Cluster, per_node: int | 
 
 
 def describe_unmodeled_costs(run: ResolvedRun, cluster: Cluster) -> str | None:
-    """Return a notice if augmentation or data servers will not affect the simulated time, and otherwise None."""
+    """Return a notice for the user if the simulation ignores the time of augmentation or data servers, else None."""
     if run.config.data.augment is None:
         notice = "Data servers bring no speed-up: without augmentation, loading takes no time."
         return notice if run.data_servers else None
@@ -289,7 +311,7 @@ def describe_unmodeled_costs(run: ResolvedRun, cluster: Cluster) -> str | None:
 
 
 def describe_unused_faults(context: SimulationContext) -> str | None:
-    """Return a notice if a straggler model or failure of the cluster affects no rank of the run, and otherwise None."""
+    """Return a notice for the user if a configured straggler or failure matches no rank of the run, else None."""
     cluster, placement = context.cluster, context.placement
     unused = [
         f"the straggler law '{law.law}'"

@@ -15,7 +15,9 @@ OVERSUBSCRIBED = "* more workers than cores on a node, so some workers share a c
 
 
 def add_speed_ups(rows: Sequence[Row]) -> list[Row]:
-    """Return copies of `rows` with the keys "speed_up" and "efficiency" (a fraction), None where a time is missing.
+    """Return copies of the result `rows` with the keys "speed_up" and "efficiency" added.
+
+    Efficiency is a fraction. Both values are None if a time is missing.
 
     With T_n seconds per epoch and a baseline of b workers, n workers have a speed-up of T_b / T_n. The baseline is the
     smallest worker count that has a time. The efficiency, speed-up / n, is defined only for a baseline of one worker.
@@ -30,7 +32,10 @@ def add_speed_ups(rows: Sequence[Row]) -> list[Row]:
 
 
 def find_baseline_workers(rows: Sequence[Row]) -> int | None:
-    """Return the smallest worker count with a time per epoch, which is the baseline for speed-ups, or None."""
+    """Return the worker count that is the baseline for speed-ups: the smallest one whose epoch time is known.
+
+    Return None if no run has an epoch time.
+    """
     return min((row["workers"] for row in rows if row["seconds_per_epoch"]), default=None)
 
 
@@ -58,7 +63,10 @@ def describe_unused_network(workers: int, cluster: str) -> list[str]:
 
 
 def fit_scaling_exponent(rows: Sequence[Row]) -> float | None:
-    """Fit the exponent k in time per epoch ~ workers**k by log-log least squares. Return None below three points."""
+    """Fit the exponent k of the power law `epoch_time = c * workers**k` by least squares on the logarithms.
+
+    Return None if there are fewer than three points.
+    """
     points = [(row["workers"], row["seconds_per_epoch"]) for row in rows if row["seconds_per_epoch"]]
     if len({workers for workers, _ in points}) < MIN_FIT_POINTS:
         return None
@@ -119,7 +127,7 @@ def choose_traced_count(counts: Sequence[int], requested: int | None) -> int:
 
 
 def summarize_sweep(rows: Sequence[Row], target: float | None = None) -> list[str]:
-    """Return sentences that name the fastest worker count, its error and the best time to the target error.
+    """Return summary sentences for a sweep: the fastest worker count, its error, and the best time to `target` error.
 
     `rows` must come from `add_speed_ups`.
     """

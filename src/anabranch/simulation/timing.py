@@ -1,4 +1,4 @@
-"""Timing-only runs, which simulate every training task and its communication without computing anything.
+"""Timing-only runs, which simulate the duration of training and communication without computing gradients.
 
 The real strategies run on meta tensors. The virtual times therefore equal those of a full simulated run (a test checks
 this), while a step takes only microseconds of real time.
@@ -37,7 +37,7 @@ from anabranch.types import Batch, Step
 
 
 def simulate_layer_outputs(run: ResolvedRun, task: str, comm: Communicator, shard: Shard) -> Shard:
-    """Simulate the communication that passes a data shard through a pretrained, model-parallel DBN layer.
+    """Simulate the communication needed to compute a model-parallel DBN layer's outputs for this rank's data.
 
     Each layer trains on the outputs of the layer below (`training/pretrain.py`). If that layer is sharded, the ranks
     of the replica must gather its outputs: once for data in memory, and on every read otherwise.
@@ -66,7 +66,7 @@ def simulate_layer_outputs(run: ResolvedRun, task: str, comm: Communicator, shar
 
 @dataclass(frozen=True)
 class GatheredOutputRows:
-    """A wrapper for training examples that simulates gathering the outputs of a sharded RBM on every read."""
+    """A dataset wrapper that simulates, on every read, gathering a model-parallel RBM's outputs from its ranks."""
 
     rows: Rows
     part: SplitRBM
@@ -84,7 +84,7 @@ class GatheredOutputRows:
         return replace(self, rows=get_epoch_rows(epoch, self.rows))
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """Return the examples at `index`, of shape [batch], and simulate gathering the RBM's outputs for them."""
+        """Return the examples at the 1-D `index`, and simulate gathering the RBM's outputs for them."""
         return _simulate_gather(self.part, self.rows.take(index, dtype))
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
@@ -103,7 +103,7 @@ def _simulate_gather(layer: SplitRBM, batch: Batch) -> Batch:
 
 @dataclass(frozen=True)
 class PlaceholderRows:
-    """A placeholder for `count` examples in a timing-only run, which holds no data.
+    """A placeholder dataset that has `count` examples but holds no data, for simulations that only measure time.
 
     Batches have no features, unless data servers send them: they are then meta tensors with the shapes of `like`.
     """
@@ -133,7 +133,7 @@ class PlaceholderRows:
 
 
 class TimingMonitor(NullJournal):
-    """The task monitor of a timing-only run, which records each task's virtual time and displays progress.
+    """A monitor that records the simulated time of each training phase and displays progress, in a timing-only run.
 
     Args:
         comm: Communicator of all training ranks.
@@ -146,7 +146,7 @@ class TimingMonitor(NullJournal):
         self._comm, self._replica, self._display, self._began = comm, get_untimed(replica), display, 0.0
 
     def begin(self, task: str, epochs: int, steps: int, done: int) -> None:
-        """Start timing a task, and show it in the progress display."""
+        """Start timing the training phase named `task`, and show it in the progress display."""
         self.tasks.append({"task": task, "epochs": 0, "virtual_seconds": 0.0})
         self._began = self._comm.clock()
         self._display.on_task_begin(TaskInfo(task, epochs, steps, done))
@@ -156,7 +156,10 @@ class TimingMonitor(NullJournal):
         self._display.on_step(self.tasks[-1]["task"], step)
 
     def stop_signal(self) -> int:
-        """Return 0 (no stop signal) after synchronizing the replica's ranks, as the check in a real run does."""
+        """Return 0, meaning that no stop was requested.
+
+        The replica's ranks are synchronized first, as they are by the check in a real run.
+        """
         self._sync_replica()
         return 0
 
@@ -165,11 +168,11 @@ class TimingMonitor(NullJournal):
         self._sync_replica()
 
     def on_traffic(self, traffic: dict[str, Any]) -> None:
-        """Record the traffic statistics of the task that has just ended."""
+        """Record the communication statistics of the training phase that has just ended."""
         self.tasks[-1]["traffic"] = traffic
 
     def on_epoch(self, report: EpochReport) -> None:
-        """Record the task's epoch count and elapsed virtual time, and show them in the progress display."""
+        """Record the current training phase's epoch count and simulated time, and show them in the progress display."""
         seconds = self._comm.clock() - self._began
         self.tasks[-1] |= {"epochs": report.epoch + 1, "virtual_seconds": seconds}
         self._display.on_epoch(replace(Epoch.from_report(report, 0.0), error=seconds, quantity="virtual seconds"))
@@ -180,7 +183,7 @@ class TimingMonitor(NullJournal):
 
 
 def check_timing_only(run: ResolvedRun) -> None:
-    """Raise `UsageError` if the run's duration depends on computed values, which a timing-only run does not have."""
+    """Raise `UsageError` if the run cannot be timed without training, for example because it stops on convergence."""
     if "convergence" in (run.config.training.stop, run.config.finetuning.finetune_stop):
         raise UsageError(
             f"A timing-only run computes no loss, so it cannot detect convergence. Use {flag('stop')} epochs, or "
@@ -201,7 +204,7 @@ def check_timing_only(run: ResolvedRun) -> None:
 
 @dataclass(frozen=True)
 class TimingWorkload:
-    """The `Workload` of a timing-only run, whose objectives advance the virtual clock without computing."""
+    """The program that each rank executes in a timing-only run: it advances the simulated clock without training."""
 
     run: ResolvedRun
     backend: ClusterBackend
@@ -268,7 +271,7 @@ class TimingPhases(ResolvedPhases):
 
 @dataclass(frozen=True)
 class TimingTrainer(Trainer):
-    """A `Trainer` on a `ClusterBackend` whose objectives charge their cost without computing anything.
+    """A `Trainer` that only simulates how long training takes on a cluster, without computing gradients.
 
     Its summary has only the key "tasks", with the name, number of epochs and virtual seconds of each task.
     """

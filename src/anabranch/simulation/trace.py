@@ -18,7 +18,9 @@ Event = dict[str, Any]
 def make_trace(
     spans: Iterable[Span], size: int, node_of: Callable[[int], int], cluster: str, cut: float = math.inf
 ) -> dict[str, Any]:
-    """Convert timeline spans to a Chrome trace, with nodes as processes, ranks as threads and times in microseconds.
+    """Convert the ranks' activity intervals (`spans`) to a trace in Chrome's Trace Event Format.
+
+    Nodes appear as processes and ranks as threads. Times are in microseconds.
 
     Args:
         spans: Activities of the ranks, with times in seconds. The events have the same order.
@@ -45,7 +47,7 @@ def write_trace(
     cluster: str,
     cut: float = math.inf,
 ) -> None:
-    """Write timeline spans to `path` as a Chrome trace in JSON. The output is bitwise reproducible."""
+    """Write the ranks' activity intervals (`spans`) to `path` as a Chrome trace. The JSON is bitwise reproducible."""
     write_bytes(path, serialize_trace(make_trace(spans, size, node_of, cluster, cut)))
 
 

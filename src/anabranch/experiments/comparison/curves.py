@@ -68,7 +68,10 @@ class LearningCurve:
         return next((seconds for seconds, error in self._points if error <= target), None)
 
     def time_resolution_at(self, target: float) -> float:
-        """Return the seconds between the first evaluation at `target` and the previous one, or 0 if it was missed."""
+        """Return the length in seconds of the evaluation interval in which the error first reached `target`.
+
+        Return 0 if the error never reached it.
+        """
         previous = 0.0
         for seconds, error in self._points:
             if error <= target:
@@ -146,7 +149,10 @@ def _add_wall_clock_times(
 
 
 def _get_task_starts(summary: dict[str, Any]) -> dict[str, float]:
-    """Return the start time of each task within the run, because the log times each task from its own start."""
+    """Return the start time of each training phase, in seconds since the start of the run.
+
+    The log needs these offsets, because it times each phase from its own start.
+    """
     starts, elapsed = {}, 0.0
     for task in summary["tasks"]:
         starts[task["task"]] = elapsed

@@ -1,4 +1,7 @@
-"""`anabranch.compare`: converts keyword arguments to the options of a comparison, and its messages back to keywords."""
+"""The Python function `anabranch.compare`, which wraps the `anabranch compare` command.
+
+It converts keyword arguments to command-line options, and the flags in messages back to keyword arguments.
+"""
 
 import dataclasses
 import hashlib
@@ -39,7 +42,7 @@ STEM = "given-data"
 
 @contextmanager
 def staged_data_options(data: Any, folder: Path, marker: Path) -> Iterator[dict[str, Any]]:
-    """Yield the options with which a training run reads `data`, after copying in-memory data to a file in `folder`.
+    """Yield the options that point a training run at `data`. In-memory data is first saved to a file in `folder`.
 
     `marker` is the file whose existence shows that a comparison has started. If it exists on entry, the data must equal
     the stored copy. If it does not exist on exit, the copy is deleted.
@@ -244,7 +247,10 @@ def _make_arguments(settings: Mapping[str, Any]) -> CompareArguments:
 
 
 def _in_python(message: str, strategies: str) -> str:
-    """Replace the flags in a message with keyword arguments, except in per-strategy options and quoted commands."""
+    """Rewrite the command-line flags in `message` as Python keyword arguments.
+
+    Flags in per-strategy options and in quoted commands are left unchanged.
+    """
     verbatim = [re.escape(" ".join(strategy.split())) for strategy in strategies.split(",") if "--" in strategy]
     pattern = "|".join([*verbatim, "[Ii]ts command was.*", _FLAG])
     return re.sub(pattern, _flag_to_keyword, message).replace("anabranch compare", "anabranch.compare")

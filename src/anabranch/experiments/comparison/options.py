@@ -26,7 +26,7 @@ WORKERS = 4
 
 @dataclasses.dataclass(frozen=True)
 class CompareArguments(Arguments):
-    """All options of `anabranch compare`: its own, and those of `anabranch train`."""
+    """All options of `anabranch compare`, including the training options that it shares with `anabranch train`."""
 
     strategies: Annotated[str, tyro.conf.arg(metavar="NAMES")] = STRATEGIES
     """Comma-separated strategies to compare. Each may have its own options: "averaging --every 16,bmuf"."""
@@ -51,7 +51,10 @@ class CompareArguments(Arguments):
 
 
 def default_config() -> Config:
-    """Return default options with which a comparison takes minutes. The defaults of `train` would take hours."""
+    """Return the default options of `anabranch compare`, chosen so that a comparison finishes in minutes.
+
+    The defaults of `anabranch train` would take hours.
+    """
     config = Config()
     return config.with_options(
         validation_fraction=0.1, model="mlp", workers=WORKERS, world="simulated", threads=1, epochs=10
@@ -66,10 +69,14 @@ def check_options(options: CompareArguments) -> None:
     if options.resume is not None:
         raise UsageError("anabranch compare does not take --resume. To resume, run it again with the same --out.")
     if options.training.patience is not None or options.training.keep == "best":
-        raise UsageError("anabranch compare gives all strategies the same budget. Remove --patience and --keep best.")
+        raise UsageError(
+            "anabranch compare does not support early stopping, because all strategies get the same training budget. "
+            "Remove --patience and --keep best."
+        )
     if options.run.max_seconds is not None:
         raise UsageError(
-            "anabranch compare gives all strategies the same budget. Remove --max-seconds, and lower --epochs instead."
+            "anabranch compare does not support a time limit, because all strategies get the same training budget. "
+            "Remove --max-seconds, and lower --epochs instead."
         )
     if options.jobs is not None and options.jobs < 1:
         raise UsageError(f"--jobs must be at least 1, got {options.jobs}.")
@@ -83,13 +90,15 @@ def check_options(options: CompareArguments) -> None:
             f"anabranch compare does not take --strategy. Use --strategies {options.parallel.strategy},... instead."
         )
     if options.training.seed != defaults.training.seed:
-        raise UsageError("anabranch compare does not take --seed. Use --seeds to set the number of seeds, from 0 up.")
+        raise UsageError(
+            "anabranch compare does not take --seed. Use --seeds to set how many seeds each strategy is trained with."
+        )
     if options.training.stop != "epochs":
         raise UsageError("anabranch compare trains all strategies for a fixed number of epochs. Remove --stop.")
     if options.parallel.split == "auto":
         raise UsageError(
-            "anabranch compare does not support --model-parallel auto, which plans for a single strategy. Pass a "
-            "number of ranks."
+            "anabranch compare does not support --model-parallel auto, because it plans for only one strategy. Set "
+            "--model-parallel to the number of ranks per worker."
         )
     if options.parallel.workers < 2:
         raise UsageError(f"A comparison needs at least 2 workers, got {options.parallel.workers}. Increase --workers.")
@@ -114,7 +123,7 @@ def check_timing_options(options: CompareArguments) -> None:
 
 
 def with_likelihood_ranking(options: CompareArguments) -> CompareArguments:
-    """Return the options for a DBN without labels, which is ranked by its log-likelihood."""
+    """Return `options` adjusted to rank strategies by log-likelihood, as needed for a DBN without fine-tuning."""
     for is_set, option in (
         (options.target_error is not None, "--target-error"),
         (options.training.pretraining != "contrastive", "--pretraining"),
@@ -130,7 +139,10 @@ def with_likelihood_ranking(options: CompareArguments) -> CompareArguments:
 
 
 def parse_run_config(candidate: Candidate, cell: Cell) -> Config:
-    """Parse the command line of one run, which includes the candidate's own options, into a `Config`."""
+    """Parse the command line of one run of the strategy `candidate` into a `Config`.
+
+    The command line includes the strategy's own options.
+    """
     check_candidate_options(candidate.options, candidate.name)
     command, *arguments = cell.arguments
     kind = SimulateArguments if command == "simulate" else Arguments

@@ -103,7 +103,7 @@ def find_significant(intervals: Mapping[Name, Interval]) -> set[Name]:
 
 @dataclass(frozen=True)
 class Result:
-    """The final runs of one candidate at its best learning rate, in the order of the seeds."""
+    """The final training runs of one compared strategy at its best learning rate, one run per seed."""
 
     candidate: Candidate
     rate: float
@@ -121,7 +121,9 @@ class Result:
         return None if None in times else tuple(value for value in times if value is not None)
 
     def time_resolution_std(self, target: float) -> float:
-        """Return the relative standard deviation of the time to `target` that comes from evaluating once per epoch.
+        """Return the relative uncertainty of the time to reach `target`, given that runs are evaluated once per epoch.
+
+        The uncertainty is a standard deviation.
 
         A time that is known only to within an epoch of length q is uniformly distributed, with deviation q / sqrt(12).
         """
@@ -131,7 +133,10 @@ class Result:
         return math.fsum(fractions) / len(fractions) / math.sqrt(12) if fractions else 0.0
 
     def error_sampling_std(self, errors: Sequence[float]) -> float:
-        """Return the binomial standard error of the mean of `errors` on the test set, or 0 if it does not apply."""
+        """Return the standard error of the mean test error that is due to the finite size of the test set.
+
+        It is the binomial standard error, or 0 if the metric is not an error rate or the test set size is unknown.
+        """
         mean, examples = math.fsum(errors) / len(errors), self.runs[0].examples
         return math.sqrt(mean * (1 - mean) / examples) if examples and self.measure.proportion else 0.0
 
@@ -154,7 +159,7 @@ class Result:
 
 @dataclass(frozen=True)
 class Place:
-    """A candidate's position in the ranking. Candidates that do not differ significantly share a position.
+    """A strategy's position in the ranking. Strategies that do not differ significantly share a position.
 
     Attributes:
         number: Position, which is 1 for every candidate that no other beats significantly.
@@ -172,7 +177,7 @@ class Place:
 
     @property
     def name(self) -> str:
-        """The name of the candidate."""
+        """The name of the ranked strategy."""
         return self.result.candidate.name
 
 
@@ -187,7 +192,7 @@ def default_target(baseline: Result, *, legacy: bool = False) -> float:
 
 
 def rank_candidates(results: Sequence[Result], target: float) -> list[Place]:
-    """Rank the candidates by their time to reach the `target` error.
+    """Rank the compared strategies by their time to reach the `target` error.
 
     Candidates that miss the target with any seed come last, ordered by final error. Log-likelihoods are ranked by their
     final value only. Candidates that do not differ significantly share a place and are ordered by cost. The probability
@@ -214,17 +219,20 @@ def rank_candidates(results: Sequence[Result], target: float) -> list[Place]:
 
 
 def _find_significant_wins(leads: Mapping[tuple[str, str], Interval]) -> set[tuple[str, str]]:
-    """Return the pairs (better, worse) whose difference is significant after correcting for multiple comparisons."""
+    """Return the (winner, loser) pairs of strategies that differ significantly, corrected for multiple comparisons."""
     return {pair for pair in find_significant(leads) if leads[pair].mean > 0}
 
 
 def differ_significantly(first: Result, second: Result, target: float) -> bool:
-    """Return whether two candidates differ significantly, without correcting for multiple comparisons."""
+    """Return whether the results of two strategies differ significantly, without a multiple-comparison correction."""
     return _compute_lead(first, second, target).excludes_zero
 
 
 def _compute_lead(first: Result, second: Result, target: float) -> Interval:
-    """Return the advantage of `first` over `second`: in time to `target` if both reach it, else in final error."""
+    """Return a confidence interval for how much better the strategy `first` is than `second`.
+
+    The strategies are compared by time to `target` if both reach it, and otherwise by final error.
+    """
     times, others = first.times_to(target), second.times_to(target)
     if first.measure.raced and times is not None and others is not None:
         return paired_ratio(
@@ -285,7 +293,7 @@ def format_verdict(places: Sequence[Place], target: float) -> str:
 
 
 def _describe_final_values(first: Sequence[Place], baseline: Place, target: float) -> str:
-    """Name the candidate with the best final value, and the first-placed candidate with the highest speed-up."""
+    """Return sentences that name the strategy with the best final metric and the fastest of the top-ranked ones."""
     best, measure = min(first, key=lambda place: place.error.mean), baseline.result.measure
     bound = "at least " if any(run.estimate and run.estimate.bound for run in best.result.runs) else ""
     summary = (
@@ -317,12 +325,18 @@ def _describe_no_winner(first: Sequence[Place], baseline: Place, goal: str) -> s
 
 
 def _describe_ties(names: Sequence[str], reference: str) -> str:
-    """Return a sentence, with a leading space, that reports `names` as tied with `reference`. Empty without names."""
+    """Return a sentence saying that the strategies `names` did not differ significantly from `reference`.
+
+    The sentence has a leading space. Return an empty string if `names` is empty.
+    """
     return f" {_as_subject(_join_names(names))} did not differ significantly from {reference}." if names else ""
 
 
 def _describe_noisy_leaders(first: Sequence[Place], faster: Sequence[Place], baseline: Place, target: float) -> str:
-    """Return the verdict when some strategies beat one process, but a first-placed one is too noisy to do so."""
+    """Return the summary for a ranking in which a top-ranked strategy did not significantly beat one process.
+
+    This happens when its results are noisy, although other strategies do beat the single-process baseline.
+    """
     winners = []
     for place in faster:
         gain = speed_up(place.result, baseline.result, target)
@@ -340,12 +354,12 @@ def _join_names(names: Sequence[str]) -> str:
 
 
 def _as_subject(text: str) -> str:
-    """Capitalize "one process" at the start of a sentence. Strategy names stay as they are typed."""
+    """Capitalize `text` if it starts with the baseline's name, "one process". Strategy names keep their case."""
     return text[0].upper() + text[1:] if text.startswith(BASELINE_NAME) else text
 
 
 def format_recommendation(places: Sequence[Place], target: float, seconds: float) -> str:
-    """Return the verdict, followed by the best strategy for a time limit of `seconds` where that is useful.
+    """Return a summary of the ranking, sometimes followed by the best strategy under a time limit of `seconds`.
 
     The addition is made only if one process ranks first or no candidate reaches the target.
     """

@@ -99,7 +99,7 @@ TIMING_HEADERS = ("", "predicted time", "speed-up", "MB sent per worker", "compu
 
 
 def rank_by_predicted_time(rows: Mapping[str, Row]) -> Comparison:
-    """Rank candidates by predicted run time, given one simulation result per candidate name.
+    """Rank strategies by their predicted run time. `rows` maps each strategy's name to its simulation result.
 
     The result of a simulation that did not finish needs only the key "outcome".
     """

@@ -1,4 +1,4 @@
-"""Execution of a comparison: stores or reloads its settings, and then trains or only times every candidate."""
+"""Running and resuming a comparison of strategies, either by training them or by only simulating their time."""
 
 import dataclasses
 import json
@@ -103,7 +103,7 @@ def run_comparison(options: CompareArguments, folder: Path, console: Console) ->
 
 
 def time_comparison(options: CompareArguments) -> Comparison:
-    """Rank the candidates by the predicted time of their final runs, without training."""
+    """Rank the strategies by the simulated duration of a full run, without training them."""
     check_timing_options(options)
     terms, config = _make_terms(options, None)
     dataset, cluster = load_data(config.with_options(validation_fraction=0.0)), load_cluster(options.cluster)
@@ -171,7 +171,7 @@ def _make_terms(options: CompareArguments, folder: Path | None) -> tuple[Compari
 
 
 def _check_candidates(terms: ComparisonSettings, dataset: Dataset) -> None:
-    """Resolve each candidate's settings now, so that a mistake does not surface after hours."""
+    """Validate the settings of every compared strategy up front, so that a mistake does not surface hours later."""
     if terms.measure is ERROR and not dataset.classes:
         raise UsageError(
             f"Cannot compare test errors, because {dataset.name} has no class labels. Use a classification dataset, "
@@ -215,7 +215,10 @@ def _reconcile_terms(terms: ComparisonSettings, folder: Path) -> tuple[Compariso
 
 
 def _find_moved_data(before: Sequence[str], now: Sequence[str], folder: Path) -> str | None:
-    """Return the new data path if it is the only option that has changed, after checking that the data are the same."""
+    """Return the new data path if the dataset has moved since the comparison started, and otherwise None.
+
+    The path must be the only option that has changed. The data at the new path is checked to be the same.
+    """
     if "--data" not in before or "--data" not in now or list(before) == list(now):
         return None
     index = list(before).index("--data") + 1

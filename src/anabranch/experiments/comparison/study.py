@@ -17,7 +17,7 @@ Runs = Callable[[Sequence[Cell]], Mapping[str, Outcome]]
 
 @dataclass(frozen=True)
 class Trials:
-    """The results of one candidate's learning rate search.
+    """The results of the learning rate search for one compared strategy.
 
     Attributes:
         errors: Validation error of each learning rate that was tried.
@@ -37,7 +37,7 @@ class Trials:
 
 @dataclass(frozen=True)
 class Study:
-    """A finished comparison. `trials` and `results` are keyed by candidate name."""
+    """The results of a finished comparison of strategies. `trials` and `results` are keyed by strategy name."""
 
     terms: ComparisonSettings
     trials: dict[str, Trials]
@@ -47,7 +47,7 @@ class Study:
 
     @property
     def equal_seconds(self) -> float:
-        """The earliest time at which some candidate had finished all its runs.
+        """The time limit at which all strategies' errors are compared: the longest run of the fastest strategy.
 
         Candidates with a diverged run count only if every candidate has one.
         """
@@ -59,7 +59,7 @@ class Study:
 
 
 def run_study(terms: ComparisonSettings, target: float | None, run: Runs) -> Study:
-    """Tune every candidate, train it with all seeds, and rank the results.
+    """Tune the learning rate of every strategy, train it with all seeds, and rank the results.
 
     `target` is the error to reach, as a fraction. If it is None, it is derived from the single-process baseline.
     """
@@ -104,7 +104,7 @@ def _check_divergence(baseline: Result, results: Sequence[Result], target: float
 
 
 def _tune(terms: ComparisonSettings, run: Runs) -> dict[str, Trials]:
-    """Search the learning rates of all candidates together, in rounds."""
+    """Search for the best learning rate of every strategy, advancing all searches together in rounds."""
     runs: dict[str, dict[float, LearningCurve]] = {candidate.name: {} for candidate in terms.candidates}
     while pending := [
         (candidate, rate)
@@ -137,7 +137,10 @@ def _get_errors(tried: Mapping[float, LearningCurve]) -> dict[float, float]:
 
 
 def _get_epoch_factor(terms: ComparisonSettings, candidate: Candidate, trials: Mapping[str, Trials]) -> float:
-    """Return the factor that scales the candidate's epochs: 1, or with `--equal time` its speed-up over one process."""
+    """Return the factor by which to multiply a strategy's number of epochs in its final runs.
+
+    With `--equal time`, it is the strategy's speed-up over one process. Otherwise it is 1.
+    """
     seconds, baseline_seconds = (
         trials[candidate.name].best.total_seconds,
         trials[terms.candidates[0].name].best.total_seconds,

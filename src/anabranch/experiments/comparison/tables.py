@@ -46,7 +46,10 @@ def format_plain_text(sheet: ResultTable) -> str:
 def make_progress_table(
     candidates: Sequence[Candidate], outcomes: Mapping[str, Outcome], measure: Measure
 ) -> ResultTable:
-    """Tabulate the finished runs of an interrupted comparison, without ranking them. `outcomes` is keyed by name."""
+    """Tabulate the finished runs of an interrupted comparison, without ranking them.
+
+    `outcomes` is keyed by run name.
+    """
 
     def runs(prefix: str) -> list[LearningCurve]:
         return [extract_learning_curve(done, measure) for name, done in outcomes.items() if name.startswith(prefix)]

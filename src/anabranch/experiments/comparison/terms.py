@@ -1,4 +1,4 @@
-"""The configuration of a comparison: its candidates, their shared settings, and the command line of each run."""
+"""The configuration of a comparison: the strategies, their shared settings, and the command line of each run."""
 
 import dataclasses
 import shlex
@@ -23,7 +23,7 @@ BASELINE_NAME = "one process"
 
 @dataclass(frozen=True)
 class Candidate:
-    """A strategy with its own options, or the single-process baseline.
+    """One entry in a comparison: a training strategy with its own options, or the single-process baseline.
 
     Attributes:
         name: Name shown in tables.
@@ -39,7 +39,7 @@ class Candidate:
 
     @property
     def slug(self) -> str:
-        """The candidate's name in a form that is usable in directory names."""
+        """The name of this compared strategy in a form that is usable in directory names."""
         return "-".join(word.lstrip("-") for word in self.name.split())
 
     @property
@@ -107,7 +107,7 @@ class ComparisonSettings:
 
 
 def parse_candidates(text: str, workers: int) -> tuple[Candidate, ...]:
-    """Parse comma-separated strategies with their options, and return them after the single-process baseline."""
+    """Parse a comma-separated list of strategies with their options, and prepend the single-process baseline."""
     candidates = [Candidate(BASELINE_NAME, "averaging", 1)]
     for part in text.split(","):
         arguments = _split_arguments(part)
@@ -188,7 +188,10 @@ def _get_rate_arguments(candidate: Candidate, rate: float) -> tuple[str, ...]:
 
 
 def _get_shared_arguments(terms: ComparisonSettings, candidate: Candidate) -> tuple[str, ...]:
-    """Return the shared arguments, without the optimizer options if the candidate's strategy would reject them."""
+    """Return the command-line arguments that all runs share, adapted to the strategy `candidate`.
+
+    The optimizer options are removed if the strategy would reject them.
+    """
     if candidate.tuned:
         return terms.options
     positions = [n for n, word in enumerate(terms.options) if word in _OPTIMIZER_FLAGS]
@@ -200,7 +203,10 @@ def _scale_epochs(epochs: int, length: float) -> int:
 
 
 def _get_finetuning_arguments(terms: ComparisonSettings, length: float) -> tuple[str, ...]:
-    """Return the arguments that scale the fine-tuning epochs by `length`, or none if no scaling is needed."""
+    """Return command-line arguments that multiply the number of fine-tuning epochs by the factor `length`.
+
+    Return an empty tuple if no scaling is needed.
+    """
     if length == 1 or not terms.finetuning:
         return ()
     return ("--finetune-epochs", str(_scale_epochs(terms.finetuning, length)))
@@ -223,7 +229,10 @@ _SHARED_GROUPS = ("data", "model", "run")
 
 
 def to_shared_arguments(config: Config) -> tuple[str, ...]:
-    """Return the command-line arguments for the shared options in which `config` differs from the `train` defaults."""
+    """Return the command-line arguments that all runs of a comparison share.
+
+    They cover only the options in which `config` differs from the defaults of `anabranch train`.
+    """
     defaults = with_model_defaults(Config(), config.model.model, config.data.target)
     defaults = defaults.with_options(model="mlp") if config.data.target else defaults
     changed = [name for name in GROUP_OF if name not in PER_RUN_OPTIONS and config[name] != defaults[name]]
@@ -231,7 +240,7 @@ def to_shared_arguments(config: Config) -> tuple[str, ...]:
 
 
 def check_candidate_options(options: Sequence[str], name: str) -> None:
-    """Reject per-strategy `options` that must be the same for all candidates. `name` is the candidate's name."""
+    """Raise `UsageError` if the strategy `name` overrides an option that must be the same for all strategies."""
     shared = PER_RUN_OPTIONS | _SHARED_OPTIONS | {name for name, group in GROUP_OF.items() if group in _SHARED_GROUPS}
     for word in options:
         flag = word.partition("=")[0]

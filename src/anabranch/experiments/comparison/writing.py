@@ -120,7 +120,7 @@ def _place_to_json(number: int, name: str) -> dict[str, Any]:
 
 
 def _run_to_json(run: LearningCurve, measure: Measure) -> dict[str, Any]:
-    """Convert a learning curve to JSON data, with the measure's own key and sign."""
+    """Convert a learning curve to JSON data, storing its values under the name and with the sign of `measure`."""
     fields = asdict(run) | {
         "errors": tuple(map(measure.to_recorded_value, run.errors)),
         "final": measure.to_recorded_value(run.final),

@@ -90,7 +90,10 @@ class Alowaisheq2015:
     fixed_dtype: Precision | None = DTYPE
 
     def cells(self, scope: Scope) -> list[Cell]:
-        """Return the sequential, parallel and variant runs for each data split, and two runs timed on this machine."""
+        """Return the experiment's runs: sequential, parallel and alternative settings for each data split.
+
+        Two more runs are timed on this machine.
+        """
         quick, cells = scope.quick, []
         for split in _splits(scope):
             cells.append(_make_sequential_cell(MAIN, split, quick))

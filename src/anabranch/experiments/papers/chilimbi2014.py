@@ -62,7 +62,10 @@ class Chilimbi2014:
     fixed_dtype: Precision | None = None
 
     def cells(self, scope: Scope) -> list[Cell]:
-        """Return a pair of training runs per seed, and a timing sweep over worker counts per server count."""
+        """Return the experiment's runs: asynchronous and synchronous training for each seed, and timing simulations.
+
+        Each timing simulation covers all worker counts for one number of parameter servers.
+        """
         return [
             *(_make_training_cell(method, seed, scope) for seed in _seeds(scope) for method in METHODS),
             *map(_make_timing_cell, SERVERS),

@@ -23,7 +23,10 @@ MACHINES, GPUS = 1000, 12
 
 
 def _make_benchmark(name: str, folder: str, filters: int, paper: Mapping[int, float]) -> ScalingBenchmark:
-    """Return the benchmark for a network of four layers with 192 rows each, which divide evenly over 64 GPUs."""
+    """Return a scaling benchmark on up to 64 GPUs for a four-layer, locally connected image network.
+
+    Each layer's feature maps have 192 rows, which divide evenly over 64 GPUs.
+    """
     above = f"local{filters}@9p4"
     model = f"cnn:3x202x202-local{filters}@11-{above}-{above}-{above}-avg12-100"
     return ScalingBenchmark(name, folder, model, CLUSTER_ARGUMENTS, (1, 2, 4, 8, 16, 32, 64), "GPU", 10, paper)

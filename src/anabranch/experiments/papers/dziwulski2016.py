@@ -73,7 +73,7 @@ NOTES = (
 
 
 def half_at_random() -> nn.Module:
-    """Return the baseline MLP whose lower half is frozen at its random initial weights."""
+    """Return a baseline MLP in which the first half of the layers is frozen at random initial weights."""
     # Stored command lines refer to this function by name.
     network = mlp(SIZES)
     for layer in list(network)[: len(SIZES) - 1]:

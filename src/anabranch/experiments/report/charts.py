@@ -34,7 +34,10 @@ def build_theme_template(
     palette: tuple[str, ...],
     heat: tuple[str, str, str, str],
 ) -> dict[str, Any]:
-    """Build the plotly template of a theme. `heat` holds three colors of the heat map scale and the diagonal color."""
+    """Build the plotly template for a color theme of the report.
+
+    `heat` holds the three colors of the heat map scale, followed by the color of the diagonal.
+    """
     axis = {
         "gridcolor": grid_color,
         "linecolor": muted_color,
@@ -156,7 +159,7 @@ def _bar_figure(spec: ChartSpec) -> Figure:
 
 
 def apply_page_styles(figure: Figure, color_indices: dict[str, int]) -> Figure:
-    """Return a copy of `figure` in which each series has the same dash, marker and pattern as in the other charts."""
+    """Return a copy of `figure` with line dashes, markers and fill patterns that are consistent across the report."""
     styled = copy.deepcopy(figure)
     for trace in styled["data"]:
         if not isinstance(name := trace.get("meta"), str) or not name:
@@ -191,7 +194,10 @@ def build_layout(x: Axis, y: Axis) -> dict[str, Any]:
 
 
 def _data_table(caption: str, spec: ChartSpec) -> Table:
-    """Build a chart's data table: one row per x value if all series share their x values, else one row per point."""
+    """Build the table that lists a chart's data.
+
+    It has one row per x value if all series share their x values, and otherwise one row per point.
+    """
     series, x, y = spec.series, spec.x, spec.y
     with_spread = any(any(curve.spread) for curve in series)
     if all(list(curve.x) == list(series[0].x) for curve in series) and not with_spread:

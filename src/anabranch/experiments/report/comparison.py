@@ -66,7 +66,7 @@ def build_comparison_page(folder: Path) -> Page:
 
 
 def build_tiles(comparison: Json, measure: Measure) -> tuple[Tile, ...]:
-    """Build the summary tiles: best candidates, target, and the numbers of candidates and runs."""
+    """Build the headline figures of a comparison report: best strategies, target, and strategy and run counts."""
     winners = [entry["name"] for entry in comparison["ranking"] if entry["place"] == comparison["ranking"][0]["place"]]
     n_runs = sum(len(result["runs"]) for result in comparison["results"].values())
     return (
@@ -125,7 +125,7 @@ def _mean_and_deviation(errors: Sequence[float | None], scale: float) -> tuple[f
 
 
 def build_learning_rate_section(trials: Json, measure: Measure) -> Section:
-    """Build the section on the learning rate search. It is empty if no candidate has a valid trial."""
+    """Build the report section on the learning rate search. It is empty if no strategy has a valid tuning result."""
     series = [
         Series(name, [trial["learning_rate"] for trial in valid], [measure.scale * t[measure.key] for t in valid])
         for name, tried in trials.items()
@@ -151,7 +151,7 @@ def convert_table(table: Json) -> Table:
 
 
 def _update_header(header: str) -> str:
-    """Replace the wording of earlier versions in a stored table header."""
+    """Return a table column header saved by an earlier release, updated to the current wording."""
     for legacy, current in LEGACY_HEADERS.items():
         header = header.replace(legacy, current)
     return header

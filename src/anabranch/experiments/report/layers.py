@@ -148,7 +148,7 @@ def select_largest_units(weights: Values) -> list[int]:
 
 
 def build_stats_table(caption: str, unit: str, names: Sequence[int], values: Values, kind: str = "weight") -> Table:
-    """Build a table of the L2 norm, minimum and maximum of each row of `values` [n, ...], labeled by `names` [n]."""
+    """Build a table of the L2 norm, minimum and maximum of each `values[i]`, in a row labeled `names[i]`."""
     flat = values.reshape(len(values), -1)
     columns = zip(names, _row_norms(flat), flat.min(axis=1), flat.max(axis=1), strict=True)
     rows = tuple((str(name), *(format_value(float(value)) for value in others)) for name, *others in columns)
@@ -256,7 +256,10 @@ def count_grid_columns(count: int) -> int:
 
 
 def colorize_by_sign(weights: Values) -> Pixels:
-    """Convert weights [n, height, width] to RGB tiles, each scaled separately: blue if negative, orange if positive."""
+    """Convert weights of shape [n, height, width] to RGB images: blue where negative, orange where positive.
+
+    Each image is scaled separately.
+    """
     largest = np.abs(weights).max(axis=(1, 2), keepdims=True)
     scaled = weights / np.where(largest > 0, largest, 1.0)
     full_colors = np.where(scaled[..., None] < 0, np.array(NEGATIVE_COLOR), np.array(POSITIVE_COLOR))
@@ -290,7 +293,10 @@ def tile_images(tiles: Pixels, columns: int) -> Pixels:
 
 
 def compute_display_size(picture: Values, max_width: int = MAX_GRID_WIDTH) -> tuple[int, int]:
-    """Return the display size (width, height) at the largest integer zoom that fits `max_width`, at least 1."""
+    """Return the (width, height) at which to display `picture`, enlarged by an integer factor to fit `max_width`.
+
+    The factor is the largest one that fits, and at least 1.
+    """
     height, width = picture.shape[:2]
     zoom = max(1, max_width // width)
     return width * zoom, height * zoom

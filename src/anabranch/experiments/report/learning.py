@@ -26,7 +26,7 @@ def build_learning_section(runs: Sequence[Run]) -> Section:
 
 
 def _iter_remarks(runs: Sequence[Run]) -> Iterator[str]:
-    """Yield each run's log-likelihood summary and its warnings about tasks that failed to learn."""
+    """Yield notes on each run: its log-likelihood summary, and warnings about training phases that did not learn."""
     for run in runs:
         if likelihood := (run.summary or {}).get("likelihood"):
             yield f"{run.name}: {'; '.join(format_likelihood_lines(likelihood))}. {likelihood['says']}"
@@ -37,7 +37,7 @@ def _iter_remarks(runs: Sequence[Run]) -> Iterator[str]:
 
 
 def build_epoch_charts(runs: Sequence[Run]) -> list[Chart]:
-    """Plot the monitored metrics per epoch: one line per task for a single run, otherwise one line per run."""
+    """Plot the monitored metrics per epoch, with one line per run, or one per training phase for a single run."""
     charts = []
     for number, (title, curves) in enumerate(group_epoch_records(runs).items(), 1):
         series = [
@@ -51,7 +51,10 @@ def build_epoch_charts(runs: Sequence[Run]) -> list[Chart]:
 
 
 def group_epoch_records(runs: Sequence[Run]) -> dict[str, list[tuple[str, list[Json]]]]:
-    """Group the epoch records by chart. Return a mapping from chart title to (series name, epoch records) pairs."""
+    """Group the runs' per-epoch log entries by the chart in which they are plotted.
+
+    Return a mapping from chart title to (series name, log entries) pairs.
+    """
     curves: dict[str, list[tuple[str, list[Json]]]] = {}
     for run in runs:
         for task in run.tasks:
@@ -155,7 +158,10 @@ def build_metric_charts(runs: Sequence[Run]) -> list[Chart]:
 
 
 def build_time_charts(runs: Sequence[Run]) -> list[Chart]:
-    """Plot the test error against time, or the last task's monitored metric if a run did not record the test error."""
+    """Plot the test error against training time.
+
+    If a run did not record the test error, plot the monitored metric of the last training phase instead.
+    """
     started = [run for run in runs if run.epochs]
     if not started:
         return []
@@ -237,22 +243,28 @@ def build_epoch_axis(series: Sequence[Series]) -> Axis:
 
 
 def strip_layer_sizes(task: str) -> str:
-    """Return a task's name without the layer sizes, which differ between runs: "layer 1" for "layer 1 (64-30)"."""
+    """Remove the layer sizes from a training phase's name, so that "layer 1 (64-30)" becomes "layer 1".
+
+    The sizes differ between runs.
+    """
     return task.partition(" (")[0]
 
 
 def get_epoch_numbers(epochs: Sequence[Json]) -> list[float]:
-    """Return the 1-based epoch number of each epoch record."""
+    """Return the 1-based epoch number of each log entry in `epochs`."""
     return [line["epoch"] + 1 for line in epochs]
 
 
 def is_last_task_record(run: Run, line: Json, quantity: str) -> bool:
-    """Return whether the epoch record `line` belongs to the run's last task and monitors the metric `quantity`."""
+    """Return whether the log entry `line` is from the run's last training phase and reports the metric `quantity`."""
     return bool(line["task"] == run.epochs[-1]["task"] and line["quantity"] == quantity)
 
 
 def compute_epoch_end_times(run: Run, epochs: Sequence[Json], *, virtual: bool) -> list[float]:
-    """Return the time in seconds at which each epoch ended: virtual time, or training time including earlier tasks."""
+    """Return the end time of each epoch, in seconds since training began.
+
+    With `virtual`, the times are simulated. Otherwise they are training times that include earlier training phases.
+    """
     if virtual:
         return [line["virtual_clock"] for line in epochs]
     start_times, total = dict[str, float](), 0.0
@@ -263,7 +275,7 @@ def compute_epoch_end_times(run: Run, epochs: Sequence[Json], *, virtual: bool) 
 
 
 def get_error_percentages(epochs: Sequence[Json]) -> list[float]:
-    """Return the test error of each epoch record, in percent."""
+    """Return the test error in percent from each per-epoch log entry."""
     return [100 * line["test_error"] for line in epochs]
 
 

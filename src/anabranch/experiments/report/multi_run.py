@@ -42,7 +42,7 @@ def read_runs(folders: Sequence[Path]) -> list[Run]:
 
 
 def make_unique_names(paths: Sequence[Path]) -> list[str]:
-    """Return the shortest trailing components of `paths` that give each path a unique name."""
+    """Return a unique display name for each path, using as few trailing path components as possible."""
     for length in range(1, max(len(path.parts) for path in paths) + 1):
         suffixes = ["/".join(path.parts[-length:]) for path in paths]
         if len(set(suffixes)) == len(suffixes):
@@ -66,7 +66,10 @@ def build_multi_run_page(runs: Sequence[Run]) -> Page:
 
 
 def format_headline(runs: Sequence[Run]) -> str:
-    """Return the report's headline: the run with the lowest error, or a count of runs if they are not comparable."""
+    """Return the report's headline, which names the run with the lowest error.
+
+    If the runs are not comparable, the headline only counts them.
+    """
     evaluated = [run for run in runs if get_test_error(run) is not None]
     if not evaluated:
         return format_count(len(runs), "run")
@@ -150,7 +153,7 @@ def _row(run: Run) -> tuple[str, ...]:
 
 
 def build_training_time_charts(runs: Sequence[Run]) -> list[Chart]:
-    """Plot the training time of each finished run, stacked by task."""
+    """Plot the training time of each finished run as a bar that is stacked by training phase."""
     finished = [(run.name, run.summary) for run in runs if run.summary]
     if not finished:
         return []
@@ -169,7 +172,10 @@ def build_training_time_charts(runs: Sequence[Run]) -> list[Chart]:
 
 
 def build_staleness_section(runs: Sequence[Run]) -> Section | None:
-    """Build the section on staleness in each run's last asynchronous task. Return None if there is no such task."""
+    """Build the report section on gradient staleness, or return None if no run trained asynchronously.
+
+    It shows the last asynchronous training phase of each run.
+    """
     last = {run.name: list(run.traffic.values())[-1]["staleness"] for run in runs if run.traffic}
     return _section("staleness", "Staleness", build_staleness_charts(last))
 

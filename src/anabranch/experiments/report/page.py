@@ -194,6 +194,9 @@ def get_color(index: int, theme: str) -> str:
 
 
 def _color_names(trace: Figure) -> list[str]:
-    """Return the names that determine a trace's colors: one name, one name per bar, or "" for the neutral color."""
+    """Return the series names by which a plotly trace's colors are looked up.
+
+    There is one name for the whole trace or one per bar. An empty name selects the neutral color.
+    """
     meta = trace.get("meta", [])
     return [meta] if isinstance(meta, str) else list(meta)

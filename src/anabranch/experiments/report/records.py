@@ -45,7 +45,7 @@ class Run:
 
     @property
     def tasks(self) -> list[str]:
-        """The names of the run's training tasks, in order."""
+        """The names of the run's training phases, such as DBN layers and fine-tuning, in order."""
         return list(dict.fromkeys([line["task"] for line in self.epochs] + list(self.steps)))
 
     @property
@@ -64,7 +64,7 @@ class Run:
         return "validation" if self.config["data"].get("validation_fraction") and not selects_on_validation else "test"
 
     def get_epochs(self, task: str) -> list[Json]:
-        """Return the epoch records of `task`."""
+        """Return the per-epoch log entries of the training phase named `task`."""
         return [line for line in self.epochs if line["task"] == task]
 
 
@@ -95,7 +95,10 @@ def read_run(folder: Path, name: str = "", *, steps: bool = True) -> Run:
 def _group_record(
     directory: RunDirectory, *, steps: bool
 ) -> tuple[list[Json], dict[str, list[float]], dict[str, Json]]:
-    """Read the run's log, and return its epoch records, step losses by task, and traffic records by task."""
+    """Read the run's log, and return its per-epoch entries, per-step losses and communication statistics.
+
+    The losses and the statistics are keyed by training phase.
+    """
     epochs, losses, traffic = list[Json](), dict[str, list[float]](), dict[str, Json]()
     for line in directory.read_record(steps=steps):
         if line["kind"] == "step":
@@ -108,7 +111,10 @@ def _group_record(
 
 
 def bin_losses(losses: Sequence[float]) -> list[tuple[float, float]]:
-    """Return (last step, mean loss) for each of up to `MAX_LOSS_POINTS` bins of about equal size."""
+    """Downsample per-step losses to at most `MAX_LOSS_POINTS` points by averaging consecutive steps.
+
+    Return (last step, mean loss) for each bin. The bins have about equal sizes.
+    """
     bins = np.array_split(np.asarray(losses, dtype=np.float64), min(MAX_LOSS_POINTS, len(losses)) or 1)
     ends = np.cumsum([len(values) for values in bins])
     return [(float(end), float(values.mean())) for end, values in zip(ends, bins, strict=True) if len(values)]

@@ -73,7 +73,10 @@ def check_equal(rows: Sequence[Json]) -> CheckResult:
 
 
 def check_order(low: str, high: str, rows: Sequence[Json]) -> CheckResult:
-    """Check that the row named `low` is below the row named `high` by more than either row's standard deviation."""
+    """Check that the result labeled `low` is lower than the one labeled `high` by more than the noise.
+
+    The noise is the larger of the two results' standard deviations.
+    """
     by_label = {row["label"]: row for row in rows if row["ours"] is not None}
     if low not in by_label or high not in by_label:
         return MISSING_RUNS
@@ -194,7 +197,10 @@ def evaluate_claims(results: Json) -> list[Finding]:
 
 
 def label_entries(table: Json) -> list[Json]:
-    """Return a table's entries with its unit and source added. An entry without a label takes the previous label."""
+    """Return the rows of a result table, each with its own label and the table's unit and source.
+
+    A row without a label takes the label of the previous row.
+    """
     rows: list[Json] = []
     shared = {"unit": table["unit"], "source": table.get("source", "paper")}
     for entry in table["entries"]:
@@ -204,13 +210,19 @@ def label_entries(table: Json) -> list[Json]:
 
 
 def _update_name(name: str) -> str:
-    """Return the current spelling of a stored label or series. Only the text before the first comma can change."""
+    """Translate a row label or series name saved by an earlier release to its current spelling.
+
+    Only the text before the first comma can change.
+    """
     prefix, comma, rest = name.partition(",")
     return f"{LEGACY_NAMES.get(prefix, prefix)}{comma}{rest}"
 
 
 def _check_rows(rows: Sequence[Json], rule: str, excess: Callable[[float, float], float]) -> CheckResult:
-    """Check that `excess(reproduced, published)` is at most 0 in every row. A row that missed its target fails."""
+    """Check each reproduced value against the published one: a row passes if `excess(reproduced, published) <= 0`.
+
+    A row fails if it has no reproduced value because the run missed its target.
+    """
     published = [row for row in rows if row["paper"] is not None]
     if not published:
         return MISSING_RUNS
@@ -265,7 +277,10 @@ def build_reproduction_page(results: Json) -> Page:
 
 
 def format_headline(findings: Sequence[Finding], *, shorter: bool) -> str:
-    """Return the report's headline, which counts the findings by outcome. `shorter` marks a reduced experiment."""
+    """Return the report's headline, which counts how many of the paper's claims were reproduced.
+
+    `shorter` says whether a reduced version of the experiment was run.
+    """
     if not findings:
         return "Nothing to reproduce: the paper has no results"
     outcomes = [item.outcome for item in findings]
@@ -343,7 +358,10 @@ def build_tables_section(results: Json) -> Section:
 
 
 def convert_table(table: Json) -> Table:
-    """Convert a table in `results.json` to a report table of published and reproduced values, without empty columns."""
+    """Convert a table in `results.json` to a report table of published and reproduced values.
+
+    Empty columns are left out.
+    """
     unit, source = UNIT_LABELS.get(table["unit"], table["unit"]), table.get("source", "paper")
     headers = ("", "series", f"{source} ({unit})", f"ours ({unit})", "std", "runs", "diff", "note")
     rows = [

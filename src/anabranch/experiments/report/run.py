@@ -85,7 +85,7 @@ def build_regression_section(evaluation: Json, split: str) -> Section:
 
 
 def _append_input_columns(table: Table, mistakes: Sequence[Json]) -> Table:
-    """Return `table` extended by each example's input columns, if the run saved them."""
+    """Return the table of wrong predictions with each example's input features appended, if the run saved them."""
     inputs = [mistake.get("cells", {}) for mistake in mistakes]
     rows = tuple((*row, *columns.values()) for row, columns in zip(table.rows, inputs, strict=True))
     return Table(table.caption, (*table.heads, *(inputs[0] if inputs else ())), rows)

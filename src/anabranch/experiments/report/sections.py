@@ -88,7 +88,7 @@ def format_option_value(value: object) -> str:
 
 
 def build_time_section(run: Run) -> Section:
-    """Build the section that shows a run's training time per task and its error against time."""
+    """Build the report section that shows the time of each training phase and the error against time."""
     if not run.summary:
         text = ("The time per task will be available when the run finishes.",)
         return Section("time", "Time breakdown", text, tuple(build_time_charts([run])))
@@ -100,7 +100,7 @@ def build_time_section(run: Run) -> Section:
 
 
 def build_task_time_chart(summary: Json) -> Chart:
-    """Plot the time of each training task, and the time that the process spent outside training."""
+    """Plot the time of each training phase, and the time that the process spent outside training."""
     names = [task["task"] for task in summary["tasks"]]
     seconds: list[float | None] = [round(task["seconds"], 3) for task in summary["tasks"]]
     earlier = summary.get("earlier_seconds", 0.0)
@@ -116,7 +116,7 @@ def build_task_time_chart(summary: Json) -> Chart:
 
 
 def build_task_table(tasks: Sequence[Json]) -> Table:
-    """Build a table of each training task's epochs, final metric, time and throughput."""
+    """Build a table of the epochs, final metric, time and throughput of each training phase."""
     headers = ("task", "epochs", "final metric", "time", "examples/s", "GFLOP/s", "share of peak matmul rate")
     rows = [
         (
@@ -150,13 +150,16 @@ def build_asynchrony_section(run: Run) -> Section | None:
 
 
 def build_staleness_charts(histograms: Mapping[str, Mapping[str, int]]) -> list[Chart]:
-    """Plot staleness histograms, one series per name. Return an empty list if there were no pushes."""
+    """Plot the named histograms of gradient staleness. Return an empty list if no gradients were pushed."""
     spec = staleness_chart(histograms)
     return [render_chart(spec)] if spec else []
 
 
 def build_traffic_table(traffic: Mapping[str, Json]) -> Table:
-    """Build a table of each task's pushes, fetches, example counts, waiting time and failed workers."""
+    """Build a table of parameter server traffic, with statistics for each training phase.
+
+    It lists pushes, fetches, example counts, waiting time and failed workers.
+    """
     labels = {"computed": "examples computed", "applied": "examples applied", "lost": "examples lost"}
     if any("left_out" in stats["examples"] for stats in traffic.values()):  # A quorum ended epochs early.
         labels["left_out"] = "examples skipped"

@@ -1,4 +1,4 @@
-"""Timing of links, collectives and contention between ranks."""
+"""Benchmarks of point-to-point messages, collectives, and the slowdown when several ranks compute at once."""
 
 import json
 import socket
@@ -112,7 +112,10 @@ class RankHosts:
 
 
 def gather_hosts(comm: Communicator, cores: Sequence[int]) -> RankHosts:
-    """Gather the host name and available cores of every rank. `cores` lists this rank's core IDs. Collective."""
+    """Gather the host name and available CPU cores of every rank.
+
+    `cores` lists this rank's core IDs. All ranks must call this function.
+    """
     gathered = comm.gather([socket.gethostname(), list(cores)])
     rank_info = json.loads(broadcast_text(comm, json.dumps(gathered)))
     usable: dict[str, set[int]] = {}
@@ -130,7 +133,10 @@ Table = dict[tuple[str, int], float]
 
 
 def measure_collectives(comm: Communicator) -> Table:
-    """Measure the median time of a barrier, and of allreduce, broadcast and allgather at each size. Collective."""
+    """Measure the median time of a barrier, and of allreduce, broadcast and allgather at several message sizes.
+
+    All ranks must call this function.
+    """
     table = {("barrier", 0): operation_seconds(comm, comm.barrier, 0)}
     for size in COLLECTIVE_SIZES:
         x = torch.zeros(size // 4)
@@ -143,7 +149,10 @@ def measure_collectives(comm: Communicator) -> Table:
 
 
 def measure_interface_latency(comm: Communicator) -> float:
-    """Measure the median overhead of a communicator call, using an allreduce in a single-rank group. Collective."""
+    """Measure the fixed overhead of a communicator call, as the median time of an allreduce in a one-rank group.
+
+    All ranks must call this function.
+    """
     alone, x = comm.split(comm.rank), torch.zeros(1)
     if alone is None:
         return 0.0
@@ -156,7 +165,7 @@ def measure_interface_latency(comm: Communicator) -> float:
 
 
 def to_measured_tables(seconds_by_size: Mapping[tuple[str, int], float], ranks: int) -> tuple[Measured, ...]:
-    """Convert times keyed by (operation, bytes) into one `Measured` table per operation."""
+    """Group timings keyed by (operation, bytes) into one `Measured` table of times per collective operation."""
     operations = sorted({operation for operation, _ in seconds_by_size})
     return tuple(_make_table(operation, seconds_by_size, ranks) for operation in operations)
 
@@ -168,7 +177,10 @@ def _make_table(operation: str, seconds_by_size: Mapping[tuple[str, int], float]
 
 
 def operation_seconds(comm: Communicator, operation: Callable[[], None], size: int) -> float:
-    """Time a collective repeatedly, and return the median of the slowest rank's seconds. Collective."""
+    """Time a collective repeatedly, and return its median duration in seconds on the slowest rank.
+
+    All ranks must call this function.
+    """
     operation()
     times = torch.zeros(get_repeat_count(size), dtype=torch.float64)
     for number in range(len(times)):
@@ -186,7 +198,7 @@ MAX_TIMED_STEPS = 300
 
 @dataclass(frozen=True)
 class Contention:
-    """The time of a training step with and without other busy ranks, and with a gradient allreduce.
+    """Measured training step times: on one rank alone, on all ranks at once, and on all ranks with an allreduce.
 
     `lockstep - together` is the cost of an allreduce during training, which includes cold caches and waiting for the
     slowest rank. With more ranks than cores it far exceeds the time of an isolated allreduce, because waiting ranks
@@ -216,7 +228,9 @@ class Contention:
 
 
 def measure_contention(comm: Communicator, shape: Shape, precision: Precision, seconds: float) -> Contention:
-    """Time a training step on one rank alone, on all ranks at once, and with an allreduce, for `seconds` each.
+    """Time a training step in three settings: one rank alone, all ranks at once, and all ranks with an allreduce.
+
+    Each setting is timed for `seconds`.
 
     The three timings run back to back so that they see the machine in the same state. Collective; all ranks return
     the same result.
@@ -246,7 +260,10 @@ class SingleRankCommunicator(Counting):
         self.rank, self.size = 0, 1
 
     def allreduce(self, x: Tensor, op: Op = "sum") -> None:
-        """Leave `x` unchanged, but divide a mean by 1 as the MPI backend does, because that time is part of a step."""
+        """Leave the values of `x` unchanged, because the group has only one rank.
+
+        A mean still divides by 1, as the MPI backend does, because that division is part of a step's time.
+        """
         if op == "mean":
             divide(x, 1)
 
@@ -255,7 +272,9 @@ class SingleRankCommunicator(Counting):
 
 
 def run_while_others_sleep(comm: Communicator, workers: Sequence[int], work: Callable[[], T]) -> T | None:
-    """Call `work` on the ranks in `workers` while the other ranks sleep. Return its result, or None on a sleeping rank.
+    """Call `work` only on the ranks in `workers`, and let all other ranks sleep until it is done.
+
+    Return the result of `work`, or None on a sleeping rank.
 
     The other ranks poll for a wake-up message from the first worker and sleep in between. A barrier would busy-wait
     and take a core from the workers. Collective.

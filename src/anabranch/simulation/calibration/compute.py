@@ -51,7 +51,7 @@ class Shape:
 
     @property
     def products(self) -> Matmuls:
-        """The matmuls of one training step."""
+        """The matrix multiplications that one training step of this network performs."""
         if self.kind == "contrastive":
             visible, hidden = self.sizes
             return contrastive_divergence_matmuls(visible, hidden, 1)
@@ -83,7 +83,7 @@ class Case:
 
 @dataclass(frozen=True)
 class Grid:
-    """The networks and batch sizes whose step times are measured to fit the computation cost model.
+    """The combinations of networks and batch sizes that calibration times to fit the computation cost model.
 
     Attributes:
         shapes: Networks to time.
@@ -98,7 +98,10 @@ class Grid:
     seconds: float
 
     def cases(self, precision: Precision) -> list[Case]:
-        """Return all combinations of network, batch size and fused or separate update, except very large steps."""
+        """Return a benchmark case for each network, batch size and update mode (fused or separate).
+
+        Cases with very large steps are left out.
+        """
         return [
             Case(shape, batch, precision, fused)
             for shape, batch, fused in itertools.product(self.shapes, self.batches, (True, False))
@@ -202,7 +205,7 @@ def make_benchmark_objective(shape: Shape, precision: Precision) -> Objective:
 
 
 def make_synthetic_shard(case: Case, comm: Communicator) -> Shard:
-    """Create a shard of synthetic training data with up to `EPOCH` batches for `case`."""
+    """Create one rank's synthetic training data for the benchmark `case`, with at most `EPOCH` batches."""
     source = make_synthetic_examples(case.shape.sizes[0])
     count = min(case.batch * EPOCH, len(source) // case.batch * case.batch)
     members = torch.randperm(len(source), generator=torch.Generator().manual_seed(comm.rank))[:count]
@@ -221,7 +224,10 @@ def make_synthetic_examples(width: int) -> Examples:
 
 
 def measure_recording_seconds() -> float:
-    """Measure the time to write one step to a run's log, which `measure_step_seconds` does not include."""
+    """Measure the seconds that logging one training step takes.
+
+    `measure_step_seconds` does not include this time.
+    """
     with tempfile.TemporaryDirectory(prefix="anabranch-") as folder:
         recorder = Recorder(Path(folder) / "steps.jsonl")
         began = perf_counter()
@@ -239,7 +245,10 @@ AugmentationCase = tuple[tuple[int, int, int], int, bool]
 
 
 def measure_augmentation_speed(rounds: int, seconds: float) -> AugmentationSpeed:
-    """Measure this core's image augmentation speed in `rounds` passes over all cases, timing each for `seconds`."""
+    """Measure how fast this CPU core augments images.
+
+    All benchmark cases are timed `rounds` times, for `seconds` each.
+    """
     times: dict[AugmentationCase, list[float]] = defaultdict(list)
     for _ in range(rounds):
         for shape, batch in product(SHAPES, BATCHES):
@@ -260,7 +269,7 @@ def measure_augmentation_speed(rounds: int, seconds: float) -> AugmentationSpeed
 
 
 def _time_batch_loading(shape: tuple[int, int, int], batch: int, ranges: Augmentation | None, seconds: float) -> float:
-    """Measure the mean time to load a minibatch and augment it with `ranges`, or only to load it if that is None."""
+    """Measure the mean time to load and augment a minibatch. With `ranges=None`, augmentation is skipped."""
     source = make_synthetic_examples(math.prod(shape))
     rows = source if ranges is None else AugmentedExamples(source, ranges, shape, seed=0, epoch=0)
     order = torch.randperm(len(source), generator=torch.Generator().manual_seed(0))

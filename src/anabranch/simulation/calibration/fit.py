@@ -43,7 +43,10 @@ class FittedSpeed:
 
 
 def fit_speeds(rows: Sequence[StepMeasurement]) -> FittedSpeed:
-    """Fit a `Speed` for each objective kind and precision in the measurements `rows`, and compute the fit's errors."""
+    """Fit a compute speed model to the step timings `rows` for each kind of training objective and precision.
+
+    The result also holds the relative errors of the fit.
+    """
     groups = list(dict.fromkeys((row.load.kind, row.precision) for row in rows))
     speeds = tuple(fit_speed([row for row in rows if (row.load.kind, row.precision) == group]) for group in groups)
     errors = [
@@ -53,7 +56,7 @@ def fit_speeds(rows: Sequence[StepMeasurement]) -> FittedSpeed:
 
 
 def fit_speed(rows: Sequence[StepMeasurement]) -> Speed:
-    """Fit a `Speed` to measured steps that all have the same objective kind and precision."""
+    """Fit one compute speed model to step timings that share the same kind of training objective and precision."""
     step_overhead, per_flop, per_activation, per_parameter, update_overhead, per_update = fit_terms(
         [_get_cost_terms(row) for row in rows], [row.seconds for row in rows]
     )
@@ -70,7 +73,9 @@ def fit_speed(rows: Sequence[StepMeasurement]) -> Speed:
 
 
 def fit_terms(terms: Sequence[Sequence[float]], seconds: Sequence[float]) -> list[float]:
-    """Fit non-negative costs [k] so that `terms` [n, k] times the costs approximates `seconds` [n] in relative error.
+    """Fit non-negative coefficients c so that `terms @ c` approximates `seconds`, minimizing the relative error.
+
+    `terms` has shape [n, k] and `seconds` has shape [n]. The result has one cost for each of the k terms.
 
     Iterative reweighting approximates least absolute deviations, which makes the fit robust to a few outliers.
     """

@@ -1,4 +1,4 @@
-"""The measurements of a calibration, and the order in which they are taken."""
+"""The benchmarks that calibrate a machine's cost model, and the containers for their results."""
 
 import json
 import statistics
@@ -48,7 +48,7 @@ K = TypeVar("K")
 
 @dataclass(frozen=True)
 class Measurements:
-    """The communication and contention measurements of a calibration with one number of ranks.
+    """The communication and CPU contention timings that a calibration measured for one group of ranks.
 
     Attributes:
         ranks: Number of ranks.
@@ -174,7 +174,7 @@ COARSE = CalibrationSettings(QUICK, GRADIENTS[1::2], rounds=2, seconds=0.03)
 def time_training_steps(
     settings: CalibrationSettings, precisions: Sequence[Precision], comm: Communicator
 ) -> list[StepMeasurement]:
-    """Time each training step of the calibration grid on this rank alone, and return the medians over the rounds."""
+    """Time every benchmark training step on this rank alone, and return each step's median over several rounds."""
     cases = [case for precision in precisions for case in settings.grid.cases(precision)]
     times: list[list[float]] = [[] for _ in cases]
     single_rank, recording = SingleRankCommunicator(comm), measure_recording_seconds()
@@ -218,7 +218,10 @@ def time_communication(settings: CalibrationSettings, precision: Precision, comm
 
 
 def _sample_link(comm: Communicator, pair: tuple[int, int] | None) -> list[list[Sample]]:
-    """Run one ping-pong round between two ranks. Return [samples] on rank 0, and [] elsewhere or if `pair` is None."""
+    """Measure one round of message times between the two ranks in `pair`.
+
+    Return a list that holds the round's samples on rank 0. Return an empty list on other ranks, or if `pair` is None.
+    """
     if pair is None:
         return []
     local_samples = run_while_others_sleep(comm, pair, lambda: ping_pong(comm, *pair))

@@ -32,7 +32,7 @@ FALLBACK_CLUSTER_NAME = "laptop"  # The built-in cluster whose links are used if
 
 
 def measure_computation(settings: CalibrationSettings, comm: Communicator) -> ComputeCalibration:
-    """Measure this process's training speed in each precision that suits the machine."""
+    """Measure this process's training speed in each floating-point precision that suits this machine."""
     precisions: list[Precision] = ["float32"]
     if measure_matmul_rates().choice == "bf16-mixed":
         precisions.append("bf16-mixed")
@@ -48,7 +48,10 @@ def measure_computation(settings: CalibrationSettings, comm: Communicator) -> Co
 
 
 def measure_communication(settings: CalibrationSettings, comm: Communicator) -> Measurements | None:
-    """Measure the communication between the ranks of `comm`. Collective; only rank 0 gets the result."""
+    """Measure the communication speed between the ranks of `comm`, and return the result on rank 0.
+
+    All ranks must call this function.
+    """
     precision: Precision = (
         "bf16-mixed" if broadcast_text(comm, measure_matmul_rates().choice) == "bf16-mixed" else "float32"
     )

@@ -19,7 +19,7 @@ from anabranch.utils.toml import dump_dataclass
 
 @dataclass(frozen=True)
 class ComputeCalibration:
-    """The results of the single-process part of a calibration.
+    """The compute speeds that a calibration measured in a single process.
 
     Attributes:
         fit: Compute speeds fitted to the measured training steps.
@@ -86,7 +86,7 @@ MNIST_IMAGES, MNIST_PIXELS = 60_000, 28 * 28  # Size of the MNIST training set a
 
 
 def describe_calibration(fit: FittedSpeed, measurements: Sequence[Measurements], fallback: Cluster, day: date) -> str:
-    """Return the `about` text of a calibrated cluster, which records where, when and how accurately it was measured."""
+    """Return a description of where, when and how accurately a cluster was calibrated, for its `about` field."""
     has_links = any(result.inside or result.between for result in measurements)
     links = (
         "" if has_links else f" The links were not measured; they are copied from the built-in cluster {fallback.name}."

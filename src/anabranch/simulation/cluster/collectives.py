@@ -32,7 +32,7 @@ _MAX_CACHED_SHAPES = 1024  # Bounds the cache for programs that create a new gro
 
 
 class Shape(NamedTuple):
-    """The layout of a group of ranks on nodes, which together with the message size determines a collective's cost.
+    """The way in which a group of ranks is spread over nodes, which affects the cost of its collectives.
 
     Attributes:
         ranks: Number of ranks in the group.
@@ -46,20 +46,26 @@ class Shape(NamedTuple):
 
 
 def get_group_shape(ranks: Sequence[int], node: Callable[[int], int]) -> Shape:
-    """Return the layout of the group of world ranks `ranks`, where `node` maps a rank to its node."""
+    """Return how the given global `ranks` are spread over nodes. `node` maps a rank to its node."""
     counts = Counter(map(node, ranks))
     return Shape(len(ranks), len(counts), max(counts.values()))
 
 
 class ShapeCache:
-    """A cache of group layouts, keyed by the identity of each group's tuple of ranks to avoid hashing large tuples."""
+    """A cache of how groups of ranks are spread over nodes.
+
+    The key is the identity of each group's tuple of ranks, which avoids hashing large tuples.
+    """
 
     def __init__(self, node: Callable[[int], int]) -> None:
         self._node = node
         self._known: dict[int, tuple[Sequence[int], Shape]] = {}
 
     def find(self, ranks: Sequence[int]) -> Shape:
-        """Return the layout of the group `ranks` on nodes. Only tuples are cached, because a list may change."""
+        """Return how `ranks` are spread over nodes, from the cache if possible.
+
+        Only tuples are cached, because a list may change.
+        """
         if (cached := self._known.get(id(ranks))) is not None:
             return cached[1]
         shape = get_group_shape(ranks, self._node)
@@ -111,7 +117,10 @@ def get_internode_link(network: Network) -> Link:
 
 
 def distances(ranks: int) -> list[int]:
-    """Return the peer distance in each round of a tree or recursive doubling: 1, 2, 4, ... below `ranks`."""
+    """Return the powers of two below `ranks`: the distances between peers in the rounds of a tree algorithm.
+
+    Recursive doubling uses the same distances.
+    """
     return [1 << bit for bit in range((ranks - 1).bit_length())]
 
 
@@ -132,7 +141,10 @@ def shift_round(shape: Shape, by: int) -> Round:
 
 @lru_cache(maxsize=1024)
 def fold_round(shape: Shape) -> Round:
-    """Return the traffic of the round that pairs surplus ranks with neighbors, to leave a power of two of ranks."""
+    """Return the traffic of the extra allreduce round that shrinks a group to a power-of-two size.
+
+    Each surplus rank is paired with a neighbor.
+    """
     rest = shape.ranks - floor_power_of_two(shape.ranks)
     even = 2 * np.arange(rest)
     return _count_traffic(even, even + 1, shape.max_per_node)
@@ -150,7 +162,10 @@ def exchange_round(shape: Shape, distance: int) -> Round:
 
 @lru_cache(maxsize=1024)
 def tree_round(shape: Shape, distance: int) -> Round:
-    """Return the traffic of a binomial tree round, which pairs each multiple r of 2 `distance` with r + `distance`."""
+    """Return the traffic of one binomial tree round, in which parents and children are `distance` ranks apart.
+
+    Each rank r that is a multiple of `2 * distance` is paired with rank `r + distance`.
+    """
     parents = np.arange(0, shape.ranks - distance, 2 * distance)
     return _count_traffic(parents, parents + distance, shape.max_per_node)
 
@@ -168,7 +183,10 @@ Algorithm = Callable[[Network, Shape, float], CollectiveCost]
 
 
 def recursive_doubling(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of an allreduce by recursive doubling, in which pairs swap and add full vectors log2 p times."""
+    """Return the cost of an allreduce by recursive doubling.
+
+    Pairs of ranks swap and add their full vectors log2(p) times, for p ranks.
+    """
     ranks, power = shape.ranks, floor_power_of_two(shape.ranks)
     add = size / network.add_bandwidth
     steps = distances(power)
@@ -192,7 +210,10 @@ def rabenseifner(network: Network, shape: Shape, size: float) -> CollectiveCost:
 
 
 def ring(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of a ring allreduce: 2 (p - 1) rounds of n / p bytes, with one message leaving each node."""
+    """Return the cost of a ring allreduce of `size` bytes.
+
+    For p ranks, it takes 2 (p - 1) rounds of `size` / p bytes, with one message leaving each node.
+    """
     ranks = shape.ranks
     part = size / ranks
     spent = (ranks - 1) * (2 * round_seconds(network, shift_round(shape, 1), part) + part / network.add_bandwidth)
@@ -200,7 +221,10 @@ def ring(network: Network, shape: Shape, size: float) -> CollectiveCost:
 
 
 def trees(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of an allreduce as a binomial tree reduce and broadcast: 2 ceil(log2 p) rounds of n bytes."""
+    """Return the cost of an allreduce that reduces up a binomial tree and then broadcasts down it.
+
+    For p ranks, it takes 2 ceil(log2 p) rounds of `size` bytes.
+    """
     add = size / network.add_bandwidth
     spent = sum(
         2 * round_seconds(network, tree_round(shape, distance), size) + add for distance in distances(shape.ranks)
@@ -234,13 +258,16 @@ _METADATA_BYTES = 16  # Bytes for two integers per rank, such as a color and a k
 
 
 def allgather_ring(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of a ring allgather: p - 1 rounds of `size` bytes, the contribution of one rank."""
+    """Return the cost of a ring allgather in which each of p ranks contributes `size` bytes, in p - 1 rounds."""
     others = shape.ranks - 1
     return CollectiveCost(others * round_seconds(network, shift_round(shape, 1), size), others * size, "ring")
 
 
 def bruck(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of Bruck's allgather: ceil(log2 p) rounds of n, 2 n, 4 n, ... bytes, for any group size p."""
+    """Return the cost of Bruck's allgather, which works for any number of ranks.
+
+    For p ranks, it takes ceil(log2 p) rounds. Messages start at `size` bytes and double in each round.
+    """
     ranks = shape.ranks
     spent = sum(round_seconds(network, shift_round(shape, by), min(by, ranks - by) * size) for by in distances(ranks))
     return CollectiveCost(spent, (ranks - 1) * size, "Bruck")
@@ -266,7 +293,7 @@ def allgather(network: Network, shape: Shape, size: float) -> CollectiveCost:
 
 
 def binomial(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of a binomial tree broadcast: ceil(log2 p) rounds of `size` bytes."""
+    """Return the cost of broadcasting `size` bytes down a binomial tree, in ceil(log2 p) rounds for p ranks."""
     spent = sum(round_seconds(network, tree_round(shape, distance), size) for distance in distances(shape.ranks))
     return CollectiveCost(spent, (shape.ranks - 1) * size / shape.ranks, "binomial tree")
 
@@ -284,12 +311,18 @@ def broadcast(network: Network, shape: Shape, size: float) -> CollectiveCost:
 
 
 def gather(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of a binomial tree gather: ceil(log2 p) rounds of n, 2 n, 4 n, ... bytes."""
+    """Return the cost of gathering `size` bytes from each rank up a binomial tree.
+
+    For p ranks, it takes ceil(log2 p) rounds. Messages start at `size` bytes and double in each round.
+    """
     return _halving_tree(network, shape, size)
 
 
 def barrier(network: Network, shape: Shape, size: float = 0) -> CollectiveCost:  # noqa: ARG001
-    """Return the cost of a dissemination barrier (Hensgen, Finkel & Manber 1988): ceil(log2 p) empty rounds."""
+    """Return the cost of a dissemination barrier: ceil(log2 p) rounds of empty messages for p ranks.
+
+    See Hensgen, Finkel & Manber 1988.
+    """
     spent = sum(round_seconds(network, shift_round(shape, by), 0) for by in distances(shape.ranks))
     return CollectiveCost(spent, 0.0, "dissemination")
 
@@ -357,7 +390,10 @@ def interpolate(table: Measured, size: float) -> float:
 
 
 def _last_slope(table: Measured) -> float:
-    """Return the seconds per byte above the largest measured size, clipped at zero in case of measurement noise."""
+    """Return the seconds per byte with which to extrapolate a collective's time beyond the largest measured size.
+
+    The slope is clipped at zero, because measurement noise can make it negative.
+    """
     sizes, times = table.bytes, table.seconds
     if len(sizes) == 1:
         return times[0] / sizes[0] if sizes[0] else 0.0

@@ -31,7 +31,9 @@ _FAILURE_OPTIONS: dict[FailureKind, tuple[str, ...]] = {
 
 @dataclass(frozen=True)
 class Straggling:
-    """A straggler model, which slows down the computation of some workers. The effects of several models multiply.
+    """A rule that slows down the computation of some simulated workers, turning them into stragglers.
+
+    The effects of several rules multiply.
 
     Attributes:
         law: Type of the model. "constant" multiplies step times by `factor`. "slow-node" does the same, and requires
@@ -74,8 +76,8 @@ class Straggling:
             )
         if self.seconds >= self.every:
             raise UsageError(
-                f"Pauses of {self.seconds} s every {self.every} s leave no time to compute. "
-                "Set 'seconds' to a value below 'every'."
+                f"A straggler that pauses for {self.seconds} s every {self.every} s has no time left to compute. "
+                "In the cluster file, set its 'seconds' to a value below 'every'."
             )
 
     def concerns(self, rank: int, node: int) -> bool:
@@ -133,8 +135,8 @@ class Failure:
         checks.check_positive("The duration of a failure (seconds)", self.seconds, "s")
         if self.kind == "leave" and self.seconds == math.inf:
             raise UsageError(
-                "The failure 'leave' needs a finite duration. Set 'seconds' to the time until the worker returns, or "
-                "use the kind 'die'."
+                "A failure of the kind 'leave' needs a finite duration. Set 'seconds' to the time until the worker "
+                "returns, or use the kind 'die' for a permanent failure."
             )
         checks.check_at_least("The number of consecutive message losses (times)", self.times, 1)
 
@@ -226,12 +228,15 @@ class Network:
         checks.check_at_least("The retransmission timeout", self.retransmission, 0, "s")
         checks.check_at_least("The number of retries", self.retries, 0)
         if self.retries > MAX_RETRIES:
-            raise UsageError(f"The number of retries must be at most {MAX_RETRIES}, got {self.retries}. TCP uses 15.")
+            raise UsageError(
+                f"The number of retries must be at most {MAX_RETRIES}, got {self.retries}. "
+                "A typical value is 15, which TCP uses."
+            )
 
 
 @dataclass(frozen=True)
 class Speed:
-    """The throughput and fixed overheads of one core, from which `step_seconds` computes the time of a training step.
+    """The throughput and fixed overheads of one CPU core, which determine the simulated time of a training step.
 
     Work with an infinite throughput takes no time.
 
@@ -268,13 +273,13 @@ class Speed:
 
     @property
     def activations_per_second(self) -> float:
-        """The number of activations that a core computes per second, stored as `activities_per_second`."""
+        """The number of neuron activations that a core computes per second. Alias of `activities_per_second`."""
         return self.activities_per_second
 
 
 @dataclass(frozen=True)
 class AugmentationSpeed:
-    """The image augmentation throughput of one core, from which `augmentation_seconds` computes the time of a batch.
+    """The image augmentation throughput of one CPU core, which determines the simulated time to augment a batch.
 
     Work with an infinite throughput takes no time.
 

@@ -1,4 +1,4 @@
-"""The cost of messages, windows and collectives on a simulated cluster.
+"""The simulated cost of messages, one-sided memory operations and collectives on a cluster.
 
 A collective has a single cost, counted from the arrival of its last rank, and ignores other traffic. The exception is
 model parallelism: the data-parallel groups average their shards at the same time, and so share the NICs of their nodes.
@@ -23,7 +23,7 @@ from anabranch.simulation.cluster.description import Cluster, Link, Network
 
 
 class Queue:
-    """The reserved time intervals of a resource, such as a NIC, that serves one transfer at a time.
+    """The schedule of a network resource, such as a NIC, that serves one transfer at a time.
 
     A message reserves the receiver's NIC for a future time. A message that is simulated later but arrives earlier uses
     an earlier gap if one is long enough. Reservations are never moved.
@@ -45,7 +45,10 @@ class Queue:
         return begin
 
     def drop_expired(self, now: float) -> None:
-        """Drop the reservations that ended by `now`, because no later request can precede that time."""
+        """Drop the reservations that ended by `now`.
+
+        No later request can start before that time.
+        """
         expired = bisect_right(self._ends, now)
         del self._begins[:expired], self._ends[:expired]
 
@@ -67,7 +70,7 @@ ACCUMULATING_OPERATIONS = frozenset({"accumulate", "get_accumulate", "fetch_add"
 
 
 class OneWayTransfer:
-    """The timing of a one-way transfer: when its first byte is sent and arrives, when it ends, and its queuing time."""
+    """The simulated timing of a transfer in one direction: send time, arrival time, end time and queuing delay."""
 
     __slots__ = ("arrived", "end", "queued", "sent")
 
@@ -79,7 +82,7 @@ class OneWayTransfer:
 
 
 class NetworkState:
-    """The reservations of a cluster's NICs and window memories during a simulation."""
+    """The time slots in which a cluster's NICs and one-sided (RMA) memory windows are busy during a simulation."""
 
     def __init__(self, network: Network, node: Callable[[int], int]) -> None:
         self._network = network
@@ -94,7 +97,7 @@ class NetworkState:
         return _transfer(now, leg.queued, leg.end)
 
     def one_sided(self, operation: str, size: int, caller: int, owner: int, now: float, ready: float) -> Transfer:
-        """Simulate a one-sided operation by the rank `caller` on the window memory of the rank `owner`.
+        """Simulate a one-sided (RMA) operation in which rank `caller` accesses the memory of rank `owner`.
 
         The memory serves one operation at a time, until its last byte has been read, or written and added.
         """
@@ -148,7 +151,10 @@ def _take(queue: Queue, now: float, at: float, seconds: float) -> float:
 
 
 def _transfer(now: float, queued: float, end: float) -> Transfer:
-    """Create a `Transfer` that ends at `end`, with all `queued` seconds of queuing attributed to its start."""
+    """Return the timing of a transfer that is requested at `now`, waits `queued` seconds and finishes at `end`.
+
+    All queuing is attributed to the start of the transfer.
+    """
     return Transfer(min(now + queued, end), end)  # Rounding must not move the start past the end.
 
 
@@ -157,7 +163,10 @@ Losses = Mapping[int, Sequence[tuple[float, float]]]
 
 
 class PendingLosses:
-    """Scheduled message losses that have not occurred yet. Each delays the first communication at or after its time."""
+    """The simulated message losses that are scheduled but have not happened yet.
+
+    Each loss delays the first communication at or after its time.
+    """
 
     def __init__(self, losses: Losses) -> None:
         rows = ((at, rank, delay) for rank, each in losses.items() for at, delay in each)
@@ -165,7 +174,7 @@ class PendingLosses:
         self._due: dict[int, float] = {}
 
     def consume_delay(self, ranks: Iterable[int], now: float) -> float:
-        """Consume the message losses of `ranks` that are due at time `now`, and return the resulting delay in seconds.
+        """Return the delay in seconds from the message losses of `ranks` that are due by `now`, and remove them.
 
         The delays of one rank add up. The delays of different ranks overlap.
         """
@@ -182,7 +191,7 @@ _MAX_CACHED_COSTS = 4096  # Bounds the cache, because gathered objects can have 
 
 
 class NodeAssignment(Protocol):
-    """The assignment of ranks to nodes, as `NetworkCosts` needs it."""
+    """The interface through which the communication cost model looks up the node of each rank."""
 
     @property
     def nodes_used(self) -> int:
@@ -226,7 +235,10 @@ class NetworkCosts:
         self._prices: dict[tuple[str, int, Shape, bool], CollectiveCost] = {}
 
     def links(self) -> "NetworkLinks":
-        """Create idle links for a new simulation. They share only the cache of collective costs with earlier links."""
+        """Create the network state for a new simulation, with all links idle.
+
+        Simulations share only the cache of collective costs.
+        """
         return NetworkLinks(self)
 
     def price(self, operation: str, size: int, shape: Shape, *, parts: bool = False) -> CollectiveCost:
@@ -275,7 +287,10 @@ class NetworkLinks:
         return self._node(one) == self._node(other)
 
     def transfer(self, operation: str, size: int, source: int, to: int, now: float) -> Transfer:
-        """Simulate a message or one-sided operation of `size` bytes. A lost message leaves when it is retransmitted."""
+        """Simulate sending `size` bytes from rank `source` to rank `to`, as a message or a one-sided operation.
+
+        A lost message leaves when it is retransmitted.
+        """
         ready = now + self._call + (self._losses.consume_delay((source,), now) if source != to else 0.0)
         if operation == "send":
             return self._state.message(size, source, to, now, ready)
@@ -283,7 +298,10 @@ class NetworkLinks:
 
 
 def with_shared_nics(cluster: Cluster, groups: int) -> Cluster:
-    """Return `cluster` with its inter-node bandwidth divided among `groups` groups that share each node's NIC."""
+    """Return a copy of `cluster` whose inter-node bandwidth is divided by `groups`.
+
+    This models `groups` groups of ranks that share each node's NIC.
+    """
     network = cluster.network
     if network.between is None or not network.shared_card:
         return cluster

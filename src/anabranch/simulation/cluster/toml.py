@@ -57,7 +57,10 @@ def load_cluster(name_or_path: str) -> Cluster:
 
 
 def cluster_from_tables(content: dict[str, Any], source: str) -> Cluster:
-    """Create a cluster from parsed TOML in which `based_on` is already resolved. Errors name `source`."""
+    """Create a cluster from the parsed TOML `content`.
+
+    `based_on` must already be resolved. Error messages use `source` as the name of the file.
+    """
     check_no_unit_strings(content, source)
     cluster = load_dataclass(Cluster, content, source, _IF_MISSING)
     for measured in cluster.measured:
@@ -74,7 +77,7 @@ def to_toml(cluster: Cluster) -> str:
 
 
 def matches_saved_cluster(cluster: Cluster, path: Path, *, augmented: bool = True) -> bool:
-    """Return whether the cluster file that an earlier run saved at `path` describes `cluster`.
+    """Return whether `cluster` matches the cluster file that an earlier run saved at `path`.
 
     If `augmented` is false, the run uses no augmentation, and the augmentation speed is not compared.
     """
@@ -86,7 +89,7 @@ def matches_saved_cluster(cluster: Cluster, path: Path, *, augmented: bool = Tru
 
 
 def matches_saved_tables(cluster: Cluster, content: dict[str, Any], path: Path, *, augmented: bool = True) -> bool:
-    """Return whether the parsed TOML `content`, which an earlier run saved at `path`, describes `cluster`.
+    """Return whether `cluster` matches `content`, the parsed cluster file that an earlier run saved at `path`.
 
     The comparison is between `Cluster` objects, so options that are newer than the file take their defaults. `about`
     is ignored. The augmentation speed is ignored if `augmented` is false.
@@ -108,7 +111,10 @@ def _make_unreadable_error(path: Path) -> CheckpointError:
 
 
 def _read(name: str, folder: Path) -> tuple[str, dict[str, Any], Path]:
-    """Read a cluster by name or path. Return a label for errors, the parsed TOML and the base for relative paths."""
+    """Read the TOML of a built-in cluster or a cluster file.
+
+    Return a label for error messages, the parsed TOML, and the directory against which relative paths are resolved.
+    """
     if name.lower().endswith(ENDING):
         path = folder / name
         return str(path), read_tables(path, "cluster"), path.parent
@@ -121,7 +127,7 @@ def _read(name: str, folder: Path) -> tuple[str, dict[str, Any], Path]:
 def _resolve_inheritance(
     content: dict[str, Any], source: str, folder: Path, descendants: tuple[str, ...]
 ) -> dict[str, Any]:
-    """Merge the parsed TOML `content` over the cluster that its `based_on` key names, recursively.
+    """Fill in the parsed cluster file `content` with the values that it inherits through `based_on`, recursively.
 
     `descendants` lists the files that inherit from `source`, in order to detect cycles.
     """
@@ -143,7 +149,7 @@ def _resolve_inheritance(
 
 
 def _merge_tables(base: dict[str, Any], overrides: dict[str, Any]) -> dict[str, Any]:
-    """Return `base` updated with `overrides`. Nested tables are merged key by key, and lists are replaced."""
+    """Return the dict `base` updated with `overrides`. Nested dicts are merged key by key, and lists are replaced."""
     merged = dict(base)
     for name, value in overrides.items():
         old = base.get(name)

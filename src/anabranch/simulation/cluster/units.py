@@ -44,7 +44,10 @@ def check_no_unit_strings(content: Mapping[str, Any], source: str) -> None:
 
 
 def describe_links(links: Mapping[str, Link]) -> str:
-    """Return one line with the bandwidth and latency of `links`, whose keys are "between" and "inside"."""
+    """Return a one-line summary of the bandwidth and latency of the network links between and inside nodes.
+
+    The keys of `links` are "between" and "inside".
+    """
     descriptions = [
         f"{_LINK_LABELS[name]}: {format_bandwidth(link.bandwidth)}, {'' if index else 'latency '}"
         f"{format_duration(link.latency)}"

@@ -49,7 +49,7 @@ class Load:
 
     @property
     def activations(self) -> int:
-        """The number of activations computed per example, stored as `activities`."""
+        """The number of neuron activations computed per example. Alias of `activities`."""
         return self.activities
 
 
@@ -99,7 +99,7 @@ def augmentation_seconds(speed: AugmentationSpeed, pixels: int, batch: int, *, e
 
 
 def find_matching_speed(compute: Sequence[Speed], kind: LoadKind, precision: Precision) -> Speed:
-    """Return the first entry of `compute` that applies to the given kind of objective and precision."""
+    """Return the first compute speed in `compute` that matches the kind of training objective and the precision."""
     for speed in compute:
         if speed.precision in (None, precision) and speed.kind in (None, kind):
             return speed
@@ -134,7 +134,7 @@ SlowPeriod = tuple[float, float, float]
 
 
 def schedule_failures(cluster: Cluster, workers: int) -> dict[int, ScheduledFailure]:
-    """Return, for each rank that fails permanently, when it stops and when the other ranks can detect the failure.
+    """Return the failure time and the detection time of each rank that fails permanently in the simulation.
 
     If `cluster.failures` has several fatal failures for one of the `workers` ranks, the earliest one is used.
     """
@@ -164,13 +164,13 @@ losses = schedule_message_losses  # deprecated
 
 
 def find_slow_periods(cluster: Cluster, workers: int, rank: int) -> list[SlowPeriod]:
-    """Return the periods in which a "slow" failure slows down the worker `rank`."""
+    """Return the time intervals in which an injected fault of the kind "slow" slows down the worker `rank`."""
     events = _iter_failures(cluster, workers, only=rank)
     return [(at, at + failure.seconds, failure.factor) for failure, _, at in events if failure.kind == "slow"]
 
 
 def find_absences(cluster: Cluster, workers: int, rank: int, checkpoints: float) -> list[SlowPeriod]:
-    """Return the periods in which the worker `rank` makes no progress because of a "leave" failure.
+    """Return the time intervals in which the worker `rank` is stalled by an injected fault of the kind "leave".
 
     A period includes the time to repeat the work since the last checkpoint. `checkpoints` is the checkpoint interval
     in seconds, or 0 if the other workers continue and no work is repeated.
@@ -239,9 +239,11 @@ class Placement:
         checks.check_at_least("The number of workers per node", self.per_node, 1)
         count, capacity = self.nodes.count, self.per_node * self.nodes.count
         if self.workers > capacity:
+            min_per_node = -(-self.workers // count)
             raise UsageError(
-                f"{self.workers} processes do not fit on the cluster: {count} nodes with {self.per_node} each hold "
-                f"{capacity}. Use fewer workers, or at least {-(-self.workers // count)} per node."
+                f"{self.workers} processes do not fit on the cluster: its {count} nodes with {self.per_node} "
+                f"processes each have room for only {capacity}. Use fewer workers, or place at least {min_per_node} "
+                "per node."
             )
 
     @cached_property
@@ -286,7 +288,7 @@ _STREAM = int.from_bytes(b"pace")
 
 
 class Pace:
-    """The speed model of one simulated worker, which adds contention, stragglers and pauses to its computation time.
+    """The slowdowns of one simulated worker: CPU contention, straggling and pauses that lengthen its computation.
 
     Args:
         cluster: The cluster, with its straggler models and failures.
@@ -320,13 +322,16 @@ class Pace:
         self.start(0, 0.0)
 
     def start(self, seed: int, now: float) -> None:
-        """Reseed the random slowdowns from virtual time `now`, using only `seed`, the cluster's seed and the rank."""
+        """Reseed this worker's random slowdowns, starting at the simulated time `now`.
+
+        They depend only on `seed`, the cluster's seed and the rank.
+        """
         if self._sigma or self._pauses:
             self._chance = numpy_generator(_STREAM, self._seed, seed, self._rank)
             self._next = [now + self._draw_pause_interval(law) for law in self._pauses]
 
     def stretch(self, seconds: float, now: float) -> float:
-        """Return how long this worker takes, starting at virtual time `now`, for `seconds` of nominal computation."""
+        """Return how long `seconds` of computation take with this worker's slowdowns, starting at time `now`."""
         seconds *= self._constant
         if self._sigma:
             seconds *= math.exp(self._sigma * self._chance.standard_normal() - self._sigma**2 / 2)  # mean 1
@@ -337,7 +342,10 @@ class Pace:
         return seconds
 
     def _apply_slow_periods(self, seconds: float, now: float) -> float:
-        """Return the duration of `seconds` of work from `now`, slowing only the parts that overlap a slow period."""
+        """Return how long `seconds` of work take from time `now`, given the intervals in which this worker is slowed.
+
+        Only the work that overlaps such an interval takes longer.
+        """
         edges = sorted({edge for begin, end, _ in self._spells for edge in (begin, end) if now < edge < math.inf})
         at, left, spent = now, seconds, 0.0
         for edge in [*edges, math.inf]:
@@ -350,12 +358,18 @@ class Pace:
         raise AssertionError("Unreachable: the last interval is infinite, so the remaining work always fits in it.")
 
     def _apply_pauses(self, seconds: float, now: float, number: int, law: Straggling) -> float:
-        """Add the pauses that overlap `seconds` of work from `now`, including the rest of a pause in progress."""
+        """Return how long `seconds` of work take from time `now`, including the worker's pauses.
+
+        The rest of a pause that is in progress at `now` counts too.
+        """
         while (begin := self._next[number]) < now + seconds:
             seconds += max(0.0, begin + law.seconds - max(begin, now))
             self._next[number] += law.seconds + self._draw_pause_interval(law)
         return seconds
 
     def _draw_pause_interval(self, law: Straggling) -> float:
-        """Draw the time from the end of one pause to the next, so that pauses start every `law.every` s on average."""
+        """Draw a random number of seconds between the end of one straggler pause and the start of the next.
+
+        Pauses then start every `law.every` seconds on average.
+        """
         return float(self._chance.exponential(law.every - law.seconds))

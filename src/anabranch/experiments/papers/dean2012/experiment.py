@@ -101,7 +101,10 @@ METHODS = (SGD, DOWNPOUR, ADAGRAD, SANDBLASTER)
 
 
 def make_training_cell(method: Method, machines: int) -> Cell:
-    """Return the run that trains with `method` from the warm start until a few epochs past the target error."""
+    """Return the run that trains with `method` on `machines` machines, starting from the shared pretrained network.
+
+    The run lasts a few epochs longer than it needs to reach the target error.
+    """
     rate = next((rate for max_machines, rate in method.rates.items() if machines <= max_machines), None)
     arguments = (*method.options, *(() if rate is None else ("--learning-rate", str(rate))))
     epochs = next(epochs for max_machines, epochs in method.epochs.items() if machines <= max_machines)

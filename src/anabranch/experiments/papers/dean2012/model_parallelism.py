@@ -17,7 +17,10 @@ CLUSTER_ARGUMENTS = ("--cluster", "distbelief-2012", "--tasks-per-node", "1")
 def _make_image_benchmark(
     name: str, folder: str, filters: int, paper: Mapping[int, float], remarks: Mapping[int, str]
 ) -> ScalingBenchmark:
-    """Return the benchmark for three layers with 81 rows each, which divide evenly over 3, 9, 27 and 81 machines."""
+    """Return a scaling benchmark on up to 81 machines for a three-layer, locally connected image network.
+
+    Each layer's feature maps have 81 rows, which divide evenly over 3, 9, 27 and 81 machines.
+    """
     above = f"local{filters}@9p4"
     model = f"cnn:3x180x180-local{filters}@20s2-{above}-{above}-avg9-100"
     return ScalingBenchmark(name, folder, model, CLUSTER_ARGUMENTS, (1, 3, 9, 27, 81), "machine", 8, paper, remarks)

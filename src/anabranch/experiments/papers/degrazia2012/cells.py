@@ -40,7 +40,7 @@ class Recipe:
 
     @property
     def slug(self) -> str:
-        """Form of the name that is used in the names of stored runs."""
+        """The name of this training variation without spaces or commas, for use in run directory names."""
         return self.name.replace(",", "").replace(" ", "-")
 
     @property
@@ -50,7 +50,7 @@ class Recipe:
 
     @property
     def cost(self) -> float:
-        """Cost of an epoch, relative to an epoch with the preset's batch size."""
+        """Relative cost of one epoch at this batch size, compared with an epoch at the default batch size."""
         return _estimate_epoch_cost(self.batch)
 
 
@@ -122,7 +122,7 @@ def make_convergence_cell(extent: ExperimentSize, workers: int, network: int) ->
 
 
 def make_first_layer_cell(extent: ExperimentSize, batch: int, workers: int, network: int) -> Cell:
-    """Return a run of the follow-up study, which trains only the first layer until convergence."""
+    """Return a run that trains only the first DBN layer until convergence, for the follow-up study of batch sizes."""
     size = ("--workers", str(workers), "--batch-size", str(batch), "--epochs", str(extent.max_epochs))
     single_layer = ("--model", "dbn:784-500", "--finetune-epochs", "0", "--seed", str(network))
     cost = min(extent.max_epochs, EPOCHS) * FIRST_LAYER_COST * _estimate_epoch_cost(batch)
@@ -131,7 +131,7 @@ def make_first_layer_cell(extent: ExperimentSize, batch: int, workers: int, netw
 
 
 def make_recipe_cell(extent: ExperimentSize, recipe: Recipe, network: int) -> Cell:
-    """Return a run that trains with the settings of `recipe` for the same number of epochs as in Figure 1."""
+    """Return a run that trains with the alternative settings in `recipe`, for as many epochs as in Figure 1."""
     size = ("--workers", str(recipe.workers), "--epochs", str(extent.epochs))
     options = (*_make_finetuning_arguments(extent, network), *size, *recipe.options)
     cost = extent.epochs * recipe.cost + _finetuning_cost(extent)

@@ -94,7 +94,7 @@ class DeGrazia2012:
         return all_cells(_extent(scope))
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
-        """Build the tables and figures for the paper's Figures 1 and 2, the follow-up study and the recipes."""
+        """Build the result tables and figures: the paper's Figures 1 and 2, and the batch size and settings studies."""
         extent = _extent(scope)
         comparisons = collect_available(
             lambda: tables.build_figure_1_tables(outcomes, extent),

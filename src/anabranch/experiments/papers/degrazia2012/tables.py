@@ -124,7 +124,10 @@ def build_two_worker_tables(outcomes: Mapping[str, Outcome], *, measured: bool) 
 
 
 def build_recipe_tables(outcomes: Mapping[str, Outcome], extent: ExperimentSize) -> list[Comparison]:
-    """Build the tables of each recipe's test error, error increase over one worker and time per epoch."""
+    """Build the tables that compare variations of the training settings by test error and time per epoch.
+
+    One table shows the increase in test error over a single worker.
+    """
     baseline, seconds = fixed_errors(outcomes, extent, 1), virtual_seconds(outcomes["time"])
     errors_by_recipe = {
         f"preset, {format_count(n, 'worker')}": fixed_errors(outcomes, extent, n) for n in (1, MAX_WORKERS)
@@ -168,7 +171,7 @@ def get_convergence_outcomes(outcomes: Mapping[str, Outcome], extent: Experiment
 
 
 def list_follow_up_settings(extent: ExperimentSize) -> list[tuple[int, int]]:
-    """Return the (batch size, worker count) pairs of the follow-up study."""
+    """Return the (batch size, worker count) pairs at which the first layer's convergence is studied."""
     return [(batch, n) for n in extent.follow_up_counts for batch in extent.batches]
 
 
@@ -181,7 +184,10 @@ ERROR, SECONDS = "test error (%)", "pretraining time (simulated seconds)"
 
 
 def build_figures(tables: Mapping[str, Comparison], extent: ExperimentSize) -> tuple[ResultFigure, ...]:
-    """Build every figure whose tables are available: Figures 1, 2a and 2b, the follow-up study and the recipes."""
+    """Build every figure whose data is available in `tables`.
+
+    The figures are the paper's Figures 1, 2a and 2b, the follow-up study, and the variations of the training settings.
+    """
     paper_1, paper_2 = (FIXED_ERROR, FIXED_SECONDS), (CONVERGED_ERROR, CONVERGED_SECONDS)
     title_1 = f"Test error and pretraining time with {extent.epochs} epochs per layer"
     title_2 = "Test error and pretraining time when training until convergence"

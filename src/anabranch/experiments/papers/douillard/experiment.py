@@ -133,7 +133,9 @@ _TRAINED_2026 = {
 
 
 def fit_downtime(row: tuple[int, ...]) -> int:
-    """Fit the downtime per failure, in integer seconds, to a single-learner row of the paper's goodput table.
+    """Estimate the downtime per failure, in whole seconds, that best explains the published goodputs in `row`.
+
+    `row` is a single-learner row of the paper's goodput table.
 
     The model is goodput = m / (m + c), where m is the mean time between failures and c is the downtime.
     """

@@ -1,4 +1,4 @@
-"""Runs for the two DiLoCo papers that no `anabranch` command can express.
+"""Training and timing runs for the two DiLoCo papers, written in Python because the CLI cannot express them.
 
 Usage: `python -m anabranch.experiments.papers.douillard.trials FUNCTION JSON --out FOLDER`. Stored command lines
 contain this module's name, the FUNCTION names and the parameter names, so none of them may change.
@@ -114,7 +114,10 @@ def _assign_split(number: int) -> str:
 
 
 class Windows(Dataset[tuple[Tensor, Tensor]]):
-    """Dataset of `count` random windows of `text`, as (input bytes, next bytes). Every access draws a new window."""
+    """Dataset of `count` random substrings of `text`, each as a pair (input bytes, next-byte targets).
+
+    Every access draws a new substring.
+    """
 
     def __init__(self, text: Tensor, count: int, length: int) -> None:
         self._text, self._count, self._length = text, count, length
@@ -162,7 +165,10 @@ def hours(name: str, options: dict[str, Any], weights: int, steps: int, step_sec
 
 
 def goodput(learners: int, between: list[float], pause: float, steps: int) -> list[Row]:
-    """Simulate the percentage of time spent on training steps, for each mean time between failures in `between`."""
+    """Simulate training with failures, and return the goodput: the percentage of time spent on training steps.
+
+    The result has one row for each mean time between failures in `between`.
+    """
     rows, name, step_seconds = [], "allreduce" if learners == 1 else "decoupled-diloco", 2.0
     for seed, mean in enumerate(between):
         pauses = Straggling("pauses", every=mean * learners + pause, seconds=pause)

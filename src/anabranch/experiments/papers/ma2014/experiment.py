@@ -1,4 +1,6 @@
-"""Ma 2014, "Parallel implementation of deep learning using MPI" (slides): a hundred iterations, and Tables 1 and 2.
+"""Reproduction of Ma 2014, "Parallel implementation of deep learning using MPI" (slides).
+
+It covers the timing of a hundred iterations, and Tables 1 and 2.
 
 The slides' Algorithm 4 (get, compute, update, put) is the strategy `fetch-put`. Table 1 uses two nodes and varies the
 tasks per node. Table 2 uses two tasks per node and varies the nodes. Both report the time to 90% accuracy on MNIST. The
@@ -155,7 +157,10 @@ class _ResultBuilder:
         return Comparison("Cores vs speed-up", title, "times", tuple(entries))
 
     def rows(self, method: Method, layout: str) -> list[_Row]:
-        """Return one table row per core count. Only the rows of Ma's algorithm have published values."""
+        """Return one result row per core count for the training `method` and the node `layout`.
+
+        Only the rows of Ma's algorithm have published values.
+        """
         published = TABLES[layout] if method is MA else {}
         return [
             _Row(method, layout, cores, *published.get(cores, (None, None)))

@@ -69,7 +69,10 @@ OTHERS = (
 
 
 def make_training_cell(method: Method, layout: str, cores: int) -> Cell:
-    """Return the run that trains to 90% accuracy on `cores` cores. `layout` is two nodes or two tasks per node."""
+    """Return the run that trains with `method` on `cores` cores until it reaches 90% accuracy.
+
+    `layout` places the processes either on two nodes or at two per node.
+    """
     nodes = 2 if layout == NODES else -(-cores // 2)
     name = f"{method.name.replace(', ', '-').replace(' ', '-')}-{cores}-on-{nodes}"
     placement = (*CLUSTER, "--workers", str(cores), "--tasks-per-node", str(-(-cores // nodes)))
@@ -79,7 +82,7 @@ def make_training_cell(method: Method, layout: str, cores: int) -> Cell:
 
 
 def make_timing_cell() -> Cell:
-    """Return the timing-only run that divides one epoch over 1 to 32 cores."""
+    """Return the run that simulates the time of one epoch on 1 to 32 cores, without training."""
     counts = ",".join(map(str, SHARED_CORES))
     placement = (*CLUSTER, "--workers", counts, "--tasks-per-node", "2", "--timing-only")
     training = ("--strategy", MA.strategy, *HASHED, "--epochs", "1", "--finetune-epochs", "0")
@@ -101,5 +104,8 @@ def get_core_counts(method: Method, layout: str, quick: bool) -> tuple[int, ...]
 
 
 def select_other_methods(quick: bool) -> tuple[Method, ...]:
-    """Return the methods to compare with Ma's. The quick version has only the fastest, with and without momentum."""
+    """Return the training methods to compare with Ma's algorithm.
+
+    With `quick`, return only the fastest method, with and without momentum.
+    """
     return OTHERS[:2] if quick else OTHERS
