@@ -57,7 +57,7 @@ def test_split_command_writes_plans_plots_trace_and_html_report(folder: Path, mo
     [
         (["--model", "mlp"], "--model mlp does not specify its input and output sizes"),
         (["--model", "lenet5"], "--model lenet5 does not specify its input and output sizes"),
-        (["--model", "dbn:784-500"], "Pass the network that it is fine-tuned as"),
+        (["--model", "dbn:784-500"], "Pass an MLP with the layer sizes of its classifier"),
         (
             ["--model", MODEL, "--parallelism", "pipeline", "--ranks", "1,3"],
             "use --ranks 2 or less, or switch to --parallelism tensor",

@@ -54,7 +54,7 @@ def test_unrelated_array_names_are_not_parsed_as_features_or_labels(name: str) -
 
 
 def test_two_candidate_feature_or_label_arrays_raise_data_error() -> None:
-    with pytest.raises(DataError, match=r"^a\.npz contains two candidate arrays, 'data' and 'images'\. Keep only one"):
+    with pytest.raises(DataError, match=r"^Both 'data' and 'images' in a\.npz could be the features\. Keep only one"):
         select_arrays(arrays(data=X, images=X, y=Y), PATH)
     with pytest.raises(DataError, match=r"'fine_labels' and 'coarse_labels'\. Select the labels with --labels\.$"):
         select_arrays(arrays(data=X, fine_labels=Y, coarse_labels=Y), PATH)

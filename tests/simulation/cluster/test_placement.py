@@ -31,7 +31,7 @@ def test_more_workers_than_cores_are_spread_evenly_and_oversubscribed() -> None:
 
 
 def test_too_few_ranks_per_node_raises_usage_error() -> None:
-    with pytest.raises(UsageError, match=r"9 processes do not fit.* 4 nodes with 2 each hold 8.* at least 3 per node"):
+    with pytest.raises(UsageError, match=r"9 processes do not fit.* 4 nodes with 2 .* only 8.* at least 3 per node"):
         Placement(Nodes(4, 4), 9, 2)
     with pytest.raises(UsageError, match="number of workers per node must be"):
         Placement(Nodes(4, 4), 9, 0)
