@@ -330,7 +330,10 @@ def load_fit_data(config: Config, inputs: FitInputs, comm: Communicator | None =
 
 
 def resolve_fit_run(config: Config, inputs: FitInputs, dataset: Dataset, parts: UserObjects, cores: int) -> ResolvedRun:
-    """Resolve the run's remaining settings, and copy the user's module for the other workers in this process."""
+    """Resolve the settings that `fit` left at their defaults, and return the run, ready for training.
+
+    The user's module is copied for the other workers in this process.
+    """
     parts = dataclasses.replace(
         parts, metrics=inputs.metrics, strategy=inputs.strategy, class_weight=inputs.class_weight
     )

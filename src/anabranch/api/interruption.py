@@ -63,7 +63,7 @@ class InterruptedFlag:
 
     @staticmethod
     def raise_if_pending() -> None:
-        """Raise `KeyboardInterrupt` if Ctrl-C stopped the previous `fit` and nobody checked `Fit.interrupted`."""
+        """Raise the `KeyboardInterrupt` that the previous `fit` deferred, unless `Fit.interrupted` was read."""
         if threading.current_thread() is not threading.main_thread():
             return  # only the main thread catches Ctrl-C
         pending, InterruptedFlag._pending = InterruptedFlag._pending, None
@@ -90,15 +90,16 @@ class UntilInterrupted:
         return self._criterion.limit
 
     def done(self, errors: Sequence[float]) -> bool:
-        """Return whether the wrapped criterion is met or a signal has arrived."""
+        """Return whether training should stop, because the wrapped criterion is met or Ctrl-C was pressed."""
         stopped = self._stop_decisions.setdefault((len(errors), errors[-1]), bool(self._flag.signal_number))
         return stopped or self._criterion.done(errors)
 
 
 @contextmanager
 def catching_ctrl_c() -> Iterator[StopFlag]:
-    """Within this context, make the first Ctrl-C set the yielded flag instead of raising `KeyboardInterrupt`.
+    """Return a context in which the first Ctrl-C sets a stop flag instead of raising `KeyboardInterrupt`.
 
+    The context yields that flag.
     A custom SIGINT handler is left in place.
     """
     flag = StopFlag()

@@ -188,7 +188,7 @@ def load_preprocessing(config: Config, data_note: DataRecord | None, run_data: D
 
 
 def get_output_class_names(data_note: DataRecord | None, fallback_names: Sequence[str], outputs: int) -> Sequence[str]:
-    """Return a class name for each of a network's `outputs`.
+    """Return the class name of each network output, where `outputs` is the number of outputs.
 
     The names come from `data_note` or else from `fallback_names`. If neither has the right length, they are indices.
     """

@@ -33,8 +33,9 @@ class _Casts(Enum):
 
 
 class _Choice:
-    """Record of which dtype casts (none, weights, or weights and inputs) the module's `forward` needs.
+    """Cached decision on whether a module's weights and inputs must be cast for its `forward` to run.
 
+    The choices are no casts, casts of the weights, or casts of both weights and inputs.
     All workers' copies of a module share one instance.
     """
 
@@ -123,7 +124,7 @@ class _Forward:
         return _cast(output, master)
 
     def _begin_backward(self, casts: list[Tensor], _: Tensor) -> None:
-        """Swap the original-dtype copies of the module's tensors back in for the duration of the backward pass.
+        """Make the module use its tensors in their original dtypes, such as bfloat16, during the backward pass.
 
         Activation checkpointing needs them, because it reruns the forward pass.
         """
@@ -273,8 +274,9 @@ def make_replicas(module: nn.Module, loss: Loss | None, count: int) -> list[tupl
 
 def _copy_with_loss(module: nn.Module, loss: Loss | None) -> tuple[nn.Module, Loss | None]:
     def memo() -> dict[int, Any]:
-        """Return a deepcopy memo with detached copies of the module's non-leaf tensors, which deepcopy rejects.
+        """Return a `copy.deepcopy` memo that lets the module be copied even if it holds non-leaf tensors.
 
+        The memo maps them to detached copies, because deepcopy rejects them.
         An example is the weight that the `weight_norm` hook computes.
         """
         values = (x for part in module.modules() for x in (*vars(part).values(), *part.buffers(recurse=False)))

@@ -89,7 +89,7 @@ class Fit:
         if self.predictor is None:
             raise UsageError(
                 "Prediction is not available for a module that takes several inputs or the batches of a collate_fn. "
-                "Call the module directly. Its inputs were not scaled in training."
+                "Call the module directly, on unscaled inputs as in training."
             )
         return self.predictor
 
@@ -109,7 +109,7 @@ class Fit:
 
     @property
     def errors(self) -> tuple[float, ...]:
-        """The error that the stopping criterion monitored, with one value per epoch.
+        """Per-epoch values of the metric that the stopping criterion monitors, such as the validation loss.
 
         If training had several phases (DBN layers, then fine-tuning), only the last is included.
 

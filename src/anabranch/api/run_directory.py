@@ -23,7 +23,7 @@ from anabranch.utils.notices import notice
 
 
 def inherit_stored_settings(config: Config) -> Config:
-    """Return `config` with its automatic settings taken from the run that is being resumed.
+    """Return `config` with its automatically chosen settings fixed to the values of the run being resumed.
 
     If the run directory holds no run, return `config` unchanged.
     """

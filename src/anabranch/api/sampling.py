@@ -170,7 +170,7 @@ RGB_CHANNELS = 3  # red, green and blue
 
 @dataclass(frozen=True, eq=False)
 class Clamping:
-    """The class that each Gibbs chain must generate, and the hidden bias offsets that condition it on that class.
+    """Inputs for class-conditional sampling: the target class and the hidden bias offsets of each Gibbs chain.
 
     Attributes:
         labels: Class of each chain, [count].

@@ -35,7 +35,7 @@ SplitName = Literal["train", "validation", "test"]
 
 @dataclass(frozen=True, eq=False)
 class Selection:
-    """A scaled data split that was selected for evaluation.
+    """The preprocessed examples on which a model is evaluated, such as a dataset's test split.
 
     Attributes:
         name: Name of the dataset and the split, such as "digits, test set".
@@ -278,7 +278,10 @@ def write_predictions(trained: TrainedRun, selection: Selection, path: Path) -> 
 
 
 def count_outputs(network: nn.Module, selection: Selection, config: Config) -> int:
-    """Return the number of classes that `network` distinguishes, after checking that it can take these examples."""
+    """Return the number of output classes of `network`, found with a trial forward pass on the selected data.
+
+    Raise a `UsageError` if the network fails on these examples or has too few outputs.
+    """
     first = selection.examples.take(trial_rows(selection.examples), weight_dtype(config.training.precision))
     try:
         outputs = int(run_trial_forward(network, first, selection.examples.max_batch).shape[1])

@@ -106,7 +106,10 @@ def _is_per_example_loss(loss: Loss, shape: torch.Size, targets: Tensor) -> bool
 
 
 def _iter_target_formats(targets: Tensor) -> Iterator[tuple[torch.Size, torch.dtype]]:
-    """Yield alternative (per-example shape, dtype) pairs to try if the loss function rejects the integer `targets`."""
+    """Yield (shape, dtype) conversions to try on integer `targets` that the loss function has rejected.
+
+    Each shape is that of one example's target.
+    """
     shape = targets.shape[1:]
     if targets.dtype != torch.int64:
         yield shape, torch.int64

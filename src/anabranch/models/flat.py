@@ -58,7 +58,7 @@ def find_aliases(tensors: Sequence[Tensor]) -> list[Alias]:
 
 
 def restore_aliases(tensors: Sequence[Tensor], aliases: Sequence[Alias]) -> None:
-    """Make `tensors` share memory as described by `aliases`."""
+    """Re-tie the `tensors` that shared memory, such as tied weights, by making each alias a view of its owner."""
     for alias in aliases:
         tensors[alias.index].data = alias.view_of(tensors[alias.owner].detach())
 
@@ -84,7 +84,7 @@ def flat_parameters(module: nn.Module) -> Tensor:
 
 
 class FlatParameters:
-    """A list of parameters stored in one flat tensor, which is kept up to date when user code modifies them.
+    """Storage of a list of parameters in one flat tensor that tracks changes made to them by user code.
 
     Most parameters become views of `weights`. These do not:
 
@@ -143,7 +143,7 @@ class FlatParameters:
                 self._take_values(index)
 
     def push(self) -> None:
-        """Copy the flat weights into the parameters that have their own storage."""
+        """Copy values from the flat weight tensor into the parameters that are not views of it."""
         for index in self._copied - self._aliased - self.frozen:
             self.parameters[index].data.copy_(self.parts[index])
 
@@ -184,7 +184,7 @@ class FlatParameters:
 
 
 def _with_own_storage(view: Tensor) -> Tensor:
-    """Return a tensor on the same memory as `view`, with a storage object that covers only that memory.
+    """Return a tensor that shares memory with `view`, but whose storage excludes the rest of the base tensor.
 
     `view` must be contiguous.
     """

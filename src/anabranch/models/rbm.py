@@ -185,7 +185,7 @@ class RBM(nn.Module):
 
     @property
     def bias_field(self) -> Tensor:
-        """Pre-activations of the visible units when all hidden units are 0, which is `visible_bias / variance`."""
+        """Contribution of the biases to the visible units' pre-activations: `visible_bias / variance`."""
         return self.visible_bias / self.variance if self.units == "learnt-gaussian" else self.visible_bias
 
     def field(self, h: Tensor) -> Tensor:

@@ -200,7 +200,7 @@ class CurrentBuffers(Sequence[Tensor]):
 
 
 def unfreeze_trained(module: nn.Module, checkpoint: Container[str], prefix: str) -> None:
-    """Before resuming a run, unfreeze the parameters that were frozen partway through it.
+    """Unfreeze the parameters that were frozen in the middle of a run, so that its checkpoint can be loaded.
 
     The flat weight tensor then has the same layout as in the checkpoint.
 

@@ -140,7 +140,9 @@ class BackPropagation(Objective):
             share_state(comm, self._loss_state, examples, pool=pool)
 
     def adopt_changes(self) -> bool:
-        """Copy outside edits of the parameters into the flat weights. Return whether any was frozen or unfrozen.
+        """Copy parameter changes made by user code into the flat weight tensor.
+
+        Return whether any parameter was frozen or unfrozen.
 
         Raises:
             UsageError: A parameter requires a gradient but is not among the weights.
@@ -220,7 +222,7 @@ class BackPropagation(Objective):
         return loss
 
     def part(self) -> NetworkPart:
-        """Return the whole module as one `NetworkPart`, for strategies that train groups of layers separately."""
+        """Return the whole module as a single layer group, for strategies that train layer groups independently."""
         return LocalNetworkPart(self, self._module)
 
     def differentiate(
@@ -295,7 +297,7 @@ def _to_float32(output: Tensor) -> Tensor:
 
 
 class LocalNetworkPart:
-    """Layers that this rank holds, for strategies that train groups of layers separately.
+    """The group of network layers on this rank, for strategies that train each group independently.
 
     Args:
         objective: Objective that provides the weights, RNG state and precision.

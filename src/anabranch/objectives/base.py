@@ -178,7 +178,7 @@ class Objective(Protocol):
         return None
 
     def pieces_of(self, examples: int) -> None:  # noqa: ARG002
-        """Tell the objective that the following batches are parts of a larger minibatch of size `examples`.
+        """Declare that the next batches are microbatches of one minibatch with `examples` examples in total.
 
         The caller sums the gradients of the parts.
 
@@ -198,7 +198,7 @@ class Objective(Protocol):
         )
 
     def applied(self, weights: int) -> None:  # noqa: ARG002
-        """Tell the simulated clock that the strategy has just updated `weights` values (a count), which takes time.
+        """Advance the simulated clock by the time that it takes to update `weights` parameter values.
 
         Strategies call this for work outside `descend`, such as applying another rank's update. The default
         implementation does nothing.

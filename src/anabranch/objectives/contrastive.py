@@ -87,7 +87,7 @@ class ContrastiveDivergence(RBMObjective):
         return {"chains": self._chains.tensor} if len(self._chains.tensor) else {}
 
     def _factors(self, batch: Batch, *, again: bool = False) -> tuple[float, "_Workspace"]:
-        """Run both phases of contrastive divergence on `batch`, and return the loss and the workspace.
+        """Run one contrastive divergence pass on `batch`, and return the loss and the buffers with the activations.
 
         The bias gradients are written in place. The workspace holds the factors of the weight gradient.
         """

@@ -57,7 +57,7 @@ class DenoisingAutoencoder(RBMObjective):
         self._spaces: dict[int, _Workspace] = {}
 
     def _factors(self, batch: Batch, *, again: bool = False) -> tuple[float, "_Workspace"]:
-        """Run the autoencoder's forward and backward pass on `batch`, and return the loss and the workspace.
+        """Run the autoencoder forward and backward on `batch`, and return the loss and the activation buffers.
 
         The bias gradients are written in place. The workspace holds the factors of the weight gradient.
         """

@@ -103,7 +103,7 @@ class LinearFactors:
                 hook.remove()
 
     def get_verified_factors(self, gradient: Tensor) -> Sequence[SufficientFactors]:
-        """Return the recorded inputs and output gradients of each layer for which their product matches `gradient`.
+        """Return the sufficient factors of the linear layers, omitting any that do not reproduce the true `gradient`.
 
         `gradient` is the flat gradient of shape [P]. The layers are in the order of their weights.
         """

@@ -154,7 +154,7 @@ class ModuleNoise:
         ]
 
     def streams(self) -> list[RandomStream]:
-        """Return the two RNGs to checkpoint: one for torch, and one that generates the seeds for NumPy and Python.
+        """Return the RNGs to save in a checkpoint: torch's RNG, and the source of seeds for NumPy and Python.
 
         They are separate because older checkpoints hold only the first.
         """

@@ -66,8 +66,9 @@ def _pool(
     reference: Mapping[str, Tensor],
     weight: float,
 ) -> dict[str, Tensor]:
-    """Pool batch-norm running means and variances over all ranks, counting this rank in proportion to `weight`.
+    """Combine the batch-norm running means and variances of all ranks into weighted global statistics.
 
+    This rank contributes in proportion to `weight`.
     `pairs` holds the names of the statistics.
 
     Each variance includes the variance between the ranks' means, which is large if they see different classes. The sums

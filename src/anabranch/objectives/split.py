@@ -67,7 +67,10 @@ class SplitBackPropagation(BackPropagation):
         return {names.get(name, name): tensor for name, tensor in super().state().items()}
 
     def load_state(self, tensors: Mapping[str, Tensor]) -> None:
-        """Restore this rank's entries of `tensors`, which may also hold the state of other ranks' shards."""
+        """Restore this rank's buffers and other non-weight state from the checkpoint `tensors`.
+
+        `tensors` may also hold the state of other ranks' shards.
+        """
         names = self._full_network_names()
         stored = {name: names.get(name, name) for name in super().state()}
         super().load_state({name: tensors[key] for name, key in stored.items() if key in tensors})

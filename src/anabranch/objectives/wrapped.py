@@ -40,7 +40,7 @@ class Wrapped(Objective):
         return self._objective.shapes()
 
     def pieces_of(self, examples: int) -> None:
-        """Tell the wrapped objective that the following batches are parts of a larger minibatch of size `examples`."""
+        """Tell the wrapped objective that the next batches are microbatches of a minibatch of size `examples`."""
         self._objective.pieces_of(examples)
 
     def part(self) -> NetworkPart:
@@ -80,7 +80,10 @@ class Wrapped(Objective):
         self._objective.share_state(comm, examples, pool=pool)
 
     def adopt_changes(self) -> bool:
-        """Copy outside edits of the parameters into the flat weights. Return whether any was frozen or unfrozen."""
+        """Copy parameter changes made by user code into the wrapped objective's flat weight tensor.
+
+        Return whether any parameter was frozen or unfrozen.
+        """
         return self._objective.adopt_changes()
 
     def unused(self) -> Sequence[int] | None:
@@ -149,7 +152,7 @@ class Penalised(Wrapped):
         self._mask = mask.to(self._held.device)  # [P]
 
     def pieces_of(self, examples: int) -> None:
-        """From now on, divide the L2 penalty by the full minibatch size `examples` instead of each batch's size."""
+        """Set the full minibatch size, `examples`, by which the L2 penalty is divided when training on microbatches."""
         super().pieces_of(examples)
         self._examples = examples
 
@@ -186,7 +189,7 @@ class Penalised(Wrapped):
         return loss + self._penalty_loss(masked_weights, rate), gradient
 
     def _penalty_terms(self, batch: Batch) -> tuple[Tensor, float]:
-        """Return the two terms of the L2 penalty's gradient: the flat weights with biases zeroed, and a coefficient.
+        """Return the flat weights with biases zeroed, and the coefficient that turns them into the L2 penalty gradient.
 
         The coefficient is the penalty divided by the minibatch size.
         """

@@ -79,7 +79,7 @@ class Direction(Protocol):
     """A method for choosing successive descent directions, such as L-BFGS."""
 
     def terms(self, vectors: Vectors) -> Terms:
-        """Return the next search direction as a linear combination of the stored `vectors`."""
+        """Return the next search direction as a mapping from the names of stored `vectors` to their coefficients."""
         ...
 
     def update(self, vectors: Vectors, length: float) -> None:
@@ -156,8 +156,9 @@ class LBFGS:
 
 
 def _two_loop_recursion(products: np.ndarray, m: int) -> list[float]:
-    """Run the L-BFGS two-loop recursion on `products`, the dot products of the `m` history pairs and the gradient.
+    """Compute the L-BFGS search direction with the two-loop recursion, using only precomputed dot products.
 
+    `products` holds the dot products of the `m` history pairs and the gradient.
     Return the coefficients of the direction -H g in the basis [s_1 … s_m, y_1 … y_m, g].
     """
     coefficients = np.zeros(2 * m + 1)

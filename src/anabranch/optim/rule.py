@@ -316,8 +316,9 @@ class FlatOptimizer:
         return {"momentum_buffer": torch.zeros_like(weights)} if needs_velocity else {}
 
     def step_in_parts(self, weights: list[Tensor], gradients: list[Tensor]) -> bool:
-        """Take an optimizer step from a list of gradients instead of one flat gradient. Return False if unsupported.
+        """Update the tensors `weights` from their separate `gradients`, which avoids building a flat gradient.
 
+        Return False if this optimizer does not support such a step.
         `weights` are views that together cover the flat tensor, with one entry of `gradients` each.
 
         The result is bitwise identical to `step`. Only SGD without momentum or clipping is supported, because only its
@@ -408,7 +409,7 @@ class FlatOptimizer:
                 part.mul_(1 - self.learning_rate * self._rule.weight_decay)
 
     def _store_velocity(self, gradient: Tensor) -> None:
-        """Store `gradient` as the momentum buffer during epochs with zero momentum, when torch does not update it.
+        """Keep the momentum buffer up to date while momentum is 0, so that it is correct once momentum is turned on.
 
         Torch skips v ← 0 · v + g in that case, but the first step with momentum needs v.
         """

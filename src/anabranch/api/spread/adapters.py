@@ -105,7 +105,7 @@ class UserLoop(Objective):
         self._update(replaced=True)
 
     def without_look_ahead(self) -> Tensor:
-        """Return the weights unchanged, because any Nesterov look-ahead of the user's optimizer is unknown."""
+        """Return the current weights. Nesterov look-ahead cannot be undone for a user-supplied optimizer."""
         return self.weights
 
     def start_epoch(self, seed: int) -> None:
@@ -137,7 +137,7 @@ def find_sparse_parameters(module: nn.Module, parameters: Sequence[nn.Parameter]
 
 
 class UserLoopTask(Task):
-    """A stand-in `Task` that gives the strategy one dummy batch per step of the user's own training loop."""
+    """Adapter that presents the user's training loop to a strategy as a `Task`, with one dummy batch per step."""
 
     def __init__(self, loop: UserLoop, steps_per_epoch: int | None, restored: TaskState) -> None:
         super().__init__(loop, cast(Shard, SimpleNamespace(seed=0)), FixedEpochs(sys.maxsize), restored=restored)
@@ -154,7 +154,10 @@ class UserLoopTask(Task):
         return len(self._state.optimizers)
 
     def optimizer(self, rule: Rule, weights: Tensor) -> FlatOptimizer:
-        """Return the user's optimizer if `weights` are the model's weights, or else build a new one from `rule`."""
+        """Return the optimizer for `weights`: the user's own for the model weights, or a new one for other tensors.
+
+        A new optimizer is built from the settings `rule`.
+        """
         return cast(FlatOptimizer, self._loop) if weights is self._loop.weights else super().optimizer(rule, weights)
 
     def epochs(self, comm: Communicator, *, stepwise: bool = False) -> Iterator[Iterator[Batch]]:  # noqa: ARG002
@@ -174,7 +177,10 @@ class UserLoopTask(Task):
 
 
 class CheckedCommunicator:
-    """A communicator wrapper that runs the callback `check` before each communication method listed in `exchanges`."""
+    """A communicator wrapper that calls `check()` before communicating.
+
+    `exchanges` lists the names of the methods that trigger the check.
+    """
 
     def __init__(self, comm: Communicator, exchanges: Sequence[str], check: Callable[[], object]) -> None:
         self._comm, self._exchanges, self._check = comm, exchanges, check
@@ -290,11 +296,11 @@ class WeightEditDetector:
         self._sample = self._weights[self._indices]
 
     def record_step(self) -> None:
-        """Use the size of the optimizer's latest step to set how large a weight change counts as a user's edit."""
+        """Set the threshold for detecting manual weight edits from the size of the optimizer's latest update."""
         self._threshold = _JUMP_FACTOR * (self._change() * self._optimized).max()
 
     def record_exchange(self) -> None:
-        """Record the weights after the strategy has synchronized them, so that this change is not taken for an edit.
+        """Accept the weights that the strategy has just synchronized as the new baseline for detecting manual edits.
 
         The detection threshold is raised to cover the change.
 

@@ -168,7 +168,8 @@ def _resolve_strategy(strategy: str | Strategy, options: Mapping[str, Any], step
     elif options or isinstance(strategy, type) or rule_of(strategy) not in (None, DEFAULT_RULE, SIGNED_RULE):
         raise UsageError(
             "spread does not accept a strategy class, a strategy object with a rule, or an object with separate "
-            "options. Pass a name, or an object such as DiLoCo(every=100). Your optimizer replaces the rule."
+            "options. Pass a strategy name, or an object such as DiLoCo(every=100). Leave out its Rule (optimizer "
+            "settings), because spread uses your optimizer."
         )
     capabilities = capabilities_of(strategy)
     if capabilities.controls_steps or not capabilities.self_contained:

@@ -59,7 +59,7 @@ class Setup:
 
 @dataclass(frozen=True)
 class _GroupStatus:
-    """Summary of which ranks have loaded weights, changed buffers or frozen parameters.
+    """Changes that user code made on the ranks: reloaded weights, modified buffers and frozen parameters.
 
     An allreduce combines these flags before the strategy communicates.
 
@@ -227,7 +227,10 @@ class Runner:
         self.flat.push()
 
     def _restart_if_edited(self) -> None:
-        """Restart the strategy if all ranks made the same change to the weights before the first step. Collective."""
+        """Restart the strategy from the new weights if the user replaced them before the first step. Collective.
+
+        All ranks must have made the same change.
+        """
         self._agreement = None
         agreement = self._sync_status()
         self.edits.clear()
@@ -272,8 +275,9 @@ class Runner:
         self.flat.push()
 
     def _apply_agreement(self, agreement: _GroupStatus, local: Tensor | None) -> None:
-        """Handle parameters that the user froze or reloaded, once all ranks have reported these changes.
+        """Bring the ranks back in sync after the user has frozen parameters or loaded new weights.
 
+        `agreement` holds the changes that all ranks have reported.
         Newly frozen parameters are averaged across ranks. If all ranks have loaded weights, the strategy restarts.
 
         The restart uses the mean over the ranks of `local`, the weights before the strategy's update.
@@ -307,8 +311,9 @@ class Runner:
         self._lockstep = self._built_in
 
     def _sync_status(self) -> _GroupStatus:
-        """Share across ranks whether weights were loaded or frozen, and check that the step counts match. Collective.
+        """Exchange status flags between the ranks, and check that all ranks are at the same step. Collective.
 
+        The flags tell, for example, whether the user has loaded weights or frozen parameters.
         The flags are exchanged at most once per step.
         """
         if self._agreement:

@@ -138,7 +138,10 @@ class NoSyncHook:
         self._disable_sync(DistributedDataParallel._active_ddp_module)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle or copy as a hook that holds no communicator, so that the module can be saved or deep-copied."""
+        """Drop this hook's references when it is pickled or deep-copied, so that its module can still be saved.
+
+        The copy holds no communicator.
+        """
         return type(self), (nn.Module(), ExitStack())
 
     def _disable_sync(self, wrapper: nn.Module | None) -> None:

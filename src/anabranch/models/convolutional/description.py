@@ -180,7 +180,7 @@ class _NumberParser:
     options: dict[str, str]
 
     def option(self, letter: str, default: int) -> int:
-        """Parse the layer suffix that starts with `letter` (`p2` gives 2), or return `default` if it is absent.
+        """Return the number after `letter` in a layer description (2 for the "p" in `conv32@5p2`), or else `default`.
 
         The suffix is removed from `options`.
         """
@@ -249,7 +249,10 @@ class Convolutional:
         return last.units if isinstance(last, FullyConnected) else None
 
     def with_default_layers(self, outputs: int) -> "Convolutional":
-        """Return this description if it lists layers, or else the default CNN with `outputs` output units."""
+        """Return this network description, filling in the default CNN layers if it specifies only an input shape.
+
+        The default layers end with `outputs` output units.
+        """
         assert self.shape is not None  # The caller has resolved the shape.
         return self if self.layers else replace(self, layers=build_default_layers(self.shape, outputs))
 

@@ -31,7 +31,10 @@ class LocallyConnected(nn.Module):
 
 
 class PartialConvolution(nn.Module):
-    """Convolution in which each filter reads only the input channels that `table` lists for it."""
+    """Convolution in which each filter is connected to only some of the input channels, as in LeNet-5.
+
+    `table` lists the input channels of each filter.
+    """
 
     def __init__(self, inputs: int, size: int, table: list[list[int]]) -> None:
         super().__init__()

@@ -43,8 +43,9 @@ class Divisible(Protocol):
         ...
 
     def pieces(self, start: int, stop: int) -> SliceSpecs:
-        """Return the parameter slices needed to compute the outputs `start:stop`, each as (dimension, start, stop).
+        """Return the slice of each parameter that is needed to compute the layer's outputs `start:stop`.
 
+        Each slice is a tuple (dimension, start, stop).
         The keys are parameter names. Unlisted parameters are replicated on all ranks, and their gradients are summed.
         """
         ...
@@ -205,7 +206,7 @@ def shard_by_rows(module: nn.Module, inputs: Shape) -> Divisible | None:
 
 
 def _copy_parameters(module: nn.Module, pieces: SliceSpecs) -> list[tuple[str, nn.Parameter]]:
-    """Return copies of the parameters of `module` by name, keeping only the slice that `pieces` gives for each.
+    """Return named copies of the parameters of `module`, each cut down to its slice in `pieces`.
 
     Parameters that `pieces` does not list are copied in full.
     """

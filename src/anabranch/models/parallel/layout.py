@@ -44,8 +44,9 @@ class Layout:
     intervals: tuple[Interval, ...]
 
     def boxes(self, examples: int) -> list[Box]:
-        """Return the index ranges that each rank holds of an activation tensor with batch size `examples`.
+        """Return each rank's region of the activation tensor, as one index range per dimension.
 
+        `examples` is the batch size.
         A rank's region may be empty.
         """
         return [self._box(examples, interval) for interval in self.intervals]
@@ -72,7 +73,10 @@ def split_evenly(length: int, ranks: int, step: int = 1) -> tuple[Interval, ...]
 
 
 def make_full_intervals(length: int, ranks: Sequence[bool]) -> tuple[Interval, ...]:
-    """Return one index range per rank: (0, `length`) if its flag in `ranks` is true, and otherwise (0, 0)."""
+    """Return per-rank index ranges in which the selected ranks hold all `length` indices and the others hold none.
+
+    `ranks` has one boolean per rank, which is true if the rank is selected.
+    """
     return tuple((0, length if selected else 0) for selected in ranks)
 
 
@@ -166,7 +170,7 @@ class Exchange:
         return out
 
     def _redistribute_meta(self, x: Tensor, transfers: "_Transfers") -> Tensor:
-        """Send and receive meta tensors in place of activations, for a simulation that only measures time.
+        """Simulate the exchange of activations with meta tensors, which take communication time but carry no data.
 
         The tensors are cached, because slicing a meta tensor is slow.
         """

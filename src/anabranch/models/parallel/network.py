@@ -274,7 +274,7 @@ class SplitNetwork(nn.Module):
     def _run_stage(
         self, module: nn.Module, inputs: Tensor, scope: Scope, *, keep: bool
     ) -> tuple[Tensor | ActivationCheckpoint, Tensor]:
-        """Run one stage's forward pass, and return what the backward pass needs and the output for the next stage.
+        """Run the forward pass of one group of layers, and return its saved state for backward and its output.
 
         The first value is the output with its graph, or an activation checkpoint. The second is detached.
         """
@@ -304,7 +304,10 @@ class SplitNetwork(nn.Module):
         return outputs.detach().to(next(self.parameters()).dtype)
 
     def _make_zeros(self, layout: Layout, examples: int) -> Tensor:
-        """Return zeros in the shape of this rank's shard in `layout`, in place of values that it did not compute."""
+        """Return a zero tensor with the shape of this rank's activation shard in `layout`.
+
+        It stands in for values that this rank did not compute.
+        """
         like = next(self.parameters())
         return like.detach().new_zeros(get_box_shape(layout.boxes(examples)[self.comm.rank]))
 

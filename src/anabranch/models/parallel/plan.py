@@ -163,7 +163,7 @@ _RESHAPING = (nn.Flatten, nn.Unflatten)
 
 @dataclass(frozen=True, eq=False)
 class Stage:
-    """Group of consecutive layers that need no communication between ranks from one layer to the next.
+    """Group of consecutive layers that run without any communication between ranks.
 
     Attributes:
         input_layout: Slice of the inputs that each rank needs.
@@ -323,8 +323,9 @@ def _build_single_rank_stage(layers: Sequence[PlannedLayer], input_shape: Shape,
 
 
 def _append_stage(stages: list[Stage], new_stage: Stage, reshapes: Sequence[PlannedLayer]) -> list[Stage]:
-    """Return `stages` with `new_stage` appended, after the reshape layers (such as Flatten) that precede it.
+    """Append `new_stage` to a model-parallel plan's `stages`, and return the resulting stages.
 
+    `reshapes` are the reshape layers (such as Flatten) that precede the new stage. They are inserted before it.
     The new stage is merged into the last one if every rank already holds the inputs that it needs.
     """
     if reshapes:
@@ -346,8 +347,9 @@ def _append_stage(stages: list[Stage], new_stage: Stage, reshapes: Sequence[Plan
 
 
 def _reshape_layout(wanted: Layout, shape: Shape) -> Layout | None:
-    """Convert the sharding layout `wanted` to activations of another `shape`, or return None if impossible.
+    """Return the sharding layout for a reshaped activation tensor, or None if the reshape needs communication.
 
+    `wanted` is the layout to convert, and `shape` is the other shape of the activations.
     Each rank holds the same values in both layouts.
     """
     if wanted.axis == EXAMPLES:

@@ -20,7 +20,7 @@ _TIMED_OUT, _PEER_LOST = -1, -2  # Codes that are broadcast instead of a source 
 
 
 class LockstepCommunicator(CommunicatorWrapper):
-    """Communicator wrapper that makes all ranks of a model-parallel replica observe the same message timing.
+    """Communicator wrapper that makes all shards of a model replica take the same timing-dependent decisions.
 
     The replica's first rank broadcasts each timing-dependent result. Rank failures are reported by any-source receives,
     and a send to a failed rank is silently dropped.
@@ -108,7 +108,10 @@ class LockstepCommunicator(CommunicatorWrapper):
 
     @contextmanager
     def _fail_with_replica(self) -> Iterator[None]:
-        """Treat the failure of any rank of this model replica as a failure of this rank, which needs all shards."""
+        """Within this context, report the failure of any shard of this model replica as a failure of this rank.
+
+        A rank cannot continue without all shards of its replica.
+        """
         try:
             yield
         except PeerLost as lost:
@@ -116,7 +119,7 @@ class LockstepCommunicator(CommunicatorWrapper):
 
 
 class _LockstepRequest:
-    """Nonblocking request that completes in lockstep with the same request on the model replica's first rank."""
+    """Nonblocking request whose completion is decided by the model replica's first rank, so that all shards agree."""
 
     def __init__(self, request: Request, broadcast: Callable[[Tensor], Tensor]) -> None:
         self._request, self._broadcast_from_first, self._finished = request, broadcast, False

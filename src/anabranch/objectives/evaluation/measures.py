@@ -95,7 +95,7 @@ class RunningLoss:
         self._outputs, self._targets, self._bytes = [], [], 0
 
     def _check_divisors(self, output: Any, targets: Tensor) -> None:
-        """Narrow down what the loss function divides by when it averages, by testing each possibility on one batch.
+        """Test on one batch how the loss is averaged, ruling out candidate denominators that do not fit.
 
         A candidate matches if the losses of the two halves of the batch, weighted by it, average to the batch's loss.
         """
@@ -161,7 +161,7 @@ def _select_rows(rows: slice, count: int, x: Tensor) -> Tensor:
 
 
 def _make_unbalanced_targets(targets: Tensor) -> Tensor:
-    """Return artificial targets for detecting class weights: half the lowest class and half the highest.
+    """Return artificial labels, half the lowest class and half the highest, to test if a loss weights classes.
 
     They have the same shape as `targets`.
 
@@ -342,7 +342,7 @@ def _split_evenly(rows: Tensor, size: int) -> Sequence[Tensor]:
 
 
 def _iter_jointly_collated(examples: Examples, dtype: torch.dtype, rows: Tensor, size: int) -> Iterator[Batch]:
-    """Yield batches of at most `size` examples, by collating many examples at once and splitting the result.
+    """Yield evaluation batches of at most `size` examples, collated in large chunks so that they share their padding.
 
     Only the user's `collate_fn` knows how to pad. Batches that are collated together have equal padding, so their
     outputs and targets can be concatenated for a loss or metric.

@@ -200,7 +200,7 @@ def log_partition(
 
 
 def _anneal(gibbs: Gibbs, v: Tensor, betas: list[float]) -> tuple[Tensor, Tensor]:
-    """Anneal the visible states `v` through the inverse temperatures `betas`.
+    """Run annealed importance sampling from the visible states `v` through the inverse temperatures `betas`.
 
     Return the log importance weights [runs] and the final states.
     """
@@ -263,7 +263,7 @@ def _logsumexp_over_states(term: Callable[[Tensor], Tensor], groups: Sequence[in
 
 
 def _decode_states(numbers: Tensor, groups: Sequence[int]) -> Tensor:
-    """Convert the integers `numbers`, which enumerate a layer's states, to unit values of shape [n, units].
+    """Convert state indices to the RBM layer's binary or one-hot unit values, of shape [n, units].
 
     The result is in float64.
 
