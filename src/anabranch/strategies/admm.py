@@ -82,7 +82,7 @@ class ADMM:
             )
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
-        """Train this rank's stage (its consecutive layers) of the network with ADMM."""
+        """Train this rank's stage of the network (a block of consecutive layers) with ADMM."""
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
         task.keep("weights", w)

@@ -33,7 +33,7 @@ _MIN_STEP = 1e-4
 
 
 class Visit(NamedTuple):
-    """A slot in the ADMM pipeline schedule: which group of examples a stage processes, and in which round."""
+    """The group of examples and the ADMM round that a network stage works on in one pipeline step."""
 
     round: int
     group: int
@@ -58,9 +58,10 @@ def get_visit(turn: int, part: int, groups: int, parts: int) -> Visit | None:
 
 
 class Tie:
-    """The ADMM variables that one network stage stores for a boundary: activation copies and Lagrange multipliers.
+    """The ADMM variables at the boundary between two network stages: activation copies and Lagrange multipliers.
 
     They cover all examples of a worker.
+    Each of the two stages stores its own instance.
 
     Args:
         examples: Number of examples.
@@ -93,7 +94,7 @@ class Tie:
         return lambda y: (y - target).square().sum() / (2 * len(target))
 
     def update_copy(self, rows: Tensor, x: Tensor, gradient: Tensor, penalty: float, stride: float) -> Tensor:
-        """Return the activation copy `x` of the examples `rows` after one proximal step."""
+        """Return the copied input activations `x` of the examples `rows` after one proximal gradient step."""
         return proximal_step(
             x, gradient, select_rows(self.y, rows), select_rows(self.multiplier, rows), penalty, stride
         )
@@ -248,9 +249,10 @@ class TiedPart:
             request.wait()
 
     def update_multipliers(self, turn: int) -> None:
-        """Update the Lagrange multipliers of the examples that start a new ADMM round in the next pipeline step.
+        """Update the ADMM Lagrange multipliers in preparation for the pipeline step after `turn`.
 
         Both boundaries of the stage are updated.
+        Only the examples that start a new ADMM round in that step are affected.
         """
         for tie, upper in ((self._below, self._number), (self._above, self._number + 1)):
             upcoming = get_visit(turn + 1, upper, self._groups, self._parts) if tie else None
@@ -272,9 +274,10 @@ class TiedPart:
         return list(zip(top_losses.tolist(), sizes, strict=True))
 
     def collect_metrics(self) -> dict[str, float]:
-        """Return a metric of how far adjacent stages' activation copies differed in this epoch, and reset it.
+        """Return this epoch's mismatch between the activations of adjacent network stages, as a named metric.
 
         The metric is the relative distance between x and y.
+        The call resets the metric.
         """
         if not self._replica:
             return {}

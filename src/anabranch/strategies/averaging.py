@@ -111,9 +111,10 @@ class Averaging:
 
 
 def average_updates(w: Tensor, common: Tensor, averager: Averager, gain: float = 1) -> None:
-    """Average all ranks' weight changes since the last synchronization, and add the mean to the global weights.
+    """Add the mean of all ranks' weight changes to the global weights.
 
     The result is stored in both `w` and `common`, which have shape [P].
+    The changes are those since the last synchronization.
 
     These are steps (4) to (6): W^{i+1} = W^i + gain/k Σ (W_j - W^i), where `common` holds W^i and `w` holds W_j.
     """

@@ -70,7 +70,7 @@ class LoadBalancer:
         self._round += torch.tensor([len(batch), self._step_examples])
 
     def weight(self) -> float:
-        """Return the factor that scales this rank's update before averaging, proportional to its example count.
+        """Return this rank's example count divided by the mean over all ranks, for a weighted average of updates.
 
         Examples are counted since the previous call.
         """
@@ -79,7 +79,7 @@ class LoadBalancer:
         return local * self._comm.size / total if total else 1.0
 
     def _select_local(self, rows: Tensor) -> Tensor:
-        """Return this rank's slice of the examples of one step."""
+        """Return this rank's share of `rows`, the example indices of a global batch."""
         return torch.split(rows, split_proportionally(self._fractions.tolist(), len(rows)))[self._comm.rank]
 
     def _rebalance(self) -> None:

@@ -51,7 +51,7 @@ ObjectiveWrapper = Callable[[Objective, str, Communicator], Objective]
 
 
 def identity_wrapper(objective: Objective, name: str, comm: Communicator) -> Objective:  # noqa: ARG001
-    """Return `objective` unchanged, for backends that do not simulate compute time.
+    """Return the training `objective` unchanged, without a wrapper that simulates compute time.
 
     This is the `ObjectiveWrapper` of backends that run in real time.
     """
@@ -59,7 +59,7 @@ def identity_wrapper(objective: Objective, name: str, comm: Communicator) -> Obj
 
 
 def run_task(strategy: Strategy, task: Task, comm: Communicator, journal: Journal) -> None:
-    """Run one training phase (`task`) to completion with `strategy`, and log its start and end in `journal`."""
+    """Run `strategy` until the training phase `task` is complete, and log its start and end."""
     journal.begin(task.name, task.stopping.limit, task.shard.steps, task.epoch)
     for _ in strategy.run(task, comm):
         pass

@@ -84,7 +84,7 @@ class Capabilities:
 
     @property
     def hosted(self) -> bool:
-        """Whether the strategy accepts `--server`, which places its parameters on server ranks or in MPI windows."""
+        """Whether the strategy accepts the `--server` option, which selects where the global parameters are stored."""
         return "hosting" in self.takes
 
     @property
@@ -201,7 +201,10 @@ def rule_of(strategy: object) -> Rule | None:
 
 
 def hosting_of(strategy: Any) -> Hosting | None:
-    """Return the parameter-server placement (`hosting`) of a strategy object or class, or None if it has none."""
+    """Return the strategy's `Hosting` setting, which says where its global parameters are stored, or None.
+
+    `strategy` may be an object or a class.
+    """
     hosting = getattr(strategy, "hosting", None)
     return hosting if isinstance(hosting, Hosting) else None
 

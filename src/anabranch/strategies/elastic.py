@@ -127,9 +127,10 @@ class ElasticSync:
 
 
 def apply_elastic_force(w: Tensor, x: Tensor, center: Tensor, alpha: float, *, out: Tensor) -> Tensor:
-    """Move `w` towards `center` by e = α (x - center), and return e in `out`.
+    """Pull the worker's weights `w` towards the center weights, and return the elastic difference in `out`.
 
     `x` is `w` without its Nesterov look-ahead. All tensors have shape [P].
+    The difference e = α (x - center) is subtracted from `w`.
     """
     torch.sub(x, center, out=out).mul_(alpha)
     w -= out

@@ -11,7 +11,7 @@ _FRAGMENTS, _DELAY = 4, 2
 
 
 def fragments_option() -> Any:
-    """Return the dataclass field for the `fragments` option: the number of separately synchronized weight slices."""
+    """Define the `fragments` option, the number of weight slices that are synchronized separately."""
     default = f"{_FRAGMENTS} (fewer if --every is small)"
     return option(
         None, "number of equal weight fragments, synchronized in turn", default_text=default, least=1, paper="P"
@@ -19,7 +19,7 @@ def fragments_option() -> Any:
 
 
 def delay_option() -> Any:
-    """Return the dataclass field for the `delay` option: the local steps taken while a weight slice is in flight."""
+    """Define the `delay` option, the number of local steps taken while a weight slice is being sent."""
     default = f"{_DELAY} (fewer if --every is small)"
     return option(
         None, "local steps that a worker takes while a fragment is in flight", default_text=default, least=0, paper="τ"
@@ -62,14 +62,15 @@ class Fragments:
         return [slice(*ends) for ends in pairwise(weights * p // self.count for p in range(self.count + 1))]
 
     def send_step(self, turn: int) -> int:
-        """Return the training step after which the fragment transfer with the zero-based index `turn` starts.
+        """Return the training step after which a weight fragment is sent, given the transfer's index `turn`.
 
         That transfer sends fragment `turn % count`.
+        The index is zero-based.
         """
         return self.every + turn * self.every // self.count
 
     def latest_turn(self, steps: int) -> int:
-        """Return the index of the latest fragment transfer started within the first `steps` training steps.
+        """Return the index of the most recent weight-fragment transfer after `steps` training steps.
 
         The result is negative if none has started.
         """

@@ -122,7 +122,7 @@ class Monitor(Protocol):
         ...
 
     def on_epoch_sync(self, comm: Communicator) -> None:
-        """Run collective operations when all ranks have reached the end of an epoch, before `on_epoch`."""
+        """Run any collective operations that the observer needs at the end of an epoch, before `on_epoch`."""
         ...
 
     def is_evaluating(self) -> bool:
@@ -177,7 +177,7 @@ def get_hook(monitor: Monitor, name: str) -> Callable[..., Any]:
 
 
 class Journal(Monitor, Protocol):
-    """A training observer that also tracks the phases of a run and provides their saved state for resuming.
+    """A training observer that also records which phases of a run have finished, so that the run can resume.
 
     A phase, such as one DBN layer or fine-tuning, is a `Task`.
     """
@@ -266,11 +266,11 @@ class NullJournal:
         return 0, False
 
     def failover_state(self) -> dict[str, Any]:
-        """Return the state that another rank needs to take over if this one fails."""
+        """Return this observer's state, so that another rank can continue the logging if this rank fails."""
         return {}
 
     def load_failover_state(self, state: dict[str, Any]) -> None:
-        """Restore the state that the reporting rank exported with `failover_state`, so this rank can replace it."""
+        """Load the observer state from another rank's `failover_state`, to continue its logging if it fails."""
 
     def take_over(self) -> None:
         """Make this rank responsible for logging and displaying the run."""

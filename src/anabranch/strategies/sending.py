@@ -102,7 +102,7 @@ class FactorMean:
             span.copy_(mean)
 
     def _gather_layouts(self, local_cuts: Mapping[int, FactorSlice], offsets: Sequence[int]) -> list[list[FactorSlice]]:
-        """Gather from every rank the layout of its message of sufficient factors (activations and errors).
+        """Gather the shapes and offsets of the sufficient factors (activations and errors) that each rank will send.
 
         Only matrices that have factors on all ranks in this step are included.
         """

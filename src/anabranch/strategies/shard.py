@@ -198,9 +198,10 @@ class Shard:
         yield from iter_row_batches(source, torch.split(rows, [len(batch) for batch in positions]), self.dtype)
 
     def group(self, epoch: int, number: int, groups: int) -> list[Tensor]:
-        """Return the example indices of each batch in `epoch`, restricted to the example group `number`.
+        """Split one fixed group of this shard's examples into batches for `epoch`, and return their indices.
 
         The shard is divided into `groups` fixed groups. The indices are positions in the shard.
+        `number` is the index of the group.
         """
         order = torch.cat(sharding.epoch_batches(self.total, epoch, self.rank, self.size, self.seed, self.batch_size))
         longest = len(range(number, sharding.shard_length(self.total, 0, self.size), groups))
@@ -211,9 +212,10 @@ class Shard:
         return self.source.take(self.members[positions], self.dtype)
 
     def draw(self, number: int, fraction: float, draws: Draws) -> Batch:
-        """Return a random batch with a `fraction` of the examples, sampled without replacement and seeded by `number`.
+        """Return a batch that holds a random `fraction` of the examples.
 
         `draws` selects whether to sample from this shard or from all the data, and whether ranks sample identically.
+        They are sampled without replacement, with `number` as a seed.
 
         Raises:
             UsageError: The source is a stream.

@@ -22,7 +22,7 @@ def weight_decay_option() -> Any:
 
 
 def sign_update(signs: Tensor, source: Tensor, weights: Tensor, weight_decay: float) -> Tensor:
-    """Add weight decay to the sign update `signs` in place, and propagate non-finite values from `source`.
+    """Add weight decay to the sign-based update `signs` in place, and return it.
 
     The result is `signs + weight_decay * weights`, with NaN where `source` is not finite. `signs` and `source` have
     shape [P].

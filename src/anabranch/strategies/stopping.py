@@ -125,10 +125,10 @@ class EpochLog:
         return len(self.errors) >= criterion.limit or criterion.done(errors)
 
     def state(self) -> dict[str, Any]:
-        """Return the progress as a JSON-serializable dict, for a rank that may take over."""
+        """Return the per-epoch errors and step count as a JSON-serializable dict, for recovery from a rank failure."""
         return {"errors": self.errors, "steps": self.steps, "ended": self.stop_requested}
 
     def load_state(self, state: dict[str, Any]) -> None:
-        """Restore the progress from the `state` of another rank."""
+        """Restore the per-epoch errors and step count from another rank's `state`."""
         self.errors[:] = state["errors"]
         self.steps, self.stop_requested = state["steps"], state["ended"]

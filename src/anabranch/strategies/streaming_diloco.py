@@ -82,7 +82,7 @@ class StreamingDiLoCo:
         parts = [_Fragment(task, comm, self, p, w[bounds]) for p, bounds in enumerate(plan.slices(len(w)))]
 
         def sent_ago(steps: int) -> list[_Fragment]:
-            """Return a list with the fragment that was sent `steps` steps ago, or an empty list."""
+            """Return the weight fragment sent exactly `steps` training steps ago, as a list of zero or one items."""
             turn = plan.latest_turn(task.steps - steps)
             return [parts[turn % plan.count]] if turn >= 0 and plan.send_step(turn) == task.steps - steps else []
 

@@ -1,4 +1,6 @@
-"""`Task`, one phase of training: the model's loss, this rank's batches and a stopping criterion.
+"""The `Task` class, which gives a strategy its loss function, its batches and its stopping criterion.
+
+A task is one phase of training.
 
 Every decision that ranks must share (ending, saving a checkpoint, stopping on a signal) is made in one place.
 Synchronous ranks make it together in `_end_epoch`, after a small allreduce, because a rank that left its loop alone
@@ -45,7 +47,9 @@ Measure = Callable[[], tuple[float, int]]
 
 @with_deprecated_names(tell="report_throughput", succeed="load_failover_state")
 class Task:
-    """One rank's view of a training phase: the objective, its batches, checkpoint state and stopping criterion.
+    """Everything that a strategy needs on one rank to train a model: the loss, the batches and when to stop.
+
+    A task covers one training phase, such as a DBN layer or fine-tuning, and holds its checkpoint state.
 
     Args:
         objective: The weights to train and their loss function.
@@ -113,9 +117,9 @@ class Task:
         return self._state.restored(prefix)
 
     def uses_correction(self, name: str) -> bool:
-        """Return whether the algorithm bug fix called `name` is enabled for this run.
+        """Return whether to apply the algorithm bug fix `name`. A run resumed from before the fix omits it.
 
-        It is disabled when resuming a run that began without it.
+        This keeps a resumed run on the algorithm with which it began.
         """
         return self._state.register_correction(name)
 
@@ -233,7 +237,7 @@ class Task:
         return [index for index, ranks in enumerate(unused.tolist()) if ranks == comm.size]
 
     def mark_asynchronous(self) -> None:
-        """Mark training as asynchronous.
+        """Tell the stopping criterion that training is asynchronous, so several epochs may end at once.
 
         The stopping criterion then counts epochs that end at the same time as one.
         """
@@ -310,11 +314,11 @@ class Task:
         self._monitor.on_traffic(traffic)
 
     def failover_state(self) -> dict[str, Any]:
-        """Return the progress that another rank needs to take over if this one fails."""
+        """Return the training progress that another rank needs to take over if this rank fails."""
         return self._log.state() | {"monitor": self._journal.failover_state()}
 
     def load_failover_state(self, state: dict[str, Any]) -> None:
-        """Restore the progress that another rank exported with `failover_state`."""
+        """Restore the training progress that another rank exported with `failover_state`."""
         self._log.load_state(state)
         if state["monitor"]:
             self._journal.load_failover_state(state["monitor"])

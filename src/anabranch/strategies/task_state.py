@@ -131,7 +131,7 @@ class CheckpointState:
         self.optimizers.append(optimizer)
 
     def register_correction(self, name: str) -> bool:
-        """Return whether the algorithm bug fix called `name` is enabled for this run.
+        """Return whether to apply the algorithm bug fix `name`. A run resumed from before the fix omits it.
 
         If it is, future checkpoints record that.
 

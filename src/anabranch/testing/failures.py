@@ -103,7 +103,7 @@ class RunOutcome:
 
 
 class Links(ZeroCosts):
-    """A cost model in which every message takes 0.1 seconds, about a tenth of a step."""
+    """A simulated network in which every message takes 0.1 seconds, about a tenth of a training step."""
 
     def transfer(self, operation: str, size: int, source: int, to: int, now: float) -> Transfer:  # noqa: ARG002
         """Return a transfer that starts immediately and takes 0.1 seconds."""

@@ -59,7 +59,7 @@ def quadratic() -> Objective:
 
 
 def rbm() -> Objective:
-    """Return a contrastive divergence objective for a small RBM."""
+    """Return the contrastive divergence training objective of a small restricted Boltzmann machine."""
     return ContrastiveDivergence(RBM(FEATURES, 5, std=0.1, generator=generator(1)), weight_cost=0.01)
 
 

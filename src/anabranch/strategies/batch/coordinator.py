@@ -221,7 +221,7 @@ class _Coordinator:
         return self.record_iteration(cost, self.examples_processed - examples_before)
 
     def draw_batch(self) -> bool:
-        """Select the batch and random seed for the next optimizer iteration, and return whether they changed.
+        """Select the batch and random seed for the next L-BFGS iteration. Return True if they differ from the last.
 
         They are fixed within an iteration, because its line search and curvature pair need a deterministic loss.
         """
@@ -240,7 +240,10 @@ class _Coordinator:
         return cost
 
     def record_iteration(self, cost: float, examples: int) -> Step:
-        """Record an optimizer iteration that processed `examples` examples, and end any epochs that it completed."""
+        """Record the loss (`cost`) of one L-BFGS iteration, and end an epoch if enough examples have been processed.
+
+        `examples` is the number of examples in the iteration. Several epochs may end at once.
+        """
         step = self._task.record_step(cost, examples)
         total, task = self._task.shard.total, self._task
         completed_epochs = min(self.examples_processed // total, task.stopping.limit) - task.epoch
@@ -304,7 +307,7 @@ class _Coordinator:
         return sum(losses) / examples
 
     def _assign_portions(self) -> None:
-        """Send a portion of the batch to each idle worker for which work is available."""
+        """Assign a chunk of the batch to each idle worker, as long as chunks are available."""
         now, still_idle = self._comm.clock(), list[int]()
         for rank in self._idle:
             number = self._scheduler.assign(rank, now)
@@ -315,9 +318,10 @@ class _Coordinator:
         self._idle = [rank for rank in still_idle if rank in self._workers]
 
     def _receive_report(self) -> WorkReport | None:
-        """Handle the next message to the coordinator, and return it only if it reports a received gradient slice.
+        """Receive and handle the coordinator's next message.
 
         Return None for any other message, or if a portion becomes overdue before a message arrives.
+        The message is returned only if it reports that a gradient slice has been received.
         """
         deadline = self._scheduler.next_duplicate_time(self._idle)
         timeout = None if deadline is None else max(0.0, deadline - self._comm.clock())

@@ -63,9 +63,10 @@ class BatchPlan:
         return [Piece(piece.start, piece.stop, self.owners[piece.owner], 0, 0) for piece in pieces]
 
     def portions(self, shard: Shard, batch: int) -> list[Tensor]:
-        """Split batch number `batch` into small chunks for the workers, and return the example indices of each chunk.
+        """Split a large batch into chunks for the workers, and return the example indices of each chunk.
 
         The result is the same on every rank.
+        `batch` is the index of the batch.
         """
         total = shard.total
         rows = (
@@ -108,7 +109,9 @@ class ReportKind(IntEnum):
 
 @dataclass(frozen=True)
 class WorkReport(NumericRecord):
-    """Header of a message to the coordinator or to a shard server. The meaning of the fields depends on `kind`.
+    """The header of a message to the L-BFGS coordinator or to a shard server.
+
+    The meaning of the fields depends on `kind`.
 
     Attributes:
         kind: A `ReportKind`.
@@ -133,7 +136,7 @@ SAVE, END = 1, 2
 
 
 class OrderKind(IntEnum):
-    """Types of orders that the coordinator sends to a worker."""
+    """The types of work that the L-BFGS coordinator can request from a worker."""
 
     COMPUTE = 0  # compute the gradient of a portion
     WARM_UP = 1  # train alone, and push the weights as if they were a gradient

@@ -45,7 +45,7 @@ class VectorShard:
         self._sum = OrderedSum(1)
 
     def dots(self, pairs: Sequence[tuple[str, str]]) -> list[float]:
-        """Return this slice's contribution to the dot product of each pair of named vectors."""
+        """Return the partial dot product, over this server's slice, of each pair of vectors named in `pairs`."""
         return self._vectors.dots(pairs)
 
     def combine(self, name: str, terms: Terms) -> None:
@@ -184,7 +184,7 @@ def _vector_ids(comm: Communicator, count: int) -> list[float]:
 
 
 class ShardEndpoint:
-    """The handler of workers' weight fetches and gradient pushes for one server's shard.
+    """A request handler that lets workers fetch one server's weight shard and push gradients to it.
 
     Args:
         task: This rank's task.

@@ -115,7 +115,10 @@ class _Worker:
 
     @cached_property
     def _is_augmented(self) -> bool:
-        """Whether data augmentation changes the inputs between epochs, tested on the first few examples."""
+        """Whether data augmentation changes the training inputs between epochs.
+
+        Only the first few examples are tested.
+        """
         shard = self._task.shard
         rows, index = shard.whole or shard.source, torch.arange(min(shard.total, _PROBE_EXAMPLES))
         if not isinstance(rows, EpochVaryingRows):

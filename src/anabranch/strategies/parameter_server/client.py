@@ -78,7 +78,9 @@ class PendingReply:
 
 
 class BaseClient(ABC):
-    """One worker's connection to the servers. A subclass decides which server gets a request, and when.
+    """The base class for a worker's connection to the parameter servers.
+
+    A subclass decides which server gets a request, and when.
 
     Args:
         comm: Communicator whose first ranks are the servers.
@@ -204,7 +206,7 @@ class BaseClient(ABC):
     def _track_reply(
         self, request: Request, headers: Sequence[Tensor], compressed: CompressedShards | None = None
     ) -> PendingReply:
-        """Wrap a sent request so that the server's reply updates this client's `status`."""
+        """Wrap `request` so that the training progress in the server's reply is stored in this client's `status`."""
         on_status = partial(self._merge_status, self._pushed_examples)
         return PendingReply(request, headers, self._answer_type, on_status, compressed or {})
 
@@ -260,7 +262,7 @@ class Client(BaseClient):
         return RequestGroup(requests) if fetched else self._request_status(requests)
 
     def await_end(self, epoch: int) -> Request:
-        """Ask the first server to answer when `epoch` has ended."""
+        """Return a request that completes when the first server reports that `epoch` has ended."""
         return self._request_status([], Kind.WAIT, epoch)
 
     def get_failed_workers(self, workers: int) -> frozenset[int]:

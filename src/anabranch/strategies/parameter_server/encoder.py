@@ -99,9 +99,10 @@ class Encoder:
 
 
 class Mirror:
-    """A record of the shard weights that one worker last fetched, used to send only compressed differences.
+    """A copy of the weights that a worker last fetched, so that the next fetch can send a compressed difference.
 
     The worker and the shard's server each keep one. It is empty before the first fetch.
+    It covers one shard.
     """
 
     def __init__(self, codec: Codec) -> None:
@@ -187,7 +188,7 @@ class ReceivedPush:
 
     @property
     def decode_cost(self) -> int:
-        """The simulated cost of rebuilding the gradient from activations and errors, in single-weight updates."""
+        """The simulated work of rebuilding the gradient from sufficient factors, where updating one weight costs 1."""
         return estimate_multiply_cost(self.cuts)
 
     def decode(self, out: Tensor, weights: Tensor, codec: Codec | None) -> None:

@@ -95,12 +95,15 @@ class EpochTracker(TaskTracker):
             self.request_stop(SIGNALLED + signal_number)
 
     def record_pass_end(self, worker: Worker, epoch: int) -> None:
-        """Count `worker` toward the quorum for `epoch`, unless that epoch has already ended."""
+        """Record that `worker` has finished its data for `epoch`.
+
+        It counts toward the quorum that ends the epoch, unless that epoch has already ended.
+        """
         if self._quorum and epoch == self._task.epoch:
             self._quorum.record_pass_end(worker.number)
 
     def check_quorum(self) -> None:
-        """End the epoch if a quorum of workers has finished it."""
+        """End the epoch if enough workers (the quorum) have finished their data."""
         if self._quorum and self._quorum.reached and not self._task.is_done:
             self._task.log_metrics({LEFT_OUT: self._quorum.end_epoch()})
             self._end_epochs(1)
@@ -137,7 +140,10 @@ class EpochTracker(TaskTracker):
         )
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the tracker's counters, the quorum's state and the task's progress as JSON-compatible values."""
+        """Return the training progress that another server needs to take over epoch tracking.
+
+        It holds the tracker's counters, the quorum's state and the task's progress, as JSON-compatible values.
+        """
         return {name: getattr(self, name) for name in _COUNTED} | {
             "dead": sorted(self.dead),
             "counts": self._counts.tolist(),
@@ -146,7 +152,7 @@ class EpochTracker(TaskTracker):
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the counters, the quorum and the task's progress from another tracker's state."""
+        """Restore the training progress from another server's `state_dict`, to take over epoch tracking."""
         for name in _COUNTED:
             setattr(self, name, state[name])
         self.dead |= set(state["dead"])
@@ -229,9 +235,10 @@ The first rank saves them when a task stops or ends. A killed worker's residual 
 
 
 def broadcast_task_outcome(task: Task, comm: Communicator, stop_code: int) -> int:
-    """Broadcast rank 0's per-epoch errors to all ranks, and return rank 0's reason for stopping (its stop code).
+    """Broadcast rank 0's per-epoch errors and stop code to all ranks, and return the stop code.
 
     The errors are stored in `task.errors`. This is a collective call.
+    The stop code is the reason for stopping.
     """
     header = torch.tensor([stop_code, len(task.errors)])
     comm.broadcast(header, root=0)
@@ -244,7 +251,10 @@ def broadcast_task_outcome(task: Task, comm: Communicator, stop_code: int) -> in
 
 
 def no_workers_error(task: Task, ranks: Iterable[int]) -> PeerLost:
-    """Return the error to raise after all workers (`ranks`) have failed and the servers have written a checkpoint."""
+    """Return the exception that reports that all workers (`ranks`) have failed.
+
+    The servers must already have written a checkpoint.
+    """
     return PeerLost(
         ranks,
         f"All workers have failed during {task.name}. A checkpoint was just written. Restart with {flag('resume')} to "

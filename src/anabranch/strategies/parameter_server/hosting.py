@@ -19,7 +19,7 @@ from anabranch.utils.notices import notice
 
 @dataclass(frozen=True)
 class Hosting:
-    """The placement of the global parameters in asynchronous training.
+    """The setting for where asynchronous training stores the global parameters, such as on dedicated server ranks.
 
     Attributes:
         kind: "window" shards the parameters over the workers, in one-sided MPI windows. "ranks" puts them on dedicated
@@ -87,7 +87,9 @@ class Hosting:
         )
 
     def check(self, update: Update, compress: str = NONE, push: Push = GRADIENTS) -> None:
-        """Check that this parameter placement supports the given update type, compression and push format.
+        """Raise `UsageError` if the training options need a dedicated server rank but none is configured.
+
+        The values of `compress` and `push` are validated too.
 
         Raises:
             UsageError: If the combination is unsupported. The message names an alternative.
@@ -154,9 +156,10 @@ def find_replica_group(comm: Communicator, servers: int, group_size: int, initia
 
 
 def _check_sizes(sizes: Tensor, group_size: int, *, warn: bool) -> None:
-    """Warn if a model replica has fewer than `group_size` workers, and raise if no two workers share one.
+    """Check that each model replica is shared by the requested number of workers, `group_size`.
 
     `sizes` [workers] contains the size of each worker's replica group.
+    Warn if a replica has fewer workers, and raise if no two workers share one.
     """
     if len(sizes) > 1 and int(sizes.max()) == 1:
         raise Unsupported(

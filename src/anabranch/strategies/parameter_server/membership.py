@@ -53,9 +53,10 @@ class Membership:
 
 
 def rendezvous(task: Task, alive: Communicator, original_rank: int, plan: Plan) -> Membership:
-    """Agree on the surviving servers and workers, their replica groups and the starting state.
+    """Agree among the surviving ranks on which are servers and workers, and on the state to start training from.
 
     This is a collective call.
+    The workers' replica groups are also determined.
 
     The starting state is that of the first rank. Raises `PeerLost` if no server or no worker has survived.
     """

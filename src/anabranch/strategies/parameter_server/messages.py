@@ -81,7 +81,7 @@ class RequestHeader(NumericRecord):
 
 @dataclass(frozen=True)
 class Answer(NumericRecord):
-    """The header of a server's answer.
+    """The header of a parameter server's reply to a worker.
 
     Attributes:
         version: Version of the fetched shard. Meaningless in other answers.
@@ -108,7 +108,7 @@ class Answer(NumericRecord):
 
 @dataclass(frozen=True)
 class EpochAnswer(Answer):
-    """An answer header that also contains the epoch.
+    """The header of a parameter server's reply, extended with the number of completed epochs.
 
     When a quorum of workers ends the epochs, the epoch cannot be derived from the example count.
 

@@ -184,7 +184,10 @@ class OneSided:
             self._sync_status(0)
 
     def record_completed_push(self, versions: Sequence[int]) -> None:
-        """Increment the shard versions after a completed push, and record its staleness relative to `versions`."""
+        """Count a completed push in every shard's version number, and record the push's staleness.
+
+        The staleness is relative to `versions`.
+        """
         staleness = [now - base for now, base in zip(self._versions(1), versions, strict=True)]
         self.staleness.update(staleness)
         self._unreported_staleness = [
@@ -250,7 +253,10 @@ class _PendingFetch(RequestGroup):
 
 
 class _PendingPush(RequestGroup):
-    """A pending one-sided push, which increments the shards' version counters when `done` or `wait` sees it finish."""
+    """An update that is being written to the MPI windows.
+
+    The shards' version counters are incremented when `done` or `wait` sees it finish.
+    """
 
     def __init__(self, transport: OneSided, requests: Sequence[Request], versions: Sequence[int]) -> None:
         super().__init__(requests)

@@ -1,4 +1,4 @@
-"""The configuration of an asynchronous training task."""
+"""The configuration of asynchronous training with a parameter server."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

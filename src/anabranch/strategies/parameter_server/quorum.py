@@ -48,7 +48,7 @@ def check_quorum(fraction: float | None, hosting: Hosting) -> None:
 
 
 class Quorum:
-    """A tracker of which workers have finished the current epoch, which ends once enough of them have.
+    """A tracker that ends an epoch once enough workers have finished their data.
 
     Args:
         fraction: Fraction of the surviving workers that must finish. The resulting count is rounded up.
@@ -97,7 +97,10 @@ class Quorum:
         return skipped
 
     def state_dict(self) -> list[tuple[int, int]]:
-        """Return (worker index, examples applied before this epoch) for each surviving worker."""
+        """Return the state that another server needs to take over this quorum tracker.
+
+        It is a pair (worker index, examples applied before this epoch) for each surviving worker.
+        """
         return [(number, self._applied_at_start[number]) for number in self._survivors]
 
     def load_state_dict(self, state: Iterable[tuple[int, int]]) -> None:

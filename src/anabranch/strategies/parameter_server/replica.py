@@ -22,7 +22,9 @@ from anabranch.types import Batch, Step
 
 
 class FactorCollector:
-    """A gradient wrapper that collects sufficient factors (layer activations and errors) until the next push.
+    """A wrapper that computes gradients and saves their sufficient factors (layer activations and errors).
+
+    The factors are collected until the next push.
 
     Args:
         objective: Objective whose gradients are computed.
@@ -147,9 +149,10 @@ class Replica:
 
     @property
     def at_end_of_pass(self) -> bool:
-        """Whether the current batch is this worker's last in an epoch that ends by a quorum of workers.
+        """Whether this worker must wait for the other workers to finish the epoch after the current batch.
 
         If so, the training loop must push all accumulated updates after this batch.
+        This happens only with a quorum, after the worker's last batch of the epoch.
         """
         return self._passes is not None and self._passes.at_end
 
@@ -225,10 +228,11 @@ class Replica:
         self._base = self._versions
 
     def refresh(self) -> None:
-        """Start fetching the global parameters in the background. `catch_up` copies them into `weights` on arrival.
+        """Start fetching the global parameters in the background.
 
         No new fetch starts while one is pending. The call blocks if overlap is disabled, for the first fetch, and for
         the first fetch after waiting for the end of an epoch.
+        `catch_up` copies them into `weights` on arrival.
         """
         if not self._overlap or not self.totals.fetches or self._waited_for_epoch:
             self._waited_for_epoch = False
@@ -301,7 +305,7 @@ class Replica:
         self._check_signals_and_failures()
 
     def close(self) -> None:
-        """Release any shared memory after all workers have finished. An unshared replica has none."""
+        """Do nothing. Subclasses that use shared memory release it here, after all workers have finished."""
 
     def _wait_for_warm_start(self) -> None:
         """Block until the first worker announces the end of the warm start, or fails."""
@@ -328,7 +332,10 @@ class Replica:
         self._fetching = self._transport.start_fetch(into, self._taken)
 
     def _is_clock_stopped(self) -> bool:
-        """Return whether no simulated time has passed since the fetch began, so that it cannot have completed."""
+        """Return whether the simulated clock has not advanced since the pending parameter fetch began.
+
+        Such a fetch cannot have completed.
+        """
         return get_virtual_time(self._comm) is not None and self._clock() == self._fetch_start
 
     def _poll_push(self) -> None:
@@ -457,7 +464,7 @@ class SharedReplica(Replica):
             yield number, batch
 
     def refresh(self) -> None:
-        """Start fetching the parameters for the whole replica, unless another of its workers has just done so."""
+        """Start fetching the global parameters, unless another worker that shares this replica has just done so."""
         if not self.totals.fetches or self._shared.should_fetch():
             super().refresh()
 

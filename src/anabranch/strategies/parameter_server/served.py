@@ -179,7 +179,10 @@ class ServerRole(ABC):
 
     @abstractmethod
     def _end_epochs(self, conclude: Callable[[], None], epochs: int, save: bool) -> None:
-        """Gather the weights on the first server, call `_conclude_epochs`, and write a checkpoint if `save`."""
+        """Finish `epochs` epochs on the servers, and write a checkpoint if `save` is true.
+
+        Implementations gather the weights on the first server, and call `_conclude_epochs`.
+        """
 
     @abstractmethod
     def _finish(self) -> None:
@@ -239,7 +242,7 @@ class _ShardServerRole(ServerRole):
             self._task.save(self._server_group)
 
     def _follow_epoch_end(self, header: RequestHeader) -> None:
-        """Take part in the end-of-epoch weight gather that the first server started, and save a checkpoint if asked."""
+        """Help the first server end an epoch by gathering the weights and, if it asks, saving a checkpoint."""
         self._gather_weights()
         self._task.advance(header.version)
         if header.kind == Kind.SAVE:

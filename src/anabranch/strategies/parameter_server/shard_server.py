@@ -104,7 +104,10 @@ class WaitingWorkers:
         return self._since.pop(rank, None) is not None
 
     def poll(self) -> list[int]:
-        """Update the waiting times, end the epoch if a quorum has finished, and return the ranks that can continue."""
+        """Return the ranks of the waiting workers that can continue training.
+
+        The call first updates the waiting times, and ends the epoch if a quorum has finished.
+        """
         if not self._since:
             return []
         now = self._clock()
@@ -240,7 +243,7 @@ class RequestHandler(ABC, Generic[HeaderT]):
 
     @abstractmethod
     def _prepare_receive(self) -> bool:
-        """Do any pending work before the next receive, and return whether the server should keep receiving."""
+        """Do any pending work before receiving the next request. Return False if the server should stop."""
 
     @abstractmethod
     def _route_message(self, source: int, header: HeaderT) -> PushReports:
@@ -331,7 +334,7 @@ class ShardServer(RequestHandler[RequestHeader]):
         self._prune_sends()
 
     def notify_servers(self, kind: Kind, epoch: int) -> None:
-        """Send the command `kind` (gather weights, save or close) from the first server to all other servers.
+        """Send a command (gather weights, save or close) from the first server to all other servers.
 
         `epoch` is the epoch that starts next.
         """

@@ -46,7 +46,7 @@ _FINAL = -1  # sent in place of a turn to mark the last message
 
 
 def grace_option(default: float) -> Any:
-    """Return the dataclass field for the `grace` option: the server's extra wait for stragglers."""
+    """Define the `grace` option, the extra time that the server waits for slow workers."""
     return option(default, "time that the server waits for more workers, as a fraction of a round", least=0)
 
 
@@ -169,7 +169,7 @@ class Syncer:
         return max(1, -(-examples * shard.steps // (shard.total * len(self.learner_turns))))
 
     def request_push(self, rank: int) -> None:
-        """Ask the worker `rank` to push its update for the weight fragment that is merged next."""
+        """Ask the worker `rank` to send its update for the next weight fragment to be merged."""
         self._send(rank, [torch.tensor([self.turn])], _CALL)
 
     def answer(self, pushes: Sequence[Push], steps: Callable[[Push], int]) -> Iterator[Step]:
@@ -391,5 +391,8 @@ class Learner:
 
 
 def _find_missed_fragments(since: int, turn: int, fragments: int) -> list[int]:
-    """Return the indices of the weight fragments that the server updated in merges `since` through `turn - 1`."""
+    """Return the indices of the weight fragments that changed on the server since a worker's last update.
+
+    These are the fragments of merges `since` through `turn - 1`.
+    """
     return [merge % fragments for merge in range(since, min(turn, since + fragments))]

@@ -86,7 +86,7 @@ class FactorSlice(NumericRecord):
 
     @classmethod
     def from_factors(cls, factors: SufficientFactors, start: int, stop: int) -> "FactorSlice":
-        """Return the message layout of the `factors` needed for the gradient of flat weights `start:stop`."""
+        """Return the layout of a message that carries the sufficient factors for the flat weights `start:stop`."""
         start, stop, (rows, into) = max(start, factors.start), min(stop, factors.stop), factors.below.shape
         first, last = (start - factors.start) // into, -(-(stop - factors.start) // into)
         itemsize = factors.below.element_size()
@@ -155,9 +155,10 @@ def pack_factors(factors: Iterable[SufficientFactors], start: int, stop: int) ->
 
 
 def sort_factor_slices(cuts: Iterable[FactorSlice]) -> list[FactorSlice]:
-    """Sort sufficient-factor layouts into message order: largest element size first, then by weight offset.
+    """Sort the layers' sufficient-factor descriptions (`cuts`) into the order in which they are sent.
 
     Each layout must cover a whole matrix.
+    The largest element size comes first. Ties are ordered by weight offset.
     """
     return sorted(cuts, key=lambda cut: (-cut.itemsize, cut.start))
 
@@ -218,7 +219,7 @@ def add_products(message: Tensor, cuts: Iterable[FactorSlice], start: int, weigh
 
 
 def estimate_multiply_cost(cuts: Iterable[FactorSlice]) -> int:
-    """Estimate the cost of rebuilding gradients from activations and errors, in units of single-weight updates.
+    """Estimate the work of rebuilding gradients from sufficient factors, where updating one weight costs 1.
 
     `cuts` describes these sufficient factors.
     """

@@ -158,13 +158,13 @@ class ReplicatedClient(BaseClient):
         return self._track_reply(self._request_leader(header, answer, Tag.STATUS), [answer])
 
     def get_failed_workers(self, workers: int) -> frozenset[int]:
-        """Ask the leader server which workers have failed, and return their indices."""
+        """Ask the coordinating server which workers have failed, and return their indices."""
         dead = torch.zeros(workers, dtype=torch.int64)
         self._request_leader(ReplicatedHeader(Kind.ROSTER, taken=self._taken), dead, Tag.DEAD).wait()
         return frozenset(dead.nonzero().view(-1).tolist())
 
     def finish(self, totals: WorkerTotals, left_out: int = 0) -> None:
-        """Send this worker's final statistics to the leader server.
+        """Send this worker's final statistics to the coordinating server (the leader).
 
         `left_out` is the number of examples that the worker skipped because a quorum ended an epoch early.
         """

@@ -220,7 +220,7 @@ class Backups:
         return min(self._acknowledged.values(), default=last)
 
     def pop_due_replies(self) -> Iterator[tuple[int, int]]:
-        """Dequeue the replies to workers that no longer wait for a backup, and yield (rank, tag) for each."""
+        """Yield and dequeue the (rank, tag) of each deferred reply whose update all backups have acknowledged."""
         while self._deferred and self._deferred[0][0] <= self.get_committed(self._deferred[0][0]):
             _, rank, tag = self._deferred.popleft()
             yield rank, tag
@@ -326,11 +326,14 @@ class Replication:
         self._backups[shard].defer_reply(self._copies[shard].sequence, rank, tag)
 
     def pop_due_replies(self) -> list[tuple[int, int]]:
-        """Dequeue the replies that no longer wait for a backup, and return their destination ranks and tags."""
+        """Dequeue the deferred replies to workers that are now safe to send, and return their (rank, tag) pairs.
+
+        A reply is safe to send once all backups have acknowledged its log entry.
+        """
         return [reply for backups in self._backups.values() for reply in backups.pop_due_replies()]
 
     def has_deferred_replies(self, shard: int) -> bool:
-        """Return whether any reply to a request for `shard` is still queued."""
+        """Return whether a reply to a worker about `shard` is still waiting for the backup servers."""
         return self._backups[shard].has_deferred_replies
 
     def get_committed(self, shard: int) -> int:
@@ -364,9 +367,10 @@ class Replication:
         self._backups[header.piece].acknowledge(server, header.sequence)
 
     def remove_failed(self, ranks: frozenset[int]) -> None:
-        """Stop waiting for the failed `ranks`, and copy this primary's shards to their new backups.
+        """Remove the failed `ranks`, and send shard copies to the backup servers that replace them.
 
         The caller must already have removed `ranks` from `holders`.
+        This server sends the shards of which it is the primary, and stops waiting for the failed ranks.
         """
         for backups in self._backups.values():
             backups.remove_failed(ranks)

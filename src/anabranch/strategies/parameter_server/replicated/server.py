@@ -206,9 +206,10 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
                 self.copies.apply_from_primary(source, header)
 
     def _accept_primary(self, shard: int, server: int) -> None:
-        """Treat `server` as the primary of `shard`, and mark all servers ahead of it in the failover order as failed.
+        """Record that `server` has taken over as the primary server of `shard`.
 
         A message that treats `server` as the shard's primary implies these failures.
+        All servers ahead of it in the failover order are marked as failed.
         """
         self.remove_failed(self._holders.get_predecessors(shard, server))
 
@@ -243,7 +244,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
         return copy.weights.clone(), copy.version
 
     def _queue_status(self) -> None:
-        """Queue the current training status, to be shown to workers once the backup servers have acknowledged it.
+        """Hold back the current training status from the workers until the backup servers have acknowledged it.
 
         A worker exits when it learns that the task has ended, so a server failure must not undo that status.
         """
