@@ -13,7 +13,7 @@ from anabranch.data.scaling import Binary, Scale
 
 @dataclass(frozen=True, kw_only=True)
 class Behavior:
-    """Compatibility settings that let an old run load its data as the release that started it did.
+    """Flags that reproduce the data loading of earlier releases, so that old runs can be resumed.
 
     They also preserve the defaults of that release.
 

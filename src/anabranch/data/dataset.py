@@ -1,4 +1,4 @@
-"""The `Dataset` class, the validation of its examples, and the shape of its images."""
+"""The `Dataset` class, with helpers that check its examples and infer the shape of its images."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -103,7 +103,7 @@ def _chunk_indices(n: int, bounded: bool) -> list[Tensor]:
 
 @dataclass(frozen=True)
 class Partitions:
-    """Statistics of the full training set, for runs in which each rank loads a different subset of it.
+    """Statistics of a training set that is partitioned across ranks, combined over all partitions.
 
     Attributes:
         sizes: Number of training examples on each rank.
@@ -200,7 +200,7 @@ class Dataset:
         return replace(self, train=change(self.train), test=change(self.test), validation=validation)
 
     def align_labels(self, outputs: int | None) -> "Dataset":
-        """Return the dataset with its labels renumbered to fit a model with the given number of `outputs`.
+        """Return the dataset with its labels renumbered, if necessary, to match the outputs of the model.
 
         If the source labels run from 1 to K and the model has K + 1 outputs, the labels are used as output indices and
         output 0 is unused. In all other cases the dataset is returned unchanged.

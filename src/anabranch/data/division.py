@@ -1,4 +1,4 @@
-"""Construction of a `Dataset` from raw examples: validation, splitting, encoding and scaling."""
+"""Construction of a `Dataset` from raw examples by checking, splitting, encoding and scaling them."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -30,7 +30,7 @@ _MAX_COPY_BYTES = 64 << 20  # Splits of larger data share the feature tensor ins
 
 @dataclass(frozen=True, eq=False)
 class DataSplits:
-    """The training, test and validation sets of a dataset after validation and encoding, but before feature scaling.
+    """The training, test and validation sets of a dataset, with encoded but still unscaled features.
 
     Attributes:
         name: Name of the dataset.
@@ -90,7 +90,7 @@ Division = DataSplits  # deprecated
 
 @dataclass(frozen=True, eq=False)
 class RawSplits(DataSplits):
-    """The training and test examples as read from their source, before validation and encoding.
+    """The training and test examples as read from their source, before any preprocessing.
 
     They carry the source metadata that `assemble` needs.
 
@@ -123,7 +123,7 @@ takes the ids, or None if the inputs are ordinary numeric features.
 def assemble(
     name: str, parts: RawSplits, config: DataConfig, *, pool: Pool | None = None, find_ids: FindIds | None = None
 ) -> Dataset:
-    """Build a `Dataset` by splitting, encoding and scaling the raw examples in `parts`."""
+    """Build a `Dataset` by splitting, encoding and scaling the raw training and test examples (`parts`)."""
     division = split_and_encode(name, parts, config)
     if config.classes is None and not config.regression:
         check_plausible_classes(division.classes, len(parts.train) + len(parts.test or ()), division.classes - 1, name)
@@ -187,7 +187,7 @@ def _summarize(division: DataSplits, held_out: Examples, scaling: Scaling) -> st
 
 
 def split_and_encode(name: str, parts: RawSplits, config: DataConfig, known: Preparation | None = None) -> DataSplits:
-    """Validate raw examples, split them into training, test and validation sets, and encode their columns.
+    """Split raw examples into training, test and validation sets, and encode their categorical and missing values.
 
     The encoding and the scaling of regression targets come from `known`, the preprocessing of a trained model, if it is
     given. Otherwise they are fitted to the training examples.
@@ -224,7 +224,7 @@ def _check_parts(parts: RawSplits, classes: int, name: str) -> None:
 
 
 def _encode(division: DataSplits, words: CategoryNames, known: Preparation | None, *, categorical: bool) -> DataSplits:
-    """Encode categorical columns and missing values."""
+    """Return the data splits with categorical columns one-hot encoded and missing values imputed."""
     encoding = (
         known.encoding if known else fit_encoding(division.train, words, division.columns, categorical=categorical)
     )

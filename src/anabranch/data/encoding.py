@@ -19,7 +19,7 @@ CategoryNames = Mapping[int, Sequence[str]]
 
 @dataclass(frozen=True)
 class Column:
-    """The fitted encoding of one table column.
+    """The encoding of one table column: its one-hot categories, or the value that fills its missing entries.
 
     Attributes:
         name: Name of the column in messages.
@@ -35,7 +35,7 @@ class Column:
 
     @property
     def groups(self) -> list[int]:
-        """Sizes of the groups of RBM visible units that represent this column.
+        """Sizes of the groups of model inputs that encode this column, such as [3] for three one-hot categories.
 
         A categorical column is one group of Potts (softmax) units. Any other column has groups of size 1.
         """
@@ -48,7 +48,7 @@ Encoding = tuple[Column, ...]
 def fit_encoding(
     train: Examples, category_names: CategoryNames, names: Sequence[str], *, categorical: bool = False
 ) -> Encoding:
-    """Fit an encoding for each column of the training examples.
+    """Learn from the training examples how to one-hot encode or impute each column.
 
     Missing values must be NaN, and text columns must hold indices into their category names. With `categorical`,
     integer columns are also one-hot encoded, unless they hold only 0 and 1.
@@ -82,7 +82,10 @@ def describe_encoding(encoding: Encoding) -> list[str]:
 
 
 def encode_examples(examples: Examples, category_names: CategoryNames, encoding: Encoding) -> Examples:
-    """Apply `encoding` to the features, and warn about unknown categories and unexpected missing values."""
+    """Return `examples` with categorical features one-hot encoded and missing values imputed.
+
+    Unknown categories and unexpected missing values cause a warning.
+    """
     x = (examples.features if examples.rows is None else examples.features[examples.rows]).to(torch.float64, copy=True)
     for index, column in enumerate(encoding):
         if column.categories:

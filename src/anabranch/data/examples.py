@@ -202,7 +202,7 @@ class Examples:
 
     @cached_property
     def _by_feature(self) -> tuple[tuple[Array, Array], tuple[Array, Array]]:
-        """Scale and shift of every feature, in float32 and in float64."""
+        """The per-feature arrays (scale, shift), once in float32 and once in float64."""
         scale, shift = (x.double().expand(self.width).numpy() for x in (self.scale, self.shift))
         return (scale.astype(np.float32), shift.astype(np.float32)), (scale.copy(), shift.copy())
 

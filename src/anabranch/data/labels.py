@@ -169,7 +169,7 @@ def _warn_similar_classes(names: Sequence[str], data_name: str) -> None:
 
 
 def _match_misspelled_labels(unknown: Sequence[str], names: Sequence[str], data_name: str) -> dict[str, int]:
-    """Map unknown labels to the indices of known classes, ignoring case and punctuation.
+    """Match misspelled labels to the known class `names`, ignoring case and punctuation, and return their indices.
 
     Each match causes a warning.
     """
@@ -180,7 +180,7 @@ def _match_misspelled_labels(unknown: Sequence[str], names: Sequence[str], data_
 
 
 def _shifted_class_names(values: Array, names: Sequence[str]) -> tuple[str, ...] | None:
-    """Shift the integer class `names` by one if they and the labels `values` disagree on counting from 0 or 1.
+    """Shift integer class `names` by one to match labels that count from 0 instead of 1, or vice versa.
 
     Return None if no shift is needed.
     """

@@ -152,7 +152,10 @@ def _with_classes(content: Content, data_name: str, config: DataConfig, *, own_n
 
 
 def widen_integers(parts: RawSplits) -> RawSplits:
-    """Undo the downcast of integer features to uint8, so that they are scaled as integers and not as pixels."""
+    """Restore integer features from uint8 to int16, so that they are not scaled as if they were pixels.
+
+    Only features that were downcast to uint8 on loading are converted.
+    """
     if not parts.narrowed:
         return parts
     test = parts.test and _as_type(parts.test, torch.int16)
@@ -175,7 +178,7 @@ def _as_column_vector(targets: Array, features: Array | None) -> Array:
 def normalize_dtypes(
     train: Examples, test: Examples | None, kind: Kind, data_name: str
 ) -> tuple[Examples, Examples | None]:
-    """Choose the dtype of the features from their values, regardless of the dtype in the file, and convert them.
+    """Convert the training and test features to a dtype that depends on their values, not on how they were stored.
 
     Equal values must give bitwise identical inputs, because rounding differences change the trained model. Images with
     integers from 0 to 255 become uint8, which takes the least memory. Tables stored as uint8 become float32.

@@ -192,7 +192,10 @@ def _fit_auto(train: Examples, kind: Kind) -> Scaling:
 
 
 def _fit_by_dtype(train: Examples) -> Scaling:
-    """Fit a scaling by dtype: uint8 as pixels, other integers divided by their maximum, and floats unchanged."""
+    """Choose a feature scaling based on the dtype of the training features.
+
+    uint8 features are treated as pixels, other integers are divided by their maximum, and floats are unchanged.
+    """
     dtype = train.features.dtype
     if dtype == torch.uint8:
         return _divide_by(_full_scale(train))
@@ -213,7 +216,7 @@ def _divide_by(maximum: float) -> Scaling:
 
 
 def _full_scale(train: Examples) -> float:
-    """Return the divisor that scales uint8 features to [0, 1]: 255 for pixel data, or else their maximum.
+    """Return the divisor that scales uint8 features to [0, 1]: 255 for pixels, otherwise the largest value.
 
     The features count as pixel data if any value reaches `BRIGHT_PIXEL`.
 

@@ -35,7 +35,7 @@ from anabranch.utils.cores import using_threads
 
 @dataclass(frozen=True)
 class RBMLearner:
-    """The training settings of an RBM, with methods that run full epochs or a single step.
+    """A helper that trains an RBM with fixed settings, either for whole epochs or for a single update.
 
     Attributes:
         strategy: Distributed strategy that `fit` uses.
@@ -70,7 +70,7 @@ class RBMLearner:
     def fit(
         self, start: RBM, rows: Rows, epochs: int, seed: int, describe: Callable[[RBM, Epoch, float], str] | None
     ) -> tuple[RBM, Tensor]:
-        """Train a copy of the RBM `start`, and return it with the hidden states of its persistent Gibbs chains.
+        """Train a copy of the initial RBM `start`, and return the trained RBM and its persistent Gibbs chain states.
 
         The chains are those of the first worker.
 

@@ -161,7 +161,7 @@ class NetworkClassifier(ClassifierMixin, NetworkEstimator):
         )
 
     def _make_monitor(self, config: Config, labels: Tensor, phase: Phase[Supervision]) -> GuessingCheck:
-        """Return a monitor that detects when the training loss is no better than guessing."""
+        """Return a monitor that detects when the training loss is no lower than that of guessing the class."""
         options = config.finetuning if self._TASK == FINE_TUNING else config.training
         rate = PhaseOptions.of(options).learning_rate if phase.capabilities.ruled else None
         guessing = compute_guessing_loss(labels, len(self.classes_), self._outputs)

@@ -257,8 +257,8 @@ class CNNClassifier(NetworkClassifier):
     def _check_same_architecture(self, config: Config) -> None:
         if config.model.model != self.model_:
             raise UsageError(
-                f"warm_start requires the fitted model {self.model_}, got {config.model.model}. Restore the previous "
-                "layers, or set warm_start=False."
+                "warm_start cannot change the architecture of the previous fit. Expected the fitted model "
+                f"{self.model_}, got {config.model.model}. Restore the previous layers, or set warm_start=False."
             )
 
     def _validate_inputs(self, X: Matrix, y: Any, *, reset: bool) -> Any:
@@ -282,7 +282,10 @@ class CNNClassifier(NetworkClassifier):
         return super()._predict_logits(rows)
 
     def _check_shape(self, shape: Shape | None) -> None:
-        """Raise if the image shape differs from the fitted one, even if the number of pixels is the same."""
+        """Raise `UsageError` if the image `shape` differs from the shape seen in `fit`.
+
+        Having the same number of pixels is not enough.
+        """
         if shape not in (None, self.image_shape_):
             raise UsageError(f"X has images of shape {shape}, but the model was fitted on shape {self.image_shape_}.")
 

@@ -95,12 +95,12 @@ class BestWeights(Callback):
         self._weights: list[Tensor] = []
 
     def track(self, network: nn.Module, score: float) -> None:
-        """Start tracking `network`, whose current weights have the validation score `score`."""
+        """Start keeping the best weights of `network`, beginning with its current ones and their validation `score`."""
         self._parameters = list(network.parameters())
         self._save_weights(score)
 
     def on_epoch(self, epoch: Epoch) -> None:
-        """Record the score of the epoch, and keep the weights if it is the highest so far."""
+        """Record the epoch's validation score, and save the network's weights if that score is the best so far."""
         if self._parameters:
             self.scores.append(1 - epoch.error)
             if self.scores[-1] > self.score:

@@ -65,8 +65,8 @@ class LayeredEstimator(NetworkEstimator):
         requested = model.sizes[:-1] if model.kind == "mlp" else model.sizes
         if requested != fitted:
             raise UsageError(
-                f"warm_start requires the fitted hidden layers {fitted[1:]}, got {requested[1:]}. Restore the previous "
-                "hidden_layer_sizes, or set warm_start=False."
+                "warm_start cannot change the layer sizes of the previous fit. Expected the fitted hidden layers "
+                f"{fitted[1:]}, got {requested[1:]}. Restore the previous hidden_layer_sizes, or set warm_start=False."
             )
 
     def _get_layer_sizes(self, x: Any) -> tuple[int, ...]:

@@ -131,7 +131,7 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
 
     @abstractmethod
     def _check_same_architecture(self, config: Config) -> None:
-        """Raise if `config` describes a different architecture from the fitted one, which rules out a warm start."""
+        """Raise `UsageError` if a warm start is impossible because `config` changes the fitted architecture."""
 
     @abstractmethod
     def _encode_targets(self, y: Any, workers: Workers, *, warm: bool) -> Tensor:
@@ -141,7 +141,7 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
         """
 
     def _make_plan(self, config: Config, phase: Phase[Supervision], *, warm: bool) -> NetworkPlan:
-        """Return the training plan: how to build the model, and the training phases up to the supervised `phase`.
+        """Return a `NetworkPlan` that builds the model and trains it, ending with the supervised training `phase`.
 
         The model starts from the fitted weights if `warm` is set, and from new weights otherwise.
         """
@@ -323,7 +323,7 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
         return self
 
     def _make_phase(self, config: Config) -> Phase[Supervision]:
-        """Return the supervised training phase, with the estimator's strategy and stopping criterion."""
+        """Return the settings for supervised training, including the distributed strategy and stopping criterion."""
         phase = type(self)._PHASE(config)
         strategy = resolve_estimator_strategy(
             self.strategy, replace_optimizer_settings(phase.plan.strategy, self._extend_optimizer_settings)
@@ -333,11 +333,11 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
         )
 
     def _extend_optimizer_settings(self, rule: Rule) -> Rule:
-        """Return the optimizer settings `rule`, extended with estimator-only settings such as Nesterov momentum."""
+        """Return the optimizer settings `rule`. Subclasses override this to add options such as Nesterov momentum."""
         return rule
 
     def _make_stopping(self, default: Stopping) -> Stopping:
-        """Return the stopping criterion: `default`, adjusted for `early_stopping` and `n_iter_no_change`."""
+        """Apply `early_stopping` and `n_iter_no_change` to the `default` stopping criterion, and return the result."""
         requested, tol = self.n_iter_no_change, get_optional_float_parameter(self, "tol")
         patience = (
             default.limit

@@ -89,7 +89,7 @@ def resolve_estimator_precision(arithmetic: Arithmetic, dtype: np.dtype[Any]) ->
 
 
 def get_accepted_dtypes(arithmetic: Arithmetic) -> list[type]:
-    """Return the dtypes of X that the precision `arithmetic` accepts without conversion.
+    """Return the NumPy dtypes that X may keep, given the estimator's `dtype` parameter (`arithmetic`).
 
     X of any other dtype is converted to the first one in the list.
     """
@@ -139,7 +139,7 @@ def replace_optimizer_settings(strategy: Strategy, change: Callable[[Rule], Rule
 
 
 def resolve_estimator_strategy(strategy: Any, configured: Strategy) -> Strategy:
-    """Return the strategy to train with, given the estimator's `strategy` parameter.
+    """Resolve the estimator's `strategy` parameter, a name or an object, to the strategy object to train with.
 
     `configured` is the strategy built from the estimator's other parameters. It is returned if `strategy` is a name. If
     `strategy` is an object, it only takes the optimizer settings of `configured`.
@@ -273,7 +273,10 @@ def get_solver(estimator: Any) -> RuleName:
 
 
 def get_momentum(estimator: Any) -> float | None:
-    """Return the SGD momentum. For other solvers, scikit-learn's default of 0.9 is accepted and ignored."""
+    """Return the estimator's validated `momentum` parameter, or None if no momentum is set.
+
+    For solvers other than SGD, scikit-learn's default of 0.9 is accepted and ignored.
+    """
     value = get_optional_float_parameter(estimator, "momentum", below=1)
     return None if estimator.solver != "sgd" and value == _MOMENTUM else value
 

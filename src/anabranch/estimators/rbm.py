@@ -432,7 +432,7 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
         return RBM.from_parameters(*(as_tensor(np.asarray(array, dtype)) for array in arrays))
 
     def _validate_for_inference(self, X: Matrix) -> Any:
-        """Validate X for inference, and cast it to the dtype of the weights if that has higher precision."""
+        """Validate X for inference, and upcast it if the fitted weights have a higher precision."""
         check_is_fitted(self, "components_")
         x = self._validate_inputs(X, [np.float64, np.float32], reset=False)
         return x.astype(np.result_type(x.dtype, self.components_.dtype), copy=False)

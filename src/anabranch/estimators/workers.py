@@ -97,7 +97,7 @@ class Workers:
         return self.all_gather_object(random_state_to_seed(random_state))[0] if self.comm else random_state
 
     def bind_data(self, x: Any, labels: Tensor | None, *, partitioned: bool) -> "Workers":
-        """Check that the training data are consistent across processes, and return the `Workers` to train with.
+        """Check that the training data are consistent across processes, and return the workers set up for these data.
 
         If `partitioned` is set, the result holds the number of examples on each rank.
 

@@ -97,7 +97,7 @@ class EstimatorWorkload(ABC):
         self._rows, self._seed = place_on_device(rows, numerics.device), seed
 
     def run_rank(self, comm: Communicator, callbacks: Sequence[Callback], run_phases: RunPhases) -> Summary:
-        """Run the training on one rank, and return an empty summary.
+        """Run the training on one rank, and return an empty dict in place of the usual summary of results.
 
         The estimator reads the results from this object and from the callbacks instead.
         """
@@ -120,7 +120,7 @@ class EstimatorWorkload(ABC):
 
 @dataclass(frozen=True)
 class NetworkPlan:
-    """The model factory and training phases (such as pretraining and fine-tuning) of a classifier or regressor.
+    """A recipe for building an estimator's network and training it, with optional pretraining and fine-tuning.
 
     Attributes:
         make_model: Returns the initial model of a rank.

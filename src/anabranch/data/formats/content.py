@@ -49,7 +49,7 @@ class Content:
 
 @dataclass(frozen=True)
 class Schema:
-    """The columns that a table is expected to have, according to the user's options or a model's training data.
+    """The expected columns of a data table, taken from the user's options or from a model's training data.
 
     Attributes:
         columns: Names of the features, in order. Empty if any names are accepted.

@@ -38,7 +38,7 @@ class Sample:
 
     @property
     def structure(self) -> tuple[object, ...]:
-        """The sample's number of inputs, keyword names and whether it has a target.
+        """The layout of the sample: how many inputs it has, their keyword names, and whether it has a target.
 
         All samples in a batch must have the same structure.
         """
@@ -71,7 +71,7 @@ def merge_samples(samples: Sequence[Sample], join: Callable[[list[Array]], Array
 def check_same_structure(
     sample: Sample, first: Sample, row: int, first_row: int, data_name: str, *, shapes: bool = True
 ) -> None:
-    """Raise `DataError` if `sample` and `first` differ in structure and so cannot be in the same batch.
+    """Raise `DataError` if two dataset items have different fields or shapes and so cannot be batched together.
 
     `shapes` says whether their array shapes are compared, too.
     """

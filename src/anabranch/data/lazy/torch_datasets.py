@@ -47,7 +47,7 @@ class ItemSource:
 
     @property
     def scan_length(self) -> int:
-        """Number of items to scan before training for labels and shapes, which here is the whole dataset."""
+        """Number of items that are read before training to collect labels and shapes: the whole dataset."""
         return len(self)
 
     def read(self, rows: Array, epoch: int) -> Sample:
@@ -71,9 +71,9 @@ class ItemSource:
         return replace(batch, multi_input=batch.multi_input or self.as_is)
 
     def blocks(self) -> Iterator[tuple[Array, Sample]]:
-        """Yield (indices, batch) pairs for the scan before training, checking that all items have the same structure.
+        """Yield the dataset as (indices, batch) pairs, checking that all items have the same structure.
 
-        The scan covers the first `scan_length` items of epoch 0.
+        This is the scan for labels and shapes before training. It covers the first `scan_length` items of epoch 0.
         """
         if not len(self):
             raise DataError(f"No examples in {self.data_name}. Provide at least one.")
@@ -98,7 +98,7 @@ class ItemSource:
 
 
 def derive_item_seeds(start: int | Array, rows: Array) -> Array:
-    """Derive one seed per entry of `rows` from the base seed `start`.
+    """Derive a random seed for each dataset index in `rows` from the base seed `start`.
 
     This uses vectorized SplitMix64 (Steele, Lea & Flood 2014), because every epoch needs thousands of seeds. `start`
     may also be a uint64 array [n], which broadcasts against `rows` [k, 1].
@@ -148,7 +148,7 @@ class StreamSource(ItemSource):
             return self.batch([items[position] for position in positions.tolist()], rows)
 
     def _reader_before(self, position: int) -> "_Reader":
-        """Return the stream iterator that is closest to `position` and has not passed it, creating one if needed."""
+        """Return the open iterator that can reach `position` in the stream soonest, or a new one if all are past it."""
         near = [reader for reader in self._readers if reader.place <= position]
         if near:
             return max(near, key=lambda reader: reader.place)

@@ -1,4 +1,4 @@
-"""Translation of a run's data loading version number (`rules`) into compatibility settings."""
+"""Compatibility settings for each version of the data loading behavior, whose number is stored as `rules`."""
 
 from dataclasses import replace
 from typing import Literal
@@ -36,7 +36,7 @@ _FIRST_RELEASE = replace(
 
 
 def translate_rules(rules: Rules) -> Behavior:
-    """Return the compatibility settings for the data loading version number `rules`."""
+    """Return the settings that make data loading behave as it did in its version number `rules`."""
     if rules == CURRENT_RULES:
         return CURRENT
     return _FIRST_RELEASE if rules == 1 else _INTERMEDIATE

@@ -23,7 +23,7 @@ def features_of(data: object) -> Any:
 
 
 def is_table(data: object, schema: Schema) -> bool:
-    """Return whether `data` must be parsed like a table file, column by column, instead of as a numeric array.
+    """Return whether `data` holds a DataFrame that needs column-by-column parsing, like a table file.
 
     This holds for a single DataFrame, and for a pair whose features are a DataFrame with non-numeric, missing, ignored
     or weight columns.

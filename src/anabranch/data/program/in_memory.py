@@ -122,7 +122,7 @@ def _is_mapped(x: Any) -> bool:
 
 
 def _check_lazy_options(x: Array, config: DataConfig, *, tested: bool) -> Scale:
-    """Reject options that lazily loaded training data do not support, and return the feature scaling method.
+    """Check that the options are supported if `x` is loaded lazily, and return the feature scaling method to use.
 
     `tested` says whether the user passed test data.
     """
@@ -166,7 +166,7 @@ def _check_source(x: LazyArray, *, own_module: bool, tested: bool) -> None:
 
 
 def match_input_form(x: Array, y: Array | None, others: Array | None) -> tuple[Array, Array | None]:
-    """Give the training and test sets the same input format if either has multiple model inputs.
+    """Convert the training or test set to the multi-input format if either set has several model inputs.
 
     Return the features `x` and the labels `y` of one of the two sets, converted if necessary.
 
@@ -377,7 +377,10 @@ def _collect_arrays(
 
 
 def _resolve_config(content: Content, config: DataConfig, as_pictures: Callable[[Array], bool] | None) -> DataConfig:
-    """Return `config` with the problem type (classification or regression) and scaling chosen for these arrays."""
+    """Return `config` with the problem type and the feature scaling inferred from the data in `content`.
+
+    The problem type is classification or regression.
+    """
     x, y = content.x, content.y
     scale = _check_lazy_options(x, config, tested=content.x_test is not None)
     regressed = not (config.regression or isinstance(x, LazyArray)) and is_regression(y, config.problem, "the data")

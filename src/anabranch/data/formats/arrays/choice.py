@@ -47,7 +47,7 @@ _NON_DATA_WORD = re.compile(r"weights?|bias(es)?|kernel|gamma|beta|vars|optimize
 
 
 class NameInfo(NamedTuple):
-    """The contents that an array or file name indicates: for example, `y_test` means labels of the test set.
+    """The meaning of an array or file name. For example, `y_test` means the labels of the test set.
 
     Attributes:
         role: "x" for features or "y" for labels.
@@ -201,7 +201,9 @@ def _find_test_labels(arrays: Arrays, labels: str) -> str | None:
 def _find_by_name(
     arrays: Arrays, path: Path, role: Role, part: SplitName, features: StoredArray | None = None
 ) -> str | None:
-    """Find the array whose name best indicates the features or labels (`role`) of the split `part`.
+    """Search the array names for the features or the labels of one dataset split.
+
+    `role` is "x" for features or "y" for labels, and `part` is the split.
 
     Return its name, or None. Label arrays that match `features` in length are preferred.
     """
@@ -224,7 +226,10 @@ def _find_by_name(
 
 
 def _has_matching_length(labels: StoredArray, x: StoredArray) -> bool:
-    """Return whether a dimension of `labels` equals the first or last dimension of the features `x`."""
+    """Return whether `labels` could have one entry per example of `x`, judging by their shapes.
+
+    The examples may be along the first or the last axis of `x`.
+    """
     return any(size in x.shape[:1] + x.shape[-1:] for size in labels.shape)
 
 
@@ -273,7 +278,7 @@ def infer_roles_by_order(arrays: Sequence[StoredArray]) -> tuple[str, ...] | Non
 
 
 def _shapes_match_roles(arrays: dict[str, StoredArray]) -> bool:
-    """Return whether the shapes and types of the arrays are consistent with their roles (x, y, x_test, y_test)."""
+    """Return whether the arrays assigned to x, y, x_test and y_test have plausible shapes and types."""
     x, x_test = arrays["x"], arrays.get("x_test")
     pairs = [(arrays[y], arrays[y.replace("y", "x")]) for y in ("y", "y_test") if y in arrays]
     return (
@@ -285,7 +290,7 @@ def _shapes_match_roles(arrays: dict[str, StoredArray]) -> bool:
 
 
 def labels_match_features(y: StoredArray, x: StoredArray) -> bool:
-    """Return whether the shape of `y` allows it to be the labels of the features `x`.
+    """Return whether `y` has a plausible shape for the labels of the features `x`.
 
     That requires one label per row or column of `x`, or one one-hot row per row of `x`.
     """

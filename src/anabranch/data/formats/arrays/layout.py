@@ -1,4 +1,4 @@
-"""Conversion of the arrays in a data file to the standard axis order, returned as a `Content`.
+"""Conversion of the arrays in a data file to the standard axis order: examples first, then channels.
 
 Examples come first, [n, ...], and color images are [n, channels, height, width].
 """
@@ -156,7 +156,7 @@ def read_with_sidecars(
     mapped: bool = False,
     behavior: Behavior = CURRENT,
 ) -> Content:
-    """Read the only array in `path` as features, and the labels and test set from neighboring files."""
+    """Read the feature array `x` from `path`, and its labels and test set from other files in the same folder."""
     sidecars = find_sidecar_files(path, x, read_header, labels)
     read = {role: read_array(read_header(file), "", file) for role, file in sidecars.files.items()}
     return to_standard_layout(
@@ -222,7 +222,7 @@ def to_standard_layout(
     mapped: bool = False,
     behavior: Behavior = CURRENT,
 ) -> Content:
-    """Reorder the axes of x, y, x_test and y_test to examples first and channels first, and return a `Content`.
+    """Return the arrays of a data file with their axes in the standard order: examples first, then channels.
 
     If `labels` is given but there is no label array, it selects a column of the features.
     """

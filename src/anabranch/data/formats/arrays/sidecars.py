@@ -174,6 +174,6 @@ def _is_test(info: NameInfo | None, prefixes: set[str]) -> bool:
 
 
 def _split_and_prefix(path: Path) -> tuple[str, str]:
-    """Return the dataset split and the prefix in a file name: ("train", "mnist") for `mnist_x_train`."""
+    """Parse a file name into (split, prefix). For example, `mnist_x_train` gives ("train", "mnist")."""
     info = parse_array_name(path.stem)
     return ("train", "") if info is None else (info.split, info.prefix)

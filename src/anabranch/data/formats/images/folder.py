@@ -205,7 +205,7 @@ def _describe_unused(top: Path, split_folders: list[Path], unused_inside: list[P
 
 
 def _skip_wrapper_folders(folder: Path) -> Path:
-    """Descend through redundant nested folders to the one that contains the class or train/test folders.
+    """Return the folder that holds the class or train/test subfolders, skipping wrappers such as `data/data/`.
 
     Unpacking an archive often leaves such wrapper folders.
     """

@@ -101,7 +101,7 @@ def read_table_chunks(
 
 
 def _detect_with_schema(schema: Schema, header: Header | None, text: str) -> TableLayout:
-    """Detect the layout of a text table with the help of the columns that the model was trained on.
+    """Detect the separator and header of a text table, using the training data's columns (`schema`) as a hint.
 
     With only a few rows, `schema` is needed to recognize a header and to tell a row of missing values from a footer.
     """
@@ -134,7 +134,7 @@ def _encoding(path: Path) -> str:
 
 
 def make_reader_with_header(header: Header, behavior: Behavior = CURRENT) -> TableReader:
-    """Return a text table reader for which `header` specifies whether the table has a header row."""
+    """Return a text table reader that uses the `header` option instead of guessing whether there is a header row."""
     return partial(read_table, detect=partial(detect, header=header), behavior=behavior)
 
 
@@ -149,7 +149,7 @@ def _open_table(path: Path) -> Table:
 
 
 def _check_label_encoding(content: Content, path: Path, encoding: str) -> Content:
-    """Warn the user, in the notes of `content`, if non-ASCII labels were decoded with a guessed text encoding.
+    """Return `content` with a warning added if it has non-ASCII labels, whose text encoding had to be guessed.
 
     Raises `DataError` if a label is valid UTF-8, which means that the file mixes encodings.
     """

@@ -148,7 +148,7 @@ def _count_header_signs(cells: list[str], columns: list[ColumnStats]) -> int:
 
 
 def is_range_header(cells: list[str], below: list[str]) -> bool:
-    """Return whether a row is the default pandas header 0, 1, 2, ... rather than data.
+    """Return whether a row holds the default pandas column names (0, 1, 2, ...) rather than data.
 
     The next row, `below`, helps to tell them apart: for example, data may continue the count.
     """
@@ -326,7 +326,7 @@ def _infer_width(rows: Sequence[list[str]]) -> tuple[int, bool]:
 
 
 def _mean_cell_score(rows: Sequence[Sequence[str]]) -> float:
-    """Score from 0 to 1 how cleanly a separator has split the rows into single values."""
+    """Score from 0 to 1 how much the cells look like single values, as they do if the separator is correct."""
     sampled = [cell for cells in rows[:100] for cell in cells[:100]]
     return sum(map(_cell_score, sampled)) / max(len(sampled), 1)
 

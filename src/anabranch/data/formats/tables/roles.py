@@ -129,7 +129,7 @@ def extract_content(table: Table, labels: str | None, schema: Schema | None = No
 
 
 def _describe_positional_match(table: Table, columns: list[int], schema: Schema) -> list[str]:
-    """Return a note for the user that the columns are matched to the training data by position, not by name.
+    """Return a warning that the table's column names differ from those in training and are matched by position.
 
     There is no note if the number of columns differs too, because that raises an error later.
     """
@@ -174,7 +174,9 @@ def _select_training_columns(table: Table, labels: str | None, schema: Schema) -
 
 
 def _find_training_label(table: Table, others: list[int], name: str | None) -> tuple[int | None, str]:
-    """Find the column that served as the labels in training, among the non-feature columns `others`.
+    """Find the table column that corresponds to the label column of the training data.
+
+    Only the non-feature columns `others` are searched.
 
     `name` is its name in the training data.
 

@@ -77,7 +77,7 @@ class TextColumn:
     codes: npt.NDArray[np.int64]
 
     def find_rows(self, mask: Iterable[bool]) -> tuple[int, int]:
-        """Return the index of the first row whose string is selected by `mask`, and the number of such rows.
+        """Return (first row index, row count) for the rows whose text matches a `mask` over the distinct strings.
 
         The index is -1 if there is no such row.
 

@@ -167,7 +167,7 @@ class TableLayout:
     first_column_categories: tuple[str, ...] = ()
 
     def is_comment(self, cells: Sequence[str]) -> bool:
-        """Return whether a line, split into `cells`, is a comment rather than a data row.
+        """Return whether the line with these `cells` is a comment rather than a data row.
 
         A comment starts with a comment marker, and its number of cells does not match the table's width.
 
