@@ -86,7 +86,7 @@ def test_callback_returning_true_stops_all_workers_and_marks_the_epoch_as_last()
     assert [epoch.last for epoch in log.epochs] == [False, True]
 
 
-def test_metrics_added_by_a_callback_are_computed_on_averaged_weights_and_logged(tmp_path):
+def test_metrics_added_by_a_callback_are_saved_in_the_step_log(tmp_path):
     model = nn.Linear(6, 2)
 
     class WeightNorm(Callback):
@@ -135,7 +135,7 @@ def test_callback_whose_evaluate_method_returns_none_raises_usage_error():
     ("progress", "level", "printed", "logged"),
     [(True, logging.INFO, 1, 0), (False, logging.INFO, 0, 1), (False, logging.WARNING, 0, 0)],
 )
-def test_status_line_is_printed_or_logged_but_never_both(progress, level, printed, logged, caplog, capsys):
+def test_status_line_is_never_both_printed_and_logged(progress, level, printed, logged, caplog, capsys):
     caplog.set_level(level, "anabranch")
     caplog.handler.setLevel(logging.NOTSET)
     anabranch.fit("mlp:6-4-2", DATA, workers=3, **OPTIONS | {"progress": progress})
@@ -153,7 +153,7 @@ def test_nested_fit_call_does_not_inherit_progress_output_from_the_outer_call(ca
     assert "3 workers" not in printed
 
 
-def test_progress_prints_status_lines_even_if_logging_is_disabled(capsys):
+def test_progress_option_prints_status_lines_even_if_logging_is_disabled(capsys):
     logging.disable(logging.CRITICAL)
     try:
         anabranch.fit("mlp:6-4-2", DATA, workers=3, **OPTIONS | {"progress": True})

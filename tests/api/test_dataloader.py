@@ -148,7 +148,7 @@ def test_collate_fn_can_pad_variable_length_sequences() -> None:
     assert fitted.test_loss < 0.2
 
 
-def test_cached_items_are_fetched_once_with_a_collate_fn_or_sampler() -> None:
+def test_caching_fetches_each_item_once_even_with_a_collate_fn_or_sampler() -> None:
     fetches = Counter[int]()
 
     class Noisy(Dataset[Any]):

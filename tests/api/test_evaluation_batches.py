@@ -32,7 +32,9 @@ def accuracy(outputs: Tensor, targets: Tensor) -> Tensor:
 
 @pytest.mark.parametrize("batch_size", [1, 4])
 @pytest.mark.parametrize("more", [{}, {"loss": F.cross_entropy}, {"workers": 2, "accumulate": 2}])
-def test_no_forward_pass_exceeds_the_training_batch_size(batch_size: int, more: dict[str, Any], tmp_path: Any) -> None:
+def test_evaluation_and_prediction_batches_are_no_larger_than_training_batches(
+    batch_size: int, more: dict[str, Any], tmp_path: Any
+) -> None:
     module = nn.Linear(4, 2)
     sizes = record_sizes(module)
     options = OPTIONS | more | {"keep": "best", "test_each_epoch": True, "metrics": {"accuracy": accuracy}}
@@ -61,7 +63,7 @@ def token_loss(logits: Tensor, targets: Tensor, ignore: int = -100) -> Tensor:
     return F.cross_entropy(logits.flatten(0, -2), targets.flatten(), ignore_index=ignore)
 
 
-def test_loss_and_metrics_on_padded_batches_equal_those_on_unpadded_tokens() -> None:
+def test_padding_does_not_change_the_reported_test_loss_or_metrics() -> None:
     def collate(items: list[Tensor]) -> tuple[Tensor, Tensor]:
         return pad_sequence(items, True), pad_sequence(items, True, -100)
 
@@ -121,7 +123,7 @@ def test_mean_loss_is_weighted_by_token_count_when_module_returns_a_dict() -> No
     assert value == pytest.approx(token_loss(LOGITS, targets))
 
 
-def test_metric_receives_recurrent_states_concatenated_on_their_batch_axis() -> None:
+def test_rnn_hidden_states_are_concatenated_along_the_batch_axis_for_metrics() -> None:
     module = nn.GRU(5, 3, batch_first=True)
     value = compute_metric(module, lambda output, _: output[1][0, 39, 0], Batch(LOGITS, TOKENS).split(8))
     assert value == pytest.approx(module(LOGITS)[1][0, 39, 0].item(), abs=1e-6)

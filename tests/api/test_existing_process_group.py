@@ -42,13 +42,13 @@ def test_training_in_an_existing_process_group_gives_the_same_results_on_every_r
         (anabranch.DiLoCo(anabranch.Rule("adam")), {}, "does not accept .* a strategy object with a rule"),
     ],
 )
-def test_spread_function_rejects_unsupported_strategies_and_options(strategy, options, message):
+def test_spread_api_rejects_unsupported_strategies_and_options(strategy, options, message):
     module = scenarios.network()
     with pytest.raises(UsageError, match=message):
         anabranch.spread(module, torch.optim.SGD(module.parameters()), strategy, **options)
 
 
-def test_module_passed_to_spread_can_be_deep_copied_but_not_cast_to_another_dtype():
+def test_optimizer_step_raises_if_module_is_cast_after_calling_the_spread_api():
     module = scenarios.network()
     anabranch.spread(module, optimizer := torch.optim.SGD(module.parameters()))
     assert torch.equal(copy.deepcopy(module)(scenarios.X), module(scenarios.X))
@@ -66,14 +66,14 @@ def test_fit_under_a_launcher_raises_or_warns_if_no_process_group_is_initialized
         scenarios.fit("mlp")
 
 
-def test_mpi4py_futures_worker_trains_as_a_single_process(monkeypatch):
+def test_fit_inside_an_mpi4py_futures_worker_uses_the_single_process_backend(monkeypatch):
     monkeypatch.setenv("OMPI_COMM_WORLD_RANK", "1")
     monkeypatch.setenv("OMPI_COMM_WORLD_SIZE", "3")
     trained = eval("fit('mlp')", {"fit": scenarios.fit, "__package__": "mpi4py.futures"})
     assert trained.summary["world"] == "single"
 
 
-def test_spread_leaves_unused_parameters_unchanged_and_unflattens_parameters_on_exit():
+def test_spread_api_leaves_unused_parameters_unchanged():
     module = torch.nn.ModuleList([torch.nn.Linear(2, 1), unused := torch.nn.Linear(2, 1)])
     before = unused.weight.clone()
     with anabranch.spread(module, optimizer := torch.optim.AdamW(module.parameters()), "allreduce"):

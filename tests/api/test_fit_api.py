@@ -198,7 +198,7 @@ def test_module_passed_in_eval_mode_trains_in_train_mode_and_returns_to_eval_mod
     assert digests[0] == digests[1]
 
 
-def test_buffers_come_from_a_worker_when_parameter_servers_are_used(data: str) -> None:
+def test_trained_module_gets_its_buffers_from_a_worker_rather_than_the_parameter_server(data: str) -> None:
     """The server's copy of the module sees no examples, so its buffers are never updated."""
     network = nn.Sequential(nn.BatchNorm1d(16), nn.Linear(16, 3))
     strategy = anabranch.Downpour(Rule("sgd", 0.05), hosting=Hosting("ranks", 1))
@@ -317,7 +317,7 @@ class EmptyModuleLoss(nn.ModuleList):
         return F.cross_entropy(output, y, label_smoothing=0.2)
 
 
-def test_fit_accepts_compiled_modules_and_modules_that_evaluate_to_false(data: str) -> None:
+def test_fit_accepts_compiled_modules_and_modules_of_length_zero(data: str) -> None:
     """`bool(module)` calls `__len__`, which is 0 for an empty container and raises for a compiled module."""
     compiled: Any = torch.compile(nn.Linear(16, 3), backend="eager")
     for module in (compiled, Stack()):
@@ -465,7 +465,7 @@ def test_interrupted_fit_resumes_to_bitwise_identical_weights(
     assert all_equal(weights(network), weights(uninterrupted.model))
 
 
-def test_resumed_simulation_requires_the_same_cluster_and_continues_virtual_time(data: str, tmp_path: Path) -> None:
+def test_resumed_simulation_continues_the_virtual_clock_of_the_interrupted_run(data: str, tmp_path: Path) -> None:
     out = tmp_path / "run"
     options = OPTIONS | {"workers": 2, "cluster": "ethernet-1g", "strategy": "allreduce"}
     model = "dbn:16-8-6"

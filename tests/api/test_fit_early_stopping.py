@@ -55,7 +55,7 @@ def validation_loss(module: nn.Module, weights: dict[str, Tensor], data: str) ->
 # --- patience
 
 
-def test_patience_stops_training_when_validation_loss_stops_improving(data: str) -> None:
+def test_early_stopping_ends_training_when_validation_loss_stops_improving(data: str) -> None:
     errors = anabranch.fit(network(), data, patience=1, **VALIDATED | {"epochs": 60}).errors
     assert 2 < len(errors) < 60
     assert min(errors) == errors[-2]
@@ -66,7 +66,7 @@ def test_patience_stops_training_when_validation_loss_stops_improving(data: str)
 @pytest.mark.parametrize("workers", [1, 3])
 @pytest.mark.parametrize("batch_norm", [False, True])
 @pytest.mark.parametrize("strategy", ["allreduce", "easgd-sync", "post-local"])
-def test_monitored_loss_equals_validation_loss_of_each_epochs_weights(
+def test_early_stopping_monitors_the_validation_loss_of_the_current_weights(
     data: str, strategy: str, workers: int, batch_norm: bool
 ) -> None:
     seen: list[dict[str, Tensor]] = []
@@ -101,7 +101,9 @@ def test_early_stopped_run_reports_error_on_the_test_set(data: str, tmp_path: Pa
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-def test_keep_best_restores_and_saves_the_weights_of_the_best_epoch(data: str, tmp_path: Path, workers: int) -> None:
+def test_keep_best_option_restores_and_saves_the_weights_of_the_best_epoch(
+    data: str, tmp_path: Path, workers: int
+) -> None:
     seen: list[dict[str, Tensor]] = []
     module = network(batch_norm=True)
     out = tmp_path / "run"

@@ -84,7 +84,7 @@ def test_fit_changes_nothing_in_the_module_except_parameter_and_buffer_values() 
 
 
 @pytest.mark.parametrize("strategy", ["averaging", "easgd", "downpour", "ranks"])
-def test_module_holds_the_evaluated_weights_inside_epoch_callback(strategy: Any) -> None:
+def test_epoch_callback_sees_the_weights_that_gave_the_reported_test_error(strategy: Any) -> None:
     x, y = examples()
     module, errors = network(), list[tuple[float | None, float]]()
 
@@ -138,7 +138,7 @@ def test_uncopyable_module_trains_on_one_worker_but_is_rejected_for_several_simu
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_loss_given_the_module_through_functools_partial_sees_the_current_weights(workers: int) -> None:
+def test_weight_penalty_works_when_the_module_is_bound_to_the_loss_with_functools_partial(workers: int) -> None:
     plain, module = nn.Linear(6, 2), nn.Linear(6, 2)
     anabranch.fit(plain, examples(), loss=F.cross_entropy, workers=workers, **OPTIONS)
     anabranch.fit(

@@ -249,7 +249,7 @@ def test_input_with_one_embedding_id_per_example_keeps_its_shape(lazy: bool) -> 
     assert trained.predict(x).tolist() == module.table[x].argmax(1).tolist()
 
 
-def test_matrices_of_ids_in_a_file_keep_their_shape(tmp_path: Path) -> None:
+def test_two_dimensional_embedding_ids_loaded_from_a_file_keep_their_shape(tmp_path: Path) -> None:
     module, x = Lookup(lambda table, x: table[x[:, :, 0]].mean(1)), IDS.reshape(40, 2, 2)
     np.savez(tmp_path / "ids.npz", x=x, y=Y)
     anabranch.fit(module, str(tmp_path / "ids.npz"), **OPTIONS)

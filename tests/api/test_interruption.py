@@ -72,7 +72,7 @@ def test_ctrl_c_stops_a_loop_of_fit_calls_whose_results_are_discarded() -> None:
     assert started == [0.1]
 
 
-def test_keyboard_interrupt_is_not_lost_in_weakref_callbacks_of_the_module() -> None:
+def test_ctrl_c_stops_a_loop_of_fit_calls_even_if_the_module_has_weakref_callbacks() -> None:
     """torch.compile registers such callbacks, and Python ignores exceptions raised inside them."""
     references = list[weakref.ref[nn.Module]]()
 

@@ -138,7 +138,7 @@ def test_built_in_model_trains_identically_on_a_dataset_and_on_arrays() -> None:
     assert summaries[0]["weights_sha256"] == summaries[1]["weights_sha256"]
 
 
-def test_cached_items_are_fetched_once() -> None:
+def test_cached_dataset_items_are_fetched_only_once() -> None:
     data = Noisy()
     module, _ = train(data, cache=True)
     assert (data.fetches, len(module.seen), len(set(module.seen))) == (60, 144, 48)

@@ -31,7 +31,7 @@ def test_memory_mapped_arrays_train_identically_to_in_memory_arrays(tmp_path: Pa
     assert len(digests) == 1
 
 
-def test_memory_mapped_rows_are_read_only_when_a_batch_needs_them(tmp_path: Path) -> None:
+def test_memory_mapped_rows_are_read_lazily(tmp_path: Path) -> None:
     """A NaN row raises no error until it is read."""
     x = np.lib.format.open_memmap(tmp_path / "x.npy", "w+", np.float32, (50, 3))
     x[7] = np.nan

@@ -63,7 +63,7 @@ def test_resumed_legacy_run_does_not_train_loss_parameters(
     assert resumed.summary["weights_sha256"] == uninterrupted.summary["weights_sha256"]
 
 
-def test_resumed_legacy_run_with_broadcast_targets_warns_and_finishes(
+def test_resuming_a_legacy_run_warns_that_its_loss_broadcasts_the_targets(
     tmp_path: Path, interrupt_options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = (X, np.round(45 + 8 * X[:, 0]).astype(int))

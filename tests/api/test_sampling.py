@@ -42,7 +42,7 @@ def test_gibbs_samples_have_the_exact_mean_of_the_rbm(shift: float) -> None:
     assert torch.allclose(samples.mean(dim=0), expected, atol=0.03)
 
 
-def test_dbn_samples_are_top_layer_samples_propagated_down_to_visible_means() -> None:
+def test_dbn_samples_by_propagating_top_rbm_samples_down_to_the_visible_layer() -> None:
     stack = DBN([6, 5, 4], std=1.0, generator=generator(5))
     above = sample(DBN([5, 4], std=0.0), 1, 7, steps=1, generator=generator(1))
     assert torch.equal(above, torch.full((7, 5), 0.5))  # without weights
@@ -60,7 +60,7 @@ def test_samples_are_determined_by_the_seed() -> None:
     assert not torch.equal(one, other)
 
 
-def test_learned_label_weights_make_rbm_reproduce_mean_hidden_activations_of_each_class() -> None:
+def test_label_conditioned_rbm_matches_the_mean_hidden_activations_of_the_class() -> None:
     """At a stationary point of log p(v | y), the mean of E[h | v, y] over the examples equals the model's E[h | y]."""
     rbm = dbn(0.5).layers[0]
     before = {name: tensor.clone() for name, tensor in rbm.state_dict().items()}

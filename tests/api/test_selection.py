@@ -46,7 +46,7 @@ def values(selection: Selection) -> torch.Tensor:
     return selection.examples.take(torch.arange(len(selection.examples))).x
 
 
-def test_load_run_split_returns_the_splits_used_in_training(tmp_path: Path) -> None:
+def test_data_splits_reloaded_from_a_run_equal_those_used_in_training(tmp_path: Path) -> None:
     run = config(write_npz(tmp_path, "a.npz"), "standard")
     dataset = load(run.data.data, seed=3, scale="standard")
     parts: dict[SplitName, Examples] = {"test": dataset.test, "train": dataset.train}

@@ -67,7 +67,7 @@ def train_summary(module: nn.Module, data: Any, **options: Any) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", SOURCES)
-def test_several_inputs_train_identically_to_one_concatenated_input(source: str) -> None:
+def test_multi_input_module_trains_to_the_same_weights_as_one_with_concatenated_inputs(source: str) -> None:
     joined = train_summary(Joined(), (torch.cat([A, B.flatten(1)], 1), Y), workers=2)
     several = train_summary(TwoInputs(), SOURCES[source], workers=2)
     assert several["weights_sha256"] == joined["weights_sha256"]
@@ -82,7 +82,7 @@ def test_caching_items_with_several_inputs_does_not_change_the_weights() -> None
     )
 
 
-def test_several_inputs_support_accumulation_validation_and_metrics() -> None:
+def test_multi_input_module_supports_gradient_accumulation_validation_and_metrics() -> None:
     def accuracy(outputs: Tensor, targets: Tensor) -> float:
         return float((outputs.argmax(1) == targets).double().mean())
 
@@ -118,7 +118,7 @@ def test_integer_and_bool_inputs_keep_their_dtype_and_floats_are_cast() -> None:
     assert summary["test_error"] < 0.2
 
 
-def test_several_inputs_train_with_a_custom_loss_and_in_a_custom_loop(tmp_path: Path) -> None:
+def test_multi_input_module_trains_with_a_custom_loss_and_in_a_custom_loop(tmp_path: Path) -> None:
     targets = torch.stack([A[:, 0], A[:, 1]], 1)
     fitted = anabranch.fit(
         TwoInputs(), ((A, B), targets), loss=F.mse_loss, out=tmp_path / "run", **OPTIONS | {"epochs": 20}

@@ -81,7 +81,7 @@ def test_each_stream_item_goes_to_exactly_one_worker(strategy: str) -> None:
         assert [worker.examples for worker in fitted.workers] == [40] * 3
 
 
-def test_stream_is_read_in_order_and_its_noise_is_independent_of_worker_count() -> None:
+def test_random_items_of_a_stream_do_not_depend_on_worker_count() -> None:
     options = OPTIONS | {"test": TEST, "steps_per_epoch": 6, "epochs": 2}
     anabranch.fit(alone := RecordingClassifier(), DataLoader(Counting(), batch_size=4), **options)
     anabranch.fit(shared := RecordingClassifier(), Counting(), batch_size=2, workers=2, **options)

@@ -192,7 +192,7 @@ def test_targets_are_converted_to_a_dtype_that_the_loss_accepts(targets: Any, ne
     assert result.losses[-1] < result.losses[0]
 
 
-def test_targets_that_would_broadcast_are_reshaped_or_rejected() -> None:
+def test_targets_whose_shape_differs_from_the_outputs_are_reshaped_or_rejected() -> None:
     flat = nn.Sequential(nn.Linear(4, 1), nn.Flatten(0))
     column = AGES.astype("f4")[:, None]
     with pytest.warns(Notice, match=r"targets were reshaped from \[n, 1\] to \[n\] to match the outputs"):

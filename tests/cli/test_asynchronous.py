@@ -181,7 +181,7 @@ def test_mpi_launcher_starts_one_worker_and_one_dedicated_server(
 
 
 @on_mpi
-def test_automatic_parameter_server_placement_follows_the_mpi_window_speed_test(
+def test_automatic_parameter_server_placement_is_chosen_by_timing_mpi_windows(
     data: str, tmp_path: Path, scratch: Path, capfd: Captured
 ) -> None:
     """The outcome of the probe depends on the machine's load, so either placement is accepted."""
@@ -337,7 +337,9 @@ def test_killing_a_rank_that_hosts_an_mpi_window_fails_the_run_with_a_resume_hin
     assert "Traceback" not in run.error
 
 
-def test_summary_records_server_option_and_rank_counts(data: str, tmp_path: Path) -> None:
+def test_summary_records_parameter_server_placement_and_numbers_of_servers_and_workers(
+    data: str, tmp_path: Path
+) -> None:
     assert train(data, tmp_path / "run", "--workers", "2", *DOWNPOUR, "--server", "ranks:1") == 0
     content = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert (content["server"], content["servers"], content["workers"]) == ("ranks:1", 1, 2)

@@ -65,7 +65,7 @@ def test_augmentation_changes_loss_of_every_dbn_layer_and_fine_tuning(data: str,
 
 
 @pytest.mark.slow
-def test_simulate_and_train_give_same_weights_with_augmentation(data: str, tmp_path: Path) -> None:
+def test_simulate_and_train_commands_give_same_weights_with_augmentation(data: str, tmp_path: Path) -> None:
     options = [
         "--data",
         data,

@@ -610,7 +610,7 @@ def test_simulate_rejects_malformed_worker_list(counts: str, capsys: Captured) -
 
 
 @pytest.mark.parametrize("command", [["simulate", "--workers", "1,2"], ["compare"]], ids=["simulate", "compare"])
-def test_simulate_and_compare_reject_resume_option_and_suggest_reusing_the_output_directory(
+def test_simulate_and_compare_commands_reject_the_resume_option_with_a_hint(
     command: list[str], tmp_path: Path, capsys: Captured
 ) -> None:
     message = error_message_of(capsys, 2, *command, "--resume", str(tmp_path))

@@ -86,11 +86,11 @@ def test_option_values_that_look_like_files_or_flags_are_parsed_normally() -> No
 @pytest.mark.parametrize(
     ("alias", "strategy"), [("ddp", "allreduce"), ("local-sgd", "averaging"), ("fedavg", "averaging")]
 )
-def test_common_strategy_names_are_accepted(alias: str, strategy: str) -> None:
+def test_strategy_aliases_resolve_to_built_in_strategy_names(alias: str, strategy: str) -> None:
     assert parse_train(f"--strategy {alias}").parallel.strategy == strategy
 
 
-def test_gloo_selects_the_torch_backend() -> None:
+def test_backend_name_gloo_is_an_alias_for_torch() -> None:
     assert parse_train("--backend gloo").parallel.world == "torch"
 
 

@@ -36,7 +36,7 @@ def run(command, result="run/summary.json"):
         "--persistent --strategy sampled-averaging --workers 2",
     ],
 )
-def test_train_resume_and_evaluate_agree_on_rbm_likelihood_and_weights(options, capsys):
+def test_evaluate_command_reproduces_the_rbm_likelihood_reported_by_training(options, capsys):
     summary = run(f"{RBM} {options} --checkpoint-seconds 0")
     assert capsys.readouterr().out.splitlines()[-1].startswith("test log-likelihood")
     last = json.loads(Path("run/steps.jsonl").read_text().splitlines()[-1])

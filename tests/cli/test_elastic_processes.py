@@ -115,7 +115,7 @@ def test_watchdog_kills_frozen_process_but_not_sleeping_process():
     assert [process.wait() for process in started] == [-signal.SIGKILL, 0]
 
 
-def test_restarts_stop_early_when_same_failure_repeats(capfd):
+def test_automatic_restarts_are_abandoned_when_the_same_failure_repeats(capfd):
     def start(_):
         raise RunLost("rank 1", "rank 1 failed", None)
 

@@ -73,7 +73,7 @@ def test_evaluating_the_test_set_from_another_file_gives_the_same_metrics(folder
     }
 
 
-def test_unlabeled_dbn_is_evaluated_by_per_layer_reconstruction_error(
+def test_dbn_without_classifier_is_evaluated_by_reconstruction_error_of_each_layer(
     folder: Path, tmp_path: Path, capsys: Captured
 ) -> None:
     result = run_evaluate(folder / "stack", tmp_path)
@@ -139,7 +139,7 @@ def test_evaluate_does_not_overwrite_input_files(
     assert "--json and --predictions both write to result" in error_message_of(capsys, 2, "evaluate", str(run), *both)
 
 
-def test_sample_does_not_overwrite_training_images(tmp_path: Path, capsys: Captured) -> None:
+def test_sample_command_refuses_to_overwrite_training_images(tmp_path: Path, capsys: Captured) -> None:
     for name in ("day/1", "day/2", "night/1", "night/2"):
         (tmp_path / "data" / name).parent.mkdir(parents=True, exist_ok=True)
         Image.new("L", (4, 4), 99).save(tmp_path / "data" / f"{name}.png")
@@ -151,7 +151,7 @@ def test_sample_does_not_overwrite_training_images(tmp_path: Path, capsys: Captu
     assert main(["evaluate", str(tmp_path / "run"), "--json", str(tmp_path / "data" / "result.json")]) == 0
 
 
-def test_evaluate_and_sample_reject_run_whose_data_file_changed(tmp_path: Path, capsys: Captured) -> None:
+def test_evaluate_and_sample_commands_reject_run_whose_data_file_changed(tmp_path: Path, capsys: Captured) -> None:
     data = write_data(tmp_path)
     assert train(data, tmp_path / "run") == 0
     write_data(tmp_path, x=np.zeros((60, 9), dtype=np.float32))
@@ -180,7 +180,7 @@ def test_directory_as_output_file_is_usage_error(command: str, folder: Path, tmp
 
 
 @pytest.mark.processes
-def test_evaluate_sample_and_export_under_mpirun_are_usage_errors(
+def test_evaluate_sample_and_export_commands_refuse_to_run_under_mpirun(
     folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("anabranch.cli.finished.count_mpi_ranks", lambda: 2)

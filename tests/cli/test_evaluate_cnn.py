@@ -69,7 +69,7 @@ def test_predictions_and_report_identify_images_by_file_name(tmp_path: Path, mon
     assert worst.tags[0].words[-1] == Path(mistakes[0]["file"]).name
 
 
-def test_different_image_shape_warns_if_pixel_count_matches_and_fails_otherwise(
+def test_evaluating_images_of_another_shape_warns_or_fails_depending_on_pixel_count(
     run: Path, tmp_path: Path, capsys: Captured
 ) -> None:
     capsys.readouterr()

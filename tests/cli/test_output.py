@@ -71,7 +71,7 @@ def test_summary_json_contains_throughput_of_every_training_phase(run: Path) -> 
         assert {"limit_samples_per_second", "fraction_of_limit"} <= set(task)
 
 
-def test_long_enough_training_phases_report_their_fraction_of_peak_matmul_speed(
+def test_training_reports_throughput_as_a_fraction_of_peak_matmul_speed(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("anabranch.training.roofline.MIN_TASK_SECONDS", 0.0)

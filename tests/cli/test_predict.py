@@ -72,7 +72,7 @@ def test_csv_row_with_too_few_cells_raises_data_error():
 
 
 @pytest.mark.slow
-def test_regression_results_agree_across_evaluate_predict_fit_and_onnx(table, capsys):
+def test_regression_results_are_consistent_across_cli_python_api_and_onnx_export(table, capsys):
     summary = train("price")
     assert capsys.readouterr().out.splitlines()[-1].startswith("test R² 0.9")
     assert run_evaluate()["regression"] == pytest.approx(summary["regression"])
@@ -127,7 +127,7 @@ def test_classification_metrics_match_scikit_learn(table):
     assert (float(worst["cells"]["size"]), worst["cells"]["place"]) == (row["size"], row.place)
 
 
-def test_predicting_in_chunks_keeps_csv_line_numbers_and_does_not_overwrite_files_on_error(table, monkeypatch):
+def test_predicting_a_csv_in_chunks_gives_the_same_probabilities_as_in_one_pass(table, monkeypatch):
     train("kind")
     unchunked, before = run_predict("t.csv"), Path("p.csv").read_bytes()
     table.assign(size=[*table["size"][:-1], "big"]).to_csv("bad.csv", index=False)
@@ -175,7 +175,7 @@ def test_predict_classifies_image_folder_and_single_image_file():
     assert run_predict("pictures/night/1.png")["class"].tolist() == ["night"]
 
 
-def test_class_weight_matches_equivalent_sample_weight(table):
+def test_class_weights_and_equivalent_sample_weights_train_identical_models(table):
     data = table.drop(columns="price")
     by_class = fit("mlp", data, target="kind", class_weight={"dear": 0}, workers=3)
     by_row = fit("mlp", data, target="kind", sample_weight=table.kind != "dear", workers=3)
@@ -199,7 +199,7 @@ def test_failing_experiment_tracker_does_not_stop_training(monkeypatch, capsys):
     assert "Logging to mlflow is disabled" in capsys.readouterr().err
 
 
-def test_short_csv_is_parsed_with_column_types_from_training(table):
+def test_prediction_on_a_csv_with_few_rows_uses_the_column_types_from_training(table):
     table["place"] = np.resize(["1.10", "1.1", "beta", "alpha", "rc", "dev", "C"], 200)
     table["shop_id"] = table.age
     trained = fit("mlp", table, target="price", ignore="kind", epochs=1)

@@ -147,7 +147,7 @@ def test_interrupted_reproduce_command_never_replaces_complete_results_with_part
     assert (folder / "results.json").read_bytes() == complete_results
 
 
-def test_increasing_repeats_runs_only_the_missing_trials(
+def test_increasing_the_repeat_count_does_not_rerun_finished_trials(
     folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(Path(slow_net.__file__).parent)

@@ -89,7 +89,9 @@ def test_automatic_restart_of_a_resumed_run_keeps_its_command_line_options(tmp_p
     assert capfd.readouterr().err.endswith("rank 1 failed. Restart 2 of 2, from the beginning.\n")
 
 
-def test_max_restarts_is_rejected_if_negative_or_no_ranks_are_launched(data: str, capfd: Captured) -> None:
+def test_max_restarts_option_requires_a_non_negative_value_and_a_multi_process_launch(
+    data: str, capfd: Captured
+) -> None:
     message = error_message_of(capfd, 2, "train", "--data", data, "--max-restarts", "3")
     assert message.startswith("--max-restarts applies only when this command launches the processes")
     message = error_message_of(

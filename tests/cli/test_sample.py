@@ -122,7 +122,7 @@ def test_sampling_works_without_the_dataset_unless_a_class_is_requested(
         (40, (2, 4, 5), (1, 40)),
     ],
 )
-def test_unknown_image_shape_falls_back_to_a_square_or_a_single_row(
+def test_samples_of_unknown_image_shape_are_drawn_as_a_square_or_a_single_row(
     inputs: int, known: tuple[int, ...] | None, shape: tuple[int, ...]
 ) -> None:
     assert choose_image_shape(inputs, known) == shape

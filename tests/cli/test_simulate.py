@@ -50,7 +50,7 @@ def test_simulate_and_split_commands_do_not_overwrite_input_files(tmp_path: Path
     assert {path: path.read_text() for path in tmp_path.iterdir()} == before
 
 
-def test_simulate_and_train_give_identical_weights(tmp_path: Path) -> None:
+def test_simulate_and_train_commands_give_identical_weights(tmp_path: Path) -> None:
     data = write_data(tmp_path)
     assert simulate(data, tmp_path / "sweep", "--workers", "3") == 0
     assert train(data, tmp_path / "run", "--workers", "3") == 0
@@ -101,7 +101,7 @@ def test_training_with_40_workers_is_deterministic(tmp_path: Path) -> None:
     assert summary(tmp_path / "a")["workers"] == 40
 
 
-def test_simulate_notes_configured_stragglers_and_failures_that_never_take_effect(
+def test_simulate_command_warns_about_stragglers_and_failures_that_affect_no_run(
     tmp_path: Path, capsys: Captured
 ) -> None:
     data, cluster = write_data(tmp_path), tmp_path / "ours.toml"

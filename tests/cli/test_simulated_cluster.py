@@ -95,7 +95,9 @@ def test_cluster_sweep_writes_table_plots_and_timeline(
 
 
 @pytest.mark.slow
-def test_simulate_notes_unused_network_when_workers_fit_on_one_node(tmp_path: Path, capsys: Captured) -> None:
+def test_simulate_command_warns_that_the_network_is_unused_when_workers_fit_on_one_node(
+    tmp_path: Path, capsys: Captured
+) -> None:
     data, out = write_data(tmp_path), tmp_path / "sweep"
     common = ["--cluster", cluster_file(tmp_path), "--workers", "2,1", "--timing-only"]
     unused = (
@@ -222,7 +224,7 @@ def test_resuming_sweep_with_different_cluster_or_settings_is_rejected(tmp_path:
 
 
 @pytest.mark.slow
-def test_sweep_resumes_from_settings_of_an_older_version_but_rejects_changed_or_corrupt_settings(
+def test_sweep_started_by_an_older_version_can_be_resumed_if_its_settings_are_unchanged(
     tmp_path: Path, capsys: Captured
 ) -> None:
     """Files from an earlier version lack the newer options, which then count as having their defaults."""

@@ -115,7 +115,7 @@ def test_printing_help_to_a_full_disk_fails_without_traceback() -> None:
 # --- Existing files
 
 
-def test_report_does_not_overwrite_model_file(run: Path, capsys: Captured) -> None:
+def test_report_command_does_not_overwrite_model_file(run: Path, capsys: Captured) -> None:
     before = (run / "model.safetensors").read_bytes()
     message = error_message_of(capsys, 2, "report", str(run), "--out", str(run / "model.safetensors"))
     assert message.startswith(f"--out {run / 'model.safetensors'} must end in .html")
@@ -124,7 +124,7 @@ def test_report_does_not_overwrite_model_file(run: Path, capsys: Captured) -> No
 
 
 @pytest.mark.processes
-def test_simulate_compare_and_reproduce_reject_a_training_run_directory_as_output(
+def test_simulate_compare_and_reproduce_commands_reject_a_training_run_directory_as_output(
     run: Path, data: str, capsys: Captured
 ) -> None:
     before = sorted(run.iterdir())
@@ -136,7 +136,7 @@ def test_simulate_compare_and_reproduce_reject_a_training_run_directory_as_outpu
     assert sorted(run.iterdir()) == before
 
 
-def test_write_text_writes_through_fifos_and_symlinks(tmp_path: Path) -> None:
+def test_writing_text_to_a_fifo_or_symlink_does_not_replace_it_with_a_regular_file(tmp_path: Path) -> None:
     pipe, link, file = tmp_path / "pipe", tmp_path / "link", tmp_path / "file"
     os.mkfifo(pipe)
     read: list[str] = []

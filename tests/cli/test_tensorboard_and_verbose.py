@@ -105,7 +105,7 @@ def test_missing_tensorboard_package_gives_install_hint(
     assert not (tmp_path / "run").exists()
 
 
-def test_verbose_prints_throughput_of_every_rank(data: str, tmp_path: Path, capsys: Captured) -> None:
+def test_verbose_option_prints_throughput_of_every_rank(data: str, tmp_path: Path, capsys: Captured) -> None:
     assert train(data, tmp_path / "run", "--workers", "3", "--verbose") == 0
     lines = capsys.readouterr().out.splitlines()
     assert len([line for line in lines if line.startswith("  3 ranks: fastest ")]) == 3  # tasks

@@ -174,7 +174,7 @@ def test_timing_only_mode_gives_the_same_simulated_time_as_a_full_model_parallel
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", [0, 1])
-def test_only_asynchronous_training_survives_losing_a_rank_of_a_model_parallel_worker(
+def test_losing_a_model_parallel_rank_stops_synchronous_but_not_asynchronous_training(
     part: int, tmp_path: Path, capsys: Captured
 ) -> None:
     """There are one server and three workers with two ranks each, and a rank of the last worker fails."""

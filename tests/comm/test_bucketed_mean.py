@@ -37,7 +37,7 @@ def test_uncompressed_bucketed_mean_is_bitwise_identical_to_allreduce(ranks: int
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["bf16", "int8", "topk:0.05"])
-def test_error_feedback_retains_everything_that_compression_drops(name: str) -> None:
+def test_error_feedback_residuals_equal_the_accumulated_compression_error(name: str) -> None:
     """Sum of results + server residuals + mean of worker residuals = sum of the exact means."""
     ranks, length, steps = 3, BUCKET + 100, 4
 

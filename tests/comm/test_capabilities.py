@@ -19,7 +19,7 @@ class MinimalCommunicator:
         return getattr(self._comm, name)
 
 
-def test_wrapper_forwards_optional_capabilities_of_its_communicator() -> None:
+def test_counting_wrapper_exposes_the_virtual_clock_of_the_wrapped_communicator() -> None:
     def program(bare: SimulatedCommunicator) -> tuple[Account, float, int]:
         comm = Counting(bare)
         time, spent = get_virtual_time(comm), get_time_spent_fn(comm)
@@ -46,7 +46,7 @@ def test_communicator_without_optional_capabilities_uses_fallbacks() -> None:
     SimulatedWorld(2).run(program)
 
 
-def test_split_by_node_groups_ranks_on_the_same_node() -> None:
+def test_splitting_a_communicator_by_node_groups_ranks_of_the_same_node() -> None:
     """Two nodes have three cores each. A reordered and a wrapped communicator are split too."""
 
     class ThreeCoreNodes(ZeroCosts):

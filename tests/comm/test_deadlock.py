@@ -116,7 +116,7 @@ MISMATCHES: dict[str, tuple[Program, str]] = {
 
 
 @pytest.mark.parametrize("mismatch", MISMATCHES)
-def test_mismatched_collectives_error_names_the_ranks_and_both_calls(mismatch: str) -> None:
+def test_error_for_mismatched_collectives_names_the_ranks_and_both_calls(mismatch: str) -> None:
     program, expected = MISMATCHES[mismatch]
     with pytest.raises(CommunicationError, match=expected):
         SimulatedWorld(3).run(program)

@@ -50,7 +50,7 @@ def test_collective_time_is_split_into_waiting_and_communicating() -> None:
     ]
 
 
-def test_sender_is_charged_waiting_time_until_a_late_receiver_arrives() -> None:
+def test_time_that_a_sender_blocks_on_a_late_receiver_counts_as_waiting() -> None:
     def program(comm: SimulatedCommunicator) -> None:
         x = torch.zeros(1)
         if comm.rank == 0:
@@ -62,7 +62,7 @@ def test_sender_is_charged_waiting_time_until_a_late_receiver_arrives() -> None:
     assert simulate(program).ledger.accounts() == [Account(10, 0, 8, 2, 4), Account(10, 10, 0, 0, 0)]
 
 
-def test_early_receiver_is_charged_waiting_and_then_transfer_time() -> None:
+def test_time_of_an_early_receiver_is_split_into_waiting_and_communicating() -> None:
     def program(comm: SimulatedCommunicator) -> None:
         x = torch.zeros(1)
         if comm.rank == 0:
@@ -74,7 +74,7 @@ def test_early_receiver_is_charged_waiting_and_then_transfer_time() -> None:
     assert simulate(program).ledger.accounts() == [Account(8, 5, 1, 2, 4), Account(8, 0, 6, 2, 0)]
 
 
-def test_window_operations_count_both_queueing_and_transfer_time() -> None:
+def test_time_of_one_sided_operations_is_split_into_waiting_and_communicating() -> None:
     def program(comm: SimulatedCommunicator) -> None:
         with comm.window(torch.zeros(2)) as window:
             if comm.rank == 0:
@@ -106,7 +106,7 @@ class OneNode(TwoSeconds):
 
 
 @pytest.mark.parametrize(("costs", "clock"), [(TwoSeconds(), 2 + 4 + 2), (OneNode(), 2 + 3 + 4 + 2)])
-def test_window_read_overlaps_with_computation_across_nodes_but_not_within_a_node(
+def test_one_sided_read_overlaps_with_computation_across_nodes_but_not_within_a_node(
     costs: TwoSeconds, clock: float
 ) -> None:
     """The get takes 3 s and the computation 4 s. Opening and closing the window take 2 s each."""
@@ -206,7 +206,7 @@ def test_time_totals_are_still_recorded_when_tracing_is_disabled() -> None:
     assert ledger.accounts() == [Account(1, 1, 0, 0, 0)]
 
 
-def test_untimed_communicator_adds_no_time_or_bytes() -> None:
+def test_operations_on_the_untimed_communicator_cost_no_simulated_time_or_bytes() -> None:
     def program(comm: SimulatedCommunicator) -> float:
         comm.elapse(1)
         comm.untimed.barrier()

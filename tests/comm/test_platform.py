@@ -44,7 +44,7 @@ for open_memory in (comm.shared, comm.window):
 
 @pytest.mark.processes
 @needs_mpi
-def test_all_ranks_handle_a_shared_memory_shortage_on_one_rank(tmp_path):
+def test_shared_memory_shortage_on_one_rank_makes_allocation_fail_on_all_ranks(tmp_path):
     script = tmp_path / "ranks.py"
     script.write_text(TWO_RANKS)
     done = run_mpi(2, script, [], tmp_path)
@@ -95,7 +95,7 @@ def test_environment_variable_overrides_cuda_aware_mpi_detection(value, expected
 
 
 @needs_mpi
-def test_progress_thread_sets_the_device_before_it_calls_mpi(monkeypatch):
+def test_mpi_progress_thread_selects_the_cuda_device_before_advancing_transfers(monkeypatch):
     from anabranch.comm.mpi import buffers
 
     engine, events, advanced = buffers.ProgressEngine(threaded=True), [], threading.Event()

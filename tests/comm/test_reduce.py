@@ -31,7 +31,7 @@ def test_reduction_output_may_alias_the_first_input() -> None:
     ("length", "size", "counts", "starts"),
     [(10, 4, [3, 3, 2, 2], [0, 3, 6, 8]), (2, 3, [1, 1, 0], [0, 1, 2]), (0, 2, [0, 0], [0, 0])],
 )
-def test_compute_chunks_splits_a_length_as_evenly_as_possible(
+def test_tensor_is_divided_into_chunks_as_evenly_as_possible(
     length: int, size: int, counts: list[int], starts: list[int]
 ) -> None:
     assert compute_chunks(length, size) == (counts, starts)

@@ -72,7 +72,7 @@ def test_allreduce_completed_before_a_failure_keeps_its_result() -> None:
     assert make_world(3, 0.5, 0.5).run(program) == [3.0, None, 3.0]
 
 
-def test_survivors_can_shrink_once_the_failure_is_detected() -> None:
+def test_surviving_ranks_can_shrink_the_communicator_after_a_failure_is_detected() -> None:
     def program(comm: SimulatedCommunicator) -> tuple[int, float]:
         comm.elapse(1)
         with pytest.raises(PeerLost):
@@ -82,7 +82,7 @@ def test_survivors_can_shrink_once_the_failure_is_detected() -> None:
     assert make_world(4, 0.0, 6.0).run(program) == [(3, 6.0), None, (3, 6.0), (3, 6.0)]
 
 
-def test_undetected_failure_is_reported_as_deadlock() -> None:
+def test_rank_failure_that_is_never_detected_is_reported_as_deadlock() -> None:
     def program(comm: SimulatedCommunicator) -> None:
         comm.elapse(2)
         comm.barrier()
@@ -91,7 +91,7 @@ def test_undetected_failure_is_reported_as_deadlock() -> None:
         make_world(2, 1.0, math.inf).run(program)
 
 
-def test_scheduled_failure_is_not_caught_by_except_exception() -> None:
+def test_simulated_rank_failure_cannot_be_caught_as_an_ordinary_exception() -> None:
     """A killed process runs no exception handlers."""
     survived: list[str] = []
 

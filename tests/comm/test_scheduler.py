@@ -55,7 +55,7 @@ def test_collective_advances_all_clocks_to_the_slowest_rank() -> None:
     assert SimulatedWorld(4).run(program) == [8.0] * 4
 
 
-def test_ranks_resume_in_rank_order_after_a_collective() -> None:
+def test_simulated_ranks_continue_in_rank_order_after_a_barrier() -> None:
     order: list[int] = []
 
     def program(comm: SimulatedCommunicator) -> None:
@@ -67,7 +67,7 @@ def test_ranks_resume_in_rank_order_after_a_collective() -> None:
     assert order == [0, 1, 2, 3]
 
 
-def test_blocking_send_and_recv_advance_both_clocks_to_the_later_one() -> None:
+def test_blocking_send_and_recv_synchronize_the_clocks_of_sender_and_receiver() -> None:
     def program(comm: SimulatedCommunicator) -> list[float]:
         x, clocks = torch.zeros(1), []
         if comm.rank == 0:

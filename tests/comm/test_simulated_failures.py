@@ -75,7 +75,7 @@ OPERATIONS: dict[str, Callable[[SimulatedCommunicator], object]] = {
 
 @pytest.mark.parametrize("begin", [0.0, 5.0], ids=["pending", "later"])
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_operation_involving_a_failed_rank_raises_peer_lost(name: str, begin: float) -> None:
+def test_operation_involving_a_failed_rank_raises_peer_lost_error(name: str, begin: float) -> None:
     def program(comm: SimulatedCommunicator) -> tuple[float, list[int], list[int]]:
         dies_at(comm, 1, 3.0)
         comm.elapse(begin)
@@ -87,7 +87,7 @@ def test_operation_involving_a_failed_rank_raises_peer_lost(name: str, begin: fl
     assert SimulatedWorld(3).run(program) == [(at, [1], [1]), None, (at, [1], [1])]
 
 
-def test_survivors_can_allreduce_after_shrink() -> None:
+def test_surviving_ranks_can_allreduce_after_shrinking_the_communicator() -> None:
     def program(comm: SimulatedCommunicator) -> tuple[int, int, float]:
         dies_at(comm, 1, 3.0)
         x = torch.tensor([float(comm.rank)])
@@ -100,7 +100,7 @@ def test_survivors_can_allreduce_after_shrink() -> None:
     assert SimulatedWorld(4).run(program) == [(0, 3, 5), None, (1, 3, 5), (2, 3, 5)]
 
 
-def test_shrink_excludes_a_rank_that_fails_during_the_shrink() -> None:
+def test_rank_that_fails_while_the_communicator_shrinks_is_excluded() -> None:
     def program(comm: SimulatedCommunicator) -> int:
         dies_at(comm, 0, 1.0)
         dies_at(comm, 3, 5.0)
@@ -111,7 +111,7 @@ def test_shrink_excludes_a_rank_that_fails_during_the_shrink() -> None:
     assert SimulatedWorld(4).run(lambda comm: program(comm)) == [None, 2, 2, None]
 
 
-def test_shrink_waits_until_the_failure_is_detected() -> None:
+def test_shrinking_the_communicator_blocks_until_the_rank_failure_is_detected() -> None:
     """Rank 1 fails at 1 s. The others wait until the failure is detected at 5 s."""
 
     def program(comm: SimulatedCommunicator) -> float:
@@ -124,7 +124,7 @@ def test_shrink_waits_until_the_failure_is_detected() -> None:
     assert [account.waiting for account in world.ledger.accounts()] == [4.5, 0.0, 4.5]
 
 
-def test_shrink_unblocks_a_survivor_waiting_on_another_survivor() -> None:
+def test_shrinking_the_communicator_unblocks_a_rank_waiting_on_another_surviving_rank() -> None:
     def program(comm: SimulatedCommunicator) -> int:
         dies_at(comm, 0, 1.0)
         with pytest.raises(PeerLost):
@@ -188,7 +188,7 @@ def test_rank_failure_affects_only_subgroups_that_contain_the_rank() -> None:
     assert SimulatedWorld(4).run(program) == [2, 1, 2, None]
 
 
-def test_accessing_the_window_of_a_failed_rank_raises_peer_lost() -> None:
+def test_accessing_the_window_of_a_failed_rank_raises_peer_lost_error() -> None:
     def program(comm: SimulatedCommunicator) -> float:
         x = torch.ones(1)
         window = comm.window(torch.zeros(1))

@@ -28,7 +28,7 @@ def fingerprint(data: Dataset) -> Fingerprint:
     return compute_fingerprint(data.train, data.test, data.classes)
 
 
-def test_fingerprint_of_a_small_dataset_has_the_expected_sizes_and_weighted_row_sums() -> None:
+def test_dataset_fingerprint_records_sizes_and_weighted_row_sums() -> None:
     """The weights are 1, 8/7 and 9/7, so the row (7, 7, 7) gives 7 + 8 + 9."""
     rows = Examples(torch.tensor([[7.0, 7.0, 7.0], [7.0, 0.0, 14.0]]), torch.tensor([0, 1]))
     result = fingerprint(Dataset("by hand", rows, rows, 2))

@@ -22,7 +22,7 @@ def mapped(tmp_path: Path, values: list[list[float]]) -> Examples:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
-def test_take_method_returns_selected_rows_scaled_and_in_the_requested_dtype(dtype: torch.dtype) -> None:
+def test_selecting_rows_returns_them_scaled_and_in_the_requested_dtype(dtype: torch.dtype) -> None:
     batch = scaled().take(INDEX, dtype)
     assert batch.x.dtype == dtype
     assert torch.equal(batch.x, torch.tensor([[4, 5.5, 7], [1, 2.5, 4], [4, 5.5, 7]], dtype=dtype))
@@ -30,7 +30,7 @@ def test_take_method_returns_selected_rows_scaled_and_in_the_requested_dtype(dty
     assert batch.y.tolist() == [2, 3, 2]
 
 
-def test_take_method_returns_a_copy_even_without_scaling() -> None:
+def test_selecting_rows_returns_a_copy_even_without_scaling() -> None:
     data = Examples(FEATURES.float())
     batch = data.take(INDEX)
     assert batch.y is None
@@ -65,7 +65,7 @@ def test_subset_keeps_values_labels_and_storage_dtype() -> None:
     assert part.width == 3
 
 
-def test_loading_into_memory_stores_already_scaled_features() -> None:
+def test_features_are_scaled_once_when_loaded_into_memory() -> None:
     features = FEATURES.to(torch.int32)
     data = in_memory(features, LABELS, torch.tensor(0.5, dtype=torch.float64), torch.tensor([1.0, 2.0, 3.0]))
     assert data.features.dtype == torch.float32

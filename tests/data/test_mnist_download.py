@@ -75,9 +75,7 @@ def test_error_lists_each_failure_when_all_mirrors_fail(origin: Path, tmp_path: 
         downloads.download_mnist(tmp_path / "cache", [address, dead_url])
 
 
-def test_load_reads_mnist_from_the_download_cache(
-    origin: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_mnist_is_loaded_from_the_download_cache(origin: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pooch.os_cache", lambda name: tmp_path / name)
     with serve_directory(origin) as address:
         downloads.download_mnist(tmp_path / "anabranch" / "mnist", [address])

@@ -47,7 +47,7 @@ def test_epoch_uses_each_example_exactly_once(n: int, size: int, batch_size: int
 
 @settings(max_examples=100, deadline=None)
 @given(n=st.integers(1, 500), size=st.integers(1, 40), batch_size=st.integers(1, 80))
-def test_sizes_accepted_by_check_sharding_never_give_an_empty_batch(n: int, size: int, batch_size: int) -> None:
+def test_sharding_validation_rejects_sizes_that_would_give_an_empty_batch(n: int, size: int, batch_size: int) -> None:
     try:
         check_sharding(n, size, batch_size)
     except UsageError:

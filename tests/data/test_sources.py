@@ -29,7 +29,9 @@ def save(path: Path, n: int = 10) -> str:
 
 
 @pytest.mark.parametrize("file_located", [True, False])
-def test_digits_equal_scikit_learn_digits(file_located: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_built_in_digits_dataset_equals_that_of_scikit_learn(
+    file_located: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The data are the same whether or not scikit-learn's data file can be located directly."""
     if not file_located:
         monkeypatch.setattr("importlib.util.find_spec", Mock(return_value=None))
@@ -285,7 +287,7 @@ def test_rows_starting_with_a_comment_character_are_kept_except_by_the_legacy_lo
     ("names", "rules", "kind"),
     [("pixel{}", 2, "pictures"), ("{}x7", 2, "pictures"), ("question {}", 3, "pictures"), ("question {}", 2, "table")],
 )
-def test_csv_rows_count_as_images_only_with_pixel_column_names_except_in_the_legacy_loader(
+def test_column_names_and_loader_version_decide_whether_csv_rows_are_images(
     tmp_path: Path, names: str, rules: Rules, kind: str
 ) -> None:
     x = np.random.default_rng(0).integers(0, 2, (40, 64)) * np.array([[80, *[1] * 63]])

@@ -67,7 +67,7 @@ def test_buffers_come_from_a_participating_worker_when_client_fraction_is_small(
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["allreduce", "averaging", "diloco", "easgd-sync", "gossip", "signsgd"])
 @pytest.mark.parametrize("tested", [False, True])
-def test_layer_frozen_by_a_callback_stays_fixed_also_after_resuming(strategy, tested, tmp_path):
+def test_layer_frozen_by_a_callback_stays_frozen_after_resuming(strategy, tested, tmp_path):
     when_frozen = []
 
     def train(module, stop=None, **options):
@@ -92,7 +92,7 @@ def test_layer_frozen_by_a_callback_stays_fixed_also_after_resuming(strategy, te
     ("options", "text"),
     [({"strategy": "downpour"}, "asynchronous"), ({"model_parallel": 2, "workers": 1}, "model parallelism")],
 )
-def test_freezing_in_callback_is_rejected_for_asynchronous_and_model_parallel_training(options, text):
+def test_freezing_a_layer_in_a_callback_is_rejected_in_asynchronous_or_model_parallel_runs(options, text):
     module = nn.Sequential(nn.Linear(8, 8), nn.Softsign(), nn.Linear(8, 3))
     with pytest.raises(UsageError, match=text):
         fit(module, on_epoch=lambda _: module[0].requires_grad_(False) and None, **options)
@@ -146,7 +146,7 @@ def test_asynchronous_strategies_return_trained_parameters_and_buffers(name, str
 
 
 @pytest.mark.parametrize("name", ["reassigned_buffer", "growing_buffer", "tensor_extra_state", "frozen_midway"])
-def test_keep_best_restores_buffers_and_extra_state_of_best_epoch(name):
+def test_keep_best_option_restores_buffers_and_extra_state_of_best_epoch(name):
     x, y = DATA
     noise, best, shorter = (x, y.roll(1)), ZOO[name].build(), ZOO[name].build()
     options = {"keep": "best", "validation_fraction": 0.25, "learning_rate": 1.0}

@@ -102,7 +102,7 @@ def test_single_worker_fit_equals_plain_pytorch_loop(ranks: RankPair, name: str,
 
 
 @pytest.mark.parametrize(("name", "rule"), cases(2, ["momentum", "adamw"]))
-def test_allreduce_training_through_spread_gives_the_same_weights_as_ddp(ranks: RankPair, name: str, rule: str) -> None:
+def test_spread_api_with_allreduce_gives_the_same_weights_as_ddp(ranks: RankPair, name: str, rule: str) -> None:
     first, second = ranks.run(runs.run_ddp, name, rule)
     assert_same(select(second, "parameter"), select(first, "parameter"), "the reference's ranks")
     assert_trained(name, first, exact_gradients=True)
@@ -114,7 +114,9 @@ def test_allreduce_training_through_spread_gives_the_same_weights_as_ddp(ranks: 
 
 
 @pytest.mark.parametrize(("name", "setting"), cases(3, RESUME_SETTINGS))
-def test_resumed_fit_equals_uninterrupted(ranks: RankPair, name: str, setting: str, tmp_path: Path) -> None:
+def test_resumed_fit_gives_the_same_module_state_as_an_uninterrupted_fit(
+    ranks: RankPair, name: str, setting: str, tmp_path: Path
+) -> None:
     method, backend = RESUME_SETTINGS[setting]
     call = runs.run_fit_with_restarts, name, METHODS[method], choose_rule(name, method), backend, tmp_path / "run"
     results = ranks.run(*call) if backend == "torch" else [ranks.run_on_first(*call)]
@@ -129,7 +131,9 @@ def test_resumed_fit_equals_uninterrupted(ranks: RankPair, name: str, setting: s
 
 
 @pytest.mark.parametrize(("name", "method"), cases(4, METHODS))
-def test_spread_gives_identical_state_on_all_ranks_and_resumes_exactly(ranks: RankPair, name: str, method: str) -> None:
+def test_spread_api_gives_identical_module_state_on_all_ranks_and_after_resuming(
+    ranks: RankPair, name: str, method: str
+) -> None:
     results = ranks.run(runs.run_spread_with_restart, name, METHODS[method], choose_rule(name, method))
     (first, _), (second, _) = results
     assert_trained(name, first)
@@ -142,7 +146,9 @@ def test_spread_gives_identical_state_on_all_ranks_and_resumes_exactly(ranks: Ra
 
 
 @pytest.mark.parametrize(("name", "method"), cases(5, FIT_METHODS))
-def test_fit_gives_identical_state_on_all_ranks_and_in_simulation(ranks: RankPair, name: str, method: str) -> None:
+def test_fit_gives_identical_module_state_on_real_ranks_and_simulated_workers(
+    ranks: RankPair, name: str, method: str
+) -> None:
     call = runs.run_fit, name, FIT_METHODS[method], choose_rule(name, method)
     first, second = ranks.run(*call, "torch")
     assert_trained(name, first)

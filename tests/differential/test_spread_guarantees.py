@@ -44,7 +44,7 @@ def test_every_strategy_survives_a_gradient_overflow_on_one_rank(ranks, strategy
 
 
 @pytest.mark.parametrize("alternating", [False, True])
-def test_spread_with_two_optimizers_equals_ddp(ranks, alternating):
+def test_spread_api_with_two_optimizers_gives_the_same_weights_as_ddp(ranks, alternating):
     expected, _ = ranks.run(loops.train_with_two_optimizers, "DDP", alternating)
     assert_equal([expected, *ranks.run(loops.train_with_two_optimizers, "allreduce", alternating)])
 
@@ -63,7 +63,7 @@ def test_ranks_that_use_different_parameters_end_with_identical_weights(ranks, s
 @pytest.mark.parametrize("how", ["load_state_dict", "submodules", "copy", "replace_data"])
 @pytest.mark.parametrize("when", [0, 7, loops.STEPS])
 @pytest.mark.parametrize("strategy", ["diloco", "easgd-sync", "streaming-diloco"])
-def test_weights_loaded_inside_spread_block_are_not_overwritten(ranks, strategy, when, how):
+def test_weights_loaded_inside_spread_context_are_not_overwritten(ranks, strategy, when, how):
     loaded = loops.weights(loops.network(seed=1))
     assert_equal([loaded, *ranks.run(loops.load_weights_inside, strategy, when, how)])
 
@@ -75,7 +75,7 @@ def test_every_strategy_keeps_weights_loaded_between_synchronizations(ranks, str
 
 
 @pytest.mark.slow
-def test_loading_weights_before_the_first_step_equals_loading_them_before_calling_spread():
+def test_loading_weights_before_the_first_step_equals_loading_them_before_calling_spread_api():
     inside, before = loops.network(), loops.network(seed=1)
     for module in (inside, before):
         with loops.spread(module, optimizer := loops.sgd(module), "diloco"):
@@ -105,7 +105,7 @@ def test_temporarily_swapping_weights_for_evaluation_on_one_rank_does_not_affect
         (loops.shard_optimizer, "diloco", "ZeroRedundancyOptimizer"),
     ],
 )
-def test_misuse_of_spread_raises_usage_error_with_the_cause_on_every_rank(ranks, loop, strategy, text):
+def test_misuse_of_spread_api_raises_usage_error_with_the_cause_on_every_rank(ranks, loop, strategy, text):
     assert_errors(ranks.run(loops.error_of, loop, strategy), "UsageError", text)
 
 
@@ -114,7 +114,7 @@ def test_nan_gradient_on_one_rank_raises_on_all_ranks(ranks, strategy):
     assert_errors(ranks.run(loops.error_of, loops.poison_gradient, strategy), "DivergedError", "NaN")
 
 
-def test_rounding_differences_between_ranks_are_reported_and_removed(ranks):
+def test_weights_that_differ_between_ranks_by_rounding_are_resynchronized_with_a_warning(ranks):
     results = ranks.run(loops.round_differently)
     assert all("differed by rounding" in notice for _, notice in results)
     assert_equal([weights for weights, _ in results])
@@ -129,7 +129,7 @@ def test_calling_state_dict_on_one_rank_neither_blocks_nor_affects_training(rank
 
 @pytest.mark.parametrize("step", range(4, 10))
 @pytest.mark.parametrize("strategy", ["streaming-diloco", "allreduce"])
-def test_compressed_run_with_scheduler_resumes_exactly(ranks, strategy, step):
+def test_resuming_with_compression_and_an_lr_scheduler_gives_identical_weights(ranks, strategy, step):
     assert_equal(
         [*ranks.run(loops.train_compressed, strategy, step), *ranks.run(loops.train_compressed, strategy, None)]
     )
@@ -151,7 +151,7 @@ def test_freezing_a_layer_after_the_last_step_does_not_change_final_weights(rank
 
 
 @pytest.mark.parametrize("custom", [False, True])
-def test_weights_of_rank_0_loaded_on_all_ranks_become_the_final_weights(ranks, custom):
+def test_loading_rank_0_weights_on_all_ranks_determines_the_final_weights(ranks, custom):
     (loaded, first), (_, second) = ranks.run(loops.load_first_ranks_weights, custom)
     assert_equal([loaded, first, second])
 
@@ -160,7 +160,7 @@ def test_manually_updated_frozen_parameters_end_identical_on_all_ranks(ranks):
     assert_equal(ranks.run(loops.train_with_teacher))
 
 
-def test_wrapping_a_compiled_module_in_ddp_does_not_change_training_inside_spread_block(ranks):
+def test_wrapping_a_compiled_module_in_ddp_does_not_change_results_of_the_spread_api(ranks):
     assert_equal([*ranks.run(loops.train_compiled, True), *ranks.run(loops.train_compiled, False)])
 
 
@@ -173,7 +173,7 @@ def test_pruned_half_precision_weights_stay_zero():
     assert not module[0].weight.any()
 
 
-def test_module_can_be_saved_with_safetensors_inside_spread_block():
+def test_module_can_be_saved_with_safetensors_inside_spread_context():
     module = loops.network()
     with loops.spread(module, optimizer := loops.sgd(module), "diloco"):
         loops.train(module, optimizer, rank=0)
@@ -208,7 +208,7 @@ def test_state_dict_in_legacy_format_1_can_be_loaded(dtype):
     assert_equal([loops.weights(module), torch.full((size,), 0.75, dtype=dtype)])  # 1 - momentum² · 1
 
 
-def test_outer_updates_smaller_than_bfloat16_resolution_accumulate():
+def test_diloco_accumulates_outer_updates_too_small_for_bfloat16():
     module = nn.Linear(1, 1, bias=False).bfloat16()
     nn.init.ones_(module.weight)
     optimizer = torch.optim.SGD(module.parameters(), 2**-7)
@@ -219,7 +219,7 @@ def test_outer_updates_smaller_than_bfloat16_resolution_accumulate():
     assert module.weight.item() == 1 - 64 * 2**-11
 
 
-def test_spread_removes_its_hooks_from_module_and_optimizer_after_an_exception():
+def test_spread_api_removes_its_hooks_from_module_and_optimizer_after_an_exception():
     module = loops.network()
     optimizer = torch.optim.SGD(module.parameters(), 0.1)
     attributes = set(vars(optimizer))
@@ -231,7 +231,7 @@ def test_spread_removes_its_hooks_from_module_and_optimizer_after_an_exception()
 
 
 @pytest.mark.slow
-def test_spread_gives_same_weights_when_default_device_is_meta():
+def test_spread_api_gives_the_same_weights_when_the_default_device_is_meta():
     module, expected = loops.network(), loops.network()
     with loops.spread(expected, optimizer := torch.optim.SGD(expected.parameters(), 0.1), "signsgd"):
         loops.train(expected, optimizer, rank=0)
@@ -251,7 +251,7 @@ def test_spread_gives_same_weights_when_default_device_is_meta():
         (lambda module: [torch.optim.SGD(module.parameters()) for _ in range(2)], "belongs to two optimizers"),
     ],
 )
-def test_unusable_optimizers_are_rejected(make, text):
+def test_spread_api_rejects_unsupported_optimizers(make, text):
     module = loops.network()
     with pytest.raises(UsageError, match=text):
         anabranch.spread(module, make(module))

@@ -54,7 +54,7 @@ def defined(path: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("page", [page for page in pages() if page.startswith(FOLDER)])
-def test_code_blocks_run_and_training_reports_test_error(page: str, tmp_path: Path) -> None:
+def test_documented_train_commands_run_and_print_a_test_error(page: str, tmp_path: Path) -> None:
     for item in run_page(page, tmp_path / "stage").command_results("anabranch", "train"):
         assert "test error" in item.output, item.command
 
@@ -118,7 +118,7 @@ def test_page_shows_pseudocode_beside_the_implementation(page: str) -> None:
 
 
 @pytest.mark.parametrize("page", [*PAGES, "index"])
-def test_referenced_classes_exist(page: str) -> None:
+def test_classes_referenced_in_algorithm_pages_exist(page: str) -> None:
     for name in re.findall(r"\{py:class\}`anabranch\.(\w+)`", read(page)):
         assert hasattr(anabranch, name), name
 

@@ -41,7 +41,7 @@ def raising(number):
     return fail
 
 
-def test_cores_per_rank_respect_affinity_cgroup_quotas_and_other_ranks(monkeypatch):
+def test_core_count_per_rank_accounts_for_cpu_affinity_and_cgroup_quotas(monkeypatch):
     high = list(range(500, 516))  # CPU IDs above the count that lxcfs reports
     assert compute_cores_per_rank([CpuLimits("a", high, {})] * 2) == 8
     assert compute_cores_per_rank([CpuLimits("a", high, {"job": 6.5})] * 2) == 3
@@ -104,7 +104,7 @@ def test_restarted_job_resumes_from_the_last_intact_checkpoint(restart, monkeypa
     assert weights() == expected
 
 
-def test_overwrite_replaces_the_run_but_keeps_unrelated_files():
+def test_overwrite_option_replaces_the_run_but_keeps_unrelated_files():
     assert main(TRAIN) == 0
     first = weights()
     Path("run/notes.txt").write_text("mine")
@@ -125,12 +125,12 @@ def test_training_succeeds_when_directories_cannot_be_synced_or_removed(monkeypa
         assert main(TRAIN) == 0
 
 
-def test_kernels_run_when_the_numba_cache_exceeds_the_disk_quota(monkeypatch):
+def test_numba_kernels_run_even_if_caching_them_exceeds_the_disk_quota(monkeypatch):
     monkeypatch.setattr(Cache, "_save_overload", raising(errno.EDQUOT))
     assert make_dispatcher(lambda x: x + 1, [])(1) == 2
 
 
-def test_doctor_command_parses_old_slurm_output_and_finds_debian_libmpi(monkeypatch):
+def test_doctor_command_supports_old_slurm_versions_and_debian_library_paths(monkeypatch):
     result = SimpleNamespace(output="", stderr="srun: MPI types are...\nsrun: none\nsrun: pmix\n")
     monkeypatch.setattr(inspection, "run_with_timeout", lambda *_: result)
     assert inspection._list_srun_plugins() == ("none", "pmix")

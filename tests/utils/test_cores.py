@@ -38,7 +38,7 @@ def test_omp_num_threads_caps_the_default_thread_count(value, expected, monkeypa
     assert choose_thread_count(parameters=10, batch=100, cores=8) == 1
 
 
-def test_overlapping_thread_limits_are_independent_and_restore_the_default():
+def test_torch_thread_limits_set_in_concurrent_threads_do_not_interfere():
     torch.set_num_threads(4)
     first_entered, second_entered, first_left = (threading.Event() for _ in range(3))
 
@@ -72,7 +72,7 @@ def test_all_cores_are_usable_without_affinity_masks(monkeypatch):
     assert len(get_affinity()) == os.cpu_count()
 
 
-def test_cpu_quota_of_a_cgroup_is_identified_regardless_of_mount_path(tmp_path):
+def test_same_cgroup_gives_the_same_cpu_quota_under_different_mount_paths(tmp_path):
     for name in ("a", "b"):
         write(tmp_path / name / "cpu.max", "200000 100000\n")
     inside_container = read_cpu_quotas(tmp_path / "a", "0::/\n")

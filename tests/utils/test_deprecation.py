@@ -10,7 +10,7 @@ from anabranch.strategies.monitor import get_hook
 from anabranch.utils.notices import Notice, notice
 
 
-def test_library_calls_an_override_of_a_deprecated_alias():
+def test_overriding_a_method_under_its_deprecated_name_still_takes_effect():
     class Doubling(DBN):
         def up_to(self, *arguments):
             return 2 * super().up_to(*arguments)

@@ -22,7 +22,7 @@ def test_environment_record_lists_versions_and_hardware_and_is_json_serializable
     assert json.loads(json.dumps(environment)) == environment
 
 
-def test_git_commit_is_head_with_a_dirty_suffix_or_none_if_unavailable(
+def test_recorded_git_commit_is_marked_dirty_when_there_are_uncommitted_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("GIT_CEILING_DIRECTORIES", str(tmp_path.parent))

@@ -31,7 +31,7 @@ def test_each_dataclass_field_is_listed_with_its_name_flag_and_default() -> None
     assert (whistles.flag, whistles.default_text) == (None, "True")
 
 
-def test_subclass_that_overrides_a_default_keeps_help_and_range() -> None:
+def test_overriding_an_option_default_in_a_subclass_keeps_its_help_text_and_valid_range() -> None:
     litres = options_of(Samovar)[0]
     assert (litres.default, litres.default_text, litres.help) == (2.5, "2.5", "capacity")
     with pytest.raises(UsageError, match=r"--litres must be .* up to 3, not 4\.0\. Default: 2\.5\."):

@@ -39,7 +39,7 @@ def test_cores_are_divided_among_the_ranks_that_may_run_on_them(users: list[int]
 
 
 @pytest.mark.parametrize("text", ["", "runs/digits", "Größe/日本"])
-def test_broadcast_text_reaches_all_ranks(text: str) -> None:
+def test_text_broadcast_from_rank_0_reaches_all_ranks(text: str) -> None:
     assert SimulatedWorld(3).run(lambda comm: broadcast_text(comm, text if comm.rank == 0 else "")) == [text] * 3
 
 
@@ -66,7 +66,7 @@ def test_mpirun_command_uses_only_flags_that_the_mpi_version_supports(
 
 
 @pytest.mark.processes
-def test_mpirun_forwards_partial_lines_on_a_terminal(tmp_path: Path) -> None:
+def test_rank_output_without_a_trailing_newline_reaches_the_terminal_immediately(tmp_path: Path) -> None:
     """A progress bar does not end its line until its task is finished."""
     answer = tmp_path / "seen"
     (tmp_path / "rank.py").write_text(
@@ -110,7 +110,7 @@ def test_mpirun_is_killed_if_it_hangs_after_a_rank_has_exited(ignores_sigterm: b
     assert time.monotonic() - begin < 50
 
 
-def test_rank_prints_its_error_when_the_report_file_is_unreachable(
+def test_rank_prints_its_error_to_stderr_if_it_cannot_write_the_exit_report_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("ANABRANCH_REPORT", str(tmp_path / "not here" / "report"))

@@ -74,7 +74,7 @@ def test_rank_and_world_size_are_detected_from_launcher_variables(
 
 
 @pytest.mark.parametrize("plugin", [PMIX, PMI2])
-def test_single_task_slurm_step_drops_its_pmi_variables(plugin: dict[str, str]) -> None:
+def test_pmi_environment_variables_are_removed_in_a_single_task_slurm_step(plugin: dict[str, str]) -> None:
     """Otherwise, an mpirun that this process starts would use Slurm's PMI plugin."""
     environment = STEP | plugin | {"PMIX_MCA_psec": "native"}
     detach_from_slurm_step(environment)

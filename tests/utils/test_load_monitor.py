@@ -47,7 +47,7 @@ def test_child_process_does_not_count_as_external_cpu_load(ended: bool) -> None:
     assert share <= 1 - child_share + 0.1
 
 
-def test_load_warning_is_given_only_for_significant_load() -> None:
+def test_warning_about_cpu_load_from_other_programs_is_omitted_when_the_load_is_low() -> None:
     assert format_load_warning(0.05) == ""
     assert format_load_warning(0.446) == (
         "other programs used 45% of the CPU time, so the measured times are too long. Measure again on an idle machine"

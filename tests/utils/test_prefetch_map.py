@@ -19,7 +19,7 @@ def test_prefetch_map_yields_results_in_order_from_a_background_thread() -> None
     assert list(prefetch_map(str, [])) == []
 
 
-def test_prefetch_map_runs_at_most_depth_items_ahead() -> None:
+def test_prefetching_runs_no_further_ahead_than_the_configured_depth() -> None:
     started = list[int]()
     results = prefetch_map(started.append, range(100), depth=3)
     next(results)

@@ -64,7 +64,7 @@ def test_tf32_stays_enabled_until_the_last_overlapping_block_exits() -> None:
     assert not read(OLD[1])
 
 
-def test_thread_with_the_opposite_tf32_setting_waits_for_the_block_to_exit() -> None:
+def test_thread_that_disables_tf32_waits_while_another_thread_has_it_enabled() -> None:
     seen = []
 
     def run() -> None:

@@ -7,9 +7,7 @@ from anabranch.utils.torch_modes import default_modes
 
 
 @pytest.mark.parametrize(("device", "in_user_code"), [("cpu", "cpu"), ("cuda", "meta")])
-def test_user_default_device_is_kept_for_user_code_in_gpu_runs_but_never_for_library_code(
-    device: str, in_user_code: str
-) -> None:
+def test_library_code_ignores_the_default_device_set_by_the_user(device: str, in_user_code: str) -> None:
     library = {"__name__": "anabranch.example", "torch": torch}
     with torch.device("meta"), default_modes(device):
         assert torch.zeros(1).device.type == in_user_code

@@ -270,7 +270,7 @@ def test_check_suggests_nvidia_smi_when_cuda_build_of_torch_finds_no_gpu() -> No
     assert "nvidia-smi" in get_finding(facts, "GPU").remedy
 
 
-def test_mpi_without_cuda_support_is_reported_as_note() -> None:
+def test_doctor_reports_mpi_without_cuda_support_as_a_note() -> None:
     *_, direct = run_self_test_checks(replace(SELF_TEST, gpu_memory=True))
     *_, via_host = run_self_test_checks(replace(SELF_TEST, gpu_memory=False))
     assert (direct.state, via_host.state) == ("ok", "note")
@@ -301,7 +301,7 @@ def test_summary_line_counts_problems_and_notes() -> None:
     assert summarize_findings([good, minor]) == "No problems, 1 note."
 
 
-def test_problem_finding_must_have_a_remedy_and_ok_finding_must_not() -> None:
+def test_diagnostic_finding_has_a_remedy_if_it_is_a_problem_but_not_if_it_is_ok() -> None:
     with pytest.raises(ValueError, match="'a' must have a remedy"):
         Finding("a", "problem", "b")
     with pytest.raises(ValueError, match="'a' must have a remedy"):

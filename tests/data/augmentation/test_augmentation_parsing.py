@@ -4,7 +4,7 @@ from anabranch.data.augmentation.description import AUGMENT_PRESETS, Augmentatio
 from anabranch.errors import UsageError
 
 
-def test_parse_reads_each_transform_and_its_range() -> None:
+def test_augmentation_parser_reads_each_transform_and_its_range() -> None:
     parsed = Augmentation.parse("rotate=15, scale=0.12,shear=.2,shift=1.5,elastic=34:5,flip,crop=4")
     assert parsed == Augmentation(15, 0.12, 0.2, 1.5, 34, 5, flip=True, crop=4)
     assert Augmentation.parse("elastic=8") == Augmentation(elastic=8, smoothness=4)

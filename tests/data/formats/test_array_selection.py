@@ -60,7 +60,7 @@ def test_two_candidate_feature_or_label_arrays_raise_data_error() -> None:
         select_arrays(arrays(data=X, fine_labels=Y, coarse_labels=Y), PATH)
 
 
-def test_class_name_and_index_arrays_are_not_selected_as_labels() -> None:
+def test_arrays_of_class_names_or_row_indices_are_not_mistaken_for_labels() -> None:
     contents = select_arrays(arrays(x=X, target=Y, classes=["cat", "dog"], t=[0.1, 0.2, 0.3, 0.4]), PATH)
     assert contents.names == {"x": "x", "y": "target"}
     assert select_arrays(arrays(x=X, classes=["cat", "dog"]), PATH).names == {"x": "x"}
@@ -78,7 +78,7 @@ def test_labels_option_selects_the_label_array() -> None:
         select_arrays(arrays(data=X, labels=Y), PATH, "c")
 
 
-def test_unused_and_validation_arrays_are_listed_in_a_note() -> None:
+def test_reader_reports_the_arrays_that_it_ignores() -> None:
     (note,) = select_arrays(arrays(x=X, scalar=3, **{f"w{number}": Y for number in range(8)}), PATH).notes
     assert note.startswith("Ignoring unused arrays in a.npz: w0, w1, w2, w3, w4 and 3 more. To use one, name it x, y,")
     (note,) = select_arrays(arrays(x=X, y=Y, x_val=X, valid_y=Y), PATH).notes
@@ -129,7 +129,7 @@ def test_unidentifiable_features_raise_an_error_that_lists_the_arrays(
         select_arrays(arrays(**content), PATH)
 
 
-def test_arrays_stored_one_per_class_are_concatenated_and_labeled_by_the_number_in_their_name() -> None:
+def test_per_class_arrays_are_concatenated_with_labels_taken_from_their_names() -> None:
     """The mnist_all.mat file of many MATLAB courses has this layout."""
     parts = {f"train{label}": np.full((label + 1, 3), label) for label in (2, 0, 1)}
     contents = content_from_arrays(arrays(**parts, test0=X[:1], test2=X[1:3]), PATH)

@@ -24,7 +24,7 @@ def write_images(folder: Path) -> Path:
     return folder
 
 
-def test_read_folder_detects_idx_cifar_and_image_folders(tmp_path: Path) -> None:
+def test_folder_reader_detects_idx_cifar_and_image_folders(tmp_path: Path) -> None:
     assert read_folder(write_idx_folder(tmp_path / "idx")).x.shape == (30, 4, 4)
     assert read_folder(write_batch(tmp_path / "cifar")).x.shape == (1, 3, 32, 32)
     assert read_folder(write_images(tmp_path / "pictures")).x.shape == (2, 5, 5)

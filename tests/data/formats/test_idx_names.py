@@ -94,7 +94,7 @@ def test_validation_files_are_used_only_when_there_is_no_test_set(tmp_path: Path
 # --- folders with several datasets
 
 
-def test_torchvision_root_is_read_unless_several_datasets_are_present(tmp_path: Path) -> None:
+def test_torchvision_root_folder_is_accepted_if_it_holds_a_single_dataset(tmp_path: Path) -> None:
     write_idx_folder(tmp_path / "MNIST" / "raw", compress=False)
     (tmp_path / "MNIST" / "processed").mkdir()
     check_digits(read_idx_folder(tmp_path))

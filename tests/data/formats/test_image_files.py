@@ -132,7 +132,7 @@ def test_exif_orientation_is_applied(suffix: str, tmp_path: Path) -> None:
     assert np.abs(pixels[::8, ::8] - np.rot90(GRAY, -1)).max() <= 2
 
 
-def test_one_color_image_converts_all_images_to_rgb(tmp_path: Path) -> None:
+def test_grayscale_images_are_converted_to_rgb_if_any_image_is_in_color(tmp_path: Path) -> None:
     Image.fromarray(GRAY).save(tmp_path / "a.png")
     Image.fromarray(COLOR).save(tmp_path / "b.png")
     files = [tmp_path / "a.png", tmp_path / "b.png"]

@@ -34,7 +34,7 @@ def test_subfolder_names_become_class_labels(tmp_path: Path) -> None:
     assert (content.x_test, content.y_test, content.notes) == (None, None, ())
 
 
-def test_train_and_test_folders_are_used_and_val_is_ignored(tmp_path: Path) -> None:
+def test_validation_folder_is_ignored_when_there_is_a_test_folder(tmp_path: Path) -> None:
     write_images(tmp_path, train__a__1=1, train__b__1=2, test__b__1=3, val__a__1=4)
     content = read_image_folder(tmp_path)
     assert content.y is not None

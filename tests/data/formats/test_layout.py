@@ -56,7 +56,7 @@ def test_channel_axis_is_moved_first_only_for_channels_last_images(
         ((64, 1797), None, True, False),
     ],
 )
-def test_example_axis_is_inferred_from_label_shape_or_matlab_convention(
+def test_axis_that_indexes_examples_is_inferred_from_label_shape_or_matlab_convention(
     shape: tuple[int, ...], labels: tuple[int, ...] | None, matlab: bool, last: bool
 ) -> None:
     x = np.arange(np.prod(shape)).reshape(shape)
@@ -64,7 +64,7 @@ def test_example_axis_is_inferred_from_label_shape_or_matlab_convention(
     assert np.array_equal(converted[1], x[..., 1] if last else x[1])
 
 
-def test_column_wise_features_and_one_hot_labels_are_transposed() -> None:
+def test_features_and_labels_stored_with_one_example_per_column_are_transposed() -> None:
     """An unlabeled test set is assumed to have the layout of the training set."""
     x, labels = np.arange(12).reshape(3, 4), np.eye(5)[:, [0, 1, 4, 2]]
     converted = to_standard_layout(
@@ -93,7 +93,7 @@ def test_column_wise_features_and_one_hot_labels_are_transposed() -> None:
         ((20, 28, 20), True, False),
     ],
 )
-def test_reader_notes_when_an_unlabeled_array_looks_transposed(
+def test_reader_warns_when_an_unlabeled_array_looks_transposed(
     shape: tuple[int, ...], matlab: bool, warns: bool
 ) -> None:
     x = np.broadcast_to(np.uint8(0), shape)

@@ -381,7 +381,7 @@ def test_table_written_by_r_with_row_names_is_read(tmp_path: Path) -> None:
         assert as_lists(read_table(write_table(tmp_path, text), "am")) == ([[21.5, 6], [32, 4], [22, 4]], [1, 1, 0])
 
 
-def test_columns_parsed_as_text_do_not_expose_uninitialized_memory(
+def test_columns_parsed_as_text_are_unaffected_by_nans_in_uninitialized_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The array holds arbitrary values, even NaN, in these columns until they are converted."""
@@ -394,7 +394,7 @@ def test_columns_parsed_as_text_do_not_expose_uninitialized_memory(
     assert as_lists(read_table(write_table(tmp_path, text))) == ([[0.5, 1000], [0.25, 7]], ["u", "v"])
 
 
-def test_dots_are_parsed_as_thousands_separators(tmp_path: Path) -> None:
+def test_numbers_with_dots_as_thousands_separators_are_parsed(tmp_path: Path) -> None:
     content = read_table(write_table(tmp_path, "a;b;label\n1.234.567;2;x\n12.345;3;y\n"))
     assert content.x.tolist() == [[1234567, 2], [12345, 3]]
 

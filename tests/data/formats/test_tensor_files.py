@@ -85,7 +85,7 @@ def test_features_and_labels_in_separate_pt_files_are_paired_by_file_name(tmp_pa
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64, torch.uint8, torch.bool])
 @pytest.mark.parametrize("large", [True, False])
-def test_all_dtypes_round_trip_and_writes_do_not_modify_the_file(
+def test_tensors_of_every_dtype_load_unchanged_from_pt_and_safetensors_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, dtype: torch.dtype, large: bool
 ) -> None:
     if large:
