@@ -117,7 +117,10 @@ def format_mistakes(mistakes: Sequence[dict[str, Any]], names: Sequence[str]) ->
 
 
 def _shorten_headers(names: Sequence[str]) -> list[str]:
-    """Shorten class names for column headers, keeping their beginnings, or their ends if the beginnings collide."""
+    """Truncate class names for use as column headers.
+
+    The beginnings are kept if they are all distinct, and otherwise the ends.
+    """
     heads = [_truncate(name, _MAX_HEADER_WIDTH) for name in names]
     if len(set(heads)) == len(names):
         return heads
@@ -138,7 +141,7 @@ def _format_confusions(result: ClassificationResult, names: Sequence[str]) -> li
 
 
 def layer_fits_json(dbn: DBN, fits: Sequence[LayerFit], stack_error: float) -> dict[str, Any]:
-    """Return the fit of each DBN layer and the reconstruction error of the full stack as a JSON-serializable dict."""
+    """Return the quality metrics of each DBN layer and the DBN's overall reconstruction error as a dict for JSON."""
     layers = [
         {"layer": layer_name(number, rbm)} | asdict(fit)
         for number, (rbm, fit) in enumerate(zip(dbn.layers, fits, strict=True))
@@ -147,7 +150,10 @@ def layer_fits_json(dbn: DBN, fits: Sequence[LayerFit], stack_error: float) -> d
 
 
 def format_layer_fits(dbn: DBN, fits: Sequence[LayerFit], stack_error: float) -> list[str]:
-    """Format the fit of each DBN layer and the reconstruction error of the full stack for the terminal."""
+    """Format the reconstruction error and pseudo-log-likelihood of each DBN layer for the terminal.
+
+    A DBN with several layers also gets a line with the reconstruction error through all of them.
+    """
     lines = []
     for number, (rbm, fit) in enumerate(zip(dbn.layers, fits, strict=True)):
         likelihood = fit.pseudo_log_likelihood

@@ -136,7 +136,7 @@ def _run_and_handle_errors(arguments: list[str]) -> int:
 
 
 def _name_target_option(error: AnabranchError, arguments: Sequence[str]) -> AnabranchError:
-    """Make `error` name --target instead of --labels if the user passed --target.
+    """Replace "--labels" with "--target" in the message of `error` if the user passed --target.
 
     The data readers receive both options as `labels`, so their messages always name --labels.
     """
@@ -147,7 +147,7 @@ def _name_target_option(error: AnabranchError, arguments: Sequence[str]) -> Anab
 
 
 def _interrupt_message(command: str) -> str:
-    """Return the message for an immediate interrupt of `command`: what was saved, and how to resume."""
+    """Return the message to print when Ctrl-C aborts `command`, saying what was saved and how to resume."""
     if command == "runs":
         return "Stopped."
     if command in STATELESS_COMMANDS:
@@ -192,7 +192,10 @@ def _wrap_unexpected_error(error: Exception) -> AnabranchError:
 
 
 def _fail(error: AnabranchError, *, agreed: bool = True) -> int:
-    """Report `error` once and return its exit code. Abort the other ranks unless all of them are already stopping."""
+    """Print `error` from a single rank and return its exit code.
+
+    The other ranks are aborted, unless all of them are already stopping.
+    """
     record_failure(error)
     rank = get_launcher_rank()
     agreed = agreed and isinstance(error, Interrupted) and error.agreed

@@ -121,7 +121,7 @@ def parse(arguments: Sequence[str]) -> Arguments:
 
 
 def _get_checked_paper(options: Arguments) -> Paper:
-    """Return the requested paper, after checking that it supports the other options."""
+    """Return the paper to reproduce, after checking that options such as --dtype and --repeats apply to it."""
     if options.paper not in PAPERS:
         raise unknown_name("paper", options.paper, PAPERS)
     if options.jobs is not None and options.jobs < 1:
@@ -129,9 +129,9 @@ def _get_checked_paper(options: Arguments) -> Paper:
     paper = PAPERS[options.paper]
     _check_repeats(options, paper)
     if options.world == "mpi" and paper.cells(Scope()) == paper.cells(Scope(measured=False)):
-        raise UsageError(f"{options.paper} has no MPI measurements. Remove --backend mpi.")
+        raise UsageError(f"The reproduction of {options.paper} has no MPI measurements. Remove --backend mpi.")
     if options.dtype is not None and paper.fixed_dtype is not None:
-        raise UsageError(f"{options.paper} always trains in {paper.fixed_dtype}. Remove --dtype.")
+        raise UsageError(f"The reproduction of {options.paper} always trains in {paper.fixed_dtype}. Remove --dtype.")
     return paper
 
 
@@ -141,7 +141,7 @@ def _check_repeats(options: Arguments, paper: Paper) -> None:
     if options.quick:
         raise UsageError("--repeats cannot be combined with --quick, which sets its own repeats. Remove one of them.")
     if paper.repeats is None:
-        raise UsageError(f"{options.paper} has no repeated runs. Remove --repeats.")
+        raise UsageError(f"The reproduction of {options.paper} has no repeated runs. Remove --repeats.")
     if not 1 <= options.repeats <= paper.repeats.count:
         valid_range = f"from 1 to {paper.repeats.count} {paper.repeats.noun}"
         raise UsageError(f"--repeats for {options.paper} must be {valid_range}, not {options.repeats}.")

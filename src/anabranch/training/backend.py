@@ -40,7 +40,7 @@ class Backend:
         return self.comm is None or self.comm.rank == 0
 
     def run(self, program: Callable[[Communicator], R], ranks: int, threads: int) -> list[R]:
-        """Run the per-rank function `program` on `ranks` ranks, and return the results of this process's ranks."""
+        """Run the function `program` once per rank, and return the results of the ranks in this process."""
         contention = nullcontext() if self.comm else warn_of_contention(threads)
         with using_threads(threads), _flush_denormals(), contention:
             return self._run(program, ranks)
@@ -49,14 +49,14 @@ class Backend:
         return SimulatedWorld(ranks).run(program)
 
     def wrap_objective(self, objective: Objective, name: str, comm: Communicator) -> Objective:
-        """Return `objective` unchanged. The simulated backend wraps it to advance the virtual clock at each step.
+        """Return the training objective unchanged. The simulated backend overrides this to add simulated step time.
 
         `name` is the name of the training task, such as "fine-tuning".
         """
         return objective
 
     def wrap_rows(self, rows: Rows, comm: Communicator) -> Rows:
-        """Return the examples `rows` unchanged. The simulated backend wraps them to model the augmentation time."""
+        """Return the training examples unchanged. The simulated backend overrides this to add augmentation time."""
         return rows
 
 

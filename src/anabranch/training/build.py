@@ -62,7 +62,10 @@ def build_cnn_model(
 
 
 def _add_output_layer(kind: str, architecture: Convolutional, classes: int) -> Convolutional:
-    """Return a predefined CNN `architecture` with an output layer for `classes`. Raise if it lists hidden layers."""
+    """Return the CNN `architecture` with a default output layer of `classes` units, if it has none yet.
+
+    Raise if the user specified hidden layers, because those of the model `kind` are predefined.
+    """
     if len(architecture.layers) > 1:
         raise UsageError(
             f"The layers of {kind} are predefined. Specify only the image shape and the number of outputs, as in "
@@ -139,7 +142,10 @@ def build_model(options: ModelOptions, dataset: Dataset, seed: int, numerics: Nu
 
 
 def _move_to_device(model: nn.Module, device: torch.device) -> nn.Module:
-    """Move a user-defined model to `device`. A model on the meta device is left there, and rejected later."""
+    """Move a user-defined model to `device`, unless the model is on the meta device.
+
+    A later check rejects models on the meta device.
+    """
     device_types = {tensor.device.type for tensor in (*model.parameters(), *model.buffers())}
     return model if device_types <= {device.type} or "meta" in device_types else model.to(device)
 

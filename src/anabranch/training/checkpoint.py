@@ -215,7 +215,7 @@ def load_newest(folder: Path, rank: int) -> Checkpoint | None:
 
 
 def find_time_limited_checkpoint(folder: Path, limit: float) -> Path | None:
-    """Return the oldest intact checkpoint that was saved when training hit its time limit, or None.
+    """Return the oldest intact checkpoint that was saved because the time limit expired, or None.
 
     `limit` is the run's time limit in seconds.
     """
@@ -232,7 +232,7 @@ def find_time_limited_checkpoint(folder: Path, limit: float) -> Path | None:
 
 
 def reopen_checkpoint(checkpoint: Path) -> None:
-    """Roll a run back to `checkpoint`, and mark that checkpoint as unfinished so that training continues from it.
+    """Roll a run back to `checkpoint`, so that resuming continues training from there.
 
     This deletes all later checkpoints and clears the "ended" flag of the checkpoint's task.
     """
@@ -287,7 +287,10 @@ def _find_damage(checkpoint: Path) -> str:
 
 
 def load_virtual_times(folder: Path) -> list[Account]:
-    """Return each simulated rank's virtual time breakdown from the newest checkpoint, or [] if there is none."""
+    """Return how each simulated rank has spent its simulated time, according to the newest checkpoint.
+
+    Return [] if there is no checkpoint, or if it has no simulated times.
+    """
     checkpoints = list_checkpoints(folder)
     accounts = _read_state(checkpoints[-1])["progress"].get("world") if checkpoints else None
     return [Account(*account) for account in accounts or []]

@@ -79,7 +79,7 @@ def log_dataset(dataset: Dataset) -> None:
 
 
 def check_same_data(dataset: Dataset, comm: Communicator, folder: RunDirectory | None) -> Dataset:
-    """Return `dataset` after checking that it matches rank 0's dataset and the run's stored data fingerprint.
+    """Check that this rank has the same dataset as rank 0 and as when the run started, and return the dataset.
 
     Collective. A run that was started with release 0.1.0 gets the dataset with that release's scaling.
     """
@@ -121,7 +121,7 @@ def _load_or_store_fingerprint(dataset: Dataset, folder: RunDirectory) -> Finger
 
 
 def _match_fingerprint(expected: Fingerprint, dataset: Dataset) -> tuple[Dataset, str | None]:
-    """Return `dataset` and a description of how it differs from the `expected` fingerprint (None if it matches).
+    """Compare `dataset` with the `expected` fingerprint. Return the dataset and the difference as text, or None.
 
     If only the scaling of release 0.1.0 matches the fingerprint, the dataset is returned with that scaling.
     """

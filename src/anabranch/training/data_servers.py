@@ -173,7 +173,10 @@ R = TypeVar("R")
 
 
 def make_training_rows(run: ResolvedRun) -> Rows:
-    """Return the training examples of `run`, with per-epoch augmentation and with sample weights in the labels."""
+    """Return the run's training examples, set up to be augmented differently in each epoch.
+
+    Sample weights, if any, are packed into the labels.
+    """
     dataset = run.reordered_dataset or run.dataset
     if dataset.train.weights is not None:
         train = pack_sample_weights(dataset.train)

@@ -104,7 +104,7 @@ def measure_matmul_rates() -> MatmulRates:
 def resolve_matmul(
     numerics: Numerics, network: nn.Module, examples: int, batch: int, *, fused: bool = True
 ) -> Numerics:
-    """Return `numerics` with the matmul setting "auto" resolved to the fastest implementations for `network`.
+    """Choose the fastest matmul implementations for `network` if the setting is "auto". Return updated `numerics`.
 
     The choice is made for the network's largest layer.
 

@@ -77,7 +77,8 @@ class InputTrace(TorchFunctionMode):
         if func in _LOOKUPS and traced and traced[0] is tensors[0]:
             self.looked_up = True
         if func is F.embedding and bool(((args[0] < 0) | (args[0] >= len(args[1]))).any()):
-            raise IndexError("index out of range")  # On a GPU, the lookup itself would invalidate the CUDA context.
+            # On a GPU, the lookup itself would invalidate the CUDA context.
+            raise IndexError("Embedding index out of range: an input id is negative or exceeds the last row.")
         result = func(*args, **(kwargs or {}))
         if isinstance(result, Tensor) and result.dtype in _INDEX_DTYPES:
             self.made_integers |= any(x.is_floating_point() for x in tensors)
@@ -116,7 +117,10 @@ def _uncompiled(module: nn.Module) -> Iterator[None]:
 
 
 def _rescales(name: str, operands: list[Any]) -> bool:
-    """Return whether the torch operation `name` rescales its input, as in `255 * x`, so the input cannot be an id."""
+    """Return whether the torch operation `name` rescales a tensor, as in `255 * x`.
+
+    A tensor that is rescaled cannot hold integer ids.
+    """
     if any(isinstance(x, nn.Parameter) or (isinstance(x, float) and not x.is_integer()) for x in operands):
         return True
     return name in _MULTIPLICATIONS and any(isinstance(x, int | float) for x in operands)
@@ -198,9 +202,10 @@ def _find_ids(
 
 
 def _find_ids_in_multiple_inputs(module: nn.Module, train: Examples) -> IdType | None:
-    """Return how to pass integer ids to a module with several inputs: "int64", "float", or None for no change.
+    """Return the dtype in which a multi-input module expects ids such as tokens: "int64", "float" or None.
 
-    Such inputs are never scaled. They keep their dtypes, unless the module needs narrow integers widened to int64.
+    None means that the inputs need no conversion. Such inputs are never scaled. They keep their dtypes, unless the
+    module needs narrow integers widened to int64.
     """
     dtype, rows = _float_dtype(module), trial_rows(train)
     batch, widened = train.take(rows, dtype), replace(train, ids="int64").take(rows, dtype)
@@ -216,7 +221,10 @@ def _find_ids_in_multiple_inputs(module: nn.Module, train: Examples) -> IdType |
 
 @dataclass(frozen=True)
 class _Probe:
-    """A module to trace, with the input shapes that it may accept and the dtype of its weights."""
+    """A helper that runs trial forward passes on a user's module to see how it uses its input tensor.
+
+    It holds the module, the input shapes that it may accept, and the dtype of its weights.
+    """
 
     module: nn.Module
     max_batch: int | None

@@ -31,10 +31,10 @@ _MAX_INTERVAL_GROWTH = (
 
 
 class PollSchedule:
-    """The schedule for checking, in mid-epoch, whether any rank of a synchronous run wants to stop or checkpoint.
+    """A schedule of the steps at which the ranks of a synchronous run check for stop and checkpoint requests.
 
-    All ranks must poll after the same step, and rarely, because a poll makes them wait for the slowest. So each poll
-    also sets the number of steps before the next.
+    These polls take place in mid-epoch. All ranks must poll after the same step, and rarely, because a poll makes them
+    wait for the slowest. So each poll also sets the number of steps before the next.
 
     Attributes:
         interval: Number of steps between two polls. It is the same on all ranks.
@@ -61,7 +61,7 @@ class PollSchedule:
 
     @property
     def is_long_epoch(self) -> bool:
-        """Whether the current epoch has run long enough to be worth interrupting."""
+        """Whether the current epoch has lasted at least `MIN_INTERRUPT_SECONDS`, so that it may be interrupted."""
         return time.monotonic() - self._began >= MIN_INTERRUPT_SECONDS
 
 
@@ -181,7 +181,7 @@ class RunJournal(NullJournal):
             callback.on_step(self._running["task"], step)
 
     def on_epoch_sync(self, comm: Communicator) -> None:
-        """Gather each rank's throughput since the last epoch on rank 0, if throughput collection is enabled."""
+        """Gather each rank's throughput in the last epoch on rank 0, if throughput reporting is enabled."""
         if not self._time_spent:
             return
         now, before = self._time_spent(), self._spent_before
@@ -256,14 +256,14 @@ class RunJournal(NullJournal):
             callback.on_task_end(self.finished[-1]["task"])
 
     def record_kept_epoch(self, epoch: int) -> None:
-        """Record the zero-based `epoch` whose weights were restored as the best at the end of training.
+        """Record in the run summary that training ended by restoring the weights of the best `epoch` (zero-based).
 
         The entry is added to the summary of the last finished task.
         """
         self.finished[-1]["kept_epoch"] = epoch + 1
 
     def close(self) -> None:
-        """Call `on_train_end` on the callbacks that were created for this rank alone.
+        """Call `on_train_end` on this rank's own callbacks.
 
         Callbacks that all ranks share are not ended here, because they may outlive this rank.
         """

@@ -43,7 +43,7 @@ from anabranch.utils.status import printing_status
 
 
 def make_launcher(config: Config) -> Callable[[Sequence[str]], int] | None:
-    """Return a function that starts the run's MPI or torch.distributed processes, or None if none must be started.
+    """Return a function that launches the run's MPI or torch.distributed processes, or None if none are needed.
 
     The function takes the command-line arguments for the processes.
     """
@@ -152,7 +152,10 @@ def find_run_to_resume(options: TrainArguments) -> str | None:
 
 
 def use_current_processes(config: Config, arguments: Sequence[str]) -> Config:
-    """Adapt a resumed run's backend and process count to the current launcher and command-line `arguments`."""
+    """Return the config of a resumed run, with the backend and process count updated for how it was launched now.
+
+    Options that appear in the command-line `arguments` are kept.
+    """
     flags = {argument.partition("=")[0] for argument in standardize_arguments(arguments)}
     started = count_mpi_ranks() or count_torchrun_ranks()
     single_process = config.parallel.world not in PROCESS_BACKENDS
@@ -264,7 +267,10 @@ def adding_resume_command(folder: RunDirectory) -> Iterator[None]:
 
 
 def exit_without_failed_ranks(comm: Communicator, run: ResolvedRun) -> None:
-    """Report success to the launcher. If a rank has failed, exit without `MPI_Finalize`, which would wait for it."""
+    """Report a finished run to the launcher, and exit without `MPI_Finalize` if any rank has failed.
+
+    `MPI_Finalize` would wait for the failed rank.
+    """
     survivors = get_surviving_ranks(run, comm, run.server_ranks)
     if survivors.rank == 0:
         ExitReport(0).send()  # This overrides the exit code that mpirun returns when ranks have died.

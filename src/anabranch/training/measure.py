@@ -45,7 +45,7 @@ class Measure:
         return f"{self.name} ({self.unit})"
 
     def to_display_value(self, error: float) -> float:
-        """Convert a lower-is-better `error` to the metric's display value, such as 0.031 to 3.1 (percent)."""
+        """Convert the score `error` (lower is better) to the value shown to users, such as 0.031 to 3.1 (percent)."""
         return self.sign * self.scale * error
 
     def format_error(self, error: float) -> str:
@@ -53,7 +53,7 @@ class Measure:
         return f"{self.to_display_value(error):.2f}{'' if self.unit == '%' else ' '}{self.unit}"
 
     def to_recorded_value(self, error: float) -> float | None:
-        """Convert a lower-is-better `error` back to the metric's original sign, as logged in `steps.jsonl`.
+        """Convert the score `error` (lower is better) to the value logged in `steps.jsonl`, negating a log-likelihood.
 
         Return None for infinity, which JSON cannot represent.
         """

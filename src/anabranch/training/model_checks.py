@@ -87,9 +87,10 @@ def check_user_module(
 
 
 def limit_trial_batch(dataset: Dataset, batch_size: int | None) -> Dataset:
-    """Return `dataset` with its maximum batch size set to 1 if `batch_size` is 1, and otherwise unchanged.
+    """Make trial forward passes on `dataset` use a single example if the user's `batch_size` is 1.
 
-    Without this limit, the trial forward passes that check a user's module use two examples.
+    Return the dataset with that limit, or unchanged for other batch sizes. Without this limit, the trial forward passes
+    that check a user's module use two examples.
     """
     return dataset.with_max_batch(1) if batch_size == 1 else dataset
 

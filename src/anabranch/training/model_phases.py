@@ -167,7 +167,7 @@ class ModelWorkload:
 
 
 class ResolvedPhases(RankPhases):
-    """Base class that runs training and then fine-tuning on one rank, as described by a `ResolvedRun`.
+    """Base class for one rank's training and fine-tuning code, configured by a `ResolvedRun`.
 
     Ranks that have failed are excluded before fine-tuning.
     """
@@ -184,7 +184,7 @@ class ResolvedPhases(RankPhases):
 
 
 class ModelPhases(ResolvedPhases):
-    """The pretraining, supervised training and fine-tuning of one rank's copy or shard of the model.
+    """The code that one rank runs to pretrain, train and fine-tune its copy or shard of the model.
 
     Attributes:
         model: The run's model, or this rank's shard of it under model parallelism.
@@ -270,7 +270,7 @@ class ModelPhases(ResolvedPhases):
             journal.record_kept_epoch(kept_epoch)
 
     def _make_guessing_check(self, name: str, phase: Phase[Any]) -> GuessingCheck | None:
-        """Return a progress check that compares the classifier's loss with the loss of random guessing.
+        """Return a check that detects a classifier whose training loss is no better than random guessing.
 
         Return None if the check does not apply, as with a custom loss or without class labels.
         """
@@ -321,9 +321,9 @@ def _describe_hardware(run: ResolvedRun) -> str:
 
 
 def _describe_layer_copies(run: ResolvedRun, network: SplitNetwork) -> str:
-    """Return a log line with the memory per rank that ADMM needs to store activations between model stages.
+    """Return a log line that says how much memory each rank needs for the activations that ADMM stores.
 
-    This memory is large for wide layers and many examples.
+    ADMM stores the activations between the stages of the model. This memory is large for wide layers and many examples.
     """
     layers = [math.prod(stage.output_layout.shape) for stage in network.plan.stages[:-1]]
     size = estimate_copy_bytes(layers, -(-len(run.dataset.train) // run.workers), run.numerics.weight_dtype.itemsize)

@@ -142,7 +142,7 @@ def _gather_held_out(comm: Communicator, held_out: Examples) -> Examples:
 
 
 def with_partition_info(dataset: Dataset, comm: Communicator) -> Dataset:
-    """Return this rank's `dataset` with the sizes, statistics and fingerprint of all partitions. Collective.
+    """Add the sizes, statistics and fingerprint of all ranks' data to this rank's `dataset`. Collective.
 
     The validation sets are merged too. The data must have gone through `pool_partitions`.
     """

@@ -31,7 +31,7 @@ def place_on_device(rows: Rows, device: torch.device) -> Rows:
 
 @dataclass(frozen=True, eq=False)
 class DeviceExamples:
-    """Examples that are stored in GPU memory, where their batches are gathered.
+    """A copy of the training examples in GPU memory, from which minibatches are built directly on the GPU.
 
     Attributes:
         examples: The original examples on the CPU.

@@ -63,11 +63,11 @@ class LikelihoodMonitor(Callback):
         self._n_layers = 1
 
     def begin(self, number: int, restored: TaskState | None, *, leads: bool) -> Measure | None:
-        """Start monitoring layer `number` (from 0), and return a function that computes its validation error.
+        """Start monitoring the log-likelihood of a DBN layer, and return a function that gives its validation error.
 
-        The error is the negative log-likelihood, and only the leader computes it. Between two estimates the previous
-        value is repeated, so that an epoch without an estimate is never the best. Without a validation set, the result
-        is None.
+        `number` is the zero-based index of the layer. The error is the negative log-likelihood, and only the leader
+        computes it. Between two estimates the previous value is repeated, so that an epoch without an estimate is never
+        the best. Without a validation set, the result is None.
         """
         self._n_layers, validation = number + 1, self._dataset.validation
         if validation is None:

@@ -48,7 +48,7 @@ class ModelShard(Protocol):
 
 
 class ReplicaJournal(RunJournal):
-    """The logger and checkpoint manager of a rank that holds one shard of a model-parallel replica.
+    """The `RunJournal` for model parallelism, which logs progress and saves checkpoints of a sharded model.
 
     The ranks of a replica decide together when to stop and when to save. Checkpoints contain the full model.
 
@@ -426,7 +426,7 @@ class ShardedReplica:
         return build_for_shapes(run.user_objects.build, run.config.model, run.dataset, run.seed, run.numerics)
 
     def _allocate_full_model(self, meta_model: nn.Module) -> nn.Module:
-        """Allocate storage for the parameters of `meta_model` if this rank needs the full, unsharded model.
+        """Allocate memory for the parameters of `meta_model`, but only on ranks that need the unsharded model.
 
         The storage is file-backed and uninitialized.
         """
@@ -437,7 +437,7 @@ class ShardedReplica:
 
 
 def _redistribute_layer(rbm: SplitRBM, cell: PlannedLayer) -> tuple[Tensor, Tensor]:
-    """Return this rank's weights and biases for initializing a classifier layer from the sharded `rbm`.
+    """Return this rank's share of the weights and biases of a sharded `rbm`, to initialize a classifier layer.
 
     `cell` is the layer's entry in the model parallelism plan.
 

@@ -146,7 +146,7 @@ def _count_parameters(model: nn.Module) -> int:
 
 
 def _warn_about_data(run: ResolvedRun, meta_model: nn.Module) -> None:
-    """Warn about data that are valid, but from which the run would learn badly or slowly."""
+    """Warn about properties of the dataset that would hurt training, such as very large feature values."""
     dataset = run.dataset
     if not any(isinstance(module, SCALE_INSENSITIVE_MODULES) for module in meta_model.modules()):
         warn_large_inputs(dataset.train, dataset.name, "set the scale option to standard, or to minmax for images")
@@ -233,7 +233,10 @@ def _choose_outputs(config: Config, dataset: Dataset) -> Config:
 def _plan_run(
     config: Config, dataset: Dataset, user_objects: UserObjects, threads: int, *, layerwise: bool
 ) -> ResolvedRun:
-    """Validate a fully resolved `config`, and plan its training phases."""
+    """Validate `config` and return the `ResolvedRun`, with its plans for training and fine-tuning.
+
+    All defaults in `config` must have been filled in.
+    """
     options, examples, kind = PhaseOptions.of(config.training), dataset.examples, config.model.description.kind
     if config.run.tensorboard:
         check_tensorboard()
@@ -292,7 +295,7 @@ def _plan_finetuning(config: Config, examples: int, user_objects: UserObjects) -
 
 
 def _check_smallest_batch(run: ResolvedRun, network: nn.Module) -> None:
-    """Raise if some batch would have only one example and the user's network cannot train on such a batch."""
+    """Raise if training would produce a batch of one example that the user's network cannot handle."""
     n, workers, accumulate = run.dataset.examples, run.workers, run.training.plan.accumulate
 
     def avoids_single_examples(size: int) -> bool:

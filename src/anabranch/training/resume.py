@@ -37,7 +37,7 @@ def load_run_config(directory: RunDirectory) -> Config:
 
 
 def inherit_settings(config: C, stored: Config | Mapping[str, Any], names: Iterable[str]) -> C:
-    """Fill in the options in `names` from the original run's `stored` config, if they are unset or "auto".
+    """Return `config` with the options in `names` copied from the original run, where they are unset or "auto".
 
     Choosing again could give a different value, because timings vary and defaults change between releases.
     """
@@ -57,7 +57,9 @@ def find_changed_settings(
     requested: Mapping[str, Any],
     equivalences: Mapping[str, Callable[[Any, Any], bool]] | None = None,
 ) -> list[str]:
-    """Return the names in `requested` whose values differ from the stored ones. A missing value counts as None.
+    """Return the names of the settings that differ between the `stored` run and the `requested` resumption.
+
+    A missing value counts as None.
 
     Args:
         stored: Settings of the original run.
@@ -144,9 +146,10 @@ def recover_checkpoints(directory: RunDirectory) -> None:
 
 
 def update_time_limit(directory: RunDirectory, seconds: float | None) -> None:
-    """Store a resumed run's new time limit. If it is longer, continue from where the old limit stopped training.
+    """Change the time limit of a resumed run to `seconds`.
 
-    This reopens the first task that the old limit ended.
+    If the new limit is longer, training continues from where the old limit stopped it. This reopens the first task that
+    the old limit ended.
 
     Later tasks are discarded, because they were trained on that task's output. Call this before any rank reads a
     checkpoint. Every step can be repeated after a crash.

@@ -47,7 +47,7 @@ _DTYPES: dict[Precision, torch.dtype] = {
 
 @dataclass(frozen=True)
 class Matmuls:
-    """The matmuls of one training step.
+    """A description of the matrix multiplications in one training step, for counting FLOPs and timing them.
 
     Attributes:
         matrices: Shape (inputs, outputs) of each weight matrix.
@@ -90,7 +90,10 @@ def mlp_matmuls(sizes: Sequence[int]) -> Matmuls:
 
 
 def backprop_matmuls(matrices: tuple[tuple[int, int], ...], positions: tuple[int, ...] = ()) -> Matmuls:
-    """Return the matmuls of a forward and backward pass through `matrices`, without the gradient of the input."""
+    """Return the matmuls of one forward and backward pass through layers with the weight shapes `matrices`.
+
+    The gradient with respect to the network's input is not included.
+    """
     calls: list[tuple[int, MatmulKind]] = [(number, "up") for number in range(len(matrices))]
     for number in reversed(range(1, len(matrices))):
         calls += [(number, "across"), (number, "down")]
@@ -192,7 +195,7 @@ MIN_TASK_SECONDS = 1.0  # the matmul limit is measured only for tasks that train
 
 @dataclass(frozen=True)
 class StepWork:
-    """The computation in each step of a training task.
+    """The matmuls, batch size and number of concurrent processes of one training step.
 
     Attributes:
         matmuls: Matmuls of one step on one worker.
@@ -213,9 +216,9 @@ class StepWork:
 
 
 def get_work_by_task(run: ResolvedRun, model: nn.Module, network: nn.Module | None) -> dict[str, StepWork]:
-    """Return the matmul work per training step for each pretrained layer or supervised stage, by task name.
+    """Return the matmuls per step for each stage of training, such as pretraining a DBN layer or fine-tuning.
 
-    The result is empty for a user-defined module, whose matmuls are unknown.
+    The keys are the task names. The result is empty for a user-defined module, whose matmuls are unknown.
 
     Args:
         run: The resolved run.
@@ -275,7 +278,7 @@ def _pretraining_matmuls(plan: Pretraining, rbm: RBM) -> Matmuls:
 
 
 def _make_step_work(run: ResolvedRun, phase: Phase[Pretraining] | Phase[Supervision], matmuls: Matmuls) -> StepWork:
-    """Return the matmul work per training step in `phase`.
+    """Return the matmuls, batch size and process count of one step in the training or fine-tuning `phase`.
 
     It uses the actual batch size, which can be below the requested one.
     """

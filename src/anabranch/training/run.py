@@ -64,7 +64,10 @@ class UserObjects:
     class_weight: Mapping[Any, float] | None = None
 
     def for_rank(self, rank: int) -> "UserObjects":
-        """Return a copy with the module and loss that belong to `rank`, or `self` if there are no per-rank copies."""
+        """Return these user objects with the module and loss replaced by the copies made for `rank`.
+
+        Return `self` if there are no per-rank copies.
+        """
         if not self.replicas:
             return self
         module, loss = self.replicas[rank - self.first_rank]
@@ -214,10 +217,10 @@ def count_surviving_servers(run: ResolvedRun, alive: Communicator, comm: Communi
 
 
 def run_on_leader(run: ResolvedRun, comm: Communicator, take_over: Callable[[], None], fn: Callable[[], T]) -> T | None:
-    """Call `fn` on rank 0, or on its successor if it has failed. Return the result there, and None elsewhere.
+    """Call `fn` on the lead rank only, and return its result there and None on the other ranks.
 
-    With replicated servers rank 0 may have failed. The call is then collective, and the first surviving rank calls
-    `take_over` before `fn`.
+    The lead rank is rank 0, or its successor if rank 0 has failed. With replicated servers rank 0 may have failed. The
+    call is then collective, and the first surviving rank calls `take_over` before `fn`.
     """
     if not run.has_replicated_servers:
         return fn() if comm.rank == 0 else None

@@ -202,9 +202,10 @@ class RunDirectory:
     # Writing
 
     def create(self, config: "Config", *, overwrite: bool = False) -> None:
-        """Create the directory with `config.toml` and `environment.json`. If several processes try, one succeeds.
+        """Create the run directory, and write `config.toml` and `environment.json` to it.
 
-        With `overwrite`, the files of an existing run are deleted first, and other files are kept.
+        If several processes try at once, only one succeeds. With `overwrite`, the files of an existing run are deleted
+        first, and other files are kept.
         """
         from anabranch.utils.environment import collect_environment
 
@@ -305,7 +306,9 @@ class RunDirectory:
 
     @contextmanager
     def try_shared_lock(self) -> Iterator[bool | None]:
-        """Try to take a shared lock, which prevents training in the directory. This needs no write permission.
+        """Try to lock the run directory so that no training can start in it.
+
+        The lock is shared, and needs no write permission.
 
         Yields:
             True on success, False if a process is training here, and None if the file cannot be locked at all.

@@ -30,7 +30,7 @@ def set_up(
     open_folder: Callable[[ResolvedRun], Folder],
     expected_error: type[Exception] = Exception,
 ) -> tuple[ResolvedRun, Folder]:
-    """Resolve the run and open its run directory on every rank. Collective.
+    """Fill in the run's automatic options and open its run directory, consistently on all ranks. Collective.
 
     Rank 0 goes first, because it may have to download the data. It also chooses the dtype, device and matmul backend
     for all ranks, and creates the directory.
@@ -90,7 +90,10 @@ def broadcast_matmul_choice(comm: Communicator, products: str) -> str:
 
 
 def _with_common_dtype(config: Config, comm: Communicator) -> Config:
-    """Resolve dtype "auto" to float32 on all ranks if their CPUs differ and one is slow at bfloat16. Collective."""
+    """Choose float32 on all ranks if dtype is "auto" and bfloat16 is slow on any rank's CPU. Collective.
+
+    The CPUs are only timed if the ranks have different CPU models.
+    """
     if config.training.dtype != "auto" or config.training.device != "cpu":
         return config
     if len(set(all_gather_object(comm, get_processor_name()))) == 1:
@@ -104,13 +107,16 @@ def _with_common_dtype(config: Config, comm: Communicator) -> Config:
 
 
 def _get_leader_choices(run: ResolvedRun, folder: RunDirectory | None) -> tuple[dict[str, str], str | None]:
-    """Return the machine-dependent options that rank 0 has resolved, and the path of the run directory."""
+    """Return the dtype, device and matmul implementation that rank 0 chose, and the run directory's path."""
     choices = {name: run.config[name] for name in ("dtype", "device", "products")}
     return choices, None if folder is None else str(folder.path)
 
 
 def open_run_directory(run: ResolvedRun, *, resume: bool, overwrite: bool = False) -> RunDirectory:
-    """Create or reopen the run directory, report it to the launcher, and log how to stop the run."""
+    """Create the run directory, or reopen it when resuming, and return it.
+
+    Also report the directory to the launcher, and log how to stop the run.
+    """
     folder = RunDirectory(Path(run.config.run.out or claim_run_path(run.config)))
     if resume:
         warn_if_device_changed(folder, run.config)

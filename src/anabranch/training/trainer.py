@@ -129,13 +129,16 @@ def _run_phases(phases: RankPhases) -> None:
 
 
 def survives_failures(config: Config, comm: Communicator | None) -> bool:
-    """Return whether the other processes of `comm` take over the workers of one that fails."""
+    """Return whether training continues after a process fails, with the other processes taking over its work."""
     return config.parallel.survive and comm is not None and Feature.FAILURES in comm.provides
 
 
 @contextmanager
 def _stopping_together(comm: Communicator, group: Communicator | None) -> Iterator[None]:
-    """Propagate a stop signal from the training ranks in `group` to the idle ranks of `comm`, as `Interrupted`."""
+    """Return a context that raises `Interrupted` on idle ranks too when a signal stops the training ranks.
+
+    `group` holds the training ranks, and `comm` holds all ranks.
+    """
     if group is comm or Feature.FAILURES in comm.provides:  # fault-tolerant ranks continue or exit independently
         yield
         return

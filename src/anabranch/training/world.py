@@ -106,7 +106,10 @@ def resolve_backend(config: Config) -> Config:
 
 
 def _check_can_multiplex(config: Config, processes: int) -> None:
-    """Raise if the run cannot place several ranks in one process, as it must with only `processes` processes."""
+    """Raise if the run needs one process per rank, because it uses shared memory or MPI windows.
+
+    Call this when the run has fewer `processes` than ranks.
+    """
     shares_memory = any(entry.one_node for entry in config.all_capabilities) or config.layout.workers_per_replica > 1
     if shares_memory or config.parallel.server == "window":
         raise UsageError(
@@ -117,9 +120,9 @@ def _check_can_multiplex(config: Config, processes: int) -> None:
 
 
 def detect_launched_ranks(requested: World) -> tuple[World, int]:
-    """Detect the backend that launched this process, and return it with its number of ranks (0 without a launcher).
+    """Detect whether MPI or torch.distributed launched this process. Return the backend name and rank count.
 
-    If both MPI and torch.distributed are available, the `requested` backend decides.
+    The count is 0 without a launcher. If both MPI and torch.distributed are available, the `requested` backend decides.
     """
     group_size, n_launched = count_process_group_ranks(), count_mpi_ranks()
     by_mpirun = group_size == n_launched and "OMPI_COMM_WORLD_SIZE" in os.environ  # tasks started by srun may lack MPI
@@ -133,7 +136,10 @@ def detect_launched_ranks(requested: World) -> tuple[World, int]:
 
 
 def is_standalone(requested: World) -> bool:
-    """Return whether the `requested` backend trains in this process alone, even if a launcher started others."""
+    """Return whether this process trains by itself, ignoring any other processes that a launcher started.
+
+    `requested` is the backend that the user asked for.
+    """
     return requested in SINGLE_PROCESS_BACKENDS or (
         requested == "auto" and not count_process_group_ranks() and is_in_mpi_pool()
     )
@@ -180,10 +186,11 @@ def count_process_cores(comm: Communicator | None) -> int:
 
 
 def resolve_server(config: Config, comm: Communicator) -> Config:
-    """Return `config` with `--server auto` resolved and the worker count adjusted to match. Collective.
+    """Choose between MPI windows and dedicated parameter servers for `--server auto`. Collective.
 
-    One-sided MPI windows are used if a quick probe shows that they work well. Otherwise the first ranks become
-    dedicated parameter servers. `Unsupported` is raised if the backend lacks a feature that the strategy needs.
+    Return `config` with that choice and a matching worker count. One-sided MPI windows are used if a quick probe shows
+    that they work well. Otherwise the first ranks become dedicated parameter servers. `Unsupported` is raised if the
+    backend lacks a feature that the strategy needs.
     """
     _check_features(config, comm)
     copies = config.parallel.copies

@@ -118,7 +118,7 @@ class Callback:
     """
 
     def on_task_begin(self, task: TaskInfo) -> None:
-        """Handle the start or resumption of a task: supervised training, pretraining of a layer, or fine-tuning."""
+        """Handle the start or resumption of supervised training, pretraining of one layer, or fine-tuning."""
 
     def on_step(self, task: str, step: Step) -> None:
         """Handle one training step (a weight update) on rank 0.
@@ -141,7 +141,7 @@ class Callback:
         """Handle the parameter server statistics (pushes, fetches, staleness) at the end of asynchronous training."""
 
     def on_task_end(self, task: str) -> None:
-        """Handle the end of a task: supervised training, pretraining of a layer, or fine-tuning."""
+        """Handle the end of supervised training, pretraining of one layer, or fine-tuning."""
 
     def on_train_end(self) -> None:
         """Release the callback's resources when training ends.

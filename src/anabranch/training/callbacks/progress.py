@@ -88,7 +88,7 @@ class Display(Callback):
         """Print a status line."""
 
     def activate(self) -> "Display":
-        """Return the display that this rank uses after it takes over progress reporting from a failed rank 0."""
+        """Return the progress display to use when this rank replaces a failed rank 0."""
         return self
 
     def close(self) -> None:
@@ -175,7 +175,10 @@ class PlainDisplay(Display):
 
 
 class NotebookDisplay(PlainDisplay):
-    """A notebook display that overwrites one progress line per task, because notebooks keep all printed output."""
+    """A progress display for notebooks that updates one line in place.
+
+    Each training task gets a single line, because notebooks keep all printed output.
+    """
 
     pause = NOTEBOOK_SECONDS
     _written = 0  # length of the progress line that the next one overwrites

@@ -79,7 +79,10 @@ class Recorder(Callback):
         return recorder
 
     def state(self) -> list[Any]:
-        """Return the state needed for failover: the file's length and checksum, and the buffered steps."""
+        """Return the state that another rank needs to continue `steps.jsonl` if this rank fails.
+
+        The state consists of the file's length, its checksum, and the buffered steps.
+        """
         if len(self._buffered) >= MAX_FAILOVER_STEPS:
             self._write(to_disk=False)
         pending = [[task, *dataclasses.astuple(step)] for task, step in self._buffered]

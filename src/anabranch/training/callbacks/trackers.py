@@ -182,9 +182,10 @@ class Tracker(Callback):
 
 
 def _avoid_conflicts(options: dict[str, Any], existing: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the `options` that still need logging, renamed to avoid overwriting the tracker's `existing` values.
+    """Return the run options to log to the experiment tracker, without overwriting its `existing` values.
 
-    A name that already has a different value gets the prefix `anabranch_`, with a number if that is taken too.
+    Options that are already logged are omitted. A name that already has a different value gets the prefix `anabranch_`,
+    with a number if that is taken too.
     """
     renamed = {}
     for name, value in options.items():

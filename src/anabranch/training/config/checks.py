@@ -129,7 +129,7 @@ def _check_needs(config: Config, *needs: Need, asynchronous: bool = False) -> No
 
 
 def _unmet_need_message(config: Config, need: Need, options: list[str], *, asynchronous: bool) -> str | None:
-    """Return an error message saying why `options` do not apply to this run, or None if they do apply.
+    """Return the error message for command-line `options` that do not apply to this run, or None if they apply.
 
     `need` is the requirement that the options share, such as "dbn".
     """
@@ -301,7 +301,7 @@ def _check_width(model: ModelDescription, ranks: int, option: str) -> None:
 
 
 def _check_parts(config: Config, count: int) -> None:
-    """Reject options that conflict with splitting the network into `count` separately trained groups of layers."""
+    """Validate the options for a strategy that trains `count` groups of layers separately, such as ADMM."""
     parallel, training = config.parallel, config.training
     kind = config.model.description.kind
     if kind == "dbn" and config.capabilities().parts is not None:

@@ -104,7 +104,7 @@ class Heuristics:
 
     @property
     def learns_slowly(self) -> bool:
-        """Whether training is expected to progress slowly per epoch, due to many asynchronous or elastic workers."""
+        """Whether the run is expected to learn slowly because it has many asynchronous or elastic-averaging workers."""
         return self.workers > 2 * _ASYNC_WORKERS and self.entry.steps in ("late", "elastic")
 
     def choose_learning_rate(self, rule: RuleName, base_rate: float, momentum: float) -> float:
@@ -195,7 +195,7 @@ class Heuristics:
         return {name: value for name, value in chosen.items() if name not in user_options}
 
     def _sync_interval(self) -> int | None:
-        """Return a shortened number of steps between synchronizations, or None to keep the strategy's default."""
+        """Return the number of steps between synchronizations if the strategy's default is too long, otherwise None."""
         default = self.entry.defaults.get("every")
         if not isinstance(default, int):
             return None

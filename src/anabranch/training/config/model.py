@@ -70,7 +70,7 @@ class ModelDescription:
         return self.sizes[-1] if self.kind == "mlp" and self.sizes else self.network.outputs
 
     def matches(self, other: "ModelDescription") -> bool:
-        """Return whether this description matches the complete description `other`, ignoring unspecified sizes."""
+        """Return whether `other` describes the same model. Sizes that this description omits match any value."""
         shape, layers = self.network.shape or other.network.shape, self.network.layers or other.network.layers
         return replace(self, sizes=self.sizes or other.sizes, network=Convolutional(shape, layers)) == other
 

@@ -254,7 +254,10 @@ class RankLayout:
 
     @classmethod
     def of(cls, options: ParallelOptions, entries: Collection[Capabilities]) -> "RankLayout":
-        """Compute the rank layout from the parallel `options` and the strategies' capabilities (`entries`)."""
+        """Compute which ranks are workers and which are servers, from the distributed training `options`.
+
+        `entries` are the capabilities of the run's strategies.
+        """
         strategy_options, copies = options.explicit_strategy_options(), options.copies
         parts = next((strategy_options.get("parts", entry.parts) for entry in entries if entry.parts is not None), None)
         span = parts or options.model_parallel_size
@@ -298,7 +301,10 @@ class RankLayout:
         return self.carriers or self.ranks
 
     def count_workers(self, started: int) -> int:
-        """Return the number of workers for `started` launched ranks. Raise if the options need another count."""
+        """Return the number of workers when the launcher has started `started` ranks.
+
+        Raise if the options require a different number of ranks.
+        """
         server_ranks = self.servers * self.span + self.data_servers
         if (started - server_ranks) % self.span:
             raise UsageError(

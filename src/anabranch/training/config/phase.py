@@ -28,9 +28,9 @@ N = TypeVar("N", int, float)
 
 @dataclass(frozen=True)
 class PhaseOptions:
-    """The hyperparameters of either training or fine-tuning, under common names without the `finetune_` prefix.
+    """The hyperparameters that training and fine-tuning share, such as epochs and learning rate.
 
-    Fine-tuning has no early momentum.
+    The field names have no `finetune_` prefix. Fine-tuning has no early momentum.
     """
 
     epochs: int
@@ -53,7 +53,7 @@ class PhaseOptions:
 
     @classmethod
     def of(cls, table: TrainingOptions | FineTuningOptions) -> "PhaseOptions":
-        """Create `PhaseOptions` from `table`, which is a `TrainingOptions` or a `FineTuningOptions`."""
+        """Extract the shared hyperparameters from a `TrainingOptions` or `FineTuningOptions` object."""
         return cls(**{name: getattr(table, table_name) for name, table_name in _table_field_names(table).items()})
 
     def apply_to(self, table: Table) -> Table:
@@ -82,9 +82,10 @@ class PhaseOptions:
     def with_fixed_defaults(
         self, strategy: Capabilities, workers: int, examples: int, behavior: Behavior = CURRENT
     ) -> "PhaseOptions":
-        """Return a copy with an unset momentum or batch size filled in from fixed defaults (`--defaults plain`).
+        """Return a copy in which the momentum and batch size, if unset, have their fixed (non-heuristic) defaults.
 
-        The early momentum is at most the later one, so that `--momentum 0` disables momentum from the first epoch.
+        These are the defaults of `--defaults plain`. The early momentum is at most the later one, so that `--momentum
+        0` disables momentum from the first epoch.
         """
         default_momentum = fixed_default_momentum(self.optimizer, strategy)
         momentum = default_momentum if self.momentum is None else self.momentum
@@ -95,12 +96,15 @@ class PhaseOptions:
 
     @property
     def batch(self) -> int:
-        """The batch size per worker, which must already be resolved."""
+        """The batch size per worker. Raises `ValueError` if the default has not been filled in yet."""
         return _require_resolved(self.batch_size)
 
     @property
     def rule(self) -> Rule:
-        """The optimizer settings. The momentum must already be resolved."""
+        """The optimizer settings, such as learning rate, momentum and schedule.
+
+        The default momentum must have been filled in.
+        """
         momentum, early = _require_resolved(self.momentum), _require_resolved(self.early_momentum)
         return Rule(
             self.optimizer,
@@ -118,7 +122,10 @@ class PhaseOptions:
 
     @property
     def stopping(self) -> Stopping:
-        """The stopping criterion of the phase. In DBN pretraining it applies to each layer."""
+        """The criterion for ending training: a fixed number of epochs, convergence, or early stopping.
+
+        In DBN pretraining it applies to each layer.
+        """
         if self.stop == "convergence" and (self.patience is not None or self.keep == "best"):
             raise UsageError(
                 f"{flag('stop')} convergence monitors the training error, so it cannot be combined with "
@@ -143,7 +150,9 @@ def _resolve_early_momentum(early_momentum: float | None, momentum: float) -> fl
 
 def _require_resolved(value: N | None) -> N:
     if value is None:
-        raise ValueError("A phase option is still None. Fill in the defaults with anabranch.training.config first.")
+        raise ValueError(
+            "A training phase option is still None (the batch size or a momentum). Call resolve_defaults first."
+        )
     return value
 
 

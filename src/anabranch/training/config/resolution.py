@@ -87,7 +87,7 @@ def _resolve_training(config: Config, heuristics: Heuristics) -> TrainingOptions
 
 
 def _resolve_initial_std(config: Config, heuristics: Heuristics) -> ModelOptions:
-    """Return the model options with larger initial weights for a DBN that trains for few steps."""
+    """Return the model options with a larger default `initial_std`, for a DBN that trains for only a few steps."""
     if not (
         isinstance(config.model.initial_std, DefaultFloat)
         and _uses_heuristics(config, PhaseOptions.of(config.training))
@@ -152,7 +152,10 @@ def describe_hyperparameters(config: Config, resolved: Config) -> str:
 
 
 def with_default_scale(config: Config) -> Config:
-    """Return `config` with standard scaling if it has Gaussian units and the user chose no scaling."""
+    """Return `config` with feature standardization enabled by default if the RBM has Gaussian visible units.
+
+    A scaling that the user chose is kept.
+    """
     needs_scaling = config.model.units.endswith("gaussian") and config.data.scale == "auto"
     if not (needs_scaling and _uses_heuristics(config, PhaseOptions.of(config.training))):
         return config
@@ -160,7 +163,10 @@ def with_default_scale(config: Config) -> Config:
 
 
 def _uses_heuristics(config: Config, phase: PhaseOptions) -> bool:
-    """Return whether the unset hyperparameters of `phase` are chosen by heuristics instead of fixed defaults."""
+    """Return whether default hyperparameters are chosen by heuristics instead of being fixed values.
+
+    `phase` holds the options of either training or fine-tuning.
+    """
     steps = config.training.steps
     if not config.run.behavior.suited_steps:
         return False

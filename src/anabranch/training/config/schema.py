@@ -250,7 +250,7 @@ class TrainingOptions:
 
     @property
     def precision(self) -> Precision:
-        """The `dtype` option, which must already be resolved from "auto"."""
+        """The numeric precision that the `dtype` option selects. Raises `ValueError` if `dtype` is still "auto"."""
         if self.dtype == "auto":
             raise ValueError("dtype is still 'auto'. Resolve it first with anabranch.training.device.")
         return self.dtype
@@ -269,7 +269,10 @@ class TrainingOptions:
 
     @property
     def numerics(self) -> Numerics:
-        """The precision, device and matmul implementation of the run. `dtype` and `device` must be resolved."""
+        """The precision, device and matmul implementation of the run.
+
+        `dtype` and `device` must no longer be "auto".
+        """
         return Numerics(self.precision, self.torch_device, self.products)
 
 
@@ -337,7 +340,7 @@ class RunOptions:
 
     @property
     def behavior(self) -> Behavior:
-        """The version-dependent behavior of the run, so that runs from older releases can be reproduced.
+        """The compatibility settings that make a run from an older release load data and choose defaults as it did.
 
         The `rules` field selects the version.
         """

@@ -112,7 +112,7 @@ def to_toml_tables(config: Config) -> dict[str, dict[str, Any]]:
 
 
 def with_model_defaults(config: Config, model: str, target: str | None = None) -> Config:
-    """Return `config` with the training defaults for the architecture `model` applied.
+    """Return `config` with the default training options of the architecture named by `model`.
 
     An MLP gets different defaults if a `target` column is set.
     """
