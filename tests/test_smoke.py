@@ -40,7 +40,7 @@ def test_train_command_reaches_a_test_error_well_below_chance(run):
 
 
 @pytest.mark.parametrize("backend", ["mpi", "torch"])
-def test_train_on_two_processes_equals_simulation(run, backend, tmp_path, warm_python):
+def test_training_on_two_processes_gives_the_same_weights_as_simulation(run, backend, tmp_path, warm_python):
     if backend == "mpi" and not find_mpirun():
         pytest.skip("no mpirun")
     options = ["--workers", "2", "--backend", backend, "--out", "run"]
@@ -82,7 +82,7 @@ def test_sample_command_writes_a_png_for_a_trained_rbm(tmp_path):
     assert (tmp_path / "samples.png").read_bytes().startswith(b"\x89PNG")
 
 
-def test_split_command_prints_a_plan_that_mentions_ranks(capsys):
+def test_split_command_prints_a_model_parallel_plan(capsys):
     assert main(["split", "--model", "mlp:64-16-10", "--cluster", "laptop"]) == 0
     assert "rank" in capsys.readouterr().out
 
@@ -103,7 +103,7 @@ def test_fit_reaches_a_test_error_well_below_chance():
     assert anabranch.fit(nn.Linear(64, 10), "digits", workers=2, epochs=2, progress=False).test_error < CHANCE_ERROR / 2
 
 
-def test_custom_training_loop_converges_inside_the_distributed_context_manager():
+def test_custom_training_loop_converges_with_the_spread_api():
     module = nn.Linear(2, 1)
     with anabranch.spread(module, optimizer := torch.optim.SGD(module.parameters(), 0.1), "averaging", every=2):
         for _ in range(30):
@@ -113,7 +113,7 @@ def test_custom_training_loop_converges_inside_the_distributed_context_manager()
     assert module(torch.ones(2)).item() == pytest.approx(3)
 
 
-def test_simulated_workers_report_identical_decreasing_errors():
+def test_simulated_workers_agree_on_the_training_error_and_reduce_it():
     def program(comm):
         task = anabranch.task(nn.Linear(64, 10), "digits", comm, epochs=2)
         list(anabranch.Allreduce().run(task, comm))

@@ -120,7 +120,7 @@ def test_partial_fit_step_matches_numpy_reference_and_scikit_learn() -> None:
     assert ours.h_samples_.shape == (20, 4)
 
 
-def test_positive_and_negative_gradient_terms_each_divide_by_their_own_sample_count() -> None:
+def test_partial_fit_gradient_is_correct_when_sample_count_differs_from_batch_size() -> None:
     ours = with_saturated_biases(
         BernoulliRBM(4, learning_rate=0.3, batch_size=20, random_state=0, n_iter=0).fit(PATTERNS)
     )
@@ -168,7 +168,7 @@ def test_algorithm_can_change_between_partial_fit_calls() -> None:
 
 
 @pytest.mark.parametrize("state", [7, np.random.RandomState(7)], ids=["seed", "stream"])
-def test_second_fit_is_identical_with_an_integer_seed_but_differs_with_an_rng_object(state: Any) -> None:
+def test_refitting_is_reproducible_only_if_random_state_is_an_integer(state: Any) -> None:
     rbm = BernoulliRBM(5, n_iter=2, random_state=state, workers=2, batch_size=7)
     first, second = (weights(rbm.fit(PATTERNS)) for _ in range(2))
     same = all(np.array_equal(a, b) for a, b in zip(first, second, strict=True))

@@ -49,7 +49,7 @@ def test_cnn_learns_to_classify_images_with_various_layers(options: dict[str, An
     np.testing.assert_allclose(fitted.predict_proba(IMAGES).sum(1), 1, atol=1e-6)
 
 
-def test_images_give_identical_weights_whether_flattened_sparse_tensors_or_lists() -> None:
+def test_fitted_weights_do_not_depend_on_the_format_of_the_input_images() -> None:
     fitted = clone(CNN).fit(ROWS, NAMES)
     assert (fitted.image_shape_, fitted.n_features_in_) == ((1, 8, 8), 64)
     assert fitted.model_ == "cnn:1x8x8-conv4@3-max2-8-3"
@@ -59,7 +59,7 @@ def test_images_give_identical_weights_whether_flattened_sparse_tensors_or_lists
         np.testing.assert_allclose(fitted.predict_proba(x), fitted.predict_proba(ROWS), atol=1e-6)
 
 
-def test_flat_images_with_image_shape_parameter_train_like_reshaped_images() -> None:
+def test_passing_image_shape_is_equivalent_to_reshaping_the_input() -> None:
     wide = clone(CNN).set_params(image_shape=(4, 16)).fit(ROWS, NAMES)
     assert wide.image_shape_ == (1, 4, 16)
     assert_bitwise_equal(wide, clone(CNN).fit(ROWS.reshape(90, 4, 16), NAMES))
@@ -176,7 +176,7 @@ def test_image_shape_different_from_fit_raises_value_error() -> None:
         fitted.set_params(warm_start=True, image_shape=(4, 16)).fit(ROWS, NAMES)
 
 
-def test_last_hidden_layer_with_one_unit_per_class_triggers_a_warning() -> None:
+def test_warns_when_the_last_hidden_layer_size_equals_the_number_of_classes() -> None:
     with pytest.warns(Notice, match="layers ends with 3 units, which equals the number of classes"):
         clone(CNN).set_params(layers="conv4@3-3").fit(IMAGES, NAMES)
 

@@ -9,7 +9,7 @@ X = np.random.default_rng(0).random((90, 3))
 Y = X @ [3e5, -2e5, 0] + 1e6
 
 
-def test_regressor_learns_large_target_values_in_every_fitting_mode(tmp_path):
+def test_regressor_learns_with_fit_partial_fit_and_early_stopping(tmp_path):
     full_fit = MLPRegressor(8, max_iter=10, random_state=0).fit(X, Y)
     assert full_fit.score(X, Y) > 0.95
     incremental = MLPRegressor(8, random_state=0)

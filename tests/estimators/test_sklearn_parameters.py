@@ -84,7 +84,7 @@ DIFFERENT: list[tuple[dict[str, Any], dict[str, Any]]] = [
 @pytest.mark.parametrize(
     ("one", "other", "same"), [(*pair, True) for pair in EQUIVALENT] + [(*pair, False) for pair in DIFFERENT], ids=str
 )
-def test_fitted_weights_depend_on_parameter_values_not_on_which_alias_is_used(
+def test_parameter_aliases_give_the_same_weights_for_the_same_values(
     one: dict[str, Any], other: dict[str, Any], same: bool
 ) -> None:
     first, second = (clone(MLP).set_params(**options).fit(CLOUDS, NAMES) for options in (one, other))
@@ -92,7 +92,7 @@ def test_fitted_weights_depend_on_parameter_values_not_on_which_alias_is_used(
     assert np.isfinite(first.predict_proba(CLOUDS)).all()
 
 
-def test_dbn_constant_schedule_can_be_selected_through_the_learning_rate_parameter() -> None:
+def test_dbn_learning_rate_parameter_accepts_constant_as_a_schedule_name() -> None:
     dbn = DBNClassifier((8,), pretrain_iter=1, max_iter=4, batch_size=5, random_state=5)
     options: list[dict[str, Any]] = [{"learning_rate": "constant"}, {"schedule": "constant"}, {}]
     via_learning_rate, via_schedule, cosine = (

@@ -41,7 +41,7 @@ def test_reconstruction_loss_and_gradient_match_torch(dtype: torch.dtype, linear
     torch.testing.assert_close(total, 1 + 0.25 * difference.sum(0), rtol=1e-5, atol=1e-5)
 
 
-def test_loss_of_confidently_wrong_unit_equals_its_logit_magnitude() -> None:
+def test_cross_entropy_is_exact_for_saturated_logits() -> None:
     """-log σ(-50) is 50, and -log σ(50) is negligible."""
     x, zeros = torch.tensor([[50.0, 50.0, -50.0]]), torch.zeros(3)
     v = torch.tensor([[0.0, 1.0, 1.0]])

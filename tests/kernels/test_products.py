@@ -23,7 +23,7 @@ def random_integers(rows, columns, density, transposed, dtype):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("dtype", "name"), BACKENDS)
-def test_integer_matmul_is_exact_in_every_memory_layout_and_stays_within_its_output(dtype, name):
+def test_matmul_backends_are_exact_on_integers_and_do_not_write_out_of_bounds(dtype, name):
     torch.manual_seed(0)
     densities = [(1, 1), (0.1, 1), (1, 0.05)]
     for (m, k, n), (left, right), *transposed, beta in itertools.product(SHAPES, densities, (0, 1), (0, 1), (0.0, 0.5)):
@@ -50,7 +50,7 @@ def test_tiled_matmul_is_bitwise_identical_to_sequential_fused_multiply_adds(thr
 
 @pytest.mark.parametrize("value", [torch.nan, torch.inf])
 @pytest.mark.parametrize("sparse_side", ["left", "right"])
-def test_tiled_matmul_propagates_non_finite_values_despite_skipping_zeros(sparse_side, value):
+def test_tiled_matmul_propagates_non_finite_values_from_a_product_with_a_sparse_matrix(sparse_side, value):
     torch.manual_seed(0)
     sparse, dense, out = torch.randn(70, 200) * (torch.rand(70, 200) < 0.05), torch.randn(200, 70), torch.empty(70, 70)
     dense[150, 66] = value
@@ -104,7 +104,7 @@ def test_fma_support_is_detected_from_cpu_features(triple, features, expected, m
     assert machine.has_fma() == expected
 
 
-def test_autotuning_is_cached_per_cpu_and_avoids_tiled_matmul_without_fma(tmp_path, monkeypatch):
+def test_autotuning_selects_tiled_matmul_only_on_cpus_with_fma(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     monkeypatch.setattr(backends, "find_fastest_backend", lambda candidates, cases: next(iter(candidates)))
     for features, expected in (("+avx,+fma", "tiled"), ("", "torch")):

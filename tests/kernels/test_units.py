@@ -32,7 +32,7 @@ def mean(x: Tensor, bias: Tensor, linear: bool = False) -> Tensor:
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_hidden_sampling_kernel_draws_states_and_accumulates_scaled_probabilities(dtype: torch.dtype) -> None:
+def test_hidden_sampling_kernel_matches_the_reference_states_and_probabilities(dtype: torch.dtype) -> None:
     x, bias = inputs(dtype)
     p = mean(x, bias)
     states, total = torch.full_like(x, 9), torch.ones_like(bias)
@@ -56,7 +56,7 @@ def test_rng_stream_continues_across_calls_of_the_hidden_sampling_kernel() -> No
 
 
 @pytest.mark.parametrize("x", [-3.0, 0.0, 0.7])
-def test_hidden_activation_probability_is_exact_over_all_16_bit_random_values(x: float) -> None:
+def test_hidden_unit_is_active_for_exactly_the_expected_share_of_16_bit_random_values(x: float) -> None:
     words = np.arange(65536, dtype=np.uint16).view(np.uint64)  # four units' words each
     values, states, total = np.empty((1, 4)), np.empty((1, 4)), np.zeros(4)
     state, on = np.zeros(4, np.uint64), 0
@@ -98,9 +98,7 @@ def test_visible_mean_matches_torch(dtype: torch.dtype, linear: bool) -> None:
 
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("linear", [False, True])
-def test_reconstruction_kernel_returns_squared_error_and_accumulates_differences(
-    dtype: torch.dtype, linear: bool
-) -> None:
+def test_reconstruction_kernel_matches_the_reference_error_and_bias_gradient(dtype: torch.dtype, linear: bool) -> None:
     x, bias = inputs(dtype)
     v = random_normal(ROWS, UNITS, seed=3, dtype=dtype)
     expected = mean(x, bias, linear)

@@ -160,7 +160,7 @@ def test_unlabeled_batch_raises_usage_error() -> None:
     "make", [lambda: mlp([4, 5, 3]), lambda: mlp([4, 5, 3], activation="relu"), lambda: EmbeddingNetwork(True)]
 )
 @pytest.mark.parametrize("penalty", [0.0, 0.5])
-def test_gradient_chunks_reported_during_backward_make_up_the_full_gradient(make: Any, penalty: float) -> None:
+def test_gradient_computed_in_chunks_equals_the_full_gradient(make: Any, penalty: float) -> None:
     torch.manual_seed(3)
     network = make()
     plain = back_propagation(network)

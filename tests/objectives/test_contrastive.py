@@ -79,7 +79,7 @@ def negative_phase(rbm: RBM, v: Tensor, k: int, seed: int) -> Tensor:
 
 @pytest.mark.parametrize("units", ["bernoulli", "gaussian"])
 @pytest.mark.parametrize("k", [1, 3])
-def test_gradient_matches_central_differences_of_the_free_energy_gap(units: str, k: int) -> None:
+def test_cd_gradient_matches_finite_differences_of_the_free_energy(units: str, k: int) -> None:
     """CD descends F(v⁺) - F(v⁻) with v⁻ held fixed: central differences in every parameter."""
     rbm = tiny_rbm(4, 3, units)
     v = torch.rand(5, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(1))

@@ -107,7 +107,7 @@ def anchored_loss(outputs, y):
     return nn.functional.cross_entropy(outputs[0], y) + outputs[1]
 
 
-def test_layer_stops_providing_sufficient_factors_once_its_weight_penalty_is_nonzero():
+def test_weight_that_also_gets_a_gradient_from_a_penalty_has_no_sufficient_factors():
     torch.manual_seed(0)
     objective = BackPropagation(Anchored(), loss=anchored_loss)
     second = 12 * 7 + 7

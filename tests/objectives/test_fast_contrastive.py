@@ -189,7 +189,7 @@ def test_non_contiguous_batch_gives_the_same_gradient_and_is_not_modified() -> N
     assert torch.equal(setting.build().gradient(Batch(x.clone()))[1], g)
 
 
-def test_bfloat16_batch_gives_the_same_result_under_mixed_precision() -> None:
+def test_mixed_precision_gradient_is_the_same_for_float32_and_bfloat16_batches() -> None:
     setting = Setting("bf16-mixed")
     batch = setting.batch()
     loss, g = setting.build().gradient(batch)

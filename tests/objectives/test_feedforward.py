@@ -127,7 +127,7 @@ def test_dropout_in_lower_precision_matches_float64(precision: Precision) -> Non
     assert_near(g.double(), expected, TOLERANCE[precision])
 
 
-def test_dropout_preserves_the_mean_of_a_linear_readout() -> None:
+def test_dropout_leaves_the_expected_value_of_a_logit_unchanged() -> None:
     """All hidden units feed one logit, whose mean over many masks must equal its value without dropout."""
     hidden, n, keep = 40, 20_000, 0.6
     dropped = network(sizes=[12, hidden, 2], dropout=1 - keep)
@@ -375,7 +375,7 @@ def test_networks_other_than_sigmoid_mlps_fall_back_to_autograd(kind: str) -> No
 
 
 @pytest.mark.parametrize("kind", DECEPTIVE)
-def test_hooks_tied_weights_or_custom_forward_rule_out_optimized_backprop(kind: str) -> None:
+def test_network_with_hooks_tied_weights_or_custom_forward_is_not_a_plain_sigmoid_mlp(kind: str) -> None:
     assert not is_sigmoid_mlp(deceptive(kind))
 
 

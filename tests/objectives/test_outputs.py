@@ -81,7 +81,7 @@ def test_negative_or_non_finite_penalty_raises_usage_error(penalty: float) -> No
         back_propagation(network(), penalty=penalty)
 
 
-def test_penalized_objective_keeps_the_seeding_and_buffers_of_the_wrapped_objective() -> None:
+def test_adding_a_weight_penalty_preserves_dropout_seeding_and_batch_norm_buffers() -> None:
     net = nn.Sequential(nn.Linear(4, 3, dtype=torch.float64), nn.BatchNorm1d(3, dtype=torch.float64), nn.Dropout(0.5))
     objective = back_propagation(net, penalty=0.1, precision="float64")
     assert set(objective.state()) == {"1.running_mean", "1.running_var", "1.num_batches_tracked"}

@@ -174,7 +174,7 @@ def test_runs_with_server_ranks_survive_random_worker_failures() -> None:
 
 
 @pytest.mark.slow
-def test_runs_with_mpi_windows_finish_or_report_the_failed_ranks() -> None:
+def test_one_sided_training_under_random_failures_finishes_or_names_the_failed_ranks() -> None:
     counts = {"finished": 0, "lost": 0}
     for seed in range(80):
         rng = np.random.default_rng(1000 + seed)

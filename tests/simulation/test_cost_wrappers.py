@@ -96,7 +96,7 @@ def test_straggler_delays_depend_only_on_the_epoch_seed() -> None:
     assert abs(first - other) > 1e-3
 
 
-def test_stand_in_objective_advances_the_clock_like_the_real_one_without_computing() -> None:
+def test_timing_only_objective_advances_the_simulated_clock_without_computing_gradients() -> None:
     context = make_context(1)
 
     def program(comm: SimulatedCommunicator) -> float:

@@ -99,7 +99,7 @@ def is_fatal(failure: Failure) -> bool:
 
 
 @pytest.mark.slow
-def test_run_with_random_failures_gives_failure_free_weights_or_raises_peer_lost_error() -> None:
+def test_random_failures_either_leave_the_weights_unchanged_or_raise_peer_lost_error() -> None:
     baselines = {(seed % len(STRATEGIES), n): run(method(seed), n, ()) for seed in range(3) for n in range(2, 7)}
     counts = {"finished": 0, "lost": 0}
     for seed in range(SCHEDULES):

@@ -67,7 +67,7 @@ def test_training_row_extracts_errors_and_epochs_from_the_summary() -> None:
 
 
 @pytest.mark.parametrize(("target", "seconds"), [(0.5, 2.0), (0.3, 2.0), (0.2, 5.0), (0.05, None)])
-def test_time_to_target_is_the_first_epoch_that_reaches_the_target_error(
+def test_time_to_target_is_the_time_of_the_first_epoch_that_reaches_the_target_error(
     tmp_path: Path, target: float, seconds: float | None
 ) -> None:
     lines = [

@@ -120,7 +120,7 @@ def test_hogwild_on_several_nodes_raises_usage_error() -> None:
     ids=lambda parallel: "-".join(str(value) for value in parallel.values()),
 )
 @pytest.mark.parametrize("workers", [1, 5])
-def test_timing_only_simulation_matches_full_simulation_time_for_each_strategy(
+def test_skipping_computation_does_not_change_simulated_time_for_any_strategy(
     workers: int, parallel: dict[str, Any], tmp_path: Path
 ) -> None:
     run = make_run(workers, examples=workers * SHARD, **parallel)
@@ -144,7 +144,7 @@ def test_timing_only_simulation_matches_full_simulation_time_for_each_strategy(
     ],
     ids=str,
 )
-def test_timing_only_simulation_matches_full_simulation_time_with_augmentation(
+def test_skipping_computation_does_not_change_simulated_time_with_augmentation(
     model: str, parallel: dict[str, Any], tmp_path: Path
 ) -> None:
     run = make_run(3, model, augment="shift=1,elastic=5", **parallel)
@@ -170,7 +170,7 @@ def test_timing_only_simulation_matches_full_simulation_time_with_augmentation(
     ],
     ids=str,
 )
-def test_timing_only_simulation_matches_full_simulation_time_with_model_parallelism(
+def test_skipping_computation_does_not_change_simulated_time_with_model_parallelism(
     model: str, augment: str | None, parallel: dict[str, Any], tmp_path: Path
 ) -> None:
     """For a DBN, this includes the exchange of each layer's outputs between the shards."""
@@ -183,7 +183,7 @@ def test_timing_only_simulation_matches_full_simulation_time_with_model_parallel
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["window", "ranks:1", "ranks:2"])
-def test_timing_only_simulation_matches_full_simulation_time_with_batch_norm(
+def test_skipping_computation_does_not_change_simulated_time_with_batch_norm(
     server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Buffers are sent to the server with each push."""
@@ -218,7 +218,7 @@ def test_post_local_sgd_takes_as_long_as_allreduce_before_it_switches_to_local_s
     )
 
 
-def test_timing_only_simulation_matches_full_simulation_time_when_one_worker_fine_tunes(tmp_path: Path) -> None:
+def test_skipping_computation_does_not_change_simulated_time_when_one_worker_fine_tunes(tmp_path: Path) -> None:
     run = make_run(4, finetune_workers="one")
     _, accounts = run_timing_only(run)
     _, full_accounts = run_training(run, tmp_path / "run")
@@ -229,7 +229,7 @@ def test_timing_only_simulation_matches_full_simulation_time_when_one_worker_fin
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "finetune_strategy"), [("averaging", "downpour"), ("downpour", "allreduce")])
-def test_timing_only_simulation_matches_full_simulation_time_with_a_fine_tuning_strategy(
+def test_skipping_computation_does_not_change_simulated_time_with_a_fine_tuning_strategy(
     strategy: str, finetune_strategy: str, tmp_path: Path
 ) -> None:
     run = make_run(3, strategy=strategy, finetune_strategy=finetune_strategy, server="ranks:2")

@@ -43,7 +43,7 @@ def test_proximal_step_matches_numerical_minimizer() -> None:
     )
 
 
-def test_unpenalized_proximal_step_moves_downhill_by_a_fixed_fraction_of_the_norm() -> None:
+def test_proximal_step_without_penalty_is_a_normalized_gradient_step() -> None:
     x, g = randn(3, 4), randn(3, 4, seed=1)
     moved = proximal_step(x, g, x, torch.zeros_like(x), 1e-12, STRIDE) - x
     torch.testing.assert_close(moved.norm() / x.norm(), torch.tensor(STRIDE, dtype=torch.float64))
@@ -55,7 +55,7 @@ def test_proximal_step_moves_activations_that_start_at_zero() -> None:
     assert 0 < proximal_step(x, g, x, x, 1e-12, STRIDE).norm() < 1e-3
 
 
-def test_lower_stage_loss_has_the_same_minimizer_and_gradient_as_the_augmented_lagrangian() -> None:
+def test_loss_of_a_lower_network_stage_is_equivalent_to_the_augmented_lagrangian() -> None:
     tie = Tie(5, (4,), randn(1), upper=False)
     tie.x.copy_(randn(5, 4))
     tie.multiplier.copy_(randn(5, 4, seed=1))
@@ -72,7 +72,7 @@ def test_lower_stage_loss_has_the_same_minimizer_and_gradient_as_the_augmented_l
     torch.testing.assert_close(slope * 2 * BETA, BETA * (y - tie.x[rows]).detach() - tie.multiplier[rows])
 
 
-def test_each_network_stage_processes_a_data_group_one_turn_after_the_stage_above() -> None:
+def test_admm_schedule_pipelines_data_groups_from_the_top_stage_downward() -> None:
     table = ["0 1 2 3 0 1 2 3", ". 0 1 2 3 0 1 2", ". . 0 1 2 3 0 1"]
     for part, row in zip((2, 1, 0), table, strict=True):
         result = [get_visit(turn, part, groups=4, parts=3) for turn in range(8)]
@@ -80,7 +80,7 @@ def test_each_network_stage_processes_a_data_group_one_turn_after_the_stage_abov
     assert [visit.round for turn in range(8) if (visit := get_visit(turn, 0, 4, 3))] == [0, 0, 0, 0, 1, 1]
 
 
-def test_network_stages_run_one_at_a_time_when_there_is_a_single_data_group() -> None:
+def test_admm_stages_run_sequentially_when_the_data_is_not_split_into_groups() -> None:
     busy = [[part for part in range(3) if get_visit(turn, part, groups=1, parts=3)] for turn in range(6)]
     assert busy == [[2], [1], [0], [2], [1], [0]]
 

@@ -171,7 +171,7 @@ def test_huge_learning_rate_raises_diverged_error(case: Case) -> None:
 
 
 @pytest.mark.parametrize("rule", [Rule("sgd", 0.1, momentum=0.9), Rule("adam", 0.1)], ids=["momentum", "adam"])
-def test_momentum_and_adam_require_server_rank(rule: Rule) -> None:
+def test_momentum_and_adam_need_a_dedicated_parameter_server_rank(rule: Rule) -> None:
     with pytest.raises(UsageError, match="requires a server rank, because one-sided windows"):
         Downpour(rule)
     with pytest.raises(UsageError, match="Use --server ranks:1"):

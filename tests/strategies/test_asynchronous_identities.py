@@ -88,7 +88,7 @@ def test_one_worker_downpour_with_servers_equals_torch_optimizer_bitwise(
 
 @pytest.mark.parametrize("objective", OBJECTIVES)
 @pytest.mark.parametrize("strategy", [Downpour(PLAIN), Hogwild(PLAIN)], ids=["downpour", "hogwild"])
-def test_one_worker_with_mpi_windows_equals_unfused_sgd_bitwise(
+def test_one_worker_with_one_sided_mpi_is_bitwise_identical_to_serial_sgd(
     objective: Callable[[], Objective], strategy: Strategy
 ) -> None:
     """A window adds -η g, which is rounded before the addition. Torch's fused optimizer may round only once."""
@@ -104,7 +104,9 @@ def test_one_worker_with_mpi_windows_equals_unfused_sgd_bitwise(
 
 
 @pytest.mark.parametrize("objective", OBJECTIVES)
-def test_one_worker_with_mpi_windows_equals_unfused_adagrad_bitwise(objective: Callable[[], Objective]) -> None:
+def test_one_worker_with_one_sided_mpi_is_bitwise_identical_to_serial_adagrad(
+    objective: Callable[[], Objective],
+) -> None:
     reference, part = objective(), make_shard(0, 1)
     sums = torch.zeros_like(reference.weights)
     for epoch in range(3):
@@ -122,7 +124,7 @@ def test_one_worker_with_mpi_windows_equals_unfused_adagrad_bitwise(objective: C
 
 @pytest.mark.parametrize("hosting", [Hosting(), RANKS], ids=str)
 @pytest.mark.parametrize("objective", OBJECTIVES)
-def test_overwriting_and_additive_pushes_match_serial_training_with_one_worker(
+def test_one_worker_matches_serial_training_whether_it_pushes_weights_or_updates(
     objective: Callable[[], Objective], hosting: Hosting
 ) -> None:
     rule = Rule("sgd", 0.1, momentum=0.9)
@@ -212,7 +214,7 @@ def test_downpour_fetch_and_push_intervals_are_independent() -> None:
     assert objective.weights.tolist() == [-6.0] * 4
 
 
-def test_downpour_reapplies_its_local_step_to_weights_fetched_in_the_background() -> None:
+def test_downpour_keeps_its_latest_local_update_when_a_background_fetch_completes() -> None:
     """Weights fetched during a step lack that step's push, so the replica applies its local step on top of them."""
     ((objective,), traffic) = run_constant(Downpour(Rule("sgd", 0.5), overlap=True), 1)
     assert objective.seen == [-0.5 * step for step in range(12)]
@@ -253,7 +255,7 @@ def test_single_worker_with_overlapped_communication_matches_serial_training(
 
 @pytest.mark.parametrize("workers", [1, 4])
 @pytest.mark.parametrize("hosting", [RANKS, Hosting("ranks", 2, copies=2)], ids=["single", "replicated"])
-def test_staleness_with_overlapped_communication_is_bounded_when_compute_takes_no_time(
+def test_mean_staleness_with_overlapped_communication_is_below_twice_the_worker_count(
     workers: int, hosting: Hosting
 ) -> None:
     """With n equal workers, a push is stale by one round of n pushes plus the earlier pushes of its own round."""
@@ -308,7 +310,7 @@ def test_slow_worker_takes_fewer_steps_without_delaying_others() -> None:
     assert ends[0][1] <= 156 / 3.25 + 5  # the sum of the speeds is 3.25 steps a second
 
 
-def test_elastic_force_matches_hand_computed_values() -> None:
+def test_easgd_elastic_force_pulls_worker_and_center_toward_each_other() -> None:
     """Two workers, α = 0.45: from w₁ = 3, w₂ = 7, c = 1 in turn: e₁ = 0.9, c = 1.9; e₂ = 2.295, c = 4.195."""
     first, second, center = (torch.tensor([value], dtype=torch.float64) for value in (3.0, 7.0, 1.0))
     e = torch.empty(1, dtype=torch.float64)
@@ -462,7 +464,7 @@ def push_ones(hosting: Hosting, workers: int, times: int) -> list[Tensor]:
     return SimulatedWorld(workers + hosting.servers).run(program)
 
 
-def test_stale_put_overwrites_other_workers_update() -> None:
+def test_writing_back_stale_weights_overwrites_the_update_of_another_worker() -> None:
     """Rank 1 fetches before rank 0 puts, and puts after it. Rank 0's update is lost, and the staleness is reported."""
 
     def work(task: Task, replica: Replica) -> Iterator[Step]:

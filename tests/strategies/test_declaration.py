@@ -85,7 +85,7 @@ def test_compare_command_accepts_a_newly_registered_strategy(folder: Path) -> No
 
 
 @pytest.mark.processes
-def test_flags_of_a_new_strategy_are_checked_for_range_and_selected_strategy(folder: Path) -> None:
+def test_new_strategy_flags_are_rejected_when_out_of_range_or_used_with_another_strategy(folder: Path) -> None:
     foreign, out_of_range = ((folder / f"{name}.txt").read_text() for name in ("foreign", "range"))
     assert "--pull-every 3 cannot be combined with --strategy averaging." in foreign
     assert "supports it: tethered." in foreign
@@ -148,7 +148,7 @@ def test_subclass_of_builtin_strategy_takes_same_flags() -> None:
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
-def test_inspecting_builtin_class_reproduces_its_catalog_entry(name: str) -> None:
+def test_metadata_derived_from_a_builtin_strategy_class_matches_the_strategy_catalog(name: str) -> None:
     builtin = CATALOGUE[name]
     assert builtin.kind is not None
     actual = inspect_strategy(builtin.kind)

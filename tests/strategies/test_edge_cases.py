@@ -121,7 +121,7 @@ def test_decoupled_diloco_converges_when_latency_exceeds_the_sync_interval():
 
 
 @pytest.mark.parametrize("every", [5, 7, 11, 50])
-def test_asynchronous_local_sgd_equals_diloco_when_the_last_round_is_short(every):
+def test_asynchronous_local_sgd_matches_diloco_even_with_an_incomplete_last_round(every):
     expected = train(DiLoCo(RULE, every), 3, classifier)[-1]
     actual = train(AsyncLocal(RULE, every), 3, classifier, servers=1)[-1]
     assert len(actual.losses) == 12
@@ -142,12 +142,12 @@ def test_asynchronous_local_sgd_completes_all_epochs_despite_a_slow_or_failed_wo
 
 
 @pytest.mark.parametrize(("every", "fragments", "delay"), [(10, 1, 0), (10, 2, 0), (10, 1, 1)])
-def test_decoupled_diloco_extends_training_by_its_communication_delay(every, fragments, delay):
+def test_decoupled_diloco_takes_one_extra_step_per_step_of_communication_delay(every, fragments, delay):
     ranks = train(DecoupledDiLoCo(RULE, every, fragments, delay), 3, classifier, servers=1)
     assert [len(rank.losses) for rank in ranks[1:]] == [12 + delay] * 3
 
 
-def test_large_dirichlet_concentration_gives_every_worker_the_class_frequencies():
+def test_large_dirichlet_concentration_gives_every_worker_the_global_class_distribution():
     frequencies = torch.tensor([0.7, 0.0, 0.25, 0.05])
     labels = torch.repeat_interleave((20_000 * frequencies).round().long())
     order = order_for_partition(labels, "dirichlet:10000", 5, 0)
@@ -222,7 +222,7 @@ def test_stored_config_without_dirichlet_prior_defaults_to_uniform(tmp_path):
     assert stored_config(path).parallel.dirichlet_prior == "uniform"
 
 
-def test_run_resumed_from_an_old_checkpoint_keeps_the_old_algorithm_behavior():
+def test_algorithm_corrections_apply_to_new_runs_but_not_to_runs_from_old_checkpoints():
     def resumed(state):
         return anabranch.Task(BackPropagation(mlp((2, 2))), None, FixedEpochs(1), restored=state)
 

@@ -56,7 +56,9 @@ def test_one_worker_averaging_matches_serial_loop(strategy: Strategy, objective:
 
 
 @pytest.mark.parametrize("objective", [rbm, pcd])
-def test_allreduce_and_averaging_agree_when_momentum_starts_late(objective: Callable[[], Objective]) -> None:
+def test_allreduce_and_averaging_give_the_same_weights_when_momentum_starts_after_one_epoch(
+    objective: Callable[[], Objective],
+) -> None:
     """The first step with momentum includes the previous gradient, whether torch or the objective applies it."""
     rule = Rule("sgd", learning_rate=0.1, momentum=0.9, early_momentum=0.0, early_epochs=1)
     reduced, averaged = (train(method, 1, objective)[0].weights for method in (Allreduce(rule), Averaging(rule)))

@@ -92,7 +92,7 @@ def test_streaming_diloco_with_one_fragment_equals_diloco(every):
         (SlowMo(RULE, 5), BMUF(RULE, 5, block_momentum=0.5, nesterov=False)),
     ],
 )
-def test_strategy_reduces_to_a_simpler_strategy_with_limiting_hyperparameters(one, other):
+def test_special_cases_of_strategies_give_the_same_weights_as_simpler_strategies(one, other):
     torch.testing.assert_close(train_last_worker(one).weights, train_last_worker(other).weights, atol=1e-6, rtol=0)
 
 
@@ -151,7 +151,7 @@ def test_fedprox_round_averages_only_selected_workers():
     torch.testing.assert_close(ranks[0].weights, w[selected].mean(0))
 
 
-def test_majority_vote_and_radial_merge_match_hand_computed_values():
+def test_sign_majority_vote_and_radial_averaging_combine_updates_correctly():
     assert SimulatedWorld(4).run(lambda c: majority(torch.arange(5) > c.rank, c))[0].tolist() == [-1, -1, 0, 1, 1]
     actual = merge_updates(torch.tensor([[7.0, 0], [0, 14]]), torch.tensor([3.0, 4]), "radial")
     assert actual.tolist() == pytest.approx([11 * 0.6, 11 * 0.8])
@@ -168,7 +168,7 @@ def test_demo_optimizer_sends_largest_dct_coefficients_and_keeps_residual():
     torch.testing.assert_close(sent + m, before)
 
 
-def test_powersgd_is_exact_when_its_rank_covers_gradient_rank():
+def test_powersgd_is_lossless_when_the_approximation_rank_is_high_enough():
     def wide():
         return BackPropagation(mlp([6, 30, 3], activation="tanh", generator=generator(1)))
 

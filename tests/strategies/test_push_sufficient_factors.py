@@ -93,7 +93,7 @@ def anchored_objective():
 @pytest.mark.parametrize(
     "strategy", [Allreduce(synchronous.RULE), Downpour(asynchronous.RULE, hosting=TWO_SERVERS, n_push=3)]
 )
-def test_sufficient_factors_include_penalty_gradient_that_starts_at_zero(strategy):
+def test_sufficient_factors_match_dense_gradients_when_a_weight_penalty_starts_at_zero(strategy):
     gradients, factored = (
         train_weights(replace(strategy, push=push), 4, anchored_objective)
         for push in ("gradients", "sufficient-factors")

@@ -73,7 +73,7 @@ def test_ending_an_epoch_returns_the_number_of_skipped_examples() -> None:
         assert not tracker.reached
 
 
-def test_failed_workers_count_toward_neither_quorum_nor_skipped_examples() -> None:
+def test_failed_workers_are_excluded_from_the_quorum_and_the_skipped_example_count() -> None:
     """Two of four workers have finished and three are needed. Two of three are too few, but two of two suffice."""
     tracker, _ = quorum(0.75, 4)
     tracker.record_pass_end(0)
@@ -239,7 +239,7 @@ STRATEGIES: dict[str, Callable[[float], Strategy]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", STRATEGIES)
-def test_every_example_is_applied_or_counted_as_skipped(name: str) -> None:
+def test_every_example_is_either_trained_on_or_counted_as_skipped(name: str) -> None:
     """Two runs must also be bitwise identical."""
     first, second = (Run(STRATEGIES[name](0.75), TWO_SLOW) for _ in range(2))
     used = first.examples
@@ -318,7 +318,7 @@ def test_quorum_run_resumes_at_interrupted_epoch() -> None:
 
 
 @pytest.mark.parametrize("kind", [Downpour, ProjectAdam])
-def test_warm_start_examples_are_added_to_first_epoch(kind: type[Downpour] | type[ProjectAdam]) -> None:
+def test_warm_start_examples_count_toward_the_first_epoch(kind: type[Downpour] | type[ProjectAdam]) -> None:
     """One worker trains on 80 examples in 16 s. Then every worker, including that one, starts on its shard."""
     run = Run(kind(RULE, warm_start=0.5, hosting=RANKS, quorum=0.75), TWO_SLOW)
     assert run.journal.ends == [20, 24, 28]
@@ -340,7 +340,7 @@ def test_quorum_without_server_rank_raises_usage_error() -> None:
         assert kind(quorum=0.75, hosting=RANKS).quorum == 0.75
 
 
-def test_finishing_a_shard_with_unpushed_gradients_raises_usage_error() -> None:
+def test_ending_an_epoch_with_unpushed_gradients_raises_usage_error() -> None:
     """The examples would otherwise arrive after the end of their epoch."""
 
     def work(task: Task, replica: Replica) -> Iterator[Step]:

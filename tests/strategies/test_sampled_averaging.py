@@ -34,7 +34,7 @@ def test_result_is_independent_of_worker_count_when_all_workers_draw_the_same_sa
         torch.testing.assert_close(outcome.weights, alone[0].weights, rtol=1e-6, atol=1e-7)
 
 
-def test_averaged_solution_of_a_quadratic_is_the_mean_of_the_shard_means() -> None:
+def test_sampled_averaging_finds_the_minimum_of_a_quadratic() -> None:
     """On a quadratic, a long search ends at the mean of the sample."""
     outcomes = train(SampledAveraging(iterations=20, draws="shard", sample=1.0), 3)
     data = examples().features
@@ -97,7 +97,7 @@ def test_zero_iterations_raise_usage_error() -> None:
         SampledAveraging(iterations=0)
 
 
-def test_divergence_error_quotes_no_learning_rate_when_the_strategy_has_no_optimizer() -> None:
+def test_divergence_error_omits_the_learning_rate_value_for_line_search_strategies() -> None:
     class NanLoss(Quadratic):
         def gradient(self, batch: Batch) -> tuple[float, torch.Tensor]:
             return float("nan"), super().gradient(batch)[1]

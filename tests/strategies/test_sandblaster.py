@@ -52,7 +52,7 @@ def expected() -> torch.Tensor:
 @pytest.mark.slow
 @pytest.mark.parametrize("servers", [1, 2, 3])
 @pytest.mark.parametrize("workers", [2, 7])
-def test_weights_do_not_depend_on_worker_server_or_backup_count(
+def test_weights_do_not_depend_on_the_number_of_workers_servers_or_backup_tasks(
     workers: int, servers: int, expected: torch.Tensor
 ) -> None:
     for backups in (0, 1):

@@ -88,7 +88,7 @@ def run_timed(
 
 @pytest.mark.parametrize("objective", [quadratic, rbm, classifier])
 @pytest.mark.parametrize("worker_index", [0, 2])
-def test_shared_replica_with_one_active_worker_trains_like_a_private_replica(
+def test_sharing_a_model_replica_changes_nothing_when_only_one_worker_trains(
     worker_index: int, objective: Callable[[], Objective]
 ) -> None:
     private, shared = (
@@ -105,7 +105,7 @@ def test_shared_replica_with_one_active_worker_trains_like_a_private_replica(
         assert one.losses == other.losses
 
 
-def test_shared_replica_with_one_active_worker_matches_a_private_one_under_overlap() -> None:
+def test_sharing_a_model_replica_with_idle_workers_does_not_change_overlapped_fetches() -> None:
     """Parameters that arrive during a computation replace the replica's at the same step."""
     private, shared = (
         run_timed(
@@ -186,7 +186,7 @@ class Nodes(ZeroCosts):
         return one // self._ranks == other // self._ranks
 
 
-def test_warning_is_given_when_a_node_boundary_leaves_a_replica_with_fewer_workers() -> None:
+def test_warns_when_a_node_has_too_few_workers_to_fill_a_shared_replica() -> None:
     """The server takes one of four slots on the first node, which leaves three workers there."""
     strategy = Downpour(PLAIN, hosting=RANKS, workers_per_replica=2)
     with pytest.warns(Notice, match="1 of 4 replicas have fewer than 2 workers, because .* on a node"):

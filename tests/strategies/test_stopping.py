@@ -47,7 +47,9 @@ def test_improvement_equal_to_tolerance_counts_as_progress() -> None:
         ([5, 4, 3, 2, 1, 0], True),  # the limit
     ],
 )
-def test_patience_stops_after_epochs_without_new_minimum(errors: list[float], ends: bool) -> None:
+def test_early_stopping_triggers_when_the_error_has_not_improved_for_patience_epochs(
+    errors: list[float], ends: bool
+) -> None:
     assert Patience(2, limit=6, least=0.1).done(errors) is ends
 
 
@@ -80,7 +82,7 @@ def test_zero_epochs_raise_usage_error() -> None:
         FixedEpochs(0)
 
 
-def test_push_spanning_several_epochs_counts_once_toward_convergence() -> None:
+def test_push_that_covers_several_epochs_uses_up_only_one_epoch_of_patience() -> None:
     """Each asynchronous push completes five epochs of 60 examples, which all get its mean loss."""
     task = Task(Quadratic(), make_shard(0, 1), Convergence(0.1, limit=99))
     task.mark_asynchronous()
@@ -94,7 +96,7 @@ def test_push_spanning_several_epochs_counts_once_toward_convergence() -> None:
     assert tracker.stop == FINISHED
 
 
-def test_epoch_limit_counts_every_epoch_completed_by_one_push() -> None:
+def test_epoch_limit_is_enforced_when_one_push_covers_several_epochs() -> None:
     task = Task(Quadratic(), make_shard(0, 1), FixedEpochs(7))
     task.mark_asynchronous()
     tracker = EpochTracker(task, lambda conclude, _epochs, _save: conclude())

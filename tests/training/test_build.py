@@ -66,7 +66,7 @@ def test_meta_model_with_a_trillion_parameters_can_be_built() -> None:
     assert sum(p.numel() for p in meta_model.parameters()) > 10**12
 
 
-def test_user_model_is_built_with_real_weights_instead_of_on_meta() -> None:
+def test_user_defined_model_is_not_built_on_the_meta_device() -> None:
     """User code may compute with the weights while it builds the model."""
 
     def build(_options: ModelOptions, _dataset: Dataset, _seed: int, numerics: Numerics) -> nn.Module:

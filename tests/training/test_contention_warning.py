@@ -10,7 +10,7 @@ from anabranch.utils.status import printing_status
 
 
 @pytest.mark.parametrize(("threads", "other_load", "warns"), [(2, 0.5, True), (2, 0.1, False), (1, 0.5, False)])
-def test_contention_warning_needs_several_threads_and_high_external_load(
+def test_cpu_contention_warning_appears_only_for_multithreaded_runs_on_a_busy_machine(
     threads: int, other_load: float, warns: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     measured, display = threading.Event(), Mock()

@@ -32,7 +32,7 @@ def test_feature_maps_are_the_filter_outputs_for_the_first_example() -> None:
     assert (recorded.image_shape, recorded.first) == ((1, 3, 3), conv)
 
 
-def test_modules_are_grouped_into_one_layer_per_convolution() -> None:
+def test_feature_maps_are_grouped_by_convolutional_block() -> None:
     described = Convolutional.parse("1x12x12-conv20@3-max2-norm5-local3@2-32-10")
     recorded = record_feature_maps(build_cnn(described), Examples(torch.ones(1, 144)), torch.float32)
     assert [layer.modules for layer in recorded.layers] == [
@@ -97,7 +97,7 @@ def test_maps_recorded_before_a_forward_error_are_kept() -> None:
 
 
 @pytest.mark.parametrize("other", [nn.Linear(9, 2), nn.Sequential(nn.Linear(9, 4), nn.ReLU())])
-def test_a_network_without_convolutions_is_not_called(other: nn.Module) -> None:
+def test_recording_feature_maps_skips_a_network_without_convolutions(other: nn.Module) -> None:
     other.register_forward_hook(lambda *_: pytest.fail("it was called"))
     recorded = record_feature_maps(other, ROWS, torch.float32)
     assert (recorded.as_json(), recorded.tensors()) == ({}, {})

@@ -84,6 +84,6 @@ def test_tiled_matmul_warns_for_a_custom_module():
         weights(nn.Linear(300, 3), matmul="tiled")
 
 
-def test_tiled_matmul_matches_plain_with_allreduce_momentum_and_clipping():
+def test_tiled_and_plain_matmul_give_the_same_weights_in_allreduce_training():
     options = {"strategy": "allreduce", "workers": 2, "momentum": 0.9, "clip_norm": 0.1}
     torch.testing.assert_close(*(weights("mlp:300-8-3", matmul=name, **options) for name in ("tiled", "plain")))

@@ -17,7 +17,7 @@ from anabranch.training.device import MatmulRates
         ([True, False], "tiled,onednn,tiled", "torch,onednn,torch"),
     ],
 )
-def test_tiled_matmul_needs_fma_on_every_rank(fma, chosen, expected, monkeypatch):
+def test_tiled_matmul_is_used_only_if_the_cpu_of_every_rank_supports_fma(fma, chosen, expected, monkeypatch):
     monkeypatch.setattr(machine, "has_fma", iter(fma).__next__)
     backends = SimulatedWorld(2).run(lambda comm: setup.broadcast_matmul_choice(comm, "" if comm.rank else chosen))
     assert backends == [expected] * 2

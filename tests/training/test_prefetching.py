@@ -97,7 +97,7 @@ def test_data_servers_handle_unlabeled_examples() -> None:
     assert run_with_data_servers(1, 1, labelled=False)
 
 
-def test_worker_can_stop_an_epoch_early() -> None:
+def test_worker_can_end_an_epoch_early_while_data_servers_are_prefetching() -> None:
     assert run_with_data_servers(2, 2, max_batches=1)
 
 

@@ -112,7 +112,7 @@ def test_sampled_layer_outputs_are_binary_and_independent_of_sharding() -> None:
     assert not torch.equal(batch.x, other.x)
 
 
-def test_sampling_outputs_or_reconstructions_changes_the_trained_weights() -> None:
+def test_sampling_binary_states_instead_of_probabilities_changes_the_pretrained_weights() -> None:
     plain, outputs, both = (
         pretrained(2, FixedEpochs(1), draw=draw)[0][0].layers
         for draw in (Draw(), Draw(outputs=True), Draw(reconstruction=True, outputs=True))

@@ -26,7 +26,7 @@ def test_rank_display_shows_a_summary_with_throughput_bars_and_waiting_time() ->
     ]
 
 
-def test_only_the_slowest_of_forty_ranks_are_listed() -> None:
+def test_rank_display_lists_only_the_slowest_ranks_when_there_are_many() -> None:
     throughputs = [Throughput(rank, 1000 + 10 * (rank * 7 % 40), 1.0) for rank in range(40)]
     first, *lines = format_rank_lines(throughputs)
     slowest = sorted(sorted(range(40), key=lambda rank: throughputs[rank].rate)[:MAX_LISTED_RANKS])

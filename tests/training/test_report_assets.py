@@ -35,7 +35,9 @@ def dbn() -> DBN:
     return DBN([64, 20, 10], std=0.3, generator=torch.Generator().manual_seed(0))
 
 
-def test_dbn_with_classifier_writes_images_and_evaluation_json(dataset: Dataset, dbn: DBN, tmp_path: Path) -> None:
+def test_report_assets_of_a_dbn_classifier_include_images_and_evaluation_json(
+    dataset: Dataset, dbn: DBN, tmp_path: Path
+) -> None:
     result = evaluate_classifier(dbn.classifier(10), dataset.test.chunks(100))
     write_report_assets(RunDirectory(tmp_path), dataset, dbn, result, torch.float32, 0)
     images = load_file(tmp_path / "pictures.safetensors")
@@ -75,7 +77,7 @@ def test_samples_of_a_saturated_rbm_follow_its_visible_biases() -> None:
     assert sampled.round().tolist() == [[1.0, 0.0, 1.0, 0.0]] * 2
 
 
-def test_disabling_sampling_returns_only_reconstructions() -> None:
+def test_layer_images_contain_only_reconstructions_when_sampling_is_disabled() -> None:
     dbn = DBN([4, 3, 2], std=0.1)
     x = torch.rand(2, 4, generator=torch.Generator().manual_seed(0))
     unsampled, sampled = make_layer_images(dbn, x, 0, sampled=False), make_layer_images(dbn, x, 0)

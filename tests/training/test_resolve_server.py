@@ -24,7 +24,7 @@ def lines():
         (False, "ranks:1", 2, "parameters are held by server rank 0: it was quick"),
     ],
 )
-def test_server_rank_is_used_when_the_one_sided_communication_probe_fails(
+def test_dedicated_server_rank_is_used_when_one_sided_communication_does_not_work(
     works: bool, server: str, workers: int, message: str, lines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(world, "probe", lambda _: ProbeResult(works, "it was quick"))
@@ -53,7 +53,7 @@ def test_strategy_that_requires_a_server_logs_the_reason(lines) -> None:
     assert lines[0] == "parameters are held by server rank 0: the strategy or one of its options requires a server"
 
 
-def test_model_parallel_server_has_as_many_ranks_as_a_worker() -> None:
+def test_parameter_server_is_split_over_as_many_ranks_as_a_model_parallel_worker() -> None:
     config = Config().with_options(strategy="downpour", workers=2, split=2)
     resolved = SimulatedWorld(6).run(lambda comm: resolve_server(config, comm))[0]
     assert (resolved["server"], resolved["workers"], resolved.layout.ranks) == ("ranks:1", 2, 6)

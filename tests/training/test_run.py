@@ -56,12 +56,12 @@ def test_fine_tuning_can_use_a_different_strategy() -> None:
     assert run.finetuning.plan.strategy.history == 4
 
 
-def test_option_unsupported_by_both_training_and_fine_tuning_strategy_raises_usage_error() -> None:
+def test_option_that_no_selected_strategy_supports_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="--local-after 3 cannot be combined with --strategy averaging"):
         resolved(parallel={"local_after": 3}, finetuning={"finetune_strategy": "sandblaster"})
 
 
-def test_finetune_strategy_without_fine_tuning_raises_usage_error() -> None:
+def test_choosing_a_fine_tuning_strategy_raises_when_fine_tuning_is_disabled() -> None:
     for changed in ({"classes": 0}, {"finetuning": {"finetune_epochs": 0, "finetune_strategy": "allreduce"}}):
         with pytest.raises(
             UsageError, match="--finetune-strategy allreduce has no effect, because fine-tuning requires a dbn"

@@ -29,10 +29,10 @@ def test_run_without_its_config_is_reported_as_damaged(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("requested", "expected"), [("auto", "float64"), ("float32", "float32")])
-def test_settings_left_on_auto_are_inherited_from_the_stored_config(requested: str, expected: str) -> None:
+def test_dtype_auto_is_replaced_by_the_dtype_of_the_stored_config(requested: str, expected: str) -> None:
     stored = Config().with_options(dtype="float64")
     assert inherit_settings(Config().with_options(dtype=requested), stored, ["dtype"]).training.dtype == expected
 
 
-def test_setting_missing_from_the_stored_config_is_compared_as_none() -> None:
+def test_config_comparison_treats_a_missing_setting_as_none() -> None:
     assert find_changed_settings({"a": 1}, {"a": 2, "b": None, "c": 3}) == ["a", "c"]

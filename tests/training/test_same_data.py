@@ -60,7 +60,7 @@ def test_damaged_data_fingerprint_raises_checkpoint_error(content: str, tmp_path
     check_on_one_rank(random_dataset(0), folder)
 
 
-def test_data_consistency_check_names_the_mismatching_rank_and_takes_no_simulated_time() -> None:
+def test_data_check_names_the_rank_whose_dataset_differs() -> None:
     def check(comm: Communicator) -> float:
         check_same_data(random_dataset(int(comm.rank == 2 and mismatch)), comm, None)
         return comm.clock()

@@ -69,7 +69,7 @@ def test_resume_continues_only_if_the_time_limit_is_raised():
     assert load_run_config(RunDirectory(Path("run"))).run.max_seconds == 2e-9
 
 
-def test_checkpoint_without_time_limit_marker_can_be_resumed():
+def test_checkpoint_that_does_not_record_the_time_limit_stop_can_be_resumed():
     train(*MLP, "--max-seconds", "0")
     state = list_checkpoints(Path("run/checkpoints"))[-1] / "state.json"
     content = json.loads(state.read_text())
@@ -78,7 +78,7 @@ def test_checkpoint_without_time_limit_marker_can_be_resumed():
     assert epochs(resume("--max-seconds", "1e6")) == [3]
 
 
-def test_resume_without_checkpoints_warns_and_leaves_the_run_finished(capsys):
+def test_resuming_after_checkpoints_were_deleted_warns_and_does_not_train(capsys):
     before = train(*MLP, "--max-seconds", "0")
     shutil.rmtree("run/checkpoints")
     assert resume("--max-seconds", "1e6") == before

@@ -85,7 +85,7 @@ def test_metric_names_are_made_valid_and_stay_distinct(mlflow):
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_mlflow_status_shows_failure(workers, mlflow):
+def test_mlflow_run_is_marked_failed_when_training_diverges(workers, mlflow):
     try:
         fit("mlflow", workers=workers, **DIVERGING)
     except DivergedError:
@@ -102,7 +102,7 @@ def test_existing_wandb_config_is_kept(wandb):
     run.finish.assert_not_called()
 
 
-def test_wandb_exit_code_shows_failure(wandb):
+def test_wandb_run_finishes_with_exit_code_1_when_training_diverges(wandb):
     with pytest.raises(DivergedError):
         fit("wandb", **DIVERGING)
     wandb.init.return_value.finish.assert_called_once_with(exit_code=1)

@@ -75,7 +75,7 @@ def test_diverged_strategies_rank_last_and_output_files_flag_unreliable_estimate
         assert "test error" not in text.lower()
 
 
-def test_equal_time_budget_does_not_add_fine_tuning_to_unsupervised_run() -> None:
+def test_final_run_of_an_unsupervised_comparison_gets_no_fine_tuning_epochs() -> None:
     assert "--finetune-epochs" not in make_final_run(SETTINGS, SETTINGS.candidates[1], 0.1, 0, 2.0).arguments
 
 

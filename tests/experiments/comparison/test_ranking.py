@@ -86,7 +86,7 @@ def test_verdict_text_describes_each_possible_outcome_of_the_comparison() -> Non
     assert unreached.startswith("No candidate reached 1.00% test error with every seed")
 
 
-def test_verdict_names_a_significant_winner_when_the_fastest_strategy_is_too_noisy() -> None:
+def test_verdict_names_the_runner_up_when_only_its_speed_up_is_significant() -> None:
     baseline = result(BASELINE_NAME, [10, 10.4, 9.7, 10.1, 9.9])
     noisy, steady = result("noisy", [3, 10, 9, 10.5, 3.5]), result("steady", [8, 8.4, 7.7, 8.1, 7.9])
     verdict = format_verdict(rank_candidates([baseline, noisy, steady], 0.06), 0.06)
@@ -118,7 +118,7 @@ def test_speed_up_is_the_geometric_mean_over_the_seeds() -> None:
     assert speed_up(result("a", [1, 4], [0.5, 0.05]), SLOW, 0.06) is None
 
 
-def test_default_target_is_ten_percent_above_worst_baseline_error() -> None:
+def test_default_target_error_is_ten_percent_above_the_worst_baseline_error() -> None:
     one = result(BASELINE_NAME, [1, 1], [0.04, 0.06])
     assert default_target(one) == pytest.approx(0.066)
     assert one.times_to(default_target(one)) is not None
@@ -141,14 +141,14 @@ def random_ranking(rng: np.random.Generator, epochs: dict[str, float], target: f
     return rank_candidates(results, target or default_target(results[0]))
 
 
-def test_identical_strategies_get_a_false_winner_in_at_most_five_percent_of_rankings() -> None:
+def test_ranking_equally_fast_strategies_rarely_declares_a_winner() -> None:
     rng = np.random.default_rng(1)
     several = [random_ranking(rng, dict.fromkeys("abcd", 1.0)) for _ in range(400)]
     assert sum([place.number for place in places].count(1) == 1 for places in several) <= 20
     assert sum(places[-1].number > 1 for places in several) <= 28  # 95th percentile of Binomial(400, 0.05)
 
 
-def test_one_faster_strategy_among_equal_ones_usually_wins_outright() -> None:
+def test_clearly_faster_strategy_usually_ranks_first_without_a_tie() -> None:
     rng = np.random.default_rng(2)
     several = [random_ranking(rng, {"fast": 0.4, "b": 1.0, "c": 1.0, "d": 1.0}, 0.06) for _ in range(40)]
     assert sum(places[0].name == "fast" and places[1].number == 2 for places in several) >= 36
@@ -227,7 +227,7 @@ def test_time_limit_recommendation_names_strategies_tied_with_the_best() -> None
     assert description.endswith("against 31.00% for one process. like did not differ significantly from best.")
 
 
-def test_recommendation_repeats_the_verdict_when_one_strategy_is_clearly_fastest() -> None:
+def test_recommendation_names_only_the_winner_when_one_strategy_is_clearly_fastest() -> None:
     faster = two_point_result("faster", [0.01, 0.011, 0.012], [0.01, 0.01, 0.01])
     places = rank_candidates([SLOW_STARTING_BASELINE, faster], 0.03)
     assert (

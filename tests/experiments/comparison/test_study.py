@@ -82,7 +82,7 @@ def test_tuning_runs_use_validation_set_and_only_final_runs_use_test_set() -> No
     assert len(tuning[0]) == 9  # The first three rates of all candidates run together.
 
 
-def test_study_ranks_strategies_by_speed_and_the_fastest_sets_the_shared_time_limit(study: Study) -> None:
+def test_study_ranks_strategies_by_speed_and_compares_errors_at_the_fastest_run_time(study: Study) -> None:
     assert [place.result.candidate.name for place in study.places] == [
         "averaging --every 8",
         "allreduce",
@@ -134,7 +134,7 @@ def test_study_raises_when_divergence_leaves_no_target_error_or_no_finished_run(
         run_study(make_settings(), 0.06, landscape)
 
 
-def test_strategy_that_diverged_with_one_seed_does_not_set_the_shared_time_limit() -> None:
+def test_diverged_strategy_is_ignored_when_choosing_the_common_time_budget() -> None:
     """Averaging finishes first with one of its two seeds, but diverges with the other."""
 
     class OneSeedDiverges(Landscape):

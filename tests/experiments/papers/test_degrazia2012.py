@@ -103,7 +103,7 @@ def test_run_commands_parse_and_train_on_mnist(quick: bool) -> None:
         assert config.run.out is None
 
 
-def test_improved_training_settings_change_batch_size_but_keep_epochs_and_fine_tuning() -> None:
+def test_improved_recipes_use_their_own_batch_size_but_the_preset_epoch_count() -> None:
     cells = {cell.name: cell for cell in PAPER.cells(Scope())}
     preset = config_of(cells["fixed-40-network-0"])
     for recipe in FULL.recipes:
@@ -122,7 +122,7 @@ def test_only_timed_mpi_runs_are_marked_to_run_alone_on_the_machine() -> None:
 
 
 @pytest.mark.parametrize("quick", [True, False])
-def test_dtype_option_changes_training_runs_but_not_timing_runs(quick: bool) -> None:
+def test_dtype_option_applies_to_accuracy_runs_but_not_to_timing_runs(quick: bool) -> None:
     for plain, mixed in zip(PAPER.cells(Scope(quick)), PAPER.cells(Scope(quick, dtype="bf16-mixed")), strict=True):
         changes = [pair for pair in zip(plain.arguments, mixed.arguments, strict=True) if len(set(pair)) > 1]
         assert (plain.name, plain.cost, plain.exclusive) == (mixed.name, mixed.cost, mixed.exclusive)
@@ -130,7 +130,7 @@ def test_dtype_option_changes_training_runs_but_not_timing_runs(quick: bool) -> 
         assert changes == ([("float32", "bf16-mixed")] if trains else [])
 
 
-def test_command_line_of_long_run_is_stable_so_stored_results_stay_valid() -> None:
+def test_command_line_that_identifies_a_stored_result_does_not_change() -> None:
     """Stored results are identified by their command line."""
     (cell,) = (one for one in PAPER.cells(Scope(dtype="bf16-mixed")) if one.name == "fixed-40-network-0")
     assert cell.command == (
@@ -139,13 +139,13 @@ def test_command_line_of_long_run_is_stable_so_stored_results_stay_valid() -> No
     )
 
 
-def test_power_law_exponent_matches_hand_computed_value() -> None:
+def test_power_law_fit_returns_the_least_squares_exponent() -> None:
     """The logarithms are (0, 1, 2) and (0, -1, -1), with covariance -1 and variance 2."""
     assert math.isclose(fit_power_law_exponent([1, math.e, math.e**2], [1, 1 / math.e, 1 / math.e]), -0.5)
     assert math.isclose(fit_power_law_exponent([1, 10, 100], [5, 0.5, 0.05]), -1)
 
 
-def test_figure_1_tables_match_hand_computed_errors_and_times(findings: Findings) -> None:
+def test_figure_1_tables_list_our_errors_and_times_next_to_the_published_ones(findings: Findings) -> None:
     assert ours(findings, "Figure 1, error") == [(1.25,), (1.97,)]
     assert [entry.paper for entry in table(findings, "Figure 1, error").entries] == [1.14, 1.62]
     assert ours(findings, "Figure 1, time") == [(400,), (10,)]  # 50 · 8 s, shared by the workers
@@ -165,7 +165,7 @@ def test_follow_up_experiment_labels_rows_with_the_global_batch_size(findings: F
     assert set(ours(findings, "Follow-up, epochs")) == {(3,)}
 
 
-def test_scaling_exponent_table_matches_hand_computed_values(findings: Findings) -> None:
+def test_table_lists_the_fitted_scaling_exponents_next_to_the_published_one(findings: Findings) -> None:
     exponents = [value for (value,) in ours(findings, "Exponents")]
     assert exponents == [pytest.approx(-1), pytest.approx(-1), pytest.approx(0)]
     assert [entry.paper for entry in table(findings, "Exponents").entries] == [-0.86, None, None]
@@ -191,7 +191,7 @@ def test_without_mpi_tables_keep_simulated_rows_and_omit_measured_rows(findings:
     assert (without_mpi.figures, without_mpi.notes) == (findings.figures, findings.notes)
 
 
-def test_accuracy_loss_of_improved_settings_is_measured_against_one_worker(findings: Findings) -> None:
+def test_table_reports_the_error_increase_relative_to_one_worker(findings: Findings) -> None:
     preset, recipe = table(findings, "Improved recipe, loss").entries
     assert (preset.label, preset.note) == ("preset, 40 workers", "more than 0.1 points")
     assert preset.ours == pytest.approx((0.72,))
@@ -217,7 +217,7 @@ def test_full_experiment_reports_std_over_five_networks() -> None:
     assert not [note for note in full.notes if "reached the limit of" in note]
 
 
-def test_lowering_the_repeat_count_uses_a_subset_of_the_runs() -> None:
+def test_fewer_repeats_train_fewer_networks() -> None:
     all_cells = PAPER.cells(Scope())
     subset = PAPER.cells(Scope(repeats=4))
     assert [cell for cell in all_cells if cell not in subset] == [

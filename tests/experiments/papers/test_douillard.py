@@ -14,5 +14,5 @@ def test_simulated_diloco_hours_and_traffic_match_analytic_estimate(tmp_path):
 
 
 @pytest.mark.parametrize(("learners", "percent"), [(1, 50), (4, 80)])
-def test_goodput_rises_with_learner_count_because_a_failure_stops_only_one_learner(learners, percent):
+def test_goodput_under_failures_is_near_the_expected_value_for_each_learner_count(learners, percent):
     assert goodput(learners, [20.0], 20.0, 2000)[0]["goodput"] == pytest.approx(percent, abs=5)

@@ -65,7 +65,7 @@ def test_quick_runs_are_a_subset_of_full_experiment() -> None:
     assert set(Ma2014().cells(Scope(quick=True))) < set(Ma2014().cells(Scope()))
 
 
-def test_ranks_per_node_grow_with_core_count_only_when_the_node_count_is_fixed() -> None:
+def test_core_count_is_scaled_by_adding_either_ranks_per_node_or_nodes() -> None:
     def tasks(fixed: str, cores: int) -> str:
         arguments = make_training_cell(MA, fixed, cores).arguments
         return arguments[arguments.index("--tasks-per-node") + 1]
@@ -129,7 +129,7 @@ def test_speed_ups_are_omitted_when_single_core_run_misses_target(tmp_path: Path
         assert save_result_figure(figure, tmp_path)
 
 
-def test_speed_up_for_fixed_iteration_count_matches_hand_computed_values() -> None:
+def test_table_reports_measured_and_simulated_speed_up_per_core_count() -> None:
     tables, results = findings(quick=True)
     measured, one, two = tables["Cores vs speed-up"].entries[:3]
     assert (measured.ours, measured.note) == ((1.5,), "measured on MPI, this machine")

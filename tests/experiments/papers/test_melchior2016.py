@@ -14,7 +14,7 @@ from anabranch.training.config.arguments import Arguments, parse
 PAPER = Melchior2016()
 
 
-def test_run_options_match_run_names() -> None:
+def test_run_names_reflect_their_centering_and_input_inversion_options() -> None:
     assert len({cell.name for cell in PAPER.cells(Scope())}) == 20
     for cell in PAPER.cells(Scope(quick=True)):
         options = parse(cell.arguments[1:], "anabranch", "", Arguments)
@@ -23,7 +23,9 @@ def test_run_options_match_run_names() -> None:
 
 
 @pytest.mark.parametrize(("off", "holds"), [(1.9, [True, True]), (-2.5, [False, True]), (3.1, [False, False])])
-def test_claims_are_reproduced_only_if_log_likelihood_is_close_to_reference(off: float, holds: list[bool]) -> None:
+def test_claims_count_as_reproduced_only_if_log_likelihood_is_close_to_the_reference(
+    off: float, holds: list[bool]
+) -> None:
     outcomes = {}
     for cell, reference in zip(PAPER.cells(Scope()), [*PYDEEP.values()] * 5, strict=True):
         end = {"log_likelihood": reference + off + int(cell.name[-1]) - 2}

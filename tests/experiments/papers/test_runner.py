@@ -160,7 +160,7 @@ def test_failing_run_reports_its_command_and_stops_the_other_runs(tmp_path: Path
     assert not (tmp_path / "endless/result.json").exists()
 
 
-def test_run_killed_by_group_wide_sigterm_is_reported_as_interrupt(
+def test_sigterm_to_the_process_group_is_reported_as_an_interrupt_not_a_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """SIGTERM also reaches the fork server, and Python then reports exit code 255 for the runs."""

@@ -7,7 +7,7 @@ from anabranch.experiments.report.page import BLUE, YELLOW, Page, Picture, Secti
 from anabranch.utils.charts import Axis, Series
 
 
-def test_series_keep_their_color_across_charts_and_avoid_colors_reserved_by_images() -> None:
+def test_series_with_the_same_name_get_the_same_color_throughout_a_page() -> None:
     axes = Axis("x"), Axis("y")
     parts = (
         build_line_chart("a", "", "", [Series(name, [1], [1.0]) for name in ("one", "waiting")], *axes),

@@ -43,7 +43,7 @@ def test_squared_output_error_uses_eval_mode_and_restores_module_modes() -> None
     assert [part.training for part in network.modules()] == [True, False, True, True]
 
 
-def test_mean_loss_is_computed_in_chunks_only_if_one_batch_is_too_large() -> None:
+def test_mean_loss_splits_large_batches_without_changing_the_result() -> None:
     """The network's output may be any nested structure of tensors."""
     seen = list[int]()
 
@@ -82,7 +82,7 @@ def test_each_dbn_layer_is_evaluated_on_the_outputs_of_the_layer_below() -> None
     assert through == pytest.approx(float((x - dbn.reconstruct(x)).square().sum(dim=1).mean()))
 
 
-def test_pseudo_likelihood_of_zero_weight_rbm_equals_fair_coin_flips() -> None:
+def test_zero_weight_rbm_has_pseudo_log_likelihood_of_log_one_half_per_unit() -> None:
     dbn = DBN([8, 2], std=0.0)
     (fit,), _ = evaluate_layers(dbn, [Batch(torch.rand(20, 8, generator=generator(1)))], generator(2))
     assert fit.pseudo_log_likelihood == pytest.approx(8 * math.log(0.5))

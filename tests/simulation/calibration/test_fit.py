@@ -66,7 +66,7 @@ def test_fit_is_robust_to_a_few_outliers() -> None:
     assert speed_parameters(fit_speed(with_outliers)) == pytest.approx(speed_parameters(TRUE), rel=0.02)
 
 
-def test_cost_components_that_take_no_time_are_fitted_with_infinite_speed() -> None:
+def test_constant_step_times_are_fitted_with_infinite_flop_and_update_rates() -> None:
     load = FULL.shapes[0].load
     constant = [StepMeasurement(load, batch, "float32", fused, 1e-3) for batch in (1, 2, 4) for fused in (True, False)]
     fitted = fit_speed(constant)

@@ -19,7 +19,7 @@ def test_mlp_shape_counts_parameters_flops_and_activations() -> None:
     assert load.activities == 3 + 2 + 3
 
 
-def test_grid_contains_every_benchmark_case_below_the_flop_limit() -> None:
+def test_calibration_grid_omits_cases_that_exceed_the_flop_limit() -> None:
     small, large = Shape("contrastive", (10, 10)), Shape("contrastive", (2000, 2000))
     cases = Grid((small, large), (1, 100), rounds=1, seconds=1.0).cases("float32")
     assert 100 * large.products.flop > MAX_STEP_FLOPS

@@ -43,7 +43,7 @@ def test_repeated_measurements_are_averaged_per_key() -> None:
     assert average_rounds([[("a", 1.0), ("b", 5.0)], [("a", 3.0)]]) == [("a", 2.0), ("b", 5.0)]
 
 
-def test_allreduce_time_is_the_slower_of_standalone_and_in_training_measurements() -> None:
+def test_calibrated_allreduce_time_is_the_maximum_of_benchmark_and_training_timings() -> None:
     plain = {("allreduce", 4): 1.0, ("allreduce", 100): 2.0, ("allreduce", 1000): 2.0, ("barrier", 0): 7.0}
     slow = Contention(500, alone=10.0, together=12.0, lockstep=17.0)
     fast = Contention(900, alone=10.0, together=12.0, lockstep=12.5)
@@ -53,7 +53,7 @@ def test_allreduce_time_is_the_slower_of_standalone_and_in_training_measurements
     )
 
 
-def test_collective_times_are_averaged_over_repeats_when_contention_was_not_measured() -> None:
+def test_repeated_collective_timings_are_averaged() -> None:
     assert build_collective_tables([{("allreduce", 4): 1.0}, {("allreduce", 4): 2.0}], [], 3) == (
         Measured("allreduce", 3, (4,), (1.5,)),
     )
@@ -79,7 +79,7 @@ def test_reading_a_missing_measurements_file_raises(tmp_path: Path) -> None:
         Measurements.read(tmp_path / "none.json")
 
 
-def test_cluster_takes_its_link_from_the_fewest_ranks_and_slowdowns_from_all_rank_counts() -> None:
+def test_calibrated_cluster_combines_measurements_taken_with_different_rank_counts() -> None:
     cluster = build_calibrated_cluster("mine", "about", COMPUTE, [FOUR, TWO], LAPTOP)
     assert TWO.inside is not None
     assert cluster.network.inside == Link(0.0, TWO.inside.bandwidth)  # the call overhead exceeds the measured latency

@@ -68,7 +68,7 @@ def test_inter_node_messages_of_a_cyclic_shift_match_brute_force_count(shape: Sh
 
 
 @given(BLOCKS)
-def test_pairwise_exchange_sends_from_each_rank_to_every_remote_rank(shape: Shape) -> None:
+def test_pairwise_exchange_sends_one_inter_node_message_per_pair_of_remote_ranks(shape: Shape) -> None:
     leaving = sum(shift_round(shape, by).streams for by in range(1, shape.ranks))
     assert leaving == shape.max_per_node * (shape.ranks - shape.max_per_node)
 
@@ -83,7 +83,7 @@ def test_inter_node_messages_of_a_binomial_tree_round_match_brute_force_count(
     assert tree_round(shape, distance).streams <= 1
 
 
-def test_recursive_doubling_rounds_count_their_inter_node_messages() -> None:
+def test_recursive_doubling_has_the_expected_inter_node_message_count_per_round() -> None:
     assert [exchange_round(block(8, 4), distance) for distance in (1, 2, 4)] == [(0, True), (0, True), (4, False)]
     assert [exchange_round(flat(8), distance) for distance in (1, 2, 4)] == [(0, True)] * 3
     # Six ranks on two nodes: 0 and 2 fold into 1 and 3, and then 1, 3, 4, 5 exchange.

@@ -110,7 +110,7 @@ def test_ring_allreduce_sends_each_byte_about_twice_on_1024_ranks() -> None:
 
 
 @given(st.integers(3, 70), SIZES)
-def test_fixed_order_allreduce_is_no_faster_than_the_best_algorithm_on_one_node(ranks: int, size: int) -> None:
+def test_deterministic_allreduce_is_not_faster_than_the_cheapest_algorithm(ranks: int, size: int) -> None:
     slower, faster = ordered(network(), flat(ranks), size).seconds, cheapest(network(), flat(ranks), size).seconds
     # Bruck's allgather needs one round less than folded recursive doubling, so it may save one small message.
     folded = ranks.bit_count() > 1 and ranks * size < SMALL

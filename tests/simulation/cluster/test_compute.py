@@ -87,7 +87,7 @@ def test_slowdown_is_interpolated_between_measured_process_counts() -> None:
     assert [slowdown(nodes, n) for n in (12, 16)] == [3.0, 4.0]  # processes share cores
 
 
-def test_without_measurements_a_node_slows_down_only_when_oversubscribed() -> None:
+def test_default_node_model_slows_down_only_with_more_processes_than_cores() -> None:
     assert [slowdown(Nodes(1, 4), n) for n in (1, 4, 6, 8)] == [1, 1, 1.5, 2]
 
 

@@ -35,7 +35,7 @@ def links(per_node: int = 2, net: Network | None = None, **losses: Sequence[tupl
     ],
 )
 @pytest.mark.parametrize("call", [0.0, 0.5])
-def test_transfer_times_on_an_idle_network(
+def test_transfer_time_on_an_idle_network_depends_on_the_link_between_the_ranks(
     operation: str, inside: float, between: float, local: float, call: float
 ) -> None:
     for to, seconds in ((1, inside), (2, between), (0, local)):
@@ -80,7 +80,7 @@ def test_concurrent_gets_from_one_rank_are_serialized() -> None:
     assert [near.transfer("get", 64, caller, 0, 0) for caller in (1, 2)] == [(0, 6), (4, 10)]
 
 
-def test_accumulations_queue_at_the_nic_and_at_the_target_memory() -> None:
+def test_remote_accumulate_operations_on_the_same_rank_are_serialized() -> None:
     net = links(per_node=1)
     # The second arrives from time 12, when the NIC is free, and is added from time 13, when the memory is free.
     assert [net.transfer("accumulate", 64, caller, 0, 0) for caller in (1, 2)] == [(0, 13), (9, 22)]
@@ -92,7 +92,7 @@ def test_puts_to_different_ranks_do_not_wait_for_each_other() -> None:
     assert [net.transfer("put", 64, 0, 1, 0), net.transfer("put", 64, 2, 3, 0)] == [(0, 5), (0, 5)]
 
 
-def test_scheduled_message_loss_delays_one_transfer_at_or_after_its_time() -> None:
+def test_each_scheduled_message_loss_delays_only_the_next_transfer() -> None:
     net = links(r0=[(5, 2.0), (30, 1.0), (31, 4.0)])
     assert net.transfer("send", 64, 0, 1, 4) == (4, 9)
     assert net.transfer("send", 64, 1, 0, 6) == (6, 11)

@@ -22,7 +22,7 @@ def test_reservation_fills_an_earlier_gap_if_it_fits() -> None:
     assert queue.reserve(0, 1) == 26
 
 
-def test_zero_length_reservation_waits_its_turn_without_delaying_later_ones() -> None:
+def test_zero_duration_reservation_does_not_delay_later_reservations() -> None:
     queue = Queue()
     queue.reserve(0, 3)
     assert [queue.reserve(1, 0), queue.reserve(3, 0), queue.reserve(3, 1)] == [3, 3, 3]

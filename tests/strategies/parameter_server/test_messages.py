@@ -33,9 +33,7 @@ def test_server_reply_round_trips_through_tensor(answer: Answer) -> None:
 
 
 @given(st.builds(TaskStatus, EXACT, EXACT, EXACT, EXACT), EXACT)
-def test_server_replies_carry_training_status_and_only_the_long_form_has_the_epoch(
-    status: TaskStatus, version: int
-) -> None:
+def test_server_replies_preserve_the_status_but_short_replies_omit_the_epoch(status: TaskStatus, version: int) -> None:
     """Only runs with a quorum need the epoch, so other runs keep the shorter message."""
     long, short = (kind.from_tensor(kind.from_status(status, version).to_tensor()) for kind in (EpochAnswer, Answer))
     assert long.version == short.version == version

@@ -114,7 +114,9 @@ def test_concurrent_pushes_are_all_applied(update: Update, total: int, costs: Sl
 @pytest.mark.parametrize(
     ("seconds", "expected"), [((0.0, 0.0), 11.0), ((5.0, 1.0), 1.0)], ids=["in order", "overtaken"]
 )
-def test_last_completed_put_determines_weights(seconds: tuple[float, float], expected: float) -> None:
+def test_concurrent_puts_leave_the_weights_of_the_put_that_finishes_last(
+    seconds: tuple[float, float], expected: float
+) -> None:
     """Rank 0 starts to put 1 at 0 s, and rank 1 starts to put 11 at 1 s. A slow put takes effect when it ends."""
 
     def program(comm: SimulatedCommunicator) -> tuple[Tensor, Tensor]:
@@ -208,7 +210,7 @@ def test_version_increments_only_when_push_completes() -> None:
     assert SimulatedWorld(2, SlowOperation("accumulate", 4, 4)).run(program)[1] == [(0.0, [0]), (-1.0, [1])]
 
 
-def test_all_ranks_see_example_count_and_stop_request() -> None:
+def test_all_ranks_see_the_total_example_count_and_any_stop_request() -> None:
     def program(comm: SimulatedCommunicator) -> list[TaskStatus]:
         status = []
         with open_windows(comm, contiguous(P, 3), Add(), torch.zeros(P), None, 10, 99, (0, 0.0)) as transport:

@@ -27,7 +27,7 @@ from anabranch.strategies.parameter_server.update import Add, Descend
 @pytest.mark.parametrize(
     ("slot", "expected"), [(0, (1, 2, 3, 0)), (1, (1, 3, 0, 2)), (2, (1, 0, 2, 3)), (3, (1, 2, 3, 0))]
 )
-def test_each_shard_prefers_its_primary_server_and_rotates_the_backup_order(
+def test_server_priority_of_a_shard_lists_its_primary_first_and_then_rotated_backups(
     slot: int, expected: tuple[int, ...]
 ) -> None:
     assert get_server_priority(Piece(0, 5, 1, 0, slot), 4) == expected
@@ -51,7 +51,7 @@ def test_shard_copies_go_to_the_highest_priority_surviving_servers(
     assert select_holders(Piece(0, 5, 1, 0, 0), 4, copies, dead) == expected
 
 
-def test_shard_copies_are_reassigned_once_per_server_failure() -> None:
+def test_shard_copies_move_to_surviving_servers_after_a_server_failure() -> None:
     holders = Holders(contiguous(9, 3), 2)
     assert [holders.get_holders(shard) for shard in range(3)] == [(0, 1), (1, 2), (2, 0)]
     assert holders.get_predecessors(0, 2) == {0, 1}  # a request to the third server implies that these two have failed

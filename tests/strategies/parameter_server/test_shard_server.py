@@ -206,7 +206,7 @@ def test_example_count_seen_by_a_worker_includes_its_own_latest_push() -> None:
     assert status == [TaskStatus(5), TaskStatus(8), TaskStatus(15, 130)]
 
 
-def test_worker_that_pushes_without_fetching_still_exchanges_progress_and_stop_requests() -> None:
+def test_worker_that_only_pushes_still_learns_of_progress_and_stop_requests() -> None:
     """A push exchanges the status only if no fetch preceded it, so this starts with the second push."""
 
     def seldom(comm: SimulatedCommunicator, client: Client) -> list[TaskStatus]:
@@ -617,7 +617,7 @@ def test_in_flight_push_of_worker_marked_as_failed_is_discarded() -> None:
 
 @pytest.mark.parametrize("n_fetch", [4, 10])
 @pytest.mark.parametrize("overlap", [False, True])
-def test_no_examples_count_as_lost_when_a_failed_worker_pushed_all_it_reported(n_fetch: int, overlap: bool) -> None:
+def test_failed_worker_loses_no_examples_if_it_pushed_every_example_it_reported(n_fetch: int, overlap: bool) -> None:
     """The worker takes one step and one push per second, but announces the examples it started only when fetching.
 
     Its last fetch is before its fifth step, or before its first. The server never learns of its eighth step.
@@ -631,7 +631,7 @@ def test_no_examples_count_as_lost_when_a_failed_worker_pushed_all_it_reported(n
 
 
 @pytest.mark.parametrize("overlap", [False, True])
-def test_workers_that_never_fetch_again_still_stop_on_time(overlap: bool) -> None:
+def test_workers_stop_after_the_last_epoch_even_if_they_fetch_only_once(overlap: bool) -> None:
     """Three equal workers share three epochs of 60 examples. Each learns of the end with its next push."""
     strategy = Downpour(n_fetch=10**6, overlap=overlap, hosting=RANKS)
     record, _ = run_downpour([1.0] * 3, {}, strategy, epochs=3)
@@ -689,7 +689,7 @@ class RecordingTask(Task):
         self.advanced_to.append(epoch)
 
 
-def test_push_spanning_two_epochs_advances_the_schedule_by_two_on_every_server() -> None:
+def test_one_push_that_covers_two_epochs_advances_every_server_by_two_epochs() -> None:
     """A push of 24 batches of five completes two epochs of 60 examples, so every shard's schedule advances by two."""
     strategy = Downpour(Rule("sgd", 0.1), n_fetch=24, n_push=24, hosting=Hosting("ranks", 2))
 

@@ -45,7 +45,7 @@ def test_sum_worker_totals_adds_each_field(all_totals: list[WorkerTotals]) -> No
         assert getattr(total, f.name) == sum(getattr(totals, f.name) for totals in all_totals)
 
 
-def test_sum_of_two_workers_traffic_counters_matches_hand_computed_totals() -> None:
+def test_traffic_counters_of_two_workers_are_summed_field_by_field() -> None:
     assert sum_worker_totals([FIRST, SECOND]) == WorkerTotals(80, 70, 16, 14, 640, 560, 6.0, 2.0)
     assert sum_worker_totals([]) == WorkerTotals()
 

@@ -64,9 +64,7 @@ def test_default_hyperparameters_depend_on_strategy_and_worker_count(
         ("sandblaster", 4, 60_000, {}, {}),  # one epoch has 600 steps
     ],
 )
-def test_line_search_strategies_get_extra_defaults_on_small_datasets(
-    strategy, workers, examples, explicit, added
-) -> None:
+def test_default_line_search_options_depend_on_the_dataset_size(strategy, workers, examples, explicit, added) -> None:
     groups = MLP | {"parallel": {"strategy": strategy, "workers": workers} | explicit}
     assert (
         resolve_defaults(apply_tables(Config(), groups, "a test"), examples).parallel.explicit_strategy_options()
@@ -101,7 +99,7 @@ def test_rbm_default_rate_is_lower_with_a_parameter_server(strategy, server, wor
     )
 
 
-def test_synchronous_cnn_with_default_batch_size_gets_a_higher_clip_norm() -> None:
+def test_default_clip_norm_is_higher_for_synchronous_cnn_training() -> None:
     cnn = Config().with_options(model="cnn")
     runs = cnn, cnn.with_options(batch_size=10), cnn.with_options(strategy="downpour"), cnn.with_options(model="mlp")
     assert [resolve_defaults(config, 60_000)["clip_norm"] for config in runs] == [5, 1, 1, 1]
@@ -119,7 +117,7 @@ def test_adaptive_optimizers_get_lower_default_rates_and_no_momentum(optimizer: 
     assert (values["learning_rate"], values["momentum"]) == (rate, 0.0)
 
 
-def test_explicit_learning_rate_disables_strategy_specific_defaults_unless_requested() -> None:
+def test_setting_the_learning_rate_turns_off_strategy_specific_defaults() -> None:
     values = resolve_hyperparameters("averaging", 8, learning_rate=0.1)
     assert values == {"learning_rate": 0.1, "momentum": 0.9, "batch_size": 2, "clip_norm": None, "every": None}
     suited = resolve_hyperparameters("averaging", 8, learning_rate=0.3, defaults="suited")

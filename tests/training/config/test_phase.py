@@ -28,7 +28,7 @@ from anabranch.training.config.tables import apply_tables
         ("sandblaster", None, None, (0.5, 0.5)),  # with 0.9 the line search cannot recover from the warm start
     ],
 )
-def test_default_momentum_depends_on_strategy_and_explicit_values(
+def test_momentum_defaults_depend_on_the_strategy_unless_set_explicitly(
     strategy: str, momentum: float | None, early: float | None, expected: tuple[float, float]
 ) -> None:
     training = TrainingOptions(momentum=momentum, early_momentum=early)
@@ -112,7 +112,7 @@ PHASE = {
 }
 
 
-def test_training_and_fine_tuning_options_are_parsed_into_the_same_settings() -> None:
+def test_training_and_fine_tuning_accept_the_same_options_with_the_same_meaning() -> None:
     tables = {"training": PHASE, "finetuning": {f"finetune_{name}": value for name, value in PHASE.items()}}
     config = apply_tables(Config(), tables, "a test")
     training, tuning = PhaseOptions.of(config.training), PhaseOptions.of(config.finetuning)
@@ -124,7 +124,7 @@ def test_training_and_fine_tuning_options_are_parsed_into_the_same_settings() ->
     assert tuning.apply_to(FineTuningOptions()) == config.finetuning
 
 
-def test_reading_optimizer_or_batch_size_before_defaults_are_resolved_raises() -> None:
+def test_accessing_an_unresolved_optimizer_or_batch_size_raises_value_error() -> None:
     phase = PhaseOptions.of(TrainingOptions())
     assert phase.stopping == FixedEpochs(20)
     with pytest.raises(ValueError, match="phase option is still None"):
@@ -134,7 +134,7 @@ def test_reading_optimizer_or_batch_size_before_defaults_are_resolved_raises() -
 
 
 @pytest.mark.parametrize("options", [{"patience": 2}, {"keep": "best"}])
-def test_stopping_on_convergence_cannot_be_combined_with_patience_or_keeping_best_weights(
+def test_convergence_criterion_is_incompatible_with_the_patience_and_keep_best_options(
     options: dict[str, Any],
 ) -> None:
     phase = PhaseOptions.of(apply_tables(Config(), {"training": {"stop": "convergence"} | options}, "test").training)

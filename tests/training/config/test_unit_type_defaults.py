@@ -31,7 +31,7 @@ def resolve(model, examples=6400, variance=None, **options):
         ("cnn", {"activation": "sigmoid", "optimizer": "adamw"}, 0.004),
     ],
 )
-def test_sigmoid_units_get_a_higher_default_rate(model, options, rate):
+def test_default_learning_rate_is_higher_for_sigmoid_activations(model, options, rate):
     assert resolve(model, **options).training.learning_rate == rate
 
 
@@ -43,7 +43,7 @@ def test_default_fine_tuning_rate_depends_on_optimizer_and_dataset_size(optimize
     assert resolve("dbn", examples, finetune_optimizer=optimizer).finetuning.finetune_learning_rate == rate
 
 
-def test_sigmoid_cnn_starts_as_the_same_function_as_a_tanh_cnn():
+def test_sigmoid_and_tanh_cnns_give_the_same_outputs_at_initialization():
     description = Convolutional.parse("2x10x10-conv4@3-max2-local3@2-7-5")
     x = torch.rand(6, 200, generator=generator(0))
     sigmoid, tanh = (build_cnn(description, activation=name, generator=generator(1))(x) for name in ("sigmoid", "tanh"))
@@ -58,7 +58,7 @@ def test_sigmoid_cnn_starts_as_the_same_function_as_a_tanh_cnn():
         ({"units": "learnt-gaussian", "momentum": 0.9}, (0.002, 0.9, 100)),
     ],
 )
-def test_gaussian_units_get_their_own_default_rate_momentum_and_clipping(options, expected):
+def test_default_optimizer_settings_differ_for_gaussian_visible_units(options, expected):
     training = resolve("dbn", variance=1.0, **options).training
     assert (training.learning_rate, training.momentum, training.clip_norm) == expected
 
@@ -72,7 +72,7 @@ def test_learned_variances_do_not_explode(options):
 
 
 @pytest.mark.parametrize(("hidden", "rate"), [(10, 0.008), (10_000, 0.001)])
-def test_adam_default_rate_on_a_small_dataset_is_higher_only_for_small_modules(hidden, rate):
+def test_default_adam_learning_rate_depends_on_the_model_size(hidden, rate):
     x = torch.rand(200, 13, generator=torch.Generator().manual_seed(0))
     module = nn.Sequential(nn.Linear(13, hidden), nn.Linear(hidden, 3))
     trained = anabranch.fit(module, (x, x[:, :3].argmax(1)), optimizer="adam", epochs=1, progress=False)
