@@ -101,7 +101,10 @@ class CellProcess:
             self._process.terminate()
 
     def interrupt(self) -> None:
-        """Send SIGINT, so that the subprocess stops without finishing the epoch. Call `terminate` first."""
+        """Send SIGINT, so that the subprocess stops without finishing the epoch.
+
+        Call `terminate` before this method.
+        """
         if not self.has_exited(0):
             os.kill(self.pid, signal.SIGINT)
 
@@ -201,7 +204,10 @@ class Cell:
         return self.format_command(())
 
     def format_command(self, extra_arguments: Sequence[str]) -> str:
-        """Return the shell command of this experiment run, with `extra_arguments` appended if it accepts them."""
+        """Return the shell command that starts this experiment run.
+
+        `extra_arguments` are appended, except to `anabranch split` commands and Python module runs.
+        """
         if self.arguments[0] == MODULE:
             return shlex.join(["python", *self.arguments, "--out", self.name])
         return shlex.join(["anabranch", *self.arguments, *(() if self.arguments[0] == "split" else extra_arguments)])

@@ -1,4 +1,4 @@
-"""A file through which a subprocess reports the class of its exception to the experiment that started it.
+"""Reporting of exception types from a subprocess to its parent experiment, by way of a file.
 
 An exit code is too coarse for that.
 

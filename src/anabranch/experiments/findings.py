@@ -199,7 +199,10 @@ class PartialResults(dict[str, T]):
 
 
 def collect_available(*builders: Callable[[], Sequence[T]]) -> list[T]:
-    """Call each builder and concatenate the results, skipping builders that need an unfinished run."""
+    """Collect the result tables or figures that can already be built from the finished runs.
+
+    Each builder is called and the results are concatenated. A builder that needs an unfinished run is skipped.
+    """
     results: list[T] = []
     for builder in builders:
         try:

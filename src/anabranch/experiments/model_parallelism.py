@@ -37,7 +37,7 @@ class ScalingBenchmark:
 
     @property
     def cell(self) -> Cell:
-        """The experiment run that times the network at every rank count with `anabranch split`."""
+        """The `anabranch split` command that times this benchmark's network at every rank count."""
         counts = ",".join(map(str, self.ranks))
         return Cell(
             self.folder, ("split", "--model", self.model, *self.cluster_arguments, "--ranks", counts), self.cost

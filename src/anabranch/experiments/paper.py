@@ -1,4 +1,4 @@
-"""The `Paper` protocol, and the settings that are resolved once before a paper's experiment starts."""
+"""The interface that every paper reproduction implements, and the setup that precedes its experiment."""
 
 import subprocess
 import sys
@@ -26,7 +26,10 @@ PLAIN_DEFAULTS = ("--steps", "plain")
 
 @dataclass(frozen=True)
 class Repeats:
-    """Number of repetitions of an experiment (`count`), and what varies between them (`noun`, such as "seeds")."""
+    """The repetitions of a paper's experiment, such as 5 seeds.
+
+    `count` is the number of repetitions, and `noun` names what varies between them.
+    """
 
     count: int
     noun: str
@@ -72,7 +75,7 @@ class Paper(Protocol):
 
     @property
     def fixed_dtype(self) -> Precision | None:
-        """Precision that all runs use, or None if they use `Scope.dtype`."""
+        """The floating-point precision that this paper's experiment requires, or None if the user can choose it."""
         ...
 
     def cells(self, scope: Scope) -> list[Cell]:
@@ -106,7 +109,7 @@ def get_mpi_skip_reason(world: BackendChoice) -> str:
 
 
 def resolve_scope_dtype(scope: Scope, requested: DtypeOption, paper: Paper, folder: Path) -> Scope:
-    """Return `scope` with the requested dtype, resolving "auto" once for all runs.
+    """Return the experiment settings `scope` with the `requested` dtype, replacing "auto" with a concrete dtype.
 
     "auto" selects the dtype of the runs already in `folder`, or else the one that suits this machine. Runs must not
     resolve it themselves: the choice depends on a timing, so on a busy machine the rows of one table could differ.

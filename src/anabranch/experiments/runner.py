@@ -49,7 +49,7 @@ class ExperimentProgress:
         self._finished_count, self._count, self._reused_count, self._warned_about_load = 0, 0, 0, False
 
     def expect(self, count: int, cost: float) -> None:
-        """Tell the progress estimate that `count` more runs with a total relative cost of `cost` will follow."""
+        """Include `count` future runs, with the total relative cost `cost`, in the estimate of the remaining time."""
         self._later_count, self._later_cost = count, cost
 
     def begin(self, cells: Sequence[Cell], finished_count: int) -> None:
@@ -113,7 +113,7 @@ class ExperimentProgress:
 
 
 class DurationEstimator:
-    """Logger of the expected total time of `count` runs, extrapolated from the runs that have finished so far.
+    """An estimator that logs how long `count` runs will take, based on the runs that have finished so far.
 
     It is meant for runs that execute in this process.
     """

@@ -45,7 +45,10 @@ def resolve_auto_for_training(config: Config, cluster: str | None) -> Config:
 
 
 def make_planned_arguments(arguments: Sequence[str], config: Config) -> list[str]:
-    """Return the command-line arguments for launched ranks, with the chosen plan added and `--cluster` removed."""
+    """Return the command-line arguments with which to launch ranks that use the chosen parallelism plan.
+
+    The plan's options are appended to `arguments`, and `--cluster` is removed.
+    """
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--cluster")
     _, rest = parser.parse_known_args(list(arguments))
@@ -77,7 +80,7 @@ def resolve_auto_for_simulation(
 
 
 def make_local_cluster(core_count: int) -> Cluster:
-    """Return the built-in "laptop" cluster with its number of cores set to `core_count`."""
+    """Return the description of a local machine with `core_count` cores, based on the built-in "laptop" cluster."""
     example = load_cluster(DEFAULT_CLUSTER_NAME)
     known = [
         point for point in zip(example.nodes.processes, example.nodes.slowdown, strict=True) if point[0] <= core_count

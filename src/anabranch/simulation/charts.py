@@ -1,4 +1,6 @@
-"""The charts of a sweep over numbers of workers, shared by `sweep.png` and the HTML report. Imports no torch.
+"""Charts of how a simulated training run scales with the number of workers.
+
+They are shared by `sweep.png` and the HTML report. This module does not import torch.
 
 The functions take rows from `add_speed_ups`, sorted by the number of workers.
 """

@@ -1,4 +1,7 @@
-"""Training objectives that advance the simulated clock by the cost of each step. Some skip the computation."""
+"""Wrappers and stand-ins for training objectives that add each step's duration to the simulated clock.
+
+The stand-ins skip the actual computation.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -67,13 +70,16 @@ class ChargedObjective(Wrapped):
         return result
 
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
-        """Compute the loss, gradient and sufficient factors (activations and errors), and simulate the step's time."""
+        """Compute the loss, gradient and sufficient factors, and advance the simulated clock by one training step.
+
+        The sufficient factors are the activations and errors of the layers.
+        """
         result = self._objective.gradient_and_factors(batch)
         self._time.elapse(self._get_step_seconds(len(batch), fused=False))
         return result
 
     def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
-        """Compute the gradient, and pass it to the callback `ready` bucket by bucket as the simulated clock advances.
+        """Compute the gradient and pass it to `ready` in buckets, spread over the simulated backward pass.
 
         The buckets have equal sizes, and the last one is passed first.
 
@@ -118,7 +124,10 @@ class ChargedObjective(Wrapped):
 
 
 class _ChargedPart:
-    """A wrapper for a pipeline stage that calls `charge` with the batch size after each gradient computation."""
+    """A pipeline stage wrapper that advances the simulated clock after each gradient computation.
+
+    It does so by calling `charge` with the batch size.
+    """
 
     def __init__(self, part: NetworkPart, charge: Callable[[int], None]) -> None:
         self.number, self.count, self.comm, self.shapes = part.number, part.count, part.comm, part.shapes
@@ -183,7 +192,7 @@ class TimingOnlyObjective(Objective):
         return *self.gradient(batch), factors
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002
-        """Return a loss of zero without updating any weights."""
+        """Stand in for an optimizer step in a timing-only simulation: update nothing, and return a loss of zero."""
         return 0.0
 
     def shapes(self) -> list[torch.Size] | None:
@@ -198,7 +207,10 @@ class TimingOnlyObjective(Objective):
         """Do nothing, because this stand-in objective uses no random numbers."""
 
     def buffers(self) -> list[Tensor]:
-        """Return a single meta tensor with the total size of the model's buffers, or [] if it has none."""
+        """Return a placeholder for the model's buffers, as a list with one meta tensor of their total size.
+
+        The list is empty if the model has no buffers.
+        """
         return self._buffers
 
 
@@ -223,7 +235,7 @@ def make_stage_charger(network: SplitNetwork, time: VirtualTime, pace: Pace, spe
 
 
 def get_remaining_load(load: Load, objective: Objective) -> Load:
-    """Return the computation per step to simulate for one model-parallel rank, given the full model's `load`.
+    """Scale down the full model's per-step computation `load` to what is charged to one model-parallel rank.
 
     A partitioned network charges its stages separately, so only reading and updating the local weights remain. A rank
     with a shard of a DBN layer gets a proportional share of the full load.
@@ -306,7 +318,7 @@ class TimingOnlyPart:
 
 
 class TimingOnlyLayer(TimingOnlyObjective):
-    """A stand-in objective for one rank's shard of a DBN layer. It simulates the allreduces but computes nothing.
+    """A stand-in for one rank's shard of a DBN layer that simulates its allreduces without computing gradients.
 
     Args:
         parameters: Number of weights on this rank.
@@ -332,7 +344,7 @@ class TimingOnlyLayer(TimingOnlyObjective):
 
 
 def make_timing_only_shard(run: ResolvedRun, task: str, comm: Communicator) -> Objective:
-    """Create a stand-in objective that simulates the time of training this rank's model shard, without computing.
+    """Create a stand-in for this rank's model shard that simulates its training time without computing gradients.
 
     `task` names the training phase, such as a DBN layer or fine-tuning.
 

@@ -25,7 +25,7 @@ FLOP_COUNT_BATCH_SIZE = (
 
 
 def estimate_step_load(products: Matmuls, kind: LoadKind) -> Load:
-    """Return the computational load of a training step that consists of the given matmuls.
+    """Estimate the FLOPs and activations of a training step from its matrix multiplications, `products`.
 
     Each matmul contributes the activations that it produces: the layer's outputs in the forward pass, and its inputs
     in the backward pass. The inputs of a convolution count once, not once for each window that contains them.

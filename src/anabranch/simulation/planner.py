@@ -43,7 +43,7 @@ MARGIN = 0.05
 
 @dataclass(frozen=True)
 class ParallelPlan:
-    """A combination of data and model parallelism: a number of replicas, and the partitioning of each.
+    """A parallelism plan: the number of data-parallel replicas, and how each replica is split across ranks.
 
     Attributes:
         replicas: Number of data-parallel replicas. Each trains on its share of the global batch.
@@ -140,7 +140,10 @@ class PlanningProblem:
 
     @cached_property
     def uniform_cluster(self) -> Cluster:
-        """A copy of the cluster in which every process runs at the speed of the slowest one under full load."""
+        """A simplified copy of the cluster in which all processes are as slow as the slowest one.
+
+        The slowdown is that of a fully loaded cluster.
+        """
         cores = max(self.cluster.nodes.cores, self.placement.node_capacity)
         nodes = replace(self.cluster.nodes, cores=cores, processes=(1,), slowdown=(self.max_slowdown,))
         return replace(self.cluster, nodes=nodes, stragglers=(), failures=())
@@ -156,7 +159,7 @@ class PlanningProblem:
         return sum(p.numel() for p in self.network.parameters())
 
     def get_replica_cluster(self, ranks: int) -> tuple[Cluster, int]:
-        """Return the cluster and the number of ranks per node for simulating one model replica in isolation.
+        """Return the cluster description and ranks per node with which to simulate a single model replica.
 
         If replicas do not fill nodes evenly, some nodes hold parts of two replicas. That worst case is then assumed
         for all replicas: each spans at least two nodes and shares their NICs.
@@ -177,7 +180,7 @@ class PlanningProblem:
 
 @dataclass(frozen=True, eq=False)
 class PlanCandidate:
-    """A feasible parallelism plan with a lower bound on its cost, before it is simulated.
+    """A feasible parallelism plan that has not been simulated yet, with a lower bound on its time per update.
 
     Attributes:
         plan: The parallelism plan.
@@ -293,7 +296,10 @@ def generate_plan_candidates(job: PlanningProblem, reasons: list[str] | None = N
 
 
 def estimate_plan_cost(job: PlanningProblem, candidate: PlanCandidate) -> PlanCost:
-    """Return the predicted cost of a candidate plan, simulating one replica's step if it is model parallel."""
+    """Predict the time per update of the parallelism plan `candidate`.
+
+    For a model-parallel plan, this simulates one replica's training step.
+    """
     parallel_plan, step = candidate.plan, candidate.step
     if candidate.cut is not None:
         examples, (cluster, per_node) = (
@@ -307,7 +313,10 @@ def estimate_plan_cost(job: PlanningProblem, candidate: PlanCandidate) -> PlanCo
 
 
 def _make_data_parallel_candidate(job: PlanningProblem) -> PlanCandidate:
-    """Return the plan that uses only data parallelism, with its step time computed by formula instead of simulated."""
+    """Return the purely data-parallel plan for `job`, with its estimated step time.
+
+    The step time comes from a formula instead of a simulation.
+    """
     load = estimate_step_load(
         trace_matmuls(job.network, job.width), "backprop" if is_sigmoid_mlp(job.network) else "autograd"
     )
@@ -466,34 +475,35 @@ def format_plan_arguments(config: Config) -> list[str]:
 
 def _check_supported_options(config: Config) -> None:
     """Raise `UsageError` if `config` uses an option that the planner's cost model does not cover."""
-    parallel, training, defaults, auto = config.parallel, config.training, ParallelOptions(), f"{flag('split')} auto"
-    alternative = f"set {flag('split')} to a number"
+    parallel, training, defaults = config.parallel, config.training, ParallelOptions()
     check_minimums(config)
     if parallel.strategy != _STRATEGY:
         raise UsageError(
-            f"{auto} assumes that gradients are averaged in every step, but {flag('strategy')} is {parallel.strategy}. "
-            f"Use {flag('strategy')} {_STRATEGY}, or {alternative}."
+            f"{flag('split')} auto assumes that gradients are averaged in every step, but {flag('strategy')} is "
+            f"{parallel.strategy}. Use {flag('strategy')} {_STRATEGY}, or set {flag('split')} to a number."
         )
     if options := [flag(name) for name in parallel.explicit_strategy_options()]:
         raise UsageError(
-            f"{auto} cannot predict the cost of {', '.join(options)}. Remove these options, or {alternative}."
+            f"{flag('split')} auto cannot predict the cost of {', '.join(options)}. Remove these options, or set "
+            f"{flag('split')} to a number."
         )
     if (parallel.cut, parallel.microbatches) != (defaults.cut, defaults.microbatches):
         raise UsageError(
-            f"{auto} also chooses {flag('cut')} and {flag('microbatches')}. Remove these options, or {alternative}."
+            f"{flag('split')} auto also chooses {flag('cut')} and {flag('microbatches')}. Remove these options, or "
+            f"set {flag('split')} to a number."
         )
     if parallel.recompute:
         raise UsageError(
-            f"{auto} does not model the memory that {flag('recompute')} saves. Remove {flag('recompute')}, or "
-            f"{alternative}."
+            f"{flag('split')} auto does not model the memory that {flag('recompute')} saves. Remove "
+            f"{flag('recompute')}, or set {flag('split')} to a number."
         )
     if training.device != "cpu":
         raise UsageError(
-            f"{auto} has a cost model only for CPUs, but {flag('device')} is {training.device}. "
+            f"{flag('split')} auto has a cost model only for CPUs, but {flag('device')} is {training.device}. "
             f"Set {flag('split')} to a number."
         )
     if training.batch_size is None or training.batch_size < 1:
         raise UsageError(
-            f"{auto} needs an explicit batch size to keep the global batch size constant. Set {flag('batch_size')} "
-            "to the number of examples per process, such as 100."
+            f"{flag('split')} auto needs an explicit batch size to keep the global batch size constant. Set "
+            f"{flag('batch_size')} to the number of examples per process, such as 100."
         )

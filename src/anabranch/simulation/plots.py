@@ -116,7 +116,10 @@ def merge_spans(spans: Sequence[Span]) -> list[Span]:
 
 
 def truncate_spans(spans: Sequence[Span], limit: int, cut: float = math.inf) -> tuple[list[Span], float]:
-    """Keep at most the first `limit` intervals of a sorted timeline, and return them with their end time."""
+    """Truncate a sorted timeline to at most `limit` intervals, and return them and the cutoff time.
+
+    The cutoff is no later than the time `cut`.
+    """
     until = spans[limit].begin if len(spans) > limit else max((span.end for span in spans), default=0.0)
     until = min(until, cut)
     return [span._replace(end=min(span.end, until)) for span in spans if span.begin < until], until
@@ -135,7 +138,9 @@ def describe_truncation(spans: Sequence[Span], size: int, until: float, cut: flo
 
 
 def draw_partition(plan: SplitPlan, title: str, path: Path) -> list[Path]:
-    """Draw which rank holds which shard of each layer of a model-parallel network, with the first layer at the bottom.
+    """Draw a diagram of how the layers of a model-parallel network are sharded across ranks.
+
+    The first layer is at the bottom.
 
     Layers without weights are shown only if they are partitioned. A dotted line between two stages marks where the
     ranks exchange their outputs.

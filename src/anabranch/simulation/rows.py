@@ -1,4 +1,7 @@
-"""The result row of a simulated run, which goes into a sweep's table, its charts and `sweep.json`."""
+"""The summary metrics of one simulated run, as a row for the tables and charts that compare worker counts.
+
+The rows are stored in `sweep.json`.
+"""
 
 from collections import Counter
 from collections.abc import Sequence

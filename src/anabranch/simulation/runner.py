@@ -217,7 +217,7 @@ class Sweep:
                 logger.info(line)
 
     def _check_same_conditions(self, config: Config) -> None:
-        """Raise `UsageError` if a setting that affects virtual time has changed since the sweep started."""
+        """Raise `UsageError` if a sweep is resumed with different settings that would change its simulated times."""
         if self.timing_only:
             raise UsageError(
                 f"The directory {self.folder} already holds full training runs, which cannot be mixed with timing-only "
@@ -264,7 +264,7 @@ class Sweep:
 
 
 def _get_timing_settings(config: Config) -> dict[str, Any]:
-    """Return the settings that change a run's time but not its result.
+    """Return the options in `config` that affect how long training takes but not the trained model.
 
     Settings with default values are returned as None, because sweeps of earlier releases did not store them.
     """

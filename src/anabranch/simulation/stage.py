@@ -51,7 +51,7 @@ _BACKWARD_FRACTION = 2 / 3  # The backward pass accounts for this fraction of a 
 
 @dataclass(frozen=True)
 class SimulationContext:
-    """The cluster, rank layout and computational costs of one simulated run.
+    """The setup of one simulated run: its cluster, its rank layout and the computation per training step.
 
     Attributes:
         cluster: The simulated cluster.

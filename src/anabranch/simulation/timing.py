@@ -37,7 +37,7 @@ from anabranch.types import Batch, Step
 
 
 def simulate_layer_outputs(run: ResolvedRun, task: str, comm: Communicator, shard: Shard) -> Shard:
-    """Simulate the communication needed to compute a model-parallel DBN layer's outputs for this rank's data.
+    """Simulate gathering the outputs of a sharded DBN layer, which become the next layer's training data.
 
     Each layer trains on the outputs of the layer below (`training/pretrain.py`). If that layer is sharded, the ranks
     of the replica must gather its outputs: once for data in memory, and on every read otherwise.
@@ -66,7 +66,7 @@ def simulate_layer_outputs(run: ResolvedRun, task: str, comm: Communicator, shar
 
 @dataclass(frozen=True)
 class GatheredOutputRows:
-    """A dataset wrapper that simulates, on every read, gathering a model-parallel RBM's outputs from its ranks."""
+    """A dataset wrapper that adds the simulated time of gathering a sharded RBM's outputs to every read."""
 
     rows: Rows
     part: SplitRBM
@@ -76,7 +76,7 @@ class GatheredOutputRows:
 
     @property
     def is_stream(self) -> bool:
-        """Always False, because layers are never pretrained on a sequential stream."""
+        """Whether the examples can only be read sequentially. Always False, because pretraining never uses a stream."""
         return False
 
     def in_epoch(self, epoch: int) -> "GatheredOutputRows":
@@ -133,7 +133,7 @@ class PlaceholderRows:
 
 
 class TimingMonitor(NullJournal):
-    """A monitor that records the simulated time of each training phase and displays progress, in a timing-only run.
+    """A training monitor for timing-only simulations, which records simulated durations and displays progress.
 
     Args:
         comm: Communicator of all training ranks.
@@ -164,7 +164,7 @@ class TimingMonitor(NullJournal):
         return 0
 
     def save(self, state: TaskState, comm: Communicator) -> None:
-        """Synchronize the replica's ranks as saving a checkpoint would, but write nothing."""
+        """Simulate saving a checkpoint: synchronize the ranks of this model replica, but write no file."""
         self._sync_replica()
 
     def on_traffic(self, traffic: dict[str, Any]) -> None:
@@ -204,7 +204,7 @@ def check_timing_only(run: ResolvedRun) -> None:
 
 @dataclass(frozen=True)
 class TimingWorkload:
-    """The program that each rank executes in a timing-only run: it advances the simulated clock without training."""
+    """The per-rank program of a timing-only simulation, which advances the simulated clock without training."""
 
     run: ResolvedRun
     backend: ClusterBackend
@@ -234,7 +234,7 @@ class TimingWorkload:
 
 
 class TimingPhases(ResolvedPhases):
-    """The training phases of one rank in a timing-only run, which use placeholder data and objectives."""
+    """One rank's simulation of the time of pretraining and fine-tuning, using placeholder data and models."""
 
     def __init__(self, workload: TimingWorkload, comm: Communicator, prefetcher: Prefetcher | None) -> None:
         run = workload.run

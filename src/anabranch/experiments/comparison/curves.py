@@ -9,7 +9,9 @@ from anabranch.training.measure import ERROR, LIKELIHOOD, Measure
 
 @dataclass(frozen=True)
 class Estimate:
-    """Metadata about the log-likelihood estimates of one run. The field names are keys in `comparison.json`.
+    """A description of when and how reliably a run's log-likelihood was estimated.
+
+    The field names are keys in `comparison.json`.
 
     Attributes:
         after_epochs: Epoch of the top layer, counted from 1, for each point of the learning curve.
@@ -68,7 +70,7 @@ class LearningCurve:
         return next((seconds for seconds, error in self._points if error <= target), None)
 
     def time_resolution_at(self, target: float) -> float:
-        """Return the length in seconds of the evaluation interval in which the error first reached `target`.
+        """Return the seconds between the first evaluation that reached the `target` error and the one before it.
 
         Return 0 if the error never reached it.
         """

@@ -123,7 +123,10 @@ def check_timing_options(options: CompareArguments) -> None:
 
 
 def with_likelihood_ranking(options: CompareArguments) -> CompareArguments:
-    """Return `options` adjusted to rank strategies by log-likelihood, as needed for a DBN without fine-tuning."""
+    """Return `options` adjusted to rank strategies by log-likelihood instead of test error.
+
+    A DBN without fine-tuning needs this, because it has no classifier.
+    """
     for is_set, option in (
         (options.target_error is not None, "--target-error"),
         (options.training.pretraining != "contrastive", "--pretraining"),

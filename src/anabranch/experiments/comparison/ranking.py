@@ -103,7 +103,7 @@ def find_significant(intervals: Mapping[Name, Interval]) -> set[Name]:
 
 @dataclass(frozen=True)
 class Result:
-    """The final training runs of one compared strategy at its best learning rate, one run per seed."""
+    """The results of one strategy in a comparison: one training run per seed, at its best learning rate."""
 
     candidate: Candidate
     rate: float
@@ -121,7 +121,7 @@ class Result:
         return None if None in times else tuple(value for value in times if value is not None)
 
     def time_resolution_std(self, target: float) -> float:
-        """Return the relative uncertainty of the time to reach `target`, given that runs are evaluated once per epoch.
+        """Return the relative uncertainty in the time to reach `target` that comes from evaluating once per epoch.
 
         The uncertainty is a standard deviation.
 
@@ -293,7 +293,10 @@ def format_verdict(places: Sequence[Place], target: float) -> str:
 
 
 def _describe_final_values(first: Sequence[Place], baseline: Place, target: float) -> str:
-    """Return sentences that name the strategy with the best final metric and the fastest of the top-ranked ones."""
+    """Return sentences that report which strategy had the best final test metric.
+
+    They also name the fastest of the top-ranked strategies, if it was faster than one process.
+    """
     best, measure = min(first, key=lambda place: place.error.mean), baseline.result.measure
     bound = "at least " if any(run.estimate and run.estimate.bound for run in best.result.runs) else ""
     summary = (
@@ -314,7 +317,7 @@ def _describe_unreliable(places: Sequence[Place]) -> str:
 
 
 def _describe_no_winner(first: Sequence[Place], baseline: Place, goal: str) -> str:
-    """Return the verdict for a ranking in which no strategy beats one process significantly."""
+    """Return the summary text for a comparison in which no strategy significantly beat single-process training."""
     ties = _describe_ties([place.name for place in first if place is not baseline], BASELINE_NAME)
     if baseline.seconds is not None:
         return f"No strategy reached {goal} significantly faster than one process.{ties}"
@@ -333,7 +336,7 @@ def _describe_ties(names: Sequence[str], reference: str) -> str:
 
 
 def _describe_noisy_leaders(first: Sequence[Place], faster: Sequence[Place], baseline: Place, target: float) -> str:
-    """Return the summary for a ranking in which a top-ranked strategy did not significantly beat one process.
+    """Return the summary text for a comparison whose top-ranked strategy is too noisy to beat the baseline.
 
     This happens when its results are noisy, although other strategies do beat the single-process baseline.
     """
@@ -359,7 +362,9 @@ def _as_subject(text: str) -> str:
 
 
 def format_recommendation(places: Sequence[Place], target: float, seconds: float) -> str:
-    """Return a summary of the ranking, sometimes followed by the best strategy under a time limit of `seconds`.
+    """Return the text that recommends a strategy, based on the ranking `places`.
+
+    It may end with an addition that names the best strategy under a time limit of `seconds`.
 
     The addition is made only if one process ranks first or no candidate reaches the target.
     """

@@ -215,7 +215,7 @@ def _reconcile_terms(terms: ComparisonSettings, folder: Path) -> tuple[Compariso
 
 
 def _find_moved_data(before: Sequence[str], now: Sequence[str], folder: Path) -> str | None:
-    """Return the new data path if the dataset has moved since the comparison started, and otherwise None.
+    """Return the dataset's new path if it has moved since the comparison started, and otherwise None.
 
     The path must be the only option that has changed. The data at the new path is checked to be the same.
     """

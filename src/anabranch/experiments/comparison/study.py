@@ -47,7 +47,9 @@ class Study:
 
     @property
     def equal_seconds(self) -> float:
-        """The time limit at which all strategies' errors are compared: the longest run of the fastest strategy.
+        """The common time budget, in seconds, at which the strategies' errors are compared.
+
+        It is the duration of the fastest strategy's longest run.
 
         Candidates with a diverged run count only if every candidate has one.
         """

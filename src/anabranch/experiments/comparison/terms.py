@@ -101,7 +101,10 @@ class ComparisonSettings:
         return select_measure(self.finetuning)
 
     def as_data(self) -> dict[str, object]:
-        """Convert the settings to JSON data with the stored keys of `terms.json` and `comparison.json`."""
+        """Convert the comparison's settings to a JSON-serializable dict.
+
+        The keys are those stored in `terms.json` and `comparison.json`.
+        """
         fields = dataclasses.asdict(self)
         return {"contenders" if name == "candidates" else name: value for name, value in fields.items()}
 
@@ -143,13 +146,13 @@ PER_RUN_OPTIONS = frozenset(
 
 
 def make_tuning_run(terms: ComparisonSettings, candidate: Candidate, rate: float) -> Cell:
-    """Return the run that evaluates the learning rate `rate` on the validation set."""
+    """Return the specification of a tuning run that tests the learning rate `rate` on the validation set."""
     options = ("--validation-fraction", f"{terms.validation:g}", "--seed", str(VALIDATION_SEED))
     return _make_run(terms, candidate, f"rate-{rate:g}", 1.0, rate, options)
 
 
 def make_final_run(terms: ComparisonSettings, candidate: Candidate, rate: float, seed: int, length: float) -> Cell:
-    """Return a run that trains on the full training set and evaluates on the test set.
+    """Return the specification of a strategy's final run, which uses all training data and reports on the test set.
 
     `length` multiplies the comparison's number of epochs.
     """

@@ -120,7 +120,10 @@ def _place_to_json(number: int, name: str) -> dict[str, Any]:
 
 
 def _run_to_json(run: LearningCurve, measure: Measure) -> dict[str, Any]:
-    """Convert a learning curve to JSON data, storing its values under the name and with the sign of `measure`."""
+    """Convert one run's learning curve to a dict for `comparison.json`.
+
+    The values are stored under the name and with the sign of the metric `measure`.
+    """
     fields = asdict(run) | {
         "errors": tuple(map(measure.to_recorded_value, run.errors)),
         "final": measure.to_recorded_value(run.final),

@@ -40,7 +40,7 @@ CLUSTER = ("--cluster", "ethernet-25g", "--trace", "0")
 
 @dataclass(frozen=True)
 class Variant:
-    """One interpretation of the paper: hidden layer sizes, weight initialization and line-search direction."""
+    """One choice of hidden layer sizes, weight initialization and line-search direction for reproducing the paper."""
 
     name: str
     hidden: str
@@ -90,7 +90,9 @@ class Alowaisheq2015:
     fixed_dtype: Precision | None = DTYPE
 
     def cells(self, scope: Scope) -> list[Cell]:
-        """Return the experiment's runs: sequential, parallel and alternative settings for each data split.
+        """Return the runs that reproduce the paper: sequential and parallel training on each data split.
+
+        Sequential training is also run with alternative settings.
 
         Two more runs are timed on this machine.
         """

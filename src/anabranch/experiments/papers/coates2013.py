@@ -70,7 +70,7 @@ class Coates2013:
     fixed_dtype: Precision | None = "float32"
 
     def cells(self, scope: Scope) -> list[Cell]:
-        """Return the GPU timing runs, the comparison with CPU machines, and the training runs of small networks."""
+        """Return the runs that reproduce the paper's timings on GPUs and CPUs, and those that train small networks."""
         timed = [benchmark.cell for benchmark in _select_benchmarks(scope)]
         return [*timed, ON_MACHINES, ON_GPUS, *(make_training_cell(kind, ranks) for kind in TRAINED for ranks in RANKS)]
 

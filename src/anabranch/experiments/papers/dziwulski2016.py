@@ -83,7 +83,7 @@ def half_at_random() -> nn.Module:
 
 @dataclass(frozen=True)
 class Candidate:
-    """Distributed training method in the time-to-target comparison.
+    """A distributed training method and machine count whose time to reach the target error is compared.
 
     Attributes:
         name: Name of the method, from which the name of its timing run is derived.
@@ -112,7 +112,10 @@ class Dziwulski2016:
     fixed_dtype: Precision | None = "float32"
 
     def cells(self, scope: Scope) -> list[Cell]:
-        """Return the training run of each method and seed, the alternative penalty schedules and the timing runs."""
+        """Return the runs of the experiment: training with each method and seed, and timing simulations.
+
+        Runs with alternative ADMM penalty schedules are included.
+        """
         cells = [_make_training_cell(name, seed) for seed in _seeds(scope) for name in METHODS]
         cells += [_make_schedule_cell(name) for name in _select_schedules(scope)]
         candidates = [candidate for machines in _machines(scope) for candidate in _list_candidates(machines)]

@@ -167,7 +167,10 @@ def build_settings_section(config: Json, environment: Json | None) -> Section:
 
 
 def _to_single_line(value: object) -> object:
-    """Join a list of command-line arguments, or collapse a cluster's description, into one line for display."""
+    """Format a setting's value so that it displays on one line.
+
+    A list of command-line arguments is joined, and the line breaks in a cluster's description are removed.
+    """
     if isinstance(value, dict) and value.get("about"):
         return value | {"about": " ".join(value["about"].split())}
     if isinstance(value, list) and all(isinstance(argument, str) for argument in value):

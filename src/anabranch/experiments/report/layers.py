@@ -188,14 +188,20 @@ def plot_filters(run: Run) -> Picture | None:
 
 
 def plot_all_feature_maps(run: Run, images: Mapping[str, Values]) -> list[Picture]:
-    """Plot each layer's feature maps from the run's saved `images`, preceded by the input image if there is one."""
+    """Plot the convolutional feature maps that the run saved, one picture per layer.
+
+    The input image comes first, if `images` contains it.
+    """
     layers = (run.evaluation or {}).get("feature_maps", ())
     example = [_plot_example(images["originals"][:1], run.eval_split)] if layers and "originals" in images else []
     return [*example, *(_plot_feature_maps(layer, images[f"maps.{layer['layer']}"]) for layer in layers)]
 
 
 def describe_layer_numbering(run: Run) -> list[str]:
-    """Return a note on how layers are numbered, or an empty list if the run has no feature maps."""
+    """Return the report text that explains how the layers in the feature map plots are numbered.
+
+    The result is a list with one note, or an empty list if the run has no feature maps.
+    """
     evaluation = run.evaluation or {}
     total, n_shown = evaluation.get("convolutions", 0), len(evaluation.get("feature_maps", ()))
     if not n_shown:

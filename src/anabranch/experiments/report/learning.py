@@ -37,7 +37,10 @@ def _iter_remarks(runs: Sequence[Run]) -> Iterator[str]:
 
 
 def build_epoch_charts(runs: Sequence[Run]) -> list[Chart]:
-    """Plot the monitored metrics per epoch, with one line per run, or one per training phase for a single run."""
+    """Plot the monitored metrics against the epoch, with one line per run.
+
+    For a single run, there is one line per training phase, such as a DBN layer or fine-tuning.
+    """
     charts = []
     for number, (title, curves) in enumerate(group_epoch_records(runs).items(), 1):
         series = [
@@ -256,7 +259,7 @@ def get_epoch_numbers(epochs: Sequence[Json]) -> list[float]:
 
 
 def is_last_task_record(run: Run, line: Json, quantity: str) -> bool:
-    """Return whether the log entry `line` is from the run's last training phase and reports the metric `quantity`."""
+    """Return whether the log entry `line` reports the metric `quantity` for the run's final training phase."""
     return bool(line["task"] == run.epochs[-1]["task"] and line["quantity"] == quantity)
 
 

@@ -177,7 +177,10 @@ def assign_colors(page: Page) -> dict[str, int]:
 
 
 def get_trace_colors(trace: Figure, color_indices: dict[str, int], theme: str) -> str | list[str] | None:
-    """Return the color of a plotly trace, a list with one color per bar, or None if the trace sets its color itself."""
+    """Return the palette color of a plotly trace, or a list of colors if each bar has its own.
+
+    Return None if the trace sets its color itself.
+    """
     if "meta" not in trace:
         return None
     colors = [get_color(color_indices[name], theme) if name else NEUTRAL[theme] for name in _color_names(trace)]
@@ -194,7 +197,7 @@ def get_color(index: int, theme: str) -> str:
 
 
 def _color_names(trace: Figure) -> list[str]:
-    """Return the series names by which a plotly trace's colors are looked up.
+    """Return the series names that determine the colors of a plotly trace.
 
     There is one name for the whole trace or one per bar. An empty name selects the neutral color.
     """

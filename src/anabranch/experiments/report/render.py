@@ -128,7 +128,7 @@ def _chart_data(chart: Chart, color_indices: dict[str, int]) -> dict[str, Any]:
 
 
 def _escape_control_characters(value: Any) -> Any:
-    """Make control characters in plain strings visible, and leave markup unchanged."""
+    """Escape the unprintable characters in `value` if it is a plain string. Return other values unchanged."""
     return escape_unprintable(value) if type(value) is str else value
 
 

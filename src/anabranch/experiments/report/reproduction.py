@@ -73,7 +73,9 @@ def check_equal(rows: Sequence[Json]) -> CheckResult:
 
 
 def check_order(low: str, high: str, rows: Sequence[Json]) -> CheckResult:
-    """Check that the result labeled `low` is lower than the one labeled `high` by more than the noise.
+    """Check that the result row labeled `low` has a clearly lower value than the row labeled `high`.
+
+    The difference must exceed the noise.
 
     The noise is the larger of the two results' standard deviations.
     """
@@ -197,7 +199,7 @@ def evaluate_claims(results: Json) -> list[Finding]:
 
 
 def label_entries(table: Json) -> list[Json]:
-    """Return the rows of a result table, each with its own label and the table's unit and source.
+    """Return the rows of a result table as self-contained dicts that include a label, unit and source.
 
     A row without a label takes the label of the previous row.
     """
@@ -219,7 +221,9 @@ def _update_name(name: str) -> str:
 
 
 def _check_rows(rows: Sequence[Json], rule: str, excess: Callable[[float, float], float]) -> CheckResult:
-    """Check each reproduced value against the published one: a row passes if `excess(reproduced, published) <= 0`.
+    """Check whether the reproduced value in each row agrees with the published one.
+
+    A row passes if `excess(reproduced, published) <= 0`.
 
     A row fails if it has no reproduced value because the run missed its target.
     """

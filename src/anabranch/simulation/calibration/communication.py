@@ -76,7 +76,7 @@ def _time_round_trip(comm: Communicator, x: torch.Tensor, first: int, second: in
 
 @dataclass(frozen=True)
 class RankHosts:
-    """The machines on which the ranks of a calibration run.
+    """The host machines of the MPI ranks that take part in a calibration benchmark.
 
     Attributes:
         hosts: Host name of each rank.
@@ -165,7 +165,7 @@ def measure_interface_latency(comm: Communicator) -> float:
 
 
 def to_measured_tables(seconds_by_size: Mapping[tuple[str, int], float], ranks: int) -> tuple[Measured, ...]:
-    """Group timings keyed by (operation, bytes) into one `Measured` table of times per collective operation."""
+    """Convert timings keyed by (operation, bytes) to one table of message sizes and times per collective."""
     operations = sorted({operation for operation, _ in seconds_by_size})
     return tuple(_make_table(operation, seconds_by_size, ranks) for operation in operations)
 
@@ -198,7 +198,7 @@ MAX_TIMED_STEPS = 300
 
 @dataclass(frozen=True)
 class Contention:
-    """Measured training step times: on one rank alone, on all ranks at once, and on all ranks with an allreduce.
+    """Measurements of how much a training step slows down when all ranks compute at once and average gradients.
 
     `lockstep - together` is the cost of an allreduce during training, which includes cold caches and waiting for the
     slowest rank. With more ranks than cores it far exceeds the time of an isolated allreduce, because waiting ranks
@@ -223,7 +223,7 @@ class Contention:
 
     @property
     def allreduce(self) -> float:
-        """The seconds that the allreduce adds to a step. Measurement noise can make this negative."""
+        """The seconds that the gradient allreduce adds to a training step. Measurement noise can make this negative."""
         return self.lockstep - self.together
 
 

@@ -59,7 +59,7 @@ class Shape:
 
     @property
     def load(self) -> Load:
-        """The amount of computation in one training step."""
+        """The FLOPs, activations and parameter count of one training step of this network."""
         return estimate_step_load(self.products, self.kind)
 
 
@@ -98,7 +98,9 @@ class Grid:
     seconds: float
 
     def cases(self, precision: Precision) -> list[Case]:
-        """Return a benchmark case for each network, batch size and update mode (fused or separate).
+        """List the training step configurations to time, covering every network and batch size.
+
+        Each is timed with the weight update both fused with the gradient computation and separate from it.
 
         Cases with very large steps are left out.
         """
@@ -205,7 +207,10 @@ def make_benchmark_objective(shape: Shape, precision: Precision) -> Objective:
 
 
 def make_synthetic_shard(case: Case, comm: Communicator) -> Shard:
-    """Create one rank's synthetic training data for the benchmark `case`, with at most `EPOCH` batches."""
+    """Create one rank's synthetic training data for a calibration benchmark.
+
+    The data has at most `EPOCH` batches.
+    """
     source = make_synthetic_examples(case.shape.sizes[0])
     count = min(case.batch * EPOCH, len(source) // case.batch * case.batch)
     members = torch.randperm(len(source), generator=torch.Generator().manual_seed(comm.rank))[:count]

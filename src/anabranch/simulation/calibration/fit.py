@@ -1,4 +1,7 @@
-"""Fitting of the computation cost model to measured step times, by non-negative regression on relative errors."""
+"""Fitting of the computation cost model to measured step times.
+
+The fit is a non-negative regression that minimizes the relative errors.
+"""
 
 import math
 import statistics
@@ -43,7 +46,7 @@ class FittedSpeed:
 
 
 def fit_speeds(rows: Sequence[StepMeasurement]) -> FittedSpeed:
-    """Fit a compute speed model to the step timings `rows` for each kind of training objective and precision.
+    """Fit CPU speeds to the measured step times in `rows`, separately for each kind of training and precision.
 
     The result also holds the relative errors of the fit.
     """
@@ -56,7 +59,7 @@ def fit_speeds(rows: Sequence[StepMeasurement]) -> FittedSpeed:
 
 
 def fit_speed(rows: Sequence[StepMeasurement]) -> Speed:
-    """Fit one compute speed model to step timings that share the same kind of training objective and precision."""
+    """Fit a CPU core's throughput and overheads to the step times of one kind of training at one precision."""
     step_overhead, per_flop, per_activation, per_parameter, update_overhead, per_update = fit_terms(
         [_get_cost_terms(row) for row in rows], [row.seconds for row in rows]
     )

@@ -96,7 +96,7 @@ def combine_rounds(
     collective_times: Sequence[Table],
     contentions: Sequence[Contention],
 ) -> Measurements:
-    """Combine the repeated rounds of link, collective and contention timings into one `Measurements`.
+    """Average repeated calibration timings of links, collectives and CPU contention into one result.
 
     Links and collectives use the mean over the rounds, because an epoch sees both the fast and the slow periods of a
     machine whose speed varies.
@@ -127,7 +127,7 @@ def average_rounds(rounds: Iterable[Iterable[tuple[K, float]]]) -> list[tuple[K,
 def build_collective_tables(
     collective_times: Sequence[Table], contentions: Sequence[Contention], ranks: int
 ) -> tuple[Measured, ...]:
-    """Build the timing table of each collective from several rounds of measurements.
+    """Build a table of measured time against message size for each collective, averaging repeated measurements.
 
     For sizes in the range of the measured gradients, the time of an allreduce is the time that it adds to a training
     step, but at least its time in isolation.
@@ -174,7 +174,7 @@ COARSE = CalibrationSettings(QUICK, GRADIENTS[1::2], rounds=2, seconds=0.03)
 def time_training_steps(
     settings: CalibrationSettings, precisions: Sequence[Precision], comm: Communicator
 ) -> list[StepMeasurement]:
-    """Time every benchmark training step on this rank alone, and return each step's median over several rounds."""
+    """Time each benchmark configuration on this rank alone, and return the median step time of each."""
     cases = [case for precision in precisions for case in settings.grid.cases(precision)]
     times: list[list[float]] = [[] for _ in cases]
     single_rank, recording = SingleRankCommunicator(comm), measure_recording_seconds()

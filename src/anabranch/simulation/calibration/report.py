@@ -68,7 +68,10 @@ def build_calibrated_cluster(
 
 
 def _subtract_call_overhead(call_overhead: float, link: Link) -> Link:
-    """Subtract the call overhead from a measured link's latency, because the cost model charges it separately."""
+    """Return `link` with the fixed overhead of a communicator call subtracted from its latency.
+
+    The cost model adds that overhead separately.
+    """
     return Link(max(0.0, link.latency - call_overhead), link.bandwidth)
 
 

@@ -57,7 +57,7 @@ def check_name(kind: str, value: str, known: Collection[str]) -> None:
 
 
 def check_supported_options(label: str, options: Collection[str], supported: Collection[str]) -> None:
-    """Raise `UsageError` if a straggler or failure entry of a cluster sets an option that it does not support.
+    """Raise `UsageError` if a straggler or failure in a cluster description has an unsupported option.
 
     Args:
         label: Description of the straggler model or failure, for the message.

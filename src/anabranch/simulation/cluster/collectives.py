@@ -32,7 +32,7 @@ _MAX_CACHED_SHAPES = 1024  # Bounds the cache for programs that create a new gro
 
 
 class Shape(NamedTuple):
-    """The way in which a group of ranks is spread over nodes, which affects the cost of its collectives.
+    """The layout of a group of ranks on nodes: its rank count, node count and maximum ranks per node.
 
     Attributes:
         ranks: Number of ranks in the group.
@@ -141,7 +141,7 @@ def shift_round(shape: Shape, by: int) -> Round:
 
 @lru_cache(maxsize=1024)
 def fold_round(shape: Shape) -> Round:
-    """Return the traffic of the extra allreduce round that shrinks a group to a power-of-two size.
+    """Return the traffic of the extra allreduce round for a group whose size is not a power of two.
 
     Each surplus rank is paired with a neighbor.
     """
@@ -183,7 +183,7 @@ Algorithm = Callable[[Network, Shape, float], CollectiveCost]
 
 
 def recursive_doubling(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of an allreduce by recursive doubling.
+    """Return the time and bytes sent for an allreduce by recursive doubling.
 
     Pairs of ranks swap and add their full vectors log2(p) times, for p ranks.
     """
@@ -196,7 +196,9 @@ def recursive_doubling(network: Network, shape: Shape, size: float) -> Collectiv
 
 
 def rabenseifner(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of Rabenseifner's allreduce: reduce-scatter by recursive halving, then allgather by doubling.
+    """Return the time and bytes sent for Rabenseifner's allreduce.
+
+    It is a reduce-scatter by recursive halving, followed by an allgather by recursive doubling.
 
     The nearest pairs exchange first, so that the largest messages stay within a node.
     """
@@ -210,7 +212,7 @@ def rabenseifner(network: Network, shape: Shape, size: float) -> CollectiveCost:
 
 
 def ring(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of a ring allreduce of `size` bytes.
+    """Return the time and bytes sent for a ring allreduce of `size` bytes.
 
     For p ranks, it takes 2 (p - 1) rounds of `size` / p bytes, with one message leaving each node.
     """
@@ -221,7 +223,7 @@ def ring(network: Network, shape: Shape, size: float) -> CollectiveCost:
 
 
 def trees(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of an allreduce that reduces up a binomial tree and then broadcasts down it.
+    """Return the time and bytes sent for an allreduce that reduces up a binomial tree and broadcasts down it.
 
     For p ranks, it takes 2 ceil(log2 p) rounds of `size` bytes.
     """
@@ -236,12 +238,12 @@ NATIVE: tuple[Algorithm, ...] = (recursive_doubling, rabenseifner, ring, trees)
 
 
 def cheapest(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of the fastest allreduce algorithm, as an ideally tuned MPI library would choose it."""
+    """Return the time and bytes sent for the fastest allreduce algorithm, as an ideally tuned MPI would choose it."""
     return pick_fastest(NATIVE, network, shape, size)
 
 
 def pick_fastest(algorithms: tuple[Algorithm, ...], network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of the fastest of `algorithms`. The first one wins a tie."""
+    """Return the time and bytes sent for the fastest of the collective `algorithms`. The first one wins a tie."""
     return min((algorithm(network, shape, size) for algorithm in algorithms), key=lambda price: price.seconds)
 
 
@@ -258,13 +260,16 @@ _METADATA_BYTES = 16  # Bytes for two integers per rank, such as a color and a k
 
 
 def allgather_ring(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of a ring allgather in which each of p ranks contributes `size` bytes, in p - 1 rounds."""
+    """Return the time and bytes sent for a ring allgather of `size` bytes per rank.
+
+    It takes p - 1 rounds for p ranks.
+    """
     others = shape.ranks - 1
     return CollectiveCost(others * round_seconds(network, shift_round(shape, 1), size), others * size, "ring")
 
 
 def bruck(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of Bruck's allgather, which works for any number of ranks.
+    """Return the time and bytes sent for Bruck's allgather, which works for any number of ranks.
 
     For p ranks, it takes ceil(log2 p) rounds. Messages start at `size` bytes and double in each round.
     """
@@ -274,7 +279,7 @@ def bruck(network: Network, shape: Shape, size: float) -> CollectiveCost:
 
 
 def allgather_doubling(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of an allgather by recursive doubling, for a group size that is a power of two.
+    """Return the time and bytes sent for an allgather by recursive doubling among a power-of-two number of ranks.
 
     The small messages stay within nodes, and the large ones cross between nodes.
     """
@@ -286,32 +291,35 @@ def allgather_doubling(network: Network, shape: Shape, size: float) -> Collectiv
 
 
 def allgather(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of the fastest allgather algorithm for `size` bytes per rank."""
+    """Return the time and bytes sent for the fastest allgather algorithm with `size` bytes per rank."""
     is_power = shape.ranks.bit_count() == 1
     general: tuple[Algorithm, ...] = (bruck, allgather_ring)
     return pick_fastest((allgather_doubling, *general) if is_power else general, network, shape, size)
 
 
 def binomial(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of broadcasting `size` bytes down a binomial tree, in ceil(log2 p) rounds for p ranks."""
+    """Return the time and bytes sent for broadcasting `size` bytes down a binomial tree.
+
+    It takes ceil(log2 p) rounds for p ranks.
+    """
     spent = sum(round_seconds(network, tree_round(shape, distance), size) for distance in distances(shape.ranks))
     return CollectiveCost(spent, (shape.ranks - 1) * size / shape.ranks, "binomial tree")
 
 
 def scatter_allgather(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of van de Geijn's broadcast: a binomial scatter of chunks, followed by a ring allgather."""
+    """Return the time and bytes sent for van de Geijn's broadcast: a binomial scatter, then a ring allgather."""
     chunk = size / shape.ranks
     parts, all_parts = _halving_tree(network, shape, chunk), allgather_ring(network, shape, chunk)
     return CollectiveCost(parts.seconds + all_parts.seconds, parts.sent + all_parts.sent, "scatter and ring")
 
 
 def broadcast(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of the fastest broadcast algorithm for a vector of `size` bytes."""
+    """Return the time and bytes sent for the fastest algorithm that broadcasts `size` bytes."""
     return pick_fastest((binomial, scatter_allgather), network, shape, size)
 
 
 def gather(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of gathering `size` bytes from each rank up a binomial tree.
+    """Return the time and bytes sent for gathering `size` bytes from each rank up a binomial tree.
 
     For p ranks, it takes ceil(log2 p) rounds. Messages start at `size` bytes and double in each round.
     """
@@ -319,7 +327,7 @@ def gather(network: Network, shape: Shape, size: float) -> CollectiveCost:
 
 
 def barrier(network: Network, shape: Shape, size: float = 0) -> CollectiveCost:  # noqa: ARG001
-    """Return the cost of a dissemination barrier: ceil(log2 p) rounds of empty messages for p ranks.
+    """Return the simulated time of a dissemination barrier: ceil(log2 p) rounds of empty messages for p ranks.
 
     See Hensgen, Finkel & Manber 1988.
     """
@@ -328,12 +336,18 @@ def barrier(network: Network, shape: Shape, size: float = 0) -> CollectiveCost: 
 
 
 def split(network: Network, shape: Shape, size: float) -> CollectiveCost:  # noqa: ARG001
-    """Return the cost of splitting a communicator, modeled as an allgather of each rank's color and key."""
+    """Return the time and bytes sent for splitting an MPI communicator.
+
+    The split is modeled as an allgather of each rank's color and key.
+    """
     return allgather(network, shape, _METADATA_BYTES)
 
 
 def window(network: Network, shape: Shape, size: float) -> CollectiveCost:  # noqa: ARG001
-    """Return the cost of opening or closing an MPI window, modeled as an allgather of addresses and a barrier."""
+    """Return the time and bytes sent for opening or closing an MPI one-sided memory window.
+
+    The operation is modeled as an allgather of addresses and a barrier.
+    """
     addresses, synchronization = allgather(network, shape, _METADATA_BYTES), barrier(network, shape)
     return CollectiveCost(
         addresses.seconds + synchronization.seconds,
@@ -343,7 +357,7 @@ def window(network: Network, shape: Shape, size: float) -> CollectiveCost:  # no
 
 
 def shrink(network: Network, shape: Shape, size: float) -> CollectiveCost:  # noqa: ARG001
-    """Return the cost of shrinking a communicator to its surviving ranks, modeled as three barriers.
+    """Return the simulated time to remove failed ranks from a communicator, modeled as three barriers.
 
     Agreeing on the failed ranks takes two passes over a tree (Herault et al. 2015, "Practical scalable consensus for
     pseudo-synchronous distributed systems"), and creating the new group takes a third. Using barriers for these passes
@@ -353,7 +367,7 @@ def shrink(network: Network, shape: Shape, size: float) -> CollectiveCost:  # no
 
 
 def _halving_tree(network: Network, shape: Shape, chunk: float) -> CollectiveCost:
-    """Return the cost of a binomial tree gather or scatter of `chunk` bytes per rank.
+    """Return the time and bytes sent for a binomial tree gather or scatter of `chunk` bytes per rank.
 
     Each message carries the chunks of an entire subtree.
     """
@@ -401,7 +415,10 @@ def _last_slope(table: Measured) -> float:
 
 
 def ordered(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of Anabranch's deterministic allreduce, which adds in rank order (`anabranch.comm.reduce`)."""
+    """Return the time and bytes sent for a deterministic allreduce that sums in rank order.
+
+    This models `anabranch.comm.reduce`.
+    """
     if shape.ranks <= 2:
         return cheapest(network, shape, size)
     if size * shape.ranks < SMALL:
@@ -412,7 +429,9 @@ def ordered(network: Network, shape: Shape, size: float) -> CollectiveCost:
 
 
 def chunked(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of the rank-ordered allreduce of a large vector, which is split into one chunk per rank.
+    """Return the time and bytes sent for a deterministic allreduce that splits the vector into one chunk per rank.
+
+    It is used for large vectors, and sums in rank order.
 
     Each rank receives its chunk from all others by pairwise exchange and adds them, and a ring distributes the sums.
     With t ranks per node, t (p - t) n / p bytes leave each NIC during the exchange.
@@ -425,7 +444,9 @@ def chunked(network: Network, shape: Shape, size: float) -> CollectiveCost:
 
 
 def master(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the cost of an allreduce in which rank 0 receives and adds the vectors in turn, then broadcasts the sum.
+    """Return the time and bytes sent for a centralized allreduce through rank 0.
+
+    Rank 0 receives and adds the vectors in turn, then broadcasts the sum.
 
     See De Filippo De Grazia, Stoianov & Zorzi 2012, "Parallelization of deep networks", Table 1, steps (4) to (6).
     """
@@ -454,7 +475,9 @@ OPERATIONS: dict[str, Algorithm] = {
 
 
 def get_collective_cost(cluster: Cluster, operation: str, size: float, shape: Shape) -> CollectiveCost:
-    """Return the cost of the collective `operation` on `size` bytes per rank, for a group with the layout `shape`.
+    """Return the simulated time and bytes sent for the collective `operation` with `size` bytes per rank.
+
+    `shape` describes how the group's ranks are spread over nodes.
 
     Measured times take precedence over the model, except for the "master" allreduce, which calibration does not
     measure. Measured times already include the call overhead, so `interface_latency` is added only to modeled times.

@@ -81,7 +81,7 @@ class Straggling:
             )
 
     def concerns(self, rank: int, node: int) -> bool:
-        """Return whether this straggler model affects `rank`, which runs on `node`."""
+        """Return whether this straggler slowdown applies to `rank`, which runs on `node`."""
         return (not self.ranks or rank in self.ranks) and (not self.nodes or node in self.nodes)
 
 
@@ -121,9 +121,12 @@ class Failure:
             f"The failure '{self.kind}'", _get_non_default_options(self), _FAILURE_OPTIONS[self.kind]
         )
         if (self.at is None) == (self.mean is None):
-            options = "neither 'at' nor 'mean'" if self.at is None else f"both at = {self.at} and mean = {self.mean}"
+            at_and_mean = (
+                "neither 'at' nor 'mean'" if self.at is None else f"both at = {self.at} and mean = {self.mean}"
+            )
             raise UsageError(
-                f"The failure '{self.kind}' has {options}. Set either 'at' for a fixed time or 'mean' for a random one."
+                f"The failure '{self.kind}' has {at_and_mean}. Set either 'at' for a fixed time or 'mean' for a "
+                "random one."
             )
         if self.at is not None:
             checks.check_at_least(f"The time of the failure '{self.kind}' (at)", self.at, 0, "s")
@@ -142,7 +145,7 @@ class Failure:
 
 
 def _get_non_default_options(entry: Any) -> list[str]:
-    """Return the names of the fields of a straggler model or failure that differ from their defaults."""
+    """Return the names of the options that a straggler or failure `entry` sets to non-default values."""
     return [f.name for f in fields(entry)[1:] if getattr(entry, f.name) != f.default]
 
 

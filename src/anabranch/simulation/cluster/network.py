@@ -82,7 +82,7 @@ class OneWayTransfer:
 
 
 class NetworkState:
-    """The time slots in which a cluster's NICs and one-sided (RMA) memory windows are busy during a simulation."""
+    """The state of a simulated network, which tracks when each NIC and one-sided (RMA) memory window is busy."""
 
     def __init__(self, network: Network, node: Callable[[int], int]) -> None:
         self._network = network
@@ -92,7 +92,10 @@ class NetworkState:
         self._memories: defaultdict[int, Queue] = defaultdict(Queue)
 
     def message(self, size: int, source: int, to: int, now: float, ready: float) -> Transfer:
-        """Simulate a message of `size` bytes that is posted at time `now` and can leave `source` at time `ready`."""
+        """Simulate sending `size` bytes from rank `source` to rank `to`, and return the start and end times.
+
+        The message is posted at time `now`, and can leave `source` at time `ready`.
+        """
         leg = self._transmit(size, source, to, now, ready)
         return _transfer(now, leg.queued, leg.end)
 
@@ -151,7 +154,7 @@ def _take(queue: Queue, now: float, at: float, seconds: float) -> float:
 
 
 def _transfer(now: float, queued: float, end: float) -> Transfer:
-    """Return the timing of a transfer that is requested at `now`, waits `queued` seconds and finishes at `end`.
+    """Return the start and end times of a network transfer that waited `queued` seconds after time `now`.
 
     All queuing is attributed to the start of the transfer.
     """
@@ -174,7 +177,9 @@ class PendingLosses:
         self._due: dict[int, float] = {}
 
     def consume_delay(self, ranks: Iterable[int], now: float) -> float:
-        """Return the delay in seconds from the message losses of `ranks` that are due by `now`, and remove them.
+        """Return the seconds by which lost messages delay `ranks` at time `now`.
+
+        The losses that are due by `now` are removed, so that each counts only once.
 
         The delays of one rank add up. The delays of different ranks overlap.
         """
@@ -242,7 +247,7 @@ class NetworkCosts:
         return NetworkLinks(self)
 
     def price(self, operation: str, size: int, shape: Shape, *, parts: bool = False) -> CollectiveCost:
-        """Return the cost of a collective on `size` bytes per rank, without message losses.
+        """Return the simulated time and bytes sent for a collective operation, assuming that no message is lost.
 
         Args:
             operation: Name of the collective, such as "allreduce".
@@ -276,7 +281,7 @@ class NetworkLinks:
         self._losses = PendingLosses(costs.losses)
 
     def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> CollectiveCost:
-        """Return the cost of the collective `operation` in the group `ranks`, including delays from lost messages."""
+        """Return the simulated time and bytes sent for a collective among `ranks`, including message loss delays."""
         shares_nic = len(ranks) > 1 and ranks[1] - ranks[0] >= self._costs.span > 1
         cost = self._costs.price(operation, size, self._shapes.find(ranks), parts=shares_nic)
         delay = self._losses.consume_delay(ranks, now) if len(ranks) > 1 else 0.0
@@ -298,7 +303,7 @@ class NetworkLinks:
 
 
 def with_shared_nics(cluster: Cluster, groups: int) -> Cluster:
-    """Return a copy of `cluster` whose inter-node bandwidth is divided by `groups`.
+    """Return a copy of `cluster` in which `groups` rank groups share the inter-node bandwidth equally.
 
     This models `groups` groups of ranks that share each node's NIC.
     """

@@ -77,7 +77,7 @@ def to_toml(cluster: Cluster) -> str:
 
 
 def matches_saved_cluster(cluster: Cluster, path: Path, *, augmented: bool = True) -> bool:
-    """Return whether `cluster` matches the cluster file that an earlier run saved at `path`.
+    """Return whether `cluster` has the same settings as the cluster file that an earlier run saved at `path`.
 
     If `augmented` is false, the run uses no augmentation, and the augmentation speed is not compared.
     """
@@ -89,7 +89,9 @@ def matches_saved_cluster(cluster: Cluster, path: Path, *, augmented: bool = Tru
 
 
 def matches_saved_tables(cluster: Cluster, content: dict[str, Any], path: Path, *, augmented: bool = True) -> bool:
-    """Return whether `cluster` matches `content`, the parsed cluster file that an earlier run saved at `path`.
+    """Return whether `cluster` has the same settings as the parsed TOML `content` of a saved cluster file.
+
+    An earlier run saved the file at `path`.
 
     The comparison is between `Cluster` objects, so options that are newer than the file take their defaults. `about`
     is ignored. The augmentation speed is ignored if `augmented` is false.

@@ -164,13 +164,15 @@ losses = schedule_message_losses  # deprecated
 
 
 def find_slow_periods(cluster: Cluster, workers: int, rank: int) -> list[SlowPeriod]:
-    """Return the time intervals in which an injected fault of the kind "slow" slows down the worker `rank`."""
+    """Return the time intervals in which an injected slowdown fault affects the simulated worker `rank`."""
     events = _iter_failures(cluster, workers, only=rank)
     return [(at, at + failure.seconds, failure.factor) for failure, _, at in events if failure.kind == "slow"]
 
 
 def find_absences(cluster: Cluster, workers: int, rank: int, checkpoints: float) -> list[SlowPeriod]:
-    """Return the time intervals in which the worker `rank` is stalled by an injected fault of the kind "leave".
+    """Return the time intervals in which the simulated worker `rank` is temporarily offline.
+
+    These are the injected faults of the kind "leave".
 
     A period includes the time to repeat the work since the last checkpoint. `checkpoints` is the checkpoint interval
     in seconds, or 0 if the other workers continue and no work is repeated.
@@ -288,7 +290,7 @@ _STREAM = int.from_bytes(b"pace")
 
 
 class Pace:
-    """The slowdowns of one simulated worker: CPU contention, straggling and pauses that lengthen its computation.
+    """A model of how CPU contention, straggling and pauses slow down one simulated worker.
 
     Args:
         cluster: The cluster, with its straggler models and failures.
@@ -342,7 +344,7 @@ class Pace:
         return seconds
 
     def _apply_slow_periods(self, seconds: float, now: float) -> float:
-        """Return how long `seconds` of work take from time `now`, given the intervals in which this worker is slowed.
+        """Return the duration of `seconds` of computation that starts at `now`, including temporary slowdowns.
 
         Only the work that overlaps such an interval takes longer.
         """
@@ -358,7 +360,7 @@ class Pace:
         raise AssertionError("Unreachable: the last interval is infinite, so the remaining work always fits in it.")
 
     def _apply_pauses(self, seconds: float, now: float, number: int, law: Straggling) -> float:
-        """Return how long `seconds` of work take from time `now`, including the worker's pauses.
+        """Return the duration of `seconds` of computation that starts at `now`, including the worker's pauses.
 
         The rest of a pause that is in progress at `now` counts too.
         """

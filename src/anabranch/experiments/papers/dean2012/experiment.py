@@ -41,7 +41,7 @@ ONE_SERVER = ("--server", "ranks:1")
 
 @dataclass(frozen=True)
 class Method:
-    """Training method and its settings for each number of machines.
+    """A training method compared in the paper, with its learning rate and epochs for each number of machines.
 
     Attributes:
         name: Display name, from which the names of the stored runs are derived.

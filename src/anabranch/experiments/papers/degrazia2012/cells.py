@@ -1,4 +1,4 @@
-"""Runs for De Filippo De Grazia, Stoianov & Zorzi 2012, and functions that extract metrics from their results.
+"""Run definitions and metric helpers for reproducing De Filippo De Grazia, Stoianov & Zorzi 2012.
 
 Errors and times come from different runs. Training results do not depend on the cluster, so test errors and epochs to
 convergence come from `train --backend simulated`. The time per epoch on the paper's cluster does not depend on the
@@ -45,7 +45,7 @@ class Recipe:
 
     @property
     def label(self) -> str:
-        """Display name in tables and figures."""
+        """The name of this variation of the training settings, as shown in tables and figures."""
         return self.name.replace("rate falling", "cosine decay")
 
     @property
@@ -131,7 +131,10 @@ def make_first_layer_cell(extent: ExperimentSize, batch: int, workers: int, netw
 
 
 def make_recipe_cell(extent: ExperimentSize, recipe: Recipe, network: int) -> Cell:
-    """Return a run that trains with the alternative settings in `recipe`, for as many epochs as in Figure 1."""
+    """Return a run that trains a DBN with the alternative hyperparameters in `recipe`.
+
+    It trains for as many epochs as the runs for the paper's Figure 1.
+    """
     size = ("--workers", str(recipe.workers), "--epochs", str(extent.epochs))
     options = (*_make_finetuning_arguments(extent, network), *size, *recipe.options)
     cost = extent.epochs * recipe.cost + _finetuning_cost(extent)
@@ -145,13 +148,16 @@ def make_timing_cell(extent: ExperimentSize) -> Cell:
 
 
 def make_recipe_timing_cell(recipe: Recipe) -> Cell:
-    """Return the timing-only run that simulates the epoch time of each layer with the settings of `recipe`."""
+    """Return a run that simulates each DBN layer's epoch time with the alternative hyperparameters in `recipe`."""
     options = ("simulate", *PRESET, *TIMING, "--workers", str(recipe.workers), *recipe.options)
     return Cell(f"recipe-{recipe.slug}-time", options)
 
 
 def make_mpi_cell(workers: int) -> Cell:
-    """Return a run that is timed with MPI on this machine. It uses float32, which is fast on every processor."""
+    """Return a run that measures real training time with `workers` MPI processes on this machine.
+
+    It uses float32, which is fast on every processor.
+    """
     world = ("--world", "mpi", "--workers", str(workers))
     length = ("--epochs", "2", "--finetune-epochs", "0", "--seed", "0")
     options = ("train", *PRESET, *world, *length, "--dtype", "float32", "--threads", "1")

@@ -133,7 +133,9 @@ _TRAINED_2026 = {
 
 
 def fit_downtime(row: tuple[int, ...]) -> int:
-    """Estimate the downtime per failure, in whole seconds, that best explains the published goodputs in `row`.
+    """Estimate the seconds of downtime per failure by fitting one `row` of the paper's goodput table.
+
+    The result is an integer.
 
     `row` is a single-learner row of the paper's goodput table.
 

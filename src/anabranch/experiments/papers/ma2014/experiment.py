@@ -78,7 +78,10 @@ class Ma2014:
     fixed_dtype: Precision | None = "float32"
 
     def cells(self, scope: Scope) -> list[Cell]:
-        """Return the single-core baseline, the runs of both tables, the other strategies and the timing runs."""
+        """Return all training and timing runs needed to reproduce Ma 2014.
+
+        They include the single-core baseline, the runs for both published tables, and the other strategies.
+        """
         quick = scope.quick
         cells = [runs.make_training_cell(MA, TASKS, 1)]
         cells += [
@@ -157,7 +160,9 @@ class _ResultBuilder:
         return Comparison("Cores vs speed-up", title, "times", tuple(entries))
 
     def rows(self, method: Method, layout: str) -> list[_Row]:
-        """Return one result row per core count for the training `method` and the node `layout`.
+        """Return the table rows for the training `method`, one per core count.
+
+        `layout` selects how the cores are spread over nodes.
 
         Only the rows of Ma's algorithm have published values.
         """

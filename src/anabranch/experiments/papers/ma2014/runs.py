@@ -23,7 +23,7 @@ PLAIN, MOMENTUM = (("--momentum", number, "--finetune-momentum", number) for num
 
 @dataclass(frozen=True)
 class Method:
-    """Training strategy with its options and core counts.
+    """A training strategy in the Ma 2014 reproduction, with its options and the core counts at which it runs.
 
     Attributes:
         name: Display name, from which the names of the stored runs are derived.
@@ -97,7 +97,10 @@ def make_measured_cell(workers: int) -> Cell:
 
 
 def get_core_counts(method: Method, layout: str, quick: bool) -> tuple[int, ...]:
-    """Return the core counts at which `method` is run with the given node layout."""
+    """Return the numbers of CPU cores on which to run the training `method`.
+
+    `layout` selects how the cores are spread over nodes.
+    """
     if not quick:
         return method.cores
     return method.quick_cores if layout == TASKS else (method.quick_cores[0], method.quick_cores[-1])
