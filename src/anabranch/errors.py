@@ -14,7 +14,7 @@ _RESUME = "resume"  # takes a directory on the command line, but True in Python
 
 
 def flag(name: str, value: object = None) -> str:
-    """Return a placeholder that an error message later renders as a command-line flag or a Python argument name.
+    """Return a placeholder for the option `name`, for use in an error message.
 
     The placeholder is shown as `--batch-size` on the command line and as `batch_size` in Python.
 
@@ -39,7 +39,10 @@ class AnabranchError(Exception):
 
     @property
     def marked(self) -> str:
-        """The raw error message, with option names still as placeholders (see `flag`), for reuse in another error."""
+        """The error message with its option placeholders unexpanded, for embedding in another error.
+
+        `flag` creates the placeholders.
+        """
         return super().__str__()
 
     def in_python(self) -> str:
@@ -112,7 +115,7 @@ class PeerLost(CommunicationError):
 
 
 class RankFailed(CommunicationError):
-    """An error raised on the remaining ranks when one rank raises an exception. All processes stay alive."""
+    """An error raised on the other ranks when one rank raises an exception but its process stays alive."""
 
 
 class RunLost(AnabranchError):

@@ -38,7 +38,7 @@ def numpy_generator(*parts: int) -> np.random.Generator:
 
 
 def global_generators(device: torch.device) -> list[torch.Generator]:
-    """Return torch's default RNGs for modules on `device`: the CPU generator, and the device's if it has one."""
+    """Return torch's global RNGs for code that runs on `device`: the CPU generator, plus the device's if it has one."""
     if device.type in ("cpu", "meta"):
         return [torch.default_generator]
     generators = getattr(torch.get_device_module(device), "default_generators", None)  # MPS has no such list
@@ -46,7 +46,10 @@ def global_generators(device: torch.device) -> list[torch.Generator]:
 
 
 def seed_global_generators(seed: int, device: torch.device = _CPU) -> None:
-    """Seed the global generators of NumPy, Python and torch. Call it only inside `private_generators`."""
+    """Seed the global RNGs of NumPy, Python and torch.
+
+    Call this only inside a `private_generators` block, which restores their state afterwards.
+    """
     for torch_generator in global_generators(device):
         torch_generator.manual_seed(seed)
     np.random.seed(seed % 2**32)

@@ -100,7 +100,7 @@ class Window(Protocol):
 
 @runtime_checkable
 class Communicator(Protocol):
-    """One rank's handle on a group of ranks, with collective, point-to-point and one-sided operations.
+    """The interface through which a rank communicates: collective, point-to-point and one-sided operations.
 
     See `anabranch.comm.base` for the optional members.
 
@@ -131,7 +131,7 @@ class Communicator(Protocol):
         ...
 
     def recv(self, out: Tensor, source: int | None = None, tag: int = 0, timeout: float | None = None) -> int:
-        """Receive a message from `source` (None: any rank) into `out`, and return the sender's rank.
+        """Receive a message into `out` and return the sender's rank. `source=None` accepts any sender.
 
         `timeout` is in seconds, as measured by `clock`.
 
@@ -198,7 +198,10 @@ class Communicator(Protocol):
         ...
 
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
-        """Return every rank's JSON-serializable `record` in rank order on `root`, and None on the other ranks."""
+        """Collect one JSON-serializable object from each rank on rank `root`.
+
+        Return the objects in rank order on `root`, and None on the other ranks.
+        """
         ...
 
     def clock(self) -> float:

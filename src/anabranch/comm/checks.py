@@ -70,7 +70,10 @@ def check_allgather(x: Tensor, out: Tensor, size: int) -> None:
 
 
 def check_rank(rank: int, size: int, argument: str) -> None:
-    """Raise UsageError unless 0 <= `rank` < `size`. `argument` is its label, such as "broadcast's root"."""
+    """Raise UsageError unless 0 <= `rank` < `size`.
+
+    `argument` names the checked argument in the error message, such as "broadcast's root".
+    """
     if not 0 <= rank < size:
         raise UsageError(f"Invalid rank {rank} for {argument}. Use a rank from 0 to {size - 1}.")
 
@@ -94,11 +97,11 @@ def check_recv(out: Tensor, rank: int, size: int, source: int | None, tag: int, 
         _check_tag(tag)
 
 
-def _check_peer(rank: int, size: int, peer: int, argument: str, tag: int) -> None:
-    check_rank(peer, size, argument)
+def _check_peer(rank: int, size: int, peer: int, peer_role: str, tag: int) -> None:
+    check_rank(peer, size, peer_role)
     _check_tag(tag)
     if peer == rank:
-        raise UsageError(f"Rank {rank} cannot use itself as {argument}, because it would deadlock. Use another rank.")
+        raise UsageError(f"Rank {rank} cannot use itself as {peer_role}, because it would deadlock. Use another rank.")
 
 
 def _check_tag(tag: int) -> None:
@@ -107,7 +110,7 @@ def _check_tag(tag: int) -> None:
 
 
 def check_color(color: int | None) -> None:
-    """Raise UsageError if the `color` of a split is negative, which MPI does not allow."""
+    """Raise UsageError if the `color` (subgroup ID) passed to `Communicator.split` is negative, which MPI forbids."""
     if color is not None and color < 0:
         raise UsageError(f"Invalid split() color {color}. Pass 0 or more, or None to join no group.")
 
@@ -191,7 +194,7 @@ def check_get_accumulate(x: Tensor, out: Tensor) -> None:
 
 
 def check_fetch_add(local: Tensor, owner: int, index: int, length: int) -> None:
-    """Raise UsageError unless the window is int64 and `index` is within the `length` of rank `owner`'s buffer."""
+    """Raise UsageError unless the window's dtype is int64 and `index` lies inside rank `owner`'s buffer."""
     if local.dtype != torch.int64:
         raise UsageError(
             f"fetch_add() requires an int64 window, but got {dtype_name(local)}. Open a separate window for counters."
@@ -201,7 +204,7 @@ def check_fetch_add(local: Tensor, owner: int, index: int, length: int) -> None:
 
 
 def encode_record(record: Json) -> bytes:
-    """Serialize `record` as UTF-8 JSON."""
+    """Serialize the Python object `record` as UTF-8 JSON, for sending to another rank."""
     try:
         return json.dumps(record).encode()
     except (TypeError, ValueError) as error:
@@ -211,6 +214,6 @@ def encode_record(record: Json) -> bytes:
 
 
 def decode_record(data: bytes | bytearray | memoryview) -> Json:
-    """Deserialize a record from UTF-8 JSON. Tuples in the original record come back as lists."""
+    """Deserialize a Python object from the UTF-8 JSON bytes `data`. Tuples come back as lists."""
     record: Json = json.loads(bytes(data))
     return record

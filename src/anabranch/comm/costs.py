@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple, Protocol, get_args
 
 
 class CollectiveCost(NamedTuple):
-    """The simulated cost of one collective operation.
+    """The simulated duration of one collective operation, and the bytes that it sends.
 
     Attributes:
         seconds: Duration, counted from the arrival of the last rank.
@@ -31,10 +31,13 @@ class Transfer(NamedTuple):
 
 
 class Links(Protocol):
-    """The network of one running simulation. Implementations may track how long each link is busy."""
+    """The interface of a simulated network, which computes how long transfers and collectives take.
+
+    Each running simulation has its own instance, which may track how long each link is busy.
+    """
 
     def collective(self, operation: str, size: int, ranks: Sequence[int], now: float) -> CollectiveCost:
-        """Return the cost of a collective with `size` bytes per rank.
+        """Return the simulated duration and bytes sent of a collective operation on `size` bytes per rank.
 
         `operation` is the name of the communicator's method, `ranks` are the global ranks that take part, and `now` is
         the time in seconds at which the last of them arrived.
@@ -58,7 +61,7 @@ class Costs(Protocol):
     """The communication cost model of a simulation."""
 
     def links(self) -> Links:
-        """Return an idle network for a new simulation."""
+        """Create the network model for a new simulation, with no transfers in progress."""
         ...
 
 
@@ -125,7 +128,10 @@ class Span(NamedTuple):
 
 
 class Account(NamedTuple):
-    """One simulated rank's totals: its clock, its computing, waiting and communication seconds, and its bytes sent."""
+    """The time and traffic statistics of one simulated rank.
+
+    These are its virtual clock, the seconds spent computing, waiting and communicating, and the bytes sent.
+    """
 
     clock: float = 0.0
     computing: float = 0.0
@@ -188,7 +194,7 @@ class Ledger:
         return Account(self._clocks[rank], computing, waiting, communicating, self._sent[rank])
 
     def close(self) -> None:
-        """Finish the timeline by appending each rank's last interval to `spans`.
+        """Finish recording the timeline by adding each rank's last time interval to the list `spans`.
 
         No intervals may be recorded afterwards.
         """

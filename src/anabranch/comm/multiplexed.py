@@ -26,9 +26,10 @@ _CHUNK = 1 << 16  # Elements per chunk of a pipelined sum: one chunk is forwarde
 
 
 def get_process_ranks(process: int, processes: int, ranks: int) -> range:
-    """Return the range of logical ranks that run on `process`, when `ranks` are divided evenly over `processes`.
+    """Return the logical ranks that run in the process with index `process`.
 
-    The numbers of ranks per process differ by at most one.
+    The `ranks` logical ranks are divided evenly over `processes` processes. The numbers of ranks per process differ by
+    at most one.
     """
     return range(ranks * process // processes, ranks * (process + 1) // processes)
 
@@ -43,7 +44,7 @@ class Address(NamedTuple):
 
 @dataclass(eq=False)
 class Envelope:
-    """A container for one message's sender and bytes. It is empty while a receive waits for the message.
+    """The sender and content of one message, or an empty slot that a pending receive is waiting to have filled.
 
     A posted receive has no `content` yet, and its `source` is None if it accepts any sender.
     """
@@ -137,9 +138,10 @@ class Multiplexer:
         self.wait_until(rank, lambda: rank not in self._terms)
 
     def _reduce_along_processes(self, rows: list[Tensor], op: Op) -> Tensor:
-        """Reduce `rows`, one tensor per local rank, over all processes by passing a running total between them.
+        """Reduce the tensors of all logical ranks in rank order, by passing a running total from process to process.
 
-        Adding per-process partial sums instead would round differently from a reduction in rank order.
+        `rows` holds one tensor for each logical rank of this process. Adding per-process partial sums instead would
+        round differently from a reduction in rank order.
         """
         comm, x, last = self.processes, rows[0], self.processes.size - 1
         total = self._total.take(len(x), torch.empty(0) if x.dtype in HALF else x)
@@ -183,7 +185,7 @@ _COLLECTIVE = -1  # A tag reserved for collectives. Point-to-point tags are non-
 
 @dataclass(frozen=True)
 class MultiplexedWorld:
-    """A group of `size` logical ranks that run on a smaller or equal number of real processes.
+    """A group of `size` logical ranks that share real processes, with one or more ranks taking turns in each.
 
     Each of the `processes` runs at least one rank.
     """
@@ -264,7 +266,10 @@ class MultiplexedCommunicator:
         self.allreduce(torch.zeros(1))
 
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
-        """Return every rank's `record` in rank order on `root`, and None on the other ranks."""
+        """Collect the JSON-serializable object `record` from each rank on rank `root`.
+
+        Return the objects in rank order on `root`, and None on the other ranks.
+        """
         checks.check_rank(root, self.size, "gather's root")
         rows = self._gather_bytes(torch.frombuffer(bytearray(records.encode_record(record)), dtype=torch.uint8), root)
         return [records.decode_record(row.numpy().tobytes()) for row in rows] or None
@@ -324,7 +329,7 @@ class MultiplexedCommunicator:
         return self._multiplexer.processes.clock()
 
     def time_spent(self) -> TimeSpent:
-        """Return the real seconds for which this rank has been running. The waiting time is unknown."""
+        """Return the wall-clock seconds that this rank has spent running. Waiting time is not measured."""
         scheduler = self._multiplexer.scheduler
         return TimeSpent(
             scheduler.turn_seconds(scheduler.coroutines[self._global_rank - self._multiplexer.ranks.start]), None

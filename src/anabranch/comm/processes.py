@@ -1,4 +1,4 @@
-"""The interface of the backends whose ranks are processes (MPI and torch.distributed), and their error handling."""
+"""The common interface and error handling of the multi-process backends, MPI and torch.distributed."""
 
 import importlib
 import json
@@ -74,7 +74,10 @@ class BackendModule(Protocol):
         ...
 
     def speaks(self) -> bool:
-        """Return whether this failing rank is the one that should print the error message. Call this only once."""
+        """Return whether this failing rank should print its error message.
+
+        Call this only once.
+        """
         ...
 
     def leave(self) -> None:

@@ -1,4 +1,4 @@
-"""Reductions in rank order, shared by all backends so that their results are bitwise identical.
+"""Reductions that combine the ranks' tensors in rank order, so that all backends give bitwise identical results.
 
 Rows are added in rank order, `((x0 + x1) + x2) + …`. Half precision is accumulated in float32 and rounded once.
 `reduce_in_order` is the arithmetic, and `OrderedReducer` is the allreduce built on it.
@@ -150,7 +150,10 @@ class OrderedReducer(ABC):
         return compute_chunks(length, self._size)[0]
 
     def _get_chunk_buffer(self, x: Tensor, counts: Sequence[int]) -> Tensor:
-        """Return the buffer for this rank's reduced chunk of `x`. It may be padded at the end."""
+        """Return the buffer in which this rank stores the reduced values of its chunk of `x`.
+
+        The buffer may be padded at the end.
+        """
         return self._chunk.take(counts[self._rank], x)
 
     @abstractmethod
@@ -218,9 +221,10 @@ class SharedReducer:
 
     @cached_property
     def _memory(self) -> Tensor | None:
-        """The shared byte buffer of shape [ranks + 1, n], or None if shared memory cannot be used.
+        """The shared-memory byte buffer through which the ranks reduce, or None if it is unavailable.
 
-        Fault-tolerant communicators do not use it, because a rank failure could leave some ranks without the buffer.
+        Its shape is [ranks + 1, n]. Fault-tolerant communicators do not use it, because a rank failure could leave some
+        ranks without the buffer.
         """
         comm = self._comm
         if (

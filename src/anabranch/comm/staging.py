@@ -24,7 +24,10 @@ def wrap_for_device(comm: Communicator, device: torch.device) -> Communicator:
 
 
 class StagingCommunicator(CommunicatorWrapper):
-    """A communicator wrapper that copies tensors on `device` through CPU memory. CPU tensors are passed unchanged."""
+    """A communicator wrapper that supports GPU tensors by copying them to and from CPU memory.
+
+    Only tensors on `device` are copied. CPU tensors are passed unchanged.
+    """
 
     def __init__(self, comm: Communicator, device: torch.device) -> None:
         super().__init__(comm)
@@ -69,7 +72,7 @@ class StagingCommunicator(CommunicatorWrapper):
         return _StagedReceive(self._comm.irecv(staged, source, tag), staged, out)
 
     def shared(self, local: Tensor) -> AbstractContextManager[Tensor]:
-        """Open shared memory for a CPU tensor. Raise Unsupported for a tensor on the device."""
+        """Open memory that all ranks share, initialized from a CPU tensor. Raise Unsupported for a GPU tensor."""
         if local.device.type != self._device.type:
             return self._comm.shared(local)
         raise Unsupported(
@@ -94,7 +97,7 @@ class StagingCommunicator(CommunicatorWrapper):
 
     @contextmanager
     def _stage(self, x: Tensor, operation: str, *, read: bool = True, written: bool = True) -> Iterator[Tensor]:
-        """Yield a CPU buffer in place of `x` if the wrapped communicator cannot use `x` directly, and else `x`.
+        """Yield a CPU staging buffer for `x`, or `x` itself if the wrapped communicator accepts it directly.
 
         With `read`, the buffer is filled from `x` first. With `written`, it is copied back to `x` afterwards.
         """

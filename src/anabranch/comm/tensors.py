@@ -1,4 +1,4 @@
-"""Broadcast and all-gather helpers for text, JSON records and tensors of any dtype."""
+"""Broadcast and all-gather helpers for text, JSON-serializable objects and tensors of any dtype."""
 
 import json
 from collections.abc import Iterable, Mapping
@@ -59,7 +59,10 @@ def all_gather_rows(comm: Communicator, rows: Tensor) -> Tensor:
 
 
 def broadcast_text(comm: Communicator, text: str, root: int = 0) -> str:
-    """Return `root`'s `text` on every rank. The other ranks' `text` is ignored. Collective."""
+    """Broadcast the string `text` from rank `root`, and return it on every rank. Collective.
+
+    The other ranks' `text` is ignored.
+    """
     content = text.encode()
     length = torch.tensor([len(content)])
     comm.broadcast(length, root=root)

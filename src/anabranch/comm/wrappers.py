@@ -25,7 +25,7 @@ class Around(ABC):
 
     @abstractmethod
     def _wrap(self, comm: Communicator) -> Self:
-        """Return a wrapper of the same kind and configuration around `comm`."""
+        """Wrap another communicator `comm` in a wrapper with the same class and settings as this one."""
 
     def barrier(self) -> None:
         """Block until all ranks have called `barrier`."""
@@ -57,7 +57,10 @@ class Around(ABC):
         return self.split_by_node()
 
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
-        """Return every rank's `record` in rank order on `root`, and None on the other ranks."""
+        """Collect the JSON-serializable object `record` from each rank on rank `root`.
+
+        Return the objects in rank order on `root`, and None on the other ranks.
+        """
         return self._comm.gather(record, root)
 
     def clock(self) -> float:
@@ -133,7 +136,10 @@ class Counting(CommunicatorWrapper):
         self._comm.send(x, to, tag)
 
     def recv(self, out: Tensor, source: int | None = None, tag: int = 0, timeout: float | None = None) -> int:
-        """Count the call, receive into `out`, and return the sender's rank. A timeout counts as a call of 0 bytes."""
+        """Receive a message into `out`, count the call and its bytes, and return the sender's rank.
+
+        A timeout counts as a call of 0 bytes.
+        """
         self._count("recv", 0)
         sender = self._comm.recv(out, source, tag, timeout)
         self.nbytes["recv"] += out.nbytes
@@ -175,7 +181,7 @@ class Counting(CommunicatorWrapper):
         return super().shrink()
 
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
-        """Count the call and the record's JSON bytes, and gather every rank's `record` on `root`."""
+        """Collect the object `record` from each rank on rank `root`, and count the call and its size as JSON."""
         self._count("gather", len(checks.encode_record(record)))
         return super().gather(record, root)
 

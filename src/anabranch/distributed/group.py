@@ -276,7 +276,7 @@ class MpiProcessGroup(ProcessGroup):
         return work
 
     def _check_parts(self, parts: Sequence[Tensor], local: Tensor, operation: str) -> None:
-        """Raise a UsageError unless the list `parts` has one tensor per rank and is compatible with `local`.
+        """Raise a UsageError unless `parts` holds one tensor per rank, matching this rank's tensor `local`.
 
         All tensors must have the dtype of `local`, and this rank's tensor must also have its size.
         """
@@ -301,7 +301,7 @@ class MpiProcessGroup(ProcessGroup):
             )
 
     def _count_elements(self, x: Tensor, rows: Sequence[int]) -> list[int]:
-        """Convert split sizes in rows to the number of elements of `x` for each rank."""
+        """Convert the all-to-all split sizes `rows` from rows of `x` to numbers of elements, one per rank."""
         length = len(x)
         if not rows and length % self._size:
             raise UsageError(
@@ -325,7 +325,7 @@ def _pack(parts: Sequence[Tensor]) -> Tensor:
 
 
 def _allocate_packed(parts: Sequence[Tensor]) -> tuple[Tensor, list[int]]:
-    """Allocate one flat buffer for all `parts`, and return it with their element counts."""
+    """Allocate one flat buffer large enough for all tensors in `parts`, and return it with their element counts."""
     counts = [x.numel() for x in parts]
     return parts[0].new_empty(sum(counts)), counts
 

@@ -86,7 +86,7 @@ class CollectiveWork(Work):
         self._end()
 
     def complete_future(self) -> None:
-        """Complete the future, which runs its callbacks on the calling thread."""
+        """Mark this collective's future as done, which runs the future's callbacks on the calling thread."""
         self._future.set_result(self._outputs)
 
     def wait(self, timeout: timedelta = _NO_TIMEOUT) -> bool:
@@ -298,7 +298,7 @@ class AnySourceReceive:
         self._error: CommunicationError | None = None
 
     def advance(self) -> bool:
-        """Poll the group's any-source receives, and return whether this one has finished, successfully or not."""
+        """Poll for incoming messages, and return whether this receive has finished, successfully or not."""
         self._receive_queue.match(self._tag)
         return self.source is not None or self._error is not None
 

@@ -109,7 +109,7 @@ def _canonical(x: float) -> np.float32:
 
 @kernel_helper
 def _magnitude(x: float) -> np.uint32:
-    """Return the float32 bits of |x| as an integer, which sorts like |x|, with NaN above all numbers."""
+    """Return an integer sort key for |x|: its float32 bit pattern, in which NaN sorts above all numbers."""
     return np.float32(x).view(np.uint32) & np.uint32(0x7FFFFFFF)
 
 

@@ -1,4 +1,4 @@
-"""Lazily compiled kernels, and the scalar arithmetic that they share.
+"""A decorator for lazily compiled Numba kernels, and scalar math functions for use inside them.
 
 Numba takes 0.2 s to import, so `machine.py`, which needs it, is imported only on the first call of a kernel.
 """
@@ -81,7 +81,10 @@ def load(x: Any) -> Any:
 
 
 def store(x: Any, array: Any) -> Any:
-    """Convert `x` for storing in `array` inside a kernel. For bfloat16, round to nearest with ties to even."""
+    """Convert the scalar `x` to the element type of `array`, inside a Numba kernel.
+
+    For bfloat16, round to nearest with ties to even.
+    """
     raise NotImplementedError("store() can only be called inside a compiled Numba kernel.")
 
 

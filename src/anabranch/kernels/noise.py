@@ -39,7 +39,7 @@ class Noise:
         self.seed(seed)
 
     def get_shard_state(self, offsets: UnitOffsets) -> Array:
-        """Return the RNG state for kernels that compute only this rank's shard of a layer's units.
+        """Return the RNG state array that a kernel needs to sample only this rank's shard of a layer.
 
         For a shard, the array is [6]: `state`, which becomes a view of it, and the numbers of 64-bit words to skip
         before and after each row. For a full layer it is `state` itself.
@@ -77,7 +77,7 @@ class Noise:
 
 @kernel_helper
 def count_words64(columns: int) -> int:
-    """Return the number of 64-bit words needed for `columns` 16-bit words."""
+    """Return how many 64-bit random integers are needed to supply `columns` 16-bit random integers."""
     return (columns + 3) // 4
 
 
@@ -110,9 +110,9 @@ def _draw(state: Array, words: Array) -> None:
 
 @kernel_helper
 def draw_shard_words(state: Array, words: Array) -> None:
-    """Fill `words` with random bits for this rank's shard of one row of units, skipping the other shards' bits.
+    """Fill `words` with the random bits for this rank's shard of a layer, for one example.
 
-    `state` comes from `Noise.get_shard_state`.
+    The RNG skips the bits that belong to the other ranks' shards. `state` comes from `Noise.get_shard_state`.
     """
     if len(state) > 4:
         _skip(state, state[4])
@@ -143,7 +143,7 @@ def sfc64(state: Array, words: Array) -> None:
 
 
 def sample_per_example(probability: Tensor, indices: Tensor, seed: int) -> Tensor:
-    """Sample binary states with noise that depends only on `seed` and on each example's index.
+    """Draw Bernoulli samples from `probability`, using random numbers fixed by `seed` and each example's index.
 
     Args:
         probability: Probability of each unit, [rows, columns]. The result has the same dtype.

@@ -112,11 +112,11 @@ def corrupt(x: Array, noise: Array, keep: float, corrupted: Array) -> None:
 
 @compiled
 def visible_delta(x: Array, bias: Array, linear: bool, v: Array, scale: float, total: Array) -> float:
-    """Overwrite `x` with the scaled gradient of the reconstruction loss for the targets `v`, and return the loss.
+    """Return an autoencoder's reconstruction loss, and overwrite the pre-activations `x` with its scaled gradient.
 
-    The reconstruction is z = sigmoid(x + bias), or x + bias if the units are `linear`. `x` becomes scale · (z - v), and
-    its column sums are added to `total`. The loss is summed over all elements. It is the cross-entropy in nats, or half
-    the squared error for linear units.
+    `v` holds the targets. The reconstruction is z = sigmoid(x + bias), or x + bias if the units are `linear`. `x`
+    becomes scale · (z - v), and its column sums are added to `total`. The loss is summed over all elements. It is the
+    cross-entropy in nats, or half the squared error for linear units.
     """
     loss = 0.0
     likely = np.ones_like(bias)  # the probability of the likelier state of each unit
@@ -155,9 +155,10 @@ def _log_product(factors: Array) -> float:
 
 @compiled
 def sum_softplus(exp_x: Array, exp_y: Array, group_size: int) -> Array:
-    """Return Σ_i log(1 + exp_x[i, s] · exp_y[i]) for each state s: the inner sum of an RBM's partition function.
+    """Return the sum of softplus terms in an RBM's partition function, for each state of a layer.
 
-    To save logarithms, `group_size` factors are multiplied before each one is taken.
+    For state s, this is Σ_i log(1 + exp_x[i, s] · exp_y[i]). To save logarithms, `group_size` factors are multiplied
+    before each one is taken.
     """
     units, states = exp_x.shape
     total, product = np.zeros(states), np.ones(states)

@@ -61,7 +61,7 @@ class Series:
 
 @dataclass(frozen=True)
 class ChartSpec:
-    """A pair of axes and the series drawn on them.
+    """The description of one line or bar chart: its x and y axes and its data series.
 
     Attributes:
         series: The data series, in legend order. The series of a bar chart share their categories.
@@ -109,7 +109,10 @@ def thin_log_ticks(positions: Sequence[float]) -> tuple[float, ...]:
 
 
 def data_ticks(chart: ChartSpec) -> tuple[float, ...]:
-    """Return x-axis ticks at the data points, or no ticks if too many would crowd a linear axis."""
+    """Return x-axis tick positions at the chart's data points.
+
+    On a linear axis with too many points, the result is empty. On a logarithmic axis, crowded ticks are dropped.
+    """
     positions = chart.positions
     if chart.x.log:
         return thin_log_ticks(positions)

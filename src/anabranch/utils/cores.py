@@ -51,7 +51,7 @@ def get_affinity() -> list[int]:
 
 
 def compute_cores_per_rank(ranks: Sequence[CpuLimits]) -> int:
-    """Return the number of cores that every rank can use, when shared cores and quotas are divided evenly.
+    """Return the number of CPU cores per rank, after dividing shared cores and CPU quotas evenly among the ranks.
 
     The ranks may or may not be bound to cores. The result is the minimum over the ranks, because a run records a single
     thread count and its results depend bitwise on that count.
@@ -64,7 +64,7 @@ def compute_cores_per_rank(ranks: Sequence[CpuLimits]) -> int:
 
 
 def estimate_standalone_cores() -> int:
-    """Estimate how many cores this process may use when a launcher started it as an independent single-process run.
+    """Estimate this process's share of the CPU cores when a launcher runs several independent processes.
 
     The launcher's other tasks may be on the same machine. The process does not communicate with them, so its share is
     estimated from the environment.
@@ -93,7 +93,10 @@ def _omp_threads() -> int:
 
 
 def compute_core_share(users: Sequence[int]) -> int:
-    """Return one process's share of cores, where core i is shared by `users[i]` processes. Round down to at least 1."""
+    """Return how many CPU cores one process gets when its i-th core is shared by `users[i]` processes.
+
+    The result is rounded down, but is at least 1.
+    """
     return max(1, int(sum(Fraction(1, number) for number in users)))
 
 
@@ -255,7 +258,10 @@ def format_load_warning(share: float) -> str:
 
 
 def _read_cpu_times() -> tuple[float, float, float]:
-    """Return the current time, the busy time of the usable cores, and this process tree's CPU time, in seconds."""
+    """Return a snapshot of three clocks, in seconds, for measuring the CPU load from other programs.
+
+    They are the current time, the busy time of the usable cores, and the CPU time of this process and its descendants.
+    """
     stat_file = Path("/proc/stat")
     if not stat_file.exists():
         return time.monotonic(), 0.0, 0.0

@@ -15,7 +15,7 @@ _KEY = "option"  # in a field's metadata
 
 
 class DefaultFloat(float):
-    """A float subclass that marks an option value as a default, which Anabranch may adjust to suit the run."""
+    """A float that marks an option as left at its default, so that Anabranch may adjust the value."""
 
 
 Usual = DefaultFloat  # deprecated
@@ -51,7 +51,7 @@ class Range:
 
 @dataclass(frozen=True)
 class Option:
-    """The metadata of an option field: the arguments of `option`, and the field's name and default."""
+    """The declaration of one configuration option: its name, default, help text, valid range and other metadata."""
 
     help: str = ""
     flag: str | None = ""
@@ -138,15 +138,18 @@ def check_ranges(record: Any) -> None:
         value = getattr(record, declaration.name)
         if value is None or not str(declaration.range) or value in declaration.range:
             continue
-        label = declaration.name if declaration.flag is None else flag(declaration.flag)
-        field_name = "" if declaration.flag in (None, declaration.name) else f" ({declaration.name})"
+        option_name = declaration.name if declaration.flag is None else flag(declaration.flag)
+        field_suffix = "" if declaration.flag in (None, declaration.name) else f" ({declaration.name})"
         raise UsageError(
-            f"{label}{field_name} must be {declaration.range}, not {value}. Default: {declaration.default_text}."
+            f"{option_name}{field_suffix} must be {declaration.range}, not {value}. "
+            f"Default: {declaration.default_text}."
         )
 
 
 def to_stored_options(options: Mapping[str, Any], defaults: Mapping[str, Any] | None = None) -> dict[str, Any]:
-    """Convert option names and values to the form used in `config.toml`, such as `backend` to `world`.
+    """Convert user-facing option names and values to those stored in `config.toml`.
+
+    For example, the option `backend` is stored as `world`.
 
     Args:
         options: Values by their standard or stored names. None under a standard name means that it is not set.
@@ -175,7 +178,7 @@ def _find_declaration(cls: Any, member: Field[Any]) -> Option | None:
 
 
 def _bind(declaration: Option, member: Field[Any]) -> Option:
-    """Return `declaration` completed with the name and the default of its dataclass field."""
+    """Return a copy of the option `declaration` with the name and default of the dataclass field `member` filled in."""
     default_text = f"{member.default:g}" if isinstance(member.default, float) else str(member.default)
     flag = member.name if declaration.flag == "" else declaration.flag
     return replace(

@@ -27,7 +27,10 @@ def write_bytes(path: Path, content: bytes) -> None:
 
 @contextlib.contextmanager
 def replacing(path: Path) -> Iterator[Path]:
-    """Yield a temporary path to write to. When the block succeeds, sync that file and rename it to `path`."""
+    """Replace the file at `path` atomically: yield a temporary path to write, and rename it on success.
+
+    The file is synced to disk before the rename.
+    """
     path = path.resolve()  # replace the target of a symlink, not the link
     partial = path.with_name(f".{path.name}.partial")
     try:
@@ -115,7 +118,10 @@ def get_free_bytes(folder: Path) -> int:
 
 
 def choose_mpi_folder(ranks: int) -> Path:
-    """Return /dev/shm if it has room for the messages of `ranks` local ranks, and otherwise the temporary folder."""
+    """Return the directory for MPI's shared-memory files: /dev/shm if it has room, or else the temporary directory.
+
+    `ranks` is the number of ranks on this machine.
+    """
     return DEV_SHM if get_free_bytes(DEV_SHM) >= ranks * MPI_BYTES_PER_RANK else Path(tempfile.gettempdir())
 
 

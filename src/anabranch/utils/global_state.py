@@ -15,7 +15,7 @@ _open: defaultdict[type, list[AbstractContextManager[Any]]] = defaultdict(list)
 
 @contextmanager
 def exclusive(change: AbstractContextManager[T]) -> Iterator[T]:
-    """Enter the context manager `change` while holding a global lock.
+    """Enter `change`, a context manager that modifies global state, while holding a lock against other threads.
 
     Use this function for context managers that alter and restore process-wide state.
 

@@ -31,7 +31,10 @@ def check() -> None:
 
 
 def select(local_rank: int) -> None:
-    """Make the GPU for `local_rank` the current CUDA device, unless an enclosing `using` block has selected one."""
+    """Set the current CUDA device to the GPU assigned to `local_rank`.
+
+    This has no effect inside a `gpus.using()` block that has already selected a GPU.
+    """
     check()
     if not _SELECTED.get():
         torch.cuda.set_device(local_rank % count())

@@ -18,7 +18,7 @@ _STANDARD_LIBRARY = Path(sysconfig.get_path("stdlib"))
 
 @dataclass(frozen=True)
 class ImportOption:
-    """The text fragments for error messages about an option whose value is an import path (module:name).
+    """The description of an option that takes an import path (module:name), for use in error messages.
 
     Attributes:
         option: Name of the option, such as "model".
@@ -32,7 +32,10 @@ class ImportOption:
 
 
 def import_callable(path: str, spec: ImportOption) -> Callable[..., Any]:
-    """Import and return the callable that `path` (module:name) names, searching the working directory too."""
+    """Import and return the function or class at the import path `path`, written as `module:name`.
+
+    The working directory is searched too.
+    """
     module_name, _, name = path.partition(":")
     option = flag(spec.option)
     if (cwd := str(Path.cwd())) not in sys.path:

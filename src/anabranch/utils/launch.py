@@ -302,9 +302,7 @@ def supervise(
 
 @contextmanager
 def _guarding(launcher: subprocess.Popen[bytes], temp_dir: str) -> Iterator[None]:
-    """Start a helper shell that cleans up if this process dies inside the block.
-
-    The shell kills the process `launcher` and deletes `temp_dir`.
+    """Start a watchdog shell that kills `launcher` and deletes `temp_dir` if this process dies inside the block.
 
     The shell detects the death because its input pipe closes.
     """

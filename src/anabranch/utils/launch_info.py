@@ -115,7 +115,7 @@ def count_process_group_ranks() -> int:
 
 
 def count_env_init_ranks(environment: Mapping[str, str] = os.environ) -> int:
-    """Return WORLD_SIZE if the environment has the variables of a multi-process torch.distributed job, and else 0.
+    """Return WORLD_SIZE if the environment variables describe a multi-process torch.distributed job, or else 0.
 
     Launchers such as Kubeflow set these variables for `init_process_group`.
     """
@@ -133,7 +133,10 @@ def is_in_mpi_pool() -> bool:
 
 
 def count_unlaunched_slurm_tasks(environment: Mapping[str, str] = os.environ) -> int:
-    """Return the Slurm job's number of tasks if it has several but this process was not started by srun; else 0."""
+    """Return the number of Slurm tasks that were allocated for this job but not launched with srun.
+
+    The result is 0 if the job has a single task, or if a launcher started this process.
+    """
     tasks = _read_first_int(environment, ("SLURM_NTASKS", "SLURM_NPROCS")) or 0
     return (
         tasks
@@ -148,7 +151,7 @@ def is_restarted(environment: Mapping[str, str] = os.environ) -> bool:
 
 
 def may_be_restarted(environment: Mapping[str, str] = os.environ) -> bool:
-    """Return whether torchrun or Slurm has, or may have, restarted this command.
+    """Return whether this command might be a restart by torchrun or Slurm, including restarts that cannot be detected.
 
     A restart cannot be ruled out in a multi-node job that allows restarts, because each node's torchrun counts only the
     restarts that its own ranks caused.
@@ -204,7 +207,7 @@ def is_user_terminal(stream: IO[str], environment: Mapping[str, str] = os.enviro
 
 
 def find_killing_launcher(environment: Mapping[str, str] = os.environ) -> str:
-    """Return "mpirun" or "srun" if that launcher would kill this process soon after Ctrl-C, and otherwise "".
+    """Return the name of this process's launcher if it kills its ranks on Ctrl-C: "mpirun", "srun", or else "".
 
     Open MPI's mpirun kills its ranks within two seconds of SIGINT or SIGTERM. An mpirun that Anabranch started is
     shielded from both. srun kills its tasks immediately, unless --pty gave them a terminal that forwards the Ctrl-C.

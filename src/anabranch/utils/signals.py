@@ -73,7 +73,7 @@ def format_stop_message(number: int, environment: Mapping[str, str] = os.environ
 
 
 def format_stop_advice(environment: Mapping[str, str] = os.environ) -> str:
-    """Return advice on how to stop a run with a checkpoint, or "" if Ctrl-C already does that.
+    """Return a hint on how to stop the run so that it saves a checkpoint, or "" if Ctrl-C is enough.
 
     The advice is needed under launchers that kill their ranks on Ctrl-C.
 

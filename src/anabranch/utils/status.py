@@ -51,13 +51,16 @@ def printing_status(printer: Callable[[str], None] | None) -> Iterator[None]:
 
 
 def hiding_status() -> AbstractContextManager[None]:
-    """Return a context that discards this thread's status messages, for ranks that should not print."""
+    """Return a context manager that suppresses this thread's status messages, for ranks that should stay silent."""
     return printing_status(lambda _: None)
 
 
 @contextmanager
 def logging_after(seconds: float, get_message: Callable[[], str | None]) -> Iterator[None]:
-    """Log the result of `get_message()`, unless it is empty, if the block is still running after `seconds`."""
+    """Log a status message if the `with` block is still running after `seconds`.
+
+    The message is the result of `get_message()`. An empty message is not logged.
+    """
     thread = threading.get_ident()
 
     def log() -> None:

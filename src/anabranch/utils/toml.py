@@ -58,7 +58,7 @@ def _decode(content: bytes, path: Path) -> str:
 
 @dataclasses.dataclass(frozen=True)
 class _Location:
-    """The file and section name of a TOML section, for use in error messages.
+    """The location of a TOML section (file and section name), for use in error messages.
 
     Attributes:
         source: The name of the file.
@@ -169,7 +169,10 @@ def _as_table(value: object, where: _Location) -> dict[str, Any]:
 
 
 def _field_types(kind: type, table: dict[str, Any], where: _Location) -> dict[str, Any]:
-    """Return the type of each key in the TOML section `table`, and reject keys that are not fields of `kind`."""
+    """Return the type of the dataclass field for each key of the TOML section `table`.
+
+    Raise UsageError if the dataclass `kind` has no field for a key.
+    """
     hints = get_type_hints(kind)
     for name in table:
         if name not in hints:

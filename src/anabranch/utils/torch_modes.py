@@ -35,7 +35,10 @@ def default_modes(device: str = "cpu") -> Iterator[None]:
 
 
 def with_default_modes(function: Callable[P, R]) -> Callable[P, R]:
-    """Decorate a public function so that it runs under `default_modes`."""
+    """Decorate `function` to run with torch's default device, grad mode, inference mode and autocast reset.
+
+    See `default_modes`.
+    """
 
     # contextlib's decorator would add a frame outside the package, and warnings would point at that frame.
     @wraps(function)
@@ -71,7 +74,7 @@ def _outside_autocast() -> Iterator[None]:
 
 
 class _CreateOnCpu(TorchFunctionMode):
-    """A mode in which factory functions without a `device` argument create CPU tensors."""
+    """A torch function mode that makes factory functions such as `torch.zeros` create CPU tensors by default."""
 
     def __init__(self, *, in_user_code: bool) -> None:
         self._in_user_code = in_user_code
@@ -87,7 +90,10 @@ class _CreateOnCpu(TorchFunctionMode):
 
 
 def _is_called_by_anabranch() -> bool:
-    """Return whether the nearest caller outside torch and `_CreateOnCpu` is a module of this package."""
+    """Return whether Anabranch's own code made the current torch call.
+
+    Stack frames in torch and `_CreateOnCpu` are skipped.
+    """
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:
         package = frame.f_globals.get("__name__", "").partition(".")[0]

@@ -1,8 +1,8 @@
-"""A watchdog process that kills a frozen rank, because fault-tolerant MPI survives a dead rank but not a frozen one.
+"""A watchdog process that kills a frozen rank.
 
-A thread of the watched process writes a heartbeat to a pipe. A process that uses CPU time counts as alive even if that
-thread is starved. The watchdog counts its own one-second timeouts instead of reading the clock, so a job that is
-suspended together with its watchdog is not killed.
+Fault-tolerant MPI survives a dead rank, but not a frozen one. A thread of the watched process writes a heartbeat to a
+pipe. A process that uses CPU time counts as alive even if that thread is starved. The watchdog counts its own
+one-second timeouts instead of reading the clock, so a job that is suspended together with its watchdog is not killed.
 """
 
 import os

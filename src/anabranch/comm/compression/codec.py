@@ -45,7 +45,10 @@ class Codec(Protocol):
 
     @property
     def effort(self) -> float:
-        """The time to encode and decode one element, as a multiple of one weight's SGD-with-momentum update time."""
+        """The relative compute cost of this codec.
+
+        It is the time to encode and decode one element, divided by the time to update one weight by SGD with momentum.
+        """
         ...
 
     def size(self, count: int, dtype: torch.dtype) -> int:
@@ -113,7 +116,7 @@ class Int8:
 
 @dataclass(frozen=True)
 class FewBits:
-    """A codec that quantizes each value to 4 bits or 1 bit, with one scale per group of values."""
+    """A codec that quantizes each value to 4 bits or 1 bit, with one scale factor per group of values."""
 
     bits: int
 
@@ -139,7 +142,7 @@ class FewBits:
 
 @dataclass(frozen=True)
 class TopKCodec:
-    """A top-k codec that sends the largest-magnitude values in each fixed-size region of a tensor.
+    """A top-k codec: it splits a tensor into fixed-size blocks and sends the largest-magnitude values of each.
 
     The indices are sent with the values. The other values stay in the residual.
 
@@ -168,9 +171,10 @@ class TopKCodec:
         return min(count, math.ceil(self.fraction * count))
 
     def _split_regions(self, x: Tensor, error: Tensor, message: Tensor) -> list[tuple[Tensor, Tensor, Tensor]]:
-        """Split `x`, `error` and `message` into one triple of views per region of `REGION` elements.
+        """Split the three tensors into matching blocks, and return a list of (x, error, message) views.
 
-        Each view of `message` has shape [2, k] and holds the region's indices and values.
+        Each block covers up to `REGION` elements of `x`. Each view of `message` has shape [2, k] and holds the block's
+        indices and values.
         """
         regions = torch.split(x, REGION)
         counts = [self._count_selected(len(region)) for region in regions]
@@ -202,7 +206,10 @@ class DeviceCodec:
 
 
 def prepare_codec(codec: Codec, like: Tensor) -> Codec:
-    """Return `codec` adapted to the device of the tensor `like`, with its kernels precompiled for `like`'s dtype."""
+    """Return a version of `codec` that is ready to compress tensors with the device and dtype of `like`.
+
+    Its kernels are compiled in advance.
+    """
     if like.device.type not in ("cpu", "meta"):
         codec = DeviceCodec(codec)
     sample = torch.zeros(1, dtype=like.dtype, device=like.device)

@@ -76,7 +76,7 @@ class BucketedMean:
             bucket.begin(x, self.error)
 
     def serve(self) -> None:
-        """Average the chunks that are assigned to this rank, and send the means to all ranks.
+        """Average this rank's chunk of every bucket over all ranks, and send the result to all ranks.
 
         This blocks until the other ranks' values for those chunks have arrived.
         """
@@ -84,7 +84,10 @@ class BucketedMean:
             bucket.wait_for_rows()
 
     def finish(self) -> None:
-        """Block until the tensor that was passed to `mark_ready` or `begin` holds the mean."""
+        """Block until the averaging has finished, so that the input tensor holds the mean over all ranks.
+
+        The input is the tensor that was passed to `mark_ready` or `begin`.
+        """
         self.serve()
         for number, bucket in enumerate(self._buckets):
             bucket.wait_for_means()
@@ -94,9 +97,10 @@ class BucketedMean:
             self._charge(self._cost)
 
     def _advance(self) -> None:
-        """Average and send each of this rank's chunks that has arrived from all ranks, without blocking.
+        """Make progress on the started buckets without blocking.
 
-        The chunks are handled in bucket order.
+        This rank averages its chunk of a bucket, and sends the mean, once all ranks' values for it have arrived. The
+        chunks are handled in bucket order.
         """
         for bucket in self._buckets[: self._num_started]:
             if not bucket.try_serve():
@@ -104,7 +108,10 @@ class BucketedMean:
 
 
 class _Bucket:
-    """The slice `[start:stop]` of a flat tensor, split into one chunk per rank, with its message buffers."""
+    """One bucket of an allreduce: the slice `[start:stop]` of a flat tensor, and its message buffers.
+
+    The slice is split into one chunk per rank, and each rank averages its own chunk.
+    """
 
     def __init__(self, comm: Communicator, start: int, stop: int, like: Tensor, codec: Codec) -> None:
         self.start, self.stop = start, stop
@@ -123,7 +130,10 @@ class _Bucket:
         self._mean_receives = RequestGroup(())
 
     def begin(self, x: Tensor, error: Tensor) -> None:
-        """Send each chunk of `x` to the rank that averages it, and start receiving this rank's chunk from all."""
+        """Start averaging this bucket by sending each chunk of `x` to the rank responsible for it.
+
+        This also starts receiving the other ranks' values for this rank's chunk.
+        """
         self._x, self._error = x, error
         for rank in self._peers:
             chunk = self._chunks[rank]
@@ -134,19 +144,19 @@ class _Bucket:
         )
 
     def try_serve(self) -> bool:
-        """Average and send this rank's chunk if it has arrived from all ranks. Return whether the mean was sent."""
+        """Average this rank's chunk and send the mean, if all ranks' values have arrived. Return True once sent."""
         if self._row_receives is not None and self._row_receives.done():
             self._serve()
         return self._row_receives is None
 
     def wait_for_rows(self) -> None:
-        """Wait until this rank's chunk has arrived from all ranks, then send its mean to all ranks."""
+        """Wait for all ranks' values for this rank's chunk, then send their mean to all ranks."""
         if self._row_receives is not None:
             self._row_receives.wait()
             self._serve()
 
     def wait_for_means(self) -> None:
-        """Wait for the means of the other ranks' chunks, and decode them into the tensor."""
+        """Wait for the averaged chunks from the other ranks, and decompress them into the tensor being averaged."""
         self._mean_receives.wait()
         for rank in self._peers:
             self._codec.decode(self._means[rank], self._x[self._chunks[rank]])
@@ -173,11 +183,11 @@ class _Bucket:
 
 
 class LowRankMean:
-    """PowerSGD: a low-rank approximation of the mean over all ranks, by one step of power iteration per weight matrix.
+    """A PowerSGD allreduce, which approximates the mean of each weight matrix over all ranks by a low-rank product.
 
-    It averages flat tensors [P] that hold parameters of the given `shapes`. See Vogels, Karimireddy & Jaggi 2019,
-    "PowerSGD: Practical low-rank gradient compression for distributed optimization", Algorithms 1 and 2. On rank i,
-    with Q from the previous call (warm start):
+    Each call runs one step of power iteration per matrix. It averages flat tensors [P] that hold parameters of the
+    given `shapes`. See Vogels, Karimireddy & Jaggi 2019, "PowerSGD: Practical low-rank gradient compression for
+    distributed optimization", Algorithms 1 and 2. On rank i, with Q from the previous call (warm start):
 
         M_i = x_i + e_i
         P = orthonormal(mean of M_i Q)          one allreduce for all matrices and the uncompressed vectors

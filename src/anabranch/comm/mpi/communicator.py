@@ -32,7 +32,7 @@ def _chunked_buffer(x: Tensor, counts: Sequence[int]) -> list[object]:
 
 
 class MpiReducer(OrderedReducer):
-    """An allreduce over one MPI communicator, in rank order by default.
+    """An allreduce over an MPI communicator. By default it adds in rank order, so that results are reproducible.
 
     If `ordered` is false, MPI chooses the order for the dtypes that it supports.
     """
@@ -50,7 +50,7 @@ class MpiReducer(OrderedReducer):
         return True
 
     def _allows_native(self, dtype: torch.dtype, op: Op) -> bool:
-        """Return whether MPI's built-in allreduce may replace the rank-ordered one for `dtype` and `op`.
+        """Return whether MPI's built-in allreduce may be used for `dtype` and `op`, instead of adding in rank order.
 
         It may if its result is bitwise identical, or if no order is required and MPI handles the dtype correctly.
         """
@@ -83,7 +83,7 @@ R = TypeVar("R")
 def _translate_errors(
     method: Callable[Concatenate["MpiCommunicator", P], R],
 ) -> Callable[Concatenate["MpiCommunicator", P], R]:
-    """Wrap `method` to convert MPI exceptions to Anabranch errors and to count its duration as blocked time."""
+    """Wrap `method` so that MPI exceptions become Anabranch errors and its duration counts as waiting time."""
 
     @wraps(method)
     def wrapper(self: "MpiCommunicator", /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -185,7 +185,10 @@ class MpiCommunicator:
 
     @_translate_errors
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
-        """Return every rank's `record` in rank order on rank `root`, and None on the other ranks."""
+        """Collect the JSON-serializable object `record` from each rank on rank `root`.
+
+        Return the objects in rank order on `root`, and None on the other ranks.
+        """
         checks.check_rank(root, self.size, "gather's root")
         data = torch.frombuffer(bytearray(records.encode_record(record)), dtype=torch.uint8)
         sizes = torch.empty(self.size, dtype=torch.int64)

@@ -12,7 +12,7 @@ _GRACE_SECONDS = 0.5
 
 
 class Alarm:
-    """A failure notification: a rank that raises an exception uses it to wake the ranks that are waiting for it.
+    """A signal that tells all other ranks that one rank has raised an exception, so that they stop waiting for it.
 
     MPI cannot leave a collective that one rank never enters. Each collective is therefore preceded by a non-blocking
     barrier, during which ranks also wait for this signal. `comm` must carry no other messages.
@@ -101,7 +101,7 @@ class FailureTracker:
             self.alarm.check()
 
     def guard_collective(self) -> None:
-        """Wait at a barrier before a collective, and raise RankFailed if another rank reports an exception.
+        """Wait until all ranks are ready to enter a collective, or raise RankFailed if one reports an exception.
 
         This does nothing if the tracker has no `Alarm`.
         """
@@ -109,14 +109,18 @@ class FailureTracker:
             self.alarm.wait(self._comm.Ibarrier())
 
     def get_failed_ranks(self) -> frozenset[int]:
-        """Return the ranks that are known to have failed, and mark them as reported."""
+        """Return the ranks that are known to have failed.
+
+        `check_new_failures` no longer treats these failures as new.
+        """
         self.reported |= self._query_failed_ranks()
         return self.reported
 
     def check_new_failures(self) -> None:
-        """Raise PeerLost if a rank has failed since the last report, or if the communicator was revoked.
+        """Raise PeerLost if a new rank failure has been detected, or if the MPI communicator was revoked.
 
-        The failures are acknowledged to MPI, so that receives from any source can continue.
+        A failure is new until this method or `get_failed_ranks` has reported it. The failures are acknowledged to MPI,
+        so that receives from any source can continue.
         """
         if not self.ulfm_enabled:
             return

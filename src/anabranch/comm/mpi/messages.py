@@ -1,4 +1,4 @@
-"""Point-to-point messages on MPI: non-blocking requests, and receives with a timeout that starve no sender."""
+"""Point-to-point messages on MPI: non-blocking requests, and blocking receives with timeouts and fair ordering."""
 
 import threading
 import time
@@ -34,7 +34,7 @@ class BlockedTime:
 
 
 class _Transfer(Protocol):
-    """The send or receive behind an `MpiRequest`."""
+    """The interface of an MPI send or receive in progress, which an `MpiRequest` polls."""
 
     def test(self) -> bool:
         """Return whether the transfer has completed, without blocking. Raise its error if it failed."""
@@ -149,7 +149,10 @@ class _PendingReceive:
         return self._handle is not None
 
     def take(self) -> bool:
-        """Start receiving the next message if one has arrived. Return True on a match or an error."""
+        """Start receiving the next message if one has arrived.
+
+        Return True if a message was found or an error occurred.
+        """
         try:
             return self._take()
         except MPI.Exception as error:
@@ -213,10 +216,11 @@ def start_sending(
 def get_receive_buffer(
     status: MPI.Status, source: int, out: Tensor
 ) -> tuple[NDArray[Any] | None, CommunicationError | None]:
-    """Return the buffer into which to receive an incoming message, plus an error if its size differs from `out`'s.
+    """Return (buffer, error) for receiving an incoming MPI message into `out`.
 
-    A mismatched message is received into a scratch buffer, because its sender would otherwise block forever. The
-    buffer is None if MPI cannot determine the size.
+    The error is None unless the size of the message differs from that of `out`. A mismatched message is received into a
+    scratch buffer, because its sender would otherwise block forever. The buffer is None if MPI cannot determine the
+    size.
     """
     size = status.Get_elements(MPI.BYTE)  # Get_count is undefined for 2 GiB or more.
     if size == out.nbytes:
@@ -296,7 +300,10 @@ class Receiver:
         return self._probe_round_robin(tag, status)
 
     def _probe_round_robin(self, tag: int, status: MPI.Status) -> MPI.Message | None:
-        """Return the next waiting message in round-robin order of senders, because MPI's choice can starve ranks."""
+        """Return the next incoming message with `tag`, checking the senders in round-robin order.
+
+        MPI's own choice of sender can starve some ranks.
+        """
         for step in range(self._size):
             source = (self._next_source + step) % self._size
             if source in self._failures.reported or self._expected.has_waiting_receive(source, tag):

@@ -81,7 +81,7 @@ session = MpiSession
 
 
 def speaks() -> bool:
-    """Return True, meaning that this failing rank should print its own error.
+    """Return whether this failing rank should print its error message, which under MPI is always True.
 
     MPI aborts the other ranks before they can print theirs.
     """

@@ -1,4 +1,4 @@
-"""The shared state of a simulated communicator, and the matching of its collective operations."""
+"""The state shared by the ranks of a simulated communicator, and the simulation of their collective operations."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -30,7 +30,7 @@ class Group:
         self._num_failures_seen = 0
 
     def get_coroutine(self, rank: int) -> RankCoroutine:
-        """Return the coroutine that runs the group's `rank`."""
+        """Return the coroutine that simulates rank `rank` of this group."""
         return self.scheduler.coroutines[self.members[rank]]
 
     def record_sent(self, world_rank: int, size: float) -> None:
@@ -57,11 +57,11 @@ class PeerWait(ABC):
 
     @abstractmethod
     def needs(self, rank: int) -> bool:
-        """Return whether the operation still depends on `rank`, and so must be aborted if that rank fails."""
+        """Return whether this operation is still waiting for `rank`, and must be aborted if that rank fails."""
 
 
 class Call(NamedTuple):
-    """The signature of one rank's collective call, which must be equal on all ranks."""
+    """The description of a collective call, used to check that all ranks call the same collective."""
 
     name: str
     detail: str = ""
@@ -94,7 +94,7 @@ class Collective(PeerWait):
         return f"{self.call.name} #{self.number} ({len(self.payloads)} of {self.group.size} arrived)"
 
     def needs(self, rank: int) -> bool:  # noqa: ARG002
-        """Return True until the collective has finished, because it depends on every rank of the group."""
+        """Return whether this collective is still waiting for `rank`, which is true of every rank until it finishes."""
         return not self.finished
 
 
@@ -102,7 +102,7 @@ class SurvivorCollective(Collective):
     """A collective operation among the surviving ranks of a group."""
 
     def needs(self, rank: int) -> bool:  # noqa: ARG002
-        """Return False: this collective never has to be aborted when `rank` fails."""
+        """Return False, because a collective among the surviving ranks continues when `rank` fails."""
         return False
 
     def have_all_arrived(self) -> bool:
@@ -135,7 +135,7 @@ def run_collective(
 
 
 def run_survivor_collective(group: Group, rank: int, call: Call, number: int, combine: Callable[[list[int]], R]) -> R:
-    """Wait for all surviving ranks of the group, and return `combine` applied to the list of their ranks.
+    """Run a simulated collective among the surviving ranks, and return `combine(surviving_ranks)`.
 
     A rank that fails in the meantime is no longer waited for.
     """
@@ -154,7 +154,7 @@ def run_survivor_collective(group: Group, rank: int, call: Call, number: int, co
 
 
 def revoke(group: Group, at: float) -> None:
-    """Make all pending and future operations of the group raise `PeerLost`, from time `at`."""
+    """Revoke the communicator `group`: from virtual time `at`, its pending and new operations raise `PeerLost`."""
     group.revoked = True
     lost = group.failed_ranks()
     for rank in range(group.size):
@@ -165,7 +165,7 @@ def revoke(group: Group, at: float) -> None:
 
 
 def leave_collective(stopped: RankCoroutine) -> None:
-    """Withdraw a stopped rank from the collective that it is waiting in, so that its input is never used."""
+    """Remove the failed rank `stopped` from the collective that it was waiting in, and discard its input."""
     collective = stopped.wait
     if isinstance(collective, Collective) and not collective.finished:
         del collective.payloads[collective.group.ranks[stopped.rank]]
@@ -202,7 +202,7 @@ def _join(collective: Collective, kind: str, rank: int, call: Call, payload: obj
 
 
 def _wait(collective: Collective, coroutine: RankCoroutine) -> None:
-    """Block a rank until the collective finishes or the rank is woken early, and record the time spent."""
+    """Block a simulated rank until `collective` finishes or the wait is interrupted, and record the time spent."""
     arrival, ledger, name = coroutine.clock, collective.group.ledger, collective.call.name
     try:
         collective.group.scheduler.wait(coroutine, collective)
@@ -230,7 +230,10 @@ def _finish(collective: Collective, kind: str, combine: Callable[[list[Any]], R]
 
 
 def group_by_color(colors_and_keys: Sequence[tuple[int | None, int]]) -> list[list[int]]:
-    """Group the ranks by color and sort each group by (key, rank), given every rank's (color, key)."""
+    """Compute the subgroups of a communicator split from every rank's (color, key) pair.
+
+    Ranks with the same color form one subgroup, sorted by (key, rank).
+    """
     groups: dict[int, list[int]] = {}
     for rank in sorted(range(len(colors_and_keys)), key=lambda rank: (colors_and_keys[rank][1], rank)):
         color = colors_and_keys[rank][0]

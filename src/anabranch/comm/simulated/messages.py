@@ -41,7 +41,7 @@ class Message(PeerWait):
         return f"send to rank {self.group.members[self.to]} (tag {self.tag})"
 
     def needs(self, rank: int) -> bool:
-        """Return whether `rank` is the receiver and the message has not been delivered yet."""
+        """Return whether this send is still waiting for `rank` to receive the message."""
         return rank == self.to and not self.taken
 
 
@@ -156,7 +156,7 @@ class Mailbox:
             queue.remove(message)
 
     def is_ready(self, receive: PendingReceive) -> bool:
-        """Return whether `receive` can finish without blocking: its message has arrived, or can never arrive."""
+        """Return whether `receive` can finish without blocking, because its message has arrived or never will."""
         message = self.find_match(receive)
         if message is None:
             return receive.source in receive.group.failed_ranks() or receive.group.revoked
@@ -241,7 +241,10 @@ class Mailbox:
 
 
 def _get_delivery_time(message: Message) -> float:
-    """Return the arrival time of `message`, or infinity if no running rank has posted a receive for it."""
+    """Return the virtual time at which `message` is delivered.
+
+    This is infinity if no running rank has posted a receive for it.
+    """
     expected = message.receive is not None and not message.group.get_coroutine(message.to).stopped
     return message.arrival[0] if expected else math.inf
 
@@ -290,7 +293,10 @@ class SendRequest:
 
 
 class ReceiveRequest:
-    """The request of a non-blocking receive. If the receive fails, every later call raises the same error."""
+    """The handle of a simulated non-blocking receive.
+
+    If the receive fails, every later call raises the same error.
+    """
 
     def __init__(
         self, mailbox: Mailbox, receive: PendingReceive, read: ReadMessage, on_failure: FailureCallback

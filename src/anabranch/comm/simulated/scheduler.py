@@ -1,7 +1,8 @@
-"""A virtual-time scheduler that runs each rank as a greenlet, always resuming the one with the earliest clock.
+"""The scheduler of the simulated backend, which runs each rank as a greenlet in order of virtual time.
 
-Ties go to the rank that has had fewer turns at that instant, and then to the lower rank. Without counting turns, a rank
-that polls without computing would starve the other ranks forever.
+It always resumes the rank with the earliest clock. Ties go to the rank that has had fewer turns at that instant, and
+then to the lower rank. Without counting turns, a rank that polls without computing would starve the other ranks
+forever.
 
 A blocking rank switches directly to the next rank instead of through the scheduler's greenlet, which halves the number
 of switches.
@@ -132,7 +133,7 @@ class Scheduler:
             modes.restore(initial_modes)
 
     def turn_seconds(self, coroutine: RankCoroutine) -> float:
-        """Return the total real seconds for which the currently running `coroutine` has run."""
+        """Return the total wall-clock seconds spent executing `coroutine`, which must be the one now running."""
         return coroutine.seconds + time.perf_counter() - self._resumed_at
 
     def elapse(self, coroutine: RankCoroutine, seconds: float) -> None:
@@ -187,7 +188,10 @@ class Scheduler:
         heapq.heappush(self._queue, (at, turn, coroutine.rank, coroutine.ticket))
 
     def _pop(self) -> RankCoroutine | None:
-        """Dequeue the next coroutine and advance its clock, or return None if none is runnable."""
+        """Remove the next runnable coroutine from the queue, advance its virtual clock and return it.
+
+        Return None if no coroutine is runnable.
+        """
         while self._queue:
             at, turn, rank, ticket = heapq.heappop(self._queue)
             coroutine = self.coroutines[rank]
@@ -197,7 +201,7 @@ class Scheduler:
         return None
 
     def _yield_turn(self, coroutine: RankCoroutine) -> None:
-        """Run other ranks until `coroutine` is next in the queue."""
+        """Suspend `coroutine` and run the other simulated ranks until its turn comes again."""
         if (next_coroutine := self._pop()) is not coroutine:
             coroutine.seconds += time.perf_counter() - self._resumed_at
             self._switch(next_coroutine)

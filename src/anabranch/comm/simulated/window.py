@@ -1,7 +1,7 @@
-"""One-sided windows for simulated ranks. Each operation takes effect atomically at its end in virtual time.
+"""One-sided communication (RMA windows) for simulated ranks.
 
-A non-blocking operation is queued, and applied just before the first access by any rank after its end time. No rank can
-observe the delay.
+Each operation takes effect atomically, at the virtual time at which it completes. A non-blocking operation is queued,
+and applied just before the first access by any rank after its end time. No rank can observe the delay.
 """
 
 import heapq
@@ -47,7 +47,7 @@ class SimulatedWindow:
 
     @property
     def local(self) -> Tensor:
-        """The 1-D buffer of this rank, with all window operations applied that have completed by now."""
+        """The 1-D window buffer of this rank, including the effects of all operations completed so far."""
         self._memory.apply_due(self._coroutine.clock)
         return self._local
 
@@ -112,7 +112,10 @@ class SimulatedWindow:
         return memory if num_elements == length else memory.narrow(0, start, num_elements)
 
     def _wait_for_transfer(self, operation: str, owner: int, size: int) -> None:
-        """Block for the duration of the transfer, then apply the queued operations that have completed meanwhile."""
+        """Block this rank for the simulated time that a transfer of `size` bytes to or from rank `owner` takes.
+
+        Queued window operations that complete in the meantime are then applied.
+        """
         requested_at = self._coroutine.clock
         begin, end = self._transfer(operation, owner, size)
         self._block(operation, requested_at, begin, end)
@@ -156,7 +159,10 @@ class SimulatedWindow:
 
 
 class _WindowRequest:
-    """The request of a non-blocking window operation, whose end time is known when it starts."""
+    """The handle of a simulated non-blocking window operation.
+
+    Its end time is already known when it starts.
+    """
 
     def __init__(self, window: SimulatedWindow, operation: str, owner: int, begin: float, end: float) -> None:
         self._window, self._operation, self._owner, self._begin, self._end = window, operation, owner, begin, end
@@ -174,7 +180,7 @@ class _WindowRequest:
         return True
 
     def wait(self) -> None:
-        """Block until the operation's end time."""
+        """Block until the window operation completes in virtual time."""
         window = self._window
         if (now := window._coroutine.clock) < self._end:
             window._block(self._operation, now, self._begin, self._end)
@@ -191,7 +197,7 @@ def _add(x: Tensor, to: Tensor) -> None:
 
 
 def _flat(x: Tensor) -> Tensor:
-    """Flatten `x`, skipping the view if it is already 1-D.
+    """Return `x` flattened to 1-D, or `x` itself if it is already 1-D.
 
     Creating a view takes longer than copying a small shard, and every step needs two per worker.
     """

@@ -151,7 +151,7 @@ class _Shared(Group):
         return _Shared(self.scheduler, self.links, self.ledger, [self.members[rank] for rank in ranks])
 
     def make_subgroups(self, rank_lists: Iterable[Sequence[int]]) -> dict[int, tuple["_Shared", int]]:
-        """Create a subgroup for each list of ranks, and map each of those ranks to its subgroup and its new rank."""
+        """Create one subgroup per list in `rank_lists`, and return a mapping from old rank to (subgroup, new rank)."""
         subgroups = ((self.make_subgroup(ranks), ranks) for ranks in rank_lists)
         return {rank: (subgroup, new_rank) for subgroup, ranks in subgroups for new_rank, rank in enumerate(ranks)}
 
@@ -169,7 +169,7 @@ class _UntimedGroup(_Shared):
         return _UntimedGroup(self.scheduler, self.links, self.ledger, [self.members[rank] for rank in ranks])
 
     def record_sent(self, world_rank: int, size: float) -> None:
-        """Do nothing, because untimed traffic is not recorded in the ledger."""
+        """Do nothing, because this group's messages are excluded from the simulation's traffic statistics."""
 
 
 class SimulatedCommunicator:
@@ -198,7 +198,7 @@ class SimulatedCommunicator:
 
     @cached_property
     def untimed(self) -> "SimulatedCommunicator":
-        """A communicator of the same ranks that takes no virtual time, for checkpoints and similar traffic."""
+        """A communicator of the same ranks whose messages take no virtual time, for example for checkpointing."""
         return SimulatedCommunicator(self._group.untimed, self.rank)
 
     @cached_property
@@ -281,7 +281,10 @@ class SimulatedCommunicator:
         self._run_collective(Call("barrier"), None, lambda _: None)
 
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
-        """Return every rank's `record` in rank order on `root`, and None on the other ranks."""
+        """Collect the JSON-serializable object `record` from each rank on rank `root`.
+
+        Return the objects in rank order on `root`, and None on the other ranks.
+        """
         checks.check_rank(root, self.size, "gather's root")
         data = records.encode_record(record)
         gathered = self._run_collective(Call("gather", f"root {root}"), data, list, len(data))
@@ -379,7 +382,7 @@ class SimulatedCommunicator:
         return self.split_by_node()
 
     def alone(self) -> "SimulatedCommunicator":
-        """Return a communicator that contains only this rank and takes no virtual time."""
+        """Return a communicator that contains only this rank. Its operations take no virtual time."""
         return SimulatedCommunicator(self._group.untimed.make_subgroup([self.rank]), 0)
 
     def failed(self) -> frozenset[int]:

@@ -112,7 +112,7 @@ class _ProcessState:
 def _translate_errors(
     method: Callable[Concatenate["TorchCommunicator", P], R],
 ) -> Callable[Concatenate["TorchCommunicator", P], R]:
-    """Wrap `method` to convert Gloo exceptions to Anabranch errors and to count its duration as blocked time."""
+    """Wrap `method` so that Gloo exceptions become Anabranch errors and its duration counts as waiting time."""
 
     @wraps(method)
     def wrapper(self: "TorchCommunicator", /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -184,7 +184,7 @@ class TorchCommunicator:
         return cls(_ProcessState(None, None), "world", (0,), 0)
 
     def close(self) -> None:
-        """Close this communicator and all that share its connections, after a successful run. Collective."""
+        """Close this communicator, and all others that share its connections, after a successful run. Collective."""
         self.barrier()
         if self._process.router:
             self._process.router.close()
@@ -254,7 +254,10 @@ class TorchCommunicator:
 
     @_translate_errors
     def gather(self, record: Json, root: int = 0) -> list[Json] | None:
-        """Return every rank's `record` in rank order on rank `root`, and None elsewhere. Records are sent as JSON."""
+        """Collect the JSON-serializable object `record` from each rank on rank `root`.
+
+        Return the objects in rank order on `root`, and None on the other ranks.
+        """
         checks.check_rank(root, self.size, "gather's root")
         data = records.encode_record(record)
         if self.size == 1:
@@ -370,7 +373,10 @@ class TorchCommunicator:
         return TorchCommunicator(self._process, f"{self._name}/alone", (self._membership.members[self.rank],), 0)
 
     def failed(self) -> frozenset[int]:
-        """Return a set with the first rank that failed, if any. Later failures are a consequence of the first."""
+        """Return a set that holds only the first rank that failed, or an empty set.
+
+        Later failures are a consequence of the first.
+        """
         post = self._process.router
         return frozenset() if post is None else self._membership.make_peer_lost_error(post.get_first_failed()).ranks
 

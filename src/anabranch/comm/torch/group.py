@@ -33,7 +33,7 @@ _MAX_LISTED_RANKS = 8  # Maximum number of missing ranks listed in a message.
 
 @dataclass(frozen=True)
 class Rendezvous:
-    """Connection details of this process after all ranks have found each other.
+    """The result of the torch.distributed rendezvous: what this process needs to connect to the other ranks.
 
     Attributes:
         store: Key-value store shared by all ranks, with no keys from an earlier rendezvous.
@@ -89,7 +89,10 @@ def run_rendezvous() -> Rendezvous:
 
 
 def find_store() -> tuple[Store, int, int]:
-    """Return (store, rank, world size) from torch's default process group if initialized, or else from the launcher."""
+    """Return the torch.distributed key-value store, this process's rank and the world size.
+
+    They come from torch's default process group if it is initialized, and otherwise from the launcher.
+    """
     if size := count_process_group_ranks():
         return PrefixStore("anabranch", dist.distributed_c10d._get_default_store()), dist.get_rank(), size
     return _open_launcher_store()
@@ -113,9 +116,10 @@ def _make_rendezvous_error(error: Exception) -> UsageError:
 
 
 def _find_local_address(store: Store) -> str:
-    """Return this machine's IP address, found from its host name or else from the route to the store.
+    """Return the IP address at which the other ranks can reach this machine.
 
-    The fallback is needed on Debian, where the host name resolves to 127.0.1.1.
+    It is found from the host name, or else from the network route to the store. The fallback is needed on Debian, where
+    the host name resolves to 127.0.1.1.
     """
     while isinstance(store, PrefixStore):
         store = store.underlying_store
@@ -123,7 +127,10 @@ def _find_local_address(store: Store) -> str:
 
 
 def _find_route_address(hosts: Sequence[str]) -> str:
-    """Return the local IP address used to reach the first non-loopback host in `hosts`, or "" if there is none."""
+    """Return the IP address of the local network interface that leads to `hosts`, or "" if there is none.
+
+    The first non-loopback host is used.
+    """
     for host in filter(None, hosts):
         with suppress(OSError):
             family, kind, _, _, sockaddr = socket.getaddrinfo(host, 1, type=socket.SOCK_DGRAM)[0]

@@ -170,7 +170,7 @@ class MessageRouter:
         return [*works, self._group.send([as_bytes(x)], to, number)] if x.numel() else works
 
     def post_receive(self, out: Tensor, sources: Sequence[int], group: Group, tag: int) -> GlooReceiveRequest:
-        """Post a receive for the next unclaimed message that matches `sources`, `group` and `tag`."""
+        """Start a non-blocking receive into `out` of the next message from one of `sources` with `tag` in `group`."""
         receipt = GlooReceiveRequest(self, out, sources, group, tag)
         with self._changed:
             arrived = next((header for header in self._arrived if receipt.accepts(header)), None)
@@ -186,7 +186,7 @@ class MessageRouter:
         return self._group.recv([as_bytes(memory)], header.source, header.number) if header.count else None
 
     def await_header(self, receipt: GlooReceiveRequest, timeout: float | None) -> None:
-        """Block until a message header matches the pending receive `receipt`.
+        """Block until the header of a message for the pending receive `receipt` arrives.
 
         Raises PeerLost if no sender is left. After `timeout` seconds, cancels the receive and raises ReceiveTimeout.
         """
@@ -203,14 +203,17 @@ class MessageRouter:
             self.check_sources(receipt)
 
     def check_sources(self, receipt: GlooReceiveRequest) -> None:
-        """Raise RankFailed if another rank reported an exception, or PeerLost if the awaited sender is gone."""
+        """Raise an error if a rank failure prevents the pending receive `receipt` from completing.
+
+        The error is RankFailed if another rank reported an exception, and PeerLost if the awaited sender is gone.
+        """
         if self._failure:
             raise RankFailed("Another rank has failed. See that rank's error for the cause.")
         if receipt.header is None and (lost := self._find_lost_sources(receipt)):
             raise receipt.group.make_peer_lost_error(lost)
 
     def get_first_failed(self) -> list[int]:
-        """Return a list with the first global rank whose connection broke, or an empty list."""
+        """Return the first global rank whose connection broke, as a one-element list, or an empty list if none did."""
         with self._changed:
             return self._dead[:1]
 
@@ -248,11 +251,10 @@ class MessageRouter:
         return reason
 
     def _find_lost_sources(self, receipt: GlooReceiveRequest) -> list[int] | None:
-        """Return the failed or exited ranks that keep the receive `receipt` from completing, or None.
+        """Return the failed or exited senders that the pending receive `receipt` is waiting for.
 
-        The ranks are global ranks.
-
-        One failed source is enough, because all ranks then stop. Sources that exited normally count only if all did.
+        Return None if the receive can still complete. The senders are given as global ranks. One failed source is
+        enough, because all ranks then stop. Sources that exited normally count only if all did.
         """
         if dead := [rank for rank in self._dead if rank in receipt.sources]:
             return dead[:1]

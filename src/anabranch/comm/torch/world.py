@@ -37,7 +37,7 @@ session = TorchSession
 
 
 def speaks() -> bool:
-    """Return whether this rank should print its error, which is true only for the first rank that failed.
+    """Return whether this rank should print its error message. Only the first rank to fail does so.
 
     Its failure is the cause of the other ranks' errors.
     """

@@ -126,7 +126,10 @@ def get_available_backends(dtype: torch.dtype) -> dict[str, Multiply]:
 
 
 class MatmulBackends(NamedTuple):
-    """The backends for a layer's three matmuls: forward (`up`), input gradient (`down`), weight gradient (`across`)."""
+    """The matmul implementations that one layer uses for its forward pass and its two gradients.
+
+    `up` computes the forward pass, `down` the input gradient and `across` the weight gradient.
+    """
 
     up: Multiply
     down: Multiply
@@ -179,10 +182,10 @@ _DENSITIES = (1.0, 0.2)  # typical density of probabilities, and of binary state
 
 @cache
 def select_backends(rows: int, inputs: int, outputs: int, dtype: torch.dtype) -> str:
-    """Return the name of the fastest matmul backends for a layer with a batch of `rows` examples.
+    """Return the fastest matmul backends for a layer's shape and batch size, as a `--matmul` value.
 
-    The backends are timed once per processor and shape. The choice is cached on disk, so that repeated runs are bitwise
-    identical.
+    `rows` is the number of examples in a batch. The backends are timed once per processor and shape. The choice is
+    cached on disk, so that repeated runs are bitwise identical.
     """
     from anabranch.kernels.machine import get_target, has_fma  # imports Numba
 

@@ -1,4 +1,4 @@
-"""A float32 matmul, C ← β C + A B, that skips zeros such as blank pixels and inactive units.
+"""A float32 matmul, C ← β C + A B, that saves time by skipping zero entries, such as blank pixels.
 
 The inner dimension is split into slices, and each slice of B into panels that fit the L1 cache (Goto & van de Geijn
 2008). If A's slice is sparse, a row of C accumulates only the panel rows at A's nonzeros (Gustavson 1978). If B's slice
@@ -203,7 +203,7 @@ _Job = ctypes.c_int64 * 14
 
 @cache
 def _choose_block_shape(m: int, n: int, threads: int) -> tuple[int, int]:
-    """Return the height and width of the blocks into which the m × n result is split, so that each thread gets one."""
+    """Return the block height and width for splitting an m × n matmul result among `threads` threads."""
     panels = -(-n // _PANEL)
     across = max(min(threads, panels), -(-n // _BLOCK))
     down = max(threads // across, -(-m // _BLOCK))
@@ -225,7 +225,7 @@ def _compile_worker() -> Any:
 
 
 def _compute_blocks(job: Any) -> None:
-    """Compute blocks of the matmul result until none is left. All threads run this and share the work of `job`."""
+    """Claim and compute blocks of the matmul described by `job` until none is left. Every thread runs this."""
     m, depth, n, rows, columns = job[8], job[9], job[10], job[11], job[12]
     a, b, c, beta = (job[1], job[2], job[3]), (job[4], job[5], job[6]), (job[7], n, 1), floats(job[13])[0]
     across, step, longest = -(-n // columns), -(-depth // -(-depth // _DEPTH)), max(rows, columns)
