@@ -226,7 +226,7 @@ def test_invalid_reproduce_options_give_usage_errors(
     assert "--jobs must be 1 or more, not 0" in error_message_of(capsys, 2, "reproduce", "tiny", "--jobs", "0")
     for paper, dtype in (("ma2014", "float32"), ("alowaisheq2015", "float64")):
         message = error_message_of(capsys, 2, "reproduce", paper, "--dtype", "auto")
-        assert message == f"{paper} always trains in {dtype}. Remove --dtype."
+        assert message == f"The reproduction of {paper} always trains in {dtype}. Remove --dtype."
     with pytest.raises(SystemExit) as caught:
         parse(["tiny", "--backend", "single"])
     assert caught.value.code == 2

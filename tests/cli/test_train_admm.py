@@ -57,7 +57,7 @@ def test_admm_training_reports_its_residual_in_log_summary_and_report(tmp_path, 
     assert len(distances) == 3
     assert all(distance > 0 for distance in distances)
     assert summary(tmp_path / "run")["tasks"][0]["figures"] == {DISTANCE: distances[-1]}
-    assert f"{DISTANCE} {distances[-1]:.3g}" in captured.out + captured.err
+    assert f"relative ADMM residual {distances[-1]:.3g}" in captured.out + captured.err
     assert main(["report", str(tmp_path / "run")]) == 0
     assert "Relative ADMM residual" in (tmp_path / "run" / "report.html").read_text()
 
