@@ -49,7 +49,7 @@ def test_every_package_is_assigned_a_dependency_level() -> None:
     assert {get_package(path) for path in ROOT.rglob("*.py")} == set(LEVEL)
 
 
-def test_test_folders_mirror_the_packages() -> None:
+def test_every_source_package_has_a_test_directory_of_the_same_name() -> None:
     folders = {
         path.parent.relative_to(Path(__file__).parent).parts[0] for path in Path(__file__).parent.glob("*/**/test_*.py")
     }

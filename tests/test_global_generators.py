@@ -37,13 +37,13 @@ def test_global_rngs_are_restored_when_seeding_contexts_exit_out_of_order(draws_
     assert [*drawn, draw(), draw()] == expected
 
 
-def test_module_rng_gives_different_numbers_for_each_step_and_worker() -> None:
+def test_random_numbers_drawn_inside_a_model_differ_between_steps_and_workers() -> None:
     workers = ModuleNoise(CPU, 1), ModuleNoise(CPU, 2)
     values = [value for noise in workers for _ in range(3) for value in draw_from(noise)]
     assert len(set(values)) == len(values)
 
 
-def test_module_rng_continues_its_sequence_after_its_state_is_restored() -> None:
+def test_random_number_stream_of_a_model_continues_after_its_state_is_restored() -> None:
     noise, resumed = ModuleNoise(CPU, 1), ModuleNoise(CPU, 2)
     draw_from(noise)
     for saved, stream in zip(noise.streams(), resumed.streams(), strict=True):
@@ -51,7 +51,7 @@ def test_module_rng_continues_its_sequence_after_its_state_is_restored() -> None
     assert draw_from(resumed) == draw_from(noise)
 
 
-def test_module_rng_draws_the_same_torch_numbers_as_a_generator_with_the_same_seed() -> None:
+def test_random_numbers_drawn_inside_a_model_match_a_torch_generator_with_the_same_seed() -> None:
     noise, plain = ModuleNoise(CPU, 5), torch.Generator().manual_seed(5)
     assert [draw_from(noise)[0] for _ in range(3)] == [float(torch.rand((), generator=plain)) for _ in range(3)]
     assert torch.equal(noise.streams()[0].get_state(), plain.get_state())

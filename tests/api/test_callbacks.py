@@ -77,7 +77,7 @@ def test_asynchronous_strategies_report_communication_statistics_to_callbacks():
     assert log.events[-3:] == ["traffic", "end", "close"]
 
 
-def test_callback_returning_true_stops_all_workers_and_marks_the_epoch_as_last():
+def test_callback_can_stop_all_workers_early_by_returning_true():
     log, numbers = Log(), []
     options = OPTIONS | {"epochs": 9, "on_epoch": lambda epoch: numbers.append(epoch.number)}
     result = anabranch.fit("mlp:6-4-2", DATA, workers=3, callbacks=[StopAfter(2), log], **options)

@@ -113,7 +113,7 @@ def test_loss_computed_in_batches_equals_loss_on_the_whole_set(
     assert max(sizes) == (4 if streamed else 40)
 
 
-def test_mean_loss_is_weighted_by_token_count_when_module_returns_a_dict() -> None:
+def test_mean_loss_over_padded_batches_is_correct_for_a_module_that_returns_a_dict() -> None:
     class Cached(nn.Module):
         def forward(self, x: Tensor) -> dict[str, Any]:
             return {"logits": x, "cache": object()}

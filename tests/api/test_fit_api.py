@@ -239,7 +239,7 @@ def test_non_contiguous_and_non_persistent_buffers_survive_training(strategy: st
 
 
 @pytest.mark.parametrize("name", ["fetch-put", "fetch-add", "downpour", "hogwild"])
-def test_asynchronous_strategy_has_the_same_defaults_whether_passed_as_name_or_class(name: str, data: str) -> None:
+def test_passing_an_asynchronous_strategy_by_name_or_by_class_trains_the_same_weights(name: str, data: str) -> None:
     """In particular, the default momentum is 0 in both cases."""
     options: dict[str, Any] = {"workers": 2, "epochs": 1, "learning_rate": 0.02, "progress": False}
     strategy_class: Any = CATALOGUE[name].kind
@@ -278,7 +278,7 @@ def test_regression_trains_on_multidimensional_inputs() -> None:
     assert tested.test_loss == pytest.approx(F.mse_loss(network(x), y.float()).item(), rel=1e-3)
 
 
-def test_custom_loss_reports_test_error_only_when_outputs_are_class_logits(data: str) -> None:
+def test_fit_with_a_custom_loss_reports_classification_error_only_for_classifiers(data: str) -> None:
     plain = anabranch.fit(nn.Linear(16, 3), data, **OPTIONS)
     smoothed = anabranch.fit(nn.Linear(16, 3), data, loss=nn.CrossEntropyLoss(label_smoothing=0.2), **OPTIONS)
     assert plain.test_loss is None
@@ -502,7 +502,7 @@ def test_run_started_without_a_simulated_cluster_cannot_be_resumed_with_one(data
         anabranch.fit(MLP, data, resume=True, cluster="laptop", **options)
 
 
-def test_resumed_run_keeps_the_thread_count_and_dtype_chosen_automatically_at_the_start(
+def test_resumed_run_reuses_the_automatically_chosen_thread_count_and_dtype(
     data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both are chosen from the state of the machine, which may differ when the run is resumed."""

@@ -127,7 +127,7 @@ def current_modes() -> tuple[object, ...]:
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("dtype", ["float32", "bf16-mixed"])
-def test_calling_fit_inside_torch_context_managers_does_not_change_trained_weights(mode: str, dtype: str) -> None:
+def test_torch_modes_set_by_the_caller_do_not_change_the_weights_trained_by_fit(mode: str, dtype: str) -> None:
     models: list[nn.Module | str] = [Noisy(), "mlp:6-8-2"]
     expected = [train(Noisy(), dtype=dtype), train("mlp:6-8-2", dtype=dtype)]
     with MODES[mode]():

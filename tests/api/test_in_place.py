@@ -128,7 +128,7 @@ class Locked(nn.Linear):
         self.lock = threading.Lock()
 
 
-def test_uncopyable_module_trains_on_one_worker_but_is_rejected_for_several_simulated_workers() -> None:
+def test_module_that_cannot_be_copied_is_limited_to_one_simulated_worker() -> None:
     assert anabranch.fit(Locked(), examples(), **OPTIONS).test_error is not None
     with pytest.raises(UsageError, match=r"Cannot copy Locked for the other workers .*, or use mpirun"):
         anabranch.fit(Locked(), examples(), workers=2, **OPTIONS)
@@ -180,7 +180,7 @@ def test_loss_module_is_cast_to_the_training_dtype_and_cast_back_afterwards(work
     assert loss.weight.dtype == torch.float32
 
 
-def test_uncopyable_loss_is_shared_by_workers_if_it_has_no_parameters(tmp_path: Path) -> None:
+def test_workers_share_a_parameterless_loss_that_cannot_be_copied(tmp_path: Path) -> None:
     class FileLoggingLoss:
         def __init__(self) -> None:
             self.file = (tmp_path / "losses").open("w")

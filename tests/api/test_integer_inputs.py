@@ -169,7 +169,7 @@ def test_magnitude_of_embedding_ids_does_not_change_the_default_learning_rate(en
     assert rates[0] == rates[1]
 
 
-def test_inputs_mixing_embedding_ids_and_numeric_features_reach_the_module_as_unscaled_floats() -> None:
+def test_embedding_ids_mixed_with_numeric_features_are_not_rescaled() -> None:
     module = Lookup(mixed)
     anabranch.fit(module, (IDS.astype(np.uint8), Y), **OPTIONS)
     module.check_inputs(IDS, torch.float32)
@@ -205,7 +205,7 @@ def test_fit_warns_when_module_divides_already_scaled_pixels_by_255() -> None:
         anabranch.fit(module, data, **OPTIONS)
 
 
-def test_trial_forward_pass_leaves_module_buffers_and_extra_state_unchanged() -> None:
+def test_dry_run_of_the_forward_pass_does_not_change_module_state() -> None:
     class Stateful(nn.Linear):
         calls = 0
 
@@ -300,7 +300,7 @@ def test_resumed_run_with_embedding_ids_matches_uninterrupted_run(tmp_path: Path
     assert json.loads((tmp_path / "data.json").read_text())["format"] == 4
 
 
-def test_resumed_run_keeps_scaling_integer_inputs_if_the_original_run_scaled_them(
+def test_resumed_run_scales_integer_inputs_as_the_original_run_did(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data, module = (IDS.astype(np.uint8), Y), Lookup(LOOKUPS["long"])

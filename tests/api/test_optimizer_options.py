@@ -160,7 +160,7 @@ UPDATE_OPTIONS: dict[str, Any] = {"warm_up": 2, "clip_norm": 0.1, "accumulate": 
 
 
 @pytest.mark.parametrize("model", ["mlp:16-8-3", "dbn:16-8"])
-def test_single_worker_averaging_and_allreduce_give_equal_weights_with_optimizer_options(
+def test_averaging_and_allreduce_apply_clipping_warm_up_and_accumulation_identically_on_one_worker(
     data: str, tmp_path: Path, model: str
 ) -> None:
     """Models with fused updates must fall back to the ordinary optimizer when these options are set."""

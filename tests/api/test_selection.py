@@ -67,7 +67,7 @@ def test_run_with_a_validation_fraction_is_evaluated_on_the_validation_set(tmp_p
     assert len(load_run_split(run, "train").examples) == 12
 
 
-def test_evaluation_defaults_to_test_set_if_validation_set_chose_the_best_epoch(tmp_path: Path) -> None:
+def test_evaluation_uses_the_test_set_when_the_validation_set_was_used_for_model_selection(tmp_path: Path) -> None:
     run = apply_tables(config(write_npz(tmp_path, "a.npz"), validation=0.25), {"training": {"keep": "best"}}, "test")
     dataset = with_validation_split(load(run.data.data, seed=3), 0.25, seed=3)
     assert dataset.validation is not None
@@ -254,7 +254,7 @@ def test_label_column_is_identified_by_its_name(
     assert (selection.examples.labels if labels is None else selection.examples.labels.tolist()) == labels
 
 
-def test_label_column_is_guessed_with_a_warning_if_the_run_did_not_record_it(tmp_path: Path) -> None:
+def test_label_column_is_guessed_with_a_warning_when_its_name_was_not_saved_with_the_run(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("a,b,class\n1,10,x\n2,30,y\n3,20,x\n4,10,y\n")
     run = config(str(tmp_path / "a.csv"), "none")
     dataset = load(run.data.data, seed=3, scale="none")

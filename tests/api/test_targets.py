@@ -47,7 +47,7 @@ def make_dataset(targets: Any) -> Dataset:
         (AGES.astype("f4")[:, None], F.mse_loss, [1]),
     ],
 )
-def test_targets_are_reshaped_to_suit_the_loss_of_a_single_output_model(
+def test_targets_of_a_single_output_model_get_the_shape_that_the_loss_expects(
     targets: Any, loss: Callable[[Tensor, Tensor], Tensor], shape: list[int]
 ) -> None:
     aligned = align_targets(make_dataset(targets), nn.Linear(4, 1), loss, FLOAT32)
@@ -90,7 +90,7 @@ def test_string_labels_are_encoded_as_class_indices(kind: Any) -> None:
     assert torch.equal(named.test.features, numbered.test.features)
 
 
-def test_nan_among_integer_labels_is_reported_as_a_missing_label_not_regression() -> None:
+def test_nan_among_integer_labels_raises_an_error_that_names_its_row() -> None:
     with pytest.raises(DataError, match="Row 1 of the label array of the data has the label nan"):
         as_dataset((X[:4], [0, np.nan, 1, 1]), own_module=True)
     with pytest.raises(UsageError, match="For a regression, pass a loss"):

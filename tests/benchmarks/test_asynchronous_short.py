@@ -62,7 +62,7 @@ def test_run_with_dedicated_parameter_server_survives_a_killed_worker(tmp_path: 
     assert 0 <= row["error"] < 0.5
 
 
-def test_run_using_mpi_windows_aborts_with_one_message_when_a_worker_is_killed(tmp_path: Path) -> None:
+def test_killing_a_worker_aborts_a_one_sided_mpi_run_with_a_single_error_message(tmp_path: Path) -> None:
     row, printed = kill_one(tmp_path, "--server", "window")
     assert row["victim"] in (0, 1)
     assert row["code"] != 0

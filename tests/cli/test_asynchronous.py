@@ -98,7 +98,7 @@ def test_interrupted_downpour_run_resumes_and_completes_all_epochs(server: str, 
 
 
 @pytest.mark.parametrize("strategy", [["easgd", "--every", "5"], ["downpour", "--overlap"]])
-def test_fraction_of_time_spent_waiting_on_a_slow_network_is_between_80_and_100_percent(
+def test_workers_spend_over_80_percent_of_their_time_waiting_on_a_slow_network(
     strategy: list[str], tmp_path: Path
 ) -> None:
     cluster = tmp_path / "slow.toml"
@@ -111,7 +111,7 @@ def test_fraction_of_time_spent_waiting_on_a_slow_network_is_between_80_and_100_
 
 
 @pytest.mark.parametrize(("server", "saves"), [("window", 3), ("ranks:1", 4), ("ranks:2", 4)])
-def test_communication_statistics_of_a_finished_dbn_layer_are_kept_after_resume(
+def test_resuming_keeps_the_communication_statistics_of_dbn_layers_that_were_already_trained(
     server: str, saves: int, data: str, tmp_path: Path
 ) -> None:
     """The run is interrupted in the second layer, when the last checkpoint is from the end of the first layer."""

@@ -531,7 +531,7 @@ def cut_in_half(path: Path) -> None:
         ("state.json", lambda path: path.write_text('{"format": 1, "progress": {}}'), "state.json cannot be read"),
     ],
 )
-def test_resume_from_corrupt_checkpoint_names_the_damaged_file(
+def test_error_for_a_corrupt_checkpoint_names_the_damaged_file(
     name: str, damage: Callable[[Path], object], reason: str, run: Path, capsys: Captured
 ) -> None:
     for newest in checkpoints(run):  # Damage them all, because resuming falls back to an intact one.

@@ -78,7 +78,7 @@ def test_misspelled_column_error_names_the_option_alias_that_the_user_typed(
     assert other not in message
 
 
-def test_option_values_that_look_like_files_or_flags_are_parsed_normally() -> None:
+def test_file_names_and_negative_numbers_are_accepted_as_option_values() -> None:
     options = parse_train("--verbose --data wine.csv --seed -1 --out=run.d --ignore a --ignore b")
     assert (options.data.data, options.training.seed, options.data.ignore) == ("wine.csv", -1, "a,b")
 

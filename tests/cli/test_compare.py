@@ -66,7 +66,7 @@ def test_rerun_with_different_cluster_or_dtype_is_rejected(tmp_path: Path, capsy
 
 
 @pytest.mark.processes
-def test_momentum_option_is_not_applied_to_line_search_strategy(tmp_path: Path) -> None:
+def test_compare_command_uses_zero_momentum_for_a_line_search_strategy(tmp_path: Path) -> None:
     options = ["--strategies", "sampled-averaging", "--learning-rate", "0.2", "--momentum", "0.5", "--workers", "2"]
     assert main(["compare", *TINY[:-2], *options, "--out", str(tmp_path)]) == 0
     content = json.loads((tmp_path / "comparison.json").read_text())

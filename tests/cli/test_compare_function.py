@@ -83,7 +83,7 @@ def test_invalid_compare_argument_raises_before_creating_runs(options: dict[str,
 
 
 @pytest.mark.processes
-def test_compare_and_simulate_report_the_same_time_in_timing_only_mode(capsys: Captured) -> None:
+def test_compare_and_simulate_commands_predict_the_same_run_time_without_training(capsys: Captured) -> None:
     names, options = "sandblaster,allreduce,averaging", ["--workers", "4", "--epochs", "1", "--timing-only"]
     result = anabranch.compare(strategies=names, epochs=1, timing_only=True)
     assert [row.place for row in result.ranking] == [1, 2, 3, None]

@@ -38,7 +38,7 @@ def stored_dtype(folder: Path) -> str:
     return dtype
 
 
-def test_dtype_auto_resolves_to_bf16_mixed_or_float32_and_is_logged(
+def test_automatic_dtype_selection_picks_bfloat16_or_float32_and_logs_its_choice(
     tmp_path: Path, data: str, capsys: Captured
 ) -> None:
     """This test uses the real matmul speeds of the machine."""
@@ -72,7 +72,7 @@ def test_default_dtype_is_float32_even_if_bfloat16_is_faster(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("again", [[], ["--dtype", "auto"]], ids=["option omitted", "option repeated"])
-def test_resume_keeps_dtype_that_auto_selected_initially(
+def test_resumed_run_keeps_the_automatically_selected_dtype(
     again: list[str], tmp_path: Path, data: str, monkeypatch: pytest.MonkeyPatch, capsys: Captured
 ) -> None:
     set_matmul_rates(monkeypatch, FAST)

@@ -29,7 +29,7 @@ def train_and_read_log(out: Path, *options: str) -> tuple[dict[str, Any], list[d
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES, ids=" ".join)
-def test_per_epoch_test_error_equals_that_of_a_run_stopped_at_the_same_epoch(
+def test_test_error_logged_after_an_epoch_equals_the_final_error_of_a_run_that_ends_there(
     strategy: list[str], tmp_path: Path
 ) -> None:
     """bmuf and diloco are not compared, because they take an extra outer optimizer step when training ends."""

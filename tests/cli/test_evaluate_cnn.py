@@ -69,7 +69,7 @@ def test_predictions_and_report_identify_images_by_file_name(tmp_path: Path, mon
     assert worst.tags[0].words[-1] == Path(mistakes[0]["file"]).name
 
 
-def test_evaluating_images_of_another_shape_warns_or_fails_depending_on_pixel_count(
+def test_evaluate_command_warns_about_transposed_images_and_rejects_images_of_the_wrong_size(
     run: Path, tmp_path: Path, capsys: Captured
 ) -> None:
     capsys.readouterr()

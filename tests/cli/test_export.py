@@ -87,7 +87,7 @@ def test_onnx_export_matches_model_for_any_batch_size(folder: Path, capsys: Capt
         assert torch.allclose(actual, outputs(folder / "dbn", X[:n]), rtol=0, atol=1e-5)
 
 
-def test_user_module_of_unknown_input_size_exports_to_safetensors_but_not_to_onnx(
+def test_onnx_export_is_rejected_when_the_input_size_of_a_custom_module_is_unknown(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -54,7 +54,7 @@ def test_train_evaluate_and_predict_pass_large_integer_ids_unchanged(options: li
     assert pd.read_csv("classes.csv")["class"].tolist() == Y.tolist()
 
 
-def test_resumed_run_keeps_scaling_integer_inputs_if_the_original_run_scaled_them(
+def test_resumed_run_scales_integer_inputs_as_the_original_run_did(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     Path("id_model.py").write_text(MODEL.replace("ids % 10", "ids.long() % 10"))

@@ -72,7 +72,7 @@ def test_simulated_step_time_matches_planner_estimate(folder: Path) -> None:
         (["--workers", "0"], "at least one worker"),
     ],
 )
-def test_automatic_model_parallelism_rejects_options_that_its_cost_model_does_not_cover(
+def test_automatic_model_parallelism_rejects_unsupported_options(
     options: list[str], message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["train", *AUTO, "--workers", "2", *options]) == 2

@@ -28,7 +28,7 @@ def test_denoising_pretraining_reduces_loss_with_every_data_parallel_strategy(st
     assert losses[5] < losses[0]  # These are the losses of the first layer.
 
 
-def test_run_pretrained_with_denoising_autoencoders_has_no_sampling_or_pseudo_likelihood(
+def test_sampling_and_pseudo_likelihood_are_unavailable_for_denoising_autoencoders(
     tmp_path: Path, capsys: Captured
 ) -> None:
     data, run = write_data(tmp_path), tmp_path / "run"

@@ -105,7 +105,7 @@ def test_interrupted_reproduce_prints_resume_command(
     assert error_message_of(capsys, 143, *quick, *chosen).endswith(f"reproduce tiny --quick {shlex.join(chosen)}")
 
 
-def test_interrupted_reproduce_command_never_replaces_complete_results_with_partial_ones(
+def test_interrupting_the_reproduce_command_does_not_overwrite_complete_results(
     folder: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(*_: object) -> None:

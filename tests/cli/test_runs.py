@@ -57,7 +57,7 @@ def test_runs_command_does_not_import_torch(runs: Path) -> None:
     subprocess.run([sys.executable, "-c", code, "runs", runs], check=True)
 
 
-def test_clean_option_deletes_only_failed_runs_and_the_checkpoints_of_finished_runs(runs: Path) -> None:
+def test_cleanup_deletes_failed_runs_and_the_checkpoints_of_finished_runs(runs: Path) -> None:
     expected_deleted = {*list_files(runs / "dead"), *list_files(runs / "finished/checkpoints")}
     (next(runs.glob("finished/checkpoints/0*")) / "notes.txt").touch()
     linked = shutil.copytree(runs / "finished", runs / "linked", ignore=shutil.ignore_patterns("checkpoints"))

@@ -96,7 +96,7 @@ def test_samples_are_written_to_run_directory_by_default(folder: Path) -> None:
     assert (folder / "stack" / "samples.safetensors").exists()
 
 
-def test_sampling_works_without_the_dataset_unless_a_class_is_requested(
+def test_sample_command_needs_the_training_data_only_for_class_conditional_samples(
     folder: Path, tmp_path: Path, capsys: Captured
 ) -> None:
     data = write_data(tmp_path, "gone.npz")

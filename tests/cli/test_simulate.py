@@ -36,7 +36,9 @@ def test_simulate_prints_and_saves_one_row_per_worker_count(tmp_path: Path, caps
     assert max(len(line) for line in stdout.splitlines() if str(tmp_path) not in line) <= 80
 
 
-def test_simulate_and_split_commands_do_not_overwrite_input_files(tmp_path: Path, capsys: Captured) -> None:
+def test_simulate_and_split_commands_refuse_to_overwrite_the_config_files_they_read(
+    tmp_path: Path, capsys: Captured
+) -> None:
     """The commands write their own cluster.toml and options.toml to the output directory."""
     (tmp_path / "cluster.toml").write_text('based_on = "laptop"  # mine\n')
     (tmp_path / "options.toml").write_text("[training]\nepochs = 3  # mine\n")
@@ -101,7 +103,7 @@ def test_training_with_40_workers_is_deterministic(tmp_path: Path) -> None:
     assert summary(tmp_path / "a")["workers"] == 40
 
 
-def test_simulate_command_warns_about_stragglers_and_failures_that_affect_no_run(
+def test_simulator_warns_when_a_configured_straggler_or_failure_targets_an_unused_node_or_rank(
     tmp_path: Path, capsys: Captured
 ) -> None:
     data, cluster = write_data(tmp_path), tmp_path / "ours.toml"

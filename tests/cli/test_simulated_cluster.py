@@ -224,9 +224,7 @@ def test_resuming_sweep_with_different_cluster_or_settings_is_rejected(tmp_path:
 
 
 @pytest.mark.slow
-def test_sweep_started_by_an_older_version_can_be_resumed_if_its_settings_are_unchanged(
-    tmp_path: Path, capsys: Captured
-) -> None:
+def test_simulation_sweep_written_by_an_older_release_can_be_resumed(tmp_path: Path, capsys: Captured) -> None:
     """Files from an earlier version lack the newer options, which then count as having their defaults."""
     data, out = write_data(tmp_path), tmp_path / "sweep"
     common = ["--workers", "1", "--cluster", cluster_file(tmp_path)]

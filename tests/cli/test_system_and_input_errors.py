@@ -158,7 +158,7 @@ def test_output_path_without_file_name_is_rejected(out: str, run: Path, capsys: 
         assert "is not a file name" in error_message_of(capsys, 2, *command, out)
 
 
-def test_calibrate_command_rejects_findings_option_outside_mpirun_or_srun(
+def test_calibrate_command_requires_mpirun_or_srun_when_a_findings_file_is_given(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Captured
 ) -> None:
     monkeypatch.chdir(tmp_path)

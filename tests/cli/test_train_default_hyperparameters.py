@@ -42,7 +42,7 @@ def draw_options(rng: random.Random) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("draw", range(16))
-def test_training_with_random_options_either_learns_or_says_why_it_did_not(
+def test_training_with_random_options_either_learns_or_prints_an_explanation(
     draw: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     rng = random.Random(f"left out {draw}")
@@ -94,7 +94,7 @@ def test_fit_and_estimator_warn_when_training_is_no_better_than_guessing(unlearn
         anabranch.MLPClassifier((20,), learning_rate_init=1e-7, random_state=0).fit(arrays["x"], arrays["y"])
 
 
-def test_fit_warns_when_additional_workers_bring_no_benefit(unlearnable_data: Path) -> None:
+def test_fit_warns_when_one_worker_would_train_as_well_as_several(unlearnable_data: Path) -> None:
     with pytest.warns(Notice, match="4 workers has only 80 examples. 1 worker would train equally well"):
         anabranch.fit("mlp", str(unlearnable_data), workers=4, epochs=1, progress=False)
     with pytest.warns(Notice, match="With fetch-put, workers overwrite each other's updates"):

@@ -144,7 +144,7 @@ def test_mpi_backend_is_bitwise_identical_to_simulated_backend(
     assert_nothing_runs(tmp_path)
 
 
-def test_adding_a_parameter_server_for_fine_tuning_does_not_change_pretraining(
+def test_pretraining_error_is_unchanged_when_fine_tuning_uses_a_parameter_server(
     tmp_path: Path, data: str, scratch: Path, capfd: Captured
 ) -> None:
     options = ["--workers", "2", "--every", "8", "--finetune-strategy", "sandblaster"]
@@ -385,7 +385,7 @@ def test_mpirun_failure_without_rank_error_shows_its_output_and_exit_code(
     )
 
 
-def test_warning_about_missing_mpi_fault_tolerance_appears_only_with_a_parameter_server(
+def test_parameter_server_run_warns_when_mpirun_lacks_fault_tolerance(
     fake_mpirun: Path, tmp_path: Path, data: str, capfd: Captured
 ) -> None:
     fake_mpirun.write_text('#!/bin/sh\n[ "$1" = --version ] && echo "mpirun (Open MPI) 4.1.4"\nexit 0\n')
@@ -397,7 +397,7 @@ def test_warning_about_missing_mpi_fault_tolerance_appears_only_with_a_parameter
 
 
 @pytest.mark.parametrize("name", ["INT", "USR1"])  # Ctrl-C, and Slurm's --signal=B:USR1
-def test_signal_before_ranks_start_exits_with_code_130_and_restores_the_signal_handler(
+def test_interrupt_during_mpirun_startup_exits_with_code_130(
     name: str, fake_mpirun: Path, tmp_path: Path, data: str, capfd: Captured
 ) -> None:
     fake_mpirun.write_text(f'#!/bin/sh\n[ "$1" = --version ] && exit\nkill -{name} $PPID\nexec sleep 30\n')

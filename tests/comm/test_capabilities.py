@@ -19,7 +19,7 @@ class MinimalCommunicator:
         return getattr(self._comm, name)
 
 
-def test_counting_wrapper_exposes_the_virtual_clock_of_the_wrapped_communicator() -> None:
+def test_simulated_clock_is_accessible_through_the_call_counting_communicator_wrapper() -> None:
     def program(bare: SimulatedCommunicator) -> tuple[Account, float, int]:
         comm = Counting(bare)
         time, spent = get_virtual_time(comm), get_time_spent_fn(comm)

@@ -74,7 +74,7 @@ def test_time_of_an_early_receiver_is_split_into_waiting_and_communicating() -> 
     assert simulate(program).ledger.accounts() == [Account(8, 5, 1, 2, 4), Account(8, 0, 6, 2, 0)]
 
 
-def test_time_of_one_sided_operations_is_split_into_waiting_and_communicating() -> None:
+def test_simulator_records_waiting_and_transfer_time_of_one_sided_operations_separately() -> None:
     def program(comm: SimulatedCommunicator) -> None:
         with comm.window(torch.zeros(2)) as window:
             if comm.rank == 0:
@@ -106,7 +106,7 @@ class OneNode(TwoSeconds):
 
 
 @pytest.mark.parametrize(("costs", "clock"), [(TwoSeconds(), 2 + 4 + 2), (OneNode(), 2 + 3 + 4 + 2)])
-def test_one_sided_read_overlaps_with_computation_across_nodes_but_not_within_a_node(
+def test_nonblocking_one_sided_read_overlaps_with_computation_only_between_different_nodes(
     costs: TwoSeconds, clock: float
 ) -> None:
     """The get takes 3 s and the computation 4 s. Opening and closing the window take 2 s each."""

@@ -24,7 +24,7 @@ def make_world(size: int, fails_at: float, detected_at: float, rank: int = 1) ->
 
 @pytest.mark.parametrize("name", OPERATIONS)
 @pytest.mark.parametrize("begin", [0.0, 3.5, 9.0], ids=["before failure", "before detection", "after detection"])
-def test_operation_with_a_failed_rank_blocks_until_the_failure_is_detected(name: str, begin: float) -> None:
+def test_communicating_with_a_failed_rank_raises_once_the_failure_is_detected(name: str, begin: float) -> None:
     def program(comm: SimulatedCommunicator) -> float:
         if comm.rank == 1:
             comm.elapse(10)
@@ -135,7 +135,7 @@ def test_two_failures_are_reported_in_order_of_detection() -> None:
     assert both.run(receive_on_rank_0) == [[[2], [1, 2]], None, None, None]
 
 
-def test_send_to_a_failed_rank_raises_even_if_it_posted_a_receive_before_failing() -> None:
+def test_send_raises_when_the_receiver_failed_after_calling_irecv() -> None:
     def program(comm: SimulatedCommunicator) -> float:
         if comm.rank == 1:
             comm.irecv(torch.zeros(1), 0)

@@ -24,7 +24,7 @@ def run_and_trace(seconds: Sequence[Sequence[float]]) -> Trace:
     return trace
 
 
-def test_rank_with_the_earliest_clock_runs_first_and_ties_go_by_rank() -> None:
+def test_scheduler_orders_ranks_by_simulated_time_and_then_by_rank_number() -> None:
     assert run_and_trace([[3, 3], [1, 1, 1], [2, 2]]) == [(0, 0), (0, 1), (0, 2), (1, 1), (2, 1), (2, 2), (3, 0)]
 
 
@@ -120,7 +120,7 @@ def test_communication_advances_clocks_according_to_the_cost_model() -> None:
     assert SimulatedWorld(2, SlowLink()).run(program) == [[5, 10, 24], [5, 10, 19]]
 
 
-def test_each_simulation_run_starts_with_fresh_clocks() -> None:
+def test_simulated_clocks_are_reset_to_zero_for_each_run() -> None:
     world = SimulatedWorld(2)
 
     def program(comm: SimulatedCommunicator) -> float:

@@ -124,7 +124,7 @@ def test_shrinking_the_communicator_blocks_until_the_rank_failure_is_detected() 
     assert [account.waiting for account in world.ledger.accounts()] == [4.5, 0.0, 4.5]
 
 
-def test_shrinking_the_communicator_unblocks_a_rank_waiting_on_another_surviving_rank() -> None:
+def test_recv_from_a_healthy_rank_is_interrupted_when_that_rank_shrinks_the_communicator() -> None:
     def program(comm: SimulatedCommunicator) -> int:
         dies_at(comm, 0, 1.0)
         with pytest.raises(PeerLost):

@@ -79,7 +79,7 @@ def test_loading_into_memory_does_not_copy_float32_features_that_need_no_scaling
     assert in_memory(features, None, torch.tensor(1.0), torch.tensor(0.0)).features is features
 
 
-def test_loading_into_memory_keeps_int16_features_when_float32_would_exceed_the_memory_limit(
+def test_int16_features_are_not_converted_to_float32_above_the_memory_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(examples, "FLOAT32_LIMIT_BYTES", 47)

@@ -44,7 +44,7 @@ def test_training_and_test_labels_share_one_encoding() -> None:
     assert encoded.names == ("a", "b", "c")
 
 
-def test_integer_labels_keep_their_values_when_a_class_count_or_custom_module_is_given() -> None:
+def test_integer_labels_are_not_renumbered_for_an_explicit_class_count_or_a_custom_module() -> None:
     """`own_numbers` is set for user-defined modules, whose outputs are indexed by the labels themselves."""
     labels = np.array([2, 3])
     assert encode_labels([labels], ["the labels"], "a", classes=5).parts[0].tolist() == [2, 3]

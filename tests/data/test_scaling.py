@@ -67,7 +67,7 @@ def test_auto_scaling_depends_on_values_not_dtype(dtype: torch.dtype, mapped: bo
     assert torch.allclose(scaled(PIXELS[:, :3], pictures=True), PIXELS[:, :3] / 255)
 
 
-def test_rows_are_detected_as_images_only_if_they_form_a_square_of_pixel_values() -> None:
+def test_flat_rows_count_as_images_when_they_have_a_square_length_and_pixel_like_values() -> None:
     assert infer_data_kind(Examples(PIXELS), pictures=False) == "pictures"
     assert infer_data_kind(Examples(PIXELS / 255), pictures=False) == "pictures"
     for table in (PIXELS[:, :63], PIXELS + 200, PIXELS + 0.5, PIXELS - 1, PIXELS[:, :49]):
@@ -78,7 +78,7 @@ def test_rows_are_detected_as_images_only_if_they_form_a_square_of_pixel_values(
 @pytest.mark.parametrize(
     ("prefix", "first", "kind"), [("", 0, "pictures"), ("pixel", 1, "pictures"), ("", 400.5, "table")]
 )
-def test_column_names_decide_whether_rows_are_images_or_tabular_data(prefix: str, first: float, kind: str) -> None:
+def test_column_names_are_used_to_tell_flattened_images_from_tabular_data(prefix: str, first: float, kind: str) -> None:
     names = [f"{prefix}{first + i}" for i in range(64)]
     assert infer_data_kind(Examples(PIXELS), pictures=False, names=names) == kind
 

@@ -156,7 +156,7 @@ def test_labels_option_for_a_builtin_dataset_is_ignored_with_a_warning() -> None
         load("digits", labels="last")
 
 
-def test_integer_training_targets_are_cast_to_float_if_test_targets_are_float(tmp_path: Path) -> None:
+def test_training_targets_become_floats_when_the_test_targets_are_floats(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=np.eye(3), y=[1, 2, 0], x_test=np.eye(3), y_test=[0.5, 1, 2])
     dataset = load(str(tmp_path / "a.npz"), regression=True)
     assert dataset.train.labels is not None
@@ -272,7 +272,7 @@ def test_float64_features_are_loaded_without_loss_of_precision(tmp_path: Path) -
 
 
 @pytest.mark.parametrize(("rules", "n"), [(3, 10), (2, 40)])
-def test_rows_starting_with_a_comment_character_are_kept_except_by_the_legacy_loader(
+def test_csv_rows_that_start_with_a_comment_character_are_skipped_only_in_legacy_mode(
     tmp_path: Path, rules: Rules, n: int
 ) -> None:
     """Earlier releases skipped these rows, and their runs must resume with the same data."""
@@ -287,7 +287,7 @@ def test_rows_starting_with_a_comment_character_are_kept_except_by_the_legacy_lo
     ("names", "rules", "kind"),
     [("pixel{}", 2, "pictures"), ("{}x7", 2, "pictures"), ("question {}", 3, "pictures"), ("question {}", 2, "table")],
 )
-def test_column_names_and_loader_version_decide_whether_csv_rows_are_images(
+def test_csv_is_classified_as_images_or_tabular_data_according_to_column_names_and_loader_version(
     tmp_path: Path, names: str, rules: Rules, kind: str
 ) -> None:
     x = np.random.default_rng(0).integers(0, 2, (40, 64)) * np.array([[80, *[1] * 63]])

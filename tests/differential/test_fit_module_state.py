@@ -49,7 +49,7 @@ def test_batch_norm_statistics_combine_data_of_all_workers(strategy, client_frac
     assert norm.running_var.tolist() == pytest.approx([21, 1], rel=0.2)
 
 
-def test_statistics_of_batch_norm_in_eval_mode_stay_bitwise_identical():
+def test_fit_does_not_update_running_statistics_of_a_batch_norm_layer_in_eval_mode():
     module = nn.Sequential(norm := nn.BatchNorm1d(8), nn.Linear(8, 3))
     before = [buffer.uniform_(1, 2).clone() for buffer in (norm.running_mean, norm.running_var)]
     norm.eval()
@@ -92,7 +92,7 @@ def test_layer_frozen_by_a_callback_stays_frozen_after_resuming(strategy, tested
     ("options", "text"),
     [({"strategy": "downpour"}, "asynchronous"), ({"model_parallel": 2, "workers": 1}, "model parallelism")],
 )
-def test_freezing_a_layer_in_a_callback_is_rejected_in_asynchronous_or_model_parallel_runs(options, text):
+def test_asynchronous_and_model_parallel_training_reject_freezing_a_layer_from_a_callback(options, text):
     module = nn.Sequential(nn.Linear(8, 8), nn.Softsign(), nn.Linear(8, 3))
     with pytest.raises(UsageError, match=text):
         fit(module, on_epoch=lambda _: module[0].requires_grad_(False) and None, **options)

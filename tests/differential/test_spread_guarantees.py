@@ -75,7 +75,7 @@ def test_every_strategy_keeps_weights_loaded_between_synchronizations(ranks, str
 
 
 @pytest.mark.slow
-def test_loading_weights_before_the_first_step_equals_loading_them_before_calling_spread_api():
+def test_weights_can_be_loaded_before_or_after_entering_the_spread_api_with_the_same_result():
     inside, before = loops.network(), loops.network(seed=1)
     for module in (inside, before):
         with loops.spread(module, optimizer := loops.sgd(module), "diloco"):
@@ -141,7 +141,7 @@ def test_buffers_stay_local_if_broadcasting_is_turned_off(ranks, how):
     assert ranks.run(loops.count_in_buffer, None) == [loops.STEPS, loops.STEPS]
 
 
-def test_layer_frozen_between_synchronizations_is_not_moved_by_outer_momentum(ranks):
+def test_outer_optimizer_does_not_update_a_layer_that_was_frozen_during_local_steps(ranks):
     when_frozen, final = zip(*ranks.run(loops.freeze_within_round), strict=True)
     assert_equal([sum(when_frozen) / 2, *final])
 
@@ -151,7 +151,7 @@ def test_freezing_a_layer_after_the_last_step_does_not_change_final_weights(rank
 
 
 @pytest.mark.parametrize("custom", [False, True])
-def test_loading_rank_0_weights_on_all_ranks_determines_the_final_weights(ranks, custom):
+def test_weights_loaded_on_all_ranks_after_training_are_kept_as_the_final_weights(ranks, custom):
     (loaded, first), (_, second) = ranks.run(loops.load_first_ranks_weights, custom)
     assert_equal([loaded, first, second])
 
@@ -160,7 +160,7 @@ def test_manually_updated_frozen_parameters_end_identical_on_all_ranks(ranks):
     assert_equal(ranks.run(loops.train_with_teacher))
 
 
-def test_wrapping_a_compiled_module_in_ddp_does_not_change_results_of_the_spread_api(ranks):
+def test_spread_api_trains_a_compiled_module_identically_with_and_without_a_ddp_wrapper(ranks):
     assert_equal([*ranks.run(loops.train_compiled, True), *ranks.run(loops.train_compiled, False)])
 
 

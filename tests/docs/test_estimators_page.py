@@ -23,7 +23,7 @@ def test_python_examples_score_at_least_90_percent(ran: Ran) -> None:
     assert (ran.folder / "digits.safetensors").exists()
 
 
-def test_rbm_estimator_has_the_extra_parameters_that_the_docs_list() -> None:
+def test_documented_parameters_of_the_rbm_estimator_exist() -> None:
     section = read(PAGE).partition("Anabranch adds")[2].partition("\n\n")[0]
     named = set(re.findall(r"`([a-z_]+)`", section)) - {"free_energy"}
     assert named <= set(BernoulliRBM().get_params())

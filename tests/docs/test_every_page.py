@@ -23,7 +23,7 @@ PAGES_WITH_TESTS, FOLDERS = run_elsewhere("PAGE", by="ran: Ran"), run_elsewhere(
 OTHERS = [page for page in pages() if page not in PAGES_WITH_TESTS and not page.startswith(tuple(FOLDERS))]
 
 
-def test_list_of_tested_pages_includes_the_readme_and_main_docs() -> None:
+def test_documentation_tests_cover_the_readme_and_the_main_pages() -> None:
     assert {"README.md", "CONTRIBUTING.md", "benchmarks/README.md", "docs/python.md"} <= set(pages())
     assert set(pages()) >= {*PAGES_WITH_TESTS}
 

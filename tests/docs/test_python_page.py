@@ -59,7 +59,7 @@ def test_regression_example_reaches_low_test_loss(ran: Ran) -> None:
     assert "mean squared error" in result.output
 
 
-def test_shifted_digits_example_reaches_low_test_error(ran: Ran) -> None:
+def test_documented_example_that_trains_on_shifted_digit_images_reaches_low_test_error(ran: Ran) -> None:
     assert result_of(ran, SHIFTED).names["trained"].test_error < 0.3
 
 

@@ -159,7 +159,7 @@ def test_partial_fit_keeps_the_dtype_of_the_weights(first: Arithmetic, then: Ari
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_partial_fit_resets_momentum_only_when_the_worker_count_changes(workers: int) -> None:
+def test_partial_fit_discards_momentum_buffers_when_the_number_of_workers_changes(workers: int) -> None:
     first = clone(MLP).set_params(momentum=0.9).partial_fit(CLOUDS, NAMES, classes=NAMES)
     without_state = copy.deepcopy(first)
     without_state._going_on = None  # the attribute name is stored in pickles
@@ -193,14 +193,16 @@ def test_pretrained_dbn_layers_are_usable_bernoulli_rbm_estimators() -> None:
     assert fitted.pretrain_curves_[0][1] < fitted.pretrain_curves_[0][0]
 
 
-def test_tol_stops_training_when_the_error_stops_improving() -> None:
+def test_training_stops_early_when_the_error_improves_by_less_than_the_tolerance() -> None:
     fitted = clone(MLP).set_params(max_iter=50, tol=0.9).fit(CLOUDS, NAMES)
     assert fitted.n_iter_ == 4  # three epochs in which the error did not fall to a tenth
     second = clone(DBN).set_params(max_iter=50, tol=0.9).fit(CLOUDS, NAMES)
     assert second.n_iter_ == 4
 
 
-def test_tol_monitors_the_error_without_dropout(capsys: pytest.CaptureFixture[str]) -> None:
+def test_error_used_for_the_convergence_check_is_reproducible_despite_dropout(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     """With dropout, the monitored error would depend on an unseeded RNG and differ between fits."""
     epochs = []
     for _ in range(2):

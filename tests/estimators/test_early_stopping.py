@@ -91,7 +91,7 @@ def test_dbn_stops_early_with_dense_and_sparse_input() -> None:
     np.testing.assert_array_equal(sparse.coefs_[0], fitted.coefs_[0])
 
 
-def test_warm_start_keeps_previous_weights_when_the_score_does_not_improve() -> None:
+def test_warm_started_fit_keeps_the_old_weights_if_the_validation_score_does_not_improve() -> None:
     fitted = clone(MLP).set_params(warm_start=True).fit(CLOUDS, NAMES)
     before, scores = fitted.coefs_[0].copy(), fitted.validation_scores_
     assert fitted.best_validation_score_ == 1
@@ -109,7 +109,7 @@ def test_validation_scores_are_none_unless_the_last_fit_used_early_stopping() ->
     assert again.validation_scores_ is None
 
 
-def test_patience_monitors_training_error_when_early_stopping_is_off() -> None:
+def test_training_error_decides_when_to_stop_if_there_is_no_validation_split() -> None:
     """`tol` then monitors the RMS error, with a default patience of three epochs."""
     options = {"early_stopping": False, "tol": 0.9}
     assert clone(MLP).set_params(**options).fit(CLOUDS, NAMES).n_iter_ == 4

@@ -200,7 +200,7 @@ def test_standardized_inputs_to_binary_units_trigger_a_warning(estimator: BaseEs
         clone(estimator).fit(x, NAMES)
 
 
-def test_harmless_inputs_outside_the_unit_interval_trigger_no_warning() -> None:
+def test_inputs_outside_zero_to_one_cause_no_warning_when_the_model_can_handle_them() -> None:
     x = (CLOUDS - CLOUDS.mean(0)) / CLOUDS.std(0)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", Notice)

@@ -84,7 +84,7 @@ DIFFERENT: list[tuple[dict[str, Any], dict[str, Any]]] = [
 @pytest.mark.parametrize(
     ("one", "other", "same"), [(*pair, True) for pair in EQUIVALENT] + [(*pair, False) for pair in DIFFERENT], ids=str
 )
-def test_parameter_aliases_give_the_same_weights_for_the_same_values(
+def test_estimator_parameter_and_its_alias_have_the_same_effect_on_the_weights(
     one: dict[str, Any], other: dict[str, Any], same: bool
 ) -> None:
     first, second = (clone(MLP).set_params(**options).fit(CLOUDS, NAMES) for options in (one, other))
@@ -92,7 +92,7 @@ def test_parameter_aliases_give_the_same_weights_for_the_same_values(
     assert np.isfinite(first.predict_proba(CLOUDS)).all()
 
 
-def test_dbn_learning_rate_parameter_accepts_constant_as_a_schedule_name() -> None:
+def test_dbn_classifier_accepts_the_string_constant_as_its_learning_rate() -> None:
     dbn = DBNClassifier((8,), pretrain_iter=1, max_iter=4, batch_size=5, random_state=5)
     options: list[dict[str, Any]] = [{"learning_rate": "constant"}, {"schedule": "constant"}, {}]
     via_learning_rate, via_schedule, cosine = (
@@ -110,7 +110,7 @@ def test_identity_activation_gives_a_linear_model() -> None:
     np.testing.assert_array_equal(fitted.predict(CLOUDS), fitted.classes_[logits.argmax(1)])
 
 
-def test_unshuffled_epoch_equals_partial_fit_on_consecutive_minibatches() -> None:
+def test_one_epoch_without_shuffling_gives_the_same_weights_as_partial_fit_on_each_minibatch() -> None:
     ordered = clone(MLP).set_params(shuffle=False, batch_size=20)
     full_fit, incremental = clone(ordered).set_params(max_iter=1).fit(CLOUDS, NAMES), clone(ordered)
     for start in (0, 20, 40):

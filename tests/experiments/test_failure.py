@@ -20,7 +20,7 @@ def test_diverging_run_is_recorded_as_diverged_instead_of_raising(backend: tuple
     assert finalize_cell(cell, tmp_path, code, "", 1.0).diverged
 
 
-def test_run_with_exit_code_1_is_not_treated_as_diverged_because_of_its_error_text(tmp_path: Path) -> None:
+def test_failed_run_is_not_classified_as_diverged_from_its_error_message_alone(tmp_path: Path) -> None:
     (tmp_path / "other").mkdir()
     with pytest.raises(AnabranchError, match="other failed with exit code 1"):
         finalize_cell(Cell("other", ("train",), may_diverge=True), tmp_path, 1, DivergedError.remedy, 1.0)

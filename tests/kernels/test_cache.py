@@ -39,7 +39,7 @@ def test_kernel_is_recompiled_when_its_cache_file_is_damaged(suffix, damage, tmp
     assert is_cached()
 
 
-def test_callback_is_recompiled_when_its_cache_file_is_damaged(tmp_path):
+def test_compiled_numba_callback_is_rebuilt_when_its_cache_file_is_damaged(tmp_path):
     assert compile_callback(double, "int64(int64)")(4) == 8
     (file,) = tmp_path.rglob("*.nbc")
     file.write_bytes(b"")

@@ -54,7 +54,7 @@ def test_dropout_keeps_the_expected_fraction_and_preserves_the_mean(keep: float)
 
 
 @pytest.mark.parametrize("keep", [1e-4, 0.5, 0.7, 1 - 1e-5])
-def test_dropout_keeps_exactly_the_expected_share_of_all_16_bit_random_values(keep: float) -> None:
+def test_dropout_keep_probability_is_exact_to_16_bits(keep: float) -> None:
     words = np.arange(65536, dtype=np.uint16).view(np.uint64)  # four units' words each
     x, bias, state, kept = np.empty((1, 4)), np.zeros(4), np.zeros(4, np.uint64), 0
     for word in words:

@@ -19,7 +19,7 @@ def test_rows_are_gathered_and_scaled(dtype: torch.dtype) -> None:
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_uint8_values_scaled_by_a_power_of_two_are_exact(dtype: torch.dtype) -> None:
+def test_gathering_uint8_rows_has_no_rounding_error_when_the_scale_is_a_power_of_two(dtype: torch.dtype) -> None:
     every = torch.arange(256).to(torch.uint8).reshape(1, -1)
     one = torch.ones(256, dtype=get_weight_dtype(dtype))
     out = torch.empty(1, 256, dtype=dtype)

@@ -50,7 +50,7 @@ def test_tiled_matmul_is_bitwise_identical_to_sequential_fused_multiply_adds(thr
 
 @pytest.mark.parametrize("value", [torch.nan, torch.inf])
 @pytest.mark.parametrize("sparse_side", ["left", "right"])
-def test_tiled_matmul_propagates_non_finite_values_from_a_product_with_a_sparse_matrix(sparse_side, value):
+def test_tiled_matmul_propagates_nan_and_infinity_when_the_other_operand_is_mostly_zero(sparse_side, value):
     torch.manual_seed(0)
     sparse, dense, out = torch.randn(70, 200) * (torch.rand(70, 200) < 0.05), torch.randn(200, 70), torch.empty(70, 70)
     dense[150, 66] = value

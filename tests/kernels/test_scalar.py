@@ -51,7 +51,7 @@ def test_sigmoid_saturates_for_inputs_of_large_magnitude(dtype: torch.dtype) -> 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16])
 @pytest.mark.parametrize("linear", [False, True])
-def test_visible_mean_propagates_nan(dtype: torch.dtype, linear: bool) -> None:
+def test_kernel_for_rbm_visible_unit_means_propagates_nan(dtype: torch.dtype, linear: bool) -> None:
     x = torch.full((1, 33), math.nan, dtype=dtype)
     x[0, 16:] *= -1  # x86 produces NaNs with the sign bit set
     bias = torch.zeros(33, dtype=torch.float64 if dtype == torch.float64 else torch.float32)

@@ -63,7 +63,7 @@ def test_two_momentum_steps_give_hand_computed_weights_and_velocities() -> None:
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_momentum_step_updates_both_the_master_weights_and_their_working_copy(dtype: torch.dtype) -> None:
+def test_momentum_kernel_updates_the_master_weights_and_their_copy_in_the_compute_dtype(dtype: torch.dtype) -> None:
     kind = get_weight_dtype(dtype)
     w, v = random_normal(50, seed=0, dtype=kind), random_normal(50, seed=1, dtype=kind)
     first, rest = random_normal(40, seed=2, dtype=dtype), random_normal(10, seed=3, dtype=kind)

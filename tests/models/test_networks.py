@@ -19,7 +19,7 @@ def test_a_dbn_is_a_stack_of_rbms() -> None:
     assert dbn.sizes == [6, 5, 4]
 
 
-def test_only_the_lowest_rbm_has_gaussian_units() -> None:
+def test_gaussian_dbn_uses_bernoulli_units_above_its_first_layer() -> None:
     assert [rbm.units for rbm in DBN([3, 4, 5], units="gaussian").layers] == ["gaussian", "bernoulli"]
 
 

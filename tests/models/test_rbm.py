@@ -93,7 +93,7 @@ def test_pseudo_likelihood_rejects_gaussian_units() -> None:
         tiny_rbm(2, 2, "gaussian").pseudo_likelihood(torch.zeros(1, 2), torch.Generator())
 
 
-def test_reconstruction_error_is_zero_when_the_input_is_reconstructed_exactly() -> None:
+def test_rbm_reconstruction_error_is_zero_for_a_perfect_reconstruction_and_positive_otherwise() -> None:
     rbm = RBM(4, 3)
     rbm.weight.zero_()
     assert torch.equal(rbm.reconstruction_error(torch.full((2, 4), 0.5)), torch.zeros(2))

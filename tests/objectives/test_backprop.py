@@ -60,7 +60,7 @@ class EmbeddingNetwork(nn.Module):
 
 
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
-def test_fused_step_is_bitwise_identical_to_separate_gradient_and_optimizer_step(momentum: float) -> None:
+def test_fusing_backward_pass_and_optimizer_step_gives_bitwise_identical_weights(momentum: float) -> None:
     """Covers dense, missing and sparse parameter gradients."""
     batch = batch_of(dtype=torch.float32)
     for make in (lambda: mlp([4, 5, 3]), lambda: EmbeddingNetwork(False), lambda: EmbeddingNetwork(True)):

@@ -86,7 +86,7 @@ def sigmoid(x: float) -> float:
 
 
 @every_precision
-def test_fused_step_matches_gradient_then_torch_sgd(precision: Precision) -> None:
+def test_fused_training_step_gives_the_same_weights_as_torch_sgd(precision: Precision) -> None:
     fused, unfused = (DenoisingAutoencoder(layer(precision), weight_cost=0.1, precision=precision) for _ in range(2))
     optimizer = Rule(learning_rate=0.05, momentum=0.9).build(fused.weights)
     sgd = torch.optim.SGD([unfused.weights], lr=0.05, momentum=0.9)

@@ -39,7 +39,9 @@ def batch(precision: Precision = "float32", device: str = "cpu", seed: int = 1) 
 
 @pytest.mark.parametrize("precision", list(TOLERANCE))
 @pytest.mark.parametrize("units", ["bernoulli", "gaussian"])
-def test_plain_torch_autoencoder_matches_the_cpu_kernels(precision: Precision, units: VisibleUnits) -> None:
+def test_torch_and_compiled_autoencoder_implementations_give_the_same_loss_and_gradient(
+    precision: Precision, units: VisibleUnits
+) -> None:
     settings = {"corruption": 0.3, "weight_cost": 0.01}
     fast = DenoisingAutoencoder(rbm(units, precision), precision=precision, seed=4, **settings)
     plain = PlainDenoisingAutoencoder(rbm(units, precision), KernelSampler(4), precision=precision, **settings)
@@ -64,7 +66,7 @@ def test_torch_sampler_matches_probabilities_and_is_reproducible(device: str) ->
 
 @pytest.mark.parametrize("device", ["meta", *DEVICES])
 @pytest.mark.parametrize("kind", ["contrastive", "persistent", "denoising", "network"])
-def test_loss_weights_and_state_stay_on_the_device(kind: str, device: str) -> None:
+def test_training_step_keeps_its_tensors_on_the_device_of_the_model(kind: str, device: str) -> None:
     noise = KernelSampler(0) if device == "meta" else TorchSampler(torch.device(device))
     machine, objective = rbm().to(device), None
     if kind == "network":

@@ -137,7 +137,9 @@ def test_training_steps_match_the_plain_implementation(
 @every_precision
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize("weight_cost", [0.0, 0.1])
-def test_fused_step_matches_gradient_then_torch_sgd(precision: Precision, momentum: float, weight_cost: float) -> None:
+def test_fused_training_step_gives_the_same_weights_as_torch_sgd(
+    precision: Precision, momentum: float, weight_cost: float
+) -> None:
     setting = Setting(precision, weight_cost=weight_cost)
     fused, unfused = setting.build(), setting.build()
     optimizer = Rule(learning_rate=0.05, momentum=momentum).build(fused.weights)

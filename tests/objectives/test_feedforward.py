@@ -160,7 +160,9 @@ def test_epoch_seed_determines_the_dropout_masks(precision: Precision) -> None:
 @every_precision
 @pytest.mark.parametrize("momentum", [0.0, 0.9])
 @pytest.mark.parametrize("dropout", [0.0, 0.5])
-def test_fused_step_matches_gradient_then_torch_sgd(precision: Precision, momentum: float, dropout: float) -> None:
+def test_fused_training_step_gives_the_same_weights_as_torch_sgd(
+    precision: Precision, momentum: float, dropout: float
+) -> None:
     fused, unfused = (objective(precision, dropout=dropout) for _ in range(2))
     optimizer = Rule(learning_rate=0.1, momentum=momentum).build(fused.weights)
     sgd = torch.optim.SGD([unfused.weights], lr=0.1, momentum=momentum)
@@ -375,7 +377,7 @@ def test_networks_other_than_sigmoid_mlps_fall_back_to_autograd(kind: str) -> No
 
 
 @pytest.mark.parametrize("kind", DECEPTIVE)
-def test_network_with_hooks_tied_weights_or_custom_forward_is_not_a_plain_sigmoid_mlp(kind: str) -> None:
+def test_sigmoid_mlp_detection_rejects_networks_with_hooks_tied_weights_or_a_custom_forward(kind: str) -> None:
     assert not is_sigmoid_mlp(deceptive(kind))
 
 

@@ -39,7 +39,7 @@ def test_nesterov_without_momentum_is_plain_sgd() -> None:
     assert float(w) == pytest.approx(-0.1)
 
 
-def test_weights_without_nesterov_look_ahead_match_the_textbook_formula() -> None:
+def test_nesterov_optimizer_can_recover_the_weights_of_the_textbook_formulation() -> None:
     """v ← μ v - η g(x + μ v), x ← x + v, on ½ w²."""
     w, x, v = torch.tensor([8.0], dtype=torch.float64), 8.0, 0.0
     optimizer = Rule("sgd", learning_rate=0.25, momentum=0.5, nesterov=True).build(w)
@@ -52,7 +52,7 @@ def test_weights_without_nesterov_look_ahead_match_the_textbook_formula() -> Non
         assert float(optimizer.without_look_ahead()) == x == expected
 
 
-def test_removing_the_nesterov_look_ahead_uses_the_rate_and_momentum_of_the_last_step() -> None:
+def test_textbook_nesterov_weights_are_recovered_correctly_after_learning_rate_and_momentum_change() -> None:
     rule = Rule(
         "sgd", 1.0, momentum=0.5, early_momentum=0.25, early_epochs=1, schedule="linear", epochs=4, nesterov=True
     )
@@ -67,7 +67,7 @@ def test_removing_the_nesterov_look_ahead_uses_the_rate_and_momentum_of_the_last
 
 
 @pytest.mark.parametrize("rule", [Rule(), Rule(momentum=0.9), Rule(nesterov=True), Rule("adam")])
-def test_undoing_the_look_ahead_is_a_no_op_without_nesterov_momentum(rule: Rule) -> None:
+def test_removing_the_nesterov_look_ahead_does_nothing_for_other_optimizers(rule: Rule) -> None:
     w = torch.zeros(2)
     optimizer = rule.build(w)
     optimizer.step(torch.ones(2))

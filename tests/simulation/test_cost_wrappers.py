@@ -33,7 +33,7 @@ def patterns(count: int) -> Batch:
     return Batch(torch.rand(count, 4, generator=generator(2)).round())
 
 
-def test_step_advances_the_virtual_clock_by_the_modeled_cost() -> None:
+def test_training_step_advances_the_simulated_clock_by_its_estimated_duration() -> None:
     """The parameters take 1 s, each example 3 + 1 s, and an unfused update 2 s more."""
     context = make_context()
 

@@ -52,7 +52,7 @@ def test_plan_cost_is_at_least_its_lower_bound() -> None:
         assert estimate_plan_cost(problem, candidate).seconds >= candidate.min_seconds * (1 - 1e-9), candidate.plan
 
 
-def test_planner_shards_a_large_model_on_a_slow_network_but_not_a_small_one_on_a_fast_one() -> None:
+def test_planner_chooses_model_parallelism_only_for_the_large_model_on_the_slow_network() -> None:
     assert choose_plan(make_problem("mlp:64-2000-2000-10", "ethernet-1g")).best.plan.layout.ranks > 1
     assert choose_plan(make_problem("cnn:1x28x28-conv16@5-max2-10", "infiniband-hdr")).best.plan.layout.ranks == 1
 

@@ -53,7 +53,7 @@ def test_speed_up_is_relative_to_one_worker() -> None:
     assert make_sweep_captions(rows) == ["speed-up relative to 1 worker"]
 
 
-def test_speed_up_falls_back_to_the_smallest_finished_worker_count() -> None:
+def test_speed_up_is_relative_to_the_smallest_finished_run_when_there_is_no_single_worker_run() -> None:
     rows = add_speed_ups([make_row(4, None, outcome="rank 3 was lost at 12.3 s"), make_row(8, 6.0), make_row(32, 2.0)])
     assert [row["speed_up"] for row in rows] == [None, 1.0, 3.0]
     assert [row["efficiency"] for row in rows] == [None] * 3  # efficiency needs the time of one worker

@@ -55,7 +55,7 @@ def test_proximal_step_moves_activations_that_start_at_zero() -> None:
     assert 0 < proximal_step(x, g, x, x, 1e-12, STRIDE).norm() < 1e-3
 
 
-def test_loss_of_a_lower_network_stage_is_equivalent_to_the_augmented_lagrangian() -> None:
+def test_admm_coupling_loss_has_the_same_minimizer_as_the_augmented_lagrangian() -> None:
     tie = Tie(5, (4,), randn(1), upper=False)
     tie.x.copy_(randn(5, 4))
     tie.multiplier.copy_(randn(5, 4, seed=1))
@@ -72,7 +72,7 @@ def test_loss_of_a_lower_network_stage_is_equivalent_to_the_augmented_lagrangian
     torch.testing.assert_close(slope * 2 * BETA, BETA * (y - tie.x[rows]).detach() - tie.multiplier[rows])
 
 
-def test_admm_schedule_pipelines_data_groups_from_the_top_stage_downward() -> None:
+def test_admm_pipeline_passes_each_group_of_examples_from_the_last_stage_to_the_first() -> None:
     table = ["0 1 2 3 0 1 2 3", ". 0 1 2 3 0 1 2", ". . 0 1 2 3 0 1"]
     for part, row in zip((2, 1, 0), table, strict=True):
         result = [get_visit(turn, part, groups=4, parts=3) for turn in range(8)]

@@ -124,7 +124,7 @@ def test_one_worker_with_one_sided_mpi_is_bitwise_identical_to_serial_adagrad(
 
 @pytest.mark.parametrize("hosting", [Hosting(), RANKS], ids=str)
 @pytest.mark.parametrize("objective", OBJECTIVES)
-def test_one_worker_matches_serial_training_whether_it_pushes_weights_or_updates(
+def test_pushing_weights_or_weight_deltas_from_a_single_worker_matches_serial_training(
     objective: Callable[[], Objective], hosting: Hosting
 ) -> None:
     rule = Rule("sgd", 0.1, momentum=0.9)
@@ -491,7 +491,7 @@ def test_writing_back_stale_weights_overwrites_the_update_of_another_worker() ->
     assert journal.traffic["staleness"] == {"0": 2, "1": 2}  # two shards each
 
 
-def test_equal_speed_workers_have_staleness_from_zero_to_n_minus_one() -> None:
+def test_staleness_is_below_the_worker_count_when_all_workers_are_equally_fast() -> None:
     """All workers fetch together and then push in turn, so the mean staleness of five workers is 2."""
     _, traffic = run_constant(Downpour(PLAIN), 5, epochs=20)
     assert traffic["mean_staleness"] == pytest.approx(2.0, abs=0.01)  # the last round is incomplete

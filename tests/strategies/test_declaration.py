@@ -148,7 +148,7 @@ def test_subclass_of_builtin_strategy_takes_same_flags() -> None:
 
 
 @pytest.mark.parametrize("name", CATALOGUE)
-def test_metadata_derived_from_a_builtin_strategy_class_matches_the_strategy_catalog(name: str) -> None:
+def test_inspecting_a_builtin_strategy_class_reproduces_its_catalog_entry(name: str) -> None:
     builtin = CATALOGUE[name]
     assert builtin.kind is not None
     actual = inspect_strategy(builtin.kind)

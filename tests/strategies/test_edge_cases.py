@@ -210,7 +210,7 @@ def test_sandblaster_resamples_dropout_masks_and_augmentation_during_training(ra
     assert torch.equal(run_sandblaster(3, servers=2, **randomness)[0], weights)
 
 
-def test_sandblaster_uses_one_seed_for_deterministic_objective():
+def test_sandblaster_does_not_reseed_an_objective_that_has_no_randomness():
     assert run_sandblaster(2)[1] == 1
 
 
@@ -222,7 +222,7 @@ def test_stored_config_without_dirichlet_prior_defaults_to_uniform(tmp_path):
     assert stored_config(path).parallel.dirichlet_prior == "uniform"
 
 
-def test_algorithm_corrections_apply_to_new_runs_but_not_to_runs_from_old_checkpoints():
+def test_algorithm_bug_fixes_are_disabled_when_resuming_a_checkpoint_that_predates_them():
     def resumed(state):
         return anabranch.Task(BackPropagation(mlp((2, 2))), None, FixedEpochs(1), restored=state)
 

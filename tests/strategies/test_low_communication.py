@@ -92,7 +92,7 @@ def test_streaming_diloco_with_one_fragment_equals_diloco(every):
         (SlowMo(RULE, 5), BMUF(RULE, 5, block_momentum=0.5, nesterov=False)),
     ],
 )
-def test_special_cases_of_strategies_give_the_same_weights_as_simpler_strategies(one, other):
+def test_strategy_configured_to_reduce_to_a_simpler_strategy_gives_the_same_weights(one, other):
     torch.testing.assert_close(train_last_worker(one).weights, train_last_worker(other).weights, atol=1e-6, rtol=0)
 
 
@@ -205,7 +205,7 @@ def fit_digits(strategy, partition="shuffled", **faults):
 
 
 @pytest.mark.slow
-def test_synchronous_run_with_absent_worker_takes_longer_but_gives_same_weights():
+def test_temporarily_absent_worker_delays_synchronous_training_without_changing_the_weights():
     healthy = fit_digits("averaging")
     absent = fit_digits("averaging", failures=(Failure("leave", 2, (at := healthy.virtual_seconds / 4), seconds=5.0),))
     assert absent.summary["weights_sha256"] == healthy.summary["weights_sha256"]
@@ -215,7 +215,7 @@ def test_synchronous_run_with_absent_worker_takes_longer_but_gives_same_weights(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["async-local", "decoupled-diloco"])
-def test_strategies_with_a_sync_server_tolerate_an_absent_failed_or_slow_worker(strategy):
+def test_server_based_low_communication_strategies_tolerate_an_absent_failed_or_slow_worker(strategy):
     time = fit_digits(strategy).virtual_seconds
     for faults in (
         {"failures": (Failure("leave", 2, time / 4, seconds=time / 2),)},

@@ -134,7 +134,7 @@ class EvaluationJournal(NullJournal):
 )
 @pytest.mark.parametrize("epochs", [1, 2, 3])
 @pytest.mark.parametrize("evaluates", [True, False])
-def test_weights_evaluated_after_the_last_epoch_equal_the_final_weights(
+def test_last_evaluation_of_a_run_sees_the_weights_that_training_returns(
     method: Strategy, epochs: int, evaluates: bool
 ) -> None:
     """Epochs have six steps, so most end within a round. The stopping criterion sees the same weights."""

@@ -82,7 +82,7 @@ def test_default_switch_to_local_sgd_is_after_half_of_epochs(epochs: int, half: 
     assert_same_run(PostLocal(RULE, 5), PostLocal(RULE, 5, half), 3, quadratic, epochs)
 
 
-def test_local_sgd_starts_halfway_to_the_epoch_limit_when_stopping_on_convergence() -> None:
+def test_post_local_sgd_with_convergence_stopping_switches_to_local_steps_at_half_the_epoch_limit() -> None:
     stopping = Convergence(0.0, 6)
     one, other = (train(PostLocal(RULE, 5, after), 2, pcd, stopping=stopping)[0] for after in (None, 3))
     assert torch.equal(one.weights, other.weights)

@@ -90,7 +90,7 @@ def test_failed_workers_are_excluded_from_the_quorum_and_the_skipped_example_cou
     assert not tracker.reached
 
 
-def test_examples_per_worker_include_those_reassigned_from_failed_workers() -> None:
+def test_epoch_length_of_a_worker_includes_examples_taken_over_from_failed_workers() -> None:
     """The lengths match `Shard.redistribute` for 11 examples in shards of 3, 3, 3 and 2."""
     assert compute_pass_lengths(11, 4, range(4), reassign=True) == {0: 3, 1: 3, 2: 3, 3: 2}
     assert compute_pass_lengths(11, 4, [0, 3], reassign=False) == {0: 3, 3: 2}
@@ -326,7 +326,7 @@ def test_warm_start_examples_count_toward_the_first_epoch(kind: type[Downpour] |
     assert run.journal.left == [30] * 3
 
 
-def test_worker_fetches_weights_after_waiting_for_quorum() -> None:
+def test_worker_fetches_fresh_weights_after_waiting_for_others_to_finish_the_epoch() -> None:
     """Worker 0 trains for 4 s and waits until 16 s. It then fetches, although `n_fetch` is 100."""
     run = Run(Downpour(Rule("sgd", 0.1), n_fetch=100, hosting=RANKS, quorum=1), [1.0, 4.0], epochs=2, n=40)
     assert run.journal.ends == [16, 32]

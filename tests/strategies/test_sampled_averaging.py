@@ -28,7 +28,7 @@ def test_one_worker_equals_serial_minimization(objective, directions) -> None:  
 
 
 @pytest.mark.parametrize("workers", [2, 4])
-def test_result_is_independent_of_worker_count_when_all_workers_draw_the_same_sample(workers: int) -> None:
+def test_weights_do_not_depend_on_worker_count_when_all_workers_train_on_the_same_examples(workers: int) -> None:
     alone, together = train(SAME, 1, classifier), train(SAME, workers, classifier)
     for outcome in together:
         torch.testing.assert_close(outcome.weights, alone[0].weights, rtol=1e-6, atol=1e-7)
@@ -61,7 +61,7 @@ def test_shard_samples_contain_only_local_examples() -> None:
     assert {tuple(row.tolist()) for row in batch.x} < rows
 
 
-def test_shared_sampling_mode_gives_all_ranks_the_same_examples() -> None:
+def test_all_ranks_draw_identical_examples_when_configured_to_share_one_sample() -> None:
     first, second = (make_shard(rank, 4).draw(3, 0.5, "same") for rank in (0, 3))
     assert torch.equal(first.x, second.x)
 

@@ -48,7 +48,7 @@ def test_one_by_one_feature_maps_are_omitted() -> None:
     assert recorded.image_shape == (1, 28, 28)  # before the network's padding
 
 
-def test_large_maps_are_downsampled_and_layer_count_is_capped() -> None:
+def test_recording_feature_maps_limits_their_resolution_and_the_number_of_layers() -> None:
     same = [nn.Conv2d(1, 1, 1, bias=False) for _ in range(2 * MAX_LAYERS)]
     for each in same:
         each.weight.data.fill_(1.0)

@@ -70,7 +70,7 @@ def test_config_file_accepts_standard_names(tmp_path):
     assert read_toml(path, Config()) == Config().with_options(world="mpi", strategy="averaging", take_part=0.5)
 
 
-def test_fit_saves_renamed_options_under_their_old_config_keys(tmp_path):
+def test_config_file_stores_renamed_options_under_their_old_names(tmp_path):
     options = {"strategy": "ddp", "backend": "simulated", "partition": "sorted", "matmul": "plain", "defaults": "plain"}
     anabranch.fit("mlp:4-2", (X, Y), workers=3, epochs=1, out=tmp_path, progress=False, **options)
     tables = tomllib.loads((tmp_path / "config.toml").read_text())

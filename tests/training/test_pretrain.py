@@ -56,7 +56,7 @@ def test_invalid_gibbs_steps_or_corruption_raises_usage_error() -> None:
         Pretraining(Averaging(), FixedEpochs(1), corruption=1.5)
 
 
-def test_each_rank_computes_layer_outputs_for_its_own_shard() -> None:
+def test_each_rank_propagates_its_own_data_shard_through_a_pretrained_rbm() -> None:
     rbm = network().layers[0]
     for rank in range(3):
         shard = make_shard(rank, 3)
@@ -145,7 +145,7 @@ def test_memory_mapped_data_trains_the_same_network_as_in_memory_data(workers: i
         torch.testing.assert_close(a, b, rtol=1e-5, atol=1e-7)  # matmuls of other shapes round differently
 
 
-def test_layer_outputs_of_memory_mapped_data_are_computed_on_read() -> None:
+def test_rbm_activations_are_computed_lazily_for_memory_mapped_data() -> None:
     rbm = network().layers[0]
     shard = dataclasses.replace(make_shard(0, 2), source=dataclasses.replace(examples(), mapped=True))
     above = propagate(shard, rbm)

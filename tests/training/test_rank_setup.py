@@ -36,7 +36,7 @@ def test_all_ranks_raise_the_error_of_the_lowest_failing_rank() -> None:
     ]
 
 
-def test_each_rank_gets_its_own_result_when_no_rank_raises() -> None:
+def test_error_synchronization_returns_the_local_result_when_no_rank_raises() -> None:
     assert SimulatedWorld(3).run(lambda comm: run_and_sync_errors(comm, lambda: comm.rank)) == [0, 1, 2]
 
 

@@ -53,7 +53,7 @@ def test_strategy_that_requires_a_server_logs_the_reason(lines) -> None:
     assert lines[0] == "parameters are held by server rank 0: the strategy or one of its options requires a server"
 
 
-def test_parameter_server_is_split_over_as_many_ranks_as_a_model_parallel_worker() -> None:
+def test_parameter_server_uses_the_same_model_parallel_size_as_the_workers() -> None:
     config = Config().with_options(strategy="downpour", workers=2, split=2)
     resolved = SimulatedWorld(6).run(lambda comm: resolve_server(config, comm))[0]
     assert (resolved["server"], resolved["workers"], resolved.layout.ranks) == ("ranks:1", 2, 6)

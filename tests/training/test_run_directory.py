@@ -29,7 +29,7 @@ def test_run_without_its_config_is_reported_as_damaged(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("requested", "expected"), [("auto", "float64"), ("float32", "float32")])
-def test_dtype_auto_is_replaced_by_the_dtype_of_the_stored_config(requested: str, expected: str) -> None:
+def test_resuming_with_automatic_dtype_uses_the_dtype_in_the_saved_config(requested: str, expected: str) -> None:
     stored = Config().with_options(dtype="float64")
     assert inherit_settings(Config().with_options(dtype=requested), stored, ["dtype"]).training.dtype == expected
 

@@ -69,7 +69,7 @@ def test_resume_continues_only_if_the_time_limit_is_raised():
     assert load_run_config(RunDirectory(Path("run"))).run.max_seconds == 2e-9
 
 
-def test_checkpoint_that_does_not_record_the_time_limit_stop_can_be_resumed():
+def test_run_stopped_by_its_time_limit_resumes_even_if_the_checkpoint_lacks_the_stop_reason():
     train(*MLP, "--max-seconds", "0")
     state = list_checkpoints(Path("run/checkpoints"))[-1] / "state.json"
     content = json.loads(state.read_text())

@@ -27,7 +27,7 @@ def test_subclass_overriding_a_deprecated_method_can_call_super():
     assert Shifted(4, 3).reduce_visible_input(torch.zeros(1, 4)).tolist() == [[1, 1, 1, 1]]
 
 
-def test_calling_a_deprecated_method_dispatches_to_the_override_of_its_new_name():
+def test_deprecated_method_name_calls_the_subclass_override_of_the_renamed_method():
     class Shifted(RBM):
         def reduce_visible_input(self, x):
             return x + 1

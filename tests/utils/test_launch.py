@@ -34,7 +34,9 @@ def test_small_training_jobs_get_one_thread_and_large_ones_all_cores(monkeypatch
         ([40, 40], 1),  # oversubscribed
     ],
 )
-def test_cores_are_divided_among_the_ranks_that_may_run_on_them(users: list[int], share: int) -> None:
+def test_rank_gets_an_equal_share_of_each_cpu_core_that_it_shares_with_other_ranks(
+    users: list[int], share: int
+) -> None:
     assert compute_core_share(users) == share
 
 

@@ -41,7 +41,7 @@ def test_stop_message_mentions_a_checkpoint_only_if_the_launcher_allows_time_to_
     assert format_stop_message(number, environment) == expected
 
 
-def test_hint_to_stop_with_sigusr1_is_shown_when_ctrl_c_would_not_save_a_checkpoint() -> None:
+def test_sigusr1_is_recommended_under_launchers_where_ctrl_c_cannot_save_a_checkpoint() -> None:
     assert format_stop_advice({}) == format_stop_advice(BUILTIN_LAUNCHER) == format_stop_advice(BATCH) == ""
     assert "kill -USR1" in format_stop_advice(MPIRUN)
     assert format_stop_advice(SRUN).endswith("To stop with a checkpoint, run `scancel --signal=USR1 7.0`.")

@@ -264,7 +264,7 @@ def test_mpirun_of_unknown_vendor_is_not_reported_as_problem() -> None:
     assert (finding.state, finding.text) == ("ok", "unknown vendor, /opt/vendor/bin/mpirun")
 
 
-def test_check_suggests_nvidia_smi_when_cuda_build_of_torch_finds_no_gpu() -> None:
+def test_diagnostics_suggest_running_nvidia_smi_when_torch_cannot_see_an_installed_gpu() -> None:
     facts = replace(HEALTHY, torch=replace(TORCH, cuda="13.0"), environment=replace(ENVIRONMENT, gpus=1))
     assert get_finding(facts, "GPU").text == "1 NVIDIA GPU installed, but torch detects none"
     assert "nvidia-smi" in get_finding(facts, "GPU").remedy
@@ -301,7 +301,7 @@ def test_summary_line_counts_problems_and_notes() -> None:
     assert summarize_findings([good, minor]) == "No problems, 1 note."
 
 
-def test_diagnostic_finding_has_a_remedy_if_it_is_a_problem_but_not_if_it_is_ok() -> None:
+def test_diagnostic_result_requires_a_remedy_for_a_problem_and_rejects_one_for_status_ok() -> None:
     with pytest.raises(ValueError, match="'a' must have a remedy"):
         Finding("a", "problem", "b")
     with pytest.raises(ValueError, match="'a' must have a remedy"):

@@ -24,7 +24,7 @@ def test_self_test_of_communication_operations_passes_on_simulated_backend(ranks
     assert SimulatedWorld(ranks).run(check_operations)[0] == NO_ERRORS
 
 
-def test_self_test_measures_zero_communication_time_on_a_simulator_without_cost_model() -> None:
+def test_communication_takes_zero_time_in_a_simulator_without_a_cost_model() -> None:
     latency, seconds = SimulatedWorld(2).run(measure_timings)[0]
     assert latency == seconds == 0
 

@@ -47,7 +47,7 @@ def test_label_column_is_also_split_from_the_test_set(tmp_path: Path) -> None:
     assert (content.train.width, len(content.test), content.classes) == (4, 9, 3)
 
 
-def test_array_named_last_takes_precedence_over_the_last_column_in_the_labels_option(tmp_path: Path) -> None:
+def test_labels_option_value_last_selects_an_array_of_that_name_if_one_exists(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=TABLE, last=Y[::-1])
     np.save(tmp_path / "x.npy", TABLE)
     np.save(tmp_path / "last.npy", Y[::-1])

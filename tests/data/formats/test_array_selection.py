@@ -60,7 +60,7 @@ def test_two_candidate_feature_or_label_arrays_raise_data_error() -> None:
         select_arrays(arrays(data=X, fine_labels=Y, coarse_labels=Y), PATH)
 
 
-def test_arrays_of_class_names_or_row_indices_are_not_mistaken_for_labels() -> None:
+def test_label_detection_ignores_arrays_that_hold_class_names_or_row_indices() -> None:
     contents = select_arrays(arrays(x=X, target=Y, classes=["cat", "dog"], t=[0.1, 0.2, 0.3, 0.4]), PATH)
     assert contents.names == {"x": "x", "y": "target"}
     assert select_arrays(arrays(x=X, classes=["cat", "dog"]), PATH).names == {"x": "x"}
@@ -129,7 +129,7 @@ def test_unidentifiable_features_raise_an_error_that_lists_the_arrays(
         select_arrays(arrays(**content), PATH)
 
 
-def test_per_class_arrays_are_concatenated_with_labels_taken_from_their_names() -> None:
+def test_file_with_one_array_per_class_takes_its_labels_from_the_array_names() -> None:
     """The mnist_all.mat file of many MATLAB courses has this layout."""
     parts = {f"train{label}": np.full((label + 1, 3), label) for label in (2, 0, 1)}
     contents = content_from_arrays(arrays(**parts, test0=X[:1], test2=X[1:3]), PATH)

@@ -80,7 +80,7 @@ def test_folder_with_only_test_files_raises_usage_error(tmp_path: Path) -> None:
         read_idx_folder(tmp_path)
 
 
-def test_validation_files_are_used_only_when_there_is_no_test_set(tmp_path: Path) -> None:
+def test_validation_files_serve_as_the_test_set_when_test_files_are_missing(tmp_path: Path) -> None:
     write_idx_folder(tmp_path)
     rename_files(tmp_path, "t10k", "val")
     check_digits(read_idx_folder(tmp_path), notes=("Using val-images-idx3-ubyte.gz as the test set.",))

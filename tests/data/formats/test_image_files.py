@@ -65,7 +65,7 @@ def test_transparent_pixels_become_white(tmp_path: Path) -> None:
     assert read_one(tmp_path / "c.png").tolist() == [[255, 50, 100], [150, 200, 255]]
 
 
-def test_white_images_with_transparency_get_a_black_background(tmp_path: Path) -> None:
+def test_white_icons_on_a_transparent_background_are_composited_onto_black(tmp_path: Path) -> None:
     """Icons for dark themes would be invisible on a white background."""
     for name, alpha in (("a.png", [0, 255]), ("b.png", [255, 100])):
         Image.fromarray(np.array([[[255, alpha[0]], [255, alpha[1]]]], np.uint8), "LA").save(tmp_path / name)

@@ -22,7 +22,7 @@ from anabranch.errors import DataError
         ((5, 8, 9), (5, 8, 9)),
     ],
 )
-def test_channel_axis_is_moved_first_only_for_channels_last_images(
+def test_channels_last_images_are_converted_to_channels_first_and_others_are_unchanged(
     shape: tuple[int, ...], expected: tuple[int, ...]
 ) -> None:
     x = np.arange(np.prod(shape)).reshape(shape)
@@ -56,7 +56,7 @@ def test_channel_axis_is_moved_first_only_for_channels_last_images(
         ((64, 1797), None, True, False),
     ],
 )
-def test_axis_that_indexes_examples_is_inferred_from_label_shape_or_matlab_convention(
+def test_example_axis_of_an_array_is_detected_and_moved_to_the_front(
     shape: tuple[int, ...], labels: tuple[int, ...] | None, matlab: bool, last: bool
 ) -> None:
     x = np.arange(np.prod(shape)).reshape(shape)

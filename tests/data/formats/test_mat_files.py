@@ -119,7 +119,7 @@ def test_unused_variables_are_not_loaded(tmp_path: Path, monkeypatch: pytest.Mon
     assert requested == [["X"], ["y"]]
 
 
-def test_coursera_digits_are_transposed_and_label_10_becomes_0(tmp_path: Path) -> None:
+def test_coursera_digits_reader_transposes_images_and_maps_label_10_to_digit_0(tmp_path: Path) -> None:
     upright = np.random.default_rng(0).random((3, 20, 20))
     by_columns = np.stack([image.reshape(-1, order="F") for image in upright])
     scipy.io.savemat(tmp_path / "a.mat", {"X": by_columns, "y": np.array([[10], [1], [9]])})

@@ -94,7 +94,7 @@ def test_label_file_next_to_npy_is_found_by_name(tmp_path: Path, name: str, labe
     assert content.notes == (() if labels == f"{name}.labels" else (note,))
 
 
-def test_npy_test_features_are_ignored_if_only_the_training_set_has_labels(tmp_path: Path) -> None:
+def test_test_set_file_is_ignored_when_its_label_file_is_missing(tmp_path: Path) -> None:
     path = tmp_path / "x_train.npy"
     for name, array in {"x_train": X, "y_train": Y, "labels": Y, "x_test": X[:2], "x_val": X[:3]}.items():
         np.save(tmp_path / f"{name}.npy", array)

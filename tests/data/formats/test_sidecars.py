@@ -47,7 +47,7 @@ def test_labels_and_test_set_are_found_next_to_an_array_file(tmp_path: Path, suf
 
 
 @pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
-def test_legacy_loader_ignores_a_separate_label_file(tmp_path: Path) -> None:
+def test_data_loader_of_earlier_releases_ignores_a_separate_label_file(tmp_path: Path) -> None:
     np.savez(tmp_path / "x_train.npz", X)
     np.savez(tmp_path / "y_train.npz", Y)
     path = str(tmp_path / "x_train.npz")

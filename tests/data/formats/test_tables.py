@@ -359,7 +359,7 @@ def test_cell_with_several_numbers_raises_data_error(tmp_path: Path) -> None:
         ("a,b,label\n1,255,0\n2,0,1\n3,99,0\n", ""),
     ],
 )
-def test_values_that_probably_stand_for_missing_data_are_reported(
+def test_table_reader_reports_likely_placeholders_for_missing_values(
     tmp_path: Path, text: str, expected_note: str
 ) -> None:
     path = write_table(tmp_path, text)
@@ -381,7 +381,7 @@ def test_table_written_by_r_with_row_names_is_read(tmp_path: Path) -> None:
         assert as_lists(read_table(write_table(tmp_path, text), "am")) == ([[21.5, 6], [32, 4], [22, 4]], [1, 1, 0])
 
 
-def test_columns_parsed_as_text_are_unaffected_by_nans_in_uninitialized_memory(
+def test_table_with_text_columns_is_read_correctly_when_np_empty_returns_nans(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The array holds arbitrary values, even NaN, in these columns until they are converted."""

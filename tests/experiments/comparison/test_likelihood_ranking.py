@@ -75,7 +75,7 @@ def test_diverged_strategies_rank_last_and_output_files_flag_unreliable_estimate
         assert "test error" not in text.lower()
 
 
-def test_final_run_of_an_unsupervised_comparison_gets_no_fine_tuning_epochs() -> None:
+def test_comparing_unsupervised_models_does_not_pass_the_finetune_epochs_option() -> None:
     assert "--finetune-epochs" not in make_final_run(SETTINGS, SETTINGS.candidates[1], 0.1, 0, 2.0).arguments
 
 

@@ -86,7 +86,7 @@ def test_verdict_text_describes_each_possible_outcome_of_the_comparison() -> Non
     assert unreached.startswith("No candidate reached 1.00% test error with every seed")
 
 
-def test_verdict_names_the_runner_up_when_only_its_speed_up_is_significant() -> None:
+def test_verdict_names_the_second_fastest_strategy_if_it_alone_significantly_beats_the_baseline() -> None:
     baseline = result(BASELINE_NAME, [10, 10.4, 9.7, 10.1, 9.9])
     noisy, steady = result("noisy", [3, 10, 9, 10.5, 3.5]), result("steady", [8, 8.4, 7.7, 8.1, 7.9])
     verdict = format_verdict(rank_candidates([baseline, noisy, steady], 0.06), 0.06)

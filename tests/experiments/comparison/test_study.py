@@ -82,7 +82,7 @@ def test_tuning_runs_use_validation_set_and_only_final_runs_use_test_set() -> No
     assert len(tuning[0]) == 9  # The first three rates of all candidates run together.
 
 
-def test_study_ranks_strategies_by_speed_and_compares_errors_at_the_fastest_run_time(study: Study) -> None:
+def test_comparison_ranks_strategies_by_time_to_reach_the_target_error(study: Study) -> None:
     assert [place.result.candidate.name for place in study.places] == [
         "averaging --every 8",
         "allreduce",

@@ -93,7 +93,7 @@ def test_out_of_range_comparison_setting_raises_usage_error(change: dict[str, An
         make_settings(**change)
 
 
-def test_commands_for_tuning_runs_and_final_runs_parse_to_the_expected_config() -> None:
+def test_generated_command_lines_of_a_comparison_parse_to_the_intended_training_options() -> None:
     settings = make_settings()
     cell = make_tuning_run(settings, settings.candidates[2], 0.0316)
     assert cell.name == "averaging-every-8-rate-0.0316"

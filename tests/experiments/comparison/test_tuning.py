@@ -33,7 +33,7 @@ def test_search_extends_range_when_best_rate_is_at_its_edge() -> None:
     assert next_rates({0.1: 3.0, 0.0316: 2.0, 0.316: math.inf}, 5, 0.1) == [0.00999]
 
 
-def test_learning_rate_search_first_tries_between_the_best_rate_and_its_better_neighbor() -> None:
+def test_learning_rate_search_bisects_between_the_best_rate_and_the_better_adjacent_rate() -> None:
     tried = {0.1: 1.0, 0.0316: 3.0, 0.316: 2.0}
     assert next_rates(tried, 5, 0.1) == [0.178]
     assert next_rates(tried | {0.178: 5.0}, 5, 0.1) == [0.0562]

@@ -108,7 +108,9 @@ def test_auto_dtype_selects_bf16_when_it_is_faster_on_this_machine(
     assert resolve_dtype(tmp_path, "float64") == ("float64", [])
 
 
-def test_auto_dtype_reuses_the_dtype_of_already_finished_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_automatic_dtype_selection_follows_the_dtype_of_finished_runs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(device, "measure_matmul_rates", lambda: FAST)
     cells = {cell.name: cell for cell in PAPER.cells(QUICK)}
     for name in ("time", "measured-2"):  # These always use float64 and float32.

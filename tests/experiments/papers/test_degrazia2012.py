@@ -103,7 +103,7 @@ def test_run_commands_parse_and_train_on_mnist(quick: bool) -> None:
         assert config.run.out is None
 
 
-def test_improved_recipes_use_their_own_batch_size_but_the_preset_epoch_count() -> None:
+def test_improved_training_configurations_set_their_own_batch_size_and_keep_the_epoch_count() -> None:
     cells = {cell.name: cell for cell in PAPER.cells(Scope())}
     preset = config_of(cells["fixed-40-network-0"])
     for recipe in FULL.recipes:
@@ -130,7 +130,7 @@ def test_dtype_option_applies_to_accuracy_runs_but_not_to_timing_runs(quick: boo
         assert changes == ([("float32", "bf16-mixed")] if trains else [])
 
 
-def test_command_line_that_identifies_a_stored_result_does_not_change() -> None:
+def test_experiment_command_line_stays_stable_so_that_stored_results_can_be_found() -> None:
     """Stored results are identified by their command line."""
     (cell,) = (one for one in PAPER.cells(Scope(dtype="bf16-mixed")) if one.name == "fixed-40-network-0")
     assert cell.command == (
@@ -159,7 +159,7 @@ def test_time_to_convergence_is_the_sum_of_the_training_times_of_all_layers(find
     assert "2 of 10 layers reached the limit of 6 epochs" in findings.notes[-1]
 
 
-def test_follow_up_experiment_labels_rows_with_the_global_batch_size(findings: Findings) -> None:
+def test_batch_size_table_shows_the_global_batch_size_in_its_row_labels(findings: Findings) -> None:
     labels = [entry.label for entry in table(findings, "Follow-up, epochs").entries]
     assert labels == ["100 x 1 = 100", "400 x 1 = 400", "100 x 4 = 400", "400 x 4 = 1600"]
     assert set(ours(findings, "Follow-up, epochs")) == {(3,)}

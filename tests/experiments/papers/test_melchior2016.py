@@ -23,7 +23,7 @@ def test_run_names_reflect_their_centering_and_input_inversion_options() -> None
 
 
 @pytest.mark.parametrize(("off", "holds"), [(1.9, [True, True]), (-2.5, [False, True]), (3.1, [False, False])])
-def test_claims_count_as_reproduced_only_if_log_likelihood_is_close_to_the_reference(
+def test_paper_result_counts_as_reproduced_when_log_likelihood_is_close_to_the_reference_value(
     off: float, holds: list[bool]
 ) -> None:
     outcomes = {}

@@ -37,7 +37,7 @@ def outcomes(paper: str) -> dict[str, Outcome]:
 
 
 @pytest.mark.parametrize("paper", PUBLISHED)
-def test_published_results_match_current_run_arguments(paper: str) -> None:
+def test_every_published_result_belongs_to_a_run_of_the_current_experiment_definition(paper: str) -> None:
     folders = {path.parent.name for path in (RESULTS / paper / "cells").glob("*/result.json")}
     assert folders
     assert set(outcomes(paper)) == folders

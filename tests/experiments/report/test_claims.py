@@ -48,7 +48,7 @@ def test_result_counts_as_reproduced_only_if_present_and_close_to_paper_value(
 
 @pytest.mark.parametrize("label", ["synchronous", "in step"], ids=["current-label", "earlier-label"])
 @pytest.mark.parametrize(("ours", "verdict"), [((0.2, 0.3), "Reproduced"), ((0.39, 0.49), "Not reproduced")])
-def test_claimed_ordering_is_reproduced_only_if_difference_exceeds_noise(
+def test_ranking_claimed_by_a_paper_counts_as_reproduced_only_beyond_the_noise_between_runs(
     ours: tuple[float, ...], verdict: str, label: str
 ) -> None:
     entries = Entry("asynchronous", "", 0.37, ours), Entry(label, "", 0.61, (0.4, 0.5))

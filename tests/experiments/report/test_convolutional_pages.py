@@ -94,7 +94,7 @@ def test_module_names_are_html_escaped(tmp_path: Path) -> None:
     assert "after &lt;script&gt;" in html
 
 
-def test_convolutional_run_from_release_0_1_0_has_no_layers_section(tmp_path: Path) -> None:
+def test_report_omits_layer_visualizations_for_a_cnn_trained_with_release_0_1_0(tmp_path: Path) -> None:
     folder = write_convolutional(tmp_path / "run", GRAY_FILTERS)
     for name in ("evaluation.json", "pictures.safetensors"):
         (folder / name).unlink()
@@ -102,7 +102,7 @@ def test_convolutional_run_from_release_0_1_0_has_no_layers_section(tmp_path: Pa
 
 
 @pytest.mark.parametrize("channels", [1, 3])
-def test_report_shows_images_when_the_model_reshapes_flat_inputs_into_images(channels: int, tmp_path: Path) -> None:
+def test_report_shows_convolution_filters_of_a_model_that_unflattens_its_input(channels: int, tmp_path: Path) -> None:
     """Only the module knows the image shape."""
     torch.manual_seed(0)  # With other weights, all 8 test examples may be classified correctly.
     rng = np.random.default_rng(0)

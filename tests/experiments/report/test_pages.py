@@ -116,7 +116,7 @@ def test_run_report_shows_misclassifications_layers_and_staleness(run: Path) -> 
     )
 
 
-def test_report_of_run_from_earlier_version_explains_missing_sections(tmp_path: Path) -> None:
+def test_report_explains_why_sections_are_missing_for_a_run_from_an_older_release(tmp_path: Path) -> None:
     page = build_page(write_old_run(tmp_path / "run"))
     assert "earlier version" in section(page, "mistakes").text[0]
     assert "earlier version" in section(page, "layers").text[0]
@@ -313,7 +313,7 @@ def test_run_names_are_shortest_unique_path_suffixes() -> None:
     assert make_unique_names([Path("/x/a"), Path("/y/a")]) == ["x/a", "y/a"]
 
 
-def test_staleness_bins_have_width_one_for_small_values_and_then_double() -> None:
+def test_staleness_histogram_uses_exponentially_growing_bins_for_large_values() -> None:
     assert staleness_bins(3) == [(0, 0), (1, 1), (2, 2), (3, 3)]
     assert staleness_bins(40) == [(0, 0), (1, 1), (2, 2), (3, 4), (5, 8), (9, 16), (17, 32), (33, 64)]
     assert build_staleness_charts({"none": {}}) == []

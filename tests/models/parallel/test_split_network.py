@@ -72,7 +72,7 @@ def test_gradient_norm_matches_the_unpartitioned_network(cut: Cut) -> None:
     assert SimulatedWorld(2).run(program) == pytest.approx([expected] * 2, rel=1e-5)
 
 
-def test_tensor_parallelism_sends_each_activation_once_per_receiving_rank() -> None:
+def test_tensor_parallelism_sends_no_activation_twice_to_the_same_rank() -> None:
     """In 784-8-8-10 on two ranks, each rank sends half of a layer's activations and half of their gradients."""
     full_model, examples = mlp([784, 8, 8, 10]), 6
 

@@ -82,7 +82,7 @@ def test_each_dbn_layer_is_evaluated_on_the_outputs_of_the_layer_below() -> None
     assert through == pytest.approx(float((x - dbn.reconstruct(x)).square().sum(dim=1).mean()))
 
 
-def test_zero_weight_rbm_has_pseudo_log_likelihood_of_log_one_half_per_unit() -> None:
+def test_pseudo_likelihood_of_an_rbm_with_zero_weights_equals_that_of_fair_coin_flips() -> None:
     dbn = DBN([8, 2], std=0.0)
     (fit,), _ = evaluate_layers(dbn, [Batch(torch.rand(20, 8, generator=generator(1)))], generator(2))
     assert fit.pseudo_log_likelihood == pytest.approx(8 * math.log(0.5))
@@ -95,7 +95,7 @@ def test_pseudo_likelihood_is_reported_for_binary_layers_but_not_gaussian_ones()
     assert fits[1].pseudo_log_likelihood is not None
 
 
-def test_layer_evaluation_omits_pseudo_likelihood_when_no_rng_is_given() -> None:
+def test_dbn_evaluation_skips_the_pseudo_likelihood_without_a_random_generator() -> None:
     dbn = DBN([5, 4, 3], std=0.1, generator=generator(1))
     batches = [Batch(torch.rand(10, 5, generator=generator(2)))]
     (fits, through), (others, same) = (evaluate_layers(dbn, batches, rng) for rng in (None, generator(3)))

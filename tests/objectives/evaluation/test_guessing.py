@@ -37,7 +37,7 @@ def test_warns_after_three_epochs_at_chance_level() -> None:
     assert "pretrain for more epochs" in collect_warnings([1.39] * 3, pretrained=True)[2]
 
 
-def test_chance_level_loss_warning_is_delayed_until_enough_steps_or_the_last_epoch() -> None:
+def test_warning_that_the_model_is_not_learning_waits_for_enough_steps_or_the_last_epoch() -> None:
     assert [bool(message) for message in collect_warnings([1.39] * 8, steps=30)] == [False] * 4 + [True] * 4
     assert [bool(message) for message in collect_warnings([1.39] * 4, steps=3)] == [False] * 3 + [True]
 

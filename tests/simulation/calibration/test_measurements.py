@@ -43,7 +43,7 @@ def test_repeated_measurements_are_averaged_per_key() -> None:
     assert average_rounds([[("a", 1.0), ("b", 5.0)], [("a", 3.0)]]) == [("a", 2.0), ("b", 5.0)]
 
 
-def test_calibrated_allreduce_time_is_the_maximum_of_benchmark_and_training_timings() -> None:
+def test_calibration_uses_the_slower_of_allreduce_times_measured_in_isolation_and_during_training() -> None:
     plain = {("allreduce", 4): 1.0, ("allreduce", 100): 2.0, ("allreduce", 1000): 2.0, ("barrier", 0): 7.0}
     slow = Contention(500, alone=10.0, together=12.0, lockstep=17.0)
     fast = Contention(900, alone=10.0, together=12.0, lockstep=12.5)
@@ -88,7 +88,7 @@ def test_calibrated_cluster_combines_measurements_taken_with_different_rank_coun
     assert cluster.network.interface_latency == 5e-6
 
 
-def test_slowdown_below_one_is_clamped_to_one() -> None:
+def test_calibration_clamps_a_measured_slowdown_factor_to_at_least_one() -> None:
     cluster = build_calibrated_cluster("mine", "", COMPUTE, [dataclasses.replace(TWO, slowdown=0.97)], LAPTOP)
     assert cluster.nodes.slowdown == (1.0, 1.0)
 

@@ -55,7 +55,7 @@ def test_more_streams_on_one_nic_are_never_faster(streams: int, size: int, share
 
 
 @given(st.integers(1, 5000))
-def test_round_count_and_largest_power_of_two_follow_log2_of_the_rank_count(ranks: int) -> None:
+def test_number_of_communication_rounds_is_log2_of_the_rank_count_rounded_up(ranks: int) -> None:
     assert len(distances(ranks)) == math.ceil(math.log2(ranks))
     assert floor_power_of_two(ranks) == 2 ** math.floor(math.log2(ranks))
 
@@ -92,7 +92,7 @@ def test_recursive_doubling_has_the_expected_inter_node_message_count_per_round(
     assert exchange_round(block(6, 3), 2) == Round(1, True)  # 1-4, 3-5
 
 
-def test_group_shape_counts_ranks_nodes_and_ranks_per_node() -> None:
+def test_summary_of_a_rank_group_gives_its_size_node_count_and_ranks_per_node() -> None:
     assert get_group_shape((0, 1, 2, 3, 4), lambda rank: rank // 3) == Shape(5, 2, 3)
     assert get_group_shape([0, 3, 6], lambda rank: rank // 3) == Shape(3, 3, 1)
 

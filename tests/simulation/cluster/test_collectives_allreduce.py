@@ -117,7 +117,7 @@ def test_deterministic_allreduce_is_not_faster_than_the_cheapest_algorithm(ranks
     assert slower >= (faster - folded * message_seconds(network().inside, size)) * (1 - 1e-12)
 
 
-def test_ordered_allreduce_switches_to_chunks_at_the_size_threshold() -> None:
+def test_deterministic_allreduce_uses_the_chunked_algorithm_for_large_messages() -> None:
     net, shape = network(), flat(4)
     assert ordered(net, flat(2), 64) == cheapest(net, flat(2), 64)
     assert ordered(net, shape, 64) == (2 * 1 + 3 * 4 + 3 * 1, 3 * 64, "ordered: recursive doubling")

@@ -38,7 +38,7 @@ def test_unspecified_speeds_add_no_step_time() -> None:
     assert step_seconds([Speed(300.0)], LOAD, 4, "float32", fused=False) == 4 * 2
 
 
-def test_step_time_uses_the_first_speed_entry_that_matches_precision_and_algorithm() -> None:
+def test_step_time_is_computed_from_the_first_configured_speed_for_the_dtype_and_algorithm() -> None:
     speeds = [
         Speed(1.0, precision="bf16-mixed"),
         Speed(2.0, kind="backprop"),
@@ -87,7 +87,7 @@ def test_slowdown_is_interpolated_between_measured_process_counts() -> None:
     assert [slowdown(nodes, n) for n in (12, 16)] == [3.0, 4.0]  # processes share cores
 
 
-def test_default_node_model_slows_down_only_with_more_processes_than_cores() -> None:
+def test_simulated_node_slows_down_when_it_runs_more_processes_than_it_has_cores() -> None:
     assert [slowdown(Nodes(1, 4), n) for n in (1, 4, 6, 8)] == [1, 1, 1.5, 2]
 
 

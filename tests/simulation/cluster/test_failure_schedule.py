@@ -77,7 +77,7 @@ def test_random_failure_times_are_exponential_and_seeded_per_rank() -> None:
     assert schedule_failures(dataclasses.replace(random, seed=1), 10) != schedule_failures(random, 10)
 
 
-def test_two_message_loss_faults_on_one_worker_get_different_random_times() -> None:
+def test_two_random_message_losses_on_the_same_worker_occur_at_different_times() -> None:
     both = cluster(Failure("lose", mean=10.0), Failure("lose", mean=10.0))
     (first, _), (second, _) = schedule_message_losses(both, 1)[0]
     assert first < second

@@ -8,7 +8,7 @@ from anabranch.simulation.cluster.network import Queue
 REQUESTS = st.lists(st.tuples(st.integers(0, 50), st.integers(0, 10)), max_size=40)
 
 
-def test_reservation_waits_while_the_queue_is_busy() -> None:
+def test_request_starts_after_earlier_requests_in_the_network_queue_finish() -> None:
     queue = Queue()
     assert [queue.reserve(at, 3) for at in (0, 1, 1, 20)] == [0, 3, 6, 20]
 

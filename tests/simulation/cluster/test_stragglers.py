@@ -84,7 +84,7 @@ def test_step_waits_for_the_remainder_of_an_ongoing_pause() -> None:
 
 
 @pytest.mark.parametrize("waiting", [0.0, 0.001, 0.009])
-def test_fraction_of_time_lost_to_pauses_is_the_same_when_the_worker_idles_between_steps(waiting: float) -> None:
+def test_simulated_pauses_cost_the_same_fraction_of_time_for_busy_and_partly_idle_workers(waiting: float) -> None:
     """Pauses are much longer than steps and waits, so one that starts during a wait still delays the worker."""
     worker, now, steps = pace(4, Straggling("pauses", every=1.0, seconds=0.2)), 0.0, 100_000
     for _ in range(steps):

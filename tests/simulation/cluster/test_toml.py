@@ -168,7 +168,7 @@ def test_invalid_cluster_file_raises_one_line_error_naming_the_problem(
         assert fragment in message, message
 
 
-def test_saved_cluster_file_matches_despite_omitted_defaults_or_a_changed_description(tmp_path: Path) -> None:
+def test_comparing_cluster_files_ignores_descriptions_and_omitted_default_values(tmp_path: Path) -> None:
     """Older files lack options that were added later, and the `about` text may have changed."""
     cluster, path = load_cluster("ethernet-1g"), tmp_path / "cluster.toml"
     text = to_toml(cluster)
@@ -183,7 +183,7 @@ def test_saved_cluster_file_matches_despite_omitted_defaults_or_a_changed_descri
     assert matches_saved_cluster(replace(cluster, nodes=lists), path)
 
 
-def test_missing_augmentation_speed_in_a_saved_cluster_is_ignored_without_augmentation(tmp_path: Path) -> None:
+def test_comparing_cluster_files_ignores_augmentation_speed_when_the_run_does_not_augment(tmp_path: Path) -> None:
     """Files of earlier versions have no augmentation speed, and their runs did not augment."""
     path, before = tmp_path / "cluster.toml", replace(load_cluster("laptop"), augmentation=None)
     path.write_text(to_toml(before), encoding="utf-8")

@@ -68,7 +68,7 @@ def test_auto_format_sends_sufficient_factors_only_when_smaller_than_the_gradien
     assert select_factors([few, few], "auto", one_shard) == []  # summed, they are twice as many
 
 
-def test_automatic_push_format_counts_the_activations_sent_to_every_shard():
+def test_sufficient_factors_are_not_chosen_when_sending_them_to_every_shard_costs_more_than_the_gradient():
     layer_factors = make_factors(0, 8, 8, 3)
     assert (
         select_factors([layer_factors], "auto", make_size_test([(0, 32), (32, 64)], itemsize=4)) == []

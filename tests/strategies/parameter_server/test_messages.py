@@ -33,7 +33,9 @@ def test_server_reply_round_trips_through_tensor(answer: Answer) -> None:
 
 
 @given(st.builds(TaskStatus, EXACT, EXACT, EXACT, EXACT), EXACT)
-def test_server_replies_preserve_the_status_but_short_replies_omit_the_epoch(status: TaskStatus, version: int) -> None:
+def test_server_status_survives_encoding_except_that_the_short_reply_format_drops_the_epoch(
+    status: TaskStatus, version: int
+) -> None:
     """Only runs with a quorum need the epoch, so other runs keep the shorter message."""
     long, short = (kind.from_tensor(kind.from_status(status, version).to_tensor()) for kind in (EpochAnswer, Answer))
     assert long.version == short.version == version
@@ -42,7 +44,7 @@ def test_server_replies_preserve_the_status_but_short_replies_omit_the_epoch(sta
 
 
 @given(st.builds(FinalHeader, EXACT, EXACT))
-def test_final_header_round_trips_through_tensor(final: FinalHeader) -> None:
+def test_header_of_the_end_of_training_message_round_trips_through_a_tensor(final: FinalHeader) -> None:
     assert FinalHeader.new_buffer().shape == final.to_tensor().shape == (2,)
     assert FinalHeader.from_tensor(final.to_tensor()) == final
 

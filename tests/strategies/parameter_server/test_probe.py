@@ -51,7 +51,7 @@ def test_probe_retries_after_one_slow_attempt(monkeypatch: pytest.MonkeyPatch) -
     assert next(durations, None) is None
 
 
-def test_probe_reports_fastest_of_three_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_sided_mpi_speed_check_reports_the_fastest_of_three_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
     durations = iter([0.06, 0.04, 0.05, 0.01])
     monkeypatch.setattr(module, "_time_access", lambda comm: next(durations) if comm.rank else 0.0)
     reason = "updating and reading 1 MB took 40.0 ms while its owner was busy for 100 ms"
@@ -59,7 +59,7 @@ def test_probe_reports_fastest_of_three_attempts(monkeypatch: pytest.MonkeyPatch
     assert next(durations) == 0.01
 
 
-def test_all_ranks_get_same_probe_result(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_sided_mpi_speed_check_gives_the_same_result_on_all_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     """The ranks share the fake clock and so measure different times. All report the slowest."""
     patch_clock(monkeypatch, 0.001)
     first, *others = SimulatedWorld(5).run(probe)

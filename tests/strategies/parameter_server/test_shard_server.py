@@ -175,7 +175,7 @@ def test_server_applies_additive_overwriting_and_momentum_updates(update: Update
     assert w.tolist() == [expected] * P
 
 
-def test_example_count_seen_by_a_worker_includes_its_own_latest_push() -> None:
+def test_worker_sees_its_own_pushed_examples_in_the_progress_count_without_fetching() -> None:
     """The first worker counts its own examples immediately, and the other worker's after the next fetch."""
 
     def first(comm: SimulatedCommunicator, client: Client) -> list[TaskStatus]:
@@ -617,7 +617,9 @@ def test_in_flight_push_of_worker_marked_as_failed_is_discarded() -> None:
 
 @pytest.mark.parametrize("n_fetch", [4, 10])
 @pytest.mark.parametrize("overlap", [False, True])
-def test_failed_worker_loses_no_examples_if_it_pushed_every_example_it_reported(n_fetch: int, overlap: bool) -> None:
+def test_no_examples_count_as_lost_when_a_failed_worker_had_pushed_all_its_reported_work(
+    n_fetch: int, overlap: bool
+) -> None:
     """The worker takes one step and one push per second, but announces the examples it started only when fetching.
 
     Its last fetch is before its fifth step, or before its first. The server never learns of its eighth step.

@@ -22,7 +22,7 @@ def test_get_put_and_accumulate_operate_at_given_offset() -> None:
     assert window.local.tolist() == [0, 0, -1, 3, 4, 15]
 
 
-def test_offset_defaults_to_zero() -> None:
+def test_shared_memory_reads_and_writes_start_at_offset_zero_by_default() -> None:
     window, out = ramp(), torch.zeros(6)
     window.accumulate(0, torch.ones(6))
     window.get(0, out)

@@ -11,7 +11,7 @@ from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
 from anabranch.training.config.tables import to_toml_tables
 
 
-def test_every_kind_of_option_requirement_is_used_by_some_option() -> None:
+def test_no_option_prerequisite_is_defined_without_being_used() -> None:
     assert {need for option in OPTION_DECLARATIONS.values() for need in option.needs} == set(get_args(Need))
 
 

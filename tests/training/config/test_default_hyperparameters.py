@@ -99,7 +99,7 @@ def test_rbm_default_rate_is_lower_with_a_parameter_server(strategy, server, wor
     )
 
 
-def test_default_clip_norm_is_higher_for_synchronous_cnn_training() -> None:
+def test_default_clip_norm_is_5_for_synchronous_cnn_training_with_default_batch_size_and_1_otherwise() -> None:
     cnn = Config().with_options(model="cnn")
     runs = cnn, cnn.with_options(batch_size=10), cnn.with_options(strategy="downpour"), cnn.with_options(model="mlp")
     assert [resolve_defaults(config, 60_000)["clip_norm"] for config in runs] == [5, 1, 1, 1]
@@ -117,7 +117,7 @@ def test_adaptive_optimizers_get_lower_default_rates_and_no_momentum(optimizer: 
     assert (values["learning_rate"], values["momentum"]) == (rate, 0.0)
 
 
-def test_setting_the_learning_rate_turns_off_strategy_specific_defaults() -> None:
+def test_explicit_learning_rate_disables_automatic_choice_of_other_hyperparameters_for_the_strategy() -> None:
     values = resolve_hyperparameters("averaging", 8, learning_rate=0.1)
     assert values == {"learning_rate": 0.1, "momentum": 0.9, "batch_size": 2, "clip_norm": None, "every": None}
     suited = resolve_hyperparameters("averaging", 8, learning_rate=0.3, defaults="suited")

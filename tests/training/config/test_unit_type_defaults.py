@@ -31,7 +31,7 @@ def resolve(model, examples=6400, variance=None, **options):
         ("cnn", {"activation": "sigmoid", "optimizer": "adamw"}, 0.004),
     ],
 )
-def test_default_learning_rate_is_higher_for_sigmoid_activations(model, options, rate):
+def test_default_learning_rate_depends_on_the_activation_function(model, options, rate):
     assert resolve(model, **options).training.learning_rate == rate
 
 
