@@ -151,7 +151,7 @@ def test_freezing_a_layer_after_the_last_step_does_not_change_final_weights(rank
 
 
 @pytest.mark.parametrize("custom", [False, True])
-def test_weights_loaded_on_all_ranks_after_training_are_kept_as_the_final_weights(ranks, custom):
+def test_weights_loaded_on_all_ranks_during_training_survive_later_synchronizations(ranks, custom):
     (loaded, first), (_, second) = ranks.run(loops.load_first_ranks_weights, custom)
     assert_equal([loaded, first, second])
 
