@@ -182,7 +182,7 @@ _RERUN = "Delete the directory of that run to repeat it."
 
 @dataclass(frozen=True)
 class Cell:
-    """One run of an experiment: a command line and its expected cost.
+    """One run of an experiment (a "cell"): an `anabranch` command line and its expected relative duration.
 
     Attributes:
         name: Name of the cell's directory. It is unique within an experiment.
@@ -290,7 +290,7 @@ def is_cell_locked(cell: Cell, folder: Path) -> bool:
 def finalize_cell(
     cell: Cell, folder: Path, exit_code: int, stderr: str, seconds: float, others: float = 0.0
 ) -> Outcome:
-    """Read the results of an experiment run whose process has exited, store them in `result.json` and return them.
+    """Collect the results of an experiment run after its process exits, and save them to `result.json`.
 
     A cell that was stopped by a signal raises `Interrupted`, and a failed cell raises `AnabranchError`.
     """

@@ -1,4 +1,4 @@
-"""Reporting of exception types from a subprocess to its parent experiment, by way of a file.
+"""A file through which a subprocess tells its parent which type of exception it failed with.
 
 An exit code is too coarse for that.
 

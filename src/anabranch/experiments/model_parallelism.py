@@ -44,7 +44,10 @@ class ScalingBenchmark:
         )
 
     def entries(self, outcomes: Mapping[str, Outcome]) -> list[Entry]:
-        """Return a table row with the speed-up for each rank count above 1."""
+        """Return the benchmark's result table rows: the simulated and published speed-up at each rank count.
+
+        The single-rank baseline has no row.
+        """
         return [
             Entry(
                 format_count(ranks, self.unit),
@@ -58,7 +61,7 @@ class ScalingBenchmark:
         ]
 
     def lines(self, outcomes: Mapping[str, Outcome]) -> list[Series]:
-        """Return the chart lines of speed-up against rank count: the published one, if any, and the reproduced one."""
+        """Return the benchmark's speed-up curves for a chart: the paper's, if available, and the simulated one."""
         speed_ups = self._speed_ups(outcomes)
         paper = Series(f"{self.name}, paper", tuple(self.paper), tuple(self.paper.values()), reference=True)
         return [*[paper] * bool(self.paper), Series(self.name, tuple(speed_ups), tuple(speed_ups.values()))]

@@ -26,7 +26,7 @@ PLAIN_DEFAULTS = ("--steps", "plain")
 
 @dataclass(frozen=True)
 class Repeats:
-    """The repetitions of a paper's experiment, such as 5 seeds.
+    """The number of repetitions of a paper's experiment and what varies each time, such as "5 seeds".
 
     `count` is the number of repetitions, and `noun` names what varies between them.
     """
@@ -70,7 +70,7 @@ class Paper(Protocol):
 
     @property
     def repeats(self) -> Repeats | None:
-        """Repetitions in the full experiment, or None if no run is repeated."""
+        """The repetitions of each run in the full experiment, such as 5 seeds, or None if no run is repeated."""
         ...
 
     @property
@@ -79,7 +79,7 @@ class Paper(Protocol):
         ...
 
     def cells(self, scope: Scope) -> list[Cell]:
-        """Return the runs that make up the experiment, in the full or shortened version that `scope` selects."""
+        """Return the commands to run for this paper. `scope` selects the full or a shortened experiment."""
         ...
 
     def findings(self, outcomes: Mapping[str, Outcome], scope: Scope) -> Findings:
@@ -109,7 +109,9 @@ def get_mpi_skip_reason(world: BackendChoice) -> str:
 
 
 def resolve_scope_dtype(scope: Scope, requested: DtypeOption, paper: Paper, folder: Path) -> Scope:
-    """Return the experiment settings `scope` with the `requested` dtype, replacing "auto" with a concrete dtype.
+    """Choose the floating-point dtype for a paper's experiment, and return a copy of `scope` that uses it.
+
+    A `requested` dtype other than "auto" is used as is.
 
     "auto" selects the dtype of the runs already in `folder`, or else the one that suits this machine. Runs must not
     resolve it themselves: the choice depends on a timing, so on a busy machine the rows of one table could differ.
@@ -124,7 +126,7 @@ def resolve_scope_dtype(scope: Scope, requested: DtypeOption, paper: Paper, fold
 
 
 def _find_stored_dtype(folder: Path, paper: Paper, scope: Scope) -> Precision | None:
-    """Return the dtype that the experiment's existing runs in `folder` were started with, or None if there are none.
+    """Return the dtype of the experiment runs already in `folder`, or None if none has started.
 
     Only runs that depend on `Scope.dtype` count, and the first one that has started decides.
     """

@@ -33,7 +33,7 @@ class Reproduction:
 
     @cached_property
     def cells(self) -> Sequence[Cell]:
-        """The commands that make up the experiment."""
+        """The runs ("cells") of the paper's experiment, each of which is one `anabranch` command."""
         return self.paper.cells(self.scope)
 
     def run(self, jobs: int, console: Console) -> dict[str, Outcome]:
@@ -50,7 +50,7 @@ class Reproduction:
         )
 
     def make_findings(self, outcomes: Mapping[str, Outcome]) -> Findings:
-        """Return the tables, charts and notes that can be built from `outcomes`."""
+        """Build the reproduction's tables, charts and notes from the results of the finished runs, `outcomes`."""
         findings = self.paper.findings(outcomes, self.scope)
         if not self.mpi_skip_reason:
             return findings

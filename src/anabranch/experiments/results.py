@@ -18,7 +18,7 @@ NAME = "results.json"
 
 
 def list_omissions(paper: Paper, scope: Scope) -> list[str]:
-    """Return descriptions of how `scope` shortens the paper's full experiment."""
+    """List the ways in which this reproduction is shorter than the paper's full experiment."""
     if scope.quick:
         return list(paper.quick_differences)
     all_repeats = paper.repeats

@@ -49,7 +49,10 @@ class ExperimentProgress:
         self._finished_count, self._count, self._reused_count, self._warned_about_load = 0, 0, 0, False
 
     def expect(self, count: int, cost: float) -> None:
-        """Include `count` future runs, with the total relative cost `cost`, in the estimate of the remaining time."""
+        """Announce `count` runs that will start later, so that the remaining-time estimate includes them.
+
+        `cost` is their total relative duration.
+        """
         self._later_count, self._later_cost = count, cost
 
     def begin(self, cells: Sequence[Cell], finished_count: int) -> None:
@@ -68,7 +71,10 @@ class ExperimentProgress:
             self._print(f"{format_count(finished_count, 'run')} already finished, {len(cells)} remaining.")
 
     def on_cell_started(self) -> None:
-        """Restart the clock when the first subprocess starts, so that import time does not distort the estimate."""
+        """Start the progress timer when the experiment's first run starts.
+
+        This keeps import time from distorting the estimate of the remaining time.
+        """
         if not self._has_started:
             self._start_time, self._has_started = time.monotonic(), True
 
@@ -224,7 +230,9 @@ class Runner:
         return outcomes
 
     def _result(self, future: Future[Outcome]) -> Outcome:
-        """Return the outcome of a run, treating a failure after a stop signal as an interruption.
+        """Return the results of the experiment run behind `future`.
+
+        A failure after a stop signal is raised as `Interrupted`.
 
         `timeout`, a scheduler or a container may send SIGTERM to all processes at once, which kills the fork server.
         The cells then appear to have failed. They stop by themselves when this process exits.

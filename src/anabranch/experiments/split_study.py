@@ -42,7 +42,7 @@ HEADINGS = (
 
 
 def make_rank_row(timing: StepTime, baseline: StepTime) -> Row:
-    """Return the result row for one rank count, with the speed-up relative to `baseline`."""
+    """Convert the simulated step time for one number of ranks to a table row, with its speed-up over `baseline`."""
     return {
         "ranks": timing.layout.ranks,
         "cut": timing.layout.cut,

@@ -68,8 +68,8 @@ def resolve_auto_for_simulation(
     """
     if len(counts) != 1:
         raise UsageError(
-            f"{flag('split')} auto needs a single process count, but {flag('workers')} lists {len(counts)}. Pass one, "
-            f"as in {flag('workers')} 8."
+            f"{flag('split')} auto needs a single process count, but {flag('workers')} lists {len(counts)}. Pass "
+            f"only one count, as in {flag('workers')} 8."
         )
     requested = config.with_options(workers=counts[0])
     chosen = choose_plan_for_config(requested, counts[0], cluster, per_node, None)

@@ -79,7 +79,7 @@ class ChargedObjective(Wrapped):
         return result
 
     def gradient_in_parts(self, batch: Batch, ready: Ready) -> tuple[float, Tensor]:
-        """Compute the gradient and pass it to `ready` in buckets, spread over the simulated backward pass.
+        """Compute the gradient, and simulate a backward pass that hands it to the callback `ready` in buckets.
 
         The buckets have equal sizes, and the last one is passed first.
 
@@ -97,7 +97,7 @@ class ChargedObjective(Wrapped):
         return loss, gradient
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:
-        """Take an optimizer step on `batch`, and advance the simulated clock by its cost."""
+        """Train on `batch` with the wrapped objective, and add the step's duration to the simulated clock."""
         loss = self._objective.descend(batch, optimizer, again=again)
         self._time.elapse(self._get_step_seconds(len(batch), fused=optimizer.has_cheap_step))
         return loss
@@ -192,7 +192,7 @@ class TimingOnlyObjective(Objective):
         return *self.gradient(batch), factors
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002
-        """Stand in for an optimizer step in a timing-only simulation: update nothing, and return a loss of zero."""
+        """Skip the optimizer step and return a loss of zero. All arguments are ignored."""
         return 0.0
 
     def shapes(self) -> list[torch.Size] | None:
@@ -215,7 +215,10 @@ class TimingOnlyObjective(Objective):
 
 
 def make_stage_charger(network: SplitNetwork, time: VirtualTime, pace: Pace, speed: Speed) -> StageCallback:
-    """Return a callback that advances the simulated clock for each forward or backward pass of a network stage."""
+    """Return a callback that adds the time of a model-parallel forward or backward pass to the simulated clock.
+
+    It is called once for each stage of the network.
+    """
     works = compute_stage_costs(network.plan, network.comm.rank)
     # Every microbatch reads all weights and pays the fixed overhead in both passes. Without microbatching, the load
     # from `get_remaining_load` covers these costs.
@@ -235,7 +238,9 @@ def make_stage_charger(network: SplitNetwork, time: VirtualTime, pace: Pace, spe
 
 
 def get_remaining_load(load: Load, objective: Objective) -> Load:
-    """Scale down the full model's per-step computation `load` to what is charged to one model-parallel rank.
+    """Return the computation per training step that one model-parallel rank still has to simulate.
+
+    `load` is the computation of the full model.
 
     A partitioned network charges its stages separately, so only reading and updating the local weights remain. A rank
     with a shard of a DBN layer gets a proportional share of the full load.
@@ -339,7 +344,7 @@ class TimingOnlyLayer(TimingOnlyObjective):
         return super().gradient(batch)
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002
-        """Simulate the allreduces of one step, and return a loss of zero."""
+        """Simulate the allreduces of one training step without updating weights, and return a loss of zero."""
         return self.gradient(batch)[0]
 
 

@@ -159,7 +159,7 @@ class PlanningProblem:
         return sum(p.numel() for p in self.network.parameters())
 
     def get_replica_cluster(self, ranks: int) -> tuple[Cluster, int]:
-        """Return the cluster description and ranks per node with which to simulate a single model replica.
+        """Return the (cluster, ranks per node) on which the planner simulates one model replica of `ranks` ranks.
 
         If replicas do not fill nodes evenly, some nodes hold parts of two replicas. That worst case is then assumed
         for all replicas: each spans at least two nodes and shares their NICs.
@@ -170,7 +170,7 @@ class PlanningProblem:
         return with_shared_nics(self.uniform_cluster, 2), min(capacity, -(-ranks // 2))
 
     def get_replica_batch_size(self, replicas: int) -> int:
-        """Return the largest per-replica batch size when the global batch is divided among `replicas` replicas."""
+        """Return the batch size per replica: the global batch size divided by `replicas`, rounded up."""
         return -(-self.batch // replicas)
 
     def estimate_memory(self, candidate: "PlanCandidate") -> float:
@@ -359,7 +359,7 @@ def _make_model_parallel_candidate(
 
 
 def estimate_allreduce_seconds(job: PlanningProblem, ranks: int, shard_sizes: list[int]) -> float:
-    """Return the seconds of the gradient allreduce between replicas of `ranks` ranks each.
+    """Estimate the seconds to average gradients across data-parallel replicas that each span `ranks` ranks.
 
     `shard_sizes` has the number of parameters on each rank of a replica. The slowest shard determines the time.
     """
@@ -489,8 +489,8 @@ def _check_supported_options(config: Config) -> None:
         )
     if (parallel.cut, parallel.microbatches) != (defaults.cut, defaults.microbatches):
         raise UsageError(
-            f"{flag('split')} auto also chooses {flag('cut')} and {flag('microbatches')}. Remove these options, or "
-            f"set {flag('split')} to a number."
+            f"{flag('split')} auto also chooses {flag('cut')} and {flag('microbatches')}, so they cannot be set by "
+            f"hand. Remove these options, or set {flag('split')} to a number."
         )
     if parallel.recompute:
         raise UsageError(
@@ -500,7 +500,7 @@ def _check_supported_options(config: Config) -> None:
     if training.device != "cpu":
         raise UsageError(
             f"{flag('split')} auto has a cost model only for CPUs, but {flag('device')} is {training.device}. "
-            f"Set {flag('split')} to a number."
+            f"Choose the number of ranks per worker yourself, as in {flag('split')} 2."
         )
     if training.batch_size is None or training.batch_size < 1:
         raise UsageError(

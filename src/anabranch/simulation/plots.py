@@ -116,7 +116,9 @@ def merge_spans(spans: Sequence[Span]) -> list[Span]:
 
 
 def truncate_spans(spans: Sequence[Span], limit: int, cut: float = math.inf) -> tuple[list[Span], float]:
-    """Truncate a sorted timeline to at most `limit` intervals, and return them and the cutoff time.
+    """Shorten a timeline to at most `limit` intervals so that it can be plotted.
+
+    `spans` must be sorted. Return the remaining intervals and the cutoff time.
 
     The cutoff is no later than the time `cut`.
     """

@@ -123,7 +123,7 @@ def count_max_rank_parameters(split_plan: SplitPlan) -> int:
 
 
 class MetaNetwork(NamedTuple):
-    """A network on the meta device, and its number of input features (`width`)."""
+    """A neural network without allocated weights (on PyTorch's meta device), and its input size `width`."""
 
     network: nn.Module
     width: int
@@ -157,7 +157,7 @@ _STATE: dict[RuleName, int] = {"sgd": 1, "adagrad": 1, "adam": 2, "adamw": 2}
 
 
 def count_values_per_weight(rule: RuleName = "sgd", momentum: float | None = None) -> int:
-    """Return how many values training stores per weight: the weight, its gradient and the optimizer state.
+    """Return the number of values kept in memory per weight, including its gradient and optimizer state.
 
     Args:
         rule: Name of the optimizer.

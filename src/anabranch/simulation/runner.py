@@ -143,7 +143,7 @@ class Sweep:
         return SweepDirectory(self.folder)
 
     def prepare(self, config: Config, counts: Sequence[int]) -> list[tuple[ResolvedRun, SimulationContext]]:
-        """Resolve and validate the run for each worker count, and set up the output directory.
+        """Validate the training configuration for every worker count, and create the sweep's output directory.
 
         All runs are validated before the first one starts, so that none is rejected hours later.
         """
@@ -168,7 +168,9 @@ class Sweep:
         return runs
 
     def run(self, runs: Sequence[tuple[ResolvedRun, SimulationContext]], traced: int) -> Iterator[Row]:
-        """Yield the result row of each run as it ends, and keep `sweep.json` up to date.
+        """Simulate training for each worker count, and yield each run's metrics as soon as it ends.
+
+        `sweep.json` is kept up to date.
 
         Args:
             runs: The result of `prepare`.

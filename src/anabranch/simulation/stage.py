@@ -91,7 +91,7 @@ class SimulationContext:
         return Placement(self.cluster.nodes, self.ranks, self.per_node)
 
     def make_world(self, *, spans: int = 0, start: Sequence[Account] = ()) -> SimulatedWorld:
-        """Create a `SimulatedWorld` with the cluster's network costs and failures.
+        """Create the `SimulatedWorld` that runs the ranks with this cluster's network speed and injected faults.
 
         `spans` is the maximum number of timeline intervals to record. `start` holds each rank's time so far, if the run
         resumes.
@@ -245,7 +245,7 @@ class ChargedRows:
         return isinstance(self.rows, EpochVaryingRows) and self.rows.is_stream
 
     def in_epoch(self, epoch: int) -> "ChargedRows":
-        """Return a view of the examples that augments them for `epoch` and advances the simulated clock when read."""
+        """Return these examples as augmented for `epoch`. Reading them advances the simulated clock."""
         return replace(self, rows=get_epoch_rows(epoch, self.rows), is_augmenting=True)
 
     def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
@@ -290,8 +290,8 @@ def make_simulation_context(run: ResolvedRun, cluster: Cluster, per_node: int | 
     if run.shared_memory_strategy and (used := context.placement.nodes_used) > 1:
         raise UsageError(
             f"{flag('strategy')} {run.shared_memory_strategy} needs all workers on one node to share memory, but they "
-            f"span {used} nodes of {cluster.name}. Use fewer workers, a larger {flag('tasks_per_node')}, or another "
-            "strategy."
+            f"span {used} nodes of {cluster.name}. Fit them on one node with fewer workers or a larger "
+            f"{flag('tasks_per_node')}, or use another strategy."
         )
     for name in task_loads:
         context.make_step_cost(name)(1, True)

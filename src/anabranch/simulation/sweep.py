@@ -120,14 +120,16 @@ def choose_traced_count(counts: Sequence[int], requested: int | None) -> int:
     if requested not in (0, *counts):
         listed = ", ".join(str(count) for count in counts)
         raise UsageError(
-            f"{flag('trace')} {requested} is not one of the worker counts ({listed}). Use one of them, "
-            "or 0 for no timeline."
+            f"{flag('trace')} {requested} is not one of the worker counts ({listed}). Pass the worker count of the run "
+            "whose timeline you want, or 0 for no timeline."
         )
     return requested
 
 
 def summarize_sweep(rows: Sequence[Row], target: float | None = None) -> list[str]:
-    """Return summary sentences for a sweep: the fastest worker count, its error, and the best time to `target` error.
+    """Summarize in a few sentences which worker count was fastest.
+
+    The summary also gives that run's error, and the shortest time to reach the `target` error.
 
     `rows` must come from `add_speed_ups`.
     """

@@ -37,7 +37,7 @@ from anabranch.types import Batch, Step
 
 
 def simulate_layer_outputs(run: ResolvedRun, task: str, comm: Communicator, shard: Shard) -> Shard:
-    """Simulate gathering the outputs of a sharded DBN layer, which become the next layer's training data.
+    """Simulate the communication that collects a sharded DBN layer's outputs to train the next layer.
 
     Each layer trains on the outputs of the layer below (`training/pretrain.py`). If that layer is sharded, the ranks
     of the replica must gather its outputs: once for data in memory, and on every read otherwise.
@@ -66,7 +66,7 @@ def simulate_layer_outputs(run: ResolvedRun, task: str, comm: Communicator, shar
 
 @dataclass(frozen=True)
 class GatheredOutputRows:
-    """A dataset wrapper that adds the simulated time of gathering a sharded RBM's outputs to every read."""
+    """A dataset of the outputs of a sharded RBM, where each read simulates gathering them from the ranks."""
 
     rows: Rows
     part: SplitRBM
@@ -156,7 +156,7 @@ class TimingMonitor(NullJournal):
         self._display.on_step(self.tasks[-1]["task"], step)
 
     def stop_signal(self) -> int:
-        """Return 0, meaning that no stop was requested.
+        """Return 0 (no stop signal), because a timing-only simulation never stops early on request.
 
         The replica's ranks are synchronized first, as they are by the check in a real run.
         """
@@ -197,14 +197,14 @@ def check_timing_only(run: ResolvedRun) -> None:
     phases = [phase for phase in (run.training, run.finetuning) if phase]
     if name := next((phase.capabilities.name for phase in phases if phase.capabilities.minimises), None):
         raise UsageError(
-            f"A timing-only run cannot predict the length of the line search of {flag('strategy')} {name}. Remove "
-            f"{flag('timing_only')}, or use another strategy."
+            f"A timing-only run cannot simulate the line search of {flag('strategy')} {name}, whose length depends on "
+            f"the loss. Remove {flag('timing_only')}, or use another strategy."
         )
 
 
 @dataclass(frozen=True)
 class TimingWorkload:
-    """The per-rank program of a timing-only simulation, which advances the simulated clock without training."""
+    """The code that each rank runs in a simulation that measures training time without computing gradients."""
 
     run: ResolvedRun
     backend: ClusterBackend
@@ -234,7 +234,7 @@ class TimingWorkload:
 
 
 class TimingPhases(ResolvedPhases):
-    """One rank's simulation of the time of pretraining and fine-tuning, using placeholder data and models."""
+    """A stand-in for pretraining and fine-tuning on one rank, which only simulates how long they take."""
 
     def __init__(self, workload: TimingWorkload, comm: Communicator, prefetcher: Prefetcher | None) -> None:
         run = workload.run

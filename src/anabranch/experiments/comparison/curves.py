@@ -9,7 +9,7 @@ from anabranch.training.measure import ERROR, LIKELIHOOD, Measure
 
 @dataclass(frozen=True)
 class Estimate:
-    """A description of when and how reliably a run's log-likelihood was estimated.
+    """Details of a run's log-likelihood estimates, such as their epochs and whether the last is reliable.
 
     The field names are keys in `comparison.json`.
 
@@ -70,7 +70,7 @@ class LearningCurve:
         return next((seconds for seconds, error in self._points if error <= target), None)
 
     def time_resolution_at(self, target: float) -> float:
-        """Return the seconds between the first evaluation that reached the `target` error and the one before it.
+        """Return the length in seconds of the evaluation interval in which the error first reached `target`.
 
         Return 0 if the error never reached it.
         """

@@ -42,7 +42,9 @@ STEM = "given-data"
 
 @contextmanager
 def staged_data_options(data: Any, folder: Path, marker: Path) -> Iterator[dict[str, Any]]:
-    """Yield the options that point a training run at `data`. In-memory data is first saved to a file in `folder`.
+    """Make `data` available to training subprocesses, and yield the options with which they load it.
+
+    In-memory data is first saved to a file in `folder`.
 
     `marker` is the file whose existence shows that a comparison has started. If it exists on entry, the data must equal
     the stored copy. If it does not exist on exit, the copy is deleted.
@@ -87,8 +89,8 @@ def _to_storable(data: Any) -> tuple[pd.DataFrame | dict[str, Any], dict[str, st
         return {"x": x, "y": y.astype(str) if y.dtype == object else y}, {}
     if x.ndim != 2 or y.size != len(y):
         raise DataError(
-            f"Cannot build a table from x of shape {x.shape} and y of shape {y.shape}. Pass one row and one label per "
-            "example."
+            f"Cannot build a table from x of shape {x.shape} and y of shape {y.shape}. Pass a 2-D x with one row per "
+            "example, and a 1-D y with one label per example."
         )
     table, name = pd.DataFrame(x), "label"
     while name in table.columns:
@@ -116,7 +118,8 @@ def _store(content: pd.DataFrame | dict[str, Any], path: Path, *, must_match: bo
         if must_match and not (path.exists() and _hash_file(path) == _hash_file(partial)):
             partial.unlink()
             raise UsageError(
-                f"{path.parent} holds a comparison on different data. Pass the same data, or another directory as out."
+                f"{path.parent} holds a comparison on different data. Pass the same data to resume it, or set `out` to "
+                "another directory."
             )
 
 
@@ -247,7 +250,7 @@ def _make_arguments(settings: Mapping[str, Any]) -> CompareArguments:
 
 
 def _in_python(message: str, strategies: str) -> str:
-    """Rewrite the command-line flags in `message` as Python keyword arguments.
+    """Reword an error `message` for Python callers, replacing command-line flags with keyword arguments.
 
     Flags in per-strategy options and in quoted commands are left unchanged.
     """

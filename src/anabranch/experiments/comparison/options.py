@@ -83,7 +83,9 @@ def check_options(options: CompareArguments) -> None:
     if target is not None and not 0 < target < 1:
         raise UsageError(f"--target-error must be a fraction between 0 and 1, got {target}. Write 0.05 for 5%.")
     if world not in ("simulated", "mpi"):
-        raise UsageError(f"anabranch compare does not support --backend {world}. Use simulated or mpi.")
+        raise UsageError(
+            f"anabranch compare does not support --backend {world}. Use --backend simulated or --backend mpi."
+        )
     defaults = default_config()
     if options.parallel.strategy != defaults.parallel.strategy:
         raise UsageError(
@@ -97,8 +99,8 @@ def check_options(options: CompareArguments) -> None:
         raise UsageError("anabranch compare trains all strategies for a fixed number of epochs. Remove --stop.")
     if options.parallel.split == "auto":
         raise UsageError(
-            "anabranch compare does not support --model-parallel auto, because it plans for only one strategy. Set "
-            "--model-parallel to the number of ranks per worker."
+            "anabranch compare does not support --model-parallel auto, because automatic planning works only with the "
+            "allreduce strategy. Set --model-parallel to the number of ranks per worker."
         )
     if options.parallel.workers < 2:
         raise UsageError(f"A comparison needs at least 2 workers, got {options.parallel.workers}. Increase --workers.")
@@ -134,8 +136,8 @@ def with_likelihood_ranking(options: CompareArguments) -> CompareArguments:
     ):
         if is_set:
             raise UsageError(
-                f"{option} is not supported for a DBN without fine-tuning, which is ranked by the log-likelihood of "
-                "unsharded RBMs. Remove the option."
+                f"{option} is not supported for a DBN without fine-tuning, because such a comparison ranks "
+                f"strategies by the log-likelihood of unsharded RBMs. Remove {option}."
             )
     interval = options.training.likelihood_each
     return options.with_options(finetune_epochs=0, likelihood_each=1 if interval is None else interval)

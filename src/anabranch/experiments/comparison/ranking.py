@@ -48,7 +48,10 @@ class Interval:
 
     @property
     def excludes_zero(self) -> bool:
-        """Whether the mean differs significantly from 0. It is False if the interval has no bounds."""
+        """Whether the confidence interval excludes 0, so that the mean is significant.
+
+        It is False if the interval has no bounds.
+        """
         return self.low is not None and self.high is not None and (self.low > 0 or self.high < 0)
 
 
@@ -121,9 +124,9 @@ class Result:
         return None if None in times else tuple(value for value in times if value is not None)
 
     def time_resolution_std(self, target: float) -> float:
-        """Return the relative uncertainty in the time to reach `target` that comes from evaluating once per epoch.
+        """Return the relative standard deviation of the time to reach the `target` error due to coarse evaluation.
 
-        The uncertainty is a standard deviation.
+        The error is evaluated only once per epoch.
 
         A time that is known only to within an epoch of length q is uniformly distributed, with deviation q / sqrt(12).
         """
@@ -133,7 +136,7 @@ class Result:
         return math.fsum(fractions) / len(fractions) / math.sqrt(12) if fractions else 0.0
 
     def error_sampling_std(self, errors: Sequence[float]) -> float:
-        """Return the standard error of the mean test error that is due to the finite size of the test set.
+        """Return the uncertainty (standard error) of the mean test error caused by the finite test set.
 
         It is the binomial standard error, or 0 if the metric is not an error rate or the test set size is unknown.
         """
@@ -182,7 +185,9 @@ class Place:
 
 
 def default_target(baseline: Result, *, legacy: bool = False) -> float:
-    """Return a target error slightly above the worst final error of the single-process baseline.
+    """Choose the test error that all strategies must reach, if the user did not set one.
+
+    It is slightly above the worst final error of the single-process baseline.
 
     The baseline therefore reaches the target with every seed. With `legacy`, the mean final error is used instead of
     the worst, which preserves the target of comparisons that were started with `--defaults plain` or by old releases.
@@ -336,9 +341,10 @@ def _describe_ties(names: Sequence[str], reference: str) -> str:
 
 
 def _describe_noisy_leaders(first: Sequence[Place], faster: Sequence[Place], baseline: Place, target: float) -> str:
-    """Return the summary text for a comparison whose top-ranked strategy is too noisy to beat the baseline.
+    """Summarize a comparison in which a lower-ranked strategy beat the baseline but a top-ranked one did not.
 
-    This happens when its results are noisy, although other strategies do beat the single-process baseline.
+    This happens when the top-ranked strategy's results are too noisy to differ significantly from the single-process
+    baseline.
     """
     winners = []
     for place in faster:
@@ -357,7 +363,10 @@ def _join_names(names: Sequence[str]) -> str:
 
 
 def _as_subject(text: str) -> str:
-    """Capitalize `text` if it starts with the baseline's name, "one process". Strategy names keep their case."""
+    """Capitalize `text` for the start of a sentence, unless it begins with a strategy name.
+
+    Only the baseline's name, "one process", is capitalized.
+    """
     return text[0].upper() + text[1:] if text.startswith(BASELINE_NAME) else text
 
 

@@ -43,7 +43,10 @@ class Standing:
 
     @property
     def reliable(self) -> bool | None:
-        """Whether all log-likelihood estimates passed their reliability checks. None if error rates are compared."""
+        """Whether this strategy's log-likelihood estimates are all reliable.
+
+        It is None if the comparison ranks by error rate.
+        """
         return self.quotable
 
 

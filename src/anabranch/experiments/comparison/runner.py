@@ -137,7 +137,7 @@ def time_comparison(options: CompareArguments) -> Comparison:
 
 
 def _make_terms(options: CompareArguments, folder: Path | None) -> tuple[ComparisonSettings, Config]:
-    """Return the comparison's settings and the training `Config` that all its runs share."""
+    """Build a comparison's `ComparisonSettings` and shared training `Config` from the user's options."""
     check_options(options)
     world, stored = options.parallel.world, _read_terms(folder) if folder else None
     inherited = {"rules": CURRENT_RULES, "steps": "suited", "dtype": "auto"}
@@ -266,7 +266,7 @@ def _warn_of_unused_network(options: CompareArguments) -> None:
 
 
 def _estimate_costs(terms: ComparisonSettings) -> list[float]:
-    """Return the relative cost of each planned run, estimated before any run has started."""
+    """Estimate the duration of each planned run relative to the others, before any run has started."""
     counts = {candidate: (terms.budget if candidate.tuned else 1) + terms.seeds for candidate in terms.candidates}
     return [
         make_tuning_run(terms, candidate, terms.rate).cost for candidate, count in counts.items() for _ in range(count)

@@ -47,7 +47,7 @@ class Study:
 
     @property
     def equal_seconds(self) -> float:
-        """The common time budget, in seconds, at which the strategies' errors are compared.
+        """The training time in seconds at which all strategies are compared by their error.
 
         It is the duration of the fastest strategy's longest run.
 
@@ -95,14 +95,16 @@ def run_study(terms: ComparisonSettings, target: float | None, run: Runs) -> Stu
 def _check_divergence(baseline: Result, results: Sequence[Result], target: float | None) -> None:
     diverged = sum(run.diverged for run in baseline.runs)
     if diverged and target is None:
-        alternative = ", or set --target-error" if baseline.measure.raced else ""
+        or_set_target = ", or set --target-error" if baseline.measure.raced else ""
         raise AnabranchError(
             f"Cannot derive a target, because the single-process baseline diverged with {diverged} of "
             f"{len(baseline.runs)} seeds at its best learning rate, {baseline.rate:g}. Use a lower --learning-rate and "
-            f"a new --out{alternative}."
+            f"a new --out directory{or_set_target}."
         )
     if all(run.diverged for result in results for run in result.runs):
-        raise AnabranchError("Every run diverged. Use a lower --learning-rate and a new --out.")
+        raise AnabranchError(
+            "Every run diverged. Start the comparison again with a lower --learning-rate and a new --out directory."
+        )
 
 
 def _tune(terms: ComparisonSettings, run: Runs) -> dict[str, Trials]:
@@ -139,9 +141,10 @@ def _get_errors(tried: Mapping[float, LearningCurve]) -> dict[float, float]:
 
 
 def _get_epoch_factor(terms: ComparisonSettings, candidate: Candidate, trials: Mapping[str, Trials]) -> float:
-    """Return the factor by which to multiply a strategy's number of epochs in its final runs.
+    """Return the multiplier for a strategy's epoch count that gives all strategies equal training time.
 
-    With `--equal time`, it is the strategy's speed-up over one process. Otherwise it is 1.
+    With `--equal time`, it is the strategy's speed-up over one process. Otherwise it is 1. It applies to the final
+    runs.
     """
     seconds, baseline_seconds = (
         trials[candidate.name].best.total_seconds,
@@ -155,7 +158,7 @@ STEP = math.sqrt(10)
 
 
 def next_rates(errors: Mapping[float, float], budget: int, first: float) -> list[float]:
-    """Return the learning rates to try in the next round, or an empty list if the budget is used up.
+    """Return the next learning rates for the search to try, or an empty list once `budget` rates were tried.
 
     The first round tries `first` and its two neighbors. The search then extends outward while the best rate is the
     lowest or highest one. Otherwise it bisects on a log scale, first toward the better neighbor and then toward the

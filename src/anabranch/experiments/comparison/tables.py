@@ -141,7 +141,7 @@ def _make_cost_table(study: Study) -> ResultTable:
 
 
 def _describe_missing_rate(candidate: Candidate) -> str:
-    """Return the text for the learning rate column of a strategy that has no learning rate."""
+    """Return the placeholder ("line search" or "none") that a table shows for a missing learning rate."""
     return "line search" if candidate.strategy in CATALOGUE else "none"
 
 

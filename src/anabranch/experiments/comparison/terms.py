@@ -132,7 +132,7 @@ def _split_arguments(part: str) -> list[str]:
     try:
         return shlex.split(part)
     except ValueError as error:
-        raise UsageError(f"Cannot parse the strategy '{part}': {error}.") from error
+        raise UsageError(f"Cannot parse the strategy '{part}': {error}. Check its quotes and backslashes.") from error
 
 
 VALIDATION_SEED = 0  # All tuning runs use the same validation split and the same initial weights.
@@ -152,7 +152,9 @@ def make_tuning_run(terms: ComparisonSettings, candidate: Candidate, rate: float
 
 
 def make_final_run(terms: ComparisonSettings, candidate: Candidate, rate: float, seed: int, length: float) -> Cell:
-    """Return the specification of a strategy's final run, which uses all training data and reports on the test set.
+    """Describe the run that trains a strategy on all training data at its tuned learning rate `rate`.
+
+    This final run reports on the test set.
 
     `length` multiplies the comparison's number of epochs.
     """

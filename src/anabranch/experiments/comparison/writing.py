@@ -134,7 +134,10 @@ def _run_to_json(run: LearningCurve, measure: Measure) -> dict[str, Any]:
 
 
 def _trials_to_json(trials: Trials, measure: Measure) -> Sequence[dict[str, Any]]:
-    """Convert the tuning results to JSON data. The value for a learning rate that diverged is null."""
+    """Convert the results of a learning rate search to JSON data, with one dict per learning rate.
+
+    The value for a learning rate that diverged is null.
+    """
     return [
         {"learning_rate": rate, measure.key: measure.to_recorded_value(error)}
         | ({"quotable": False} if rate in trials.unreliable_rates else {})

@@ -40,7 +40,7 @@ CLUSTER = ("--cluster", "ethernet-25g", "--trace", "0")
 
 @dataclass(frozen=True)
 class Variant:
-    """One choice of hidden layer sizes, weight initialization and line-search direction for reproducing the paper."""
+    """A configuration to test: hidden layer sizes, weight initialization and line-search direction."""
 
     name: str
     hidden: str
@@ -163,7 +163,10 @@ class Alowaisheq2015:
     def _compute_simulated_ratios(
         self, outcomes: Mapping[str, Outcome], workers: int, epochs: int, scope: Scope
     ) -> tuple[float, ...]:
-        """Return the simulated time of `workers` workers relative to one worker, for each data split."""
+        """Return the simulated training time with `workers` workers divided by the time with one worker.
+
+        There is one ratio for each data split.
+        """
         pairs = [
             (
                 outcomes[_make_parallel_cell(workers, split, scope.quick).name],

@@ -113,7 +113,7 @@ def _make_timing_cell(servers: int) -> Cell:
 
 
 def _test_errors(outcomes: Mapping[str, Outcome], method: str, scope: Scope) -> list[tuple[float, ...]]:
-    """Return the test error in percent after each epoch, for each seed."""
+    """Return one curve per seed of the test error of `method`, in percent after each epoch."""
     runs = [outcomes[_make_training_cell(method, seed, scope).name] for seed in _seeds(scope)]
     return [tuple(100 * line["test_error"] for line in next(iter(run.epochs.values()))) for run in runs]
 

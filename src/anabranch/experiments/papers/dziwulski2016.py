@@ -83,7 +83,7 @@ def half_at_random() -> nn.Module:
 
 @dataclass(frozen=True)
 class Candidate:
-    """A distributed training method and machine count whose time to reach the target error is compared.
+    """One entry in the time-to-target comparison: a distributed training method on a number of machines.
 
     Attributes:
         name: Name of the method, from which the name of its timing run is derived.
@@ -162,7 +162,7 @@ def _machines(scope: Scope) -> tuple[int, ...]:
 
 
 def _list_candidates(machines: int) -> tuple[Candidate, ...]:
-    """Return the methods to compare on `machines` machines. All use the same number of examples per update."""
+    """Return the training methods to compare on `machines` machines, all with the same global batch size."""
     plain, halves = ("--model", NETWORK, "--strategy", "allreduce"), _make_training_cell(HALVES, 0)
     data_parallel = ("--workers", str(machines), "--batch-size", str(100 // machines))
     local_sgd = ("--model", NETWORK, "--strategy", "averaging", "--every", "32", *data_parallel)

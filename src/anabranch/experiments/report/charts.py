@@ -237,7 +237,10 @@ def escape_markup(text: str) -> str:
 
 
 def _log_ticks(values: Sequence[float | None]) -> dict[str, Any]:
-    """Return log-axis tick settings (1, 2, 5 or powers of ten), because plotly's default ticks overlap."""
+    """Return plotly tick settings that keep the labels of a logarithmic axis from overlapping.
+
+    The ticks are at 1, 2 and 5, or at powers of ten.
+    """
     positive_values = [value for value in values if value and value > 0] or [1.0]
     ratio = max(positive_values) / min(positive_values)
     if ratio < 5:

@@ -66,7 +66,7 @@ def build_comparison_page(folder: Path) -> Page:
 
 
 def build_tiles(comparison: Json, measure: Measure) -> tuple[Tile, ...]:
-    """Build the headline figures of a comparison report: best strategies, target, and strategy and run counts."""
+    """Build the summary boxes at the top of a comparison report, such as the winner and the target error."""
     winners = [entry["name"] for entry in comparison["ranking"] if entry["place"] == comparison["ranking"][0]["place"]]
     n_runs = sum(len(result["runs"]) for result in comparison["results"].values())
     return (
@@ -151,7 +151,7 @@ def convert_table(table: Json) -> Table:
 
 
 def _update_header(header: str) -> str:
-    """Return a table column header saved by an earlier release, updated to the current wording."""
+    """Replace outdated wording in a table column header that an earlier release saved."""
     for legacy, current in LEGACY_HEADERS.items():
         header = header.replace(legacy, current)
     return header

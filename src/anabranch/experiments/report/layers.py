@@ -148,7 +148,10 @@ def select_largest_units(weights: Values) -> list[int]:
 
 
 def build_stats_table(caption: str, unit: str, names: Sequence[int], values: Values, kind: str = "weight") -> Table:
-    """Build a table of the L2 norm, minimum and maximum of each `values[i]`, in a row labeled `names[i]`."""
+    """Build a table that summarizes each array in `values` by its L2 norm, minimum and maximum.
+
+    The row of `values[i]` is labeled `names[i]`.
+    """
     flat = values.reshape(len(values), -1)
     columns = zip(names, _row_norms(flat), flat.min(axis=1), flat.max(axis=1), strict=True)
     rows = tuple((str(name), *(format_value(float(value)) for value in others)) for name, *others in columns)

@@ -26,7 +26,10 @@ def build_learning_section(runs: Sequence[Run]) -> Section:
 
 
 def _iter_remarks(runs: Sequence[Run]) -> Iterator[str]:
-    """Yield notes on each run: its log-likelihood summary, and warnings about training phases that did not learn."""
+    """Yield the notes for the report's learning section, such as warnings that a run did not learn.
+
+    The notes also include each run's log-likelihood summary.
+    """
     for run in runs:
         if likelihood := (run.summary or {}).get("likelihood"):
             yield f"{run.name}: {'; '.join(format_likelihood_lines(likelihood))}. {likelihood['says']}"
@@ -54,7 +57,9 @@ def build_epoch_charts(runs: Sequence[Run]) -> list[Chart]:
 
 
 def group_epoch_records(runs: Sequence[Run]) -> dict[str, list[tuple[str, list[Json]]]]:
-    """Group the runs' per-epoch log entries by the chart in which they are plotted.
+    """Sort the per-epoch log entries of `runs` into charts, one for each logged metric.
+
+    With several runs, each training phase also gets its own chart.
 
     Return a mapping from chart title to (series name, log entries) pairs.
     """
@@ -259,7 +264,10 @@ def get_epoch_numbers(epochs: Sequence[Json]) -> list[float]:
 
 
 def is_last_task_record(run: Run, line: Json, quantity: str) -> bool:
-    """Return whether the log entry `line` reports the metric `quantity` for the run's final training phase."""
+    """Return whether the log entry `line` holds the metric `quantity` and belongs to the run's last phase.
+
+    A phase is the training of one DBN layer, fine-tuning, or ordinary training.
+    """
     return bool(line["task"] == run.epochs[-1]["task"] and line["quantity"] == quantity)
 
 

@@ -197,7 +197,7 @@ def get_color(index: int, theme: str) -> str:
 
 
 def _color_names(trace: Figure) -> list[str]:
-    """Return the series names that determine the colors of a plotly trace.
+    """Return the series names under which a plotly trace's colors are looked up in the report's palette.
 
     There is one name for the whole trace or one per bar. An empty name selects the neutral color.
     """

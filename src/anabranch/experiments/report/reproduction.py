@@ -73,7 +73,7 @@ def check_equal(rows: Sequence[Json]) -> CheckResult:
 
 
 def check_order(low: str, high: str, rows: Sequence[Json]) -> CheckResult:
-    """Check that the result row labeled `low` has a clearly lower value than the row labeled `high`.
+    """Check a paper's claim that the result labeled `low` is lower than the result labeled `high`.
 
     The difference must exceed the noise.
 
@@ -199,7 +199,7 @@ def evaluate_claims(results: Json) -> list[Finding]:
 
 
 def label_entries(table: Json) -> list[Json]:
-    """Return the rows of a result table as self-contained dicts that include a label, unit and source.
+    """Return a result table's rows as dicts, each with its label and the table's unit and source filled in.
 
     A row without a label takes the label of the previous row.
     """
@@ -221,7 +221,7 @@ def _update_name(name: str) -> str:
 
 
 def _check_rows(rows: Sequence[Json], rule: str, excess: Callable[[float, float], float]) -> CheckResult:
-    """Check whether the reproduced value in each row agrees with the published one.
+    """Check that the reproduced values in `rows` agree with the paper's, and return (passed, explanation).
 
     A row passes if `excess(reproduced, published) <= 0`.
 

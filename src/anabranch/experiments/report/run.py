@@ -189,7 +189,7 @@ def _heatmap_trace(
 
 
 def _file_name(mistake: Json) -> tuple[str, ...]:
-    """Return the file name of a misclassified example as a 1-tuple, or an empty tuple if it has no file."""
+    """Return the table cell with a misclassified example's file name, as a tuple that is empty if it has no file."""
     return (Path(mistake["file"]).name,) if "file" in mistake else ()
 
 

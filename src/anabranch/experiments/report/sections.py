@@ -58,7 +58,10 @@ def build_option_tables(config: Mapping[str, Any]) -> list[Table]:
 
 
 def format_flag(name: str) -> str:
-    """Return the standard command-line flag of a stored option name, such as "--backend" for "world"."""
+    """Return the command-line flag for an option's name in `config.toml`.
+
+    For example, the flag for "world" is "--backend".
+    """
     return f"--{to_standard_name(name).replace('_', '-')}"
 
 

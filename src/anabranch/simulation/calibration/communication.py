@@ -98,7 +98,10 @@ class RankHosts:
 
     @property
     def inside(self) -> tuple[int, int] | None:
-        """A pair of ranks on the same machine, or None if every rank has its own."""
+        """Two ranks on the same machine, for timing the link inside a node.
+
+        It is None if every rank has its own machine.
+        """
         for host, count in Counter(self.hosts).items():
             if count > 1:
                 first, second, *_ = (rank for rank, rank_host in enumerate(self.hosts) if rank_host == host)
@@ -107,7 +110,10 @@ class RankHosts:
 
     @property
     def between(self) -> tuple[int, int] | None:
-        """Rank 0 and the first rank on another machine, or None if all ranks share one machine."""
+        """Two ranks on different machines, for timing the link between nodes.
+
+        They are rank 0 and the first rank on another machine. It is None if all ranks share one machine.
+        """
         return next(((0, rank) for rank, host in enumerate(self.hosts) if host != self.hosts[0]), None)
 
 
@@ -165,7 +171,10 @@ def measure_interface_latency(comm: Communicator) -> float:
 
 
 def to_measured_tables(seconds_by_size: Mapping[tuple[str, int], float], ranks: int) -> tuple[Measured, ...]:
-    """Convert timings keyed by (operation, bytes) to one table of message sizes and times per collective."""
+    """Group benchmark timings by collective operation, giving each a table of time against message size.
+
+    `seconds_by_size` is keyed by (operation, bytes).
+    """
     operations = sorted({operation for operation, _ in seconds_by_size})
     return tuple(_make_table(operation, seconds_by_size, ranks) for operation in operations)
 
@@ -198,7 +207,7 @@ MAX_TIMED_STEPS = 300
 
 @dataclass(frozen=True)
 class Contention:
-    """Measurements of how much a training step slows down when all ranks compute at once and average gradients.
+    """Step times that show the slowdown from sharing a machine's CPUs and from averaging gradients.
 
     `lockstep - together` is the cost of an allreduce during training, which includes cold caches and waiting for the
     slowest rank. With more ranks than cores it far exceeds the time of an isolated allreduce, because waiting ranks

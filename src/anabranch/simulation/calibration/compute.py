@@ -154,7 +154,7 @@ _RULE = Rule(learning_rate=1e-4, momentum=0.5)
 
 
 def _no_barrier() -> None:
-    """Do nothing. This is the default barrier for a rank that measures alone."""
+    """Do nothing, because a rank that runs a benchmark alone has no other rank to wait for."""
 
 
 def measure_step_seconds(
@@ -165,7 +165,9 @@ def measure_step_seconds(
     steps: int | None = None,
     meet: Callable[[], None] = _no_barrier,
 ) -> float:
-    """Measure the mean time of a training step, running until `seconds` have passed or `steps` steps are done.
+    """Run the training benchmark `case`, and return the mean seconds per step.
+
+    The benchmark ends when `seconds` have passed or `steps` steps are done.
 
     Args:
         case: The training step to time.
@@ -229,7 +231,7 @@ def make_synthetic_examples(width: int) -> Examples:
 
 
 def measure_recording_seconds() -> float:
-    """Measure the seconds that logging one training step takes.
+    """Measure the seconds that it takes to write one training step to a run's log.
 
     `measure_step_seconds` does not include this time.
     """
@@ -274,7 +276,10 @@ def measure_augmentation_speed(rounds: int, seconds: float) -> AugmentationSpeed
 
 
 def _time_batch_loading(shape: tuple[int, int, int], batch: int, ranges: Augmentation | None, seconds: float) -> float:
-    """Measure the mean time to load and augment a minibatch. With `ranges=None`, augmentation is skipped."""
+    """Return the mean seconds to load a minibatch of synthetic images and augment it.
+
+    With `ranges=None`, augmentation is skipped.
+    """
     source = make_synthetic_examples(math.prod(shape))
     rows = source if ranges is None else AugmentedExamples(source, ranges, shape, seed=0, epoch=0)
     order = torch.randperm(len(source), generator=torch.Generator().manual_seed(0))

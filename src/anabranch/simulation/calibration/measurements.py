@@ -96,7 +96,7 @@ def combine_rounds(
     collective_times: Sequence[Table],
     contentions: Sequence[Contention],
 ) -> Measurements:
-    """Average repeated calibration timings of links, collectives and CPU contention into one result.
+    """Average the repeated communication benchmarks of a calibration into one `Measurements` object.
 
     Links and collectives use the mean over the rounds, because an epoch sees both the fast and the slow periods of a
     machine whose speed varies.
@@ -116,7 +116,10 @@ def combine_rounds(
 
 
 def average_rounds(rounds: Iterable[Iterable[tuple[K, float]]]) -> list[tuple[K, float]]:
-    """Return the mean seconds for each key, given (key, seconds) pairs from several rounds of measurements."""
+    """Average each benchmark's time over several repetitions (`rounds`).
+
+    Each round is a sequence of (key, seconds) pairs. The result has one such pair per key.
+    """
     times: dict[K, list[float]] = {}
     for points in rounds:
         for key, seconds in points:
@@ -218,7 +221,7 @@ def time_communication(settings: CalibrationSettings, precision: Precision, comm
 
 
 def _sample_link(comm: Communicator, pair: tuple[int, int] | None) -> list[list[Sample]]:
-    """Measure one round of message times between the two ranks in `pair`.
+    """Time messages of several sizes between the two ranks in `pair`, while the other ranks sleep.
 
     Return a list that holds the round's samples on rank 0. Return an empty list on other ranks, or if `pair` is None.
     """

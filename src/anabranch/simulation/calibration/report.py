@@ -89,7 +89,10 @@ MNIST_IMAGES, MNIST_PIXELS = 60_000, 28 * 28  # Size of the MNIST training set a
 
 
 def describe_calibration(fit: FittedSpeed, measurements: Sequence[Measurements], fallback: Cluster, day: date) -> str:
-    """Return a description of where, when and how accurately a cluster was calibrated, for its `about` field."""
+    """Return the text that documents a calibrated cluster: host name, date and accuracy of the fit.
+
+    It is stored in the cluster's `about` field.
+    """
     has_links = any(result.inside or result.between for result in measurements)
     links = (
         "" if has_links else f" The links were not measured; they are copied from the built-in cluster {fallback.name}."

@@ -80,7 +80,7 @@ _Ranks = NDArray[np.int64]
 
 
 class Round(NamedTuple):
-    """The traffic pattern of one round of a collective algorithm.
+    """A summary of the messages that are sent at the same time in one round of a collective algorithm.
 
     Attributes:
         streams: Largest number of messages that leave one node.
@@ -117,7 +117,9 @@ def get_internode_link(network: Network) -> Link:
 
 
 def distances(ranks: int) -> list[int]:
-    """Return the powers of two below `ranks`: the distances between peers in the rounds of a tree algorithm.
+    """Return the rank distance between partners in each round of a tree collective: 1, 2, 4, and so on.
+
+    These are the powers of two below `ranks`.
 
     Recursive doubling uses the same distances.
     """
@@ -141,7 +143,7 @@ def shift_round(shape: Shape, by: int) -> Round:
 
 @lru_cache(maxsize=1024)
 def fold_round(shape: Shape) -> Round:
-    """Return the traffic of the extra allreduce round for a group whose size is not a power of two.
+    """Return the traffic of the allreduce round that shrinks a group to a power-of-two number of ranks.
 
     Each surplus rank is paired with a neighbor.
     """
@@ -238,7 +240,10 @@ NATIVE: tuple[Algorithm, ...] = (recursive_doubling, rabenseifner, ring, trees)
 
 
 def cheapest(network: Network, shape: Shape, size: float) -> CollectiveCost:
-    """Return the time and bytes sent for the fastest allreduce algorithm, as an ideally tuned MPI would choose it."""
+    """Return the time and bytes sent for the fastest allreduce algorithm.
+
+    This models the choice of an ideally tuned MPI library.
+    """
     return pick_fastest(NATIVE, network, shape, size)
 
 

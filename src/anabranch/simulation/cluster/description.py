@@ -71,8 +71,8 @@ class Straggling:
         checks.check_indices("The nodes of a straggler law", self.nodes)
         if self.law == "slow-node" and not self.nodes:
             raise UsageError(
-                "The straggler law 'slow-node' needs a list of nodes. Add one, such as nodes = [0], or use the law "
-                "'constant' to slow down all nodes."
+                "The straggler law 'slow-node' needs a list of nodes, but its list is empty. Add the nodes "
+                "to slow down, as in nodes = [0], or use the law 'constant' to slow down all nodes."
             )
         if self.seconds >= self.every:
             raise UsageError(
@@ -81,7 +81,7 @@ class Straggling:
             )
 
     def concerns(self, rank: int, node: int) -> bool:
-        """Return whether this straggler slowdown applies to `rank`, which runs on `node`."""
+        """Return whether this straggler rule slows down the worker with the given `rank` and `node`."""
         return (not self.ranks or rank in self.ranks) and (not self.nodes or node in self.nodes)
 
 
@@ -121,12 +121,12 @@ class Failure:
             f"The failure '{self.kind}'", _get_non_default_options(self), _FAILURE_OPTIONS[self.kind]
         )
         if (self.at is None) == (self.mean is None):
-            at_and_mean = (
+            time_keys_found = (
                 "neither 'at' nor 'mean'" if self.at is None else f"both at = {self.at} and mean = {self.mean}"
             )
             raise UsageError(
-                f"The failure '{self.kind}' has {at_and_mean}. Set either 'at' for a fixed time or 'mean' for a "
-                "random one."
+                f"The failure '{self.kind}' has {time_keys_found}, but needs exactly one of these keys. "
+                "Set either 'at' for a fixed time or 'mean' for a random one."
             )
         if self.at is not None:
             checks.check_at_least(f"The time of the failure '{self.kind}' (at)", self.at, 0, "s")

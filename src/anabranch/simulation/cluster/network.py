@@ -53,7 +53,10 @@ class Queue:
         del self._begins[:expired], self._ends[:expired]
 
     def _book(self, index: int, begin: float, end: float) -> None:
-        """Insert a reservation, and merge it with adjacent ones to keep the list short."""
+        """Mark this network resource as busy from time `begin` to `end`.
+
+        The interval is inserted at `index`, and merged with adjacent ones to keep the list short.
+        """
         if index > 0 and self._ends[index - 1] == begin:
             index -= 1
             begin = self._begins[index]
@@ -82,7 +85,7 @@ class OneWayTransfer:
 
 
 class NetworkState:
-    """The state of a simulated network, which tracks when each NIC and one-sided (RMA) memory window is busy."""
+    """A simulated network that queues transfers while a NIC or an MPI one-sided memory window is busy."""
 
     def __init__(self, network: Network, node: Callable[[int], int]) -> None:
         self._network = network
@@ -154,7 +157,7 @@ def _take(queue: Queue, now: float, at: float, seconds: float) -> float:
 
 
 def _transfer(now: float, queued: float, end: float) -> Transfer:
-    """Return the start and end times of a network transfer that waited `queued` seconds after time `now`.
+    """Return the time interval of a transfer that was requested at `now` and queued for `queued` seconds.
 
     All queuing is attributed to the start of the transfer.
     """
@@ -177,7 +180,7 @@ class PendingLosses:
         self._due: dict[int, float] = {}
 
     def consume_delay(self, ranks: Iterable[int], now: float) -> float:
-        """Return the seconds by which lost messages delay `ranks` at time `now`.
+        """Return the seconds that `ranks` must wait for the retransmission of messages lost by time `now`.
 
         The losses that are due by `now` are removed, so that each counts only once.
 
@@ -247,7 +250,7 @@ class NetworkCosts:
         return NetworkLinks(self)
 
     def price(self, operation: str, size: int, shape: Shape, *, parts: bool = False) -> CollectiveCost:
-        """Return the simulated time and bytes sent for a collective operation, assuming that no message is lost.
+        """Return the simulated time and bytes sent for a collective, without any delay from lost messages.
 
         Args:
             operation: Name of the collective, such as "allreduce".

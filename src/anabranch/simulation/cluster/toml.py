@@ -89,9 +89,9 @@ def matches_saved_cluster(cluster: Cluster, path: Path, *, augmented: bool = Tru
 
 
 def matches_saved_tables(cluster: Cluster, content: dict[str, Any], path: Path, *, augmented: bool = True) -> bool:
-    """Return whether `cluster` has the same settings as the parsed TOML `content` of a saved cluster file.
+    """Return whether `cluster` matches the cluster file that an earlier run saved.
 
-    An earlier run saved the file at `path`.
+    `content` is the parsed TOML of the file at `path`.
 
     The comparison is between `Cluster` objects, so options that are newer than the file take their defaults. `about`
     is ignored. The augmentation speed is ignored if `augmented` is false.

@@ -99,7 +99,10 @@ def augmentation_seconds(speed: AugmentationSpeed, pixels: int, batch: int, *, e
 
 
 def find_matching_speed(compute: Sequence[Speed], kind: LoadKind, precision: Precision) -> Speed:
-    """Return the first compute speed in `compute` that matches the kind of training objective and the precision."""
+    """Look up the CPU speed for one kind of training, such as "autograd", at the given precision.
+
+    The first matching entry of `compute` is returned.
+    """
     for speed in compute:
         if speed.precision in (None, precision) and speed.kind in (None, kind):
             return speed
@@ -147,7 +150,9 @@ def schedule_failures(cluster: Cluster, workers: int) -> dict[int, ScheduledFail
 
 
 def schedule_message_losses(cluster: Cluster, workers: int) -> dict[int, list[tuple[float, float]]]:
-    """Return the message losses of each rank as sorted (time, delay) pairs in seconds.
+    """Return when each simulated rank loses a message, and how long the retransmission takes.
+
+    Each rank has a sorted list of (time, delay) pairs in seconds.
 
     The first message that the rank sends at or after `time` arrives `delay` seconds late. Each further loss of the
     same message doubles the retransmission timeout, as in TCP (RFC 6298, section 5.5).
@@ -186,7 +191,10 @@ def find_absences(cluster: Cluster, workers: int, rank: int, checkpoints: float)
 
 
 def _iter_failures(cluster: Cluster, workers: int, only: int | None = None) -> Iterator[tuple[Failure, int, float]]:
-    """Yield (failure, rank, time) for each configured failure and each rank that it affects."""
+    """Yield a (failure, rank, time) tuple for every fault that the cluster injects into a worker.
+
+    If `only` is a rank, other ranks are skipped.
+    """
     for number, failure in enumerate(cluster.failures):
         # With thousands of ranks that each ask for their own failures, scanning all ranks would be quadratic.
         candidates = range(workers) if only is None else [only]
@@ -324,9 +332,9 @@ class Pace:
         self.start(0, 0.0)
 
     def start(self, seed: int, now: float) -> None:
-        """Reseed this worker's random slowdowns, starting at the simulated time `now`.
+        """Restart the random number stream that decides when this simulated worker slows down or pauses.
 
-        They depend only on `seed`, the cluster's seed and the rank.
+        The slowdowns start at the simulated time `now`. They depend only on `seed`, the cluster's seed and the rank.
         """
         if self._sigma or self._pauses:
             self._chance = numpy_generator(_STREAM, self._seed, seed, self._rank)
@@ -344,9 +352,9 @@ class Pace:
         return seconds
 
     def _apply_slow_periods(self, seconds: float, now: float) -> float:
-        """Return the duration of `seconds` of computation that starts at `now`, including temporary slowdowns.
+        """Return how long `seconds` of work take from time `now`, given the worker's injected slowdown faults.
 
-        Only the work that overlaps such an interval takes longer.
+        Only the work that overlaps the interval of such a fault takes longer.
         """
         edges = sorted({edge for begin, end, _ in self._spells for edge in (begin, end) if now < edge < math.inf})
         at, left, spent = now, seconds, 0.0
@@ -360,7 +368,9 @@ class Pace:
         raise AssertionError("Unreachable: the last interval is infinite, so the remaining work always fits in it.")
 
     def _apply_pauses(self, seconds: float, now: float, number: int, law: Straggling) -> float:
-        """Return the duration of `seconds` of computation that starts at `now`, including the worker's pauses.
+        """Return `seconds` of computation plus the pauses that interrupt it under the straggler rule `law`.
+
+        The computation starts at time `now`.
 
         The rest of a pause that is in progress at `now` counts too.
         """

@@ -31,7 +31,7 @@ TIMING += ("--timing-only", "--trace", "0")
 
 @dataclass(frozen=True)
 class Recipe:
-    """Variation of the paper's training settings: extra command-line options, batch size and worker count."""
+    """An alternative to the paper's hyperparameters: command-line options, batch size and worker count."""
 
     name: str
     options: tuple[str, ...]
@@ -50,7 +50,7 @@ class Recipe:
 
     @property
     def cost(self) -> float:
-        """Relative cost of one epoch at this batch size, compared with an epoch at the default batch size."""
+        """The estimated time of an epoch at this recipe's batch size, relative to the default batch size."""
         return _estimate_epoch_cost(self.batch)
 
 
@@ -90,7 +90,7 @@ class ExperimentSize:
 
 
 def all_cells(extent: ExperimentSize) -> list[Cell]:
-    """Return all runs of the experiment."""
+    """Return all runs ("cells") of the experiment. `extent` sets the worker counts and repetitions."""
     cells = [make_timing_cell(extent)]
     for network in range(extent.networks):
         cells += [make_fixed_epochs_cell(extent, workers, network) for workers in extent.counts]

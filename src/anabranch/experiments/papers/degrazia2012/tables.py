@@ -95,7 +95,7 @@ def build_follow_up_tables(outcomes: Mapping[str, Outcome], extent: ExperimentSi
 
 
 def build_exponent_table(tables: Mapping[str, Comparison], extent: ExperimentSize) -> Comparison:
-    """Build the table of power-law exponents fitted to the time and epoch curves in `tables`."""
+    """Build a table of scaling exponents, by fitting power laws to the times and epoch counts in `tables`."""
     entries = []
     for name, counts, paper in (("Figure 1", extent.counts, EXPONENT), ("Figure 2a", extent.convergence_counts, None)):
         means = [mean(entry.ours) for entry in tables[f"{name}, time"].entries]
@@ -160,7 +160,7 @@ def build_recipe_tables(outcomes: Mapping[str, Outcome], extent: ExperimentSize)
 
 
 def fixed_errors(outcomes: Mapping[str, Outcome], extent: ExperimentSize, workers: int) -> tuple[float, ...]:
-    """Return the test error in percent of each network that was trained for a fixed number of epochs."""
+    """Return the test errors in percent of the fixed-epoch runs on `workers` workers, one per seed."""
     runs = (outcomes[cells.make_fixed_epochs_cell(extent, workers, seed).name] for seed in range(extent.networks))
     return tuple(get_test_error_percent(run) for run in runs)
 
@@ -171,7 +171,7 @@ def get_convergence_outcomes(outcomes: Mapping[str, Outcome], extent: Experiment
 
 
 def list_follow_up_settings(extent: ExperimentSize) -> list[tuple[int, int]]:
-    """Return the (batch size, worker count) pairs at which the first layer's convergence is studied."""
+    """Return the (batch size, worker count) pairs for the follow-up study of how fast the first layer converges."""
     return [(batch, n) for n in extent.follow_up_counts for batch in extent.batches]
 
 

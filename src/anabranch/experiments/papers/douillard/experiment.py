@@ -133,9 +133,7 @@ _TRAINED_2026 = {
 
 
 def fit_downtime(row: tuple[int, ...]) -> int:
-    """Estimate the seconds of downtime per failure by fitting one `row` of the paper's goodput table.
-
-    The result is an integer.
+    """Estimate the downtime per failure, in whole seconds, that best explains the paper's goodput values.
 
     `row` is a single-learner row of the paper's goodput table.
 

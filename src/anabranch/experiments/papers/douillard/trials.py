@@ -151,7 +151,9 @@ WORKERS, BATCH, STEPS, LENGTH = 4, 2, 32, 64  # Workers, windows per step, steps
 
 
 def hours(name: str, options: dict[str, Any], weights: int, steps: int, step_seconds: float) -> Row:
-    """Estimate the training hours of two replicas at 1 Gbit/s, and the terabits that each replica sends.
+    """Estimate the hours that two replicas need to train with the strategy `name` over a 1 Gbit/s link.
+
+    Also return the terabits that each replica sends.
 
     Both are extrapolated from 200 steps in the middle of a run.
     """
@@ -212,7 +214,10 @@ def _make_cluster(link: Link) -> Cluster:
 def _simulate_timing(
     name: str, options: dict[str, Any], sites: Cluster, workers: int, weights: int, steps: int, seconds: float
 ) -> tuple[SimulatedWorld, list[list[float]]]:
-    """Run a strategy in timing-only mode. Return the simulated world and the end time of each worker's steps."""
+    """Simulate how long training with the strategy `name` takes, without computing gradients.
+
+    Return the simulated world and the end time of each worker's steps.
+    """
     instance = strategy(name, DEFAULT_RULE, options)
     servers = int(capabilities_of(instance).asynchronous)
     placement = Placement(sites.nodes, servers + workers, 1)

@@ -147,7 +147,7 @@ class _ResultBuilder:
     measured: bool
 
     def build_fixed_work_table(self) -> Comparison:
-        """Build the table of speed-up by core count for a fixed amount of work."""
+        """Build the table of speed-up against core count when every run trains for the same number of iterations."""
         entries = []
         if self.measured:
             entries.append(
