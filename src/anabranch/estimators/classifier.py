@@ -161,7 +161,7 @@ class NetworkClassifier(ClassifierMixin, NetworkEstimator):
         )
 
     def _make_monitor(self, config: Config, labels: Tensor, phase: Phase[Supervision]) -> GuessingCheck:
-        """Return a monitor that detects when the training loss is no lower than that of guessing the class."""
+        """Return a per-epoch check that warns if the training loss is no better than guessing the class."""
         options = config.finetuning if self._TASK == FINE_TUNING else config.training
         rate = PhaseOptions.of(options).learning_rate if phase.capabilities.ruled else None
         guessing = compute_guessing_loss(labels, len(self.classes_), self._outputs)
@@ -178,7 +178,10 @@ class NetworkClassifier(ClassifierMixin, NetworkEstimator):
         elif outputs != self._outputs or not np.array_equal(np.unique(classes), self.classes_):
             multilabel = f"{len(self.classes_)} label columns"
             fitted_classes = multilabel if self._outputs == "logistic" else f"the classes {self.classes_.tolist()}"
-            raise UsageError(f"{earlier_fit} used {fitted_classes}, but this call does not. Pass the same classes.")
+            raise UsageError(
+                f"The classes cannot change when training continues. {earlier_fit} used {fitted_classes}, "
+                "but this call does not. Pass the same classes."
+            )
 
     def __sklearn_tags__(self) -> Any:
         tags = super().__sklearn_tags__()

@@ -95,7 +95,7 @@ class BestWeights(Callback):
         self._weights: list[Tensor] = []
 
     def track(self, network: nn.Module, score: float) -> None:
-        """Start keeping the best weights of `network`, beginning with its current ones and their validation `score`."""
+        """Save the current weights of `network` and their validation `score` as the best so far."""
         self._parameters = list(network.parameters())
         self._save_weights(score)
 

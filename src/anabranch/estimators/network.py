@@ -141,7 +141,9 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
         """
 
     def _make_plan(self, config: Config, phase: Phase[Supervision], *, warm: bool) -> NetworkPlan:
-        """Return a `NetworkPlan` that builds the model and trains it, ending with the supervised training `phase`.
+        """Return the recipe for this fit: how to build the model, and which training phases to run.
+
+        The last one is the supervised training `phase`.
 
         The model starts from the fitted weights if `warm` is set, and from new weights otherwise.
         """
@@ -333,11 +335,14 @@ class NetworkEstimator(SaveLoadMixin, BaseEstimator, ABC):
         )
 
     def _extend_optimizer_settings(self, rule: Rule) -> Rule:
-        """Return the optimizer settings `rule`. Subclasses override this to add options such as Nesterov momentum."""
+        """Let subclasses add options, such as Nesterov momentum, to the optimizer settings `rule`."""
         return rule
 
     def _make_stopping(self, default: Stopping) -> Stopping:
-        """Apply `early_stopping` and `n_iter_no_change` to the `default` stopping criterion, and return the result."""
+        """Return the stopping criterion for training, based on `early_stopping` and `n_iter_no_change`.
+
+        These parameters modify or replace the `default` criterion.
+        """
         requested, tol = self.n_iter_no_change, get_optional_float_parameter(self, "tol")
         patience = (
             default.limit

@@ -58,7 +58,7 @@ def get_optional_float_parameter(estimator: Any, name: str, below: float = inf) 
 
 
 def get_parameter(estimator: Any, name: str) -> Any:
-    """Return the value of the estimator parameter `name`, which the user may also have set through its alias.
+    """Return the value of an estimator parameter that may have two names, such as `backend` and its alias `world`.
 
     `name` is the stored name, and the alias is the standard name.
     """
@@ -89,7 +89,7 @@ def resolve_estimator_precision(arithmetic: Arithmetic, dtype: np.dtype[Any]) ->
 
 
 def get_accepted_dtypes(arithmetic: Arithmetic) -> list[type]:
-    """Return the NumPy dtypes that X may keep, given the estimator's `dtype` parameter (`arithmetic`).
+    """Return the NumPy dtypes of X that need no conversion. `arithmetic` is the estimator's `dtype` parameter.
 
     X of any other dtype is converted to the first one in the list.
     """
@@ -130,7 +130,7 @@ def get_strategy_name(strategy: Any) -> str:
 
 
 def replace_optimizer_settings(strategy: Strategy, change: Callable[[Rule], Rule]) -> Strategy:
-    """Return `strategy` with `change` applied to its optimizer settings, if it has any."""
+    """Return `strategy` with its optimizer settings, if it has any, transformed by the function `change`."""
     result: Any = strategy
     rule = rule_of(result)
     if rule and is_dataclass(result) and change(rule) != rule:
@@ -288,9 +288,9 @@ def check_unsupported_parameters(estimator: Any, remedies: dict[str, str]) -> No
 
     `remedies` maps the name of each such parameter to the rest of its error message.
     """
-    for name, remedy in remedies.items():
+    for name, explanation in remedies.items():
         if getattr(estimator, name) != _get_default(estimator, name):
-            raise UsageError(f"{name} {remedy}.")
+            raise UsageError(f"Unsupported parameter: {name} {explanation}.")
 
 
 def _get_default(estimator: Any, name: str) -> Any:

@@ -213,7 +213,7 @@ SaveLoadMixin = Kept  # the class keeps its deprecated name, which is public as 
 
 
 def _check_metadata(metadata: Any, cls: type, path: str | os.PathLike[str]) -> None:
-    """Raise unless the file's metadata describes an estimator of class `cls` in a format that this version reads."""
+    """Raise `ValueError` if a saved estimator file has an unsupported format or was not saved by the class `cls`."""
     has_keys = isinstance(metadata, dict) and {"format", "version", "estimator"} <= metadata.keys()
     if not has_keys or not isinstance(metadata["estimator"], dict):
         raise ValueError(f"{path} does not contain an estimator. Pass a file written by {cls.__name__}.save.")

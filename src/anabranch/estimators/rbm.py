@@ -234,11 +234,14 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
             )
             x = self._validate_inputs(X, dtypes, reset=first)
             if self.partitioned or get_parameter(self, "world") not in (None, *SINGLE_PROCESS_BACKENDS):
-                raise UsageError("partial_fit runs on a single worker. Remove backend and partitioned, or use fit.")
+                raise UsageError(
+                    "partial_fit runs on a single worker. Remove the `backend` and `partitioned` parameters, "
+                    "or call fit() instead."
+                )
             if self.centred or self.temperatures != 1:
                 raise UsageError(
-                    "partial_fit does not support centering or parallel tempering. Remove centred and temperatures, or "
-                    "use fit."
+                    "partial_fit does not support centering or parallel tempering. Set centred=False and "
+                    "temperatures=1, or call fit() instead."
                 )
             learner, rng = self._make_learner(x.shape[0], x.dtype, Workers.single()), self._get_rng()
             rbm = self._initialize_rbm(rng, x) if first else self._build_rbm(x.dtype)
@@ -388,12 +391,14 @@ class BernoulliRBM(ClassNamePrefixFeaturesOutMixin, TransformerMixin, SaveLoadMi
         with printing_status(print if self.verbose else None):
             config = resolve_device(config)
         centred, temperatures = bool(self.centred), get_int_parameter(self, "temperatures", 1)
-        if (temperatures > 1 and self.algorithm == "cd") or (
-            (centred or temperatures > 1) and self.dtype == "bf16-mixed"
-        ):
+        if temperatures > 1 and self.algorithm == "cd":
             raise UsageError(
-                "Conflicting parameters: temperatures above 1 requires algorithm='pcd', and dtype='bf16-mixed' cannot "
-                "be combined with temperatures above 1 or centred=True. Change one of these parameters."
+                f"Parallel tempering (temperatures={temperatures}) requires algorithm='pcd', but got 'cd'. "
+                "Set algorithm='pcd' or temperatures=1."
+            )
+        if (centred or temperatures > 1) and self.dtype == "bf16-mixed":
+            raise UsageError(
+                "dtype='bf16-mixed' cannot be combined with temperatures above 1 or centred=True. Use dtype='float32'."
             )
         return RBMLearner(
             centred=centred,

@@ -97,7 +97,7 @@ class Workers:
         return self.all_gather_object(random_state_to_seed(random_state))[0] if self.comm else random_state
 
     def bind_data(self, x: Any, labels: Tensor | None, *, partitioned: bool) -> "Workers":
-        """Check that the training data are consistent across processes, and return the workers set up for these data.
+        """Check that the training data are consistent across processes, and return the `Workers` to train with.
 
         If `partitioned` is set, the result holds the number of examples on each rank.
 
@@ -106,7 +106,10 @@ class Workers:
         if self.comm is None:
             return self
         if len(set(self.all_gather_object(f"{x.shape[1]} {x.dtype}"))) > 1:
-            raise DataError("X must have the same number of features and the same dtype on all ranks.")
+            raise DataError(
+                "X must have the same number of features and the same dtype on all ranks, but they differ. "
+                f"This rank has {x.shape[1]} features of dtype {x.dtype}."
+            )
         if partitioned:
             check_one_worker_per_process(self.count, self.comm)
             return replace(self, sizes=gather_partition_sizes(self.comm, x.shape[0]))

@@ -97,7 +97,7 @@ class EstimatorWorkload(ABC):
         self._rows, self._seed = place_on_device(rows, numerics.device), seed
 
     def run_rank(self, comm: Communicator, callbacks: Sequence[Callback], run_phases: RunPhases) -> Summary:
-        """Run the training on one rank, and return an empty dict in place of the usual summary of results.
+        """Train on one rank. The returned summary is always an empty dict.
 
         The estimator reads the results from this object and from the callbacks instead.
         """

@@ -84,7 +84,7 @@ def flat_parameters(module: nn.Module) -> Tensor:
 
 
 class FlatParameters:
-    """Storage of a list of parameters in one flat tensor that tracks changes made to them by user code.
+    """Flat tensor that stores a list of parameters and stays in sync with them when user code changes them.
 
     Most parameters become views of `weights`. These do not:
 
@@ -130,7 +130,9 @@ class FlatParameters:
             restore_aliases(parameters, self.aliases)
 
     def pull(self, *, freeze: bool = True) -> None:
-        """Update the flat tensor from parameters whose values or `.data` were changed by user code.
+        """Copy the changes that user code made to the parameters into the flat tensor.
+
+        This covers changed values and a replaced `.data`.
 
         With `freeze`, also detach newly frozen parameters from the flat tensor.
         """
@@ -184,7 +186,7 @@ class FlatParameters:
 
 
 def _with_own_storage(view: Tensor) -> Tensor:
-    """Return a tensor that shares memory with `view`, but whose storage excludes the rest of the base tensor.
+    """Return a zero-copy version of `view` whose storage covers only its own elements, not the whole base tensor.
 
     `view` must be contiguous.
     """

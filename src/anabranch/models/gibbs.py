@@ -129,7 +129,10 @@ def sample_tempered_states(gibbs: Gibbs, count: int, temperatures: int, steps: I
     Each run has `temperatures` chains, starts from random states, and takes one step per item of `steps`.
     """
     if min(count, temperatures) < 1:
-        raise UsageError(f"Cannot draw {count} samples at {temperatures} temperatures. Both must be at least 1.")
+        raise UsageError(
+            f"Parallel tempering needs at least 1 sample and 1 temperature, but got {count} samples and "
+            f"{temperatures} temperatures."
+        )
     h = gibbs.sample_binary(gibbs.rbm.weight.new_zeros(temperatures * count, gibbs.rbm.hidden)).view(
         temperatures, count, -1
     )

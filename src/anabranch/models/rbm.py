@@ -112,8 +112,8 @@ class RBM(nn.Module):
             )
         if (units == "potts" or groups) and (units != "potts" or sum(groups) != visible or min(groups) < 1):
             raise UsageError(
-                f"Invalid groups {list(groups)} for units={units!r}. Potts units need positive group sizes that add "
-                f"up to {visible}, and other unit types take no groups."
+                f"Invalid groups {list(groups)} for units={units!r}. Only Potts (categorical) units take groups. "
+                f"The group sizes must be positive and add up to the {visible} visible units."
             )
         super().__init__()
         self.groups = tuple(groups)
@@ -185,7 +185,7 @@ class RBM(nn.Module):
 
     @property
     def bias_field(self) -> Tensor:
-        """Contribution of the biases to the visible units' pre-activations: `visible_bias / variance`."""
+        """The bias term of the visible units' pre-activations, equal to `visible_bias / variance`."""
         return self.visible_bias / self.variance if self.units == "learnt-gaussian" else self.visible_bias
 
     def field(self, h: Tensor) -> Tensor:

@@ -61,7 +61,7 @@ def load_state_tensors(module: nn.Module, tensors: Mapping[str, Tensor]) -> None
 
 
 def is_not_a_parameter(module: nn.Module, name: str) -> bool:
-    """Return whether the state dict key `name` may be a buffer or extra state rather than a parameter of `module`.
+    """Return whether the state dict key `name` can be loaded into `module` as a buffer or as extra state.
 
     Keys of submodules are supported.
     """
@@ -73,7 +73,7 @@ def is_not_a_parameter(module: nn.Module, name: str) -> bool:
 
 
 class ModuleState:
-    """A module's state other than its trained weights: buffers, extra state and some frozen parameters.
+    """The buffers, extra state and changing frozen parameters of a module, for checkpoints and syncing ranks.
 
     The state consists of all dense buffers, extra state, and frozen parameters that were either trainable at the start
     or are changed by the module itself, such as a moving average.
@@ -200,7 +200,7 @@ class CurrentBuffers(Sequence[Tensor]):
 
 
 def unfreeze_trained(module: nn.Module, checkpoint: Container[str], prefix: str) -> None:
-    """Unfreeze the parameters that were frozen in the middle of a run, so that its checkpoint can be loaded.
+    """Unfreeze the parameters that `checkpoint` marks as frozen mid-run, in preparation for loading it.
 
     The flat weight tensor then has the same layout as in the checkpoint.
 

@@ -170,7 +170,7 @@ class BackPropagation(Objective):
         return loss, self._gradient
 
     def gradient_in_parts(self, batch: Batch, ready: GradientReadyCallback) -> tuple[float, Tensor]:
-        """Return the loss and gradient, calling `ready` for each parameter as soon as autograd has its gradient."""
+        """Return the loss and gradient, calling `ready` as soon as each parameter's gradient has been computed."""
         if self._flat.aliases:  # The gradients of tied parameters are final only after they have been summed.
             return Objective.gradient_in_parts(self, batch, ready)
         pending = dict(enumerate(self._parameters))
@@ -209,7 +209,7 @@ class BackPropagation(Objective):
         return loss, gradient, self._factors.get_verified_factors(gradient)
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002
-        """Take one optimizer step on `batch` and return the loss.
+        """Take one optimizer step on `batch` and return the loss. The cache hint `again` is ignored.
 
         If possible, the optimizer reads each parameter's gradient directly, which saves copying them into one tensor.
         The result is bitwise identical either way.
@@ -222,13 +222,13 @@ class BackPropagation(Objective):
         return loss
 
     def part(self) -> NetworkPart:
-        """Return the whole module as a single layer group, for strategies that train layer groups independently."""
+        """Return the whole module as one `NetworkPart`, for strategies that train groups of layers independently."""
         return LocalNetworkPart(self, self._module)
 
     def differentiate(
         self, outputs: Callable[[], Tensor], cost: OutputLoss | None, y: Tensor | None
     ) -> tuple[float, Tensor]:
-        """Run the forward pass `outputs()`, apply the loss function `cost`, and return the loss and flat gradient.
+        """Return the loss and flat gradient for a custom forward function `outputs` and loss function `cost`.
 
         The loss is `cost(result)` or, if `cost` is None, the objective's loss with the targets `y`.
         """
@@ -245,7 +245,10 @@ class BackPropagation(Objective):
 
     def _compute_loss(self, y: Tensor | None, output: Tensor) -> Tensor:
         if y is None:
-            raise UsageError("Backpropagation needs labels, but the data has none. Add labels, or only pretrain a DBN.")
+            raise UsageError(
+                "Backpropagation needs labels, but the data has none. Provide labeled data. Unlabeled data can only "
+                "be used to pretrain a DBN."
+            )
         return self._loss(output, y)
 
     def _backward(self, outputs: Callable[[], Tensor], cost: OutputLoss) -> float:

@@ -135,7 +135,9 @@ class Objective(Protocol):
         ...
 
     def gradient_in_parts(self, batch: Batch, ready: GradientReadyCallback) -> tuple[float, Tensor]:
-        """Return the loss and gradient, calling `ready(gradient, start, stop)` as each gradient slice becomes final.
+        """Return the loss and gradient, passing each finished gradient slice to `ready` during the backward pass.
+
+        The call is `ready(gradient, start, stop)`.
 
         This lets a strategy overlap communication with the backward pass. Each element is reported once, and the last
         ones come first. The default implementation reports the whole gradient at the end.
@@ -198,7 +200,7 @@ class Objective(Protocol):
         )
 
     def applied(self, weights: int) -> None:  # noqa: ARG002
-        """Advance the simulated clock by the time that it takes to update `weights` parameter values.
+        """Charge the simulated clock for the time of a weight update. `weights` is the number of values updated.
 
         Strategies call this for work outside `descend`, such as applying another rank's update. The default
         implementation does nothing.

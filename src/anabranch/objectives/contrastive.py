@@ -87,7 +87,7 @@ class ContrastiveDivergence(RBMObjective):
         return {"chains": self._chains.tensor} if len(self._chains.tensor) else {}
 
     def _factors(self, batch: Batch, *, again: bool = False) -> tuple[float, "_Workspace"]:
-        """Run one contrastive divergence pass on `batch`, and return the loss and the buffers with the activations.
+        """Run contrastive divergence on `batch`, and return the loss and the activations that form the gradient.
 
         The bias gradients are written in place. The workspace holds the factors of the weight gradient.
         """
@@ -123,7 +123,7 @@ class ContrastiveDivergence(RBMObjective):
             return float(biases @ biases)
 
     def _negative_phase(self, space: "_Workspace") -> None:
-        """Continue the Gibbs chain in place from the first reconstruction until it has taken `k` steps."""
+        """Run the negative phase of CD-k: continue the Gibbs chain from the first reconstruction to `k` steps."""
         v, h, states = space.v_minus, space.h_minus, space.states
         for _ in range(self._k - 1):
             self._layer.up(v.tensor, h.tensor)
@@ -214,5 +214,5 @@ def check_sampled(rbm: RBM, *, sampled: bool) -> None:
     if sampled and rbm.units != "bernoulli":
         raise UsageError(
             f"Sampling the visible units requires Bernoulli units, but got {rbm.units!r}. "
-            "Turn sampling off to use their means."
+            "Disable sampling of the visible units, so that their mean values are used instead."
         )

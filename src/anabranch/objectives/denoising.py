@@ -57,7 +57,7 @@ class DenoisingAutoencoder(RBMObjective):
         self._spaces: dict[int, _Workspace] = {}
 
     def _factors(self, batch: Batch, *, again: bool = False) -> tuple[float, "_Workspace"]:
-        """Run the autoencoder forward and backward on `batch`, and return the loss and the activation buffers.
+        """Backpropagate on `batch`, and return the loss and two matrices whose product is the weight gradient.
 
         The bias gradients are written in place. The workspace holds the factors of the weight gradient.
         """

@@ -116,7 +116,10 @@ class FusedBackPropagation(FlatObjective[Noise]):
         The logits in the workspace are overwritten with their gradients.
         """
         if batch.y is None:
-            raise UsageError("Backpropagation needs labels, but the data has none. Add labels, or only pretrain a DBN.")
+            raise UsageError(
+                "Backpropagation needs labels, but the data has none. Provide labeled data. Unlabeled data can only "
+                "be used to pretrain a DBN."
+            )
         labels, batch = batch.y.numpy(), Batch(batch.x.flatten(1)) if self._flattens else batch
         n, top = len(batch), self._layers[-1]
         space = self._spaces.get(n) or self._new_workspace(n)
@@ -131,7 +134,7 @@ class FusedBackPropagation(FlatObjective[Noise]):
         return softmax_delta(outputs, top.weights.biases, labels, top.gradient.biases), space
 
     def _backward_through(self, space: "_Workspace", index: int) -> None:
-        """Backpropagate through layer `index`, computing the output and bias gradients of the layer before it.
+        """Backpropagate through layer `index` to get the previous layer's output and bias gradients.
 
         This does nothing for the first layer.
         """
@@ -169,7 +172,7 @@ class SigmoidBackPropagation(FusedBackPropagation):
 
 
 def _ignore_ready(_gradient: Tensor, _start: int, _stop: int) -> None:
-    """Do nothing. This is the `ready` callback for callers that do not need gradient slices early."""
+    """No-op callback for callers that do not need each layer's gradient as soon as it is computed."""
 
 
 class _Workspace:

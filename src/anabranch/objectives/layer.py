@@ -88,7 +88,9 @@ class Layer:
         self._ways.down(above, self.w, out)
 
     def differentiate(self, above_t: Tensor, below: Tensor, scale: float = 1.0) -> None:
-        """Set the weight gradient to `scale * above_t @ below` (transposed output gradients times layer inputs).
+        """Compute the weight gradient from the transposed output gradients `above_t` and the layer's inputs `below`.
+
+        The gradient is `scale * above_t @ below`.
 
         `above_t` has shape [out, rows], and `below` has shape [rows, in].
         """
@@ -108,7 +110,9 @@ class Layer:
         scale: float = 1.0,
         cost: float = 0.0,
     ) -> None:
-        """Take an SGD step on this layer, using `scale * above_t @ below` as the weight gradient.
+        """Take an SGD step on this layer, given its transposed output gradients `above_t` and its inputs `below`.
+
+        The weight gradient is `scale * above_t @ below`.
 
         The biases are updated with their stored gradients.
 
@@ -154,7 +158,10 @@ class RBMObjective(FlatObjective[Noise]):
     def __init__(self, rbm: RBM, *, weight_cost: float, precision: Precision, seed: int) -> None:
         check_weight_cost(weight_cost)
         if rbm.units not in ("bernoulli", "gaussian"):
-            raise UsageError(f"This objective does not support {rbm.units!r} visible units. Use MaximumLikelihood.")
+            raise UsageError(
+                f"{type(self).__name__} does not support {rbm.units!r} visible units. "
+                "Use the MaximumLikelihood objective instead."
+            )
         super().__init__(rbm, Noise(seed))
         self._weight_cost, self._linear = weight_cost, rbm.units == "gaussian"
         self._layer = Layer(self._weights, self._gradient, rbm.weight.shape, precision)
@@ -198,7 +205,9 @@ class RBMObjective(FlatObjective[Noise]):
 
     @abstractmethod
     def _factors(self, batch: Batch, *, again: bool = False) -> tuple[float, Factors]:
-        """Compute the bias gradients, and return the loss and two matrices whose product is the weight gradient.
+        """Return the loss on `batch` and the sufficient factors, two matrices whose product is the weight gradient.
+
+        The bias gradients are computed in place.
 
         `again` means that the weights are unchanged since the last `descend`.
         """

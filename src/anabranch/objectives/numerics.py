@@ -154,7 +154,9 @@ class ModuleNoise:
         ]
 
     def streams(self) -> list[RandomStream]:
-        """Return the RNGs to save in a checkpoint: torch's RNG, and the source of seeds for NumPy and Python.
+        """Return this worker's RNGs, for checkpointing.
+
+        The first is torch's RNG, and the second generates the seeds for NumPy and Python.
 
         They are separate because older checkpoints hold only the first.
         """

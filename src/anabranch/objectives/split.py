@@ -99,7 +99,10 @@ class SplitBackPropagation(BackPropagation):
     def _differentiate(self, batch: Batch) -> float:
         """Run all microbatches forward and backward, leave the gradients in `.grad`, and return the mean loss."""
         if batch.y is None:
-            raise UsageError("Backpropagation needs labels, but the data has none. Add labels, or only pretrain a DBN.")
+            raise UsageError(
+                "Backpropagation needs labels, but the data has none. Provide labeled data. Unlabeled data can only "
+                "be used to pretrain a DBN."
+            )
         network = self.network
         network.train()
         for parameter in self._parameters:

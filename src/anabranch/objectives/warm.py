@@ -55,7 +55,7 @@ def warm_up(
 
 
 def _minimal_objectives(names: Collection[str], precision: Precision) -> Iterator[Objective]:
-    """Yield one tiny objective for each group of CPU kernels in `names`. Running it compiles those kernels.
+    """Yield tiny objectives that the caller runs to trigger compilation of the CPU kernel groups in `names`.
 
     Its model has one unit per layer.
     """

@@ -152,7 +152,7 @@ class Penalised(Wrapped):
         self._mask = mask.to(self._held.device)  # [P]
 
     def pieces_of(self, examples: int) -> None:
-        """Set the full minibatch size, `examples`, by which the L2 penalty is divided when training on microbatches."""
+        """Set the size of the full minibatch, so that the L2 penalty is scaled correctly on its microbatches."""
         super().pieces_of(examples)
         self._examples = examples
 
@@ -189,7 +189,7 @@ class Penalised(Wrapped):
         return loss + self._penalty_loss(masked_weights, rate), gradient
 
     def _penalty_terms(self, batch: Batch) -> tuple[Tensor, float]:
-        """Return the flat weights with biases zeroed, and the coefficient that turns them into the L2 penalty gradient.
+        """Return the weights to penalize (a flat copy with zeroed biases) and the L2 coefficient for `batch`.
 
         The coefficient is the penalty divided by the minibatch size.
         """

@@ -79,7 +79,7 @@ class Direction(Protocol):
     """A method for choosing successive descent directions, such as L-BFGS."""
 
     def terms(self, vectors: Vectors) -> Terms:
-        """Return the next search direction as a mapping from the names of stored `vectors` to their coefficients."""
+        """Return the next search direction as a linear combination of stored vectors: {vector name: coefficient}."""
         ...
 
     def update(self, vectors: Vectors, length: float) -> None:
@@ -117,7 +117,7 @@ class LBFGS:
     _slots: list[int] = field(default_factory=list)  # Storage slots of the pairs, oldest first.
 
     def terms(self, vectors: Vectors) -> Terms:
-        """Return the L-BFGS search direction as coefficients of the stored vectors.
+        """Return the L-BFGS search direction as a linear combination of stored vectors: {vector name: coefficient}.
 
         This is -H g from the two-loop recursion, or the negative gradient if the history is empty.
         """
@@ -184,7 +184,7 @@ class ConjugateGradients:
     _beta: float = 0.0
 
     def terms(self, vectors: Vectors) -> Terms:
-        """Return the conjugate gradient direction as coefficients of the stored vectors.
+        """Return the next search direction as a linear combination of the gradient and the previous direction.
 
         This is -g + β d for the gradient g and the previous direction d, or -g if that is not a descent direction.
         """

@@ -54,7 +54,9 @@ minimise = minimize  # deprecated
 
 
 def check_gradient(cost: float, *, finite: bool) -> None:
-    """Raise DivergedError if the loss `cost` is finite but its gradient is not, as the flag `finite` indicates.
+    """Raise `DivergedError` if the gradient is infinite or NaN although the loss is finite.
+
+    `cost` is the loss, and `finite` tells whether the gradient is finite.
 
     A line search would treat this as a failed step and continue silently. A non-finite loss is not an error: it means
     that the trial step was too long, and the search shortens it.

@@ -203,9 +203,7 @@ class FlatOptimizer:
 
     @property
     def step_scale(self) -> float:
-        """The factor that converts a gradient into a weight change: the learning rate for SGD.
-
-        It is 1 for adaptive optimizers.
+        """The ratio of step size to gradient size: the learning rate for SGD, and 1 for adaptive optimizers.
 
         The steps of adaptive optimizers do not grow with the gradient.
         """
@@ -316,7 +314,7 @@ class FlatOptimizer:
         return {"momentum_buffer": torch.zeros_like(weights)} if needs_velocity else {}
 
     def step_in_parts(self, weights: list[Tensor], gradients: list[Tensor]) -> bool:
-        """Update the tensors `weights` from their separate `gradients`, which avoids building a flat gradient.
+        """Take an optimizer step from per-parameter `gradients`, without first copying them into one flat tensor.
 
         Return False if this optimizer does not support such a step.
         `weights` are views that together cover the flat tensor, with one entry of `gradients` each.
@@ -409,7 +407,7 @@ class FlatOptimizer:
                 part.mul_(1 - self.learning_rate * self._rule.weight_decay)
 
     def _store_velocity(self, gradient: Tensor) -> None:
-        """Keep the momentum buffer up to date while momentum is 0, so that it is correct once momentum is turned on.
+        """Store `gradient` as the momentum buffer while momentum is 0, in case the schedule raises momentum later.
 
         Torch skips v ← 0 · v + g in that case, but the first step with momentum needs v.
         """
@@ -468,7 +466,7 @@ def _optimizer(rule: Rule, weights: Tensor) -> torch.optim.Optimizer:
 
 
 def _without_compile_wrappers(optimizer_class: type[OptimizerKind]) -> type[OptimizerKind]:
-    """Return a subclass of the optimizer class without its torch.compile wrappers, which take a second to import."""
+    """Return a subclass of `optimizer_class` that avoids importing torch.compile, which takes about a second."""
     add_param_group, step = (
         inspect.unwrap(optimizer_class.add_param_group),
         torch.no_grad()(inspect.unwrap(optimizer_class.step)),

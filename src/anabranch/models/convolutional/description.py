@@ -180,7 +180,9 @@ class _NumberParser:
     options: dict[str, str]
 
     def option(self, letter: str, default: int) -> int:
-        """Return the number after `letter` in a layer description (2 for the "p" in `conv32@5p2`), or else `default`.
+        """Parse an optional suffix of a layer description, such as the padding "p2" in `conv32@5p2`.
+
+        Return the number after `letter`, or `default` if there is no such suffix.
 
         The suffix is removed from `options`.
         """
@@ -208,7 +210,7 @@ def _format_options(p: int, s: int) -> str:
 def _check_window(noun: str, size: int, height: int, width: int, *, padded: bool = False) -> None:
     if size > min(height, width):
         padding_note = ", padding included" if padded else ""
-        raise UsageError(f"Its {size}x{size} {noun} are larger than its {height}x{width} input{padding_note}")
+        raise UsageError(f"The layer's {size}x{size} {noun} are larger than its {height}x{width} input{padding_note}")
 
 
 _SHAPE = re.compile(r"(?:(\d{1,9})x)?(\d{1,9})x(\d{1,9})", re.ASCII)

@@ -68,10 +68,12 @@ def lenet5(
     if shape not in ((1, SIDE, SIDE), (1, PADDED, PADDED)):
         raise UsageError(
             f"LeNet-5 requires grayscale images of 28x28 or 32x32 pixels, but got shape {'x'.join(map(str, shape))}. "
-            "Use the model cnn instead."
+            "Use the 'cnn' model instead."
         )
     if not softmax and classes != len(build_digit_codes()):
-        raise UsageError(f"The model lenet5 requires 10 classes, but the data has {classes}. Use lenet5-softmax.")
+        raise UsageError(
+            f"The model 'lenet5' requires 10 classes, but the data has {classes}. Use the model 'lenet5-softmax'."
+        )
     network = build_uninitialized(lambda: _build_layers(shape, None if softmax else build_digit_codes(), classes)).to(
         dtype
     )

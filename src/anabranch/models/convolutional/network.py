@@ -61,7 +61,7 @@ def iter_cnn_layers(
     if description.outputs is None:
         raise UsageError(
             f"The network {description} ends with {description.layers[-1]}, which is not an output layer. "
-            "Append the number of outputs, for example -10."
+            "Append the number of outputs to the description, such as '-10' for 10 classes."
         )
     yield nn.Unflatten(1, shapes[0])
     flattened = after_activation = False

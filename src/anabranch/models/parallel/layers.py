@@ -74,7 +74,7 @@ class _UnitSharding:
         return dict.fromkeys(("weight", "bias"), (0, start, stop))
 
     def part(self, _start: int, _stop: int) -> nn.Module:
-        """Return a shallow copy of the layer, whose parameters the caller replaces with this rank's shards.
+        """Return a shallow copy of the layer, into which the caller puts this rank's parameter shards.
 
         The shapes of those parameters determine the number of output units.
         """

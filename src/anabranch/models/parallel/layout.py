@@ -73,7 +73,7 @@ def split_evenly(length: int, ranks: int, step: int = 1) -> tuple[Interval, ...]
 
 
 def make_full_intervals(length: int, ranks: Sequence[bool]) -> tuple[Interval, ...]:
-    """Return per-rank index ranges in which the selected ranks hold all `length` indices and the others hold none.
+    """Return one index range per rank: (0, `length`) for the selected ranks, and an empty range for the others.
 
     `ranks` has one boolean per rank, which is true if the rank is selected.
     """

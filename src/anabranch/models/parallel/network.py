@@ -208,7 +208,10 @@ class SplitNetwork(nn.Module):
             (index, module) for index, module in enumerate(self.stages) if not isinstance(module, _IdleStage)
         ]
         if self.plan.cut != "layers" or len(local_stages) != 1:
-            raise UsageError(f"Each rank must hold exactly one pipeline stage. Use {flag('cut', 'layers')}.")
+            raise UsageError(
+                "This strategy needs exactly one pipeline stage per rank, but the network is partitioned differently. "
+                f"Use {flag('cut', 'layers')}."
+            )
         index, module = local_stages[0]
         return index, module if index else nn.Sequential(self.data, module), partial(self._report_pass, index)
 
@@ -249,7 +252,10 @@ class SplitNetwork(nn.Module):
             exchange.wait_for_sends()
 
     def _run_stages(self, x: Tensor, scope: Scope = nullcontext, *, keep: bool = True) -> tuple[ForwardState, Tensor]:
-        """Run all stages, and return the saved state and this rank's detached shard of the outputs."""
+        """Run the forward pass, and return the state saved for backward and this rank's shard of the outputs.
+
+        The outputs are detached.
+        """
         n, rank = len(x), self.comm.rank
         with scope():
             inputs = self.data(x)
@@ -287,7 +293,7 @@ class SplitNetwork(nn.Module):
     def _backward_stage(
         self, index: int, examples: int, saved: Tensor | ActivationCheckpoint, gradient: Tensor, scope: Scope
     ) -> None:
-        """Backpropagate `gradient` through one stage, first recomputing it if `saved` is an activation checkpoint."""
+        """Backpropagate `gradient` through one group of layers, recomputing its activations if they were not saved."""
         if isinstance(saved, ActivationCheckpoint):
             with scope(), saved.recompute() as outputs:
                 torch.autograd.backward(outputs, gradient.to(outputs.dtype))

@@ -118,7 +118,10 @@ def iter_leaf_layers(module: nn.Module, name: str = "") -> Iterator[tuple[str, n
 
 
 def check_independent_weights(layers: Sequence[PlannedLayer], option: str) -> None:
-    """Raise UsageError if layers share tensors or have gradient hooks, because each shard trains a separate copy."""
+    """Raise `UsageError` if layers have tied weights or gradient hooks, which model parallelism does not support.
+
+    Each shard trains a separate copy of its tensors.
+    """
     owners = dict[int, str]()
     for layer in layers:
         if any(map(has_gradient_hooks, layer.module.modules())):
@@ -135,7 +138,7 @@ def check_independent_weights(layers: Sequence[PlannedLayer], option: str) -> No
 
 
 def format_rank_advice(option: str, ranks: int) -> str:
-    """Return the advice to use at most `ranks` ranks, such as "use --parts 3 or less", for an error message."""
+    """Return the part of an error message that suggests fewer ranks, such as "use --parts 3 or less"."""
     return f"use {flag(option)} {ranks} or less" if ranks > 1 else f"use {flag(option)} 1"
 
 
@@ -323,7 +326,7 @@ def _build_single_rank_stage(layers: Sequence[PlannedLayer], input_shape: Shape,
 
 
 def _append_stage(stages: list[Stage], new_stage: Stage, reshapes: Sequence[PlannedLayer]) -> list[Stage]:
-    """Append `new_stage` to a model-parallel plan's `stages`, and return the resulting stages.
+    """Add a group of layers to the end of a model-parallel plan, and return the updated list of stages.
 
     `reshapes` are the reshape layers (such as Flatten) that precede the new stage. They are inserted before it.
     The new stage is merged into the last one if every rank already holds the inputs that it needs.
@@ -347,7 +350,7 @@ def _append_stage(stages: list[Stage], new_stage: Stage, reshapes: Sequence[Plan
 
 
 def _reshape_layout(wanted: Layout, shape: Shape) -> Layout | None:
-    """Return the sharding layout for a reshaped activation tensor, or None if the reshape needs communication.
+    """Convert a sharding layout to the other side of a reshape layer, or return None if that needs communication.
 
     `wanted` is the layout to convert, and `shape` is the other shape of the activations.
     Each rank holds the same values in both layouts.

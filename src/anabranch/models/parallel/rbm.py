@@ -53,7 +53,7 @@ class SplitRBM(RBM):
         return self._hidden
 
     def reduce_visible_input(self, x: Tensor) -> Tensor:
-        """Sum `x` of shape [batch, visible] over all ranks in place, and return it."""
+        """Sum the visible pre-activations `x` of shape [batch, visible] over all ranks in place, and return them."""
         self.comm.allreduce(x)
         return x
 

@@ -68,7 +68,7 @@ class LockstepCommunicator(CommunicatorWrapper):
         if sender == _PEER_LOST:
             raise PeerLost(cast(list[int], self._broadcast_from_first(lost).nonzero().view(-1).tolist()))
         if sender == _TIMED_OUT:
-            raise ReceiveTimeout(f"No message arrived within {timeout} seconds.")
+            raise ReceiveTimeout(f"No message arrived for this model replica within {timeout} seconds.")
         return self._comm.recv(out, sender, tag) if self._replica.rank else sender
 
     def isend(self, x: Tensor, to: int, tag: int = 0) -> Request:
@@ -90,11 +90,17 @@ class LockstepCommunicator(CommunicatorWrapper):
         return sums
 
     def shared(self, local: Tensor) -> AbstractContextManager[Tensor]:  # noqa: ARG002
-        """Raise Unsupported, because access to shared memory cannot be kept in lockstep across shards."""
+        """Raise `Unsupported`: a model-parallel replica cannot use shared memory between workers.
+
+        Access to shared memory cannot be kept in lockstep across shards.
+        """
         raise _make_unsupported_error()
 
     def window(self, local: Tensor) -> AbstractContextManager[Window]:  # noqa: ARG002
-        """Raise Unsupported, because one-sided access cannot be kept in lockstep across shards."""
+        """Raise `Unsupported`: a model-parallel replica cannot use MPI one-sided windows.
+
+        One-sided access cannot be kept in lockstep across shards.
+        """
         raise _make_unsupported_error()
 
     def _wrap(self, comm: Communicator) -> Self:
@@ -108,7 +114,7 @@ class LockstepCommunicator(CommunicatorWrapper):
 
     @contextmanager
     def _fail_with_replica(self) -> Iterator[None]:
-        """Within this context, report the failure of any shard of this model replica as a failure of this rank.
+        """Return a context in which this rank counts as failed if another rank of its model replica fails.
 
         A rank cannot continue without all shards of its replica.
         """
@@ -119,7 +125,10 @@ class LockstepCommunicator(CommunicatorWrapper):
 
 
 class _LockstepRequest:
-    """Nonblocking request whose completion is decided by the model replica's first rank, so that all shards agree."""
+    """Nonblocking send or receive that all ranks of a model replica see complete at the same point.
+
+    The replica's first rank decides when the request is complete.
+    """
 
     def __init__(self, request: Request, broadcast: Callable[[Tensor], Tensor]) -> None:
         self._request, self._broadcast_from_first, self._finished = request, broadcast, False

@@ -188,7 +188,7 @@ def _compute_auc(scores: Tensor, labels: Tensor) -> float | None:
 def _find_worst_mistakes(
     logits: Tensor, labels: Tensor, predicted: Tensor, missed: Tensor, outputs: Outputs, row_offset: int
 ) -> list[Mistake]:
-    """Return the misclassified examples of one batch whose true class got the lowest probability.
+    """Return the worst misclassifications in one batch, ranked by how little probability the true class received.
 
     `missed` identifies the misclassified rows.
 

@@ -95,7 +95,7 @@ class RunningLoss:
         self._outputs, self._targets, self._bytes = [], [], 0
 
     def _check_divisors(self, output: Any, targets: Tensor) -> None:
-        """Test on one batch how the loss is averaged, ruling out candidate denominators that do not fit.
+        """Find out what the loss function divides by when it averages, by testing possible denominators on one batch.
 
         A candidate matches if the losses of the two halves of the batch, weighted by it, average to the batch's loss.
         """
@@ -139,7 +139,8 @@ def _join(sizes: Sequence[int], *parts: Any) -> Tensor | None:
         return None
     if not all(isinstance(part, Tensor) and part.ndim for part in parts):
         raise TypeError(
-            f"Cannot concatenate model outputs across batches: a {type(parts[0]).__name__} has no batch axis."
+            "Cannot concatenate model outputs across batches: "
+            f"an output of type {type(parts[0]).__name__} has no batch axis."
         )
     pairs = list(zip(parts, sizes, strict=True))
     if any(len(part) != size for part, size in pairs):
@@ -147,7 +148,8 @@ def _join(sizes: Sequence[int], *parts: Any) -> Tensor | None:
             return torch.cat(parts, 1)
         if any(len(part) * sizes[0] != len(parts[0]) * size for part, size in pairs):  # not [batch * time, ...]
             raise ValueError(
-                f"Cannot concatenate model outputs across batches: shape {list(parts[0].shape)} has no batch axis."
+                "Cannot concatenate model outputs across batches: "
+                f"an output of shape {list(parts[0].shape)} has no batch axis."
             )
     return torch.cat(parts)
 
@@ -161,7 +163,9 @@ def _select_rows(rows: slice, count: int, x: Tensor) -> Tensor:
 
 
 def _make_unbalanced_targets(targets: Tensor) -> Tensor:
-    """Return artificial labels, half the lowest class and half the highest, to test if a loss weights classes.
+    """Return artificial labels for detecting whether a loss function uses class weights.
+
+    The first half are the lowest class, and the second half are the highest.
 
     They have the same shape as `targets`.
 
@@ -342,7 +346,7 @@ def _split_evenly(rows: Tensor, size: int) -> Sequence[Tensor]:
 
 
 def _iter_jointly_collated(examples: Examples, dtype: torch.dtype, rows: Tensor, size: int) -> Iterator[Batch]:
-    """Yield evaluation batches of at most `size` examples, collated in large chunks so that they share their padding.
+    """Yield evaluation batches of at most `size` examples, cut from larger batches so that they are padded alike.
 
     Only the user's `collate_fn` knows how to pad. Batches that are collated together have equal padding, so their
     outputs and targets can be concatenated for a loss or metric.

@@ -295,7 +295,9 @@ def compute_top_log_partition(dbn: DBN, examples: Rows | None, **annealing: Any)
 
 @torch.no_grad()
 def log_likelihoods(dbn: DBN, examples: Rows, log_z: float) -> tuple[Tensor, bool]:
-    """Return the log-likelihood of each example, and whether the inputs had to be binarized by sampling.
+    """Return each example's log-likelihood under `dbn`, and a flag that tells whether the inputs were binarized.
+
+    Inputs are binarized by sampling.
 
     The log-likelihoods are a float64 tensor of shape [n].
 
