@@ -163,7 +163,7 @@ class Communicator(Protocol):
         ...
 
     def window(self, local: Tensor) -> AbstractContextManager[Window]:
-        """Open a window for one-sided access, initialized from each rank's 1-D tensor `local`.
+        """Open an MPI-style window: a copy of each rank's 1-D tensor `local` that other ranks can read and write.
 
         Opening and closing are collective. The window has its own buffer, `Window.local`, because MPI libraries make
         passive progress only on memory that they allocated.
@@ -221,7 +221,7 @@ class TimeSpent(NamedTuple):
 
 
 class VirtualTime(Protocol):
-    """One rank's interface to the virtual clock of a simulation."""
+    """The interface through which a simulated rank reads and advances its virtual clock."""
 
     @property
     def world_rank(self) -> int:
@@ -252,7 +252,7 @@ class VirtualTime(Protocol):
 
 
 def _get_optional_member(comm: Communicator, name: str, deprecated_name: str) -> object:
-    """Return the attribute `name` or `deprecated_name` of `comm`, or None if it has neither.
+    """Look up an optional attribute of the communicator `comm` by its current or deprecated name, or return None.
 
     The deprecated name has priority, so that an override of it in a user's subclass or wrapper is called. The exception
     is a class that defines only the current name: its `__getattr__` might forward the other name past it.
@@ -296,7 +296,7 @@ def kill_this_rank(comm: Communicator) -> NoReturn:
 
 
 def sum_over_shards(comm: Communicator, sums: Tensor) -> Tensor:
-    """Sum the tensor `sums` over the model-parallel ranks that hold the shards of this rank's model.
+    """Add up the partial results `sums` across the ranks that share this model under model parallelism.
 
     Without model parallelism, `sums` is returned unchanged.
     """

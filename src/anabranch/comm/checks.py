@@ -64,8 +64,8 @@ def check_allgather(x: Tensor, out: Tensor, size: int) -> None:
     check_tensor(out, "allgather")
     if out.dtype != x.dtype or out.numel() != size * x.numel():
         raise UsageError(
-            f"allgather() of {describe_tensor(x)} over {size} ranks requires `out` to have {size * x.numel()} "
-            f"{dtype_name(x)} elements, but got {describe_tensor(out)}."
+            f"allgather() over {size} ranks needs an `out` tensor of {size * x.numel()} {dtype_name(x)} elements, "
+            f"but `out` is {describe_tensor(out)}. The input is {describe_tensor(x)}."
         )
 
 
@@ -101,7 +101,7 @@ def _check_peer(rank: int, size: int, peer: int, peer_role: str, tag: int) -> No
     check_rank(peer, size, peer_role)
     _check_tag(tag)
     if peer == rank:
-        raise UsageError(f"Rank {rank} cannot use itself as {peer_role}, because it would deadlock. Use another rank.")
+        raise UsageError(f"Rank {rank} cannot send to or receive from itself. Pass another rank as {peer_role}.")
 
 
 def _check_tag(tag: int) -> None:
@@ -112,7 +112,9 @@ def _check_tag(tag: int) -> None:
 def check_color(color: int | None) -> None:
     """Raise UsageError if the `color` (subgroup ID) passed to `Communicator.split` is negative, which MPI forbids."""
     if color is not None and color < 0:
-        raise UsageError(f"Invalid split() color {color}. Pass 0 or more, or None to join no group.")
+        raise UsageError(
+            f"split() got a negative color (subgroup ID), {color}. Pass 0 or more, or None to join no subgroup."
+        )
 
 
 def check_seconds(seconds: float) -> None:
@@ -139,13 +141,13 @@ def make_mismatch_error(source: int, received: str, out: Tensor) -> Communicatio
 
 
 def check_window(local: Tensor) -> None:
-    """Raise UsageError unless `local` is a 1-D tensor with a dtype that MPI windows support."""
+    """Raise UsageError unless `local` is a 1-D tensor with a dtype that one-sided MPI operations support."""
     check_tensor(local, "window")
     if local.dim() != 1:
         raise UsageError(f"window() requires a 1-D tensor, but got {describe_tensor(local)}. Pass x.view(-1).")
     if local.dtype not in WINDOW_DTYPES:
         raise UsageError(
-            f"window() does not support {dtype_name(local)}, which MPI cannot add. "
+            f"window() got a {dtype_name(local)} tensor, but one-sided MPI operations do not support that dtype. "
             "Use float32, float64, int32 or int64."
         )
 
@@ -166,41 +168,44 @@ def check_shared(local: Tensor) -> None:
 
 
 def check_slice(x: Tensor, start: int, local: Tensor, owner: int, length: int, operation: str) -> None:
-    """Raise UsageError unless `x` has the window's dtype and fits into rank `owner`'s buffer at offset `start`.
+    """Raise UsageError unless a one-sided read or write of `x` has the right dtype and stays inside the target buffer.
 
-    `length` is the number of elements in that buffer.
+    The access begins at offset `start` of rank `owner`'s buffer, which has `length` elements and the dtype of `local`.
     """
     check_tensor(x, operation)
     if x.dtype != local.dtype:
         raise UsageError(
-            f"{operation}() got {describe_tensor(x)}, but the window holds {dtype_name(local)}. "
-            "Convert the tensor to the window's dtype."
+            f"{operation}() got a {dtype_name(x)} tensor, but the one-sided window's buffer is {dtype_name(local)}. "
+            f"Convert the tensor to {dtype_name(local)}."
         )
     if not 0 <= start <= length - x.numel():
         raise UsageError(
-            f"{operation}() of elements {start} to {start + x.numel()} is out of range for rank {owner}'s window "
-            f"of {length} elements."
+            f"{operation}() tried to access elements {start} to {start + x.numel()}, which is out of range for "
+            f"rank {owner}'s one-sided window of {length} elements."
         )
 
 
 def check_get_accumulate(x: Tensor, out: Tensor) -> None:
-    """Raise UsageError unless `out` has the same element count and dtype as `x`."""
+    """Raise UsageError unless the output `out` of `Window.get_accumulate` has the size and dtype of its input `x`."""
     check_tensor(out, "get_accumulate")
     if out.numel() != x.numel() or out.dtype != x.dtype:
         raise UsageError(
-            f"get_accumulate() of {describe_tensor(x)} requires `out` to have the same size and dtype, "
-            f"but got {describe_tensor(out)}."
+            "get_accumulate() requires `out` to have the same size and dtype as `x`, "
+            f"but `out` is {describe_tensor(out)} and `x` is {describe_tensor(x)}."
         )
 
 
 def check_fetch_add(local: Tensor, owner: int, index: int, length: int) -> None:
-    """Raise UsageError unless the window's dtype is int64 and `index` lies inside rank `owner`'s buffer."""
+    """Raise UsageError unless `Window.fetch_add` targets an int64 buffer and `index` is in range."""
     if local.dtype != torch.int64:
         raise UsageError(
-            f"fetch_add() requires an int64 window, but got {dtype_name(local)}. Open a separate window for counters."
+            f"fetch_add() works only on int64 counters, but this one-sided window holds {dtype_name(local)}. "
+            "Pass an int64 tensor to window()."
         )
     if not 0 <= index < length:
-        raise UsageError(f"fetch_add() index {index} is out of range for rank {owner}'s window of {length} elements.")
+        raise UsageError(
+            f"fetch_add() index {index} is out of range for rank {owner}'s one-sided window of {length} elements."
+        )
 
 
 def encode_record(record: Json) -> bytes:
@@ -209,7 +214,8 @@ def encode_record(record: Json) -> bytes:
         return json.dumps(record).encode()
     except (TypeError, ValueError) as error:
         raise UsageError(
-            f"gather() cannot serialize the record as JSON ({error}). Use only dicts, lists, strings, numbers and None."
+            f"The object passed to gather() is not JSON-serializable ({error}). "
+            "Use only dicts, lists, strings, numbers and None."
         ) from None
 
 

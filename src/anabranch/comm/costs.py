@@ -194,7 +194,7 @@ class Ledger:
         return Account(self._clocks[rank], computing, waiting, communicating, self._sent[rank])
 
     def close(self) -> None:
-        """Finish recording the timeline by adding each rank's last time interval to the list `spans`.
+        """Finish the timeline by recording each rank's last time interval in `spans`.
 
         No intervals may be recorded afterwards.
         """

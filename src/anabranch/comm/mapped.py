@@ -29,7 +29,7 @@ class SharedMemoryUnavailable(CommunicationError):
 
 
 def get_machine_id() -> str:
-    """Return an ID that is equal for processes that can share memory.
+    """Return an ID of this machine. Processes with the same ID can share memory.
 
     It identifies the running kernel and the file system of the shared-memory directory.
     """

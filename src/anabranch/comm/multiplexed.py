@@ -44,7 +44,7 @@ class Address(NamedTuple):
 
 @dataclass(eq=False)
 class Envelope:
-    """The sender and content of one message, or an empty slot that a pending receive is waiting to have filled.
+    """A container for one message and its sender's rank.
 
     A posted receive has no `content` yet, and its `source` is None if it accepts any sender.
     """
@@ -90,7 +90,7 @@ class Multiplexer:
         self._pending_sends.append(self.processes.isend(content, process, _CONTENT))
 
     def post_receive(self, source: int | None, address: Address) -> Envelope:
-        """Return an `Envelope` for the next message from `source`. It stays empty until the message arrives."""
+        """Start a receive from rank `source`, and return the container that holds the message once it arrives."""
         arrived = self._arrived.get(address, [])
         if envelope := next((message for message in arrived if source in (None, message.source)), None):
             arrived.remove(envelope)
@@ -343,15 +343,15 @@ class MultiplexedCommunicator:
         return frozenset()
 
     def shrink(self) -> NoReturn:
-        """Raise Unsupported, because multiplexed ranks cannot continue after a failure."""
+        """Raise Unsupported, because ranks that share a process cannot continue after a failure."""
         raise _make_unsupported_error("Continuing after a worker failure")
 
     def shared(self, local: Tensor) -> NoReturn:  # noqa: ARG002
-        """Raise Unsupported, because multiplexed ranks have no shared memory."""
+        """Raise Unsupported, because shared memory requires one process per rank."""
         raise _make_unsupported_error("Shared memory")
 
     def window(self, local: Tensor) -> NoReturn:  # noqa: ARG002
-        """Raise Unsupported, because multiplexed ranks have no one-sided windows."""
+        """Raise Unsupported, because one-sided communication requires one process per rank."""
         raise _make_unsupported_error("A one-sided window")
 
     def _address(self, rank: int, tag: int) -> Address:

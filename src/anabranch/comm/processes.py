@@ -36,7 +36,7 @@ _SHARED_ERRORS = {kind.__name__: kind for kind in (UsageError, DataError, Diverg
 
 
 class Session(Protocol):
-    """A connection among all ranks that lasts for one library call, such as `fit`.
+    """A connection among all ranks that stays open during one Anabranch API call, such as `fit`.
 
     The user's program continues after the session ends, even if the call fails.
     """
@@ -135,7 +135,7 @@ def await_ranks(absent: Callable[[], str]) -> None:
         limit = float(os.environ.get(JOIN_SECONDS, _DEFAULT_JOIN_SECONDS))
     except ValueError:
         raise UsageError(
-            f"Invalid value {os.environ[JOIN_SECONDS]!r} for {JOIN_SECONDS}. Set it to a number of seconds."
+            f"The environment variable {JOIN_SECONDS} must be a number of seconds, but is {os.environ[JOIN_SECONDS]!r}."
         ) from None
     start, notified = time.monotonic(), False
     while missing := absent():

@@ -146,7 +146,7 @@ class OrderedReducer(ABC):
         return False
 
     def _count_chunks(self, length: int) -> list[int]:
-        """Return the number of elements that each rank reduces."""
+        """Divide `length` elements among the ranks, and return how many each rank reduces."""
         return compute_chunks(length, self._size)[0]
 
     def _get_chunk_buffer(self, x: Tensor, counts: Sequence[int]) -> Tensor:

@@ -76,8 +76,8 @@ class StagingCommunicator(CommunicatorWrapper):
         if local.device.type != self._device.type:
             return self._comm.shared(local)
         raise Unsupported(
-            f"Processes cannot share memory on {self._device.type}. Use {flag('world')} simulated, or a strategy that "
-            "sends messages, such as downpour."
+            f"This strategy needs shared memory, but processes cannot share memory on {self._device.type}. "
+            f"Use {flag('world')} simulated, or a strategy that sends messages, such as 'downpour'."
         )
 
     def split_by_node(self) -> Self:
@@ -85,7 +85,7 @@ class StagingCommunicator(CommunicatorWrapper):
         return self.alone()
 
     def window(self, local: Tensor) -> AbstractContextManager[Window]:
-        """Open a window whose buffer is in CPU memory, even if `local` is on the device."""
+        """Open a buffer for one-sided communication. It is in CPU memory, even if `local` is on the GPU."""
         return self._window(local)
 
     def _wrap(self, comm: Communicator) -> Self:

@@ -32,8 +32,9 @@ def _make_group(options: _DistributedBackendOptions, _backend_options: object) -
     rank = ranks[options.group_rank]
     if max(ranks) >= world.Get_size() or rank != world.Get_rank():
         raise UsageError(
-            f"torch.distributed considers this process rank {rank} of at least {max(ranks) + 1}, but in MPI it is rank "
-            f"{world.Get_rank()} of {world.Get_size()}. Launch with mpirun or srun instead of torchrun, "
+            "torch.distributed and MPI disagree: torch.distributed considers this process "
+            f"rank {rank} of at least {max(ranks) + 1}, but in MPI it is rank {world.Get_rank()} of "
+            f"{world.Get_size()}. Launch with mpirun or srun instead of torchrun, "
             "and do not set the rank or world size yourself."
         )
     tag = zlib.crc32(options.group_id.encode()) % _TAGS  # The tag separates groups that are created concurrently.

@@ -128,7 +128,9 @@ def check_reduction(x: Tensor, op: ReduceOp.RedOpType, operation: str) -> None:
     if op not in OPS:
         raise UsageError(f"{operation} on MPI does not support {op.name}. Scale the tensor first and use ReduceOp.SUM.")
     if x.dtype not in REDUCIBLE | {torch.bool}:
-        raise UsageError(f"{operation} on MPI cannot reduce {dtype_name(x)} tensors. Convert to another dtype.")
+        raise UsageError(
+            f"{operation} on MPI cannot reduce {dtype_name(x)} tensors. Convert to a dtype such as float32 or int64."
+        )
     if op == ReduceOp.AVG and not x.is_floating_point():
         raise UsageError(f"{operation} cannot average {dtype_name(x)} tensors. Convert to float64 or use ReduceOp.SUM.")
     if op in _BITWISE and x.is_floating_point():

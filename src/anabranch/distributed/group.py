@@ -276,7 +276,7 @@ class MpiProcessGroup(ProcessGroup):
         return work
 
     def _check_parts(self, parts: Sequence[Tensor], local: Tensor, operation: str) -> None:
-        """Raise a UsageError unless `parts` holds one tensor per rank, matching this rank's tensor `local`.
+        """Raise a UsageError unless the list `parts` has one tensor per rank and is compatible with `local`.
 
         All tensors must have the dtype of `local`, and this rank's tensor must also have its size.
         """
@@ -286,8 +286,9 @@ class MpiProcessGroup(ProcessGroup):
             raise UsageError(f"{operation} needs a list of {self._size} tensors, one per rank, but got {len(parts)}.")
         if parts[self._rank].numel() != local.numel() or any(x.dtype != local.dtype for x in parts):
             raise UsageError(
-                f"{operation} got mismatched tensors. Use one dtype for all, and the same size for this rank's input "
-                "and output."
+                f"{operation} got mismatched tensors: {describe_tensor(local)} and a list of "
+                f"{', '.join(map(describe_tensor, parts))}. All must have the same dtype, and list entry "
+                f"{self._rank} must have {local.numel()} elements."
             )
 
     def _check_full_size(self, full: Tensor, part: Tensor, operation: str) -> None:
@@ -301,11 +302,12 @@ class MpiProcessGroup(ProcessGroup):
             )
 
     def _count_elements(self, x: Tensor, rows: Sequence[int]) -> list[int]:
-        """Convert the all-to-all split sizes `rows` from rows of `x` to numbers of elements, one per rank."""
+        """Return the number of elements of `x` for each rank in an all-to-all, given the split sizes in `rows`."""
         length = len(x)
         if not rows and length % self._size:
             raise UsageError(
-                f"all_to_all cannot divide {length} rows evenly over {self._size} ranks. Pass split sizes."
+                f"all_to_all cannot divide {length} rows evenly over {self._size} ranks. "
+                "Pass input_split_sizes and output_split_sizes."
             )
         rows = rows or [length // self._size] * self._size
         if len(rows) != self._size or sum(rows) != length:

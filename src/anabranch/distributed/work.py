@@ -277,7 +277,10 @@ class MessageWork(Work):
 
     def _source_rank(self) -> int:
         if not isinstance(self._request, AnySourceReceive) or self._request.source is None:
-            raise Unsupported("The source rank is available only after a recv from any rank. Call wait() on it first.")
+            raise Unsupported(
+                "The sender's rank is available only for a completed irecv(src=None). "
+                "Receive with src=None, and call wait() before source_rank()."
+            )
         return self._request.source
 
     def source_rank(self) -> int:

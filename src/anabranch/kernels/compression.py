@@ -56,7 +56,7 @@ def from_int8(scales: Array, message: Array, out: Array) -> None:
 
 @compiled
 def to_top_k(x: Array, error: Array, indices: Array, values: Array) -> None:
-    """Encode the k elements of x + error with the largest magnitudes, and store the residual in `error`.
+    """Select the k largest-magnitude elements of x + error for sending, and keep the unsent remainder in `error`.
 
     Their positions go to `indices` [k], and their bfloat16 values to `values` [k]. Ties go to the lowest index. `x` has
     at most REGION elements.

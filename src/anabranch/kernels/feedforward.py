@@ -117,7 +117,7 @@ def softmax_delta(x: Array, bias: Array, labels: Array, total: Array) -> float:
         for j in range(x.shape[1]):
             normalizer += math.exp(logits[j] - largest)
         if not 0 <= labels[i] < len(logits):
-            raise IndexError("A class label is out of range. Labels must be from 0 to the number of classes - 1.")
+            raise IndexError("A class label is out of range. Labels must be at least 0 and below the class count.")
         loss += math.log(normalizer) + largest - logits[labels[i]]
         for j in range(x.shape[1]):
             p = math.exp(logits[j] - largest) / normalizer

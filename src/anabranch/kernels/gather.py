@@ -14,7 +14,7 @@ def gather_scaled(features: Array, index: Array, scale: Array, shift: Array, out
     """
     for i in range(len(index)):
         if not 0 <= index[i] < len(features):
-            raise IndexError("A row index is negative or exceeds the last row of the features.")
+            raise IndexError("Cannot gather the batch: a row index is negative or exceeds the dataset's last row.")
         row = features[index[i]]
         for j in range(len(row)):
             out[i, j] = store(np.float32(row[j]) * scale[j] + shift[j], out)

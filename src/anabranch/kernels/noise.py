@@ -65,7 +65,7 @@ class Noise:
         self.state[:] = state.numpy().view(np.uint64)
 
     def words(self, rows: int, columns: int, offsets: UnitOffsets = ALL_UNITS) -> Array:
-        """Draw random 16-bit integers of shape [rows, columns].
+        """Draw random 16-bit integers ("words") of shape [rows, columns].
 
         Each row consumes whole 64-bit words, including the words for the units of other shards.
         """
@@ -110,7 +110,7 @@ def _draw(state: Array, words: Array) -> None:
 
 @kernel_helper
 def draw_shard_words(state: Array, words: Array) -> None:
-    """Fill `words` with the random bits for this rank's shard of a layer, for one example.
+    """Draw the random bits that one example needs to sample this rank's shard of a layer, into the array `words`.
 
     The RNG skips the bits that belong to the other ranks' shards. `state` comes from `Noise.get_shard_state`.
     """
@@ -143,7 +143,7 @@ def sfc64(state: Array, words: Array) -> None:
 
 
 def sample_per_example(probability: Tensor, indices: Tensor, seed: int) -> Tensor:
-    """Draw Bernoulli samples from `probability`, using random numbers fixed by `seed` and each example's index.
+    """Draw Bernoulli samples that depend on each example's index and `seed`, but not on how examples are batched.
 
     Args:
         probability: Probability of each unit, [rows, columns]. The result has the same dtype.

@@ -18,9 +18,9 @@ _MIDDLE = np.float32(0.5)
 
 @compiled
 def sample_hidden(x: Array, bias: Array, noise: Array, scale: float, states: Array, total: Array) -> None:
-    """Sample binary hidden `states` with probabilities p = sigmoid(x + bias), and set x = scale · p.
+    """Sample an RBM's binary hidden units into `states`, given their pre-activations `x`.
 
-    `states` has shape [rows, units].
+    The probabilities are p = sigmoid(x + bias), and `x` becomes scale · p. `states` has shape [rows, units].
 
     The column sums of the new `x` are added to `total`. A state is 1 if the next 16-bit word of the RNG stream `noise`,
     plus 0.5, is less than 2^16 p.
@@ -38,7 +38,10 @@ def sample_hidden(x: Array, bias: Array, noise: Array, scale: float, states: Arr
 
 @compiled
 def hidden_mean(x: Array, bias: Array, scale: float, total: Array) -> None:
-    """Set x = scale · sigmoid(x + bias) in place, and add its column sums to `total`."""
+    """Overwrite the hidden units' pre-activations `x` with their activation probabilities, times `scale`.
+
+    That is, x = scale · sigmoid(x + bias). The column sums of the result are added to `total`.
+    """
     for i in range(x.shape[0]):
         for j in range(x.shape[1]):
             x[i, j] = store(scale * sigmoid(load(x[i, j]) + bias[j]), x)
@@ -63,7 +66,10 @@ def mean_difference(x: Array, y: Array, total: Array) -> None:
 
 @compiled
 def visible_mean(x: Array, bias: Array, linear: bool) -> None:
-    """Set x = sigmoid(x + bias) in place, or x = x + bias if the units are `linear` (Gaussian)."""
+    """Overwrite the visible units' pre-activations `x` with their expected values.
+
+    These are sigmoid(x + bias), or x + bias if the units are `linear` (Gaussian).
+    """
     for i in range(x.shape[0]):
         for j in range(x.shape[1]):
             y = load(x[i, j]) + bias[j]
@@ -155,10 +161,10 @@ def _log_product(factors: Array) -> float:
 
 @compiled
 def sum_softplus(exp_x: Array, exp_y: Array, group_size: int) -> Array:
-    """Return the sum of softplus terms in an RBM's partition function, for each state of a layer.
+    """Sum softplus(x + y) over the units of an RBM layer, given exp(x) and exp(y), to compute the partition function.
 
-    For state s, this is Σ_i log(1 + exp_x[i, s] · exp_y[i]). To save logarithms, `group_size` factors are multiplied
-    before each one is taken.
+    The result has one sum per state s of the other layer: Σ_i log(1 + exp_x[i, s] · exp_y[i]). To save logarithms,
+    `group_size` factors are multiplied before each one is taken.
     """
     units, states = exp_x.shape
     total, product = np.zeros(states), np.ones(states)

@@ -36,7 +36,7 @@ def momentum_step(
 def finish_momentum_step(
     w: Array, v: Array, first: int, rest: Array, rate: float, momentum: float, decay: float
 ) -> None:
-    """Finish an SGD step with momentum, when the gradient of the first `first` weights is already in the buffer `v`.
+    """Finish an SGD step whose momentum buffer `v` is already partly updated, and update the weights `w` in place.
 
     `v[:first]` must already hold momentum · v + g. Weight decay applies only to those elements. `rest` is the gradient
     of the remaining weights.

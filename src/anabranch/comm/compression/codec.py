@@ -45,7 +45,7 @@ class Codec(Protocol):
 
     @property
     def effort(self) -> float:
-        """The relative compute cost of this codec.
+        """The compute time of this codec, as a multiple of the time of an SGD update.
 
         It is the time to encode and decode one element, divided by the time to update one weight by SGD with momentum.
         """
@@ -171,10 +171,10 @@ class TopKCodec:
         return min(count, math.ceil(self.fraction * count))
 
     def _split_regions(self, x: Tensor, error: Tensor, message: Tensor) -> list[tuple[Tensor, Tensor, Tensor]]:
-        """Split the three tensors into matching blocks, and return a list of (x, error, message) views.
+        """Split the values, their compression error and the message into the blocks that top-k handles separately.
 
-        Each block covers up to `REGION` elements of `x`. Each view of `message` has shape [2, k] and holds the block's
-        indices and values.
+        The result has one (x, error, message) triple of views per block of up to `REGION` elements of `x`. Each view of
+        `message` has shape [2, k] and holds the block's indices and values.
         """
         regions = torch.split(x, REGION)
         counts = [self._count_selected(len(region)) for region in regions]
@@ -250,8 +250,8 @@ def make_codec(name: str) -> Codec | None:
     codecs |= {"fp4": FewBits(4), "1bit": FewBits(1)}
     if parse_powersgd_rank(name):
         raise UsageError(
-            f"{flag('compress')} {name} cannot be used in this configuration, because PowerSGD requires two "
-            "synchronous allreduces over complete weight matrices. Use fp4, 1bit or topk."
+            f"{flag('compress')} {name} works only when whole weight matrices are averaged by a blocking allreduce, "
+            f"which this run does not do. Set {flag('compress')} to 'fp4', '1bit' or 'topk'."
         )
     if kind == "topk":
         return TopKCodec(_parse_fraction(fraction, name) if separator else _DEFAULT_FRACTION)

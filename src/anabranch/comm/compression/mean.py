@@ -76,7 +76,7 @@ class BucketedMean:
             bucket.begin(x, self.error)
 
     def serve(self) -> None:
-        """Average this rank's chunk of every bucket over all ranks, and send the result to all ranks.
+        """Do this rank's share of the allreduce: average one chunk of every bucket and send it to all ranks.
 
         This blocks until the other ranks' values for those chunks have arrived.
         """
@@ -144,13 +144,13 @@ class _Bucket:
         )
 
     def try_serve(self) -> bool:
-        """Average this rank's chunk and send the mean, if all ranks' values have arrived. Return True once sent."""
+        """Do this rank's share of the averaging if its inputs have arrived, and return whether that share is done."""
         if self._row_receives is not None and self._row_receives.done():
             self._serve()
         return self._row_receives is None
 
     def wait_for_rows(self) -> None:
-        """Wait for all ranks' values for this rank's chunk, then send their mean to all ranks."""
+        """Wait for every rank's contribution to the chunk that this rank averages, then send the mean to all ranks."""
         if self._row_receives is not None:
             self._row_receives.wait()
             self._serve()

@@ -264,8 +264,8 @@ class MpiCommunicator:
         checks.check_window(local)
         if Feature.WINDOW not in self.provides:
             raise Unsupported(
-                f"An MPI window needs all {self.size} ranks on one node, because remote access stalls until the target "
-                "rank calls MPI. Use dedicated parameter server ranks, or launch on one node."
+                f"One-sided MPI communication needs all {self.size} ranks on one node, but they are on several nodes, "
+                "where it would stall. Use dedicated parameter server ranks, or launch on one node."
             )
         try:
             with open_window(self._comm, local, self._failures) as window:

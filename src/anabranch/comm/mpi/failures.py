@@ -79,7 +79,7 @@ def is_ulfm_enabled() -> bool:
 
 
 class FailureTracker:
-    """Tracker of the failed ranks of one MPI communicator.
+    """A tracker that detects which ranks of an MPI communicator have failed, and raises the matching errors.
 
     Attributes:
         ulfm_enabled: Whether MPI fault tolerance (ULFM) is enabled.

@@ -41,9 +41,9 @@ class _Transfer(Protocol):
         ...
 
     def is_moving(self) -> bool:
-        """Return whether the other rank is known to have started its matching send or receive.
+        """Return whether the data transfer is known to be in flight, because the peer rank has also started it.
 
-        If it has, the transfer will finish soon.
+        Such a transfer will finish soon.
         """
         ...
 
@@ -216,7 +216,7 @@ def start_sending(
 def get_receive_buffer(
     status: MPI.Status, source: int, out: Tensor
 ) -> tuple[NDArray[Any] | None, CommunicationError | None]:
-    """Return (buffer, error) for receiving an incoming MPI message into `out`.
+    """Return the buffer in which to receive an MPI message meant for `out`, and a size-mismatch error or None.
 
     The error is None unless the size of the message differs from that of `out`. A mismatched message is received into a
     scratch buffer, because its sender would otherwise block forever. The buffer is None if MPI cannot determine the

@@ -138,7 +138,7 @@ def open_window(comm: MPI.Intracomm, local: Tensor, failures: FailureTracker) ->
 
 
 def _check_space(comm: MPI.Intracomm, size: int) -> None:
-    """Raise SharedMemoryUnavailable on all ranks if shared memory has no room for a `size`-byte window. Collective.
+    """Raise SharedMemoryUnavailable on all ranks unless shared memory has room for `size` bytes. Collective.
 
     MPI itself would fail on one rank only, or create a sparse file that ends in SIGBUS.
     """
@@ -151,13 +151,14 @@ def _check_space(comm: MPI.Intracomm, size: int) -> None:
     needed = size + size // 20 + (1 << 20)  # Open MPI demands 5% more, and adds its own state.
     if int(free) < needed:
         raise SharedMemoryUnavailable(
-            f"An MPI window needs {needed:,} bytes of shared memory, but {folder} has {int(free):,} bytes free. "
-            f"Free up space there, enlarge it (Docker: --shm-size), or use {flag('server', 'ranks:1')}."
+            f"One-sided MPI communication needs {needed:,} bytes of shared memory, but {folder} has only "
+            f"{int(free):,} bytes free. Free or enlarge that space (Docker: --shm-size). "
+            f"Alternatively, {flag('server', 'ranks:1')} uses messages instead of shared memory."
         )
 
 
 def _gather_lengths(comm: MPI.Intracomm, local: Tensor) -> list[int]:
-    """Return the length of every rank's window buffer `local`, after checking that all have the same dtype."""
+    """Gather the length of every rank's tensor `local`, and check that all ranks use the same dtype."""
     local_info = torch.tensor([local.numel(), _CODES[local.dtype]])
     gathered = torch.empty(comm.Get_size(), 2, dtype=torch.int64)
     comm.Allgather(as_mpi_buffer(local_info), as_mpi_buffer(gathered))
@@ -166,8 +167,8 @@ def _gather_lengths(comm: MPI.Intracomm, local: Tensor) -> list[int]:
         if code != _CODES[local.dtype]:
             other = str(list(_TYPES)[code]).removeprefix("torch.")
             raise CommunicationError(
-                f"The window has dtype {dtype_name(local)} on rank {comm.Get_rank()} but {other} on rank {rank}. "
-                "Open it with the same dtype on all ranks."
+                f"window() got a {dtype_name(local)} tensor on rank {comm.Get_rank()}, but {other} on rank {rank}. "
+                "Pass the same dtype on all ranks."
             )
     counts: list[int] = lengths.tolist()
     return counts

@@ -36,7 +36,8 @@ def _duplicate_world(expected: int) -> MPI.Intracomm:
         library = MPI.Get_library_version().split(",")[0].strip()
         raise UsageError(
             f"{expected} ranks were started, but {library} reports {actual}. Launch with that library's mpirun "
-            "(or srun --mpi=pmix), or set MPI4PY_LIBMPI to the libmpi.so of your mpirun."
+            "(or srun --mpi=pmix), because the launcher and the MPI library must match. "
+            "To load another library instead, set MPI4PY_LIBMPI to its libmpi.so."
         )
     comm, request = MPI.COMM_WORLD.Idup()
     # Each Test call advances the duplication by only one step.
@@ -81,7 +82,7 @@ session = MpiSession
 
 
 def speaks() -> bool:
-    """Return whether this failing rank should print its error message, which under MPI is always True.
+    """Return True, because under MPI every failing rank should print its own error message.
 
     MPI aborts the other ranks before they can print theirs.
     """

@@ -94,7 +94,7 @@ class Collective(PeerWait):
         return f"{self.call.name} #{self.number} ({len(self.payloads)} of {self.group.size} arrived)"
 
     def needs(self, rank: int) -> bool:  # noqa: ARG002
-        """Return whether this collective is still waiting for `rank`, which is true of every rank until it finishes."""
+        """Return True until this collective has finished, because it depends on every rank."""
         return not self.finished
 
 
@@ -190,7 +190,7 @@ def _join(collective: Collective, kind: str, rank: int, call: Call, payload: obj
     group = collective.group
     if collective.call != call:
         raise CommunicationError(
-            f"Collective call #{collective.number} is {collective.call.describe()} "
+            f"The ranks called different collectives: call #{collective.number} is {collective.call.describe()} "
             f"on {format_ranks(collective.payloads)}, but {call.describe()} on rank {rank}. "
             "All ranks must call the same collectives in the same order."
         )
@@ -230,7 +230,7 @@ def _finish(collective: Collective, kind: str, combine: Callable[[list[Any]], R]
 
 
 def group_by_color(colors_and_keys: Sequence[tuple[int | None, int]]) -> list[list[int]]:
-    """Compute the subgroups of a communicator split from every rank's (color, key) pair.
+    """Return the ranks of each subgroup of `Communicator.split`, given every rank's (subgroup ID, sort key) pair.
 
     Ranks with the same color form one subgroup, sorted by (key, rank).
     """

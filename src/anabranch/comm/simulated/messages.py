@@ -156,7 +156,7 @@ class Mailbox:
             queue.remove(message)
 
     def is_ready(self, receive: PendingReceive) -> bool:
-        """Return whether `receive` can finish without blocking, because its message has arrived or never will."""
+        """Return whether waiting for `receive` would end at once, either with its message or with an error."""
         message = self.find_match(receive)
         if message is None:
             return receive.source in receive.group.failed_ranks() or receive.group.revoked

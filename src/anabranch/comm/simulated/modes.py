@@ -17,7 +17,7 @@ class Modes(NamedTuple):
 
 
 class _Guard(threading.local):
-    """A container for the guard object that keeps torch's inference mode enabled.
+    """Thread-local storage for the active `torch.inference_mode` context manager.
 
     Destroying a guard would reset the mode, so each guard is kept alive until the next one replaces it.
     """

@@ -133,7 +133,7 @@ class Scheduler:
             modes.restore(initial_modes)
 
     def turn_seconds(self, coroutine: RankCoroutine) -> float:
-        """Return the total wall-clock seconds spent executing `coroutine`, which must be the one now running."""
+        """Return the total wall-clock seconds spent so far on executing the currently running rank, `coroutine`."""
         return coroutine.seconds + time.perf_counter() - self._resumed_at
 
     def elapse(self, coroutine: RankCoroutine, seconds: float) -> None:

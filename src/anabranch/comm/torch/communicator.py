@@ -58,12 +58,12 @@ class LocalWindow:
         part.add_(x.view(-1))
 
     def start_get(self, owner: int, out: Tensor, start: int = 0) -> Request:
-        """Run `get` and return a completed request."""
+        """Copy a slice of the buffer into `out` immediately, and return an already completed request."""
         self.get(owner, out, start)
         return CompletedRequest()
 
     def start_accumulate(self, owner: int, x: Tensor, start: int = 0) -> Request:
-        """Run `accumulate` and return a completed request."""
+        """Add `x` to the buffer at offset `start` immediately, and return an already completed request."""
         self.accumulate(owner, x, start)
         return CompletedRequest()
 
@@ -337,8 +337,8 @@ class TorchCommunicator:
         checks.check_window(local)
         if self.size > 1:
             raise Unsupported(
-                f"torch.distributed does not support one-sided windows. Use a dedicated server with {flag('server')} "
-                f"ranks:1, or use {flag('world')} mpi."
+                "torch.distributed does not support MPI-style one-sided windows. "
+                f"Use a dedicated server with {flag('server')} ranks:1, or use {flag('world')} mpi."
             )
         yield LocalWindow(local)
 

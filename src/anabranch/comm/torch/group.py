@@ -33,7 +33,7 @@ _MAX_LISTED_RANKS = 8  # Maximum number of missing ranks listed in a message.
 
 @dataclass(frozen=True)
 class Rendezvous:
-    """The result of the torch.distributed rendezvous: what this process needs to connect to the other ranks.
+    """The details that this process needs to connect to the other torch.distributed ranks.
 
     Attributes:
         store: Key-value store shared by all ranks, with no keys from an earlier rendezvous.

@@ -56,7 +56,7 @@ class Group:
     members: tuple[int, ...]
 
     def make_peer_lost_error(self, ranks: Iterable[int]) -> PeerLost:
-        """Return a PeerLost error for the failed global `ranks`, renumbered as ranks of this communicator."""
+        """Return a PeerLost error for the failed `ranks`, converted from global to this communicator's numbering."""
         return PeerLost(self.members.index(rank) for rank in ranks if rank in self.members)
 
 
@@ -186,7 +186,7 @@ class MessageRouter:
         return self._group.recv([as_bytes(memory)], header.source, header.number) if header.count else None
 
     def await_header(self, receipt: GlooReceiveRequest, timeout: float | None) -> None:
-        """Block until the header of a message for the pending receive `receipt` arrives.
+        """Block until a sender announces a message that matches the receive request `receipt`.
 
         Raises PeerLost if no sender is left. After `timeout` seconds, cancels the receive and raises ReceiveTimeout.
         """
@@ -198,12 +198,12 @@ class MessageRouter:
                 is None
             ):
                 self._expected.remove(receipt)
-                raise ReceiveTimeout(f"No message arrived within {timeout} s.")
+                raise ReceiveTimeout(f"recv() timed out: no message arrived from another rank within {timeout} s.")
         if receipt.header is None:
             self.check_sources(receipt)
 
     def check_sources(self, receipt: GlooReceiveRequest) -> None:
-        """Raise an error if a rank failure prevents the pending receive `receipt` from completing.
+        """Raise an error if the receive request `receipt` cannot complete because a rank has failed.
 
         The error is RankFailed if another rank reported an exception, and PeerLost if the awaited sender is gone.
         """

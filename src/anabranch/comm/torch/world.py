@@ -15,8 +15,9 @@ def join(expected: int) -> TorchCommunicator:
     started = count_process_group_ranks() or count_torchrun_ranks() or 1
     if started != expected:
         raise UsageError(
-            f"Expected {expected} ranks, but found {started}. Launch with `torchrun --nproc-per-node {expected}`, "
-            f"or pass {flag('workers')} to `anabranch train`."
+            f"The run needs {expected} ranks, but torch.distributed has {started}. "
+            f"Launch with `torchrun --nproc-per-node {expected}`, "
+            f"or let `anabranch train` start the ranks by passing {flag('workers')}."
         )
     return _get_world_communicator()
 

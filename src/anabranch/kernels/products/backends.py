@@ -145,7 +145,8 @@ class MatmulBackends(NamedTuple):
         if len(names) not in (1, 3) or not known.keys() >= set(names):
             raise UsageError(
                 f"{flag('products')} {name} is not available for {str(dtype).removeprefix('torch.')} on this machine. "
-                f"Use auto, {PLAIN}, or one of {', '.join(known)} (or three of these, as UP,DOWN,ACROSS)."
+                f"Available backends: {', '.join(known)}. Pass one of them, 'auto' or '{PLAIN}'. "
+                "Three comma-separated backends set the forward, input-gradient and weight-gradient matmuls separately."
             )
         return cls(*(known[backend] for backend in names * (3 // len(names))))
 

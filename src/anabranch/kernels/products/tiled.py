@@ -139,7 +139,7 @@ def prefetch(_typing: Any, memory: Any, _at: Any) -> Any:
 
 @intrinsic
 def claim(_typing: Any, counter: Any) -> Any:
-    """Atomically increment counter[0] and return its previous value."""
+    """Claim the next block of work for this thread: atomically increment counter[0] and return its previous value."""
     return types.int64(counter), lambda _c, b, _s, args: b.atomic_rmw("add", args[0], ir.IntType(64)(1), "monotonic")
 
 
@@ -287,9 +287,9 @@ def _multiply_slice(
 
 @_jitable
 def _multiply_dense(a: Matrix, panel: Any, c: Matrix, m: int, depth: int, columns: int, beta: Any) -> None:
-    """Compute c = beta · c + a @ panel for a dense `a`, in tiles of six rows that stay in registers.
+    """Compute c = beta · c + a @ panel for a dense `a`, where `panel` is a block of the right-hand matrix.
 
-    An incomplete last tile repeats its final row.
+    It works in tiles of six rows that stay in registers. An incomplete last tile repeats its final row.
     """
     x, y, xs, ys = floats(a[0]), floats(c[0]), a[1], c[1]
     for i0 in range(0, m, 6):
