@@ -14,9 +14,9 @@ _RESUME = "resume"  # takes a directory on the command line, but True in Python
 
 
 def flag(name: str, value: object = None) -> str:
-    """Return a placeholder for the option `name`, for use in an error message.
+    """Return a marker for error messages that is later spelled as a command-line flag or a Python argument.
 
-    The placeholder is shown as `--batch-size` on the command line and as `batch_size` in Python.
+    The option `name` is shown as, for example, `--batch-size` on the command line and as `batch_size` in Python.
 
     Args:
         name: Name of the option as in `config.toml`, such as "batch_size".
@@ -39,9 +39,9 @@ class AnabranchError(Exception):
 
     @property
     def marked(self) -> str:
-        """The error message with its option placeholders unexpanded, for embedding in another error.
+        """The raw error message, before option names are spelled for the command line or for Python.
 
-        `flag` creates the placeholders.
+        It still holds the markers that `flag` creates, so it can be embedded in another error.
         """
         return super().__str__()
 
@@ -115,7 +115,7 @@ class PeerLost(CommunicationError):
 
 
 class RankFailed(CommunicationError):
-    """An error raised on the other ranks when one rank raises an exception but its process stays alive."""
+    """An error that tells a rank that another rank has raised an exception, although that process is still alive."""
 
 
 class RunLost(AnabranchError):

@@ -193,7 +193,10 @@ def generate_loading_code(trained: TrainedRun, network: nn.Module, file: Path) -
 
 
 def _loads_with_torch(trained: TrainedRun, network: nn.Module) -> bool:
-    """Return whether `load_state_dict` can load the exported tensors into a newly built module."""
+    """Return whether a newly built model has the same tensor names and shapes as the exported `network`.
+
+    If so, `load_state_dict` can load the exported tensors.
+    """
     config = trained.config
     fresh_state = build_unchecked_model(config.model, config.training.seed, config.training.numerics).state_dict()
     exported = {name: tensor.shape for name, tensor in state_tensors(network).items()}

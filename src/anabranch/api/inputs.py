@@ -89,7 +89,7 @@ def needs_integer_scaling(module: nn.Module, x: Array, batch_size: int | None = 
 
 @dataclass(frozen=True)
 class FitInputs:
-    """The Python objects passed to `fit`, which cannot be stored in a `Config`.
+    """The arguments of `fit` that are Python objects, such as the model and data, and do not fit in a `Config`.
 
     Attributes:
         model: A module, or the name of a model.
@@ -297,8 +297,8 @@ def build_fit_config(inputs: FitInputs, options: dict[str, Any]) -> Config:
     PhaseOptions.of(config.training).check_momentum()
     if config.data.validation_fraction and not config.monitored_fraction:
         raise UsageError(
-            f"{flag('validation_fraction')} requires {flag('patience')} or {flag('keep', 'best')}. Add one of them, or "
-            "pass the held-out examples as the test argument."
+            f"{flag('validation_fraction')} requires {flag('patience')} or {flag('keep', 'best')}. Without either, "
+            "the validation set would be unused. Add one of them, or pass the held-out examples as the test argument."
         )
     if inputs.strategy is not None:
         _make_trial_strategy(config, inputs)  # rejects invalid strategy options before any data is loaded
@@ -306,7 +306,7 @@ def build_fit_config(inputs: FitInputs, options: dict[str, Any]) -> Config:
 
 
 def _make_trial_strategy(config: Config, inputs: FitInputs) -> Strategy:
-    """Create a provisional instance of the training strategy, with default optimizer settings.
+    """Create a throwaway instance of the training strategy, for checking the options before the data is loaded.
 
     The run's actual optimizer settings depend on the data.
     """
@@ -330,7 +330,7 @@ def load_fit_data(config: Config, inputs: FitInputs, comm: Communicator | None =
 
 
 def resolve_fit_run(config: Config, inputs: FitInputs, dataset: Dataset, parts: UserObjects, cores: int) -> ResolvedRun:
-    """Resolve the settings that `fit` left at their defaults, and return the run, ready for training.
+    """Fill in the automatic settings of `fit`, and return a `ResolvedRun` that is ready for training.
 
     The user's module is copied for the other workers in this process.
     """
@@ -369,7 +369,7 @@ _RULE_OPTIONS = ("optimizer", "learning_rate", "momentum", "schedule", "warm_up"
 
 
 def describe_strategy(strategy: StrategyLike, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the options that record `strategy` in config.toml.
+    """Return the config.toml entries that describe `strategy`, which is a name, a class or an object.
 
     For a strategy object they include its optimizer settings and parameter placement. An object is rejected if the
     `options` of `fit` contain optimizer settings too.
@@ -381,7 +381,8 @@ def describe_strategy(strategy: StrategyLike, options: Mapping[str, Any]) -> dic
     if ignored := [name for name in _RULE_OPTIONS if options[name] is not None]:
         raise UsageError(
             f"{' and '.join(ignored)} cannot be combined with a strategy object, which has its own optimizer settings. "
-            f"Set them there, as in {type(strategy).__name__}(Rule('sgd', learning_rate=0.1)), or pass the class."
+            f"Pass them to its constructor, as in {type(strategy).__name__}(Rule('sgd', learning_rate=0.1)), or pass "
+            "the strategy class instead of an object."
         )
     check_is_strategy(strategy, type(strategy).__name__)
     rule, capabilities = rule_of(strategy), capabilities_of(strategy)

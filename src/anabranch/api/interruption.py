@@ -20,7 +20,7 @@ from anabranch.utils.signals import StopFlag
 
 
 class _InterruptOnCollect(weakref.ref[Any]):
-    """A weak reference that raises `KeyboardInterrupt` when the result of an interrupted `fit` is discarded.
+    """A weak reference that re-raises Ctrl-C as `KeyboardInterrupt` if the caller discards the result of `fit`.
 
     Its callback is `interrupt_main` itself, which receives this object as the signal number. A callback written in
     Python would not work, because exceptions raised inside a weakref callback are discarded.
@@ -31,7 +31,7 @@ class _InterruptOnCollect(weakref.ref[Any]):
 
 
 class _Last:
-    """A marker object whose garbage collection signals that the result of an interrupted `fit` was discarded.
+    """A sentinel that an interrupted `fit` stores in its result, to detect when that result is garbage-collected.
 
     The result releases it after all its other attributes.
 
@@ -41,7 +41,7 @@ class _Last:
 
 
 class InterruptedFlag:
-    """The descriptor for `Fit.interrupted`, which tells whether Ctrl-C stopped the training.
+    """The descriptor behind `Fit.interrupted`, a flag that is true if Ctrl-C stopped the training.
 
     Reading the attribute cancels the pending `KeyboardInterrupt`.
     """
@@ -63,7 +63,10 @@ class InterruptedFlag:
 
     @staticmethod
     def raise_if_pending() -> None:
-        """Raise the `KeyboardInterrupt` that the previous `fit` deferred, unless `Fit.interrupted` was read."""
+        """Raise `KeyboardInterrupt` if Ctrl-C stopped the previous `fit` and the caller has not noticed.
+
+        Reading `Fit.interrupted` counts as noticing.
+        """
         if threading.current_thread() is not threading.main_thread():
             return  # only the main thread catches Ctrl-C
         pending, InterruptedFlag._pending = InterruptedFlag._pending, None
@@ -86,7 +89,7 @@ class UntilInterrupted:
 
     @property
     def limit(self) -> int:
-        """The maximum number of epochs of the wrapped criterion."""
+        """The maximum number of epochs to train."""
         return self._criterion.limit
 
     def done(self, errors: Sequence[float]) -> bool:

@@ -59,7 +59,7 @@ class TrainedRun:
 
     @property
     def output_name(self) -> str:
-        """The name of the model's outputs in messages and exports: "codes", "predictions" or "logits"."""
+        """The kind of model output: "logits" (classifier), "predictions" (regression) or "codes" (RBM features)."""
         return "codes" if self.network is None else "predictions" if self.config.model.outputs == "linear" else "logits"
 
     @property

@@ -1,4 +1,4 @@
-"""Building blocks for running a training strategy by hand: each worker's `Task`, and communicators.
+"""Building blocks for running a strategy without `fit`: a worker's model and data (`task`), and communicators.
 
 Every worker runs the same function::
 
@@ -50,7 +50,7 @@ def task(
     stopping: Stopping | None = None,
     monitor: Monitor | None = None,
 ) -> Task:
-    """Create one worker's `Task`: the model, loss and shard of `data` that a strategy needs to train.
+    """Bundle one worker's model, loss and shard of `data` into the `Task` object that a strategy trains.
 
     The strategy trains `model` in place.
 

@@ -33,7 +33,7 @@ class _Casts(Enum):
 
 
 class _Choice:
-    """Cached decision on whether a module's weights and inputs must be cast for its `forward` to run.
+    """A cache of the dtype casts that a half-precision module needs for its `forward` to run.
 
     The choices are no casts, casts of the weights, or casts of both weights and inputs.
     All workers' copies of a module share one instance.
@@ -47,9 +47,9 @@ class _Choice:
 
 
 def original_dtype_fallback(module: nn.Module) -> AbstractContextManager[None]:
-    """Return a context in which a half-precision `module` still runs after its weights are converted to float32.
+    """Return a context in which `module` falls back to its original half precision if it fails in float32.
 
-    If `forward` fails with float32 weights, it is retried in the dtypes that the module has at this call.
+    The original dtypes are those that the module has at this call.
 
     A half-precision or mixed-dtype module may have casts like `x.bfloat16()` in its code, which clash with the float32
     weights of `fit`. The weights then stay in float32 as master copies and are cast to their original dtypes for each
@@ -124,7 +124,7 @@ class _Forward:
         return _cast(output, master)
 
     def _begin_backward(self, casts: list[Tensor], _: Tensor) -> None:
-        """Make the module use its tensors in their original dtypes, such as bfloat16, during the backward pass.
+        """Swap in the module's original-dtype (such as bfloat16) weights `casts` until the backward pass ends.
 
         Activation checkpointing needs them, because it reruns the forward pass.
         """

@@ -106,9 +106,9 @@ class Predictor:
             preparation = load_preprocessing(trained.config, data_note)
         except UsageError as error:
             raise UsageError(
-                f"The run in {trained.folder.path} did not store its feature scaling, and its training data "
-                f"({trained.config.data.data}) is missing or has changed. Restore the data, or use anabranch evaluate "
-                "with --data, --scale and --predictions."
+                f"Cannot scale the inputs: the run in {trained.folder.path} did not store its feature scaling, and its "
+                f"training data ({trained.config.data.data}) is missing or has changed. Restore the data, or choose "
+                "a scaling yourself with `anabranch evaluate RUN --data DATA --scale METHOD --predictions FILE.csv`."
             ) from error
         classifies = trained.network is not None and not preparation.targets
         return cls(

@@ -88,8 +88,8 @@ class Fit:
     def _predictor(self) -> Predictor:
         if self.predictor is None:
             raise UsageError(
-                "Prediction is not available for a module that takes several inputs or the batches of a collate_fn. "
-                "Call the module directly, on unscaled inputs as in training."
+                "Prediction is not available, because the module takes several inputs or was trained with a custom "
+                "collate_fn. Call the module directly, on unscaled inputs as in training."
             )
         return self.predictor
 
@@ -155,14 +155,14 @@ class Fit:
 
 
 class History(Callback):
-    """A callback that records the epochs of a run and each rank's total throughput."""
+    """A callback that collects the statistics of every epoch, and each rank's throughput over the whole run."""
 
     def __init__(self) -> None:
         self.epochs: list[Epoch] = []
         self.workers: dict[int, Throughput] = {}
 
     def on_epoch(self, epoch: Epoch) -> None:
-        """Record the epoch, and add its throughput to each rank's total."""
+        """Store the statistics of `epoch`, and update each rank's cumulative throughput."""
         self.epochs.append(dataclasses.replace(epoch, workers=()))
         for worker in epoch.workers:
             self.workers[worker.rank] = _add_throughput(self.workers.get(worker.rank), worker)

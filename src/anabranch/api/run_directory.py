@@ -23,7 +23,7 @@ from anabranch.utils.notices import notice
 
 
 def inherit_stored_settings(config: Config) -> Config:
-    """Return `config` with its automatically chosen settings fixed to the values of the run being resumed.
+    """Return `config` with its automatic settings replaced by the values that the resumed run used.
 
     If the run directory holds no run, return `config` unchanged.
     """
@@ -79,7 +79,7 @@ def _check_cluster(folder: RunDirectory, cluster: Cluster | None, *, augmented: 
 
 @dataclass(frozen=True)
 class LegacyBehavior:
-    """Behavior of an earlier release that a resumed run must keep.
+    """Compatibility flags for resuming a run that an older Anabranch release started.
 
     Attributes:
         frozen_loss: Whether the parameters of the loss are left untrained.

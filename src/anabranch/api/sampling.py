@@ -170,7 +170,7 @@ RGB_CHANNELS = 3  # red, green and blue
 
 @dataclass(frozen=True, eq=False)
 class Clamping:
-    """Inputs for class-conditional sampling: the target class and the hidden bias offsets of each Gibbs chain.
+    """The class that each Gibbs chain is clamped to, and the hidden bias offsets that impose this class.
 
     Attributes:
         labels: Class of each chain, [count].

@@ -183,7 +183,7 @@ def _is_unscaled_in_legacy_run(method: Scale, division: DataSplits) -> bool:
 
 
 def _check_width(new_data: DataSplits, run_scaling: Scaling, config: Config) -> None:
-    """Raise a `UsageError` if the run's per-column scaling has a different number of features than `new_data`.
+    """Raise a `UsageError` if `new_data` has a different number of features than the run's fitted scaler.
 
     This check also covers custom modules, whose input size is unknown.
     """
@@ -201,8 +201,10 @@ def _select_and_scale(
     undivided = part == "train" and division.test is None
     split_name = "training" if part == "train" else part
     if examples is None or (undivided and not allow_unsplit):
-        held_out = "" if part == "validation" else f", or hold out a test set with {flag('test_fraction')}"
-        raise UsageError(f"{division.name} has no separate {split_name} set. Remove {flag('part')}{held_out}.")
+        or_hold_out_test_set = "" if part == "validation" else f", or hold out a test set with {flag('test_fraction')}"
+        raise UsageError(
+            f"{division.name} has no separate {split_name} set. Remove {flag('part')}{or_hold_out_test_set}."
+        )
     description = "all examples" if undivided else f"{split_name} set"
     return Selection(
         f"{division.name}, {description}",
@@ -264,7 +266,8 @@ def write_predictions(trained: TrainedRun, selection: Selection, path: Path) -> 
         )
     if trained.config.model.outputs == "linear":
         raise UsageError(
-            "--predictions requires a classifier, but this run is a regression. Use: anabranch predict RUN DATA"
+            "--predictions requires a classifier, but this run trained a regression model. Use `anabranch predict RUN "
+            "DATA` instead."
         )
     outputs = count_outputs(trained.network, selection, trained.config)
     names = get_output_class_names(trained.folder.read_data_record(), selection.class_names, outputs)

@@ -79,8 +79,8 @@ def execute_fit(
     device, module = config.training.device, None if isinstance(inputs.model, str) else inputs.model
     if cluster is not None and module is not None and device != "cpu" and gpus.count():
         raise UsageError(
-            "cluster cannot be combined with training your own module on a GPU, because the module is timed on the "
-            "CPU. Remove device or cluster."
+            "A simulated cluster (cluster=...) cannot be used with your own module on a GPU (device=...), because the "
+            "module is timed on the CPU. Remove device or cluster."
         )
     with (
         using_device(device, module),
@@ -93,8 +93,8 @@ def execute_fit(
         backend = config.parallel.world
         if cluster is not None and backend in PROCESS_BACKENDS:
             raise UsageError(
-                f"cluster requires simulated workers, but the backend is '{backend}'. Remove cluster, or pass "
-                "backend='simulated'."
+                f"The cluster argument requires simulated workers, but the backend is '{backend}'. Remove that "
+                "argument, or pass backend='simulated'."
             )
         with open_session(backend) if backend in PROCESS_BACKENDS else nullcontext() as comm:
             is_leader = comm is None or comm.rank == 0

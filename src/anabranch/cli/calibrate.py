@@ -98,7 +98,8 @@ def _check_options(options: CalibrateArguments) -> list[int]:
         )
     if started and options.ranks is not None:
         raise UsageError(
-            f"--ranks cannot be used under a launcher, whose {started} ranks are measured. Remove --ranks."
+            f"--ranks cannot be used under mpirun or srun, because calibration then measures the {started} ranks that "
+            "are already running. Remove --ranks."
         )
     if options.findings is None and path.exists() and not options.overwrite:
         raise UsageError(f"{path} already exists. Add --overwrite to replace it, or choose another --out.")

@@ -322,15 +322,15 @@ def _select_examples(options: Arguments, trained: TrainedRun) -> Selection:
             width=trained.inputs,
             data_note=trained.folder.read_data_record(),
         )
-    for name, value in (
+    for option, value in (
         ("--test-fraction", options.test_fraction),
         ("--scale", options.scale),
         ("--labels", options.labels),
     ):
         if value is not None:
             raise UsageError(
-                f"{name} {value} requires --data, because the run's own dataset is always split and scaled as in "
-                f"training. Add --data, or remove {name}."
+                f"{option} {value} requires --data, because the run's own dataset is always split and scaled as in "
+                f"training. Add --data, or remove {option}."
             )
     return load_run_split(
         trained.config, options.part, width=trained.inputs, data_note=trained.folder.read_data_record()

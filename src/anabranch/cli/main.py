@@ -192,7 +192,7 @@ def _wrap_unexpected_error(error: Exception) -> AnabranchError:
 
 
 def _fail(error: AnabranchError, *, agreed: bool = True) -> int:
-    """Print `error` from a single rank and return its exit code.
+    """Print `error` once per job instead of on every rank, and return the error's exit code.
 
     The other ranks are aborted, unless all of them are already stopping.
     """
@@ -212,7 +212,10 @@ def _fail(error: AnabranchError, *, agreed: bool = True) -> int:
 
 
 def _report(error: AnabranchError, rank: int) -> None:
-    """Report the error of `rank`, adding the rank number unless it is 0 or the message already names a rank."""
+    """Print `error`, or pass it to the launcher process to print.
+
+    The message gets the number `rank`, unless that is 0 or the message already names a rank.
+    """
     message = f"anabranch: {error}" + ("" if rank == 0 or error.of_rank is not None else f" (rank {rank})")
     lost = error.lost if isinstance(error, RunLost) else error.who if isinstance(error, PeerLost) else ""
     ExitReport(error.exit_code, message, lost).send()

@@ -148,7 +148,10 @@ def _check_repeats(options: Arguments, paper: Paper) -> None:
 
 
 def _print_partial_results(reproduction: Reproduction, console: Console) -> None:
-    """Print the result tables for which all runs have finished. Also save them, unless complete results exist."""
+    """Print the result tables that an unfinished paper reproduction has completed so far.
+
+    Also save them, unless complete results exist.
+    """
     outcomes, total, folder = reproduction.read_finished(), len(reproduction.cells), reproduction.folder
     findings = reproduction.make_findings(outcomes)
     for table in findings.tables:
@@ -195,7 +198,10 @@ def _finish_output_files(findings: Findings, folder: Path, console: Console) -> 
 
 
 def _to_terminal_table(table: Comparison) -> Table:
-    """Return a terminal table without the empty or trivial columns, so that it fits in 80 characters."""
+    """Convert a table of reproduction results for display in an 80-column terminal.
+
+    Empty and trivial columns are dropped.
+    """
     heads, rows = table.format_rows()
     informative = [
         any(cells) and not (head == "runs" and set(cells) <= {"", "1"})

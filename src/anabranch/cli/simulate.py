@@ -88,7 +88,10 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _run_with_progress(sweep: Sweep, stages: Sequence[tuple[ResolvedRun, SimulationContext]], traced: int) -> list[Row]:
-    """Run the sweep and print the estimated remaining time. If it is interrupted, print the finished runs."""
+    """Simulate training with each worker count, log the estimated remaining time, and return the result rows.
+
+    If the sweep is interrupted, print the finished runs.
+    """
     rows: list[Row] = []
     started = {run.workers for run, _ in stages if sweep.directory.get_run(run.workers).path.exists()}
     finished = {workers for workers in started if sweep.directory.get_run(workers).simulation.exists()}
@@ -173,7 +176,7 @@ def extract_worker_counts(arguments: Sequence[str]) -> tuple[list[int], list[str
 
 
 def learning_table(rows: Sequence[Row]) -> Table:
-    """Return a table of the errors and losses of the runs."""
+    """Return a terminal table of the test error and training losses for each worker count."""
     result = Table(title="error by number of workers")
     error = f"{get_evaluation_split(rows)} {'result' if any(row['test_error'] is None for row in rows) else 'error'}"
     for name in ("workers", error, "loss per layer", "epochs", "wall-clock seconds"):

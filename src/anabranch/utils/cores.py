@@ -75,7 +75,7 @@ def estimate_standalone_cores() -> int:
 
 
 def choose_thread_count(parameters: int, batch: int, cores: int) -> int:
-    """Return the number of torch threads for a rank: `cores`, or 1 if the training step is too small to benefit.
+    """Return how many torch threads a rank should use: one per core, or just 1 for a small model and batch.
 
     Matmuls with 10 million multiplications take 0.2 ms on one core, which is about the cost of synchronizing two
     threads when another process competes for a core. The result never exceeds OMP_NUM_THREADS.
@@ -93,7 +93,7 @@ def _omp_threads() -> int:
 
 
 def compute_core_share(users: Sequence[int]) -> int:
-    """Return how many CPU cores one process gets when its i-th core is shared by `users[i]` processes.
+    """Return a process's fair share of CPU cores, where `users[i]` processes compete for its i-th core.
 
     The result is rounded down, but is at least 1.
     """
@@ -258,7 +258,7 @@ def format_load_warning(share: float) -> str:
 
 
 def _read_cpu_times() -> tuple[float, float, float]:
-    """Return a snapshot of three clocks, in seconds, for measuring the CPU load from other programs.
+    """Sample the wall-clock and CPU times, in seconds, from which the load of other programs is computed.
 
     They are the current time, the busy time of the usable cores, and the CPU time of this process and its descendants.
     """

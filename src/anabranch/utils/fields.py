@@ -15,7 +15,10 @@ _KEY = "option"  # in a field's metadata
 
 
 class DefaultFloat(float):
-    """A float that marks an option as left at its default, so that Anabranch may adjust the value."""
+    """A float subclass for default values, which distinguishes them from values that the user set.
+
+    Anabranch may adjust an option that was left at its default.
+    """
 
 
 Usual = DefaultFloat  # deprecated
@@ -178,7 +181,7 @@ def _find_declaration(cls: Any, member: Field[Any]) -> Option | None:
 
 
 def _bind(declaration: Option, member: Field[Any]) -> Option:
-    """Return a copy of the option `declaration` with the name and default of the dataclass field `member` filled in."""
+    """Complete an option's `declaration` with the name and default value of its dataclass field `member`."""
     default_text = f"{member.default:g}" if isinstance(member.default, float) else str(member.default)
     flag = member.name if declaration.flag == "" else declaration.flag
     return replace(

@@ -79,7 +79,10 @@ def format_regression_metrics(scores: Mapping[str, float | None]) -> str:
 
 
 def format_likelihood_lines(estimate: Mapping[str, Any]) -> list[str]:
-    """Format the log-likelihood estimates of `anabranch.objectives.evaluation.partition`, one line per data split."""
+    """Format a model's estimated log-likelihood as one line per data split.
+
+    `estimate` comes from `anabranch.objectives.evaluation.partition`.
+    """
     metric, lines = "log-likelihood at least" if estimate["bound"] else "log-likelihood", []
     for name, split in estimate["parts"].items():
         nats, low, high = ("unknown" if x is None else f"{x:.2f}" for x in (split["nats"], *split["interval"]))

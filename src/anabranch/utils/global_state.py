@@ -15,7 +15,7 @@ _open: defaultdict[type, list[AbstractContextManager[Any]]] = defaultdict(list)
 
 @contextmanager
 def exclusive(change: AbstractContextManager[T]) -> Iterator[T]:
-    """Enter `change`, a context manager that modifies global state, while holding a lock against other threads.
+    """Enter the context manager `change` under a lock, so that only one thread at a time alters global state.
 
     Use this function for context managers that alter and restore process-wide state.
 

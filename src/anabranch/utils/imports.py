@@ -18,7 +18,7 @@ _STANDARD_LIBRARY = Path(sysconfig.get_path("stdlib"))
 
 @dataclass(frozen=True)
 class ImportOption:
-    """The description of an option that takes an import path (module:name), for use in error messages.
+    """The wording of error messages for an option that names Python code, such as `--model module:function`.
 
     Attributes:
         option: Name of the option, such as "model".

@@ -52,7 +52,10 @@ class ExitReport:
         return cls(int(code), sentence, lost) if code else None  # a full file system leaves the file empty
 
     def send(self) -> None:
-        """Write this report for the launcher, unless another rank already has. Without a launcher, print to stderr."""
+        """Write this exit report to the file that the launcher process reads.
+
+        Only the first rank's report is kept. Without a launcher, print the message to stderr.
+        """
         if (path := os.environ.get(REPORT)) is not None:
             try:
                 with Path(path).open("x", encoding="utf-8") as file:

@@ -151,7 +151,7 @@ def is_restarted(environment: Mapping[str, str] = os.environ) -> bool:
 
 
 def may_be_restarted(environment: Mapping[str, str] = os.environ) -> bool:
-    """Return whether this command might be a restart by torchrun or Slurm, including restarts that cannot be detected.
+    """Return whether torchrun or Slurm has restarted this command, or may have done so undetectably.
 
     A restart cannot be ruled out in a multi-node job that allows restarts, because each node's torchrun counts only the
     restarts that its own ranks caused.
@@ -207,7 +207,7 @@ def is_user_terminal(stream: IO[str], environment: Mapping[str, str] = os.enviro
 
 
 def find_killing_launcher(environment: Mapping[str, str] = os.environ) -> str:
-    """Return the name of this process's launcher if it kills its ranks on Ctrl-C: "mpirun", "srun", or else "".
+    """Return "mpirun" or "srun" if that launcher would kill this process on Ctrl-C, and otherwise "".
 
     Open MPI's mpirun kills its ranks within two seconds of SIGINT or SIGTERM. An mpirun that Anabranch started is
     shielded from both. srun kills its tasks immediately, unless --pty gave them a terminal that forwards the Ctrl-C.

@@ -18,7 +18,10 @@ from anabranch.utils.files import replacing, reserve_space, storage_error
 
 
 def serialize_tensors(tensors: Mapping[str, Tensor], metadata: dict[str, str] | None = None) -> bytes:
-    """Serialize `tensors` in the safetensors format. Devices are not recorded, and views are stored separately."""
+    """Serialize `tensors` to bytes in the safetensors format.
+
+    Devices are not recorded, and tensors that share storage are stored as separate copies.
+    """
     # safetensors rejects tensors that share storage, as views of flat parameters do, so copy them.
     cpu_tensors = {name: t.detach().to("cpu", copy=True).contiguous() for name, t in tensors.items()}
     return safetensors.torch.save(cpu_tensors, metadata)

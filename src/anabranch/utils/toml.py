@@ -153,7 +153,7 @@ def _load_tuple(value: Any, item_type: Any, where: _Location, name: str) -> tupl
             raise UsageError(f"{where}: {name} = {value!r} must be a list of numbers, such as {name} = [1, 2].")
         return tuple(_load_value(item, item_type, where, name) for item in value)
     if not isinstance(value, list) or not all(isinstance(item, dict) for item in value):
-        raise UsageError(f"{where}: {name} = {value!r} must be a list of tables, each under its own [[{name}]].")
+        raise UsageError(f"{where}: {name} = {value!r} has the wrong form. Write each entry as a [[{name}]] section.")
     return tuple(
         _load(item_type, item, _Location(f"{where.source}, entry {number}", f"[{name}]", where.remedy))
         for number, item in enumerate(value, 1)

@@ -147,7 +147,7 @@ def _set_tf32(allow: bool) -> None:
 
 
 def _new_switches() -> tuple[list[Any], list[Any]]:
-    """Return the `torch.backends` objects that have an `fp32_precision` setting, as a GPU list and a CPU list.
+    """Return the GPU and the CPU `torch.backends` objects that control TF32 through the newer `fp32_precision` API.
 
     These are the settings that the older `allow_tf32` API overwrites.
 

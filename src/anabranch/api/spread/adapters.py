@@ -57,7 +57,7 @@ class UserLoop(Objective):
 
     @property
     def weights(self) -> Tensor:
-        """The flat weights of shape [P], in at least float32 precision."""
+        """All P model weights as one flat vector, in at least float32 precision."""
         return self._flat.weights
 
     @property
@@ -93,19 +93,25 @@ class UserLoop(Objective):
         return 0.0, gradient
 
     def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002
-        """Let the user's optimizer take a step with the local gradients."""
+        """Let the user's optimizer take a step with this rank's own gradients.
+
+        The arguments are ignored, because the user's loop has already run the backward pass.
+        """
         self._update(replaced=False)
         return 0.0
 
     def step(self, gradient: Tensor, skip: Sequence[int] = ()) -> None:  # noqa: ARG002 - `used` makes `skip` redundant
-        """Step the user's optimizer with the flat `gradient`. Parameters that no rank used get no gradient."""
+        """Step the user's optimizer with the flat `gradient` that the strategy computed.
+
+        Parameters that no rank used get no gradient, so `skip` is ignored.
+        """
         for index, part in enumerate(split_into_views(gradient, self._flat.parameters)):
             if self.used[index] and not self.overflow:
                 self._set_gradient(index, part)
         self._update(replaced=True)
 
     def without_look_ahead(self) -> Tensor:
-        """Return the current weights. Nesterov look-ahead cannot be undone for a user-supplied optimizer."""
+        """Return the weights unchanged, because Nesterov look-ahead cannot be undone in the user's optimizer."""
         return self.weights
 
     def start_epoch(self, seed: int) -> None:
@@ -137,7 +143,10 @@ def find_sparse_parameters(module: nn.Module, parameters: Sequence[nn.Parameter]
 
 
 class UserLoopTask(Task):
-    """Adapter that presents the user's training loop to a strategy as a `Task`, with one dummy batch per step."""
+    """An adapter that makes the user's training loop look like the `Task` (model and data) that a strategy expects.
+
+    It yields one dummy batch per step.
+    """
 
     def __init__(self, loop: UserLoop, steps_per_epoch: int | None, restored: TaskState) -> None:
         super().__init__(loop, cast(Shard, SimpleNamespace(seed=0)), FixedEpochs(sys.maxsize), restored=restored)
@@ -150,11 +159,11 @@ class UserLoopTask(Task):
 
     @property
     def outer_optimizers(self) -> int:
-        """The number of optimizers that the strategy created for its own tensors, such as DiLoCo's outer weights."""
+        """The number of extra optimizers that the strategy created, such as DiLoCo's outer optimizer."""
         return len(self._state.optimizers)
 
     def optimizer(self, rule: Rule, weights: Tensor) -> FlatOptimizer:
-        """Return the optimizer for `weights`: the user's own for the model weights, or a new one for other tensors.
+        """Return the user's optimizer if `weights` are the model's weights, and otherwise create an optimizer.
 
         A new optimizer is built from the settings `rule`.
         """
@@ -177,7 +186,7 @@ class UserLoopTask(Task):
 
 
 class CheckedCommunicator:
-    """A communicator wrapper that calls `check()` before communicating.
+    """A communicator wrapper that runs the callback `check` before selected communication methods.
 
     `exchanges` lists the names of the methods that trigger the check.
     """
@@ -292,15 +301,15 @@ class WeightEditDetector:
         self.record_baseline()
 
     def record_baseline(self) -> None:
-        """Record the current weights as the baseline for detecting changes."""
+        """Save a sample of the current weights, against which later edits by the user are detected."""
         self._sample = self._weights[self._indices]
 
     def record_step(self) -> None:
-        """Set the threshold for detecting manual weight edits from the size of the optimizer's latest update."""
+        """Calibrate edit detection: a weight change far above this optimizer step's will count as a user edit."""
         self._threshold = _JUMP_FACTOR * (self._change() * self._optimized).max()
 
     def record_exchange(self) -> None:
-        """Accept the weights that the strategy has just synchronized as the new baseline for detecting manual edits.
+        """Record the weights after a synchronization, so that its changes are not mistaken for user edits.
 
         The detection threshold is raised to cover the change.
 
@@ -310,7 +319,7 @@ class WeightEditDetector:
         self.record_baseline()
 
     def inspect(self, *, any_size: bool = False) -> None:
-        """Check whether the user has overwritten the weights since the last check, and set `loaded` if so.
+        """Set `self.loaded` if the user has overwritten the weights since the last check.
 
         Only changes above the detection threshold count, unless `any_size` is true.
         """
@@ -326,11 +335,11 @@ class WeightEditDetector:
         self.announced = self.loaded = False
 
     def state(self) -> Tensor:
-        """Return the detector's flags and threshold as a tensor, for checkpoints."""
+        """Return a tensor for checkpoints that holds any detected weight edit and the detection threshold."""
         return torch.tensor([self.announced, self.loaded, float(self._threshold)], dtype=torch.float64, device="cpu")
 
     def restore(self, state: Tensor | None) -> None:
-        """Restore the detector from the checkpointed `state`, which may be None.
+        """Restore weight edit detection from a checkpoint's `state`, or reset it if `state` is None.
 
         The current weights become the baseline for detecting changes.
         """

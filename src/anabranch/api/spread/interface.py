@@ -165,17 +165,27 @@ def _resolve_strategy(strategy: str | Strategy, options: Mapping[str, Any], step
                 f"{', '.join(map(to_standard_name, accepted))}."
             )
         strategy = catalogue.strategy(strategy, DEFAULT_RULE, options)
-    elif options or isinstance(strategy, type) or rule_of(strategy) not in (None, DEFAULT_RULE, SIGNED_RULE):
+    elif isinstance(strategy, type):
         raise UsageError(
-            "spread does not accept a strategy class, a strategy object with a rule, or an object with separate "
-            "options. Pass a strategy name, or an object such as DiLoCo(every=100). Leave out its Rule (optimizer "
-            "settings), because spread uses your optimizer."
+            f"spread() does not accept the strategy class {strategy.__name__}. Pass a strategy name, or an object such "
+            "as DiLoCo(every=100)."
+        )
+    elif options:
+        raise UsageError(
+            f"spread() does not accept strategy options ({', '.join(map(to_standard_name, options))}) together with a "
+            "strategy object. Pass them to the object's constructor, as in DiLoCo(every=100)."
+        )
+    elif rule_of(strategy) not in (None, DEFAULT_RULE, SIGNED_RULE):
+        raise UsageError(
+            "spread() does not accept a strategy object with its own optimizer settings, because it uses your "
+            "optimizer. Create the strategy without a Rule, as in DiLoCo(every=100)."
         )
     capabilities = capabilities_of(strategy)
     if capabilities.controls_steps or not capabilities.self_contained:
         raise UsageError(
-            "spread does not support this strategy or one of its options. Use anabranch.fit, or choose one of "
-            f"{', '.join(catalogue.SELF_CONTAINED)} without the options balance, overlap, push and client_fraction."
+            "spread() does not support this strategy as configured. It supports "
+            f"{', '.join(catalogue.SELF_CONTAINED)}, but not their options 'balance', 'overlap', 'push' and "
+            "'client_fraction'. Use anabranch.fit for anything else."
         )
     if steps_per_epoch is not None and steps_per_epoch < 1:
         raise UsageError(f"steps_per_epoch must be at least 1, got {steps_per_epoch}.")
@@ -186,8 +196,8 @@ def _resolve_strategy(strategy: str | Strategy, options: Mapping[str, Any], step
         )
     if steps_per_epoch is None and getattr(strategy, "every", 1) is None:
         raise UsageError(
-            "This strategy averages once per epoch, but spread does not know the length of an epoch. Pass "
-            "steps_per_epoch, or set the averaging interval with every."
+            "This strategy averages once per epoch, but spread() does not know the length of an epoch. Pass "
+            "steps_per_epoch, or pass every=N to average every N steps."
         )
     return strategy
 

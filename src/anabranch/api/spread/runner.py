@@ -59,7 +59,7 @@ class Setup:
 
 @dataclass(frozen=True)
 class _GroupStatus:
-    """Changes that user code made on the ranks: reloaded weights, modified buffers and frozen parameters.
+    """Flags that tell whether the user's code on any rank has loaded weights, changed buffers or frozen parameters.
 
     An allreduce combines these flags before the strategy communicates.
 
@@ -311,7 +311,7 @@ class Runner:
         self._lockstep = self._built_in
 
     def _sync_status(self) -> _GroupStatus:
-        """Exchange status flags between the ranks, and check that all ranks are at the same step. Collective.
+        """Tell all ranks about user changes to the model, and check that they are at the same step. Collective.
 
         The flags tell, for example, whether the user has loaded weights or frozen parameters.
         The flags are exchanged at most once per step.

@@ -20,7 +20,7 @@ from anabranch.utils.notices import notice
 
 
 class BufferBroadcast:
-    """Broadcaster of rank 0's module buffers after each step, as `DistributedDataParallel` does.
+    """A helper that broadcasts the module's buffers from rank 0 after each step, as `DistributedDataParallel` does.
 
     This makes the `allreduce` strategy match DDP.
 
@@ -70,15 +70,16 @@ def unwrap_optimizers(wrapped: Any) -> list[Optimizer]:
     for optimizer in wrapped if isinstance(wrapped, Sequence) else [wrapped]:
         while hasattr(optimizer, "optimizer"):
             optimizer = optimizer.optimizer
-        kind = type(optimizer).__name__
+        class_name = type(optimizer).__name__
         if _class_names(optimizer) & _DISTRIBUTED_OPTIMIZERS:
             raise UsageError(
-                f"{kind} exchanges weights by itself, which conflicts with the strategy. Use a plain torch optimizer."
+                f"The optimizer {class_name} exchanges weights by itself, which conflicts with the strategy passed to "
+                "spread(). Use a plain torch optimizer."
             )
         if not hasattr(optimizer, "_optimizer_step_pre_hooks"):
             raise UsageError(
-                f"{kind} is not a torch optimizer with step hooks. Pass the torch.optim.Optimizer whose step() updates "
-                "the weights, or a list of them."
+                f"{class_name} is not a torch optimizer with step hooks. Pass the torch.optim.Optimizer whose step() "
+                "updates the weights, or a list of them."
             )
         optimizers.append(optimizer)
     if not optimizers:
@@ -138,7 +139,7 @@ class NoSyncHook:
         self._disable_sync(DistributedDataParallel._active_ddp_module)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Drop this hook's references when it is pickled or deep-copied, so that its module can still be saved.
+        """Pickle or deep-copy this hook as an empty placeholder, so that the hooked module can still be saved.
 
         The copy holds no communicator.
         """
@@ -222,7 +223,8 @@ def check_same_weights(
             "Something has changed them differently on each rank, such as the loop itself, a forward pass that writes "
             "to its weights, or different optimizer settings or states. Apply the same changes on all ranks."
         )
-        raise UsageError(f"The ranks have different values of {next(iter(differing))} after {steps:,} steps. {cause}")
+        parameter_name = next(iter(differing))
+        raise UsageError(f"The ranks have different values of {parameter_name} after {steps:,} steps. {cause}")
     for name, tensor in differing.items():
         tensor.copy_(leader_values[name])
     notice(

@@ -64,7 +64,7 @@ def _check_send(comm: Communicator) -> str:
 
 
 def _check_window(comm: Communicator) -> tuple[str, str]:
-    """Test one-sided get and accumulate between all ranks. Return an error message for each, or "" if it passed."""
+    """Test get and accumulate on an MPI one-sided window. Return an error message for each, or "" if it passed."""
     start, out = torch.arange(LENGTH) + float(comm.rank), torch.zeros(LENGTH)
     get_error, accumulate_error = "", ""
     with comm.window(start) as window:
