@@ -103,7 +103,7 @@ def _chunk_indices(n: int, bounded: bool) -> list[Tensor]:
 
 @dataclass(frozen=True)
 class Partitions:
-    """Statistics of a training set that is partitioned across ranks, combined over all partitions.
+    """Summary statistics of a whole training set, of which each rank loads only its own partition.
 
     Attributes:
         sizes: Number of training examples on each rank.
@@ -187,7 +187,7 @@ class Dataset:
     in_shape = with_shape  # deprecated
 
     def with_max_batch(self, size: int) -> "Dataset":
-        """Return a copy of the dataset that limits forward passes to `size` examples at a time.
+        """Return a copy of the dataset with `size` as the maximum number of examples per forward pass.
 
         If the test set already has a limit, it keeps that limit.
         """
@@ -200,7 +200,7 @@ class Dataset:
         return replace(self, train=change(self.train), test=change(self.test), validation=validation)
 
     def align_labels(self, outputs: int | None) -> "Dataset":
-        """Return the dataset with its labels renumbered, if necessary, to match the outputs of the model.
+        """Return the dataset with 1-based class labels if the model has an extra output for an unused class 0.
 
         If the source labels run from 1 to K and the model has K + 1 outputs, the labels are used as output indices and
         output 0 is unused. In all other cases the dataset is returned unchanged.
@@ -265,7 +265,10 @@ class Dataset:
                     f"Dataset {self.name} has regression targets, but classes={self.classes}. Set classes=0."
                 )
         elif self.classes < 1 and examples.labels is not None:
-            raise UsageError(f"Dataset {self.name} has class labels, but classes={self.classes}. Use 1 or more.")
+            raise UsageError(
+                f"Dataset {self.name} has class labels, but classes={self.classes}. Set classes to the number of "
+                "classes."
+            )
 
 
 def _increment_labels(part: Examples) -> Examples:

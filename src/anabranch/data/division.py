@@ -123,7 +123,10 @@ takes the ids, or None if the inputs are ordinary numeric features.
 def assemble(
     name: str, parts: RawSplits, config: DataConfig, *, pool: Pool | None = None, find_ids: FindIds | None = None
 ) -> Dataset:
-    """Build a `Dataset` by splitting, encoding and scaling the raw training and test examples (`parts`)."""
+    """Build a `Dataset` by splitting, encoding and scaling raw examples.
+
+    `parts` holds the raw training and test examples.
+    """
     division = split_and_encode(name, parts, config)
     if config.classes is None and not config.regression:
         check_plausible_classes(division.classes, len(parts.train) + len(parts.test or ()), division.classes - 1, name)
@@ -261,8 +264,8 @@ def with_validation_split(dataset: Dataset, fraction: float, seed: int) -> Datas
     """
     if isinstance(dataset.train, LazyExamples) and not dataset.train.can_split:
         raise UsageError(
-            f"The options {flag('patience')} and {flag('keep')} best need a validation set, which cannot be split from "
-            "an IterableDataset or a DataLoader with a custom sampler. Remove these options."
+            f"{flag('patience')} and {flag('keep', 'best')} need a validation set, but one cannot be split from an "
+            "IterableDataset or a DataLoader with a custom sampler. Remove these options."
         )
     train, validation = split(dataset.train, seed, fraction, _VALIDATION_STREAM)
     return replace(dataset, train=train, validation=validation)

@@ -91,9 +91,9 @@ def load_coursera_digits() -> Content:
     file = None if home is None else find_coursera_digits(home)
     if file is not None:
         return read_coursera_digits(file)
-    where = "ANABRANCH_DATA is not set" if home is None else f"there is no ex4data1.mat in {home}"
+    reason = "ANABRANCH_DATA is not set" if home is None else f"there is no ex4data1.mat in {home}"
     raise UsageError(
-        f"Cannot load coursera-digits: {where}, and the file has no licensed mirror to download from. "
+        f"Cannot load the dataset coursera-digits, because {reason}. Its file has no licensed mirror to download from. "
         "Set ANABRANCH_DATA to a directory that contains coursera_digits/ex4data1.mat."
     )
 
@@ -113,8 +113,8 @@ def read_coursera_digits(path: Path) -> Content:
     width = int(np.prod(content.x.shape[1:]))
     if content.y is None or width != _SIDE * _SIDE:
         raise DataError(
-            f"File {path} has {width} features {'without' if content.y is None else 'and'} labels, but the Coursera "
-            f"digits have {_SIDE * _SIDE} features and labels. Use the original ex4data1.mat."
+            f"File {path} has {width} features and {'no labels' if content.y is None else 'labels'}, but the Coursera "
+            f"digits have {_SIDE * _SIDE} features and a label per image. Use the original ex4data1.mat."
         )
     upright = content.x.reshape(-1, _SIDE, _SIDE).transpose(0, 2, 1)
     return Content(np.ascontiguousarray(upright), np.where(content.y == 10, 0, content.y))

@@ -35,7 +35,7 @@ class Column:
 
     @property
     def groups(self) -> list[int]:
-        """Sizes of the groups of model inputs that encode this column, such as [3] for three one-hot categories.
+        """The sizes of the unit groups that this column becomes: [k] for k one-hot categories, otherwise all 1.
 
         A categorical column is one group of Potts (softmax) units. Any other column has groups of size 1.
         """

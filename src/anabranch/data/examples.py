@@ -32,8 +32,8 @@ def cast_ids(stored: Tensor, ids: IdType, dtype: torch.dtype) -> Tensor:
     x = stored.to(target)
     if torch.promote_types(stored.dtype, target) != target and bool((changed := x != stored).any()):
         raise DataError(
-            f"The module takes {ids} inputs, but the data contain the value {stored[changed][0].item()}. "
-            "Pass the ids as integers, unscaled."
+            f"The model takes {ids} inputs, but the data contain the value {stored[changed][0].item()}, which that "
+            "dtype cannot represent. Pass token or category IDs as unscaled integers."
         )
     return x
 
@@ -202,7 +202,7 @@ class Examples:
 
     @cached_property
     def _by_feature(self) -> tuple[tuple[Array, Array], tuple[Array, Array]]:
-        """The per-feature arrays (scale, shift), once in float32 and once in float64."""
+        """The scale and shift of each feature as NumPy arrays, cached in both float32 and float64."""
         scale, shift = (x.double().expand(self.width).numpy() for x in (self.scale, self.shift))
         return (scale.astype(np.float32), shift.astype(np.float32)), (scale.copy(), shift.copy())
 

@@ -84,7 +84,7 @@ def encode_labels(
     *,
     own_numbers: bool = False,
 ) -> EncodedLabels:
-    """Convert the labels of all splits to class indices, with one numbering for all of them.
+    """Convert the training and test labels to class indices, using the same numbering in every split.
 
     Args:
         parts: Labels of each split: [n], [n, 1], or one-hot [n, classes].
@@ -128,9 +128,9 @@ def check_plausible_classes(classes: int, examples: int, high: int, name: str) -
     """
     if classes > max(examples, PLAUSIBLE_CLASSES):
         raise DataError(
-            f"The labels of {name} go up to {high:,}, but there are only {examples:,} examples. Number the classes "
-            f"from 0, or set their count with {flag('classes')} or anabranch.data.load(…, classes=…). For a "
-            f"regression, use {flag('problem', 'regression')}."
+            f"The labels of {name} go up to {high:,}, but there are only {examples:,} examples, so they are unlikely "
+            f"to be class indices. Number the classes from 0, or set their count with {flag('classes')} (classes= in "
+            f"anabranch.data.load). For a regression, use {flag('problem', 'regression')}."
         )
 
 
@@ -180,7 +180,7 @@ def _match_misspelled_labels(unknown: Sequence[str], names: Sequence[str], data_
 
 
 def _shifted_class_names(values: Array, names: Sequence[str]) -> tuple[str, ...] | None:
-    """Shift integer class `names` by one to match labels that count from 0 instead of 1, or vice versa.
+    """Return the integer class `names` shifted by one if the new labels are off by one (0-based versus 1-based).
 
     Return None if no shift is needed.
     """
@@ -275,10 +275,10 @@ def is_regression(y: Array | None, problem: Problem | None, data_name: str) -> b
     if y is None or y.dtype.kind not in "biuf" or not y.size:
         if problem == "regression":
             non_numeric = [] if y is None else [text for text in map(str, y.flat) if text.strip("+-.,0123456789")]
-            reason = f"has the target '{non_numeric[0]}'" if non_numeric else "has no targets"
+            has_text_or_no_targets = f"has the target '{non_numeric[0]}'" if non_numeric else "has no targets"
             raise DataError(
-                f"Regression requires numeric targets, but {data_name} {reason}. "
-                f"Select the target column with {flag('target')}."
+                f"Regression requires numeric targets, but {data_name} {has_text_or_no_targets}. Select the target "
+                f"column with {flag('target')}."
             )
         return False
     if problem in ("classification", "regression"):

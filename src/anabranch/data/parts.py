@@ -152,10 +152,7 @@ def _with_classes(content: Content, data_name: str, config: DataConfig, *, own_n
 
 
 def widen_integers(parts: RawSplits) -> RawSplits:
-    """Restore integer features from uint8 to int16, so that they are not scaled as if they were pixels.
-
-    Only features that were downcast to uint8 on loading are converted.
-    """
+    """Widen uint8 features to int16 if they were only downcast on loading, so they are not scaled like pixels."""
     if not parts.narrowed:
         return parts
     test = parts.test and _as_type(parts.test, torch.int16)
@@ -163,12 +160,14 @@ def widen_integers(parts: RawSplits) -> RawSplits:
 
 
 def _pairs(content: Content) -> tuple[tuple[Array | None, Array | None], tuple[Array | None, Array | None]]:
-    """Return (labels, features) for the training set and for the test set."""
     return (content.y, content.x), (content.y_test, content.x_test)
 
 
 def _as_column_vector(targets: Array, features: Array | None) -> Array:
-    """Transpose targets that are a row vector [1, n], as in MATLAB files, which have no one-dimensional arrays."""
+    """Transpose targets of shape [1, n] to [n, 1], and return other targets unchanged.
+
+    MATLAB files have such row vectors, because MATLAB has no one-dimensional arrays.
+    """
     is_row_vector = (
         targets.ndim == 2 and len(targets) == 1 and features is not None and len(features) == targets.shape[1]
     )
@@ -178,7 +177,7 @@ def _as_column_vector(targets: Array, features: Array | None) -> Array:
 def normalize_dtypes(
     train: Examples, test: Examples | None, kind: Kind, data_name: str
 ) -> tuple[Examples, Examples | None]:
-    """Convert the training and test features to a dtype that depends on their values, not on how they were stored.
+    """Choose the dtype of the training and test features from their values, so the file format does not matter.
 
     Equal values must give bitwise identical inputs, because rounding differences change the trained model. Images with
     integers from 0 to 255 become uint8, which takes the least memory. Tables stored as uint8 become float32.
@@ -210,8 +209,8 @@ def _check_same_scale(all_bounds: Sequence[Ranges], data_name: str) -> None:
         any(bounds.in_unit_interval for bounds in all_bounds)
         and max(bounds.maximum for bounds in all_bounds) >= BRIGHT_PIXEL
     ):
-        spans = [f"{bounds.minimum:g} to {bounds.maximum:g}" for bounds in all_bounds]
+        train_range, test_range = [f"{bounds.minimum:g} to {bounds.maximum:g}" for bounds in all_bounds]
         raise DataError(
-            f"The training set of {data_name} ranges from {spans[0]}, but the test set from {spans[1]}. "
-            "Store the features of both sets on the same scale."
+            f"The training features of {data_name} range from {train_range}, but the test features range from "
+            f"{test_range}. Store the features of both sets on the same scale."
         )

@@ -169,7 +169,10 @@ def keep_ids(ids: IdType) -> Scaling:
 def check_unscaled(ids: IdType | None, option: str) -> None:
     """Raise `UsageError` if the preprocessing `option` would alter ID features, such as token IDs."""
     if ids:
-        raise UsageError(f"The module takes ids, such as tokens, which {option} would corrupt. Remove that option.")
+        raise UsageError(
+            f"Cannot use {option}, because it would corrupt the IDs (such as token IDs) that the model takes as input. "
+            "Remove that option."
+        )
 
 
 def _fit_identity(train: Examples, kind: Kind) -> Scaling:  # noqa: ARG001 - every rule has the same signature

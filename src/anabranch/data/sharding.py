@@ -99,8 +99,9 @@ def epoch_batches(n: int, epoch: int, rank: int, size: int, seed: int, batch_siz
 
 
 def pass_batches(length: int, epoch: int, rank: int, seed: int, batch_size: int) -> list[Tensor]:
-    """Shuffle the positions in a shard of `length` examples and split them into batches of at most `batch_size`.
+    """Return one worker's shuffled batches for a full pass over its shard, as tensors of indices into the shard.
 
+    The shard has `length` examples, and each batch has at most `batch_size`.
     Unlike in `epoch_batches`, the number of batches does not depend on the shards of other ranks.
     """
     order = torch.randperm(length, generator=generator(_EPOCH_STREAM, seed, epoch, rank))
@@ -127,18 +128,18 @@ def check_sharding(n: int, size: int, batch_size: int) -> None:
         raise UsageError(f"The batch size must be at least 1, got {batch_size}.")
     smallest, uneven = n // size, n % size != 0
     if batch_size > smallest:
-        fewer = "" if size == 1 else ", or fewer workers"
+        or_fewer_workers = "" if size == 1 else ", or fewer workers"
         raise UsageError(
             f"Batch size {batch_size} is larger than {_describe_smallest_shard(n, size)}. "
-            f"Use {flag('batch_size')} {smallest} or less{fewer}."
+            f"Use {flag('batch_size')} {smallest} or less{or_fewer_workers}."
         )
     if batch_size == 1 and uneven:
         # Larger batches absorb the difference of one example; batches of one would leave a rank without any.
         workers = next(count for count in range(size, 0, -1) if n % count == 0)
-        larger = f"{flag('batch_size')} 2 or more, or " if smallest > 1 else ""
+        larger_batch_size_or = f"{flag('batch_size')} 2 or more, or " if smallest > 1 else ""
         raise UsageError(
             f"{n} examples do not divide evenly among {size} workers, so with batch size 1 some workers would have an "
-            f"empty last batch. Use {larger}{workers} worker{'s' * (workers > 1)}."
+            f"empty last batch. Use {larger_batch_size_or}{workers} worker{'s' * (workers > 1)}."
         )
 
 
@@ -153,7 +154,9 @@ def _check_workers(n: int, size: int) -> None:
     if size < 1:
         raise UsageError(f"The number of workers must be at least 1, got {size}.")
     if size > n:
-        raise UsageError(f"Cannot split {n} examples among {size} workers. Use at most {max(n, 1)}, or add data.")
+        raise UsageError(
+            f"Cannot split {n} examples among {size} workers. Reduce the number of workers to {max(n, 1)}, or add data."
+        )
 
 
 def _check_rank(rank: int, size: int) -> None:

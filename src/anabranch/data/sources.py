@@ -154,7 +154,7 @@ def build_config(arguments: Mapping[str, Any]) -> DataConfig:
 
 @contextmanager
 def report_out_of_memory(name: str) -> Iterator[None]:
-    """Report running out of memory while loading the dataset `name` as a `UsageError`.
+    """Convert out-of-memory errors raised while loading the dataset `name` to a `UsageError`.
 
     The message blames the data rather than the model.
     """
@@ -200,8 +200,8 @@ def _read_path(path: Path, config: DataConfig) -> RawSplits:
     if behavior.raw_labels:
         if content.words is not None:
             raise UsageError(
-                f"{path} has categorical or missing values, which the legacy data loading of {flag('rules')} 1 does "
-                "not support. Remove the option."
+                f"{path} has categorical or missing values, but {flag('rules')} 1 selects the data loading of release "
+                "0.1.0, which does not support them. Remove that option."
             )
         return from_arrays(content.x, content.y, content.x_test, content.y_test, str(path))
     # Only MATLAB counts from 1. In all other files the labels are the output indices of a user's module.
@@ -275,7 +275,7 @@ _CHUNK_VALUES = 1 << 22
 
 
 def iter_prediction_chunks(rows: Any, labels: str | None, schema: Schema, header: Header | None) -> Iterator[Content]:
-    """Yield the input data for prediction in chunks, along with each row's location in its source.
+    """Yield the rows to predict in chunks, with each row's line number, file name or index.
 
     If the source has a test set, its rows come last.
 
@@ -334,6 +334,7 @@ def _convert_rows(rows: Any, schema: Schema) -> Content:
             raise ValueError(f"Expected at least 2 dimensions, got shape {list(rows.shape)}")
     except (TypeError, ValueError) as error:
         raise UsageError(
-            f"Cannot read the input as rows ({error}). Pass an array [n, …], a DataFrame or a path."
+            f"Cannot convert the data for prediction to rows of features ({error}). Pass an array with one row per "
+            "example, a DataFrame or a path."
         ) from error
     return frame_content(rows, None, schema) if is_frame(rows) else Content(rows)

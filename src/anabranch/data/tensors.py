@@ -149,5 +149,5 @@ class Origin:
 
 
 def index_origin(n: int) -> Origin:
-    """Return the source locations of `n` examples in an array: the indices 0..n-1."""
+    """Return an `Origin` that identifies each of `n` examples by its array index."""
     return Origin("index", np.arange(n))

@@ -192,7 +192,6 @@ class AugmentedExamples:
 
     @cached_property
     def _epoch_seed(self) -> int:
-        """The random seed from which the current epoch's image transforms are derived."""
         return derive_seed(self.seed, _STREAM, self.epoch or 0)
 
     def _elastic_fields(self, seeds: Array) -> Array:

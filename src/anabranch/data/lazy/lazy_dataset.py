@@ -45,7 +45,7 @@ class LazyArray(np.ndarray[Any, Any]):
         return placeholder
 
     def examples(self, empty: Tensor, labels: Tensor | None) -> "LazyExamples":
-        """Create the lazily loaded examples that read their features from this placeholder's data source.
+        """Return `LazyExamples` that load their features on demand from this array's data source.
 
         `empty` has shape [0, features] and gives their width and dtype.
         """

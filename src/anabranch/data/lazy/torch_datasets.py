@@ -47,7 +47,7 @@ class ItemSource:
 
     @property
     def scan_length(self) -> int:
-        """Number of items that are read before training to collect labels and shapes: the whole dataset."""
+        """Number of items to inspect for labels and shapes before training, which is all of them."""
         return len(self)
 
     def read(self, rows: Array, epoch: int) -> Sample:
@@ -148,7 +148,7 @@ class StreamSource(ItemSource):
             return self.batch([items[position] for position in positions.tolist()], rows)
 
     def _reader_before(self, position: int) -> "_Reader":
-        """Return the open iterator that can reach `position` in the stream soonest, or a new one if all are past it."""
+        """Return the stream iterator that is closest to `position` without being past it, opening one if needed."""
         near = [reader for reader in self._readers if reader.place <= position]
         if near:
             return max(near, key=lambda reader: reader.place)

@@ -36,7 +36,10 @@ _FIRST_RELEASE = replace(
 
 
 def translate_rules(rules: Rules) -> Behavior:
-    """Return the settings that make data loading behave as it did in its version number `rules`."""
+    """Return the flags that reproduce a given version of the data loading, so that old runs can resume.
+
+    `rules` is the version number.
+    """
     if rules == CURRENT_RULES:
         return CURRENT
     return _FIRST_RELEASE if rules == 1 else _INTERMEDIATE

@@ -156,7 +156,10 @@ def _is_mostly_numeric(cells: list[str]) -> bool:
 
 
 def _precedes_data(cells: list[str], numeric: list[int], below: list[list[str]]) -> bool:
-    """Return whether a row precedes the data: it has text in numeric columns or, in a text table, only unique cells."""
+    """Return whether a row looks like a title or header rather than data.
+
+    Such a row has text in numeric columns or, if no column is numeric, only cells that never occur below it.
+    """
     if not below:
         return not any(is_number(cell) for cell in cells)
     if not numeric:

@@ -23,7 +23,7 @@ def features_of(data: object) -> Any:
 
 
 def is_table(data: object, schema: Schema) -> bool:
-    """Return whether `data` holds a DataFrame that needs column-by-column parsing, like a table file.
+    """Return whether `data` holds a DataFrame that must be parsed like a CSV file instead of used as an array.
 
     This holds for a single DataFrame, and for a pair whose features are a DataFrame with non-numeric, missing, ignored
     or weight columns.
@@ -66,8 +66,8 @@ def table_content(data: Any, test: Any, labels: str | None, schema: Schema) -> C
     paired, frames = not is_frame(data), [features_of(part) for part in (data, test) if part is not None]
     if test is not None and (is_frame(test) == paired or not is_frame(frames[1]) or set(frames[0]) != set(frames[1])):
         raise UsageError(
-            "The test data do not match the training data. Pass both as DataFrames or both as pairs (DataFrame, "
-            "targets), with the same columns."
+            "The test data do not match the training data in type or columns. Pass both as DataFrames or both as "
+            "pairs (DataFrame, targets), with the same columns."
         )
     if paired and labels is not None:
         raise UsageError(f"labels='{labels}' cannot be combined with a pair (features, targets). Remove one of them.")

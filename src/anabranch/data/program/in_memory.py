@@ -89,8 +89,8 @@ def _in_memory(sample: Sample, data_name: str) -> tuple[Array, Array | None]:
     lengths = sorted({len(array) for array in sample.inputs})
     if len(lengths) > 1:
         raise DataError(
-            f"The inputs of {data_name} have between {lengths[0]} and {lengths[-1]} rows. "
-            "All inputs must have the same number of rows."
+            f"The model inputs in {data_name} differ in length, from {lengths[0]} to {lengths[-1]} rows. All inputs "
+            "must have the same number of rows."
         )
     columns = ArraySource(Sample(sample.args, sample.kwargs, multi_input=True))
     return make_placeholder(columns, columns.arrays, np.float32), sample.target
@@ -122,7 +122,7 @@ def _is_mapped(x: Any) -> bool:
 
 
 def _check_lazy_options(x: Array, config: DataConfig, *, tested: bool) -> Scale:
-    """Check that the options are supported if `x` is loaded lazily, and return the feature scaling method to use.
+    """Reject options that lazily loaded features do not support, and return the feature scaling method to use.
 
     `tested` says whether the user passed test data.
     """
@@ -166,7 +166,7 @@ def _check_source(x: LazyArray, *, own_module: bool, tested: bool) -> None:
 
 
 def match_input_form(x: Array, y: Array | None, others: Array | None) -> tuple[Array, Array | None]:
-    """Convert the training or test set to the multi-input format if either set has several model inputs.
+    """Give the training and test sets the same batch format when either one has several model inputs.
 
     Return the features `x` and the labels `y` of one of the two sets, converted if necessary.
 
@@ -322,14 +322,14 @@ def _check_applicable(data: Source, test: Source | None, config: DataConfig) -> 
     """
     if (config.schema.ignored or config.schema.weights) and not isinstance(data, str):
         raise UsageError(
-            "The ignore and sample_weight options select columns by name, but the data have no column names. "
-            "Pass a DataFrame or a table file."
+            "The options ignore= and sample_weight= select columns by name, but the data have no column names. Pass a "
+            "DataFrame or a table file."
         )
     if isinstance(data, str | Dataset):
         if test is not None:
             raise UsageError(
-                "test= cannot be combined with a dataset name, a path or an anabranch.Dataset, which provide their own "
-                "test set. Remove test=."
+                "The test= argument cannot be combined with a dataset name, a path or an anabranch.Dataset, because "
+                "these provide their own test set. Remove the argument."
             )
         return
     for name, value in (("labels", config.labels), ("header", config.header)):
@@ -348,8 +348,8 @@ def _check_loaded(dataset: Dataset, config: DataConfig, *, weighted: bool, poole
         )
     if weighted or config.binarise or config.subsample != 1 or (config.problem == "regression" and not dataset.targets):
         raise UsageError(
-            "Sample weights and the options binarise, subsample and problem cannot be applied to an anabranch.Dataset "
-            "that is already loaded. Pass them to anabranch.load instead."
+            "Sample weights and the options binarise=, subsample= and problem= cannot be applied to an "
+            "anabranch.Dataset that is already loaded. Pass them to anabranch.load instead."
         )
 
 
@@ -377,7 +377,7 @@ def _collect_arrays(
 
 
 def _resolve_config(content: Content, config: DataConfig, as_pictures: Callable[[Array], bool] | None) -> DataConfig:
-    """Return `config` with the problem type and the feature scaling inferred from the data in `content`.
+    """Decide between classification and regression, choose the feature scaling, and return the updated `config`.
 
     The problem type is classification or regression.
     """
@@ -401,7 +401,10 @@ def _has_fractions(y: Array) -> bool:
 
 
 def _convert_arrays(content: Content, config: DataConfig) -> RawSplits:
-    """Convert arrays passed from Python to tensors. `config` must come from `_resolve_config`."""
+    """Convert the user's arrays to unscaled training and test examples.
+
+    `config` must come from `_resolve_config`.
+    """
     x, y, own_module = content.x, content.y, config.own_module
     text_labels = y is not None and y.dtype.kind in "OSU" and not isinstance(x, LazyArray)
     raw_labels = config.regression or config.behavior.raw_labels or (own_module and not text_labels)
@@ -438,8 +441,8 @@ def _with_ids(dataset: Dataset, find_ids: FindIds) -> Dataset:
     rounded = train.features.dtype == torch.float32 and not train.mapped and float(train.features.max()) >= 2**24
     if rounded or not scaling.changes_nothing:
         raise UsageError(
-            f"The module takes ids, such as tokens, but loading the dataset {dataset.name} has "
-            f"{'rounded' if rounded else 'scaled'} them. Pass the path or the arrays instead of an anabranch.Dataset."
+            f"The model takes IDs, such as token IDs, but they were {'rounded' if rounded else 'scaled'} when the "
+            f"dataset {dataset.name} was loaded. Pass the path or the arrays instead of an anabranch.Dataset."
         )
     preparation = replace(preparation or Preparation(scaling, dataset.class_names), scaling=keep_ids(ids))
     return replace(dataset.map_splits(preparation.scaling.apply), preparation=preparation)

@@ -75,7 +75,7 @@ def unwrap_loader(
 
 
 def _is_standard_sampler(sampler: Any) -> bool:
-    """Return whether `sampler` merely shuffles or shards the dataset, so that Anabranch's sharding can replace it."""
+    """Return whether `sampler` only orders, shuffles or shards the dataset, so built-in sharding can replace it."""
     if type(sampler) is RandomSampler:
         return not sampler.replacement and sampler.num_samples == len(sampler.data_source)
     return type(sampler) in (SequentialSampler, DistributedSampler)

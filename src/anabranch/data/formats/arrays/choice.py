@@ -47,7 +47,9 @@ _NON_DATA_WORD = re.compile(r"weights?|bias(es)?|kernel|gamma|beta|vars|optimize
 
 
 class NameInfo(NamedTuple):
-    """The meaning of an array or file name. For example, `y_test` means the labels of the test set.
+    """The role (features or labels) and the dataset split that an array or file name suggests.
+
+    For example, `y_test` suggests the labels of the test set.
 
     Attributes:
         role: "x" for features or "y" for labels.
@@ -65,7 +67,7 @@ class NameInfo(NamedTuple):
 
     @property
     def is_ambiguous(self) -> bool:
-        """Whether the array name is only weak evidence of what the array contains.
+        """Whether the array name could mean something other than features or labels.
 
         For example, `t` may mean time instead of targets, and `test` may hold indices.
         """
@@ -187,7 +189,7 @@ def _resolve_label_name(arrays: Arrays, path: Path, labels: str) -> str:
     if len(matches) != 1:
         raise UsageError(
             f"{path} has no array '{labels}' to use as labels or targets. Choose one of {join_names(arrays)}, or pass "
-            f"{flag('labels', NO_LABELS)}."
+            f"{flag('labels', NO_LABELS)} for unlabeled data."
         )
     return matches[0]
 
@@ -201,7 +203,7 @@ def _find_test_labels(arrays: Arrays, labels: str) -> str | None:
 def _find_by_name(
     arrays: Arrays, path: Path, role: Role, part: SplitName, features: StoredArray | None = None
 ) -> str | None:
-    """Search the array names for the features or the labels of one dataset split.
+    """Return the name of the array that holds a split's features or labels, judging by the array names.
 
     `role` is "x" for features or "y" for labels, and `part` is the split.
 
@@ -359,15 +361,18 @@ def is_column_position(labels: str | None, names: Iterable[str]) -> bool:
 
 
 def split_label_column(arrays: dict[str, Array], column: str, path: Path) -> dict[str, Array]:
-    """Split the label `column` off the feature arrays, and return the arrays by role (x, y, x_test, y_test)."""
+    """Extract the labels from one `column` of the feature arrays.
+
+    Return the remaining features and the labels under the keys x, y, x_test and y_test.
+    """
     shape = arrays["x"].shape
     width = shape[1] if len(shape) == 2 else 0
     index = _ENDS.get(column.lower(), int(column) - 1 if column.isdecimal() else 0) % max(width, 1)
     if width < 2 or (column.isdecimal() and index != int(column) - 1):
         size = f"{width} column{'s' * (width != 1)}" if width else f"shape {list(shape)}"
         raise UsageError(
-            f"Cannot use {flag('labels', column)}, because the features in {path} have {size}. Pass the name of an "
-            "array, or 'none'."
+            f"Cannot select a label column with {flag('labels', column)}, because the features in {path} have {size}. "
+            f"Pass the name of the label array instead, or {flag('labels', NO_LABELS)} for unlabeled data."
         )
     features = {role: array for role, array in arrays.items() if role in ("x", "x_test")}
     return {role: _drop_column(array, index) for role, array in features.items()} | {

@@ -122,8 +122,9 @@ def content_from_arrays(
     open_arrays: Callable[[Path], Arrays] | None = None,
     behavior: Behavior = CURRENT,
 ) -> Content:
-    """Select the features, labels and test set among the arrays of a file, and read only those arrays.
+    """Read the features, labels and test set from a file that contains named arrays.
 
+    Arrays that are not selected are not read.
     If the file contains only features, the labels and test set are looked up in neighboring files, which are opened
     with `open_arrays`.
     """
@@ -188,7 +189,7 @@ def _has_only_features(arrays: Arrays) -> bool:
 
 
 def _single_array_opener(opened: Callable[[Path], Arrays]) -> HeaderReader:
-    """Return a cached function that maps a file path to the single array in that file.
+    """Return a cached function that opens a data file and returns a lazy handle to its only array.
 
     If the file does not contain exactly one array, the function returns an empty placeholder.
     """

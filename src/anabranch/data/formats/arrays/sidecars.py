@@ -103,7 +103,10 @@ def _default_label_path(path: Path) -> Path:
 def _guess_label_file(
     path: Path, x: StoredArray, others: list[Path], read_header: HeaderReader, notes: list[str]
 ) -> Path | None:
-    """Find the label file for `path` by name and shape: NAME.labels.npy, NAME_labels.npy, or y_train for x_train."""
+    """Guess which of the neighboring files holds the labels for the feature file `path`.
+
+    The guess uses names and shapes: NAME.labels.npy, NAME_labels.npy, or y_train for x_train.
+    """
     if _default_label_path(path) in others:
         return _default_label_path(path)
     stem, split, prefix = normalize_array_name(path.stem), *_split_and_prefix(path)

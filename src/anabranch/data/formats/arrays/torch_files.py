@@ -156,7 +156,7 @@ def _to_numpy(tensor: Tensor) -> Array:
 
 
 def _add_test_set(content: Content, path: Path, labels: str | None) -> Content:
-    """Add the test set from a neighboring file to `content`, such as test.pt next to training.pt."""
+    """Return the loaded data with a test set added from a sibling file, such as test.pt next to training.pt."""
     name = re.sub("train(ing)?", "test", path.stem, flags=re.IGNORECASE)
     file = path.with_stem(name)
     if content.x_test is not None or name == path.stem or not file.is_file():

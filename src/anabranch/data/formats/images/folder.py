@@ -192,7 +192,7 @@ def _origin(images: ImageListing) -> Origin:
 
 
 def _describe_unused(top: Path, split_folders: list[Path], unused_inside: list[Path]) -> list[str]:
-    """Return a note that lists the unused files and folders under `top`, if there are any.
+    """Return a message that lists the files and folders under `top` that the image reader ignores, if any.
 
     These are the entries outside `split_folders`, and `unused_inside`, the unused entries within those folders.
     """

@@ -81,7 +81,10 @@ def has_training_pair(files: Files) -> bool:
 
 
 def infer_split(file: Path) -> SplitName:
-    """Return the dataset split that an IDX file name indicates. Default: "train"."""
+    """Return "train", "test" or "validation" for an IDX file, based on its name.
+
+    The default is "train".
+    """
     name = file.name.lower()
     if "train" in name:
         return "train"
@@ -192,8 +195,8 @@ def read_idx_folder(path: Path, labels: str | None = None, /) -> Content:
         raise UsageError(f"Folder {path} does not exist. Pass a folder that contains the four IDX files.")
     if labels is not None:
         raise UsageError(
-            f"The label files in the folder {path} are identified by name. Remove {flag('labels', labels)}, "
-            "or pass the path of the image file instead of the folder."
+            f"Cannot select labels for the IDX folder {path}, because its label files are identified by name. Remove "
+            f"{flag('labels', labels)}, or pass the path of the image file instead of the folder."
         )
     folders = find_idx_folders(path)
     if not folders:
@@ -310,7 +313,7 @@ def transpose_emnist(images: Array, file: Path) -> tuple[Array, list[str]]:
 
 
 def decode_idx_labels(labels: Array, file: Path) -> tuple[Array, list[str]]:
-    """Convert the labels of an IDX file to each image's class, and return the classes with notes for the user.
+    """Decode the special label formats of QMNIST and EMNIST, and return the labels with any messages for the user.
 
     For QMNIST, the class is the first of 8 label values. For EMNIST, it is a character if a mapping file exists.
     """

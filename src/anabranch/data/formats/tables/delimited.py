@@ -112,7 +112,7 @@ def _detect_with_schema(schema: Schema, header: Header | None, text: str) -> Tab
 
 
 def _categories(schema: Schema, layout: TableLayout) -> CategoryNames:
-    """Map the index of each categorical column in this file to the category names seen in training."""
+    """Return the category names seen in training for each categorical column, keyed by column index."""
     indices = (
         find_name_indices(schema.columns, layout.names)
         if layout.names
@@ -134,7 +134,7 @@ def _encoding(path: Path) -> str:
 
 
 def make_reader_with_header(header: Header, behavior: Behavior = CURRENT) -> TableReader:
-    """Return a text table reader that uses the `header` option instead of guessing whether there is a header row."""
+    """Return a text table reader for which `header` specifies whether the table has a header row."""
     return partial(read_table, detect=partial(detect, header=header), behavior=behavior)
 
 
@@ -149,7 +149,7 @@ def _open_table(path: Path) -> Table:
 
 
 def _check_label_encoding(content: Content, path: Path, encoding: str) -> Content:
-    """Return `content` with a warning added if it has non-ASCII labels, whose text encoding had to be guessed.
+    """Add a warning to the loaded data if its labels are not ASCII and their text encoding was guessed.
 
     Raises `DataError` if a label is valid UTF-8, which means that the file mixes encodings.
     """
@@ -242,7 +242,7 @@ class _TableParser:
         yield last
 
     def _blocks_below_header(self, file: IO[bytes]) -> Iterator[str]:
-        """Yield all text below the header in blocks, unfiltered."""
+        """Yield the file's text below the header in blocks, including comments and the footer."""
         text = iter_text_blocks(file, self._encoding, self._path)
         above = self._layout.preamble_lines
         for block in text:

@@ -130,7 +130,7 @@ def _is_header_like(cells: list[str], columns: list[ColumnStats], *, last: bool)
 
 
 def _count_header_signs(cells: list[str], columns: list[ColumnStats]) -> int:
-    """Score from 0 to 3 how much a numeric row looks like a header, such as a row of wavelengths or years.
+    """Count the signs (0 to 3) that a row of numbers is a header, such as a row of wavelengths or years.
 
     The signs are that the numbers increase, that they are unusual for their columns, and that the row's text cells
     never occur again.
@@ -242,7 +242,7 @@ def detect(text: str, header: Header | None = None) -> TableLayout:
 
 
 def _describe_alternatives(best: _Candidate, candidates: Sequence[_Candidate]) -> Iterator[str]:
-    """Yield a note for the user about each alternative column separator that is as plausible as the chosen one.
+    """Yield a warning for each rejected column separator that fits the table about as well as the chosen one.
 
     Separators that give the same values are skipped.
 
@@ -326,7 +326,7 @@ def _infer_width(rows: Sequence[list[str]]) -> tuple[int, bool]:
 
 
 def _mean_cell_score(rows: Sequence[Sequence[str]]) -> float:
-    """Score from 0 to 1 how much the cells look like single values, as they do if the separator is correct."""
+    """Score from 0 to 1 how cleanly a column separator has split `rows` into one value per cell."""
     sampled = [cell for cells in rows[:100] for cell in cells[:100]]
     return sum(map(_cell_score, sampled)) / max(len(sampled), 1)
 

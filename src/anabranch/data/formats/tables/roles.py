@@ -129,7 +129,7 @@ def extract_content(table: Table, labels: str | None, schema: Schema | None = No
 
 
 def _describe_positional_match(table: Table, columns: list[int], schema: Schema) -> list[str]:
-    """Return a warning that the table's column names differ from those in training and are matched by position.
+    """Return a warning that the columns are matched to the training data by position, as their names differ.
 
     There is no note if the number of columns differs too, because that raises an error later.
     """
@@ -200,7 +200,7 @@ def _find_training_label(table: Table, others: list[int], name: str | None) -> t
 def _build_content(
     table: Table, label_index: int | None, y: Array | None, columns: list[int], notes: list[str], schema: Schema
 ) -> Content:
-    """Build a `Content` from the feature `columns` of a table and the labels `y` from column `label_index`."""
+    """Return the table's feature `columns` as one array, packaged with the labels `y` in a `Content`."""
     names = tuple(table.names[index] for index in columns) if table.names else ()
     if schema.encoding is None:
         categorical = [index for index in columns if table.has_categories(index)]
@@ -480,7 +480,7 @@ def extract_with_sidecar(
 
 
 def _sidecar_labels(label_table: Table, table: Table) -> Array | None:
-    """Return the labels in a separate label file, which are its single non-ID column.
+    """Return the labels for `table` from a separate label file, which must have one column besides row IDs.
 
     Return None if `label_table` does not have exactly one such column.
 

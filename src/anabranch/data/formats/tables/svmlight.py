@@ -20,8 +20,8 @@ def read_svmlight(path: Path, labels: str | None = None, /) -> Content:
     """Read an SVMlight file as dense features, with zeros for omitted entries, and one label per line."""
     if labels not in (None, "first", "none"):
         raise UsageError(
-            f"The labels of the SVMlight file {path} are always first in each line. Remove {flag('labels')}, or set it "
-            "to 'none'."
+            f"Cannot select a label column in the SVMlight file {path}, because the label is always first in each "
+            f"line. Remove {flag('labels')}, or pass {flag('labels', 'none')} to ignore the labels."
         )
     from sklearn.datasets import load_svmlight_file  # scikit-learn is slow to import.
 

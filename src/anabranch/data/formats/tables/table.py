@@ -77,7 +77,7 @@ class TextColumn:
     codes: npt.NDArray[np.int64]
 
     def find_rows(self, mask: Iterable[bool]) -> tuple[int, int]:
-        """Return (first row index, row count) for the rows whose text matches a `mask` over the distinct strings.
+        """Return the index of the first row whose string is selected by `mask`, and the number of such rows.
 
         The index is -1 if there is no such row.
 
@@ -172,7 +172,8 @@ class Table:
                     row = int(np.argmax(codes == code))
                     raise DataError(
                         f"The value '{value}' in {self.locate_row(row)}, {self.describe_column(index)} of {self.path} "
-                        f"is ambiguous. Write it as either {parse_number(value, '.')} or {parse_number(value, ',')}."
+                        "is ambiguous, because the comma could be a thousands separator or a decimal mark. Write it "
+                        f"as either {parse_number(value, '.')} or {parse_number(value, ',')}."
                     )
         return "," if marks == {","} else "."
 
@@ -203,7 +204,7 @@ class Table:
         return np.asarray(texts.values, dtype=np.str_)[texts.codes]
 
     def features(self, columns: list[int]) -> Array:
-        """Move numeric columns out of the table into one array of shape [rows, columns].
+        """Return the numeric `columns` as one feature matrix, freeing the table's memory in the process.
 
         The array has the smallest dtype that fits. The table is empty afterwards.
         """
