@@ -77,8 +77,8 @@ class ADMM:
         check_ranges(self)
         if self.penalty > self.cap:
             raise UsageError(
-                f"{flag('copy_penalty')} {self.penalty:g} exceeds the upper limit of the penalty. Use "
-                f"{flag('copy_cap')} {self.penalty:g} or more."
+                f"{flag('copy_penalty')} {self.penalty:g} exceeds the maximum ADMM penalty, {flag('copy_cap')} "
+                f"{self.cap:g}. Use {flag('copy_cap')} {self.penalty:g} or more."
             )
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
@@ -89,8 +89,9 @@ class ADMM:
         part = task.objective.part()
         if part.count != self.parts:
             raise UsageError(
-                f"{type(self).__name__} expects a network in {self.parts} parts, but it has {part.count}. Use "
-                f"{flag('strategy')} admm, or pass an anabranch.ADMM object without wrapping or subclassing it."
+                f"{type(self).__name__} expects a network in {self.parts} parts, but it has {part.count}. The network "
+                "is split automatically only for the built-in ADMM class. Pass an anabranch.ADMM object without "
+                f"wrapping or subclassing it, or use {flag('strategy')} admm."
             )
         schedule = PenaltySchedule(self.penalty, self.growth, self.cap)  # step 4
         tied_part = TiedPart(task, comm, task.optimizer(self.rule, w), schedule, self.steps, self.stride, self.groups)

@@ -1,4 +1,6 @@
-"""One rank's stage (or part) of a network in ADMM training, and its coupling to the adjacent stages.
+"""ADMM training of one stage (a block of consecutive layers) of a network that is split across ranks.
+
+A stage is also called a part.
 
 Adjacent parts each hold a copy of the activations at their boundary: x is the input of the upper part, and y is the
 output of the lower part. For each example, a Lagrange multiplier and a penalty couple them:
@@ -33,13 +35,13 @@ _MIN_STEP = 1e-4
 
 
 class Visit(NamedTuple):
-    """The group of examples and the ADMM round that a network stage works on in one pipeline step."""
+    """A unit of work in the ADMM pipeline, identified by an ADMM round and a group of examples."""
 
     round: int
     group: int
 
     def rows(self, examples: int, groups: int) -> Tensor:
-        """Return the indices of this group's examples in the worker's data shard."""
+        """Return the indices of the examples in this group, which holds one of every `groups` examples of the shard."""
         return torch.arange(self.group, examples, groups)
 
 
@@ -52,7 +54,10 @@ def count_turns(groups: int, parts: int) -> int:
 
 
 def get_visit(turn: int, part: int, groups: int, parts: int) -> Visit | None:
-    """Return the example group that network stage `part` processes in pipeline step `turn`, or None if it is idle."""
+    """Return the ADMM round and group of examples for network stage `part` in pipeline step `turn`.
+
+    The result is None if the stage is idle.
+    """
     current = Visit(*divmod(turn - (parts - 1 - part), count_turns(groups, parts)))
     return current if current.round >= 0 and current.group < groups else None
 
@@ -84,7 +89,9 @@ class Tie:
         return {"x": self.x, "y": self.y, "multiplier": self.multiplier}
 
     def cost(self, rows: Tensor, penalty: float) -> OutputLoss:
-        """Return the loss function that pulls the lower stage's output towards the upper stage's input.
+        """Return the ADMM penalty as a loss function of a network stage's output activations.
+
+        It pulls the lower stage's output towards the upper stage's input.
 
         For the examples `rows`, it is half the squared distance of the output from x + λ/β.
 
@@ -121,7 +128,7 @@ def assign_rows(copies: Tensor, rows: Tensor, values: Tensor) -> None:
 
 
 def estimate_copy_bytes(layers: Sequence[int], examples: int, size: int) -> int:
-    """Return the largest memory, in bytes, that any network stage needs for its ADMM activation copies.
+    """Return the bytes of ADMM activation copies on the network stage that needs the most memory.
 
     `layers` holds the number of units at each boundary, and `size` is the number of bytes per element.
     """

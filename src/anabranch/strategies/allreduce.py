@@ -64,8 +64,8 @@ class Allreduce:
             )
         if self.balance and self.overlap:
             raise UsageError(
-                f"{flag('balance')} cannot be combined with {flag('overlap')}, which sends a gradient before it can "
-                "be weighted. Remove one of them."
+                f"{flag('balance')} cannot be combined with {flag('overlap')}, which sends a gradient before it can be "
+                "weighted by the worker's batch size. Remove one of them."
             )
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:

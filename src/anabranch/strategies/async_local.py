@@ -96,7 +96,7 @@ class AsyncLocal:
         yield from syncer.end()
 
     def _round_lengths(self, paces: dict[int, float], ranks: set[int], budget: int) -> dict[int, int]:
-        """Return the number of local steps in the next round for each of `ranks`.
+        """Return how many local steps each worker in `ranks` takes in the next round, with fewer for slower workers.
 
         Steps are inversely proportional to `paces` (seconds per step), and scaled down to about `budget` in total.
         """

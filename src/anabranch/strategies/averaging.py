@@ -111,7 +111,7 @@ class Averaging:
 
 
 def average_updates(w: Tensor, common: Tensor, averager: Averager, gain: float = 1) -> None:
-    """Add the mean of all ranks' weight changes to the global weights.
+    """Average the ranks' local weights `w` into the global weights `common`, scaling the mean change by `gain`.
 
     The result is stored in both `w` and `common`, which have shape [P].
     The changes are those since the last synchronization.

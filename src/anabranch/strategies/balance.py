@@ -47,7 +47,7 @@ class LoadBalancer:
         self._step_examples = 0  # examples in the current step, over all ranks
 
     def batches(self) -> Iterator[Batch]:
-        """Yield this rank's minibatches for the task's current epoch."""
+        """Yield this rank's minibatches for the current epoch, sized in proportion to its measured speed."""
         task, shard = self._task, self._task.shard
         rows, source = _global_batches(task), get_epoch_rows(task.epoch, shard.whole or shard.source)
         compared = 0
@@ -70,7 +70,9 @@ class LoadBalancer:
         self._round += torch.tensor([len(batch), self._step_examples])
 
     def weight(self) -> float:
-        """Return this rank's example count divided by the mean over all ranks, for a weighted average of updates.
+        """Return the coefficient of this rank's update in an average that is weighted by example count.
+
+        It is this rank's example count divided by the mean over all ranks.
 
         Examples are counted since the previous call.
         """

@@ -51,7 +51,7 @@ ObjectiveWrapper = Callable[[Objective, str, Communicator], Objective]
 
 
 def identity_wrapper(objective: Objective, name: str, comm: Communicator) -> Objective:  # noqa: ARG001
-    """Return the training `objective` unchanged, without a wrapper that simulates compute time.
+    """Return the training `objective` unchanged, for runs that do not simulate compute time.
 
     This is the `ObjectiveWrapper` of backends that run in real time.
     """
@@ -59,7 +59,7 @@ def identity_wrapper(objective: Objective, name: str, comm: Communicator) -> Obj
 
 
 def run_task(strategy: Strategy, task: Task, comm: Communicator, journal: Journal) -> None:
-    """Run `strategy` until the training phase `task` is complete, and log its start and end."""
+    """Run `strategy` through one training phase (`task`), and log the start and end of the phase to `journal`."""
     journal.begin(task.name, task.stopping.limit, task.shard.steps, task.epoch)
     for _ in strategy.run(task, comm):
         pass

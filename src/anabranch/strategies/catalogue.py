@@ -116,7 +116,10 @@ def _inspect_factory(factory: Callable[..., Strategy], name: str) -> Capabilitie
 
 
 def check_is_strategy(candidate: object, name: str) -> None:
-    """Raise `UsageError` if `candidate` has no `run` method. `name` identifies its source in the message."""
+    """Raise `UsageError` if `candidate` is not a strategy, because it has no `run` method.
+
+    `name` identifies the source of `candidate` in the message.
+    """
     if not callable(getattr(candidate, "run", None)):
         raise UsageError(
             f"{name} produced an object of type {type(candidate).__name__}, which is not a strategy. A strategy needs "

@@ -162,7 +162,7 @@ def declared(
 
 
 def capabilities_of(strategy: Any) -> Capabilities:
-    """Read the capabilities of a strategy object.
+    """Return the `Capabilities` (requirements and properties) of a strategy instance.
 
     An object already has its optimizer and options, so the capabilities that only select defaults are not set.
     """
@@ -214,7 +214,7 @@ def _get_standard_name(declaration: Option) -> str:
 
 
 def _accept_standard_names(kind: Any) -> None:
-    """Make a strategy class accept the public aliases of its options, such as `client_fraction` for `take_part`.
+    """Make the strategy class `kind` accept aliases of its options, such as `client_fraction` for `take_part`.
 
     This covers option names and values. The names also become attributes.
 

@@ -1,4 +1,4 @@
-"""Elastic averaging SGD (EASGD): workers train independently, and an elastic force ties them to center weights.
+"""Elastic averaging SGD (EASGD): workers train independently, and are pulled towards shared center weights.
 
 Zhang, Choromanska & LeCun 2015, "Deep learning with elastic averaging SGD". With c the center, w a worker's weights,
 τ the period and α = β / p for p workers:

@@ -12,7 +12,9 @@ EvaluationWeights = Callable[[Communicator], Tensor]
 
 
 def mean_of(w: Tensor) -> EvaluationWeights:
-    """Return a function for `Task.evaluate_with` that averages the weights `w` over all ranks.
+    """Return a function that averages the weights `w` over all ranks, so that the average can be evaluated.
+
+    Pass it to `Task.evaluate_with`.
 
     `w` has shape [P].
     """

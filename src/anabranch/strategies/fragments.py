@@ -47,8 +47,9 @@ class Fragments:
         delay = min(_DELAY, every // count, every - 1) if delay is None else delay
         if (min_every := count * max(delay, 1)) > every:
             raise UsageError(
-                f"{flag('every')} {every} is too small to send {flag('fragments')} {count} one after another with "
-                f"{flag('delay')} {delay}. Use {flag('every')} {min_every} or more."
+                f"{flag('every')} {every} is too small: sending {count} weight fragments ({flag('fragments')}) one "
+                f"after another with {flag('delay')} {delay} takes {min_every} steps. Use {flag('every')} {min_every} "
+                "or more."
             )
         if delay >= every:  # the result would overwrite the weights just before the next update is taken from them
             raise UsageError(
@@ -58,11 +59,11 @@ class Fragments:
         return cls(every, count, delay)
 
     def slices(self, weights: int) -> list[slice]:
-        """Return one slice per fragment, which together cover a flat weight vector of length `weights`."""
+        """Divide a flat vector of `weights` elements into contiguous fragments, and return the slice of each."""
         return [slice(*ends) for ends in pairwise(weights * p // self.count for p in range(self.count + 1))]
 
     def send_step(self, turn: int) -> int:
-        """Return the training step after which a weight fragment is sent, given the transfer's index `turn`.
+        """Return the training step after which transfer number `turn` of a weight fragment starts.
 
         That transfer sends fragment `turn % count`.
         The index is zero-based.

@@ -122,7 +122,10 @@ class Monitor(Protocol):
         ...
 
     def on_epoch_sync(self, comm: Communicator) -> None:
-        """Run any collective operations that the observer needs at the end of an epoch, before `on_epoch`."""
+        """Run this observer's collective communication at the end of an epoch.
+
+        This hook is called before `on_epoch`.
+        """
         ...
 
     def is_evaluating(self) -> bool:
@@ -130,7 +133,9 @@ class Monitor(Protocol):
         ...
 
     def on_throughput(self, each: Sequence[Throughput], staleness: float | None = None) -> None:
-        """Receive each worker's throughput in an epoch and the mean gradient staleness, before `on_epoch`.
+        """Receive the workers' throughputs (`each`) and the mean gradient staleness for an epoch.
+
+        This hook is called before `on_epoch`.
 
         Only asynchronous strategies call this, on the rank that tracks epochs.
         """
@@ -159,7 +164,7 @@ class Monitor(Protocol):
             self.on_epoch_sync(comm)
 
         def judges(self) -> bool:  # deprecated
-            """Call `is_evaluating`. This name is deprecated."""
+            """Return whether `on_epoch` evaluates the model. This is a deprecated alias of `is_evaluating`."""
             return self.is_evaluating()
 
 
@@ -259,7 +264,7 @@ class NullJournal:
         """Ignore the end of a training phase."""
 
     def poll_requests(self, comm: Communicator) -> tuple[int, bool]:
-        """Return the stop signal (or 0) and whether a checkpoint is due, as agreed by all ranks.
+        """Check with all ranks for stop and checkpoint requests, and return (signal number or 0, checkpoint due).
 
         This is a collective call.
         """
@@ -270,7 +275,10 @@ class NullJournal:
         return {}
 
     def load_failover_state(self, state: dict[str, Any]) -> None:
-        """Load the observer state from another rank's `failover_state`, to continue its logging if it fails."""
+        """Load another rank's observer state, so that this rank can continue the logging if that rank fails.
+
+        The state comes from that rank's `failover_state`.
+        """
 
     def take_over(self) -> None:
         """Make this rank responsible for logging and displaying the run."""

@@ -30,7 +30,7 @@ from anabranch.utils.fields import option
 
 
 class OuterOptions(Protocol):
-    """The options of a strategy with an outer optimizer."""
+    """The learning rate and momentum of a strategy's outer optimizer, which updates the global weights."""
 
     @property
     def outer_learning_rate(self) -> float:
@@ -92,7 +92,7 @@ def train_in_rounds(
 
 
 def outer_step(w: Tensor, common: Tensor, outer: FlatOptimizer, averager: Averager) -> None:
-    """Take one outer optimizer step on the global weights `common`, and copy them to the local `w`.
+    """Update the global weights `common` with the outer optimizer, and reset the local weights `w` to them.
 
     The gradient is the mean of `common - w` over all ranks. `common` and `w` have shape [P].
     """

@@ -34,7 +34,7 @@ class Rounds:
 
     @property
     def is_mid_round(self) -> bool:
-        """Whether any steps were taken since the last synchronization."""
+        """Whether this replica has taken local steps since it last synchronized with the other replicas."""
         return self.every is not None and self.task.steps % self.every != 0
 
     def epoch(self, batches: Iterator[Batch]) -> Iterator[Step]:

@@ -34,7 +34,7 @@ from anabranch.utils.fields import option
 
 
 class FactorMean:
-    """A gradient allreduce that exchanges layer activations and errors (sufficient factors), not weight gradients.
+    """Gradient averaging in which ranks exchange sufficient factors (activations and errors) instead of gradients.
 
     All ranks get bitwise identical results.
 
@@ -160,7 +160,7 @@ def balance_option() -> Any:
 
 
 def check_not_model_parallel(comm: Communicator, feature: str) -> None:
-    """Raise `UsageError` if the model is sharded across ranks. `feature` names what needs the full model."""
+    """Raise `UsageError` if the model is split across ranks, because the named `feature` needs the full model."""
     if getattr(comm, "over_parts", None):
         raise UsageError(
             f"{flag('split')} cannot be combined with {feature}, which needs the full model on each rank. Remove "

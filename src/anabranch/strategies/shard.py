@@ -67,7 +67,9 @@ def _assign_examples(rows: Rows, total: int, rank: int, size: int, seed: int) ->
 @with_deprecated_names()
 @dataclass(frozen=True)
 class Shard:
-    """One rank's share of the training examples. Every worker's shard yields the same number of batches per epoch.
+    """One rank's share of the training examples, which it serves in batches.
+
+    Every worker's shard yields the same number of batches per epoch.
 
     Attributes:
         source: Data source that holds the examples.
@@ -198,7 +200,7 @@ class Shard:
         yield from iter_row_batches(source, torch.split(rows, [len(batch) for batch in positions]), self.dtype)
 
     def group(self, epoch: int, number: int, groups: int) -> list[Tensor]:
-        """Split one fixed group of this shard's examples into batches for `epoch`, and return their indices.
+        """Return the example indices of each batch in `epoch`, for one of the shard's `groups` fixed subsets.
 
         The shard is divided into `groups` fixed groups. The indices are positions in the shard.
         `number` is the index of the group.
@@ -223,7 +225,7 @@ class Shard:
         if _is_stream(self.source):
             raise UsageError(
                 "This strategy samples minibatches at random, which a streaming dataset does not support. Use "
-                f"{flag('strategy')} averaging."
+                f"{flag('strategy')} averaging, which reads the data sequentially."
             )
         if draws == "shard":
             rows = self.members[sharding.sample_indices(len(self), fraction, number, self.rank, self.seed)]

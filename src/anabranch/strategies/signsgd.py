@@ -67,7 +67,7 @@ class SignSGD:
 
 
 def zero_votes_positive(step: int, rank: int, size: int) -> bool:
-    """Break the tie for a momentum of exactly 0: return True if this worker votes +1 in `step`, False for -1.
+    """Return whether this worker votes +1 rather than -1 in `step` for a weight whose momentum is exactly 0.
 
     `rank` is the worker's index among `size` workers.
 

@@ -82,7 +82,7 @@ class StreamingDiLoCo:
         parts = [_Fragment(task, comm, self, p, w[bounds]) for p, bounds in enumerate(plan.slices(len(w)))]
 
         def sent_ago(steps: int) -> list[_Fragment]:
-            """Return the weight fragment sent exactly `steps` training steps ago, as a list of zero or one items."""
+            """Return a list of the weight fragments (at most one) that were sent exactly `steps` training steps ago."""
             turn = plan.latest_turn(task.steps - steps)
             return [parts[turn % plan.count]] if turn >= 0 and plan.send_step(turn) == task.steps - steps else []
 
@@ -168,7 +168,10 @@ class _Fragment:
         self._w.mul_(0).add_(self._common)  # unlike a copy, this keeps a NaN that was never sent
 
     def final_weights(self, ranks: Communicator, *, fresh: bool) -> Tensor:
-        """Return this fragment's final weights if training stopped now, ignoring compression."""
+        """Return the weights that this slice of the model would end with if training stopped now.
+
+        Compression is ignored.
+        """
         if self._pending:
             return self._outer.preview_step(self._delta)
         if fresh:

@@ -117,7 +117,7 @@ class Task:
         return self._state.restored(prefix)
 
     def uses_correction(self, name: str) -> bool:
-        """Return whether to apply the algorithm bug fix `name`. A run resumed from before the fix omits it.
+        """Return whether the bug fix called `name` is enabled, which it is unless the resumed checkpoint predates it.
 
         This keeps a resumed run on the algorithm with which it began.
         """
@@ -207,7 +207,7 @@ class Task:
 
     @property
     def is_done(self) -> bool:
-        """Whether the stopping criterion is met."""
+        """Whether training has finished, because the stopping criterion is met or a stop was requested."""
         return bool(self.errors) and (self._log.stop_requested or self._log.meets(self.stopping))
 
     @property
@@ -262,7 +262,7 @@ class Task:
             optimizer.advance(min(epoch, self.stopping.limit - 1))
 
     def end_epoch(self, loss: float, examples: int) -> bool:
-        """Record the end of an epoch on this rank alone, and return whether training is finished.
+        """Record the end of an epoch without communicating with other ranks, and return whether training is finished.
 
         Asynchronous strategies call this on the rank that tracks epochs. `loss` is the mean over the epoch's
         `examples`, and serves as the error for the stopping criterion.
@@ -290,7 +290,7 @@ class Task:
             raise self._diverged("The weights became infinite or NaN")
 
     def log_metrics(self, figures: dict[str, float]) -> None:
-        """Set the strategy's custom metrics, by name, for the report of the current epoch."""
+        """Attach the strategy's own metrics (`figures`, values by name) to the report of the current epoch."""
         self._figures = figures
 
     def stop_signal(self) -> int:
@@ -415,7 +415,10 @@ class Task:
         self._settle()
 
     def state(self, *, settle: bool = True) -> TaskState:
-        """Return this rank's checkpoint state. If `settle` is true, first wait for pending communication."""
+        """Return the training state that this rank saves in a checkpoint.
+
+        If `settle` is true, pending communication is finished first.
+        """
         if settle:
             self._settle()
         return TaskState(tuple(self.errors), self._log.steps, self._state.collect(), self._log.stop_requested)

@@ -61,7 +61,10 @@ class Tally:
             self.read(diverged)
 
     def read(self, diverged: Diverged) -> None:
-        """Copy the pending loss tensors from the device, and add them to the running sum."""
+        """Add the buffered step losses to the running sum, copying them from the device in one transfer.
+
+        `diverged` builds the exception that is raised for a non-finite loss.
+        """
         steps, self._unread = self._unread, []
         if steps:
             losses = torch.stack([torch.as_tensor(step.loss) for step in steps]).tolist()
@@ -131,7 +134,7 @@ class CheckpointState:
         self.optimizers.append(optimizer)
 
     def register_correction(self, name: str) -> bool:
-        """Return whether to apply the algorithm bug fix `name`. A run resumed from before the fix omits it.
+        """Enable the bug fix called `name` unless the resumed checkpoint predates it, and return whether it is enabled.
 
         If it is, future checkpoints record that.
 

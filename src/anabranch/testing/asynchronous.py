@@ -83,7 +83,7 @@ def check_converges(strategy: Strategy) -> None:
 
 
 def check_accounts(strategy: Strategy) -> None:
-    """Check that every computed gradient is pushed and applied."""
+    """Check that every gradient that a worker computes is pushed to the parameter server and applied."""
     for objective in OBJECTIVES:
         journals = [StoppingJournal(0) for _ in range(3 + count_servers(strategy))]
         train(strategy, 3, objective, journals=journals, servers=count_servers(strategy))
@@ -124,7 +124,8 @@ def check_resumes(strategy: Strategy) -> None:
     if not (after and after[0] < MAX_ERROR_RATIO * min(before)):
         raise BrokenContract(
             f"A run that was resumed after {len(before)} epochs continued with an error of {after[:1]}, although it "
-            f"had reached {min(before):.3g}. Start from the existing replica.weights, or fetch the parameters first."
+            f"had reached {min(before):.3g} before it stopped. The strategy must not reset the weights. Start from the "
+            "existing replica.weights, or fetch the parameters first."
         )
 
 
@@ -152,15 +153,16 @@ def check_world(strategy: Strategy, comm: Communicator) -> None:
 def _check_at_minimum(outcome: RankResult, workers: int) -> None:
     if len(outcome.errors) != EPOCHS:
         raise BrokenContract(
-            f"With {workers} workers, {len(outcome.errors)} epochs were counted instead of {EPOCHS}. Push the result "
-            "of every batch, because progress is measured by pushes."
+            f"With {workers} workers, the strategy completed {len(outcome.errors)} epochs instead of {EPOCHS}. Push "
+            "the result of every batch, because progress is measured by pushes to the parameter server."
         )
     distance = float((outcome.weights - examples().features.mean(0)).abs().max())
     if not distance < TOLERANCE:
         raise BrokenContract(
-            f"With {workers} workers, the strategy ended {distance:.3g} from the minimum of a quadratic after {EPOCHS} "
-            f"epochs at learning rate {RULE.learning_rate}. Push the values that Plan.update expects: gradients "
-            "for Descend, weight differences for Add, or weights for Put."
+            f"With {workers} workers, the strategy ended at a distance of {distance:.3g} from the minimum of a "
+            f"quadratic test loss after {EPOCHS} epochs at learning rate {RULE.learning_rate}. Check that the workers "
+            "push what the server's update mode (Plan.update) expects: gradients for Descend, weight differences for "
+            "Add, and weights for Put."
         )
 
 

@@ -65,7 +65,7 @@ class Schedule:
         )
 
     def run(self) -> "RunOutcome":
-        """Simulate the run, and return its outcome."""
+        """Simulate training with the scheduled rank failures, and return the final weights and statistics."""
         return _Run(self).ending
 
 
@@ -88,7 +88,10 @@ class RunOutcome:
     traffic: dict[str, Any] = field(default_factory=dict)
 
     def find_problems(self) -> Iterator[str]:
-        """Yield a message for each inconsistency: examples that were lost or applied twice, or ranks that disagree."""
+        """Yield a message for each inconsistency in the simulated run, such as a lost or duplicated update.
+
+        Ranks that disagree on the weights or the epochs are reported too.
+        """
         first, *others = self.weights.values()
         if not all(torch.equal(weights, first) for weights in others):
             yield "the surviving ranks have different weights"

@@ -56,13 +56,17 @@ def check_converges(strategy: Strategy) -> None:
                 break
         else:
             raise BrokenContract(
-                f"With {workers} workers, the strategy ended {distance:.3g} from the minimum of a quadratic after "
-                f"{EPOCHS} epochs at learning rate {rule.learning_rate}. Apply every worker's gradient exactly once."
+                f"With {workers} workers, the strategy ended at a distance of {distance:.3g} from the minimum of a "
+                f"quadratic test loss after {EPOCHS} epochs at learning rate {rule.learning_rate}. Check that it "
+                "applies every worker's gradient exactly once."
             )
 
 
 def check_steps(strategy: Strategy) -> None:
-    """Check that ranks with shards of 9 and of 8 examples take the same number of steps."""
+    """Check that all ranks take the same number of steps even if their data shards differ in size.
+
+    The shards have 9 or 8 examples.
+    """
     outcomes = train(with_rule(strategy, RULE), 7, classifier)
     check_agree(outcomes, 7)
     counts = [len(outcome.losses) for outcome in outcomes]
@@ -92,7 +96,10 @@ def check_resumes(strategy: Strategy) -> None:
 
 
 def check_resumes_on(strategy: Strategy, objective: Callable[[], Objective]) -> None:
-    """Check that a stop request on one rank stops all ranks, and that the resumed run matches an uninterrupted one."""
+    """Check that training on `objective` can be stopped and resumed without changing the result.
+
+    A stop request on one rank must stop all ranks.
+    """
     stopping = FixedEpochs(5)
     uninterrupted = train(strategy, 3, objective, stopping=stopping)
     journals = [StoppingJournal(STOP_EPOCH if rank == 1 else 0) for rank in range(3)]
@@ -129,8 +136,9 @@ def check_world(strategy: Strategy, comm: Communicator) -> None:
         simulated = train(with_rule(strategy, RULE), comm.size, objective)[comm.rank]
         if not is_identical(actual, simulated):
             raise BrokenContract(
-                f"The result on rank {comm.rank} of {comm.size} differs from a simulated run. Keep no state outside "
-                "the Task object, and sum across ranks with comm.allreduce, which adds in a fixed order."
+                f"The result on rank {comm.rank} of {comm.size} differs from a simulated run of the same strategy. "
+                "Keep no state outside the Task object, and sum across ranks with comm.allreduce, which adds in a "
+                "fixed order."
             )
 
 

@@ -239,7 +239,7 @@ def with_rule(strategy: Strategy, rule: Rule) -> Strategy:
 
 
 def check_agree(outcomes: Sequence[RankResult], workers: int) -> None:
-    """Check that all ranks ended with the same weights and errors."""
+    """Check that all ranks ended training with the same weights and the same per-epoch errors."""
     first = outcomes[0]
     for rank, outcome in enumerate(outcomes):
         if not torch.equal(outcome.weights, first.weights):

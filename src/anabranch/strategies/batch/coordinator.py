@@ -103,7 +103,7 @@ class PortionScheduler:
         return number
 
     def next_duplicate_time(self, workers: Collection[Hashable]) -> float | None:
-        """Return the earliest time at which one of `workers` may start a backup computation of a straggling chunk.
+        """Return the earliest time at which one of `workers` may redo a batch chunk that a slow worker still holds.
 
         Returns None if none of them ever may.
         """
@@ -221,7 +221,9 @@ class _Coordinator:
         return self.record_iteration(cost, self.examples_processed - examples_before)
 
     def draw_batch(self) -> bool:
-        """Select the batch and random seed for the next L-BFGS iteration. Return True if they differ from the last.
+        """Select the batch for the next L-BFGS iteration, and return whether it differs from the previous batch.
+
+        The random seed is selected along with the batch.
 
         They are fixed within an iteration, because its line search and curvature pair need a deterministic loss.
         """
@@ -318,7 +320,7 @@ class _Coordinator:
         self._idle = [rank for rank in still_idle if rank in self._workers]
 
     def _receive_report(self) -> WorkReport | None:
-        """Receive and handle the coordinator's next message.
+        """Wait for one message from a worker or a shard server, and handle it.
 
         Return None for any other message, or if a portion becomes overdue before a message arrives.
         The message is returned only if it reports that a gradient slice has been received.

@@ -29,7 +29,10 @@ class VectorShard:
         self._sum, self._evaluation = OrderedSum(1), 0
 
     def begin(self, evaluation: int, portions: int) -> None:
-        """Start summing a new gradient from `portions` partial gradients, and discard the previous sum."""
+        """Start summing the gradient for loss evaluation number `evaluation`, from `portions` partial gradients.
+
+        The previous sum is discarded.
+        """
         self._sum, self._evaluation = OrderedSum(portions), evaluation
 
     def add(self, evaluation: int, portion: int, x: Tensor) -> bool:

@@ -48,7 +48,10 @@ class _Worker:
         return WorkOrder.from_tensor(buffer)
 
     def execute(self, order: WorkOrder) -> None:
-        """Run the coordinator's `order` (a gradient or warm-start training), and push the result to the servers."""
+        """Do the work that the coordinator requests in `order`, and push the result to the parameter servers.
+
+        The work is either a gradient computation or warm-start training.
+        """
         if order.evaluation != self._fetched_evaluation:
             self._fetch()
             self._fetched_evaluation = order.evaluation

@@ -123,7 +123,7 @@ class BaseClient(ABC):
 
     @abstractmethod
     def await_end(self, epoch: int) -> Request:
-        """Report that this worker has finished its data for `epoch`.
+        """Tell the server that this worker has finished its data for `epoch`, and return a request to wait on.
 
         The returned request completes when a quorum of workers has finished too, or the task stops.
         """
@@ -194,7 +194,7 @@ class BaseClient(ABC):
         return [self._comm.irecv(header, server, Tag.ANSWER), self._comm.irecv(message, server, Tag.WEIGHTS)]
 
     def _get_mirror(self, shard: int, server: int) -> Mirror | None:
-        """Return the decoder for compressed fetches of `shard` from `server`, or None without compression.
+        """Return the decoder for the compressed weights of `shard` that `server` sends, or None without compression.
 
         The decoder is replaced when the shard's server changes.
         """
@@ -206,12 +206,12 @@ class BaseClient(ABC):
     def _track_reply(
         self, request: Request, headers: Sequence[Tensor], compressed: CompressedShards | None = None
     ) -> PendingReply:
-        """Wrap `request` so that the training progress in the server's reply is stored in this client's `status`."""
+        """Wrap `request` so that the server's reply updates this client's view of the training progress."""
         on_status = partial(self._merge_status, self._pushed_examples)
         return PendingReply(request, headers, self._answer_type, on_status, compressed or {})
 
     def _merge_status(self, pushed_before_request: int, reported: TaskStatus) -> None:
-        """Merge the training progress that a server `reported` into this client's `status`.
+        """Update this client's view of the training progress with the status that a server has `reported`.
 
         The examples that this worker has pushed since its request are added.
 

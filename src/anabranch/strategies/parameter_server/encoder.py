@@ -59,7 +59,7 @@ class Encoder:
         self.unsent, self._step_scale = torch.empty(0) if unsent is None else unsent, 1.0
 
     def set_step_scale(self, step_scale: float) -> None:
-        """Set the step size (such as the learning rate) of future pushes, and rescale the compression residual.
+        """Set the learning rate that applies to future pushes, and rescale the error-feedback residual to match.
 
         `step_scale` is the weight change per unit of a push. The residual's effect on the weights is unchanged.
         """
@@ -188,7 +188,10 @@ class ReceivedPush:
 
     @property
     def decode_cost(self) -> int:
-        """The simulated work of rebuilding the gradient from sufficient factors, where updating one weight costs 1."""
+        """The simulated compute cost of decoding this push, in units of one weight update.
+
+        It is the cost of rebuilding the gradient from sufficient factors.
+        """
         return estimate_multiply_cost(self.cuts)
 
     def decode(self, out: Tensor, weights: Tensor, codec: Codec | None) -> None:

@@ -83,7 +83,7 @@ class EpochTracker(TaskTracker):
         self.update_totals(int(self._counts[0]) + examples, float(self._counts[1]) + loss)
 
     def update_totals(self, examples: int, loss: float) -> None:
-        """Set the cumulative example count and loss, and end any epochs that the new count completes.
+        """Record how many `examples` all workers have processed and their summed `loss`, and end any completed epochs.
 
         If several epochs end at once, the examples are divided equally among them.
         """
@@ -235,7 +235,7 @@ The first rank saves them when a task stops or ends. A killed worker's residual 
 
 
 def broadcast_task_outcome(task: Task, comm: Communicator, stop_code: int) -> int:
-    """Broadcast rank 0's per-epoch errors and stop code to all ranks, and return the stop code.
+    """Broadcast rank 0's per-epoch errors and its reason for stopping (`stop_code`), and return that reason.
 
     The errors are stored in `task.errors`. This is a collective call.
     The stop code is the reason for stopping.

@@ -43,8 +43,9 @@ class Hosting:
     def __post_init__(self) -> None:
         if (self.kind == "ranks") != (self.servers > 0):
             raise UsageError(
-                f"{flag('server')} {self.kind} cannot be combined with {self.servers} server ranks. "
-                f"Use {flag('server')} ranks:1 for one server rank, or {flag('server')} window for none."
+                f"The parameter-server kind '{self.kind}' cannot be combined with {self.servers} server ranks. The "
+                f"kind 'ranks' needs at least one server rank, and all other kinds need zero. Use '{flag('server')} "
+                f"ranks:1' or '{flag('server')} window'."
             )
         if self.reassign and self.kind != "ranks":
             raise UsageError(
@@ -61,7 +62,10 @@ class Hosting:
             )
 
     def __repr__(self) -> str:
-        """Format the fields, omitting `copies=1`. Stored runs identify a strategy object by this exact text."""
+        """Return a stable representation, which stored runs use to identify a strategy's settings.
+
+        It lists the fields, omitting `copies=1`. The exact text must not change.
+        """
         values = {field.name: getattr(self, field.name) for field in fields(self)}
         if self.copies == 1:
             del values["copies"]
@@ -83,7 +87,8 @@ class Hosting:
         if kind == "ranks" and count.isascii() and count.isdigit() and int(count) > 0:
             return cls("ranks", int(count), placing, reassign, copies)
         raise UsageError(
-            f"Invalid value {flag('server')} {text}. Use window, or ranks:S for S server ranks, such as ranks:1."
+            f"Invalid value {flag('server')} {text}. Use 'window' (one-sided MPI, no server ranks) or 'ranks:S' (S "
+            "dedicated server ranks, such as 'ranks:1')."
         )
 
     def check(self, update: Update, compress: str = NONE, push: Push = GRADIENTS) -> None:
@@ -105,8 +110,8 @@ class Hosting:
                 )
             if push != GRADIENTS:
                 raise UsageError(
-                    f"{flag('push', push)} requires a server rank to rebuild gradients from their factors, but "
-                    f"{flag('server')} {self} has none. Use {flag('server')} ranks:1."
+                    f"{flag('push', push)} requires a server rank to rebuild gradients from activations and errors, "
+                    f"but this run ({flag('server')} {self}) has none. Use {flag('server')} ranks:1."
                 )
 
 

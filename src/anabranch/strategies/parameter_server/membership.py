@@ -53,7 +53,7 @@ class Membership:
 
 
 def rendezvous(task: Task, alive: Communicator, original_rank: int, plan: Plan) -> Membership:
-    """Agree among the surviving ranks on which are servers and workers, and on the state to start training from.
+    """Assign server and worker roles to the surviving ranks, and broadcast the state that training starts from.
 
     This is a collective call.
     The workers' replica groups are also determined.

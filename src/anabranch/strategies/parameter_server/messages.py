@@ -20,7 +20,10 @@ from anabranch.strategies.parameter_server.transport import NumericRecord, TaskS
 
 @unique
 class Tag(IntEnum):
-    """Message tags. Receives that can be pending at the same time have different tags."""
+    """The tags that distinguish the kinds of messages between workers and parameter servers.
+
+    Receives that can be pending at the same time have different tags.
+    """
 
     REQUEST = 100
     PAYLOAD = 101
@@ -138,7 +141,9 @@ class FinalHeader(NumericRecord):
 
 
 class Outbox:
-    """One rank's pending non-blocking sends. Failed receivers are recorded instead of raising an error.
+    """A list of one rank's pending non-blocking sends, which tolerates failed receivers.
+
+    A failed receiver is recorded, and no error is raised.
 
     Attributes:
         lost: Ranks that are known to have failed.

@@ -34,7 +34,9 @@ STATS_PER_RANK = 5  # statistics that rank 0 holds for each rank
 
 
 def check_one_sided(update: Update) -> None:
-    """Raise `UsageError` unless the optimizer works with one-sided MPI, as only plain SGD and Adagrad do.
+    """Raise `UsageError` if the optimizer cannot run through one-sided MPI, without a server rank.
+
+    Only plain SGD and Adagrad can.
 
     Its step must be expressible as additions.
     """
@@ -45,9 +47,9 @@ def check_one_sided(update: Update) -> None:
         return
     name = "sgd with momentum" if rule.name == "sgd" else rule.name
     raise UsageError(
-        f"The optimizer {name} requires a server rank, because one-sided windows and shared memory support only sgd "
-        f"without momentum and adagrad. Use {flag('server')} ranks:1, {flag('optimizer')} adagrad, or sgd with "
-        f"{flag('momentum')} 0 {flag('early_momentum')} 0."
+        f"The optimizer {name} requires a server rank, because one-sided windows (MPI) and shared memory support only "
+        f"Adagrad and momentum-free SGD. Use {flag('server')} ranks:1. To train without a server rank, use "
+        f"'{flag('optimizer')} adagrad' or SGD with '{flag('momentum')} 0 {flag('early_momentum')} 0'."
     )
 
 
@@ -114,7 +116,7 @@ class OneSided:
         info: PushInfo,
         factors: Sequence[SufficientFactors] = (),  # noqa: ARG002 - only servers can multiply factors
     ) -> Request:
-        """Start applying the update `x` directly to the shards in their owners' windows.
+        """Start applying the update `x` to the remote parameter shards through one-sided MPI operations.
 
         `x` has shape [P].
         """
@@ -147,7 +149,9 @@ class OneSided:
         return _PendingPush(self, requests, versions)
 
     def snapshot(self, out: Tensor, squares: Tensor | None) -> None:
-        """Read the current weights into `out`, and Adagrad's sums of squares, if any, into `squares`.
+        """Copy the current global weights into `out`, and Adagrad's accumulated squared gradients into `squares`.
+
+        `squares` is left unchanged for other optimizers.
 
         `out` has shape [P].
         """
@@ -232,14 +236,17 @@ class OneSided:
             window.get(owner, out, start)
 
     def _versions(self, increment: int) -> list[int]:
-        """Add `increment` to the version of every shard, and return the previous versions."""
+        """Add `increment` to the update counter (version) of every parameter shard, and return the previous values."""
         pieces = self._shards.pieces
         if self._free_messages:
             return self._count(torch.full([len(pieces)], increment), VERSIONS)
         return [self._counters.fetch_add(piece.owner, VERSIONS + piece.slot, increment) for piece in pieces]
 
     def _count(self, increments: Tensor, start: int) -> list[int]:
-        """Add `increments` to rank 0's counters from index `start`, and return their previous values."""
+        """Add `increments` to the shared progress counters on rank 0, and return their previous values.
+
+        `start` is the index of the first counter.
+        """
         before = torch.empty_like(increments)
         self._counters.get_accumulate(0, increments, before, start)
         counts: list[int] = before.tolist()
@@ -289,7 +296,7 @@ def open_windows(
     used: tuple[int, float],
     memory: Tensor | None = None,
 ) -> Iterator[OneSided]:
-    """Create the MPI windows that hold the parameter shards, and yield this rank's transport to them.
+    """Expose the parameter shards in one-sided MPI windows, and yield a `Transport` that fetches and pushes them.
 
     This is a collective call.
 
@@ -417,7 +424,7 @@ def probe(comm: Communicator) -> ProbeResult:
 
 
 def _time_slowest_access(comm: Communicator) -> float:
-    """Time one window access on every rank, and return the longest time in seconds.
+    """Time a one-sided MPI access to rank 0 on every rank, and return the longest time in seconds.
 
     This is a collective call.
     """

@@ -75,7 +75,9 @@ class Partition:
 
 
 def partition(parameters: int, owners: int, placing: Placing, itemsize: int = 4) -> Partition:
-    """Divide the flat parameter vector into shards over `owners` ranks, with contiguous or hashed placement.
+    """Divide the flat parameter vector into shards, and assign each shard to one of `owners` ranks.
+
+    `placing` selects contiguous or hashed placement.
 
     The vector has `parameters` values of `itemsize` bytes each.
     """

@@ -120,7 +120,9 @@ class Quorum:
 
 
 def compute_pass_lengths(total: int, size: int, alive: Collection[int], *, reassign: bool) -> dict[int, int]:
-    """Return each surviving worker's number of examples per epoch, when `size` workers share `total` examples.
+    """Return how many examples each surviving worker processes per epoch.
+
+    The `total` examples were originally divided among `size` workers.
 
     With `reassign`, the examples of failed workers are divided among the survivors in the same way as in `Shard`.
     """
@@ -132,7 +134,9 @@ def compute_pass_lengths(total: int, size: int, alive: Collection[int], *, reass
 
 
 def build_quorum(fraction: float | None, workers: Iterable[Worker], shard: Shard, *, reassign: bool) -> Quorum | None:
-    """Build a `Quorum` that ends an epoch once `fraction` of `workers` have finished, or None if `fraction` is None.
+    """Build the tracker that ends an epoch once a `fraction` of the `workers` have finished their data.
+
+    The result is None if `fraction` is None.
 
     `shard` supplies the size of the dataset and the number of workers.
     """

@@ -149,7 +149,7 @@ class Replica:
 
     @property
     def at_end_of_pass(self) -> bool:
-        """Whether this worker must wait for the other workers to finish the epoch after the current batch.
+        """Whether the current batch is this worker's last before it waits for the others to finish the epoch.
 
         If so, the training loop must push all accumulated updates after this batch.
         This happens only with a quorum, after the worker's last batch of the epoch.
@@ -294,8 +294,9 @@ class Replica:
         assert self._await_end is not None
         if self._push_info.examples:
             raise UsageError(
-                f"A worker reached the end of its data with {self._push_info.examples} examples not yet pushed. When a "
-                "quorum ends the epochs, call replica.push whenever replica.at_end_of_pass is true."
+                f"A worker reached the end of its data with {self._push_info.examples} examples not yet pushed. With a "
+                "quorum, a worker must push all its updates before it waits for the epoch to end. Call replica.push() "
+                "whenever replica.at_end_of_pass is true."
             )
         self._wait(self._pushing)
         before = self.totals.waiting
@@ -305,7 +306,10 @@ class Replica:
         self._check_signals_and_failures()
 
     def close(self) -> None:
-        """Do nothing. Subclasses that use shared memory release it here, after all workers have finished."""
+        """Release the replica's resources after all workers have finished.
+
+        This does nothing here. Subclasses that use shared memory free it.
+        """
 
     def _wait_for_warm_start(self) -> None:
         """Block until the first worker announces the end of the warm start, or fails."""
@@ -469,7 +473,7 @@ class SharedReplica(Replica):
             super().refresh()
 
     def end(self) -> None:
-        """Wait for the pending push and fetch, and let another worker of the replica take over fetching."""
+        """Wait for this worker's pending push and fetch, then let the other workers that share the replica fetch."""
         super().end()
         self._shared.release_fetch()
 

@@ -168,7 +168,7 @@ class ServerRole(ABC):
         return EpochTracker(self._task, self._end_epochs, self._failed_earlier, self._quorum)
 
     def _conclude_epochs(self, conclude: Callable[[], None], staleness: float | None) -> None:
-        """Report the workers' throughput and start the next epoch.
+        """Report the workers' throughput, call `conclude` to record the end of the epoch, and start the next epoch.
 
         `task.objective.weights` must already hold the current global weights.
         """
@@ -242,7 +242,7 @@ class _ShardServerRole(ServerRole):
             self._task.save(self._server_group)
 
     def _follow_epoch_end(self, header: RequestHeader) -> None:
-        """Help the first server end an epoch by gathering the weights and, if it asks, saving a checkpoint."""
+        """Handle the first server's end-of-epoch command: gather the weights, and save a checkpoint if requested."""
         self._gather_weights()
         self._task.advance(header.version)
         if header.kind == Kind.SAVE:

@@ -126,7 +126,9 @@ PushReports = Iterator[tuple[int, float]]
 
 
 class RequestHandler(ABC, Generic[HeaderT]):
-    """The request loop of one server. A subclass stores the shards, talks to the other servers and handles failures.
+    """The base class of parameter servers, whose loop receives and answers the workers' requests.
+
+    A subclass stores the shards, talks to the other servers and handles failures.
 
     Args:
         comm: Communicator whose first ranks are the servers, followed by the workers.
@@ -220,7 +222,7 @@ class RequestHandler(ABC, Generic[HeaderT]):
             self._comm.recv(self._packed_buffers, source, Tag.BUFFERS)
 
     def _record_push(self, source: int, header: HeaderT) -> PushReports:
-        """Add an applied update to the progress counts, and yield its example count and loss.
+        """Record the progress reported with a worker's update, and yield the update's example count and loss.
 
         If it comes from the first live worker, the model buffers sent with it are copied.
         """
@@ -259,7 +261,7 @@ class RequestHandler(ABC, Generic[HeaderT]):
 
     @abstractmethod
     def _handle_failure(self, error: PeerLost) -> None:
-        """Continue without the failed ranks, or raise if that is impossible."""
+        """Handle the rank failures reported in `error`, and raise if training cannot continue without those ranks."""
 
     @abstractmethod
     def _get_live_workers(self) -> Collection[int]:

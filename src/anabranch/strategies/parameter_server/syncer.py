@@ -51,7 +51,10 @@ def grace_option(default: float) -> Any:
 
 
 def check_syncer(hosting: Hosting, compress: str) -> None:
-    """Raise `UsageError` unless `compress` is valid and `hosting` is one server rank with default settings."""
+    """Validate the server and compression options of asynchronous local SGD.
+
+    Raises `UsageError` unless `compress` is valid and `hosting` is one server rank with default settings.
+    """
     make_codec(compress)
     if hosting != SYNCER:
         raise UsageError(
@@ -163,7 +166,7 @@ class Syncer:
         return self.clock() + max(seconds, _MIN_GRACE)
 
     def steps_left(self) -> int:
-        """Return the number of steps that each remaining worker must take to reach the epoch limit, at least 1."""
+        """Return how many more steps each surviving worker must take to complete the last epoch (at least 1)."""
         shard = self._task.shard
         examples = shard.total * self._task.stopping.limit - self._tracker.totals[0]
         return max(1, -(-examples * shard.steps // (shard.total * len(self.learner_turns))))
@@ -173,7 +176,9 @@ class Syncer:
         self._send(rank, [torch.tensor([self.turn])], _CALL)
 
     def answer(self, pushes: Sequence[Push], steps: Callable[[Push], int]) -> Iterator[Step]:
-        """Reply to each worker in `pushes` with the weight fragments that changed since its previous reply.
+        """Send the updated global weights to each worker that sent one of `pushes`.
+
+        A worker gets only the weight fragments that changed since the previous reply to it.
 
         The examples in `pushes` are counted first.
 
@@ -290,7 +295,7 @@ class Learner:
         self._call_request, self._answer = comm.irecv(self._call_buffer, 0, _CALL), list[Request]()
 
     def train(self, first: int, delay: int, *, waits: bool = True) -> Iterator[Step]:
-        """Train locally and push updates to the server until it ends training.
+        """Train on this worker's data, and periodically push updates to the server, until the server says to stop.
 
         The first push follows `first` steps. The server specifies when each later one is due.
 

@@ -1,4 +1,4 @@
-"""The shards that a server holds, and the updates that it applies to them."""
+"""The ways in which a parameter server applies workers' updates, and the storage of its weight shards."""
 
 from collections import Counter
 from collections.abc import Callable
@@ -27,7 +27,8 @@ class Descend:
         if self.rule.decay != "all":
             raise UsageError(
                 f"{flag('decay')} {self.rule.decay} requires workers that update their own weights, but this strategy "
-                f"pushes gradients to a server. Remove {flag('decay')}, or use {flag('strategy')} easgd."
+                f"pushes gradients to a server. Remove {flag('decay')}, or use a strategy whose workers run the "
+                f"optimizer, such as {flag('strategy')} easgd."
             )
 
     @property
@@ -68,7 +69,7 @@ class RateSchedule:
 
     @property
     def step_scale(self) -> float:
-        """The factor from gradient to weight change: the current learning rate for SGD, and 1 for other optimizers."""
+        """The weight change per unit of gradient: the current learning rate for SGD, and 1 for other optimizers."""
         return self._optimizer.step_scale
 
 
@@ -112,7 +113,7 @@ class ShardStore:
         return self._receive_buffers[slot]
 
     def apply(self, slot: int, x: Tensor, base: int) -> None:
-        """Apply a worker's update `x` to the local shard `slot`, and record the update's staleness.
+        """Apply a worker's update `x` to this server's shard with index `slot`, and record the update's staleness.
 
         `base` is the shard version from which the update was computed.
         """

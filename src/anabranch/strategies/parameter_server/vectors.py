@@ -155,7 +155,7 @@ def pack_factors(factors: Iterable[SufficientFactors], start: int, stop: int) ->
 
 
 def sort_factor_slices(cuts: Iterable[FactorSlice]) -> list[FactorSlice]:
-    """Sort the layers' sufficient-factor descriptions (`cuts`) into the order in which they are sent.
+    """Sort the message layouts (`cuts`) of the layers' sufficient factors into the order in which they are sent.
 
     Each layout must cover a whole matrix.
     The largest element size comes first. Ties are ordered by weight offset.
@@ -219,7 +219,7 @@ def add_products(message: Tensor, cuts: Iterable[FactorSlice], start: int, weigh
 
 
 def estimate_multiply_cost(cuts: Iterable[FactorSlice]) -> int:
-    """Estimate the work of rebuilding gradients from sufficient factors, where updating one weight costs 1.
+    """Estimate the compute cost of rebuilding gradients from sufficient factors, in units of one weight update.
 
     `cuts` describes these sufficient factors.
     """
@@ -237,7 +237,9 @@ def iter_dense_ranges(cuts: Iterable[FactorSlice], start: int, stop: int) -> Ite
 
 
 def _multiply(above: Tensor, below: Tensor, cut: FactorSlice, out: Tensor) -> None:
-    """Add the weight gradient `cut.scale * above.T @ below` to the flat slice `out`.
+    """Multiply a layer's output gradients (`above`) by its inputs (`below`), and add this weight gradient to `out`.
+
+    The gradient is `cut.scale * above.T @ below`, and `out` is a flat slice of it.
 
     The slice may begin or end in the middle of a matrix row. `out` has shape [n].
     """

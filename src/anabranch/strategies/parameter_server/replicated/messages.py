@@ -140,7 +140,7 @@ def select_holders(piece: Piece, servers: int, copies: int, dead: Collection[int
 
 
 class AllCopiesLost(PeerLost):
-    """Error raised when all servers that store some shard fail before the shard can be copied to another server."""
+    """The error raised when a parameter shard is lost because every server that stored it has failed."""
 
     def __init__(self, dead: Collection[int]) -> None:
         names = ", ".join(str(server) for server in sorted(dead))

@@ -176,7 +176,9 @@ class Snapshot:
 
 
 class Backups:
-    """A primary server's record of which log entries each backup of a shard has acknowledged.
+    """A primary server's record of which updates to a shard each backup server has acknowledged.
+
+    Each update is one entry of the replication log.
 
     It also queues the replies to workers that wait for these acknowledgments. The initial `servers` are up to date.
     """
@@ -322,7 +324,7 @@ class Replication:
         self._initialize_backups(shard)
 
     def defer_reply(self, shard: int, rank: int, tag: int) -> None:
-        """Queue a reply to `rank` until all backups have acknowledged the latest log entry of `shard`."""
+        """Delay the reply to the worker `rank` until all backups have acknowledged the latest update to `shard`."""
         self._backups[shard].defer_reply(self._copies[shard].sequence, rank, tag)
 
     def pop_due_replies(self) -> list[tuple[int, int]]:

@@ -109,7 +109,9 @@ class _ReplicatedServerRole(ServerRole):
 
 @dataclass(frozen=True)
 class _Shutdown:
-    """The end of training with replicated servers, in which all surviving ranks receive the final weights and status.
+    """The final stage of training with replicated servers, which sends the trained weights to all surviving ranks.
+
+    They also receive the final training status.
 
     Attributes:
         task: Task that is ending.

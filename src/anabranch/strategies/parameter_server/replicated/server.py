@@ -150,7 +150,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
         return self._open
 
     def _release_waiting_workers(self) -> None:
-        """End the epoch if enough workers have finished it, and queue the replies that let waiting workers continue.
+        """End the epoch if enough workers have finished it, and let the waiting workers continue.
 
         The replies are sent once the backups have recorded the end of the epoch.
         """
@@ -244,7 +244,7 @@ class ReplicatedServer(RequestHandler[ReplicatedHeader]):
         return copy.weights.clone(), copy.version
 
     def _queue_status(self) -> None:
-        """Hold back the current training status from the workers until the backup servers have acknowledged it.
+        """Queue the current training status, which workers will see once the backup servers have acknowledged it.
 
         A worker exits when it learns that the task has ended, so a server failure must not undo that status.
         """
