@@ -49,14 +49,18 @@ class Backend:
         return SimulatedWorld(ranks).run(program)
 
     def wrap_objective(self, objective: Objective, name: str, comm: Communicator) -> Objective:
-        """Return the training objective unchanged. The simulated backend overrides this to add simulated step time.
+        """Let the simulated backend add a simulated duration to each training step.
 
-        `name` is the name of the training task, such as "fine-tuning".
+        This default implementation returns `objective` unchanged. `name` is the name of the training task, such as
+        "fine-tuning".
         """
         return objective
 
     def wrap_rows(self, rows: Rows, comm: Communicator) -> Rows:
-        """Return the training examples unchanged. The simulated backend overrides this to add augmentation time."""
+        """Let the simulated backend add a simulated duration to data augmentation.
+
+        This default implementation returns the training examples `rows` unchanged.
+        """
         return rows
 
 

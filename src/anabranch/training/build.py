@@ -53,7 +53,10 @@ def build_cnn_model(
     """Build a convolutional network from a description that includes its input shape and number of outputs."""
     architecture, shape, outputs = model.network, model.network.shape, model.network.outputs
     if shape is None or outputs is None:
-        raise ValueError(f"The model {model} has no input shape or no output size. Call `resolve_cnn` on it first.")
+        raise ValueError(
+            f"Cannot build the CNN {model}, because its input shape or number of outputs is unknown. Call "
+            "`resolve_cnn` first to infer them from the dataset."
+        )
     layers = ARCHITECTURES[model.kind].layers
     if not isinstance(layers, str):
         return layers(shape, outputs, generator=rng, dtype=dtype)
@@ -62,7 +65,7 @@ def build_cnn_model(
 
 
 def _add_output_layer(kind: str, architecture: Convolutional, classes: int) -> Convolutional:
-    """Return the CNN `architecture` with a default output layer of `classes` units, if it has none yet.
+    """Complete a predefined CNN, such as LeNet-5, with an output layer of `classes` units if it has none.
 
     Raise if the user specified hidden layers, because those of the model `kind` are predefined.
     """
@@ -117,7 +120,7 @@ _MODEL_OPTION = ImportOption("model", "function", "Use dbn:…, mlp:…, or a mo
 
 
 def resolve_model(model: ModelDescription, dataset: Dataset, behavior: Behavior = CURRENT) -> ModelDescription:
-    """Validate the model description against `dataset`, and fill in default layer sizes if none were given."""
+    """Check that the model's sizes fit `dataset`, and return its description with any missing sizes filled in."""
     if model.is_convolutional:
         return resolve_cnn(model, dataset)
     if not model.is_built_in:
@@ -153,7 +156,7 @@ def _move_to_device(model: nn.Module, device: torch.device) -> nn.Module:
 def build_for_shapes(
     build: ModelBuilder, options: ModelOptions, dataset: Dataset, seed: int = 0, numerics: Numerics = FLOAT32
 ) -> nn.Module:
-    """Build a model only to inspect its shapes.
+    """Call `build` to create a throwaway model whose parameter shapes can be inspected.
 
     Built-in models are created on the meta device and use no memory. User-defined modules are created on the CPU.
     """
@@ -164,7 +167,10 @@ def build_for_shapes(
 
 
 def build_unchecked_model(options: ModelOptions, seed: int, numerics: Numerics, encoding: Encoding = ()) -> nn.Module:
-    """Build the model that `options` describes, without checking a user-defined module against any data."""
+    """Build the model that `options` describes, without needing a dataset.
+
+    A user-defined module is not checked with a trial forward pass.
+    """
     if not (math.isfinite(options.initial_std) and options.initial_std >= 0):
         raise UsageError(
             f"The standard deviation of the initial weights must be finite and at least 0, got {options.initial_std}. "
@@ -194,13 +200,17 @@ def build_network(options: ModelOptions, seed: int, numerics: Numerics, encoding
 
 
 def _get_potts_groups(options: ModelOptions, encoding: Encoding) -> list[int]:
-    """Return the group sizes of Potts (categorical) units, from `options.groups` or else from the column encoding."""
+    """Return the number of categories of each categorical (Potts) input variable of an RBM.
+
+    The numbers come from `options.groups`, or else from the column encoding.
+    """
     if options.groups is None:
         return [size for column in encoding for size in column.groups] if options.units == "potts" else []
     sizes = [int(text) if text.isdecimal() else 0 for text in options.groups.split(",")]
     if options.units != "potts" or not all(sizes):
         raise UsageError(
-            f"{flag('groups')} requires {flag('units', 'potts')} and positive group sizes, such as 21 or 3,2,5."
+            f"Cannot use {flag('groups', options.groups)} with {flag('units', options.units)}. The option requires "
+            f"{flag('units', 'potts')} and positive group sizes, as in {flag('groups', '3,2,5')}."
         )
     return sizes if sizes[1:] else sizes * (options.description.sizes[0] // sizes[0])
 

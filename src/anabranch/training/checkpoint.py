@@ -103,7 +103,7 @@ class CheckpointManager:
         return self.folder is not None and time.monotonic() - self._saved_at >= self._interval
 
     def continue_after_newest(self) -> None:
-        """Set the checkpoint counter to the number of the newest checkpoint on disk.
+        """Make the numbering of new checkpoints continue from the newest checkpoint on disk.
 
         A failed leader may have written a checkpoint that the other ranks do not know of.
         """
@@ -215,9 +215,9 @@ def load_newest(folder: Path, rank: int) -> Checkpoint | None:
 
 
 def find_time_limited_checkpoint(folder: Path, limit: float) -> Path | None:
-    """Return the oldest intact checkpoint that was saved because the time limit expired, or None.
+    """Find the checkpoint at which the run's time limit first stopped training, or return None.
 
-    `limit` is the run's time limit in seconds.
+    Damaged checkpoints are skipped. `limit` is the run's time limit in seconds.
     """
     for checkpoint in list_checkpoints(folder):
         progress = _read_progress(checkpoint)
@@ -257,9 +257,10 @@ def _read_progress(checkpoint: Path) -> dict[str, Any]:
 
 
 def set_aside_damaged(folder: Path) -> None:
-    """Rename the newest checkpoint, with a warning, if it is damaged and the previous one is intact.
+    """Rename a damaged newest checkpoint to `*.damaged`, so that the run resumes from the previous one.
 
-    Call this before any rank loads a checkpoint.
+    This logs a warning. Nothing is renamed unless the previous checkpoint is intact. Call this before any rank loads a
+    checkpoint.
     """
     checkpoints = list_checkpoints(folder)[-CHECKPOINTS_KEPT:]
     if (
@@ -287,7 +288,7 @@ def _find_damage(checkpoint: Path) -> str:
 
 
 def load_virtual_times(folder: Path) -> list[Account]:
-    """Return how each simulated rank has spent its simulated time, according to the newest checkpoint.
+    """Load each simulated rank's breakdown of elapsed time from the newest checkpoint in `folder`.
 
     Return [] if there is no checkpoint, or if it has no simulated times.
     """

@@ -121,9 +121,10 @@ def _load_or_store_fingerprint(dataset: Dataset, folder: RunDirectory) -> Finger
 
 
 def _match_fingerprint(expected: Fingerprint, dataset: Dataset) -> tuple[Dataset, str | None]:
-    """Compare `dataset` with the `expected` fingerprint. Return the dataset and the difference as text, or None.
+    """Check `dataset` against the `expected` fingerprint, and return (dataset, description of any mismatch).
 
-    If only the scaling of release 0.1.0 matches the fingerprint, the dataset is returned with that scaling.
+    The description is None if they match. If only the scaling of release 0.1.0 matches the fingerprint, the dataset is
+    returned with that scaling.
     """
     difference = expected.difference(_get_fingerprint(dataset))
     if difference and not expected.difference(_get_fingerprint(legacy := apply_legacy_scaling(dataset))):
@@ -151,8 +152,9 @@ def apply_class_weights(
         return dataset
     if not builtin_loss or isinstance(dataset.train, LazyExamples) or dataset.partitions:
         raise UsageError(
-            f"{flag('class_weight')} and {flag('sample_weight')} require supervised training with a built-in loss, on "
-            "arrays or files that every rank has in full. Remove these options."
+            f"This run cannot weight its examples. {flag('class_weight')} and {flag('sample_weight')} require "
+            "supervised training with a built-in loss, and unpartitioned data from arrays or files. Remove these "
+            "options."
         )
     if class_weight is None:
         return dataset

@@ -77,7 +77,10 @@ class Prefetcher:
             yield rows.take(index, dtype) if batch is None else batch
 
     def end(self, signal_number: int = 0) -> None:
-        """Notify the data servers that this worker is done, and pass on the signal that stopped training, if any."""
+        """Tell the data servers that this worker needs no more batches.
+
+        `signal_number` passes on the signal that stopped training, if any.
+        """
         self._drain()
         for server in self._servers:
             with suppress(PeerLost):

@@ -66,7 +66,7 @@ class MatmulRates:
 
     @property
     def choice(self) -> Precision:
-        """The precision that `--dtype auto` selects for these throughputs."""
+        """The precision for `--dtype auto`: bf16-mixed if bfloat16 matmuls are sufficiently faster, else float32."""
         return "bf16-mixed" if self.bfloat16 >= MIN_BFLOAT16_SPEEDUP * self.float32 else "float32"
 
     @property
@@ -104,7 +104,7 @@ def measure_matmul_rates() -> MatmulRates:
 def resolve_matmul(
     numerics: Numerics, network: nn.Module, examples: int, batch: int, *, fused: bool = True
 ) -> Numerics:
-    """Choose the fastest matmul implementations for `network` if the setting is "auto". Return updated `numerics`.
+    """Return `numerics` with an "auto" matmul backend replaced by the fastest one for `network`.
 
     The choice is made for the network's largest layer.
 

@@ -85,7 +85,7 @@ class InputTrace(TorchFunctionMode):
             if name in _CASTS and traced and traced[0] is tensors[0]:
                 self.cast, self.cast_nan = True, self.cast_nan or bool(traced[0].isnan().any())
                 if self.cast_nan:
-                    raise ValueError("NaN cannot be converted to an index.")
+                    raise ValueError("The module's input contains NaN, which cannot be converted to an integer index.")
         if traced:
             self.rounded |= name == "round"
             numbers = [x for x in operands if isinstance(x, int | float)]
@@ -202,10 +202,10 @@ def _find_ids(
 
 
 def _find_ids_in_multiple_inputs(module: nn.Module, train: Examples) -> IdType | None:
-    """Return the dtype in which a multi-input module expects ids such as tokens: "int64", "float" or None.
+    """Detect whether a module with several inputs takes ids, such as tokens, and return the dtype that they need.
 
-    None means that the inputs need no conversion. Such inputs are never scaled. They keep their dtypes, unless the
-    module needs narrow integers widened to int64.
+    The result is "int64", "float" or None. None means that the inputs need no conversion. Such inputs are never scaled.
+    They keep their dtypes, unless the module needs narrow integers widened to int64.
     """
     dtype, rows = _float_dtype(module), trial_rows(train)
     batch, widened = train.take(rows, dtype), replace(train, ids="int64").take(rows, dtype)

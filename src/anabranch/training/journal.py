@@ -66,7 +66,7 @@ class PollSchedule:
 
 
 class RunJournal(NullJournal):
-    """The per-rank training logger, which collects result summaries, invokes the callbacks and saves checkpoints.
+    """One rank's training logger, which records results, invokes the callbacks and saves checkpoints.
 
     It implements the `Journal` interface.
 
@@ -181,7 +181,7 @@ class RunJournal(NullJournal):
             callback.on_step(self._running["task"], step)
 
     def on_epoch_sync(self, comm: Communicator) -> None:
-        """Gather each rank's throughput in the last epoch on rank 0, if throughput reporting is enabled."""
+        """Gather each rank's training throughput on rank 0 at the end of an epoch, if throughput reporting is on."""
         if not self._time_spent:
             return
         now, before = self._time_spent(), self._spent_before
@@ -263,7 +263,7 @@ class RunJournal(NullJournal):
         self.finished[-1]["kept_epoch"] = epoch + 1
 
     def close(self) -> None:
-        """Call `on_train_end` on this rank's own callbacks.
+        """Call `on_train_end` on the callbacks that were created for this rank alone.
 
         Callbacks that all ranks share are not ended here, because they may outlive this rank.
         """

@@ -122,7 +122,7 @@ def run_with_restarts(
 
 
 def check_restarts(max_restarts: int, *, starting: bool) -> None:
-    """Reject a `--max-restarts` that is negative, or that is set although another launcher starts the ranks.
+    """Raise if `--max-restarts` is negative, or if this command does not launch the processes to be restarted.
 
     `starting` is whether this command launches the ranks itself.
     """
@@ -152,7 +152,7 @@ def find_run_to_resume(options: TrainArguments) -> str | None:
 
 
 def use_current_processes(config: Config, arguments: Sequence[str]) -> Config:
-    """Return the config of a resumed run, with the backend and process count updated for how it was launched now.
+    """Adapt a resumed run's `config` to the current launch, which may have another backend or process count.
 
     Options that appear in the command-line `arguments` are kept.
     """
@@ -267,9 +267,9 @@ def adding_resume_command(folder: RunDirectory) -> Iterator[None]:
 
 
 def exit_without_failed_ranks(comm: Communicator, run: ResolvedRun) -> None:
-    """Report a finished run to the launcher, and exit without `MPI_Finalize` if any rank has failed.
+    """Exit cleanly after training, skipping `MPI_Finalize` if any rank has failed.
 
-    `MPI_Finalize` would wait for the failed rank.
+    This first reports to the launcher that the run has finished. `MPI_Finalize` would wait for the failed rank.
     """
     survivors = get_surviving_ranks(run, comm, run.server_ranks)
     if survivors.rank == 0:

@@ -24,7 +24,9 @@ READ_ERRORS = (CheckpointError, OSError, ValueError, LookupError, TypeError, Att
 
 @dataclass(frozen=True)
 class Entry:
-    """One row of `anabranch runs`: a single run, or a sweep, comparison or reproduction with all its runs.
+    """One row in the output of `anabranch runs`, which describes a training run or a multi-run experiment.
+
+    An experiment is a sweep, a comparison or a reproduction.
 
     Attributes:
         path: Directory of the run or experiment.

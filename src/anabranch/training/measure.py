@@ -45,7 +45,10 @@ class Measure:
         return f"{self.name} ({self.unit})"
 
     def to_display_value(self, error: float) -> float:
-        """Convert the score `error` (lower is better) to the value shown to users, such as 0.031 to 3.1 (percent)."""
+        """Convert a run's score to display units, such as an error rate of 0.031 to 3.1 (percent).
+
+        A lower `error` is always better.
+        """
         return self.sign * self.scale * error
 
     def format_error(self, error: float) -> str:
@@ -53,9 +56,9 @@ class Measure:
         return f"{self.to_display_value(error):.2f}{'' if self.unit == '%' else ' '}{self.unit}"
 
     def to_recorded_value(self, error: float) -> float | None:
-        """Convert the score `error` (lower is better) to the value logged in `steps.jsonl`, negating a log-likelihood.
+        """Convert a lower-is-better `error` back to the metric's original sign, as logged in `steps.jsonl`.
 
-        Return None for infinity, which JSON cannot represent.
+        This negates the value for a log-likelihood. Return None for infinity, which JSON cannot represent.
         """
         return None if error == float("inf") else self.sign * error
 

@@ -87,7 +87,7 @@ def check_user_module(
 
 
 def limit_trial_batch(dataset: Dataset, batch_size: int | None) -> Dataset:
-    """Make trial forward passes on `dataset` use a single example if the user's `batch_size` is 1.
+    """Limit the trial batches for checking a user's module to one example if `batch_size` is 1.
 
     Return the dataset with that limit, or unchanged for other batch sizes. Without this limit, the trial forward passes
     that check a user's module use two examples.
@@ -250,9 +250,10 @@ def _check_loss_parameters(
         )
     if original is not None and foreign_ids & {id(p) for p in original.parameters()}:
         raise UsageError(
-            f"The loss refers to {name} directly, but workers that share a process train copies of that module, "
-            "which the loss would not use. Pass functools.partial(loss, module), or a torch.nn.Module that contains "
-            "the module, so that the loss is copied too. Alternatively, start the workers with mpirun."
+            f"The loss refers to {name} directly, but workers that share a process each train their own copy of it. "
+            "The loss would keep using the original. Pass the loss as functools.partial(loss, module), or as a "
+            "torch.nn.Module that contains the module, so that both are copied together. Alternatively, start the "
+            "workers with mpirun."
         )
     if foreign_ids:
         notice(

@@ -167,7 +167,7 @@ class ModelWorkload:
 
 
 class ResolvedPhases(RankPhases):
-    """Base class for one rank's training and fine-tuning code, configured by a `ResolvedRun`.
+    """Base class for the training and fine-tuning code of one rank, which takes its settings from a `ResolvedRun`.
 
     Ranks that have failed are excluded before fine-tuning.
     """
@@ -334,7 +334,7 @@ def _describe_layer_copies(run: ResolvedRun, network: SplitNetwork) -> str:
 
 
 def _paused_fraction(strategy: Strategy, comm: Communicator) -> float:
-    """Return the fraction of the workers that wait while rank 0 evaluates.
+    """Return the fraction of the workers that sit idle while rank 0 evaluates the model after an epoch.
 
     Synchronous workers all wait for rank 0, and so do workers with dedicated servers. With one-sided windows, the other
     workers continue.

@@ -36,8 +36,8 @@ def check_partitioned(strategy: Strategy, span: int = 1) -> None:
     """
     if span > 1 or not is_self_contained(strategy):
         raise UsageError(
-            "partitioned=True requires a synchronous strategy in which each rank trains only on its own examples. "
-            f"Use one of {', '.join(SELF_CONTAINED)}, without balance or model_parallel."
+            "partitioned=True requires a synchronous strategy in which each rank trains only on its own examples. Set "
+            f"`strategy` to one of {', '.join(SELF_CONTAINED)}, and do not set `balance` or `model_parallel`."
         )
 
 
@@ -76,7 +76,7 @@ def pool_partitions(comm: Communicator, splits: DataSplits, scale: Scale) -> tup
     for name in traits:
         if (local_value := all_traits[comm.rank][name]) != all_traits[0][name]:
             raise DataError(
-                f"The partitions differ in their {name}: this rank has {local_value}, but rank 0 has "
+                f"The ranks' data partitions differ in their {name}: this rank has {local_value}, but rank 0 has "
                 f"{all_traits[0][name]}. Give all ranks data of the same format."
             )
     if splits.classes:
@@ -142,9 +142,10 @@ def _gather_held_out(comm: Communicator, held_out: Examples) -> Examples:
 
 
 def with_partition_info(dataset: Dataset, comm: Communicator) -> Dataset:
-    """Add the sizes, statistics and fingerprint of all ranks' data to this rank's `dataset`. Collective.
+    """Return this rank's `dataset` with metadata about all ranks' partitions, such as their sizes. Collective.
 
-    The validation sets are merged too. The data must have gone through `pool_partitions`.
+    The metadata also includes feature statistics and a combined fingerprint. The validation sets are merged too. The
+    data must have gone through `pool_partitions`.
     """
     train, sizes = dataset.train, gather_partition_sizes(comm, len(dataset.train))
     logger.info(f"{sum(sizes):,} training examples in the partitions of all ranks")

@@ -25,7 +25,10 @@ C = TypeVar("C", bound=Communicator)
 
 
 def split_phase_ranks(comm: C, workers: int, servers: int) -> C | None:
-    """Return a communicator of the first `servers + workers` ranks of `comm`, or None on other ranks. Collective."""
+    """Create a communicator for the ranks that take part in training or fine-tuning. Collective.
+
+    These are the first `servers + workers` ranks of `comm`. The other ranks get None.
+    """
     count = min(servers + workers, comm.size)
     return comm if count == comm.size else cast(C | None, comm.split(0 if comm.rank < count else None))
 

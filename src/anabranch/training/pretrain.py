@@ -63,7 +63,7 @@ class LikelihoodMonitor(Callback):
         self._n_layers = 1
 
     def begin(self, number: int, restored: TaskState | None, *, leads: bool) -> Measure | None:
-        """Start monitoring the log-likelihood of a DBN layer, and return a function that gives its validation error.
+        """Start monitoring a DBN layer, and return a function that computes its validation error.
 
         `number` is the zero-based index of the layer. The error is the negative log-likelihood, and only the leader
         computes it. Between two estimates the previous value is repeated, so that an epoch without an estimate is never
@@ -148,7 +148,7 @@ class Pretraining:
 
     @property
     def quantity(self) -> str:
-        """The name of the pretraining loss in logs and summaries."""
+        """The name of the pretraining metric in logs: "reconstruction error" or "reconstruction loss"."""
         return "reconstruction error" if self.corruption is None else "reconstruction loss"
 
 

@@ -48,7 +48,7 @@ class ModelShard(Protocol):
 
 
 class ReplicaJournal(RunJournal):
-    """The `RunJournal` for model parallelism, which logs progress and saves checkpoints of a sharded model.
+    """A training logger and checkpoint writer for a model that is sharded across ranks.
 
     The ranks of a replica decide together when to stop and when to save. Checkpoints contain the full model.
 
@@ -65,7 +65,7 @@ class ReplicaJournal(RunJournal):
         self._allocate_full = partial(allocate_file_backed, folder=folder)
 
     def restored(self, task: str) -> TaskState | None:
-        """Return this rank's shard of the training state to resume `task` from, or None if no checkpoint has one."""
+        """Load this rank's shard of the checkpointed state for `task`, such as "fine-tuning", or return None."""
         state = super().restored(task)
         if state is None:
             return None
@@ -119,7 +119,7 @@ class ReplicaJournal(RunJournal):
         self._replica.barrier()
 
     def end(self) -> None:
-        """Gather the sharded weights into the full model, and mark the current training task as finished.
+        """Finish the current stage of training, such as fine-tuning, after gathering the shards into the full model.
 
         Gathering first ensures that later checkpoints include the weights.
         """
@@ -177,7 +177,7 @@ class ReplicaJournal(RunJournal):
 
 
 class ModelReplica(Protocol):
-    """One rank's interface to its model replica, which is either complete or sharded across several ranks.
+    """The interface to one data-parallel copy of the model, which may be sharded across several ranks.
 
     Attributes:
         team: This rank's data-parallel group: the ranks that hold the same shard in all replicas.
@@ -186,7 +186,7 @@ class ModelReplica(Protocol):
     team: Communicator
 
     def create_journal(self, *args: Any, **options: Any) -> RunJournal:
-        """Create this rank's logger and checkpoint manager from the arguments of `RunJournal`."""
+        """Create this rank's `RunJournal`, which logs training progress and saves checkpoints."""
         ...
 
     def may_change(self, name: str) -> bool:
@@ -437,7 +437,7 @@ class ShardedReplica:
 
 
 def _redistribute_layer(rbm: SplitRBM, cell: PlannedLayer) -> tuple[Tensor, Tensor]:
-    """Return this rank's share of the weights and biases of a sharded `rbm`, to initialize a classifier layer.
+    """Return this rank's part of a pretrained `rbm`'s weights and biases, sharded as the classifier needs them.
 
     `cell` is the layer's entry in the model parallelism plan.
 

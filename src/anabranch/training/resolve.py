@@ -187,13 +187,13 @@ def _partition_by_class(run: ResolvedRun) -> Dataset | None:
         return None
     if isinstance(train, LazyExamples) or train.labels is None or not dataset.classes or dataset.partitions:
         raise UsageError(
-            f"{flag('deal')} {partition} requires the complete dataset with class labels, in arrays or a file. Remove "
-            f"{flag('deal')}."
+            f"{flag('deal')} {partition} distributes the examples by class, so it requires the complete dataset with "
+            f"class labels, in arrays or a file. Remove {flag('deal')}."
         )
     if not run.training.capabilities.prefetchable or run.config["balance"]:
         raise UsageError(
-            f"{flag('deal')} {partition} requires each worker to train on a fixed shard, which this strategy or "
-            f"{flag('balance')} prevents. Remove {flag('deal')}."
+            f"{flag('deal')} {partition} requires each worker to train on a fixed shard of the data, but this run's "
+            f"strategy or {flag('balance')} assigns examples to workers itself. Remove {flag('deal')}."
         )
     uniform = run.config.parallel.dirichlet_prior == "uniform"
     order = order_for_partition(train.labels, partition, run.workers, run.seed, uniform_prior=uniform)
@@ -224,8 +224,9 @@ def _choose_outputs(config: Config, dataset: Dataset) -> Config:
         return config.with_options(outputs="linear")
     if dataset.targets or config.load_arguments["problem"] == "regression" or outputs == "linear":
         raise UsageError(
-            f"Regression requires {flag('outputs')} linear and numeric targets in arrays or a file. Provide such "
-            f"targets, or remove the conflicting {flag('outputs')} or {flag('problem')} option."
+            "The options and the data disagree on whether this is a regression. Regression requires "
+            f"{flag('outputs', 'linear')} and numeric targets in arrays or a file. Check the targets, "
+            f"{flag('outputs')} and {flag('problem')}."
         )
     return config
 

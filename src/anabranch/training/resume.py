@@ -37,9 +37,10 @@ def load_run_config(directory: RunDirectory) -> Config:
 
 
 def inherit_settings(config: C, stored: Config | Mapping[str, Any], names: Iterable[str]) -> C:
-    """Return `config` with the options in `names` copied from the original run, where they are unset or "auto".
+    """Return `config` with unset or "auto" options taken from `stored`, the config of the run being resumed.
 
-    Choosing again could give a different value, because timings vary and defaults change between releases.
+    Only the options in `names` are copied. Choosing again could give a different value, because timings vary and
+    defaults change between releases.
     """
     return config.with_options(**{name: stored[name] for name in names if _should_inherit(name, config[name])})
 
@@ -57,7 +58,7 @@ def find_changed_settings(
     requested: Mapping[str, Any],
     equivalences: Mapping[str, Callable[[Any, Any], bool]] | None = None,
 ) -> list[str]:
-    """Return the names of the settings that differ between the `stored` run and the `requested` resumption.
+    """Return the names of the settings whose `requested` values differ from those `stored` by the original run.
 
     A missing value counts as None.
 

@@ -195,7 +195,7 @@ MIN_TASK_SECONDS = 1.0  # the matmul limit is measured only for tasks that train
 
 @dataclass(frozen=True)
 class StepWork:
-    """The matmuls, batch size and number of concurrent processes of one training step.
+    """The compute workload of one training step, used to estimate the highest possible throughput.
 
     Attributes:
         matmuls: Matmuls of one step on one worker.
@@ -244,7 +244,7 @@ def get_work_by_task(run: ResolvedRun, model: nn.Module, network: nn.Module | No
 def with_speeds(
     tasks: Sequence[dict[str, Any]], work_by_task: Mapping[str, StepWork], precision: Precision
 ) -> list[dict[str, Any]]:
-    """Add throughput metrics to the summary of each training task, and return the new summaries.
+    """Return the result summaries `tasks`, one per stage of training, with throughput metrics added.
 
     This call times matmuls in this process, to find the upper bound on the throughput.
     """

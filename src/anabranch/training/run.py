@@ -64,7 +64,7 @@ class UserObjects:
     class_weight: Mapping[Any, float] | None = None
 
     def for_rank(self, rank: int) -> "UserObjects":
-        """Return these user objects with the module and loss replaced by the copies made for `rank`.
+        """Return a copy that holds `rank`'s private copies of the user's module and loss.
 
         Return `self` if there are no per-rank copies.
         """
@@ -159,7 +159,10 @@ class ResolvedRun:
         return next((phase.capabilities.name for phase in phases), "")
 
     def get_phase(self, task: str) -> Phase[Pretraining] | Phase[Supervision]:
-        """Return the fine-tuning settings if `task` names fine-tuning, and otherwise the main training settings."""
+        """Return the settings for the stage of training named `task`, such as "training" or "fine-tuning".
+
+        Any name other than "fine-tuning" selects the main training settings.
+        """
         return self.finetuning if task == plans.FINE_TUNING and self.finetuning else self.training
 
     def plan_model_parallelism(self, network: nn.Module, inputs: tuple[int, ...], task: str) -> SplitPlan:
@@ -197,9 +200,10 @@ class ResolvedRun:
 
 
 def get_surviving_ranks(run: ResolvedRun, comm: C, servers: int) -> C:
-    """Return a communicator of the surviving ranks, or `comm` if the run has no parameter servers. Collective.
+    """Return a communicator that excludes the failed ranks of a parameter server run. Collective.
 
-    The first `servers` ranks of `comm` are servers. `PeerLost` is raised if a rank that the run needs has failed.
+    Without parameter servers, `comm` itself is returned. The first `servers` ranks of `comm` are servers. `PeerLost` is
+    raised if a rank that the run needs has failed.
     """
     return get_surviving_comm(comm, servers, replicated=run.has_replicated_servers) if servers else comm
 

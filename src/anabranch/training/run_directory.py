@@ -116,7 +116,7 @@ class RunDirectory:
 
     @property
     def simulation(self) -> Path:
-        """Path of the simulated-time measurements, which exist if the run is part of a sweep over worker counts."""
+        """Path of `simulation.json`, which holds the simulated timings of a run in a sweep over worker counts."""
         return self.path / "simulation.json"
 
     @property
@@ -340,7 +340,7 @@ class SweepDirectory:
 
     @property
     def conditions(self) -> Path:
-        """Path of the file with the settings that affect simulated time, which must not change on resuming."""
+        """Path of the file that records the sweep's simulation settings, which a resumed sweep must match."""
         return self.path / "simulation.json"
 
     @property
@@ -363,7 +363,7 @@ class SweepDirectory:
 
     @property
     def trace(self) -> Path:
-        """Path of the timeline of one run, in Perfetto's format."""
+        """Path of `trace.json`, a Perfetto timeline of one of the sweep's runs."""
         return self.path / "trace.json"
 
     def get_run(self, workers: int) -> RunDirectory:

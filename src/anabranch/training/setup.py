@@ -30,10 +30,10 @@ def set_up(
     open_folder: Callable[[ResolvedRun], Folder],
     expected_error: type[Exception] = Exception,
 ) -> tuple[ResolvedRun, Folder]:
-    """Fill in the run's automatic options and open its run directory, consistently on all ranks. Collective.
+    """Prepare a run for training: fill in its automatic options and open its output directory. Collective.
 
-    Rank 0 goes first, because it may have to download the data. It also chooses the dtype, device and matmul backend
-    for all ranks, and creates the directory.
+    All ranks get consistent results. Rank 0 goes first, because it may have to download the data. It also chooses the
+    dtype, device and matmul backend for all ranks, and creates the directory.
 
     Args:
         config: The options, with the backend already resolved.

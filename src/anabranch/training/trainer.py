@@ -102,7 +102,7 @@ class Trainer:
 
 
 class _UsageFlag(Callback):
-    """A callback that records whether any callback hook has run in this process.
+    """A callback that only sets a flag, to detect whether this process has run the callbacks.
 
     Hooks run only on the leader.
     """
@@ -135,9 +135,9 @@ def survives_failures(config: Config, comm: Communicator | None) -> bool:
 
 @contextmanager
 def _stopping_together(comm: Communicator, group: Communicator | None) -> Iterator[None]:
-    """Return a context that raises `Interrupted` on idle ranks too when a signal stops the training ranks.
+    """Return a context in which a signal that stops the training ranks also stops the idle ranks.
 
-    `group` holds the training ranks, and `comm` holds all ranks.
+    The idle ranks raise `Interrupted` too. `group` holds the training ranks, and `comm` holds all ranks.
     """
     if group is comm or Feature.FAILURES in comm.provides:  # fault-tolerant ranks continue or exit independently
         yield

@@ -36,7 +36,10 @@ class RankPhases(ABC):
         """Prepare the model for fine-tuning. The trainer calls this on all ranks, even if no fine-tuning follows."""
 
     def regroup(self, finetuning: Phase[Any]) -> tuple[Phase[Any], Communicator]:
-        """Return the fine-tuning phase and a communicator for it that excludes failed ranks. Collective."""
+        """Choose the ranks for fine-tuning, and return the fine-tuning settings and their communicator. Collective.
+
+        Subclasses override this to exclude failed ranks.
+        """
         return finetuning, self.team
 
 

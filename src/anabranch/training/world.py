@@ -77,8 +77,8 @@ def resolve_backend(config: Config) -> Config:
         server_counts = {"server": config.layout.servers, "data server": config.parallel.data_servers}
         servers_text = "".join(f" and {format_count(count, kind)}" for kind, count in server_counts.items() if count)
         raise UsageError(
-            f"The single backend supports only one worker, but the run needs {format_count(workers, 'worker')}"
-            f"{servers_text}. Use {flag('world')} simulated or {flag('world')} mpi."
+            "The single backend supports only one worker, but the run needs "
+            f"{format_count(workers, 'worker')}{servers_text}. Use {flag('world')} simulated or {flag('world')} mpi."
         )
     if backend in PROCESS_BACKENDS and (
         count := n_launched if backend == launcher_backend and n_launched else processes
@@ -92,7 +92,7 @@ def resolve_backend(config: Config) -> Config:
             _check_can_multiplex(config, processes := count)
         elif not n_launched and workers > 1 and count > config.layout.ranks:
             raise UsageError(
-                f"{flag('processes')} {count} is more than {workers} workers can use. Use at most "
+                f"{flag('processes')} {count} is too many for a run with {workers} workers. Use at most "
                 f"{config.layout.ranks} processes."
             )
         else:
@@ -106,16 +106,16 @@ def resolve_backend(config: Config) -> Config:
 
 
 def _check_can_multiplex(config: Config, processes: int) -> None:
-    """Raise if the run needs one process per rank, because it uses shared memory or MPI windows.
+    """Raise if the run's ranks cannot share processes, because it uses shared memory or MPI one-sided windows.
 
     Call this when the run has fewer `processes` than ranks.
     """
     shares_memory = any(entry.one_node for entry in config.all_capabilities) or config.layout.workers_per_replica > 1
     if shares_memory or config.parallel.server == "window":
         raise UsageError(
-            f"Shared memory and MPI windows require one process per rank, but the run has {config.layout.ranks} ranks "
-            f"and a process count of {processes}. Start {config.layout.ranks} processes, or use {flag('world')} "
-            "simulated."
+            "This run uses shared memory or MPI one-sided windows, which require one process per rank. It has "
+            f"{config.layout.ranks} ranks, but the number of processes is {processes}. Start {config.layout.ranks} "
+            f"processes, or use {flag('world')} simulated."
         )
 
 
@@ -186,7 +186,7 @@ def count_process_cores(comm: Communicator | None) -> int:
 
 
 def resolve_server(config: Config, comm: Communicator) -> Config:
-    """Choose between MPI windows and dedicated parameter servers for `--server auto`. Collective.
+    """Resolve `--server auto`: store the parameters on the workers or on dedicated server ranks. Collective.
 
     Return `config` with that choice and a matching worker count. One-sided MPI windows are used if a quick probe shows
     that they work well. Otherwise the first ranks become dedicated parameter servers. `Unsupported` is raised if the

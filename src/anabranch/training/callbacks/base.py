@@ -135,7 +135,10 @@ class Callback:
         return epoch
 
     def on_epoch(self, epoch: Epoch) -> bool | None:
-        """Handle the end of an epoch. Return True to stop the current training task early on all ranks."""
+        """Handle the end of an epoch. Return True to stop early on all ranks.
+
+        This stops only the current task: supervised training, pretraining of one layer, or fine-tuning.
+        """
 
     def on_traffic(self, task: str, traffic: dict[str, Any]) -> None:
         """Handle the parameter server statistics (pushes, fetches, staleness) at the end of asynchronous training."""

@@ -33,7 +33,10 @@ _RECORDED_IF_MEASURED = ("virtual_clock", "staleness", "test_error", "test_loss"
 
 @dataclass(frozen=True)
 class LogPrefix:
-    """The length in bytes and the SHA-256 hash of `steps.jsonl` at the time of a checkpoint."""
+    """The length and SHA-256 hash of the training log `steps.jsonl` when a checkpoint was saved.
+
+    The length is in bytes.
+    """
 
     length: int
     sha256: str
@@ -94,7 +97,7 @@ class Recorder(Callback):
         return LogPrefix(self._length, self._digest.hexdigest())
 
     def _write(self, end: bytes = b"", *, to_disk: bool) -> None:
-        """Append the buffered steps to the file, followed by the bytes `end`."""
+        """Append the buffered steps and then the bytes `end` to the log file. If `to_disk` is true, also fsync it."""
         content = b"".join(_encode_line(_step_line(task, step)) for task, step in self._buffered) + end
         self._buffered = []
         try:

@@ -162,9 +162,10 @@ class Tracker(Callback):
                 self._service.log_metrics(tagged, epoch.number)
 
     def on_train_end(self) -> None:
-        """End the tracker's run if this callback opened it, and mark it as failed if training raised.
+        """Close the Weights & Biases or MLflow run if this callback opened it.
 
-        This method is called in a `finally` block, so `sys.exception()` returns the training error.
+        The run is marked as failed if training raised. This method is called in a `finally` block, so `sys.exception()`
+        returns the training error.
         """
         error = sys.exception()
         service, self._service = self._service, None
@@ -182,7 +183,7 @@ class Tracker(Callback):
 
 
 def _avoid_conflicts(options: dict[str, Any], existing: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the run options to log to the experiment tracker, without overwriting its `existing` values.
+    """Return the `options` to log to the experiment tracker, renaming any that clash with `existing` entries.
 
     Options that are already logged are omitted. A name that already has a different value gets the prefix `anabranch_`,
     with a number if that is taken too.

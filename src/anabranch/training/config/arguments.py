@@ -169,7 +169,10 @@ def _load_defaults(arguments: Sequence[str], base: Config) -> Config:
 
 
 def _apply_config_sources(known: argparse.Namespace, config: Config) -> Config:
-    """Return `config` updated with the options loaded by --resume, --preset and --config."""
+    """Apply the options from --resume, --preset and --config to `config`, and return the result.
+
+    `known` holds the parsed values of these three flags.
+    """
     if known.resume is not None and (folder := RunDirectory(Path(known.resume))).config.is_file():
         config = load_run_config(folder)  # The command itself reports a missing run.
     if known.preset is not None:

@@ -46,8 +46,9 @@ def check_before_launch(config: Config) -> None:
     _check_needs(config, "parameter server")
     if config.parallel.survive and config.layout.hosting:
         raise UsageError(
-            f"{flag('survive')} requires a synchronous strategy. An asynchronous strategy tolerates worker failures "
-            f"with {flag('server')} ranks:1, and the failure of any rank with {flag('copies')} 2."
+            f"{flag('survive')} requires a synchronous strategy, but this run uses an asynchronous one. Remove it. To "
+            f"tolerate failed workers, use {flag('server')} ranks:1 instead. To tolerate failed servers too, use "
+            f"{flag('copies')} 2."
         )
     for name in sorted(config.strategy_names):
         if not config.is_user_strategy(name):  # `fit` has already validated a user's strategy.
@@ -63,8 +64,8 @@ def check_resolved_config(config: Config, strategy: Strategy) -> None:
     PhaseOptions.of(options).check_momentum()
     if options.decay != "all" and options.optimizer != "adamw":
         raise UsageError(
-            f"{flag('decay')} {options.decay} requires the adamw optimizer, not {options.optimizer}. Remove "
-            f"{flag('decay')}. With this optimizer, {flag('penalty')} already excludes biases."
+            f"{flag('decay', options.decay)} requires the adamw optimizer, not {options.optimizer}. Remove "
+            f"{flag('decay')}: {options.optimizer} already excludes biases from weight decay ({flag('penalty')})."
         )
     _check_needs(config, *get_args(Need), asynchronous=capabilities_of(strategy).asynchronous)
     _check_model_parallelism(config)
@@ -86,7 +87,7 @@ def check_resolved_config(config: Config, strategy: Strategy) -> None:
 
 
 def check_pretraining(config: Config) -> None:
-    """Reject denoising options in contrastive divergence pretraining, and vice versa."""
+    """Reject options that belong to the unused pretraining method (denoising or contrastive divergence)."""
     _check_needs(config, "denoising", "contrastive")
 
 
@@ -129,7 +130,7 @@ def _check_needs(config: Config, *needs: Need, asynchronous: bool = False) -> No
 
 
 def _unmet_need_message(config: Config, need: Need, options: list[str], *, asynchronous: bool) -> str | None:
-    """Return the error message for command-line `options` that do not apply to this run, or None if they apply.
+    """Return an error message if the run does not meet `need`, a requirement of the given `options`, else None.
 
     `need` is the requirement that the options share, such as "dbn".
     """
@@ -182,10 +183,11 @@ def _unmet_need_message(config: Config, need: Need, options: list[str], *, async
 
 
 def _check_likelihood(config: Config) -> None:
-    """Validate the RBM options for Potts units, learned variances, centering, tempering and likelihood monitoring.
+    """Reject unsupported combinations of advanced RBM options, such as parallel tempering with bf16-mixed.
 
-    The options must be supported by `MaximumLikelihood`, and the patience must not be shorter than the interval between
-    log-likelihood estimates.
+    This covers Potts units, learned variances, centering, tempering and likelihood monitoring. The options must be
+    supported by `MaximumLikelihood`, and the patience must not be shorter than the interval between log-likelihood
+    estimates.
     """
     units, options = config.model.units, config.training
     has_special_units = units in ("potts", "learnt-gaussian")
@@ -198,13 +200,13 @@ def _check_likelihood(config: Config) -> None:
         raise UsageError(f"{flag('temperatures')} requires persistent chains. Add {flag('persistent')}.")
     if (has_special_units or options.centred or options.temperatures > 1) and options.dtype == "bf16-mixed":
         raise UsageError(
-            "bf16-mixed does not support centering, parallel tempering, Potts units or learned variances. "
-            f"Use {flag('dtype', 'float32')}."
+            f"{flag('dtype', 'bf16-mixed')} cannot train an RBM that uses centering, parallel tempering, Potts units "
+            f"or learned variances. Use {flag('dtype', 'float32')}."
         )
     if options.patience is not None and options.patience < (interval := options.likelihood_each or 1):
         raise UsageError(
-            f"{flag('patience')} {options.patience} is shorter than the interval between log-likelihood estimates. "
-            f"Use {interval} or more."
+            f"{flag('patience')} {options.patience} is too short for early stopping, because the log-likelihood is "
+            f"only estimated every {interval} epochs. Use {flag('patience')} {interval} or more."
         )
 
 
@@ -214,8 +216,8 @@ def _check_draw(config: Config) -> None:
     draw = Draw.parse(options.draw)
     if draw.outputs and len(model.description.sizes) == 2:
         raise UsageError(
-            f"{flag('draw')} outputs applies to the activations passed between layers, but {model.model} has only one "
-            "layer. Remove the option."
+            f"{flag('draw', 'outputs')} samples the activations that one RBM passes to the next, but {model.model} has "
+            "only one layer. Remove the option."
         )
     if draw.reconstruction and model.units != "bernoulli":
         raise UsageError(
@@ -224,8 +226,8 @@ def _check_draw(config: Config) -> None:
         )
     if draw.reconstruction and options.persistent:
         raise UsageError(
-            f"{flag('draw')} reconstruction has no effect with {flag('persistent')}, whose chains always sample their "
-            "visible units. Remove one of the two options."
+            f"{flag('draw', 'reconstruction')} has no effect with {flag('persistent')}, because persistent Gibbs "
+            "chains always sample the visible units. Remove one of the two options."
         )
 
 
@@ -263,7 +265,7 @@ def _check_ranks(config: Config, ranks: int, option: str) -> None:
     ):
         raise UsageError(
             f"{flag('strategy')} {shared_memory_strategy} needs workers in shared memory, so it cannot be combined "
-            f"with {flag(option)} {ranks}. Use downpour instead."
+            f"with {flag(option)} {ranks}. Use {flag('strategy', 'downpour')} instead."
         )
     if (per_replica := config.layout.workers_per_replica) > 1:
         raise UsageError(
@@ -272,8 +274,8 @@ def _check_ranks(config: Config, ranks: int, option: str) -> None:
         )
     if config.parallel.server == "window":
         raise UsageError(
-            f"{flag(option)} {ranks} requires dedicated parameter servers instead of MPI windows. Use {flag('server')} "
-            "ranks:1."
+            f"{flag(option)} {ranks} requires dedicated parameter servers, but {flag('server', 'window')} stores the "
+            f"parameters on the workers. Use {flag('server')} ranks:1."
         )
 
 
@@ -301,14 +303,14 @@ def _check_width(model: ModelDescription, ranks: int, option: str) -> None:
 
 
 def _check_parts(config: Config, count: int) -> None:
-    """Validate the options for a strategy that trains `count` groups of layers separately, such as ADMM."""
+    """Reject options that conflict with training the network as `count` separate groups of layers, as ADMM does."""
     parallel, training = config.parallel, config.training
     kind = config.model.description.kind
     if kind == "dbn" and config.capabilities().parts is not None:
         raise UsageError(
-            f"{flag('strategy')} {parallel.strategy} divides a network between its layers, so it cannot pretrain a "
-            f"single-layer RBM. Pretrain with another strategy and pass {flag('finetune_strategy')} "
-            f"{parallel.strategy}."
+            f"{flag('strategy')} {parallel.strategy} needs several layers to distribute across ranks, but each stage "
+            "of DBN pretraining trains a single-layer RBM. Pretrain with another strategy and pass "
+            f"{flag('finetune_strategy')} {parallel.strategy}."
         )
     name = config.finetuning_strategy if kind == "dbn" else parallel.strategy
     # The classifier has one layer per entry of `sizes`: the hidden layers and the output layer.

@@ -125,7 +125,7 @@ class Heuristics:
         return float(f"{rate:.3g}")
 
     def _sigmoid_factor(self, rule: RuleName) -> float:
-        """Return the factor by which the learning rate is raised for sigmoid units."""
+        """Return the learning rate multiplier for networks with sigmoid activations, or 1 if none applies."""
         if not self.entry.ruled or not (self.sigmoid or self.pretrained):
             return 1
         if rule != "sgd":
@@ -135,7 +135,7 @@ class Heuristics:
         return _SIGMOID_FACTOR * (2 if self.convolutional else 1)
 
     def _adam_factor(self, rule: RuleName) -> float:
-        """Return the multiplier for Adam's learning rate, which exceeds 1 if an epoch has few steps."""
+        """Return the multiplier that raises Adam's default learning rate when epochs are short, otherwise 1."""
         applies = self.entry.ruled and (self.sigmoid or self.pretrained or self.small_module)
         return self._short_epoch_factor() if applies and rule in ("adam", "adamw") else 1
 
@@ -195,7 +195,7 @@ class Heuristics:
         return {name: value for name, value in chosen.items() if name not in user_options}
 
     def _sync_interval(self) -> int | None:
-        """Return the number of steps between synchronizations if the strategy's default is too long, otherwise None."""
+        """Return the number of steps between worker synchronizations, or None to keep the strategy's default."""
         default = self.entry.defaults.get("every")
         if not isinstance(default, int):
             return None
@@ -238,7 +238,10 @@ class RBMHeuristics(Heuristics):
         return float(f"{rate / (2 if self.persistent else 1):.3g}")
 
     def choose_momentum(self, rule: RuleName) -> float:
-        """Return the default momentum of a DBN layer: 0 with persistent chains, at most 0.5 with learned variances."""
+        """Return the default momentum for pretraining a DBN layer.
+
+        It is 0 with persistent chains, and at most 0.5 with learned variances.
+        """
         if self.persistent:
             return 0.0
         return min(super().choose_momentum(rule), _VARIANCE_MOMENTUM if self.learns_variance else 1.0)

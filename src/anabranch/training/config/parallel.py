@@ -301,7 +301,7 @@ class RankLayout:
         return self.carriers or self.ranks
 
     def count_workers(self, started: int) -> int:
-        """Return the number of workers when the launcher has started `started` ranks.
+        """Return how many workers a run has if it is launched on `started` ranks, some of which may be servers.
 
         Raise if the options require a different number of ranks.
         """

@@ -82,7 +82,7 @@ class PhaseOptions:
     def with_fixed_defaults(
         self, strategy: Capabilities, workers: int, examples: int, behavior: Behavior = CURRENT
     ) -> "PhaseOptions":
-        """Return a copy in which the momentum and batch size, if unset, have their fixed (non-heuristic) defaults.
+        """Return a copy with simple defaults for an unset momentum and batch size, without using the heuristics.
 
         These are the defaults of `--defaults plain`. The early momentum is at most the later one, so that `--momentum
         0` disables momentum from the first epoch.
@@ -128,8 +128,9 @@ class PhaseOptions:
         """
         if self.stop == "convergence" and (self.patience is not None or self.keep == "best"):
             raise UsageError(
-                f"{flag('stop')} convergence monitors the training error, so it cannot be combined with "
-                f"{flag('patience')} or {flag('keep')} best, which monitor the validation loss. Choose one."
+                f"{flag('stop', 'convergence')} monitors the training error, so it cannot be combined with "
+                f"{flag('patience')} or {flag('keep', 'best')}, which monitor the validation loss. Remove one of the "
+                "conflicting options."
             )
         if self.patience is not None:
             return Patience(self.patience, self.epochs)
@@ -151,15 +152,17 @@ def _resolve_early_momentum(early_momentum: float | None, momentum: float) -> fl
 def _require_resolved(value: N | None) -> N:
     if value is None:
         raise ValueError(
-            "A training phase option is still None (the batch size or a momentum). Call resolve_defaults first."
+            "A training phase option is still None, because the default batch size or momentum has not been filled "
+            "in. Call `resolve_defaults` on the config first."
         )
     return value
 
 
 def _table_field_names(table: TrainingOptions | FineTuningOptions) -> dict[str, str]:
-    """Map `PhaseOptions` field names to those of the dataclass `table`, such as epochs to finetune_epochs.
+    """Map each shared hyperparameter to its field name in the options dataclass `table`.
 
-    Fields that `table` does not have are omitted.
+    For example, `epochs` maps to `finetune_epochs` in `FineTuningOptions`. Fields that `table` does not have are
+    omitted.
     """
     prefix = "finetune_" if isinstance(table, FineTuningOptions) else ""
     table_fields = {field.name for field in fields(table)}

@@ -87,7 +87,7 @@ def _resolve_training(config: Config, heuristics: Heuristics) -> TrainingOptions
 
 
 def _resolve_initial_std(config: Config, heuristics: Heuristics) -> ModelOptions:
-    """Return the model options with a larger default `initial_std`, for a DBN that trains for only a few steps."""
+    """Return the model options with larger initial weights by default, which helps a DBN in a short run."""
     if not (
         isinstance(config.model.initial_std, DefaultFloat)
         and _uses_heuristics(config, PhaseOptions.of(config.training))

@@ -252,14 +252,19 @@ class TrainingOptions:
     def precision(self) -> Precision:
         """The numeric precision that the `dtype` option selects. Raises `ValueError` if `dtype` is still "auto"."""
         if self.dtype == "auto":
-            raise ValueError("dtype is still 'auto'. Resolve it first with anabranch.training.device.")
+            raise ValueError(
+                "dtype is still 'auto', but a concrete precision is needed. Choose one with `resolve_cpu_precision` "
+                "or `resolve_gpu_precision` first."
+            )
         return self.dtype
 
     @property
     def torch_device(self) -> torch.device:
         """The `device` option as a `torch.device`. It must already be resolved from "auto"."""
         if self.device == "auto":
-            raise ValueError("device is still 'auto'. Resolve it first with anabranch.training.device.")
+            raise ValueError(
+                "device is still 'auto', but 'cpu' or 'cuda' is needed. Call `resolve_device` on the config first."
+            )
         return torch.device(self.device)
 
     @property
@@ -340,9 +345,9 @@ class RunOptions:
 
     @property
     def behavior(self) -> Behavior:
-        """The compatibility settings that make a run from an older release load data and choose defaults as it did.
+        """The backward-compatibility switches for data loading and default values.
 
-        The `rules` field selects the version.
+        They make a run from an older release behave as it did then. The `rules` field selects the version.
         """
         return translate_rules(self.rules)
 
@@ -441,7 +446,10 @@ class Config:
 
     @property
     def monitored_fraction(self) -> float:
-        """The fraction of the training set held out for early stopping or best-epoch selection, or 0 for neither."""
+        """The fraction of the training set held out as a validation set for early stopping or keeping the best epoch.
+
+        It is 0 if the run does neither.
+        """
         is_monitored = self.training.patience is not None or self.training.keep == "best"
         return (self.data.validation_fraction or DEFAULT_VALIDATION_FRACTION) if is_monitored else 0.0
 

@@ -112,7 +112,7 @@ def to_toml_tables(config: Config) -> dict[str, dict[str, Any]]:
 
 
 def with_model_defaults(config: Config, model: str, target: str | None = None) -> Config:
-    """Return `config` with the default training options of the architecture named by `model`.
+    """Return `config` with the default training options for the architecture `model`, such as "lenet5".
 
     An MLP gets different defaults if a `target` column is set.
     """
