@@ -35,11 +35,11 @@ def test_training_in_an_existing_process_group_gives_the_same_results_on_every_r
     ("strategy", "options", "message"),
     [
         ("downpour", {}, "does not support this strategy.* Use anabranch.fit"),
-        ("allreduce", {"overlap": True}, "without the options balance, overlap"),
+        ("allreduce", {"overlap": True}, "but not their options 'balance', 'overlap'"),
         ("averaging", {}, "Pass steps_per_epoch, or .* every"),
         ("post-local", {}, "Pass both local_after"),
         ("diloco", {"evry": 3}, "has no option evry"),
-        (anabranch.DiLoCo(anabranch.Rule("adam")), {}, "does not accept .* a strategy object with a rule"),
+        (anabranch.DiLoCo(anabranch.Rule("adam")), {}, "does not accept a strategy object with its own optimizer"),
     ],
 )
 def test_spread_api_rejects_unsupported_strategies_and_options(strategy, options, message):

@@ -674,7 +674,7 @@ def test_invalid_fit_arguments_raise_usage_error(model: Any, options: dict[str, 
             "digits",
             {"test": (np.zeros((9, 2)), np.zeros(9))},
             UsageError,
-            "test= cannot be combined with a dataset name",
+            "test= argument cannot be combined with a dataset name",
         ),
     ],
 )

@@ -258,7 +258,7 @@ def test_two_dimensional_embedding_ids_loaded_from_a_file_keep_their_shape(tmp_p
 
 @pytest.mark.parametrize("option", [{"scale": "minmax"}, {"scale": "standard"}, {"augment": "flip"}])
 def test_options_that_would_modify_embedding_ids_are_rejected(option: dict[str, Any]) -> None:
-    with pytest.raises(UsageError, match=f"takes ids, .*which {next(iter(option))}.* would corrupt"):
+    with pytest.raises(UsageError, match=f"Cannot use {next(iter(option))}.* would corrupt the IDs"):
         anabranch.fit(Lookup(), (IDS, Y), **OPTIONS, **option)
 
 
@@ -266,7 +266,7 @@ def test_dataset_whose_embedding_ids_were_scaled_on_loading_is_rejected(tmp_path
     path, module = source("npz", IDS, tmp_path)["data"], Lookup()
     anabranch.fit(module, anabranch.load(path, scale="none"), **OPTIONS)
     module.check_inputs(IDS)
-    with pytest.raises(UsageError, match="has scaled them"):
+    with pytest.raises(UsageError, match="they were scaled when the dataset"):
         anabranch.fit(Lookup(LOOKUPS["long"]), anabranch.load(path), **OPTIONS)
 
 

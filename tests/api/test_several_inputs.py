@@ -147,7 +147,7 @@ def test_multi_input_module_trains_with_a_custom_loss_and_in_a_custom_loop(tmp_p
             UsageError,
             "scale.*minmax.* supports only a single input, but the data have several",
         ),
-        (TwoInputs(), ((A, B[:9]), Y), {}, DataError, "inputs of the training data have between 9 and 120 rows"),
+        (TwoInputs(), ((A, B[:9]), Y), {}, DataError, "training data differ in length, from 9 to 120 rows"),
         (TwoInputs(), ({"a": A, "c": B}, Y), {}, UsageError, r"called on the inputs a \[2, 4\], c \[2, 2, 3\]"),
         (TwoInputs(), ({}, Y), {}, DataError, "no model input in the training data"),
         (TwoInputs(), ((A, B * torch.nan), Y), {}, DataError, "Row 0 of the data contains nan"),

@@ -89,7 +89,7 @@ def test_unlabeled_dataset_has_zero_classes() -> None:
         (
             lambda: Dataset("toy", GOOD, GOOD),
             UsageError,
-            "Dataset toy has class labels, but classes=0. Use 1 or more.",
+            "Dataset toy has class labels, but classes=0. Set classes to the number of classes.",
         ),
         (
             lambda: Dataset("toy", GOOD, GOOD, 3, (3, 3)),

@@ -97,7 +97,7 @@ def test_shard_does_not_keep_the_full_permutation_in_memory() -> None:
 @pytest.mark.parametrize(
     ("n", "size", "batch_size", "message"),
     [
-        (3, 5, 1, "Cannot split 3 examples among 5 workers. Use at most 3, or add data."),
+        (3, 5, 1, "Cannot split 3 examples among 5 workers. Reduce the number of workers to 3, or add data."),
         (
             1500,
             15,

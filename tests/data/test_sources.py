@@ -114,7 +114,7 @@ def test_implausibly_large_labels_require_an_explicit_class_count(
     if accepted:
         assert load(path).classes == highest + 1
     else:
-        message = f"up to {highest:,}, but there are only 10 examples. Number the classes from 0, .* --classes"
+        message = f"up to {highest:,}, but there are only 10 examples, .* Number the classes from 0, .* --classes"
         with pytest.raises(DataError, match=message):
             load(path)
     assert load(path, classes=highest + 1).classes == highest + 1
@@ -197,9 +197,7 @@ def test_missing_coursera_digits_raise_with_setup_instructions(
 ) -> None:
     monkeypatch.setenv("ANABRANCH_DATA", str(tmp_path) if is_set else "")
     where = f"there is no ex4data1.mat in {tmp_path}" if is_set else "ANABRANCH_DATA is not set"
-    with pytest.raises(
-        UsageError, match=re.escape(f"{where}, and the file has no licensed mirror to download from. Set")
-    ):
+    with pytest.raises(UsageError, match=re.escape(f"{where}. Its file has no licensed mirror to download from. Set")):
         load("coursera-digits")
 
 

@@ -31,7 +31,7 @@ INVALID: list[tuple[BaseEstimator, dict[str, Any], type[Exception], str]] = [
     (RBM, {"algorithm": "sml"}, ValueError, "Unknown algorithm 'sml'. Choose one of: cd, pcd."),
     (RBM, {"dtype": "float16"}, ValueError, "Unknown dtype 'float16'. Did you mean 'float64'?"),
     (RBM, {"strategy": "sampled-averaging"}, ValueError, "sampled-averaging needs a loss to minimize, but contrastive"),
-    (RBM, {"workers": 61}, ValueError, "Cannot split 60 examples among 61 workers. Use at most 60, or add data."),
+    (RBM, {"workers": 61}, ValueError, "Cannot split 60 examples among 61 workers. Reduce the number of workers"),
     (MLP, {"strategy": "averagin"}, ValueError, "Unknown strategy 'averagin'. Did you mean 'averaging'?"),
     (MLP, {"strategy": "admm"}, ValueError, "model-parallel strategies.* `anabranch.fit` or `anabranch train`"),
     (MLP, {"strategy": Averaging}, TypeError, r"must be a name \(allreduce, .*\) or an object such as Averaging"),

@@ -125,7 +125,8 @@ def test_ranks_option_is_rejected_under_mpirun(
     monkeypatch.setattr(calibrate, "count_mpi_ranks", lambda: 8)
     assert (
         run_failing(capsys, 2, "--ranks", "2")
-        == "--ranks cannot be used under a launcher, whose 8 ranks are measured. Remove --ranks."
+        == "--ranks cannot be used under mpirun or srun, because calibration then measures the 8 ranks that "
+        "are already running. Remove --ranks."
     )
 
 
