@@ -92,7 +92,7 @@ def test_layer_frozen_by_a_callback_stays_frozen_after_resuming(strategy, tested
     ("options", "text"),
     [({"strategy": "downpour"}, "asynchronous"), ({"model_parallel": 2, "workers": 1}, "model parallelism")],
 )
-def test_asynchronous_and_model_parallel_training_reject_freezing_a_layer_from_a_callback(options, text):
+def test_freezing_a_layer_mid_run_raises_in_async_or_model_parallel_training(options, text):
     module = nn.Sequential(nn.Linear(8, 8), nn.Softsign(), nn.Linear(8, 3))
     with pytest.raises(UsageError, match=text):
         fit(module, on_epoch=lambda _: module[0].requires_grad_(False) and None, **options)
@@ -157,7 +157,7 @@ def test_keep_best_option_restores_buffers_and_extra_state_of_best_epoch(name):
 
 
 @pytest.mark.slow
-def test_resuming_a_finished_run_keeps_the_stored_model(tmp_path):
+def test_resuming_a_finished_run_loads_its_model_file_without_changing_it(tmp_path):
     """Earlier releases wrote checkpoints from which the model of some modules cannot be rebuilt."""
     fit(ZOO["reassigned_buffer"].build(), out=tmp_path / "run")
     path, summary = tmp_path / "run/model.safetensors", tmp_path / "run/summary.json"

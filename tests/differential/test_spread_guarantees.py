@@ -50,7 +50,8 @@ def test_spread_api_with_two_optimizers_gives_the_same_weights_as_ddp(ranks, alt
 
 
 @pytest.mark.parametrize("strategy", loops.OPTIONS)
-def test_two_optimizers_give_identical_weights_on_all_ranks_and_resume_exactly(ranks, strategy):
+def test_training_with_two_optimizers_gives_identical_weights_on_all_ranks(ranks, strategy):
+    """A resumed run also ends with the same weights as an uninterrupted one."""
     uninterrupted = ranks.run(loops.train_with_two_optimizers, strategy, False)
     assert_equal([*uninterrupted, *ranks.run(loops.train_with_two_optimizers, strategy, False, 9)])
 
@@ -75,7 +76,7 @@ def test_every_strategy_keeps_weights_loaded_between_synchronizations(ranks, str
 
 
 @pytest.mark.slow
-def test_weights_can_be_loaded_before_or_after_entering_the_spread_api_with_the_same_result():
+def test_loading_weights_inside_spread_context_equals_loading_them_before():
     inside, before = loops.network(), loops.network(seed=1)
     for module in (inside, before):
         with loops.spread(module, optimizer := loops.sgd(module), "diloco"):
@@ -85,7 +86,8 @@ def test_weights_can_be_loaded_before_or_after_entering_the_spread_api_with_the_
     assert_equal([loops.weights(inside), loops.weights(before)])
 
 
-def test_temporarily_swapping_weights_for_evaluation_on_one_rank_does_not_affect_training(ranks):
+def test_evaluating_other_weights_on_one_rank_does_not_affect_training(ranks):
+    """The rank swaps the weights in for the evaluation and restores its own afterwards."""
     assert_equal([*ranks.run(loops.evaluate_other_weights, True), *ranks.run(loops.evaluate_other_weights, False)])
 
 
@@ -136,7 +138,7 @@ def test_resuming_with_compression_and_an_lr_scheduler_gives_identical_weights(r
 
 
 @pytest.mark.parametrize("how", ["argument", "wrapper"])
-def test_buffers_stay_local_if_broadcasting_is_turned_off(ranks, how):
+def test_each_rank_keeps_its_own_buffers_when_buffer_broadcast_is_disabled(ranks, how):
     assert ranks.run(loops.count_in_buffer, how) == [loops.STEPS, 2 * loops.STEPS]
     assert ranks.run(loops.count_in_buffer, None) == [loops.STEPS, loops.STEPS]
 

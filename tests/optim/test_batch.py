@@ -120,7 +120,7 @@ def test_failed_line_search_leaves_the_weights_unchanged() -> None:
     assert vectors["w"].tolist() == [1.0, 2.0, 3.0, 4.0]
 
 
-def test_lbfgs_skips_pairs_with_negative_curvature() -> None:
+def test_lbfgs_skips_hessian_updates_when_the_curvature_is_negative() -> None:
     def concave(x: Tensor) -> tuple[float, Tensor]:
         return float(-(x * x).sum()), -2 * x
 

@@ -52,7 +52,8 @@ def test_nesterov_optimizer_can_recover_the_weights_of_the_textbook_formulation(
         assert float(optimizer.without_look_ahead()) == x == expected
 
 
-def test_textbook_nesterov_weights_are_recovered_correctly_after_learning_rate_and_momentum_change() -> None:
+def test_nesterov_look_ahead_can_be_undone_after_hyperparameters_change() -> None:
+    """The textbook weights are recovered although the learning rate and momentum changed after the step."""
     rule = Rule(
         "sgd", 1.0, momentum=0.5, early_momentum=0.25, early_epochs=1, schedule="linear", epochs=4, nesterov=True
     )
@@ -67,7 +68,7 @@ def test_textbook_nesterov_weights_are_recovered_correctly_after_learning_rate_a
 
 
 @pytest.mark.parametrize("rule", [Rule(), Rule(momentum=0.9), Rule(nesterov=True), Rule("adam")])
-def test_removing_the_nesterov_look_ahead_does_nothing_for_other_optimizers(rule: Rule) -> None:
+def test_undoing_look_ahead_leaves_weights_of_non_nesterov_optimizers_unchanged(rule: Rule) -> None:
     w = torch.zeros(2)
     optimizer = rule.build(w)
     optimizer.step(torch.ones(2))
@@ -83,7 +84,7 @@ def test_adagrad_matches_hand_computed_steps() -> None:
     assert float(w) == pytest.approx(-0.9)
 
 
-def test_momentum_rises_after_the_early_epochs() -> None:
+def test_momentum_switches_from_initial_to_final_value_at_the_configured_epoch() -> None:
     w = torch.zeros(1)
     rule = Rule("sgd", learning_rate=1.0, momentum=0.9, early_momentum=0.5, early_epochs=2)
     optimizer = rule.build(w)

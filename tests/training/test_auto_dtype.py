@@ -32,7 +32,7 @@ def test_auto_dtype_logs_its_choice_and_the_measured_rates(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("requested", ["float32", "bf16-mixed", "float64"])
-def test_explicit_dtype_skips_the_measurement(requested: Precision, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_explicit_dtype_skips_the_matmul_speed_benchmark(requested: Precision, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(device, "measure_matmul_rates", lambda: 1 / 0)
     lines: list[str] = []
     with printing_status(lines.append):
@@ -40,7 +40,7 @@ def test_explicit_dtype_skips_the_measurement(requested: Precision, monkeypatch:
     assert lines == []
 
 
-def test_matmul_rates_are_flops_divided_by_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_measured_matmul_throughput_is_flop_count_divided_by_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(device, "median_seconds", lambda runs, budget: [0.002, 0.001])
     rates = measure_matmul_rates()
     assert (rates.float32, rates.bfloat16) == pytest.approx((49.0, 98.0))  # 2 · 125 · 784 · 500 FLOP

@@ -76,7 +76,7 @@ class CustomModule(nn.Module):
         return self.postprocess(self.head(x.flatten(1)))
 
 
-def test_recording_leaves_module_state_hooks_and_rng_unchanged() -> None:
+def test_recording_feature_maps_has_no_side_effects_on_module_or_rng() -> None:
     module = CustomModule(lambda x: x + torch.rand(1)).train()
     before = torch.random.get_rng_state()
     recorded = record_feature_maps(module, ROWS, torch.float32)
@@ -92,7 +92,7 @@ def fail(x: Tensor) -> Tensor:
     raise RuntimeError("cannot run on a single example")
 
 
-def test_maps_recorded_before_a_forward_error_are_kept() -> None:
+def test_feature_maps_recorded_before_the_forward_pass_fails_are_kept() -> None:
     assert len(record_feature_maps(CustomModule(fail), ROWS, torch.float32).layers) == 1
 
 

@@ -50,7 +50,7 @@ def test_reported_training_time_excludes_evaluation_pauses(
     assert journal.finished[0]["seconds"] == seconds
 
 
-def test_evaluation_pauses_one_worker_in_serverless_asynchronous_training_and_all_workers_otherwise() -> None:
+def test_evaluation_pauses_only_one_worker_in_serverless_async_training() -> None:
     """This holds on real ranks. A simulated world has one process, so evaluation pauses all of its workers."""
 
     class Ranks:

@@ -43,7 +43,7 @@ def test_fused_dropout_gradient_matches_autograd_with_the_same_mask():
     torch.testing.assert_close(gradient, torch.cat([p.grad.flatten() for p in network.parameters()]))
 
 
-def test_unsupported_networks_fall_back_to_autograd():
+def test_networks_that_fused_backprop_cannot_handle_fall_back_to_autograd():
     switched_off, mixed = mlp([4, 4, 2], dropout=0.5), mlp([4, 4, 4, 2])
     switched_off[2].eval()
     mixed[1] = nn.Tanh()

@@ -21,7 +21,7 @@ def render_lines(text: str) -> list[str]:
     return lines
 
 
-def test_epoch_updates_overwrite_one_line() -> None:
+def test_notebook_display_overwrites_the_same_progress_line_every_epoch() -> None:
     stream, clock = io.StringIO(), Mock(side_effect=range(1000))
     with patch.object(progress.time, "monotonic", clock):
         display = NotebookDisplay(Console(file=stream, force_jupyter=False, width=200))

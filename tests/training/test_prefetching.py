@@ -140,7 +140,7 @@ def test_failed_worker_does_not_block_batches_for_other_workers() -> None:
     assert producers.count(3) >= 2 * EPOCHS * (N // 3 // BATCH + 1)
 
 
-def test_worker_interrupt_signal_also_stops_data_servers() -> None:
+def test_interrupting_a_worker_also_stops_its_data_server() -> None:
     def program(comm: SimulatedCommunicator) -> None:
         if comm.rank:
             DataServer(comm, 1, AugmentedRows(comm), torch.float32).serve()

@@ -81,7 +81,7 @@ def test_layers_are_trained_one_after_another_on_all_ranks() -> None:
             assert not torch.equal(parameter, initial)
 
 
-def test_all_ranks_converge_in_the_same_epoch() -> None:
+def test_all_ranks_stop_pretraining_a_converged_layer_in_the_same_epoch() -> None:
     results = pretrained(4, Convergence(tolerance=0.02, limit=60))
     epochs = [[r.epoch for r in reports if r.last] for _, reports in results]
     assert all(each == epochs[0] for each in epochs)

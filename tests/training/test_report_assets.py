@@ -77,7 +77,7 @@ def test_samples_of_a_saturated_rbm_follow_its_visible_biases() -> None:
     assert sampled.round().tolist() == [[1.0, 0.0, 1.0, 0.0]] * 2
 
 
-def test_layer_images_contain_only_reconstructions_when_sampling_is_disabled() -> None:
+def test_dbn_report_images_omit_generated_samples_when_sampling_is_disabled() -> None:
     dbn = DBN([4, 3, 2], std=0.1)
     x = torch.rand(2, 4, generator=torch.Generator().manual_seed(0))
     unsampled, sampled = make_layer_images(dbn, x, 0, sampled=False), make_layer_images(dbn, x, 0)

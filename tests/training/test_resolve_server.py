@@ -39,15 +39,16 @@ def test_dedicated_server_rank_is_used_when_one_sided_communication_does_not_wor
 
 
 @pytest.mark.parametrize(("strategy", "server"), [("downpour", "window"), ("averaging", "auto")])
-def test_probe_is_skipped_for_explicit_server_or_synchronous_strategy(
+def test_one_sided_mpi_is_not_probed_when_no_server_has_to_be_chosen(
     strategy: str, server: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """There is nothing to choose if the server is set explicitly or the strategy is synchronous."""
     monkeypatch.setattr(world, "probe", lambda _: pytest.fail("the probe ran"))
     config = Config(parallel=ParallelOptions(strategy=strategy, workers=2, server=server))
     assert SimulatedWorld(2).run(lambda comm: resolve_server(config, comm)) == [config] * 2
 
 
-def test_strategy_that_requires_a_server_logs_the_reason(lines) -> None:
+def test_log_explains_that_the_strategy_requires_a_parameter_server(lines) -> None:
     config = Config(parallel=ParallelOptions(strategy="project-adam", workers=3))
     SimulatedWorld(3).run(lambda comm: resolve_server(config, comm))
     assert lines[0] == "parameters are held by server rank 0: the strategy or one of its options requires a server"

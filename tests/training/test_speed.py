@@ -117,7 +117,7 @@ def test_dbn_matmul_counts_are_listed_for_each_layer_and_for_fine_tuning() -> No
     assert [work.matmuls for work in autoencoders.values()] == [denoising_matmuls(8, 6), denoising_matmuls(6, 5)]
 
 
-def test_flop_estimate_counts_the_processes_used_for_pretraining_and_fine_tuning_separately() -> None:
+def test_flop_estimate_uses_the_process_count_of_each_training_phase() -> None:
     dbn = DBN([8, 6])
     network = dbn.classifier(3)
     result = get_work_by_task(run("dbn:8-6", backend="mpi"), dbn, network)

@@ -69,7 +69,7 @@ def test_resume_continues_only_if_the_time_limit_is_raised():
     assert load_run_config(RunDirectory(Path("run"))).run.max_seconds == 2e-9
 
 
-def test_run_stopped_by_its_time_limit_resumes_even_if_the_checkpoint_lacks_the_stop_reason():
+def test_time_limited_run_resumes_from_a_checkpoint_without_a_stop_reason():
     train(*MLP, "--max-seconds", "0")
     state = list_checkpoints(Path("run/checkpoints"))[-1] / "state.json"
     content = json.loads(state.read_text())

@@ -78,7 +78,7 @@ def test_epoch_metrics_are_logged_even_if_mlflow_rejects_the_run_parameters(mlfl
     assert mlflow.metrics
 
 
-def test_metric_names_are_made_valid_and_stay_distinct(mlflow):
+def test_metric_names_are_sanitized_for_mlflow_without_collisions(mlflow):
     metrics = {"acc@1": lambda *_: 1.0, "acc#1": lambda *_: 2.0, "a//b": lambda *_: 3.0}
     fit("mlflow", metrics=metrics, test_each_epoch=True)
     assert [mlflow.metrics[f"training/{name}"] for name in ("acc_1", "acc_1_", "a/_/b")] == [1.0, 2.0, 3.0]

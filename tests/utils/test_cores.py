@@ -72,7 +72,7 @@ def test_all_cores_are_usable_without_affinity_masks(monkeypatch):
     assert len(get_affinity()) == os.cpu_count()
 
 
-def test_cpu_quota_of_a_cgroup_reads_the_same_inside_and_outside_a_container(tmp_path):
+def test_cgroup_cpu_quota_is_the_same_inside_and_outside_a_container(tmp_path):
     for name in ("a", "b"):
         write(tmp_path / name / "cpu.max", "200000 100000\n")
     inside_container = read_cpu_quotas(tmp_path / "a", "0::/\n")

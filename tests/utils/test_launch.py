@@ -34,9 +34,7 @@ def test_small_training_jobs_get_one_thread_and_large_ones_all_cores(monkeypatch
         ([40, 40], 1),  # oversubscribed
     ],
 )
-def test_rank_gets_an_equal_share_of_each_cpu_core_that_it_shares_with_other_ranks(
-    users: list[int], share: int
-) -> None:
+def test_shared_cpu_cores_are_divided_equally_among_their_ranks(users: list[int], share: int) -> None:
     assert compute_core_share(users) == share
 
 

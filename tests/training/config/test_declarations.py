@@ -11,11 +11,11 @@ from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
 from anabranch.training.config.tables import to_toml_tables
 
 
-def test_no_option_prerequisite_is_defined_without_being_used() -> None:
+def test_every_defined_prerequisite_is_required_by_some_config_option() -> None:
     assert {need for option in OPTION_DECLARATIONS.values() for need in option.needs} == set(get_args(Need))
 
 
-def test_config_can_be_saved_and_pickled_when_its_strategy_class_is_defined_in_a_function() -> None:
+def test_config_with_a_locally_defined_strategy_class_can_be_serialized() -> None:
     @dataclass(frozen=True)
     class Local(Downpour):
         pass

@@ -90,7 +90,7 @@ def test_dbn_gets_larger_initial_weights_with_many_downpour_or_easgd_workers(str
         ("downpour", "auto", 20, 0.05),
     ],
 )
-def test_rbm_default_rate_is_lower_with_a_parameter_server(strategy, server, workers, rate) -> None:
+def test_parameter_server_lowers_the_default_rbm_learning_rate(strategy, server, workers, rate) -> None:
     assert (
         resolve_defaults(Config().with_options(strategy=strategy, server=server, workers=workers), DIGITS)[
             "learning_rate"
@@ -99,7 +99,8 @@ def test_rbm_default_rate_is_lower_with_a_parameter_server(strategy, server, wor
     )
 
 
-def test_default_clip_norm_is_5_for_synchronous_cnn_training_with_default_batch_size_and_1_otherwise() -> None:
+def test_default_gradient_clip_norm_is_5_for_synchronous_cnn_training() -> None:
+    """It is 1 with an explicit batch size, an asynchronous strategy or another model."""
     cnn = Config().with_options(model="cnn")
     runs = cnn, cnn.with_options(batch_size=10), cnn.with_options(strategy="downpour"), cnn.with_options(model="mlp")
     assert [resolve_defaults(config, 60_000)["clip_norm"] for config in runs] == [5, 1, 1, 1]
@@ -117,7 +118,7 @@ def test_adaptive_optimizers_get_lower_default_rates_and_no_momentum(optimizer: 
     assert (values["learning_rate"], values["momentum"]) == (rate, 0.0)
 
 
-def test_explicit_learning_rate_disables_automatic_choice_of_other_hyperparameters_for_the_strategy() -> None:
+def test_explicit_learning_rate_disables_strategy_specific_defaults() -> None:
     values = resolve_hyperparameters("averaging", 8, learning_rate=0.1)
     assert values == {"learning_rate": 0.1, "momentum": 0.9, "batch_size": 2, "clip_norm": None, "every": None}
     suited = resolve_hyperparameters("averaging", 8, learning_rate=0.3, defaults="suited")
@@ -125,7 +126,7 @@ def test_explicit_learning_rate_disables_automatic_choice_of_other_hyperparamete
     assert resolve_hyperparameters("averaging", 8, defaults="plain") == values
 
 
-def test_high_momentum_lowers_the_default_rate() -> None:
+def test_high_momentum_lowers_the_default_learning_rate() -> None:
     assert resolve_hyperparameters("averaging", 1, momentum=0.99)["learning_rate"] == 0.01
     assert resolve_hyperparameters("averaging", 1, momentum=0.5)["learning_rate"] == 0.1
 
