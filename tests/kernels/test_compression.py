@@ -37,7 +37,7 @@ def test_topk_sends_largest_values_and_accumulates_the_residual() -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_tiny_values_decode_to_finite_numbers(name: str) -> None:
+def test_tiny_values_stay_finite_after_compression_and_decompression(name: str) -> None:
     x, error = torch.full((2000,), 1e-43), torch.zeros(2000)
     x[1500:] = 1e-37
     decoded = round_trip(name, x, error)

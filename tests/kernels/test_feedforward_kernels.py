@@ -107,7 +107,7 @@ def test_softmax_kernel_returns_hand_computed_loss_and_gradient() -> None:
 
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("size", [1e4, 1e30])
-def test_large_logits_do_not_overflow(dtype: torch.dtype, size: float) -> None:
+def test_softmax_kernel_does_not_overflow_on_large_logits(dtype: torch.dtype, size: float) -> None:
     x = torch.tensor([[size, 0.0, -size], [-size, -size, -size]], dtype=dtype)
     size, zeros = float(x[0, 0]), torch.zeros(3, dtype=get_weight_dtype(dtype))  # the value after rounding to dtype
     loss = softmax_delta(as_array(x), as_array(zeros), np.array([1, 0]), as_array(zeros.clone()))

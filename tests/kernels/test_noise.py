@@ -101,5 +101,7 @@ def test_sampling_probability_is_rounded_to_16_bit_resolution(p: float) -> None:
     ("p", "words"),
     [(0, 0), (2**-17, 0), (1.5 * 2**-17, 1), (2**-16, 1), (0.5, 32768), (1 - 2**-16, 65535), (1, 65536)],
 )
-def test_sampling_threshold_matches_the_activation_probability(p: float, words: int, dtype: torch.dtype) -> None:
+def test_share_of_random_values_that_activate_a_unit_matches_its_probability(
+    p: float, words: int, dtype: torch.dtype
+) -> None:
     assert count_active(p, dtype) == words

@@ -89,7 +89,7 @@ def test_mean_difference_kernel_subtracts_the_column_means_of_two_matrices(dtype
 
 @pytest.mark.parametrize("dtype", DTYPES)
 @pytest.mark.parametrize("linear", [False, True])
-def test_visible_mean_matches_torch(dtype: torch.dtype, linear: bool) -> None:
+def test_kernel_for_rbm_visible_unit_means_matches_torch(dtype: torch.dtype, linear: bool) -> None:
     x, bias = inputs(dtype)
     expected = mean(x, bias, linear)
     visible_mean(as_array(x), as_array(bias), linear)

@@ -144,7 +144,7 @@ def check_finished(outcome: Outcome, workers: int, servers: int, stop_times: dic
 
 
 @pytest.mark.slow
-def test_runs_with_server_ranks_survive_random_worker_failures() -> None:
+def test_parameter_server_training_survives_random_worker_failures() -> None:
     counts = {"finished": 0, "finished without some": 0, "server lost": 0, "start": 0, "all dead": 0}
     for seed in range(180):
         rng = np.random.default_rng(seed)

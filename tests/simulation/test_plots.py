@@ -146,7 +146,7 @@ def test_merging_timeline_bars_preserves_the_total_time_of_each_activity(steps: 
         assert before == after
 
 
-def test_timeline_plot_with_too_many_bars_is_cut_off_at_the_start_of_the_first_omitted_bar() -> None:
+def test_timeline_with_too_many_bars_ends_at_the_first_omitted_bar() -> None:
     spans = merge_spans(SPANS)
     assert truncate_spans(spans, 5) == (spans, 0.25)
     shown, until = truncate_spans(spans, 2)

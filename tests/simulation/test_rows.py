@@ -53,7 +53,7 @@ def test_more_workers_than_cores_are_marked_oversubscribed() -> None:
     assert row["oversubscribed"] is True
 
 
-def test_training_row_extracts_errors_and_epochs_from_the_summary() -> None:
+def test_result_row_copies_errors_and_epoch_counts_from_the_training_summary() -> None:
     summary = {"test_error": 0.02, "tasks": TASKS, "seconds": 4.5, "weights_sha256": "ab", "strategy": "averaging"}
     summary["measured_on"] = "validation"
     assert make_training_row(summary) == {

@@ -53,7 +53,7 @@ def test_speed_up_is_relative_to_one_worker() -> None:
     assert make_sweep_captions(rows) == ["speed-up relative to 1 worker"]
 
 
-def test_speed_up_is_relative_to_the_smallest_finished_run_when_there_is_no_single_worker_run() -> None:
+def test_speed_up_baseline_falls_back_to_the_finished_run_with_fewest_workers() -> None:
     rows = add_speed_ups([make_row(4, None, outcome="rank 3 was lost at 12.3 s"), make_row(8, 6.0), make_row(32, 2.0)])
     assert [row["speed_up"] for row in rows] == [None, 1.0, 3.0]
     assert [row["efficiency"] for row in rows] == [None] * 3  # efficiency needs the time of one worker
@@ -148,7 +148,7 @@ def test_table_adds_test_error_and_target_columns_when_available() -> None:
     assert notes[1:] == ["time to target: time to reach 2.00% test error (-: not reached)", OVERSUBSCRIBED]
 
 
-def test_node_description_gives_the_range_of_node_counts() -> None:
+def test_cluster_caption_states_the_range_of_node_counts_in_a_sweep() -> None:
     rows = [make_row(1, 6.0, nodes=1), make_row(4, 3.0, nodes=1), make_row(8, 3.0, nodes=2)]
     assert describe_nodes(rows[:2], "lab") == "1 node of lab"
     assert describe_nodes(rows, "lab") == "1 to 2 nodes of lab"
@@ -156,7 +156,7 @@ def test_node_description_gives_the_range_of_node_counts() -> None:
     assert describe_nodes([{"workers": 1}], "lab") == "lab"  # rows of earlier versions have no node count
 
 
-def test_scaling_exponent_is_fitted_from_at_least_three_timed_rows() -> None:
+def test_fitting_the_scaling_exponent_needs_at_least_three_epoch_times() -> None:
     rows = [{"workers": n, "seconds_per_epoch": 12.0 * n**-0.86} for n in (1, 2, 4, 8)]
     exponent = fit_scaling_exponent(rows)
     assert exponent is not None

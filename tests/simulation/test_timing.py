@@ -218,7 +218,7 @@ def test_post_local_sgd_takes_as_long_as_allreduce_before_it_switches_to_local_s
     )
 
 
-def test_timing_only_mode_predicts_the_same_times_as_full_simulation_for_single_worker_fine_tuning(
+def test_skipping_computation_keeps_simulated_times_when_one_worker_fine_tunes(
     tmp_path: Path,
 ) -> None:
     run = make_run(4, finetune_workers="one")
@@ -231,7 +231,7 @@ def test_timing_only_mode_predicts_the_same_times_as_full_simulation_for_single_
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("strategy", "finetune_strategy"), [("averaging", "downpour"), ("downpour", "allreduce")])
-def test_timing_only_mode_predicts_the_same_times_as_full_simulation_when_fine_tuning_switches_strategy(
+def test_skipping_computation_keeps_simulated_times_if_fine_tuning_changes_strategy(
     strategy: str, finetune_strategy: str, tmp_path: Path
 ) -> None:
     run = make_run(3, strategy=strategy, finetune_strategy=finetune_strategy, server="ranks:2")

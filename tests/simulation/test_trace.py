@@ -77,7 +77,7 @@ def test_trace_is_valid_against_the_schema() -> None:
         ("M", {"name": "rank_name"}),
     ],
 )
-def test_schema_rejects_an_event_with_an_invalid_field(ph: str, change: dict[str, Any]) -> None:
+def test_trace_schema_rejects_an_event_with_an_invalid_field(ph: str, change: dict[str, Any]) -> None:
     trace = example_trace()
     events(trace, ph)[0].update(change)
     with pytest.raises(jsonschema.ValidationError):
@@ -85,7 +85,7 @@ def test_schema_rejects_an_event_with_an_invalid_field(ph: str, change: dict[str
 
 
 @pytest.mark.parametrize("key", ["ts", "dur", "tid", "cat", "name", "pid", "ph"])
-def test_schema_rejects_an_event_with_a_missing_key(key: str) -> None:
+def test_trace_schema_rejects_an_event_with_a_missing_key(key: str) -> None:
     trace = example_trace()
     del events(trace, "X")[0][key]
     with pytest.raises(jsonschema.ValidationError):

@@ -15,7 +15,7 @@ KNOWN = AugmentationSpeed(pixels_per_second=3e7, elastic_pixels_per_second=2e7, 
 
 
 @pytest.mark.slow
-def test_augmentation_benchmark_recovers_the_speed_simulated_by_a_fake_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_augmentation_benchmark_recovers_a_known_augmentation_speed(monkeypatch: pytest.MonkeyPatch) -> None:
     now, plain_take, augmented_take = 0.0, Examples.take, AugmentedExamples.take
 
     def timed_take(rows: Examples, index: Tensor, dtype: torch.dtype = torch.float32) -> Batch:

@@ -44,13 +44,13 @@ def speed_parameters(speed: Speed) -> list[float]:
     ]
 
 
-def test_fit_recovers_the_speed_from_noise_free_times() -> None:
+def test_compute_speed_is_recovered_from_noise_free_step_times() -> None:
     fitted = fit_speed(make_measurements())
     assert (fitted.kind, fitted.precision) == ("contrastive", "float32")
     assert speed_parameters(fitted) == pytest.approx(speed_parameters(TRUE), rel=1e-6)
 
 
-def test_predictions_are_within_three_percent_under_three_percent_noise() -> None:
+def test_step_times_are_predicted_within_three_percent_from_noisy_measurements() -> None:
     fitted = fit_speeds(make_measurements(np.random.default_rng(1), sigma=0.03))
     exact = make_measurements()
     predicted = [step_seconds(fitted.speeds, row.load, row.batch, "float32", fused=row.fused) for row in exact]
@@ -58,7 +58,7 @@ def test_predictions_are_within_three_percent_under_three_percent_noise() -> Non
     assert fitted.median_error < 0.03 < fitted.worst_error < 0.15
 
 
-def test_fit_is_robust_to_a_few_outliers() -> None:
+def test_fitted_compute_speed_is_robust_to_a_few_outliers() -> None:
     with_outliers = [
         StepMeasurement(row.load, row.batch, row.precision, row.fused, row.seconds * (3 if number % 10 == 0 else 1))
         for number, row in enumerate(make_measurements())

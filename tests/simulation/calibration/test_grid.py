@@ -5,14 +5,14 @@ import pytest
 from anabranch.simulation.calibration.compute import FULL, GRADIENTS, MAX_STEP_FLOPS, QUICK, Grid, Shape
 
 
-def test_rbm_shape_counts_parameters_flops_and_activations() -> None:
+def test_rbm_has_the_expected_number_of_parameters_flops_and_activations() -> None:
     load = Shape("contrastive", (4, 3)).load
     assert load.parameters == 4 * 3 + 4 + 3
     assert load.flop == 5 * 2 * 4 * 3  # three Gibbs passes and two weight gradients
     assert load.activities == 3 + 4 + 3
 
 
-def test_mlp_shape_counts_parameters_flops_and_activations() -> None:
+def test_mlp_has_the_expected_number_of_parameters_flops_and_activations() -> None:
     load = Shape("backprop", (4, 3, 2)).load
     assert load.parameters == 4 * 3 + 3 + 3 * 2 + 2
     assert load.flop == 2 * (4 * 3 + 3 * 2) + 2 * (4 * 3 + 2 * 3 * 2)  # forward, then backward
@@ -47,7 +47,7 @@ def test_calibration_grid_does_not_overlap_the_cases_used_to_validate_prediction
     assert not {50, 200} & set(FULL.batches)
 
 
-def test_gradient_sizes_are_sorted_and_span_the_expected_range() -> None:
+def test_benchmarked_gradient_sizes_are_sorted_and_cover_the_expected_range() -> None:
     sizes = [4 * shape.load.parameters for shape in GRADIENTS]
     assert sizes == sorted(sizes)
     assert (sizes[0], sizes[-1]) == (4 * (64 * 32 + 64 + 32), 4 * (2000 * 2000 + 4000))

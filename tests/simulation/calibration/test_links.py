@@ -89,12 +89,12 @@ def test_measure_interface_latency_recovers_the_call_overhead() -> None:
     assert world(2).run(measure_interface_latency) == pytest.approx([3e-6, 3e-6])
 
 
-def test_measured_tables_are_grouped_by_operation_and_sorted_by_size() -> None:
+def test_collective_timings_are_grouped_by_operation_and_sorted_by_size() -> None:
     tables = to_measured_tables({("b", 8): 2.0, ("b", 4): 1.0, ("a", 0): 3.0}, ranks=5)
     assert tables == (Measured("a", 5, (0,), (3.0,)), Measured("b", 5, (4, 8), (1.0, 2.0)))
 
 
-def test_large_messages_are_repeated_less_often() -> None:
+def test_network_benchmark_uses_fewer_repetitions_for_larger_messages() -> None:
     assert [get_repeat_count(size) for size in (0, 8, 2_000_000, 16_000_000)] == [50, 50, 15, 5]
 
 

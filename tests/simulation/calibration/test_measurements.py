@@ -39,11 +39,12 @@ FOUR = Measurements(
 )
 
 
-def test_repeated_measurements_are_averaged_per_key() -> None:
+def test_repeated_measurements_of_the_same_quantity_are_averaged() -> None:
     assert average_rounds([[("a", 1.0), ("b", 5.0)], [("a", 3.0)]]) == [("a", 2.0), ("b", 5.0)]
 
 
-def test_calibration_uses_the_slower_of_allreduce_times_measured_in_isolation_and_during_training() -> None:
+def test_calibration_keeps_the_slower_of_two_allreduce_measurements() -> None:
+    """One is measured in isolation, and the other during training."""
     plain = {("allreduce", 4): 1.0, ("allreduce", 100): 2.0, ("allreduce", 1000): 2.0, ("barrier", 0): 7.0}
     slow = Contention(500, alone=10.0, together=12.0, lockstep=17.0)
     fast = Contention(900, alone=10.0, together=12.0, lockstep=12.5)

@@ -84,7 +84,8 @@ def test_time_training_steps_returns_one_measurement_per_case() -> None:
     assert lines[0] == "timing training steps: 1 of 8"
 
 
-def test_slowdown_and_allreduce_time_are_computed_from_solo_concurrent_and_synchronized_step_times() -> None:
+def test_contention_slowdown_and_allreduce_time_are_derived_from_step_times() -> None:
+    """Steps are timed on one rank alone, on all ranks at once, and with synchronization."""
     contention = Contention(gradient_bytes=4, alone=2.0, together=3.0, lockstep=7.0)
     assert (contention.slowdown, contention.allreduce) == (1.5, 4.0)
 

@@ -35,7 +35,7 @@ def test_communication_round_takes_as_long_as_its_slowest_message() -> None:
     assert round_seconds(net, Round(0, False), 64) == 0
 
 
-def test_round_time_uses_the_intra_node_link_when_it_is_slower() -> None:
+def test_communication_round_is_limited_by_the_intra_node_link_if_it_is_slowest() -> None:
     swapped = replace(network(), inside=BETWEEN, between=INSIDE)
     assert round_seconds(swapped, Round(1, True), 64) == 4 + 8
     assert round_seconds(swapped, Round(1, False), 64) == 1 + 4

@@ -122,13 +122,13 @@ def test_measured_times_are_interpolated_and_extrapolated_by_size(size: int, sec
     assert interpolate(TABLE, size) == pytest.approx(seconds, rel=1e-12)
 
 
-def test_interpolation_works_with_a_single_measurement() -> None:
+def test_collective_time_can_be_estimated_from_a_single_measurement() -> None:
     assert interpolate(Measured("barrier", 4, (0,), (3.0,)), 0) == 3
     assert interpolate(Measured("barrier", 4, (0,), (3.0,)), 10) == 3
     assert [interpolate(Measured("gather", 4, (100,), (3.0,)), size) for size in (10, 100, 200)] == [3, 3, 6]
 
 
-def test_interpolation_handles_decreasing_times_and_size_zero() -> None:
+def test_collective_time_interpolation_handles_decreasing_times_and_empty_messages() -> None:
     falling = Measured("gather", 4, (100, 200), (4.0, 2.0))
     assert interpolate(falling, 1000) == 2
     assert interpolate(Measured("gather", 4, (0, 100), (1.0, 3.0)), 50) == 2

@@ -125,6 +125,6 @@ def test_deterministic_allreduce_uses_the_chunked_algorithm_for_large_messages()
     assert ordered(net, shape, SMALL // 4) == chunked(net, shape, SMALL // 4)
 
 
-def test_simulated_size_threshold_equals_the_real_allreduce_threshold() -> None:
+def test_simulated_and_real_allreduce_use_the_same_small_message_threshold() -> None:
     assert SMALL == reduce.SMALL
     assert SMALL == 256 * 1024

@@ -28,17 +28,17 @@ SPEED = Speed(
 )
 
 
-def test_step_time_sums_fixed_per_example_and_update_costs() -> None:
+def test_step_time_is_the_sum_of_overhead_example_costs_and_update_cost() -> None:
     """A step takes 3 s, the parameters 2 s, each example 2 + 0.5 s, and an unfused update 0.5 + 4 s."""
     assert step_seconds([SPEED], LOAD, 10, "float32", fused=True) == 3 + 2 + 10 * 2.5
     assert step_seconds([SPEED], LOAD, 10, "float32", fused=False) == 3 + 2 + 10 * 2.5 + 4.5
 
 
-def test_unspecified_speeds_add_no_step_time() -> None:
+def test_operations_without_a_configured_compute_speed_take_no_time() -> None:
     assert step_seconds([Speed(300.0)], LOAD, 4, "float32", fused=False) == 4 * 2
 
 
-def test_step_time_is_computed_from_the_first_configured_speed_for_the_dtype_and_algorithm() -> None:
+def test_step_time_uses_the_first_compute_speed_matching_precision_and_algorithm() -> None:
     speeds = [
         Speed(1.0, precision="bf16-mixed"),
         Speed(2.0, kind="backprop"),
@@ -69,7 +69,7 @@ def test_augmentation_time_sums_batch_pixel_and_elastic_costs() -> None:
     assert augmentation_seconds(speed, 6, 4, elastic=True) == 1 + 4 * (3 + 2)
 
 
-def test_precision_without_a_matching_speed_raises_usage_error() -> None:
+def test_precision_without_a_configured_compute_speed_raises_usage_error() -> None:
     with pytest.raises(UsageError, match="float64"):
         step_seconds([Speed(1.0, precision="float32")], LOAD, 1, "float64", fused=True)
 

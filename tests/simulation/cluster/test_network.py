@@ -102,7 +102,7 @@ def test_each_scheduled_message_loss_delays_only_the_next_transfer() -> None:
     assert net.transfer("send", 64, 0, 1, 50) == (50, 55)
 
 
-def test_local_operations_are_not_affected_by_message_loss() -> None:
+def test_message_loss_does_not_delay_operations_within_one_rank() -> None:
     net = links(r0=[(1, 2.0)])
     assert net.transfer("get", 64, 0, 0, 2) == links().transfer("get", 64, 0, 0, 2)
     assert net.collective("barrier", 0, (0,), 2) == links().collective("barrier", 0, (0,), 2)

@@ -8,12 +8,12 @@ from anabranch.simulation.cluster.network import Queue
 REQUESTS = st.lists(st.tuples(st.integers(0, 50), st.integers(0, 10)), max_size=40)
 
 
-def test_request_starts_after_earlier_requests_in_the_network_queue_finish() -> None:
+def test_queued_transfer_starts_after_earlier_transfers_finish() -> None:
     queue = Queue()
     assert [queue.reserve(at, 3) for at in (0, 1, 1, 20)] == [0, 3, 6, 20]
 
 
-def test_reservation_fills_an_earlier_gap_if_it_fits() -> None:
+def test_transfer_uses_an_earlier_idle_period_of_the_link_if_it_fits() -> None:
     queue = Queue()
     assert queue.reserve(10, 5) == 10
     assert queue.reserve(0, 11) == 15  # it does not fit before
@@ -22,14 +22,16 @@ def test_reservation_fills_an_earlier_gap_if_it_fits() -> None:
     assert queue.reserve(0, 1) == 26
 
 
-def test_zero_duration_reservation_does_not_delay_later_reservations() -> None:
+def test_zero_duration_transfer_does_not_delay_later_transfers() -> None:
     queue = Queue()
     queue.reserve(0, 3)
     assert [queue.reserve(1, 0), queue.reserve(3, 0), queue.reserve(3, 1)] == [3, 3, 3]
 
 
 @given(REQUESTS, st.integers(0, 50))
-def test_reservations_never_overlap_or_start_early(requests: list[tuple[int, int]], now: int) -> None:
+def test_queued_transfers_never_overlap_or_start_before_they_are_requested(
+    requests: list[tuple[int, int]], now: int
+) -> None:
     queue, pruned = Queue(), Queue()
     booked: list[tuple[float, float]] = []
     for at, seconds in requests:
@@ -41,6 +43,6 @@ def test_reservations_never_overlap_or_start_early(requests: list[tuple[int, int
 
 
 @given(st.lists(st.integers(1, 10), max_size=20))
-def test_simultaneous_reservations_are_served_back_to_back(lengths: list[int]) -> None:
+def test_simultaneously_requested_transfers_run_back_to_back(lengths: list[int]) -> None:
     queue = Queue()
     assert [queue.reserve(0, length) for length in lengths] == [sum(lengths[:index]) for index in range(len(lengths))]

@@ -27,7 +27,7 @@ def test_workers_on_the_same_node_slow_each_other_down() -> None:
     assert [pace(rank).stretch(2.0, 0.0) for rank in range(5)] == [3.0, 3.0, 3.0, 3.0, 2.0]
 
 
-def test_constant_straggler_factors_multiply() -> None:
+def test_several_straggler_slowdowns_on_one_rank_are_multiplied() -> None:
     laws = (
         Straggling("constant", factor=3.0, ranks=(1,)),
         Straggling("slow-node", factor=4.0, nodes=(0,)),
@@ -84,7 +84,7 @@ def test_step_waits_for_the_remainder_of_an_ongoing_pause() -> None:
 
 
 @pytest.mark.parametrize("waiting", [0.0, 0.001, 0.009])
-def test_simulated_pauses_cost_the_same_fraction_of_time_for_busy_and_partly_idle_workers(waiting: float) -> None:
+def test_random_pauses_slow_down_busy_and_partly_idle_workers_equally(waiting: float) -> None:
     """Pauses are much longer than steps and waits, so one that starts during a wait still delays the worker."""
     worker, now, steps = pace(4, Straggling("pauses", every=1.0, seconds=0.2)), 0.0, 100_000
     for _ in range(steps):

@@ -183,7 +183,7 @@ def test_comparing_cluster_files_ignores_descriptions_and_omitted_default_values
     assert matches_saved_cluster(replace(cluster, nodes=lists), path)
 
 
-def test_comparing_cluster_files_ignores_augmentation_speed_when_the_run_does_not_augment(tmp_path: Path) -> None:
+def test_cluster_comparison_ignores_augmentation_speed_if_augmentation_is_off(tmp_path: Path) -> None:
     """Files of earlier versions have no augmentation speed, and their runs did not augment."""
     path, before = tmp_path / "cluster.toml", replace(load_cluster("laptop"), augmentation=None)
     path.write_text(to_toml(before), encoding="utf-8")
