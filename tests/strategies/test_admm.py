@@ -72,7 +72,7 @@ def test_admm_coupling_loss_has_the_same_minimizer_as_the_augmented_lagrangian()
     torch.testing.assert_close(slope * 2 * BETA, BETA * (y - tie.x[rows]).detach() - tie.multiplier[rows])
 
 
-def test_admm_pipeline_passes_each_group_of_examples_from_the_last_stage_to_the_first() -> None:
+def test_admm_pipeline_passes_examples_from_the_last_stage_to_the_first() -> None:
     table = ["0 1 2 3 0 1 2 3", ". 0 1 2 3 0 1 2", ". . 0 1 2 3 0 1"]
     for part, row in zip((2, 1, 0), table, strict=True):
         result = [get_visit(turn, part, groups=4, parts=3) for turn in range(8)]
@@ -80,12 +80,12 @@ def test_admm_pipeline_passes_each_group_of_examples_from_the_last_stage_to_the_
     assert [visit.round for turn in range(8) if (visit := get_visit(turn, 0, 4, 3))] == [0, 0, 0, 0, 1, 1]
 
 
-def test_admm_stages_run_sequentially_when_the_data_is_not_split_into_groups() -> None:
+def test_admm_stages_run_one_at_a_time_when_all_examples_form_one_group() -> None:
     busy = [[part for part in range(3) if get_visit(turn, part, groups=1, parts=3)] for turn in range(6)]
     assert busy == [[2], [1], [0], [2], [1], [0]]
 
 
-def test_penalty_grows_geometrically_up_to_cap() -> None:
+def test_admm_penalty_grows_geometrically_up_to_its_maximum() -> None:
     assert [PenaltySchedule(0.01, 10, 0.5)(round) for round in range(4)] == pytest.approx([0.01, 0.1, 0.5, 0.5])
     assert PenaltySchedule(0.01, 1e300, 1e6)(1000) == 1e6
 
@@ -148,7 +148,7 @@ def test_frozen_layers_stay_in_evaluation_mode() -> None:
     assert not frozen.training
 
 
-def test_admm_subclass_on_unsplit_network_raises_usage_error() -> None:
+def test_admm_subclass_raises_usage_error_if_network_is_not_split_into_stages() -> None:
     class CustomADMM(ADMM):
         """Subclass for which `fit` does not split the network."""
 

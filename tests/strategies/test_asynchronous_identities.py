@@ -124,7 +124,7 @@ def test_one_worker_with_one_sided_mpi_is_bitwise_identical_to_serial_adagrad(
 
 @pytest.mark.parametrize("hosting", [Hosting(), RANKS], ids=str)
 @pytest.mark.parametrize("objective", OBJECTIVES)
-def test_pushing_weights_or_weight_deltas_from_a_single_worker_matches_serial_training(
+def test_one_worker_pushing_weights_or_deltas_matches_serial_training(
     objective: Callable[[], Objective], hosting: Hosting
 ) -> None:
     rule = Rule("sgd", 0.1, momentum=0.9)
@@ -320,7 +320,7 @@ def test_easgd_elastic_force_pulls_worker_and_center_toward_each_other() -> None
     assert (float(e), float(second), float(center)) == pytest.approx((2.295, 4.705, 4.195))
 
 
-def test_one_worker_asynchronous_easgd_matches_hand_computed_weights() -> None:
+def test_asynchronous_easgd_with_one_worker_follows_the_elastic_update_rule() -> None:
     """τ = 2, β = 0.5, η = 1, gradient 1: after 2 steps w = -2, e = -1, so w = c = -1; then w = -3, e = -1, …"""
     ((objective,), _) = run_constant(Elastic(Rule("sgd", 1.0), every=2, elasticity=0.5), 1)
     assert objective.seen[:6] == [0.0, -1.0, -1.0, -2.0, -2.0, -3.0]

@@ -18,7 +18,7 @@ def build(name: str, compress: str, rule: Rule = synchronous.RULE) -> Strategy:
     return strategy(name, rule, Options(EVERY.get(name), compress=compress))
 
 
-def test_expected_synchronous_strategies_support_compression() -> None:
+def test_list_of_synchronous_strategies_with_compression_is_unchanged() -> None:
     assert SYNCHRONOUS == [
         "allreduce",
         "averaging",

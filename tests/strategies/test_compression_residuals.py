@@ -72,9 +72,7 @@ def test_residuals_survive_resume_with_same_or_different_worker_count(
 
 @pytest.mark.parametrize("stop", [0, 3])
 @pytest.mark.parametrize("rule", [DECAYING, replace(DECAYING, schedule="linear", warm_up=2)], ids=["cosine", "warm-up"])
-def test_downpour_applies_gradients_delayed_by_compression_with_their_original_learning_rate(
-    rule: Rule, stop: int
-) -> None:
+def test_downpour_applies_compression_residuals_at_their_original_learning_rate(rule: Rule, stop: int) -> None:
     """Otherwise, with a decaying learning rate, weights whose gradients are sent late would move less."""
     strategy = Downpour(rule, hosting=HOSTINGS[0], compress="topk:0.2")
     states = train_and_save(strategy, 1, 1, stop)[1] if stop else None
@@ -85,7 +83,7 @@ def test_downpour_applies_gradients_delayed_by_compression_with_their_original_l
 
 @pytest.mark.parametrize("stop", [0, 3])
 @pytest.mark.parametrize("make", [Allreduce, partial(PostLocal, local_after=5)], ids=["allreduce", "post-local"])
-def test_synchronous_training_applies_gradients_delayed_by_compression_with_their_original_learning_rate(
+def test_synchronous_sgd_applies_compression_residuals_at_original_learning_rate(
     make: Callable[..., Strategy], stop: int
 ) -> None:
     strategy = make(DECAYING, compress="topk:0.34")

@@ -222,7 +222,7 @@ def test_stored_config_without_dirichlet_prior_defaults_to_uniform(tmp_path):
     assert stored_config(path).parallel.dirichlet_prior == "uniform"
 
 
-def test_algorithm_bug_fixes_are_disabled_when_resuming_a_checkpoint_that_predates_them():
+def test_run_resumed_from_an_old_checkpoint_does_not_apply_later_bug_fixes():
     def resumed(state):
         return anabranch.Task(BackPropagation(mlp((2, 2))), None, FixedEpochs(1), restored=state)
 

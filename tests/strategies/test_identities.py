@@ -56,7 +56,7 @@ def test_one_worker_averaging_matches_serial_loop(strategy: Strategy, objective:
 
 
 @pytest.mark.parametrize("objective", [rbm, pcd])
-def test_allreduce_and_averaging_give_the_same_weights_when_momentum_starts_after_one_epoch(
+def test_allreduce_and_averaging_agree_when_momentum_starts_in_the_second_epoch(
     objective: Callable[[], Objective],
 ) -> None:
     """The first step with momentum includes the previous gradient, whether torch or the objective applies it."""
@@ -99,7 +99,7 @@ def _labels(y: torch.Tensor | None) -> torch.Tensor:
     return y
 
 
-def test_averaging_matches_hand_computed_weights() -> None:
+def test_model_averaging_applies_the_mean_of_the_workers_updates() -> None:
     """Two replicas take one step per epoch: W1 = W0 + ½(ΔW_1 + ΔW_2)."""
     outcomes = train(Averaging(Rule("sgd", learning_rate=0.5)), 2, batch_size=30)
     means = [make_shard(rank, 2).in_order(30).__next__().x.mean(0) for rank in range(2)]

@@ -92,7 +92,7 @@ def test_streaming_diloco_with_one_fragment_equals_diloco(every):
         (SlowMo(RULE, 5), BMUF(RULE, 5, block_momentum=0.5, nesterov=False)),
     ],
 )
-def test_strategy_configured_to_reduce_to_a_simpler_strategy_gives_the_same_weights(one, other):
+def test_special_case_of_a_strategy_matches_the_equivalent_simpler_strategy(one, other):
     torch.testing.assert_close(train_last_worker(one).weights, train_last_worker(other).weights, atol=1e-6, rtol=0)
 
 
@@ -180,7 +180,7 @@ def test_powersgd_is_lossless_when_the_approximation_rank_is_high_enough():
 
 
 @pytest.mark.parametrize(("name", "decoded"), [("fp4", [8, -2, 0.125, 0, -4]), ("1bit", [3, -3, 3, 3, -3])])
-def test_fp4_and_1bit_codecs_match_hand_computed_values(name, decoded):
+def test_fp4_and_1bit_codecs_quantize_values_and_keep_the_rounding_error(name, decoded):
     x, (error, out), codec = torch.tensor([8, -2.5, 0.1, 0.05, -4.35]), torch.zeros(2, 5), make_codec(name)
     codec.encode(x, error, message := allocate_message(codec, x))
     codec.decode(message, out)
@@ -215,7 +215,7 @@ def test_temporarily_absent_worker_delays_synchronous_training_without_changing_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["async-local", "decoupled-diloco"])
-def test_server_based_low_communication_strategies_tolerate_an_absent_failed_or_slow_worker(strategy):
+def test_server_based_strategies_tolerate_an_absent_failed_or_slow_worker(strategy):
     time = fit_digits(strategy).virtual_seconds
     for faults in (
         {"failures": (Failure("leave", 2, time / 4, seconds=time / 2),)},

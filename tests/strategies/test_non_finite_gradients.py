@@ -106,7 +106,7 @@ def test_line_search_backs_off_from_a_trial_point_whose_loss_overflows(direction
 
 @pytest.mark.parametrize("name", CODECS)
 @pytest.mark.parametrize("bits", [0x7F800000, 0x7FC00000, 0x7FFFFFFF, -1])
-def test_codec_transmits_infinity_and_every_nan(name, bits):
+def test_non_finite_values_stay_non_finite_after_compression(name, bits):
     x, out, codec = torch.ones(300), torch.zeros(300), make_codec(name)
     x.view(torch.int32)[270] = bits
     codec.encode(x, torch.zeros(300), message := allocate_message(codec, x))

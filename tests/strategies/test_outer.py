@@ -70,7 +70,7 @@ def train_one_weight(method: Strategy, epochs: int) -> list[float]:
 
 @pytest.mark.parametrize("every", [1, None])
 @pytest.mark.parametrize(("make", "expected"), HAND_COMPUTED)
-def test_bmuf_and_diloco_match_hand_computed_weights_for_three_rounds(
+def test_bmuf_and_diloco_weights_follow_the_outer_momentum_update_rule(
     make: Callable[[int | None], Strategy], expected: list[float], every: int | None
 ) -> None:
     """If the run ends with a complete round, the momentum adds no further step."""

@@ -82,13 +82,13 @@ def test_default_switch_to_local_sgd_is_after_half_of_epochs(epochs: int, half: 
     assert_same_run(PostLocal(RULE, 5), PostLocal(RULE, 5, half), 3, quadratic, epochs)
 
 
-def test_post_local_sgd_with_convergence_stopping_switches_to_local_steps_at_half_the_epoch_limit() -> None:
+def test_switch_to_local_sgd_defaults_to_half_the_early_stopping_epoch_limit() -> None:
     stopping = Convergence(0.0, 6)
     one, other = (train(PostLocal(RULE, 5, after), 2, pcd, stopping=stopping)[0] for after in (None, 3))
     assert torch.equal(one.weights, other.weights)
 
 
-def test_post_local_matches_hand_computed_weights() -> None:
+def test_local_steps_inherit_the_momentum_of_the_synchronous_steps() -> None:
     """With one batch per epoch: one step with the mean gradient, then two local steps that inherit its momentum."""
     means = [next(make_shard(rank, 2).in_order(30)).x.mean(0) for rank in range(2)]
     velocity = -(means[0] + means[1]) / 2  # the gradient at 0

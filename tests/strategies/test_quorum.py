@@ -73,7 +73,7 @@ def test_ending_an_epoch_returns_the_number_of_skipped_examples() -> None:
         assert not tracker.reached
 
 
-def test_failed_workers_are_excluded_from_the_quorum_and_the_skipped_example_count() -> None:
+def test_failed_workers_do_not_count_toward_the_quorum() -> None:
     """Two of four workers have finished and three are needed. Two of three are too few, but two of two suffice."""
     tracker, _ = quorum(0.75, 4)
     tracker.record_pass_end(0)
@@ -90,7 +90,7 @@ def test_failed_workers_are_excluded_from_the_quorum_and_the_skipped_example_cou
     assert not tracker.reached
 
 
-def test_epoch_length_of_a_worker_includes_examples_taken_over_from_failed_workers() -> None:
+def test_epoch_length_includes_examples_taken_over_from_failed_workers() -> None:
     """The lengths match `Shard.redistribute` for 11 examples in shards of 3, 3, 3 and 2."""
     assert compute_pass_lengths(11, 4, range(4), reassign=True) == {0: 3, 1: 3, 2: 3, 3: 2}
     assert compute_pass_lengths(11, 4, [0, 3], reassign=False) == {0: 3, 3: 2}

@@ -29,7 +29,7 @@ def numbered(n: int, rank: int, size: int, batch_size: int = 1) -> Shard:
     return Shard(source, shard(n, rank, size, SEED), n, rank, size, batch_size, SEED)
 
 
-def test_ordered_shard_yields_same_batches_in_every_epoch() -> None:
+def test_unshuffled_data_shard_yields_the_same_batches_in_every_epoch() -> None:
     local = replace(numbered(7, 0, 1, batch_size=3), members=torch.arange(7), ordered=True)
     for epoch in range(2):
         assert [batch.x.flatten().tolist() for batch in local.batches(epoch)] == [[0, 1, 2], [3, 4], [5, 6]]

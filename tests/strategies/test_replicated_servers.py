@@ -35,7 +35,7 @@ def test_every_example_is_applied_once_under_random_rank_failures() -> None:
     assert min(deaths[kind] for kind in ("first", "server", "worker")) > 10, deaths
 
 
-def test_same_failure_schedule_gives_same_result() -> None:
+def test_training_is_reproducible_when_the_same_ranks_fail_at_the_same_times() -> None:
     schedule = Schedule(TWO_COPIES, 4, {0: 3.3, 4: 5.1}, overlap=True)
     one, other = schedule.run(), schedule.run()
     assert one.traffic == other.traffic

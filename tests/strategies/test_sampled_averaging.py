@@ -17,7 +17,7 @@ SAME = SampledAveraging(draws="same")
 
 @pytest.mark.parametrize("directions", ["gradient", "conjugate-gradient"])
 @pytest.mark.parametrize("objective", [quadratic, classifier])
-def test_one_worker_equals_serial_minimization(objective, directions) -> None:  # type: ignore[no-untyped-def]
+def test_sampled_averaging_with_one_worker_equals_serial_minimization(objective, directions) -> None:  # type: ignore[no-untyped-def]
     (outcome,) = train(SampledAveraging(directions=directions), 1, objective)
     serial, losses = objective(), []
     for number in range(3):
@@ -28,7 +28,7 @@ def test_one_worker_equals_serial_minimization(objective, directions) -> None:  
 
 
 @pytest.mark.parametrize("workers", [2, 4])
-def test_weights_do_not_depend_on_worker_count_when_all_workers_train_on_the_same_examples(workers: int) -> None:
+def test_worker_count_does_not_affect_weights_when_workers_share_one_sample(workers: int) -> None:
     alone, together = train(SAME, 1, classifier), train(SAME, workers, classifier)
     for outcome in together:
         torch.testing.assert_close(outcome.weights, alone[0].weights, rtol=1e-6, atol=1e-7)
@@ -53,7 +53,7 @@ def test_independent_samples_come_from_full_dataset_and_differ_by_rank_and_round
     assert all(len({tuple(row.tolist()) for row in batch.x}) == 54 for batch in drawn)
 
 
-def test_shard_samples_contain_only_local_examples() -> None:
+def test_sampling_from_a_data_shard_draws_only_its_own_examples() -> None:
     part = make_shard(1, 4)
     rows = {tuple(row.tolist()) for row in examples().features[part.members]}
     batch = part.draw(0, 0.5, "shard")
@@ -97,7 +97,7 @@ def test_zero_iterations_raise_usage_error() -> None:
         SampledAveraging(iterations=0)
 
 
-def test_divergence_error_omits_the_learning_rate_value_for_line_search_strategies() -> None:
+def test_divergence_error_of_sampled_averaging_quotes_no_learning_rate_value() -> None:
     class NanLoss(Quadratic):
         def gradient(self, batch: Batch) -> tuple[float, torch.Tensor]:
             return float("nan"), super().gradient(batch)[1]

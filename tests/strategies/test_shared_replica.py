@@ -105,7 +105,7 @@ def test_sharing_a_model_replica_changes_nothing_when_only_one_worker_trains(
         assert one.losses == other.losses
 
 
-def test_background_fetches_take_effect_at_the_same_step_for_shared_and_private_model_replicas() -> None:
+def test_sharing_a_model_replica_does_not_change_when_fetched_weights_apply() -> None:
     """Parameters that arrive during a computation replace the replica's at the same step."""
     private, shared = (
         run_timed(

@@ -82,7 +82,7 @@ def test_zero_epochs_raise_usage_error() -> None:
         FixedEpochs(0)
 
 
-def test_patience_counts_a_gradient_push_spanning_several_epochs_as_one_epoch() -> None:
+def test_one_push_spanning_several_epochs_uses_only_one_epoch_of_patience() -> None:
     """Each asynchronous push completes five epochs of 60 examples, which all get its mean loss."""
     task = Task(Quadratic(), make_shard(0, 1), Convergence(0.1, limit=99))
     task.mark_asynchronous()

@@ -68,7 +68,7 @@ def test_auto_format_sends_sufficient_factors_only_when_smaller_than_the_gradien
     assert select_factors([few, few], "auto", one_shard) == []  # summed, they are twice as many
 
 
-def test_sufficient_factors_are_not_chosen_when_sending_them_to_every_shard_costs_more_than_the_gradient():
+def test_choice_of_sufficient_factors_includes_the_cost_of_sending_to_every_shard():
     layer_factors = make_factors(0, 8, 8, 3)
     assert (
         select_factors([layer_factors], "auto", make_size_test([(0, 32), (32, 64)], itemsize=4)) == []

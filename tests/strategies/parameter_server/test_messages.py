@@ -33,9 +33,7 @@ def test_server_reply_round_trips_through_tensor(answer: Answer) -> None:
 
 
 @given(st.builds(TaskStatus, EXACT, EXACT, EXACT, EXACT), EXACT)
-def test_server_status_survives_encoding_except_that_the_short_reply_format_drops_the_epoch(
-    status: TaskStatus, version: int
-) -> None:
+def test_only_the_long_server_reply_format_preserves_the_epoch(status: TaskStatus, version: int) -> None:
     """Only runs with a quorum need the epoch, so other runs keep the shorter message."""
     long, short = (kind.from_tensor(kind.from_status(status, version).to_tensor()) for kind in (EpochAnswer, Answer))
     assert long.version == short.version == version

@@ -114,7 +114,7 @@ def test_concurrent_pushes_are_all_applied(update: Update, total: int, costs: Sl
 @pytest.mark.parametrize(
     ("seconds", "expected"), [((0.0, 0.0), 11.0), ((5.0, 1.0), 1.0)], ids=["in order", "overtaken"]
 )
-def test_concurrent_puts_leave_the_weights_of_the_put_that_finishes_last(
+def test_last_write_to_finish_wins_when_two_ranks_overwrite_the_weights(
     seconds: tuple[float, float], expected: float
 ) -> None:
     """Rank 0 starts to put 1 at 0 s, and rank 1 starts to put 11 at 1 s. A slow put takes effect when it ends."""
@@ -183,7 +183,7 @@ def test_fetch_proceeds_in_background_while_rank_computes() -> None:
     SimulatedWorld(2, SlowOperation("get", 8, 8)).run(program)
 
 
-def test_version_increments_only_when_push_completes() -> None:
+def test_parameter_version_increases_only_after_a_push_completes() -> None:
     """An addition takes 4 s. Rank 1 fetches before and after its end."""
 
     def program(comm: SimulatedCommunicator) -> list[tuple[float, list[int]]]:
@@ -230,7 +230,7 @@ def test_all_ranks_see_the_total_example_count_and_any_stop_request() -> None:
     assert statuses == [[TaskStatus(5 * (rank + 1)), TaskStatus(15, 130)] for rank in range(3)]
 
 
-def test_push_uses_learning_rate_of_its_epoch() -> None:
+def test_pushed_gradient_is_applied_with_the_learning_rate_of_the_current_epoch() -> None:
     """Two pushes make an epoch. The rate falls from 1 to 1/2 in the second of two, and stays there for late pushes."""
 
     def program(comm: SimulatedCommunicator) -> list[float]:

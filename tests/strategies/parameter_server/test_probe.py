@@ -30,19 +30,19 @@ def patch_clock(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
     monkeypatch.setattr(module, "time", SimpleNamespace(perf_counter=tick))
 
 
-def test_probe_succeeds_when_window_access_is_fast(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_sided_mpi_speed_check_passes_when_remote_access_is_fast(monkeypatch: pytest.MonkeyPatch) -> None:
     patch_clock(monkeypatch, 0.01)
     reason = "updating and reading 1 MB took 10.0 ms while its owner was busy for 100 ms"
     assert SimulatedWorld(2).run(probe) == [ProbeResult(True, reason)] * 2
 
 
-def test_probe_fails_when_window_access_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_sided_mpi_speed_check_fails_when_remote_access_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     patch_clock(monkeypatch, 0.05)
     reason = "updating and reading 1 MB took 50.0 ms while its owner was busy for 100 ms"
     assert SimulatedWorld(2).run(probe) == [ProbeResult(False, reason)] * 2
 
 
-def test_probe_retries_after_one_slow_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_sided_mpi_speed_check_retries_after_a_slow_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first attempt takes 60 ms and the second 10 ms, so there is no third."""
     durations = iter([0.06, 0.01])
     monkeypatch.setattr(module, "_time_access", lambda comm: next(durations) if comm.rank else 0.0)
@@ -67,7 +67,7 @@ def test_one_sided_mpi_speed_check_gives_the_same_result_on_all_ranks(monkeypatc
     assert others == [first] * 4
 
 
-def test_probe_fails_without_communicating_if_backend_lacks_windows() -> None:
+def test_speed_check_fails_immediately_if_the_backend_lacks_one_sided_mpi() -> None:
     counts = []
 
     def program(comm: SimulatedCommunicator) -> ProbeResult:
@@ -81,6 +81,6 @@ def test_probe_fails_without_communicating_if_backend_lacks_windows() -> None:
     assert not any(counts)
 
 
-def test_probe_always_succeeds_with_one_rank() -> None:
+def test_one_sided_mpi_speed_check_always_passes_with_one_rank() -> None:
     assert SimulatedWorld(1).run(probe) == [ProbeResult(True, "the run has only one rank")]
     assert SimulatedWorld(1).run(lambda comm: probe(Windowless(comm)).works) == [True]

@@ -27,9 +27,7 @@ from anabranch.strategies.parameter_server.update import Add, Descend
 @pytest.mark.parametrize(
     ("slot", "expected"), [(0, (1, 2, 3, 0)), (1, (1, 3, 0, 2)), (2, (1, 0, 2, 3)), (3, (1, 2, 3, 0))]
 )
-def test_failover_order_of_a_shard_starts_with_its_primary_server_and_rotates_the_backups(
-    slot: int, expected: tuple[int, ...]
-) -> None:
+def test_shard_failover_order_lists_the_primary_server_before_its_backups(slot: int, expected: tuple[int, ...]) -> None:
     assert get_server_priority(Piece(0, 5, 1, 0, slot), 4) == expected
 
 

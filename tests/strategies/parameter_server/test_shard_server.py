@@ -566,7 +566,7 @@ def test_other_workers_start_when_warm_start_worker_fails() -> None:
     assert sum(w is not None for w in weights) == 3
 
 
-def test_worker_failing_while_waiting_for_warm_start_loses_no_examples() -> None:
+def test_no_examples_are_lost_when_an_idle_worker_fails_during_warm_start() -> None:
     record, _ = run_downpour([1.0] * 3, {2: 3.5}, Downpour(warm_start=1.0, hosting=RANKS))
     assert record.traffic["dead_workers"] == [1]
     assert record.traffic["examples"]["lost"] == 0
@@ -617,9 +617,7 @@ def test_in_flight_push_of_worker_marked_as_failed_is_discarded() -> None:
 
 @pytest.mark.parametrize("n_fetch", [4, 10])
 @pytest.mark.parametrize("overlap", [False, True])
-def test_no_examples_count_as_lost_when_a_failed_worker_had_pushed_all_its_reported_work(
-    n_fetch: int, overlap: bool
-) -> None:
+def test_no_examples_are_reported_lost_if_a_worker_fails_after_pushing_them(n_fetch: int, overlap: bool) -> None:
     """The worker takes one step and one push per second, but announces the examples it started only when fetching.
 
     Its last fetch is before its fifth step, or before its first. The server never learns of its eighth step.

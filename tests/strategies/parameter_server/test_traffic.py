@@ -30,7 +30,7 @@ SECOND = WorkerTotals(
 
 
 @given(TOTALS)
-def test_worker_totals_round_trip_through_list_of_floats(totals: WorkerTotals) -> None:
+def test_worker_traffic_counters_round_trip_through_a_list_of_floats(totals: WorkerTotals) -> None:
     numbers = totals.to_list()
     assert all(type(number) is float for number in numbers)
     decoded = WorkerTotals.from_list(numbers)
@@ -39,7 +39,7 @@ def test_worker_totals_round_trip_through_list_of_floats(totals: WorkerTotals) -
 
 
 @given(st.lists(SMALL, max_size=5))
-def test_sum_worker_totals_adds_each_field(all_totals: list[WorkerTotals]) -> None:
+def test_traffic_counters_of_any_number_of_workers_are_summed_field_by_field(all_totals: list[WorkerTotals]) -> None:
     total = sum_worker_totals(all_totals)
     for f in fields(WorkerTotals):
         assert getattr(total, f.name) == sum(getattr(totals, f.name) for totals in all_totals)
@@ -50,7 +50,7 @@ def test_traffic_counters_of_two_workers_are_summed_field_by_field() -> None:
     assert sum_worker_totals([]) == WorkerTotals()
 
 
-def test_combine_traffic_merges_totals_and_staleness_histograms() -> None:
+def test_combined_traffic_report_sums_worker_counters_and_staleness_histograms() -> None:
     traffic = combine_traffic([FIRST, SECOND], [Counter({0: 3, 1: 2}), Counter({1: 5, 7: 1})])
     assert traffic == Traffic(80, 70, 70, 0, [], Counter({0: 3, 1: 7, 7: 1}), sum_worker_totals([FIRST, SECOND]))
 
@@ -97,7 +97,7 @@ def test_histogram_mean_is_rounded_and_none_when_empty() -> None:
 
 
 @given(st.lists(st.integers(0, 50), min_size=1))
-def test_histogram_mean_equals_mean_of_values(values: list[int]) -> None:
+def test_mean_computed_from_a_histogram_equals_the_mean_of_the_raw_values(values: list[int]) -> None:
     mean = histogram_mean(Counter(values))
     assert mean is not None
     assert abs(mean - sum(values) / len(values)) <= 5e-7
