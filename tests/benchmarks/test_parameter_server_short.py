@@ -29,7 +29,7 @@ def run(*options: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, str(SCRIPT), *options], capture_output=True, text=True, check=False)
 
 
-def test_benchmark_measures_both_mpi_window_and_dedicated_server_transports(tmp_path: Path) -> None:
+def test_benchmark_measures_one_sided_mpi_and_a_dedicated_parameter_server(tmp_path: Path) -> None:
     file = tmp_path / "figures.json"
     sizes = ["--parameters", "5000", "--seconds", "0.5", "--rounds", "2", "--repeats", "3"]
     done = run(*sizes, "--out", str(file))

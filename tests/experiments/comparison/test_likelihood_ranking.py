@@ -44,7 +44,8 @@ def run_fake_study(level: float = -20.0, lost: Sequence[str] = ()) -> Study:
 
 
 @pytest.mark.parametrize("level", [-20.0, 20.0])  # A density may exceed 1.
-def test_highest_log_likelihood_ranks_first_and_unreliable_estimate_is_flagged(level: float) -> None:
+def test_strategy_with_highest_log_likelihood_ranks_first(level: float) -> None:
+    """It does so even if its estimate is unreliable, which is flagged."""
     comparison = make_comparison(run_fake_study(level), Path())
     assert [entry.log_likelihood for entry in comparison.ranking] == pytest.approx([level + 1, level, level - 1])
     assert [(entry.place, entry.quotable) for entry in comparison.ranking] == [(1, False), (2, True), (3, True)]
@@ -58,7 +59,8 @@ def test_highest_log_likelihood_ranks_first_and_unreliable_estimate_is_flagged(l
 
 
 @pytest.mark.processes
-def test_diverged_strategies_rank_last_and_output_files_flag_unreliable_estimates(tmp_path: Path) -> None:
+def test_diverged_strategies_rank_last_in_a_likelihood_comparison(tmp_path: Path) -> None:
+    """The output files also flag unreliable estimates."""
     study = run_fake_study(lost=["allreduce-seed-1", "averaging-every-8-seed-0"])
     assert [(place.number, place.name == BASELINE_NAME) for place in study.places] == [
         (1, True),
@@ -80,7 +82,7 @@ def test_comparing_unsupervised_models_does_not_pass_the_finetune_epochs_option(
 
 
 @pytest.mark.processes
-def test_comparison_on_random_bits_reports_their_known_log_likelihood(
+def test_models_trained_on_random_bits_reach_the_theoretical_log_likelihood(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     x = np.random.default_rng(0).integers(2, size=(300, 6))

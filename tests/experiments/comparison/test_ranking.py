@@ -86,7 +86,8 @@ def test_verdict_text_describes_each_possible_outcome_of_the_comparison() -> Non
     assert unreached.startswith("No candidate reached 1.00% test error with every seed")
 
 
-def test_verdict_names_the_second_fastest_strategy_if_it_alone_significantly_beats_the_baseline() -> None:
+def test_verdict_names_the_strategy_that_significantly_beats_the_baseline() -> None:
+    """It does so even if another strategy ranks first without a significant lead."""
     baseline = result(BASELINE_NAME, [10, 10.4, 9.7, 10.1, 9.9])
     noisy, steady = result("noisy", [3, 10, 9, 10.5, 3.5]), result("steady", [8, 8.4, 7.7, 8.1, 7.9])
     verdict = format_verdict(rank_candidates([baseline, noisy, steady], 0.06), 0.06)
@@ -197,7 +198,7 @@ def two_point_result(name: str, first: Sequence[float], last: Sequence[float]) -
 SLOW_STARTING_BASELINE = two_point_result(BASELINE_NAME, [0.30, 0.31, 0.32], [0.02, 0.021, 0.022])
 
 
-def test_recommendation_names_best_strategy_for_a_short_time_limit() -> None:
+def test_recommendation_names_the_strategy_with_lowest_error_at_the_time_limit() -> None:
     sooner = two_point_result("sooner", [0.10, 0.11, 0.12], [0.05, 0.051, 0.052])
     places = rank_candidates([SLOW_STARTING_BASELINE, sooner], 0.03)
     assert format_recommendation(places, 0.03, 1.5) == (
@@ -210,14 +211,14 @@ def test_recommendation_names_best_strategy_for_a_short_time_limit() -> None:
     assert unreached.endswith("against 31.00% for one process.")
 
 
-def test_time_limit_recommendation_is_omitted_when_no_strategy_leads_significantly() -> None:
+def test_no_strategy_is_recommended_for_a_time_limit_without_a_significant_lead() -> None:
     like = two_point_result("like", [0.10, 0.31, 0.50], [0.05, 0.05, 0.05])
     assert describe_best_within_time([SLOW_STARTING_BASELINE, like], 1.5) is None
     assert describe_best_within_time([SLOW_STARTING_BASELINE, result("late", [20, 20, 20])], 1.5) is None
     assert describe_best_within_time([SLOW_STARTING_BASELINE], 0.5) is None  # no epoch has ended
 
 
-def test_time_limit_recommendation_names_strategies_tied_with_the_best() -> None:
+def test_recommendation_for_a_time_limit_mentions_tied_strategies() -> None:
     best, like = (
         two_point_result("best", [0.10, 0.11, 0.12], [0.05] * 3),
         two_point_result("like", [0.12, 0.10, 0.13], [0.05] * 3),

@@ -53,7 +53,8 @@ def test_paired_difference_detects_small_shift_despite_large_variation_between_s
         paired_difference([1.0], [1.0, 2.0])
 
 
-def test_one_extra_misclassified_example_with_two_seeds_is_not_significant() -> None:
+def test_difference_of_one_misclassified_example_is_not_significant() -> None:
+    """With two seeds it is not significant, unlike a difference of four examples with three seeds."""
     assert not paired_difference([1 / 360, 2 / 360], [2 / 360, 3 / 360]).excludes_zero
     assert paired_difference([1 / 360, 2 / 360, 1 / 360], [5 / 360, 6 / 360, 5 / 360]).excludes_zero
 

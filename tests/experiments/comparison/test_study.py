@@ -67,7 +67,8 @@ def test_each_strategy_tries_the_allowed_number_of_learning_rates_and_keeps_the_
     assert study.results["averaging --every 8"].rate == 0.0316
 
 
-def test_tuning_runs_use_validation_set_and_only_final_runs_use_test_set() -> None:
+def test_learning_rates_are_tuned_on_the_validation_set() -> None:
+    """Only the final runs use the test set."""
     landscape = Landscape()
     run_study(make_settings(seeds=2), 0.2, landscape)
     *tuning, last = landscape.requested
@@ -108,7 +109,7 @@ def test_equal_time_budget_gives_faster_strategies_more_epochs() -> None:
     assert "trains for as long as one process does" in make_comparison_notes(study)[0]
 
 
-def test_equal_time_budget_scales_fine_tuning_epochs_by_the_same_factor() -> None:
+def test_equal_time_budget_gives_faster_strategies_more_fine_tuning_epochs() -> None:
     landscape = Landscape()
     run_study(make_settings(epochs=4, equal="time", finetuning=3), None, landscape)
     arguments = {cell.name: cell.arguments for cell in landscape.requested[-1]}
@@ -117,7 +118,9 @@ def test_equal_time_budget_scales_fine_tuning_epochs_by_the_same_factor() -> Non
     assert averaging[averaging.index("--finetune-epochs") + 1] == "12"
 
 
-def test_study_raises_when_divergence_leaves_no_target_error_or_no_finished_run() -> None:
+def test_comparison_raises_when_the_baseline_or_every_run_diverges() -> None:
+    """A diverged baseline is accepted if the target error is given explicitly."""
+
     class Diverging(Landscape):
         def _outcome(self, cell: Cell) -> Outcome:
             return (
@@ -156,7 +159,7 @@ def test_notes_warn_when_machine_was_busy_during_a_run() -> None:
     assert not any("busy" in note for note in make_comparison_notes(run_study(make_settings(), None, Landscape())))
 
 
-def test_line_search_strategy_gets_a_single_tuning_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_strategy_with_line_search_tries_only_one_learning_rate(monkeypatch: pytest.MonkeyPatch) -> None:
     landscape = Landscape()
     monkeypatch.setitem(BEST, "sampled-averaging", 0.1)
     monkeypatch.setitem(SECONDS, "sampled-averaging", 3.0)

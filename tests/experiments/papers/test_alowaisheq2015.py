@@ -80,7 +80,7 @@ def test_without_mpi_tables_keep_simulated_rows_and_omit_measured_rows(quick: bo
     assert (entries[0].label, entries[0].series) == ("100 epochs", "parallel (2)")
 
 
-def test_fewer_repeats_use_fewer_train_test_splits() -> None:
+def test_lowering_the_repeat_count_reduces_the_number_of_train_test_splits() -> None:
     paper, scope = Alowaisheq2015(), Scope(repeats=3)
     subset = paper.cells(scope)
     left_out = {cell.name for cell in paper.cells(Scope())} - {cell.name for cell in subset}

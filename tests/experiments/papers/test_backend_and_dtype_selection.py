@@ -52,9 +52,10 @@ def test_mpi_runs_are_skipped_on_a_single_core_unless_mpi_is_requested(monkeypat
     assert get_mpi_skip_reason("mpi") == ""
 
 
-def test_missing_mpirun_raises_if_mpi_is_requested_and_otherwise_skips_mpi_runs(
+def test_missing_mpirun_raises_only_if_the_mpi_backend_is_requested(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """With automatic backend selection, the MPI runs are skipped instead."""
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
     monkeypatch.setattr(paper, "count_usable_cores", lambda: 2)

@@ -75,7 +75,7 @@ def test_quick_runs_are_a_subset_of_full_experiment() -> None:
     assert set(Dean2012().cells(Scope(quick=True))) < set(Dean2012().cells(Scope()))
 
 
-def test_mixed_speeds_cluster_has_expected_slowdown_per_node() -> None:
+def test_heterogeneous_cluster_slows_each_node_by_the_expected_factor() -> None:
     laws = [law for law in load_cluster("mixed-speeds").stragglers if law.nodes]
     slower = {node: law.factor for law in laws for node in law.nodes}
     assert len(slower) == sum(len(law.nodes) for law in laws) == 66

@@ -103,7 +103,7 @@ def test_run_commands_parse_and_train_on_mnist(quick: bool) -> None:
         assert config.run.out is None
 
 
-def test_improved_training_configurations_set_their_own_batch_size_and_keep_the_epoch_count() -> None:
+def test_follow_up_runs_use_their_own_batch_size_but_the_papers_epoch_count() -> None:
     cells = {cell.name: cell for cell in PAPER.cells(Scope())}
     preset = config_of(cells["fixed-40-network-0"])
     for recipe in FULL.recipes:
@@ -115,7 +115,7 @@ def test_improved_training_configurations_set_their_own_batch_size_and_keep_the_
     assert set(QUICK.recipes) <= set(FULL.recipes)
 
 
-def test_only_timed_mpi_runs_are_marked_to_run_alone_on_the_machine() -> None:
+def test_only_mpi_timing_measurements_get_exclusive_use_of_the_machine() -> None:
     exclusive = [cell for cell in PAPER.cells(Scope()) if cell.exclusive]
     assert [config_of(cell).parallel.world for cell in exclusive] == ["mpi", "mpi"]
     assert [config_of(cell).parallel.workers for cell in exclusive] == [1, 2]
@@ -217,7 +217,7 @@ def test_full_experiment_reports_std_over_five_networks() -> None:
     assert not [note for note in full.notes if "reached the limit of" in note]
 
 
-def test_fewer_repeats_train_fewer_networks() -> None:
+def test_lowering_the_repeat_count_reduces_the_number_of_trained_networks() -> None:
     all_cells = PAPER.cells(Scope())
     subset = PAPER.cells(Scope(repeats=4))
     assert [cell for cell in all_cells if cell not in subset] == [

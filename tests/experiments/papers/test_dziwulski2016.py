@@ -29,7 +29,7 @@ def test_run_commands_parse_and_worker_counts_match_run_names() -> None:
         assert options.timing_only == cell.name.startswith("time")
 
 
-def test_partly_random_network_has_its_lower_two_layers_frozen() -> None:
+def test_network_with_random_lower_layers_trains_only_its_upper_two_layers() -> None:
     linear = [layer for layer in half_at_random() if isinstance(layer, nn.Linear)]
     assert [layer.weight.requires_grad for layer in linear] == [False, False, True, True]
 

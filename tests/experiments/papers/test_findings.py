@@ -96,7 +96,7 @@ def ticks(axis: Any) -> list[str]:
     return [label.get_text() for label in axis.get_ticklabels() if label.get_text()]
 
 
-def test_log_axis_falls_back_to_linear_for_zero_values_and_keeps_tick_labels_short() -> None:
+def test_log_axis_becomes_linear_when_the_data_contains_zero() -> None:
     """Zero has no logarithm, and six-digit labels at every measured time would overlap."""
     seconds, errors = (0.0131987, 0.0178123, 0.0263974, 0.0395961), (0.5, 0.25, 0.0, 0.0)
     figure = Figure((4, 3), layout="constrained")

@@ -65,7 +65,7 @@ def test_quick_runs_are_a_subset_of_full_experiment() -> None:
     assert set(Ma2014().cells(Scope(quick=True))) < set(Ma2014().cells(Scope()))
 
 
-def test_experiment_adds_cores_with_either_node_count_or_ranks_per_node_held_fixed() -> None:
+def test_core_count_sweep_fixes_either_node_count_or_ranks_per_node() -> None:
     def tasks(fixed: str, cores: int) -> str:
         arguments = make_training_cell(MA, fixed, cores).arguments
         return arguments[arguments.index("--tasks-per-node") + 1]

@@ -23,9 +23,7 @@ def test_run_names_reflect_their_centering_and_input_inversion_options() -> None
 
 
 @pytest.mark.parametrize(("off", "holds"), [(1.9, [True, True]), (-2.5, [False, True]), (3.1, [False, False])])
-def test_paper_result_counts_as_reproduced_when_log_likelihood_is_close_to_the_reference_value(
-    off: float, holds: list[bool]
-) -> None:
+def test_log_likelihood_close_to_the_reference_counts_as_reproduced(off: float, holds: list[bool]) -> None:
     outcomes = {}
     for cell, reference in zip(PAPER.cells(Scope()), [*PYDEEP.values()] * 5, strict=True):
         end = {"log_likelihood": reference + off + int(cell.name[-1]) - 2}

@@ -24,7 +24,8 @@ from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.signals import StopFlag
 
 
-def test_runner_reports_each_outcome_and_does_not_repeat_finished_runs(finished: CompletedRuns) -> None:
+def test_experiment_runner_does_not_repeat_finished_runs(finished: CompletedRuns) -> None:
+    """It also reports the outcome of each run."""
     outcomes, folder = finished.outcomes, finished.folder
     assert set(outcomes) == {"short", "other", "many"}
     assert outcomes["short"].summary["test_error"] == outcomes["short"].epochs["1"][-1]["test_error"]

@@ -104,7 +104,7 @@ def test_series_with_different_x_values_get_separate_rows_of_data_table() -> Non
     assert table.rows == (("a", "1", "2", "± 0.5"), ("b", "3", "4", "± 0"))
 
 
-def test_dense_series_has_no_markers_and_reference_series_is_gray() -> None:
+def test_chart_draws_dense_series_without_markers_and_reference_lines_in_gray() -> None:
     many = Series("many", list(range(100)), [1.0] * 100)
     ideal = Series("ideal", [1, 2], [1.0, 2.0], reference=True)
     traces = build_line_chart("a", "A", "", [many, ideal], X, Y).figure["data"]

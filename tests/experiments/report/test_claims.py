@@ -48,9 +48,10 @@ def test_result_counts_as_reproduced_only_if_present_and_close_to_paper_value(
 
 @pytest.mark.parametrize("label", ["synchronous", "in step"], ids=["current-label", "earlier-label"])
 @pytest.mark.parametrize(("ours", "verdict"), [((0.2, 0.3), "Reproduced"), ((0.39, 0.49), "Not reproduced")])
-def test_ranking_claimed_by_a_paper_counts_as_reproduced_only_beyond_the_noise_between_runs(
+def test_paper_ranking_is_not_reproduced_if_differences_are_within_noise(
     ours: tuple[float, ...], verdict: str, label: str
 ) -> None:
+    """It counts as reproduced if the differences exceed the noise between runs."""
     entries = Entry("asynchronous", "", 0.37, ours), Entry(label, "", 0.61, (0.4, 0.5))
     assert heading(PAPERS["chilimbi2014"].title, Comparison("Errors", "", "%", entries)).startswith(verdict)
 

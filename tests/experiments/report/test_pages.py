@@ -336,7 +336,7 @@ def test_reading_a_run_can_skip_the_per_step_log(run: Path) -> None:
     assert quick.steps == {}
 
 
-def test_images_are_colored_by_sign_tiled_and_encoded_as_png() -> None:
+def test_image_grid_is_colored_by_sign_and_encoded_as_png() -> None:
     tiles = colorize_by_sign(np.array([[[-2.0, 0.0], [1.0, 2.0]], [[0.0, 0.0], [0.0, 0.0]]]))
     assert tiles[0, 0, 0].tolist() == [0, 114, 178]
     assert tiles[0, 1, 1].tolist() == [213, 94, 0]
