@@ -64,7 +64,7 @@ def test_callback_hooks_are_called_once_per_event_in_order(workers):
     assert tuple(log.epochs) == result.epochs
 
 
-def test_callbacks_see_every_training_phase_of_a_deep_belief_network():
+def test_callbacks_are_called_for_each_dbn_layer_and_for_fine_tuning():
     log = Log()
     anabranch.fit("dbn:6-5-4", DATA, finetune_epochs=1, callbacks=log, **OPTIONS)
     assert [task.name for task in log.tasks] == ["layer 1 (6-5)", "layer 2 (5-4)", "fine-tuning"]
@@ -143,7 +143,7 @@ def test_status_line_is_never_both_printed_and_logged(progress, level, printed, 
     assert caplog.text.count("3 workers, simulated backend") == logged
 
 
-def test_nested_fit_call_does_not_inherit_progress_output_from_the_outer_call(capsys):
+def test_nested_fit_call_does_not_inherit_the_progress_option(capsys):
     def inner(epoch):
         anabranch.fit("mlp:6-4-2", DATA, workers=3, **OPTIONS)
 

@@ -195,7 +195,7 @@ def test_collate_fn_with_mixup_changes_training_batches_but_not_test_batches() -
         assert fitted.test_loss == pytest.approx(float(F.cross_entropy(module.linear(X), Y)), rel=1e-5)
 
 
-def test_uint8_inputs_are_not_rescaled_when_a_dataloader_has_a_custom_collate_fn() -> None:
+def test_uint8_inputs_are_not_rescaled_with_a_custom_collate_fn() -> None:
     seen = set()
 
     class Bytes(RecordingClassifier):

@@ -113,7 +113,9 @@ def test_loss_computed_in_batches_equals_loss_on_the_whole_set(
     assert max(sizes) == (4 if streamed else 40)
 
 
-def test_mean_loss_over_padded_batches_is_correct_for_a_module_that_returns_a_dict() -> None:
+def test_mean_loss_is_correct_when_the_module_returns_a_dict() -> None:
+    """The targets contain padding, which the mean over the batches must ignore."""
+
     class Cached(nn.Module):
         def forward(self, x: Tensor) -> dict[str, Any]:
             return {"logits": x, "cache": object()}

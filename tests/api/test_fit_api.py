@@ -198,7 +198,7 @@ def test_module_passed_in_eval_mode_trains_in_train_mode_and_returns_to_eval_mod
     assert digests[0] == digests[1]
 
 
-def test_trained_module_gets_its_buffers_from_a_worker_rather_than_the_parameter_server(data: str) -> None:
+def test_batch_norm_statistics_come_from_a_worker_not_the_parameter_server(data: str) -> None:
     """The server's copy of the module sees no examples, so its buffers are never updated."""
     network = nn.Sequential(nn.BatchNorm1d(16), nn.Linear(16, 3))
     strategy = anabranch.Downpour(Rule("sgd", 0.05), hosting=Hosting("ranks", 1))
@@ -239,7 +239,7 @@ def test_non_contiguous_and_non_persistent_buffers_survive_training(strategy: st
 
 
 @pytest.mark.parametrize("name", ["fetch-put", "fetch-add", "downpour", "hogwild"])
-def test_passing_an_asynchronous_strategy_by_name_or_by_class_trains_the_same_weights(name: str, data: str) -> None:
+def test_asynchronous_strategy_name_and_class_give_identical_weights(name: str, data: str) -> None:
     """In particular, the default momentum is 0 in both cases."""
     options: dict[str, Any] = {"workers": 2, "epochs": 1, "learning_rate": 0.02, "progress": False}
     strategy_class: Any = CATALOGUE[name].kind
@@ -249,7 +249,7 @@ def test_passing_an_asynchronous_strategy_by_name_or_by_class_trains_the_same_we
     assert by_name.summary["weights_sha256"] == by_class.summary["weights_sha256"]
 
 
-def test_hogwild_instance_trains_with_two_workers(data: str) -> None:
+def test_hogwild_strategy_object_reduces_the_loss_with_two_workers(data: str) -> None:
     trained = anabranch.fit(
         "mlp", data, strategy=anabranch.Hogwild(Rule("sgd", 0.05)), workers=2, epochs=5, progress=False
     )
@@ -317,7 +317,7 @@ class EmptyModuleLoss(nn.ModuleList):
         return F.cross_entropy(output, y, label_smoothing=0.2)
 
 
-def test_fit_accepts_compiled_modules_and_modules_of_length_zero(data: str) -> None:
+def test_fit_does_not_rely_on_the_truth_value_of_a_module(data: str) -> None:
     """`bool(module)` calls `__len__`, which is 0 for an empty container and raises for a compiled module."""
     compiled: Any = torch.compile(nn.Linear(16, 3), backend="eager")
     for module in (compiled, Stack()):

@@ -127,7 +127,7 @@ def current_modes() -> tuple[object, ...]:
 @pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("dtype", ["float32", "bf16-mixed"])
-def test_torch_modes_set_by_the_caller_do_not_change_the_weights_trained_by_fit(mode: str, dtype: str) -> None:
+def test_calling_fit_inside_torch_context_managers_gives_the_same_weights(mode: str, dtype: str) -> None:
     models: list[nn.Module | str] = [Noisy(), "mlp:6-8-2"]
     expected = [train(Noisy(), dtype=dtype), train("mlp:6-8-2", dtype=dtype)]
     with MODES[mode]():
@@ -227,7 +227,7 @@ def test_predicting_inside_torch_context_managers_does_not_change_predictions(mo
         assert predict(tmp_path / "enclosed") == expected
 
 
-def test_creating_a_training_task_with_a_torch_default_device_set_raises_usage_error() -> None:
+def test_task_function_rejects_a_non_cpu_torch_default_device() -> None:
     module = Noisy()
     with default_device("meta"), pytest.raises(UsageError, match="The default device is meta"):
         anabranch.simulated(1).run(lambda comm: anabranch.task(module, DATA, comm))

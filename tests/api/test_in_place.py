@@ -102,7 +102,8 @@ def test_epoch_callback_sees_the_weights_that_gave_the_reported_test_error(strat
     assert len({reported for reported, _ in errors}) > 1
 
 
-def test_fit_keeps_trained_weights_after_an_exception_but_resets_them_after_divergence() -> None:
+def test_module_keeps_its_trained_weights_when_a_callback_raises() -> None:
+    """After divergence, however, the initial weights are restored."""
     module = network()
     before = copy.deepcopy(module.state_dict())
     snapshots = list[dict[str, Tensor]]()
@@ -138,7 +139,8 @@ def test_module_that_cannot_be_copied_is_limited_to_one_simulated_worker() -> No
 
 
 @pytest.mark.parametrize("workers", [1, 2])
-def test_weight_penalty_works_when_the_module_is_bound_to_the_loss_with_functools_partial(workers: int) -> None:
+def test_weight_penalty_in_the_loss_function_shrinks_the_weights(workers: int) -> None:
+    """The module is bound to the loss with `functools.partial`."""
     plain, module = nn.Linear(6, 2), nn.Linear(6, 2)
     anabranch.fit(plain, examples(), loss=F.cross_entropy, workers=workers, **OPTIONS)
     anabranch.fit(
@@ -147,7 +149,7 @@ def test_weight_penalty_works_when_the_module_is_bound_to_the_loss_with_functool
     assert l1_norm(module) < 0.5 < l1_norm(plain)
 
 
-def test_loss_closure_that_captures_the_module_is_rejected_with_several_simulated_workers() -> None:
+def test_loss_that_captures_the_module_is_rejected_with_two_workers() -> None:
     module = nn.Linear(6, 2)
     options: dict[str, Any] = {"loss": lambda output, y: l1_penalized_loss(module, output, y), "learning_rate": 0.01}
     anabranch.fit(module, examples(), **options, **OPTIONS)

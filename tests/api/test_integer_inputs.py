@@ -135,7 +135,7 @@ def test_embedding_ids_reach_the_module_unchanged_on_a_simulated_cluster() -> No
     module.check_inputs(IDS)
 
 
-def test_custom_training_loop_passes_ids_unchanged() -> None:
+def test_embedding_ids_reach_the_module_unchanged_in_a_custom_training_loop() -> None:
     module = Lookup()
 
     def program(comm: anabranch.Communicator) -> None:
@@ -193,7 +193,7 @@ def test_embedding_ids_too_large_for_exact_float32_are_rejected() -> None:
     ],
     ids=["linear", "float", "quantized", "rounded", "argmax", "positions"],
 )
-def test_uint8_inputs_not_used_as_ids_are_scaled_to_unit_range(encode: Encode) -> None:
+def test_uint8_inputs_are_divided_by_255_unless_used_as_embedding_ids(encode: Encode) -> None:
     module = Lookup(encode)
     anabranch.fit(module, (IDS.astype(np.uint8), Y), **OPTIONS)
     module.check_inputs(torch.tensor(IDS) * torch.tensor(1 / 255), torch.float32)

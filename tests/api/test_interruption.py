@@ -59,7 +59,8 @@ def test_first_ctrl_c_stops_training_at_the_end_of_an_epoch(
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
-def test_ctrl_c_stops_a_loop_of_fit_calls_whose_results_are_discarded() -> None:
+def test_ctrl_c_stops_a_loop_of_fit_calls() -> None:
+    """The loop discards the results, so it never checks whether a run was interrupted."""
     started = []
 
     def search() -> None:
@@ -72,7 +73,7 @@ def test_ctrl_c_stops_a_loop_of_fit_calls_whose_results_are_discarded() -> None:
     assert started == [0.1]
 
 
-def test_ctrl_c_stops_a_loop_of_fit_calls_even_if_the_module_has_weakref_callbacks() -> None:
+def test_ctrl_c_is_not_swallowed_by_weakref_callbacks_on_the_module() -> None:
     """torch.compile registers such callbacks, and Python ignores exceptions raised inside them."""
     references = list[weakref.ref[nn.Module]]()
 
@@ -134,7 +135,8 @@ def test_fit_does_not_replace_a_custom_sigint_handler() -> None:
     assert len(result.epochs) == 4
 
 
-def test_all_workers_stop_at_the_same_epoch_even_if_they_see_sigint_at_different_times() -> None:
+def test_workers_stop_at_the_same_epoch_after_sigint() -> None:
+    """This holds even if they see the signal at different times."""
     flag = StopFlag()
     criterion = UntilInterrupted(FixedEpochs(9), flag)
     assert not criterion.done([0.5])

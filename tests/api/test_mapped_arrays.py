@@ -43,7 +43,8 @@ def test_memory_mapped_rows_are_read_lazily(tmp_path: Path) -> None:
     assert dataset.train.take(torch.tensor([0])).x.tolist() == [[5, 5, 5]]
 
 
-def test_large_arrays_stay_memory_mapped_for_built_in_models_and_small_ones_are_loaded(tmp_path: Path) -> None:
+def test_large_arrays_stay_memory_mapped_for_built_in_models(tmp_path: Path) -> None:
+    """Small arrays are loaded into memory."""
     np.save(tmp_path / "x.npy", RNG.random((60, 4), np.float32))
     x = np.load(tmp_path / "x.npy", mmap_mode="r")
     y = (x[:, 0] > 0.5).astype(int)

@@ -160,9 +160,7 @@ UPDATE_OPTIONS: dict[str, Any] = {"warm_up": 2, "clip_norm": 0.1, "accumulate": 
 
 
 @pytest.mark.parametrize("model", ["mlp:16-8-3", "dbn:16-8"])
-def test_averaging_and_allreduce_apply_clipping_warm_up_and_accumulation_identically_on_one_worker(
-    data: str, tmp_path: Path, model: str
-) -> None:
+def test_averaging_and_allreduce_apply_optimizer_options_identically(data: str, tmp_path: Path, model: str) -> None:
     """Models with fused updates must fall back to the ordinary optimizer when these options are set."""
     arguments = [
         "--warm-up",
@@ -186,7 +184,8 @@ def test_averaging_and_allreduce_apply_clipping_warm_up_and_accumulation_identic
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", sorted(set(anabranch.strategies.CATALOGUE) - {"sampled-averaging"}))
-def test_every_strategy_supports_warm_up_and_applies_or_rejects_clip_norm(data: str, strategy: str) -> None:
+def test_every_strategy_trains_with_learning_rate_warm_up(data: str, strategy: str) -> None:
+    """Each strategy must also either apply `clip_norm` or reject it."""
     options = OPTIONS | {"momentum": None, "strategy": strategy, "workers": 2, "learning_rate": 0.2}
     extra = {} if strategy == "admm" else {"accumulate": 2}  # ADMM does not support accumulation
     extra |= {"every": 3} if strategy == "async-local" else {}  # otherwise one round spans all epochs

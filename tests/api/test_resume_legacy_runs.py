@@ -63,9 +63,10 @@ def test_resumed_legacy_run_does_not_train_loss_parameters(
     assert resumed.summary["weights_sha256"] == uninterrupted.summary["weights_sha256"]
 
 
-def test_resuming_a_run_from_release_0_1_0_warns_that_targets_are_broadcast_in_the_loss(
+def test_resuming_a_legacy_run_warns_that_the_loss_broadcasts_targets(
     tmp_path: Path, interrupt_options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Release 0.1.0 did not reshape the targets to match the outputs."""
     data = (X, np.round(45 + 8 * X[:, 0]).astype(int))
 
     def run_fit(**more: Any) -> anabranch.Fit:

@@ -67,7 +67,8 @@ def test_run_with_a_validation_fraction_is_evaluated_on_the_validation_set(tmp_p
     assert len(load_run_split(run, "train").examples) == 12
 
 
-def test_evaluation_uses_the_test_set_when_the_validation_set_was_used_for_model_selection(tmp_path: Path) -> None:
+def test_evaluation_defaults_to_the_test_set_if_the_run_kept_its_best_epoch(tmp_path: Path) -> None:
+    """The validation set was already used to select that epoch."""
     run = apply_tables(config(write_npz(tmp_path, "a.npz"), validation=0.25), {"training": {"keep": "best"}}, "test")
     dataset = with_validation_split(load(run.data.data, seed=3), 0.25, seed=3)
     assert dataset.validation is not None
@@ -76,7 +77,7 @@ def test_evaluation_uses_the_test_set_when_the_validation_set_was_used_for_model
     assert torch.equal(values(load_run_split(run, "validation", data_note=data_record)), dataset.validation.features)
 
 
-def test_all_examples_of_a_new_dataset_are_evaluated_unless_a_split_is_requested(tmp_path: Path) -> None:
+def test_new_dataset_is_evaluated_in_full_unless_a_split_is_requested(tmp_path: Path) -> None:
     run, other = config(write_npz(tmp_path, "a.npz"), "none"), write_npz(tmp_path, "b.npz")
     everything = load_other_split(run, other)
     assert everything.name.endswith("b.npz, all examples")
@@ -254,7 +255,8 @@ def test_label_column_is_identified_by_its_name(
     assert (selection.examples.labels if labels is None else selection.examples.labels.tolist()) == labels
 
 
-def test_label_column_is_guessed_with_a_warning_when_its_name_was_not_saved_with_the_run(tmp_path: Path) -> None:
+def test_label_column_is_guessed_with_a_warning_if_its_name_is_unknown(tmp_path: Path) -> None:
+    """The run's saved metadata lacks the name of the label column."""
     (tmp_path / "a.csv").write_text("a,b,class\n1,10,x\n2,30,y\n3,20,x\n4,10,y\n")
     run = config(str(tmp_path / "a.csv"), "none")
     dataset = load(run.data.data, seed=3, scale="none")

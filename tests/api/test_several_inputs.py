@@ -67,7 +67,7 @@ def train_summary(module: nn.Module, data: Any, **options: Any) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("source", SOURCES)
-def test_multi_input_module_trains_to_the_same_weights_as_one_with_concatenated_inputs(source: str) -> None:
+def test_separate_and_concatenated_inputs_give_identical_weights(source: str) -> None:
     joined = train_summary(Joined(), (torch.cat([A, B.flatten(1)], 1), Y), workers=2)
     several = train_summary(TwoInputs(), SOURCES[source], workers=2)
     assert several["weights_sha256"] == joined["weights_sha256"]

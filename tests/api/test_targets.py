@@ -67,7 +67,7 @@ class Constant(nn.Module):
         return self.mean.expand(len(x), 1)
 
 
-def test_module_whose_outputs_are_views_of_a_parameter_trains() -> None:
+def test_fit_trains_a_module_that_returns_a_view_of_its_parameter() -> None:
     model = Constant()
     anabranch.fit(model, (X, np.full((200, 1), 3.0)), loss=F.mse_loss, epochs=5, learning_rate=0.1, batch_size=10)
     assert model.mean.item() == pytest.approx(3, abs=1e-3)

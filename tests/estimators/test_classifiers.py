@@ -200,7 +200,7 @@ def test_training_stops_early_when_the_error_improves_by_less_than_the_tolerance
     assert second.n_iter_ == 4
 
 
-def test_error_used_for_the_convergence_check_is_reproducible_despite_dropout(
+def test_convergence_check_is_reproducible_with_dropout(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     """With dropout, the monitored error would depend on an unseeded RNG and differ between fits."""

@@ -91,7 +91,7 @@ def test_dbn_stops_early_with_dense_and_sparse_input() -> None:
     np.testing.assert_array_equal(sparse.coefs_[0], fitted.coefs_[0])
 
 
-def test_warm_started_fit_keeps_the_old_weights_if_the_validation_score_does_not_improve() -> None:
+def test_warm_start_keeps_the_old_weights_unless_validation_score_improves() -> None:
     fitted = clone(MLP).set_params(warm_start=True).fit(CLOUDS, NAMES)
     before, scores = fitted.coefs_[0].copy(), fitted.validation_scores_
     assert fitted.best_validation_score_ == 1

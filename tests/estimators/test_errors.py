@@ -200,7 +200,8 @@ def test_standardized_inputs_to_binary_units_trigger_a_warning(estimator: BaseEs
         clone(estimator).fit(x, NAMES)
 
 
-def test_inputs_outside_zero_to_one_cause_no_warning_when_the_model_can_handle_them() -> None:
+def test_acceptable_inputs_outside_zero_to_one_cause_no_warning() -> None:
+    """Standardized inputs are fine without RBM pretraining, and so are values slightly above 1."""
     x = (CLOUDS - CLOUDS.mean(0)) / CLOUDS.std(0)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", Notice)

@@ -110,7 +110,7 @@ def test_identity_activation_gives_a_linear_model() -> None:
     np.testing.assert_array_equal(fitted.predict(CLOUDS), fitted.classes_[logits.argmax(1)])
 
 
-def test_one_epoch_without_shuffling_gives_the_same_weights_as_partial_fit_on_each_minibatch() -> None:
+def test_unshuffled_epoch_equals_calling_partial_fit_on_each_minibatch() -> None:
     ordered = clone(MLP).set_params(shuffle=False, batch_size=20)
     full_fit, incremental = clone(ordered).set_params(max_iter=1).fit(CLOUDS, NAMES), clone(ordered)
     for start in (0, 20, 40):
