@@ -103,7 +103,8 @@ def test_run_commands_parse_and_train_on_mnist(quick: bool) -> None:
         assert config.run.out is None
 
 
-def test_follow_up_runs_use_their_own_batch_size_but_the_papers_epoch_count() -> None:
+def test_improved_training_settings_keep_the_papers_epoch_count() -> None:
+    """They set their own batch size and worker count."""
     cells = {cell.name: cell for cell in PAPER.cells(Scope())}
     preset = config_of(cells["fixed-40-network-0"])
     for recipe in FULL.recipes:
