@@ -53,9 +53,10 @@ def read_traffic(folder: Path) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("strategy", ["downpour", "easgd", "fetch-add", "fetch-put", "hogwild"])
-def test_simulated_async_run_applies_updates_from_all_examples_and_reports_staleness(
+def test_asynchronous_training_applies_the_updates_from_all_examples(
     strategy: str, data: str, tmp_path: Path, capsys: Captured
 ) -> None:
+    """The simulated run also reports the mean staleness."""
     assert train(data, tmp_path / "run", "--workers", "3", "--strategy", strategy) == 0
     for traffic in read_traffic(tmp_path / "run"):
         examples = traffic["examples"]
@@ -111,7 +112,7 @@ def test_workers_spend_over_80_percent_of_their_time_waiting_on_a_slow_network(
 
 
 @pytest.mark.parametrize(("server", "saves"), [("window", 3), ("ranks:1", 4), ("ranks:2", 4)])
-def test_resuming_keeps_the_communication_statistics_of_dbn_layers_that_were_already_trained(
+def test_resume_keeps_communication_statistics_of_finished_dbn_layers(
     server: str, saves: int, data: str, tmp_path: Path
 ) -> None:
     """The run is interrupted in the second layer, when the last checkpoint is from the end of the first layer."""
@@ -337,9 +338,7 @@ def test_killing_a_rank_that_hosts_an_mpi_window_fails_the_run_with_a_resume_hin
     assert "Traceback" not in run.error
 
 
-def test_summary_records_parameter_server_placement_and_numbers_of_servers_and_workers(
-    data: str, tmp_path: Path
-) -> None:
+def test_summary_file_describes_the_parameter_server_configuration(data: str, tmp_path: Path) -> None:
     assert train(data, tmp_path / "run", "--workers", "2", *DOWNPOUR, "--server", "ranks:1") == 0
     content = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert (content["server"], content["servers"], content["workers"]) == ("ranks:1", 1, 2)

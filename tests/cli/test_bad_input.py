@@ -330,9 +330,10 @@ def test_broken_user_model_is_usage_error_that_names_the_cause(
         (["--model", "mlp:16-8-3", "--learning-rate", "1e38"], "training, epoch 1, at learning rate 1e+38"),
     ],
 )
-def test_divergence_error_names_the_training_phase_and_saved_checkpoints_stay_finite(
+def test_divergence_error_names_the_training_phase_that_diverged(
     options: list[str], where: str, tmp_path: Path, data: str, capsys: Captured
 ) -> None:
+    """The checkpoints saved before the divergence contain only finite values."""
     message = error_message_of(capsys, 1, "train", "--data", data, *TINY, *options, "--out", str(tmp_path / "run"))
     assert message.startswith(("The loss became ", "The weights became infinite or NaN"))
     assert where in message
@@ -407,7 +408,7 @@ def test_unwritable_output_directory_error_names_path_and_os_reason(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("after", [0, 3, 9, 20, 41, 55])
-def test_run_recovers_with_same_result_after_injected_disk_full_error(
+def test_training_recovers_from_a_disk_full_error_with_unchanged_results(
     after: int, tmp_path: Path, data: str, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The disk is full after `after` calls of fsync."""
@@ -564,7 +565,7 @@ def test_resume_rejects_modified_step_log(
     assert "Restore the file" in message
 
 
-def test_corrupt_summary_blocks_resume_until_deleted(tmp_path: Path, data: str, capsys: Captured) -> None:
+def test_corrupt_summary_file_must_be_deleted_before_resuming(tmp_path: Path, data: str, capsys: Captured) -> None:
     assert train(data, tmp_path / "run") == 0
     cut_in_half(tmp_path / "run" / "summary.json")
     message = error_message_of(capsys, 1, "train", "--resume", str(tmp_path / "run"))

@@ -15,9 +15,10 @@ Captured = pytest.CaptureFixture[str]
 
 
 @pytest.mark.processes
-def test_printed_findings_match_json_output_and_exit_code(
+def test_doctor_command_prints_the_same_results_as_its_json_file(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The exit code also agrees with the number of problems."""
     monkeypatch.delenv("ANABRANCH_DATA", raising=False)
     code = main(["doctor", "--no-self-test", "--json", str(tmp_path / "new" / "doctor.json")])
     lines = capsys.readouterr().out.splitlines()

@@ -50,7 +50,7 @@ def stopped_after(steps):
         yield
 
 
-def test_workers_sharing_mpi_processes_give_the_same_weights_as_simulated_workers(tmp_path):
+def test_several_workers_per_mpi_process_give_same_weights_as_simulation(tmp_path):
     done = run_mpi(2, Path(multiplexed_main.__file__), ["mpi", "3", str(tmp_path)], tmp_path)
     assert done.returncode == 0, done.stderr
     expected = multiplexed_main.train_all_cases("simulated", 3)
@@ -95,7 +95,7 @@ def test_parameter_server_can_share_a_process_with_workers(data, tmp_path):
     assert [summary(tmp_path / "run")[name] for name in ("workers", "servers", "processes")] == [3, 1, 2]
 
 
-def test_survive_option_recovers_from_rank_0_crash_without_restart(data, tmp_path, capfd, monkeypatch):
+def test_fault_tolerant_training_survives_rank_0_crash_without_restart(data, tmp_path, capfd, monkeypatch):
     (tmp_path / "dying_first.py").write_text(KILLED_MODEL.replace('"1"', '"0"'))
     monkeypatch.chdir(tmp_path)
     options = [*RUN, "--model", "dying_first:net", "--epochs", "6", "--checkpoint-seconds", "0"]

@@ -29,9 +29,7 @@ def train_and_read_log(out: Path, *options: str) -> tuple[dict[str, Any], list[d
 
 @pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES, ids=" ".join)
-def test_test_error_logged_after_an_epoch_equals_the_final_error_of_a_run_that_ends_there(
-    strategy: list[str], tmp_path: Path
-) -> None:
+def test_logged_epoch_error_equals_final_error_of_training_stopped_there(strategy: list[str], tmp_path: Path) -> None:
     """bmuf and diloco are not compared, because they take an extra outer optimizer step when training ends."""
     options = ["--workers", "3", "--strategy", *strategy, "--test-each-epoch"]
     summary, epochs = train_and_read_log(tmp_path / "long", *options)

@@ -73,7 +73,7 @@ def test_evaluating_the_test_set_from_another_file_gives_the_same_metrics(folder
     }
 
 
-def test_dbn_without_classifier_is_evaluated_by_reconstruction_error_of_each_layer(
+def test_dbn_without_classifier_is_evaluated_by_reconstruction_error(
     folder: Path, tmp_path: Path, capsys: Captured
 ) -> None:
     result = run_evaluate(folder / "stack", tmp_path)
@@ -246,7 +246,8 @@ def test_predictions_file_contains_class_names(folder: Path, tmp_path: Path, cap
     assert "has only RBMs" in message
 
 
-def test_long_column_headers_with_a_common_prefix_are_shortened_from_the_left() -> None:
+def test_confusion_matrix_headers_keep_the_end_of_long_class_names() -> None:
+    """The names share a prefix, so only their endings distinguish them."""
     names = ("Iris-setosa", "Iris-versicolor", "Iris-virginica")
     lines = format_classification_table(ClassificationResult(torch.tensor([1, 1, 1]), Counter(), 0.5), names)
     assert lines[2].split()[-3:] == ["…setosa", "…icolor", "…ginica"]

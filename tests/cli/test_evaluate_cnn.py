@@ -69,9 +69,8 @@ def test_predictions_and_report_identify_images_by_file_name(tmp_path: Path, mon
     assert worst.tags[0].words[-1] == Path(mistakes[0]["file"]).name
 
 
-def test_evaluate_command_warns_about_transposed_images_and_rejects_images_of_the_wrong_size(
-    run: Path, tmp_path: Path, capsys: Captured
-) -> None:
+def test_evaluate_command_detects_images_of_the_wrong_shape(run: Path, tmp_path: Path, capsys: Captured) -> None:
+    """Transposed images give a warning, and images of another size give an error."""
     capsys.readouterr()
     assert main(["evaluate", str(run), "--data", write_random_images(tmp_path, "high.npz", 9, 4)]) == 0
     assert "are 1 x 9 x 4, but the model reshapes them to 1 x 4 x 9" in capsys.readouterr().err

@@ -59,7 +59,7 @@ def test_loaded_mlp_has_configured_layers_and_no_dbn(folder: Path) -> None:
     assert trained.inputs == 16
 
 
-def test_loading_missing_unfinished_or_corrupt_run_raises(folder: Path, tmp_path: Path) -> None:
+def test_loading_a_missing_unfinished_or_corrupt_run_raises_an_error(folder: Path, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"No run found in .*nowhere: config.toml is missing"):
         load_trained_run(tmp_path / "nowhere")
     (tmp_path / "config.toml").write_bytes((folder / "dbn" / "config.toml").read_bytes())

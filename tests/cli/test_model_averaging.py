@@ -19,7 +19,8 @@ OPTIONS = ["--model", "mlp:16-6-3", "--activation", "sigmoid", "--outputs", "log
 OPTIONS += ["--strategy", "sampled-averaging", "--mlp-start", "glorot", "--dtype", "float64", "--epochs", "4"]
 
 
-def test_epoch_log_of_the_sampled_averaging_strategy_has_a_test_error_but_no_learning_rate(tmp_path: Path) -> None:
+def test_sampled_averaging_strategy_logs_the_test_error_of_each_epoch(tmp_path: Path) -> None:
+    """The strategy logs no learning rate."""
     data = write_data(tmp_path)
     assert train(data, tmp_path / "run", *OPTIONS, "--test-each-epoch") == 0
     (task,) = summary(tmp_path / "run")["tasks"]
@@ -46,7 +47,7 @@ def test_resumed_sampled_averaging_matches_uninterrupted_run(
     assert_same_result(tmp_path / "whole", tmp_path / "broken")
 
 
-def test_initial_loss_is_much_higher_with_weights_between_0_and_1_than_with_glorot_initialization(
+def test_initializing_weights_in_0_to_1_gives_higher_loss_than_glorot(
     tmp_path: Path,
 ) -> None:
     """With the initialization of Alowaisheq & Dhami, all logits start high and saturate the outputs."""

@@ -185,7 +185,8 @@ def test_class_weights_and_equivalent_sample_weights_train_identical_models(tabl
         fit("mlp", data, target="kind", class_weight="daer=2")
 
 
-def test_saved_config_of_a_run_with_subsampling_and_time_limit_can_be_rerun():
+def test_training_can_be_rerun_from_its_saved_config_file():
+    """The original run uses --sample and --max-seconds."""
     assert train("kind", "--max-seconds", "0", "--sample", "0.25")["examples"] == 40
     assert main(["train", "--config", "run/config.toml"]) == 0
     assert len(list(Path("runs").glob("*/summary.json"))) == 1
@@ -199,7 +200,7 @@ def test_failing_experiment_tracker_does_not_stop_training(monkeypatch, capsys):
     assert "Logging to mlflow is disabled" in capsys.readouterr().err
 
 
-def test_prediction_on_a_csv_with_few_rows_uses_the_column_types_from_training(table):
+def test_predicting_on_a_short_csv_reuses_the_training_column_types(table):
     table["place"] = np.resize(["1.10", "1.1", "beta", "alpha", "rc", "dev", "C"], 200)
     table["shop_id"] = table.age
     trained = fit("mlp", table, target="price", ignore="kind", epochs=1)

@@ -79,7 +79,7 @@ def test_skipped_mpi_measurements_are_reported_with_reason(
     assert f"- No runs were timed with MPI ({reason}).\n" in (folder / "results.md").read_text()
 
 
-def test_automatic_dtype_reuses_the_dtype_of_existing_runs(folder: Path, capsys: Captured) -> None:
+def test_automatic_dtype_selection_reuses_the_dtype_of_earlier_runs(folder: Path, capsys: Captured) -> None:
     quick = ("reproduce", "tiny", "--quick", "--backend", "simulated", "--out", str(folder))
     assert main([*quick, "--dtype", "auto"]) == 0
     assert "--dtype auto: using float32 to match the existing runs.\n2 runs already finished" in capsys.readouterr().out

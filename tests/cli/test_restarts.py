@@ -89,9 +89,7 @@ def test_automatic_restart_of_a_resumed_run_keeps_its_command_line_options(tmp_p
     assert capfd.readouterr().err.endswith("rank 1 failed. Restart 2 of 2, from the beginning.\n")
 
 
-def test_max_restarts_option_is_rejected_when_negative_or_used_with_a_single_process(
-    data: str, capfd: Captured
-) -> None:
+def test_train_rejects_invalid_uses_of_the_max_restarts_option(data: str, capfd: Captured) -> None:
     message = error_message_of(capfd, 2, "train", "--data", data, "--max-restarts", "3")
     assert message.startswith("--max-restarts applies only when this command launches the processes")
     message = error_message_of(

@@ -39,7 +39,8 @@ def runs(trained: Path, tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_runs_command_lists_state_of_each_run_within_80_columns(runs: Path, capsys: Captured) -> None:
+def test_runs_subcommand_lists_the_state_of_each_training_run(runs: Path, capsys: Captured) -> None:
+    """The table fits in 80 columns."""
     other = shutil.copytree(runs / "finished", runs / ("long\n" * 30))
     (other / "summary.json").write_text(json.dumps({"test_error": None, "seconds": 2, "regression": {"r2": 0.8126}}))
     with RunDirectory(runs / "running").lock():

@@ -122,7 +122,7 @@ def test_sample_command_needs_the_training_data_only_for_class_conditional_sampl
         (40, (2, 4, 5), (1, 40)),
     ],
 )
-def test_samples_of_unknown_image_shape_are_drawn_as_a_square_or_a_single_row(
+def test_generated_images_of_unknown_shape_are_drawn_as_square_or_row(
     inputs: int, known: tuple[int, ...] | None, shape: tuple[int, ...]
 ) -> None:
     assert choose_image_shape(inputs, known) == shape

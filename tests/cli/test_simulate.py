@@ -103,9 +103,8 @@ def test_training_with_40_workers_is_deterministic(tmp_path: Path) -> None:
     assert summary(tmp_path / "a")["workers"] == 40
 
 
-def test_simulator_warns_when_a_configured_straggler_or_failure_targets_an_unused_node_or_rank(
-    tmp_path: Path, capsys: Captured
-) -> None:
+def test_simulator_warns_about_configured_faults_that_affect_no_worker(tmp_path: Path, capsys: Captured) -> None:
+    """A straggler or failure has no effect if it targets a node or rank that no run uses."""
     data, cluster = write_data(tmp_path), tmp_path / "ours.toml"
     laws = "".join(f'[[stragglers]]\nlaw = "slow-node"\nnodes = [{node}]\nfactor = 2.0\n' for node in (0, 3, 4))
     failures = "".join(f'[[failures]]\nkind = "die"\nrank = {rank}\nat = 1e6\n' for rank in (1, 2))

@@ -95,9 +95,8 @@ def test_cluster_sweep_writes_table_plots_and_timeline(
 
 
 @pytest.mark.slow
-def test_simulate_command_warns_that_the_network_is_unused_when_workers_fit_on_one_node(
-    tmp_path: Path, capsys: Captured
-) -> None:
+def test_simulate_command_warns_when_all_workers_fit_on_one_node(tmp_path: Path, capsys: Captured) -> None:
+    """The warning says that the cluster's network is not used."""
     data, out = write_data(tmp_path), tmp_path / "sweep"
     common = ["--cluster", cluster_file(tmp_path), "--workers", "2,1", "--timing-only"]
     unused = (
@@ -143,7 +142,9 @@ def test_sweep_plot_is_not_written_when_reports_are_disabled(tmp_path: Path, cap
 
 @pytest.mark.slow
 @pytest.mark.parametrize("timing", [[], ["--timing-only"]], ids=["full", "timing only"])
-def test_trace_durations_match_time_breakdown_in_table(tmp_path: Path, timing: list[str]) -> None:
+def test_timeline_trace_agrees_with_reported_compute_wait_and_communication_times(
+    tmp_path: Path, timing: list[str]
+) -> None:
     data, out = write_data(tmp_path), tmp_path / "sweep"
     assert simulate(data, out, "--cluster", cluster_file(tmp_path), "--workers", "2,4", *timing) == 0
     row, trace = read_rows(out)[1], json.loads((out / "trace.json").read_text())
@@ -179,7 +180,8 @@ def test_simulation_with_failures_is_deterministic(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.slow
-def test_timing_only_mode_gives_same_times_as_full_simulation_without_writing_run_directories(tmp_path: Path) -> None:
+def test_timing_only_mode_reports_the_same_times_as_full_simulation(tmp_path: Path) -> None:
+    """Timing-only mode writes no run directories."""
     data, cluster = write_data(tmp_path), cluster_file(tmp_path)
     for out, timing in ((tmp_path / "whole", []), (tmp_path / "times", ["--timing-only"])):
         assert simulate(data, out, "--cluster", cluster, "--workers", "1,3", *timing) == 0
@@ -190,7 +192,7 @@ def test_timing_only_mode_gives_same_times_as_full_simulation_without_writing_ru
 
 
 @pytest.mark.slow
-def test_resumed_simulation_matches_virtual_time_of_uninterrupted_one(
+def test_resumed_and_uninterrupted_simulations_report_the_same_simulated_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data, cluster = write_data(tmp_path), cluster_file(tmp_path, SLOW + LOST)

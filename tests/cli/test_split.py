@@ -21,9 +21,10 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_split_command_prints_best_parallelism_plan_and_a_table_within_80_columns(
+def test_split_command_prints_the_best_parallelism_plan(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The output fits in 80 columns without truncation."""
     monkeypatch.setenv("COLUMNS", "80")
     assert main(["split", "--model", "mlp:784-8000-8000-10", "--ranks", "1,8"]) == 0
     printed = capsys.readouterr().out

@@ -55,7 +55,8 @@ def test_os_errors_about_file_paths_become_usage_errors(number: int) -> None:
     assert str(error) == f"/there/x.npz: {os.strerror(number)}. Choose another path, or change its permissions."
 
 
-def test_out_of_memory_becomes_a_user_facing_error_but_bugs_and_io_errors_do_not() -> None:
+def test_out_of_memory_error_is_converted_to_a_user_facing_error() -> None:
+    """Bugs and general I/O errors are not converted."""
     assert translate_system_error(ValueError("a bug")) is None
     assert translate_system_error(OSError(errno.EIO, "Input/output error")) is None
     assert isinstance(translate_system_error(MemoryError()), AnabranchError)
@@ -124,9 +125,8 @@ def test_report_command_does_not_overwrite_model_file(run: Path, capsys: Capture
 
 
 @pytest.mark.processes
-def test_simulate_compare_and_reproduce_commands_reject_a_training_run_directory_as_output(
-    run: Path, data: str, capsys: Captured
-) -> None:
+def test_existing_training_run_is_rejected_as_output_directory(run: Path, data: str, capsys: Captured) -> None:
+    """The simulate, compare and reproduce commands all leave the run untouched."""
     before = sorted(run.iterdir())
     for command in (["simulate", "--workers", "1,2"], ["compare", "--workers", "2"]):
         message = error_message_of(capsys, 2, *command, "--data", data, "--model", "mlp:16-4-3", "--out", str(run))
@@ -158,7 +158,7 @@ def test_output_path_without_file_name_is_rejected(out: str, run: Path, capsys: 
         assert "is not a file name" in error_message_of(capsys, 2, *command, out)
 
 
-def test_calibrate_command_requires_mpirun_or_srun_when_a_findings_file_is_given(
+def test_calibrate_command_rejects_findings_option_outside_mpirun_or_srun(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Captured
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -95,7 +95,7 @@ def blocks():
 """
 
 
-def test_admm_accepts_a_sequential_with_residual_blocks_but_rejects_non_sequential_modules(
+def test_admm_accepts_sequential_models_and_rejects_other_modules(
     tmp_path, monkeypatch: pytest.MonkeyPatch, capsys: Captured
 ) -> None:
     """A Sequential can be partitioned between its blocks, but another module has no known boundaries."""

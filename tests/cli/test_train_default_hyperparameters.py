@@ -42,7 +42,7 @@ def draw_options(rng: random.Random) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("draw", range(16))
-def test_training_with_random_options_either_learns_or_prints_an_explanation(
+def test_training_with_random_options_learns_or_explains_why_it_did_not(
     draw: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     rng = random.Random(f"left out {draw}")

@@ -89,7 +89,7 @@ def test_fit_with_model_parallelism_matches_unsharded_module() -> None:
 
 
 @pytest.mark.parametrize("options", [{"model_parallel": 2, "strategy": "allreduce"}, {"strategy": "admm"}])
-def test_loss_that_uses_parameters_of_sharded_module_is_rejected(options: dict[str, Any]) -> None:
+def test_model_parallelism_rejects_a_loss_that_reads_parameters_directly(options: dict[str, Any]) -> None:
     """The gradient of a penalty on the original weights would not reach the shards."""
     from functools import partial
 
@@ -160,7 +160,7 @@ def test_model_parallel_mlp_and_dbn_match_unsharded_in_float64(tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_timing_only_mode_gives_the_same_simulated_time_as_a_full_model_parallel_run(tmp_path: Path) -> None:
+def test_timing_only_mode_matches_full_simulation_time_with_model_parallelism(tmp_path: Path) -> None:
     """The times differ slightly, because only a full run synchronizes its ranks before a task."""
     data = write_data(tmp_path)
     seconds = []
@@ -174,7 +174,7 @@ def test_timing_only_mode_gives_the_same_simulated_time_as_a_full_model_parallel
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", [0, 1])
-def test_losing_a_model_parallel_rank_stops_synchronous_but_not_asynchronous_training(
+def test_only_asynchronous_training_survives_a_failed_model_parallel_rank(
     part: int, tmp_path: Path, capsys: Captured
 ) -> None:
     """There are one server and three workers with two ranks each, and a rank of the last worker fails."""

@@ -144,7 +144,7 @@ def test_mpi_backend_is_bitwise_identical_to_simulated_backend(
     assert_nothing_runs(tmp_path)
 
 
-def test_pretraining_error_is_unchanged_when_fine_tuning_uses_a_parameter_server(
+def test_fine_tuning_strategy_does_not_affect_the_pretraining_error(
     tmp_path: Path, data: str, scratch: Path, capfd: Captured
 ) -> None:
     options = ["--workers", "2", "--every", "8", "--finetune-strategy", "sandblaster"]
@@ -201,7 +201,7 @@ def test_all_ranks_use_the_dtype_that_rank_0_selects_automatically(tmp_path: Pat
     assert_same_result(tmp_path / "named", tmp_path / "mpi")
 
 
-def test_fewer_workers_than_launched_ranks_is_rejected(tmp_path: Path, data: str, scratch: Path) -> None:
+def test_train_rejects_a_worker_count_below_the_number_of_mpi_ranks(tmp_path: Path, data: str, scratch: Path) -> None:
     done = mpirun(3, ["-m", "anabranch", "train", "--data", data, *TINY, "--workers", "2"], scratch)
     assert done.returncode == 2
     expected = (
@@ -370,7 +370,7 @@ def run_mpi(data: str, tmp_path: Path, *options: str) -> int:
     return main(["train", *common, *options])
 
 
-def test_mpirun_failure_without_rank_error_shows_its_output_and_exit_code(
+def test_unexplained_mpirun_failure_prints_mpirun_output_and_exit_code(
     fake_mpirun: Path, tmp_path: Path, data: str, capfd: Captured
 ) -> None:
     frame = "-" * 70

@@ -264,7 +264,7 @@ def test_mpirun_of_unknown_vendor_is_not_reported_as_problem() -> None:
     assert (finding.state, finding.text) == ("ok", "unknown vendor, /opt/vendor/bin/mpirun")
 
 
-def test_diagnostics_suggest_running_nvidia_smi_when_torch_cannot_see_an_installed_gpu() -> None:
+def test_undetected_gpu_is_reported_with_a_hint_to_run_nvidia_smi() -> None:
     facts = replace(HEALTHY, torch=replace(TORCH, cuda="13.0"), environment=replace(ENVIRONMENT, gpus=1))
     assert get_finding(facts, "GPU").text == "1 NVIDIA GPU installed, but torch detects none"
     assert "nvidia-smi" in get_finding(facts, "GPU").remedy
@@ -277,7 +277,7 @@ def test_doctor_reports_mpi_without_cuda_support_as_a_note() -> None:
     assert "not CUDA-aware: tensors are copied through pinned" in via_host.text
 
 
-def test_mpi_self_test_result_is_classified_as_ok_note_or_problem() -> None:
+def test_mpi_self_test_outcome_determines_the_diagnostic_severity() -> None:
     passed, survival = run_self_test_checks(SELF_TEST)
     assert passed.text == "allreduce, send passed; latency 1.5 µs; allreduce of 6.6 MB in 3.3 ms (2.0 GB/s)"
     assert survival.state == "ok"
@@ -301,7 +301,8 @@ def test_summary_line_counts_problems_and_notes() -> None:
     assert summarize_findings([good, minor]) == "No problems, 1 note."
 
 
-def test_diagnostic_result_requires_a_remedy_for_a_problem_and_rejects_one_for_status_ok() -> None:
+def test_diagnostic_result_validates_its_remedy_against_its_status() -> None:
+    """A problem must have a remedy, and an "ok" result must not."""
     with pytest.raises(ValueError, match="'a' must have a remedy"):
         Finding("a", "problem", "b")
     with pytest.raises(ValueError, match="'a' must have a remedy"):
@@ -312,7 +313,7 @@ WORDS = st.text("abc —", max_size=200).filter(lambda text: bool(text.strip()))
 
 
 @given(WORDS, WORDS)
-def test_formatted_finding_fits_80_columns_and_keeps_all_words(text: str, remedy: str) -> None:
+def test_diagnostic_message_wraps_to_80_columns_without_losing_words(text: str, remedy: str) -> None:
     shown = format_finding(note("name", text, remedy))
     assert all(len(line) <= COLUMNS or " " not in line.strip(" →") for line in shown)
     assert " ".join(shown).split() == ["note", "name", *text.split(), "→", *remedy.split()]

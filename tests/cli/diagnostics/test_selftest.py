@@ -100,7 +100,7 @@ def test_failing_mpirun_is_reported_with_exit_code_and_stderr(tmp_path: Path) ->
 
 
 @pytest.mark.processes
-def test_self_test_reports_mpi_mismatch_when_mpirun_starts_unconnected_processes(tmp_path: Path) -> None:
+def test_self_test_detects_mpirun_from_a_different_mpi_implementation(tmp_path: Path) -> None:
     """The mpirun of another MPI implementation starts processes that each have a world size of 1."""
     result = run_self_test(
         fake_mpirun(tmp_path, 'while [ "$1" != -m ]; do python="$1"; shift; done; exec "$python" "$@"')
