@@ -11,7 +11,7 @@ from anabranch.utils.notices import Notice, notice
 
 
 @pytest.mark.parametrize("kind", [UsageError, DataError])
-def test_error_spells_options_as_cli_flags_or_python_keywords(kind: type[UsageError | DataError]) -> None:
+def test_error_message_formats_options_as_cli_flags_or_python_keywords(kind: type[UsageError | DataError]) -> None:
     error = kind(f"a --colour of {flag('batch_size')} 5 in my_file=x, or {flag('resume', 'runs/a b')}. Remove it.")
     assert str(error) == "a --colour of --batch-size 5 in my_file=x, or --resume 'runs/a b'. Remove it."
     assert error.in_python() == "a --colour of batch_size 5 in my_file=x, or resume=True. Remove it."

@@ -51,7 +51,7 @@ def test_random_number_stream_of_a_model_continues_after_its_state_is_restored()
     assert draw_from(resumed) == draw_from(noise)
 
 
-def test_random_numbers_drawn_inside_a_model_match_a_torch_generator_with_the_same_seed() -> None:
+def test_random_numbers_inside_a_model_match_an_equally_seeded_torch_generator() -> None:
     noise, plain = ModuleNoise(CPU, 5), torch.Generator().manual_seed(5)
     assert [draw_from(noise)[0] for _ in range(3)] == [float(torch.rand((), generator=plain)) for _ in range(3)]
     assert torch.equal(noise.streams()[0].get_state(), plain.get_state())

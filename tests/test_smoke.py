@@ -35,7 +35,7 @@ def _in_empty_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def test_train_command_reaches_a_test_error_well_below_chance(run):
+def test_train_command_produces_a_classifier_much_better_than_chance(run):
     assert read(run / "summary.json")["test_error"] < CHANCE_ERROR / 2
 
 
@@ -87,7 +87,7 @@ def test_split_command_prints_a_model_parallel_plan(capsys):
     assert "rank" in capsys.readouterr().out
 
 
-def test_compare_command_ranks_the_strategy_and_the_baseline(tmp_path, warm_python):
+def test_compare_command_ranks_a_strategy_against_the_single_process_baseline(tmp_path, warm_python):
     options = ["--strategies", "allreduce", "--workers", "2", "--seeds", "1", "--budget", "1", "--out", "out"]
     assert main(["compare", *MODEL, *options]) == 0
     assert len(read(tmp_path / "out/comparison.json")["ranking"]) == 2  # with the baseline of one process

@@ -32,7 +32,7 @@ def test_data_json_contents_survive_saving_and_loading(tmp_path: Path) -> None:
     assert original.span == restored.span
 
 
-def test_data_json_in_format_1_loads_with_a_fingerprint_but_no_preprocessing() -> None:
+def test_oldest_data_json_format_loads_without_preprocessing_settings() -> None:
     record = DataRecord.from_json(FORMAT_1_JSON)
     assert record.preparation is None
     assert (record.sketch.examples, record.sketch.values) == (3, ((0.5, 1.0, 2.0), (0.0,)))

@@ -78,7 +78,7 @@ def test_reordered_features_and_changed_labels_are_detected() -> None:
             assert fingerprint(data).difference(fingerprint(other)) == "different values"
 
 
-def test_large_feature_values_do_not_hide_changed_labels_from_the_dataset_fingerprint() -> None:
+def test_fingerprint_detects_changed_labels_despite_large_feature_values() -> None:
     """Labels are compared on their own scale, so features of 1e6 do not hide a change."""
     large = Examples(torch.full((4, 2), 1e6), torch.tensor([0, 1, 0, 1]))
     other = replace(large, labels=torch.tensor([0, 1, 1, 1]))

@@ -39,7 +39,7 @@ def test_selecting_rows_returns_a_copy_even_without_scaling() -> None:
     assert torch.equal(data.features, FEATURES.float())
 
 
-def test_rows_argument_restricts_examples_to_the_selected_rows() -> None:
+def test_examples_can_be_restricted_to_a_list_of_row_indices() -> None:
     part = Examples(FEATURES, LABELS[[1, 3]], rows=torch.tensor([1, 3]))
     assert len(part) == 2
     assert part.take(torch.tensor([1, 0])).x.tolist() == [[9, 10, 11], [3, 4, 5]]
@@ -79,7 +79,7 @@ def test_loading_into_memory_does_not_copy_float32_features_that_need_no_scaling
     assert in_memory(features, None, torch.tensor(1.0), torch.tensor(0.0)).features is features
 
 
-def test_int16_features_are_not_converted_to_float32_above_the_memory_limit(
+def test_int16_features_stay_int16_when_float32_would_exceed_the_memory_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(examples, "FLOAT32_LIMIT_BYTES", 47)

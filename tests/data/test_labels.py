@@ -44,7 +44,7 @@ def test_training_and_test_labels_share_one_encoding() -> None:
     assert encoded.names == ("a", "b", "c")
 
 
-def test_integer_labels_are_not_renumbered_for_an_explicit_class_count_or_a_custom_module() -> None:
+def test_integer_labels_keep_their_values_when_model_outputs_are_fixed() -> None:
     """`own_numbers` is set for user-defined modules, whose outputs are indexed by the labels themselves."""
     labels = np.array([2, 3])
     assert encode_labels([labels], ["the labels"], "a", classes=5).parts[0].tolist() == [2, 3]
@@ -77,7 +77,7 @@ def test_unique_label_for_every_example_raises_data_error() -> None:
         encode_labels([np.arange(1001) * 7 + 5], ["the labels"], "a.csv")
 
 
-def test_new_labels_are_matched_to_trained_classes_by_name() -> None:
+def test_labels_of_new_data_are_matched_to_training_classes_by_name() -> None:
     assert to_class_indices(np.array(["b", "a"]), ("a", "b"), "x").tolist() == [1, 0]
     assert to_class_indices(np.array([4, 2]), ("2", "4"), "x").tolist() == [1, 0]
     with pytest.raises(DataError, match=r"Unknown label 'c' in x. .* classes a, b"):

@@ -67,7 +67,8 @@ def test_auto_scaling_depends_on_values_not_dtype(dtype: torch.dtype, mapped: bo
     assert torch.allclose(scaled(PIXELS[:, :3], pictures=True), PIXELS[:, :3] / 255)
 
 
-def test_flat_rows_count_as_images_when_they_have_a_square_length_and_pixel_like_values() -> None:
+def test_flattened_images_are_recognized_by_row_length_and_value_range() -> None:
+    """The length must be a perfect square, and the values must look like pixels."""
     assert infer_data_kind(Examples(PIXELS), pictures=False) == "pictures"
     assert infer_data_kind(Examples(PIXELS / 255), pictures=False) == "pictures"
     for table in (PIXELS[:, :63], PIXELS + 200, PIXELS + 0.5, PIXELS - 1, PIXELS[:, :49]):
@@ -94,7 +95,7 @@ def test_scaling_is_fitted_on_the_training_set_only() -> None:
     assert scaled_values("auto", train.short(), test.short()).tolist() == [[1.5], [-0.5]]
 
 
-def test_auto_scaling_maps_the_byte_range_exactly_to_the_unit_interval() -> None:
+def test_auto_scaling_maps_0_and_255_exactly_to_0_and_1() -> None:
     everything = torch.arange(256, dtype=torch.uint8).view(-1, 1)
     for mapped in (False, True):
         result = scaled_values("auto", everything, mapped=mapped)

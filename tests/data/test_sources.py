@@ -87,7 +87,7 @@ def test_validation_set_is_split_from_the_training_set(tmp_path: Path) -> None:
     assert not torch.equal(validated.test.features, other.test.features)
 
 
-def test_validation_set_is_split_from_training_data_even_with_a_predefined_test_set(tmp_path: Path) -> None:
+def test_validation_set_is_never_taken_from_a_predefined_test_set(tmp_path: Path) -> None:
     full = load(str(write_idx_folder(tmp_path)))
     validated = load(str(tmp_path), validation_fraction=0.2)
     assert (len(validated.train), len(validated.test)) == (24, 6)
@@ -251,7 +251,7 @@ def test_invalid_load_options_raise_usage_error(tmp_path: Path, options: dict[st
 
 
 @pytest.mark.parametrize("kind", ["i8", "u1"])
-def test_int64_images_are_stored_as_float32_by_default_and_as_uint8_on_request(tmp_path: Path, kind: str) -> None:
+def test_int64_images_are_stored_as_float32_unless_uint8_is_requested(tmp_path: Path, kind: str) -> None:
     images = np.arange(40 * 16).reshape(40, 4, 4) % 241
     np.savez(tmp_path / "a.npz", x=images.astype(kind), y=np.arange(40) % 2)
     loaded, narrow = (load(str(tmp_path / "a.npz"), narrow=narrow).train for narrow in (False, True))
@@ -270,7 +270,7 @@ def test_float64_features_are_loaded_without_loss_of_precision(tmp_path: Path) -
 
 
 @pytest.mark.parametrize(("rules", "n"), [(3, 10), (2, 40)])
-def test_csv_rows_that_start_with_a_comment_character_are_skipped_only_in_legacy_mode(
+def test_current_loader_keeps_csv_rows_that_start_with_a_comment_character(
     tmp_path: Path, rules: Rules, n: int
 ) -> None:
     """Earlier releases skipped these rows, and their runs must resume with the same data."""
@@ -285,9 +285,10 @@ def test_csv_rows_that_start_with_a_comment_character_are_skipped_only_in_legacy
     ("names", "rules", "kind"),
     [("pixel{}", 2, "pictures"), ("{}x7", 2, "pictures"), ("question {}", 3, "pictures"), ("question {}", 2, "table")],
 )
-def test_csv_is_classified_as_images_or_tabular_data_according_to_column_names_and_loader_version(
+def test_column_names_decide_whether_a_csv_file_holds_images(
     tmp_path: Path, names: str, rules: Rules, kind: str
 ) -> None:
+    """The result also depends on the version of the data loader."""
     x = np.random.default_rng(0).integers(0, 2, (40, 64)) * np.array([[80, *[1] * 63]])
     head = ",".join(["age" if names.startswith("q") else names.format(0), *map(names.format, range(1, 64)), "label"])
     np.savetxt(tmp_path / "a.csv", np.column_stack([x, np.arange(40) % 2]), "%d", ",", header=head, comments="")
@@ -310,12 +311,12 @@ def test_classes_option_for_unlabeled_data_raises_usage_error(tmp_path: Path) ->
         load(str(tmp_path / "a.npy"), classes=3)
 
 
-def test_builtin_dataset_list_has_exactly_the_three_expected_names() -> None:
+def test_builtin_datasets_are_digits_mnist_and_coursera_digits() -> None:
     assert sorted(SOURCES) == ["coursera-digits", "digits", "mnist"]
 
 
 @needs_real_data
-def test_real_mnist_has_the_known_sizes_labels_and_mean() -> None:
+def test_real_mnist_has_the_published_example_counts_and_pixel_mean() -> None:
     dataset = load("mnist")
     assert (len(dataset.train), len(dataset.test), dataset.classes) == (60_000, 10_000, 10)
     assert dataset.image_shape == (28, 28)
@@ -326,7 +327,7 @@ def test_real_mnist_has_the_known_sizes_labels_and_mean() -> None:
 
 
 @needs_real_data
-def test_real_coursera_digits_are_balanced_and_upright() -> None:
+def test_coursera_digits_have_balanced_classes_and_upright_images() -> None:
     dataset = load("coursera-digits")
     assert (len(dataset.train), len(dataset.test), dataset.classes) == (4000, 1000, 10)
     labels = torch.cat([part.labels for part in (dataset.train, dataset.test) if part.labels is not None])

@@ -45,7 +45,7 @@ class NoLoop(TensorDataset):
         raise AssertionError("the tensors must be used directly, without indexing")
 
 
-def test_tensor_dataset_is_converted_without_indexing_items() -> None:
+def test_tensor_dataset_is_converted_without_a_loop_over_its_items() -> None:
     dataset = from_torch(NoLoop(X, Y), NoLoop(X[:2], Y[:2]))
     assert torch.equal(dataset.train.features, X)
     assert dataset.train.labels is not None
@@ -81,7 +81,7 @@ def test_image_items_are_scaled_and_keep_their_shape() -> None:
     assert next(dataset.test.chunks()).x.tolist() == [[1.0] * 6]
 
 
-def test_unlabeled_items_and_subsets_are_supported() -> None:
+def test_from_torch_accepts_unlabeled_datasets_and_torch_subsets() -> None:
     assert from_torch(Items(*X)).classes == 0
     assert from_torch(Items(*((x,) for x in X))).classes == 0
     part = from_torch(Subset(TensorDataset(X, Y), [4, 1]), TensorDataset(X, Y))

@@ -73,7 +73,7 @@ def test_crop_offsets_are_uniformly_distributed_integers() -> None:
         assert abs(counts / len(SEEDS) - 0.2).max() < 0.04
 
 
-def test_random_rotation_angles_do_not_depend_on_which_other_augmentations_are_enabled() -> None:
+def test_enabling_other_augmentations_does_not_change_rotation_angles() -> None:
     rotation_only = AffineParams.sample(Augmentation(rotate=15), SEEDS)
     combined = AffineParams.sample(Augmentation(rotate=15, shift=1, flip=True, crop=3), SEEDS)
     assert (rotation_only.turn == combined.turn).all()

@@ -116,7 +116,7 @@ def test_flip_is_applied_to_some_images_of_a_torch_dataset() -> None:
     assert any(unchanged)
 
 
-def test_flat_rows_are_augmented_as_images_if_their_length_is_a_perfect_square() -> None:
+def test_flattened_square_images_are_reshaped_for_augmentation() -> None:
     part = Examples(torch.rand(4, 81))
     assert augment(Dataset("rows", part, part)).shape == (1, 9, 9)
 
@@ -130,7 +130,7 @@ def test_flat_rows_are_augmented_as_images_if_their_length_is_a_perfect_square()
         (64, (1, 8, 8), "shift=5,crop=3", "images of 8 x 8 pixels by up to 8 pixels, completely out of the frame"),
     ],
 )
-def test_unsuitable_image_shape_or_excessive_shift_raises_usage_error(
+def test_augmentation_rejects_unsuitable_image_shapes_and_oversized_shifts(
     width: int, shape: tuple[int, ...] | None, transforms: str, message: str
 ) -> None:
     part = Examples(torch.rand(4, width))

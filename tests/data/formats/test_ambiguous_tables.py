@@ -28,7 +28,7 @@ def test_outlier_in_first_row_is_kept_as_data(read, names, first):
     assert (len(table.x), table.x[0].tolist(), table.notes) == (41, first, ())
 
 
-def test_text_in_first_data_row_raises_instead_of_being_skipped_as_a_units_row(read):
+def test_text_in_numeric_columns_is_not_mistaken_for_a_row_of_units(read):
     with pytest.raises(DataError, match=r"number in line 2, .* found 'low'"):
         read(f"u,v,w,label\nlow,low,low,a\n{ROWS}")
 

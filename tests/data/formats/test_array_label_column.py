@@ -41,13 +41,13 @@ def test_label_column_can_be_selected_in_every_array_format(tmp_path: Path, suff
     assert (inner.x.tolist(), inner.y.tolist()) == (np.roll(X, 1, axis=1).tolist(), Y.tolist())
 
 
-def test_label_column_is_also_split_from_the_test_set(tmp_path: Path) -> None:
+def test_label_column_is_separated_from_the_features_of_the_test_set(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", train=TABLE, test=TABLE[:9])
     content = load(str(tmp_path / "a.npz"), labels="last")
     assert (content.train.width, len(content.test), content.classes) == (4, 9, 3)
 
 
-def test_labels_option_value_last_selects_an_array_of_that_name_if_one_exists(tmp_path: Path) -> None:
+def test_array_named_last_takes_precedence_over_the_last_column_as_labels(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x=TABLE, last=Y[::-1])
     np.save(tmp_path / "x.npy", TABLE)
     np.save(tmp_path / "last.npy", Y[::-1])

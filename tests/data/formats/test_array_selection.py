@@ -53,7 +53,7 @@ def test_unrelated_array_names_are_not_parsed_as_features_or_labels(name: str) -
     assert parse_array_name(name) is None
 
 
-def test_two_candidate_feature_or_label_arrays_raise_data_error() -> None:
+def test_ambiguous_feature_or_label_arrays_raise_data_error() -> None:
     with pytest.raises(DataError, match=r"^Both 'data' and 'images' in a\.npz could be the features\. Keep only one"):
         select_arrays(arrays(data=X, images=X, y=Y), PATH)
     with pytest.raises(DataError, match=r"'fine_labels' and 'coarse_labels'\. Select the labels with --labels\.$"):
@@ -104,7 +104,7 @@ def test_unnamed_arrays_become_features_or_labels_based_on_order_and_shape(
     assert selection.notes[0].startswith(f"a.npz has no array named x. Using arr_0 {list(shapes[0])} as features")
 
 
-def test_arrays_with_unknown_names_become_features_or_labels_if_shapes_are_unambiguous() -> None:
+def test_arrays_with_unrecognized_names_are_identified_by_their_shapes() -> None:
     selection = select_arrays(arrays(meas=X, species=[["a"], ["b"], ["b"], ["a"]], when="today"), PATH)
     assert selection.names == {"x": "meas", "y": "species"}
     assert selection.notes == ["a.npz has no array named x. Using meas [4, 3] as features, species [4, 1] as labels."]

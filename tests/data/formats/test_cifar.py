@@ -40,7 +40,7 @@ def test_cifar10_folder_yields_images_and_labels_in_file_order(cifar10: Path) ->
     assert content.notes == ()
 
 
-def test_cifar10_uses_class_names_and_reports_missing_batches(cifar10: Path) -> None:
+def test_cifar10_reader_loads_class_names_and_reports_missing_batch_files(cifar10: Path) -> None:
     (cifar10 / "batches.meta.txt").write_text("plane\ncar\nbird\ncat\ndeer\ndog\n\n")
     (cifar10 / "data_batch_2.bin").unlink()
     (cifar10 / "test_batch.bin").unlink()
@@ -81,7 +81,7 @@ def test_unrelated_train_bin_file_is_not_detected_as_cifar(tmp_path: Path) -> No
     assert not is_cifar(tmp_path / "train.bin")
 
 
-def test_cifar_reader_rejects_invalid_label_option_and_truncated_or_missing_batches(cifar10: Path) -> None:
+def test_cifar_reader_rejects_invalid_options_and_incomplete_data(cifar10: Path) -> None:
     with pytest.raises(UsageError, match=r"--labels fine is not valid .* Remove the option"):
         read_cifar_folder(cifar10, "fine")
     path = cifar10 / "data_batch_1.bin"

@@ -30,7 +30,7 @@ def test_folder_reader_detects_idx_cifar_and_image_folders(tmp_path: Path) -> No
     assert read_folder(write_images(tmp_path / "pictures")).x.shape == (2, 5, 5)
 
 
-def test_dataset_in_a_subfolder_is_found_unless_there_are_several(tmp_path: Path) -> None:
+def test_folder_reader_finds_one_nested_dataset_but_rejects_several(tmp_path: Path) -> None:
     write_idx_folder(tmp_path / "MNIST" / "raw")
     assert read_folder(tmp_path).x.shape == (30, 4, 4)
     write_batch(tmp_path / "cifar-10-batches-bin")

@@ -94,7 +94,7 @@ def test_empty_folder_error_lists_the_four_expected_files(tmp_path: Path) -> Non
         read_idx_folder(tmp_path)
 
 
-def test_folder_with_one_missing_file_names_that_file(tmp_path: Path) -> None:
+def test_error_for_an_incomplete_idx_folder_names_the_missing_file(tmp_path: Path) -> None:
     (write_idx_folder(tmp_path) / "t10k-labels-idx1-ubyte.gz").unlink()
     with pytest.raises(UsageError, match=re.escape("is missing t10k-labels-idx1-ubyte (with or without .gz). Add the")):
         read_idx_folder(tmp_path)

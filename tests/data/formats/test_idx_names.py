@@ -190,7 +190,7 @@ def test_reading_an_image_file_finds_its_labels_and_test_set(tmp_path: Path) -> 
     assert (held_out.y.tolist(), held_out.x_test) == (list(range(10)), None)
 
 
-def test_test_images_without_labels_are_skipped_with_a_note(tmp_path: Path) -> None:
+def test_idx_test_set_is_skipped_when_its_label_file_is_missing(tmp_path: Path) -> None:
     write_idx_folder(tmp_path)
     (tmp_path / "t10k-labels-idx1-ubyte.gz").unlink()
     note = f"{tmp_path} is missing t10k-labels-idx1-ubyte, so only the training set is used."
@@ -222,7 +222,7 @@ def test_labels_option_selects_a_label_file_by_name_or_path(tmp_path: Path) -> N
         read_idx_folder(tmp_path, "who")
 
 
-def test_label_file_or_missing_file_passed_as_images_raises_usage_error(tmp_path: Path) -> None:
+def test_idx_image_reader_rejects_label_files_and_missing_files(tmp_path: Path) -> None:
     write_idx_folder(tmp_path)
     with pytest.raises(UsageError, match="contains labels, not images"):
         read_idx_file(tmp_path / "train-labels-idx1-ubyte.gz")

@@ -214,7 +214,7 @@ def test_mixed_image_sizes_raise_with_a_working_resize_command(tmp_path: Path, m
     assert read_images(sorted(copies.glob("a/[!.]*")), copies)[0].tolist() == np.full((3, 6, 8), 99).tolist()
 
 
-def test_image_size_check_respects_exif_orientation_stored_after_png_pixel_data(tmp_path: Path) -> None:
+def test_image_size_check_uses_the_exif_orientation_of_png_files(tmp_path: Path) -> None:
     """A PNG may store its orientation after the pixels, where it is seen only once they are decoded."""
     exif = Image.Exif()
     exif[0x0112] = 6

@@ -22,7 +22,7 @@ from anabranch.errors import DataError
         ((5, 8, 9), (5, 8, 9)),
     ],
 )
-def test_channels_last_images_are_converted_to_channels_first_and_others_are_unchanged(
+def test_images_are_converted_to_channels_first_layout_when_needed(
     shape: tuple[int, ...], expected: tuple[int, ...]
 ) -> None:
     x = np.arange(np.prod(shape)).reshape(shape)

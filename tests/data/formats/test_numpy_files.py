@@ -193,7 +193,8 @@ def test_scalar_npy_raises_data_error(tmp_path: Path) -> None:
         read_npy(tmp_path / "a.npy")
 
 
-def test_header_declaring_a_huge_array_is_reported_as_truncated_file_not_out_of_memory(tmp_path: Path) -> None:
+def test_npz_with_less_data_than_its_header_declares_is_reported_as_truncated(tmp_path: Path) -> None:
+    """The declared array is huge, so allocating it first would give a misleading out-of-memory error."""
     path = tmp_path / "a.npz"
     with zipfile.ZipFile(path, "w") as archive, archive.open("x.npy", "w") as file:
         np.lib.format.write_array_header_1_0(file, {"shape": (10**9, 10**6), "fortran_order": False, "descr": "|u1"})

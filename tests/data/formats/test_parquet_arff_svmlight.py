@@ -189,7 +189,7 @@ def test_svmlight_too_large_for_memory_raises_usage_error(tmp_path: Path, monkey
         read_svmlight(write_file(tmp_path / "table.svm", "1 1:2\n1 2000000000:2\n"))
 
 
-def test_unsupported_format_messages_name_the_file_on_one_line() -> None:
+def test_unsupported_format_errors_are_single_lines_that_include_the_file_name() -> None:
     for suffix, message in UNSUPPORTED_FORMATS.items():
         name = f"table{suffix}"
         formatted = message.format(path=name, name=name)

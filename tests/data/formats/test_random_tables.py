@@ -85,7 +85,7 @@ def test_randomly_generated_csv_files_are_either_read_correctly_or_rejected(tmp_
     assert not result, "\n".join(result)
 
 
-def test_most_random_tables_are_accepted(tmp_path: Path) -> None:
+def test_table_reader_accepts_most_randomly_generated_csv_files(tmp_path: Path) -> None:
     """The round-trip test would pass vacuously if all tables were rejected."""
     rejected = 0
     for seed in range(30):

@@ -255,7 +255,8 @@ def test_ambiguous_or_unknown_label_column_raises_usage_error(
         read_table(write_table(tmp_path, text), labels)
 
 
-def test_reader_reports_ignored_columns_guessed_label_column_and_guessed_text_encoding(tmp_path: Path) -> None:
+def test_table_reader_reports_what_it_ignored_or_guessed(tmp_path: Path) -> None:
+    """It reports ignored columns, a guessed label column and a guessed text encoding."""
     path = write_table(tmp_path, "1,0.5,u\n2,0.7,v\n3,0.9,u\n")
     assert read_table(path).notes == (
         f"Ignoring column 1 of {path}: row numbers or IDs.",
@@ -344,7 +345,7 @@ def test_data_rows_may_start_with_a_comment_character(tmp_path: Path) -> None:
     assert content.y.tolist() == list("A#%@" * 10)
 
 
-def test_cell_with_several_numbers_raises_data_error(tmp_path: Path) -> None:
+def test_table_cell_containing_several_numbers_raises_data_error(tmp_path: Path) -> None:
     text = "emotion,pixels\n" + "".join(f"{i % 3},{i} {i + 7} {i * 2} 170\n" for i in range(40))
     with pytest.raises(DataError, match=r"several numbers per cell in column 'pixels' .* \('0 7 0 170' in line 2\)"):
         read_table(write_table(tmp_path, text))
@@ -381,7 +382,7 @@ def test_table_written_by_r_with_row_names_is_read(tmp_path: Path) -> None:
         assert as_lists(read_table(write_table(tmp_path, text), "am")) == ([[21.5, 6], [32, 4], [22, 4]], [1, 1, 0])
 
 
-def test_table_with_text_columns_is_read_correctly_when_np_empty_returns_nans(
+def test_uninitialized_memory_does_not_affect_the_parsing_of_text_columns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The array holds arbitrary values, even NaN, in these columns until they are converted."""

@@ -56,7 +56,7 @@ def test_training_and_test_sets_are_read_from_one_file(tmp_path: Path, content: 
     assert loaded.y_test.tolist() == Y[:2].tolist()
 
 
-def test_compatible_test_pt_file_next_to_training_pt_file_becomes_the_test_set(tmp_path: Path) -> None:
+def test_test_set_is_loaded_from_a_matching_pt_file_in_the_same_folder(tmp_path: Path) -> None:
     torch.save((X.byte(), Y), tmp_path / "training.pt")
     torch.save((X[:2].byte(), Y[:2]), tmp_path / "test.pt")
     loaded = read_torch(tmp_path / "training.pt")
