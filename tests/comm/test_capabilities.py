@@ -19,7 +19,7 @@ class MinimalCommunicator:
         return getattr(self._comm, name)
 
 
-def test_simulated_clock_is_accessible_through_the_call_counting_communicator_wrapper() -> None:
+def test_wrapped_communicator_still_exposes_the_simulated_clock() -> None:
     def program(bare: SimulatedCommunicator) -> tuple[Account, float, int]:
         comm = Counting(bare)
         time, spent = get_virtual_time(comm), get_time_spent_fn(comm)
@@ -33,7 +33,7 @@ def test_simulated_clock_is_accessible_through_the_call_counting_communicator_wr
     assert SimulatedWorld(2).run(program) == [(Account(2.0, 2.0), 2.0, 1)] * 2
 
 
-def test_communicator_without_optional_capabilities_uses_fallbacks() -> None:
+def test_timing_helpers_accept_a_communicator_that_does_not_track_time() -> None:
     def program(bare: SimulatedCommunicator) -> None:
         minimal: Any = MinimalCommunicator(bare)
         for comm in (minimal, Counting(minimal)):

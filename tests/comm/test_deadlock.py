@@ -83,7 +83,8 @@ def test_deadlock_message_is_truncated_for_many_ranks() -> None:
     assert len(text) < 600
 
 
-def test_deadlock_message_abbreviates_rank_lists_and_names_waiting_ranks_first() -> None:
+def test_deadlock_message_abbreviates_long_lists_of_ranks() -> None:
+    """The message also names waiting ranks before failed ones."""
     assert format_ranks([3]) == "rank 3"
     assert format_ranks([4, 0, 1, 2]) == "ranks 0-2 and 4"
     assert format_ranks(range(0, 80, 2)) == "ranks 0, 2, 4, 6, 8, 10 and 34 more"

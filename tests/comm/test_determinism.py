@@ -51,6 +51,6 @@ def test_asynchronous_simulation_produces_the_same_trace_twice(seconds: list[lis
 
 @given(SECONDS)
 @settings(max_examples=40, deadline=None)
-def test_window_reads_execute_in_order_of_virtual_time(seconds: list[list[float]]) -> None:
+def test_one_sided_reads_execute_in_order_of_simulated_time(seconds: list[list[float]]) -> None:
     times = [entry[1] for entry in run_and_trace(seconds) if entry[0] == "read"]
     assert times == sorted(times, key=float)  # type: ignore[arg-type]

@@ -62,7 +62,7 @@ def test_time_that_a_sender_blocks_on_a_late_receiver_counts_as_waiting() -> Non
     assert simulate(program).ledger.accounts() == [Account(10, 0, 8, 2, 4), Account(10, 10, 0, 0, 0)]
 
 
-def test_time_of_an_early_receiver_is_split_into_waiting_and_communicating() -> None:
+def test_time_that_a_receiver_blocks_on_a_late_sender_counts_as_waiting() -> None:
     def program(comm: SimulatedCommunicator) -> None:
         x = torch.zeros(1)
         if comm.rank == 0:
@@ -74,7 +74,7 @@ def test_time_of_an_early_receiver_is_split_into_waiting_and_communicating() -> 
     assert simulate(program).ledger.accounts() == [Account(8, 5, 1, 2, 4), Account(8, 0, 6, 2, 0)]
 
 
-def test_simulator_records_waiting_and_transfer_time_of_one_sided_operations_separately() -> None:
+def test_one_sided_operation_time_is_split_into_waiting_and_communicating() -> None:
     def program(comm: SimulatedCommunicator) -> None:
         with comm.window(torch.zeros(2)) as window:
             if comm.rank == 0:
@@ -86,7 +86,7 @@ def test_simulator_records_waiting_and_transfer_time_of_one_sided_operations_sep
     assert second == Account(10, 0, 6, 4, 28)  # the owner counts as the sender of a get
 
 
-def test_access_to_the_local_window_counts_no_bytes_sent() -> None:
+def test_one_sided_access_to_own_memory_sends_no_bytes() -> None:
     def program(comm: SimulatedCommunicator) -> None:
         with comm.window(torch.zeros(2)) as window:
             if comm.rank == 0:
@@ -106,9 +106,7 @@ class OneNode(TwoSeconds):
 
 
 @pytest.mark.parametrize(("costs", "clock"), [(TwoSeconds(), 2 + 4 + 2), (OneNode(), 2 + 3 + 4 + 2)])
-def test_nonblocking_one_sided_read_overlaps_with_computation_only_between_different_nodes(
-    costs: TwoSeconds, clock: float
-) -> None:
+def test_nonblocking_get_overlaps_computation_across_nodes_but_not_within_one(costs: TwoSeconds, clock: float) -> None:
     """The get takes 3 s and the computation 4 s. Opening and closing the window take 2 s each."""
 
     def program(comm: SimulatedCommunicator) -> Account:
@@ -206,7 +204,7 @@ def test_time_totals_are_still_recorded_when_tracing_is_disabled() -> None:
     assert ledger.accounts() == [Account(1, 1, 0, 0, 0)]
 
 
-def test_operations_on_the_untimed_communicator_cost_no_simulated_time_or_bytes() -> None:
+def test_untimed_collectives_add_no_simulated_time_or_traffic() -> None:
     def program(comm: SimulatedCommunicator) -> float:
         comm.elapse(1)
         comm.untimed.barrier()

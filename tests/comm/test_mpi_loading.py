@@ -30,7 +30,7 @@ def test_importing_the_communicators_does_not_load_mpi() -> None:
     assert run("import sys, anabranch.comm; print('mpi4py' in sys.modules)") == "False"
 
 
-def test_mpi_tcp_flags_get_a_default_unless_set_by_the_user(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mpi_tcp_environment_variable_gets_a_default_when_unset(monkeypatch: pytest.MonkeyPatch) -> None:
     code = f"import os, anabranch.comm.mpi.library; print(os.environ['{FLAGS}'])"
     monkeypatch.delenv(FLAGS, raising=False)
     assert run(code) == "9"

@@ -73,7 +73,7 @@ def test_file_space_is_reserved_even_if_posix_fallocate_is_unavailable(tmp_path,
     assert (tmp_path / "file").stat().st_size == 1_500_000
 
 
-def test_empty_exit_report_file_is_ignored(tmp_path):
+def test_reading_an_empty_exit_report_returns_none(tmp_path):
     (tmp_path / "report").touch()
     assert ExitReport.read(tmp_path / "report") is None
 
@@ -95,7 +95,7 @@ def test_environment_variable_overrides_cuda_aware_mpi_detection(value, expected
 
 
 @needs_mpi
-def test_mpi_progress_thread_selects_the_cuda_device_before_advancing_transfers(monkeypatch):
+def test_mpi_background_thread_sets_its_cuda_device_before_transferring_data(monkeypatch):
     from anabranch.comm.mpi import buffers
 
     engine, events, advanced = buffers.ProgressEngine(threaded=True), [], threading.Event()

@@ -28,7 +28,7 @@ def test_scheduler_orders_ranks_by_simulated_time_and_then_by_rank_number() -> N
     assert run_and_trace([[3, 3], [1, 1, 1], [2, 2]]) == [(0, 0), (0, 1), (0, 2), (1, 1), (2, 1), (2, 2), (3, 0)]
 
 
-def test_ranks_with_equal_clocks_take_turns() -> None:
+def test_scheduler_alternates_between_ranks_at_the_same_simulated_time() -> None:
     assert run_and_trace([[0, 0, 0], [0, 0, 0]]) == [(0, 0), (0, 1)] * 3
 
 

@@ -124,7 +124,7 @@ def test_shrinking_the_communicator_blocks_until_the_rank_failure_is_detected() 
     assert [account.waiting for account in world.ledger.accounts()] == [4.5, 0.0, 4.5]
 
 
-def test_recv_from_a_healthy_rank_is_interrupted_when_that_rank_shrinks_the_communicator() -> None:
+def test_pending_recv_raises_when_the_sender_shrinks_the_communicator() -> None:
     def program(comm: SimulatedCommunicator) -> int:
         dies_at(comm, 0, 1.0)
         with pytest.raises(PeerLost):
@@ -134,7 +134,9 @@ def test_recv_from_a_healthy_rank_is_interrupted_when_that_rank_shrinks_the_comm
     assert SimulatedWorld(3).run(program) == [None, 2, 2]
 
 
-def test_survivors_can_exchange_messages_without_shrinking() -> None:
+def test_surviving_ranks_can_still_exchange_messages_after_a_rank_fails() -> None:
+    """They do not have to shrink the communicator first."""
+
     def program(comm: SimulatedCommunicator) -> float:
         dies_at(comm, 2, 1.0)
         comm.elapse(2.0)

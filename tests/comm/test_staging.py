@@ -14,7 +14,7 @@ STAGED = select_checks(frozenset(Feature) - {Feature.SHARED})
 
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("name", STAGED)
-def test_communication_gives_correct_results_when_tensors_are_copied_through_cpu_memory(name: str, size: int) -> None:
+def test_communication_through_cpu_staging_buffers_gives_correct_results(name: str, size: int) -> None:
     SimulatedWorld(size).run(lambda comm: CHECKS[name](StagingCommunicator(comm, CPU)))
 
 

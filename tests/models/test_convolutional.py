@@ -15,7 +15,7 @@ def generator() -> torch.Generator:
     return torch.Generator().manual_seed(0)
 
 
-def test_network_description_round_trips_through_parse_and_str() -> None:
+def test_cnn_architecture_string_is_unchanged_by_parsing_and_formatting() -> None:
     described = Convolutional.parse(ALL_KINDS)
     assert str(described) == ALL_KINDS
     assert Convolutional.parse("28x28-max2-10").shape == (1, 28, 28)
@@ -45,7 +45,7 @@ def test_inferred_shapes_match_actual_layer_outputs() -> None:
         ("3x96x96", "conv32@5-max2-conv64@5-max2-conv128@5-max2-conv128@3-max2-512-dropout0.5-10"),
     ],
 )
-def test_default_layers_adapt_to_the_image_size(shape: str, layers: str) -> None:
+def test_default_cnn_architecture_depends_on_the_image_size(shape: str, layers: str) -> None:
     described = Convolutional.parse(shape).with_default_layers(10)
     assert "-".join(map(str, described.layers)) == layers
     assert described.shapes()[-1] == (10, 1, 1)
@@ -65,7 +65,9 @@ def test_default_layers_adapt_to_the_image_size(shape: str, layers: str) -> None
         ("28x0-10", None, "Invalid image shape '28x0'"),
     ],
 )
-def test_invalid_description_error_names_the_invalid_item(text: str, item: int | None, message: str) -> None:
+def test_error_for_a_malformed_architecture_string_names_the_invalid_part(
+    text: str, item: int | None, message: str
+) -> None:
     with pytest.raises(UsageError) as error:
         Convolutional.parse(text)
     assert message in str(error.value)
@@ -87,7 +89,7 @@ def test_incompatible_layer_raises_usage_error_naming_the_layer(text: str, patte
         build_cnn(Convolutional.parse(text))
 
 
-def test_convolution_and_max_pooling_match_hand_computed_values() -> None:
+def test_convolution_and_max_pooling_outputs_match_a_worked_example() -> None:
     network = build_cnn(Convolutional.parse("3x3-conv1@2-max2-1"), activation="identity", generator=generator())
     convolution = network[1]
     with torch.no_grad():
@@ -140,7 +142,7 @@ def test_partial_convolution_uses_only_the_channels_in_its_connection_table() ->
     assert (layer.weight.grad.flatten(1).abs().sum(1) > 0).tolist() == [False, False, True]
 
 
-def test_lenet5_subsampling_and_output_layers_match_hand_computed_values() -> None:
+def test_lenet5_subsampling_and_output_layers_compute_the_expected_activations() -> None:
     pool, codes = Subsampling(1), Codes(2, 2)
     with torch.no_grad():
         pool.weight.fill_(0.5)

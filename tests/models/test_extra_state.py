@@ -20,11 +20,11 @@ from anabranch.models.extra_state import decode, encode
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_encode_and_decode_preserve_types_and_values(value):
+def test_serializing_extra_module_state_preserves_types_and_values(value):
     decoded = decode(encode("state", value), torch.device("cpu"))
     assert type(decoded) is type(value)
     assert decoded == value if isinstance(value, dict) else repr(decoded) == repr(value)
 
 
-def test_bytes_io_survives_encode_and_decode():
+def test_serializing_a_bytesio_object_preserves_its_contents():
     assert decode(encode("state", io.BytesIO(b"abc")), torch.device("cpu")).read() == b"abc"

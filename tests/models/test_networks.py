@@ -34,7 +34,8 @@ def test_classifier_built_from_a_dbn_uses_copies_of_its_layers() -> None:
     assert float(dbn.layers[0].weight.abs().sum()) > 0  # a copy, not the same memory
 
 
-def test_dropout_follows_every_hidden_layer_and_must_be_below_one() -> None:
+def test_classifier_applies_dropout_after_every_hidden_layer() -> None:
+    """Also check that a dropout probability of 1 is rejected."""
     network = DBN([6, 5, 4]).classifier(3, dropout=0.3)
     assert [type(layer).__name__ for layer in network] == ["Linear", "Sigmoid", "Dropout"] * 2 + ["Linear"]
     with pytest.raises(UsageError, match=r"dropout probability must be in \[0, 1\), but got 1.0"):

@@ -7,7 +7,7 @@ from anabranch.models import RBM, flat_parameters
 
 
 @pytest.mark.parametrize("units", ["bernoulli", "gaussian"])
-def test_free_energy_is_the_sum_over_all_hidden_states(units: str) -> None:
+def test_free_energy_matches_brute_force_enumeration_of_hidden_states(units: str) -> None:
     rbm = tiny_rbm(3, 4, units)
     patterns = enumerate_states(3) if units == "bernoulli" else torch.randn(6, 3, dtype=torch.float64)
     expected = torch.stack([free_energy(rbm, v) for v in patterns])
@@ -29,7 +29,7 @@ def _energies_of_the_hidden_unit(rbm: RBM, v: torch.Tensor) -> tuple[float, floa
     return energy(rbm, v, torch.ones(1)), energy(rbm, v, torch.zeros(1))
 
 
-def test_visible_mean_matches_hand_computed_values() -> None:
+def test_visible_unit_probabilities_match_a_worked_example() -> None:
     rbm = RBM(2, 2, dtype=torch.float64)
     rbm.weight.copy_(torch.tensor([[1.0, -2.0], [0.5, 3.0]]))
     rbm.visible_bias.copy_(torch.tensor([0.25, -1.0]))
@@ -39,13 +39,13 @@ def test_visible_mean_matches_hand_computed_values() -> None:
     torch.testing.assert_close(rbm.visible_mean(h), expected, rtol=1e-12, atol=0)
 
 
-def test_gaussian_visible_mean_is_linear() -> None:
+def test_mean_of_gaussian_visible_units_is_linear_in_the_hidden_state() -> None:
     rbm = tiny_rbm(3, 2, "gaussian")
     h = enumerate_states(2)
     torch.testing.assert_close(rbm.visible_mean(h), rbm.visible_bias + h @ rbm.weight)
 
 
-def test_block_gibbs_samples_have_the_exact_probabilities() -> None:
+def test_gibbs_sample_frequencies_match_the_exact_rbm_distribution() -> None:
     rbm = tiny_rbm(3, 2)
     chains = 40_000
     v = rbm.sample(chains, steps=30, generator=torch.Generator().manual_seed(1))
@@ -57,7 +57,7 @@ def test_block_gibbs_samples_have_the_exact_probabilities() -> None:
     assert bool(((frequencies - expected).abs() < bound).all()), (frequencies, expected)
 
 
-def test_gaussian_samples_have_the_exact_mean() -> None:
+def test_sample_mean_of_a_gaussian_rbm_matches_the_analytic_mean() -> None:
     rbm = tiny_rbm(2, 2, "gaussian")
     # p(h) ∝ exp(b·h + a·Wᵀh + |Wᵀh|²/2): integrate v out of exp(-E).
     hidden = enumerate_states(2)
@@ -93,7 +93,7 @@ def test_pseudo_likelihood_rejects_gaussian_units() -> None:
         tiny_rbm(2, 2, "gaussian").pseudo_likelihood(torch.zeros(1, 2), torch.Generator())
 
 
-def test_rbm_reconstruction_error_is_zero_for_a_perfect_reconstruction_and_positive_otherwise() -> None:
+def test_reconstruction_error_is_zero_only_for_a_perfect_reconstruction() -> None:
     rbm = RBM(4, 3)
     rbm.weight.zero_()
     assert torch.equal(rbm.reconstruction_error(torch.full((2, 4), 0.5)), torch.zeros(2))

@@ -67,7 +67,7 @@ class Strides(TorchDispatchMode):
 
 
 @pytest.mark.parametrize("text", ["3x32x32-conv16@1s2-10", "2x9x9-conv3@3-conv4@1s2-max2-3"])
-def test_inputs_of_strided_1x1_convolutions_are_contiguous_rather_than_channels_last(text: str) -> None:
+def test_strided_1x1_convolutions_avoid_the_channels_last_layout(text: str) -> None:
     """Their backward pass can crash the process in the channels-last layout."""
     built, batch = make_case(text, "float32")
     forward = build_fast_forward(built, "float32")

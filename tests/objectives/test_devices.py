@@ -39,7 +39,7 @@ def batch(precision: Precision = "float32", device: str = "cpu", seed: int = 1) 
 
 @pytest.mark.parametrize("precision", list(TOLERANCE))
 @pytest.mark.parametrize("units", ["bernoulli", "gaussian"])
-def test_torch_and_compiled_autoencoder_implementations_give_the_same_loss_and_gradient(
+def test_compiled_autoencoder_matches_plain_torch_in_loss_and_gradient(
     precision: Precision, units: VisibleUnits
 ) -> None:
     settings = {"corruption": 0.3, "weight_cost": 0.01}
@@ -53,7 +53,8 @@ def test_torch_and_compiled_autoencoder_implementations_give_the_same_loss_and_g
 
 
 @pytest.mark.parametrize("device", DEVICES)
-def test_torch_sampler_matches_probabilities_and_is_reproducible(device: str) -> None:
+def test_bernoulli_sampler_draws_ones_with_the_given_probabilities(device: str) -> None:
+    """Reseeding the sampler also reproduces its samples."""
     probability = torch.tensor([0.0, 0.1, 0.5, 0.9, 1.0], device=device).expand(100_000, 5)
     states = TorchSampler(torch.device(device), seed=3)
     first, second = states.sample(probability), states.sample(probability)

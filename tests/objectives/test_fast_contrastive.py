@@ -100,7 +100,9 @@ def test_loss_and_gradient_match_the_plain_implementation(
 
 @every_precision
 @pytest.mark.parametrize("settings", SAMPLED, ids=str)
-def test_sampled_visible_units_match_the_plain_implementation(precision: Precision, settings: dict[str, Any]) -> None:
+def test_gradient_with_sampled_visible_units_matches_the_plain_implementation(
+    precision: Precision, settings: dict[str, Any]
+) -> None:
     setting = Setting(precision, sampled=True, **settings)
     fast, plain, unsampled = setting.build(), setting.build(PlainContrastiveDivergence), Setting(precision, **settings)
     for step in range(3):
@@ -155,7 +157,7 @@ def test_fused_training_step_gives_the_same_weights_as_torch_sgd(
 
 @every_precision
 @pytest.mark.parametrize("name", ["adagrad", "adam", "adamw"])
-def test_fused_step_with_adaptive_optimizers_equals_separate_gradient_and_step(
+def test_fused_and_unfused_steps_give_equal_weights_with_adaptive_optimizers(
     precision: Precision, name: RuleName
 ) -> None:
     setting, rule = Setting(precision, chains=3), Rule(name, 0.01)
@@ -348,7 +350,9 @@ def plain_likelihoods() -> Tensor:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("precision", ["float32", "bf16-mixed"])
-def test_fast_and_plain_training_reach_the_same_likelihood(precision: Precision, plain_likelihoods: Tensor) -> None:
+def test_optimized_and_reference_implementations_train_to_a_similar_likelihood(
+    precision: Precision, plain_likelihoods: Tensor
+) -> None:
     fast = torch.tensor([log_likelihood(trained(ContrastiveDivergence, precision, seed)) for seed in range(10, 15)])
     share = PATTERNS.mean(0)
     independent = float((PATTERNS * share.log() + (1 - PATTERNS) * (1 - share).log()).sum(1).mean())

@@ -119,7 +119,7 @@ def test_dropout_gradient_matches_autograd_with_the_same_masks(dropout: float) -
 
 
 @pytest.mark.parametrize("precision", ["float32", "bf16-mixed"])
-def test_dropout_in_lower_precision_matches_float64(precision: Precision) -> None:
+def test_low_precision_gradient_with_dropout_is_close_to_the_float64_gradient(precision: Precision) -> None:
     fast, exact = objective(precision, dropout=0.5, seed=6), objective(dropout=0.5, seed=6)
     loss, g = fast.gradient(batch_of(precision))
     expected_loss, expected = exact.gradient(batch_of())
@@ -178,7 +178,7 @@ def test_fused_training_step_gives_the_same_weights_as_torch_sgd(
 
 @every_precision
 @pytest.mark.parametrize("name", ["adagrad", "adam", "adamw"])
-def test_fused_step_with_adaptive_optimizers_equals_separate_gradient_and_step(
+def test_fused_and_unfused_steps_give_equal_weights_with_adaptive_optimizers(
     precision: Precision, name: RuleName
 ) -> None:
     one, unfused = (objective(precision, dropout=0.5) for _ in range(2))
@@ -377,7 +377,8 @@ def test_networks_other_than_sigmoid_mlps_fall_back_to_autograd(kind: str) -> No
 
 
 @pytest.mark.parametrize("kind", DECEPTIVE)
-def test_sigmoid_mlp_detection_rejects_networks_with_hooks_tied_weights_or_a_custom_forward(kind: str) -> None:
+def test_customized_network_is_not_mistaken_for_a_plain_sigmoid_mlp(kind: str) -> None:
+    """Hooks, tied weights and a custom `forward` all count as customizations."""
     assert not is_sigmoid_mlp(deceptive(kind))
 
 

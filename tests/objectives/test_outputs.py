@@ -81,7 +81,8 @@ def test_negative_or_non_finite_penalty_raises_usage_error(penalty: float) -> No
         back_propagation(network(), penalty=penalty)
 
 
-def test_adding_a_weight_penalty_preserves_dropout_seeding_and_batch_norm_buffers() -> None:
+def test_dropout_stays_reproducible_when_a_weight_penalty_is_added() -> None:
+    """The objective's state also still includes the batch norm buffers."""
     net = nn.Sequential(nn.Linear(4, 3, dtype=torch.float64), nn.BatchNorm1d(3, dtype=torch.float64), nn.Dropout(0.5))
     objective = back_propagation(net, penalty=0.1, precision="float64")
     assert set(objective.state()) == {"1.running_mean", "1.running_var", "1.num_batches_tracked"}

@@ -34,9 +34,7 @@ FULL_BOX = tuple((0, length) for length in (EXAMPLE_COUNT, *SHAPE))
 
 @pytest.mark.parametrize("wanted", WANTED)
 @pytest.mark.parametrize("held", HELD)
-def test_redistributing_a_tensor_between_ranks_is_correct_in_the_forward_and_backward_pass(
-    held: str, wanted: str
-) -> None:
+def test_backward_pass_of_tensor_redistribution_is_the_adjoint_of_forward(held: str, wanted: str) -> None:
     """Check ⟨F x, y⟩ = ⟨x, F* y⟩ with integers, so that nothing is rounded."""
     rng = torch.Generator().manual_seed(0)
     full = torch.randint(-9, 9, (EXAMPLE_COUNT, *SHAPE), generator=rng).double()

@@ -108,7 +108,7 @@ def test_recomputation_reduces_peak_activation_memory() -> None:
     assert peak_saved_bytes(recompute=True) < peak_saved_bytes(recompute=False) / 4
 
 
-def test_recomputation_increases_simulated_step_time_by_a_third_without_extra_traffic() -> None:
+def test_activation_recomputation_makes_a_simulated_step_a_third_longer() -> None:
     """All microbatches but the last run the forward pass twice."""
     with torch.device("meta"):
         network = mlp([784, *[784] * 7, 10])

@@ -221,7 +221,7 @@ def test_unpartitionable_network_raises_usage_error_with_the_cause(network: nn.M
         build_split_plan(network, (6,), 2, cut)
 
 
-def test_unsupported_module_or_weight_hooks_raise_usage_error() -> None:
+def test_partitioning_a_network_with_unsupported_hooks_raises_usage_error() -> None:
     network = nn.Sequential(nn.Linear(6, 8), nn.Tanh(), nn.Linear(8, 5))
     network[1].register_forward_hook(lambda *_: None)
     assert build_split_plan(network, (6,), 2, "layers").stages

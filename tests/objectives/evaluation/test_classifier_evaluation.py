@@ -39,7 +39,8 @@ def test_logistic_outputs_are_treated_as_independent_probabilities() -> None:
     assert result.mistakes[1].probability == pytest.approx(1 / (1 + math.exp(-5)))
 
 
-def test_evaluate_classifier_matches_classification_error_and_restores_training_mode() -> None:
+def test_classifier_evaluation_reports_the_correct_error_rate() -> None:
+    """The evaluation also restores the network's training mode."""
     x, y = torch.randn(100, 6, generator=torch.Generator().manual_seed(0)), torch.arange(100) % 4
     network = nn.Sequential(nn.Linear(6, 4), nn.Dropout(0.5)).train()
     result = evaluate_classifier(network, batches(x, y, 30))

@@ -82,7 +82,7 @@ def test_each_dbn_layer_is_evaluated_on_the_outputs_of_the_layer_below() -> None
     assert through == pytest.approx(float((x - dbn.reconstruct(x)).square().sum(dim=1).mean()))
 
 
-def test_pseudo_likelihood_of_an_rbm_with_zero_weights_equals_that_of_fair_coin_flips() -> None:
+def test_zero_weight_rbm_has_the_pseudo_likelihood_of_uniform_random_bits() -> None:
     dbn = DBN([8, 2], std=0.0)
     (fit,), _ = evaluate_layers(dbn, [Batch(torch.rand(20, 8, generator=generator(1)))], generator(2))
     assert fit.pseudo_log_likelihood == pytest.approx(8 * math.log(0.5))

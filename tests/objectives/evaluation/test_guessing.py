@@ -30,14 +30,15 @@ def test_no_warning_when_loss_improves_or_stalls_only_briefly() -> None:
     assert not any(collect_warnings([1.4, 1.4]))  # too early to tell
 
 
-def test_warns_after_three_epochs_at_chance_level() -> None:
+def test_warning_is_issued_after_three_epochs_of_chance_level_loss() -> None:
     warning = collect_warnings([1.39] * 5)
     assert warning[:2] == ["", ""]
     assert warning[2].startswith("no better than guessing after epoch 3 (loss 1.39): train for more epochs")
     assert "pretrain for more epochs" in collect_warnings([1.39] * 3, pretrained=True)[2]
 
 
-def test_warning_that_the_model_is_not_learning_waits_for_enough_steps_or_the_last_epoch() -> None:
+def test_chance_level_warning_is_delayed_when_epochs_have_few_steps() -> None:
+    """The warning appears after enough steps, or in the last epoch at the latest."""
     assert [bool(message) for message in collect_warnings([1.39] * 8, steps=30)] == [False] * 4 + [True] * 4
     assert [bool(message) for message in collect_warnings([1.39] * 4, steps=3)] == [False] * 3 + [True]
 
