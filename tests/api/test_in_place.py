@@ -154,7 +154,9 @@ def test_loss_that_captures_the_module_is_rejected_with_two_workers() -> None:
     options: dict[str, Any] = {"loss": lambda output, y: l1_penalized_loss(module, output, y), "learning_rate": 0.01}
     anabranch.fit(module, examples(), **options, **OPTIONS)
     assert l1_norm(module) < 0.5
-    with pytest.raises(UsageError, match=r"refers to Linear directly.* Pass functools\.partial\(loss, module\)"):
+    with pytest.raises(
+        UsageError, match=r"refers to Linear directly.* Pass the loss as functools\.partial\(loss, module\)"
+    ):
         anabranch.fit(module, examples(), workers=2, **options, **OPTIONS)
 
 
