@@ -21,13 +21,13 @@ from anabranch.data.config import DataConfig
                 "data",
                 "test",
                 "reload_each_epoch",
-                "anew",
+                "anew",  # deprecated
                 "length",
                 "as_pictures",
                 "pool",
                 "weights",
                 "find_ids",
-            },  # anew is deprecated
+            },
         ),
     ],
 )

@@ -56,7 +56,9 @@ def test_unrelated_array_names_are_not_parsed_as_features_or_labels(name: str) -
 def test_ambiguous_feature_or_label_arrays_raise_data_error() -> None:
     with pytest.raises(DataError, match=r"^Both 'data' and 'images' in a\.npz could be the features\. Keep only one"):
         select_arrays(arrays(data=X, images=X, y=Y), PATH)
-    with pytest.raises(DataError, match=r"'fine_labels' and 'coarse_labels'\. Select the labels with --labels\.$"):
+    with pytest.raises(
+        DataError, match=r"'fine_labels' and 'coarse_labels' .* the labels\. Select the labels with --labels\.$"
+    ):
         select_arrays(arrays(data=X, fine_labels=Y, coarse_labels=Y), PATH)
 
 
