@@ -146,7 +146,7 @@ def test_incompatible_parameter_server_options_are_usage_errors(data: str, capsy
     message = error_message_of(capsys, 2, *base, *DOWNPOUR, "--server", "window", "--quorum", "0.75")
     assert "--quorum 0.75 requires a server rank" in message
     assert "Use --server ranks:1" in message
-    assert "sgd with --momentum 0" in error_message_of(capsys, 2, *base, *DOWNPOUR, "--momentum", "0.9")
+    assert "SGD with '--momentum 0" in error_message_of(capsys, 2, *base, *DOWNPOUR, "--momentum", "0.9")
     assert "needs 1 worker and 1 server" in error_message_of(
         capsys, 2, "train", "--data", data, *DOWNPOUR, "--server", "ranks:1", "--backend", "single"
     )

@@ -148,7 +148,7 @@ def test_invalid_labels_or_feature_values_are_rejected(tmp_path: Path, train_err
         ("--model mlp:16-8-4", "4 output units * 3 classes * --model mlp:16-8-3."),
         ("--model dbn:16-eight", "layer sizes * 'dbn:16-eight' * two or more"),
         ("--workers 0", "at least one worker, not 0 * --workers 1 or more"),
-        ("--workers 49 --batch-size 1", "48 examples * 49 workers * at most 48"),
+        ("--workers 49 --batch-size 1", "48 examples * 49 workers * workers to 48"),
         ("--batch-size 49", "size 49 is larger * 48 examples * --batch-size 48"),
         ("--workers 6 --batch-size 9", "size 9 is larger * smallest shard (8 examples on each of 6 workers)"),
         ("--backend single --workers 2", "only one worker * 2 workers * --backend simulated"),
