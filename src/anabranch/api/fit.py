@@ -7,8 +7,9 @@ from typing import Any, Literal
 from numpy.typing import ArrayLike
 from torch import nn
 
-from anabranch.api.inputs import FitInputs, StrategyLike, as_cluster, build_fit_config, describe_strategy
+from anabranch.api.inputs import FitInputs
 from anabranch.api.interruption import InterruptedFlag
+from anabranch.api.options import StrategyLike, as_cluster, build_fit_config, describe_strategy
 from anabranch.api.result import Fit
 from anabranch.api.session import execute_fit
 from anabranch.data import Scale, Source
@@ -22,6 +23,7 @@ from anabranch.models.parallel.plan import Cut
 from anabranch.objectives import Loss
 from anabranch.objectives.evaluation.measures import Metric
 from anabranch.optim import Decay, RuleName, Schedule
+from anabranch.optim.factories import OptimizerFactory, SchedulerFactory
 from anabranch.simulation.cluster import Cluster
 from anabranch.training.callbacks.base import Callback, Epoch, collect_callbacks
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
@@ -47,7 +49,8 @@ def fit(
     cluster: Cluster | str | Path | None = None,
     epochs: int = 20,
     batch_size: int | None = None,
-    optimizer: RuleName | None = None,
+    optimizer: RuleName | OptimizerFactory | None = None,
+    scheduler: SchedulerFactory | None = None,
     learning_rate: float | None = None,
     momentum: float | None = None,
     schedule: Schedule | None = None,
@@ -93,6 +96,7 @@ def fit(
     track: Literal["wandb", "mlflow"] | None = None,
     header: Header | None = None,
     augment: str | None = None,
+    collate_fn: Callable[[list[Any]], Any] | None = None,
     cache: bool = False,
     steps_per_epoch: int | None = None,
     metrics: Mapping[str, Metric] | None = None,
@@ -302,6 +306,9 @@ def fit(
         weights=None if isinstance(sample_weight, str) else sample_weight,
         strategy=None if isinstance(strategy, str) else strategy,
         class_weight=class_weight if isinstance(class_weight, Mapping) else None,
+        collate_fn=collate_fn,
+        optimizer=optimizer if callable(optimizer) else None,
+        scheduler=scheduler,
     )
     options = _storable_options(options, inputs)
     observers = collect_callbacks(callbacks, on_epoch)
@@ -313,6 +320,8 @@ def fit(
 def _storable_options(arguments: dict[str, Any], inputs: FitInputs) -> dict[str, Any]:
     """Convert the arguments of `fit` to the values that `config.toml` stores. None leaves an option at its default."""
     options = dict(arguments)
+    if inputs.optimizer is not None:
+        options["optimizer"] = None
     if options["batch_size"] is None:
         options["batch_size"] = batch_size_of(inputs.data)
     if options["out"] is not None:

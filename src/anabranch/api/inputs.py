@@ -1,12 +1,10 @@
-"""Validation of the objects passed to `fit`, and their conversion to a run's configuration and dataset."""
+"""Validation of the objects passed to `fit`, and their conversion to a run's dataset and model."""
 
 import dataclasses
-import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -32,16 +30,12 @@ from anabranch.models.state import preserving
 from anabranch.objectives import Loss
 from anabranch.objectives.evaluation.measures import Metric
 from anabranch.objectives.numerics import FLOAT32, Numerics
-from anabranch.optim import DEFAULT_RULE, Rule
-from anabranch.simulation.cluster import Cluster, load_cluster
+from anabranch.optim import DEFAULT_RULE
+from anabranch.optim.factories import OptimizerFactory, SchedulerFactory
 from anabranch.strategies import Strategy
-from anabranch.strategies.catalogue import UserStrategy, check_is_strategy, inspect_strategy
-from anabranch.strategies.declaration import capabilities_of, rule_of
+from anabranch.strategies.catalogue import UserStrategy
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
-from anabranch.training.config.phase import PhaseOptions
-from anabranch.training.config.resolution import with_default_scale
-from anabranch.training.config.schema import Config, group_options
-from anabranch.training.config.tables import apply_tables, with_model_defaults
+from anabranch.training.config.schema import Config
 from anabranch.training.data import log_dataset, make_config_id_finder, with_validation
 from anabranch.training.input_types import InputTrace, make_id_finder
 from anabranch.training.model_checks import check_user_module, limit_trial_batch, reshape_for_module
@@ -105,6 +99,9 @@ class FitInputs:
         data_note: Stored dataset fingerprint and preprocessing of the run that is resumed.
         strategy: Strategy object or class, or None if the strategy was passed by name.
         class_weight: Weight of each class, unless the weights were passed as a string.
+        collate_fn: Function that merges a list of items into a batch.
+        optimizer: Function that creates the optimizers of a module, or None if the optimizer was passed by name.
+        scheduler: Function that creates the learning rate scheduler of an optimizer.
     """
 
     model: nn.Module | str
@@ -120,6 +117,9 @@ class FitInputs:
     data_note: DataRecord | None = None
     strategy: UserStrategy | None = None
     class_weight: Mapping[Any, float] | None = None
+    collate_fn: Callable[[list[Any]], Any] | None = None
+    optimizer: OptimizerFactory | None = None
+    scheduler: SchedulerFactory | None = None
 
     def __post_init__(self) -> None:
         if self.loss is not None and isinstance(self.model, str | DBN):
@@ -285,27 +285,7 @@ def _get_numerics(config: Config) -> Numerics:
     return dataclasses.replace(FLOAT32, device=training.torch_device) if training.dtype == "auto" else training.numerics
 
 
-def build_fit_config(inputs: FitInputs, options: dict[str, Any]) -> Config:
-    """Build and validate the `Config` for the arguments of `fit`. Options that are None keep their defaults."""
-    tables = group_options(
-        {name: value for name, value in (options | inputs.to_options()).items() if value is not None}
-    )
-    config = apply_tables(with_model_defaults(Config(), inputs.name, options["target"]), tables, "fit")
-    if inputs.strategy is not None:
-        config = dataclasses.replace(config, user_strategy=inspect_strategy(inputs.strategy))
-    config = with_default_scale(config) if inputs.name else config
-    PhaseOptions.of(config.training).check_momentum()
-    if config.data.validation_fraction and not config.monitored_fraction:
-        raise UsageError(
-            f"{flag('validation_fraction')} requires {flag('patience')} or {flag('keep', 'best')}. Without either, "
-            "the validation set would be unused. Add one of them, or pass the held-out examples as the test argument."
-        )
-    if inputs.strategy is not None:
-        _make_trial_strategy(config, inputs)  # rejects invalid strategy options before any data is loaded
-    return config
-
-
-def _make_trial_strategy(config: Config, inputs: FitInputs) -> Strategy:
+def make_trial_strategy(config: Config, inputs: FitInputs) -> Strategy:
     """Create a throwaway instance of the training strategy, for checking the options before the data is loaded.
 
     The run's actual optimizer settings depend on the data.
@@ -320,7 +300,7 @@ def load_fit_data(config: Config, inputs: FitInputs, comm: Communicator | None =
     """
     if comm:
         check_one_worker_per_process(config.layout.ranks, comm)
-        check_partitioned(_make_trial_strategy(config, inputs), config.layout.span)
+        check_partitioned(make_trial_strategy(config, inputs), config.layout.span)
     # Loading calls the loss on a trial batch, which must not change the state of a loss module.
     with preserving(inputs.loss) if isinstance(inputs.loss, nn.Module) else nullcontext():
         dataset, user_objects = inputs.load(config, comm)
@@ -335,7 +315,12 @@ def resolve_fit_run(config: Config, inputs: FitInputs, dataset: Dataset, parts: 
     The user's module is copied for the other workers in this process.
     """
     parts = dataclasses.replace(
-        parts, metrics=inputs.metrics, strategy=inputs.strategy, class_weight=inputs.class_weight
+        parts,
+        metrics=inputs.metrics,
+        strategy=inputs.strategy,
+        class_weight=inputs.class_weight,
+        optimizer=inputs.optimizer,
+        scheduler=inputs.scheduler,
     )
     run = resolve(config, dataset, cores, parts)
     if inputs.module is None or (count := _count_local_replicas(run.config)) == 1:
@@ -348,79 +333,3 @@ def resolve_fit_run(config: Config, inputs: FitInputs, dataset: Dataset, parts: 
 def _count_local_replicas(config: Config) -> int:
     """Return the largest number of ranks that run in one process. Each needs its own copy of the module."""
     return -(-config.layout.ranks // (config.layout.processes if config.parallel.world in PROCESS_BACKENDS else 1))
-
-
-def as_cluster(cluster: object) -> Cluster | None:
-    """Convert the `cluster` argument of `fit` (a name, a path, a `Cluster` or None) to a `Cluster` or None."""
-    if cluster is None or isinstance(cluster, Cluster):
-        return cluster
-    if not isinstance(cluster, str | Path):
-        kind = type(cluster).__name__
-        raise UsageError(
-            f"Unsupported cluster type {kind}. Pass a name such as 'ethernet-1g', a .toml file or a Cluster."
-        )
-    return load_cluster(str(cluster))
-
-
-StrategyLike = str | UserStrategy
-"""A strategy name, an object with its own optimizer settings, or a class that gets them from the arguments of `fit`."""
-
-_RULE_OPTIONS = ("optimizer", "learning_rate", "momentum", "schedule", "warm_up", "clip_norm", "decay", "weight_decay")
-
-
-def describe_strategy(strategy: StrategyLike, options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the config.toml entries that describe `strategy`, which is a name, a class or an object.
-
-    For a strategy object they include its optimizer settings and parameter placement. An object is rejected if the
-    `options` of `fit` contain optimizer settings too.
-    """
-    if isinstance(strategy, str):
-        return {"strategy": strategy}
-    if isinstance(strategy, type):
-        return {"strategy": f"{PYTHON_OBJECT_PREFIX}{strategy.__name__}"}
-    if ignored := [name for name in _RULE_OPTIONS if options[name] is not None]:
-        raise UsageError(
-            f"{' and '.join(ignored)} cannot be combined with a strategy object, which has its own optimizer settings. "
-            f"Pass them to its constructor, as in {type(strategy).__name__}(Rule('sgd', learning_rate=0.1)), or pass "
-            "the strategy class instead of an object."
-        )
-    check_is_strategy(strategy, type(strategy).__name__)
-    rule, capabilities = rule_of(strategy), capabilities_of(strategy)
-    recorded: dict[str, Any] = {"strategy": f"{PYTHON_OBJECT_PREFIX}{_format_strategy(strategy, rule)}"}
-    if capabilities.hosted and (hosting := capabilities.hosting):
-        recorded |= {"server": str(hosting), "copies": hosting.copies}
-    return recorded | _rule_options(rule) if rule else recorded
-
-
-def _format_strategy(strategy: object, rule: object) -> str:
-    """Format `strategy` like a constructor call, such as `DiLoCo(every=100)`, for storing in config.toml.
-
-    It lists the non-default fields, and the optimizer settings that have no configuration option of their own.
-    """
-    name = type(strategy).__name__
-    if not dataclasses.is_dataclass(strategy):
-        return name
-    fields = [(f.name, _stable_repr(getattr(strategy, f.name)), _default_repr(f)) for f in dataclasses.fields(strategy)]
-    settings = [f"{field}={text}" for field, text, default in fields if field != "rule" and text != default]
-    if isinstance(rule, Rule) and rule.schedule != "constant":
-        settings.append(f"rule.epochs={rule.epochs}")
-    if isinstance(rule, Rule) and rule.nesterov:
-        settings.append("rule.nesterov=True")
-    return f"{name}({', '.join(settings)})" if settings else name
-
-
-def _default_repr(field: dataclasses.Field[Any]) -> str:
-    return _stable_repr(field.default if field.default_factory is dataclasses.MISSING else field.default_factory())
-
-
-def _stable_repr(value: object) -> str:
-    """Return `repr(value)` without memory addresses, so that it is the same in every process."""
-    return re.sub(r" at 0x[0-9a-f]+", "", repr(value))
-
-
-def _rule_options(rule: Rule) -> dict[str, Any]:
-    """Convert the optimizer settings `rule` to configuration options."""
-    names = ["learning_rate", "schedule", "warm_up", "clip_norm", "decay", "weight_decay"]
-    if rule.name == "sgd":
-        names += ["momentum", "early_momentum", "early_epochs"]
-    return {"optimizer": rule.name} | {name: getattr(rule, name) for name in names}

@@ -16,6 +16,7 @@ from anabranch.models.parallel.plan import SplitPlan, build_split_plan
 from anabranch.objectives import Loss
 from anabranch.objectives.evaluation.measures import Metric
 from anabranch.objectives.numerics import Numerics
+from anabranch.optim.factories import OptimizerFactory, SchedulerFactory
 from anabranch.strategies import Hosting
 from anabranch.strategies.catalogue import UserStrategy
 from anabranch.strategies.parameter_server.membership import run_on_first_survivor
@@ -51,6 +52,8 @@ class UserObjects:
         first_rank: The rank to which `replicas[0]` belongs.
         strategy: The strategy object or class that `Config.user_strategy` describes.
         class_weight: Weight of each class, by its name or label.
+        optimizer: Function that creates the optimizers of each worker's module, in place of a named optimizer.
+        scheduler: Function that creates the learning rate scheduler of an optimizer.
     """
 
     build: ModelBuilder = build_model
@@ -62,6 +65,8 @@ class UserObjects:
     first_rank: int = 0
     strategy: UserStrategy | None = None
     class_weight: Mapping[Any, float] | None = None
+    optimizer: OptimizerFactory | None = None
+    scheduler: SchedulerFactory | None = None
 
     def for_rank(self, rank: int) -> "UserObjects":
         """Return a copy that holds `rank`'s private copies of the user's module and loss.

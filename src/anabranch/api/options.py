@@ -1,0 +1,115 @@
+"""Conversion of the arguments of `fit` to a run's configuration."""
+
+import dataclasses
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from anabranch.api.inputs import FitInputs, make_trial_strategy
+from anabranch.errors import UsageError, flag
+from anabranch.optim import Rule
+from anabranch.simulation.cluster import Cluster, load_cluster
+from anabranch.strategies.catalogue import UserStrategy, check_is_strategy, inspect_strategy
+from anabranch.strategies.declaration import capabilities_of, rule_of
+from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
+from anabranch.training.config.phase import PhaseOptions
+from anabranch.training.config.resolution import with_default_scale
+from anabranch.training.config.schema import Config, group_options
+from anabranch.training.config.tables import apply_tables, with_model_defaults
+
+
+def build_fit_config(inputs: FitInputs, options: dict[str, Any]) -> Config:
+    """Build and validate the `Config` for the arguments of `fit`. Options that are None keep their defaults."""
+    tables = group_options(
+        {name: value for name, value in (options | inputs.to_options()).items() if value is not None}
+    )
+    config = apply_tables(with_model_defaults(Config(), inputs.name, options["target"]), tables, "fit")
+    if inputs.strategy is not None:
+        config = dataclasses.replace(config, user_strategy=inspect_strategy(inputs.strategy))
+    config = with_default_scale(config) if inputs.name else config
+    PhaseOptions.of(config.training).check_momentum()
+    if config.data.validation_fraction and not config.monitored_fraction:
+        raise UsageError(
+            f"{flag('validation_fraction')} requires {flag('patience')} or {flag('keep', 'best')}. Without either, "
+            "the validation set would be unused. Add one of them, or pass the held-out examples as the test argument."
+        )
+    if inputs.strategy is not None:
+        make_trial_strategy(config, inputs)  # rejects invalid strategy options before any data is loaded
+    return config
+
+
+def as_cluster(cluster: object) -> Cluster | None:
+    """Convert the `cluster` argument of `fit` (a name, a path, a `Cluster` or None) to a `Cluster` or None."""
+    if cluster is None or isinstance(cluster, Cluster):
+        return cluster
+    if not isinstance(cluster, str | Path):
+        kind = type(cluster).__name__
+        raise UsageError(
+            f"Unsupported cluster type {kind}. Pass a name such as 'ethernet-1g', a .toml file or a Cluster."
+        )
+    return load_cluster(str(cluster))
+
+
+StrategyLike = str | UserStrategy
+"""A strategy name, an object with its own optimizer settings, or a class that gets them from the arguments of `fit`."""
+
+_RULE_OPTIONS = ("optimizer", "learning_rate", "momentum", "schedule", "warm_up", "clip_norm", "decay", "weight_decay")
+
+
+def describe_strategy(strategy: StrategyLike, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the config.toml entries that describe `strategy`, which is a name, a class or an object.
+
+    For a strategy object they include its optimizer settings and parameter placement. An object is rejected if the
+    `options` of `fit` contain optimizer settings too.
+    """
+    if isinstance(strategy, str):
+        return {"strategy": strategy}
+    if isinstance(strategy, type):
+        return {"strategy": f"{PYTHON_OBJECT_PREFIX}{strategy.__name__}"}
+    if ignored := [name for name in _RULE_OPTIONS if options[name] is not None]:
+        raise UsageError(
+            f"{' and '.join(ignored)} cannot be combined with a strategy object, which has its own optimizer settings. "
+            f"Pass them to its constructor, as in {type(strategy).__name__}(Rule('sgd', learning_rate=0.1)), or pass "
+            "the strategy class instead of an object."
+        )
+    check_is_strategy(strategy, type(strategy).__name__)
+    rule, capabilities = rule_of(strategy), capabilities_of(strategy)
+    recorded: dict[str, Any] = {"strategy": f"{PYTHON_OBJECT_PREFIX}{_format_strategy(strategy, rule)}"}
+    if capabilities.hosted and (hosting := capabilities.hosting):
+        recorded |= {"server": str(hosting), "copies": hosting.copies}
+    return recorded | _rule_options(rule) if rule else recorded
+
+
+def _format_strategy(strategy: object, rule: object) -> str:
+    """Format `strategy` like a constructor call, such as `DiLoCo(every=100)`, for storing in config.toml.
+
+    It lists the non-default fields, and the optimizer settings that have no configuration option of their own.
+    """
+    name = type(strategy).__name__
+    if not dataclasses.is_dataclass(strategy):
+        return name
+    fields = [(f.name, _stable_repr(getattr(strategy, f.name)), _default_repr(f)) for f in dataclasses.fields(strategy)]
+    settings = [f"{field}={text}" for field, text, default in fields if field != "rule" and text != default]
+    if isinstance(rule, Rule) and rule.schedule != "constant":
+        settings.append(f"rule.epochs={rule.epochs}")
+    if isinstance(rule, Rule) and rule.nesterov:
+        settings.append("rule.nesterov=True")
+    return f"{name}({', '.join(settings)})" if settings else name
+
+
+def _default_repr(field: dataclasses.Field[Any]) -> str:
+    return _stable_repr(field.default if field.default_factory is dataclasses.MISSING else field.default_factory())
+
+
+def _stable_repr(value: object) -> str:
+    """Return `repr(value)` without memory addresses, so that it is the same in every process."""
+    return re.sub(r" at 0x[0-9a-f]+", "", repr(value))
+
+
+def _rule_options(rule: Rule) -> dict[str, Any]:
+    """Convert the optimizer settings `rule` to configuration options."""
+    names = ["learning_rate", "schedule", "warm_up", "clip_norm", "decay", "weight_decay"]
+    if rule.name == "sgd":
+        names += ["momentum", "early_momentum", "early_epochs"]
+    return {"optimizer": rule.name} | {name: getattr(rule, name) for name in names}
