@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.optim import lr_scheduler
 
-from anabranch.errors import UsageError, unknown_name
+from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.kernels import Memory
 from anabranch.kernels.products import PLAIN, get_matmul_backend
 from anabranch.kernels.update import momentum_step_without_decay
@@ -42,8 +42,9 @@ class Rule:
         early_momentum: Momentum of SGD in the first `early_epochs` epochs. Hinton's practical guide to training RBMs
             uses 0.5 for five epochs, and then 0.9.
         early_epochs: Number of epochs that use `early_momentum`.
-        schedule: Learning rate schedule. "linear" and "cosine" decay to zero over `epochs` and then stay at zero.
-        epochs: Length of the schedule in epochs, including the warm-up. Required unless the schedule is "constant".
+        schedule: Learning rate schedule. "linear" and "cosine" decay to zero over `epochs` or `steps`, and then
+            stay at zero.
+        epochs: Length of the schedule in epochs, including the warm-up. The rate changes once per epoch.
         nesterov: Whether SGD uses Nesterov momentum, as defined by torch. Ignored if `momentum` is 0.
         beta_1: Decay rate of the first-moment estimate of Adam and AdamW (Kingma & Ba 2015).
         beta_2: Decay rate of the second-moment estimate of Adam and AdamW.
@@ -54,6 +55,9 @@ class Rule:
         decay: Parameters that AdamW's weight decay applies to: "all", or "weights" (two or more dimensions).
         weight_decay: Decoupled weight decay of AdamW (Loshchilov & Hutter 2019). Each step shrinks the parameters by
             this fraction times the learning rate.
+        steps: Length of the schedule in updates, including the warm-up. The rate then changes after every update, as
+            with the schedules of transformers, and `epochs` does not affect it.
+        warm_up_steps: Number of updates in which the learning rate rises linearly from zero.
 
     Raises:
         UsageError: If a setting is unknown or out of range.
@@ -89,13 +93,18 @@ class Rule:
     warm_up: int = 0
     decay: Decay = "all"
     weight_decay: float = WEIGHT_DECAY
+    steps: int | None = None
+    warm_up_steps: int = 0
 
     def __post_init__(self) -> None:
         if self.name not in get_args(RuleName):
             raise unknown_name("optimizer", self.name, get_args(RuleName))
         if self.schedule not in get_args(Schedule):
             raise unknown_name("schedule", self.schedule, get_args(Schedule))
-        if self.schedule != "constant" and self.epochs is None:
+        if self.decay not in get_args(Decay):
+            raise unknown_name("decay", self.decay, get_args(Decay))
+        self._check_steps()
+        if self.schedule != "constant" and self.epochs is None and self.steps is None:
             raise UsageError(f"The {self.schedule} schedule requires a number of epochs. Pass Rule(..., epochs=N).")
         if not (math.isfinite(self.learning_rate) and self.learning_rate > 0):
             raise UsageError(f"The learning rate must be a positive number, but got {self.learning_rate}.")
@@ -121,6 +130,45 @@ class Rule:
                 f"The warm-up of {self.warm_up} epochs must be shorter than the total of {self.epochs} epochs. "
                 "Use a shorter warm-up."
             )
+
+    def _check_steps(self) -> None:
+        if self.steps is not None and self.steps < 1:
+            raise UsageError(f"The length of the schedule must be 1 step or more, but got {self.steps}.")
+        if self.warm_up_steps < 0:
+            raise UsageError(f"The number of warm-up steps must be 0 or more, but got {self.warm_up_steps}.")
+        if self.is_per_update and self.warm_up:
+            raise UsageError(
+                f"A warm-up in epochs ({flag('warm_up')}) cannot be combined with a schedule in steps. "
+                f"Use {flag('warm_up_steps')} instead."
+            )
+        if self.warm_up_steps and self.steps is None and self.schedule != "constant":
+            raise UsageError(
+                f"The {self.schedule} schedule with a warm-up in steps requires a number of steps. "
+                "Pass Rule(..., steps=N)."
+            )
+        if self.steps is not None and self.warm_up_steps > self.steps:
+            raise UsageError(
+                f"The warm-up of {self.warm_up_steps} steps is longer than the total of {self.steps} steps. "
+                "Use a shorter warm-up."
+            )
+
+    @property
+    def is_per_update(self) -> bool:
+        """Whether the learning rate changes after every update, instead of once per epoch."""
+        return bool(self.warm_up_steps) or (self.steps is not None and self.schedule != "constant")
+
+    def compute_rate(self, updates: int) -> float:
+        """Return the learning rate that follows `updates` updates, for a schedule in steps."""
+        if updates < self.warm_up_steps:
+            return self.learning_rate * (updates / self.warm_up_steps)
+        if self.steps is None or self.schedule == "constant":
+            return self.learning_rate
+        if updates >= self.steps:
+            return 0.0
+        length = self.steps - self.warm_up_steps
+        if self.schedule == "linear":
+            return self.learning_rate * ((self.steps - updates) / length)
+        return self.learning_rate * (0.5 * (1 + math.cos(math.pi * ((updates - self.warm_up_steps) / length))))
 
     @property
     def is_plain(self) -> bool:
@@ -155,6 +203,7 @@ AHEAD = "ahead"
 """The optimizer state key for η μ (learning rate times momentum) of the last Nesterov step."""
 
 _SKIPPED = "skipped"  # The key in Adam's state for the number of steps that each parameter has skipped.
+_UPDATES = "updates"  # The state key for the position of a schedule in steps.
 
 
 @dataclass(frozen=True)
@@ -190,15 +239,16 @@ class FlatOptimizer:
         self._sizes = [shape.numel() for shape in self._shapes]
         self._length = length or partial(compute_total_norm, self._sizes)
         self._optimizer = _optimizer(rule, weights)
-        self._scheduler = _scheduler(rule, self._optimizer)
+        self._scheduler = None if rule.is_per_update else _scheduler(rule, self._optimizer)
         self._epoch = 0
+        self._set_updates(0)
         # The compiled SGD kernel is faster than torch's, but rounds differently.
         self._compiled = self.has_cheap_step and not rule.is_plain and weights.is_cpu and get_matmul_backend() != PLAIN
         self._set_momentum()
 
     @property
     def learning_rate(self) -> float:
-        """The current learning rate."""
+        """The learning rate of the next update."""
         return float(self._optimizer.param_groups[0]["lr"])
 
     @property
@@ -225,9 +275,10 @@ class FlatOptimizer:
     def momentum(self) -> Momentum | None:
         """The SGD momentum state for fused update kernels, or None if they do not support this optimizer.
 
-        They support only SGD without Nesterov momentum or gradient clipping.
+        They support only SGD without Nesterov momentum, gradient clipping or a schedule in steps.
         """
-        return self._get_sgd_state() if self.has_cheap_step and self._rule.clip_norm is None else None
+        is_supported = self.has_cheap_step and self._rule.clip_norm is None and not self._rule.is_per_update
+        return self._get_sgd_state() if is_supported else None
 
     def _get_sgd_state(self) -> Momentum:
         state = self._optimizer.state[self._weights]
@@ -246,6 +297,19 @@ class FlatOptimizer:
             skip: Indices of parameters that have no gradient. As in torch, neither they nor their state change. This
                 needs the parameters' shapes.
         """
+        self._update(gradient, skip)
+        self.advance_step()
+
+    def advance_step(self) -> None:
+        """Advance a schedule in steps by one update. `step` does this, so call it only for a step that is left out."""
+        self._set_updates(self._updates + 1)
+
+    def _set_updates(self, updates: int) -> None:
+        self._updates = updates
+        if self._rule.is_per_update:
+            self._optimizer.param_groups[0]["lr"] = self._rule.compute_rate(updates)
+
+    def _update(self, gradient: Tensor, skip: Sequence[int]) -> None:
         skip = skip if len(self._shapes) > 1 else ()
         if self._weights.is_meta:
             if self._rule.clip_norm is not None:
@@ -326,6 +390,7 @@ class FlatOptimizer:
         if self._weights.is_meta or rule.name != "sgd" or rule.momentum or rule.early_momentum or rule.clip_norm:
             return False
         torch._foreach_add_(weights, gradients, alpha=-self.learning_rate)
+        self.advance_step()
         return True
 
     def without_look_ahead(self) -> Tensor:
@@ -341,7 +406,7 @@ class FlatOptimizer:
     def preview_step(self, gradient: Tensor) -> Tensor:
         """Return the flat weights that a step with `gradient` would produce, without changing the optimizer.
 
-        Schedules are ignored: the step uses the settings of the first epoch.
+        Schedules in epochs are ignored: the step uses the settings of the first epoch.
         """
         weights = self._weights.clone()
         trial = FlatOptimizer(self._rule, weights, self._shapes, self._length)
@@ -362,7 +427,7 @@ class FlatOptimizer:
             # Older torch releases warn about a call that their own SequentialLR makes.
             warnings.filterwarnings("ignore", "The epoch parameter in `scheduler.step", UserWarning)
             while self._epoch < epoch:
-                if self._epoch < self._rule.length:  # A cosine schedule would rise again after its end.
+                if self._scheduler and self._epoch < self._rule.length:  # A cosine would rise again after its end.
                     self._scheduler.step()
                 self._epoch += 1
         self._set_momentum()
@@ -372,13 +437,17 @@ class FlatOptimizer:
 
         They may be absent before the first step.
         """
-        return dict(self._optimizer.state.get(self._weights, {}))
+        position = {_UPDATES: torch.tensor(self._updates, device="cpu")} if self._rule.is_per_update else {}
+        return dict(self._optimizer.state.get(self._weights, {})) | position
 
     def restore(self, state: dict[str, Tensor]) -> None:
         """Load optimizer state that the method `state` returned, copying it to the right device.
 
-        Use `advance` to restore the schedule.
+        Use `advance` to restore a schedule in epochs.
         """
+        if _UPDATES in state:
+            self._set_updates(int(state[_UPDATES]))
+        state = {name: tensor for name, tensor in state.items() if name != _UPDATES}
         if state:
             self._optimizer.state[self._weights] = {
                 name: self._copy_state_tensor(name, tensor) for name, tensor in state.items()

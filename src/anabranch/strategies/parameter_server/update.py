@@ -24,6 +24,7 @@ class Descend:
     rule: Rule
 
     def __post_init__(self) -> None:
+        _check_schedule(self.rule)
         if self.rule.decay != "all":
             raise UsageError(
                 f"{flag('decay')} {self.rule.decay} requires workers that update their own weights, but this strategy "
@@ -56,10 +57,19 @@ class Put:
 Update = Descend | Add | Put
 
 
+def _check_schedule(rule: Rule) -> None:
+    if rule.is_per_update:
+        raise UsageError(
+            "A learning rate schedule in steps requires workers that step together, but this strategy uses a "
+            f"parameter server. Use a schedule in epochs, or a synchronous strategy such as {flag('strategy')} allreduce."
+        )
+
+
 class RateSchedule:
     """The learning-rate schedule of an optimizer, for code that applies the update without an optimizer object."""
 
     def __init__(self, rule: Rule) -> None:
+        _check_schedule(rule)
         self._optimizer = FlatOptimizer(rule, torch.zeros(0))
 
     def at(self, epoch: int) -> float:
