@@ -23,7 +23,8 @@ from torch.nn import functional as F
 from torch.utils.benchmark import Timer
 
 import anabranch
-from anabranch.experiments.papers.douillard.trials import BYTES, Decoder, cross_entropy
+from anabranch.experiments.papers.douillard.trials import cross_entropy
+from anabranch.models.transformer import BYTES, Decoder
 from anabranch.objectives.numerics import Numerics
 from harness.networks import BATCH, MOMENTUM, build
 

@@ -35,13 +35,8 @@ from torch import Tensor
 
 import anabranch
 from anabranch.comm.base import VirtualTime, get_virtual_time
-from anabranch.experiments.papers.douillard.trials import (
-    Decoder,
-    Windows,
-    cross_entropy,
-    load_stdlib_corpus,
-    make_even_windows,
-)
+from anabranch.experiments.papers.douillard.trials import Windows, cross_entropy, load_stdlib_corpus, make_even_windows
+from anabranch.models.transformer import Decoder
 from anabranch.simulation.cluster import Cluster, Link, load_cluster
 from anabranch.strategies import Hosting
 from anabranch.strategies.catalogue import find, strategy

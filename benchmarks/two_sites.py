@@ -17,13 +17,8 @@ from pathlib import Path
 import torch
 
 import anabranch
-from anabranch.experiments.papers.douillard.trials import (
-    Decoder,
-    Windows,
-    cross_entropy,
-    load_stdlib_corpus,
-    make_even_windows,
-)
+from anabranch.experiments.papers.douillard.trials import Windows, cross_entropy, load_stdlib_corpus, make_even_windows
+from anabranch.models.transformer import Decoder
 from anabranch.strategies import strategy
 from anabranch.utils.launch_info import count_mpi_ranks
 from harness.rig import Rig

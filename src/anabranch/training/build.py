@@ -24,6 +24,7 @@ from anabranch.objectives.numerics import FLOAT32, Numerics
 from anabranch.seeding import derive_seed, generator, private_generators
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import ModelOptions
+from anabranch.training.language import build_language_model, resolve_language_model
 from anabranch.training.model_checks import check_user_module, reshape_for_module
 from anabranch.utils.imports import ImportOption, import_callable, wrap_user_exception
 from anabranch.utils.torch_modes import default_modes
@@ -123,6 +124,8 @@ def resolve_model(model: ModelDescription, dataset: Dataset, behavior: Behavior 
     """Check that the model's sizes fit `dataset`, and return its description with any missing sizes filled in."""
     if model.is_convolutional:
         return resolve_cnn(model, dataset)
+    if model.is_language_model:
+        return resolve_language_model(model)
     if not model.is_built_in:
         return model
     model = replace(model, sizes=model.sizes or _default_sizes(model, dataset, behavior))
@@ -179,6 +182,8 @@ def build_unchecked_model(options: ModelOptions, seed: int, numerics: Numerics, 
     if options.description.is_built_in:
         return build_network(options, seed, numerics, encoding)
     with private_generators(derive_seed(_MODEL_SEED, seed)), default_modes():
+        if options.description.is_language_model:
+            return build_language_model(options.description).to(numerics.weight_dtype)
         return _call_model_factory(options.model).to(numerics.weight_dtype)
 
 

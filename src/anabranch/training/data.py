@@ -21,6 +21,7 @@ from anabranch.objectives.outputs import append_sample_weights
 from anabranch.training.build import build_unchecked_model
 from anabranch.training.config.schema import Config
 from anabranch.training.input_types import make_id_finder
+from anabranch.training.language import load_text_data
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.formatting import COLUMNS, split_names, wrap_lines
 from anabranch.utils.status import logger
@@ -31,6 +32,9 @@ def load_data(config: Config, data_note: DataRecord | None = None) -> Dataset:
 
     When a run is resumed, `data_note` is the record of the data that it started with.
     """
+    if config.model.description.is_language_model:
+        log_dataset(dataset := load_text_data(config, config.data.data))
+        return dataset
     options, held_out_fraction = config.data, config.monitored_fraction
     dataset = load(
         options.data,
@@ -61,8 +65,8 @@ def make_config_id_finder(config: Config, data_note: DataRecord | None) -> FindI
 
 def with_validation(dataset: Dataset, config: Config) -> Dataset:
     """Split a validation set off the training set if the run needs one to stop early or to select an epoch."""
-    if not (fraction := config.monitored_fraction):
-        return dataset
+    if not (fraction := config.monitored_fraction) or config.model.description.is_language_model:
+        return dataset  # `load_text_data` has already held out consecutive text.
     split_dataset = with_validation_split(dataset, fraction, config.training.seed)
     logger.info(
         f"Holding out {len(split_dataset.validation or ()):,} training examples to choose when to stop or which epoch "

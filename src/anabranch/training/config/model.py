@@ -1,11 +1,18 @@
 """Parsing of the `--model` option."""
 
 import difflib
-from dataclasses import dataclass, field, replace
+import os
+import re
+import sys
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field, replace
+from importlib.machinery import PathFinder
+from pathlib import Path
 
 from anabranch.errors import UsageError, flag
 from anabranch.models.convolutional import Convolutional
 from anabranch.models.convolutional.catalogue import ARCHITECTURES
+from anabranch.utils.fields import DefaultFloat
 from anabranch.utils.imports import is_import_path
 
 PYTHON_OBJECT_PREFIX = "python:"
@@ -14,33 +21,74 @@ PYTHON_OBJECT_PREFIX = "python:"
 LAYERED = ("dbn", "mlp")
 _MAX_UNITS = 999_999_999
 
+_LANGUAGE_TRAINING: dict[str, dict[str, float | str]] = {
+    "gpt": {"optimizer": "adamw", "learning_rate": DefaultFloat(0.001), "epochs": 5},
+    "hf": {"optimizer": "adamw", "learning_rate": DefaultFloat(5e-5), "epochs": 3},  # As in transformers' Trainer.
+}
+_LANGUAGE_BATCH = {"gpt": 16, "hf": 8}
+
+
+@dataclass(frozen=True)
+class TransformerSizes:
+    """The sizes in the name of a language model, as in `gpt:layers=2,width=64`. None means not specified."""
+
+    layers: int | None = None
+    width: int | None = None
+    heads: int | None = None
+    context: int | None = None
+
+    @property
+    def specified(self) -> dict[str, int]:
+        """The sizes that are not None, by name."""
+        return {name: size for name, size in asdict(self).items() if size is not None}
+
+    def with_defaults(self, defaults: "TransformerSizes") -> "TransformerSizes":
+        """Return a copy that takes its unspecified sizes from `defaults`."""
+        return replace(defaults, **self.specified)
+
+    def __str__(self) -> str:
+        return ",".join(f"{name}={size}" for name, size in self.specified.items())
+
 
 @dataclass(frozen=True)
 class ModelDescription:
     """The parsed value of the `--model` option.
 
     Attributes:
-        kind: "dbn", "mlp", the name of a convolutional architecture, "function" for a user's function that returns a
-            module, or "object" for a module passed from Python.
+        kind: "dbn", "mlp", the name of a convolutional architecture, "gpt" or "hf" for a language model, "function"
+            for a user's function that returns a module, or "object" for a module passed from Python.
         sizes: Layer sizes of a DBN or an MLP, input first. Empty if they are to be inferred from the data.
-        name: Import path (module:function) of a function, or class name of an object.
+        name: Import path (module:function) of a function, class name of an object, or hub name or folder of a
+            Hugging Face model.
         network: Input shape and layers of a convolutional network, as far as they are known. For an architecture with
             fixed layers, only the output layer is listed.
+        transformer: Sizes of a language model. A Hugging Face model has only a context length.
     """
 
     kind: str
     sizes: tuple[int, ...] = ()
     name: str = ""
     network: Convolutional = field(default_factory=Convolutional)
+    transformer: TransformerSizes = TransformerSizes()
 
     @classmethod
     def parse(cls, text: str) -> "ModelDescription":
-        """Parse a value such as dbn, mlp:784-500-10, cnn:28x28-conv32@5-max2-10, module:function or python:Class."""
+        """Parse a value such as dbn, mlp:784-500-10, cnn:28x28-conv32@5-max2-10, gpt, hf:NAME or module:function."""
         kind, _, rest = text.partition(":")
         if kind in LAYERED:
             return cls(kind, _parse_sizes(text, rest) if rest else ())
         if kind in ARCHITECTURES:
             return cls(kind, network=_parse_network(text, rest))
+        if kind == "gpt" and not rest.isidentifier():  # gpt:build is a function in the user's gpt.py.
+            return cls(kind, transformer=_parse_transformer(text, rest, "gpt:layers=4,width=128,heads=4,context=128"))
+        if kind == "hf" and not (rest.isidentifier() and _has_user_module(kind)):
+            name, sizes = re.split(r",(?=\w+=)|$", rest, maxsplit=1)
+            if not name:
+                raise UsageError(
+                    f"{flag('model')} {text} names no model. Add a hub name or a folder, as in "
+                    "hf:distilbert/distilgpt2."
+                )
+            return cls(kind, name=name, transformer=_parse_transformer(text, sizes, f"hf:{name},context=128"))
         if text.startswith(PYTHON_OBJECT_PREFIX):
             return cls("object", name=rest)
         if kind == "rbm":
@@ -51,8 +99,28 @@ class ModelDescription:
 
     @property
     def is_built_in(self) -> bool:
-        """Whether the model is a built-in architecture rather than a user's module."""
+        """Whether the model is a built-in DBN, MLP or CNN. Any other model is trained like a user's module."""
         return self.kind in (*LAYERED, *ARCHITECTURES)
+
+    @property
+    def is_language_model(self) -> bool:
+        """Whether the model is `gpt` or `hf:NAME`, which learn to predict the next token of a text file."""
+        return self.kind in _LANGUAGE_TRAINING
+
+    @property
+    def training_defaults(self) -> Mapping[str, float | str]:
+        """The training options for which this kind of model has its own defaults."""
+        return ARCHITECTURES[self.kind].training if self.is_convolutional else _LANGUAGE_TRAINING.get(self.kind, {})
+
+    @property
+    def max_default_batch(self) -> int | None:
+        """The largest default batch size of a language model, whose examples are long. None for other models."""
+        return _LANGUAGE_BATCH.get(self.kind)
+
+    def with_absolute_folder(self) -> "ModelDescription":
+        """Return a copy that names the folder of a Hugging Face model, if it has one, by its absolute path."""
+        folder = os.path.expanduser(self.name)  # noqa: PTH111 - Path raises for an unknown user
+        return replace(self, name=str(Path(folder).resolve())) if self.kind == "hf" and Path(folder).is_dir() else self
 
     @property
     def is_convolutional(self) -> bool:
@@ -72,18 +140,26 @@ class ModelDescription:
     def matches(self, other: "ModelDescription") -> bool:
         """Return whether `other` describes the same model. Sizes that this description omits match any value."""
         shape, layers = self.network.shape or other.network.shape, self.network.layers or other.network.layers
-        return replace(self, sizes=self.sizes or other.sizes, network=Convolutional(shape, layers)) == other
+        completed = replace(
+            self,
+            sizes=self.sizes or other.sizes,
+            network=Convolutional(shape, layers),
+            transformer=self.transformer.with_defaults(other.transformer),
+        )
+        return other in (completed, completed.with_absolute_folder())
 
     def __str__(self) -> str:
         if self.kind == "object":
             return f"{PYTHON_OBJECT_PREFIX}{self.name}"
-        layers = "-".join(map(str, self.sizes)) or str(self.network)
+        if self.kind == "hf":
+            return ",".join(filter(None, [f"hf:{self.name}", str(self.transformer)]))
+        layers = "-".join(map(str, self.sizes)) or str(self.transformer) or str(self.network)
         return self.name or ":".join([self.kind, *([layers] if layers else [])])
 
 
 def _unknown_model_message(name: str) -> str:
     """Return the error message for a `--model` value that is neither built in nor of the form module:function."""
-    built_in = [*LAYERED, *ARCHITECTURES]
+    built_in = [*LAYERED, *ARCHITECTURES, "gpt"]
     # A high cutoff catches typos but not other architectures: resnet18 is not a misspelling of lenet5.
     close_matches = difflib.get_close_matches(name.lower(), built_in, n=1, cutoff=0.65)
     hint = f" Did you mean '{close_matches[0]}'?" if close_matches and not name.endswith(".py") else ""
@@ -93,6 +169,28 @@ def _unknown_model_message(name: str) -> str:
         f"module:function, where the function returns a torch.nn.Module: {flag('model')} {module}:build calls build() "
         f"in {module}.py."
     )
+
+
+def _has_user_module(name: str) -> bool:
+    """Return whether `--model NAME:function` would find the module `name`, without importing it."""
+    spec = PathFinder.find_spec(name, [str(Path.cwd()), *sys.path])
+    return name in sys.modules or (spec is not None and spec.origin is not None)  # A plain folder has no origin.
+
+
+def _parse_transformer(model: str, text: str, example: str) -> TransformerSizes:
+    """Parse sizes such as `layers=2,width=64`. Only the sizes that occur in `example` are valid."""
+    names, sizes = re.findall(r"(\w+)=\d+", example), dict[str, int]()
+    for entry in text.split(",") if text else ():
+        name, _, size = entry.strip().partition("=")
+        if name not in names or name in sizes or not re.fullmatch(r"[1-9][0-9]{0,8}", size):
+            raise UsageError(
+                f"Invalid size '{entry}' in {flag('model')} {model}. Give each size at most once, as a positive "
+                f"integer: {example}."
+            )
+        sizes[name] = int(size)
+    if sizes.get("context") == 1:
+        raise UsageError(f"{flag('model')} {model} leaves no next token to predict. Use a context of 2 or more.")
+    return TransformerSizes(**sizes)
 
 
 def _parse_network(model: str, text: str) -> Convolutional:

@@ -15,12 +15,13 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional as F
 from torch.utils.data import Dataset
 
 from anabranch.api.fit import fit
 from anabranch.comm.simulated import SimulatedCommunicator, SimulatedWorld
+from anabranch.models.transformer import Decoder
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.simulation.cluster import Cluster, Failure, Link, NetworkCosts, Pace, Placement, Straggling, load_cluster
 from anabranch.simulation.cost_wrappers import ChargedObjective, TimingOnlyObjective
@@ -29,58 +30,6 @@ from anabranch.strategies import FixedEpochs, Shard, Task, strategy
 from anabranch.strategies.declaration import capabilities_of
 from anabranch.training.run_directory import SweepDirectory
 from anabranch.utils.files import make_folder, write_json
-
-BYTES = 256
-INIT_STD = 0.02  # standard deviation of the initial weights
-
-
-class Decoder(nn.Module):
-    """Pre-norm transformer that maps bytes [batch, time] to next-byte logits [batch, time, 256].
-
-    Args:
-        width: Size of the residual stream.
-        layers: Number of transformer blocks.
-        heads: Number of attention heads.
-        length: Maximum sequence length in bytes.
-    """
-
-    def __init__(self, width: int, layers: int, heads: int, length: int) -> None:
-        super().__init__()
-        self.bytes, self.places = nn.Embedding(BYTES, width), nn.Embedding(length, width)
-        self.layers = nn.Sequential(*(Layer(width, heads) for _ in range(layers)))
-        self.norm, self.top = nn.LayerNorm(width), nn.Linear(width, BYTES, bias=False)
-        for name, parameter in self.named_parameters():
-            if parameter.dim() > 1:
-                # Residual projections are scaled down with depth (Radford et al. 2019).
-                nn.init.normal_(
-                    parameter, std=INIT_STD / (2 * layers) ** 0.5 if name.endswith("out.weight") else INIT_STD
-                )
-
-    def forward(self, x: Tensor) -> Tensor:
-        """Return the next-byte logits for the int64 input `x` of shape [batch, time]."""
-        stream = self.bytes(x) + self.places(torch.arange(x.shape[1], device=x.device))
-        logits: Tensor = self.top(self.norm(self.layers(stream)))
-        return logits
-
-
-class Layer(nn.Module):
-    """Transformer block: causal self-attention and an MLP, each with a residual connection."""
-
-    def __init__(self, width: int, heads: int) -> None:
-        super().__init__()
-        self.heads = heads
-        self.attention_norm, self.perceptron_norm = nn.LayerNorm(width), nn.LayerNorm(width)
-        self.queries_keys_values, self.attention_out = nn.Linear(width, 3 * width), nn.Linear(width, width)
-        self.perceptron_in, self.perceptron_out = nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
-
-    def forward(self, stream: Tensor) -> Tensor:
-        """Apply the block to a residual stream of shape [batch, time, width]."""
-        batch, time, width = stream.shape
-        qkv = self.queries_keys_values(self.attention_norm(stream))
-        q, k, v = qkv.view(batch, time, 3, self.heads, -1).permute(2, 0, 3, 1, 4)
-        attended = F.scaled_dot_product_attention(q, k, v, is_causal=True)
-        stream = stream + self.attention_out(attended.transpose(1, 2).reshape(batch, time, width))
-        return torch.add(stream, self.perceptron_out(F.gelu(self.perceptron_in(self.perceptron_norm(stream)))))
 
 
 def cross_entropy(logits: Tensor, targets: Tensor) -> Tensor:

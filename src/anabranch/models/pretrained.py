@@ -1,0 +1,195 @@
+"""Loading of causal language models and their tokenizers from the Hugging Face hub or from a folder.
+
+A model's files are treated as data: none of its code is run, and its weights are read only from safetensors files.
+"""
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from anabranch.data.formats.plain_text import iter_text_chunks
+from anabranch.errors import AnabranchError, UsageError, flag
+from anabranch.utils.formatting import format_name_list
+from anabranch.utils.notices import notice
+
+HF_INSTALL_COMMAND = "pip install 'anabranch[hf]'"
+_WEIGHTS, _INDEX = "model.safetensors", "model.safetensors.index.json"
+_MAX_REASON = 300  # Some errors of transformers list every architecture.
+
+
+class PretrainedTokenizer:
+    """The tokenizer of the Hugging Face model `name`.
+
+    Attributes:
+        inner: The tokenizer object of transformers.
+    """
+
+    unit = "token"
+
+    def __init__(self, name: str) -> None:
+        config = load_config(name)
+        self._name, self._vocabulary = name, config.get_text_config().vocab_size
+        with _loading(name, "the tokenizer") as transformers:
+            self.inner = transformers.AutoTokenizer.from_pretrained(name, config=config, trust_remote_code=False)
+        # Without tokenizer files, transformers creates a tokenizer that has only special tokens.
+        if len(self.inner) <= len(set(self.inner.all_special_ids)):
+            raise UsageError(f"hf:{name} has no tokenizer. Add one with tokenizer.save_pretrained(folder).")
+
+    def encode(self, content: bytes, name: str) -> Tensor:
+        chunks = [
+            torch.tensor(self.inner(chunk, add_special_tokens=False, verbose=False)["input_ids"], dtype=torch.int64)
+            for chunk in iter_text_chunks(content, name)
+        ]
+        tokens = torch.cat([torch.empty(0, dtype=torch.int64), *chunks])
+        if len(tokens) and (largest := int(tokens.max())) >= self._vocabulary:
+            raise UsageError(
+                f"The tokenizer of hf:{self._name} produces the token {largest:,}, but the model has only "
+                f"{self._vocabulary:,} tokens. Save the model with its own tokenizer."
+            )
+        if self.inner.unk_token_id not in (None, self.inner.eos_token_id) and (
+            unknown := int((tokens == self.inner.unk_token_id).sum())
+        ):
+            notice(f"{unknown:,} of the {len(tokens):,} tokens of {name} are unknown to the tokenizer.")
+        return tokens
+
+    def decode(self, tokens: list[int]) -> str:
+        return str(self.inner.decode(tokens))
+
+
+def load_config(name: str) -> Any:
+    """Return the transformers configuration of the model `name`, after checking that it is a causal language model."""
+    if name.startswith(("/", ".", "~")) and not Path(name).is_dir():
+        raise UsageError(f"The model folder {name} does not exist. Pass a folder that save_pretrained wrote.")
+    with _loading(name, "the configuration") as transformers:
+        config = transformers.AutoConfig.from_pretrained(name, trust_remote_code=False)
+        if config.is_encoder_decoder or type(config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
+            raise _not_causal_error(name, config)
+    if getattr(config, "quantization_config", None):
+        raise UsageError(f"hf:{name} is quantized, so its weights cannot be trained. Use the unquantized model.")
+    # These settings can name kernels on the hub, which transformers would download and run.
+    config._attn_implementation = config._experts_implementation = None
+    return config
+
+
+def get_max_context(name: str) -> int | None:
+    """Return the largest number of tokens that the model `name` takes, or None if it states no limit."""
+    limit = getattr(load_config(name).get_text_config(), "max_position_embeddings", None)
+    return limit if isinstance(limit, int) and limit > 0 else None
+
+
+def load_causal_model(name: str) -> nn.Module:
+    """Load the causal language model `name` with float32 weights, in training mode."""
+    config = load_config(name)
+    with _loading(name, "the weights") as transformers:
+        _check_safetensors(name, config, transformers)
+        model, report = transformers.AutoModelForCausalLM.from_pretrained(
+            name,
+            config=config,
+            dtype=torch.float32,
+            trust_remote_code=False,
+            use_safetensors=True,
+            output_loading_info=True,
+        )
+        if not _is_causal(model):
+            raise _not_causal_error(name, config)
+    if missing := sorted(report["missing_keys"]):
+        notice(f"hf:{name} has no weights for {format_name_list(missing)}, which start from random values.")
+    trainable: nn.Module = model.train()
+    return trainable
+
+
+def save_pretrained(model: Any, tokenizer: PretrainedTokenizer, folder: Path) -> None:
+    """Write `model` and `tokenizer` to `folder`, in the format that `from_pretrained` reads."""
+    with _quiet_transformers():
+        model.save_pretrained(folder)
+        tokenizer.inner.save_pretrained(folder)
+
+
+def _check_safetensors(name: str, config: Any, transformers: Any) -> None:
+    """Raise unless every weight file that transformers would open for the model `name` is a safetensors file.
+
+    `use_safetensors=True` is not enough: an index, an adapter or the configuration can still point to a pickle, and a
+    hub model without safetensors would be sent to a conversion service.
+    """
+
+    def find(file: str) -> str | None:
+        path: str | None = transformers.utils.cached_file(name, file, _raise_exceptions_for_missing_entries=False)
+        return path
+
+    if find("adapter_config.json"):
+        raise UsageError(f"hf:{name} contains an adapter. Merge it into its base model with merge_and_unload first.")
+    if explicit := getattr(config, "transformers_weights", None):
+        raise UsageError(f"hf:{name} keeps its weights in {explicit}. Save them as {_WEIGHTS} with save_pretrained.")
+    if find(_WEIGHTS):
+        return
+    shards = json.loads(Path(index).read_bytes())["weight_map"].values() if (index := find(_INDEX)) else ()
+    if not shards or not all(shard.endswith(".safetensors") for shard in shards):
+        raise UsageError(
+            f"hf:{name} has no {_WEIGHTS}. Other weight files are not loaded, because a pickle can execute arbitrary "
+            "code. If you trust the model, load it yourself and save it with save_pretrained."
+        )
+
+
+def _is_causal(model: nn.Module) -> bool:
+    """Return whether a prediction is independent of later tokens.
+
+    transformers also loads encoders such as BERT as causal models, which then read the token that they are to predict.
+    """
+    with torch.no_grad():
+        first, second = (model(torch.tensor([[3, 4, last]])).logits[0, :2] for last in (5, 6))
+    return torch.allclose(first, second, rtol=0, atol=1e-5 * float(first.abs().max()))
+
+
+def _not_causal_error(name: str, config: Any) -> UsageError:
+    return UsageError(
+        f"hf:{name} ({config.model_type}) is not a causal language model. Use a model such as "
+        "hf:distilbert/distilgpt2, or pass this one to anabranch.fit as a module."
+    )
+
+
+@contextmanager
+def _loading(name: str, part: str) -> Iterator[Any]:
+    """Yield the transformers package, and convert its errors while it loads `part` of the model `name`."""
+    with _quiet_transformers() as transformers:
+        try:
+            yield transformers
+        except (AnabranchError, MemoryError):
+            raise
+        except Exception as error:  # The hub client, the parsers and the architectures share no exception type.
+            if "trust_remote_code" in str(error):
+                raise UsageError(
+                    f"hf:{name} needs its own Python code, which is never run. If you trust that code, load the model "
+                    "yourself and pass it to anabranch.fit."
+                ) from error
+            reason = (str(error).strip().splitlines() or [type(error).__name__])[0][:_MAX_REASON].rstrip(".")
+            hint = f" To call {name}() in your own hf.py, run in its directory." if name.isidentifier() else ""
+            raise UsageError(
+                f"Cannot load {part} of hf:{name} ({reason}). Pass the name of a model on the Hugging Face hub, or a "
+                f"folder that save_pretrained wrote.{hint}"
+            ) from error
+
+
+@contextmanager
+def _quiet_transformers() -> Iterator[Any]:
+    """Yield the transformers package with its progress bars and warnings off, since every rank would print them."""
+    try:
+        import transformers
+    except ImportError as error:
+        raise UsageError(
+            f"{flag('model')} hf:NAME requires the package transformers. Install it with: {HF_INSTALL_COMMAND}"
+        ) from error
+    logging: Any = transformers.utils.logging
+    verbosity, has_bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
+    logging.set_verbosity_error()
+    logging.disable_progress_bar()
+    try:
+        yield transformers
+    finally:
+        logging.set_verbosity(verbosity)
+        if has_bars:
+            logging.enable_progress_bar()
