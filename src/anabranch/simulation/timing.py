@@ -34,6 +34,7 @@ from anabranch.training.supervise import supervised_seed
 from anabranch.training.trainer import Trainer
 from anabranch.training.workload import RunPhases, Summary, Workload
 from anabranch.types import Batch, Step
+from anabranch.utils.imports import wrap_user_exception
 
 
 def simulate_layer_outputs(run: ResolvedRun, task: str, comm: Communicator, shard: Shard) -> Shard:
@@ -255,7 +256,16 @@ class TimingPhases(ResolvedPhases):
             seed = layer_seed(plan, number, shard.rank) if pretrains else supervised_seed(plan.seed, shard.rank)
             objective = self._backend.wrap_objective(self._make_objective(task_name), task_name, comm)
             task = Task(objective, shard, plan.stopping, seed=seed, name=task_name, monitor=self.timekeeper)
-            run_task(plan.strategy, task, comm, self.timekeeper)
+            try:
+                run_task(plan.strategy, task, comm, self.timekeeper)
+            except (RuntimeError, TypeError) as error:
+                if "meta" not in str(error).lower():
+                    raise
+                failure = wrap_user_exception(f"The strategy {type(plan.strategy).__name__}", error)
+                raise UsageError(
+                    f"{failure.marked} With {flag('timing_only')}, tensors have shapes but no values. Skip reading "
+                    f"them if `tensor.is_meta`, or remove {flag('timing_only')}."
+                ) from error
             if self._replica.size > 1:
                 shard = simulate_layer_outputs(run, task_name, self._replica, shard)
 
