@@ -21,7 +21,6 @@ from anabranch.comm.mapped import get_machine_id, open_shared
 from anabranch.comm.reduce import SharedReducer, reduce_in_order
 from anabranch.comm.torch.group import (
     GlooReducer,
-    ProcessGroup,
     Rendezvous,
     as_bytes,
     disconnect,
@@ -98,7 +97,7 @@ class _ProcessState:
         machines: Machine ID of each global rank.
         start_time: Monotonic time at creation.
         blocked_seconds: Seconds spent blocked in communication.
-        groups: Open Gloo groups, which are disconnected after a failure.
+        communicators: Communicators that hold a Gloo group.
     """
 
     rendezvous: Rendezvous | None
@@ -106,7 +105,7 @@ class _ProcessState:
     machines: tuple[int, ...] = (0,)
     start_time: float = field(default_factory=time.monotonic)
     blocked_seconds: float = 0.0
-    groups: WeakSet[ProcessGroup] = field(default_factory=WeakSet)
+    communicators: WeakSet["TorchCommunicator"] = field(default_factory=WeakSet)
 
 
 def _translate_errors(
@@ -155,7 +154,7 @@ class TorchCommunicator:
         if self.size > 1:
             assert process.rendezvous is not None
             self._group = make_group(process.rendezvous, name, rank, self.size)
-            process.groups.add(self._group)
+            process.communicators.add(self)
             self._reducer, self._shared = GlooReducer(self._group), SharedReducer(self)
 
     @classmethod
@@ -188,6 +187,7 @@ class TorchCommunicator:
         self.barrier()
         if self._process.router:
             self._process.router.close()
+        self._destroy_groups()
 
     def fail(self, reason: str) -> str:
         """Notify the other ranks of a failure, disconnect, and return the failure message.
@@ -195,9 +195,20 @@ class TorchCommunicator:
         The message is `reason`, or another rank's message if `reason` is empty.
         """
         first_reason = self._process.router.fail(reason) if self._process.router else reason
-        for group in self._process.groups:
-            disconnect(group)
+        for comm in self._process.communicators:
+            disconnect(comm._group)
+        self._destroy_groups()
         return first_reason
+
+    def _destroy_groups(self) -> None:
+        """Destroy the Gloo groups of all communicators in this process, which waits for their worker threads.
+
+        A worker thread frees a collective's tensors after it has reported completion, and needs the GIL to do so. If
+        the interpreter has begun to exit by then, the process aborts.
+        """
+        while self._process.communicators:
+            comm = self._process.communicators.pop()
+            del comm._group, comm._reducer
 
     def clock(self) -> float:
         """Return the wall-clock seconds since this process created its initial communicator."""
