@@ -9,7 +9,7 @@ from pathlib import Path
 from anabranch.utils.formatting import escape_unprintable, shell_quote
 from anabranch.utils.option_names import to_standard_name, to_standard_value
 
-_OPTION = re.compile("\0([a-z_]+)(?:=([^\0]*))?\0")  # written by `flag`; paths and arguments cannot contain NUL
+_OPTION = re.compile(r"\0(\w+)(?:=([^\0]*))?\0")  # written by `flag`; paths and arguments cannot contain NUL
 _RESUME = "resume"  # takes a directory on the command line, but True in Python
 
 

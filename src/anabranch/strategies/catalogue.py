@@ -9,7 +9,15 @@ from typing import Any
 from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.optim import Rule
 from anabranch.strategies.base import Strategy
-from anabranch.strategies.declaration import Capabilities, capabilities_of, declaration_of, declared_flags, hosting_of
+from anabranch.strategies.declaration import (
+    FIELD_PREFIX,
+    Capabilities,
+    capabilities_of,
+    declaration_of,
+    declared_flags,
+    find_custom_fields,
+    hosting_of,
+)
 from anabranch.strategies.parameter_server.hosting import Hosting
 from anabranch.utils.fields import to_stored_options
 from anabranch.utils.imports import ImportOption, import_callable, is_import_path, wrap_user_exception
@@ -93,8 +101,9 @@ def inspect_strategy(user_strategy: UserStrategy) -> Capabilities:
 def _inspect_factory(factory: Callable[..., Strategy], name: str) -> Capabilities:
     """Infer the `Capabilities` of a user-defined strategy from the signature of its class or factory function.
 
-    The factory receives the optimizer settings if it has a parameter `rule`, the options that it declares, and any
-    built-in options that match its parameter names. Its other parameters keep their defaults.
+    The factory receives the optimizer settings if it has a parameter `rule`, the options that it declares, its
+    fields of simple types, and any built-in options that match its parameter names. Its other parameters keep their
+    defaults.
     """
     try:
         parameters = set(inspect.signature(factory).parameters)
@@ -103,6 +112,13 @@ def _inspect_factory(factory: Callable[..., Strategy], name: str) -> Capabilitie
     known_flags = {flag for entry in CATALOGUE.values() for flag in entry.takes}
     takes = {flag: field for flag, field in declared_flags(factory).items() if field in parameters}
     takes |= {flag: flag for flag in sorted(known_flags & parameters)}
+    is_built_in = any(entry.kind is factory for entry in CATALOGUE.values())
+    custom_fields = () if is_built_in else tuple(f for f in find_custom_fields(factory) if f.option.name in parameters)
+    # The command line chooses between the two spellings, because only it knows which names are taken.
+    for field in custom_fields:
+        if field.flag != "hosting":  # that key says that the strategy has parameter servers
+            takes.setdefault(field.flag, field.option.name)
+        takes.setdefault(FIELD_PREFIX + field.flag, field.option.name)
     return replace(
         declaration_of(factory) or Capabilities(takes),  # a built-in class may be passed too
         takes=takes,
@@ -112,6 +128,7 @@ def _inspect_factory(factory: Callable[..., Strategy], name: str) -> Capabilitie
         name="",
         summary="",
         kind=None,
+        custom_fields=custom_fields,
     )
 
 
@@ -163,7 +180,7 @@ def make_strategy(
     for option, value in options.items():
         if option not in capabilities.takes:
             raise _unsupported_option(option, value, name)
-    arguments = {capabilities.takes[option]: value for option, value in options.items()}
+    arguments = _to_arguments(capabilities, options, name)
     if capabilities.kind is not None:
         return capabilities.make(rule, **arguments)
     if capabilities.ruled:
@@ -175,6 +192,23 @@ def make_strategy(
         if isinstance(user_strategy, type)
         else user_strategy
     )
+
+
+def _to_arguments(capabilities: Capabilities, options: Mapping[str, Any], name: str) -> dict[str, Any]:
+    """Convert `options`, by flag, to arguments of the strategy's constructor, and validate those of a user's class."""
+    flags: dict[str, str] = {}
+    for option in options:
+        if (other := flags.setdefault(capabilities.takes[option], option)) != option:
+            raise UsageError(f"{flag(other)} and {flag(option)} set the same field of {name}. Remove one of them.")
+    arguments = {parameter: options[option] for parameter, option in flags.items()}
+    for field in capabilities.custom_fields:
+        if (parameter := field.option.name) in arguments:
+            arguments[parameter] = field.convert(arguments[parameter], flags[parameter])
+        elif field.required:
+            raise UsageError(
+                f"The field '{parameter}' of {name} has no default. Give it one, or create the strategy with a value."
+            )
+    return arguments
 
 
 def _call_factory(factory: Callable[..., Strategy], name: str, arguments: Mapping[str, Any]) -> Strategy:
@@ -194,7 +228,5 @@ def _unsupported_option(option: str, value: Any, name: str) -> UsageError:
         setting = f"{flag('server')} {value}"
     else:
         setting = flag(option) if isinstance(value, bool) else f"{flag(option)} {to_standard_value(option, value)}"
-    return UsageError(
-        f"{setting} cannot be combined with {flag('strategy')} {name}. Remove it, or use a strategy that supports it: "
-        f"{supporting}."
-    )
+    alternative = f", or use a strategy that supports it: {supporting}" if supporting else ""
+    return UsageError(f"{setting} cannot be combined with {flag('strategy')} {name}. Remove it{alternative}.")

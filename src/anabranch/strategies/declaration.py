@@ -5,12 +5,16 @@ from its attributes.
 """
 
 import inspect
+import sys
 from collections.abc import Callable
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import MISSING, dataclass, fields, is_dataclass, replace
 from functools import wraps
+from numbers import Integral, Real
 from operator import attrgetter
-from typing import Any, Literal, TypeVar
+from types import NoneType, SimpleNamespace, UnionType
+from typing import Any, Literal, TypeVar, Union, get_args, get_origin, get_type_hints
 
+from anabranch.errors import UsageError, flag
 from anabranch.optim import Rule
 from anabranch.strategies.base import Strategy
 from anabranch.strategies.parameter_server.hosting import Hosting
@@ -18,6 +22,10 @@ from anabranch.utils.fields import Option, options_of
 from anabranch.utils.option_names import STANDARD_NAMES, STANDARD_VALUES, to_stored_value
 
 SIGNED_RULE = Rule(learning_rate=0.001)
+FIELD_PREFIX = "strategy_"
+"""The prefix of the flag of a user's field whose own name is taken by another option."""
+NONE_TEXT = "None"
+"""The stored value of an optional field that was set to None. TOML has no null, and None means that it is not set."""
 S = TypeVar("S", bound=Strategy)
 Steps = Literal["together", "alone", "elastic", "in rounds", "late", "otherwise"]
 """The ways in which workers take their steps, which determine the default learning rate.
@@ -29,6 +37,87 @@ Steps = Literal["together", "alone", "elastic", "in rounds", "late", "otherwise"
 - "late": Each step starts from stale weights.
 - "otherwise": None of these.
 """
+
+
+@dataclass(frozen=True)
+class CustomField:
+    """A field of a user's strategy whose type is simple enough for the command line.
+
+    Attributes:
+        option: Its name, default, help and range.
+        flag: The flag that it asks for.
+        members: The types (int, float, bool, str) and the literal values that it accepts, including None.
+        required: Whether it has no default.
+    """
+
+    option: Option
+    flag: str
+    members: tuple[Any, ...]
+    required: bool
+
+    def convert(self, value: Any, name: str) -> Any:
+        """Return the field's value for the `value` of the option `name`, after checking its type and range."""
+        if None in self.members and value in (None, NONE_TEXT):
+            return None
+        if not any(_is_member(value, member) for member in self.members):
+            expected = " or ".join(_TYPE_NAMES.get(member, repr(member)) for member in self.members)
+            raise UsageError(f"{flag(name)} must be {expected}, not {value!r}.")
+        if isinstance(value, int | float) and str(self.option.range) and value not in self.option.range:
+            raise UsageError(
+                f"{flag(name)} must be {self.option.range}, not {value}. Default: {self.option.default_text}."
+            )
+        return value
+
+
+_TYPE_NAMES = {int: "an integer", float: "a number", bool: "true or false", str: "text"}
+
+
+def _is_member(value: Any, member: Any) -> bool:
+    if member in (int, float):
+        is_number = isinstance(value, Integral if member is int else Real) and not isinstance(value, bool)
+        return is_number and bool(value == value)  # excludes NaN
+    return isinstance(value, member) if isinstance(member, type) else type(value) is type(member) and value == member
+
+
+def split_type(hint: Any) -> tuple[Any, ...]:
+    """Return the alternatives of a type: `(int, "auto", None)` for `int | Literal["auto"] | None`."""
+    if get_origin(hint) in (Union, UnionType):
+        return tuple(member for part in get_args(hint) for member in split_type(part))
+    return get_args(hint) if get_origin(hint) is Literal else (None if hint is NoneType else hint,)
+
+
+def find_custom_fields(kind: Any) -> tuple[CustomField, ...]:
+    """Return the public fields of the dataclass `kind` that have a simple type. Other callables have none."""
+    if not (isinstance(kind, type) and is_dataclass(kind)):
+        return ()
+    found = []
+    for member, option in zip(fields(kind), options_of(kind, undeclared=True), strict=True):
+        if not member.init or member.name == "rule" or option.flag is None or option.flag.startswith("_"):
+            continue
+        members = split_type(_resolve_type(kind, member.name))
+        if any(each is not None for each in members) and all(map(_is_simple, members)):
+            required = member.default is MISSING and member.default_factory is MISSING
+            if member.default is MISSING:
+                option = replace(option, default=None, default_text="none" if required else "computed")
+            found.append(CustomField(option, str(option.flag).replace("-", "_"), members, required))
+    return tuple(found)
+
+
+def _is_simple(member: Any) -> bool:
+    return member is None or member in tuple(_TYPE_NAMES) or type(member) in (int, bool, str)
+
+
+def _resolve_type(kind: type, name: str) -> Any:
+    """Return the type of one field, or `object` if it is unknown.
+
+    Resolving all fields at once would fail if any of them names something that is imported only for type checkers.
+    """
+    owner = next(base for base in kind.__mro__ if name in inspect.get_annotations(base))
+    holder = SimpleNamespace(__annotations__={name: inspect.get_annotations(owner)[name]})
+    try:
+        return get_type_hints(holder, getattr(sys.modules.get(owner.__module__), "__dict__", {}))[name]
+    except (NameError, AttributeError, SyntaxError, TypeError):
+        return object
 
 
 @dataclass(frozen=True)
@@ -56,6 +145,7 @@ class Capabilities:
         name: Name on the command line. Empty for a user's strategy.
         summary: Description in `--help`.
         kind: The class of a built-in strategy. None for a user's strategy.
+        custom_fields: The fields of a user's strategy that the command line can set.
     """
 
     takes: dict[str, str]
@@ -76,6 +166,7 @@ class Capabilities:
     name: str = ""
     summary: str = ""
     kind: type[Strategy] | None = None
+    custom_fields: tuple[CustomField, ...] = ()
 
     @property
     def asynchronous(self) -> bool:

@@ -5,10 +5,11 @@ They run the checks in `synchronous.py` or `asynchronous.py`.
 
 from anabranch.comm.base import Communicator
 from anabranch.strategies import Strategy
+from anabranch.strategies.catalogue import UserStrategy, check_is_strategy, make_strategy
 from anabranch.testing import asynchronous, synchronous
 
 
-def check_strategy(strategy: Strategy, comm: Communicator | None = None) -> None:
+def check_strategy(strategy: UserStrategy, comm: Communicator | None = None) -> None:
     """Test that `strategy` converges, is reproducible, resumes from checkpoints and detects divergence.
 
     The checks run on simulated workers and take a few seconds. They replace a `rule` field with optimizer settings that
@@ -16,7 +17,7 @@ def check_strategy(strategy: Strategy, comm: Communicator | None = None) -> None
     is a field, each placement of the parameters is tested.
 
     Args:
-        strategy: The strategy object to test.
+        strategy: The strategy to test: an object, or a class whose fields then have their defaults.
         comm: Communicator on which to run `check_world` as well, such as `anabranch.mpi()` under mpirun. Every rank
             must then call this function.
 
@@ -41,6 +42,7 @@ def check_strategy(strategy: Strategy, comm: Communicator | None = None) -> None
         ...     print(str(error).split(" by up to")[0])
         With 2 workers, the final weights of ranks 0 and 1 differ
     """
+    strategy = _as_object(strategy)
     if asynchronous.is_asynchronous(strategy):
         for each in asynchronous.make_hosting_variants(strategy):
             for check in asynchronous.CHECKS.values():
@@ -52,7 +54,7 @@ def check_strategy(strategy: Strategy, comm: Communicator | None = None) -> None
         check_world(strategy, comm)
 
 
-def check_world(strategy: Strategy, comm: Communicator) -> None:
+def check_world(strategy: UserStrategy, comm: Communicator) -> None:
     """Test `strategy` on the ranks of `comm`, for example under MPI. Every rank must call this function.
 
     A synchronous strategy must give results that are bitwise identical to a simulated run. An asynchronous strategy,
@@ -62,4 +64,12 @@ def check_world(strategy: Strategy, comm: Communicator) -> None:
         BrokenContract: A check failed. The message says what the strategy did and how to fix it.
         UsageError: There are too few ranks for the strategy's servers.
     """
+    strategy = _as_object(strategy)
     (asynchronous if asynchronous.is_asynchronous(strategy) else synchronous).check_world(strategy, comm)
+
+
+def _as_object(strategy: UserStrategy) -> Strategy:
+    if isinstance(strategy, type):
+        return make_strategy(strategy.__name__, synchronous.RULE, {}, strategy)
+    check_is_strategy(strategy, "The argument")
+    return strategy

@@ -18,6 +18,7 @@ from anabranch.comm.tensors import all_gather_object, broadcast_text
 from anabranch.errors import AnabranchError, UsageError, flag, unknown_name
 from anabranch.strategies.parameter_server.onesided import ProbeResult, probe
 from anabranch.training.config.checks import check_before_launch
+from anabranch.training.config.parallel import expand_custom_options
 from anabranch.training.config.schema import OPTION_DECLARATIONS, Config, World
 from anabranch.utils import gpus
 from anabranch.utils.cores import CpuLimits, compute_cores_per_rank, estimate_standalone_cores, get_cpu_limits
@@ -229,17 +230,17 @@ def _check_features(config: Config, comm: Communicator) -> None:
 
 def check_same_options(config: Config, comm: Communicator) -> None:
     """Raise on all ranks if any rank's options differ from rank 0's. Collective."""
-    local_options = {
-        name: _format_option_value(config[name]) for name, terms in OPTION_DECLARATIONS.items() if not terms.local
-    }
+    shared = {name: config[name] for name, terms in OPTION_DECLARATIONS.items() if not terms.local}
+    local_options = {name: _format_option_value(value) for name, value in expand_custom_options(shared).items()}
     leader_options: dict[str, str] = json.loads(broadcast_text(comm, json.dumps(local_options)))
 
     def compare() -> None:
-        mismatch = next((name for name in local_options if local_options[name] != leader_options.get(name)), None)
+        names = local_options | leader_options
+        mismatch = next((name for name in names if local_options.get(name) != leader_options.get(name)), None)
         if mismatch is not None:
             raise UsageError(
-                f"{flag(mismatch)} is {local_options[mismatch]} on this rank, but {leader_options.get(mismatch)} on "
-                "rank 0. Give all ranks the same options, or launch the runs separately."
+                f"{flag(mismatch)} is {local_options.get(mismatch)} on this rank, but {leader_options.get(mismatch)} "
+                "on rank 0. Give all ranks the same options, or launch the runs separately."
             )
 
     run_and_sync_errors(comm, compare, UsageError)

@@ -3,22 +3,37 @@
 import argparse
 import dataclasses
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from functools import reduce
 from itertools import pairwise
+from operator import or_
 from pathlib import Path
-from typing import Annotated, TypeVar, get_args
+from typing import Annotated, Any, Literal, TypeVar, get_args, get_type_hints
 
 import tyro
 
-from anabranch.errors import UsageError
+from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.models.parallel.plan import Cut
+from anabranch.strategies.catalogue import find
+from anabranch.strategies.declaration import FIELD_PREFIX, NONE_TEXT, CustomField, split_type
+from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
+from anabranch.training.config.parallel import StrategyOptions
 from anabranch.training.config.resolution import with_default_scale
-from anabranch.training.config.schema import Config, World
-from anabranch.training.config.tables import PRESETS, apply_tables, load_preset, read_toml, with_model_defaults
+from anabranch.training.config.schema import GROUP_OF, Config, World
+from anabranch.training.config.tables import (
+    CUSTOM_TABLE,
+    PRESETS,
+    apply_tables,
+    load_preset,
+    read_toml,
+    with_model_defaults,
+)
 from anabranch.training.resume import load_run_config
 from anabranch.training.run_directory import RunDirectory
+from anabranch.utils.imports import is_import_path
 from anabranch.utils.launch_info import get_launcher_rank
-from anabranch.utils.option_names import standardize_arguments, to_standard_value
+from anabranch.utils.notices import notice
+from anabranch.utils.option_names import standardize_arguments, to_standard_name, to_standard_value
 
 
 @dataclasses.dataclass(frozen=True)
@@ -76,22 +91,138 @@ class SimulateArguments(Arguments):
 
 A = TypeVar("A", bound=Arguments)
 
+_RESERVED_FLAGS = frozenset(
+    {*GROUP_OF, *map(to_standard_name, GROUP_OF), "help", "lr", "nodes"}
+    | {f.name for kind in (TrainArguments, SimulateArguments) for f in dataclasses.fields(kind)}
+)
+"""The names that a field of a user's strategy cannot have as its flag. They are the same in every command."""
+
 
 def parse(arguments: Sequence[str], command: str, description: str, kind: type[A], base: Config | None = None) -> A:
     """Parse command-line `arguments` into the options dataclass `kind`.
 
-    `base` replaces the standard defaults. For an unknown option or a value of the wrong type, tyro prints a message and
-    exits with code 2.
+    `base` replaces the standard defaults. The fields of a strategy `module:Class` are options too. For an unknown
+    option or a value of the wrong type, tyro prints a message and exits with code 2.
     """
     arguments = _merge_repeated_option(standardize_arguments(arguments), "--ignore")
     _check_common_mistakes(arguments, kind)
     defaults = _load_defaults(arguments, base or Config())
-    default = kind(**{f.name: getattr(defaults, f.name) for f in dataclasses.fields(defaults)})
+    strategies = _find_custom_strategies(arguments, defaults)
+    taken = {f.name for f in dataclasses.fields(kind)}  # such as --budget of compare
+    flags = {name: field for each in strategies for name, field in find_custom_flags(each).items() if name not in taken}
+    extended = _add_custom_flags(kind, strategies, flags) if flags else kind
+    default = extended(**{f.name: getattr(defaults, f.name) for f in dataclasses.fields(defaults)})
     # Under mpirun every rank parses the same options, so only rank 0 prints help and errors.
     is_rank_zero = get_launcher_rank() == 0
-    return tyro.cli(
-        kind, args=arguments, default=default, prog=command, description=description, console_outputs=is_rank_zero
+    parsed: Any = tyro.cli(
+        extended, args=arguments, default=default, prog=command, description=description, console_outputs=is_rank_zero
     )
+    passed = {word[2:].partition("=")[0].replace("-", "_") for word in arguments if word.startswith("--")}
+    values = {name: getattr(parsed.strategy_options, name) for name in flags if passed & {name, f"no_{name}"}}
+    parallel = parsed.parallel.with_custom_options({k: NONE_TEXT if v is None else v for k, v in values.items()})
+    options = kind(**{f.name: getattr(parsed, f.name) for f in dataclasses.fields(kind)} | {"parallel": parallel})
+    _check_custom_options(options, strategies, passed)
+    return options
+
+
+def find_custom_flags(strategy: str) -> dict[str, CustomField]:
+    """Return the fields of `strategy` that get a flag of their own, by the name of that flag.
+
+    A field shares the flag of a built-in strategy, such as --every, if that flag accepts all of its values. If its name
+    is taken in any other way, its flag gets a prefix, as in --strategy-momentum.
+    """
+    return {name: field for name, field in _name_fields(strategy).items() if name not in GROUP_OF}
+
+
+def _name_fields(strategy: str) -> dict[str, CustomField]:
+    named = {}
+    for field in find(strategy).custom_fields:
+        is_taken = {field.flag, field.flag.removeprefix("no_")} & {*_RESERVED_FLAGS, "hosting"}
+        named[FIELD_PREFIX + field.flag if is_taken and not _fits_built_in_flag(field) else field.flag] = field
+    return named
+
+
+def _fits_built_in_flag(field: CustomField) -> bool:
+    hint = get_type_hints(StrategyOptions).get(field.flag)
+    if hint is None:
+        return False
+    # The flag's default, None or False, means that it is not set. So it cannot replace another default.
+    unset, members = getattr(StrategyOptions, field.flag), split_type(hint)
+    if (None if unset is None else bool) in field.members and (field.required or field.option.default != unset):
+        return False
+    return all(member in members or type(member) in members for member in field.members if member is not None)
+
+
+def _find_custom_strategies(arguments: Sequence[str], defaults: Config) -> list[str]:
+    """Return the import paths among the strategies for training and fine-tuning, before `arguments` are parsed."""
+    names = (
+        [defaults.parallel.strategy, *_find_values(arguments, "--strategy")][-1],
+        [
+            defaults.finetuning.finetune_strategy or "",
+            *_find_values(arguments, "--finetune_strategy"),
+            *_find_values(arguments, "--finetune-strategy"),
+        ][-1],
+    )
+    return [name for name in dict.fromkeys(names) if is_import_path(name) and not name.startswith(PYTHON_OBJECT_PREFIX)]
+
+
+def _add_custom_flags(kind: type[A], strategies: Sequence[str], flags: Mapping[str, CustomField]) -> type[A]:
+    """Return a subclass of `kind` whose additional group `strategy_options` has a field for each of the `flags`."""
+    group = dataclasses.make_dataclass("Custom", [_declare_flag(*item) for item in flags.items()], frozen=True)
+    shared = [name for strategy in strategies for name in _name_fields(strategy) if name not in flags]
+    also = ", ".join(f"--{to_standard_name(name).replace('_', '-')}" for name in dict.fromkeys(shared))
+    group.__doc__ = f"Fields of {' and '.join(strategies)}." + (f" See also {also}." if also else "")
+    member = (CUSTOM_TABLE, Annotated[group, tyro.conf.OmitArgPrefixes], dataclasses.field(default_factory=group))
+    return dataclasses.make_dataclass(kind.__name__, [member], bases=(kind,), frozen=True)
+
+
+def _declare_flag(name: str, field: CustomField) -> tuple[str, Any, Any]:
+    """Return the dataclass field specification (name, type, default) from which tyro parses the flag `name`."""
+    option, is_switch = field.option, field.members == (bool,)
+    words = [member.__name__.upper() if isinstance(member, type) else str(member) for member in field.members]
+    sentences = [option.help, f"must be {option.range}" if str(option.range) else ""]
+    sentences.append(f"sets the field {option.name}" if name != field.flag else "")
+    argument = tyro.conf.arg(
+        help=" ".join(f"{text[0].upper()}{text[1:].removesuffix('.')}." for text in sentences if text),
+        metavar=None if is_switch else option.metavar or "|".join(words).replace("BOOL", "True|False"),
+        help_behavior_hint="(required)" if field.required else f"(default: {option.default_text})",
+    )
+    if is_switch:
+        return name, Annotated[bool, argument], False
+    types = [member if isinstance(member, type) else Literal[member] for member in field.members if member is not None]
+    return name, Annotated[reduce(or_, types) | None, argument], None
+
+
+def _check_custom_options(config: Config, strategies: Sequence[str], passed: set[str]) -> None:
+    """Reject unknown, invalid and missing options of the user's `strategies`, and point out ambiguous flags.
+
+    `passed` holds the names of the flags on the command line.
+    """
+    if config.parallel.strategy.startswith(PYTHON_OBJECT_PREFIX):
+        return  # Only Python can resume such a run, which the command reports.
+    known = [name for strategy in strategies for name in find_custom_flags(strategy)]
+    for name, value in config.parallel.custom_options or ():
+        if not known:
+            raise UsageError(
+                f"[{CUSTOM_TABLE}] sets {name} = {value!r}, but {flag('strategy')} {config.parallel.strategy} has no "
+                "options of its own there. Remove the table, or use the strategy that it was written for."
+            )
+        if name not in known:
+            raise unknown_name(f"option of {' and '.join(strategies)} in [{CUSTOM_TABLE}]:", name, known)
+    values = config.parallel.explicit_strategy_options()
+    for strategy in strategies:
+        for name, field in _name_fields(strategy).items():
+            if name in values:
+                field.convert(values[name], name)
+            elif field.flag in values:
+                continue  # A built-in strategy's flag also sets the field of its name.
+            elif field.required:
+                raise UsageError(f"The field '{field.option.name}' of {strategy} has no default. Add {flag(name)}.")
+            elif name != field.flag and passed & {(spelled := to_standard_name(field.flag)), f"no_{spelled}"}:
+                notice(
+                    f"--{spelled.replace('_', '-')} is an option of Anabranch, and does not set the field "
+                    f"'{field.option.name}' of {strategy}. For that, use --{name.replace('_', '-')}."
+                )
 
 
 def check_choices(arguments: Sequence[str]) -> None:

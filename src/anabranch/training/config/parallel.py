@@ -4,7 +4,7 @@ The options include those that the built-in strategies declare.
 """
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field, fields, make_dataclass
+from dataclasses import dataclass, field, fields, make_dataclass, replace
 from functools import reduce
 from operator import or_
 from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args, get_type_hints
@@ -221,10 +221,27 @@ class _Processes:
 class ParallelOptions(_Processes, StrategyOptions, _Workers):  # The fields of the last base class come first.
     """Distributed training: strategy, workers and backend."""
 
+    custom_options: tyro.conf.Suppress[tuple[tuple[str, Any], ...] | None] = None
+    """The options that only a user's strategy has, as sorted pairs of flag and value. None if none is set.
+    They are plain values, so a stored run can be opened without importing its strategy."""
+
+    def with_custom_options(self, options: Mapping[str, Any]) -> "ParallelOptions":
+        """Return a copy in which `options`, by flag, are added to the options of the user's strategy."""
+        merged = {**dict(self.custom_options or ()), **options}
+        return replace(self, custom_options=tuple(sorted(merged.items())) or None)
+
     def explicit_strategy_options(self) -> dict[str, Any]:
         """Return the strategy options that have been set, by option name."""
         declared = fields(StrategyOptions)  # type: ignore[arg-type] # It is a dataclass at run time.
-        return {f.name: value for f in declared if (value := getattr(self, f.name)) != f.default}
+        built_in = {f.name: value for f in declared if (value := getattr(self, f.name)) != f.default}
+        return built_in | dict(self.custom_options or ())
+
+
+def expand_custom_options(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the option `values`, by name, with `custom_options` replaced by the options that it holds."""
+    expanded = dict(values)
+    custom = expanded.pop("custom_options", None)
+    return expanded | dict(custom or ())
 
 
 @dataclass(frozen=True)

@@ -11,6 +11,9 @@ from anabranch.training.config.schema import GROUPS, Config, RunOptions, Trainin
 from anabranch.utils.fields import to_stored_options
 from anabranch.utils.toml import dump_dataclass, read_tables, update_dataclass
 
+CUSTOM_TABLE = "strategy_options"
+"""The table that holds the options of a user's strategy. It is written only if one of them is set."""
+
 _PCD = {"persistent": True, "batch_size": 100, "momentum": 0.0, "weight_cost": 0.0, "bias_start": "data"}
 _MELCHIOR: dict[str, dict[str, Any]] = {  # Follows PyDeep, the library of Melchior, Fischer & Wiskott 2016.
     "data": {"data": "mnist", "binarise": "threshold"},
@@ -99,16 +102,25 @@ def apply_tables(config: Config, tables: dict[str, Any], source: str) -> Config:
     """
     changes = {}
     for name, table in tables.items():
+        if name == CUSTOM_TABLE:
+            continue
         if name not in GROUPS:
-            raise unknown_name(f"table in {source}", name, GROUPS)
+            raise unknown_name(f"table in {source}", name, (*GROUPS, CUSTOM_TABLE))
         values = to_stored_options(table) if isinstance(table, dict) else table
         changes[name] = update_dataclass(getattr(config, name), values, source, name)
+    if CUSTOM_TABLE in tables:
+        custom = tables[CUSTOM_TABLE]
+        if not (isinstance(custom, dict) and all(isinstance(value, int | float | str) for value in custom.values())):
+            raise UsageError(f"{source}: [{CUSTOM_TABLE}] must be a table of numbers, booleans and text, not {custom}.")
+        changes["parallel"] = changes.get("parallel", config.parallel).with_custom_options(custom)
     return dataclasses.replace(config, **changes)
 
 
 def to_toml_tables(config: Config) -> dict[str, dict[str, Any]]:
     """Return `config` as the tables of `config.toml`, omitting options that are None."""
-    return {name: dump_dataclass(getattr(config, name)) for name in GROUPS}
+    tables = {name: dump_dataclass(getattr(config, name)) for name in GROUPS}
+    custom = tables["parallel"].pop("custom_options", None)
+    return tables | ({CUSTOM_TABLE: dict(custom)} if custom else {})
 
 
 def with_model_defaults(config: Config, model: str, target: str | None = None) -> Config:
