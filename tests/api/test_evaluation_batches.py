@@ -11,7 +11,6 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, TensorDataset
 
 import anabranch
-from anabranch.objectives.evaluation import measures
 from anabranch.objectives.evaluation.measures import compute_metric, mean_loss
 from anabranch.types import Batch
 
@@ -100,14 +99,14 @@ WEIGHTS = torch.arange(1.0, 6.0)
 def test_loss_computed_in_batches_equals_loss_on_the_whole_set(
     loss: Any, logits: Tensor, targets: Tensor, streamed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sizes, value = list[int](), measures.RunningLoss._compute_loss
+    sizes, value = list[int](), running_loss.RunningLoss._compute_loss
 
     def record(self: Any, output: Tensor, y: Tensor) -> float:
         sizes.append(len(y))
         return value(self, output, y)
 
-    monkeypatch.setattr(measures, "GROUP_BYTES", logits[:3].nbytes)
-    monkeypatch.setattr(measures.RunningLoss, "_compute_loss", record)
+    monkeypatch.setattr(running_loss, "GROUP_BYTES", logits[:3].nbytes)
+    monkeypatch.setattr(running_loss.RunningLoss, "_compute_loss", record)
     batches = Batch(logits, targets).split(20)
     assert mean_loss(nn.Identity(), loss, batches) == pytest.approx(loss(logits, targets).item())
     assert max(sizes) == (4 if streamed else 40)

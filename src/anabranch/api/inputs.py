@@ -20,6 +20,7 @@ from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.comm.tensors import all_gather_object
 from anabranch.data import DataRecord, Dataset, Source, as_dataset
 from anabranch.data.division import FindIds
+from anabranch.data.lazy.columns import Columns
 from anabranch.data.lazy.lazy_dataset import ArraySource, LazyArray
 from anabranch.data.magnitude import MAX_INPUT_RMS
 from anabranch.data.program.loader import batch_size_of
@@ -28,7 +29,8 @@ from anabranch.errors import UsageError, flag
 from anabranch.models import DBN
 from anabranch.models.state import preserving
 from anabranch.objectives import Loss
-from anabranch.objectives.evaluation.measures import Metric
+from anabranch.objectives.evaluation.measures import Metric, is_stateful_metric
+from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.numerics import FLOAT32, Numerics
 from anabranch.optim import DEFAULT_RULE
 from anabranch.optim.factories import OptimizerFactory, SchedulerFactory
@@ -39,6 +41,7 @@ from anabranch.training.config.schema import Config
 from anabranch.training.data import log_dataset, make_config_id_finder, with_validation
 from anabranch.training.input_types import InputTrace, make_id_finder
 from anabranch.training.model_checks import check_user_module, limit_trial_batch, reshape_for_module
+from anabranch.training.own_loss import choose_loss, find_columns, warn_if_partly_evaluating
 from anabranch.training.partitions import (
     check_one_worker_per_process,
     check_partitioned,
@@ -132,9 +135,15 @@ class FitInputs:
                 f"loss must be callable, got {self.loss!r}. Pass a function such as torch.nn.functional.mse_loss."
             )
         metrics: Mapping[str, object] = self.metrics
-        if invalid := next((name for name, metric in metrics.items() if not callable(metric)), None):
+        if invalid := next(
+            (name for name, metric in metrics.items() if not (callable(metric) or is_stateful_metric(metric))), None
+        ):
             raise UsageError(
                 f"The metric {invalid} is not callable. Pass a function that maps (outputs, targets) to a number."
+            )
+        if self.collate_fn is not None and not callable(self.collate_fn):
+            raise UsageError(
+                f"collate_fn must be callable, got {self.collate_fn!r}. Pass a function of a list of items."
             )
         if not isinstance(self.model, str | nn.Module):
             raise UsageError(
@@ -161,6 +170,40 @@ class FitInputs:
 
         Pass `comm` only if each of its ranks has its own shard of the data. The call is then collective.
         """
+        if isinstance(self.model, str | DBN):
+            dataset, module = self._load_dataset(config, comm, None)[0], self.module
+            return dataset, UserObjects() if module is None else UserObjects(lambda *_: module)
+        module, name, has_copies = self.module, type(self.model).__name__, _count_local_replicas(config) > 1
+        assert module is not None
+        columns, numerics = find_columns(self.model), _get_numerics(config)
+        for any_targets in (columns.takes_labels, False):
+            dataset, shape = self._load_dataset(config, comm, columns, any_targets=any_targets)
+            trial_module, user_loss = make_replicas(module, self.loss, 1 + has_copies)[-1]
+            dataset = (
+                reshape_for_module(trial_module, dataset, numerics) if shape is None else dataset.with_shape(shape)
+            )
+            loss = choose_loss(trial_module, user_loss, dataset, numerics, columns)
+            # If the module has no loss of its own after all, the targets are read again, as class labels.
+            if not (any_targets and loss is None and dataset.train.has_targets and not dataset.targets):
+                break
+        if loss is user_loss:
+            aligned_dataset = align_targets(dataset, trial_module, loss, numerics)
+            if aligned_dataset is not dataset and self.legacy.class_targets:
+                warn_broadcast_targets()
+            else:
+                dataset = aligned_dataset
+        sharing = None if config.layout.span == 1 else "split" if config.layout.parts is None else "parts"
+        classifies = check_user_module(
+            name, trial_module, dataset, numerics, loss, module if has_copies else None, sharing
+        )
+        warn_if_partly_evaluating(module)
+        # `user_loss` may be a copy that belongs to the trial module.
+        loss = ModelLoss(self.loss) if isinstance(loss, ModelLoss) else self.loss if loss is user_loss else loss
+        return dataset, UserObjects(lambda *_: module, loss, classifies)
+
+    def _load_dataset(
+        self, config: Config, comm: Communicator | None, columns: Columns | None, *, any_targets: bool = False
+    ) -> tuple[Dataset, tuple[int, ...] | None]:
         batch_size = config.training.batch_size
         dataset, shape = as_dataset(
             self.data,
@@ -177,34 +220,16 @@ class FitInputs:
             dtype=config.training.feature_dtype,
             as_pictures=partial(self._needs_scaling, batch_size),
             find_ids=self._make_id_finder(config, comm),
+            collate_fn=self.collate_fn,
+            columns=columns,
+            any_targets=any_targets,
         )
         if not config.model.description.is_built_in:
             if test_batch_size := batch_size_of(self.test):
                 test = dataclasses.replace(dataset.test, max_batch=test_batch_size)
                 dataset = dataclasses.replace(dataset, test=test)
             dataset = limit_trial_batch(dataset, batch_size)
-        if self.module is None:
-            return dataset, UserObjects()
-        module, name, has_copies = self.module, type(self.model).__name__, _count_local_replicas(config) > 1
-        if isinstance(self.model, DBN):
-            return dataset, UserObjects(lambda *_: module)
-        trial_module, loss = make_replicas(module, self.loss, 1 + has_copies)[-1]
-        dataset = (
-            reshape_for_module(trial_module, dataset, _get_numerics(config))
-            if shape is None
-            else dataset.with_shape(shape)
-        )
-        if (
-            aligned_dataset := align_targets(dataset, trial_module, loss, _get_numerics(config))
-        ) is not dataset and self.legacy.class_targets:
-            warn_broadcast_targets()
-        else:
-            dataset = aligned_dataset
-        sharing = None if config.layout.span == 1 else "split" if config.layout.parts is None else "parts"
-        classifies = check_user_module(
-            name, trial_module, dataset, _get_numerics(config), loss, module if has_copies else None, sharing
-        )
-        return dataset, UserObjects(lambda *_: module, self.loss, classifies)
+        return dataset, shape
 
     def _needs_scaling(self, batch_size: int | None, x: Array) -> bool:
         if self.data_note and self.data_note.preparation:
@@ -326,7 +351,7 @@ def resolve_fit_run(config: Config, inputs: FitInputs, dataset: Dataset, parts: 
     if inputs.module is None or (count := _count_local_replicas(run.config)) == 1:
         return run
     return dataclasses.replace(
-        run, user_objects=dataclasses.replace(parts, replicas=make_replicas(inputs.module, inputs.loss, count))
+        run, user_objects=dataclasses.replace(parts, replicas=make_replicas(inputs.module, parts.loss, count))
     )
 
 

@@ -44,7 +44,7 @@ class Fit:
         epochs: Results of every epoch of every phase, in order. After a resume, only the epochs of this call.
         workers: Each rank's total number of examples, working time and waiting time. On a simulated cluster the times
             are simulated.
-        summary: The contents of the run's summary.json. It includes "test_loss" if `fit` was passed a `loss`.
+        summary: The contents of the run's summary.json. It includes "test_loss" unless the loss is built in.
         virtual_seconds: Simulated duration of the run, or None if `fit` was passed no `cluster`.
         interrupted: Whether Ctrl-C ended training early.
         predictor: `model` together with its fitted preprocessing, which `predict`, `predict_proba` and `transform` use.
@@ -125,8 +125,26 @@ class Fit:
 
     @property
     def test_loss(self) -> float | None:
-        """The test-set value of the loss function passed to `fit`, or None if none was passed or it failed."""
+        """The test-set value of the `loss` passed to `fit` or of the module's own loss, or None if there is neither.
+
+        For a language model it is the mean over all predicted tokens. It is also None if the loss failed.
+        """
         return self.summary.get("test_loss")
+
+    @property
+    def test_perplexity(self) -> float | None:
+        """The perplexity per token on the test set, or None if the model is not a language model."""
+        return self.summary.get("test_perplexity")
+
+    @property
+    def validation_loss(self) -> float | None:
+        """Like `test_loss`, but on the examples held out for early stopping. None if there are none."""
+        return self.summary.get("validation_loss")
+
+    @property
+    def validation_perplexity(self) -> float | None:
+        """Like `test_perplexity`, but on the examples held out for early stopping. None if there are none."""
+        return self.summary.get("validation_perplexity")
 
     @property
     def metrics(self) -> dict[str, float | None]:
@@ -232,8 +250,6 @@ def _format_quality(fit: Fit) -> str:
         return format_main_result(fit.summary)
     if fit.test_error is not None:
         return f"{fit.summary['measured_on']} error {fit.test_error:.2%}"
-    if fit.test_loss is not None:
-        return f"test loss {fit.test_loss:.4g}"
     return f"{fit.epochs[-1].quantity} {fit.errors[-1]:.4g}" if fit.epochs else "already trained"
 
 

@@ -27,6 +27,7 @@ from anabranch.objectives.base import (
     loss_to_scalar,
 )
 from anabranch.objectives.factors import LinearFactors, SufficientFactors
+from anabranch.objectives.model_loss import ModelLoss, call_module, zero_if_unlabeled
 from anabranch.objectives.numerics import ModuleNoise
 from anabranch.objectives.sharing import share_state
 from anabranch.optim import FlatOptimizer, Shapes
@@ -91,6 +92,7 @@ class BackPropagation(Objective):
         self._parts = split_into_views(self._gradient, self._parameters)
         self._ends = list(accumulate(part.numel() for part in self._parts))
         # A loss may have buffers, such as a running center. A loss with trained parameters is part of the module.
+        loss = loss.function if isinstance(loss, ModelLoss) else loss
         separate = isinstance(loss, nn.Module) and all(part is not loss for part in module.modules())
         self._loss_state = ModuleState(cast(nn.Module, loss)) if separate else None
         self._unused: list[int] = []
@@ -240,10 +242,14 @@ class BackPropagation(Objective):
         """Run the forward and backward pass, leave the gradients in `.grad`, and return the mean loss."""
         if not self._module.training:
             self._module.train()
-        forward = partial(batch.through, self._module) if self._through is None else partial(self._through, batch.x)
+        forward = partial(call_module, self._module, batch, self._loss)
+        if self._through is not None:
+            forward = partial(self._through, batch.x)
         return self._backward(forward, partial(self._compute_loss, batch.y))
 
     def _compute_loss(self, y: Tensor | None, output: Tensor) -> Tensor:
+        if isinstance(self._loss, ModelLoss):
+            return zero_if_unlabeled(self._loss(output, y), y)
         if y is None:
             raise UsageError(
                 "Backpropagation needs labels, but the data has none. Provide labeled data. Unlabeled data can only "

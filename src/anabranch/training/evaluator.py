@@ -9,12 +9,14 @@ from typing import Any
 import torch
 from torch import nn
 
+from anabranch.data import Examples
 from anabranch.data.tensors import batch_to_device
 from anabranch.errors import DivergedError
 from anabranch.models import DBN
 from anabranch.models.state import ModuleState
 from anabranch.objectives import Loss
 from anabranch.objectives.evaluation.classification import ClassificationResult, evaluate_classifier
+from anabranch.objectives.evaluation.losses import measure_loss
 from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE, compute_metric, evaluation_batches, mean_loss
 from anabranch.objectives.evaluation.partition import summarize_likelihood
 from anabranch.objectives.evaluation.regression import RegressionResult, evaluate_regressor
@@ -44,7 +46,9 @@ class Evaluator:
 
     def evaluate_classifier(self, network: nn.Module) -> ClassificationResult:
         """Evaluate the classifier `network` on the test set: its error, loss, per-class counts and worst mistakes."""
-        return evaluate_classifier(network, self._batches(network), self.run.config.model.outputs)
+        return evaluate_classifier(
+            network, self._batches(network), self.run.config.model.outputs, self.run.user_objects.loss
+        )
 
     def evaluate_regression(self, network: nn.Module) -> RegressionResult | None:
         """Evaluate the regression `network` on the test set, or return None if the run is not a regression."""
@@ -52,19 +56,18 @@ class Evaluator:
         return evaluate_regressor(network, self._batches(network), scaling) if scaling else None
 
     def measure_error(self, network: nn.Module) -> tuple[float | None, float | None]:
-        """Return the test error and the built-in test loss.
+        """Return the test error and the test loss.
 
-        The error is None unless `network` is a classifier. The loss is None if it is not finite, or if the run uses a
-        custom loss.
+        The error is None unless `network` is a classifier. The loss is None if it is not finite.
         """
-        if self.classifies:
-            classification = self.evaluate_classifier(network)
-            error, loss = classification.error, classification.loss
+        classification = self.evaluate_classifier(network) if self.classifies else None
+        loss = classification.loss if classification else None
+        if self.run.user_objects.loss is not None:
+            loss = self.compute_loss(network, self.run.user_objects.loss)["test_loss"]
         elif self.run.dataset.targets:
-            error, loss = None, mean_loss(network, LOSSES["linear"], self._batches(network))
-        else:
-            return None, None
-        return error, loss if self.run.user_objects.loss is None and math.isfinite(loss) else None
+            loss = mean_loss(network, LOSSES["linear"], self._batches(network))
+        error = classification.error if classification else None
+        return error, loss if loss is not None and math.isfinite(loss) else None
 
     def estimate_likelihood(self, model: nn.Module) -> dict[str, Any]:
         """Estimate a DBN's log-likelihood and return it as a dict for the run summary, or {} if not requested."""
@@ -77,23 +80,25 @@ class Evaluator:
             )
         }
 
-    def compute_loss(self, network: nn.Module, loss: Loss) -> dict[str, float | None]:
-        """Return the custom `loss` on the test set as {"test_loss": value}.
+    def compute_loss(self, network: nn.Module, loss: Loss, split: str = "test") -> dict[str, float | None]:
+        """Return `loss` on the "test" or "validation" set as {"test_loss": value}, with any "test_perplexity".
 
         If the loss raises, the value is None and the exception is logged, so that the trained network is not lost.
         """
         try:
-            return {"test_loss": mean_loss(network, loss, self._batches(network))}
+            result = measure_loss(network, loss, self._batches(network, getattr(self.run.dataset, split)))
         except Exception as error:  # User code may raise anything.
-            logger.info(f"Skipping the test loss: it raised {type(error).__name__} on the test set ({error}).")
-            return {"test_loss": None}
+            logger.info(f"Skipping the {split} loss: it raised {type(error).__name__} on the {split} set ({error}).")
+            return {f"{split}_loss": None}
+        perplexity = {} if result.perplexity is None else {f"{split}_perplexity": result.perplexity}
+        return {f"{split}_loss": result.value, **perplexity}
 
     def compute_metrics(self, network: nn.Module) -> dict[str, float | None]:
         """Return the user's metrics on the test set, by name. A metric that raises is logged and reported as None."""
         values: dict[str, float | None] = {}
         for name, metric in self.run.user_objects.metrics.items():
             try:
-                values[name] = compute_metric(network, metric, self._batches(network))
+                values[name] = compute_metric(network, metric, self._batches(network), self.run.user_objects.loss)
             except Exception as error:  # User code may raise anything.
                 logger.info(f"Skipping the metric {name}: it raised {type(error).__name__} on the test set ({error}).")
                 values[name] = None
@@ -119,9 +124,9 @@ class Evaluator:
             raise DivergedError(f"Training diverged: the test loss is {loss}. To avoid this, {DivergedError.remedy}.")
         logger.info(f"The test loss is {loss}. Check the test set for extreme values or missing targets.")
 
-    def _batches(self, network: nn.Module) -> Iterator[Batch]:
+    def _batches(self, network: nn.Module, examples: Examples | None = None) -> Iterator[Batch]:
         return _move_to_network_device(
-            network, evaluation_batches(self.run.dataset.test, self.run.numerics.weight_dtype)
+            network, evaluation_batches(examples or self.run.dataset.test, self.run.numerics.weight_dtype)
         )
 
 
@@ -171,6 +176,8 @@ def conclude_run(
     if network is not None:
         value = classification.loss if classification else float(regression.predictions.sum()) if regression else None
         evaluator.check_finite(network, test_loss["test_loss"] if test_loss else value)
+    if network is not None and parts.loss is not None and run.dataset.validation:
+        test_loss |= evaluator.compute_loss(network, parts.loss, "validation")
     metrics = None if network is None else evaluator.compute_metrics(network)  # Metrics run on the training device.
     move_to_cpu(run, model, network)
     if folder:
@@ -199,6 +206,7 @@ def conclude_run(
     tasks = with_speeds(journal.finished, counted_work, run.numerics.precision)
     seconds = time.monotonic() - began
     scores = {"regression": regression.scores} if regression else {"auc": classification.auc} if classification else {}
+    finite_losses = {name: x if x is not None and math.isfinite(x) else None for name, x in test_loss.items()}
     earlier_seconds = journal.earlier_seconds
     ModuleState(model).load(trained_state)
     summary = write_results(
@@ -213,7 +221,7 @@ def conclude_run(
         earlier_seconds,
         run.dataset.preparation,
         metrics,
-        evaluator.estimate_likelihood(model) | scores,
+        evaluator.estimate_likelihood(model) | scores | finite_losses,
     )
     return summary | test_loss
 

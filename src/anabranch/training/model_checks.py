@@ -3,7 +3,8 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import Any
+from functools import partial
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -18,6 +19,7 @@ from anabranch.models.flat import flat_parameters
 from anabranch.models.modes import fixed_noise
 from anabranch.models.state import preserving, state_tensors
 from anabranch.objectives import Loss
+from anabranch.objectives.model_loss import ModelLoss, call_module, logits_cross_entropy, logits_of
 from anabranch.objectives.numerics import Numerics
 from anabranch.types import Batch
 from anabranch.utils.imports import wrap_user_exception
@@ -51,19 +53,21 @@ def check_user_module(
     _check_device(name, module, numerics.device)
     _check_state(name, module)
     flat_parameters(module)  # This rejects a module with mixed parameter types or no parameters.
-    if dataset.train.labels is None:
-        raise UsageError(
-            f"{name} needs labels, but {dataset.name} has none. Provide labeled data, or use {flag('model')} dbn."
-        )
-    batch = batch_to_device(
-        dataset.train.take(_pick_trial_indices(dataset.train.labels), numerics.weight_dtype), numerics.device
-    )
+    labels = dataset.train.labels
+    if labels is None and not isinstance(loss, ModelLoss):
+        remedy = f"Provide labeled data, or use {flag('model')} dbn."
+        if dataset.train.take(torch.arange(1)).inputs:
+            remedy = "Add a column 'labels', or pass a collate_fn that creates it."
+        raise UsageError(f"{name} needs labels, but {dataset.name} has none. {remedy}")
+    rows = trial_rows(dataset.train) if labels is None else _pick_trial_indices(labels)
+    batch = batch_to_device(dataset.train.take(rows, numerics.weight_dtype), numerics.device)
     try:
-        output = run_trial_forward(module, batch, dataset.train.max_batch)
+        output = run_trial_forward(module, batch, dataset.train.max_batch, partial(call_module, module, loss=loss))
     except Exception as error:  # User code may raise anything.
         raise wrap_user_exception(f"{name}, called on {batch} from {dataset.name},", error) from error
     shape = list(output.shape) if isinstance(output, Tensor) else type(output).__name__
-    outputs = shape[1] if isinstance(shape, list) and len(shape) == 2 else 0
+    logits = output if loss is None else logits_of(output)
+    outputs = logits.shape[1] if isinstance(logits, Tensor) and logits.ndim == 2 else 0
     has_extra_logits = outputs > dataset.classes and (loss is None or _is_classification_loss(loss))
     classifies = dataset.classes > 0 and (outputs == dataset.classes or has_extra_logits)
     if loss is not None:
@@ -211,19 +215,17 @@ def _is_classification_loss(loss: Loss) -> bool:
 
     These losses accept more logits than the data has classes.
     """
-    functions = (F.cross_entropy, F.nll_loss, F.multi_margin_loss)
-    return getattr(loss, "func", loss) in functions or isinstance(loss, _CLASSIFICATION_LOSSES)
+    functions = (F.cross_entropy, F.nll_loss, F.multi_margin_loss, logits_cross_entropy)
+    return getattr(loss, "func", loss) in functions or isinstance(loss, (*_CLASSIFICATION_LOSSES, ModelLoss))
 
 
 def _try_loss(loss: Loss, output: Any, targets: Tensor | None, output_description: str) -> Tensor:
-    assert targets is not None  # `check_user_module` has checked this.
     try:
-        value: object = loss(output, targets)
+        value: object = loss(output, cast(Tensor, targets))  # Only a `ModelLoss` gets None.
     except Exception as error:  # User code may raise anything.
-        dtype_name = str(targets.dtype).removeprefix("torch.")
-        raise wrap_user_exception(
-            f"The loss, called on {output_description} and {dtype_name} targets {list(targets.shape)},", error
-        ) from error
+        if targets is not None:
+            output_description += f" and {str(targets.dtype).removeprefix('torch.')} targets {list(targets.shape)}"
+        raise wrap_user_exception(f"The loss, called on {output_description},", error) from error
     if not isinstance(value, Tensor) or value.numel() != 1:
         returned = (
             f"a tensor of shape {list(value.shape)}" if isinstance(value, Tensor) else f"a {type(value).__name__}"

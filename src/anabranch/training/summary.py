@@ -181,6 +181,7 @@ def format_summary_lines(summary: dict[str, Any], folder: RunDirectory) -> list[
             *wrap_lines(likelihood["says"], COLUMNS),
             *(text for text in format_likelihood_lines(likelihood) if text != format_main_result(summary)),
         ]
+    lines.append(_format_loss(summary, "validation", "validation"))
     lines.append(f"results in {folder.path}:")
     lines.append("  summary.json, model.safetensors, steps.jsonl, config.toml, checkpoints/")
     lines.append(f"  tensorboard/ (tensorboard --logdir {shell_quote(folder.path)})" if folder.events.is_dir() else "")
@@ -194,7 +195,15 @@ def format_main_result(summary: dict[str, Any]) -> str:
         return f"{split} {format_regression_metrics(summary['regression'])}"
     if error is None and "likelihood" in summary:
         return format_likelihood_lines(summary["likelihood"])[-1]
-    return "" if error is None else f"{split} error {100 * error:.2f}%"
+    return _format_loss(summary, "test", split) if error is None else f"{split} error {100 * error:.2f}%"
+
+
+def _format_loss(summary: dict[str, Any], prefix: str, split: str) -> str:
+    """Format the loss and perplexity whose keys begin with `prefix`, or return "" if the summary has none."""
+    loss, perplexity = summary.get(f"{prefix}_loss"), summary.get(f"{prefix}_perplexity")
+    if loss is None:
+        return ""
+    return f"{split} loss {loss:.4g}" + ("" if perplexity is None else f", perplexity {perplexity:,.2f}")
 
 
 def describe_ranks(

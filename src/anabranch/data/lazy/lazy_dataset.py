@@ -9,7 +9,7 @@ from torch import Tensor
 
 from anabranch.data.examples import Examples, cast_ids, check_finite, in_memory
 from anabranch.data.lazy.samples import Sample
-from anabranch.data.lazy.torch_datasets import ItemSource, StreamSource
+from anabranch.data.lazy.torch_datasets import STREAM_SCAN_LENGTH, ItemSource, StreamSource
 from anabranch.data.tensors import Array, feature_tensor, tensor_of
 from anabranch.types import Batch
 
@@ -159,6 +159,9 @@ def scan_items(items: ItemSource) -> tuple[LazyArray, Array | None]:
         dtypes.add(sample.inputs[0].dtype)
         if sample.target is not None:
             targets.append(sample.target)
+            collated_sequences = items.collate is not None and sample.target.ndim > 1
+            if collated_sequences and items.cache is None and rows[-1] >= STREAM_SCAN_LENGTH:
+                break  # These targets are not kept, so the rest of a large corpus need not be read.
     assert first_batch is not None  # for the type checker: there is an item
     features = make_placeholder(items, first_batch, np.result_type(*dtypes))
     if items.collate is not None:  # A single item does not determine the shapes of a collated batch.

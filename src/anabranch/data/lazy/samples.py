@@ -1,6 +1,6 @@
 """The `Sample` class, which splits a PyTorch dataset item or batch into model inputs and a target."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,7 +12,7 @@ from anabranch.data.tensors import Array
 from anabranch.errors import DataError
 
 TARGETS = ("labels", "label", "targets", "target", "y")
-"""Keys that identify the target in a dataset item that is a dict."""
+"""Keys that identify the target in a dataset item that is a mapping."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -87,18 +87,19 @@ def check_same_structure(
         if shapes and array.shape != other.shape:
             raise DataError(
                 f"Item {row} of {part}{data_name} has shape {list(array.shape)}, but item {first_row} has shape "
-                f"{list(other.shape)}. All items must have the same shape."
+                f"{list(other.shape)}. All items must have the same shape. Pad them, or pass a collate_fn "
+                "that does."
             )
 
 
 def sample_of(item: Any, data_name: str) -> Sample:
     """Split a dataset item into model inputs and a target.
 
-    Supported forms are x, (x, y), (a, b, …, y), ((a, b), y), ({"a": …}, y), and a dict with a key from `TARGETS`. An
+    Supported forms are x, (x, y), (a, b, …, y), ((a, b), y), ({"a": …}, y), and a mapping with a key from `TARGETS`. An
     input that is a list or tuple of plain numbers counts as one row of features.
     """
     target = None
-    if isinstance(item, dict):
+    if isinstance(item, Mapping):
         name = next((name for name in TARGETS if name in item), None)
         item, target = {key: value for key, value in item.items() if key != name}, item.get(name)
     elif isinstance(item, tuple | list) and len(item) > 1:
@@ -109,7 +110,7 @@ def sample_of(item: Any, data_name: str) -> Sample:
     elif isinstance(item, tuple | list) and len(item) == 1:
         item = item[0]
     target_array = None if target is None else array_of(target)
-    if isinstance(item, dict):
+    if isinstance(item, Mapping):
         if not item:
             raise DataError(f"Found no model input in {data_name}. Add at least one input besides the target.")
         return Sample((), {str(name): array_of(value) for name, value in item.items()}, target_array, multi_input=True)

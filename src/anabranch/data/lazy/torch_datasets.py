@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from anabranch.data.lazy.columns import Collate, Columns
 from anabranch.data.lazy.samples import Sample, check_same_structure, merge_samples, sample_of
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError
@@ -32,15 +33,17 @@ class ItemSource:
         order: Function that returns the item indices of an epoch, for a sampler that skips or repeats items.
         cache: Items by index, if each item is to be read only once, with the seed of epoch 0.
         as_is: Whether the module receives the inputs in their original shape and dtype, even if there is only one.
+        columns: Keyword arguments that the module takes.
     """
 
     dataset: Any
     seed: int
     data_name: str
-    collate: Callable[[list[Any]], Any] | None = None
+    collate: Collate | None = None
     order: Callable[[int], Array] | None = None
     cache: dict[int, Any] | None = None
     as_is: bool = False
+    columns: Columns = field(default_factory=Columns)
 
     def __len__(self) -> int:
         return len(self.dataset) if self.order is None else len(self.order(0))
@@ -63,7 +66,9 @@ class ItemSource:
     def batch(self, items: list[Any], rows: Array) -> Sample:
         """Collate `items` into one batch. `rows` holds their indices, for error messages."""
         if self.collate is not None:
-            return replace(sample_of(self.collate(items), f"a batch of {self.data_name}"), multi_input=True)
+            collated = self.columns.collate(self.collate, items)
+            return replace(sample_of(collated, f"a batch of {self.data_name}"), multi_input=True)
+        items = [self.columns.select(item) for item in items]
         samples = [sample_of(item, f"item {row} of {self.data_name}") for row, item in zip(rows, items, strict=True)]
         for row, sample in zip(rows, samples, strict=True):
             check_same_structure(sample, samples[0], row, int(rows[0]), self.data_name)

@@ -1,6 +1,6 @@
 """Conversion of data passed from Python to a `Dataset`: arrays, tensors, DataFrames, PyTorch datasets or paths."""
 
-from collections.abc import Callable, Sequence, Sized
+from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset, default_collate
 from torch.utils.data import Dataset as TorchDataset
 
 from anabranch.data.config import CURRENT, DataConfig
@@ -18,6 +18,7 @@ from anabranch.data.examples import Examples
 from anabranch.data.formats.arrays.numpy_files import MAP_ABOVE_BYTES
 from anabranch.data.formats.content import Content, Header
 from anabranch.data.labels import Problem, is_regression, weight_tensor
+from anabranch.data.lazy.columns import Collate, Columns
 from anabranch.data.lazy.lazy_dataset import ArraySource, LazyArray, make_placeholder, scan_items
 from anabranch.data.lazy.lazy_dataset import Source as LazySource
 from anabranch.data.lazy.samples import Sample, array_of, merge_samples, sample_of
@@ -26,15 +27,16 @@ from anabranch.data.legacy.rules import CURRENT_RULES, Rules
 from anabranch.data.parts import from_arrays, from_content
 from anabranch.data.preparation import Preparation
 from anabranch.data.program.frames import align_test_columns, features_of, is_frame, is_table, table_content
+from anabranch.data.program.items import as_torch_dataset
 from anabranch.data.program.loader import unwrap_loader
 from anabranch.data.scaling import Binary, Scale, Scaling, keep_ids
 from anabranch.data.sources import build_config, read
-from anabranch.data.tensors import Array
+from anabranch.data.tensors import Array, looks_like_classes
 from anabranch.errors import DataError, UsageError, flag
 
 
 def arrays_from_torch(
-    dataset: TorchDataset[Any] | ItemSource, data_name: str, seed: int, *, lazy: bool
+    dataset: TorchDataset[Any] | ItemSource, data_name: str, seed: int, *, lazy: bool, columns: Columns | None = None
 ) -> tuple[Array, Array | None]:
     """Return the features and labels of a PyTorch dataset as arrays.
 
@@ -46,6 +48,7 @@ def arrays_from_torch(
         seed: Base seed for the random transforms of the dataset.
         lazy: Whether items are read again in every epoch. A plain `TensorDataset` never is. Streams and data with a
             custom collate function or sampler always go through their source.
+        columns: Keyword arguments that the module takes. Default: all numeric columns.
     """
     if isinstance(dataset, ItemSource):
         items = dataset
@@ -58,6 +61,7 @@ def arrays_from_torch(
         )
     else:
         items = ItemSource(dataset, seed, data_name)
+    items = replace(items, columns=columns or items.columns)
     if lazy or items.collate is not None or items.order is not None or isinstance(items, StreamSource):
         return scan_items(items)
     return _in_memory(merge_samples([sample for _, sample in items.blocks()], np.concatenate), data_name)
@@ -75,7 +79,7 @@ def arrays_from_pair(x: Any, y: Any, data_name: str, *, mapped: bool) -> tuple[A
         mapped: Whether memory-mapped features stay mapped even if they are small.
     """
     labels = None if y is None else array_of(y)
-    if isinstance(x, dict) or (isinstance(x, tuple) and _is_multi_input(x, labels)):
+    if isinstance(x, Mapping) or (isinstance(x, tuple) and _is_multi_input(x, labels)):
         return _in_memory(sample_of((x, labels), data_name), data_name)
     if _is_mapped(x) and (mapped or x.nbytes > MAP_ABOVE_BYTES) and x.ndim > 1:
         columns = ArraySource(Sample((x,), {}))
@@ -200,8 +204,8 @@ def _is_collated(x: Array) -> bool:
     return isinstance(x, LazyArray) and isinstance(x.source, ItemSource) and x.source.collate is not None
 
 
-Source = str | Dataset | TorchDataset[Any] | DataLoader[Any] | tuple[Any, Any]
-"""Accepted data: a name or path for `load`, a `Dataset`, a PyTorch dataset or loader, or a pair (features, targets)."""
+Source = str | Dataset | TorchDataset[Any] | DataLoader[Any] | tuple[Any, Any] | list[Any] | Mapping[str, Any]
+"""Accepted data: a name or path, a dataset or loader, a pair (features, targets), a list of items, or columns."""
 
 Shape = tuple[int, ...]
 
@@ -234,6 +238,9 @@ def as_dataset(
     binarise: Binary | None = None,
     weights: object = None,
     find_ids: FindIds | None = None,
+    collate_fn: Collate | None = None,
+    columns: Columns | None = None,
+    any_targets: bool = False,
 ) -> tuple[Dataset, Shape | None]:
     """Convert arrays, tensors, a DataFrame, a PyTorch dataset or loader, or a name or path to a `Dataset`.
 
@@ -265,6 +272,9 @@ def as_dataset(
         binarise: Method that binarizes the scaled features: "threshold", "inverted" or "sampled".
         weights: Sample weights, one per example of `data`.
         find_ids: Callback that decides whether the features are ids, such as tokens, which are not scaled.
+        collate_fn: Function that merges a list of items into a batch.
+        columns: Keyword arguments that the module takes. Other columns of the items are dropped.
+        any_targets: Whether numeric labels that are not class indices are kept as they are, as with `regression`.
 
     Returns:
         The dataset, which stores examples as flat rows, and the original shape of one example. The shape is None if the
@@ -284,6 +294,11 @@ def as_dataset(
     """
     config = build_config(locals())
     build = partial(_build_dataset, weights=weights, pool=pool, find_ids=find_ids)
+    if collate_fn is not None and (isinstance(data, str | Dataset | tuple) or is_frame(data)):
+        raise UsageError(
+            f"collate_fn merges items into batches, but the data are a {type(data).__name__}. Pass a list of items or "
+            "a torch Dataset, or remove collate_fn."
+        )
     if is_table(data, config.schema):
         return build("the table", _convert_table(data, test, config), config), None
     _check_applicable(data, test, config)
@@ -293,7 +308,10 @@ def as_dataset(
     if isinstance(data, str):
         return build(data, read(data, config), config), None
     lazy = reload_each_epoch or anew  # deprecated alias
-    content, scalars = _collect_arrays(data, test, config, lazy=lazy, length=length)
+    content, scalars = _collect_arrays(data, test, config, collate_fn, columns, lazy=lazy, length=length)
+    if any_targets and config.problem != "regression":
+        targets = [y for y in (content.y, content.y_test) if y is not None and y.dtype.kind in "biuf"]
+        config = replace(config, regression=config.regression or not all(map(looks_like_classes, targets)))
     config = _resolve_config(content, config, as_pictures)
     dataset = build("the data", _convert_arrays(content, config), config)
     if scalars and dataset.train.ids:
@@ -354,14 +372,28 @@ def _check_loaded(dataset: Dataset, config: DataConfig, *, weighted: bool, poole
 
 
 def _collect_arrays(
-    data: Source, test: Source | None, config: DataConfig, *, lazy: bool, length: int | None
+    data: Source,
+    test: Source | None,
+    config: DataConfig,
+    collate: Collate | None,
+    columns: Columns | None,
+    *,
+    lazy: bool,
+    length: int | None,
 ) -> tuple[Content, bool]:
     """Convert the training and test data to arrays.
 
     Also return whether each example is a single integer, such as a token ID.
     """
     lazy = lazy and not (config.categorical or config.binarise)
-    arrays_of = partial(_extract_arrays, seed=config.seed, lazy=lazy, own_module=config.own_module)
+    arrays_of = partial(
+        _extract_arrays,
+        collate=collate,
+        columns=columns or Columns(),
+        seed=config.seed,
+        lazy=lazy,
+        own_module=config.own_module,
+    )
     x, y = arrays_of(data, "the training data", length=length, trained=True)
     x_test, y_test = None, None
     if test is not None:
@@ -372,8 +404,8 @@ def _collect_arrays(
     if scalars:
         x, x_test = _as_column(x), None if x_test is None else _as_column(x_test)
     frame = features_of(data)
-    columns = tuple(frame) if is_frame(frame) and all(isinstance(name, str) for name in frame) else ()
-    return Content(x, y, x_test, y_test, columns=columns), scalars
+    names = tuple(frame) if is_frame(frame) and all(isinstance(name, str) for name in frame) else ()
+    return Content(x, y, x_test, y_test, columns=names), scalars
 
 
 def _resolve_config(content: Content, config: DataConfig, as_pictures: Callable[[Array], bool] | None) -> DataConfig:
@@ -449,23 +481,41 @@ def _with_ids(dataset: Dataset, find_ids: FindIds) -> Dataset:
 
 
 def _extract_arrays(
-    data: object, data_name: str, *, length: int | None, trained: bool, seed: int, lazy: bool, own_module: bool
+    data: object,
+    data_name: str,
+    *,
+    length: int | None,
+    trained: bool,
+    seed: int,
+    lazy: bool,
+    own_module: bool,
+    collate: Collate | None,
+    columns: Columns,
 ) -> tuple[Array, Array | None]:
+    data = as_torch_dataset(data, data_name, collated=collate is not None)
     if isinstance(data, DataLoader):
+        if collate is not None and data.collate_fn not in (collate, default_collate):
+            raise UsageError(f"The DataLoader for {data_name} has its own collate_fn. Remove one of the two.")
         data = unwrap_loader(data, data_name, seed, length, trained=trained, lazy=lazy)
     if isinstance(data, IterableDataset) and length:
         data = StreamSource(data, seed, data_name, length=length)
+    if collate is not None:
+        if isinstance(data, ItemSource):
+            data = replace(data, collate=collate)
+        elif isinstance(data, TorchDataset) and isinstance(data, Sized):
+            data = ItemSource(data, seed, data_name, collate, cache=None if lazy else {})
     if isinstance(data, TorchDataset | ItemSource):
-        return arrays_from_torch(data, data_name, seed, lazy=lazy)
+        return arrays_from_torch(data, data_name, seed, lazy=lazy, columns=columns)
     if isinstance(data, tuple | list) and len(data) == 2:
         x, y = data
         try:
-            return arrays_from_pair(x, y, data_name, mapped=own_module)
+            return arrays_from_pair(columns.select(x), y, data_name, mapped=own_module)
         except (ValueError, TypeError, NotImplementedError) as error:  # rows of several lengths, a sparse tensor
             raise UsageError(
                 f"Cannot convert {data_name} to arrays ({error}). Pass dense rows of equal length."
             ) from error
     raise UsageError(
         f"Unsupported data type {type(data).__name__}. Pass a pair (features, targets) of arrays or tensors, a "
-        "torch.utils.data.Dataset, a DataLoader, an anabranch.Dataset, or a name such as 'mnist'."
+        "torch.utils.data.Dataset, a DataLoader, a list of dicts or of pairs (features, target), an anabranch.Dataset, "
+        "or a name such as 'mnist'."
     )

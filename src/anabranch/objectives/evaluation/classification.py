@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from anabranch.models.modes import evaluating
 from anabranch.objectives import Outputs
+from anabranch.objectives.model_loss import call_module, logits_of
 from anabranch.objectives.outputs import LOSSES
 from anabranch.types import Batch
 
@@ -142,19 +143,19 @@ class ClassificationResult:
 
 @torch.no_grad()
 def evaluate_classifier(
-    network: nn.Module, batches: Iterable[Batch], outputs: Outputs = "softmax"
+    network: nn.Module, batches: Iterable[Batch], outputs: Outputs = "softmax", loss_function: object = None
 ) -> ClassificationResult:
     """Evaluate the classifier `network` in one pass over labeled batches.
 
     The network maps inputs [batch, features] to logits [batch, classes]. There must be at least one batch, and all
-    labels must be less than the number of classes.
+    labels must be less than the number of classes. It receives them if `loss_function` is a `ModelLoss`.
     """
     counts, misclassified = torch.zeros(0, dtype=torch.int64), Counter[tuple[int, int]]()
     loss, worst = 0.0, list[Mistake]()
     scored_batches: list[tuple[Tensor, Tensor]] = []
     with evaluating(network):
         for batch in batches:
-            logits, labels = batch.through(network).cpu(), _require_labels(batch).cpu()
+            logits, labels = logits_of(call_module(network, batch, loss_function)).cpu(), _require_labels(batch).cpu()
             predicted = logits.argmax(dim=1)
             missed = (predicted != labels).nonzero()[:, 0]
             batch_mistakes = _find_worst_mistakes(logits, labels, predicted, missed, outputs, int(counts.sum()))

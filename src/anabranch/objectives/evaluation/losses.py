@@ -1,0 +1,171 @@
+"""The mean loss and the perplexity of a model over a dataset, computed batch by batch."""
+
+import math
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from anabranch.models.modes import evaluating
+from anabranch.objectives import Loss
+from anabranch.objectives.evaluation.running_loss import MAX_OUTPUT_BYTES, RunningLoss
+from anabranch.objectives.model_loss import IGNORED_LABEL, ModelLoss, call_module, logits_of
+from anabranch.types import Batch
+
+_MAX_EXPONENT = 700  # exp overflows a float soon after this
+
+
+@dataclass(frozen=True)
+class MeanLoss:
+    """The loss of a model over a dataset.
+
+    Attributes:
+        value: Mean loss. NaN if `count` is 0.
+        count: Number of terms in the mean: the predicted tokens of a language model, or else the examples.
+        perplexity: Exponential of the cross-entropy per token, without auxiliary losses. None for other models.
+    """
+
+    value: float
+    count: int
+    perplexity: float | None = None
+
+
+class WeightedMean:
+    """A running mean of values with weights."""
+
+    def __init__(self) -> None:
+        self._total, self.count = 0.0, 0
+
+    def add(self, value: float, count: int) -> None:
+        """Add `value`, which is the mean of `count` terms. The NaN mean of no terms is skipped."""
+        if count:
+            self._total, self.count = self._total + value * count, self.count + count
+
+    @property
+    def value(self) -> float:
+        """The mean of all terms, or NaN if there are none."""
+        return self._total / self.count if self.count else math.nan
+
+
+def measure_loss(
+    network: nn.Module, loss: Loss, batches: Iterable[Batch], max_bytes: int = MAX_OUTPUT_BYTES
+) -> MeanLoss:
+    """Return the mean `loss` of `network` over `batches`, and its perplexity if it is a language model.
+
+    A `ModelLoss` needs the outputs of only one batch at a time. Other losses buffer at most about `max_bytes`.
+    """
+    with evaluating(network):
+        if isinstance(loss, ModelLoss):
+            return _measure_model_loss(network, loss, batches)
+        running, examples = RunningLoss(loss, max_bytes), 0
+        entropies = {0: WeightedMean(), 1: WeightedMean()}  # by shift, since only the loss knows which one applies
+        for batch in batches:
+            if batch.y is not None:
+                with torch.no_grad():
+                    output = batch.through(network)
+                if _has_token_logits(output, batch.y) and _is_language_model(network, output):
+                    for shift, entropy in entropies.items():
+                        entropy.add(*_compute_cross_entropy(logits_of(output), batch.y, shift))
+                running.add(output, batch.y)
+                examples += len(batch)
+                del output
+        value = running.value()
+    closest = min(entropies.values(), key=lambda entropy: abs(entropy.value - value))
+    if math.isclose(closest.value, value, rel_tol=1e-4):
+        return MeanLoss(value, closest.count, _to_perplexity(value))
+    return MeanLoss(value, examples)
+
+
+@dataclass(frozen=True)
+class ScoredBatch:
+    """The output of a module that computes its own loss on one batch.
+
+    Attributes:
+        output: Output of the module.
+        targets: Targets of the batch.
+        count: Number of terms over which the loss is averaged.
+        shift: For a loss per token, 1 if each position predicts the next label and 0 if it predicts its own. Else None.
+    """
+
+    output: Any
+    targets: Tensor | None
+    count: int
+    shift: int | None
+
+
+def iter_scored_batches(network: nn.Module, loss: ModelLoss, batches: Iterable[Batch]) -> Iterator[ScoredBatch]:
+    """Yield the output of `network` for each batch. The network must be in evaluation mode."""
+    shift = None
+    for batch in batches:
+        with torch.no_grad():
+            output, y = call_module(network, batch, loss), batch.y
+        count = len(batch)
+        if y is not None and _is_sequence(y) and (_has_token_logits(output, y) or _is_language_model(network, output)):
+            shift = _find_shift(network, loss, batch) if shift is None else shift
+            count = int((y[:, shift:] != IGNORED_LABEL).sum())
+        elif y is not None and y.ndim == 1 and y.dtype == torch.int64:
+            count = int((y != IGNORED_LABEL).sum())
+        yield ScoredBatch(output, y, count, shift)
+        del output
+
+
+def _measure_model_loss(network: nn.Module, loss: ModelLoss, batches: Iterable[Batch]) -> MeanLoss:
+    mean, entropy = WeightedMean(), WeightedMean()
+    for scored in iter_scored_batches(network, loss, batches):
+        value = float(loss(scored.output, scored.targets).detach())
+        mean.add(value, scored.count)
+        if scored.shift is not None and scored.targets is not None and _is_language_model(network, scored.output):
+            if _has_token_logits(scored.output, scored.targets):
+                entropy.add(*_compute_cross_entropy(logits_of(scored.output), scored.targets, scored.shift))
+            else:  # The logits include a learned prompt, or the model returns only the loss.
+                entropy.add(value, scored.count)
+        del scored  # Free the logits before the next batch is computed.
+    return MeanLoss(mean.value, mean.count, _to_perplexity(entropy.value))
+
+
+@torch.no_grad()
+def _find_shift(network: nn.Module, loss: ModelLoss, batch: Batch) -> int:
+    """Return 1 if the loss does not depend on the first label, as in a causal language model, and otherwise 0."""
+    example = batch.split(len(batch))[0]
+    assert example.y is not None
+    values = []
+    for first in (0, 1):
+        labels = example.y.long().clamp(min=0)
+        labels[:, 0] = first
+        values.append(loss(call_module(network, replace(example, y=labels), loss), labels))
+    return int(torch.allclose(*values, rtol=0, atol=0, equal_nan=True))
+
+
+def _is_sequence(targets: Tensor) -> bool:
+    return targets.ndim == 2 and not targets.is_floating_point() and targets.dtype != torch.bool
+
+
+def _has_token_logits(output: Any, targets: Tensor) -> bool:
+    logits = logits_of(output)
+    return isinstance(logits, Tensor) and _is_sequence(targets) and logits.shape[:-1] == targets.shape
+
+
+def _is_language_model(network: nn.Module, output: Any) -> bool:
+    """Return whether `network` predicts tokens of its own vocabulary, as opposed to tags or classes."""
+    if callable(get_head := getattr(network, "get_output_embeddings", None)):  # a model of transformers
+        return get_head() is not None
+    logits = logits_of(output)
+    sizes = {part.num_embeddings for part in network.modules() if isinstance(part, nn.Embedding)}
+    return isinstance(logits, Tensor) and logits.ndim == 3 and logits.shape[-1] in sizes
+
+
+def _compute_cross_entropy(logits: Tensor, targets: Tensor, shift: int) -> tuple[float, int]:
+    """Return the mean cross-entropy of `logits` [batch, time, vocabulary] and the number of tokens that it covers."""
+    mean = WeightedMean()
+    for row, labels in zip(logits[:, : logits.shape[1] - shift], targets[:, shift:].long(), strict=True):
+        known = (labels >= 0) & (labels < row.shape[1])
+        # One sequence at a time, which keeps the temporaries small.
+        scores = row.to(torch.promote_types(row.dtype, torch.float32))
+        mean.add(float(nn.functional.cross_entropy(scores, labels.where(known, IGNORED_LABEL))), int(known.sum()))
+    return mean.value, mean.count
+
+
+def _to_perplexity(cross_entropy: float) -> float | None:
+    return math.exp(cross_entropy) if cross_entropy < _MAX_EXPONENT else None

@@ -1,0 +1,71 @@
+"""Support for modules that return output objects and compute their own loss, as the models of transformers do."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from anabranch.types import Batch
+
+IGNORED_LABEL = -100
+"""Label of positions that do not count in a loss, such as padding."""
+
+
+@dataclass(frozen=True)
+class ModelLoss:
+    """Loss of a module that receives the targets as its argument `labels` and returns its own loss.
+
+    Attributes:
+        function: Function of the output and the targets to use instead of the loss in the output.
+    """
+
+    function: Any = None
+
+    def __call__(self, output: Any, targets: Tensor | None) -> Any:
+        return loss_of(output) if self.function is None else self.function(output, targets)
+
+
+def call_module(module: nn.Module, batch: Batch, loss: object = None) -> Any:
+    """Call `module` on `batch`, and pass it the targets as `labels` if `loss` is a `ModelLoss`."""
+    if not isinstance(loss, ModelLoss) or batch.y is None:
+        return batch.through(module)
+    args, kwargs = batch.inputs or ((batch.x,), {})
+    keeps_dtype = batch.y.is_floating_point() or batch.y.dtype == torch.bool
+    return module(*args, **kwargs, labels=batch.y if keeps_dtype else batch.y.long())
+
+
+def loss_of(output: Any) -> Tensor | None:
+    """Return the loss in a module's output: its field `loss`, a scalar, or the first scalar of a tuple."""
+    if (named := _get_field(output, "loss")) is not None:
+        return named
+    parts = output if isinstance(output, tuple | list) else (output,)
+    return next((x for x in parts if isinstance(x, Tensor) and not x.ndim and x.is_floating_point()), None)
+
+
+def logits_of(output: Any) -> Any:
+    """Return the field `logits` of an output object or the other half of a pair with a loss, or else `output`."""
+    if (named := _get_field(output, "logits")) is not None:
+        return named
+    if isinstance(output, tuple | list) and loss_of(output) is not None:
+        return next((x for x in output if isinstance(x, Tensor) and x.ndim), output)
+    return output
+
+
+def logits_cross_entropy(output: Any, targets: Tensor) -> Tensor:
+    """Return the cross-entropy of the logits in an output object."""
+    return F.cross_entropy(logits_of(output), targets)
+
+
+def zero_if_unlabeled(loss: Tensor, targets: Tensor | None) -> Tensor:
+    """Return 0 instead of the NaN `loss` of a batch whose labels are all ignored, as random masking can produce."""
+    if targets is None or targets.dtype != torch.int64:
+        return loss
+    return loss.masked_fill(loss.isnan() & (targets == IGNORED_LABEL).all(), 0)
+
+
+def _get_field(output: Any, name: str) -> Tensor | None:
+    value = output.get(name) if isinstance(output, Mapping) else getattr(output, name, None)
+    return value if isinstance(value, Tensor) else None

@@ -1,0 +1,96 @@
+"""Detection of the arguments that a user's module takes, and of whether it computes its own loss."""
+
+import inspect
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from anabranch.data import Dataset
+from anabranch.data.lazy.columns import Columns
+from anabranch.data.tensors import batch_to_device
+from anabranch.objectives import Loss
+from anabranch.objectives.model_loss import ModelLoss, call_module, logits_cross_entropy, logits_of, loss_of
+from anabranch.objectives.numerics import Numerics
+from anabranch.training.model_checks import preserving_module_and_rng, run_trial_forward, trial_rows
+from anabranch.utils.notices import notice
+
+_FAILED = object()
+
+
+def find_columns(module: nn.Module) -> Columns:
+    """Return the keyword arguments of `module`, looking through the wrappers of PEFT and `torch.compile`."""
+    try:
+        parameters = list(inspect.signature(module.forward).parameters.values())
+    except (TypeError, ValueError):  # TorchScript
+        return Columns()
+    names = frozenset(p.name for p in parameters if p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL))
+    if (inner := _unwrap(module)) is not module:
+        columns = find_columns(inner)
+        return Columns(names | columns.names, columns.takes_any)
+    # The models of transformers name their inputs, and swallow other keywords.
+    return Columns(names, any(p.kind is p.VAR_KEYWORD for p in parameters) and not _is_pretrained(module))
+
+
+def choose_loss(
+    module: nn.Module, loss: Loss | None, dataset: Dataset, numerics: Numerics, columns: Columns
+) -> Loss | None:
+    """Return the loss with which to train `module`: a `ModelLoss` if it needs the labels, or None for the built-in one.
+
+    The labels are withheld if the user's `loss` works without them, and if the module's own loss is the built-in one.
+    """
+    train = dataset.train
+    if dataset.targets:
+        return loss
+    batch = batch_to_device(train.take(trial_rows(train), numerics.weight_dtype), numerics.device)
+    if loss is not None and batch.y is not None and not columns.takes_labels:
+        return loss
+
+    def try_forward(candidate: ModelLoss | None) -> Any:
+        with suppress(Exception), preserving_module_and_rng(module):  # `check_user_module` reports errors.
+            return run_trial_forward(module, batch, train.max_batch, partial(call_module, module, loss=candidate))
+        return _FAILED
+
+    def try_loss(function: Any, output: Any) -> Tensor | None:
+        with suppress(Exception), preserving_module_and_rng(module):
+            return value if isinstance(value := function(output, batch.y), Tensor) else None
+        return None
+
+    plain = try_forward(None)
+    if batch.y is None:  # The targets have other names, or the model needs none.
+        return loss if loss_of(plain) is None else ModelLoss(loss)
+    if loss is not None and plain is not _FAILED and try_loss(loss, plain) is not None:
+        return loss
+    labeled = try_forward(ModelLoss()) if columns.takes_labels else _FAILED
+    if (own := loss_of(labeled)) is not None:
+        built_in = try_loss(logits_cross_entropy, plain) if loss is None and isinstance(plain, Tensor) else None
+        return None if built_in is not None and torch.allclose(own.to(built_in), built_in) else ModelLoss(loss)
+    if "labels" in columns.names and not isinstance(plain, Tensor) and (labeled is _FAILED or plain is _FAILED):
+        return ModelLoss(loss)  # The checks then report what is wrong with the call that includes the labels.
+    return logits_cross_entropy if loss is None and logits_of(plain) is not plain else loss
+
+
+def warn_if_partly_evaluating(module: nn.Module) -> None:
+    """Warn if a pretrained model inside `module` would be trained in evaluation mode, in which it was loaded."""
+    if not module.training:  # Training switches the whole module.
+        return
+    for part in module.modules():
+        if _is_pretrained(part) and not part.training and any(p.requires_grad for p in part.parameters()):
+            notice(
+                f"{type(part).__name__} is trained in evaluation mode, without dropout, because the module around it "
+                "is in training mode and it is not. Call model.train() first to train it in training mode."
+            )
+            return
+
+
+def _is_pretrained(module: nn.Module) -> bool:
+    return hasattr(type(module), "main_input_name")
+
+
+def _unwrap(module: nn.Module) -> nn.Module:
+    inner = module._modules.get("_orig_mod")
+    if inner is None and (get_base := getattr(type(module), "get_base_model", None)):
+        inner = get_base(module)
+    return inner if isinstance(inner, nn.Module) else module
