@@ -11,6 +11,7 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, TensorDataset
 
 import anabranch
+from anabranch.objectives.evaluation import running_loss
 from anabranch.objectives.evaluation.measures import compute_metric, mean_loss
 from anabranch.types import Batch
 

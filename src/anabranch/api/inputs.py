@@ -40,6 +40,7 @@ from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescripti
 from anabranch.training.config.schema import Config
 from anabranch.training.data import log_dataset, make_config_id_finder, with_validation
 from anabranch.training.input_types import InputTrace, make_id_finder
+from anabranch.training.language import check_text_inputs, load_text_data
 from anabranch.training.model_checks import check_user_module, limit_trial_batch, reshape_for_module
 from anabranch.training.own_loss import choose_loss, find_columns, warn_if_partly_evaluating
 from anabranch.training.partitions import (
@@ -170,6 +171,14 @@ class FitInputs:
 
         Pass `comm` only if each of its ranks has its own shard of the data. The call is then collective.
         """
+        if config.model.description.is_language_model:
+            others = {
+                "collate_fn": self.collate_fn,
+                "steps_per_epoch": self.steps_per_epoch,
+                "sample_weight": self.weights,
+            }
+            check_text_inputs(self.data, self.test, partitioned=self.partitioned, others=others)
+            return load_text_data(config, self.data, self.test), UserObjects(loss=ModelLoss(), classifies=False)
         if isinstance(self.model, str | DBN):
             dataset, module = self._load_dataset(config, comm, None)[0], self.module
             return dataset, UserObjects() if module is None else UserObjects(lambda *_: module)

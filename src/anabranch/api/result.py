@@ -44,7 +44,7 @@ class Fit:
         epochs: Results of every epoch of every phase, in order. After a resume, only the epochs of this call.
         workers: Each rank's total number of examples, working time and waiting time. On a simulated cluster the times
             are simulated.
-        summary: The contents of the run's summary.json. It includes "test_loss" unless the loss is built in.
+        summary: The contents of the run's summary.json.
         virtual_seconds: Simulated duration of the run, or None if `fit` was passed no `cluster`.
         interrupted: Whether Ctrl-C ended training early.
         predictor: `model` together with its fitted preprocessing, which `predict`, `predict_proba` and `transform` use.
@@ -125,9 +125,9 @@ class Fit:
 
     @property
     def test_loss(self) -> float | None:
-        """The test-set value of the `loss` passed to `fit` or of the module's own loss, or None if there is neither.
+        """The mean loss on the test set, or None if it failed or is the default cross-entropy of a classifier.
 
-        For a language model it is the mean over all predicted tokens. It is also None if the loss failed.
+        For a language model it is the mean over all predicted tokens.
         """
         return self.summary.get("test_loss")
 
@@ -138,7 +138,7 @@ class Fit:
 
     @property
     def validation_loss(self) -> float | None:
-        """Like `test_loss`, but on the examples held out for early stopping. None if there are none."""
+        """A custom loss, or the module's own, on the examples held out for early stopping. Otherwise None."""
         return self.summary.get("validation_loss")
 
     @property

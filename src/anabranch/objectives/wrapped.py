@@ -55,6 +55,9 @@ class Wrapped(Objective):
         """Return whether all of the wrapped objective's weights are finite."""
         return self._objective.is_finite()
 
+    def applied(self, weights: int) -> None:
+        self._objective.applied(weights)
+
     def start_epoch(self, seed: int) -> None:
         """Seed the wrapped objective's RNGs for the next epoch."""
         self._objective.start_epoch(seed)

@@ -178,6 +178,8 @@ def conclude_run(
         evaluator.check_finite(network, test_loss["test_loss"] if test_loss else value)
     if network is not None and parts.loss is not None and run.dataset.validation:
         test_loss |= evaluator.compute_loss(network, parts.loss, "validation")
+    if regression and network is not None and not test_loss:
+        test_loss = {"test_loss": evaluator.measure_error(network)[1]}
     metrics = None if network is None else evaluator.compute_metrics(network)  # Metrics run on the training device.
     move_to_cpu(run, model, network)
     if folder:
