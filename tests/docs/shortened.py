@@ -59,7 +59,7 @@ RULES = (
         "compare", (("--backend", "simulated"),), "docs/compare.md covers MPI", only="mpi", unless=("--target-error",)
     ),
     Rule("compare", (("--model", "mlp"), ("--jobs", "1")), "the fastest network suffices to compare strategies"),
-    Rule("sample", (("--steps", "5"),), "longer chains only repeat the same step"),
+    Rule("sample", (("--steps", "5"),), "longer chains only repeat the same step", unless=("--prompt",)),
     Rule("doctor", (("--no-self-test", ""),), "the self-test takes up to half a minute; tests/doctor covers it"),
     Rule("calibrate", (("--quick", ""), ("--overwrite", "")), "coarse measurements also produce a complete file"),
 )

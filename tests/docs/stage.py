@@ -50,6 +50,7 @@ class Stage:
         (folder / "home/anabranch/bin/activate").touch()  # scripts source this file
         write_data(data)
         np.savez(self.here / USER_DATA, x=np.zeros((4, 64), dtype=np.float32), y=np.arange(4))
+        (self.here / "book.txt").write_text("It was a dark and stormy night.\n" * 64)
         (folder / "home/data").symlink_to(data)
         _share_autotuning(folder / "home")
         for place in MAPPED_PATHS:

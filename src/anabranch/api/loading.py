@@ -99,6 +99,11 @@ def load_trained_run(path: Path) -> TrainedRun:
             f"Cannot rebuild the model of {path}, because it was passed to fit as a Python object "
             f"({config.model.description.name}). Create the module in Python and load model.safetensors into it."
         )
+    if (description := config.model.description).kind == "hf" and description.transformer.context is None:
+        # A Hugging Face run always stores its context length, so this run called the user's own function.
+        raise UsageError(
+            f"Cannot import 'hf' for {flag('model')} {description}. Run this command in the directory of your hf.py."
+        )
     tensors = deserialize_tensors(folder.read_model(), folder.model)
     data_note = folder.read_data_record() if config.model.units == "potts" else None
     encoding = data_note.preparation.encoding if data_note and data_note.preparation else ()

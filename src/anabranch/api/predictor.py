@@ -26,6 +26,7 @@ from anabranch.models import DBN
 from anabranch.models.modes import eval_mode, evaluating
 from anabranch.objectives import Outputs
 from anabranch.objectives.evaluation.measures import evaluation_batches
+from anabranch.objectives.model_loss import logits_of
 from anabranch.training.config.schema import Config
 from anabranch.training.model_checks import find_input_shape
 from anabranch.training.plans import evaluation_batch_size
@@ -97,6 +98,7 @@ class Predictor:
     @classmethod
     def from_trained(cls, trained: TrainedRun) -> Self:
         """Create a predictor from a finished run that has already been loaded."""
+        _check_takes_rows(trained.config)
         data_note, model = (
             trained.folder.read_data_record(),
             trained.dbn if trained.network is None else trained.network,
@@ -192,6 +194,7 @@ class Predictor:
             rows: Data in any format that `predict` accepts.
             allow_missing: Whether any column may have missing values, even if it had none in training.
         """
+        _check_takes_rows(self.config)
         preparation, reading = self.preparation, self.config.load_arguments
         encoding = preparation.encoding or ((Column(""),) if allow_missing else ())
         schema = Schema(
@@ -262,7 +265,7 @@ class Predictor:
     @torch.no_grad()
     def _forward(self, x: Tensor) -> Tensor:
         with eval_mode(self.model):
-            outputs: Tensor = self.model(x.to(self._weight.device)).cpu()
+            outputs: Tensor = logits_of(self.model(x.to(self._weight.device))).cpu()
         if self.classifies:
             return outputs.double().softmax(1) if self.config.model.outputs == "softmax" else outputs.double().sigmoid()
         return (
@@ -278,6 +281,14 @@ class Predictor:
     @property
     def _weight(self) -> Tensor:
         return next(self.model.parameters())
+
+
+def _check_takes_rows(config: Config) -> None:
+    if config.model.description.is_language_model:
+        raise UsageError(
+            f"The language model {config.model.model} does not predict rows of data. Generate text with `anabranch "
+            "sample RUN --prompt TEXT`, or score a text with `anabranch evaluate RUN --data FILE`."
+        )
 
 
 def _parse_class_names(names: list[str]) -> Array:

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 
 import tyro
 
+from anabranch.api.language import measure_text, select_text
 from anabranch.api.loading import TrainedRun, get_output_class_names, load_trained_run
 from anabranch.api.selection import (
     Selection,
@@ -20,7 +21,7 @@ from anabranch.api.selection import (
     reshape_for_network,
     write_predictions,
 )
-from anabranch.cli.finished import check_not_overwriting, check_single_process, use_threads
+from anabranch.cli.finished import check_not_overwriting, check_single_process, reject_options, use_threads
 from anabranch.data import Scale, check_unit_interval
 from anabranch.data.dataset import warn_if_reshaped
 from anabranch.errors import UsageError
@@ -172,7 +173,8 @@ Evaluate a trained model.
   For a classifier, this prints the confusion matrix, precision, recall, F1 and
   AUC. For regression, it prints R² and the mean absolute error. For an
   unsupervised DBN, it prints the reconstruction error and the log-likelihood.
-  For data without labels, use `anabranch predict`.
+  For a language model, it prints the loss and the perplexity per token. For
+  data without labels, use `anabranch predict`.
 
 Examples:
   anabranch evaluate RUN                  evaluate on the held-out set
@@ -221,6 +223,9 @@ def main(arguments: Sequence[str]) -> int:
     trained = load_trained_run(Path(options.run))
     _check_output_paths(options, trained)
     use_threads(trained.config)
+    if trained.config.model.description.is_language_model:
+        _print_results(options, trained, *_evaluate_text(options, trained))
+        return 0
     selection = _select_examples(options, trained)
     if trained.image_shape is not None:
         warn_if_reshaped(selection.shape, trained.image_shape, selection.name)
@@ -245,14 +250,33 @@ def main(arguments: Sequence[str]) -> int:
             steps=options.ais_steps,
         )
         lines += [*wrap_lines(estimate["says"], COLUMNS), *format_likelihood_lines(estimate)]
+    _print_results(options, trained, selection.name, lines, metrics)
+    return 0
+
+
+def _print_results(
+    options: Arguments, trained: TrainedRun, name: str, lines: Sequence[str], metrics: dict[str, Any]
+) -> None:
     if options.json is not None:
         path = Path(options.json)
         make_folder(path.parent)
-        write_json(path, {"run": options.run, "model": trained.config.model.model, "data": selection.name} | metrics)
+        write_json(path, {"run": options.run, "model": trained.config.model.model, "data": name} | metrics)
         print_line(f"written to {path}")
     for line in lines:
         print_line(line)
-    return 0
+
+
+def _evaluate_text(options: Arguments, trained: TrainedRun) -> tuple[str, list[str], dict[str, Any]]:
+    """Evaluate a language model, and return the name of the text, the lines to print and the metrics for JSON."""
+    unused = ("labels", "test_fraction", "scale", "predictions", "mistakes", "likelihood", "ais_runs", "ais_steps")
+    reject_options(options, unused, trained)
+    name, windows = select_text(trained, options.data, options.part)
+    print_line(f"{trained.config.model.model} from {options.run}")
+    print_line(f"{name}: {format_count(len(windows), 'window')} of {windows.width:,} tokens")
+    loss = measure_text(trained, windows)
+    perplexity = "" if loss.perplexity is None else f", perplexity {loss.perplexity:,.2f}"
+    metrics = {"tokens": loss.count, "loss": loss.value, "perplexity": loss.perplexity}
+    return name, [f"loss {loss.value:.4g} per token{perplexity}"], metrics
 
 
 def _check_output_paths(options: Arguments, trained: TrainedRun) -> None:

@@ -15,8 +15,9 @@ from anabranch.api.export import (
     generate_loading_code,
     get_exportable_network,
 )
+from anabranch.api.language import export_pretrained, generate_language_loading_code
 from anabranch.api.loading import TrainedRun, load_preprocessing, load_trained_run
-from anabranch.cli.finished import check_single_process, resolve_output_path
+from anabranch.cli.finished import check_single_process, reject_options, resolve_output_path
 from anabranch.data import Preparation, Scale
 from anabranch.errors import UsageError
 from anabranch.models.state import state_tensors
@@ -29,7 +30,8 @@ DESCRIPTION = f"""\
 Export a trained model so that it runs without Anabranch.
 
   A classifier maps inputs to logits. A DBN without a classifier becomes an
-  encoder that maps inputs to the activations of its top hidden layer.
+  encoder that maps inputs to the activations of its top hidden layer. A
+  fine-tuned hf:NAME becomes a directory that from_pretrained reads.
 
 Write a state dict and print the PyTorch code that loads it:
   anabranch export RUN
@@ -61,7 +63,8 @@ class Arguments:
     scaled: preprocessed values, as for a state dict.
     Default: raw for runs with --target, categorical columns, missing values or regression, otherwise scaled."""
     out: Annotated[str | None, tyro.conf.arg(metavar="FILE")] = None
-    """Output file, replaced if it exists. Default: exported.safetensors or exported.onnx in the run directory."""
+    """Output file, replaced if it exists. Default: exported.safetensors or exported.onnx in the run directory.
+    For hf:NAME, a new directory. Default: RUN/exported."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -69,6 +72,9 @@ def main(arguments: Sequence[str]) -> int:
     check_single_process("export")
     options = tyro.cli(Arguments, args=arguments, prog="anabranch export", description=DESCRIPTION)
     trained = load_trained_run(Path(options.run))
+    if trained.config.model.description.is_language_model:
+        _export_language_model(options, trained)
+        return 0
     path = resolve_output_path(options.out, trained, f"exported.{options.format}")
     say = print_line
     network = get_exportable_network(trained)
@@ -101,6 +107,22 @@ def main(arguments: Sequence[str]) -> int:
         for line in ("load it in plain PyTorch with:", "", *generate_loading_code(trained, network, path).split("\n")):
             say(line)
     return 0
+
+
+def _export_language_model(options: Arguments, trained: TrainedRun) -> None:
+    reject_options(options, ("inputs",), trained)
+    if options.format == "onnx":
+        raise UsageError("A language model cannot be exported as ONNX. Remove --format onnx.")
+    if trained.config.model.description.kind == "hf":
+        path = trained.folder.path / "exported" if options.out is None else Path(options.out)
+        export_pretrained(trained, path, overwrite=options.out is None)
+    else:
+        path = resolve_output_path(options.out, trained, "exported.safetensors")
+        make_folder(path.parent)
+        write_bytes(path, serialize_tensors(state_tensors(get_exportable_network(trained)), None))
+    headline = f"{trained.config.model.model} as safetensors in {path}"
+    for line in (headline, "load it with:", "", *generate_language_loading_code(trained, path)):
+        print_line(line)
 
 
 def _describe_export(trained: TrainedRun, path: Path, file_format: Format, raw: Preparation | None) -> list[str]:

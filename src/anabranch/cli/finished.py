@@ -1,6 +1,9 @@
 """Helpers for the commands that load a finished run: evaluate, predict, sample and export."""
 
+from collections.abc import Iterable
+from dataclasses import fields
 from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -21,6 +24,15 @@ def check_single_process(command: str) -> None:
         raise UsageError(
             f"`anabranch {command}` runs in one process, but {ranks} ranks were started. Run it without mpirun or srun."
         )
+
+
+def reject_options(options: Any, names: Iterable[str], trained: TrainedRun) -> None:
+    """Raise an error if one of the fields `names` of a command's `options` is set, since the model cannot use it."""
+    defaults = {field.name: field.default for field in fields(options)}
+    for name in names:
+        if getattr(options, name) != defaults[name]:
+            option = "class" if name == "label" else name.replace("_", "-")
+            raise UsageError(f"--{option} does not apply to the model {trained.config.model.model}. Remove it.")
 
 
 def use_threads(config: Config) -> None:

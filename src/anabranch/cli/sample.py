@@ -1,5 +1,6 @@
-"""`anabranch sample`: generate images from a trained deep belief network, optionally of a given class."""
+"""`anabranch sample`: generate images from a trained deep belief network, or text from a language model."""
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,6 +10,7 @@ import torch
 import tyro
 from torch import Tensor
 
+from anabranch.api.language import generate_texts
 from anabranch.api.loading import TrainedRun, load_trained_run
 from anabranch.api.sampling import (
     LEARNING_STEPS,
@@ -21,19 +23,20 @@ from anabranch.api.sampling import (
     write_samples,
 )
 from anabranch.api.selection import Selection, load_run_split
-from anabranch.cli.finished import check_single_process, resolve_output_path, use_threads
+from anabranch.cli.finished import check_single_process, reject_options, resolve_output_path, use_threads
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.models import DBN
 from anabranch.seeding import generator
 from anabranch.training.pretrain import layer_name
+from anabranch.utils.files import make_folder, write_text
 from anabranch.utils.formatting import format_count
 from anabranch.utils.output import print_line
 
 DESCRIPTION = """\
-Generate images from a trained deep belief network.
+Generate images from a deep belief network, or text from a language model.
 
-  This runs block Gibbs sampling in the top RBM from random states, then one
-  pass down to the pixels.
+  A language model continues --prompt. A DBN runs block Gibbs sampling in the
+  top RBM from random states, then one pass down to the pixels.
 
   Sampling uses the RBMs from before fine-tuning, because backpropagation does
   not preserve the generative model. These RBMs have seen no labels. --class
@@ -47,6 +50,7 @@ Examples:
   anabranch sample RUN --class 3     64 images of class 3
   anabranch sample RUN --class all   8 images per class, one row each
   anabranch sample RUN --layer 1     sample from the lowest RBM only
+  anabranch sample RUN --prompt It   text that begins with "It"
 """
 
 _CHAINS = int.from_bytes(b"chains")
@@ -66,16 +70,23 @@ class Arguments:
     data: Annotated[str | None, tyro.conf.arg(metavar="PATH")] = None
     """New path of the run's dataset, if it has moved."""
     count: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
-    """Number of images, per class with --class all. Default: 64, or 8 with --class all."""
+    """Number of images, per class with --class all. Default: 64, or 8 with --class all.
+    For a language model, the number of texts. Default: 1."""
     steps: int = 1000
     """Number of Gibbs steps per chain. With few steps, the images still show the random initial state."""
     temperatures: int = 1
     """Number of temperatures for parallel tempering. Swaps with hotter chains help a chain move between modes."""
+    prompt: Annotated[str | None, tyro.conf.arg(metavar="TEXT")] = None
+    """Text that a language model continues. Default: a line break."""
+    length: Annotated[int | None, tyro.conf.arg(metavar="TOKENS")] = None
+    """Number of tokens that a language model generates. Default: its context length."""
+    temperature: float = 1.0
+    """Divisor of a language model's logits. Lower values give likelier text, and 0 always takes the likeliest token."""
     seed: int = 0
-    """Random seed. The same seed gives the same images."""
-    out: Annotated[str | None, tyro.conf.arg(metavar="FILE.png")] = None
+    """Random seed. The same seed gives the same samples."""
+    out: Annotated[str | None, tyro.conf.arg(metavar="FILE")] = None
     """Image file to write. The pixel values are saved next to it as .safetensors. Existing files are replaced.
-    Default: samples.png in the run directory."""
+    Default: samples.png in the run directory. Text is printed, and also written if you pass a .txt file."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -83,6 +94,9 @@ def main(arguments: Sequence[str]) -> int:
     check_single_process("sample")
     options = tyro.cli(Arguments, args=arguments, prog="anabranch sample", description=DESCRIPTION)
     trained = load_trained_run(Path(options.run))
+    if trained.config.model.description.is_language_model:
+        _sample_text(options, trained)
+        return 0
     dbn, layer = _check_options(options, trained)
     out = resolve_output_path(options.out, trained, "samples.png", ".safetensors", data=options.data)
     use_threads(trained.config)
@@ -112,26 +126,50 @@ def main(arguments: Sequence[str]) -> int:
     return 0
 
 
+def _sample_text(options: Arguments, trained: TrainedRun) -> None:
+    reject_options(options, ("layer", "label", "data", "steps", "temperatures"), trained)
+    _check_positive(count=options.count, length=options.length)
+    if not 0 <= options.temperature < math.inf:
+        raise UsageError(f"--temperature must be 0 or more, not {options.temperature}.")
+    out = None if options.out is None else resolve_output_path(options.out, trained, "samples.txt")
+    use_threads(trained.config)
+    texts = generate_texts(
+        trained,
+        "\n" if options.prompt is None else options.prompt,
+        count=options.count or 1,
+        length=options.length,
+        temperature=options.temperature,
+        rng=generator(_CHAINS, options.seed),
+    )
+    text = "\n---\n".join(texts)
+    for line in text.replace("\r\n", "\n").expandtabs().split("\n"):
+        print_line(line)
+    if out is not None:
+        make_folder(out.parent)
+        write_text(out, text + "\n")
+
+
+def _check_positive(**values: int | None) -> None:
+    for name, value in values.items():
+        if value is not None and value < 1:
+            raise UsageError(f"--{name} must be 1 or more, not {value}.")
+
+
 def _check_options(options: Arguments, trained: TrainedRun) -> tuple[DBN, int]:
     """Validate the options, and return the run's DBN and the 1-based number of the layer to sample in."""
     dbn = trained.dbn
     if dbn is None:
         raise UsageError(
             f"Cannot sample from {options.run}, because its model {trained.config.model.model} is not generative. "
-            "Pass a run that trained a DBN."
+            "Pass a run that trained a DBN or a language model."
         )
     if trained.config.training.pretraining != "contrastive":
         raise UsageError(
             f"Cannot sample from {options.run}, because its layers are denoising autoencoders, which define no "
             "distribution. Pass a run trained with --pretraining contrastive."
         )
-    for name, value in (
-        ("--count", options.count),
-        ("--steps", options.steps),
-        ("--temperatures", options.temperatures),
-    ):
-        if value is not None and value < 1:
-            raise UsageError(f"{name} must be 1 or more, not {value}.")
+    reject_options(options, ("prompt", "length", "temperature"), trained)
+    _check_positive(count=options.count, steps=options.steps, temperatures=options.temperatures)
     if options.label is not None and options.temperatures > 1:
         raise UsageError("--temperatures cannot be combined with --class. Remove one of them.")
     layer = len(dbn.layers) if options.layer is None else options.layer

@@ -82,7 +82,9 @@ def make_training_row(summary: dict[str, Any]) -> Row:
         "seconds": summary["seconds"],
         "weights_sha256": summary["weights_sha256"],
         **{name: summary[name] for name in ("regression", "likelihood") if summary.get(name)},
-        **{name: summary[name] for name in ("test_loss", "perplexity", "metrics") if summary.get(name) is not None},
+        **{
+            name: summary[name] for name in ("test_loss", "test_perplexity", "metrics") if summary.get(name) is not None
+        },
         **({"remark": remarks[-1]} if remarks else {}),
     }
 

@@ -20,6 +20,7 @@ from anabranch.models.convolutional.catalogue import ARCHITECTURES
 from anabranch.models.convolutional.network import iter_cnn_layers as cnn_layers
 from anabranch.models.dbn import iter_rbms
 from anabranch.models.mlp import iter_mlp_layers as mlp_layers
+from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.numerics import FLOAT32, Numerics
 from anabranch.seeding import derive_seed, generator, private_generators
 from anabranch.training.config.model import ModelDescription
@@ -143,7 +144,8 @@ def build_model(options: ModelOptions, dataset: Dataset, seed: int, numerics: Nu
     if not options.description.is_built_in:
         model = _move_to_device(model, numerics.device)
         dataset = reshape_for_module(model, dataset, numerics)
-        check_user_module(options.model, model, dataset, numerics)
+        loss = ModelLoss() if options.description.is_language_model else None
+        check_user_module(options.model, model, dataset, numerics, loss)
     return model
 
 

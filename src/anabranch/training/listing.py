@@ -109,10 +109,12 @@ def _describe_config(config: dict[str, Any], workers: int) -> tuple[str, ...]:
 
 
 def format_result(summary: dict[str, Any]) -> str:
-    """Format a run's test error, R² or log-likelihood for a narrow table column."""
+    """Format a run's test error, R², loss or log-likelihood for a narrow table column."""
     if summary["test_error"] is not None:
         return f"{100 * summary['test_error']:.2f}%"
     r2 = (summary.get("regression") or {}).get("r2")
+    if r2 is None and summary.get("test_loss") is not None and not summary.get("regression"):
+        return f"loss {summary['test_loss']:.3g}"
     if r2 is None:
         return _format_likelihood(summary.get("likelihood") or {})
     return "R² < -9" if r2 < -9 else f"R² {r2:.{2 if r2 < 0 else 3}f}"
