@@ -1,24 +1,17 @@
 """Optimizers, schedules and line searches on flat tensors."""
 
+from anabranch.optim.clipping import (
+    clip,
+    compute_total_norm,
+    length_of_parts,  # deprecated
+)
+from anabranch.optim.flat import FlatOptimizer, Momentum, Shapes
 from anabranch.optim.line_search import (
     Directions,
     minimise,  # deprecated
     minimize,
 )
-from anabranch.optim.rule import (
-    DEFAULT_RULE,
-    WEIGHT_DECAY,
-    Decay,
-    FlatOptimizer,
-    Momentum,
-    Rule,
-    RuleName,
-    Schedule,
-    Shapes,
-    clip,
-    compute_total_norm,
-    length_of_parts,  # deprecated
-)
+from anabranch.optim.rule import DEFAULT_RULE, WEIGHT_DECAY, Decay, Rule, RuleName, Schedule
 
 __all__ = [
     "DEFAULT_RULE",

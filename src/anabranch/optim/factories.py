@@ -1,12 +1,79 @@
-"""Optimizers and schedulers that the user creates with torch."""
+"""The functions with which a user creates torch optimizers and schedulers, and checks of what they return."""
 
+import inspect
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from anabranch.errors import UsageError
+from anabranch.utils.imports import wrap_user_exception
+
 OptimizerFactory = Callable[[Any], Optimizer | Sequence[Optimizer]]
 """A function that creates one or more torch optimizers for the parameters of a module."""
+OuterOptimizerFactory = Callable[[list[nn.Parameter]], Optimizer | Sequence[Optimizer]]
+"""A function that creates one or more torch optimizers for a list of parameters."""
 SchedulerFactory = Callable[[Optimizer], LRScheduler]
 """A function that creates a torch learning rate scheduler for an optimizer."""
+
+
+def make_optimizers(factory: OptimizerFactory, argument: object, name: str) -> list[Optimizer]:
+    """Return the optimizers that `factory(argument)` creates. `name` identifies the function in messages.
+
+    Raises:
+        UsageError: The function fails, or returns something that cannot be stepped with a gradient alone.
+    """
+    created = _call(factory, argument, name)
+    optimizers = list(created) if isinstance(created, list | tuple) and created else [created]
+    for optimizer in optimizers:
+        kind = type(optimizer).__name__
+        if not isinstance(optimizer, Optimizer):
+            raise UsageError(f"The {name} function returned {kind}. Return a torch optimizer, or a list of them.")
+        if _step_needs_arguments(optimizer):
+            raise UsageError(
+                f"{kind} needs a closure that recomputes the loss, but a strategy provides one gradient per step. Use "
+                "another optimizer. For L-BFGS, use the strategy 'sandblaster'."
+            )
+        if all(callable(getattr(optimizer, mode, None)) for mode in ("train", "eval")):
+            raise UsageError(
+                f"{kind} switches the weights between training and evaluation, which is not supported. Use another "
+                "optimizer."
+            )
+    return optimizers
+
+
+def make_scheduler(factory: SchedulerFactory, optimizer: Optimizer) -> LRScheduler:
+    """Return the scheduler that `factory` creates for `optimizer`.
+
+    Raises:
+        UsageError: The function fails, or returns something that cannot be stepped after each update.
+    """
+    scheduler = _call(factory, optimizer, "scheduler")
+    kind = type(scheduler).__name__
+    if not isinstance(scheduler, LRScheduler):
+        raise UsageError(f"The scheduler function returned {kind}. Return a scheduler from torch.optim.lr_scheduler.")
+    if scheduler.optimizer is not optimizer:
+        raise UsageError(f"The {kind} belongs to another optimizer. Create it for the argument of the function.")
+    if _step_needs_arguments(scheduler):
+        raise UsageError(
+            f"{kind} needs a metric at each step, but a scheduler is stepped after every update without one. Use a "
+            "scheduler that depends only on the number of updates."
+        )
+    return scheduler
+
+
+def _call(factory: Callable[[Any], object], argument: object, name: str) -> Any:
+    try:
+        return factory(argument)
+    except Exception as error:  # a user's code may raise anything
+        raise wrap_user_exception(f"The {name} function", error) from error
+
+
+def _step_needs_arguments(stepper: Optimizer | LRScheduler) -> bool:
+    try:
+        inspect.signature(type(stepper).step).bind(stepper)
+    except TypeError:
+        return True
+    return False

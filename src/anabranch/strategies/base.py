@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Protocol
 
 from anabranch.comm.base import Communicator
+from anabranch.errors import UsageError
 from anabranch.objectives import Objective
 from anabranch.strategies.monitor import Journal
 from anabranch.strategies.task import Task
@@ -58,10 +59,20 @@ def identity_wrapper(objective: Objective, name: str, comm: Communicator) -> Obj
     return objective
 
 
+def iter_steps(strategy: Strategy, task: Task, comm: Communicator) -> Iterator[Step]:
+    """Return `strategy.run(task, comm)`, and raise `UsageError` if that method has no `yield`."""
+    steps: Iterator[Step] | None = strategy.run(task, comm)
+    if steps is None:
+        raise UsageError(
+            f"{type(strategy).__name__}.run returned None. End each update with `yield task.step(loss, batch)`."
+        )
+    return steps
+
+
 def run_task(strategy: Strategy, task: Task, comm: Communicator, journal: Journal) -> None:
     """Run `strategy` through one training phase (`task`), and log the start and end of the phase to `journal`."""
     journal.begin(task.name, task.stopping.limit, task.shard.steps, task.epoch)
-    for _ in strategy.run(task, comm):
+    for _ in iter_steps(strategy, task, comm):
         pass
     journal.end()
 

@@ -61,7 +61,7 @@ def _check_schedule(rule: Rule) -> None:
     if rule.is_per_update:
         raise UsageError(
             "A learning rate schedule in steps requires workers that step together, but this strategy uses a "
-            f"parameter server. Use a schedule in epochs, or a synchronous strategy such as {flag('strategy')} allreduce."
+            "parameter server. Use a schedule in epochs, or a synchronous strategy such as allreduce."
         )
 
 

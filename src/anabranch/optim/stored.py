@@ -1,0 +1,147 @@
+"""The settings and state of a user's torch optimizers as named tensors, so that checkpoints need no pickles.
+
+Everything that is not a tensor is stored as the bytes of a JSON text.
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from anabranch.errors import CheckpointError
+from anabranch.utils.notices import notice
+
+SETTINGS_KEY = "settings"
+_STRUCTURE_KEY = "structure"
+_FORMAT = 1
+
+
+@dataclass(frozen=True)
+class UserSettings:
+    """What the user's functions created, for detecting that a run is resumed with something else.
+
+    Attributes:
+        optimizers: Class names of the optimizers, or "" for a named optimizer.
+        groups: Initial hyperparameters and parameter indices of each parameter group.
+        schedulers: Class names of the schedulers, or "" if there are none.
+    """
+
+    optimizers: str = ""
+    groups: Sequence[Mapping[str, Any]] = ()
+    schedulers: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.optimizers or 'a named optimizer'} and {self.schedulers or 'no scheduler'}"
+
+    def with_schedulers(self, schedulers: Sequence[object]) -> "UserSettings":
+        """Return a copy that records the classes of `schedulers`."""
+        return replace(self, schedulers=join_class_names(schedulers))
+
+    def to_state(self) -> dict[str, Tensor]:
+        """Return the entry for a checkpoint. A named optimizer without a scheduler has none."""
+        return {SETTINGS_KEY: _to_tensor(asdict(self))} if self.optimizers or self.schedulers else {}
+
+    def check_state(self, state: Mapping[str, Tensor]) -> None:
+        """Raise `CheckpointError` if the optimizer `state` was saved with other settings."""
+        saved = UserSettings(**_from_tensor(state[SETTINGS_KEY])) if SETTINGS_KEY in state else UserSettings()
+        remedy = "Resume with the original optimizer and scheduler, or start a new run."
+        if str(saved) != str(self):
+            raise CheckpointError(f"The checkpoint was saved with {saved}, but this run has {self}. {remedy}")
+        if [group["params"] for group in saved.groups] != [group["params"] for group in self.groups]:
+            raise CheckpointError(f"The checkpoint was saved with other parameter groups. {remedy}")
+        for old, new in zip(saved.groups, json.loads(json.dumps(self.groups)), strict=True):
+            for name in old:  # Another release of torch may have more or fewer hyperparameters.
+                if old[name] != new.get(name, old[name]):
+                    raise CheckpointError(
+                        f"The checkpoint was saved with {name}={old[name]}, but this run has {new[name]}. {remedy}"
+                    )
+
+
+def join_class_names(objects: Sequence[object]) -> str:
+    """Return the class names of `objects` in the form "Muon + AdamW"."""
+    return " + ".join(type(each).__name__ for each in objects)
+
+
+def is_plain_value(value: object) -> bool:
+    """Return whether `value` is a number, a string, None, or a list or tuple of these."""
+    if isinstance(value, list | tuple):
+        return all(map(is_plain_value, value))
+    return isinstance(value, int | float | str | None)
+
+
+def encode_state(state: object) -> dict[str, Tensor]:
+    """Convert nested dicts, lists and tuples of tensors and plain values to named tensors, without copying tensors."""
+    tensors: dict[str, Tensor] = {}
+
+    def encode(value: object) -> object:
+        match value:
+            case Tensor(layout=torch.strided):
+                tensors[name := str(len(tensors))] = value
+                return {"tensor": name}
+            case Tensor(layout=torch.sparse_coo):
+                return {"sparse": [encode(value.to_dense()), value.sparse_dim()]}
+            case np.generic():
+                return encode(value.item())
+            case Mapping():
+                return {"dict": [[encode(key), encode(item)] for key, item in value.items()]}
+            case tuple():
+                return {"tuple": [encode(item) for item in value]}
+            case list():
+                return [encode(item) for item in value]
+            case int() | float() | str() | None:
+                return value
+        notice(
+            f"The optimizer's state contains a {type(value).__name__}, which cannot be saved without a pickle. This "
+            "run cannot be resumed."
+        )
+        return {"unsupported": type(value).__name__}
+
+    structure = _to_tensor(encode(state))
+    return tensors | {_STRUCTURE_KEY: structure}
+
+
+def decode_state(tensors: Mapping[str, Tensor]) -> Any:
+    """Return a copy of the state that `encode_state` converted to `tensors`.
+
+    Raises:
+        CheckpointError: The state contained an object that could not be saved.
+    """
+
+    def decode(value: Any) -> Any:
+        match value:
+            case {"tensor": name}:
+                return tensors[name].clone()
+            case {"sparse": [dense, dimensions]}:
+                return decode(dense).to_sparse(dimensions)
+            case {"dict": items}:
+                return {decode(key): decode(item) for key, item in items}
+            case {"tuple": items}:
+                return tuple(map(decode, items))
+            case {"unsupported": kind}:
+                raise CheckpointError(
+                    f"The optimizer's state contained a {kind}, which the checkpoint could not store. Start a new run."
+                )
+            case list():
+                return [decode(item) for item in value]
+        return value
+
+    return decode(_from_tensor(tensors[_STRUCTURE_KEY]))
+
+
+def _to_tensor(content: object) -> Tensor:
+    text = json.dumps({"format": _FORMAT, "content": content})
+    return torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8).clone()
+
+
+def _from_tensor(tensor: Tensor) -> Any:
+    stored = json.loads(tensor.cpu().numpy().tobytes())
+    if stored["format"] != _FORMAT:
+        raise CheckpointError(
+            f"The optimizer's state has format {stored['format']}, but this version reads only format {_FORMAT}. "
+            "Resume with the version of Anabranch that wrote it."
+        )
+    return stored["content"]
