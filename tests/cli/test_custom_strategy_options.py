@@ -207,7 +207,7 @@ def test_options_are_stored_restored_and_fixed_on_resume(capsys):
 
 @pytest.mark.slow
 def test_sweep_cannot_continue_with_another_value(capsys):
-    command = f"simulate {SMALL} {PULL} --workers 1,16 --trace 0 --out sweep --pull"
+    command = f"simulate {SMALL} {PULL} --batch-size 80 --workers 1,16 --trace 0 --out sweep --pull"
     assert main(f"{command} 0.5".split()) == 0
     assert main(f"{command} 0.1".split()) == 2
     assert "--pull 0.5" in capsys.readouterr().err

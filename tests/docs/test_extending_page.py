@@ -14,7 +14,7 @@ from torch import nn
 import anabranch
 
 PAGE = "docs/extending.md"
-SYNCHRONOUS, ASYNCHRONOUS, CHECK, _ = texts(PAGE, "python")
+SYNCHRONOUS, ASYNCHRONOUS, CHECK, *_ = texts(PAGE, "python")
 LOOP = texts("docs/python.md", "python")[-1]  # tested here to save an MPI launch
 
 

@@ -77,7 +77,7 @@ cluster, on MPI and on torch.distributed.
 
   anabranch predict     predict classes or values for new data
   anabranch evaluate    evaluate a trained model on its test set or other data
-  anabranch sample      generate images from a trained deep belief network
+  anabranch sample      generate images (DBN) or text (language model)
   anabranch export      export a trained model for plain PyTorch or as ONNX
 
   anabranch doctor      check the installation and suggest fixes

@@ -220,11 +220,13 @@ def _timing_columns(rows: Sequence[Row], target: float | None) -> list[tuple[str
         ("wait-\ning", lambda row: _format_optional(row["waiting"], _format_share)),
         ("commun-\nicating", lambda row: _format_optional(row["communicating"], _format_share)),
     ]
+    part = "test" if get_evaluation_split(rows) == "test" else "valid."
     if any(row.get("test_error") is not None for row in rows):
-        part = "test" if get_evaluation_split(rows) == "test" else "valid."
         columns.append(
             (f"{part}\nerror", lambda row: _format_optional(row.get("test_error"), lambda x: f"{100 * x:.2f}%"))
         )
+    elif any(row.get("test_loss") is not None for row in rows):
+        columns.append((f"{part}\nloss", lambda row: _format_optional(row.get("test_loss"), format_three_digits)))
     if target is not None:
         columns.append(("time to\ntarget", lambda row: _format_optional(row.get("seconds_to_target"), format_duration)))
     return columns

@@ -90,7 +90,7 @@ def find_custom_fields(kind: Any) -> tuple[CustomField, ...]:
     """Return the public fields of the dataclass `kind` that have a simple type. Other callables have none."""
     if not (isinstance(kind, type) and is_dataclass(kind)):
         return ()
-    found = []
+    simple_fields = []
     for member, option in zip(fields(kind), options_of(kind, undeclared=True), strict=True):
         if not member.init or member.name == "rule" or option.flag is None or option.flag.startswith("_"):
             continue
@@ -99,8 +99,8 @@ def find_custom_fields(kind: Any) -> tuple[CustomField, ...]:
             required = member.default is MISSING and member.default_factory is MISSING
             if member.default is MISSING:
                 option = replace(option, default=None, default_text="none" if required else "computed")
-            found.append(CustomField(option, str(option.flag).replace("-", "_"), members, required))
-    return tuple(found)
+            simple_fields.append(CustomField(option, str(option.flag).replace("-", "_"), members, required))
+    return tuple(simple_fields)
 
 
 def _is_simple(member: Any) -> bool:
