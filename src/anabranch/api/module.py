@@ -18,10 +18,12 @@ from anabranch.comm.tensors import broadcast_text
 from anabranch.errors import DivergedError, UsageError
 from anabranch.models import DBN
 from anabranch.models.flat import find_aliases, restore_aliases
+from anabranch.models.frozen import copy_values
 from anabranch.models.state import StructureSnapshot, is_dense
 from anabranch.objectives import Loss
 from anabranch.objectives.numerics import Numerics
 from anabranch.objectives.sharing import share_module_tensors
+from anabranch.utils.copy_on_write import can_share, is_identical, lazy_clone
 
 _HALF = {torch.float16, torch.bfloat16}
 
@@ -193,7 +195,9 @@ def converted_in_place(module: nn.Module, loss: Loss | None, numerics: Numerics)
     for tensor in tensors:
         tensor.grad = None
         dtype = numerics.weight_dtype if tensor.is_floating_point() else tensor.dtype
-        tensor.data = tensor.data.to(numerics.device, dtype, copy=True)
+        original = tensor.data
+        converted = original.to(numerics.device, dtype)
+        tensor.data = copy_values(tensor) if converted is original else converted
     restore_aliases(tensors, aliases)
     diverged = False
     try:
@@ -221,7 +225,7 @@ def _move_back(
             assert like is not None
             dtype = like.dtype if like.is_floating_point() and trained.is_floating_point() else trained.dtype
             memory = trained.to(like.device, dtype) if keep_values or memory is None else memory
-        elif keep_values and is_dense(memory) and not torch.equal(memory.to(trained), trained):
+        elif keep_values and is_dense(memory) and not is_identical(memory.to(trained), trained):
             memory.copy_(trained)  # unchanged tensors are skipped, because the copy would only round them
         tensor.grad = None
         tensor.data, tensor.grad = memory, gradient
@@ -256,7 +260,10 @@ def broadcast_module(comm: Communicator, module: nn.Module) -> None:
 
 
 def make_replicas(module: nn.Module, loss: Loss | None, count: int) -> list[tuple[nn.Module, Loss | None]]:
-    """Return `count` pairs (module, loss) for the workers of this process: the originals first, then deep copies."""
+    """Return `count` pairs (module, loss) for the workers of this process: the originals first, then deep copies.
+
+    All of them share the memory of each frozen parameter, until a module writes to it.
+    """
     workers, aliases = [(module, loss)], find_aliases(list(module.parameters()))
     for _ in range(count - 1):
         copied, copied_loss = _copy_with_loss(module, loss)
@@ -277,10 +284,14 @@ def _copy_with_loss(module: nn.Module, loss: Loss | None) -> tuple[nn.Module, Lo
         """Return a `copy.deepcopy` memo that lets the module be copied even if it holds non-leaf tensors.
 
         The memo maps them to detached copies, because deepcopy rejects them.
-        An example is the weight that the `weight_norm` hook computes.
+        An example is the weight that the `weight_norm` hook computes. The memo also maps frozen parameters to copies
+        that share their memory.
         """
         values = (x for part in module.modules() for x in (*vars(part).values(), *part.buffers(recurse=False)))
-        return {id(x): x.detach().clone() for x in values if isinstance(x, Tensor) and not x.is_leaf}
+        copies = {id(x): x.detach().clone() for x in values if isinstance(x, Tensor) and not x.is_leaf}
+        parameters = (*module.parameters(), *(loss.parameters() if isinstance(loss, nn.Module) else ()))
+        frozen = (p for p in parameters if type(p) is nn.Parameter and not p.requires_grad and can_share(p))
+        return copies | {id(p): nn.Parameter(lazy_clone(p), requires_grad=False) for p in frozen}
 
     try:
         try:

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from anabranch.errors import UsageError
+from anabranch.utils.copy_on_write import get_address, is_copy_on_write
 
 
 @dataclass(frozen=True)
@@ -40,16 +41,19 @@ class Alias:
 def find_aliases(tensors: Sequence[Tensor]) -> list[Alias]:
     """Find the tensors that are views into another, contiguous tensor of the list, such as tied weights."""
     spans = [
-        (tensor.data_ptr(), tensor.data_ptr() + _extent(tensor), index)
+        (get_address(tensor), get_address(tensor) + _extent(tensor), index)
         for index, tensor in enumerate(tensors)
         if not is_lazy(tensor) and tensor.layout is torch.strided and not tensor.is_meta and tensor.numel()
     ]
+    # Copy-on-write copies have the same address without being tied, but their storages differ.
+    groups = {i: tensors[i].untyped_storage()._cdata if is_copy_on_write(tensors[i]) else 0 for *_, i in spans}
     # An owner sorts before its aliases.
-    spans.sort(key=lambda span: (span[0], -span[1], not tensors[span[2]].is_contiguous()))
+    spans.sort(key=lambda span: (groups[span[2]], span[0], -span[1], not tensors[span[2]].is_contiguous()))
     aliases, owner_start, owner_end, owner = [], 0, 0, 0
     for start, end, index in spans:
         tensor = tensors[index]
-        if end <= owner_end and (tensor.dtype, tensor.device) == (tensors[owner].dtype, tensors[owner].device):
+        is_inside = end <= owner_end and groups[index] == groups[owner]
+        if is_inside and (tensor.dtype, tensor.device) == (tensors[owner].dtype, tensors[owner].device):
             offset = (start - owner_start) // tensor.element_size()
             aliases.append(Alias(index, owner, tensor.shape, tensor.stride(), offset))
         elif tensor.is_contiguous():

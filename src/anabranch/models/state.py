@@ -14,21 +14,28 @@ from torch import Tensor, nn
 from anabranch.errors import UsageError
 from anabranch.models import extra_state
 from anabranch.models.flat import FlatParameters
+from anabranch.models.frozen import copy_values, find_frozen
+from anabranch.utils.copy_on_write import as_bytes, is_identical
 
 # A stored tensor has the name of its buffer or parameter, optionally followed by one of these suffixes.
 ENCODED = ":json"
 _NON_PERSISTENT = ":non-persistent"
 FROZEN = ":frozen"  # The parameter was trainable at the start and was frozen later.
-_UNTRAINED = ":untrained"
+UNTRAINED = ":untrained"
 _EXTRA_STATE = "_extra_state"
+_FINGERPRINT_CHUNK = 2**18  # words; limits the size of temporary tensors
 
 
 def state_tensors(module: nn.Module) -> dict[str, Tensor]:
     """Return `module.state_dict()` in a form that safetensors can store.
 
-    Entries that are not dense tensors are encoded as dense tensors.
+    Entries that are not dense tensors are encoded as dense tensors. Frozen parameters, which need no detaching, are the
+    only entries of type `nn.Parameter`.
     """
-    return dict(_as_tensor(name, value) for name, value in module.state_dict().items())
+    tensors = dict(_as_tensor(name, value) for name, value in module.state_dict().items())
+    tensors |= {name: x.detach() for name, x in tensors.items() if isinstance(x, nn.Parameter)}
+    frozen = find_frozen(module).items()
+    return tensors | {name: p for name, p in frozen if name in tensors and is_identical(tensors[name], p)}
 
 
 def load_state_tensors(module: nn.Module, tensors: Mapping[str, Tensor]) -> None:
@@ -47,12 +54,15 @@ def load_state_tensors(module: nn.Module, tensors: Mapping[str, Tensor]) -> None
     """
     device, owners = _device_of(module), dict(module.named_modules(remove_duplicate=False))
     state: dict[str, Any] = {}
+    frozen = find_frozen(module)
     for name, tensor in tensors.items():
         path, _, attribute = name.rpartition(".")
         if name.endswith(ENCODED):
             state[name.removesuffix(ENCODED)] = extra_state.decode(tensor, device)
         elif attribute == _EXTRA_STATE:
             state[name] = tensor.to(device, copy=True)
+        elif is_identical(frozen.get(name), tensor):
+            state[name] = frozen[name].detach()  # torch skips a copy onto itself, so the memory stays shared
         else:
             state[name] = tensor
             if path in owners and _needs_new_buffer(owners[path], attribute, tensor):
@@ -81,11 +91,12 @@ class ModuleState:
     Args:
         module: Module whose state is tracked.
         flats: Flat weights of the module, if it is being trained.
-        all_frozen: Whether to include the frozen parameters that have not changed.
+        all_frozen: Whether to include the frozen parameters that have not changed. `share_state` sends only those that
+            differ between ranks.
     """
 
     def __init__(self, module: nn.Module, flats: Sequence[FlatParameters] = (), *, all_frozen: bool = False) -> None:
-        self.module, self._flats = module, flats
+        self.module, self._flats, self.all_frozen = module, flats, all_frozen
         self._trained = {id(p): p.requires_grad for flat in flats for p in flat.parameters}
         self._constants = {name: fingerprint(p) for name, p in self._frozen_parameters() if not all_frozen}
 
@@ -102,7 +113,7 @@ class ModuleState:
                 tensors.update([_as_tensor(prefix + _EXTRA_STATE, owner.get_extra_state())])
         for name, parameter in self._frozen_parameters():
             if not self._is_constant(name, parameter):
-                tensors[name + (FROZEN if id(parameter) in self._trained else _UNTRAINED)] = parameter.detach()
+                tensors[name + (FROZEN if id(parameter) in self._trained else UNTRAINED)] = parameter.detach()
         return tensors
 
     @torch.no_grad()
@@ -112,9 +123,9 @@ class ModuleState:
         device = _device_of(self.module)
         for prefix, owner in _owners(self.module):
             if (name := prefix + _EXTRA_STATE) + ENCODED in tensors:
-                if not _equal(_as_tensor(name, owner.get_extra_state())[1], tensors[name + ENCODED]):
+                if not is_identical(_as_tensor(name, owner.get_extra_state())[1], tensors[name + ENCODED]):
                     owner.set_extra_state(extra_state.decode(tensors[name + ENCODED], device))
-            elif name in tensors and not _equal(current := owner.get_extra_state(), tensors[name]):
+            elif name in tensors and not is_identical(current := owner.get_extra_state(), tensors[name]):
                 owner.set_extra_state(tensors[name].to(getattr(current, "device", device), copy=True))
         parameters = dict(self.module.named_parameters())
         for name, parameter in parameters.items():
@@ -123,7 +134,7 @@ class ModuleState:
         for flat in self._flats:
             flat.pull()  # Detach frozen parameters from the flat tensor before writing to them.
         for name, parameter in parameters.items():
-            if (values := tensors.get(name + FROZEN, tensors.get(name + _UNTRAINED))) is not None:
+            if (values := tensors.get(name + FROZEN, tensors.get(name + UNTRAINED))) is not None:
                 parameter.copy_(values)
                 self._constants.pop(name, None)
 
@@ -138,12 +149,12 @@ class ModuleState:
             if (
                 owner is None
                 or attribute == _EXTRA_STATE
-                or name.endswith((ENCODED, _NON_PERSISTENT, FROZEN, _UNTRAINED))
+                or name.endswith((ENCODED, _NON_PERSISTENT, FROZEN, UNTRAINED))
             ):
                 continue
             buffer = dict(owner._buffers.items()).get(attribute)
             persistent = name + _NON_PERSISTENT not in tensors and attribute not in owner._non_persistent_buffers_set
-            if buffer is None or not _equal(buffer, tensor):
+            if buffer is None or not is_identical(buffer, tensor):
                 if buffer is not None and not persistent and buffer.numel() > tensor.numel():
                     continue  # Do not shrink a cache that has grown, because the module may remember its length.
                 if buffer is not None and _same_shape_and_dtype(buffer, tensor) and _is_writable(buffer, restored):
@@ -171,7 +182,7 @@ class ModuleState:
         return [(name, p) for name, p in named if not p.requires_grad and self._trained.get(id(p), True)]
 
     def _is_constant(self, name: str, parameter: Tensor) -> bool:
-        if name in self._constants and not _equal(self._constants[name], fingerprint(parameter)):
+        if name in self._constants and not is_identical(self._constants[name], fingerprint(parameter)):
             del self._constants[name]
         return name in self._constants
 
@@ -247,12 +258,12 @@ class StructureSnapshot:
 def preserving(module: nn.Module) -> Iterator[None]:
     """Restore the parameters, buffers and attributes of `module` when the context exits."""
     structure = StructureSnapshot(module)
-    tensors = [(x, x.data, x.detach().clone()) for x in (*module.parameters(), *module.buffers()) if is_dense(x)]
+    tensors = [(x, x.data, copy_values(x)) for x in (*module.parameters(), *module.buffers()) if is_dense(x)]
     try:
         yield
     finally:
         for tensor, memory, content in tensors:
-            if not _equal(memory, content):
+            if not is_identical(memory, content):
                 memory.copy_(content)
             tensor.data = memory
         structure.restore()
@@ -314,24 +325,13 @@ def _same_shape_and_dtype(a: Tensor, b: Tensor) -> bool:
     return (a.shape, a.dtype) == (b.shape, b.dtype)
 
 
-def _equal(a: object, b: Tensor) -> bool:
-    """Return whether `a` is a tensor that is bitwise identical to `b`."""
-    if not (isinstance(a, Tensor) and _same_shape_and_dtype(a, b)):
-        return False
-    return a is b or a.is_meta or torch.equal(_bytes(a), _bytes(b).to(a.device))
-
-
 def fingerprint(tensor: Tensor) -> Tensor:
     """Return a hash of the contents of `tensor`, computed on its device, for detecting modifications.
 
     Version counters would miss changes that are made through `.data`.
     """
-    content = _bytes(tensor)
+    content = as_bytes(tensor)
     aligned = len(content) and not (len(content) % 4 or content.storage_offset() % 4)
-    words = content.view(torch.int32) if aligned else content.int()
-    return torch.stack([words.sum(), words.square().sum()])  # Changes that cancel in one sum show in the other.
-
-
-def _bytes(tensor: Tensor) -> Tensor:
-    flat = tensor.detach().reshape(-1)
-    return (flat if flat.stride() == (1,) else flat.clone(memory_format=torch.contiguous_format)).view(torch.uint8)
+    chunks = (content.view(torch.int32) if aligned else content).split(_FINGERPRINT_CHUNK)
+    # Changes that cancel in one sum show in the other.
+    return torch.stack([torch.stack([words.sum(), words.int().square().sum()]) for words in chunks]).sum(0)

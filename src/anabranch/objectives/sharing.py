@@ -1,5 +1,6 @@
 """Collectives that give all ranks the same module state, with batch-norm statistics pooled over the workers."""
 
+import json
 from collections.abc import Mapping
 
 import torch
@@ -7,8 +8,9 @@ from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.staging import wrap_for_device
-from anabranch.comm.tensors import broadcast_named_tensors, broadcast_tensors
-from anabranch.models.state import FROZEN, ModuleState
+from anabranch.comm.tensors import broadcast_named_tensors, broadcast_tensors, broadcast_text
+from anabranch.models.frozen import compute_digest, find_frozen
+from anabranch.models.state import FROZEN, UNTRAINED, ModuleState
 
 _STATISTICS = {"running_mean": "running_var", "moving_mean": "moving_var"}
 
@@ -16,8 +18,10 @@ _STATISTICS = {"running_mean": "running_var", "moving_mean": "moving_var"}
 def share_module_tensors(comm: Communicator, module: nn.Module) -> None:
     """Give all ranks the parameters, buffers and extra state of rank 0's `module`. Collective."""
     share_state(comm, ModuleState(module))
-    for parameter in module.parameters():
-        broadcast_tensors(wrap_for_device(comm, parameter.device), [parameter])
+    identical = _find_identical(comm, find_frozen(module))
+    for name, parameter in module.named_parameters():
+        if name not in identical:
+            broadcast_tensors(wrap_for_device(comm, parameter.device), [parameter])
 
 
 def share_state(comm: Communicator, state: ModuleState, examples: int | None = None, *, pool: bool = False) -> None:
@@ -39,11 +43,25 @@ def share_state(comm: Communicator, state: ModuleState, examples: int | None = N
         comm.allreduce(counts, "sum")
     trained = counts.nonzero().flatten().tolist()
     local = state.tensors()
+    if state.all_frozen:
+        identical = _find_identical(comm, {name: x for name, x in local.items() if name.endswith(UNTRAINED)})
+        local = {name: x for name, x in local.items() if name not in identical}
     shared = broadcast_named_tensors(comm, local, root=trained[0] if trained else 0)
     if len(trained) > 1:
         pairs = [(name, "") for name in shared if name.endswith(FROZEN)] + (_find_statistics(shared) if pool else [])
         shared |= _pool(comm, pairs, local, shared, int(counts[comm.rank]) / int(counts.sum()))
     state.load(shared)
+
+
+def _find_identical(comm: Communicator, tensors: Mapping[str, Tensor]) -> set[str]:
+    """Return the names of the `tensors` that are bitwise identical on all ranks, by comparing hashes. Collective."""
+    local = {name: compute_digest(tensor) for name, tensor in tensors.items()}
+    first = json.loads(broadcast_text(comm, json.dumps(local)))
+    if not first:
+        return set()
+    differs = torch.tensor([int(local.get(name) != digest) for name, digest in first.items()], device="cpu")
+    comm.allreduce(differs, "max")
+    return {name for name, different in zip(first, differs.tolist(), strict=True) if not different}
 
 
 def _find_statistics(tensors: Mapping[str, Tensor]) -> list[tuple[str, str]]:

@@ -1,7 +1,7 @@
 """Checkpoint directories, which are published atomically by a rename and verified by checksums when they are read.
 
-checkpoints/000007/state.json            current task, its error history, other progress, and file checksums
-                   model.safetensors     the full model on rank 0
+checkpoints/000007/state.json            current task, its error history, other progress, and checksums
+                   model.safetensors     the model on rank 0, without the frozen parameters that have not changed
                    rank-0.safetensors    each rank's task state: weights, momentum, Markov chains, …
                    rank-1.safetensors
 """
@@ -15,11 +15,12 @@ from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator, Json
 from anabranch.comm.costs import Account
 from anabranch.errors import CheckpointError
+from anabranch.models.frozen import compute_digest
 from anabranch.models.state import ENCODED
 from anabranch.strategies import TaskState
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
@@ -30,6 +31,7 @@ from anabranch.utils.tensorfile import read_tensor_file, write_tensors
 CHECKPOINTS_KEPT = 2  # Keep the newest checkpoint, and the previous one in case the newest is damaged.
 FORMAT = 1
 MID_EPOCH_FORMAT = 2  # A separate format, so that older releases do not mistake it for the start of an epoch.
+PARTIAL_MODEL_FORMAT = 3  # Frozen parameters are left out, and `state.json` has their hashes. May be mid-epoch.
 MODEL_FILE = "model.safetensors"
 TIME_LIMIT = "ended_by_time_limit"
 """Key in the summary of a task that ended early. Its value is whether the time limit was the only cause."""
@@ -61,12 +63,16 @@ class Progress:
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """A loaded checkpoint: the run's progress, the model's tensors, and this rank's training state."""
+    """A loaded checkpoint: the run's progress, the model's tensors, and this rank's training state.
+
+    `omitted` has the hashes of the frozen parameters that the checkpoint does not store, by name.
+    """
 
     number: int
     progress: Progress
     model: dict[str, Tensor]
     state: TaskState
+    omitted: dict[str, str] = field(default_factory=dict)
 
 
 class CheckpointManager:
@@ -75,12 +81,13 @@ class CheckpointManager:
     Args:
         folder: Run directory. If None, nothing is loaded and no checkpoint is ever due.
         rank: Rank whose task state is loaded.
-        get_model: Function that returns the tensors of the full model.
+        get_model: Function that returns the tensors of the full model, as `state_tensors` does. Frozen parameters are
+            not stored as long as they keep their initial values.
         interval: Minimum number of seconds between two checkpoints.
         may_change: Function that returns whether training may create or resize the model tensor with a given name.
 
     Attributes:
-        restored: Checkpoint from which the run resumes, or None for a new run.
+        restored: Checkpoint from which the run resumes, or None for a new run. Its model is complete.
     """
 
     def __init__(
@@ -93,8 +100,14 @@ class CheckpointManager:
     ) -> None:
         self.folder, self._get_model, self._interval = folder, get_model, interval
         self.restored = load_newest(folder.checkpoints, rank) if folder else None
+        self._omitted: dict[str, str] = {}
         if self.restored and folder:
-            _check_same_model(self.restored.model, get_model(), folder.path, may_change)
+            model, self._omitted = get_model(), self.restored.omitted
+            self.restored.model.update({name: model[name] for name in self._omitted if name in model})
+            _check_same_model(self.restored.model, model, folder.path, may_change)
+            _check_same_frozen(self._omitted, model, folder.path)
+        elif folder and rank == 0:
+            self._omitted = {name: compute_digest(x) for name, x in get_model().items() if isinstance(x, nn.Parameter)}
         self._number = self.restored.number if self.restored else 0
         self._saved_at = time.monotonic()
 
@@ -125,7 +138,9 @@ class CheckpointManager:
         name = f"rank-{comm.rank}.safetensors"
         checksums[name] = _write_with_checksum(partial / name, state.tensors)
         if comm.rank == 0:
-            checksums[MODEL_FILE] = _write_with_checksum(partial / MODEL_FILE, model)
+            self._omitted = _select_unchanged(self._omitted, model)
+            stored = {name: tensor for name, tensor in model.items() if name not in self._omitted}
+            checksums[MODEL_FILE] = _write_with_checksum(partial / MODEL_FILE, stored)
         gathered = comm.gather(checksums)
         if gathered is not None:
             files = {
@@ -136,6 +151,8 @@ class CheckpointManager:
             }
             format_version = MID_EPOCH_FORMAT if state.position else FORMAT
             content = {"format": format_version, "ranks": comm.size, "files": files, "progress": asdict(progress)}
+            if self._omitted:
+                content |= {"format": PARTIAL_MODEL_FORMAT, "omitted": self._omitted}
             write_json(partial / "state.json", content)
             _publish(partial, final)
         comm.barrier()
@@ -197,6 +214,19 @@ def _check_same_model(
         )
 
 
+def _select_unchanged(digests: dict[str, str], model: dict[str, Tensor]) -> dict[str, str]:
+    return {name: digest for name, digest in digests.items() if name in model and compute_digest(model[name]) == digest}
+
+
+def _check_same_frozen(digests: dict[str, str], model: dict[str, Tensor], folder: Path) -> None:
+    if changed := sorted(digests.keys() - _select_unchanged(digests, model).keys()):
+        raise CheckpointError(
+            f"The run in {folder} was started with different frozen parameters ({changed[0]} differs), and its "
+            "checkpoints do not store them. Load the same base model, with the same seed if it has random weights, "
+            "or start a new run."
+        )
+
+
 def load_newest(folder: Path, rank: int) -> Checkpoint | None:
     """Load the newest checkpoint in `folder` with the training state of `rank`, or return None if there is none."""
     checkpoints = list_checkpoints(folder)
@@ -211,7 +241,7 @@ def load_newest(folder: Path, rank: int) -> Checkpoint | None:
     tensors = _read_verified(newest, rank_file, content) if rank < content["ranks"] else {}
     ended = progress.running.pop("ended", False)
     state = TaskState(tuple(progress.errors), progress.steps, tensors, ended, progress.running.pop("position", 0))
-    return Checkpoint(int(newest.name), progress, model, state)
+    return Checkpoint(int(newest.name), progress, model, state, content.get("omitted", {}))
 
 
 def find_time_limited_checkpoint(folder: Path, limit: float) -> Path | None:
@@ -316,13 +346,13 @@ def _read_state(folder: Path) -> dict[str, Any]:
     path = folder / "state.json"
     try:
         content: dict[str, Any] = json.loads(path.read_text(encoding="utf-8"))
-        if content["format"] not in (FORMAT, MID_EPOCH_FORMAT):
+        if content["format"] not in (FORMAT, MID_EPOCH_FORMAT, PARTIAL_MODEL_FORMAT):
             raise CheckpointError(
-                f"Checkpoint {folder} has format {content['format']}, but this version reads only formats 1 and 2. "
+                f"Checkpoint {folder} has format {content['format']}, but this version reads only formats 1 to 3. "
                 "Resume with the version of Anabranch that wrote it."
             )
         Progress(**content["progress"])
-        dict(content["files"]), int(content["ranks"])
+        dict(content["files"]), int(content["ranks"]), dict(content.get("omitted", {}))
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise _DamagedCheckpointError(folder, "state.json cannot be read") from error
     return content

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from anabranch.errors import CheckpointError
+from anabranch.utils.copy_on_write import get_address, read_bytes
 from anabranch.utils.files import replacing, reserve_space, storage_error
 
 
@@ -33,8 +34,8 @@ def write_tensors(path: Path, tensors: Mapping[str, Tensor], metadata: dict[str,
     for name, tensor in tensors.items():
         content = tensor.detach().cpu().contiguous()
         # Tied tensors are stored under each of their names, so that `load_state_dict` finds them all.
-        cpu_tensors[name] = content.clone() if content.data_ptr() in addresses else _with_separate_storage(content)
-        addresses.add(content.data_ptr())
+        cpu_tensors[name] = content.clone() if get_address(content) in addresses else _with_separate_storage(content)
+        addresses.add(get_address(content))
     with replacing(path) as partial:
         partial.unlink(missing_ok=True)
         partial.touch()
@@ -53,10 +54,9 @@ def _with_separate_storage(tensor: Tensor) -> Tensor:
 
     safetensors rejects tensors that are views of one storage.
     """
-    memory = tensor.view(-1).view(torch.uint8) if tensor.dim() else tensor.view(1).view(torch.uint8)
-    if not len(memory):
+    if not tensor.numel():
         return tensor.clone()
-    return torch.from_numpy(memory.numpy()).view(tensor.dtype).view(tensor.shape)
+    return torch.from_numpy(read_bytes(tensor)).view(tensor.dtype).view(tensor.shape)
 
 
 def allocate_file_backed(length: int, dtype: torch.dtype = torch.float32, folder: Path | None = None) -> Tensor:
