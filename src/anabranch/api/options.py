@@ -8,7 +8,7 @@ from typing import Any
 
 from anabranch.api.inputs import FitInputs, make_trial_strategy
 from anabranch.errors import UsageError, flag
-from anabranch.optim import Rule
+from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.simulation.cluster import Cluster, load_cluster
 from anabranch.strategies.catalogue import UserStrategy, check_is_strategy, inspect_strategy
 from anabranch.strategies.declaration import capabilities_of, rule_of
@@ -21,9 +21,8 @@ from anabranch.training.config.tables import apply_tables, with_model_defaults
 
 def build_fit_config(inputs: FitInputs, options: dict[str, Any]) -> Config:
     """Build and validate the `Config` for the arguments of `fit`. Options that are None keep their defaults."""
-    tables = group_options(
-        {name: value for name, value in (options | inputs.to_options()).items() if value is not None}
-    )
+    given = {name: value for name, value in (options | inputs.to_options()).items() if value is not None}
+    tables = group_options(_apply_functions(inputs, given))
     config = apply_tables(with_model_defaults(Config(), inputs.name, options["target"]), tables, "fit")
     if inputs.strategy is not None:
         config = dataclasses.replace(config, user_strategy=inspect_strategy(inputs.strategy))
@@ -37,6 +36,48 @@ def build_fit_config(inputs: FitInputs, options: dict[str, Any]) -> Config:
     if inputs.strategy is not None:
         make_trial_strategy(config, inputs)  # rejects invalid strategy options before any data is loaded
     return config
+
+
+_SCHEDULE_OFF = {"schedule": "constant", "warm_up": 0, "warm_up_steps": 0}
+_OPTIMIZER_OPTIONS = ("learning_rate", "momentum", "decay", "weight_decay")
+_APPLIED_TO_FUNCTIONS = ("clip_norm", "epochs", "steps", *_SCHEDULE_OFF)  # fields of `Rule`
+
+
+def _apply_functions(inputs: FitInputs, given: dict[str, Any]) -> dict[str, Any]:
+    """Reject the options that an optimizer or scheduler function replaces, and turn off a model's default schedule."""
+    if not isinstance(name := given.get("optimizer", ""), str):
+        raise UsageError(
+            f"optimizer must be a name or a function, but got an object of type {type(name).__name__}. Each worker "
+            "needs its own optimizer, so pass a function such as lambda module: torch.optim.AdamW(module.parameters())."
+        )
+    scheduler: object = inputs.scheduler
+    if scheduler is not None and not callable(scheduler):
+        raise UsageError(
+            f"scheduler must be a function, but got an object of type {type(scheduler).__name__}. Pass a function "
+            f"from an optimizer to a torch scheduler, or name a built-in schedule with {flag('schedule')}."
+        )
+    if inputs.optimizer is not None and (ignored := _find_optimizer_settings(inputs.strategy, given)):
+        raise UsageError(
+            f"{' and '.join(ignored)} cannot be combined with an optimizer function, which would ignore the setting. "
+            "Set the hyperparameters in that function."
+        )
+    if scheduler is not None and (ignored := [key for key, off in _SCHEDULE_OFF.items() if given.get(key, off) != off]):
+        raise UsageError(
+            f"{' and '.join(ignored)} cannot be combined with a scheduler function, because both set the learning "
+            "rate. Remove one of them."
+        )
+    return given if inputs.optimizer is None and scheduler is None else _SCHEDULE_OFF | given
+
+
+def _find_optimizer_settings(strategy: UserStrategy | None, given: Mapping[str, Any]) -> list[str]:
+    """Return the settings of a named optimizer that the user passed, to `fit` or in the rule of a strategy object."""
+    if strategy is None or isinstance(strategy, type):
+        return [name for name in _OPTIMIZER_OPTIONS if name in given]
+    if (rule := rule_of(strategy)) is None:
+        return []
+    defaults = DEFAULT_RULE, rule_of(type(strategy)) or DEFAULT_RULE  # a field's default is a class attribute
+    names = [field.name for field in dataclasses.fields(rule) if field.name not in _APPLIED_TO_FUNCTIONS]
+    return [f"rule.{name}" for name in names if all(getattr(rule, name) != getattr(each, name) for each in defaults)]
 
 
 def as_cluster(cluster: object) -> Cluster | None:
@@ -54,7 +95,17 @@ def as_cluster(cluster: object) -> Cluster | None:
 StrategyLike = str | UserStrategy
 """A strategy name, an object with its own optimizer settings, or a class that gets them from the arguments of `fit`."""
 
-_RULE_OPTIONS = ("optimizer", "learning_rate", "momentum", "schedule", "warm_up", "clip_norm", "decay", "weight_decay")
+_RULE_OPTIONS = (
+    "optimizer",
+    "learning_rate",
+    "momentum",
+    "schedule",
+    "warm_up",
+    "warm_up_steps",
+    "clip_norm",
+    "decay",
+    "weight_decay",
+)
 
 
 def describe_strategy(strategy: StrategyLike, options: Mapping[str, Any]) -> dict[str, Any]:
@@ -67,7 +118,7 @@ def describe_strategy(strategy: StrategyLike, options: Mapping[str, Any]) -> dic
         return {"strategy": strategy}
     if isinstance(strategy, type):
         return {"strategy": f"{PYTHON_OBJECT_PREFIX}{strategy.__name__}"}
-    if ignored := [name for name in _RULE_OPTIONS if options[name] is not None]:
+    if ignored := [name for name in _RULE_OPTIONS if options.get(name) is not None]:
         raise UsageError(
             f"{' and '.join(ignored)} cannot be combined with a strategy object, which has its own optimizer settings. "
             f"Pass them to its constructor, as in {type(strategy).__name__}(Rule('sgd', learning_rate=0.1)), or pass "
@@ -93,6 +144,8 @@ def _format_strategy(strategy: object, rule: object) -> str:
     settings = [f"{field}={text}" for field, text, default in fields if field != "rule" and text != default]
     if isinstance(rule, Rule) and rule.schedule != "constant":
         settings.append(f"rule.epochs={rule.epochs}")
+    if isinstance(rule, Rule) and rule.is_per_update:
+        settings.append(f"rule.steps={rule.steps}, rule.warm_up_steps={rule.warm_up_steps}")
     if isinstance(rule, Rule) and rule.nesterov:
         settings.append("rule.nesterov=True")
     return f"{name}({', '.join(settings)})" if settings else name

@@ -1,7 +1,9 @@
 """The functions with which a user creates torch optimizers and schedulers, and checks of what they return."""
 
 import inspect
+import math
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from torch import nn
@@ -19,12 +21,50 @@ SchedulerFactory = Callable[[Optimizer], LRScheduler]
 """A function that creates a torch learning rate scheduler for an optimizer."""
 
 
+@dataclass(frozen=True)
+class ScaledOptimizer:
+    """An optimizer function whose learning rates are all multiplied by `scale`, as when they are tuned.
+
+    In `fit`, the factor also applies to the rates that a scheduler sets, such as the `max_lr` of `OneCycleLR`.
+
+    Example:
+        >>> import torch
+        >>> from anabranch.optim.factories import ScaledOptimizer
+        >>> halved = ScaledOptimizer(lambda module: torch.optim.SGD(module.parameters(), lr=0.5), 0.5)
+        >>> halved(torch.nn.Linear(2, 2))[0].param_groups[0]["lr"]
+        0.25
+    """
+
+    function: OptimizerFactory
+    scale: float
+
+    def __post_init__(self) -> None:
+        if not 0 < self.scale < math.inf:
+            raise UsageError(f"The scale of the learning rates must be a positive number, but got {self.scale}.")
+
+    def __repr__(self) -> str:
+        return f"ScaledOptimizer({getattr(self.function, '__name__', self.function)}, {self.scale:g})"
+
+    def __call__(self, module: Any) -> list[Optimizer]:
+        """Create the optimizers for `module`, with scaled learning rates."""
+        optimizers = make_optimizers(self.function, module, "optimizer")
+        for group in (group for optimizer in optimizers for group in optimizer.param_groups):
+            if group.get("lr") is not None:
+                group["lr"] = group["lr"] * self.scale
+        return optimizers
+
+
 def make_optimizers(factory: OptimizerFactory, argument: object, name: str) -> list[Optimizer]:
     """Return the optimizers that `factory(argument)` creates. `name` identifies the function in messages.
 
     Raises:
         UsageError: The function fails, or returns something that cannot be stepped with a gradient alone.
     """
+    if isinstance(factory, type) and issubclass(factory, Optimizer) and isinstance(argument, nn.Module):
+        raise UsageError(
+            f"{name} must be a function of the module, but got the class {factory.__name__}. Pass "
+            f"lambda module: {factory.__name__}(module.parameters(), lr=...)."
+        )
     created = _call(factory, argument, name)
     optimizers = list(created) if isinstance(created, list | tuple) and created else [created]
     for optimizer in optimizers:

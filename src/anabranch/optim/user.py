@@ -11,7 +11,13 @@ from torch.optim import SGD, Optimizer, SparseAdam
 
 from anabranch.errors import UsageError
 from anabranch.optim.clipping import NormFunction
-from anabranch.optim.factories import OptimizerFactory, OuterOptimizerFactory, SchedulerFactory, make_optimizers
+from anabranch.optim.factories import (
+    OptimizerFactory,
+    OuterOptimizerFactory,
+    ScaledOptimizer,
+    SchedulerFactory,
+    make_optimizers,
+)
 from anabranch.optim.flat import FlatOptimizer, Shapes
 from anabranch.optim.rule import DEFAULT_RULE, Rule
 from anabranch.optim.stored import UserSettings, decode_state, encode_state, is_plain_value, join_class_names
@@ -172,12 +178,10 @@ class UserOptimizer:
     Attributes:
         optimizer: Function of the worker's module. None selects the optimizer that the strategy's `Rule` names.
         scheduler: Function of an optimizer. None selects the schedule of the `Rule`.
-        scale: Factor for the learning rates of the optimizers that `optimizer` creates.
     """
 
     optimizer: OptimizerFactory | None = None
     scheduler: SchedulerFactory | None = None
-    scale: float = 1.0
 
     def bind(self, module: nn.Module) -> OptimizerBuilder:
         """Return a function that builds the optimizer for the flat weights of the trainable parameters of `module`."""
@@ -186,11 +190,14 @@ class UserOptimizer:
         def build(rule: Rule, weights: Tensor, shapes: Shapes | None, length: NormFunction | None) -> FlatOptimizer:
             if self.optimizer is None:
                 return FlatOptimizer(rule, weights, shapes, length, self.scheduler)
+            function, scale = self.optimizer, 1.0
+            while isinstance(function, ScaledOptimizer):
+                function, scale = function.function, scale * function.scale
             with _requiring_grad(list(trained.values())):  # A resumed run may have frozen some since it began.
-                optimizers = make_optimizers(self.optimizer, module, "optimizer")
+                optimizers = make_optimizers(function, module, "optimizer")
             _check_coverage(optimizers, trained, dict(module.named_parameters()), "optimizer")
             parameters = list(trained.values())
-            return TorchOptimizers(optimizers, parameters, weights, rule, length, self.scheduler, self.scale)
+            return TorchOptimizers(optimizers, parameters, weights, rule, length, self.scheduler, scale)
 
         return build
 

@@ -5,6 +5,7 @@ The settings are chosen in this order: device, data, model, hyperparameters, thr
 
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from typing import Any, cast
 
 import torch
 from torch import nn
@@ -29,7 +30,9 @@ from anabranch.models.mlp import ACTIVATION_MODULES
 from anabranch.objectives import Precision, warm_up
 from anabranch.objectives.evaluation.partition import is_valid_one_hot
 from anabranch.objectives.feedforward import find_fused_activation
+from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.numerics import FLOAT32
+from anabranch.strategies.declaration import rule_of
 from anabranch.training import plans
 from anabranch.training.build import build_for_shapes, resolve_model
 from anabranch.training.callbacks.trackers import check_tensorboard, check_tracker
@@ -44,6 +47,7 @@ from anabranch.training.model_checks import check_single_example, limit_trial_ba
 from anabranch.training.plans import Phase
 from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
 from anabranch.training.supervise import Supervision
+from anabranch.training.user_optimizer import prepare_user_optimizer, with_user_optimizer
 from anabranch.utils.cores import choose_thread_count, set_threads
 from anabranch.utils.formatting import COLUMNS, wrap_lines
 from anabranch.utils.status import logger, logging_after
@@ -66,9 +70,13 @@ def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObje
     """
     check_minimums(config)
     config = resolve_device(config)
+    if config.model.description.is_language_model:
+        user_objects = replace(user_objects, loss=ModelLoss(), classifies=False)
     config, dataset, meta_model = _fit_model_to_data(config, dataset, user_objects)
     dataset = _apply_weights(config, dataset, meta_model, user_objects)
-    config = _choose_hyperparameters(config, dataset, meta_model)
+    config = prepare_user_optimizer(config, meta_model, user_objects)
+    no_automatic_clipping = {"clip_norm": config.training.clip_norm} if user_objects.optimizer is not None else {}
+    config = _choose_hyperparameters(config, dataset, meta_model).with_options(**no_automatic_clipping)
     if config.parallel.processes:
         cores = 1  # results must not depend on the process count, and torch's rounding depends on the thread count
     threads = _choose_threads(config, meta_model, cores)
@@ -77,6 +85,9 @@ def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObje
     config = config.with_options(threads=threads, dtype=choose_precision(config.training.dtype))
 
     run = _plan_run(config, dataset, user_objects, threads, layerwise=isinstance(meta_model, DBN))
+    if isinstance(run.training.plan, Supervision):
+        phase = cast(Phase[Supervision], run.training)
+        run = replace(run, training=with_user_optimizer(phase, meta_model, user_objects))
     if size := plans.evaluation_batch_size(config, dataset.examples):
         run = replace(run, dataset=dataset.with_max_batch(size))
     if isinstance(meta_model, DBN) and (groups := meta_model.layers[0].groups):
@@ -251,6 +262,7 @@ def _plan_run(
         else plans.plan_training(config, user_objects.strategy)
     )
     check_resolved_config(config, training.plan.strategy)
+    _check_schedule_in_steps(training)
     augment_training_set(dataset, config.data.augmentation, config.training.seed)  # rejects data that are not images
     if kind == "dbn" and config.model.units in ("bernoulli", "potts"):
         check_unit_interval(dataset.train, dataset.name)
@@ -264,6 +276,16 @@ def _plan_run(
     return ResolvedRun(
         config, dataset, user_objects, config.layout.hosting, threads, config.training.numerics, training, finetuning
     )
+
+
+def _check_schedule_in_steps(phase: Phase[Any]) -> None:
+    rule, strategy = rule_of(phase.plan.strategy), phase.capabilities
+    if rule and rule.is_per_update and (strategy.asynchronous or strategy.parts is not None):
+        raise UsageError(
+            "A learning rate schedule in steps requires workers that take their steps together, which "
+            f"{strategy.name or type(phase.plan.strategy).__name__} does not have. Use a schedule in epochs, or a "
+            "strategy such as allreduce."
+        )
 
 
 def _check_one_hot(groups: tuple[int, ...], dataset: Dataset) -> None:

@@ -54,7 +54,6 @@ class UserObjects:
         class_weight: Weight of each class, by its name or label.
         optimizer: Function that creates the optimizers of each worker's module, in place of a named optimizer.
         scheduler: Function that creates the learning rate scheduler of an optimizer.
-        learning_rate_scale: Factor for the learning rates of all optimizers that `optimizer` creates.
     """
 
     build: ModelBuilder = build_model
@@ -68,7 +67,6 @@ class UserObjects:
     class_weight: Mapping[Any, float] | None = None
     optimizer: OptimizerFactory | None = None
     scheduler: SchedulerFactory | None = None
-    learning_rate_scale: float = 1.0
 
     def for_rank(self, rank: int) -> "UserObjects":
         """Return a copy that holds `rank`'s private copies of the user's module and loss.
