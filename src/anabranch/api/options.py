@@ -24,6 +24,8 @@ def build_fit_config(inputs: FitInputs, options: dict[str, Any]) -> Config:
     given = {name: value for name, value in (options | inputs.to_options()).items() if value is not None}
     tables = group_options(_apply_functions(inputs, given))
     config = apply_tables(with_model_defaults(Config(), inputs.name, options["target"]), tables, "fit")
+    if inputs.optimizer is not None:
+        config = config.with_options(clip_norm=given.get("clip_norm"))  # not a named model's default
     if inputs.strategy is not None:
         config = dataclasses.replace(config, user_strategy=inspect_strategy(inputs.strategy))
     config = with_default_scale(config) if inputs.name else config
