@@ -19,6 +19,7 @@ from anabranch.models.convolutional import Convolutional, FullyConnected, Shape,
 from anabranch.models.convolutional.catalogue import ARCHITECTURES
 from anabranch.models.convolutional.network import iter_cnn_layers as cnn_layers
 from anabranch.models.dbn import iter_rbms
+from anabranch.models.frozen import share_frozen
 from anabranch.models.mlp import iter_mlp_layers as mlp_layers
 from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.numerics import FLOAT32, Numerics
@@ -143,6 +144,7 @@ def build_model(options: ModelOptions, dataset: Dataset, seed: int, numerics: Nu
     model = build_unchecked_model(options, seed, numerics, dataset.preparation.encoding if dataset.preparation else ())
     if not options.description.is_built_in:
         model = _move_to_device(model, numerics.device)
+        share_frozen(model)  # Each rank in this process builds its own model.
         dataset = reshape_for_module(model, dataset, numerics)
         loss = ModelLoss() if options.description.is_language_model else None
         check_user_module(options.model, model, dataset, numerics, loss)
