@@ -6,6 +6,7 @@ from typing import Any, Literal
 
 from numpy.typing import ArrayLike
 from torch import nn
+from torch.utils.data import DataLoader, IterableDataset
 
 from anabranch.api.inputs import FitInputs
 from anabranch.api.interruption import InterruptedFlag
@@ -42,12 +43,15 @@ def fit(
     loss: Loss | None = None,
     strategy: StrategyLike = "averaging",
     every: int | None = None,
+    compress: str | None = None,
     workers: int = 1,
     backend: World | None = None,
     partitioned: bool = False,
     partition: str | None = None,
     cluster: Cluster | str | Path | None = None,
-    epochs: int = 20,
+    epochs: int | None = None,
+    max_steps: int | None = None,
+    eval_every: int | None = None,
     batch_size: int | None = None,
     optimizer: RuleName | OptimizerFactory | None = None,
     scheduler: SchedulerFactory | None = None,
@@ -55,6 +59,7 @@ def fit(
     momentum: float | None = None,
     schedule: Schedule | None = None,
     warm_up: int | None = None,
+    warm_up_steps: int | None = None,
     clip_norm: float | None = None,
     defaults: DefaultsMode | None = None,
     accumulate: int = 1,
@@ -126,9 +131,10 @@ def fit(
     mode and switched back afterwards. After an exception the module keeps its partly trained weights, but after a
     divergence its original state is restored.
 
-    Without `out`, Ctrl-C ends training after the current epoch and sets `Fit.interrupted`. A second Ctrl-C raises
-    `KeyboardInterrupt` immediately. A script also gets a `KeyboardInterrupt` if it discards the result or trains again
-    without reading `interrupted`, so that a hyperparameter search stops. Under mpirun, Ctrl-C ends all ranks.
+    Without `out`, Ctrl-C ends training after the current epoch (with `eval_every`, at the next evaluation) and sets
+    `Fit.interrupted`. A second Ctrl-C raises `KeyboardInterrupt` immediately. A script also gets a `KeyboardInterrupt`
+    if it discards the result or trains again without reading `interrupted`, so that a hyperparameter search stops.
+    Under mpirun, Ctrl-C ends all ranks.
 
     Calls in different threads are independent. An enclosing `torch.no_grad()`, `torch.inference_mode()`, autocast or
     default device does not affect training. Global settings and RNG states are unchanged afterwards.
@@ -140,23 +146,30 @@ def fit(
     Args:
         model: A module that maps a batch to logits [batch, classes], or to the outputs that `loss` expects. Or the name
             of a built-in model: "mlp", "cnn" and "dbn" are sized to fit the data, and "mlp:784-500-10" lists the layer
-            sizes. "module:function" names a function that returns a module.
+            sizes. "module:function" names a function that returns a module. "gpt" and "hf:NAME" are language models,
+            for which `data` is the path of a text file. If a module's `forward` takes `labels` and returns a loss, as
+            in transformers, that loss is minimized. The output may be an object or a mapping with `logits`.
         data: Training data: a pair (features, targets) of arrays or tensors, a data frame, a torch `Dataset` or
             `DataLoader`, an `anabranch.Dataset`, the name of a built-in dataset ("digits", "mnist"), or the path of a
             table, an array file or a folder of images. Features are converted to floating point unless the module
             takes integer ids. Arrays keep their shape. Named data and an `anabranch.Dataset` reach the module as flat
             rows, unless it needs images. A tuple or dict of features is passed to the module as several inputs.
+            `data` may also be a list of items, a `datasets.Dataset`, or a mapping of columns such as a tokenizer's
+            output. Columns that `forward` does not take are dropped, with a notice.
         test: Test data of the same kind as `data`. Default: the test set that comes with `data`, if there is one, or
             else a held-out `test_fraction` of `data`.
         loss: Function or module that maps (outputs, targets) to the mean loss of the batch, a scalar tensor. Targets
             may then be any numbers [n, ...]. Integers stay integers unless the loss needs floats. The parameters of a
-            loss module are trained too. Requires `model` to be a module other than a DBN. Default: cross-entropy.
+            loss module are trained too. Requires `model` to be a module other than a DBN. Default: the loss that the
+            module returns, or else cross-entropy.
         strategy: Distributed training algorithm. Either a name, such as "allreduce" (alias "ddp"), "averaging" (aliases
             "local-sgd" and "fedavg"), "diloco" or "downpour"; or a strategy class, which is instantiated with the
             optimizer arguments below; or a strategy object, which has its own optimizer settings and cannot be combined
             with those arguments. docs/choosing.md compares the strategies.
         every: Number of local steps between two synchronizations, for strategies that average weights. The default
             depends on the strategy: "averaging" synchronizes once per epoch.
+        compress: Compression of the gradients or updates that workers send, such as "bf16", "int8" or "topk:0.01".
+            Default: none.
         workers: Number of workers. With MPI or torch.distributed there is one per process, unless you ask for more.
         backend: Where the workers run: "single" (one worker in this process), "simulated" (all workers in this
             process), "mpi" or "torch" (torch.distributed). "single" and "simulated" ignore any launcher. The default,
@@ -169,16 +182,30 @@ def fit(
             random class proportions, which are more uneven for a smaller ALPHA.
         cluster: Simulated cluster on which the workers are timed: a built-in name such as "ethernet-1g", the path of a
             TOML file, or an `anabranch.simulation.cluster.Cluster`. The simulated duration is `Fit.virtual_seconds`.
-        epochs: Number of passes over the training set.
+        epochs: Number of passes over the training set. Default: 20, or as many as `max_steps` takes.
+        max_steps: Number of optimizer updates per worker. Training may end in mid-epoch, and the workers then
+            synchronize once more. If you also pass `epochs`, it ends at the first limit. Asynchronous strategies and
+            DBNs do not support this argument, `eval_every` or `warm_up_steps`.
+        eval_every: Number of steps between evaluations, which then replace those after each epoch in `Fit.epochs`, the
+            logs and the callbacks. The last step is evaluated too. Between two synchronizations, the weights evaluated
+            are those that ending training there would give. Evaluation does not affect training.
         batch_size: Minibatch size per worker. Default: the batch size of a `DataLoader`, or else 100, or less for a
             small dataset.
         optimizer: "sgd", "adagrad", "adam" or "adamw". Default: "sgd", but built-in convolutional networks have their
-            own default optimizer and schedule.
+            own default optimizer and schedule. Or a function that takes the module and returns one or more torch
+            optimizers that cover its trainable parameters, such as `lambda m: torch.optim.RMSprop(m.parameters())`.
+            Each worker calls it on its own copy of the model. A function requires a synchronous strategy, which may be
+            an object. It rejects `learning_rate`, `momentum`, `decay` and `weight_decay`, and gets no automatic
+            clipping or schedule.
+        scheduler: Function that takes a torch optimizer and returns a torch learning rate scheduler, which is stepped
+            after every update. It replaces `schedule` and the warm-up, and requires a synchronous strategy.
         learning_rate: Initial learning rate. Default: chosen according to `defaults`.
         momentum: Momentum of "sgd", capped at 0.5 in the first five epochs. Other optimizers reject it. Default: chosen
             according to `defaults`, which gives 0.9 for one worker.
-        schedule: Learning rate schedule over the epochs: "constant", "linear" or "cosine". Default: "constant".
+        schedule: Learning rate schedule: "constant" (the default), "linear" or "cosine". The rate changes once per
+            epoch, or after every update if you pass `max_steps` or `warm_up_steps`.
         warm_up: Number of epochs in which the learning rate rises linearly before `schedule` begins.
+        warm_up_steps: Number of updates in which the learning rate rises linearly from zero before `schedule` begins.
         clip_norm: Maximum gradient norm. Larger gradients are scaled down before the update. Default: chosen according
             to `defaults`.
         defaults: How the learning rate, momentum, batch size and clipping are chosen if you do not pass them. "suited"
@@ -224,9 +251,9 @@ def fit(
             fully connected ones (Krizhevsky 2014).
         microbatches: Number of microbatches into which pipeline parallelism splits each minibatch.
         recompute: Whether a pipeline recomputes activations in the backward pass instead of storing them.
-        patience: Number of epochs without a new lowest validation loss after which training stops. Default: no early
-            stopping.
-        keep: Which weights the model ends with: "last", or "best" for the epoch with the lowest validation loss.
+        patience: Number of epochs, or evaluations with `eval_every`, without a new lowest validation loss after which
+            training stops. Default: no early stopping.
+        keep: Which weights the model ends with: "last", or "best" for those with the lowest validation loss.
         validation_fraction: Fraction of the training set that is held out for `patience` and `keep="best"`.
             Default: 0.1.
         test_fraction: Fraction of `data` that is held out for testing, if there is no separate test set.
@@ -251,10 +278,15 @@ def fit(
         augment: Random augmentation of the training images, redrawn in every epoch: the preset "digits" or "photos", or
             a list of transforms such as "rotate=15,shift=2,flip". Images must have the shape [n, height, width] or
             [n, channels, height, width].
+        collate_fn: Function that combines a list of items of `data` into a batch, as in a `DataLoader`. The collators
+            of transformers work too. It may pad the items and create the labels. It is also applied to `test`.
         cache: Whether to read each item of a torch `Dataset` once and keep it in memory. Otherwise the items are read
             in every epoch, as a `DataLoader` does, so that random transforms are applied again.
-        steps_per_epoch: Number of minibatches per worker in an epoch. Only for an `IterableDataset`, which requires it.
-        metrics: Additional test metrics by name. Each maps (outputs, targets) of the entire test set to a number.
+        steps_per_epoch: Number of minibatches per worker in an epoch. Only for an `IterableDataset`, which requires
+            this or `max_steps`.
+        metrics: Additional test metrics by name. Each maps (outputs, targets) of the entire test set to a number. If
+            the module computes its own loss per token, each is called per batch and averaged over tokens. An object
+            with `reset`, `update` and `compute` is updated batch by batch.
         test_each_epoch: Whether to compute the test error and `metrics` after every epoch, not only at the end.
         out: Run directory for the configuration, logs, checkpoints and final model. Default: nothing is written.
         resume: Whether to resume the run in `out`, if there is one. On a simulated cluster the clock resumes too.
@@ -294,6 +326,8 @@ def fit(
     options = {name: value for name, value in locals().items() if to_stored_name(name) in GROUP_OF}
     options = to_stored_options(options, fit.__kwdefaults__)
     InterruptedFlag.raise_if_pending()
+    if steps_per_epoch is None and isinstance(data.dataset if isinstance(data, DataLoader) else data, IterableDataset):
+        steps_per_epoch = _count_stream_batches(max_steps, accumulate)
     inputs = FitInputs(
         model,
         data,
@@ -315,6 +349,13 @@ def fit(
     with using_python_option_names(), default_modes(device):
         config = build_fit_config(inputs, options | describe_strategy(strategy, options))
         return execute_fit(config, inputs, as_cluster(cluster), observers, resume=resume, progress=progress)
+
+
+def _count_stream_batches(max_steps: object, accumulate: object) -> int | None:
+    """Return the minibatches that `max_steps` updates read from a stream, which then make up a single epoch."""
+    if not (isinstance(max_steps, int) and isinstance(accumulate, int)):
+        return None
+    return max(1, max_steps * accumulate)  # invalid values are rejected with the other options
 
 
 def _storable_options(arguments: dict[str, Any], inputs: FitInputs) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from dataclasses import replace
 from typing import Any
 
 from anabranch.strategies import Stopping
+from anabranch.strategies.stopping import BySteps
 from anabranch.training.run import ResolvedRun
 from anabranch.utils.signals import StopFlag
 
@@ -120,7 +121,11 @@ def make_interruptible(run: ResolvedRun, flag: StopFlag) -> ResolvedRun:
     Any later phases, such as the remaining layers of a DBN, train for one epoch each.
     """
     training, finetuning = run.training, run.finetuning
-    criterion = UntilInterrupted(training.plan.stopping, flag)
+    criterion = training.plan.stopping
+    if isinstance(criterion, BySteps):
+        criterion = replace(criterion, criterion=UntilInterrupted(criterion.criterion, flag))
+    else:
+        criterion = UntilInterrupted(criterion, flag)
     run = replace(run, training=replace(training, plan=replace(training.plan, stopping=criterion)))  # type: ignore[arg-type]
     if finetuning is None:
         return run

@@ -43,9 +43,10 @@ Train a model and evaluate it. The most common options:
   --data NAME|PATH      digits, mnist, a table (.csv) or a directory of images
   --target COLUMN       column to predict (classification or regression)
   --ignore COLUMNS      comma-separated columns to exclude from the features
-  --model NAME          dbn, mlp, cnn, mlp:784-500-10 or module:function.
+  --model NAME          dbn, mlp, cnn, gpt, hf:NAME or module:function.
                         Default: dbn, or mlp with --target.
   --epochs N            passes over the data. Default: 20.
+  --max-steps N         updates per worker, instead of --epochs
   --learning-rate RATE  or --lr. Default: chosen automatically.
   --batch-size N        examples per worker. Default: chosen automatically.
   --max-seconds S       time limit for a quick trial; see also --subsample 0.1
@@ -61,6 +62,7 @@ Examples:
   anabranch train
   anabranch train --data houses.csv --target price --out runs/houses
   anabranch train --data mnist --model cnn --device cuda
+  anabranch train --data book.txt --model gpt
   anabranch train --workers 8 --strategy averaging --every 16
   anabranch train --workers 4 --backend mpi --max-restarts 3
   mpirun -n 4 anabranch train --strategy allreduce

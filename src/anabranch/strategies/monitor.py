@@ -31,6 +31,8 @@ class EpochReport:
         quantity: Name of the error, such as "reconstruction error", "loss" or "RMS error".
         figures: Custom metrics of the strategy, by name.
         remark: Warning if the loss shows no progress, otherwise empty.
+        evaluation: Number of this evaluation, from 1, if the task evaluates by steps. The report then covers the steps
+            since the previous evaluation.
     """
 
     task: str
@@ -44,6 +46,7 @@ class EpochReport:
     quantity: str = "loss"
     figures: dict[str, float] = field(default_factory=dict)
     remark: str = ""
+    evaluation: int | None = None
 
 
 class ProgressCheck(Protocol):
@@ -259,6 +262,9 @@ class NullJournal:
 
     def begin(self, task: str, epochs: int, steps: int, done: int) -> None:
         """Ignore the start of a training phase."""
+
+    def expect_steps(self, steps: int | None) -> None:
+        """Ignore the maximum number of steps of the next training phase, which is None if it counts in epochs."""
 
     def end(self) -> None:
         """Ignore the end of a training phase."""

@@ -2,8 +2,9 @@
 
 import itertools
 import math
+import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 from anabranch.errors import UsageError
@@ -96,6 +97,55 @@ class Patience:
         for error in errors:
             lowest, since = (error, 0) if error < lowest - self.least else (lowest, since + 1)
         return len(errors) >= self.limit or since >= self.patience
+
+
+UNTIL_END = sys.maxsize
+"""A value of `Rule.steps` that `Task.optimizer` replaces with the number of steps in the task."""
+
+
+@dataclass(frozen=True)
+class BySteps:
+    """A stopping criterion for training whose length or evaluations are counted in steps.
+
+    Attributes:
+        criterion: Criterion that may end training early. It sees one error per evaluation.
+        epochs: Maximum number of epochs, or None if only `max_steps` limits training.
+        max_steps: Maximum number of updates per worker, or None if only `epochs` limits training.
+        eval_every: Number of steps between evaluations. None evaluates after every epoch.
+        steps_per_epoch: Number of steps in an epoch, which the task fills in.
+    """
+
+    criterion: Stopping
+    epochs: int | None = None
+    max_steps: int | None = None
+    eval_every: int | None = None
+    steps_per_epoch: int = 1
+
+    def __post_init__(self) -> None:
+        if self.epochs is not None:
+            _check_limit(self.epochs)
+
+    def with_epoch_length(self, steps: int) -> "BySteps":
+        """Return a copy for epochs of `steps` steps."""
+        return replace(self, steps_per_epoch=steps)
+
+    @property
+    def steps(self) -> int:
+        """Number of steps after which training ends at the latest."""
+        return min(self.max_steps or sys.maxsize, (self.epochs or sys.maxsize) * self.steps_per_epoch)
+
+    @property
+    def limit(self) -> int:
+        """Maximum number of epochs, of which the last may be incomplete."""
+        return -(-self.steps // self.steps_per_epoch)
+
+    def is_exhausted(self, epochs: int, steps: int) -> bool:
+        """Return whether the finished `epochs` or `steps` have reached their limit."""
+        return epochs >= (self.epochs or math.inf) or steps >= (self.max_steps or math.inf)
+
+    def done(self, errors: Sequence[float]) -> bool:
+        """Return whether `criterion` ends training early, given the error of each evaluation."""
+        return self.criterion.done(errors)
 
 
 def _check_limit(limit: int) -> None:

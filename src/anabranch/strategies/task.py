@@ -3,8 +3,9 @@
 A task is one phase of training.
 
 Every decision that ranks must share (ending, saving a checkpoint, stopping on a signal) is made in one place.
-Synchronous ranks make it together in `_end_epoch`, after a small allreduce, because a rank that left its loop alone
-would block the others. Asynchronous ranks (`passes`) delegate it to one rank: see `parameter_server`.
+Synchronous ranks make it together after an epoch or between two batches, with a small allreduce, because a rank that
+left its loop alone would block the others. Asynchronous ranks (`passes`) delegate it to one rank: see
+`parameter_server`.
 """
 
 import itertools
@@ -21,6 +22,7 @@ from anabranch.comm.base import Communicator, get_untimed
 from anabranch.errors import DivergedError, Interrupted, UsageError
 from anabranch.objectives.base import Objective
 from anabranch.optim import FlatOptimizer, Rule
+from anabranch.optim.user import OptimizerBuilder
 from anabranch.seeding import derive_seed, generator
 from anabranch.strategies.evaluation_weights import EvaluationWeights, swap_weights
 from anabranch.strategies.monitor import (
@@ -33,13 +35,17 @@ from anabranch.strategies.monitor import (
     get_hook,
 )
 from anabranch.strategies.shard import Shard
-from anabranch.strategies.stopping import EpochLog, Stopping
-from anabranch.strategies.task_state import CheckpointState, Tally
+from anabranch.strategies.stopping import UNTIL_END, BySteps, EpochLog, Stopping
+from anabranch.strategies.task_state import CheckpointState, Intervals, Snapshot, Tally
 from anabranch.types import Batch, Step
 from anabranch.utils.deprecation import with_deprecated_names
 
 _PERMUTATION_SEED = int.from_bytes(b"workers")
 _STOP = 2  # a stop request outranks a checkpoint request (1) in the max-allreduce
+_NOT_BY_STEPS = (
+    "Training by steps requires a strategy that takes its batches from task.epochs(comm) and calls task.step once for "
+    "each, but this one does not. Train by epochs, or choose a strategy such as averaging."
+)
 
 Measure = Callable[[], tuple[float, int]]
 """A function that returns this rank's share of the monitored error, as (sum over examples, number of examples)."""
@@ -64,6 +70,12 @@ class Task:
         quantity: Name of the error in messages.
         keep_best: Whether to keep the weights of the epoch with the lowest error, for `restore_best`.
         watch: Function that returns a warning if the loss shows no progress.
+        make_optimizer: Function that builds the optimizer of the objective's weights, in place of `Rule.build`.
+
+    Attributes:
+        errors: The error of each evaluation so far. There is one per epoch, unless `eval_every` is set.
+        eval_every: Number of steps between evaluations, or None if there is one after each epoch.
+        is_mid_epoch: Whether an evaluation between two batches of an epoch is in progress.
     """
 
     def __init__(
@@ -81,13 +93,18 @@ class Task:
         quantity: str = "loss",
         keep_best: bool = False,
         watch: ProgressCheck | None = None,
+        make_optimizer: OptimizerBuilder | None = None,
     ) -> None:
-        self.objective, self.shard, self.stopping, self.name = objective, shard, stopping, name
+        self._by_steps = stopping.with_epoch_length(shard.steps) if isinstance(stopping, BySteps) else None
+        self.objective, self.shard, self.name = objective, shard, name
+        self.stopping: Stopping = self._by_steps or stopping
+        self.eval_every, self.is_mid_epoch = self._by_steps.eval_every if self._by_steps else None, False
         self._seed, self._monitor = seed, monitor or NullJournal()
         # Polling and failover are optional: a monitor that only follows the protocol has neither.
         self._journal = monitor if isinstance(monitor, NullJournal) else NullJournal()
         self._measure, self._finish, self._quantity = measure, finish, quantity
         self._watch = watch
+        self._make_optimizer, self._ignores_optimizer = make_optimizer, make_optimizer is not None
         self._restored = restored or TaskState()
         self._log = EpochLog(list(self._restored.errors), self._restored.steps, self._restored.ended)
         self.errors = self._log.errors
@@ -97,11 +114,18 @@ class Task:
         self._figures: dict[str, float] = {}
         self._tally = Tally(self._monitor.on_step)
         self._state = CheckpointState(objective, self._restored.tensors, keep_best=keep_best)
+        self._intervals = Intervals() if self.eval_every else None
+        if self._intervals:
+            self.keep("evaluation intervals", self._intervals.tensor)
+        self._position = self._restored.position
+        self._evaluated_at: int | None = None
+        self._has_drawn = self._is_final_saved = False
+        self._journal.expect_steps(self._by_steps.steps if self._by_steps else None)
 
     @property
     def epoch(self) -> int:
         """Number of finished epochs, which is also the zero-based index of the current epoch."""
-        return len(self.errors)
+        return self._intervals.epochs if self._intervals else len(self.errors)
 
     @property
     def steps(self) -> int:
@@ -142,10 +166,20 @@ class Task:
 
         `weights` has shape [P].
 
-        The task advances its learning rate schedule every epoch, and saves its state in every checkpoint.
+        The task advances its learning rate schedule every epoch, and saves its state in every checkpoint. If `fit` was
+        given an optimizer or scheduler function, the optimizer of the objective's weights uses it.
         """
+        if self._by_steps and rule.steps == UNTIL_END:
+            rule = replace(rule, steps=self._by_steps.steps)
         is_full_model = len(weights) == len(self.objective.weights)
-        optimizer = rule.build(weights, *((self.objective.shapes(), self.objective.length) if is_full_model else ()))
+        layout = (self.objective.shapes(), self.objective.length) if is_full_model else (None, None)
+        if self._make_optimizer and is_full_model and weights.data_ptr() == self.objective.weights.data_ptr():
+            self._ignores_optimizer = False
+            return self.keep_optimizer(self._make_optimizer(rule, weights, *layout))
+        return self.keep_optimizer(rule.build(weights, *layout))
+
+    def keep_optimizer(self, optimizer: FlatOptimizer) -> FlatOptimizer:
+        """Save the state of `optimizer` in every checkpoint, restore it in a resumed run, and return `optimizer`."""
         self._state.register_optimizer(optimizer)
         return optimizer
 
@@ -154,7 +188,8 @@ class Task:
 
         They are evaluated instead of this rank's weights.
 
-        Use it if the workers' weights differ at the end of an epoch. The call takes no simulated time.
+        Use it if the workers' weights differ at the end of an epoch or, with `eval_every`, between two batches. The
+        call takes no simulated time.
         """
         self._get_evaluation_weights = weights
 
@@ -179,11 +214,15 @@ class Task:
         Raises:
             Interrupted: A rank received a stop signal. A checkpoint was written.
         """
-        while not self.is_done:
+        while self._position or not self.is_done:  # if training ended in mid-epoch, the strategy must end that epoch
+            start, self._position = self._position, 0
             self.objective.start_epoch(derive_seed(self._seed, self.epoch))
             self.advance(self.epoch)
             self._tally.start()
-            yield self._iter_interruptible(comm) if stepwise and self._journal.polls else self.shard.batches(self.epoch)
+            if self._by_steps or (stepwise and self._journal.polls):
+                yield self._iter_batches(comm, start, stepwise=stepwise)
+            else:
+                yield self.shard.batches(self.epoch)
             self._end_epoch(comm)
 
     def step(self, loss: float, batch: Batch) -> Step:
@@ -199,6 +238,11 @@ class Task:
 
         Losses on a device are read in bulk later, at the latest at the end of the epoch.
         """
+        if self._ignores_optimizer:
+            raise UsageError(
+                "The strategy does not call task.optimizer(rule, task.objective.weights), so it would ignore the "
+                "optimizer or scheduler function. Make it step that optimizer, or remove the function."
+            )
         epoch = min(self.epoch, self.stopping.limit - 1)  # steps in flight at the end belong to the last epoch
         step = Step(self._log.steps, epoch, loss, examples)
         self._log.steps += 1
@@ -208,11 +252,11 @@ class Task:
     @property
     def is_done(self) -> bool:
         """Whether training has finished, because the stopping criterion is met or a stop was requested."""
-        return bool(self.errors) and (self._log.stop_requested or self._log.meets(self.stopping))
+        return bool(self.errors) and (self._log.stop_requested or self._meets_criterion())
 
     @property
     def best_epoch(self) -> int:
-        """Index of the first epoch with the lowest error."""
+        """Index of the first epoch with the lowest error, or of the first such evaluation with `eval_every`."""
         return self.errors.index(min(self.errors))
 
     def restore_best(self, comm: Communicator) -> None:
@@ -271,7 +315,7 @@ class Task:
             DivergedError: The weights are not finite.
         """
         self.check_finite()
-        last = self._record_epoch(loss, loss, examples, "loss" if self._measure else self._quantity)
+        last = self._record_epoch(self.epoch, loss, loss, examples, "loss" if self._measure else self._quantity)
         if self.objective.adopt_changes():
             raise UsageError(
                 "A callback froze or unfroze parameters, which asynchronous strategies do not support. Use a "
@@ -334,50 +378,126 @@ class Task:
         """
         return Interrupted(signal_number, f"Stopped by a signal in {self.name} after epoch {self.epoch}.")
 
-    def _iter_interruptible(self, comm: Communicator) -> Iterator[Batch]:
-        start = self._restored.position if self.epoch == len(self._restored.errors) else 0
+    def _iter_batches(self, comm: Communicator, start: int, *, stepwise: bool) -> Iterator[Batch]:
+        """Yield the batches of the current epoch from number `start`, and evaluate, save or stop between them."""
         if start:
             self._state.restore_within_epoch(self._tally)
-        last = self.shard.steps
+            if self.is_done:
+                self._is_final_saved = True
+                return
+        last, max_steps = self.shard.steps, self._by_steps and self._by_steps.max_steps
         for done, batch in enumerate(self.shard.batches(self.epoch, start), start + 1):
+            steps = self.steps
             yield batch
-            signal_number, due = self._journal.poll_requests(comm) if done < last else (0, False)
-            if signal_number or due:
-                self.check_finite()
-                state = self.state()
-                tensors = state.tensors | self._state.collect_within_epoch(self._tally)
-                self._monitor.save(replace(state, tensors=tensors, position=done), comm)
-            if signal_number:
-                comm.barrier()
-                where = f"{self.name} after step {done:,} of epoch {self.epoch + 1}"
-                raise Interrupted(signal_number, f"Stopped by a signal in {where}.")
+            self._has_drawn = True
+            if self._by_steps and self.steps != steps + 1:
+                raise UsageError(_NOT_BY_STEPS)
+            if self.steps == max_steps:
+                return
+            if done >= last:  # `_end_epoch` follows
+                continue
+            signal_number, due = 0, False
+            if self.eval_every and self.steps % self.eval_every == 0:
+                signal_number, due = self._evaluate_mid_epoch(comm)
+                due = due or self.is_done
+            elif stepwise:
+                signal_number, due = self._journal.poll_requests(comm)
+            if stepwise and (signal_number or due):
+                self._save_mid_epoch(comm, done, signal_number)
+            if self._evaluated_at == self.steps and self.is_done:
+                self._is_final_saved = stepwise  # keep the position, from which a longer time limit continues
+                return
+
+    def _save_mid_epoch(self, comm: Communicator, done: int, signal_number: int) -> None:
+        self.check_finite()
+        state = self.state()
+        tensors = state.tensors | self._state.collect_within_epoch(self._tally)
+        self._monitor.save(replace(state, tensors=tensors, position=done), comm)
+        if signal_number:
+            comm.barrier()
+            where = f"{self.name} after step {done:,} of epoch {self.epoch + 1}"
+            raise Interrupted(signal_number, f"Stopped by a signal in {where}.")
+
+    def _evaluate_mid_epoch(self, comm: Communicator) -> tuple[int, bool]:
+        """Evaluate without affecting training, and return (signal number or 0, checkpoint due)."""
+        self.check_finite()
+        self._settle()
+        own_state = Snapshot(self.objective, {}) if self._pools and comm.size > 1 else None
+        if own_state:
+            self.objective.share_state(get_untimed(comm), self._tally.examples, pool=True)
+        self.is_mid_epoch = True
+        requests, has_frozen = self._evaluate(comm, self.epoch)
+        self.is_mid_epoch = False
+        get_untimed(comm).allreduce(changed := torch.tensor([int(has_frozen)]), op="max")
+        if changed:  # callbacks run on rank 0 only
+            self.objective.share_state(get_untimed(comm))
+        elif own_state:
+            own_state.load()
+        return self._combine_requests(comm, *requests)
 
     def _end_epoch(self, comm: Communicator) -> None:
         self.check_finite()
         self.objective.share_state(get_untimed(comm), self._tally.examples, pool=self._pools)
-        with self._use_evaluation_weights(comm):
-            losses = self._tally.loss, self._tally.examples
-            sums = torch.tensor([*(self._measure() if self._measure else losses), *losses], dtype=torch.float64)
-            comm.allreduce(sums, op="sum")
-            signal_number, checkpoint_due = self._monitor.stop_signal(), self._monitor.checkpoint_due()
-            get_hook(self._monitor, "on_epoch_sync")(comm)
-            error = self._finish(float(sums[0] / sums[1]))
-            if not math.isfinite(error):
-                raise self._diverged(f"The {self._quantity} became {error}")
-            self._record_epoch(error, float(sums[2] / sums[3]), int(sums[3]), self._quantity)
-            self.objective.adopt_changes()
-            if self._state.best and self.best_epoch == self.epoch - 1:
-                self._state.best.update()
+        epoch, was_done = self.epoch, self._is_final_saved or self._evaluated_at == self.steps
+        if self._by_steps and not (self._has_drawn or was_done):
+            raise UsageError(_NOT_BY_STEPS)
+        if self._intervals:
+            self._intervals.end_epoch(self._tally)
+        if not self.eval_every or (not was_done and (self.steps % self.eval_every == 0 or self._is_exhausted)):
+            requests, _ = self._evaluate(comm, epoch)
+        else:
+            requests = self._monitor.stop_signal(), self._monitor.checkpoint_due()
         self.objective.share_state(get_untimed(comm))  # callbacks run on rank 0 only, and may have changed the model
-        requests = torch.tensor([signal_number, _STOP if self._log.stop_requested else int(checkpoint_due)])
-        comm.allreduce(requests, op="max")
-        signal_number, request = (int(request) for request in requests)
-        self._log.stop_requested = request == _STOP
-        if signal_number or request or self.is_done:
+        signal_number, due = self._combine_requests(comm, *requests)
+        if (signal_number or due or self.is_done) and not self._is_final_saved:
             self.save(comm)
         if signal_number:
             comm.barrier()  # The first rank to exit may end the whole job, so all must have saved by then.
             raise self.interrupted(signal_number)
+
+    def _evaluate(self, comm: Communicator, epoch: int) -> tuple[tuple[int, bool], bool]:
+        """Measure the error and report it to the monitor.
+
+        Returns:
+            This rank's (signal number or 0, checkpoint due), and whether a callback froze or unfroze parameters.
+        """
+        with self._use_evaluation_weights(comm):
+            losses = self._intervals.take(self._tally) if self._intervals else (self._tally.loss, self._tally.examples)
+            sums = torch.tensor([*(self._measure() if self._measure else losses), *losses], dtype=torch.float64)
+            comm.allreduce(sums, op="sum")
+            requests = self._monitor.stop_signal(), self._monitor.checkpoint_due()
+            get_hook(self._monitor, "on_epoch_sync")(comm)
+            error = self._finish(float(sums[0] / sums[1]))
+            if not math.isfinite(error):
+                if not sums[3]:
+                    raise UsageError(
+                        f"The strategy recorded no step in {self.name}, epoch {epoch + 1}. End each update in its run "
+                        "method with `yield task.step(loss, batch)`."
+                    )
+                raise self._diverged(f"The {self._quantity} became {error}")
+            self._record_epoch(epoch, error, float(sums[2] / sums[3]), int(sums[3]), self._quantity)
+            has_frozen = self.objective.adopt_changes()
+            if self._state.best and self.best_epoch == len(self.errors) - 1:
+                self._state.best.update()
+        self._evaluated_at = self.steps
+        return requests, has_frozen
+
+    def _combine_requests(self, comm: Communicator, signal_number: int, checkpoint_due: bool) -> tuple[int, bool]:
+        """Agree with all ranks on whether to stop, and return their (signal number or 0, checkpoint due)."""
+        requests = torch.tensor([signal_number, _STOP if self._log.stop_requested else int(checkpoint_due)])
+        comm.allreduce(requests, op="max")
+        signal_number, request = (int(request) for request in requests)
+        self._log.stop_requested = request == _STOP
+        return signal_number, bool(request)
+
+    @property
+    def _is_exhausted(self) -> bool:
+        return self._by_steps is not None and self._by_steps.is_exhausted(self.epoch, self.steps)
+
+    def _meets_criterion(self) -> bool:
+        if self._by_steps:
+            return self._by_steps.done(self.errors) or self._is_exhausted
+        return self._log.meets(self.stopping)
 
     def _use_evaluation_weights(self, comm: Communicator) -> AbstractContextManager[None]:
         """Return a context manager that temporarily loads the evaluation weights into the model.
@@ -388,14 +508,14 @@ class Task:
             return nullcontext()
         return swap_weights(self.objective.weights, self._get_evaluation_weights(get_untimed(comm)))
 
-    def _record_epoch(self, error: float, loss: float, examples: int, quantity: str) -> bool:
+    def _record_epoch(self, epoch: int, error: float, loss: float, examples: int, quantity: str) -> bool:
         self.errors.append(error)
-        last = self._log.meets(self.stopping)
+        last = self._meets_criterion()
         rate = self._state.optimizers[0].learning_rate if self._state.optimizers else None
-        remark = self._watch(self.epoch, self._log.steps, loss, last=last) if self._watch else ""
+        remark = self._watch(epoch + 1, self._log.steps, loss, last=last) if self._watch else ""
         report = EpochReport(
             self.name,
-            self.epoch - 1,
+            epoch,
             error,
             loss,
             examples,
@@ -405,6 +525,7 @@ class Task:
             quantity,
             self._figures,
             remark,
+            len(self.errors) if self.eval_every else None,
         )
         self._figures = {}
         self._log.stop_requested = bool(self._monitor.on_epoch(report))
@@ -426,8 +547,9 @@ class Task:
     def _diverged(self, problem: str) -> DivergedError:
         message = f"{problem} in {self.name}, epoch {self.epoch + 1}"
         if self._state.optimizers:
-            rate = self._state.optimizers[0].learning_rate
-            message += f", at learning rate {rate:g}. To fix this, {DivergedError.remedy} (try {rate / 10:g})"
+            rate = self._state.optimizers[0].learning_rate  # 0 at the end of a schedule in steps
+            message += f", at learning rate {rate:g}" if rate else ""
+            message += f". To fix this, {DivergedError.remedy}" + (f" (try {rate / 10:g})" if rate else "")
         else:
             message += f". To fix this, {DivergedError.remedy}, or check the data for extreme values"
         return DivergedError(f"{message}. Earlier checkpoints are kept.")

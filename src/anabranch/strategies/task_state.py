@@ -79,6 +79,37 @@ class Tally:
         self._on_step(step)
 
 
+class Intervals:
+    """The progress of a task whose evaluations do not coincide with the ends of its epochs.
+
+    Attributes:
+        tensor: The state to save in checkpoints. Model-parallel checkpoints would mistake a 1-D tensor for weights.
+    """
+
+    def __init__(self) -> None:
+        self.tensor = torch.zeros(1, 1, 3, dtype=torch.float64, device="cpu")
+        # Adding the tally of the current epoch to `_carry` gives the loss sum and examples since the last evaluation.
+        self._epochs, self._carry = self.tensor[0, 0, 0], self.tensor[0, 0, 1:]
+
+    @property
+    def epochs(self) -> int:
+        """Number of finished epochs."""
+        return int(self._epochs)
+
+    def take(self, tally: Tally) -> tuple[float, int]:
+        """Return the loss sum and the number of examples since the previous call."""
+        loss, examples = self._carry.tolist()
+        self._carry[0], self._carry[1] = -tally.loss, -tally.examples
+        return loss + tally.loss, int(examples) + tally.examples
+
+    def end_epoch(self, tally: Tally) -> None:
+        """Count an epoch, and move its `tally` into the current interval."""
+        self._epochs += 1
+        self._carry[0] += tally.loss
+        self._carry[1] += tally.examples
+        tally.start()
+
+
 OBJECTIVE = "objective."
 """Prefix of the objective's state among the tensors of a checkpoint."""
 
@@ -130,7 +161,10 @@ class CheckpointState:
 
     def register_optimizer(self, optimizer: FlatOptimizer) -> None:
         """Save the state of `optimizer` in every checkpoint, and restore it."""
-        optimizer.restore(self.restored(f"optimizer.{len(self.optimizers)}."))
+        saved = self.restored(f"optimizer.{len(self.optimizers)}.")
+        if self._restored and not self.optimizers:  # plain SGD saves nothing, so `restore` cannot notice a change
+            optimizer.check_state(saved)
+        optimizer.restore(saved)
         self.optimizers.append(optimizer)
 
     def register_correction(self, name: str) -> bool:
@@ -203,10 +237,14 @@ class Snapshot:
 
         This is a collective call.
         """
+        self.load()
+        broadcast_tensors(comm, [self._objective.weights, *self._objective.buffers()])
+
+    def load(self) -> None:
+        """Load this rank's snapshot into its model."""
         objective = self._objective
         objective.load_state({k.removeprefix(_STATE): x for k, x in self.tensors.items() if k.startswith(_STATE)})
         objective.weights.copy_(self.tensors["weights"])
         for index, buffer in enumerate(objective.buffers()):
             if str(index) in self.tensors:
                 buffer.copy_(self.tensors[str(index)])
-        broadcast_tensors(comm, [objective.weights, *objective.buffers()])

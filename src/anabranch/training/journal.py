@@ -121,6 +121,7 @@ class RunJournal(NullJournal):
         self._throughput: tuple[Throughput, ...] = ()
         self._staleness: float | None = None
         self._warned = False
+        self._max_steps: int | None = None
         self._began = time.monotonic()
 
     def _create_callbacks(self) -> list[Callback]:
@@ -163,6 +164,9 @@ class RunJournal(NullJournal):
         checkpoint = self._checkpoints.restored
         return checkpoint.state if checkpoint and self._running.get("task") == task else None
 
+    def expect_steps(self, steps: int | None) -> None:
+        self._max_steps = steps
+
     def begin(self, task: str, epochs: int, steps: int, done: int) -> None:
         if self._running.get("task") != task:
             self._running = {"task": task, "epochs": 0, "quantity": "", "error": None, "examples": 0, "seconds": 0.0}
@@ -170,7 +174,7 @@ class RunJournal(NullJournal):
                 self._running |= {"virtual_began": self._clock(), "virtual_seconds": 0.0}
         self._began = time.monotonic() - self._running["seconds"]
         self._reset_throughput()
-        self._task = TaskInfo(task, epochs, steps, done, (self.restored(task) or TaskState()).position)
+        self._task = TaskInfo(task, epochs, steps, done, (self.restored(task) or TaskState()).position, self._max_steps)
         self._polls = PollSchedule()
         for callback in self._callbacks:
             callback.on_task_begin(self._task)
@@ -204,6 +208,8 @@ class RunJournal(NullJournal):
         self._running["epochs"] = report.epoch + 1
         self._running["quantity"], self._running["error"] = report.quantity, report.error
         self._running["examples"] += report.examples
+        if self._max_steps is not None:
+            self._running["steps"] = report.steps
         if report.figures:
             self._running["figures"] = report.figures
         if report.remark and self._is_leader and not self._warned:
@@ -255,12 +261,17 @@ class RunJournal(NullJournal):
         for callback in self._callbacks:
             callback.on_task_end(self.finished[-1]["task"])
 
-    def record_kept_epoch(self, epoch: int) -> None:
+    def record_kept_epoch(self, epoch: int, eval_every: int | None = None) -> None:
         """Record in the run summary that training ended by restoring the weights of the best `epoch` (zero-based).
 
-        The entry is added to the summary of the last finished task.
+        The entry is added to the summary of the last finished task. With `eval_every`, `epoch` is the index of an
+        evaluation, and its step is recorded instead.
         """
-        self.finished[-1]["kept_epoch"] = epoch + 1
+        task = self.finished[-1]
+        if eval_every:
+            task["kept_step"] = min((epoch + 1) * eval_every, task["steps"])
+        else:
+            task["kept_epoch"] = epoch + 1
 
     def close(self) -> None:
         """Call `on_train_end` on the callbacks that were created for this rank alone.

@@ -34,6 +34,7 @@ from anabranch.training.data import check_same_data, pack_sample_weights
 from anabranch.training.data_servers import Prefetcher, make_training_rows, run_with_data_servers, with_prefetching
 from anabranch.training.evaluator import EpochEvaluation, Evaluator, conclude_run, move_to_cpu
 from anabranch.training.journal import RunJournal
+from anabranch.training.length import warn_about_length
 from anabranch.training.placed import place_on_device
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase
 from anabranch.training.pretrain import LikelihoodMonitor, pretrain
@@ -210,6 +211,8 @@ class ModelPhases(ResolvedPhases):
         assert isinstance(self.model, DBN)
         run, options = self._run, self._run.config.training
         shard = replace(self._workload.make_shard(phase, comm, self._prefetcher), dtype=run.numerics.matmul_dtype)
+        if comm.rank == 0:
+            warn_about_length(run.config, phase.plan.strategy, phase.plan.stopping, shard.steps)
         likelihood_monitor = None
         if options.likelihood_each:
             likelihood_monitor = LikelihoodMonitor(self.model, run.dataset, options.likelihood_each, options.epochs)
@@ -239,9 +242,14 @@ class ModelPhases(ResolvedPhases):
     def _supervise(self, name: str, phase: Phase[Supervision], comm: Communicator) -> None:
         run, network, journal, dataset = self._run, self.network, self._journal, self._run.dataset
         assert network is not None
-        evaluation = None
-        has_metrics = self._evaluator.classifies or dataset.targets or run.user_objects.metrics
-        if has_metrics and (self._workload.test_each_epoch or run.config.run.test_each_epoch):
+        evaluation, eval_every = None, run.config.training.eval_every
+        has_metrics = (
+            self._evaluator.classifies
+            or dataset.targets
+            or run.user_objects.metrics
+            or run.user_objects.loss is not None
+        )
+        if has_metrics and (self._workload.test_each_epoch or run.config.run.test_each_epoch or eval_every):
             evaluation = EpochEvaluation(self._evaluator, self._replica.get_full_model(network))
         if (
             phase.capabilities.parts is not None
@@ -263,11 +271,13 @@ class ModelPhases(ResolvedPhases):
         if restored := journal.restored(name):
             unfreeze_trained(network, restored.tensors, OBJECTIVE)
         shard = self._workload.make_shard(phase, comm, self._prefetcher)
+        if name == TRAINING and comm.rank == 0:
+            warn_about_length(run.config, plan.strategy, plan.stopping, shard.steps)
         with journal.evaluating(evaluation, _paused_fraction(plan.strategy, comm)):
             kept_epoch = supervise(network, shard, plan, comm, journal, name, self._workload.backend.wrap_objective)
         self._replica.gather(network, journal)
         if kept_epoch is not None:
-            journal.record_kept_epoch(kept_epoch)
+            journal.record_kept_epoch(kept_epoch, eval_every)
 
     def _make_guessing_check(self, name: str, phase: Phase[Any]) -> GuessingCheck | None:
         """Return a check that detects a classifier whose training loss is no better than random guessing.

@@ -15,6 +15,7 @@ from anabranch.data import SOURCES
 from anabranch.errors import UsageError, flag
 from anabranch.training.checkpoint import TIME_LIMIT, find_time_limited_checkpoint, reopen_checkpoint, set_aside_damaged
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
+from anabranch.training.config.parallel import expand_custom_options
 from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.fields import DefaultFloat
@@ -107,7 +108,11 @@ def check_same_settings(directory: RunDirectory, requested: Config, stored: Conf
         "model": _is_same_model,
         **dict.fromkeys(_RESOLVED_AT_START, _is_same_or_auto),
     }
-    old, new = ({name: config[name] for name in fixed} for config in (stored, requested))
+    old, new = (
+        expand_custom_options({name: config[name] for name in fixed}) | {"epochs": config.training.epoch_limit}
+        for config in (stored, requested)
+    )
+    old, new = dict.fromkeys(new) | old, dict.fromkeys(old) | new  # a custom strategy's options are absent unless set
     for name in find_changed_settings(old, new, equivalences):
         raise UsageError(
             f"The run in {directory.path} was started with {flag(name)} {old[name]}, and cannot be resumed with "

@@ -16,13 +16,14 @@ from anabranch.data import Examples
 from anabranch.data.tensors import batch_to_device
 from anabranch.models.parallel.network import SplitNetwork
 from anabranch.objectives import Accumulated, Loss, Outputs, Precision, back_propagation
+from anabranch.objectives.evaluation.losses import measure_loss
 from anabranch.objectives.evaluation.measures import (
     EVAL_BATCH_SIZE,
     evaluation_batches,
-    mean_loss,
     squared_output_error,
 )
 from anabranch.objectives.outputs import LOSSES, weighted_loss
+from anabranch.optim.user import UserOptimizer
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Journal, ObjectiveWrapper, Shard, Stopping, Strategy, Task, identity_wrapper, run_task
 from anabranch.strategies.monitor import ProgressCheck
@@ -52,6 +53,7 @@ class Supervision:
         freezable: Whether the network is user-defined, so that a callback may freeze its layers.
         uneven_shards: Whether the workers' examples may come from different distributions.
         max_batch: Maximum batch size for computing the RMS error (see `Examples.max_batch`).
+        optimizer: The user's functions that create the optimizers and schedulers.
     """
 
     strategy: Strategy
@@ -69,6 +71,7 @@ class Supervision:
     freezable: bool = False
     uneven_shards: bool = False
     max_batch: int | None = None
+    optimizer: UserOptimizer | None = None
 
     def with_weighted_loss(self) -> "Supervision":
         """Return a copy of these settings that uses the sample-weighted loss for both training and monitoring."""
@@ -118,6 +121,7 @@ def supervise(
         quantity=quantity,
         keep_best=plan.keep_best,
         watch=plan.progress_check,
+        make_optimizer=plan.optimizer.bind(network) if plan.optimizer else None,
     )
     if plan.uneven_shards:
         task.pool_statistics()
@@ -138,7 +142,7 @@ def _choose_monitored_metric(network: nn.Module, plan: Supervision, shard: Shard
 
 
 def _validation_loss(network: nn.Module, plan: Supervision, examples: Examples, shard: Shard) -> tuple[float, int]:
-    """Return the summed loss and the number of examples for this rank's share of the validation set.
+    """Return the summed loss and the number of examples or tokens in this rank's share of the validation set.
 
     If the network has buffers, the first worker evaluates all examples. Buffers differ between workers, and the final
     model keeps the first worker's.
@@ -151,7 +155,8 @@ def _validation_loss(network: nn.Module, plan: Supervision, examples: Examples, 
     loss_fn = LOSSES[plan.outputs] if plan.loss is None else plan.loss  # not `or`: a module with `__len__` can be falsy
     device = next(network.parameters()).device
     batches = (batch_to_device(batch, device) for batch in evaluation_batches(examples, shard.dtype, rows))
-    return mean_loss(network, loss_fn, batches) * len(rows), len(rows)
+    result = measure_loss(network, loss_fn, batches)
+    return (result.value * result.count if result.count else 0.0), result.count
 
 
 def supervised_seed(seed: int, rank: int) -> int:

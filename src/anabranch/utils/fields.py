@@ -21,6 +21,10 @@ class DefaultFloat(float):
     """
 
 
+class DefaultInt(int):
+    """An int subclass for default values, which distinguishes them from values that the user set."""
+
+
 Usual = DefaultFloat  # deprecated
 
 

@@ -20,6 +20,7 @@ class TaskInfo:
         steps_per_epoch: Number of minibatches per worker in an epoch.
         completed_epochs: Epochs that were completed before the run was resumed.
         completed_steps: Minibatches of the next epoch that were completed before the run was resumed.
+        max_steps: Maximum number of updates per worker if the task trains by steps, otherwise None.
     """
 
     name: str
@@ -27,11 +28,15 @@ class TaskInfo:
     steps_per_epoch: int
     completed_epochs: int = 0
     completed_steps: int = 0
+    max_steps: int | None = None
 
 
 @dataclass(frozen=True)
 class Epoch:
     """The results of one training epoch, aggregated over all workers.
+
+    With `eval_every`, there is one for each evaluation instead. It covers the steps since the previous evaluation, and
+    `number` is the epoch in which it falls.
 
     Attributes:
         task: Name of the task: "training", a layer of a deep belief network, or "fine-tuning".
@@ -52,6 +57,7 @@ class Epoch:
         virtual_clock: Seconds of virtual time since the run began, on a simulated cluster.
         staleness: Mean staleness of the gradients, for an asynchronous strategy.
         workers: Each rank's examples, working time and waiting time in this epoch. Set only for callbacks.
+        evaluation: Number of the evaluation, from 1, if the run has `eval_every`. Otherwise None.
     """
 
     task: str
@@ -72,6 +78,7 @@ class Epoch:
     virtual_clock: float | None = None
     staleness: float | None = None
     workers: tuple[Throughput, ...] = field(default=(), repr=False, compare=False)
+    evaluation: int | None = None
 
     @classmethod
     def from_report(cls, report: EpochReport, seconds: float) -> "Epoch":
@@ -88,6 +95,7 @@ class Epoch:
             figures=report.figures,
             steps=report.steps,
             last=report.last,
+            evaluation=report.evaluation,
         )
 
 
@@ -135,7 +143,7 @@ class Callback:
         return epoch
 
     def on_epoch(self, epoch: Epoch) -> bool | None:
-        """Handle the end of an epoch. Return True to stop early on all ranks.
+        """Handle the end of an epoch, or an evaluation with `eval_every`. Return True to stop early on all ranks.
 
         This stops only the current task: supervised training, pretraining of one layer, or fine-tuning.
         """

@@ -1,6 +1,7 @@
 """Training progress displays: progress bars for terminals, a live line for notebooks, and plain text for logs."""
 
 import os
+import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from statistics import median
@@ -125,11 +126,22 @@ class RateMeter:
         # A task that resumes mid-epoch processes only this fraction of its first epoch.
         self._fraction = 1 - task.completed_steps / max(task.steps_per_epoch, 1)
 
-    def update(self, examples: int) -> float:
-        """Count an epoch of `examples` examples, and return the mean examples per second so far."""
-        self._examples += round(self._fraction * examples)
+    def update(self, examples: int, *, whole: bool = False) -> float:
+        """Count an epoch of `examples` examples, and return the mean examples per second so far.
+
+        With `whole`, all of them count even if the task resumed in mid-epoch.
+        """
+        self._examples += examples if whole else round(self._fraction * examples)
         self._fraction = 1.0
         return self._examples / max(time.monotonic() - self._began, 1e-9)
+
+
+def _count_completed_steps(task: TaskInfo) -> int:
+    return min(task.completed_epochs * task.steps_per_epoch + task.completed_steps, task.max_steps or sys.maxsize)
+
+
+def _format_position(task: TaskInfo, epochs: int, steps: int) -> str:
+    return f"step {steps:,}/{task.max_steps:,}" if task.max_steps else f"epoch {epochs}/{task.max_epochs}"
 
 
 class PlainDisplay(Display):
@@ -146,20 +158,30 @@ class PlainDisplay(Display):
     def on_task_begin(self, task: TaskInfo) -> None:
         size = f"{format_count(task.max_epochs, 'epoch')} of {format_count(task.steps_per_epoch, 'step')}"
         done = f", resuming after epoch {task.completed_epochs}" if task.completed_epochs else ""
+        if task.max_steps:
+            size = f"{format_count(task.max_steps, 'step')} ({task.steps_per_epoch:,} per epoch)"
+            done = f", resuming after step {steps:,}" if (steps := _count_completed_steps(task)) else ""
         self.print_status(f"{task.name}: up to {size}{done}")
         self._task, self._began = task, time.monotonic()
         self._rate, self._next = RateMeter(task), time.monotonic() + self.pause
 
     def on_epoch(self, epoch: Epoch) -> None:
-        rate = self._rate.update(epoch.examples)
+        rate = self._rate.update(epoch.examples, whole=bool(epoch.evaluation))
         now = time.monotonic()
         if now < self._next and not epoch.last:
             return
         self._next = now + self.pause
-        limit = self._task.max_epochs
-        left = (now - self._began) / (epoch.number - self._task.completed_epochs) * (limit - epoch.number)
+        task = self._task
+        start, position, limit = (
+            (_count_completed_steps(task), epoch.steps, task.max_steps)
+            if task.max_steps
+            else (task.completed_epochs, epoch.number, task.max_epochs)
+        )
+        left = (now - self._began) / max(1, position - start) * (limit - position)
         ending = "done" if epoch.last else f"{left:.0f} s left"
-        status = f"{epoch.task}: epoch {epoch.number}/{limit}, {epoch.quantity} {epoch.error:.4g}"
+        status = (
+            f"{epoch.task}: {_format_position(task, epoch.number, epoch.steps)}, {epoch.quantity} {epoch.error:.4g}"
+        )
         # Shorten or omit the throughput if the line would wrap.
         lines = [f"{status}{speed}, {ending}" for speed in (f", {rate:,.0f} samples/s", f", {rate:,.0f}/s", "")]
         self._print_progress(next((line for line in lines if len(line) <= COLUMNS), lines[-1]))
@@ -229,12 +251,12 @@ class BarDisplay(Display):
 
     def on_task_begin(self, task: TaskInfo) -> None:
         self._progress.start()
-        self._max_epochs, self._rate = task.max_epochs, RateMeter(task)
+        self._task, self._rate = task, RateMeter(task)
         self._bar = self._progress.add_task(
             task.name,
-            total=task.max_epochs * task.steps_per_epoch,
-            completed=task.completed_epochs * task.steps_per_epoch + task.completed_steps,
-            epoch=f"epoch {task.completed_epochs}/{task.max_epochs}",
+            total=task.max_steps or task.max_epochs * task.steps_per_epoch,
+            completed=_count_completed_steps(task),
+            epoch=_format_position(task, task.completed_epochs, _count_completed_steps(task)),
             error="",
             rate="",
         )
@@ -246,9 +268,9 @@ class BarDisplay(Display):
         self._progress.ranks = format_rank_lines(epoch.workers if self.verbose else ())
         self._progress.update(
             self._bar,
-            epoch=f"epoch {epoch.number}/{self._max_epochs}",
+            epoch=_format_position(self._task, epoch.number, epoch.steps),
             error=f"{epoch.quantity.split()[-1]} {epoch.error:.4g}",  # Only one word fits in 80 columns.
-            rate=f"{self._rate.update(epoch.examples):,.0f}/s",
+            rate=f"{self._rate.update(epoch.examples, whole=bool(epoch.evaluation)):,.0f}/s",
         )
         if epoch.last:  # The task may converge before its maximum number of epochs.
             self._progress.update(self._bar, total=epoch.steps, completed=epoch.steps)

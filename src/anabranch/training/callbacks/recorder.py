@@ -7,6 +7,7 @@
 On a parameter server, a step is an applied push. A "traffic" line ends an asynchronous task. An epoch line may also
 have "virtual_clock" (seconds on a simulated cluster), "test_error", "test_loss" and "metrics" (if they were measured),
 "figures" (statistics from the strategy), and "waiting" (the fraction of their time that the ranks spent waiting).
+With `eval_every`, there is an "epoch" line for each evaluation instead, which "evaluation" numbers from 1.
 """
 
 import dataclasses
@@ -28,7 +29,7 @@ MAX_BUFFERED_STEPS = (
 )
 _CHUNK_BYTES = 1 << 20
 _ALWAYS_RECORDED = ("error", "loss", "examples", "steps", "learning_rate", "last", "quantity")
-_RECORDED_IF_MEASURED = ("virtual_clock", "staleness", "test_error", "test_loss", "log_likelihood")
+_RECORDED_IF_MEASURED = ("virtual_clock", "staleness", "test_error", "test_loss", "log_likelihood", "evaluation")
 
 
 @dataclass(frozen=True)

@@ -40,7 +40,8 @@ class TensorBoardWriter(Callback):
     """A callback that writes each epoch's metrics to TensorBoard event files in `folder`.
 
     A resumed run rebuilds the event files from the step log at `record`, which ends at the checkpoint, so no epoch is
-    missing or duplicated. TensorBoard's step is the epoch within the task, from 1.
+    missing or duplicated. TensorBoard's step is the epoch within the task, from 1, or the number of updates with
+    `eval_every`.
     """
 
     def __init__(self, folder: Path, record: Path) -> None:
@@ -86,10 +87,15 @@ class TensorBoardWriter(Callback):
     def _get_epoch_scalars(self, line: dict[str, Any]) -> dict[str, float | None]:
         task, previous_seconds = self._previous
         seconds = line["seconds"] - (previous_seconds if task == line["task"] else 0.0)
-        self._previous, self._epochs = (line["task"], line["seconds"]), line["epoch"] + 1
+        self._previous, self._epochs = (line["task"], line["seconds"]), _get_position(line)
         self._elapsed += seconds
         scalars: dict[str, float | None] = line.get("metrics", {}) | {name: line.get(name) for name in LOGGED_KEYS}
         return scalars | {"samples_per_second": line["examples"] / seconds if seconds > 0 else None}
+
+
+def _get_position(line: dict[str, Any]) -> int:
+    """Return the x value of an epoch's `line` in charts: its epoch from 1, or its step if it is an evaluation."""
+    return int(line["steps"] if "evaluation" in line else line["epoch"] + 1)
 
 
 def _writer(folder: Path) -> "SummaryWriter":
@@ -119,9 +125,11 @@ class TimeLimit(Callback):
         self._total_seconds = seconds
 
     def on_epoch(self, epoch: Epoch) -> bool:
-        should_stop = not epoch.last and epoch.seconds * (epoch.number + 1) / epoch.number > self._total_seconds
+        count = epoch.evaluation or epoch.number
+        should_stop = not epoch.last and epoch.seconds * (count + 1) / count > self._total_seconds
         if should_stop:
-            notice(f"The time limit ended {epoch.task} after epoch {epoch.number}.")
+            position = f"step {epoch.steps:,}" if epoch.evaluation else f"epoch {epoch.number}"
+            notice(f"The time limit ended {epoch.task} after {position}.")
         return should_stop
 
 
@@ -159,7 +167,7 @@ class Tracker(Callback):
         tagged = {f"{make_task_tag(epoch.task)}/{name}": value for name, value in scalars.items() if value is not None}
         if self._service and not self._failed:
             with self._stop_on_error():
-                self._service.log_metrics(tagged, epoch.number)
+                self._service.log_metrics(tagged, _get_position(line), "step" if epoch.evaluation else "epoch")
 
     def on_train_end(self) -> None:
         """Close the Weights & Biases or MLflow run if this callback opened it.
@@ -205,7 +213,7 @@ class _Service(Protocol):
 
     def log_options(self, options: dict[str, Any]) -> None: ...
 
-    def log_metrics(self, metrics: dict[str, float], epoch: int) -> None: ...
+    def log_metrics(self, metrics: dict[str, float], position: int, unit: str) -> None: ...
 
     def close(self, error: BaseException | None) -> None: ...
 
@@ -221,8 +229,8 @@ class _Wandb:
     def log_options(self, options: dict[str, Any]) -> None:
         self._run.config.update(options)
 
-    def log_metrics(self, metrics: dict[str, float], epoch: int) -> None:
-        self._run.log(metrics | {"epoch": epoch})
+    def log_metrics(self, metrics: dict[str, float], position: int, unit: str) -> None:
+        self._run.log(metrics | {unit: position})
 
     def close(self, error: BaseException | None) -> None:
         if self._owns_run:
@@ -245,8 +253,8 @@ class _Mlflow:
     def log_options(self, options: dict[str, Any]) -> None:
         self._mlflow.log_params(options)
 
-    def log_metrics(self, metrics: dict[str, float], epoch: int) -> None:
-        self._mlflow.log_metrics({self._get_key(name): value for name, value in metrics.items()}, step=epoch)
+    def log_metrics(self, metrics: dict[str, float], position: int, unit: str) -> None:
+        self._mlflow.log_metrics({self._get_key(name): value for name, value in metrics.items()}, step=position)
 
     def close(self, error: BaseException | None) -> None:
         if self._owns_run:

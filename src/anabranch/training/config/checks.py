@@ -9,7 +9,7 @@ from anabranch.objectives import check_penalty
 from anabranch.optim import DEFAULT_RULE
 from anabranch.strategies import Strategy
 from anabranch.strategies.catalogue import CATALOGUE, make_strategy
-from anabranch.strategies.declaration import capabilities_of
+from anabranch.strategies.declaration import Capabilities, capabilities_of
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.phase import Draw, PhaseOptions, fixed_default_momentum
 from anabranch.training.config.schema import OPTION_DECLARATIONS, Config, TrainingOptions
@@ -31,6 +31,7 @@ Need = Literal[
     "split",
     "unsharded layers",
     "synchronous",
+    "steps",
 ]
 """The values of `option(needs=...)`. `_unmet_need_message` decides whether a run meets each requirement."""
 
@@ -43,7 +44,7 @@ def check_before_launch(config: Config) -> None:
     if config.data.target and config.data.labels:
         raise UsageError(f"{flag('target')} and {flag('labels')} both name the column to predict. Remove one of them.")
     _check_data_servers(config)
-    _check_needs(config, "parameter server")
+    _check_needs(config, "parameter server", "steps")
     if config.parallel.survive and config.layout.hosting:
         raise UsageError(
             f"{flag('survive')} requires a synchronous strategy, but this run uses an asynchronous one. Remove it. To "
@@ -84,6 +85,15 @@ def check_resolved_config(config: Config, strategy: Strategy) -> None:
         raise UsageError(
             f"{flag('penalty')} {options.penalty} does not apply to RBMs. Use {flag('weight_cost')} instead."
         )
+
+
+def trains_by_steps(strategy: Capabilities) -> bool:
+    """Return whether `strategy` supports `max_steps`, `warm_up_steps` and `eval_every`.
+
+    Its workers must make one update per batch, in step with each other. For a user's synchronous strategy, the task
+    checks this during training.
+    """
+    return not strategy.asynchronous and (strategy.self_contained or strategy.kind is None)
 
 
 def check_pretraining(config: Config) -> None:
@@ -174,6 +184,15 @@ def _unmet_need_message(config: Config, need: Need, options: list[str], *, async
             return f"{first_option} requires model parallelism. Add {flag('split')} 2."
         case "unsharded layers" if config.layout.span > 1:
             return format_unused("layers that are not sharded across ranks")
+        case "steps" if is_dbn:
+            return format_unused(f"models other than a DBN, which trains by epochs, but the model is {model}")
+        case "steps" if not trains_by_steps(config.capabilities()):
+            return (
+                f"{first_option} requires workers that take their steps together, one per batch, which those of "
+                f"{strategy_flag} do not. Remove it and use {flag('epochs')}, or choose a strategy such as averaging."
+            )
+        case "steps" if config.parallel.explicit_strategy_options().get("balance"):
+            return f"{first_option} cannot be combined with {flag('balance')}. Remove one of them."
         case "synchronous" if asynchronous:
             return (
                 f"{first_option} requires a synchronous strategy, but {strategy_flag} is asynchronous. "

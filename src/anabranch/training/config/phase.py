@@ -4,6 +4,7 @@ A phase is a stage of a run with its own batch size, optimizer and stopping crit
 phase have the prefix `finetune_`.
 """
 
+import sys
 from dataclasses import dataclass, fields, replace
 from math import inf
 from typing import Any, TypeVar
@@ -13,11 +14,12 @@ from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.optim import WEIGHT_DECAY, Decay, Rule, RuleName, Schedule
 from anabranch.strategies import Convergence, FixedEpochs, Patience, Stopping
 from anabranch.strategies.declaration import Capabilities
+from anabranch.strategies.stopping import UNTIL_END, BySteps
 from anabranch.training.config.defaults import (
     Heuristics,
     default_batch_size,
 )
-from anabranch.training.config.schema import FineTuningOptions, KeepPolicy, StopRule, TrainingOptions
+from anabranch.training.config.schema import FineTuningOptions, KeepPolicy, StopRule, TrainingOptions, get_epoch_limit
 from anabranch.utils.fields import DefaultFloat
 
 _MOMENTUM, _EARLY_MOMENTUM = 0.9, 0.5  # Hinton's guide, section 9
@@ -50,6 +52,9 @@ class PhaseOptions:
     accumulate: int = 1
     decay: Decay = "all"
     weight_decay: float = WEIGHT_DECAY
+    max_steps: int | None = None
+    warm_up_steps: int = 0
+    eval_every: int | None = None
 
     @classmethod
     def of(cls, table: TrainingOptions | FineTuningOptions) -> "PhaseOptions":
@@ -100,12 +105,18 @@ class PhaseOptions:
         return _require_resolved(self.batch_size)
 
     @property
+    def epoch_limit(self) -> int | None:
+        """The maximum number of epochs, or None if `max_steps` alone decides the length of training."""
+        return get_epoch_limit(self.epochs, self.max_steps)
+
+    @property
     def rule(self) -> Rule:
         """The optimizer settings, such as learning rate, momentum and schedule.
 
         The default momentum must have been filled in.
         """
         momentum, early = _require_resolved(self.momentum), _require_resolved(self.early_momentum)
+        has_steps = self.max_steps is not None or self.warm_up_steps
         return Rule(
             self.optimizer,
             self.learning_rate,
@@ -113,11 +124,13 @@ class PhaseOptions:
             early,
             self.early_epochs,
             self.schedule,
-            self.epochs,
+            self.epoch_limit,
             clip_norm=None if self.clip_norm == inf else self.clip_norm,
             warm_up=self.warm_up,
             decay=self.decay,
             weight_decay=self.weight_decay,
+            steps=UNTIL_END if has_steps and self.epoch_limit is not None else self.max_steps,
+            warm_up_steps=self.warm_up_steps,
         )
 
     @property
@@ -132,9 +145,14 @@ class PhaseOptions:
                 f"{flag('patience')} or {flag('keep', 'best')}, which monitor the validation loss. Remove one of the "
                 "conflicting options."
             )
+        if self.max_steps is None and self.eval_every is None and not self.warm_up_steps:
+            return self._make_criterion(self.epochs)
+        return BySteps(self._make_criterion(sys.maxsize), self.epoch_limit, self.max_steps, self.eval_every)
+
+    def _make_criterion(self, limit: int) -> Stopping:
         if self.patience is not None:
-            return Patience(self.patience, self.epochs)
-        return Convergence(self.tolerance, self.epochs) if self.stop == "convergence" else FixedEpochs(self.epochs)
+            return Patience(self.patience, limit)
+        return Convergence(self.tolerance, limit) if self.stop == "convergence" else FixedEpochs(limit)
 
     def check_momentum(self) -> None:
         """Reject a momentum for any optimizer other than SGD."""

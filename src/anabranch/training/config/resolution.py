@@ -13,6 +13,7 @@ from anabranch.training.config.defaults import (
     TARGET_EPOCH_STEPS,
     Heuristics,
     RBMHeuristics,
+    default_batch_size,
 )
 from anabranch.training.config.phase import PhaseOptions
 from anabranch.training.config.schema import Config, FineTuningOptions, ModelOptions, ParallelOptions, TrainingOptions
@@ -43,6 +44,8 @@ def resolve_defaults(
         layerwise = config.model.description.kind == "dbn"
     if config.data.deal.startswith("dirichlet") and config.parallel.dirichlet_prior is None:
         config = config.with_options(dirichlet_prior="frequencies")  # Stored, because runs without it load as uniform.
+    if config.training.batch_size is None and (limit := config.model.description.max_default_batch):
+        config = config.with_options(batch_size=min(limit, default_batch_size(examples, config.parallel.workers)))
     common_arguments = config.capabilities(), config.parallel.workers, examples
     if layerwise:
         heuristics: Heuristics = RBMHeuristics(

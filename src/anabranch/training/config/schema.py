@@ -25,7 +25,7 @@ from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescripti
 from anabranch.training.config.parallel import ParallelOptions as ParallelOptions
 from anabranch.training.config.parallel import RankLayout, format_momentum_free_strategies
 from anabranch.training.config.parallel import World as World
-from anabranch.utils.fields import DefaultFloat, option, options_of
+from anabranch.utils.fields import DefaultFloat, DefaultInt, option, options_of
 from anabranch.utils.formatting import split_names
 
 StopRule = Literal["epochs", "convergence"]
@@ -43,13 +43,18 @@ Default: chosen by --defaults, 0.9 for one process.
 With --defaults plain it is 0 for {format_momentum_free_strategies()}, as in their papers."""
 
 
+def get_epoch_limit(epochs: int, max_steps: int | None) -> int | None:
+    """Return `epochs`, or None if it is only a default and `max_steps` replaces it."""
+    return None if max_steps is not None and isinstance(epochs, DefaultInt) else epochs
+
+
 @dataclass(frozen=True)
 class DataOptions:
     """Dataset and preprocessing."""
 
     data: str = option("digits", local=True)
     """Dataset to train on: digits, mnist, coursera-digits, or a path.
-    A path can be a table (.csv, …), an array file (.npz, .mat, …) or a directory of images.
+    A path can be a table (.csv, …), an array file (.npz, .mat, …), a directory of images, or text for a language model.
     See docs/data.md for all formats."""
     labels: Annotated[str | None, tyro.conf.arg(metavar="COLUMN")] = None
     """Column or array that holds the labels: a name, first or last. Default: detected from the names in the file."""
@@ -114,6 +119,7 @@ class ModelOptions:
     """Model to train.
     With layer sizes, input first: dbn:784-500-500-2000, mlp:784-500-10, cnn:28x28-conv32@5-max2-512-10.
     Fixed architectures: lenet5, lenet5-softmax, cifar-quick.
+    Language models for a text file: gpt, gpt:layers=4,width=128,heads=4,context=128, or hf:NAME (Hugging Face).
     Your own: module:function, where the function returns a torch.nn.Module.
     Without sizes, dbn, mlp and cnn are sized to fit the data.
     A DBN then gets three layers for images and one layer of 100 units for tables.
@@ -149,8 +155,14 @@ class ModelOptions:
 class TrainingOptions:
     """Training of a model by backpropagation, or pretraining of each layer of a DBN."""
 
-    epochs: int = 20
+    epochs: int = DefaultInt(20)
     """Number of passes over the data, per layer for a DBN. With --stop convergence, this is the maximum."""
+    max_steps: Annotated[int | None, tyro.conf.arg(metavar="STEPS")] = option(None, needs=["steps"], least=1)
+    """Number of optimizer updates per worker, instead of --epochs. If you pass both, training ends at the first limit.
+    --schedule then changes the learning rate after every update."""
+    eval_every: Annotated[int | None, tyro.conf.arg(metavar="STEPS")] = option(None, needs=["steps"], least=1)
+    """Evaluate and report progress at this interval in steps and at the end, instead of after every epoch.
+    --patience, --keep best and --stop convergence then count evaluations."""
     batch_size: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
     """Number of examples in a minibatch, per worker.
     Default: 100.
@@ -174,9 +186,12 @@ class TrainingOptions:
     early_epochs: int = 5
     """Number of initial epochs that use --early-momentum."""
     schedule: Schedule = option("constant", needs=["optimizer"])
-    """Learning rate schedule over the epochs."""
+    """Learning rate schedule over the epochs, or over the steps with --max-steps or --warm-up-steps."""
     warm_up: Annotated[int, tyro.conf.arg(metavar="EPOCHS")] = option(0, needs=["optimizer"])
     """Number of epochs of linear learning rate warm-up before --schedule starts."""
+    warm_up_steps: Annotated[int, tyro.conf.arg(metavar="STEPS")] = option(0, needs=["optimizer", "steps"], least=0)
+    """Number of updates in which the learning rate rises linearly from zero.
+    --schedule then changes the learning rate after every update."""
     clip_norm: Annotated[float | None, tyro.conf.arg(metavar="NORM")] = option(None, needs=["optimizer"])
     """Clip gradients to this norm before each update; inf disables clipping.
     Workers that send gradients to a parameter server clip them first. Default: chosen by --defaults."""
@@ -247,6 +262,11 @@ class TrainingOptions:
     """Device to train on.
     cuda: one GPU per process; simulated workers share one GPU.
     auto: cuda if torch finds a GPU, otherwise cpu."""
+
+    @property
+    def epoch_limit(self) -> int | None:
+        """The maximum number of epochs, or None if `max_steps` alone decides the length of training."""
+        return get_epoch_limit(self.epochs, self.max_steps)
 
     @property
     def precision(self) -> Precision:
