@@ -145,12 +145,17 @@ class TimingMonitor(NullJournal):
     def __init__(self, comm: Communicator, replica: Communicator, display: Display) -> None:
         self.tasks: list[dict[str, Any]] = []
         self._comm, self._replica, self._display, self._began = comm, get_untimed(replica), display, 0.0
+        self._max_steps: int | None = None
+
+    def expect_steps(self, steps: int | None) -> None:
+        """Remember the maximum number of steps for the progress display."""
+        self._max_steps = steps
 
     def begin(self, task: str, epochs: int, steps: int, done: int) -> None:
         """Start timing the training phase named `task`, and show it in the progress display."""
         self.tasks.append({"task": task, "epochs": 0, "virtual_seconds": 0.0})
         self._began = self._comm.clock()
-        self._display.on_task_begin(TaskInfo(task, epochs, steps, done))
+        self._display.on_task_begin(TaskInfo(task, epochs, steps, done, max_steps=self._max_steps))
 
     def on_step(self, step: Step) -> None:
         """Pass a finished training step to the progress display."""

@@ -379,6 +379,8 @@ def default_run_path(config: "Config") -> Path:
     """Return `runs/DATA-MODEL-DATE`, with a number appended if that path exists."""
     data = Path(config.data.data).stem
     model = config.model.model.replace(":", "-").replace("/", "-")
+    if (description := config.model.description).is_language_model:  # Its full name has sizes and can hold a path.
+        model = Path(description.name).name or description.kind
     base = f"{data}-{model}-{time.strftime('%Y%m%d-%H%M%S')}"
     paths = (Path("runs") / (base + (f"-{n}" if n else "")) for n in itertools.count())
     return next(path for path in paths if not os.path.lexists(path))

@@ -12,7 +12,7 @@ from pathlib import Path
 from anabranch.errors import UsageError, flag
 from anabranch.models.convolutional import Convolutional
 from anabranch.models.convolutional.catalogue import ARCHITECTURES
-from anabranch.utils.fields import DefaultFloat
+from anabranch.utils.fields import DefaultFloat, DefaultInt
 from anabranch.utils.imports import is_import_path
 
 PYTHON_OBJECT_PREFIX = "python:"
@@ -22,8 +22,8 @@ LAYERED = ("dbn", "mlp")
 _MAX_UNITS = 999_999_999
 
 _LANGUAGE_TRAINING: dict[str, dict[str, float | str]] = {
-    "gpt": {"optimizer": "adamw", "learning_rate": DefaultFloat(0.001), "epochs": 5},
-    "hf": {"optimizer": "adamw", "learning_rate": DefaultFloat(5e-5), "epochs": 3},  # As in transformers' Trainer.
+    "gpt": {"optimizer": "adamw", "learning_rate": DefaultFloat(0.001), "epochs": DefaultInt(5)},
+    "hf": {"optimizer": "adamw", "learning_rate": DefaultFloat(5e-5), "epochs": DefaultInt(3)},
 }
 _LANGUAGE_BATCH = {"gpt": 16, "hf": 8}
 
