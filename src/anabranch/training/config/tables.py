@@ -5,7 +5,6 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.errors import UsageError, unknown_name
-from anabranch.models.convolutional.catalogue import ARCHITECTURES
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import GROUPS, Config, RunOptions, TrainingOptions
 from anabranch.utils.fields import to_stored_options
@@ -119,6 +118,8 @@ def apply_tables(config: Config, tables: dict[str, Any], source: str) -> Config:
 def to_toml_tables(config: Config) -> dict[str, dict[str, Any]]:
     """Return `config` as the tables of `config.toml`, omitting options that are None."""
     tables = {name: dump_dataclass(getattr(config, name)) for name in GROUPS}
+    if config.training.epoch_limit is None:
+        del tables["training"]["epochs"]  # a stored value would count as a limit
     custom = tables["parallel"].pop("custom_options", None)
     return tables | ({CUSTOM_TABLE: dict(custom)} if custom else {})
 
@@ -129,9 +130,9 @@ def with_model_defaults(config: Config, model: str, target: str | None = None) -
     An MLP gets different defaults if a `target` column is set.
     """
     try:
-        kind = ModelDescription.parse(model).kind
+        description = ModelDescription.parse(model)
     except UsageError:
         return config  # The error is reported when the model is built.
-    if target and kind == "mlp":
+    if target and description.kind == "mlp":
         return config.with_options(scale="standard", schedule="cosine")
-    return config.with_options(**ARCHITECTURES[kind].training) if kind in ARCHITECTURES else config
+    return config.with_options(**description.training_defaults)
