@@ -209,7 +209,7 @@ class RunJournal(NullJournal):
         self._running["quantity"], self._running["error"] = report.quantity, report.error
         self._running["examples"] += report.examples
         if self._max_steps is not None:
-            self._running["steps"] = report.steps
+            self._running |= {"steps": report.steps, "steps_per_epoch": self._task.steps_per_epoch}
         if report.figures:
             self._running["figures"] = report.figures
         if report.remark and self._is_leader and not self._warned:

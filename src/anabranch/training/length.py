@@ -2,7 +2,7 @@
 
 from anabranch.errors import flag
 from anabranch.strategies import PostLocal, Stopping, Strategy
-from anabranch.strategies.declaration import capabilities_of, rule_of
+from anabranch.strategies.declaration import declaration_of, rule_of
 from anabranch.strategies.stopping import BySteps
 from anabranch.training.config.checks import trains_by_steps
 from anabranch.training.config.schema import Config
@@ -20,7 +20,7 @@ def warn_about_length(config: Config, strategy: Strategy, stopping: Stopping, st
     default = with_model_defaults(Config(), config.model.model, config.data.target).training.schedule
     if stopping.limit == 1 and rule and not rule.is_per_update and rule.schedule not in ("constant", default):
         remedy = "Train for more epochs."
-        if config.model.description.kind != "dbn" and trains_by_steps(capabilities_of(strategy)):
+        if config.model.description.kind != "dbn" and trains_by_steps(config.capabilities()):
             option = flag("max_steps", steps_per_epoch)
             if config.user_strategy is not None:
                 option += f", or Rule(..., steps={steps_per_epoch}) to a strategy object,"
@@ -46,7 +46,7 @@ def _warn_about_steps(config: Config, strategy: Strategy, stopping: BySteps) -> 
             "Post-local SGD never switches to local steps, because training ends within its first epoch. "
             f"Use {flag('strategy', 'averaging')} with {flag('every', 16)} for local steps."
         )
-    elif capabilities_of(strategy).kind and getattr(strategy, "every", 1) is None:
+    elif declaration_of(type(strategy)) and getattr(strategy, "every", 1) is None:
         notice(
             "The workers synchronize only once, at the end, because training ends within its first epoch. "
             f"Pass {flag('every', 16)} to synchronize every 16 steps."

@@ -22,6 +22,7 @@ from anabranch.objectives.evaluation.measures import (
     evaluation_batches,
     squared_output_error,
 )
+from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.outputs import LOSSES, weighted_loss
 from anabranch.optim.user import UserOptimizer
 from anabranch.seeding import derive_seed
@@ -136,7 +137,7 @@ def _choose_monitored_metric(network: nn.Module, plan: Supervision, shard: Shard
     """Return the function that computes the metric for early stopping (None for the training loss), and its name."""
     if plan.validation is not None:
         return partial(_validation_loss, network, plan, plan.validation, shard), "validation loss"
-    if plan.monitor_rms_error:
+    if plan.monitor_rms_error and not isinstance(plan.loss, ModelLoss):
         return partial(_squared_error, network, plan, shard), RMS_ERROR
     return None, "loss"
 
