@@ -14,13 +14,15 @@ Algorithm 1).
     (8), (9*) the outputs become the next layer's data: `pretrain.py`, on the rank that holds them
 
 With `client_fraction` it is FedAvg (McMahan et al. 2017, Algorithm 1), and with `proximal` FedProx (Li et al. 2020).
+`weight_by_examples` gives FedAvg's weights n_k / n, and `outer_optimizer` steps on -ΔW in place of (5*).
 
 Deviations: each replica keeps its own momentum, which is never averaged (the paper does not specify this). A run that
 does not end on a multiple of `every` averages once more, so that all replicas end with the same weights. Workers that
 are not selected for a round still join its allreduce, and contribute zeros.
 """
 
-from collections.abc import Iterator
+import itertools
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING
@@ -32,11 +34,20 @@ from anabranch.comm.compression import check_compression
 from anabranch.errors import UsageError, flag
 from anabranch.objectives import Objective
 from anabranch.optim import DEFAULT_RULE, FlatOptimizer, Rule
+from anabranch.optim.factories import OuterOptimizerFactory
 from anabranch.strategies.balance import LoadBalancer
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.evaluation_weights import mean_of
+from anabranch.strategies.outer import (
+    average_updates,
+    check_outer_optimizer,
+    make_outer_optimizer,
+    outer_optimizer_option,
+    outer_step,
+    preview_round,
+)
 from anabranch.strategies.rounds import Rounds
-from anabranch.strategies.sending import Averager, balance_option, compress_option
+from anabranch.strategies.sending import Averager, balance_option, compress_option, gather_shard_sizes, weight_option
 from anabranch.strategies.task import Task
 from anabranch.types import Batch, Step
 from anabranch.utils.fields import check_ranges, option
@@ -66,12 +77,19 @@ class Averaging:
     proximal: float = option(
         0.0, "strength of the FedProx term, which pulls a worker towards the last average", least=0, paper="μ"
     )
+    weight_by_examples: bool = weight_option()
+    outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option("adding the mean update")
     if TYPE_CHECKING:
         client_fraction: float = 1.0  # `declared` adds this name for `take_part`
 
     def __post_init__(self) -> None:
         check_ranges(self)
         check_compression(self.compress)
+        check_outer_optimizer(self)
+        if self.balance and self.weight_by_examples:
+            raise UsageError(
+                f"{flag('balance')} already weights each worker by its examples. Remove {flag('weight_by_examples')}."
+            )
         if self.balance and self.take_part < 1:
             raise UsageError(
                 f"{flag('balance')} cannot be combined with {flag('take_part')} below 1. Remove one of them."
@@ -86,42 +104,45 @@ class Averaging:
         task.keep("common", common)
         n_selected = max(1, round(self.take_part * comm.size))
         gain = comm.size / n_selected  # unselected workers contribute zeros to the mean
-        if self.every is not None:
-            task.evaluate_with(mean_of(w) if gain == 1 else lambda ranks: common.lerp(mean_of(w)(ranks), gain))
+
+        @lru_cache(1)
+        def select(round_number: int) -> list[bool]:
+            return [place < n_selected for place in task.random_permutation(comm.size, round_number)]
+
         optimizer = task.optimizer(self.rule, w)
         balancer = LoadBalancer(task, comm) if self.balance and comm.size > 1 else None
         averager = Averager(task, comm, self.compress, balancer=balancer)
-        rounds = Rounds(task, optimizer, self.every, lambda: average_updates(w, common, averager, gain), balancer)
+        outer = make_outer_optimizer(task, comm, self.outer_optimizer, common) if self.outer_optimizer else None
+        if self.weight_by_examples or outer:
+            averager.weight = self._make_weight(task, comm, select)
+            synchronize = partial(outer_step, w, common, outer) if outer else partial(average_updates, w, common)
+            rounds = Rounds(task, optimizer, self.every, lambda: synchronize(averager), balancer)
+            final_weights = preview_round(rounds, common, averager, outer)
+        else:
+            rounds = Rounds(task, optimizer, self.every, lambda: average_updates(w, common, averager, gain), balancer)
+            final_weights = mean_of(w) if gain == 1 else lambda ranks: common.lerp(mean_of(w)(ranks), gain)
+        if self.every is not None or task.eval_every:
+            task.evaluate_with(final_weights)
         if gain > 1:
             task.pool_statistics()
-            rounds = replace(
-                rounds,
-                is_selected=lru_cache(1)(lambda n: task.random_permutation(comm.size, n)[comm.rank] < n_selected),
-            )
+            rounds = replace(rounds, is_selected=lambda n: select(n)[comm.rank])
         if self.proximal:
             rounds = replace(rounds, descend=partial(self._proximal_step, task.objective, optimizer, common))
         for batches in task.epochs(comm, stepwise=True):  # (7)
             yield from rounds.epoch(balancer.batches() if balancer else batches)  # (3) to (6)
         rounds.end()
 
+    def _make_weight(self, task: Task, comm: Communicator, select: Callable[[int], list[bool]]) -> Callable[[], float]:
+        """Return a function that computes this worker's weight among those selected for the round that is ending."""
+        sizes = gather_shard_sizes(task, comm) if self.weight_by_examples else [1] * comm.size
+
+        def weight() -> float:
+            selected = select((task.steps - 1) // self.every if self.every else task.epoch)
+            return sizes[comm.rank] * comm.size / sum(itertools.compress(sizes, selected))
+
+        return weight
+
     def _proximal_step(self, objective: Objective, optimizer: FlatOptimizer, common: Tensor, batch: Batch) -> float:
         loss, g = objective.gradient(batch)
         optimizer.step(g.add_(objective.weights - common, alpha=self.proximal), objective.unused() or ())
         return loss
-
-
-def average_updates(w: Tensor, common: Tensor, averager: Averager, gain: float = 1) -> None:
-    """Average the ranks' local weights `w` into the global weights `common`, scaling the mean change by `gain`.
-
-    The result is stored in both `w` and `common`, which have shape [P].
-    The changes are those since the last synchronization.
-
-    These are steps (4) to (6): W^{i+1} = W^i + gain/k Σ (W_j - W^i), where `common` holds W^i and `w` holds W_j.
-    """
-    if averager.size == 1:
-        common.copy_(w)  # The mean of one update is that update; computing W + (w - W) would only round it.
-        return
-    w.sub_(common)  # ΔW_j
-    averager(w)  # (4), (5*)
-    common.add_(w, alpha=gain)  # (5*)
-    w.copy_(common)  # (6)

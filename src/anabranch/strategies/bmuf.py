@@ -27,7 +27,7 @@ from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.outer import train_in_rounds
-from anabranch.strategies.sending import compress_option
+from anabranch.strategies.sending import compress_option, weight_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
@@ -56,6 +56,7 @@ class BMUF:
     )
     nesterov: bool = option(True, "whether to use Nesterov block momentum instead of classical momentum", flag=None)
     compress: str = compress_option()
+    weight_by_examples: bool = weight_option()
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -65,4 +66,6 @@ class BMUF:
         """Train on this rank's shard, and apply the averaged update with block momentum after each round."""
         eta = 1 - 1 / comm.size if self.block_momentum is None else self.block_momentum
         outer = Rule("sgd", self.block_learning_rate, eta, nesterov=self.nesterov)
-        return train_in_rounds(task, comm, self.rule, outer, self.every, self.compress)
+        return train_in_rounds(
+            task, comm, self.rule, outer, self.every, self.compress, weight_by_examples=self.weight_by_examples
+        )

@@ -23,9 +23,17 @@ from dataclasses import dataclass
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
+from anabranch.optim.factories import OuterOptimizerFactory
 from anabranch.strategies.declaration import declared
-from anabranch.strategies.outer import make_outer_rule, momentum_option, rate_option, train_in_rounds
-from anabranch.strategies.sending import compress_option
+from anabranch.strategies.outer import (
+    check_outer_optimizer,
+    make_outer_rule,
+    momentum_option,
+    outer_optimizer_option,
+    rate_option,
+    train_in_rounds,
+)
+from anabranch.strategies.sending import compress_option, weight_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
@@ -55,11 +63,17 @@ class DiLoCo:
     outer_learning_rate: float = rate_option(0.7)
     outer_momentum: float = momentum_option(0.9)
     compress: str = compress_option()
+    weight_by_examples: bool = weight_option()
+    outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option()
 
     def __post_init__(self) -> None:
         check_ranges(self)
         check_compression(self.compress)
+        check_outer_optimizer(self)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Train on this rank's shard, and take an outer step with all ranks after each round."""
-        return train_in_rounds(task, comm, self.rule, make_outer_rule(self), self.every, self.compress)
+        outer = self.outer_optimizer or make_outer_rule(self)
+        return train_in_rounds(
+            task, comm, self.rule, outer, self.every, self.compress, weight_by_examples=self.weight_by_examples
+        )

@@ -1,10 +1,11 @@
 """The schedule on which Streaming DiLoCo and Decoupled DiLoCo synchronize fragments of the weights in turn."""
 
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import Any
 
 from anabranch.errors import UsageError, flag
+from anabranch.optim import Shapes
 from anabranch.utils.fields import option
 
 _FRAGMENTS, _DELAY = 4, 2
@@ -61,6 +62,19 @@ class Fragments:
     def slices(self, weights: int) -> list[slice]:
         """Divide a flat vector of `weights` elements into contiguous fragments, and return the slice of each."""
         return [slice(*ends) for ends in pairwise(weights * p // self.count for p in range(self.count + 1))]
+
+    def group_parameters(self, shapes: Shapes) -> list[Shapes]:
+        """Divide consecutive parameters with the given `shapes` into fragments of about equal size."""
+        if len(shapes) < self.count:
+            raise UsageError(
+                f"With outer_optimizer each fragment consists of whole parameters, but the model has {len(shapes)} for "
+                f"{self.count} fragments. Use {flag('fragments')} {len(shapes)} or less."
+            )
+        ends, cuts = [0, *accumulate(shape.numel() for shape in shapes)], [0]
+        for p in range(1, self.count):
+            candidates = range(cuts[-1] + 1, len(shapes) - (self.count - p) + 1)
+            cuts.append(min((abs(ends[cut] * self.count - ends[-1] * p), cut) for cut in candidates)[1])
+        return [shapes[start:stop] for start, stop in pairwise([*cuts, len(shapes)])]
 
     def send_step(self, turn: int) -> int:
         """Return the training step after which transfer number `turn` of a weight fragment starts.

@@ -8,7 +8,8 @@ With W the common weights, and W_i those of replica i of N after a round that st
     W ← W - η (g + μ v)                      ⎭
     W_i ← W
 
-η = 1 with μ = 0 is plain model averaging. `bmuf.py` and `diloco.py` build on this module.
+η = 1 with μ = 0 is plain model averaging. Any other torch optimizer can take the place of SGD, and the mean can be
+weighted by the replicas' numbers of examples.
 """
 
 from collections.abc import Iterator
@@ -19,11 +20,13 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import NONE
-from anabranch.optim import FlatOptimizer, Rule
-from anabranch.strategies.averaging import average_updates
-from anabranch.strategies.evaluation_weights import mean_of
+from anabranch.errors import UsageError
+from anabranch.optim import FlatOptimizer, Rule, Shapes
+from anabranch.optim.factories import OuterOptimizerFactory
+from anabranch.optim.user import TorchOptimizers
+from anabranch.strategies.evaluation_weights import EvaluationWeights, mean_of
 from anabranch.strategies.rounds import Rounds
-from anabranch.strategies.sending import Averager
+from anabranch.strategies.sending import Averager, check_not_model_parallel
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import option
@@ -56,8 +59,54 @@ def make_outer_rule(options: OuterOptions) -> Rule:
     return Rule("sgd", options.outer_learning_rate, options.outer_momentum, nesterov=True)
 
 
+def outer_optimizer_option(replaced: str = "SGD with Nesterov momentum") -> Any:
+    """Return the dataclass field for a strategy's `outer_optimizer` option."""
+    return option(
+        None,
+        "function from a list of parameters to one or more torch optimizers, which step with the negative mean update "
+        f"as the gradient, in place of {replaced}",
+        flag=None,
+    )
+
+
+def check_outer_optimizer(strategy: Any) -> None:
+    """Raise `UsageError` if the `outer_optimizer` of `strategy` is no function, or makes other options ineffective."""
+    if (factory := strategy.outer_optimizer) is None:
+        return
+    if not callable(factory):
+        raise UsageError(
+            f"outer_optimizer must be a function, but got an object of type {type(factory).__name__}. Pass a function "
+            "such as lambda parameters: torch.optim.Adam(parameters, lr=0.01)."
+        )
+    for name in ("outer_learning_rate", "outer_momentum"):
+        if getattr(strategy, name, None) != getattr(type(strategy), name, None):
+            raise UsageError(
+                f"{name} cannot be combined with outer_optimizer, which would ignore it. Set it in that function."
+            )
+
+
+def make_outer_optimizer(
+    task: Task, comm: Communicator, outer: Rule | OuterOptimizerFactory, common: Tensor, shapes: Shapes | None = None
+) -> FlatOptimizer:
+    """Create the outer optimizer of the global weights `common`, and save its state in the task's checkpoints.
+
+    `shapes` are those of the parameters in `common`, if it is only a part of the model.
+    """
+    if isinstance(outer, Rule):
+        return task.optimizer(outer, common)
+    check_not_model_parallel(comm, "outer_optimizer")
+    return task.keep_optimizer(TorchOptimizers.over_views(outer, common, shapes or task.objective.shapes()))
+
+
 def train_in_rounds(
-    task: Task, comm: Communicator, inner: Rule, outer: Rule, every: int | None, compress: str = NONE
+    task: Task,
+    comm: Communicator,
+    inner: Rule,
+    outer: Rule | OuterOptimizerFactory,
+    every: int | None,
+    compress: str = NONE,
+    *,
+    weight_by_examples: bool = False,
 ) -> Iterator[Step]:
     """Alternate `every` local steps of the `inner` optimizer with one synchronized step of the `outer` optimizer.
 
@@ -68,27 +117,35 @@ def train_in_rounds(
     common = w.clone()  # W
     task.keep("weights", w)
     task.keep("common", common)
-    optimizer, averager = task.optimizer(inner, w), Averager(task, comm, compress)
-    if outer.learning_rate == 1 and outer.momentum == 0:
+    optimizer = task.optimizer(inner, w)
+    averager = Averager(task, comm, compress, weight_by_examples=weight_by_examples)
+    if isinstance(outer, Rule) and outer.learning_rate == 1 and outer.momentum == 0:
         # With one worker, this is bitwise identical to serial training.
         rounds = Rounds(task, optimizer, every, lambda: average_updates(w, common, averager))
-        final_weights = mean_of(w)
+        final_weights = preview_round(rounds, common, averager) if weight_by_examples else mean_of(w)
     else:
-        outer_optimizer = task.optimizer(outer, common)
+        outer_optimizer = make_outer_optimizer(task, comm, outer, common)
         rounds = Rounds(task, optimizer, every, lambda: outer_step(w, common, outer_optimizer, averager))
-
-        def final_weights(ranks: Communicator) -> Tensor:
-            """Return the weights that would result if training stopped now, after a last outer step."""
-            if not rounds.is_mid_round:
-                return common
-            ranks.allreduce(g := common - w, op="mean")
-            return outer_optimizer.preview_step(g)
-
-    if every is not None:
+        final_weights = preview_round(rounds, common, averager, outer_optimizer)
+    if every is not None or task.eval_every:
         task.evaluate_with(final_weights)
     for batches in task.epochs(comm, stepwise=True):
         yield from rounds.epoch(batches)
     rounds.end()
+
+
+def preview_round(
+    rounds: Rounds, common: Tensor, averager: Averager, outer: FlatOptimizer | None = None
+) -> EvaluationWeights:
+    """Return a function that computes the weights that would result if training stopped now, after a last round."""
+
+    def final_weights(ranks: Communicator) -> Tensor:
+        if not rounds.is_mid_round:
+            return common
+        g = averager.preview(common - rounds.task.objective.weights, ranks)
+        return outer.preview_step(g) if outer else common - g
+
+    return final_weights
 
 
 def outer_step(w: Tensor, common: Tensor, outer: FlatOptimizer, averager: Averager) -> None:
@@ -100,3 +157,21 @@ def outer_step(w: Tensor, common: Tensor, outer: FlatOptimizer, averager: Averag
     averager(w)  # g
     outer.step(w)
     w.copy_(common)
+
+
+def average_updates(w: Tensor, common: Tensor, averager: Averager, gain: float = 1) -> None:
+    """Average the ranks' local weights `w` into the global weights `common`, scaling the mean change by `gain`.
+
+    The result is stored in both `w` and `common`, which have shape [P].
+    The changes are those since the last synchronization.
+
+    These are steps (4) to (6) of `averaging.py`:
+    W^{i+1} = W^i + gain/k Σ (W_j - W^i), where `common` holds W^i and `w` holds W_j.
+    """
+    if averager.size == 1:
+        common.copy_(w)  # The mean of one update is that update; computing W + (w - W) would only round it.
+        return
+    w.sub_(common)  # ΔW_j
+    averager(w)  # (4), (5*)
+    common.add_(w, alpha=gain)  # (5*)
+    w.copy_(common)  # (6)

@@ -35,7 +35,7 @@ class Rounds:
     @property
     def is_mid_round(self) -> bool:
         """Whether this replica has taken local steps since it last synchronized with the other replicas."""
-        return self.every is not None and self.task.steps % self.every != 0
+        return self.task.is_mid_epoch if self.every is None else self.task.steps % self.every != 0
 
     def epoch(self, batches: Iterator[Batch]) -> Iterator[Step]:
         """Train on the batches of one epoch, and synchronize at the end of each round."""
@@ -44,6 +44,7 @@ class Rounds:
             step = None
             if self.is_selected and not self.is_selected(task.steps // self.every if self.every else task.epoch):
                 task.skip()
+                self.optimizer.advance_step()  # all workers follow one schedule
             else:
                 with self.balancer.measure_compute(batch) if self.balancer else nullcontext():
                     custom_step = self.descend

@@ -22,8 +22,12 @@ from dataclasses import dataclass
 from functools import partial
 
 from anabranch.comm.base import Communicator
+from anabranch.errors import UsageError, flag
 from anabranch.optim import Directions, minimize
+from anabranch.optim.factories import OuterOptimizerFactory
 from anabranch.strategies.declaration import declared
+from anabranch.strategies.outer import check_outer_optimizer, make_outer_optimizer, outer_optimizer_option, outer_step
+from anabranch.strategies.sending import Averager, weight_option
 from anabranch.strategies.shard import Draws
 from anabranch.strategies.task import Task
 from anabranch.types import Step
@@ -63,18 +67,32 @@ class SampledAveraging:
         "line search direction: the gradient, or conjugate gradients",
         default_text="gradient, or chosen by --defaults",
     )
+    weight_by_examples: bool = weight_option()
+    outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option("adding the mean update")
 
     def __post_init__(self) -> None:
         check_ranges(self)
+        check_outer_optimizer(self)
+        if self.weight_by_examples and self.draws != "shard":
+            raise UsageError(
+                f"{flag('weight_by_examples')} has no effect if the workers sample from all the data. Remove it, or "
+                f"use {flag('draws', 'shard')}."
+            )
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
         """Run line searches on one random minibatch per epoch, then average the weights of all ranks."""
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
         task.keep("weights", w)
+        averager = Averager(task, comm, weight_by_examples=self.weight_by_examples)
+        synchronize = partial(averager, w)
+        if self.outer_optimizer:
+            task.keep("common", common := w.clone())
+            outer = make_outer_optimizer(task, comm, self.outer_optimizer, common)
+            synchronize = partial(outer_step, w, common, outer, averager)
         for _ in task.epochs(comm):
             batch = task.shard.draw(task.epoch, self.sample, self.draws)
             cost = partial(task.objective.gradient, batch)
             for loss in minimize(cost, w, self.iterations, self.directions):
                 yield task.step(loss, batch)
-            comm.allreduce(w, op="mean")
+            synchronize()

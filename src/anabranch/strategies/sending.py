@@ -1,6 +1,6 @@
 """Averaging of gradients and updates for synchronous strategies, with optional compression or sufficient factors."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import compress
 from typing import Any
@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, get_untimed
 from anabranch.comm.compression import NONE, BucketedMean, make_codec
 from anabranch.comm.compression.codec import parse_powersgd_rank
 from anabranch.comm.compression.mean import LowRankMean
@@ -28,6 +28,7 @@ from anabranch.strategies.parameter_server.vectors import (
     select_factors,
     sort_factor_slices,
 )
+from anabranch.strategies.shard import Shard
 from anabranch.strategies.task import Task
 from anabranch.types import Batch
 from anabranch.utils.fields import option
@@ -159,6 +160,31 @@ def balance_option() -> Any:
     return option(False, "divide each step's examples by worker speed, so that a slow worker does not delay the others")
 
 
+def weight_option() -> Any:
+    """Return the dataclass field for an averaging strategy's `weight_by_examples` option."""
+    return option(False, "weight each worker's update by its number of training examples, instead of equally")
+
+
+def gather_shard_sizes(task: Task, comm: Communicator) -> list[int]:
+    """Return the number of training examples of each worker. This is a collective call."""
+    shard: object = task.shard
+    if not isinstance(shard, Shard):
+        raise UsageError(
+            f"{flag('weight_by_examples')} needs the size of each worker's data, which is unknown in your own training "
+            "loop. Remove it, or use fit."
+        )
+    sizes = torch.zeros(comm.size, dtype=torch.int64, device="cpu")
+    sizes[comm.rank] = len(shard)
+    get_untimed(comm).allreduce(sizes, "sum")
+    return sizes.tolist()
+
+
+def compute_example_weight(task: Task, comm: Communicator) -> float:
+    """Return this worker's number of training examples, relative to the mean of all workers. Collective."""
+    sizes = gather_shard_sizes(task, comm)
+    return sizes[comm.rank] * comm.size / sum(sizes)
+
+
 def check_not_model_parallel(comm: Communicator, feature: str) -> None:
     """Raise `UsageError` if the model is split across ranks, because the named `feature` needs the full model."""
     if getattr(comm, "over_parts", None):
@@ -181,8 +207,11 @@ class Averager:
         name: Checkpoint name of the residual. It must differ between the averagers of one task.
         balancer: Load balancer that assigns the examples, if the task's shard does not.
         push: Whether to send gradients as sufficient factors, as for `--push`.
+        weight_by_examples: Whether each rank's weight is proportional to the size of its shard.
 
     Attributes:
+        weight: Function that returns this rank's weight in the next average, or None for equal weights. The weights
+            of all ranks must have a mean of 1.
         size: Number of ranks. With one rank, nothing is sent.
     """
 
@@ -196,7 +225,12 @@ class Averager:
         name: str = "unsent",
         balancer: LoadBalancer | None = None,
         push: Push = GRADIENTS,
+        weight_by_examples: bool = False,
     ) -> None:
+        self.weight: Callable[[], float] | None = None
+        if weight_by_examples:
+            weight = compute_example_weight(task, comm)
+            self.weight = lambda: weight
         self._balancer = balancer
         self.size, self.comm, self._task, self._overlap = comm.size, comm, task, overlap
         self._gradual: BucketedMean | LowRankMean | None = None
@@ -230,10 +264,17 @@ class Averager:
         """
         if self._balancer:
             x.mul_(self._balancer.weight())
+        if self.weight:
+            x.mul_(self.weight())
         if self._gradual:
             self._gradual(x)
         else:
             self.comm.allreduce(x, op="mean")
+
+    def preview(self, x: Tensor, ranks: Communicator) -> Tensor:
+        """Average `x` over `ranks` in place and return it, without compression, for evaluating the current weights."""
+        ranks.allreduce(x.mul_(self.weight()) if self.weight else x, op="mean")
+        return x
 
     def sum(self, x: Tensor) -> None:
         """Sum `x` over all ranks in place.

@@ -25,7 +25,7 @@ from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.outer import momentum_option, rate_option
 from anabranch.strategies.rounds import Rounds
-from anabranch.strategies.sending import Averager, compress_option
+from anabranch.strategies.sending import Averager, compress_option, weight_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
@@ -47,6 +47,7 @@ class SlowMo:
     outer_learning_rate: float = rate_option(1.0, "α")
     outer_momentum: float = momentum_option(0.5, "β")
     compress: str = compress_option()
+    weight_by_examples: bool = weight_option()
 
     def __post_init__(self) -> None:
         check_ranges(self)
@@ -59,14 +60,15 @@ class SlowMo:
         x, u = w.clone(), torch.zeros_like(w)
         for name, tensor in {"weights": w, "common": x, "slow": u}.items():
             task.keep(name, tensor)
-        optimizer, averager = task.optimizer(self.rule, w), Averager(task, comm, self.compress)
+        optimizer = task.optimizer(self.rule, w)
+        averager = Averager(task, comm, self.compress, weight_by_examples=self.weight_by_examples)
 
         def synchronize() -> None:
             averager(torch.sub(x, w, out=w))
             w.copy_(self._apply_outer_step(x, u, w, optimizer.learning_rate))
 
         def final_weights(ranks: Communicator) -> Tensor:
-            ranks.allreduce(update := x - w, "mean")
+            update = averager.preview(x - w, ranks)
             return (
                 self._apply_outer_step(x.clone(), u.clone(), update, optimizer.learning_rate)
                 if rounds.is_mid_round

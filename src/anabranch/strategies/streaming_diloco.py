@@ -14,7 +14,8 @@ Douillard et al. 2025, "Streaming DiLoCo with overlapping communication", Algori
 
 Deviations: fragments are equal slices of the flat weights rather than strided layers, because small networks have few
 layers. An average takes two messages, each with half of τ, so τ defaults to 2 instead of 1. Both messages are
-compressed, with error feedback. At the end, every fragment that is not in flight takes one more outer step.
+compressed, with error feedback. At the end, every fragment that is not in flight takes one more outer step. With
+`outer_optimizer`, fragments consist of whole parameters, and each fragment has its own optimizer.
 """
 
 from collections.abc import Iterator
@@ -26,12 +27,25 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.compression import BucketedMean, make_codec
-from anabranch.optim import DEFAULT_RULE, Rule
+from anabranch.optim import DEFAULT_RULE, Rule, Shapes
+from anabranch.optim.factories import OuterOptimizerFactory
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.fragments import Fragments, delay_option, fragments_option
-from anabranch.strategies.outer import make_outer_rule, momentum_option, rate_option
+from anabranch.strategies.outer import (
+    check_outer_optimizer,
+    make_outer_optimizer,
+    make_outer_rule,
+    momentum_option,
+    outer_optimizer_option,
+    rate_option,
+)
 from anabranch.strategies.rounds import Rounds
-from anabranch.strategies.sending import check_not_model_parallel, compress_option
+from anabranch.strategies.sending import (
+    check_not_model_parallel,
+    compress_option,
+    compute_example_weight,
+    weight_option,
+)
 from anabranch.strategies.task import Task
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
@@ -65,10 +79,13 @@ class StreamingDiLoCo:
     outer_learning_rate: float = rate_option(0.4)
     outer_momentum: float = momentum_option(0.9)
     compress: str = compress_option("fp4")
+    weight_by_examples: bool = weight_option()
+    outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option()
 
     def __post_init__(self) -> None:
         check_ranges(self)
         make_codec(self.compress)
+        check_outer_optimizer(self)
         Fragments.create(self.every, self.fragments, self.delay)
 
     def run(self, task: Task, comm: Communicator) -> Iterator[Step]:
@@ -79,7 +96,13 @@ class StreamingDiLoCo:
         task.keep("weights", w)
         optimizer = task.optimizer(self.rule, w)
         alpha = 0.5 * bool(plan.delay) if self.mixing is None else self.mixing
-        parts = [_Fragment(task, comm, self, p, w[bounds]) for p, bounds in enumerate(plan.slices(len(w)))]
+        weight = compute_example_weight(task, comm) if self.weight_by_examples else 1.0
+        if self.outer_optimizer:
+            groups = plan.group_parameters(task.objective.shapes() or [w.shape])
+        else:
+            groups = [[w[bounds].shape] for bounds in plan.slices(len(w))]
+        views = w.split_with_sizes([sum(shape.numel() for shape in group) for group in groups])
+        parts = [_Fragment(task, comm, self, p, views[p], group, weight) for p, group in enumerate(groups)]
 
         def sent_ago(steps: int) -> list[_Fragment]:
             """Return a list of the weight fragments (at most one) that were sent exactly `steps` training steps ago."""
@@ -115,15 +138,20 @@ class StreamingDiLoCo:
 class _Fragment:
     """One slice of a replica's weights that is synchronized separately, with its own outer optimizer.
 
-    `p` is the fragment's index. `w` is a view of the local weights, of shape [n].
+    `p` is the fragment's index. `w` is a view of the local weights, of shape [n], and `shapes` are those of its
+    parts. `weight` is the replica's weight in the average.
     """
 
-    def __init__(self, task: Task, comm: Communicator, options: StreamingDiLoCo, p: int, w: Tensor) -> None:
+    def __init__(
+        self, task: Task, comm: Communicator, options: StreamingDiLoCo, p: int, w: Tensor, shapes: Shapes, weight: float
+    ) -> None:
+        self._weight = weight
         self._w, self._common, self._delta = w, w.clone(), torch.zeros_like(w)
         self._mean = BucketedMean(
             comm, w, make_codec(options.compress) if comm.size > 1 else None, task.objective.applied
         )
-        self._outer = task.optimizer(make_outer_rule(options), self._common)
+        outer = options.outer_optimizer or make_outer_rule(options)
+        self._outer = make_outer_optimizer(task, comm, outer, self._common, shapes)
         self._pending, self._is_in_flight = torch.zeros(1, dtype=torch.uint8), False
         self._keep = partial(task.keep_all, "")
         self._message = {f"delta.{p}": self._delta, f"unsent.{p}": self._mean.error, f"owed.{p}": self._pending}
@@ -134,6 +162,8 @@ class _Fragment:
 
     def send(self) -> None:
         torch.sub(self._common, self._w, out=self._delta)  # 7
+        if self._weight != 1:
+            self._delta.mul_(self._weight)
         self._start_transfer()
 
     def _start_transfer(self) -> None:
@@ -176,5 +206,5 @@ class _Fragment:
             return self._outer.preview_step(self._delta)
         if fresh:
             return self._common
-        ranks.allreduce(delta := self._common - self._w, "mean")
+        ranks.allreduce(delta := (self._common - self._w).mul_(self._weight), "mean")
         return self._outer.preview_step(delta)
