@@ -78,7 +78,7 @@ class Averaging:
         0.0, "strength of the FedProx term, which pulls a worker towards the last average", least=0, paper="μ"
     )
     weight_by_examples: bool = weight_option()
-    outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option("adding the mean update")
+    outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option("adding the mean update")  # noqa: RUF009
     if TYPE_CHECKING:
         client_fraction: float = 1.0  # `declared` adds this name for `take_part`
 

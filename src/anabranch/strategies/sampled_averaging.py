@@ -68,7 +68,7 @@ class SampledAveraging:
         default_text="gradient, or chosen by --defaults",
     )
     weight_by_examples: bool = weight_option()
-    outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option("adding the mean update")
+    outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option("adding the mean update")  # noqa: RUF009
 
     def __post_init__(self) -> None:
         check_ranges(self)

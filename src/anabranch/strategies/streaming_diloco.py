@@ -80,7 +80,7 @@ class StreamingDiLoCo:
     outer_momentum: float = momentum_option(0.9)
     compress: str = compress_option("fp4")
     weight_by_examples: bool = weight_option()
-    outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option()
+    outer_optimizer: OuterOptimizerFactory | None = outer_optimizer_option()  # noqa: RUF009
 
     def __post_init__(self) -> None:
         check_ranges(self)
