@@ -5,13 +5,14 @@ import torch
 from torch import nn
 
 from anabranch import Batch
-from anabranch.errors import CheckpointError, Notice, UsageError
+from anabranch.errors import CheckpointError, UsageError
 from anabranch.objectives import BackPropagation
 from anabranch.optim import Rule
 from anabranch.optim.stored import decode_state, encode_state
 from anabranch.optim.user import TorchOptimizers
 from anabranch.strategies.parameter_server.update import Descend
 from anabranch.testing.tasks import classifier, make_shard, rbm
+from anabranch.utils.notices import Notice
 
 
 @pytest.mark.slow
