@@ -22,7 +22,7 @@ _FORMAT = 1
 
 @dataclass(frozen=True)
 class UserSettings:
-    """What the user's functions created, for detecting that a run is resumed with something else.
+    """A description of the user's optimizers and schedulers, for detecting a change when a run is resumed.
 
     Attributes:
         optimizers: Class names of the optimizers, or "" for a named optimizer.

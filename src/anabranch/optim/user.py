@@ -96,6 +96,8 @@ class TorchOptimizers(FlatOptimizer):
         """False, because the step is never fused with the backward pass."""
         return False
 
+    worth, is_light = step_scale, has_cheap_step  # deprecated
+
     def step_in_parts(self, weights: list[Tensor], gradients: list[Tensor]) -> bool:  # noqa: ARG002
         """Return False, because only `step` is supported."""
         return False
@@ -192,7 +194,8 @@ class UserOptimizer:
                 return FlatOptimizer(rule, weights, shapes, length, self.scheduler)
             function, scale = self.optimizer, 1.0
             while isinstance(function, ScaledOptimizer):
-                function, scale = function.function, scale * function.scale
+                scale *= function.scale
+                function = function.function
             with _requiring_grad(list(trained.values())):  # A resumed run may have frozen some since it began.
                 optimizers = make_optimizers(function, module, "optimizer")
             _check_coverage(optimizers, trained, dict(module.named_parameters()), "optimizer")

@@ -20,9 +20,9 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.compression import check_compression
 from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.strategies.allreduce import train_synchronous_epoch
-from anabranch.strategies.averaging import average_updates
 from anabranch.strategies.declaration import declared
 from anabranch.strategies.evaluation_weights import mean_of
+from anabranch.strategies.outer import average_updates
 from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import Averager, compress_option
 from anabranch.strategies.task import Task

@@ -1,6 +1,6 @@
 """Averaging of gradients and updates for synchronous strategies, with optional compression or sufficient factors."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import replace
 from itertools import compress
 from typing import Any
@@ -28,7 +28,6 @@ from anabranch.strategies.parameter_server.vectors import (
     select_factors,
     sort_factor_slices,
 )
-from anabranch.strategies.shard import Shard
 from anabranch.strategies.task import Task
 from anabranch.types import Batch
 from anabranch.utils.fields import option
@@ -168,10 +167,10 @@ def weight_option() -> Any:
 def gather_shard_sizes(task: Task, comm: Communicator) -> list[int]:
     """Return the number of training examples of each worker. This is a collective call."""
     shard: object = task.shard
-    if not isinstance(shard, Shard):
+    if not isinstance(shard, Sized):
         raise UsageError(
             f"{flag('weight_by_examples')} needs the size of each worker's data, which is unknown in your own training "
-            "loop. Remove it, or use fit."
+            "loop. Pass examples=N to spread."
         )
     sizes = torch.zeros(comm.size, dtype=torch.int64, device="cpu")
     sizes[comm.rank] = len(shard)

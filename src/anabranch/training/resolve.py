@@ -5,7 +5,7 @@ The settings are chosen in this order: device, data, model, hyperparameters, thr
 
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import nn
@@ -86,8 +86,7 @@ def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObje
 
     run = _plan_run(config, dataset, user_objects, threads, layerwise=isinstance(meta_model, DBN))
     if isinstance(run.training.plan, Supervision):
-        phase = cast(Phase[Supervision], run.training)
-        run = replace(run, training=with_user_optimizer(phase, meta_model, user_objects))
+        run = replace(run, training=with_user_optimizer(run.training, meta_model, user_objects))
     if size := plans.evaluation_batch_size(config, dataset.examples):
         run = replace(run, dataset=dataset.with_max_batch(size))
     if isinstance(meta_model, DBN) and (groups := meta_model.layers[0].groups):
