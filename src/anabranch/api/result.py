@@ -41,7 +41,8 @@ class Fit:
     Attributes:
         model: The trained module: the one passed to `fit`, or the one built from a model name. For a fine-tuned DBN it
             is the classifier.
-        epochs: Results of every epoch of every phase, in order. After a resume, only the epochs of this call.
+        epochs: Results of every epoch of every phase, in order. After a resume, only the epochs of this call. With
+            `eval_every`, the results of every evaluation.
         workers: Each rank's total number of examples, working time and waiting time. On a simulated cluster the times
             are simulated.
         summary: The contents of the run's summary.json.
@@ -222,6 +223,8 @@ def _add_throughput(total: Throughput | None, increment: Throughput) -> Throughp
 def format_text(fit: Fit) -> str:
     """Summarize `fit` in one line: test results, training time, workers and data."""
     epochs = format_count(len(fit.epochs), "epoch")
+    if fit.epochs and "steps" in fit.summary["tasks"][-1]:
+        epochs = format_count(fit.epochs[-1].steps, "step")
     stopped = ", stopped by Ctrl-C" if fit.interrupted else ""
     worker_count, strategy = fit.summary["workers"], fit.summary["strategy"]
     workers = format_count(worker_count, "worker") + (f" ({strategy})" if worker_count > 1 else "")
@@ -240,8 +243,10 @@ def format_html(fit: Fit) -> str:
     if not fit.epochs:
         return f"<div>{escape(format_text(fit))}</div>"
     last, errors = fit.epochs[-1], fit.errors
-    first = last.number - len(errors) + 1
-    caption = f"{last.task}: {last.quantity} {errors[0]:.4g} in epoch {first}, {errors[-1]:.4g} in epoch {last.number}"
+    start, end = f"in epoch {last.number - len(errors) + 1}", f"in epoch {last.number}"
+    if last.evaluation:
+        start, end = f"at step {fit.epochs[-len(errors)].steps}", f"at step {last.steps}"
+    caption = f"{last.task}: {last.quantity} {errors[0]:.4g} {start}, {errors[-1]:.4g} {end}"
     return _HTML.format(text=escape(format_text(fit)), curve=_render_curve(errors, caption), caption=escape(caption))
 
 

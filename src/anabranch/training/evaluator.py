@@ -17,9 +17,16 @@ from anabranch.models.state import ModuleState
 from anabranch.objectives import Loss
 from anabranch.objectives.evaluation.classification import ClassificationResult, evaluate_classifier
 from anabranch.objectives.evaluation.losses import measure_loss
-from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE, compute_metric, evaluation_batches, mean_loss
+from anabranch.objectives.evaluation.measures import (
+    EVAL_BATCH_SIZE,
+    compute_metric,
+    evaluation_batches,
+    is_stateful_metric,
+    mean_loss,
+)
 from anabranch.objectives.evaluation.partition import summarize_likelihood
 from anabranch.objectives.evaluation.regression import RegressionResult, evaluate_regressor
+from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.outputs import LOSSES
 from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES
@@ -180,6 +187,9 @@ def conclude_run(
         test_loss |= evaluator.compute_loss(network, parts.loss, "validation")
     if regression and network is not None and not test_loss:
         test_loss = {"test_loss": evaluator.measure_error(network)[1]}
+    if isinstance(parts.loss, ModelLoss) and "test_perplexity" in test_loss:
+        for name in (name for name, metric in parts.metrics.items() if not is_stateful_metric(metric)):
+            logger.info(f"The metric {name} is computed per batch and averaged over tokens.")
     metrics = None if network is None else evaluator.compute_metrics(network)  # Metrics run on the training device.
     move_to_cpu(run, model, network)
     if folder:

@@ -18,6 +18,7 @@ from anabranch.strategies import Hosting
 from anabranch.strategies.parameter_server.quorum import LEFT_OUT
 from anabranch.training.config.schema import Config
 from anabranch.training.run_directory import RunDirectory
+from anabranch.utils.copy_on_write import read_bytes
 from anabranch.utils.formatting import (
     COLUMNS,
     METRIC_LABELS,
@@ -27,7 +28,7 @@ from anabranch.utils.formatting import (
     shell_quote,
     wrap_lines,
 )
-from anabranch.utils.tensorfile import deserialize_tensors, write_tensors
+from anabranch.utils.tensorfile import read_tensor_file, write_tensors
 
 
 def write_results(
@@ -120,7 +121,7 @@ def restore_finished(
     """
     try:
         summary = json.loads(folder.summary.read_text(encoding="utf-8"))
-        tensors = deserialize_tensors(folder.model.read_bytes(), folder.model)
+        tensors = read_tensor_file(folder.model)
         stored, current = (
             [(task["task"], task["examples"]) for task in task_list] for task_list in (summary["tasks"], tasks)
         )
@@ -145,7 +146,7 @@ def weights_sha256(tensors: dict[str, Tensor]) -> str:
     digest = hashlib.sha256()
     for name in sorted(tensors):
         digest.update(name.encode())
-        digest.update(tensors[name].detach().contiguous().view(-1).view(torch.uint8).numpy().data)
+        digest.update(read_bytes(tensors[name]).data)
     return digest.hexdigest()
 
 
@@ -154,8 +155,11 @@ def format_summary_lines(summary: dict[str, Any], folder: RunDirectory) -> list[
     lines = []
     for task in summary["tasks"]:
         final_loss = f"{task['quantity']} {task['error']:.4g}"
-        best_epoch_text = f", kept epoch {task['kept_epoch']}" if "kept_epoch" in task else ""
-        task_text = f"{format_count(task['epochs'], 'epoch')}, {final_loss}, {task['seconds']:.1f} s{best_epoch_text}"
+        best_epoch_text = "".join(
+            f", kept {unit} {task[f'kept_{unit}']}" for unit in ("epoch", "step") if f"kept_{unit}" in task
+        )
+        length = format_count(task["steps"], "step") if "steps" in task else format_count(task["epochs"], "epoch")
+        task_text = f"{length}, {final_loss}, {task['seconds']:.1f} s{best_epoch_text}"
         lines.append(f"  {task['task']:<22} {task_text}")
     lines += [f"  {task['task']:<22} {task['remark']}" for task in summary["tasks"] if task.get("remark")]
     rate = summary["samples_per_second"] or 0.0

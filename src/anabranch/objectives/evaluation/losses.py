@@ -103,7 +103,7 @@ def iter_scored_batches(network: nn.Module, loss: ModelLoss, batches: Iterable[B
             output, y = call_module(network, batch, loss), batch.y
         count = len(batch)
         if y is not None and _is_sequence(y) and (_has_token_logits(output, y) or _is_language_model(network, output)):
-            shift = _find_shift(network, loss, batch) if shift is None else shift
+            shift = _find_shift(network, loss, batch, output) if shift is None else shift
             count = int((y[:, shift:] != IGNORED_LABEL).sum())
         elif y is not None and y.ndim == 1 and y.dtype == torch.int64:
             count = int((y != IGNORED_LABEL).sum())
@@ -126,16 +126,18 @@ def _measure_model_loss(network: nn.Module, loss: ModelLoss, batches: Iterable[B
 
 
 @torch.no_grad()
-def _find_shift(network: nn.Module, loss: ModelLoss, batch: Batch) -> int:
+def _find_shift(network: nn.Module, loss: ModelLoss, batch: Batch, output: Any) -> int:
     """Return 1 if the loss does not depend on the first label, as in a causal language model, and otherwise 0."""
     example = batch.split(len(batch))[0]
     assert example.y is not None
-    values = []
-    for first in (0, 1):
+    values, logits, candidates = [], logits_of(output), (0, 1)
+    if isinstance(logits, Tensor) and logits.ndim == 3:  # These two labels change the loss the most.
+        candidates = int(logits[0, 0].argmax()), int(logits[0, 0].argmin())
+    for first in candidates:
         labels = example.y.long().clamp(min=0)
         labels[:, 0] = first
         values.append(loss(call_module(network, replace(example, y=labels), loss), labels))
-    return int(torch.allclose(*values, rtol=0, atol=0, equal_nan=True))
+    return int(torch.allclose(values[0], values[1], rtol=1e-6, atol=0, equal_nan=True))
 
 
 def _is_sequence(targets: Tensor) -> bool:
