@@ -10,11 +10,12 @@ from safetensors.torch import load_file
 from torch import nn
 
 import anabranch
-from anabranch.api.module import make_replicas
+from anabranch.api.module import broadcast_module, make_replicas
 from anabranch.cli.main import main
+from anabranch.comm.simulated import SimulatedWorld
 from anabranch.errors import CheckpointError, DivergedError
 from anabranch.models.flat import find_aliases
-from anabranch.utils.copy_on_write import get_address, lazy_clone
+from anabranch.utils.copy_on_write import get_address, is_copy_on_write, lazy_clone
 
 X = torch.randn(96, 6, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
@@ -119,6 +120,15 @@ def test_replicas_keep_aliases_and_do_not_tie_copies():
     assert not replica.teacher.weight.any()
     assert replica.teacher.bias.all()
     assert module.teacher.weight.all()
+
+
+def test_broadcast_writes_only_the_frozen_parameters_that_differ():
+    modules = [module for module, _ in make_replicas(Adapted(), None, 3)]
+    modules[2].teacher.weight.copy_(modules[2].teacher.weight.flip(0))
+    SimulatedWorld(3).run(lambda comm: broadcast_module(comm, modules[comm.rank]))
+    for module in modules:
+        assert_same(module, Adapted())
+        assert is_copy_on_write(module.base.weight)
 
 
 def test_numpy_view_of_a_frozen_parameter_stays_attached():
