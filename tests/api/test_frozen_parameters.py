@@ -1,4 +1,4 @@
-"""Frozen parameters: workers share their memory, ranks do not send them, and checkpoints leave them out."""
+"""Frozen parameters: workers share their memory, ranks do not send them, and checkpoints omit them."""
 
 import json
 import subprocess
@@ -210,7 +210,9 @@ def read_memory(field):
         return next(1024 * int(line.split()[1]) for line in status if line.startswith(field))
 
 imports = read_memory("VmRSS")
-config = LlamaConfig(vocab_size=8000, hidden_size=768, intermediate_size=2048, num_hidden_layers=6, num_attention_heads=12)
+config = LlamaConfig(
+    vocab_size=8000, hidden_size=768, intermediate_size=2048, num_hidden_layers=6, num_attention_heads=12
+)
 model = peft.get_peft_model(LlamaForCausalLM(config), peft.LoraConfig(task_type="CAUSAL_LM"))
 items = [{"input_ids": ids, "labels": ids} for ids in torch.randint(8000, (18, 4))]
 anabranch.fit(model, items[:16], test=items[16:], workers=8, strategy="diloco", epochs=1, batch_size=2, out=sys.argv[1])

@@ -20,8 +20,8 @@ def find_frozen(module: nn.Module) -> dict[str, nn.Parameter]:
     named = dict(module.named_parameters(remove_duplicate=False))
     if not any(p.requires_grad for p in named.values()):
         return {}
-    dense = {name: p for name, p in named.items() if not is_lazy(p) and p.layout is torch.strided and not p.is_meta}
-    return {name: p for name, p in dense.items() if not p.requires_grad}
+    frozen = {name: p for name, p in named.items() if not (p.requires_grad or is_lazy(p) or p.is_meta)}
+    return {name: p for name, p in frozen.items() if p.layout is torch.strided}
 
 
 def copy_values(tensor: Tensor) -> Tensor:

@@ -15,7 +15,7 @@ from anabranch.errors import UsageError
 from anabranch.models import extra_state
 from anabranch.models.flat import FlatParameters
 from anabranch.models.frozen import copy_values, find_frozen
-from anabranch.utils.copy_on_write import as_bytes, is_identical
+from anabranch.utils.copy_on_write import as_bytes, can_share, is_copy_on_write, is_identical, is_shared, lazy_clone
 
 # A stored tensor has the name of its buffer or parameter, optionally followed by one of these suffixes.
 ENCODED = ":json"
@@ -82,6 +82,24 @@ def is_not_a_parameter(module: nn.Module, name: str) -> bool:
     return attribute in owner._buffers or attribute == _EXTRA_STATE or not hasattr(owner, attribute)
 
 
+class _Baseline:
+    """A record of a tensor's initial values, for detecting changes.
+
+    A copy-on-write tensor cannot have changed while it shares its memory, so it is not read until that ends.
+    """
+
+    def __init__(self, tensor: Tensor) -> None:
+        self._copy = lazy_clone(tensor) if is_copy_on_write(tensor) and can_share(tensor) else None
+        self._fingerprint = fingerprint(tensor) if self._copy is None else None
+
+    def matches(self, tensor: Tensor) -> bool:
+        if self._copy is not None:
+            if is_shared(self._copy, tensor):
+                return True
+            self._fingerprint, self._copy = fingerprint(self._copy), None
+        return is_identical(self._fingerprint, fingerprint(tensor))
+
+
 class ModuleState:
     """The buffers, extra state and changing frozen parameters of a module, for checkpoints and syncing ranks.
 
@@ -98,7 +116,7 @@ class ModuleState:
     def __init__(self, module: nn.Module, flats: Sequence[FlatParameters] = (), *, all_frozen: bool = False) -> None:
         self.module, self._flats, self.all_frozen = module, flats, all_frozen
         self._trained = {id(p): p.requires_grad for flat in flats for p in flat.parameters}
-        self._constants = {name: fingerprint(p) for name, p in self._frozen_parameters() if not all_frozen}
+        self._constants = {name: _Baseline(p) for name, p in self._frozen_parameters() if not all_frozen}
 
     def tensors(self) -> dict[str, Tensor]:
         """Return the module's state other than its trained weights, by name. Buffers are not copied."""
@@ -182,7 +200,7 @@ class ModuleState:
         return [(name, p) for name, p in named if not p.requires_grad and self._trained.get(id(p), True)]
 
     def _is_constant(self, name: str, parameter: Tensor) -> bool:
-        if name in self._constants and not is_identical(self._constants[name], fingerprint(parameter)):
+        if name in self._constants and not self._constants[name].matches(parameter):
             del self._constants[name]
         return name in self._constants
 
@@ -332,6 +350,6 @@ def fingerprint(tensor: Tensor) -> Tensor:
     """
     content = as_bytes(tensor)
     aligned = len(content) and not (len(content) % 4 or content.storage_offset() % 4)
-    chunks = (content.view(torch.int32) if aligned else content).split(_FINGERPRINT_CHUNK)
+    chunks = torch.split(content.view(torch.int32) if aligned else content, _FINGERPRINT_CHUNK)
     # Changes that cancel in one sum show in the other.
     return torch.stack([torch.stack([words.sum(), words.int().square().sum()]) for words in chunks]).sum(0)

@@ -43,15 +43,18 @@ def get_address(tensor: Tensor) -> int:
     return start + int(tensor.storage_offset()) * tensor.element_size()
 
 
+def is_shared(a: Tensor, b: Tensor) -> bool:
+    """Return whether `a` and `b` are copy-on-write tensors that still read the same memory in the same way."""
+    if not (is_copy_on_write(a) and is_copy_on_write(b)):
+        return False
+    return (get_address(a), a.dtype, a.shape, a.stride()) == (get_address(b), b.dtype, b.shape, b.stride())
+
+
 def is_identical(a: object, b: Tensor) -> bool:
     """Return whether `a` is a tensor that is bitwise identical to `b`."""
     if not (isinstance(a, Tensor) and (a.shape, a.dtype) == (b.shape, b.dtype)):
         return False
-    if a is b or a.is_meta:
-        return True
-    if is_copy_on_write(a) and is_copy_on_write(b) and (get_address(a), a.stride()) == (get_address(b), b.stride()):
-        return True
-    return torch.equal(as_bytes(a), as_bytes(b).to(a.device))
+    return a is b or a.is_meta or is_shared(a, b) or torch.equal(as_bytes(a), as_bytes(b).to(a.device))
 
 
 def as_bytes(tensor: Tensor) -> Tensor:
@@ -70,4 +73,4 @@ def read_bytes(tensor: Tensor) -> NDArray[np.uint8]:
         return content.numpy()
     memory = (ctypes.c_uint8 * len(content)).from_address(get_address(content))
     vars(memory)["owner"] = content  # keeps the memory alive
-    return np.frombuffer(memory, np.uint8)
+    return np.frombuffer(memoryview(memory), np.uint8)
