@@ -208,6 +208,19 @@ def test_fit_and_a_resumed_run_equal_an_uninterrupted_run(book, model, tmp_path,
 
 
 @pytest.mark.slow
+def test_defaults_are_adamw_and_small_batches_and_yield_to_max_steps(tmp_path):
+    (path := tmp_path / "long.txt").write_text(TEXT * 20)
+    assert main(["train", "--data", str(path), "--model", GPT, "--max-steps", "3", "--out", str(tmp_path / "run")]) == 0
+    assert summary(tmp_path / "run")["examples"] == 3 * 16
+    assert 'optimizer = "adamw"' in (tmp_path / "run/config.toml").read_text()
+
+
+@pytest.mark.slow
+def test_convergence_monitors_the_training_loss(book, tmp_path):
+    assert summary(train(book, GPT, tmp_path / "run", "--stop", "convergence"))["tasks"][0]["quantity"] == "loss"
+
+
+@pytest.mark.slow
 def test_timing_only_predicts_the_time_of_a_full_simulation(book, model, tmp_path):
     rows = []
     for name, options in (("full", []), ("timed", ["--timing-only"])):
@@ -218,6 +231,17 @@ def test_timing_only_predicts_the_time_of_a_full_simulation(book, model, tmp_pat
         rows += json.loads((tmp_path / name / "sweep.json").read_text())[-1:]
     assert rows[0]["test_loss"] > 0
     assert rows[0]["virtual_seconds"] == pytest.approx(rows[1]["virtual_seconds"])
+
+
+@pytest.mark.slow
+def test_simulated_time_per_epoch_counts_a_partial_epoch_as_a_fraction(book, tmp_path):
+    times = []
+    for number, options in enumerate([[], ["--max-steps", "2"], ["--max-steps", "2", "--timing-only"]]):
+        common = arguments(book, GPT, tmp_path / str(number), "--workers", "1", "--batch-size", "20", "--trace", "0")
+        assert main(["simulate", *common, *options]) == 0
+        times.append(json.loads((tmp_path / str(number) / "sweep.json").read_text())[-1]["seconds_per_epoch"])
+    assert times[1] == pytest.approx(times[2])
+    assert times[1] == pytest.approx(times[0], rel=0.05)  # The batches of an epoch differ slightly in size.
 
 
 @pytest.mark.slow

@@ -140,8 +140,9 @@ def _is_causal(model: nn.Module) -> bool:
 
     transformers also loads encoders such as BERT as causal models, which then read the token that they are to predict.
     """
-    with torch.no_grad():
-        first, second = (model(torch.tensor([[3, 4, last]])).logits[0, :2] for last in (5, 6))
+    texts = [torch.tensor([[3, 4, last]]) for last in (5, 6)]
+    with torch.no_grad():  # With labels, transformers gives its one-time warnings about the loss while it is quiet.
+        first, second = (model(text, labels=text).logits[0, :2] for text in texts)
     return torch.allclose(first, second, rtol=0, atol=1e-5 * float(first.abs().max()))
 
 

@@ -33,7 +33,9 @@ def make_timing_row(
     )
     spent = {kind: sum(getattr(account, kind) for account in worker_accounts) for kind in KINDS}
     total = sum(spent.values())
-    epochs, seconds = sum(t["epochs"] for t in tasks), sum(t["virtual_seconds"] for t in tasks)
+    # With a limit on the steps, the last epoch may be incomplete.
+    epochs = sum(task["steps"] / task["steps_per_epoch"] if "steps" in task else task["epochs"] for task in tasks)
+    seconds = sum(task["virtual_seconds"] for task in tasks)
     return {
         "workers": context.workers,
         "nodes": context.placement.nodes_used,

@@ -146,6 +146,7 @@ class TimingMonitor(NullJournal):
         self.tasks: list[dict[str, Any]] = []
         self._comm, self._replica, self._display, self._began = comm, get_untimed(replica), display, 0.0
         self._max_steps: int | None = None
+        self._steps_per_epoch = 0
 
     def expect_steps(self, steps: int | None) -> None:
         """Remember the maximum number of steps for the progress display."""
@@ -154,7 +155,7 @@ class TimingMonitor(NullJournal):
     def begin(self, task: str, epochs: int, steps: int, done: int) -> None:
         """Start timing the training phase named `task`, and show it in the progress display."""
         self.tasks.append({"task": task, "epochs": 0, "virtual_seconds": 0.0})
-        self._began = self._comm.clock()
+        self._began, self._steps_per_epoch = self._comm.clock(), steps
         self._display.on_task_begin(TaskInfo(task, epochs, steps, done, max_steps=self._max_steps))
 
     def on_step(self, step: Step) -> None:
@@ -181,6 +182,8 @@ class TimingMonitor(NullJournal):
         """Record the current training phase's epoch count and simulated time, and show them in the progress display."""
         seconds = self._comm.clock() - self._began
         self.tasks[-1] |= {"epochs": report.epoch + 1, "virtual_seconds": seconds}
+        if self._max_steps is not None:
+            self.tasks[-1] |= {"steps": report.steps, "steps_per_epoch": self._steps_per_epoch}
         self._display.on_epoch(replace(Epoch.from_report(report, 0.0), error=seconds, quantity="virtual seconds"))
 
     def _sync_replica(self) -> None:
