@@ -10,7 +10,7 @@ from markdown_pages import texts
 from running import Ran, StepResult
 
 PAGE = "docs/python.md"
-NETWORK, BEST, CALLBACK, DATA, SPARSE, SHIFTED, LOOP = texts(PAGE, "python")
+NETWORK, PRETRAINED, OPTIMIZERS, STEPS, BEST, CALLBACK, DATA, SPARSE, SHIFTED, LOOP = texts(PAGE, "python")
 
 
 def result_of(ran: Ran, program: str) -> StepResult:
@@ -29,6 +29,14 @@ def test_first_example_trains_the_network_in_place(ran: Ran) -> None:
     assert result.names["trained"].test_error < 0.1
     assert result.names["trained"].model is result.names["network"]
     assert result.output.count("\n") > 3
+
+
+def test_language_model_example_beats_guessing_among_its_characters(ran: Ran) -> None:
+    assert result_of(ran, PRETRAINED).names["tuned"].test_perplexity < 19
+
+
+def test_example_of_training_by_steps_evaluates_at_the_documented_steps(ran: Ran) -> None:
+    assert [evaluation.steps for evaluation in result_of(ran, STEPS).names["result"].epochs] == [50, 100, 120]
 
 
 def test_early_stopping_example_keeps_the_best_epoch(ran: Ran) -> None:

@@ -180,8 +180,8 @@ class FitInputs:
             check_text_inputs(self.data, self.test, partitioned=self.partitioned, others=others)
             return load_text_data(config, self.data, self.test), UserObjects(loss=ModelLoss(), classifies=False)
         if isinstance(self.model, str | DBN):
-            dataset, module = self._load_dataset(config, comm, None)[0], self.module
-            return dataset, UserObjects() if module is None else UserObjects(lambda *_: module)
+            dataset, model = self._load_dataset(config, comm, None)[0], self.model
+            return dataset, UserObjects() if isinstance(model, str) else UserObjects(lambda *_: model)
         module, name, has_copies = self.module, type(self.model).__name__, _count_local_replicas(config) > 1
         assert module is not None
         columns, numerics = find_columns(self.model), _get_numerics(config)

@@ -29,9 +29,10 @@ def find_columns(module: nn.Module) -> Columns:
     names = frozenset(p.name for p in parameters if p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL))
     if (inner := _unwrap(module)) is not module:
         columns = find_columns(inner)
-        return Columns(names | columns.names, columns.takes_any)
+        return Columns(names | columns.names, columns.takes_any, columns.required)
+    required = names & {p.name for p in parameters if p.default is p.empty}
     # The models of transformers name their inputs, and swallow other keywords.
-    return Columns(names, any(p.kind is p.VAR_KEYWORD for p in parameters) and not _is_pretrained(module))
+    return Columns(names, any(p.kind is p.VAR_KEYWORD for p in parameters) and not _is_pretrained(module), required)
 
 
 def choose_loss(

@@ -17,10 +17,12 @@ class Columns:
     Attributes:
         names: Names of the parameters of `forward`.
         takes_any: Whether `forward` also takes other keywords. It then receives all numeric columns.
+        required: Names of the parameters that have no default.
     """
 
     names: frozenset[str] = frozenset()
     takes_any: bool = True
+    required: frozenset[str] = frozenset()
     _reported: set[str] = field(default_factory=set)
 
     @property
@@ -35,8 +37,8 @@ class Columns:
         if not isinstance(item, Mapping):
             return item
         kept = {name: value for name, value in item.items() if self._takes(name, value)}
-        if all(name in TARGETS for name in kept):
-            return item  # The error about these columns says more than one about an empty item.
+        if all(name in TARGETS for name in kept) or self.required.difference(kept, TARGETS):
+            return item  # A column is probably misnamed, and the error should show it.
         if dropped := [str(name) for name in item if name not in kept and str(name) not in self._reported]:
             self._reported.update(dropped)
             notice(f"Ignoring columns that the model does not take: {', '.join(dropped)}.")

@@ -67,12 +67,26 @@ class ItemSource:
         """Collate `items` into one batch. `rows` holds their indices, for error messages."""
         if self.collate is not None:
             collated = self.columns.collate(self.collate, items)
-            return replace(sample_of(collated, f"a batch of {self.data_name}"), multi_input=True)
+            batch = sample_of(collated, f"a batch of {self.data_name}")
+            if (
+                len(items) > 1
+                and batch.target is not None
+                and batch.target.shape[:1] == batch.inputs[0].shape[:1] == (1,)
+            ):
+                raise DataError(
+                    f"The collate_fn packed {len(items)} items of {self.data_name} into one row. Return one row per "
+                    "item, or pack the sequences beforehand."
+                )
+            return replace(batch, multi_input=True)
         items = [self.columns.select(item) for item in items]
         samples = [sample_of(item, f"item {row} of {self.data_name}") for row, item in zip(rows, items, strict=True)]
         for row, sample in zip(rows, samples, strict=True):
             check_same_structure(sample, samples[0], row, int(rows[0]), self.data_name)
         batch = merge_samples(samples, np.stack)
+        if text := [name for name, array in batch.kwargs.items() if array.dtype.kind in "SU"]:
+            raise DataError(
+                f"The column '{text[0]}' of {self.data_name} holds text. Tokenize it, or pass a collate_fn that does."
+            )
         return replace(batch, multi_input=batch.multi_input or self.as_is)
 
     def blocks(self) -> Iterator[tuple[Array, Sample]]:

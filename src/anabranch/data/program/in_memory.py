@@ -57,7 +57,7 @@ def arrays_from_torch(
     elif isinstance(dataset, IterableDataset) or not isinstance(dataset, Sized):
         raise UsageError(
             f"Cannot use {type(dataset).__name__} as {data_name}, because it has no fixed length. Use a map-style "
-            "dataset, or pass max_steps or steps_per_epoch to anabranch.fit to train on an IterableDataset."
+            "dataset, or pass steps_per_epoch or max_steps to anabranch.fit to train on an IterableDataset."
         )
     else:
         items = ItemSource(dataset, seed, data_name)
