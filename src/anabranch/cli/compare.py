@@ -6,13 +6,15 @@ from pathlib import Path
 from rich.console import Console
 
 from anabranch.experiments.comparison.options import CompareArguments, default_config
-from anabranch.experiments.comparison.ranking import format_recommendation
+from anabranch.experiments.comparison.verdict import format_recommendation
 from anabranch.experiments.comparison.runner import run_comparison, time_comparison, to_terminal_table
+from anabranch.experiments.comparison.setup import make_setup
 from anabranch.experiments.comparison.study import Study
 from anabranch.experiments.comparison.tables import make_result_tables
-from anabranch.experiments.comparison.writing import make_comparison_notes
+from anabranch.experiments.comparison.writing import describe_setup, make_comparison_notes
 from anabranch.experiments.output import write_html_report
 from anabranch.training.config.arguments import parse
+from anabranch.utils.formatting import wrap_lines
 from anabranch.utils.output import print_line, print_plain
 
 DESCRIPTION = """\
@@ -23,7 +25,8 @@ Find the best strategy for a model, dataset and cluster.
   each strategy and a single-process baseline run with several seeds. The
   result names the best strategy, which differences are significant, and
   whether distributed training helps at all. A DBN that is not fine-tuned is
-  tuned and ranked by its log-likelihood.
+  tuned and ranked by its log-likelihood, and a model without an error rate by
+  its loss.
 
   The options of `anabranch train` also apply, and each strategy can have its
   own. To resume, run the same command with the same --out.
@@ -43,20 +46,23 @@ def main(arguments: Sequence[str]) -> int:
     """Run `anabranch compare` with the command-line `arguments` and return the exit code."""
     options, console = parse(arguments, "anabranch compare", DESCRIPTION, CompareArguments, default_config()), Console()
     if options.timing_only:
-        for line in str(time_comparison(options)).splitlines():
+        for line in str(time_comparison(make_setup(options, None))).splitlines():
             print_line(line)
     else:
         folder = Path(options.run.out or "comparison")
-        _print_results(run_comparison(options, folder, console), folder, console)
+        _print_results(run_comparison(make_setup(options, folder), folder, console), folder, console)
     return 0
 
 
 def _print_results(study: Study, folder: Path, console: Console) -> None:
     for sheet in make_result_tables(study):
         console.print(to_terminal_table(sheet))
-    for note in make_comparison_notes(study):
-        print_plain(console, note)
+    for note in (describe_setup(study), *make_comparison_notes(study)):
+        for line in wrap_lines(note, console.width):
+            print_plain(console, line)
     print_plain(console, f"results in {folder}:")
     print_plain(console, "  comparison.md, comparison.json, curves.png, cells/")
     write_html_report(folder)
-    print_plain(console, format_recommendation(study.places, study.target, study.equal_seconds))
+    answer = format_recommendation(study.places, study.target, study.equal_seconds)
+    for line in wrap_lines(answer, console.width) if console.is_terminal else [answer]:  # Scripts read the last line.
+        print_plain(console, line)

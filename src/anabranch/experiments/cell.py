@@ -307,9 +307,15 @@ def finalize_cell(
         if diverged
         else replace(_read_outcome(cell_directory / "run", seconds), others=others)
     )
-    write_json(cell_directory / RESULT, {"arguments": list(cell.arguments), **vars(outcome)})
+    save_outcome(cell, folder, outcome)
     (cell_directory / ELAPSED_FILE).unlink(missing_ok=True)
     return outcome
+
+
+def save_outcome(cell: Cell, folder: Path, outcome: Outcome) -> None:
+    """Store the results of the experiment run `cell` in `folder`, which marks the run as finished."""
+    make_folder(folder / cell.name)
+    write_json(folder / cell.name / RESULT, {"arguments": list(cell.arguments), **vars(outcome)})
 
 
 def _check_exit_code(cell: Cell, exit_code: int, stderr: str, *, diverged: bool) -> None:

@@ -159,6 +159,8 @@ def _format_metric(cell: Cell, outcome: Outcome) -> str:
     if not errors and (likelihood := outcome.likelihood):
         caveat = "" if likelihood["quotable"] else " (unreliable)"
         return f": {split} log-likelihood {likelihood['log_likelihood']:.2f}{caveat}"
+    if not errors and len(losses := [row["test_loss"] for row in rows if row.get("test_loss") is not None]) == 1:
+        return f": {split} loss {losses[0]:.4g}"
     return f": {split} error {100 * errors[-1]:.2f}%" if len(errors) == 1 else ""
 
 

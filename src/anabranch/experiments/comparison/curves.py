@@ -1,10 +1,12 @@
 """Learning curves: the error of one run over time and over epochs, extracted from the run's outcome."""
 
-from dataclasses import dataclass, replace
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from anabranch.experiments.cell import Outcome
-from anabranch.training.measure import ERROR, LIKELIHOOD, Measure
+from anabranch.training.measure import ERROR, LIKELIHOOD, LOSS, Measure
 
 
 @dataclass(frozen=True)
@@ -32,7 +34,7 @@ class LearningCurve:
 
     Attributes:
         seconds: Time from the start of the run to the end of each evaluated epoch. Simulated runs use virtual time.
-        errors: Held-out error after each evaluated epoch: an error rate, or the negative log-likelihood.
+        errors: Held-out error after each evaluated epoch: an error rate, a loss, or the negative log-likelihood.
         epochs: Total number of epochs in all training phases.
         total_seconds: Duration of the run.
         final: Error of the final model.
@@ -44,6 +46,8 @@ class LearningCurve:
         examples: Number of examples on which the errors were measured, or None if unknown.
         others: Fraction of the CPU time that other programs used, for runs timed by the wall clock.
         estimate: Metadata about the log-likelihood estimates, or None if error rates are compared.
+        steps: Number of updates before each evaluation, if the run was evaluated by steps instead of epochs.
+        metrics: Final values of the user's test metrics, by name.
     """
 
     seconds: tuple[float, ...]
@@ -59,6 +63,8 @@ class LearningCurve:
     examples: int | None = None
     others: float = 0.0
     estimate: Estimate | None = None
+    steps: tuple[int, ...] = ()
+    metrics: Mapping[str, float | None] = field(default_factory=dict, hash=False)
 
     @property
     def is_unreliable(self) -> bool:
@@ -97,12 +103,18 @@ class LearningCurve:
 
 
 def extract_learning_curve(outcome: Outcome, measure: Measure = ERROR) -> LearningCurve:
-    """Extract the learning curve from a run's `outcome`. A missing log-likelihood counts as divergence."""
-    if outcome.diverged or (measure is LIKELIHOOD and not outcome.likelihood):
+    """Extract the learning curve from a run's `outcome`. A missing log-likelihood or loss counts as divergence."""
+    end, estimate = outcome.rows[0] if outcome.rows else outcome.summary, None
+    if measure is LOSS and LOSS.recorded not in end and not outcome.diverged:
+        (lines,) = outcome.epochs.values()
+        end = end | {LOSS.recorded: lines[-1].get(LOSS.recorded)}  # A classifier's summary has only its error.
+    has_loss = end.get(LOSS.recorded) is not None and math.isfinite(end[LOSS.recorded])
+    if outcome.diverged or (measure is LIKELIHOOD and not outcome.likelihood) or (measure is LOSS and not has_loss):
         return LearningCurve((), (), 0, 0.0, measure.worst, diverged=True)
     (lines,) = outcome.epochs.values()
     measured = [line for line in lines if line.get(measure.recorded) is not None]
-    end, estimate = outcome.rows[0] if outcome.rows else outcome.summary, None
+    steps = tuple(line["steps"] for line in measured if "evaluation" in line)
+    epochs, metrics = lines[-1]["epoch"] + 1 if steps else len(lines), end.get("metrics", {})
     if measure is LIKELIHOOD:
         end = outcome.likelihood
         # Earlier tasks evaluate models with fewer layers, whose likelihoods are not comparable.
@@ -113,7 +125,7 @@ def extract_learning_curve(outcome: Outcome, measure: Measure = ERROR) -> Learni
         measure.sign * end[measure.recorded],
     )
     untimed = LearningCurve(
-        (), errors, len(lines), 0.0, final, examples=outcome.test_examples, others=outcome.others, estimate=estimate
+        (), errors, epochs, 0.0, final, examples=outcome.test_examples, others=outcome.others, estimate=estimate, steps=steps, metrics=metrics
     )
     return (
         _add_simulated_times(untimed, outcome.rows[0], measured)

@@ -3,7 +3,6 @@
 It converts keyword arguments to command-line options, and the flags in messages back to keyword arguments.
 """
 
-import dataclasses
 import hashlib
 import itertools
 import os
@@ -26,7 +25,21 @@ from typeguard import TypeCheckError, check_type
 from anabranch.errors import AnabranchError, DataError, Interrupted, UsageError, unknown_name
 from anabranch.experiments.comparison.options import STRATEGIES, WORKERS, CompareArguments, default_config
 from anabranch.experiments.comparison.result import Comparison, make_comparison
-from anabranch.experiments.comparison.runner import TERMS, run_comparison, time_comparison
+from anabranch.experiments.comparison.runner import run_comparison, time_comparison
+from anabranch.experiments.comparison.objects import ModelSource, RunObjects
+from anabranch.experiments.comparison.setup import TERMS, Setup, make_setup
+from anabranch.experiments.comparison.terms import PER_RUN_OPTIONS, Strategies
+from anabranch.experiments.comparison.winner import find_fit_arguments
+from anabranch.api.inputs import FitInputs
+from anabranch.api.options import build_fit_config
+from anabranch.data import Source
+from anabranch.data.program.loader import batch_size_of
+from anabranch.objectives import Loss
+from anabranch.errors import using_python_option_names
+from collections import defaultdict
+from contextlib import ExitStack
+from dataclasses import replace
+from torch import nn
 from anabranch.experiments.output import write_html_report
 from anabranch.training.config.arguments import parse
 from anabranch.training.config.schema import GROUP_OF, Config
@@ -75,11 +88,6 @@ def _to_storable(data: Any) -> tuple[pd.DataFrame | dict[str, Any], dict[str, st
         if features.dtype.kind not in "biuf":
             raise DataError(f"x has the non-numeric dtype {features.dtype}. Pass a numeric array or a DataFrame.")
         return {"x": features}, {"labels": "none"}
-    if not isinstance(data, tuple | list) or len(data) != 2:
-        raise UsageError(
-            f"Unsupported data type {type(data).__name__}. Pass a dataset name, a path, an array x, a pair (x, y) or a "
-            "DataFrame."
-        )
     x, y = data[0] if isinstance(data[0], pd.DataFrame) else _to_array(data[0], "x"), _to_array(data[1], "y")
     if len(x) != len(y):
         raise DataError(f"x has {len(x)} examples, but y has {len(y)} labels. Pass one label per example.")
@@ -131,7 +139,7 @@ def _hash_file(path: Path) -> bytes:
 _HINTS = get_type_hints(CompareArguments)
 _COMPARE_OPTIONS = {name: hint for name, hint in _HINTS.items() if name not in get_type_hints(Config)}
 _TYPES = {
-    name: hint for group in set(GROUP_OF.values()) for name, hint in get_type_hints(_HINTS[group]).items()
+    name: hint for group in set(GROUP_OF.values()) for name, hint in get_type_hints(_HINTS[group]).items() if name != "custom_options"
 } | _COMPARE_OPTIONS
 _FLAG = r"(?<![\w/-])--(?P<name>[a-z][a-z-]*)(?: (?P<value>\d+(?:\.\d+)?|mpi|simulated|best|dbn|auto|time)\b)?"
 
@@ -139,30 +147,46 @@ _FLAG = r"(?<![\w/-])--(?P<name>[a-z][a-z-]*)(?: (?P<value>\d+(?:\.\d+)?|mpi|sim
 @with_default_modes
 def compare(
     data: Any = "digits",
-    strategies: str | Sequence[str] = STRATEGIES,
+    strategies: Strategies = STRATEGIES,
     *,
+    model: ModelSource | None = None,
+    test: Source | None = None,
+    validation: Source | None = None,
+    loss: Loss | None = None,
     workers: int = WORKERS,
     out: str | os.PathLike[str] | None = None,
+    progress: bool = True,
     **options: Any,
 ) -> Comparison:
     """Tune several strategies with the same budget and rank them, as `anabranch compare` does.
 
     Each strategy tunes its learning rate on a validation set and then trains with several seeds. Strategies are ranked
-    by the time they need to reach a target test error. A single process is always included as the baseline. By default
-    the runs are simulated on a virtual cluster.
+    by the time they need to reach a target test error, or a target test loss if the model has no error rate. A single
+    process is always included as the baseline. By default the runs are simulated on a virtual cluster.
+
+    With Python objects, such as a module, a loss or a strategy object, the runs execute one after another in this
+    process. Otherwise each run is a process of its own.
 
     Args:
-        data: A dataset name, a path, a pair of arrays `(x, y)`, an unlabeled array `x`, or a DataFrame. Arrays and
-            DataFrames are copied to the output directory.
-        strategies: Strategy names, each optionally followed by its own command-line options, such as `["allreduce",
-            "averaging --every 16"]`.
+        data: Training data of any kind that `fit` accepts.
+        strategies: A list of strategy names, classes and objects, or a dict that maps labels to them. A name may be
+            followed by its own command-line options, as in `"averaging --every 16"`. An object gets the comparison's
+            optimizer settings, unless it was created with a `rule`. Its learning rate is tuned in either case.
+        model: A function without arguments that builds the module, a module, or a model name. The function is called
+            with the global RNGs set to each seed. Only copies of the module are trained. Default: "mlp".
+        test: Test data, as in `fit`.
+        validation: Data on which learning rates are tuned. Default: `validation_fraction` of the training set.
+        loss: Loss function, as in `fit`.
         workers: Number of workers for each strategy.
         out: Output directory. Repeating a call with the same directory resumes it. Default: a new directory in `runs`.
-        **options: Any other option of `anabranch compare`, such as `epochs=5` or `cluster="ethernet-1g"`. With
+        progress: Whether to print progress.
+        **options: Any other option of `anabranch compare`, such as `epochs=5` or `cluster="ethernet-1g"`, and these
+            arguments of `fit`: `optimizer`, `scheduler`, `collate_fn`, `metrics`, `cache`, `steps_per_epoch`,
+            `class_weight` and `sample_weight`. Tuning scales all rates of an `optimizer` function by one factor. With
             `timing_only=True`, strategies are ranked by predicted run time, without training or writing results.
 
     Returns:
-        The ranking and a recommendation. Print it to see both.
+        The ranking and a recommendation. Print it to see both. Its `fit_arguments` method returns the winner.
 
     Raises:
         UsageError: An option is invalid, or `out` holds a different comparison.
@@ -172,39 +196,96 @@ def compare(
 
     Example:
         >>> import anabranch
-        >>> strategies = ["allreduce", "averaging"]
-        >>> result = anabranch.compare("digits", strategies, workers=4, timing_only=True)  # doctest: +SKIP
-        >>> sorted(row.strategy for row in result.ranking)  # doctest: +SKIP
-        ['allreduce', 'averaging', 'one process']
+        >>> from torch import nn
+        >>> strategies = ["allreduce", anabranch.strategies.DiLoCo(every=4)]
+        >>> result = anabranch.compare(
+        ...     "digits", strategies, model=lambda: nn.Linear(64, 10), epochs=1, timing_only=True, progress=False
+        ... )
+        >>> sorted(row.strategy for row in result.ranking)
+        ['DiLoCo(every=4)', 'allreduce', 'one process']
     """
-    settings = _convert_options(
-        {"strategies": strategies, "workers": workers, "out": out, **to_stored_options(options)}
+    if isinstance(data, nn.Module) or (callable(data) and not hasattr(data, "__getitem__")):
+        raise UsageError(
+            f"The first argument of compare is the data, but got {type(data).__name__}. Pass the model by keyword: "
+            "compare(data, strategies, model=...)."
+        )
+    entries = list(strategies.values()) if isinstance(strategies, Mapping) else strategies
+    entries = list(entries) if isinstance(entries, list | tuple) else [entries]
+    to_python = partial(_in_python, strategies=",".join(entry for entry in entries if isinstance(entry, str)))
+    arguments = _take_objects(options := to_stored_options(options) | {"test": test, "loss": loss})
+    settings = _convert_options({"workers": workers, "out": out, **options})
+    has_objects = (
+        bool(arguments)
+        or validation is not None
+        or not (isinstance(model, str | None) and _is_storable(data) and all(isinstance(x, str) for x in entries))
     )
-    to_python = partial(_in_python, strategies=settings.get("strategies", ""))
-    console, folder = Console(force_jupyter=False), Path(settings.get("out") or _default_folder())
+    settings |= {"model": model} if isinstance(model, str) else {}
+    console = Console(force_jupyter=False, quiet=not progress)
+    folder = None if settings.get("timing_only") else Path(settings.get("out") or _default_folder())
 
     def show_status(text: str) -> None:
         print_plain(console, to_python(text))
 
     try:
-        if settings.get("timing_only"):
-            with (
-                tempfile.TemporaryDirectory() as temporary,
-                staged_data_options(data, Path(temporary), Path(temporary, TERMS)) as data_options,
-                printing_status(show_status),
-            ):
-                return time_comparison(_make_arguments(data_options | settings))
-        with staged_data_options(data, folder, folder / TERMS) as data_options, printing_status(show_status):
-            study = run_comparison(_make_arguments(data_options | settings), folder, console)
+        with ExitStack() as stack:
+            stack.enter_context(printing_status(show_status))
+            objects = None
+            if has_objects:
+                arguments["data"] = os.fspath(data) if isinstance(data, os.PathLike) else data
+                model = _make_arguments(settings).model.model if model is None else model
+                objects = RunObjects(model, validation, arguments)
+                command = _make_object_arguments(objects.inputs, settings)
+            else:
+                store = folder or Path(stack.enter_context(tempfile.TemporaryDirectory()))
+                command = _make_arguments(stack.enter_context(staged_data_options(data, store, store / TERMS)) | settings)
+            return _compare(make_setup(command, folder, strategies, objects), folder, console)
     except AnabranchError as error:
-        resumes = isinstance(error, Interrupted) and not settings.get("timing_only")
         resume_hint = f"Stopped. Finished runs are kept. To resume, repeat the call with out={str(folder)!r}."
-        error.args = (resume_hint if resumes else to_python(error.in_python()),)
+        error.args = (resume_hint if isinstance(error, Interrupted) and folder else to_python(error.in_python()),)
         raise
-    with printing_status(show_status):
-        logger.info(f"Results are in {folder}")
-        write_html_report(folder)
-    return make_comparison(study, folder)
+
+
+def _compare(setup: Setup, folder: Path | None, console: Console) -> Comparison:
+    if folder is None:
+        return replace(time_comparison(setup), arguments=find_fit_arguments(setup, None))
+    study = run_comparison(setup, folder, console)
+    logger.info(f"Results are in {folder}")
+    write_html_report(folder)
+    result = make_comparison(study, folder)
+    rates = {name: outcome.rate for name, outcome in study.results.items()}
+    return replace(result, answer=_in_python(result.answer, ",".join(rates)), arguments=find_fit_arguments(setup, rates))
+
+
+def _take_objects(options: dict[str, Any]) -> dict[str, Any]:
+    """Remove the arguments that no command line can express from `options`, and return them as `FitInputs` fields."""
+    names = ["test", "loss", "scheduler", "collate_fn", "metrics", "cache", "steps_per_epoch"]
+    names += [name for name in ("optimizer", "class_weight", "sample_weight") if not isinstance(options.get(name), str)]
+    taken = {"weights" if name == "sample_weight" else name: options.pop(name, None) for name in names}
+    if not (taken.get("optimizer") is None or callable(taken["optimizer"])):
+        raise UsageError(
+            f"Unsupported optimizer type {type(taken['optimizer']).__name__}. Every run needs its own optimizer, so "
+            "pass a name, or a function such as lambda model: torch.optim.AdamW(model.parameters())."
+        )
+    return {name: value for name, value in taken.items() if value is not None and value is not False}
+
+
+def _is_storable(data: Any) -> bool:
+    """Return whether `data` is a name, a path, or arrays or a table that can be saved for other processes."""
+    if isinstance(data, tuple | list):
+        return len(data) == 2 and not isinstance(data[0], Mapping | tuple)
+    return isinstance(data, str | os.PathLike | pd.DataFrame | np.ndarray | torch.Tensor)
+
+
+def _make_object_arguments(inputs: FitInputs, settings: Mapping[str, Any]) -> CompareArguments:
+    """Return the options of a comparison whose runs use the Python objects `inputs`."""
+    described = {name: value for name, value in inputs.to_options().items() if value is not None}
+    # The runs take turns, so each may use all cores, as in `fit`.
+    command = _make_arguments({"threads": None, "batch_size": batch_size_of(inputs.data), **settings, **described})
+    # Reject what `fit` rejects. Its learning rate is the only one, but here it is the first of the search.
+    shared = {name: value for name, value in settings.items() if name in GROUP_OF and name not in PER_RUN_OPTIONS}
+    with using_python_option_names():
+        build_fit_config(inputs, defaultdict(lambda: None, {"target": None} | shared))
+    return command
 
 
 def _default_folder() -> Path:
@@ -246,7 +327,7 @@ def _make_arguments(settings: Mapping[str, Any]) -> CompareArguments:
     sources = [f"--{name}={settings[name]}" for name in ("preset", "config", "model", "target") if name in settings]
     start = parse(sources, "anabranch compare", "", CompareArguments, default_config())
     changed = start.with_options(**{name: value for name, value in settings.items() if name not in _COMPARE_OPTIONS})
-    return dataclasses.replace(changed, **{name: value for name, value in settings.items() if name in _COMPARE_OPTIONS})
+    return replace(changed, **{name: value for name, value in settings.items() if name in _COMPARE_OPTIONS})
 
 
 def _in_python(message: str, strategies: str) -> str:

@@ -2,11 +2,13 @@
 
 import dataclasses
 import io
+import math
 from contextlib import redirect_stderr
 from typing import Annotated
 
 import tyro
 
+from anabranch.api.inputs import FitInputs
 from anabranch.errors import UsageError, unknown_name
 from anabranch.experiments.cell import Cell
 from anabranch.experiments.comparison.terms import (
@@ -14,13 +16,17 @@ from anabranch.experiments.comparison.terms import (
     Equal,
     check_candidate_options,
 )
-from anabranch.training.config.arguments import Arguments, SimulateArguments, as_config, parse
+from anabranch.training.config.arguments import Arguments, SimulateArguments, as_config, find_custom_flags, parse
 from anabranch.training.config.schema import GROUP_OF, Config
+from anabranch.utils import gpus
+from anabranch.utils.fields import DefaultInt
 from anabranch.utils.launch import find_mpirun
 from anabranch.utils.launch_info import count_mpi_ranks
 from anabranch.utils.option_names import STANDARD_NAMES
 
 STRATEGIES = "allreduce,averaging,downpour,easgd"
+SYNCHRONOUS_STRATEGIES = "allreduce,averaging,diloco"
+"""The default strategies for training by steps or with a torch optimizer, which asynchronous strategies reject."""
 WORKERS = 4
 
 
@@ -44,6 +50,9 @@ class CompareArguments(Arguments):
     target_error: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = None
     """Test error to reach, as a fraction (0.05 is 5%).
     Default: 1.1 times the final error of one process with its worst seed."""
+    target_loss: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = None
+    """Test loss to reach. With it, classifiers are ranked by their loss too.
+    Default: slightly above the final loss of one process with its worst seed."""
     timing_only: bool = False
     """Rank by predicted run time only. Nothing is trained or tuned, and no files are written."""
     jobs: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
@@ -57,7 +66,7 @@ def default_config() -> Config:
     """
     config = Config()
     return config.with_options(
-        validation_fraction=0.1, model="mlp", workers=WORKERS, world="simulated", threads=1, epochs=10
+        validation_fraction=0.1, model="mlp", workers=WORKERS, world="simulated", threads=1, epochs=DefaultInt(10)
     )
 
 
@@ -82,6 +91,15 @@ def check_options(options: CompareArguments) -> None:
         raise UsageError(f"--jobs must be at least 1, got {options.jobs}.")
     if target is not None and not 0 < target < 1:
         raise UsageError(f"--target-error must be a fraction between 0 and 1, got {target}. Write 0.05 for 5%.")
+    if options.target_loss is not None and target is not None:
+        raise UsageError("--target-loss cannot be combined with --target-error. Remove one of them.")
+    if options.target_loss is not None and not math.isfinite(options.target_loss):
+        raise UsageError(f"--target-loss must be a finite number, got {options.target_loss}.")
+    if options.training.max_steps is not None and options.training.batch_size is None:
+        raise UsageError(
+            "--max-steps needs --batch-size in a comparison, because the default batch size depends on the strategy "
+            "and all strategies must train on the same number of examples. Set --batch-size."
+        )
     if world not in ("simulated", "mpi"):
         raise UsageError(
             f"anabranch compare does not support --backend {world}. Use --backend simulated or --backend mpi."
@@ -112,11 +130,35 @@ def check_options(options: CompareArguments) -> None:
         find_mpirun()
 
 
+def check_object_options(options: CompareArguments, inputs: FitInputs) -> None:
+    """Reject the options that do not work with the Python objects `inputs`, whose runs execute in this process."""
+    if options.parallel.world == "mpi" or (options.jobs or 1) > 1:
+        option = "--backend mpi" if options.parallel.world == "mpi" else f"--jobs {options.jobs}"
+        raise UsageError(
+            f"{option} cannot be combined with Python objects such as a module, a loss or a strategy object, because "
+            "they cannot be passed to other processes. Remove it, or pass only names, such as 'module:function'."
+        )
+    if options.training.device != "cpu" and inputs.module is not None and gpus.count():
+        raise UsageError("Your own module cannot be compared on a GPU, because it is timed on the CPU. Remove --device.")
+    if options.run.track or options.run.tensorboard != Config().run.tensorboard:
+        raise UsageError("Runs with Python objects keep no logs. Remove --track and --tensorboard.")
+    if inputs.scheduler is not None and options.equal == "time":
+        raise UsageError(
+            "--equal time cannot be combined with a scheduler, whose length is fixed. Remove one of them."
+        )
+    if inputs.scheduler is not None and options.training.batch_size is None:
+        raise UsageError(
+            "A scheduler needs --batch-size in a comparison, because the default batch size, and with it the number of "
+            "steps, depends on the strategy. Set --batch-size."
+        )
+
+
 def check_timing_options(options: CompareArguments) -> None:
     """Reject options that cannot be combined with `--timing-only`."""
     for is_set, option, reason in (
         (options.parallel.world == "mpi", "--backend mpi", "always simulates"),
         (options.target_error is not None, "--target-error", "measures no errors"),
+        (options.target_loss is not None, "--target-loss", "measures no losses"),
         (options.equal == "time", "--equal time", "uses the same epochs for all strategies"),
         (bool(options.run.out), "--out", "writes no files"),
     ):
@@ -131,6 +173,7 @@ def with_likelihood_ranking(options: CompareArguments) -> CompareArguments:
     """
     for is_set, option in (
         (options.target_error is not None, "--target-error"),
+        (options.target_loss is not None, "--target-loss"),
         (options.training.pretraining != "contrastive", "--pretraining"),
         (options.parallel.split != 1, "--model-parallel"),
     ):
@@ -155,7 +198,9 @@ def parse_run_config(candidate: Candidate, cell: Cell) -> Config:
         with redirect_stderr(io.StringIO()):  # tyro's error would refer to a command that the user never typed.
             return as_config(parse(arguments, f"anabranch {command}", "", kind))
     except SystemExit:
-        known = [name.replace("_", "-") for name in {*GROUP_OF, *STANDARD_NAMES.values()}]
+        custom = find_custom_flags(candidate.strategy) if candidate.user_strategy is None else {}
+        names = {*GROUP_OF, *STANDARD_NAMES.values(), *custom} - {"custom_options"}
+        known = [name.replace("_", "-") for name in names]
         for argument in candidate.options:
             name = argument[2:].partition("=")[0].replace("_", "-").removeprefix("no-")
             if argument.startswith("--") and name not in known:

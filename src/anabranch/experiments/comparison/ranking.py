@@ -10,11 +10,11 @@ import numpy as np
 from scipy import special
 
 from anabranch.experiments.comparison.curves import LearningCurve
-from anabranch.experiments.comparison.terms import BASELINE_NAME, Candidate
-from anabranch.training.measure import ERROR, Measure
+from anabranch.experiments.comparison.terms import Candidate
+from anabranch.training.measure import ERROR, LOSS, Measure
 
 CONFIDENCE = 0.95
-_SINGLE_SEED = "Significance cannot be tested with a single seed."
+_MAX_SEEDS = 50  # A difference that needs more seeds is too small to matter.
 
 Name = TypeVar("Name", bound=Hashable)
 
@@ -154,6 +154,12 @@ class Result:
         """The final error of each run."""
         return tuple(run.final for run in self.runs)
 
+    @property
+    def metrics(self) -> dict[str, Interval]:
+        """The mean over the seeds of each of the user's metrics that every run has measured."""
+        values = {name: [x for run in self.runs if (x := run.metrics.get(name)) is not None] for name in self.runs[0].metrics}
+        return {name: confidence_interval(known) for name, known in values.items() if len(known) == len(self.runs)}
+
     def errors_at(self, seconds: float) -> tuple[float, ...] | None:
         """Return each run's error after `seconds`, or None if any run had not finished an epoch by then."""
         errors = [run.error_at(seconds) for run in self.runs]
@@ -162,14 +168,14 @@ class Result:
 
 @dataclass(frozen=True)
 class Place:
-    """A strategy's position in the ranking. Strategies that do not differ significantly share a position.
+    """A strategy's position in the ranking. Strategies that the runs do not separate share a position.
 
     Attributes:
-        number: Position, which is 1 for every candidate that no other beats significantly.
+        number: Position, which is 1 for every candidate that no other beats.
         result: Runs of the candidate.
         seconds: Time to reach the target error, or None if any run did not reach it.
         error: Final error.
-        beats: Names of the candidates that are significantly worse.
+        beats: Names of the candidates that are significantly worse, or far slower with every seed.
     """
 
     number: int
@@ -193,6 +199,10 @@ def default_target(baseline: Result, *, legacy: bool = False) -> float:
     the worst, which preserves the target of comparisons that were started with `--defaults plain` or by old releases.
     """
     error = confidence_interval(baseline.errors).mean if legacy else max(baseline.errors)
+    if baseline.measure is LOSS:
+        # Fine-tuning may lower a loss by only a few percent, so that the untrained model would meet the usual target.
+        first = max(run.errors[0] if run.errors else run.final for run in baseline.runs)
+        return error + LOSS.slack * min(abs(error), max(0.0, first - error))
     return (1 + math.copysign(baseline.measure.slack, error)) * error
 
 
@@ -200,18 +210,20 @@ def rank_candidates(results: Sequence[Result], target: float) -> list[Place]:
     """Rank the compared strategies by their time to reach the `target` error.
 
     Candidates that miss the target with any seed come last, ordered by final error. Log-likelihoods are ranked by their
-    final value only. Candidates that do not differ significantly share a place and are ordered by cost. The probability
-    that equally good candidates get different places is 5%, regardless of their number.
+    final value only. Candidates that do not differ significantly share a place and are ordered by cost, unless
+    `is_far_ahead` separates them. The probability that the tests give equally good candidates different places is 5%,
+    regardless of their number.
     """
     ordered = {
         candidate.candidate.name: candidate
-        for candidate in sorted(results, key=lambda candidate: _make_sort_key(candidate, target))
+        for candidate in sorted(results, key=lambda candidate: make_sort_key(candidate, target))
     }
     leads = {
-        (candidate, other): _compute_lead(ordered[candidate], ordered[other], target)
+        (candidate, other): compute_lead(ordered[candidate], ordered[other], target)
         for candidate, other in combinations(ordered, 2)
     }
-    beaten, places, levels = _find_significant_wins(leads), list[Place](), dict[str, int]()
+    beaten, places, levels = find_significant_wins(leads), list[Place](), dict[str, int]()
+    beaten |= {(first, second) for first, second in leads if is_far_ahead(ordered[first], ordered[second], target)}
     for name in ordered:
         levels[name] = 1 + max((levels[better] for better, worse in beaten if worse == name), default=-1)
     for name, result in ordered.items():
@@ -223,17 +235,46 @@ def rank_candidates(results: Sequence[Result], target: float) -> list[Place]:
     return sorted(places, key=lambda place: (place.number, place.result.cost))
 
 
-def _find_significant_wins(leads: Mapping[tuple[str, str], Interval]) -> set[tuple[str, str]]:
+def get_decisive_factor(seeds: int) -> float:
+    """Return the ratio of times that separates two strategies without a test, if it holds for all `seeds` seeds."""
+    return max(3.0, math.pow(16, 1 / seeds))
+
+
+def is_far_ahead(first: Result, second: Result, target: float) -> bool:
+    """Return whether, with every seed, `first` reached the `target` and `second` did so far later or never.
+
+    A t-test on one or two seeds can hardly find any difference, however large.
+    """
+    if not first.measure.raced or (times := first.times_to(target)) is None:
+        return False
+    factor, others = get_decisive_factor(len(times)), [run.seconds_to(target) for run in second.runs]
+    return all(other is None or other >= factor * seconds for seconds, other in zip(times, others, strict=True))
+
+
+def count_seeds_needed(lead: Interval, seeds: int, tests: int) -> int | None:
+    """Return how many seeds would make `lead` significant in a family of `tests` tests, or None if far too many.
+
+    `lead` was measured with `seeds` seeds. Its mean and standard deviation are assumed to stay the same.
+    """
+    if not (lead.half_width and math.isfinite(lead.mean)):
+        return None
+    std = lead.half_width / float(special.stdtrit(seeds - 1, (1 + CONFIDENCE) / 2)) * math.sqrt(seeds)
+    quantile = 1 - (1 - CONFIDENCE) / tests / 2
+    counts = range(seeds + 1, max(_MAX_SEEDS, 2 * seeds) + 1)
+    return next((n for n in counts if abs(lead.mean) * math.sqrt(n) > std * special.stdtrit(n - 1, quantile)), None)
+
+
+def find_significant_wins(leads: Mapping[tuple[str, str], Interval]) -> set[tuple[str, str]]:
     """Return the (winner, loser) pairs of strategies that differ significantly, corrected for multiple comparisons."""
     return {pair for pair in find_significant(leads) if leads[pair].mean > 0}
 
 
 def differ_significantly(first: Result, second: Result, target: float) -> bool:
     """Return whether the results of two strategies differ significantly, without a multiple-comparison correction."""
-    return _compute_lead(first, second, target).excludes_zero
+    return compute_lead(first, second, target).excludes_zero
 
 
-def _compute_lead(first: Result, second: Result, target: float) -> Interval:
+def compute_lead(first: Result, second: Result, target: float) -> Interval:
     """Return a confidence interval for how much better the strategy `first` is than `second`.
 
     The strategies are compared by time to `target` if both reach it, and otherwise by final error.
@@ -243,10 +284,10 @@ def _compute_lead(first: Result, second: Result, target: float) -> Interval:
         return paired_ratio(
             others, times, min_std=math.hypot(first.time_resolution_std(target), second.time_resolution_std(target))
         )
-    return _compare_errors(first, first.errors, second, second.errors)
+    return compare_errors(first, first.errors, second, second.errors)
 
 
-def _compare_errors(
+def compare_errors(
     first: Result, first_errors: Sequence[float], second: Result, second_errors: Sequence[float]
 ) -> Interval:
     if math.inf in (*first_errors, *second_errors):  # A candidate that never diverges beats one that does.
@@ -268,148 +309,7 @@ def speed_up(result: Result, baseline: Result, target: float) -> float | None:
     return None if times is None or baseline_times is None else math.exp(paired_ratio(baseline_times, times).mean)
 
 
-def format_verdict(places: Sequence[Place], target: float) -> str:
-    """Summarize the ranking in a few sentences that name the best strategy, if there is one."""
-    first = [place for place in places if place.number == 1]
-    reached = [place for place in first if place.seconds is not None]
-    baseline = next(place for place in places if place.name == BASELINE_NAME)
-    if not baseline.result.measure.raced:
-        return _describe_final_values(first, baseline, target) + _describe_unreliable(places)
-    goal = f"{baseline.result.measure.format_error(target)} test {baseline.result.measure.name}"
-    if not reached:
-        return f"No candidate reached {goal} with every seed. Increase --target-error or --epochs."
-    if len(baseline.result.runs) == 1:
-        leader = min(reached, key=lambda place: _make_sort_key(place.result, target))
-        return f"{_as_subject(leader.name)} reached {goal} first. {_SINGLE_SEED}"
-    if baseline in first:
-        return _describe_no_winner(first, baseline, goal)
-    faster = [place for place in places if BASELINE_NAME in place.beats]
-    if any(place not in faster for place in first):
-        return _describe_noisy_leaders(first, faster, baseline, target)
-    names, gain = [place.name for place in reached], speed_up(reached[0].result, baseline.result, target)
-    speed = f"with a {gain:.2g}x speed-up over one process" if gain else "while one process did not always reach it"
-    ties = _describe_ties([place.name for place in first if place not in reached], names[0])
-    if len(names) == 1:
-        return f"{names[0]} reached {goal} first, {speed}.{ties}"
-    return (
-        f"{_join_names(names)} tied for first place, with no significant difference between them. "
-        f"{names[0]} reached {goal} {speed}.{ties}"
-    )
-
-
-def _describe_final_values(first: Sequence[Place], baseline: Place, target: float) -> str:
-    """Return sentences that report which strategy had the best final test metric.
-
-    They also name the fastest of the top-ranked strategies, if it was faster than one process.
-    """
-    best, measure = min(first, key=lambda place: place.error.mean), baseline.result.measure
-    bound = "at least " if any(run.estimate and run.estimate.bound for run in best.result.runs) else ""
-    summary = (
-        f"{_as_subject(best.name)} had the best final test {measure.name}: "
-        f"{bound}{measure.format_error(best.error.mean)}."
-    )
-    if len(baseline.result.runs) == 1:
-        return f"{summary} {_SINGLE_SEED}"
-    summary += _describe_ties([place.name for place in first if place is not best], best.name)
-    gain, name = max((speed_up(place.result, baseline.result, target) or 0.0, place.name) for place in first)
-    fastest = f"{name} reached {measure.format_error(target)} with a {gain:.2f}x speed-up over one process."
-    return f"{summary} {fastest}" if gain > 1 else summary
-
-
-def _describe_unreliable(places: Sequence[Place]) -> str:
-    names = [place.name for place in places if place.result.is_unreliable]
-    return f" Do not rely on this ranking: the estimates for {_join_names(names)} are unreliable." if names else ""
-
-
-def _describe_no_winner(first: Sequence[Place], baseline: Place, goal: str) -> str:
-    """Return the summary text for a comparison in which no strategy significantly beat single-process training."""
-    ties = _describe_ties([place.name for place in first if place is not baseline], BASELINE_NAME)
-    if baseline.seconds is not None:
-        return f"No strategy reached {goal} significantly faster than one process.{ties}"
-    return (
-        f"Inconclusive: one process did not reach {goal} with every seed, and no strategy had a significantly lower "
-        f"final error.{ties} Increase --target-error or --epochs."
-    )
-
-
-def _describe_ties(names: Sequence[str], reference: str) -> str:
-    """Return a sentence saying that the strategies `names` did not differ significantly from `reference`.
-
-    The sentence has a leading space. Return an empty string if `names` is empty.
-    """
-    return f" {_as_subject(_join_names(names))} did not differ significantly from {reference}." if names else ""
-
-
-def _describe_noisy_leaders(first: Sequence[Place], faster: Sequence[Place], baseline: Place, target: float) -> str:
-    """Summarize a comparison in which a lower-ranked strategy beat the baseline but a top-ranked one did not.
-
-    This happens when the top-ranked strategy's results are too noisy to differ significantly from the single-process
-    baseline.
-    """
-    winners = []
-    for place in faster:
-        gain = speed_up(place.result, baseline.result, target)
-        winners.append(f"{place.name} ({gain:.2g}x speed-up)" if gain else place.name)
-    undecided = _join_names([place.name for place in first if place not in faster])
-    return (
-        f"{_join_names(winners)} reached {100 * target:.2f}% test error significantly faster than one process. "
-        f"{undecided} ranked in first place, but did not differ significantly from one process."
-    )
-
-
-def _join_names(names: Sequence[str]) -> str:
-    """Join names as "a, b and c"."""
-    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)
-
-
-def _as_subject(text: str) -> str:
-    """Capitalize `text` for the start of a sentence, unless it begins with a strategy name.
-
-    Only the baseline's name, "one process", is capitalized.
-    """
-    return text[0].upper() + text[1:] if text.startswith(BASELINE_NAME) else text
-
-
-def format_recommendation(places: Sequence[Place], target: float, seconds: float) -> str:
-    """Return the text that recommends a strategy, based on the ranking `places`.
-
-    It may end with an addition that names the best strategy under a time limit of `seconds`.
-
-    The addition is made only if one process ranks first or no candidate reaches the target.
-    """
-    summary = format_verdict(places, target)
-    if not places[0].result.measure.raced:
-        return summary
-    time_limited = describe_best_within_time([place.result for place in places], seconds)
-    first = [place.name for place in places if place.number == 1]
-    none_reached = all(place.seconds is None for place in places)
-    return f"{summary} {time_limited}" if time_limited and (BASELINE_NAME in first or none_reached) else summary
-
-
-def describe_best_within_time(results: Sequence[Result], seconds: float) -> str | None:
-    """Return a sentence naming the strategy with the lowest error after `seconds`.
-
-    Return None unless that strategy is significantly better than one process.
-    """
-    known = {result.candidate.name: (result, errors) for result in results if (errors := result.errors_at(seconds))}
-    means = {name: confidence_interval(errors).mean for name, (_, errors) in known.items()}
-    best, *others = sorted(known, key=means.__getitem__) or [BASELINE_NAME]
-    beaten = _find_significant_wins(
-        {pair: _compare_errors(*known[pair[0]], *known[pair[1]]) for pair in combinations([best, *others], 2)}
-    )
-    if (best, BASELINE_NAME) not in beaten:
-        return None
-    measure = results[0].measure
-    best_error, baseline_error = (
-        f"{measure.format_error(means[best])} test {measure.name}",
-        measure.format_error(means[BASELINE_NAME]),
-    )
-    ties = _describe_ties([name for name in known if name in others and (best, name) not in beaten], best)
-    limit = f"With a time limit of {seconds:.3g} s"
-    return f"{limit}, {best} is best: {best_error}, against {baseline_error} for one process.{ties}"
-
-
-def _make_sort_key(result: Result, target: float) -> tuple[bool, float, str]:
+def make_sort_key(result: Result, target: float) -> tuple[bool, float, str]:
     times = result.times_to(target) if result.measure.raced else None
     mean = confidence_interval(result.errors if times is None else [math.log(time) for time in times]).mean
     return times is None, mean, result.candidate.name

@@ -1,16 +1,19 @@
 """The result that `anabranch.compare` returns, and the ranking of timing-only comparisons."""
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
+from typing import Any
 
-from anabranch.experiments.comparison.ranking import Place, format_recommendation, speed_up
+from anabranch.errors import unknown_name
+from anabranch.experiments.comparison.ranking import Place, speed_up
+from anabranch.experiments.comparison.verdict import format_recommendation
 from anabranch.experiments.comparison.study import Study
 from anabranch.experiments.comparison.tables import ResultTable, format_plain_text, make_result_tables
 from anabranch.experiments.comparison.terms import BASELINE_NAME
 from anabranch.simulation.sweep import FINISHED, Row
-from anabranch.training.measure import ERROR
+from anabranch.training.measure import ERROR, LIKELIHOOD, LOSS
 from anabranch.utils.formatting import format_duration, format_three_digits
 
 
@@ -19,8 +22,8 @@ class Standing:
     """One row of a comparison's ranking. Values are means over the seeds, or None if they are not available.
 
     Attributes:
-        strategy: Strategy name and options as they were passed, or "one process" for the baseline.
-        place: Position in the ranking, from 1. Strategies that do not differ significantly share a place.
+        strategy: Label of the strategy, or else its name and options as they were passed, or "one process" for the baseline.
+        place: Position in the ranking, from 1. Strategies that the runs do not separate share a place.
         seconds: Duration of a full run.
         speed_up: Speed-up over one process in reaching the target error. With `timing_only`, speed-up of a full run.
         seconds_to_target: Time to reach the target error, or None unless every seed reached it.
@@ -29,6 +32,8 @@ class Standing:
         log_likelihood: Final log-likelihood per test example in nats, if log-likelihoods are compared. It is -∞ if a
             run diverged.
         quotable: Stored name of `reliable`.
+        test_loss: Final test loss, if losses are compared.
+        metrics: Final values of the `metrics` that were passed to `compare`.
     """
 
     strategy: str
@@ -40,12 +45,14 @@ class Standing:
     learning_rate: float | None = None
     log_likelihood: float | None = None
     quotable: bool | None = None
+    test_loss: float | None = None
+    metrics: Mapping[str, float] = field(default_factory=dict, hash=False)
 
     @property
     def reliable(self) -> bool | None:
         """Whether this strategy's log-likelihood estimates are all reliable.
 
-        It is None if the comparison ranks by error rate.
+        It is None if the comparison ranks by error rate or loss.
         """
         return self.quotable
 
@@ -59,12 +66,25 @@ class Comparison:
         answer: Recommendation of which strategy to use, in a few sentences.
         folder: Directory with all results, charts and runs. None with `timing_only`.
         table: Ranking as a text table, with confidence intervals.
+        arguments: The result of `fit_arguments` for each strategy.
     """
 
     ranking: list[Standing]
     answer: str
     folder: Path | None
     table: str
+    arguments: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, compare=False)
+
+    def fit_arguments(self, strategy: str | None = None) -> dict[str, Any]:
+        """Return the keyword arguments with which `fit` trains as `strategy` did, which defaults to the first ranked.
+
+        They are the strategy, the number of workers, the batch size and the optimizer settings with the tuned learning
+        rate. Add the model, the data and the length: `fit(model, data, epochs=10, **result.fit_arguments())`.
+        """
+        name = self.ranking[0].strategy if strategy is None else strategy
+        if name not in self.arguments:
+            raise unknown_name("strategy", name, self.arguments)
+        return dict(self.arguments[name])
 
     def __repr__(self) -> str:
         location = [f"Results are in {self.folder}"] if self.folder else []
@@ -83,7 +103,7 @@ def make_comparison(study: Study, folder: Path) -> Comparison:
 
 
 def _make_standing(place: Place, study: Study) -> Standing:
-    result, by_error = place.result, study.terms.measure is ERROR
+    result, measure = place.result, study.terms.measure
     durations = [run.total_seconds for run in result.runs if not run.diverged]
     return Standing(
         strategy=place.name,
@@ -91,9 +111,11 @@ def _make_standing(place: Place, study: Study) -> Standing:
         seconds=fmean(durations) if durations else None,
         speed_up=speed_up(result, study.results[BASELINE_NAME], study.target),
         seconds_to_target=None if place.seconds is None else place.seconds.mean,
-        test_error=place.error.mean if by_error else None,
-        log_likelihood=None if by_error else -place.error.mean,
-        quotable=None if by_error else not result.is_unreliable,
+        test_error=place.error.mean if measure is ERROR else None,
+        test_loss=place.error.mean if measure is LOSS else None,
+        metrics={name: value.mean for name, value in result.metrics.items()},
+        log_likelihood=-place.error.mean if measure is LIKELIHOOD else None,
+        quotable=not result.is_unreliable if measure is LIKELIHOOD else None,
         learning_rate=result.rate if result.candidate.tuned else None,
     )
 

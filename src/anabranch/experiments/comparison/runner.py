@@ -20,11 +20,13 @@ from anabranch.experiments.comparison.options import (
     parse_run_config,
     with_likelihood_ranking,
 )
+from anabranch.experiments.comparison.objects import run_in_process, train_in_process
+from anabranch.experiments.comparison.setup import TERMS, Setup, read_terms
 from anabranch.experiments.comparison.result import Comparison, rank_by_predicted_time
-from anabranch.experiments.comparison.study import Study, run_study
+from anabranch.experiments.comparison.study import Study, get_first_rate, run_study
 from anabranch.experiments.comparison.tables import ResultTable, make_progress_table
 from anabranch.experiments.comparison.terms import (
-    ComparisonSettings,
+    ADDED_TERMS, ComparisonRun, ComparisonSettings,
     make_final_run,
     make_tuning_run,
     parse_candidates,
@@ -55,7 +57,6 @@ from anabranch.utils.signals import StopFlag
 from anabranch.utils.status import hiding_status, logger
 from anabranch.utils.toml import dump_dataclass
 
-TERMS = "terms.json"
 _SETTING_LABELS = {
     "contenders": "strategies or workers",
     "world": "backend",
@@ -64,34 +65,40 @@ _SETTING_LABELS = {
     "validation": "validation fraction",
     "finetuning": "fine-tuning epochs",
     "steps": "defaults",
+    "max_steps": "steps",
+    "by_loss": "ranking by loss or error",
+    "first_rates": "learning rate",
 }
 """Names that error messages use for the keys of `terms.json`."""
 
 
-def run_comparison(options: CompareArguments, folder: Path, console: Console) -> Study:
+def run_comparison(setup: Setup, folder: Path, console: Console) -> Study:
     """Run or resume the comparison in `folder`, and write its results. Progress is shown on `console`."""
-    RunDirectory(folder).check_no_run()
-    terms, config = _make_terms(options, folder)
-    dataset = load_data(config)
-    if config.model.description.kind == "dbn" and not (terms.finetuning and dataset.outputs):
-        terms, _ = _make_terms(with_likelihood_ranking(options), folder)
-    _check_candidates(terms, dataset)
-    terms, extra_arguments = _reconcile_terms(terms, folder)
+    options = setup.options
+    terms, extra_arguments = _reconcile_terms(setup.terms, folder)
     _log_plan(terms)
     _warn_of_unused_network(options)
     jobs, planned, flag = options.jobs or count_usable_cores(), _estimate_costs(terms), StopFlag()
     course = ExperimentProgress(console, sample=len(terms.candidates))
     submitted: list[Cell] = []
 
-    def run(cells: Sequence[Cell]) -> Mapping[str, Outcome]:
+    def train(cell: ComparisonRun) -> Outcome:
+        with setup.open_run(cell, trains=True) as resolved:
+            stage = make_simulation_context(resolved, load_cluster(options.cluster), options.tasks_per_node)
+            return train_in_process(resolved, stage, flag)
+
+    def run(cells: Sequence[ComparisonRun]) -> Mapping[str, Outcome]:
         submitted.extend(cells)
         remaining = len(planned) - len(submitted)
         course.expect(remaining, remaining * sum(planned) / len(planned))
+        if setup.objects:
+            return run_in_process(cells, folder / "cells", course, train)
         return Runner(folder / "cells", jobs, course, flag, extra_arguments).run(cells)
 
     try:
         with flag.listening(announce=False):
-            study = run_study(terms, options.target_error, run)
+            target = options.target_loss if terms.by_loss else options.target_error
+            study = dataclasses.replace(run_study(terms, target, run), subject=setup.subject)
     except Interrupted as error:
         if outcomes := {cell.name: done for cell in submitted if (done := load_outcome(cell, folder / "cells"))}:
             console.print(to_terminal_table(make_progress_table(terms.candidates, outcomes, terms.measure)))
@@ -102,83 +109,32 @@ def run_comparison(options: CompareArguments, folder: Path, console: Console) ->
     return study
 
 
-def time_comparison(options: CompareArguments) -> Comparison:
+def time_comparison(setup: Setup) -> Comparison:
     """Rank the strategies by the simulated duration of a full run, without training them."""
-    check_timing_options(options)
-    terms, config = _make_terms(options, None)
-    dataset, cluster = load_data(config.with_options(validation_fraction=0.0)), load_cluster(options.cluster)
-    rows: dict[str, Row] = {}
-    stages = {}
-    for candidate in terms.candidates:
-        candidate_config = parse_run_config(candidate, make_final_run(terms, candidate, terms.rate, 0, 1.0))
-        candidate_config = candidate_config.with_options(world="simulated", rules=terms.rules, steps=terms.steps)
-        check_before_launch(candidate_config)
-        with hiding_status():
-            run = resolve(candidate_config, dataset, 1)
-        if any(phase and phase.capabilities.minimises for phase in (run.training, run.finetuning)):
-            rows[candidate.name] = {"outcome": "the duration of a line search depends on the training results"}
-        else:
-            stages[candidate.name] = run, make_simulation_context(run, cluster, options.tasks_per_node)
-    logger.info(f"Timing {format_count(terms.epochs, 'epoch')} on {options.parallel.workers} workers of {cluster.name}")
+    options, terms, cluster = setup.options, setup.terms, load_cluster(setup.options.cluster)
+    cells = [make_final_run(terms, one, get_first_rate(terms, one), 0, 1.0) for one in terms.candidates]
+    logger.info(f"Timing {terms.length} on {options.parallel.workers} workers of {cluster.name}")
     _warn_of_unused_network(options)
-    if missing := describe_unmodeled_costs(run, cluster):
-        logger.info(missing)
-    pace = DurationEstimator(len(stages), logger.info)
+    rows: dict[str, Row] = {}
+    pace = DurationEstimator(len(cells), logger.info)
     try:
-        for name, (run, stage) in stages.items():
-            with hiding_status():
-                rows[name] = run_timing_only(run, stage, traced=False, progress=False).row
+        for cell in cells:
+            with hiding_status(), setup.open_run(cell) as run:
+                missing = describe_unmodeled_costs(run, cluster)
+                if any(phase and phase.capabilities.minimises for phase in (run.training, run.finetuning)):
+                    row: Row = {"outcome": "the duration of a line search depends on the training results"}
+                else:
+                    stage = make_simulation_context(run, cluster, options.tasks_per_node)
+                    row = run_timing_only(run, stage, traced=False, progress=False).row
+            rows[cell.candidate.name] = row
+            if missing and cell is cells[-1]:
+                logger.info(missing)
             pace.record_run()
     except (Interrupted, KeyboardInterrupt):
         for line in rank_by_predicted_time(rows).table.splitlines() if rows else ():
             logger.info(line)
         raise
     return rank_by_predicted_time(rows)
-
-
-def _make_terms(options: CompareArguments, folder: Path | None) -> tuple[ComparisonSettings, Config]:
-    """Build a comparison's `ComparisonSettings` and shared training `Config` from the user's options."""
-    check_options(options)
-    world, stored = options.parallel.world, _read_terms(folder) if folder else None
-    inherited = {"rules": CURRENT_RULES, "steps": "suited", "dtype": "auto"}
-    if stored:
-        arguments = stored["options"]
-        inherited = stored | {
-            "dtype": arguments[arguments.index("--dtype") + 1] if "--dtype" in arguments else Config().training.dtype
-        }
-    config = as_config(inherit_settings(options, inherited, ["steps", "dtype"]))
-    config = apply_tables(
-        config, {"run": {"rules": inherited["rules"]}}, str((folder or Path()) / TERMS)
-    )  # Validates it.
-    precision = resolve_cpu_precision(config.training.dtype)
-    terms = ComparisonSettings(
-        candidates=parse_candidates(options.strategies, options.parallel.workers),
-        world="mpi" if world == "mpi" else "simulated",
-        place=() if world == "mpi" else _get_placement_arguments(options),
-        options=to_shared_arguments(config.with_options(dtype=precision)),
-        epochs=config.training.epochs,
-        rate=config.training.learning_rate,
-        budget=options.budget,
-        validation=config.data.validation_fraction,
-        seeds=options.seeds,
-        equal=options.equal,
-        finetuning=config.finetuning.finetune_epochs if config.model.description.kind == "dbn" else None,
-        cluster={} if world == "mpi" else dump_dataclass(load_cluster(options.cluster)),
-        rules=config.run.rules,
-        steps=config.training.steps,
-    )
-    return terms, config
-
-
-def _check_candidates(terms: ComparisonSettings, dataset: Dataset) -> None:
-    """Validate the settings of every compared strategy up front, so that a mistake does not surface hours later."""
-    if terms.measure is ERROR and not dataset.classes:
-        raise UsageError(
-            f"Cannot compare test errors, because {dataset.name} has no class labels. Use a classification dataset, "
-            "or compare log-likelihoods with --model dbn --finetune-epochs 0."
-        )
-    for candidate in terms.candidates:
-        resolve(parse_run_config(candidate, make_tuning_run(terms, candidate, terms.rate)), dataset, 1)
 
 
 def _reconcile_terms(terms: ComparisonSettings, folder: Path) -> tuple[ComparisonSettings, list[str]]:
@@ -191,7 +147,7 @@ def _reconcile_terms(terms: ComparisonSettings, folder: Path) -> tuple[Compariso
     make_folder(folder)
     extra_arguments = ["--rules", str(terms.rules)] if terms.rules != RunOptions.rules else []
     extra_arguments += ["--steps", terms.steps] if terms.steps != Config().training.steps else []
-    stored = _read_terms(folder)
+    stored = read_terms(folder)
     if stored and (moved := _find_moved_data(stored["options"], terms.options, folder)):
         extra_arguments += ["--data", moved]
         terms = dataclasses.replace(terms, options=tuple(stored["options"]))
@@ -204,8 +160,14 @@ def _reconcile_terms(terms: ComparisonSettings, folder: Path) -> tuple[Compariso
                 return True
         return bool(old == new)
 
-    if stored and (changed := find_changed_settings(stored, content, {"cluster": is_same_cluster})):
-        labels = ", ".join(_SETTING_LABELS.get(name, name) for name in changed)
+    # The number of seeds may change, because no run depends on it.
+    compared = {name: content.get(name) for name in (*content, *ADDED_TERMS) if name not in ("seeds", "format")}
+    if stored and (changed := find_changed_settings(stored, compared, {"cluster": is_same_cluster})):
+        if "objects" in changed:
+            before, now = stored.get("objects", {}), terms.objects
+            changed.remove("objects")
+            changed += [name for name in {**before, **now} if before.get(name) != now.get(name)]
+        labels = ", ".join(dict.fromkeys(_SETTING_LABELS.get(name, name) for name in changed))
         raise UsageError(
             f"{folder} holds a comparison with different settings ({labels}). Use the same options to resume it, or "
             "choose another --out."
@@ -231,23 +193,6 @@ def _find_moved_data(before: Sequence[str], now: Sequence[str], folder: Path) ->
     with hiding_status():
         check_data_unchanged(load_data(config, run.read_data_record()), run)
     return new_path
-
-
-def _read_terms(folder: Path) -> dict[str, Any] | None:
-    """Return the settings stored in `folder` by an earlier invocation, or None if there are none."""
-    path, remedy = folder / TERMS, f"Choose another --out, or delete {folder}."
-    stored = read_json(path, remedy, keys=("options",))
-    if stored is None:
-        return None
-    if not isinstance(stored["options"], list):
-        raise unreadable_error(path, remedy)
-    return {"rules": 1, "steps": "plain", **stored}  # Releases that did not store these keys always behaved this way.
-
-
-def _get_placement_arguments(options: CompareArguments) -> tuple[str, ...]:
-    load_cluster(options.cluster)  # Raises if the cluster is unknown.
-    spread = () if options.tasks_per_node is None else ("--tasks-per-node", str(options.tasks_per_node))
-    return ("--cluster", options.cluster, *spread)
 
 
 def _log_plan(terms: ComparisonSettings) -> None:

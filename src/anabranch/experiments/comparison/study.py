@@ -5,13 +5,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from anabranch.errors import AnabranchError
-from anabranch.experiments.cell import Cell, Outcome
+from anabranch.experiments.cell import Outcome
 from anabranch.experiments.comparison.curves import LearningCurve, extract_learning_curve
 from anabranch.experiments.comparison.ranking import Place, Result, default_target, rank_candidates
-from anabranch.experiments.comparison.terms import Candidate, ComparisonSettings, make_final_run, make_tuning_run
-from anabranch.strategies.catalogue import find
+from anabranch.experiments.comparison.terms import Candidate, ComparisonRun, ComparisonSettings, make_final_run, make_tuning_run
 
-Runs = Callable[[Sequence[Cell]], Mapping[str, Outcome]]
+Runs = Callable[[Sequence[ComparisonRun]], Mapping[str, Outcome]]
 """A function that executes runs, or reuses finished ones, and returns their outcomes by name."""
 
 
@@ -34,16 +33,25 @@ class Trials:
         """The learning rate with the lowest validation error."""
         return best_rate(self.errors)
 
+    @property
+    def is_at_edge(self) -> bool:
+        """Whether several rates were tried and the best is the lowest or highest, so that a better one may exist."""
+        return len(self.errors) > 1 and self.rate in (min(self.errors), max(self.errors))
+
 
 @dataclass(frozen=True)
 class Study:
-    """The results of a finished comparison of strategies. `trials` and `results` are keyed by strategy name."""
+    """The results of a finished comparison of strategies. `trials` and `results` are keyed by strategy name.
+
+    `subject` describes the model and the data.
+    """
 
     terms: ComparisonSettings
     trials: dict[str, Trials]
     results: dict[str, Result]
     target: float
     places: list[Place]
+    subject: str = ""
 
     @property
     def equal_seconds(self) -> float:
@@ -63,7 +71,7 @@ class Study:
 def run_study(terms: ComparisonSettings, target: float | None, run: Runs) -> Study:
     """Tune the learning rate of every strategy, train it with all seeds, and rank the results.
 
-    `target` is the error to reach, as a fraction. If it is None, it is derived from the single-process baseline.
+    `target` is the error (as a fraction) or loss to reach. If it is None, it is derived from the single-process baseline.
     """
     trials = _tune(terms, run)
     cells = {
@@ -95,7 +103,7 @@ def run_study(terms: ComparisonSettings, target: float | None, run: Runs) -> Stu
 def _check_divergence(baseline: Result, results: Sequence[Result], target: float | None) -> None:
     diverged = sum(run.diverged for run in baseline.runs)
     if diverged and target is None:
-        or_set_target = ", or set --target-error" if baseline.measure.raced else ""
+        or_set_target = f", or set --target-{baseline.measure.key}" if baseline.measure.raced else ""
         raise AnabranchError(
             f"Cannot derive a target, because the single-process baseline diverged with {diverged} of "
             f"{len(baseline.runs)} seeds at its best learning rate, {baseline.rate:g}. Use a lower --learning-rate and "
@@ -132,8 +140,13 @@ def _propose_rates(
     terms: ComparisonSettings, candidate: Candidate, tried: Mapping[float, LearningCurve]
 ) -> list[float]:
     budget = terms.budget if candidate.tuned else 1
-    first = min(terms.rate, _SIGNED_RATE) if find(candidate.strategy).signed else terms.rate
-    return next_rates(_get_errors(tried), budget, first)
+    return next_rates(_get_errors(tried), budget, get_first_rate(terms, candidate))
+
+
+def get_first_rate(terms: ComparisonSettings, candidate: Candidate) -> float:
+    """Return the learning rate at which the search for `candidate` starts."""
+    usual = min(terms.rate, _SIGNED_RATE) if candidate.capabilities.signed else terms.rate
+    return terms.first_rates.get(candidate.name, usual)
 
 
 def _get_errors(tried: Mapping[float, LearningCurve]) -> dict[float, float]:

@@ -25,8 +25,18 @@ class ResultTable:
 
 
 def make_result_tables(study: Study) -> list[ResultTable]:
-    """Return the ranking table, the cost table and the learning rate table."""
-    return [_make_ranking_table(study), _make_cost_table(study), _make_tuning_table(study)]
+    """Return the ranking table, the cost table the learning rate table, and one of the user's metrics, if any."""
+    return [_make_ranking_table(study), _make_cost_table(study), _make_tuning_table(study), *_make_metric_tables(study)]
+
+
+def _make_metric_tables(study: Study) -> list[ResultTable]:
+    metrics = {place.name: place.result.metrics for place in study.places}
+    names = list(dict.fromkeys(name for values in metrics.values() for name in values))
+    rows = tuple(
+        (candidate, *(_format_interval(values[name], "{:.4g}") if name in values else "" for name in names))
+        for candidate, values in metrics.items()
+    )
+    return [ResultTable("Final test metrics", ("", *names), rows)] if names else []
 
 
 def format_markdown(sheet: ResultTable) -> str:
@@ -55,7 +65,7 @@ def make_progress_table(
         return [extract_learning_curve(done, measure) for name, done in outcomes.items() if name.startswith(prefix)]
 
     def mean(curves: list[LearningCurve]) -> str:
-        return _format_mean([measure.to_display_value(run.final) for run in curves], "{:.2f}") + UNRELIABLE_MARK * any(
+        return _format_mean([measure.to_display_value(run.final) for run in curves], measure.template) + UNRELIABLE_MARK * any(
             run.is_unreliable for run in curves
         )
 
@@ -73,7 +83,7 @@ def make_progress_table(
 def _make_ranking_table(study: Study) -> ResultTable:
     measure = study.terms.measure
     goal, time_limit = measure.format_error(study.target), f"{study.equal_seconds:.3g} s"
-    metric = f"test {measure.label}" if measure.proportion else f"value ({measure.unit})"  # The title names it.
+    metric = f"test {measure.label}" if measure.raced else f"value ({measure.unit})"  # The title names it.
     heads = ("", "place", f"seconds to {goal}", "speed-up", f"final {metric}", f"{metric} after {time_limit}")
     baseline = study.results[BASELINE_NAME]
     rows = []
@@ -105,14 +115,15 @@ def _format_error(error: Interval, result: Result) -> str:
     if math.isinf(error.mean):
         return "diverged"
     return (
-        _format_interval(error.scale(result.measure.to_display_value(1)), "{:.2f}")
+        _format_interval(error.scale(result.measure.to_display_value(1)), result.measure.template)
         + UNRELIABLE_MARK * result.is_unreliable
     )
 
 
 def _format_interval(value: Interval, template: str) -> str:
     mean = template.format(value.mean)
-    return mean if value.half_width is None else f"{mean} ± {template.format(value.half_width)}"
+    spread = template.replace(".4g", ".2g")  # Further digits of an uncertainty mean nothing.
+    return mean if value.half_width is None else f"{mean} ± {spread.format(value.half_width)}"
 
 
 def _format_error_at(place: Place, seconds: float) -> str:
@@ -166,4 +177,4 @@ def _format_trial(trials: Trials, rate: float, measure: Measure) -> str:
     if error is None:
         return ""
     marks = UNRELIABLE_MARK * (rate in trials.unreliable_rates) + "*" * (rate == trials.rate)
-    return "diverged" if math.isinf(error) else f"{measure.to_display_value(error):.2f}{marks}"
+    return "diverged" if math.isinf(error) else measure.template.format(measure.to_display_value(error)) + marks

@@ -1,24 +1,38 @@
 """The configuration of a comparison: the strategies, their shared settings, and the command line of each run."""
 
 import dataclasses
+import re
+import reprlib
 import shlex
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
+from zlib import crc32
 
+from anabranch.api.options import describe_strategy
 from anabranch.data import CURRENT_RULES, Rules
 from anabranch.errors import UsageError
 from anabranch.experiments.cell import Cell
-from anabranch.strategies.catalogue import find
+from anabranch.optim import Rule
+from anabranch.strategies.catalogue import UserStrategy, find, inspect_strategy
+from anabranch.strategies.declaration import Capabilities, declaration_of, rule_of
+from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
+from anabranch.training.config.parallel import expand_custom_options
 from anabranch.training.config.schema import GROUP_OF, Config, DefaultsMode
 from anabranch.training.config.tables import with_model_defaults
 from anabranch.training.measure import Measure, select_measure
+from anabranch.utils.formatting import format_count
 from anabranch.utils.option_names import to_stored_name, to_stored_value
 
 Equal = Literal["examples", "time"]
 ComparisonBackend = Literal["simulated", "mpi"]
 
 BASELINE_NAME = "one process"
+FORMAT = 2
+"""Version of `terms.json`. Version 1 has no number, and none of the keys in `ADDED_TERMS`."""
+ADDED_TERMS = ("max_steps", "by_loss", "first_rates", "objects")
+_MAX_SLUG = 100
 
 
 @dataclass(frozen=True)
@@ -30,22 +44,50 @@ class Candidate:
         strategy: Registered name of the strategy.
         workers: Number of workers.
         options: Command-line arguments that apply only to this candidate.
+        user_strategy: The strategy class or object, if one was passed in place of a name. It is not stored.
     """
 
     name: str
     strategy: str
     workers: int
     options: tuple[str, ...] = ()
+    user_strategy: UserStrategy | None = field(default=None, compare=False)
 
     @property
     def slug(self) -> str:
         """The name of this compared strategy in a form that is usable in directory names."""
-        return "-".join(word.lstrip("-") for word in self.name.split())
+        slug = "-".join(word.lstrip("-") for word in self.name.split())
+        if len(slug) <= 2 * _MAX_SLUG and not re.search(r"[/\\\0]", slug):
+            return slug
+        return f"{re.sub(r'[^A-Za-z0-9.=]+', '-', slug)[:_MAX_SLUG]}-{crc32(slug.encode()):08x}"
+
+    @property
+    def capabilities(self) -> Capabilities:
+        """The properties of the strategy. An object gets those of its class that select default hyperparameters."""
+        if (strategy := self.user_strategy) is None:
+            return find(self.strategy)
+        own = inspect_strategy(strategy)
+        if isinstance(strategy, type):
+            return own
+        kind = next(filter(None, map(declaration_of, type(strategy).__mro__)), own)
+        # The learning rate of an object is tuned in copies, which needs a dataclass field.
+        fields = dataclasses.fields(strategy) if dataclasses.is_dataclass(strategy) else ()
+        ruled = rule_of(strategy) is not None and any(spec.name == "rule" and spec.init for spec in fields)
+        return dataclasses.replace(
+            own, ruled=ruled, plain=kind.plain, signed=kind.signed, steps=kind.steps, gain=kind.gain
+        )
+
+    @property
+    def own_rule(self) -> Rule | None:
+        """The optimizer settings that the user gave to a strategy object, or None if it has its class's default."""
+        if isinstance(self.user_strategy, type) or (rule := rule_of(self.user_strategy)) is None:
+            return None
+        return None if rule is getattr(type(self.user_strategy), "rule", None) else rule
 
     @property
     def tuned(self) -> bool:
         """Whether the strategy has a learning rate to tune. Line-search strategies have none."""
-        return find(self.strategy).ruled
+        return self.capabilities.ruled
 
 
 @dataclass(frozen=True)
@@ -57,7 +99,7 @@ class ComparisonSettings:
         world: Backend, "simulated" or "mpi".
         place: Arguments of `anabranch simulate` that select the cluster and the placement. Empty with MPI.
         options: Arguments of `anabranch train` that all runs share.
-        epochs: Number of epochs per run.
+        epochs: Number of epochs per run, or None if only `max_steps` limits it.
         rate: Learning rate that is tried first.
         budget: Number of learning rates that each candidate may try.
         validation: Fraction of the training set that is held out for tuning.
@@ -68,13 +110,17 @@ class ComparisonSettings:
         cluster: Contents of the cluster file that `place` names. Empty with MPI.
         rules: Value of `--rules`, which pins the behavior of the release that started the comparison.
         steps: Value of `--defaults`, which decides how unset hyperparameters are chosen.
+        max_steps: Number of updates per worker and run, or None if only `epochs` limits it.
+        by_loss: Whether runs are ranked by their loss instead of their error rate.
+        first_rates: Learning rate that is tried first instead of `rate`, by the name of the candidate.
+        objects: Checksums of the Python objects that the runs use, by argument name.
     """
 
     candidates: tuple[Candidate, ...]
     world: ComparisonBackend
     place: tuple[str, ...]
     options: tuple[str, ...]
-    epochs: int
+    epochs: int | None
     rate: float
     budget: int
     validation: float
@@ -84,10 +130,15 @@ class ComparisonSettings:
     cluster: Mapping[str, Any] = field(default_factory=dict)
     rules: Rules = CURRENT_RULES
     steps: DefaultsMode = "suited"
+    max_steps: int | None = None
+    by_loss: bool = False
+    first_rates: Mapping[str, float] = field(default_factory=dict)
+    objects: Mapping[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        for name, value in (("--budget", self.budget), ("--seeds", self.seeds), ("--epochs", self.epochs)):
-            if value < 1:
+        counts = {"--budget": self.budget, "--seeds": self.seeds, "--epochs": self.epochs, "--max-steps": self.max_steps}
+        for name, value in counts.items():
+            if value is not None and value < 1:
                 raise UsageError(f"{name} must be at least 1, got {value}.")
         if not 0 < self.validation < 1:
             raise UsageError(
@@ -98,34 +149,73 @@ class ComparisonSettings:
     @property
     def measure(self) -> Measure:
         """The metric by which the runs are ranked."""
-        return select_measure(self.finetuning)
+        return select_measure(self.finetuning, by_loss=self.by_loss)
+
+    @property
+    def length(self) -> str:
+        """The length of a run, such as "10 epochs" or "200 steps"."""
+        limits = {"epoch": self.epochs, "step": self.max_steps}
+        return ", at most ".join(format_count(count, unit) for unit, count in limits.items() if count)
 
     def as_data(self) -> dict[str, object]:
         """Convert the comparison's settings to a JSON-serializable dict.
 
         The keys are those stored in `terms.json` and `comparison.json`.
         """
-        fields = dataclasses.asdict(self)
-        return {"contenders" if name == "candidates" else name: value for name, value in fields.items()}
+        stored = ("name", "strategy", "workers", "options")
+        contenders = tuple({name: getattr(candidate, name) for name in stored} for candidate in self.candidates)
+        others = dataclasses.asdict(dataclasses.replace(self, candidates=()))
+        del others["candidates"]
+        used = {name: value for name, value in others.items() if value or name not in ADDED_TERMS}
+        return {"contenders": contenders, **used, "format": FORMAT}
 
 
-def parse_candidates(text: str, workers: int) -> tuple[Candidate, ...]:
-    """Parse a comma-separated list of strategies with their options, and prepend the single-process baseline."""
+@dataclass(frozen=True)
+class ComparisonRun(Cell):
+    """One run of a comparison: its command line, and the candidate that it trains."""
+
+    candidate: Candidate = field(kw_only=True)
+
+
+Strategies = str | UserStrategy | Sequence[str | UserStrategy] | Mapping[str, str | UserStrategy]
+"""Strategies to compare: comma-separated names, or a list of names, classes and objects, or a dict that labels them."""
+
+
+def parse_candidates(strategies: Strategies, workers: int) -> tuple[Candidate, ...]:
+    """Convert `strategies` to candidates, and prepend the single-process baseline. Names may have options."""
+    entries: list[tuple[str | None, Any]] = []
+    if isinstance(strategies, Mapping):
+        entries = [(" ".join(str(label).split()), entry) for label, entry in strategies.items()]
+    else:
+        for item in strategies if isinstance(strategies, Sequence) and not isinstance(strategies, str) else [strategies]:
+            entries += [(None, entry) for entry in (item.split(",") if isinstance(item, str) else [item])]
+    if not entries:
+        raise UsageError("The strategy list is empty. Pass at least one strategy, such as allreduce.")
     candidates = [Candidate(BASELINE_NAME, "averaging", 1)]
-    for part in text.split(","):
-        arguments = _split_arguments(part)
-        if not arguments:
-            raise UsageError(
-                f"The strategy list '{text}' has an empty entry. Separate names with commas, as in allreduce,averaging."
-            )
-        find(arguments[0])
-        candidates.append(
-            Candidate(" ".join(arguments), to_stored_value("strategy", arguments[0]), workers, tuple(arguments[1:]))
-        )
-    names = [candidate.name for candidate in candidates]
-    if duplicates := [name for name in dict.fromkeys(names) if names.count(name) > 1]:
-        raise UsageError(f"{duplicates[0]} appears twice in --strategies. Remove one, or give it different options.")
+    candidates += [_make_candidate(entry, label, workers) for label, entry in entries]
+    slugs = [candidate.slug.casefold() for candidate in candidates]  # Some file systems ignore case.
+    for index, candidate in enumerate(candidates):
+        if slugs[index] in slugs[:index]:
+            remedy = "give it different options" if isinstance(strategies, str) else "label them differently in a dict"
+            raise UsageError(f"{candidate.name} appears twice in --strategies. Remove one, or {remedy}.")
     return tuple(candidates)
+
+
+def _make_candidate(entry: str | UserStrategy, label: str | None, workers: int) -> Candidate:
+    if not isinstance(entry, str):
+        if not callable(getattr(entry, "run", None)):
+            raise UsageError(
+                f"strategies contains {reprlib.repr(entry)}, which is not a strategy. Pass names, or classes or objects "
+                "with a run(task, comm) method."
+            )
+        stored = describe_strategy(entry, defaultdict(lambda: None))["strategy"]
+        return Candidate(label or stored.removeprefix(PYTHON_OBJECT_PREFIX), stored, workers, user_strategy=entry)
+    arguments = _split_arguments(entry)
+    if not arguments:
+        raise UsageError("The strategy list has an empty entry. Separate names with commas, as in allreduce,averaging.")
+    find(arguments[0])
+    name = to_stored_value("strategy", arguments[0])
+    return Candidate(label or " ".join(arguments), name, workers, tuple(arguments[1:]))
 
 
 def _split_arguments(part: str) -> list[str]:
@@ -145,35 +235,36 @@ PER_RUN_OPTIONS = frozenset(
 )
 
 
-def make_tuning_run(terms: ComparisonSettings, candidate: Candidate, rate: float) -> Cell:
+def make_tuning_run(terms: ComparisonSettings, candidate: Candidate, rate: float) -> ComparisonRun:
     """Return the specification of a tuning run that tests the learning rate `rate` on the validation set."""
     options = ("--validation-fraction", f"{terms.validation:g}", "--seed", str(VALIDATION_SEED))
     return _make_run(terms, candidate, f"rate-{rate:g}", 1.0, rate, options)
 
 
-def make_final_run(terms: ComparisonSettings, candidate: Candidate, rate: float, seed: int, length: float) -> Cell:
+def make_final_run(terms: ComparisonSettings, candidate: Candidate, rate: float, seed: int, length: float) -> ComparisonRun:
     """Describe the run that trains a strategy on all training data at its tuned learning rate `rate`.
 
     This final run reports on the test set.
 
-    `length` multiplies the comparison's number of epochs.
+    `length` multiplies the comparison's number of epochs and steps.
     """
     return _make_run(terms, candidate, f"seed-{seed}", length, rate, ("--seed", str(seed)))
 
 
 def _make_run(
     terms: ComparisonSettings, candidate: Candidate, suffix: str, length: float, rate: float, extra: tuple[str, ...]
-) -> Cell:
-    epochs = _scale_epochs(terms.epochs, length)
+) -> ComparisonRun:
+    limits = {"--epochs": terms.epochs, "--max-steps": terms.max_steps}
+    scaled = {name: _scale_epochs(limit, length) for name, limit in limits.items() if limit}
     training_arguments = (
-        "--epochs",
-        str(epochs),
+        *(word for name, limit in scaled.items() for word in (name, str(limit))),
         *_get_finetuning_arguments(terms, length),
         *_get_rate_arguments(candidate, rate),
         *extra,
     )
-    strategy_arguments = ("--strategy", candidate.strategy, "--workers", str(candidate.workers), *candidate.options)
-    return Cell(
+    named = ("--strategy", candidate.strategy) if candidate.user_strategy is None else ()
+    strategy_arguments = (*named, "--workers", str(candidate.workers), *candidate.options)
+    return ComparisonRun(
         f"{candidate.slug}-{suffix}",
         (
             *_get_launch_arguments(terms, candidate),
@@ -182,9 +273,10 @@ def _make_run(
             *training_arguments,
             "--test-each-epoch",
         ),
-        epochs * (1 if terms.world == "simulated" else 1 / candidate.workers),
+        next(iter(scaled.values())) * (1 if terms.world == "simulated" else 1 / candidate.workers),
         exclusive=terms.world == "mpi",
         may_diverge=True,
+        candidate=candidate,
     )
 
 
@@ -223,13 +315,14 @@ def _get_launch_arguments(terms: ComparisonSettings, candidate: Candidate) -> tu
     return ("train", "--world", "mpi" if candidate.workers > 1 else "single")
 
 
-PER_RUN_OPTIONS |= {"out", "test_each_epoch"}
+PER_RUN_OPTIONS |= {"out", "test_each_epoch", "max_steps"}
 """Options that a comparison sets by itself in each run."""
 
 _SHARED_OPTIONS = frozenset(
     ("finetune_epochs", "stop", "finetune_stop", "dtype", "threads", "preset", "config", "resume")
 )
 _SHARED_OPTIONS |= {"cluster", "tasks_per_node", "target_error", "timing_only", "trace", "likelihood_each"}
+_SHARED_OPTIONS |= {"target_loss", "eval_every"}
 _SHARED_GROUPS = ("data", "model", "run")
 
 
@@ -240,8 +333,8 @@ def to_shared_arguments(config: Config) -> tuple[str, ...]:
     """
     defaults = with_model_defaults(Config(), config.model.model, config.data.target)
     defaults = defaults.with_options(model="mlp") if config.data.target else defaults
-    changed = [name for name in GROUP_OF if name not in PER_RUN_OPTIONS and config[name] != defaults[name]]
-    return tuple(word for name in changed for word in _option_arguments(name, config[name]))
+    changed = {name: config[name] for name in GROUP_OF if name not in PER_RUN_OPTIONS and config[name] != defaults[name]}
+    return tuple(word for item in expand_custom_options(changed).items() for word in _option_arguments(*item))
 
 
 def check_candidate_options(options: Sequence[str], name: str) -> None:

@@ -6,7 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.experiments.comparison.curves import LearningCurve
-from anabranch.experiments.comparison.ranking import format_recommendation
+from anabranch.experiments.comparison.ranking import get_decisive_factor
+from anabranch.experiments.comparison.verdict import format_recommendation
 from anabranch.experiments.comparison.study import Study, Trials
 from anabranch.experiments.comparison.tables import format_markdown, make_result_tables
 from anabranch.experiments.comparison.terms import BASELINE_NAME
@@ -22,11 +23,12 @@ from anabranch.utils.plotting import save_charts
 def write_comparison(study: Study, folder: Path) -> None:
     """Write the files of a comparison into `folder`."""
     content, measure = study_to_json(study), study.terms.measure
-    title = f"Test {measure.name} by time and by epoch"
+    title = f"Test {measure.name} by time and by {'step' if study.results[BASELINE_NAME].runs[0].steps else 'epoch'}"
     write_json(folder / "comparison.json", content)
     write_json(folder / "environment.json", collect_environment())
     lines = [
         f"# {format_heading(study)}\n",
+        f"{describe_setup(study)}\n",
         f"{format_recommendation(study.places, study.target, study.equal_seconds)}\n",
         *map(format_markdown, make_result_tables(study)),
     ]
@@ -41,15 +43,46 @@ def format_heading(study: Study) -> str:
     return f"{count} {'strategy' if count == 1 else 'strategies'} on {workers} workers, compared with one process"
 
 
+def describe_setup(study: Study) -> str:
+    """Return sentences that name the model, the data, the cluster and the length of training."""
+    terms = study.terms
+    where = f"Simulated cluster: {terms.cluster.get('name')}" if terms.world == "simulated" else "Backend: MPI"
+    if "--tasks-per-node" in terms.place:
+        where += f", {format_count(int(terms.place[-1]), 'worker')} per node"
+    return f"{study.subject} {where}. Length: {terms.length}.".lstrip()
+
+
+def _describe_conditions(study: Study) -> list[str]:
+    """Return notes on the candidates that were treated differently, or whose tuning may have missed the best rate."""
+    baseline, *candidates = study.terms.candidates
+    lines = []
+    if baseline.options:
+        lines.append(
+            f"One process accumulates {baseline.options[-1]} minibatches per update, so that it takes as many steps as "
+            "each worker."
+        )
+    if "optimizer" in study.terms.objects:
+        lines.append("Learning rates are those of the first parameter group. All groups are scaled by the same factor.")
+    for candidate in candidates:
+        if candidate.user_strategy is not None and not candidate.tuned:
+            lines.append(f"{candidate.name} is not tuned, because it has no field rule that holds a learning rate.")
+        elif rule := candidate.own_rule:
+            lines.append(f"{candidate.name} keeps its own optimizer settings ({rule.name}), except for the rate.")
+    if names := ", ".join(name for name, trials in study.trials.items() if trials.is_at_edge):
+        lines.append(f"The best rate is the lowest or highest one tried for {names}. A larger budget may improve it.")
+    return lines
+
+
 def make_comparison_notes(study: Study) -> list[str]:
     """Return the notes on method and caveats that are printed below the tables."""
     terms = study.terms
     clock = "virtual, on the simulated cluster" if terms.world == "simulated" else "wall-clock, measured with MPI"
     budget = "on the same number of examples" if terms.equal == "examples" else "for as long as one process does"
+    held_out = "" if "validation" in terms.objects else f" of {100 * terms.validation:g}% of the training examples"
     lines = [
         f"Every candidate trains {budget}. Runs with the same seed have the same initial weights and data order.",
-        f"Each learning rate is the best of {terms.budget}, tuned with one seed on a validation set of "
-        f"{100 * terms.validation:g}% of the training examples. The ranking uses the test {terms.measure.name}.",
+        f"Each learning rate is the best of {terms.budget}, tuned with one seed on a validation set{held_out}. "
+        f"The ranking uses the test {terms.measure.name}.",
         f"Times are {clock}. Values are means over {format_count(terms.seeds, 'seed')}, and ± gives the 95% confidence "
         "interval (Student's t).",
     ]
@@ -64,7 +97,12 @@ def make_comparison_notes(study: Study) -> list[str]:
             "Candidates share a place (=) if paired tests over the seeds find no significant difference, and are then "
             "ordered by cost. The 95% confidence level holds for all tests together (Holm's correction)."
         )
-    return lines + _describe_estimates(study)
+    if terms.measure.raced:
+        lines.append(
+            "Without a test, a candidate ranks below another if, with every seed, it misses a target that the other "
+            f"reaches, or needs at least {get_decisive_factor(terms.seeds):.2g} times as long."
+        )
+    return lines + _describe_conditions(study) + _describe_estimates(study)
 
 
 def _describe_estimates(study: Study) -> list[str]:
@@ -100,6 +138,7 @@ def study_to_json(study: Study) -> dict[str, Any]:
     measure = study.terms.measure
     return {
         "heading": format_heading(study),
+        "setup": describe_setup(study),
         "verdict": format_recommendation(study.places, study.target, study.equal_seconds),
         f"target_{measure.key}": measure.to_recorded_value(study.target),
         "equal_seconds": study.equal_seconds,
@@ -129,6 +168,7 @@ def _run_to_json(run: LearningCurve, measure: Measure) -> dict[str, Any]:
         "final": measure.to_recorded_value(run.final),
     }
     fields |= fields.pop("estimate") or {}
+    fields = {name: value for name, value in fields.items() if value or name not in ("steps", "metrics")}
     stored_keys = {"errors": f"{measure.key}s", "total_seconds": "whole"}
     return {stored_keys.get(name, name): value for name, value in fields.items()}
 

@@ -32,6 +32,10 @@ SETTING_LABELS = {
     "validation": "validation fraction",
     "finetuning": "fine-tuning epochs",
     "steps": "defaults",
+    "max_steps": "steps",
+    "by_loss": "ranked by loss",
+    "first_rates": "first learning rates",
+    "objects": "checksums of objects",
 }
 """Display labels for the keys under "terms" in `comparison.json`."""
 
@@ -44,7 +48,7 @@ def is_comparison(folder: Path) -> bool:
 def build_comparison_page(folder: Path) -> Page:
     """Build the report of the comparison in `folder`."""
     comparison: Json = read_json(folder / "comparison.json")
-    measure = select_measure(comparison["terms"].get("finetuning"))
+    measure = select_measure(comparison["terms"].get("finetuning"), by_loss=comparison["terms"].get("by_loss", False))
     environment = folder / "environment.json"
     curves = [render_chart(spec) for spec in build_curve_specs(comparison, measure) if spec.series]
     sections = [
@@ -62,7 +66,8 @@ def build_comparison_page(folder: Path) -> Page:
     headline = comparison["verdict"].rstrip(".")
     non_empty = tuple(section for section in sections if section.text or section.parts)
     title = f"{headline} · {folder.resolve().name}"
-    return Page("Comparison", title, headline, f"{comparison['heading']}.", build_tiles(comparison, measure), non_empty)
+    subtitle = f"{comparison['heading']}. {comparison.get('setup', '')}".rstrip()
+    return Page("Comparison", title, headline, subtitle, build_tiles(comparison, measure), non_empty)
 
 
 def build_tiles(comparison: Json, measure: Measure) -> tuple[Tile, ...]:
@@ -106,14 +111,18 @@ def build_curve_specs(comparison: Json, measure: Measure, *, log_y: bool = False
         errors = [[run[key][n] for run in runs] for n in range(length)]
         means, spread = zip(*(_mean_and_deviation(group, measure.scale) for group in errors), strict=True)
         by_time.append(Series(name, [mean(run["seconds"][n] for run in runs) for n in range(length)], means, spread))
-        by_epoch.append(Series(name, list(runs[0].get("after_epochs", range(1, length + 1)))[:length], means, spread))
+        positions = runs[0].get("steps") or runs[0].get("after_epochs", range(1, length + 1))
+        by_epoch.append(Series(name, list(positions)[:length], means, spread))
     title, note = f"Test {measure.name} vs.", "Mean and standard deviation over seeds."
     time_axis = Axis("virtual time (s)" if comparison["terms"]["world"] == "simulated" else "time (s)", log=True)
     epochs = Axis(f"epoch {measure.phase}", ticks=build_epoch_axis(by_epoch).ticks if by_epoch else ())
+    unit = "epochs"
+    if any("steps" in run for result in comparison["results"].values() for run in result["runs"]):
+        epochs, unit = Axis("step"), "steps"
     error = Axis(f"test {measure.label}", log=log_y, from_zero=measure.proportion)
     return [
         ChartSpec(by_time, time_axis, error, name="against-time", title=f"{title} time", note=note),
-        ChartSpec(by_epoch, epochs, error, name="against-epochs", title=f"{title} epochs", note=note),
+        ChartSpec(by_epoch, epochs, error, name="against-epochs", title=f"{title} {unit}", note=note),
     ]
 
 

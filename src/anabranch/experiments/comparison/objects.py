@@ -1,0 +1,282 @@
+"""The Python objects of a comparison, such as a module and its data, and the runs that use them in this process.
+
+Such runs use the machinery of `fit`. They are described by the same command lines as any other run, and store the same
+`result.json`, but no weights: a comparison has dozens of runs, and a user's model may take gigabytes.
+"""
+
+import dataclasses
+import signal
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cached_property, lru_cache
+from pathlib import Path
+from types import FunctionType
+from typing import Any
+
+import numpy as np
+from torch import Tensor, nn
+
+from anabranch.api.inputs import FitInputs, load_fit_data, resolve_fit_run
+from anabranch.api.module import make_replicas
+from anabranch.api.options import describe_strategy
+from anabranch.data import Dataset, Source, compute_fingerprint, with_validation_split
+from anabranch.data.lazy.lazy_dataset import LazyExamples
+from anabranch.errors import DivergedError, Interrupted, UsageError
+from anabranch.experiments.cell import Outcome, load_outcome, save_outcome
+from anabranch.experiments.comparison.checksums import compute_checksum, find_variables
+from anabranch.experiments.comparison.terms import Candidate, ComparisonRun
+from anabranch.experiments.runner import ExperimentProgress
+from anabranch.optim import Rule
+from anabranch.optim.factories import OptimizerFactory, ScaledOptimizer
+from anabranch.seeding import private_generators
+from anabranch.simulation.rows import make_timing_row, make_training_row
+from anabranch.simulation.stage import ClusterBackend, SimulationContext
+from anabranch.simulation.sweep import FINISHED
+from anabranch.strategies.catalogue import UserStrategy, inspect_strategy
+from anabranch.strategies.declaration import Capabilities
+from anabranch.training.callbacks.base import Callback, Epoch
+from anabranch.training.callbacks.recorder import make_epoch_line
+from anabranch.training.config.phase import PhaseOptions
+from anabranch.training.config.schema import Config, group_options
+from anabranch.training.config.tables import apply_tables
+from anabranch.training.run import ResolvedRun, UserObjects
+from anabranch.training.trainer import Trainer
+from anabranch.types import Step
+from anabranch.utils.cores import count_usable_cores, using_threads
+from anabranch.utils.signals import StopFlag
+from anabranch.utils.status import hiding_status
+
+ModelSource = str | nn.Module | Callable[[], nn.Module]
+"""The name of a model, a module, or a function that builds a module."""
+
+_PLACEMENT = ("strategy", "server", "copies")
+_CHECKED = ("loss", "metrics", "weights", "class_weight", "collate_fn", "optimizer", "scheduler", "steps_per_epoch")
+
+
+class RunObjects:
+    """The Python objects that all runs of a comparison share. Every run gets its own copy of the module and the loss.
+
+    Args:
+        model: The model. A function is called with the global RNGs set to the seed of the run.
+        validation: Data on which learning rates are tuned. Default: a part of the training set.
+        arguments: The other fields of `FitInputs`.
+    """
+
+    def __init__(self, model: ModelSource, validation: Source | None, arguments: Mapping[str, Any]) -> None:
+        self._model, self._validation, self._arguments = model, validation, arguments
+        self._build = lru_cache(1)(self._build_model)  # Runs are ordered by seed.
+        self._check_loss()
+
+    @property
+    def inputs(self) -> FitInputs:
+        """The arguments of `fit` for the first seed. The module is the original, which must not be trained."""
+        return FitInputs(self._build(0), **self._arguments)
+
+    def _build_model(self, seed: int) -> nn.Module | str:
+        if isinstance(self._model, str | nn.Module):
+            return self._model
+        if not callable(self._model):
+            raise UsageError(
+                f"Unsupported model type {type(self._model).__name__}. Pass a function that builds a torch.nn.Module, "
+                "a module, or a model name such as 'mlp'."
+            )
+        with private_generators(seed):
+            module: object = self._model()
+        if not isinstance(module, nn.Module):
+            raise UsageError(f"The model function returned {type(module).__name__}. Make it return a torch.nn.Module.")
+        return module
+
+    def _check_loss(self) -> None:
+        """Reject a loss function that refers to the original module, whose weights never change."""
+        model, loss = self.inputs.model, self.inputs.loss
+        if isinstance(model, nn.Module) and isinstance(loss, FunctionType):
+            parts = {id(part) for part in (*model.modules(), *model.parameters())}
+            if name := next((name for name, value in find_variables(loss).items() if id(value) in parts), None):
+                raise UsageError(
+                    f"The loss refers to the model through the variable '{name}', but every run trains a copy of the "
+                    "model. Make the loss a torch.nn.Module with the model as an attribute, so that both are copied."
+                )
+
+    @cached_property
+    def function_rate(self) -> float | None:
+        """The learning rate of the optimizer function's first parameter group, or None without such a function."""
+        function, module = self.inputs.optimizer, self.inputs.module
+        if function is None:
+            return None
+        if module is None:
+            raise UsageError(
+                "A comparison can tune an optimizer function only for your own module, but the model is "
+                f"'{self.inputs.name}'. Pass a function that builds the module, or the name of an optimizer."
+            )
+        created: Any = function(make_replicas(module, None, 2)[1][0])
+        first = created[0] if isinstance(created, Sequence) and created else created
+        if not (groups := getattr(first, "param_groups", None)) or not groups[0].get("lr"):
+            raise UsageError(
+                f"The optimizer function returned {type(first).__name__} without a positive learning rate to tune. "
+                "Make it return a torch optimizer, and set the lr of its first parameter group."
+            )
+        return float(groups[0]["lr"]) * (function.scale if isinstance(function, ScaledOptimizer) else 1)
+
+    def make_optimizer(self, rate: float) -> OptimizerFactory | None:
+        """Return the optimizer function, scaled so that its first parameter group has the learning rate `rate`."""
+        function = self._arguments.get("optimizer")
+        if function is None or self.function_rate is None:
+            return None
+        if isinstance(function, ScaledOptimizer):
+            return ScaledOptimizer(function.function, function.scale * rate / self.function_rate)
+        return ScaledOptimizer(function, rate / self.function_rate)
+
+    def compute_checksums(self, candidates: Sequence[Candidate], dataset: Dataset) -> dict[str, str]:
+        """Return a checksum of each object, by argument name. `dataset` is the data of a tuning run."""
+        inputs = self.inputs
+        sampled = compute_fingerprint(dataset.train, dataset.test, dataset.classes).as_json()
+        objects = {name: getattr(inputs, name) for name in _CHECKED} | {
+            "model": inputs.model,
+            "data": (sampled, _summarize_data(inputs.data)),
+            "test": _summarize_data(inputs.test),
+            "validation": _summarize_data(self._validation),
+            "strategies": [candidate.user_strategy for candidate in candidates],
+        }
+        # Stateful metrics change as they are used, and none of them affects the ranking.
+        objects["metrics"] = sorted(inputs.metrics) or None
+        return {name: compute_checksum(value) for name, value in objects.items() if value is not None}
+
+    @contextmanager
+    def open_run(self, candidate: Candidate, config: Config, *, trains: bool) -> Iterator[ResolvedRun]:
+        """Resolve `config` with a new copy of the module. The other workers get copies only if the run `trains`."""
+        inputs = self._make_inputs(config)
+        if (strategy := candidate.user_strategy) is not None:
+            config = _with_strategy(config, strategy, candidate.capabilities, only=_PLACEMENT)
+        if inputs.optimizer is not None:  # The rate of the run has become the scale of the function.
+            config = config.with_options(learning_rate=Config().training.learning_rate)
+        with using_threads(), inputs.converted_for_training(config):
+            dataset, parts = load_fit_data(config, inputs)
+            if config.data.validation_fraction and self._validation is None:
+                dataset = _hold_out_validation(dataset, config)
+            if strategy is not None and not isinstance(strategy, type):
+                resolved = _resolve(config, inputs, strategy, dataset, parts, trains=False).config
+                rule = _choose_rule(candidate, resolved)
+                strategy = dataclasses.replace(strategy, rule=rule) if candidate.tuned else strategy  # type: ignore[type-var]
+                config = config.with_options(batch_size=resolved.training.batch_size)
+                only = None if inputs.optimizer is None else _PLACEMENT
+                config = _with_strategy(config, strategy, inspect_strategy(strategy), only=only)
+            yield _resolve(config, inputs, strategy, dataset, parts, trains=trains)
+
+    def _make_inputs(self, config: Config) -> FitInputs:
+        model, loss = self._build(config.training.seed), self._arguments.get("loss")
+        if isinstance(model, nn.Module):  # A function may return the same module, or parts of it, every time.
+            model, loss = make_replicas(model, loss, 2)[1]
+        changes = {"loss": loss, "optimizer": self.make_optimizer(config.training.learning_rate)}
+        if config.data.validation_fraction and self._validation is not None:
+            changes["test"] = self._validation
+        return FitInputs(model, **{**self._arguments, **changes})
+
+
+def _summarize_data(data: Any) -> object:
+    """Return the part of `data` that a checksum covers: all of arrays and tables, and else only the length.
+
+    The examples of other datasets may be slow to read, so a fingerprint covers a sample of them.
+    """
+    if isinstance(data, tuple) and len(data) <= 2:
+        return [_summarize_data(part) for part in data]
+    if isinstance(data, Tensor | np.ndarray | str | list | dict | None):
+        return data
+    if hasattr(data, "to_numpy"):
+        return data.to_numpy()
+    return getattr(data, "_fingerprint", None), type(data).__name__  # Hugging Face datasets have a checksum.
+
+
+def _hold_out_validation(dataset: Dataset, config: Config) -> Dataset:
+    """Return `dataset` with a part of its training set in place of its test set."""
+    if isinstance(dataset.train, LazyExamples) and not dataset.train.can_split:
+        raise UsageError(
+            "Learning rates are tuned on a validation set, but one cannot be split from an IterableDataset or a "
+            "DataLoader with a custom sampler. Pass other examples as the validation argument."
+        )
+    dataset = with_validation_split(dataset, config.data.validation_fraction, config.training.seed)
+    assert dataset.validation is not None
+    return dataclasses.replace(dataset, test=dataset.validation, validation=None)
+
+
+def _with_strategy(
+    config: Config, strategy: UserStrategy, capabilities: Capabilities, only: Sequence[str] | None
+) -> Config:
+    """Return `config` with the options that describe a strategy class or object, or `only` some of them."""
+    described = describe_strategy(strategy, defaultdict(lambda: None))
+    options = {name: value for name, value in described.items() if value is not None and (not only or name in only)}
+    return dataclasses.replace(apply_tables(config, group_options(options), "compare"), user_strategy=capabilities)
+
+
+def _choose_rule(candidate: Candidate, resolved: Config) -> Rule:
+    """Return the optimizer settings of a strategy object: those that its class would get, unless it has its own."""
+    shared, own = PhaseOptions.of(resolved.training).rule, candidate.own_rule
+    return shared if own is None else dataclasses.replace(own, learning_rate=shared.learning_rate)
+
+
+def _resolve(
+    config: Config,
+    inputs: FitInputs,
+    strategy: UserStrategy | None,
+    dataset: Dataset,
+    parts: UserObjects,
+    *,
+    trains: bool,
+) -> ResolvedRun:
+    inputs = dataclasses.replace(inputs, strategy=strategy)
+    if not trains:  # `parts` holds the module. Naming it here avoids a copy for each worker.
+        inputs = dataclasses.replace(inputs, model=config.model.model, loss=None)
+    return resolve_fit_run(config, inputs, dataset, parts, count_usable_cores())
+
+
+class _EpochLog(Callback):
+    """A callback that collects the lines of a run's log, and abandons the run when a stop signal has arrived."""
+
+    def __init__(self, flag: StopFlag) -> None:
+        self.lines: list[dict[str, Any]] = []
+        self._flag = flag
+
+    def on_step(self, _task: str, _step: Step) -> None:
+        if self._flag.signal_number:
+            raise Interrupted(self._flag.signal_number, "The comparison was interrupted.")
+
+    def on_epoch(self, epoch: Epoch) -> None:
+        self.lines.append(make_epoch_line(epoch))
+
+
+def train_in_process(run: ResolvedRun, context: SimulationContext, flag: StopFlag) -> Outcome:
+    """Train `run` on the simulated cluster without writing files. The outcome's wall time is left at 0."""
+    backend, log = ClusterBackend(context), _EpochLog(flag)
+    try:
+        summary = Trainer(run, backend, callbacks=[log]).train()
+    except DivergedError:
+        return Outcome(0.0, diverged=True)
+    row = make_timing_row(context, backend.ledger.accounts(), summary["tasks"], FINISHED) | make_training_row(summary)
+    return Outcome(0.0, rows=[row], epochs={str(run.workers): log.lines}, test_examples=len(run.dataset.test))
+
+
+def run_in_process(
+    cells: Sequence[ComparisonRun],
+    folder: Path,
+    progress: ExperimentProgress,
+    train: Callable[[ComparisonRun], Outcome],
+) -> dict[str, Outcome]:
+    """Call `train` for each unfinished run among `cells`, and return the results of all runs by name."""
+    outcomes = {cell.name: done for cell in cells if (done := load_outcome(cell, folder))}
+    pending = [cell for cell in cells if cell.name not in outcomes]
+    progress.begin(pending, len(outcomes))
+    try:
+        for cell in pending:
+            progress.on_cell_started()
+            start_time = time.monotonic()
+            with hiding_status():
+                outcome = dataclasses.replace(train(cell), seconds=time.monotonic() - start_time)
+            save_outcome(cell, folder, outcome)
+            outcomes[cell.name] = outcome
+            progress.on_cell_finished(cell, outcome)
+    except KeyboardInterrupt as error:  # a second Ctrl-C
+        raise Interrupted(signal.SIGINT, "The comparison was interrupted.") from error
+    finally:
+        progress.end()
+    return outcomes

@@ -1,0 +1,268 @@
+"""The preparation of a comparison: its settings, the checks of every strategy, and the resolution of its runs."""
+
+import dataclasses
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from anabranch.data import CURRENT_RULES, Dataset
+from anabranch.errors import Interrupted, UsageError
+from anabranch.experiments.cell import Cell, Outcome, load_outcome
+from anabranch.experiments.comparison.options import (
+    STRATEGIES, SYNCHRONOUS_STRATEGIES, CompareArguments,
+    check_object_options, check_options,
+    check_timing_options,
+    parse_run_config,
+    with_likelihood_ranking,
+)
+from anabranch.experiments.comparison.result import Comparison, rank_by_predicted_time
+from anabranch.experiments.comparison.study import Study, run_study
+from anabranch.experiments.comparison.tables import ResultTable, make_progress_table
+from anabranch.experiments.comparison.terms import (
+    FORMAT, Candidate, ComparisonRun, ComparisonSettings, Strategies,
+    make_final_run,
+    make_tuning_run,
+    parse_candidates,
+    to_shared_arguments,
+)
+from anabranch.experiments.comparison.writing import write_comparison
+from anabranch.experiments.output import make_text_table
+from anabranch.experiments.runner import DurationEstimator, ExperimentProgress, Runner
+from anabranch.simulation.cluster import load_cluster
+from anabranch.simulation.cluster.toml import cluster_from_tables, matches_saved_tables
+from anabranch.simulation.runner import run_timing_only
+from anabranch.simulation.stage import describe_unmodeled_costs, make_simulation_context
+from anabranch.simulation.sweep import Row, describe_unused_network
+from anabranch.training.config.arguments import as_config
+from anabranch.training.config.checks import check_before_launch
+from anabranch.training.config.schema import Config, RunOptions
+from anabranch.training.config.tables import apply_tables
+from anabranch.training.data import check_data_unchanged, load_data
+from anabranch.training.device import resolve_cpu_precision
+from anabranch.training.measure import ERROR
+from anabranch.training.resolve import resolve
+from anabranch.training.resume import find_changed_settings, inherit_settings
+from anabranch.training.run_directory import RunDirectory, read_json, unreadable_error
+from anabranch.utils.cores import count_usable_cores
+from anabranch.utils.files import make_folder, write_json
+from anabranch.utils.formatting import format_count, shell_quote
+from anabranch.utils.signals import StopFlag
+from anabranch.utils.status import hiding_status, logger
+from anabranch.utils.toml import dump_dataclass
+from contextlib import AbstractContextManager, nullcontext
+from anabranch.api.inputs import FitInputs
+from anabranch.experiments.comparison.objects import RunObjects
+from anabranch.experiments.comparison.study import get_first_rate
+from anabranch.training.build import build_for_shapes
+from anabranch.training.config.defaults import SMALL_MODULE
+from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
+from anabranch.training.evaluator import Evaluator
+from anabranch.training.run import ResolvedRun
+from anabranch.utils.fields import DefaultFloat
+
+TERMS = "terms.json"
+_ADAM_RATE = 0.00316  # First rate for Adam and AdamW. Five trials reach rates from 0.0001 to 0.1.
+_FINETUNING_RATE = 0.0001  # The same for a large module, which may be pretrained: from 0.000003 to 0.003.
+
+
+@dataclasses.dataclass(frozen=True)
+class Setup:
+    """Everything that a comparison needs in order to start its runs.
+
+    Attributes:
+        options: The user's options.
+        terms: The settings that all runs share.
+        source: The Python objects that the runs use, or else the data that each run loads.
+        subject: Sentences that name the model and the data.
+    """
+
+    options: CompareArguments
+    terms: ComparisonSettings
+    source: RunObjects | Dataset
+    subject: str = ""
+
+    @property
+    def objects(self) -> RunObjects | None:
+        """The Python objects that the runs use. Without any, each run is a process of its own."""
+        return self.source if isinstance(self.source, RunObjects) else None
+
+    def open_run(self, cell: ComparisonRun, *, trains: bool = False) -> AbstractContextManager[ResolvedRun]:
+        """Return a context that yields the resolved run `cell`. Only a run that `trains` needs all model replicas."""
+        config = parse_run_config(cell.candidate, cell).with_options(rules=self.terms.rules, steps=self.terms.steps)
+        if self.terms.world == "simulated":
+            config = config.with_options(world="simulated")
+        if isinstance(self.source, RunObjects):
+            return self.source.open_run(cell.candidate, config, trains=trains)
+        check_before_launch(config)
+        return nullcontext(resolve(config, self.source, 1))
+
+
+def make_setup(
+    options: CompareArguments,
+    folder: Path | None,
+    strategies: Strategies | None = None,
+    objects: RunObjects | None = None,
+) -> Setup:
+    """Prepare a comparison, and validate every strategy up front, so that a mistake does not surface hours later.
+
+    Args:
+        options: The user's options.
+        folder: Output directory, which may hold the beginning of the comparison. None if it only predicts times.
+        strategies: Strategies to compare in place of `options.strategies`.
+        objects: Python objects that the runs use.
+    """
+    if folder is None:
+        check_timing_options(options)
+    else:
+        RunDirectory(folder).check_no_run()
+    inputs = objects.inputs if objects else None
+    if inputs:
+        check_object_options(options, inputs)
+    check_options(options)
+    strategies = options.strategies if strategies is None else strategies
+    terms, config = _make_terms(options, folder, strategies, inputs)
+    source = objects or load_data(config if folder else config.with_options(validation_fraction=0.0))
+    if config.model.description.kind == "dbn" and not (terms.finetuning and _has_labels(Setup(options, terms, source))):
+        options = with_likelihood_ranking(options) if folder else options
+        terms, _ = _make_terms(options, folder, strategies, inputs)
+    setup, first_rates = Setup(options, terms, source), {}
+    for candidate in terms.candidates:
+        cell = make_tuning_run(terms, candidate, terms.rate) if folder else make_final_run(terms, candidate, terms.rate, 0, 1.0)
+        with hiding_status(), setup.open_run(cell) as run:
+            if (rate := _choose_first_rate(setup, candidate, run)) is not None:
+                first_rates[candidate.name] = rate
+            if folder and candidate is terms.candidates[0]:
+                setup = _with_subject(setup, run)
+    if folder and (stored := read_terms(folder)) and "format" not in stored:
+        first_rates = {}  # Earlier releases always started at --learning-rate.
+    return dataclasses.replace(setup, terms=dataclasses.replace(setup.terms, first_rates=first_rates))
+
+
+def _has_labels(setup: Setup) -> bool:
+    if isinstance(setup.source, Dataset):
+        return bool(setup.source.outputs)
+    terms = setup.terms
+    with hiding_status(), setup.open_run(make_final_run(terms, terms.candidates[0], terms.rate, 0, 1.0)) as run:
+        return bool(run.dataset.outputs)
+
+
+def _with_subject(setup: Setup, run: ResolvedRun) -> Setup:
+    """Return `setup` with all that depends on the model and the data of `run`, a tuning run."""
+    options, terms, dataset = setup.options, setup.terms, run.dataset
+    has_error = Evaluator(run).classifies
+    if terms.measure.raced and not (has_error or dataset.targets or run.user_objects.loss):
+        raise UsageError(
+            f"Cannot compare test errors, because {dataset.name} has no class labels. Use a labeled dataset, "
+            "or compare log-likelihoods with --model dbn --finetune-epochs 0."
+        )
+    if options.target_error is not None and not has_error:
+        raise UsageError("--target-error needs a classifier, but this model has only a loss. Use --target-loss.")
+    checksums = setup.objects.compute_checksums(terms.candidates, dataset) if setup.objects else {}
+    by_loss = terms.measure.raced and (options.target_loss is not None or not has_error)
+    model, data = (run.config[name].removeprefix(PYTHON_OBJECT_PREFIX) for name in ("model", "data"))
+    if setup.objects and (origin := getattr(setup.objects.inputs.model, "name_or_path", None)):
+        model += f" ({origin})"
+    examples = len(dataset.train) + (0 if "validation" in checksums else len(dataset.test))
+    subject = f"Model: {model}, {_count_parameters(run):,} parameters. Data: {data}, {examples:,} training examples."
+    terms = dataclasses.replace(terms, by_loss=by_loss, objects=checksums)
+    return dataclasses.replace(setup, terms=terms, subject=subject)
+
+
+def _count_parameters(run: ResolvedRun) -> int:
+    model = build_for_shapes(run.user_objects.build, run.config.model, run.dataset)
+    return sum(parameter.numel() for parameter in model.parameters())
+
+
+def _choose_first_rate(setup: Setup, candidate: Candidate, run: ResolvedRun) -> float | None:
+    """Return the learning rate at which the search should start, or None for the comparison's --learning-rate."""
+    if rule := candidate.own_rule:
+        return rule.learning_rate
+    rate = setup.options.training.learning_rate
+    if not (candidate.tuned and isinstance(rate, DefaultFloat)):
+        return None
+    if setup.objects and setup.objects.function_rate:
+        return setup.objects.function_rate
+    if rate != Config().training.learning_rate or run.config.training.optimizer not in ("adam", "adamw"):
+        return None  # The default suits SGD, or it is the model's own.
+    return _ADAM_RATE if run.model.is_built_in or _count_parameters(run) < SMALL_MODULE else _FINETUNING_RATE
+
+
+def _make_candidates(config: Config, strategies: Strategies, inputs: FitInputs | None) -> tuple[Candidate, ...]:
+    training = config.training
+    counts_steps = training.max_steps is not None or bool(inputs and inputs.scheduler)
+    synchronous = counts_steps or training.eval_every or training.warm_up_steps or (inputs and inputs.optimizer)
+    if isinstance(strategies, str) and strategies == STRATEGIES and synchronous:
+        strategies = SYNCHRONOUS_STRATEGIES
+    baseline, *others = parse_candidates(strategies, config.parallel.workers)
+    if not counts_steps:
+        return baseline, *others
+    for candidate in others:
+        flags = {word.partition("=")[0].replace("_", "-") for word in candidate.options}
+        if changed := sorted(flags & {"--batch-size", "--accumulate"}):
+            raise UsageError(
+                f"{changed[0]} must be the same for all strategies when steps are counted. Remove it from "
+                f"'{candidate.name}'."
+            )
+    # One process then sees as many examples as all workers together, in as many steps and on the same schedule.
+    accumulate = training.accumulate * config.parallel.workers
+    return dataclasses.replace(baseline, options=("--accumulate", str(accumulate))), *others
+
+
+def _make_terms(options: CompareArguments, folder: Path | None, strategies: Strategies, inputs: FitInputs | None) -> tuple[ComparisonSettings, Config]:
+    """Build a comparison's `ComparisonSettings` and shared training `Config` from the user's options."""
+    world, stored = options.parallel.world, read_terms(folder) if folder else None
+    inherited = {"rules": CURRENT_RULES, "steps": "suited", "dtype": "auto"}
+    if stored:
+        arguments = stored["options"]
+        inherited = stored | {
+            "dtype": arguments[arguments.index("--dtype") + 1] if "--dtype" in arguments else Config().training.dtype
+        }
+    config = as_config(inherit_settings(options, inherited, ["steps", "dtype"]))
+    config = apply_tables(
+        config, {"run": {"rules": inherited["rules"]}}, str((folder or Path()) / TERMS)
+    )  # Validates it.
+    precision = resolve_cpu_precision(config.training.dtype)
+    terms = ComparisonSettings(
+        candidates=_make_candidates(config, strategies, inputs),
+        world="mpi" if world == "mpi" else "simulated",
+        place=() if world == "mpi" else _get_placement_arguments(options),
+        options=to_shared_arguments(config.with_options(dtype=precision)),
+        epochs=config.training.epoch_limit,
+        max_steps=config.training.max_steps,
+        rate=config.training.learning_rate,
+        budget=options.budget,
+        validation=config.data.validation_fraction,
+        seeds=options.seeds,
+        equal=options.equal,
+        finetuning=config.finetuning.finetune_epochs if config.model.description.kind == "dbn" else None,
+        cluster={} if world == "mpi" else dump_dataclass(load_cluster(options.cluster)),
+        rules=config.run.rules,
+        steps=config.training.steps,
+    )
+    return terms, config
+
+
+def read_terms(folder: Path) -> dict[str, Any] | None:
+    """Return the settings stored in `folder` by an earlier invocation, or None if there are none."""
+    path, remedy = folder / TERMS, f"Choose another --out, or delete {folder}."
+    stored = read_json(path, remedy, keys=("options",))
+    if stored is None:
+        return None
+    if not isinstance(stored["options"], list):
+        raise unreadable_error(path, remedy)
+    if stored.get("format", 1) not in range(1, FORMAT + 1):
+        raise UsageError(f"{path} was written by a newer release of Anabranch. Upgrade, or choose another --out.")
+    return {"rules": 1, "steps": "plain", **stored}  # Releases that did not store these keys always behaved this way.
+
+
+def _get_placement_arguments(options: CompareArguments) -> tuple[str, ...]:
+    load_cluster(options.cluster)  # Raises if the cluster is unknown.
+    spread = () if options.tasks_per_node is None else ("--tasks-per-node", str(options.tasks_per_node))
+    return ("--cluster", options.cluster, *spread)
+
+
