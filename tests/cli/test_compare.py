@@ -34,8 +34,10 @@ def test_compare_writes_ranking_and_reuses_finished_runs_on_rerun(
     assert main(command) == 0
     assert capsys.readouterr().out.count("2 runs already finished, 0 remaining") == 2
     assert (tmp_path / "out/comparison.json").read_bytes() == before
-    assert main([*command, "--seeds", "2"]) == 2
-    assert "different settings (seeds)" in capsys.readouterr().err
+    assert main([*command, "--budget", "2"]) == 2
+    assert "different settings (budget)" in capsys.readouterr().err
+    assert main([*command, "--seeds", "2"]) == 0
+    assert "2 runs already finished, 2 remaining" in capsys.readouterr().out
 
 
 @pytest.mark.processes

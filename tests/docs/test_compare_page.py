@@ -1,5 +1,7 @@
 """docs/compare.md: the comparisons run, and the documented defaults match the command."""
 
+import json
+import math
 import re
 import shlex
 
@@ -21,7 +23,15 @@ def test_each_documented_compare_command_compares_at_least_three_strategies(ran:
         options = parse_command(item.command[1:])
         assert isinstance(options, CompareArguments), shlex.join(item.command)
         assert len(parse_candidates(options.strategies, 4)) >= 3
-    assert len(list(ran.folder.rglob("comparison.json"))) == 4
+    assert len(list(ran.folder.rglob("comparison.json"))) == 5  # The last is from Python.
+
+
+def test_transformer_comparison_ranks_by_loss_and_every_strategy_learns(ran: Ran) -> None:
+    (path,) = ran.folder.glob("runs/*/comparison.json")
+    content = json.loads(path.read_text())
+    assert set(content["results"]) == {"one process", "DiLoCo", "local SGD", "allreduce"}
+    for result in content["results"].values():
+        assert all(run["final"] < 0.7 * math.log(128) for run in result["runs"])
 
 
 def test_documented_budget_and_seed_defaults_match_the_command() -> None:

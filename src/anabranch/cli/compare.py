@@ -6,11 +6,11 @@ from pathlib import Path
 from rich.console import Console
 
 from anabranch.experiments.comparison.options import CompareArguments, default_config
-from anabranch.experiments.comparison.verdict import format_recommendation
 from anabranch.experiments.comparison.runner import run_comparison, time_comparison, to_terminal_table
 from anabranch.experiments.comparison.setup import make_setup
 from anabranch.experiments.comparison.study import Study
 from anabranch.experiments.comparison.tables import make_result_tables
+from anabranch.experiments.comparison.verdict import format_recommendation
 from anabranch.experiments.comparison.writing import describe_setup, make_comparison_notes
 from anabranch.experiments.output import write_html_report
 from anabranch.training.config.arguments import parse

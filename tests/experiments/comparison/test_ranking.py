@@ -6,20 +6,20 @@ from collections.abc import Sequence
 
 import numpy as np
 import pytest
+from scipy import stats
 
 from anabranch.experiments.comparison.curves import LearningCurve
 from anabranch.experiments.comparison.ranking import (
     Place,
     Result,
     default_target,
-    describe_best_within_time,
     differ_significantly,
-    format_recommendation,
-    format_verdict,
     rank_candidates,
     speed_up,
 )
 from anabranch.experiments.comparison.terms import BASELINE_NAME, Candidate
+from anabranch.experiments.comparison.verdict import describe_best_within_time, format_recommendation, format_verdict
+from anabranch.training.measure import LOSS
 
 
 def result(name: str, seconds: Sequence[float], finals: Sequence[float] | None = None, epochs: int = 20) -> Result:
@@ -236,3 +236,31 @@ def test_recommendation_names_only_the_winner_when_one_strategy_is_clearly_faste
         == format_verdict(places, 0.03)
         == "faster reached 3.00% test error first, with a 10x speed-up over one process."
     )
+
+
+def test_two_seeds_separate_a_strategy_that_is_twenty_times_slower_or_never_reaches_the_target() -> None:
+    baseline, slow = result(BASELINE_NAME, [1.0, 1.6], epochs=2), result("slow", [26, 21], epochs=2)
+    never = result("never", [1, 1], [0.07, 0.2])
+    assert not differ_significantly(baseline, slow, 0.06)
+    assert not differ_significantly(baseline, never, 0.06)
+    assert places(baseline, slow, never) == {BASELINE_NAME: 1, "slow": 2, "never": 3}
+    assert places(result(BASELINE_NAME, [1]), result("slow", [20])) == {BASELINE_NAME: 1, "slow": 2}
+    assert set(places(baseline, result("once slow", [20, 1.7])).values()) == {1}
+
+
+def test_recommended_number_of_seeds_is_the_smallest_at_which_a_t_test_succeeds() -> None:
+    ranking = rank_candidates([result(BASELINE_NAME, [10, 10], epochs=1000), result("fast", [6, 8], epochs=1000)], 0.06)
+    ratios = np.log([10 / 6, 10 / 8])
+    total = next(
+        n for n in range(3, 50) if 2 * stats.t.sf(ratios.mean() / ratios.std(ddof=1) * math.sqrt(n), n - 1) < 0.05
+    )
+    advice = f"Run about {total - 2} more seeds ({total} in all) to separate fast from one process."
+    assert advice in format_recommendation(ranking, 0.06, 1.0)
+    same = rank_candidates([result(BASELINE_NAME, [9, 10]), result("same", [10, 9.01])], 0.06)
+    assert "too small for more seeds" in format_recommendation(same, 0.06, 1.0)
+
+
+@pytest.mark.parametrize(("first", "final", "target"), [(3.2, 3.0, 3.02), (100.0, 0.01, 0.011), (-1.0, -2.0, -1.9)])
+def test_default_target_loss_is_close_to_the_final_loss_on_any_scale(first: float, final: float, target: float) -> None:
+    baseline = dataclasses.replace(two_point_result(BASELINE_NAME, [first], [final]), measure=LOSS)
+    assert default_target(baseline) == pytest.approx(target)

@@ -12,10 +12,10 @@ from test_terms import make_settings
 
 from anabranch.errors import AnabranchError
 from anabranch.experiments.cell import Cell, Outcome
-from anabranch.experiments.comparison.ranking import format_verdict
 from anabranch.experiments.comparison.study import Study, run_study
 from anabranch.experiments.comparison.tables import format_markdown, make_result_tables
 from anabranch.experiments.comparison.terms import BASELINE_NAME, parse_candidates
+from anabranch.experiments.comparison.verdict import format_verdict
 from anabranch.experiments.comparison.writing import make_comparison_notes, study_to_json, write_comparison
 
 BEST = {"one-process": 0.1, "allreduce": 0.3, "averaging-every-8": 0.03}

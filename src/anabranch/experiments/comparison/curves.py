@@ -125,7 +125,16 @@ def extract_learning_curve(outcome: Outcome, measure: Measure = ERROR) -> Learni
         measure.sign * end[measure.recorded],
     )
     untimed = LearningCurve(
-        (), errors, epochs, 0.0, final, examples=outcome.test_examples, others=outcome.others, estimate=estimate, steps=steps, metrics=metrics
+        (),
+        errors,
+        epochs,
+        0.0,
+        final,
+        examples=outcome.test_examples,
+        others=outcome.others,
+        estimate=estimate,
+        steps=steps,
+        metrics=metrics,
     )
     return (
         _add_simulated_times(untimed, outcome.rows[0], measured)

@@ -11,7 +11,8 @@ import reprlib
 import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
@@ -20,27 +21,24 @@ import numpy as np
 import pandas as pd
 import torch
 from rich.console import Console
+from torch import nn
 from typeguard import TypeCheckError, check_type
 
-from anabranch.errors import AnabranchError, DataError, Interrupted, UsageError, unknown_name
-from anabranch.experiments.comparison.options import STRATEGIES, WORKERS, CompareArguments, default_config
-from anabranch.experiments.comparison.result import Comparison, make_comparison
-from anabranch.experiments.comparison.runner import run_comparison, time_comparison
-from anabranch.experiments.comparison.objects import ModelSource, RunObjects
-from anabranch.experiments.comparison.setup import TERMS, Setup, make_setup
-from anabranch.experiments.comparison.terms import PER_RUN_OPTIONS, Strategies
-from anabranch.experiments.comparison.winner import find_fit_arguments
 from anabranch.api.inputs import FitInputs
 from anabranch.api.options import build_fit_config
 from anabranch.data import Source
 from anabranch.data.program.loader import batch_size_of
-from anabranch.objectives import Loss
-from anabranch.errors import using_python_option_names
-from collections import defaultdict
-from contextlib import ExitStack
-from dataclasses import replace
-from torch import nn
+from anabranch.errors import AnabranchError, DataError, Interrupted, UsageError, unknown_name, using_python_option_names
+from anabranch.experiments.comparison.objects import ModelSource, RunObjects
+from anabranch.experiments.comparison.options import STRATEGIES, WORKERS, CompareArguments, default_config
+from anabranch.experiments.comparison.result import Comparison, make_comparison
+from anabranch.experiments.comparison.runner import run_comparison, time_comparison
+from anabranch.experiments.comparison.setup import TERMS, Setup, make_setup
+from anabranch.experiments.comparison.terms import PER_RUN_OPTIONS, Strategies
+from anabranch.experiments.comparison.winner import find_fit_arguments
 from anabranch.experiments.output import write_html_report
+from anabranch.objectives import Loss
+from anabranch.strategies.declaration import rule_of
 from anabranch.training.config.arguments import parse
 from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.fields import to_stored_options
@@ -139,7 +137,10 @@ def _hash_file(path: Path) -> bytes:
 _HINTS = get_type_hints(CompareArguments)
 _COMPARE_OPTIONS = {name: hint for name, hint in _HINTS.items() if name not in get_type_hints(Config)}
 _TYPES = {
-    name: hint for group in set(GROUP_OF.values()) for name, hint in get_type_hints(_HINTS[group]).items() if name != "custom_options"
+    name: hint
+    for group in set(GROUP_OF.values())
+    for name, hint in get_type_hints(_HINTS[group]).items()
+    if name != "custom_options"
 } | _COMPARE_OPTIONS
 _FLAG = r"(?<![\w/-])--(?P<name>[a-z][a-z-]*)(?: (?P<value>\d+(?:\.\d+)?|mpi|simulated|best|dbn|auto|time)\b)?"
 
@@ -234,10 +235,12 @@ def compare(
                 arguments["data"] = os.fspath(data) if isinstance(data, os.PathLike) else data
                 model = _make_arguments(settings).model.model if model is None else model
                 objects = RunObjects(model, validation, arguments)
-                command = _make_object_arguments(objects.inputs, settings)
+                command = _make_object_arguments(objects.inputs, entries, settings)
             else:
                 store = folder or Path(stack.enter_context(tempfile.TemporaryDirectory()))
-                command = _make_arguments(stack.enter_context(staged_data_options(data, store, store / TERMS)) | settings)
+                command = _make_arguments(
+                    stack.enter_context(staged_data_options(data, store, store / TERMS)) | settings
+                )
             return _compare(make_setup(command, folder, strategies, objects), folder, console)
     except AnabranchError as error:
         resume_hint = f"Stopped. Finished runs are kept. To resume, repeat the call with out={str(folder)!r}."
@@ -253,7 +256,9 @@ def _compare(setup: Setup, folder: Path | None, console: Console) -> Comparison:
     write_html_report(folder)
     result = make_comparison(study, folder)
     rates = {name: outcome.rate for name, outcome in study.results.items()}
-    return replace(result, answer=_in_python(result.answer, ",".join(rates)), arguments=find_fit_arguments(setup, rates))
+    return replace(
+        result, answer=_in_python(result.answer, ",".join(rates)), arguments=find_fit_arguments(setup, rates)
+    )
 
 
 def _take_objects(options: dict[str, Any]) -> dict[str, Any]:
@@ -276,15 +281,23 @@ def _is_storable(data: Any) -> bool:
     return isinstance(data, str | os.PathLike | pd.DataFrame | np.ndarray | torch.Tensor)
 
 
-def _make_object_arguments(inputs: FitInputs, settings: Mapping[str, Any]) -> CompareArguments:
+def _make_object_arguments(
+    inputs: FitInputs, strategies: Sequence[Any], settings: Mapping[str, Any]
+) -> CompareArguments:
     """Return the options of a comparison whose runs use the Python objects `inputs`."""
     described = {name: value for name, value in inputs.to_options().items() if value is not None}
     # The runs take turns, so each may use all cores, as in `fit`.
-    command = _make_arguments({"threads": None, "batch_size": batch_size_of(inputs.data), **settings, **described})
+    defaults: dict[str, Any] = {"threads": None, "batch_size": batch_size_of(inputs.data)}
+    if inputs.scheduler is not None:
+        defaults |= {"schedule": "constant", "warm_up": 0}  # A named model may have a schedule of its own.
+    command = _make_arguments({**defaults, **settings, **described})
     # Reject what `fit` rejects. Its learning rate is the only one, but here it is the first of the search.
     shared = {name: value for name, value in settings.items() if name in GROUP_OF and name not in PER_RUN_OPTIONS}
     with using_python_option_names():
-        build_fit_config(inputs, defaultdict(lambda: None, {"target": None} | shared))
+        build_fit_config(inputs, {"target": None} | shared)
+        for strategy in strategies if inputs.optimizer is not None else ():
+            if rule_of(strategy) and not isinstance(strategy, type):
+                build_fit_config(replace(inputs, strategy=strategy), {"target": None})
     return command
 
 

@@ -29,13 +29,13 @@ from anabranch.experiments.comparison.checksums import compute_checksum, find_va
 from anabranch.experiments.comparison.terms import Candidate, ComparisonRun
 from anabranch.experiments.runner import ExperimentProgress
 from anabranch.optim import Rule
-from anabranch.optim.factories import OptimizerFactory, ScaledOptimizer
+from anabranch.optim.factories import ScaledOptimizer, make_optimizers
 from anabranch.seeding import private_generators
 from anabranch.simulation.rows import make_timing_row, make_training_row
 from anabranch.simulation.stage import ClusterBackend, SimulationContext
 from anabranch.simulation.sweep import FINISHED
 from anabranch.strategies.catalogue import UserStrategy, inspect_strategy
-from anabranch.strategies.declaration import Capabilities
+from anabranch.strategies.declaration import Capabilities, rule_of
 from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.callbacks.recorder import make_epoch_line
 from anabranch.training.config.phase import PhaseOptions
@@ -52,6 +52,7 @@ ModelSource = str | nn.Module | Callable[[], nn.Module]
 """The name of a model, a module, or a function that builds a module."""
 
 _PLACEMENT = ("strategy", "server", "copies")
+_AROUND_FUNCTION = ("clip_norm", "schedule", "epochs", "steps", "warm_up", "warm_up_steps")
 _CHECKED = ("loss", "metrics", "weights", "class_weight", "collate_fn", "optimizer", "scheduler", "steps_per_epoch")
 
 
@@ -110,23 +111,13 @@ class RunObjects:
                 "A comparison can tune an optimizer function only for your own module, but the model is "
                 f"'{self.inputs.name}'. Pass a function that builds the module, or the name of an optimizer."
             )
-        created: Any = function(make_replicas(module, None, 2)[1][0])
-        first = created[0] if isinstance(created, Sequence) and created else created
-        if not (groups := getattr(first, "param_groups", None)) or not groups[0].get("lr"):
+        first = make_optimizers(function, make_replicas(module, None, 2)[1][0], "optimizer")[0]
+        if not (rate := first.param_groups[0].get("lr")):
             raise UsageError(
-                f"The optimizer function returned {type(first).__name__} without a positive learning rate to tune. "
-                "Make it return a torch optimizer, and set the lr of its first parameter group."
+                f"The first parameter group of {type(first).__name__} has the learning rate {rate}, which cannot be "
+                "tuned. Give it a positive lr."
             )
-        return float(groups[0]["lr"]) * (function.scale if isinstance(function, ScaledOptimizer) else 1)
-
-    def make_optimizer(self, rate: float) -> OptimizerFactory | None:
-        """Return the optimizer function, scaled so that its first parameter group has the learning rate `rate`."""
-        function = self._arguments.get("optimizer")
-        if function is None or self.function_rate is None:
-            return None
-        if isinstance(function, ScaledOptimizer):
-            return ScaledOptimizer(function.function, function.scale * rate / self.function_rate)
-        return ScaledOptimizer(function, rate / self.function_rate)
+        return float(rate)
 
     def compute_checksums(self, candidates: Sequence[Candidate], dataset: Dataset) -> dict[str, str]:
         """Return a checksum of each object, by argument name. `dataset` is the data of a tuning run."""
@@ -157,7 +148,7 @@ class RunObjects:
                 dataset = _hold_out_validation(dataset, config)
             if strategy is not None and not isinstance(strategy, type):
                 resolved = _resolve(config, inputs, strategy, dataset, parts, trains=False).config
-                rule = _choose_rule(candidate, resolved)
+                rule = _choose_rule(candidate, resolved, has_function=inputs.optimizer is not None)
                 strategy = dataclasses.replace(strategy, rule=rule) if candidate.tuned else strategy  # type: ignore[type-var]
                 config = config.with_options(batch_size=resolved.training.batch_size)
                 only = None if inputs.optimizer is None else _PLACEMENT
@@ -168,7 +159,10 @@ class RunObjects:
         model, loss = self._build(config.training.seed), self._arguments.get("loss")
         if isinstance(model, nn.Module):  # A function may return the same module, or parts of it, every time.
             model, loss = make_replicas(model, loss, 2)[1]
-        changes = {"loss": loss, "optimizer": self.make_optimizer(config.training.learning_rate)}
+        changes: dict[str, Any] = {"loss": loss}
+        if self.function_rate is not None:
+            scale = config.training.learning_rate / self.function_rate
+            changes["optimizer"] = ScaledOptimizer(self._arguments["optimizer"], scale)
         if config.data.validation_fraction and self._validation is not None:
             changes["test"] = self._validation
         return FitInputs(model, **{**self._arguments, **changes})
@@ -209,9 +203,12 @@ def _with_strategy(
     return dataclasses.replace(apply_tables(config, group_options(options), "compare"), user_strategy=capabilities)
 
 
-def _choose_rule(candidate: Candidate, resolved: Config) -> Rule:
+def _choose_rule(candidate: Candidate, resolved: Config, *, has_function: bool) -> Rule:
     """Return the optimizer settings of a strategy object: those that its class would get, unless it has its own."""
     shared, own = PhaseOptions.of(resolved.training).rule, candidate.own_rule
+    if has_function:  # The function brings the optimizer and its rate, and a rule must leave them at their defaults.
+        default = rule_of(candidate.user_strategy) or shared
+        return own or dataclasses.replace(default, **{name: getattr(shared, name) for name in _AROUND_FUNCTION})
     return shared if own is None else dataclasses.replace(own, learning_rate=shared.learning_rate)
 
 

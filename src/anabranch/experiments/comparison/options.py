@@ -139,13 +139,13 @@ def check_object_options(options: CompareArguments, inputs: FitInputs) -> None:
             "they cannot be passed to other processes. Remove it, or pass only names, such as 'module:function'."
         )
     if options.training.device != "cpu" and inputs.module is not None and gpus.count():
-        raise UsageError("Your own module cannot be compared on a GPU, because it is timed on the CPU. Remove --device.")
+        raise UsageError(
+            "Your own module cannot be compared on a GPU, because it is timed on the CPU. Remove --device."
+        )
     if options.run.track or options.run.tensorboard != Config().run.tensorboard:
         raise UsageError("Runs with Python objects keep no logs. Remove --track and --tensorboard.")
     if inputs.scheduler is not None and options.equal == "time":
-        raise UsageError(
-            "--equal time cannot be combined with a scheduler, whose length is fixed. Remove one of them."
-        )
+        raise UsageError("--equal time cannot be combined with a scheduler, whose length is fixed. Remove one of them.")
     if inputs.scheduler is not None and options.training.batch_size is None:
         raise UsageError(
             "A scheduler needs --batch-size in a comparison, because the default batch size, and with it the number of "

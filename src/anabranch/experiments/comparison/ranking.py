@@ -157,7 +157,9 @@ class Result:
     @property
     def metrics(self) -> dict[str, Interval]:
         """The mean over the seeds of each of the user's metrics that every run has measured."""
-        values = {name: [x for run in self.runs if (x := run.metrics.get(name)) is not None] for name in self.runs[0].metrics}
+        values = {
+            name: [x for run in self.runs if (x := run.metrics.get(name)) is not None] for name in self.runs[0].metrics
+        }
         return {name: confidence_interval(known) for name, known in values.items() if len(known) == len(self.runs)}
 
     def errors_at(self, seconds: float) -> tuple[float, ...] | None:

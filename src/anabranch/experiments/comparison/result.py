@@ -8,10 +8,10 @@ from typing import Any
 
 from anabranch.errors import unknown_name
 from anabranch.experiments.comparison.ranking import Place, speed_up
-from anabranch.experiments.comparison.verdict import format_recommendation
 from anabranch.experiments.comparison.study import Study
 from anabranch.experiments.comparison.tables import ResultTable, format_plain_text, make_result_tables
 from anabranch.experiments.comparison.terms import BASELINE_NAME
+from anabranch.experiments.comparison.verdict import format_recommendation
 from anabranch.simulation.sweep import FINISHED, Row
 from anabranch.training.measure import ERROR, LIKELIHOOD, LOSS
 from anabranch.utils.formatting import format_duration, format_three_digits
@@ -22,7 +22,7 @@ class Standing:
     """One row of a comparison's ranking. Values are means over the seeds, or None if they are not available.
 
     Attributes:
-        strategy: Label of the strategy, or else its name and options as they were passed, or "one process" for the baseline.
+        strategy: Label of the strategy, or else its name and options, or "one process" for the baseline.
         place: Position in the ranking, from 1. Strategies that the runs do not separate share a place.
         seconds: Duration of a full run.
         speed_up: Speed-up over one process in reaching the target error. With `timing_only`, speed-up of a full run.

@@ -10,27 +10,22 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from anabranch.data import CURRENT_RULES, Dataset
 from anabranch.errors import Interrupted, UsageError
 from anabranch.experiments.cell import Cell, Outcome, load_outcome
+from anabranch.experiments.comparison.objects import run_in_process, train_in_process
 from anabranch.experiments.comparison.options import (
     CompareArguments,
-    check_options,
-    check_timing_options,
-    parse_run_config,
-    with_likelihood_ranking,
 )
-from anabranch.experiments.comparison.objects import run_in_process, train_in_process
-from anabranch.experiments.comparison.setup import TERMS, Setup, read_terms
 from anabranch.experiments.comparison.result import Comparison, rank_by_predicted_time
+from anabranch.experiments.comparison.setup import TERMS, Setup, read_terms
 from anabranch.experiments.comparison.study import Study, get_first_rate, run_study
 from anabranch.experiments.comparison.tables import ResultTable, make_progress_table
 from anabranch.experiments.comparison.terms import (
-    ADDED_TERMS, ComparisonRun, ComparisonSettings,
+    ADDED_TERMS,
+    ComparisonRun,
+    ComparisonSettings,
     make_final_run,
     make_tuning_run,
-    parse_candidates,
-    to_shared_arguments,
 )
 from anabranch.experiments.comparison.writing import write_comparison
 from anabranch.experiments.output import make_text_table
@@ -40,22 +35,16 @@ from anabranch.simulation.cluster.toml import cluster_from_tables, matches_saved
 from anabranch.simulation.runner import run_timing_only
 from anabranch.simulation.stage import describe_unmodeled_costs, make_simulation_context
 from anabranch.simulation.sweep import Row, describe_unused_network
-from anabranch.training.config.arguments import as_config
-from anabranch.training.config.checks import check_before_launch
 from anabranch.training.config.schema import Config, RunOptions
 from anabranch.training.config.tables import apply_tables
 from anabranch.training.data import check_data_unchanged, load_data
-from anabranch.training.device import resolve_cpu_precision
-from anabranch.training.measure import ERROR
-from anabranch.training.resolve import resolve
-from anabranch.training.resume import find_changed_settings, inherit_settings
-from anabranch.training.run_directory import RunDirectory, read_json, unreadable_error
+from anabranch.training.resume import find_changed_settings
+from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.files import make_folder, write_json
 from anabranch.utils.formatting import format_count, shell_quote
 from anabranch.utils.signals import StopFlag
 from anabranch.utils.status import hiding_status, logger
-from anabranch.utils.toml import dump_dataclass
 
 _SETTING_LABELS = {
     "contenders": "strategies or workers",

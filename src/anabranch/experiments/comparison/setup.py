@@ -1,69 +1,53 @@
 """The preparation of a comparison: its settings, the checks of every strategy, and the resolution of its runs."""
 
 import dataclasses
-import json
-from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
-from rich.console import Console
-from rich.table import Table
-from rich.text import Text
-
+from anabranch.api.inputs import FitInputs
 from anabranch.data import CURRENT_RULES, Dataset
-from anabranch.errors import Interrupted, UsageError
-from anabranch.experiments.cell import Cell, Outcome, load_outcome
+from anabranch.errors import UsageError
+from anabranch.experiments.comparison.objects import RunObjects
 from anabranch.experiments.comparison.options import (
-    STRATEGIES, SYNCHRONOUS_STRATEGIES, CompareArguments,
-    check_object_options, check_options,
+    STRATEGIES,
+    SYNCHRONOUS_STRATEGIES,
+    CompareArguments,
+    check_object_options,
+    check_options,
     check_timing_options,
     parse_run_config,
     with_likelihood_ranking,
 )
-from anabranch.experiments.comparison.result import Comparison, rank_by_predicted_time
-from anabranch.experiments.comparison.study import Study, run_study
-from anabranch.experiments.comparison.tables import ResultTable, make_progress_table
 from anabranch.experiments.comparison.terms import (
-    FORMAT, Candidate, ComparisonRun, ComparisonSettings, Strategies,
+    FORMAT,
+    Candidate,
+    ComparisonRun,
+    ComparisonSettings,
+    Strategies,
     make_final_run,
     make_tuning_run,
     parse_candidates,
     to_shared_arguments,
 )
-from anabranch.experiments.comparison.writing import write_comparison
-from anabranch.experiments.output import make_text_table
-from anabranch.experiments.runner import DurationEstimator, ExperimentProgress, Runner
 from anabranch.simulation.cluster import load_cluster
-from anabranch.simulation.cluster.toml import cluster_from_tables, matches_saved_tables
-from anabranch.simulation.runner import run_timing_only
-from anabranch.simulation.stage import describe_unmodeled_costs, make_simulation_context
-from anabranch.simulation.sweep import Row, describe_unused_network
+from anabranch.training.build import build_for_shapes
 from anabranch.training.config.arguments import as_config
 from anabranch.training.config.checks import check_before_launch
-from anabranch.training.config.schema import Config, RunOptions
-from anabranch.training.config.tables import apply_tables
-from anabranch.training.data import check_data_unchanged, load_data
-from anabranch.training.device import resolve_cpu_precision
-from anabranch.training.measure import ERROR
-from anabranch.training.resolve import resolve
-from anabranch.training.resume import find_changed_settings, inherit_settings
-from anabranch.training.run_directory import RunDirectory, read_json, unreadable_error
-from anabranch.utils.cores import count_usable_cores
-from anabranch.utils.files import make_folder, write_json
-from anabranch.utils.formatting import format_count, shell_quote
-from anabranch.utils.signals import StopFlag
-from anabranch.utils.status import hiding_status, logger
-from anabranch.utils.toml import dump_dataclass
-from contextlib import AbstractContextManager, nullcontext
-from anabranch.api.inputs import FitInputs
-from anabranch.experiments.comparison.objects import RunObjects
-from anabranch.experiments.comparison.study import get_first_rate
-from anabranch.training.build import build_for_shapes
 from anabranch.training.config.defaults import SMALL_MODULE
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
+from anabranch.training.config.schema import Config
+from anabranch.training.config.tables import apply_tables
+from anabranch.training.data import load_data
+from anabranch.training.device import resolve_cpu_precision
 from anabranch.training.evaluator import Evaluator
+from anabranch.training.resolve import resolve
+from anabranch.training.resume import inherit_settings
 from anabranch.training.run import ResolvedRun
+from anabranch.training.run_directory import RunDirectory, read_json, unreadable_error
 from anabranch.utils.fields import DefaultFloat
+from anabranch.utils.status import hiding_status
+from anabranch.utils.toml import dump_dataclass
 
 TERMS = "terms.json"
 _ADAM_RATE = 0.00316  # First rate for Adam and AdamW. Five trials reach rates from 0.0001 to 0.1.
@@ -132,7 +116,11 @@ def make_setup(
         terms, _ = _make_terms(options, folder, strategies, inputs)
     setup, first_rates = Setup(options, terms, source), {}
     for candidate in terms.candidates:
-        cell = make_tuning_run(terms, candidate, terms.rate) if folder else make_final_run(terms, candidate, terms.rate, 0, 1.0)
+        cell = (
+            make_tuning_run(terms, candidate, terms.rate)
+            if folder
+            else make_final_run(terms, candidate, terms.rate, 0, 1.0)
+        )
         with hiding_status(), setup.open_run(cell) as run:
             if (rate := _choose_first_rate(setup, candidate, run)) is not None:
                 first_rates[candidate.name] = rate
@@ -180,13 +168,13 @@ def _count_parameters(run: ResolvedRun) -> int:
 
 def _choose_first_rate(setup: Setup, candidate: Candidate, run: ResolvedRun) -> float | None:
     """Return the learning rate at which the search should start, or None for the comparison's --learning-rate."""
-    if rule := candidate.own_rule:
+    rate, function_rate = setup.options.training.learning_rate, setup.objects and setup.objects.function_rate
+    if (rule := candidate.own_rule) and not function_rate:
         return rule.learning_rate
-    rate = setup.options.training.learning_rate
     if not (candidate.tuned and isinstance(rate, DefaultFloat)):
         return None
-    if setup.objects and setup.objects.function_rate:
-        return setup.objects.function_rate
+    if function_rate:
+        return function_rate
     if rate != Config().training.learning_rate or run.config.training.optimizer not in ("adam", "adamw"):
         return None  # The default suits SGD, or it is the model's own.
     return _ADAM_RATE if run.model.is_built_in or _count_parameters(run) < SMALL_MODULE else _FINETUNING_RATE
@@ -213,7 +201,9 @@ def _make_candidates(config: Config, strategies: Strategies, inputs: FitInputs |
     return dataclasses.replace(baseline, options=("--accumulate", str(accumulate))), *others
 
 
-def _make_terms(options: CompareArguments, folder: Path | None, strategies: Strategies, inputs: FitInputs | None) -> tuple[ComparisonSettings, Config]:
+def _make_terms(
+    options: CompareArguments, folder: Path | None, strategies: Strategies, inputs: FitInputs | None
+) -> tuple[ComparisonSettings, Config]:
     """Build a comparison's `ComparisonSettings` and shared training `Config` from the user's options."""
     world, stored = options.parallel.world, read_terms(folder) if folder else None
     inherited = {"rules": CURRENT_RULES, "steps": "suited", "dtype": "auto"}
@@ -264,5 +254,3 @@ def _get_placement_arguments(options: CompareArguments) -> tuple[str, ...]:
     load_cluster(options.cluster)  # Raises if the cluster is unknown.
     spread = () if options.tasks_per_node is None else ("--tasks-per-node", str(options.tasks_per_node))
     return ("--cluster", options.cluster, *spread)
-
-

@@ -8,7 +8,13 @@ from anabranch.errors import AnabranchError
 from anabranch.experiments.cell import Outcome
 from anabranch.experiments.comparison.curves import LearningCurve, extract_learning_curve
 from anabranch.experiments.comparison.ranking import Place, Result, default_target, rank_candidates
-from anabranch.experiments.comparison.terms import Candidate, ComparisonRun, ComparisonSettings, make_final_run, make_tuning_run
+from anabranch.experiments.comparison.terms import (
+    Candidate,
+    ComparisonRun,
+    ComparisonSettings,
+    make_final_run,
+    make_tuning_run,
+)
 
 Runs = Callable[[Sequence[ComparisonRun]], Mapping[str, Outcome]]
 """A function that executes runs, or reuses finished ones, and returns their outcomes by name."""
@@ -71,7 +77,7 @@ class Study:
 def run_study(terms: ComparisonSettings, target: float | None, run: Runs) -> Study:
     """Tune the learning rate of every strategy, train it with all seeds, and rank the results.
 
-    `target` is the error (as a fraction) or loss to reach. If it is None, it is derived from the single-process baseline.
+    `target` is the error (as a fraction) or loss to reach. None derives it from the single-process baseline.
     """
     trials = _tune(terms, run)
     cells = {

@@ -65,9 +65,9 @@ def make_progress_table(
         return [extract_learning_curve(done, measure) for name, done in outcomes.items() if name.startswith(prefix)]
 
     def mean(curves: list[LearningCurve]) -> str:
-        return _format_mean([measure.to_display_value(run.final) for run in curves], measure.template) + UNRELIABLE_MARK * any(
-            run.is_unreliable for run in curves
-        )
+        return _format_mean(
+            [measure.to_display_value(run.final) for run in curves], measure.template
+        ) + UNRELIABLE_MARK * any(run.is_unreliable for run in curves)
 
     rows = []
     for candidate in candidates:

@@ -136,7 +136,12 @@ class ComparisonSettings:
     objects: Mapping[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        counts = {"--budget": self.budget, "--seeds": self.seeds, "--epochs": self.epochs, "--max-steps": self.max_steps}
+        counts = {
+            "--budget": self.budget,
+            "--seeds": self.seeds,
+            "--epochs": self.epochs,
+            "--max-steps": self.max_steps,
+        }
         for name, value in counts.items():
             if value is not None and value < 1:
                 raise UsageError(f"{name} must be at least 1, got {value}.")
@@ -187,7 +192,9 @@ def parse_candidates(strategies: Strategies, workers: int) -> tuple[Candidate, .
     if isinstance(strategies, Mapping):
         entries = [(" ".join(str(label).split()), entry) for label, entry in strategies.items()]
     else:
-        for item in strategies if isinstance(strategies, Sequence) and not isinstance(strategies, str) else [strategies]:
+        for item in (
+            strategies if isinstance(strategies, Sequence) and not isinstance(strategies, str) else [strategies]
+        ):
             entries += [(None, entry) for entry in (item.split(",") if isinstance(item, str) else [item])]
     if not entries:
         raise UsageError("The strategy list is empty. Pass at least one strategy, such as allreduce.")
@@ -205,8 +212,8 @@ def _make_candidate(entry: str | UserStrategy, label: str | None, workers: int) 
     if not isinstance(entry, str):
         if not callable(getattr(entry, "run", None)):
             raise UsageError(
-                f"strategies contains {reprlib.repr(entry)}, which is not a strategy. Pass names, or classes or objects "
-                "with a run(task, comm) method."
+                f"strategies contains {reprlib.repr(entry)}, which is not a strategy. Pass names, or classes or "
+                "objects with a run(task, comm) method."
             )
         stored = describe_strategy(entry, defaultdict(lambda: None))["strategy"]
         return Candidate(label or stored.removeprefix(PYTHON_OBJECT_PREFIX), stored, workers, user_strategy=entry)
@@ -241,7 +248,9 @@ def make_tuning_run(terms: ComparisonSettings, candidate: Candidate, rate: float
     return _make_run(terms, candidate, f"rate-{rate:g}", 1.0, rate, options)
 
 
-def make_final_run(terms: ComparisonSettings, candidate: Candidate, rate: float, seed: int, length: float) -> ComparisonRun:
+def make_final_run(
+    terms: ComparisonSettings, candidate: Candidate, rate: float, seed: int, length: float
+) -> ComparisonRun:
     """Describe the run that trains a strategy on all training data at its tuned learning rate `rate`.
 
     This final run reports on the test set.
@@ -333,7 +342,9 @@ def to_shared_arguments(config: Config) -> tuple[str, ...]:
     """
     defaults = with_model_defaults(Config(), config.model.model, config.data.target)
     defaults = defaults.with_options(model="mlp") if config.data.target else defaults
-    changed = {name: config[name] for name in GROUP_OF if name not in PER_RUN_OPTIONS and config[name] != defaults[name]}
+    changed = {
+        name: config[name] for name in GROUP_OF if name not in PER_RUN_OPTIONS and config[name] != defaults[name]
+    }
     return tuple(word for item in expand_custom_options(changed).items() for word in _option_arguments(*item))
 
 

@@ -4,7 +4,17 @@ import math
 from collections.abc import Sequence
 from itertools import combinations
 
-from anabranch.experiments.comparison.ranking import (Place, Result, compare_errors, compute_lead, confidence_interval, count_seeds_needed, find_significant_wins, make_sort_key, speed_up)
+from anabranch.experiments.comparison.ranking import (
+    Place,
+    Result,
+    compare_errors,
+    compute_lead,
+    confidence_interval,
+    count_seeds_needed,
+    find_significant_wins,
+    make_sort_key,
+    speed_up,
+)
 from anabranch.experiments.comparison.terms import BASELINE_NAME
 from anabranch.training.measure import Measure
 from anabranch.utils.formatting import format_count
@@ -182,5 +192,3 @@ def describe_seeds_needed(places: Sequence[Place], target: float) -> str:
         f"Run about {format_count(total - seeds, 'more seed')} ({total} in all) to separate {leader.candidate.name} "
         f"from {_join_names(list(needed))}. {reuse}"
     )
-
-

@@ -8,8 +8,8 @@ from anabranch.api.fit import fit
 from anabranch.experiments.comparison.setup import Setup
 from anabranch.experiments.comparison.study import get_first_rate
 from anabranch.experiments.comparison.terms import Candidate, make_final_run
+from anabranch.training.config.schema import Config
 from anabranch.training.run import ResolvedRun
-from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.option_names import to_standard_name
 from anabranch.utils.status import hiding_status
 

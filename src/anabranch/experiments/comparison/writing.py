@@ -7,10 +7,10 @@ from typing import Any
 
 from anabranch.experiments.comparison.curves import LearningCurve
 from anabranch.experiments.comparison.ranking import get_decisive_factor
-from anabranch.experiments.comparison.verdict import format_recommendation
 from anabranch.experiments.comparison.study import Study, Trials
 from anabranch.experiments.comparison.tables import format_markdown, make_result_tables
 from anabranch.experiments.comparison.terms import BASELINE_NAME
+from anabranch.experiments.comparison.verdict import format_recommendation
 from anabranch.experiments.report.comparison import build_curve_specs
 from anabranch.training.measure import UNRELIABLE_MARK, Measure
 from anabranch.utils.cores import format_load_warning

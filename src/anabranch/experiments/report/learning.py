@@ -47,11 +47,11 @@ def build_epoch_charts(runs: Sequence[Run]) -> list[Chart]:
     charts = []
     for number, (title, curves) in enumerate(group_epoch_records(runs).items(), 1):
         series = [
-            Series(name, get_epoch_numbers(records), [line["error"] for line in records]) for name, records in curves
+            Series(name, get_positions(records, runs), [line["error"] for line in records]) for name, records in curves
         ]
         quantity = curves[0][1][0]["quantity"]
-        heading = f"{title[:1].upper()}{title[1:]} per epoch"
-        axes = build_epoch_axis(series), Axis(quantity)
+        heading = f"{title[:1].upper()}{title[1:]} per {get_unit(runs)}"
+        axes = build_epoch_axis(series, get_unit(runs)), Axis(quantity)
         charts.append(build_line_chart(f"curve-{number}", heading, METRIC_NOTES.get(quantity, ""), series, *axes))
     return charts
 
@@ -76,7 +76,7 @@ def group_epoch_records(runs: Sequence[Run]) -> dict[str, list[tuple[str, list[J
 def build_test_error_charts(runs: Sequence[Run]) -> list[Chart]:
     """Plot the test error per epoch. Return an empty list if no run recorded it."""
     series = [
-        Series(task if len(runs) == 1 else run.name, get_epoch_numbers(records), get_error_percentages(records))
+        Series(task if len(runs) == 1 else run.name, get_positions(records, runs), get_error_percentages(records))
         for run in runs
         for task in run.tasks
         if (records := [line for line in run.get_epochs(task) if "test_error" in line])
@@ -85,8 +85,12 @@ def build_test_error_charts(runs: Sequence[Run]) -> list[Chart]:
         return []
     split = get_common_split(runs)
     note = f"Percentage of {split} examples that were misclassified."
-    title = f"{split.capitalize()} error per epoch"
-    return [build_line_chart("test-error", title, note, series, build_epoch_axis(series), build_error_axis(split))]
+    title = f"{split.capitalize()} error per {get_unit(runs)}"
+    return [
+        build_line_chart(
+            "test-error", title, note, series, build_epoch_axis(series, get_unit(runs)), build_error_axis(split)
+        )
+    ]
 
 
 def build_loss_charts(runs: Sequence[Run]) -> list[Chart]:
@@ -97,14 +101,17 @@ def build_loss_charts(runs: Sequence[Run]) -> list[Chart]:
             series.append(
                 Series(
                     run.name if len(runs) > 1 else f"{split} loss",
-                    get_epoch_numbers(records),
+                    get_positions(records, runs),
                     [line["test_loss"] for line in records],
                 )
             )
             if len(runs) == 1:
                 series.append(
                     Series(
-                        "training loss", get_epoch_numbers(records), [line["loss"] for line in records], reference=True
+                        "training loss",
+                        get_positions(records, runs),
+                        [line["loss"] for line in records],
+                        reference=True,
                     )
                 )
     if not series:
@@ -112,7 +119,12 @@ def build_loss_charts(runs: Sequence[Run]) -> list[Chart]:
     note = f"If the {split} loss rises while the training loss falls, the model is overfitting."
     return [
         build_line_chart(
-            "test-loss", f"{split.capitalize()} loss per epoch", note, series, build_epoch_axis(series), Axis("loss")
+            "test-loss",
+            f"{split.capitalize()} loss per {get_unit(runs)}",
+            note,
+            series,
+            build_epoch_axis(series, get_unit(runs)),
+            Axis("loss"),
         )
     ]
 
@@ -122,7 +134,7 @@ def build_likelihood_charts(runs: Sequence[Run]) -> list[Chart]:
     series = [
         Series(
             task if len(runs) == 1 else run.name,
-            get_epoch_numbers(records),
+            get_positions(records, runs),
             [line["log_likelihood"] for line in records],
         )
         for run in runs
@@ -136,7 +148,11 @@ def build_likelihood_charts(runs: Sequence[Run]) -> list[Chart]:
         "lower bound."
     )
     title = f"{get_common_split(runs).capitalize()} log-likelihood"
-    return [build_line_chart("likelihood", title, note, series, build_epoch_axis(series), Axis("nats per example"))]
+    return [
+        build_line_chart(
+            "likelihood", title, note, series, build_epoch_axis(series, get_unit(runs)), Axis("nats per example")
+        )
+    ]
 
 
 def build_metric_charts(runs: Sequence[Run]) -> list[Chart]:
@@ -150,7 +166,7 @@ def build_metric_charts(runs: Sequence[Run]) -> list[Chart]:
                 values = [line["figures"][name] for line in logged]
                 label = METRIC_LABELS.get(name, name)
                 series_by_label.setdefault(label, []).append(
-                    Series(task if len(runs) == 1 else run.name, get_epoch_numbers(logged), values)
+                    Series(task if len(runs) == 1 else run.name, get_positions(logged, runs), values)
                 )
     return [
         build_line_chart(
@@ -158,7 +174,7 @@ def build_metric_charts(runs: Sequence[Run]) -> list[Chart]:
             f"{name[:1].upper()}{name[1:]}",
             METRIC_NOTES.get(name, ""),
             series,
-            build_epoch_axis(series),
+            build_epoch_axis(series, get_unit(runs)),
             Axis(name, from_zero=True),
         )
         for number, (name, series) in enumerate(series_by_label.items(), 1)
@@ -244,10 +260,10 @@ def build_error_axis(split: str) -> Axis:
     return Axis(f"{split} error (%)", from_zero=True)
 
 
-def build_epoch_axis(series: Sequence[Series]) -> Axis:
-    """Return the epoch axis, with integer ticks if there are few epochs."""
+def build_epoch_axis(series: Sequence[Series], unit: str = "epoch") -> Axis:
+    """Return the axis that counts epochs or steps, with integer ticks if there are few."""
     last = max(int(epoch) for curve in series for epoch in curve.x)
-    return Axis("epoch", ticks=tuple(range(1, last + 1)) if last <= MAX_EPOCH_TICKS else ())
+    return Axis(unit, ticks=tuple(range(1, last + 1)) if last <= MAX_EPOCH_TICKS else ())
 
 
 def strip_layer_sizes(task: str) -> str:
@@ -258,9 +274,15 @@ def strip_layer_sizes(task: str) -> str:
     return task.partition(" (")[0]
 
 
-def get_epoch_numbers(epochs: Sequence[Json]) -> list[float]:
-    """Return the 1-based epoch number of each log entry in `epochs`."""
-    return [line["epoch"] + 1 for line in epochs]
+def get_unit(runs: Sequence[Run]) -> str:
+    """Return "step" if any of `runs` was evaluated every few steps, and otherwise "epoch"."""
+    return "step" if any(run.epochs and "evaluation" in run.epochs[0] for run in runs) else "epoch"
+
+
+def get_positions(epochs: Sequence[Json], runs: Sequence[Run]) -> list[float]:
+    """Return the 1-based epoch number or the step count of each log entry in `epochs`, for a chart of `runs`."""
+    by_steps = get_unit(runs) == "step"
+    return [line["steps"] if by_steps else line["epoch"] + 1 for line in epochs]
 
 
 def is_last_task_record(run: Run, line: Json, quantity: str) -> bool:

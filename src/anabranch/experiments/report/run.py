@@ -5,7 +5,7 @@ from pathlib import Path
 
 from anabranch.experiments.report.charts import build_layout, build_line_chart, escape_markup
 from anabranch.experiments.report.layers import build_layers_section, encode_png
-from anabranch.experiments.report.learning import build_learning_section
+from anabranch.experiments.report.learning import build_learning_section, get_unit
 from anabranch.experiments.report.page import Chart, Figure, Gallery, Page, Section, Table, Thumbnail, Tile
 from anabranch.experiments.report.records import Json, Run, read_tensors
 from anabranch.experiments.report.sections import build_asynchrony_section, build_config_section, build_time_section
@@ -93,6 +93,8 @@ def _append_input_columns(table: Table, mistakes: Sequence[Json]) -> Table:
 
 def explain_missing_evaluation(run: Run) -> str:
     """Return a sentence that explains why the run has no classification results."""
+    if run.summary and run.summary["test_error"] is None and (loss := format_loss(run)):
+        return f"The model is not a classifier. {loss}."
     if run.evaluation is not None:
         return "There are no classification results, because the run was unsupervised or the data has no labels."
     if run.summary is None:
@@ -220,7 +222,7 @@ def format_headline(run: Run) -> str:
     """Return the report's headline, which states the run's final metric or its progress."""
     summary = run.summary
     if summary is None:
-        return f"Not finished: {format_count(len(run.epochs), 'epoch')} so far"
+        return f"Not finished: {format_progress(run)} so far"
     if summary["test_error"] is not None:
         return f"{100 * summary['test_error']:.2f}% {run.eval_split} error"
     if "regression" in summary:
@@ -229,7 +231,21 @@ def format_headline(run: Run) -> str:
         line = format_likelihood_lines(summary["likelihood"])[-1]
         return line[0].upper() + line[1:]
     last = summary["tasks"][-1]
-    return f"{last['quantity'].capitalize()} {format_value(last['error'])}"
+    return format_loss(run) or f"{last['quantity'].capitalize()} {format_value(last['error'])}"
+
+
+def format_loss(run: Run) -> str:
+    """Format the final held-out loss with the perplexity of a language model, or return "" if there is none."""
+    loss, perplexity = ((run.summary or {}).get(key) for key in ("test_loss", "test_perplexity"))
+    if loss is None:
+        return ""
+    return f"{run.eval_split.capitalize()} loss {loss:.4g}" + (f", perplexity {perplexity:,.2f}" if perplexity else "")
+
+
+def format_progress(run: Run) -> str:
+    """Format how far an unfinished run has come, such as "3 epochs" or "200 steps"."""
+    unit = get_unit([run])
+    return format_count(run.epochs[-1]["steps"] if unit == "step" else len(run.epochs), unit)
 
 
 def format_introduction(run: Run) -> str:
@@ -263,7 +279,7 @@ def build_tiles(run: Run) -> tuple[Tile, ...]:
     summary, options = run.summary, run.config["parallel"]
     workers = Tile("Workers", str(summary["workers"] if summary else options["workers"]), run.strategy)
     if summary is None:
-        return (workers, Tile("Epochs so far", str(len(run.epochs))))
+        return (workers, Tile(f"{get_unit([run]).capitalize()}s so far", format_progress(run).split()[0]))
     error = [] if summary["test_error"] is None else [_error_tile(run, summary)]
     rate = Tile("Throughput", f"{summary['samples_per_second'] or 0:,.0f}", "examples per second")
     threads = format_count(summary["threads"], "thread")
