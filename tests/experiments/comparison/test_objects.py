@@ -29,7 +29,7 @@ X = torch.randn(160, 4, generator=torch.Generator().manual_seed(0))
 Y = X[:, :1] - 2 * X[:, 1:2]
 TRAIN, TEST = TensorDataset(X[:120], Y[:120]), TensorDataset(X[120:], Y[120:])
 QUICK: dict[str, Any] = {"workers": 2, "seeds": 1, "budget": 1, "progress": False, "out": "out"}
-REGRESSION = {"test": TEST, "loss": mse_loss, "epochs": 2}
+REGRESSION = {"threads": 1, "test": TEST, "loss": mse_loss, "epochs": 2}
 
 
 @pytest.fixture(autouse=True)
@@ -98,14 +98,8 @@ def test_fit_arguments_repeat_the_run_of_every_kind_of_strategy(length: dict, op
 
 
 def test_baseline_sees_as_many_examples_in_as_many_steps_as_all_workers() -> None:
-    sizes = []
-
-    def loss(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
-        sizes.append(len(outputs) * outputs.requires_grad)
-        return mse_loss(outputs, targets)
-
     steps = {"max_steps": 6, "eval_every": 2, "batch_size": 5}
-    anabranch.compare(TRAIN, "allreduce", model=build, test=TEST, loss=loss, **steps, **QUICK)
+    anabranch.compare(TRAIN, "allreduce", model=build, test=TEST, loss=mse_loss, **steps, **QUICK)
     for name in ("one-process", "allreduce"):
         (lines,) = json.loads(Path(f"out/cells/{name}-seed-0/result.json").read_text())["epochs"].values()
         assert [(line["steps"], line["examples"]) for line in lines] == [(2, 20), (4, 20), (6, 20)]
@@ -149,6 +143,7 @@ def test_module_is_never_trained_and_resuming_detects_each_changed_object(capsys
             anabranch.compare(**call | {name: value}, **QUICK)
 
 
+@pytest.mark.processes
 def test_checksum_is_the_same_in_another_process_and_follows_code_and_variables() -> None:
     code = "RATE = {}\nclass Net:\n    def forward(self, x):\n        return x {} RATE if x in {{'a', 'b'}} else 0\n"
 

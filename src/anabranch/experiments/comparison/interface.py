@@ -10,6 +10,7 @@ import re
 import reprlib
 import tempfile
 import time
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
@@ -43,6 +44,7 @@ from anabranch.training.config.arguments import parse
 from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.fields import to_stored_options
 from anabranch.utils.files import make_folder, replacing
+from anabranch.utils.notices import Notice
 from anabranch.utils.option_names import to_standard_name, to_stored_name
 from anabranch.utils.output import print_plain
 from anabranch.utils.status import logger, printing_status
@@ -230,6 +232,7 @@ def compare(
     try:
         with ExitStack() as stack:
             stack.enter_context(printing_status(show_status))
+            stack.enter_context(_showing_notices_once())
             objects = None
             if has_objects:
                 arguments["data"] = os.fspath(data) if isinstance(data, os.PathLike) else data
@@ -246,6 +249,23 @@ def compare(
         resume_hint = f"Stopped. Finished runs are kept. To resume, repeat the call with out={str(folder)!r}."
         error.args = (resume_hint if isinstance(error, Interrupted) and folder else to_python(error.in_python()),)
         raise
+
+
+@contextmanager
+def _showing_notices_once() -> Iterator[None]:
+    """Return a context in which a notice is shown only once, although every run issues it."""
+    show, shown = warnings.showwarning, set[str]()
+
+    def show_once(message: Warning | str, category: type[Warning], *details: Any) -> None:
+        if not (issubclass(category, Notice) and str(message) in shown):
+            shown.add(str(message))
+            show(message, category, *details)
+
+    warnings.showwarning = show_once  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        warnings.showwarning = show
 
 
 def _compare(setup: Setup, folder: Path | None, console: Console) -> Comparison:

@@ -110,7 +110,7 @@ def time_comparison(setup: Setup) -> Comparison:
         for cell in cells:
             with hiding_status(), setup.open_run(cell) as run:
                 missing = describe_unmodeled_costs(run, cluster)
-                if any(phase and phase.capabilities.minimises for phase in (run.training, run.finetuning)):
+                if cell.candidate.capabilities.minimises or (run.finetuning and run.finetuning.capabilities.minimises):
                     row: Row = {"outcome": "the duration of a line search depends on the training results"}
                 else:
                     stage = make_simulation_context(run, cluster, options.tasks_per_node)

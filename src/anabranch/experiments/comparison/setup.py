@@ -50,7 +50,7 @@ from anabranch.utils.status import hiding_status
 from anabranch.utils.toml import dump_dataclass
 
 TERMS = "terms.json"
-_ADAM_RATE = 0.00316  # First rate for Adam and AdamW. Five trials reach rates from 0.0001 to 0.1.
+_ADAM_RATE = 10**-2.5  # First rate for Adam and AdamW. Five trials reach rates from 0.0001 to 0.1.
 _FINETUNING_RATE = 0.0001  # The same for a large module, which may be pretrained: from 0.000003 to 0.003.
 
 

@@ -73,9 +73,8 @@ class Candidate:
         # The learning rate of an object is tuned in copies, which needs a dataclass field.
         fields = dataclasses.fields(strategy) if dataclasses.is_dataclass(strategy) else ()
         ruled = rule_of(strategy) is not None and any(spec.name == "rule" and spec.init for spec in fields)
-        return dataclasses.replace(
-            own, ruled=ruled, plain=kind.plain, signed=kind.signed, steps=kind.steps, gain=kind.gain
-        )
+        inherited = {name: getattr(kind, name) for name in ("plain", "signed", "steps", "gain", "minimises")}
+        return dataclasses.replace(own, ruled=ruled, **inherited)
 
     @property
     def own_rule(self) -> Rule | None:
@@ -195,6 +194,11 @@ def parse_candidates(strategies: Strategies, workers: int) -> tuple[Candidate, .
         for item in (
             strategies if isinstance(strategies, Sequence) and not isinstance(strategies, str) else [strategies]
         ):
+            if isinstance(item, str) and not all(map(str.strip, item.split(","))):
+                raise UsageError(
+                    f"The strategy list '{item}' has an empty entry. Separate names with commas, as in "
+                    "allreduce,averaging."
+                )
             entries += [(None, entry) for entry in (item.split(",") if isinstance(item, str) else [item])]
     if not entries:
         raise UsageError("The strategy list is empty. Pass at least one strategy, such as allreduce.")
@@ -219,7 +223,7 @@ def _make_candidate(entry: str | UserStrategy, label: str | None, workers: int) 
         return Candidate(label or stored.removeprefix(PYTHON_OBJECT_PREFIX), stored, workers, user_strategy=entry)
     arguments = _split_arguments(entry)
     if not arguments:
-        raise UsageError("The strategy list has an empty entry. Separate names with commas, as in allreduce,averaging.")
+        raise UsageError(f"The strategy labeled '{label}' is empty. Pass a name such as allreduce.")
     find(arguments[0])
     name = to_stored_value("strategy", arguments[0])
     return Candidate(label or " ".join(arguments), name, workers, tuple(arguments[1:]))
