@@ -1,8 +1,8 @@
 """Warnings about problems that do not stop a run, such as unused data or uninformative features."""
 
+import contextlib
 import sys
 import warnings
-from contextlib import nullcontext
 from pathlib import Path
 
 from anabranch.errors import AnabranchError
@@ -22,7 +22,7 @@ def notice(message: str) -> None:
     """Issue a `Notice` warning, attributed to the line of user code that called Anabranch."""
     text = str(AnabranchError(message))  # spells out `flag` markers and escapes control characters
     level, frame = 2, sys._getframe(1)
-    while frame.f_back is not None and frame.f_code.co_filename.startswith(_PACKAGE_DIR):
+    while frame.f_back is not None and frame.f_code.co_filename.startswith((_PACKAGE_DIR, contextlib.__file__)):
         level, frame = level + 1, frame.f_back
-    with exclusive(nullcontext()):  # another thread may be ignoring or recording warnings
+    with exclusive(contextlib.nullcontext()):  # another thread may be ignoring or recording warnings
         warnings.warn(text, Notice, stacklevel=level)

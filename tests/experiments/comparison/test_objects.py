@@ -81,7 +81,7 @@ def read_results() -> dict[str, Any]:
     ],
 )
 def test_fit_arguments_repeat_the_run_of_every_kind_of_strategy(length: dict, options: dict) -> None:
-    strategies = ["averaging --every 2", "diloco --outer-rate 0.5", Pulled, Pulled(pull=0.1)]
+    strategies = ["averaging --every 2", "diloco --outer-learning-rate 0.5", Pulled, Pulled(pull=0.1)]
     arguments = {"test": TEST, "loss": mse_loss, "metrics": {"mae": l1_loss}, **length}
     result = anabranch.compare(TRAIN, strategies, model=build, **arguments, **options, **QUICK | {"budget": 2})
     assert len({row.test_loss for row in result.ranking}) == 5

@@ -3,6 +3,7 @@
 import dataclasses
 import io
 import math
+from collections.abc import Sequence
 from contextlib import redirect_stderr
 from typing import Annotated
 
@@ -10,7 +11,6 @@ import tyro
 
 from anabranch.api.inputs import FitInputs
 from anabranch.errors import UsageError, unknown_name
-from anabranch.experiments.cell import Cell
 from anabranch.experiments.comparison.terms import (
     Candidate,
     Equal,
@@ -186,13 +186,13 @@ def with_likelihood_ranking(options: CompareArguments) -> CompareArguments:
     return options.with_options(finetune_epochs=0, likelihood_each=1 if interval is None else interval)
 
 
-def parse_run_config(candidate: Candidate, cell: Cell) -> Config:
-    """Parse the command line of one run of the strategy `candidate` into a `Config`.
+def parse_run_config(candidate: Candidate, command_line: Sequence[str]) -> Config:
+    """Parse the `command_line` of a run of the strategy `candidate` into a `Config`.
 
     The command line includes the strategy's own options.
     """
     check_candidate_options(candidate.options, candidate.name)
-    command, *arguments = cell.arguments
+    command, *arguments = command_line
     kind = SimulateArguments if command == "simulate" else Arguments
     try:
         with redirect_stderr(io.StringIO()):  # tyro's error would refer to a command that the user never typed.

@@ -63,12 +63,14 @@ class Setup:
         terms: The settings that all runs share.
         source: The Python objects that the runs use, or else the data that each run loads.
         subject: Sentences that name the model and the data.
+        parsed: Cache of each candidate's options, because parsing takes longer than a small run.
     """
 
     options: CompareArguments
     terms: ComparisonSettings
     source: RunObjects | Dataset
     subject: str = ""
+    parsed: dict[tuple[str, ...], Config] = dataclasses.field(default_factory=dict)
 
     @property
     def objects(self) -> RunObjects | None:
@@ -77,7 +79,10 @@ class Setup:
 
     def open_run(self, cell: ComparisonRun, *, trains: bool = False) -> AbstractContextManager[ResolvedRun]:
         """Return a context that yields the resolved run `cell`. Only a run that `trains` needs all model replicas."""
-        config = parse_run_config(cell.candidate, cell).with_options(rules=self.terms.rules, steps=self.terms.steps)
+        if cell.common not in self.parsed:
+            command_line = (*cell.common, "--rules", str(self.terms.rules), "--steps", self.terms.steps)
+            self.parsed[cell.common] = parse_run_config(cell.candidate, command_line)
+        config = self.parsed[cell.common].with_options(**cell.settings, test_each_epoch=True)
         if self.terms.world == "simulated":
             config = config.with_options(world="simulated")
         if isinstance(self.source, RunObjects):

@@ -176,9 +176,17 @@ class ComparisonSettings:
 
 @dataclass(frozen=True)
 class ComparisonRun(Cell):
-    """One run of a comparison: its command line, and the candidate that it trains."""
+    """One run of a comparison: its command line, and the parts of which that consists.
+
+    Attributes:
+        candidate: The candidate that the run trains.
+        common: The first arguments, which all runs of the candidate have.
+        settings: The options that the other arguments set.
+    """
 
     candidate: Candidate = field(kw_only=True)
+    common: tuple[str, ...] = field(kw_only=True)
+    settings: Mapping[str, float] = field(kw_only=True, compare=False)
 
 
 Strategies = str | UserStrategy | Sequence[str | UserStrategy] | Mapping[str, str | UserStrategy]
@@ -248,7 +256,7 @@ PER_RUN_OPTIONS = frozenset(
 
 def make_tuning_run(terms: ComparisonSettings, candidate: Candidate, rate: float) -> ComparisonRun:
     """Return the specification of a tuning run that tests the learning rate `rate` on the validation set."""
-    options = ("--validation-fraction", f"{terms.validation:g}", "--seed", str(VALIDATION_SEED))
+    options = {"validation_fraction": float(f"{terms.validation:g}"), "seed": VALIDATION_SEED}
     return _make_run(terms, candidate, f"rate-{rate:g}", 1.0, rate, options)
 
 
@@ -261,40 +269,33 @@ def make_final_run(
 
     `length` multiplies the comparison's number of epochs and steps.
     """
-    return _make_run(terms, candidate, f"seed-{seed}", length, rate, ("--seed", str(seed)))
+    return _make_run(terms, candidate, f"seed-{seed}", length, rate, {"seed": seed})
 
 
 def _make_run(
-    terms: ComparisonSettings, candidate: Candidate, suffix: str, length: float, rate: float, extra: tuple[str, ...]
+    terms: ComparisonSettings, candidate: Candidate, suffix: str, length: float, rate: float, extra: Mapping[str, float]
 ) -> ComparisonRun:
-    limits = {"--epochs": terms.epochs, "--max-steps": terms.max_steps}
-    scaled = {name: _scale_epochs(limit, length) for name, limit in limits.items() if limit}
-    training_arguments = (
-        *(word for name, limit in scaled.items() for word in (name, str(limit))),
-        *_get_finetuning_arguments(terms, length),
-        *_get_rate_arguments(candidate, rate),
-        *extra,
-    )
+    limits = {"epochs": terms.epochs, "max_steps": terms.max_steps, "finetune_epochs": length != 1 and terms.finetuning}
+    scaled = {name: max(1, round(limit * length)) for name, limit in limits.items() if limit}
+    settings: dict[str, float] = {
+        **scaled,
+        **({"learning_rate": float(f"{rate:g}")} if candidate.tuned else {}),
+        **extra,
+    }
     named = ("--strategy", candidate.strategy) if candidate.user_strategy is None else ()
     strategy_arguments = (*named, "--workers", str(candidate.workers), *candidate.options)
+    common = (*_get_launch_arguments(terms, candidate), *_get_shared_arguments(terms, candidate), *strategy_arguments)
+    texts = {name: f"{value:g}" if isinstance(value, float) else value for name, value in settings.items()}
     return ComparisonRun(
         f"{candidate.slug}-{suffix}",
-        (
-            *_get_launch_arguments(terms, candidate),
-            *_get_shared_arguments(terms, candidate),
-            *strategy_arguments,
-            *training_arguments,
-            "--test-each-epoch",
-        ),
+        (*common, *(word for item in texts.items() for word in _option_arguments(*item)), "--test-each-epoch"),
         next(iter(scaled.values())) * (1 if terms.world == "simulated" else 1 / candidate.workers),
         exclusive=terms.world == "mpi",
         may_diverge=True,
         candidate=candidate,
+        common=common,
+        settings=settings,
     )
-
-
-def _get_rate_arguments(candidate: Candidate, rate: float) -> tuple[str, ...]:
-    return ("--learning-rate", f"{rate:g}") if candidate.tuned else ()
 
 
 def _get_shared_arguments(terms: ComparisonSettings, candidate: Candidate) -> tuple[str, ...]:
@@ -306,20 +307,6 @@ def _get_shared_arguments(terms: ComparisonSettings, candidate: Candidate) -> tu
         return terms.options
     positions = [n for n, word in enumerate(terms.options) if word in _OPTIMIZER_FLAGS]
     return tuple(word for n, word in enumerate(terms.options) if n not in positions and n - 1 not in positions)
-
-
-def _scale_epochs(epochs: int, length: float) -> int:
-    return max(1, round(epochs * length))
-
-
-def _get_finetuning_arguments(terms: ComparisonSettings, length: float) -> tuple[str, ...]:
-    """Return command-line arguments that multiply the number of fine-tuning epochs by the factor `length`.
-
-    Return an empty tuple if no scaling is needed.
-    """
-    if length == 1 or not terms.finetuning:
-        return ()
-    return ("--finetune-epochs", str(_scale_epochs(terms.finetuning, length)))
 
 
 def _get_launch_arguments(terms: ComparisonSettings, candidate: Candidate) -> tuple[str, ...]:
