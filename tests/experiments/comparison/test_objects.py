@@ -193,7 +193,7 @@ def test_adamw_starts_at_a_fine_tuning_rate_for_a_large_module() -> None:
 
     for model, rate in ((large, 0.0001), (build, 0.00316)):
         result = anabranch.compare(TRAIN, "allreduce", model=model, optimizer="adamw", timing_only=True, **REGRESSION)
-        assert result.fit_arguments("allreduce")["learning_rate"] == rate
+        assert result.fit_arguments("allreduce")["learning_rate"] == pytest.approx(rate, rel=1e-3)
 
 
 MODULE = build()

@@ -212,8 +212,8 @@ def compare(
             f"The first argument of compare is the data, but got {type(data).__name__}. Pass the model by keyword: "
             "compare(data, strategies, model=...)."
         )
-    entries = list(strategies.values()) if isinstance(strategies, Mapping) else strategies
-    entries = list(entries) if isinstance(entries, list | tuple) else [entries]
+    listed = list(strategies.values()) if isinstance(strategies, Mapping) else strategies
+    entries: list[Any] = list(listed) if isinstance(listed, list | tuple) else [listed]
     to_python = partial(_in_python, strategies=",".join(entry for entry in entries if isinstance(entry, str)))
     arguments = _take_objects(options := to_stored_options(options) | {"test": test, "loss": loss})
     settings = _convert_options({"workers": workers, "out": out, **options})

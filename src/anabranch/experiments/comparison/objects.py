@@ -28,7 +28,7 @@ from anabranch.experiments.cell import Outcome, load_outcome, save_outcome
 from anabranch.experiments.comparison.checksums import compute_checksum, find_variables
 from anabranch.experiments.comparison.terms import Candidate, ComparisonRun
 from anabranch.experiments.runner import ExperimentProgress
-from anabranch.optim import Rule
+from anabranch.optim import DEFAULT_RULE, Rule
 from anabranch.optim.factories import ScaledOptimizer, make_optimizers
 from anabranch.seeding import private_generators
 from anabranch.simulation.rows import make_timing_row, make_training_row
@@ -206,10 +206,19 @@ def _with_strategy(
 def _choose_rule(candidate: Candidate, resolved: Config, *, has_function: bool) -> Rule:
     """Return the optimizer settings of a strategy object: those that its class would get, unless it has its own."""
     shared, own = PhaseOptions.of(resolved.training).rule, candidate.own_rule
-    if has_function:  # The function brings the optimizer and its rate, and a rule must leave them at their defaults.
-        default = rule_of(candidate.user_strategy) or shared
-        return own or dataclasses.replace(default, **{name: getattr(shared, name) for name in _AROUND_FUNCTION})
+    if has_function:
+        return own or without_optimizer(shared, type(candidate.user_strategy))
     return shared if own is None else dataclasses.replace(own, learning_rate=shared.learning_rate)
+
+
+def without_optimizer(rule: Rule, kind: type) -> Rule:
+    """Return the default rule of the strategy class `kind`, with the clipping and the schedule of `rule`.
+
+    Only these apply to an optimizer function, and `fit` rejects other settings beside one.
+    """
+    return dataclasses.replace(
+        rule_of(kind) or DEFAULT_RULE, **{name: getattr(rule, name) for name in _AROUND_FUNCTION}
+    )
 
 
 def _resolve(

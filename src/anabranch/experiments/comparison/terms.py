@@ -71,8 +71,7 @@ class Candidate:
             return own
         kind = next(filter(None, map(declaration_of, type(strategy).__mro__)), own)
         # The learning rate of an object is tuned in copies, which needs a dataclass field.
-        fields = dataclasses.fields(strategy) if dataclasses.is_dataclass(strategy) else ()
-        ruled = rule_of(strategy) is not None and any(spec.name == "rule" and spec.init for spec in fields)
+        ruled = rule_of(strategy) is not None and "rule" in getattr(strategy, "__dataclass_fields__", ())
         inherited = {name: getattr(kind, name) for name in ("plain", "signed", "steps", "gain", "minimises")}
         return dataclasses.replace(own, ruled=ruled, **inherited)
 
@@ -285,7 +284,7 @@ def _make_run(
     named = ("--strategy", candidate.strategy) if candidate.user_strategy is None else ()
     strategy_arguments = (*named, "--workers", str(candidate.workers), *candidate.options)
     common = (*_get_launch_arguments(terms, candidate), *_get_shared_arguments(terms, candidate), *strategy_arguments)
-    texts = {name: f"{value:g}" if isinstance(value, float) else value for name, value in settings.items()}
+    texts = {name: value if isinstance(value, int) else f"{value:g}" for name, value in settings.items()}
     return ComparisonRun(
         f"{candidate.slug}-{suffix}",
         (*common, *(word for item in texts.items() for word in _option_arguments(*item)), "--test-each-epoch"),

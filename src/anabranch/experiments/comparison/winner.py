@@ -1,10 +1,12 @@
 """The arguments with which `fit` trains as a compared strategy did."""
 
+import dataclasses
 import inspect
 from collections.abc import Mapping
 from typing import Any
 
 from anabranch.api.fit import fit
+from anabranch.experiments.comparison.objects import without_optimizer
 from anabranch.experiments.comparison.setup import Setup
 from anabranch.experiments.comparison.study import get_first_rate
 from anabranch.experiments.comparison.terms import Candidate, make_final_run
@@ -23,22 +25,25 @@ def find_fit_arguments(setup: Setup, rates: Mapping[str, float] | None) -> dict[
     for candidate in setup.terms.candidates:
         rate = get_first_rate(setup.terms, candidate) if rates is None else rates[candidate.name]
         with hiding_status(), setup.open_run(make_final_run(setup.terms, candidate, rate, 0, 1.0)) as run:
-            arguments[candidate.name] = _describe_run(candidate, run, setup)
+            arguments[candidate.name] = _describe_run(candidate, run)
     return arguments
 
 
-def _describe_run(candidate: Candidate, run: ResolvedRun, setup: Setup) -> dict[str, Any]:
+def _describe_run(candidate: Candidate, run: ResolvedRun) -> dict[str, Any]:
     config, objects = run.config, run.user_objects
     options = {to_standard_name(name): value for name, value in config.parallel.explicit_strategy_options().items()}
     arguments: dict[str, Any] = {"workers": run.workers, "batch_size": config.training.batch_size}
     arguments |= _get_changed(config, "accumulate")
     if objects.scheduler is not None:
         arguments["scheduler"] = objects.scheduler
-    if objects.optimizer is not None and setup.objects:
+    if objects.optimizer is not None:
         arguments["optimizer"] = objects.optimizer
     strategy = candidate.strategy if candidate.user_strategy is None else candidate.user_strategy
     if not (isinstance(strategy, str | type) and options.keys() <= _FIT_PARAMETERS):
-        return {"strategy": run.training.plan.strategy, **arguments}  # An object holds its options and its optimizer.
+        built: Any = run.training.plan.strategy  # An object holds its options and its optimizer settings.
+        if objects.optimizer is not None and candidate.tuned and dataclasses.is_dataclass(type(built)):
+            built = dataclasses.replace(built, rule=without_optimizer(built.rule, type(built)))
+        return {"strategy": built, **arguments}
     arguments = {"strategy": strategy, **options, **arguments, **_get_changed(config, "clip_norm")}
     if objects.optimizer is not None or not candidate.tuned:
         return arguments
