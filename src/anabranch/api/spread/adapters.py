@@ -162,6 +162,11 @@ class UserLoopTask(Task):
         """The number of extra optimizers that the strategy created, such as DiLoCo's outer optimizer."""
         return len(self._state.optimizers)
 
+    def final_weights(self, comm: Communicator) -> Tensor:
+        """Return the weights [P] that all ranks would have if training stopped now. Collective."""
+        self.settle()
+        return self._get_evaluation_weights(comm) if self._get_evaluation_weights else self._loop.weights
+
     def optimizer(self, rule: Rule, weights: Tensor) -> FlatOptimizer:
         """Return the user's optimizer if `weights` are the model's weights, and otherwise create an optimizer.
 
@@ -234,6 +239,11 @@ class ScalerStep:
         return state
 
 
+def is_fused(optimizer: Optimizer) -> bool:
+    """Return whether `optimizer` unscales the gradients and skips steps by itself, in place of a `GradScaler`."""
+    return bool(getattr(optimizer, _ATTRIBUTE, False))
+
+
 @contextmanager
 def watching_scaler(optimizer: Optimizer, hook: Callable[[ScalerStep], None]) -> Iterator[None]:
     """Call `hook` whenever a `GradScaler` is about to step `optimizer`.
@@ -243,7 +253,7 @@ def watching_scaler(optimizer: Optimizer, hook: Callable[[ScalerStep], None]) ->
     `_step_supports_amp_scaling`. This context turns that test into a hook, without changing its result.
     """
     previous = {name: value for name, value in vars(optimizer).items() if name == _ATTRIBUTE}
-    setattr(optimizer, _ATTRIBUTE, _HookedFlag(hook, value=bool(getattr(optimizer, _ATTRIBUTE, False))))
+    setattr(optimizer, _ATTRIBUTE, _HookedFlag(hook, value=is_fused(optimizer)))
     try:
         yield
     finally:

@@ -3,7 +3,7 @@
 import copy
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import torch
 from torch import Tensor, nn
@@ -202,6 +202,13 @@ def _resolve_strategy(strategy: str | Strategy, options: Mapping[str, Any], step
     return strategy
 
 
+class _Replica(NamedTuple):
+    """A copy of a model: the flat weights of each optimizer, and the buffers and other state of the module."""
+
+    weights: list[Tensor]
+    tensors: dict[str, Tensor]
+
+
 class Spread:
     """A handle to the strategy that `anabranch.spread` has attached to your optimizers.
 
@@ -212,6 +219,8 @@ class Spread:
     Attributes:
         rank: Rank of this process, from 0 to `size` - 1.
         size: Number of ranks.
+        comm: Communicator of all ranks. It is closed by `finish`.
+        strategy: The strategy object.
     """
 
     def __init__(
@@ -225,7 +234,8 @@ class Spread:
         *,
         broadcast_buffers: bool = True,
     ) -> None:
-        self.rank, self.size = comm.rank, comm.size
+        self.rank, self.size, self.comm, self.strategy = comm.rank, comm.size, comm, strategy
+        self._local: _Replica | None = None  # this rank's model, while the module holds the synchronized one
         self._name, self._finished = catalogue.name_of(strategy) or type(strategy).__name__, False
         buffers = BufferBroadcast(
             module, enabled=broadcast_buffers and isinstance(strategy, Allreduce) and comm.size > 1
@@ -272,11 +282,58 @@ class Spread:
             return
         setup = self._setup
         with self._guard(), self._undo:
+            self._restore_local()
             loaded = [runner.finish() for runner in self._runners]
             share_state(setup.comm, self._state)
             steps = min(runner.steps for runner in self._runners)
             parameters = dict(setup.module.named_parameters())
             check_same_weights(setup.comm, parameters, setup.optimizers, steps, loaded=any(loaded))
+
+    @contextmanager
+    def synchronized(self) -> Iterator[None]:
+        """Give the module the same weights and buffers on all ranks, to evaluate or save it. Every rank must enter.
+
+        Between two synchronizations, each rank has its own model. Inside this context the module has the weights that
+        `finish` would produce now (without compression), and rank 0's buffers. Afterwards each rank gets its own model
+        back, so training is not affected. Do not step an optimizer inside it.
+
+        Example:
+            >>> import anabranch
+            >>> import torch
+            >>> model = torch.nn.Linear(4, 1)
+            >>> with anabranch.spread(model, torch.optim.SGD(model.parameters()), "diloco", every=4) as group:
+            ...     with group.synchronized(), torch.no_grad():
+            ...         validation_loss = model(torch.ones(16, 4)).square().mean()
+        """
+        if self._finished or self._local:
+            yield
+            return
+        with self._guard():
+            weights = [runner.final_weights() for runner in self._runners]
+            self._local = self._swap(_Replica(weights, {}))
+            share_state(self.comm, self._state)
+        del weights
+        for runner in self._runners:
+            runner.suspended = True
+        try:
+            yield
+        finally:
+            self._restore_local()
+
+    def average_gradients(self, optimizer: Optimizer | None = None, *, scaler: Any = None) -> None:
+        """Under "allreduce", average the gradients now instead of in the next step. Every rank must call this method.
+
+        Call it between the last backward pass and gradient clipping, to clip the average as with DDP. The optimizer's
+        step must follow. With other strategies, each rank clips its own gradients and this method does nothing.
+
+        Args:
+            optimizer: The optimizer that steps next. Default: all optimizers.
+            scaler: The loop's `GradScaler`, if it has one. Call its `unscale_` first.
+        """
+        selected = self._setup.optimizers if optimizer is None else unwrap_optimizers(optimizer)
+        for runner, candidate in zip(self._runners, self._setup.optimizers, strict=True):
+            if candidate in selected and not self._finished:
+                runner.average_gradients(scaler)
 
     @with_default_modes
     def state_dict(self) -> dict[str, Tensor]:
@@ -287,7 +344,9 @@ class Spread:
         """
         header = {"format": STATE_FORMAT, "strategy": self._name, "optimizers": len(self._runners)}
         state = {_HEADER: extra_state.encode(_HEADER, header)}
-        with torch.no_grad():
+        with torch.no_grad(), ExitStack() as stack:
+            if self._local:
+                stack.callback(self._swap, self._swap(self._local))
             for number, runner in enumerate(self._runners):
                 state |= {_get_key_prefix(number) + name: tensor for name, tensor in runner.state().items()}
             return state | {_MODULE + name: tensor.clone() for name, tensor in self._state.tensors().items()}
@@ -310,6 +369,7 @@ class Spread:
             for runner, runner_state in zip(self._runners, runner_states, strict=True):
                 runner.check_state(runner_state)
         with self._guard():
+            self._restore_local()
             if _HEADER in state:
                 self._state.load(_select_entries(state, _MODULE))
             for runner, runner_state in zip(self._runners, runner_states, strict=True):
@@ -330,6 +390,22 @@ class Spread:
                 f"but this loop uses {self._name} and {len(self._runners)}. Resume with the same strategy and "
                 "optimizers, or load only the module's weights."
             )
+
+    def _swap(self, replica: _Replica) -> _Replica:
+        """Put `replica` into the module, and return the model that it had."""
+        tensors = {name: tensor.clone() for name, tensor in self._state.tensors().items()}
+        weights = [runner.swap_weights(x) for runner, x in zip(self._runners, replica.weights, strict=True)]
+        if replica.tensors:
+            self._state.load(replica.tensors)
+        return _Replica(weights, tensors)
+
+    def _restore_local(self) -> None:
+        local, self._local = self._local, None
+        if local and not self._finished:
+            with default_modes(), torch.no_grad():
+                self._swap(local)
+        for runner in self._runners:
+            runner.suspended = False
 
     def _announce_load(self) -> None:
         for runner in self._runners:

@@ -22,14 +22,16 @@ from anabranch.api.spread.adapters import (
     UserLoopTask,
     WeightEditDetector,
     find_sparse_parameters,
+    is_fused,
     watching_scaler,
 )
-from anabranch.api.spread.wrappers import BufferBroadcast, check_same_weights, find_differences
+from anabranch.api.spread.wrappers import BufferBroadcast, check_same_weights, find_differences, has_newly_loaded_state
 from anabranch.comm.base import Communicator
+from anabranch.comm.compression import NONE
 from anabranch.comm.staging import wrap_for_device
 from anabranch.errors import UsageError
 from anabranch.models.flat import FlatParameters
-from anabranch.strategies import Averaging, Strategy, TaskState, catalogue
+from anabranch.strategies import Allreduce, Averaging, Strategy, TaskState, catalogue
 from anabranch.strategies.task_state import CORRECTION
 from anabranch.utils.notices import notice
 
@@ -100,7 +102,8 @@ class Runner:
         )
         self._agreement: _GroupStatus | None = None
         self._shared_frozen: set[int] = set()
-        self._lockstep = self._prepared = False
+        self._lockstep = self._prepared = self._scaler_prepared = False
+        self.suspended = False  # whether the module holds other weights than this rank's
         self._start(TaskState())
 
     @property
@@ -127,7 +130,39 @@ class Runner:
         self._loop.finishing, self._agreement = True, None
         announced = self._sync_status().announced
         self._resume_after_update()
+        has_newly_loaded_state(self._optimizer)  # a later `spread` that continues with this state resumes nothing
         return announced
+
+    def final_weights(self) -> Tensor:
+        """Return a copy of the weights [P] that `finish` would leave, without affecting training. Collective."""
+        self.flat.pull(freeze=False)
+        edits, self.edits, self._agreement = self.edits, copy.copy(self.edits), None  # the loop may still undo edits
+        self._inspect(self.edits)
+        status, self.edits = self._sync_status(), edits
+        if not (status.any_loaded and status.all_loaded):
+            return self._task.final_weights(self._comm).clone()
+        self._average(weights := self.flat.weights.clone())
+        return weights
+
+    def swap_weights(self, weights: Tensor) -> Tensor:
+        """Put `weights` [P] into the module, and return the weights that it had."""
+        self.flat.pull(freeze=False)
+        previous = self.flat.weights.clone()
+        self.flat.weights.copy_(weights)
+        self.flat.push()
+        return previous
+
+    def average_gradients(self, scaler: Any) -> None:
+        """Under `allreduce`, exchange the gradients now instead of in the optimizer's next step. Collective."""
+        if not isinstance(self._strategy, Allreduce) or self._loop.updating or self._scaler_prepared:
+            return
+        if scaler is not None and scaler.is_enabled():
+            self._on_scaler_step(ScalerStep(scaler, self._optimizer, fused=is_fused(self._optimizer)))
+            self._scaler_prepared = True
+        else:
+            with self._setup.guard():
+                self._begin_step()
+            self._prepared = True
 
     def state(self) -> dict[str, Tensor]:
         """Return a copy of the weights and of the strategy's state, without communicating."""
@@ -178,6 +213,9 @@ class Runner:
         self.flat.push()
 
     def _on_scaler_step(self, step: ScalerStep) -> None:
+        prepared, self._scaler_prepared = self._scaler_prepared, False
+        if prepared:
+            return
         with self._setup.guard():
             self._begin_step(overflow=step.unscale())
             if self._loop.overflow:
@@ -199,7 +237,9 @@ class Runner:
         def evaluate() -> Any:  # Lightning computes the gradients in the closure
             loss = closure()
             with self._setup.guard():
-                if not self._loop.updating:
+                if self._prepared:  # the closure has called `average_gradients`
+                    self._prepared = False
+                elif not self._loop.updating:
                     self._begin_step()
                 elif self._loop.replaced:
                     raise UsageError(
@@ -216,11 +256,14 @@ class Runner:
 
     def _begin_step(self, *, overflow: bool = False) -> None:
         """Before the user's optimizer step, run the strategy until it is about to update the weights."""
+        if self.suspended:
+            raise UsageError("The optimizer took a step inside `with synchronized()`. End that block first.")
         self._check_parameters()
         self.flat.pull()
         self._inspect(self.edits)
         if not self.steps:
             self._restart_if_edited()
+            self._report_partial_resume()
         self._loop.used = [p.grad is not None for p in self.flat.parameters]
         self._loop.overflow, self._agreement, self._lockstep = overflow, None, False
         self._greenlet.switch()
@@ -238,6 +281,16 @@ class Runner:
             self._start(TaskState())
         elif agreement.announced:
             raise UsageError(_UNEQUAL_LOADS)
+
+    def _report_partial_resume(self) -> None:
+        is_stateless = isinstance(self._strategy, Allreduce) and self._strategy.compress == NONE
+        if has_newly_loaded_state(self._optimizer) and not is_stateless:
+            notice(
+                "The optimizer's state was loaded from a checkpoint, but the strategy's state was not. The strategy "
+                "restarts from rank 0's weights, so training differs from an uninterrupted run. To resume exactly, "
+                "save and load the state_dict() of spread's result on every rank, or use a callback from "
+                "anabranch.integrations."
+            )
 
     def _end_step(self) -> None:
         """After the user's optimizer step, run the strategy until it requests the next batch."""

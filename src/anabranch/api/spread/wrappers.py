@@ -6,6 +6,7 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
 
 import torch
 from torch import Tensor, nn
@@ -87,6 +88,22 @@ def unwrap_optimizers(wrapped: Any) -> list[Optimizer]:
     return optimizers
 
 
+_KNOWN_STATES: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
+
+
+def has_newly_loaded_state(optimizer: Optimizer) -> bool:
+    """Return whether `optimizer` has loaded the state of earlier steps since this function last saw it.
+
+    The load may precede `spread`, so no hook can see it. But it leaves two traces: `optimizer.state` is a new object,
+    and each parameter group lists "params" after the hyperparameters, as `state_dict` does.
+    """
+    is_known, _KNOWN_STATES[optimizer] = _KNOWN_STATES.get(optimizer) is optimizer.state, optimizer.state
+    keys = [key for key in optimizer.param_groups[0] if key == "params" or key in optimizer.defaults]
+    # Accelerate reloads the state of a new optimizer, and Adagrad has a state before its first step.
+    states = (state for state in optimizer.state.values() if isinstance(state, dict) and state)
+    return not is_known and keys[0] != "params" == keys[-1] and any(state.get("step", 1) for state in states)
+
+
 def check_module(module: nn.Module) -> None:
     """Raise a `UsageError` if `module` is a TorchScript module or has sharded or uninitialized parameters."""
     if isinstance(module, torch.jit.ScriptModule):
@@ -123,6 +140,7 @@ class NoSyncHook:
 
     def __init__(self, module: nn.Module, undo: ExitStack, buffers: BufferBroadcast | None = None) -> None:
         self._undo, self._buffers = undo, buffers
+        self._disabled: WeakSet[nn.Module] = WeakSet()
         for part in module.modules():
             self._disable_sync(part)
         if "torch._dynamo" in sys.modules and next(module.parameters(), None) is not None:
@@ -154,7 +172,11 @@ class NoSyncHook:
                     "spread cannot disable the gradient averaging of DistributedDataParallel(static_graph=True). "
                     "Remove that wrapper. spread does not need it, even with activation checkpointing."
                 )
-            self._undo.enter_context(wrapper.no_sync())
+            if wrapper not in self._disabled:  # Lightning's manual optimization turns it back on after every step
+                self._disabled.add(wrapper)
+                self._undo.enter_context(wrapper.no_sync())
+            # The next forward pass would otherwise overwrite the buffers that each rank has restored.
+            wrapper.require_backward_grad_sync = wrapper.require_forward_param_sync = False
 
 
 class LoadHook:
@@ -177,12 +199,16 @@ class LoadHook:
 _ROUNDING = 1e-6  # tolerance, relative to a parameter's largest element
 
 
+def compute_checksum(tensor: Tensor) -> int:
+    """Return the CRC-32 of the tensor's elements."""
+    return zlib.crc32(tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
+
+
 def find_differences(comm: Communicator, tensors: Mapping[str, Tensor]) -> list[str]:
     """Return the names of the tensors whose checksums differ between the ranks. Collective."""
     if comm.size == 1:
         return []
-    contents = (x.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy() for x in tensors.values())
-    sums = torch.tensor([zlib.crc32(content.data) for content in contents], device="cpu")
+    sums = torch.tensor([compute_checksum(x) for x in tensors.values()], device="cpu")
     comm.allreduce(extremes := torch.stack([sums, -sums]), "max")
     return [name for name, difference in zip(tensors, extremes.sum(0).tolist(), strict=True) if difference]
 

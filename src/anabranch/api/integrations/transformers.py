@@ -1,0 +1,142 @@
+"""A callback that runs a distributed strategy in the `Trainer` of Hugging Face transformers."""
+
+import inspect
+import math
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+from transformers import Trainer, TrainerCallback
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, has_length
+
+from anabranch.api.integrations.attachment import Attachment, Settings
+from anabranch.api.spread.interface import Spread
+from anabranch.errors import UsageError
+from anabranch.strategies import Allreduce, DeMo, SignSGD, Strategy
+from anabranch.utils.files import make_folder, write_bytes
+from anabranch.utils.status import logger
+
+__all__ = ["SpreadCallback"]
+
+
+class SpreadCallback(TrainerCallback):
+    """A callback that makes transformers' `Trainer` synchronize its ranks with a strategy instead of DDP.
+
+    Evaluation, checkpoints and `save_model` use the synchronized model (see `Spread.synchronized`). Each rank adds a
+    file `anabranch_state_RANK.safetensors` to every checkpoint, from which `resume_from_checkpoint` continues exactly.
+
+    Args:
+        strategy: A strategy name or object, as for `anabranch.spread`.
+        strict: Whether to raise a `CheckpointError` if a checkpoint has no usable strategy state, for example because
+            it was saved without this callback or by another number of ranks. If false, the strategy restarts from the
+            checkpoint's model, with a warning.
+        options: Other arguments of `anabranch.spread`, such as `every=100` or `compress="int8"`.
+
+    Attributes:
+        replica: The result of `anabranch.spread`, or None before training begins.
+
+    Example:
+        >>> from anabranch.integrations.transformers import SpreadCallback
+        >>> callbacks = [SpreadCallback("diloco", every=100)]
+        >>> transformers.Trainer(model, args, train_dataset=data, callbacks=callbacks).train()  # doctest: +SKIP
+    """
+
+    def __init__(self, strategy: str | Strategy = "allreduce", *, strict: bool = True, **options: Any) -> None:
+        self._settings = Settings(strategy, strict, options)
+        self._attachment: Attachment | None = None
+        self.replica: Spread | None = None
+
+    def on_train_begin(self, args: Any, state: Any, *_: Any, **objects: Any) -> None:
+        """Attach the strategy, and restore its state if the trainer resumes."""
+        trainer, checkpoint, trial = _find_training_call()
+        if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
+            raise UsageError("SpreadCallback needs the full model on every rank. Remove the deepspeed or fsdp option.")
+        if self._attachment:  # the trainer does not tell callbacks when training fails
+            self._attachment.abort(UsageError("Training was started again before it had ended."))
+        loader, scaler = objects["train_dataloader"], trainer.accelerator.scaler
+        self._attachment = attachment = Attachment(
+            self._settings,
+            objects["model"],
+            [objects["optimizer"]],
+            wrapper=trainer.model_wrapped,
+            scaler=scaler,
+            size=args.world_size,
+            steps_per_epoch=math.ceil(len(loader) / args.gradient_accumulation_steps) if has_length(loader) else None,
+        )
+        self.replica = replica = attachment.replica
+        if checkpoint is not None and state.global_step:
+            path = _get_state_path(checkpoint, replica.rank)
+            attachment.resume(path.read_bytes() if path.is_file() else None, checkpoint)
+
+        # The trainer has no event before it evaluates, saves, loads the best model or clips.
+        attachment.wrap(trainer, "evaluate", replica.synchronized)
+        attachment.wrap(trainer, "predict", replica.synchronized)
+        attachment.wrap(trainer, "save_model", replica.synchronized)
+        attachment.wrap(trainer, "_save_checkpoint", partial(_saving_state, attachment, trainer, trial))
+        attachment.wrap(trainer, "_load_best_model", partial(_finishing_first, attachment))
+        if isinstance(replica.strategy, Allreduce):
+            attachment.replace(trainer.accelerator, "clip_grad_norm_", partial(_clip_average, replica, scaler))
+        shares_gradients = isinstance(replica.strategy, Allreduce | DeMo | SignSGD)
+        if args.average_tokens_across_devices and replica.size > 1 and not shares_gradients:
+            attachment.replace(args, "average_tokens_across_devices", value=False)
+            if replica.rank == 0:
+                logger.info("Turned off average_tokens_across_devices, which would communicate in every local step.")
+
+    def on_train_end(self, *_: Any, **__: Any) -> None:
+        """Synchronize the ranks a last time, and detach the strategy."""
+        if self._attachment:
+            self._attachment.finish()
+
+
+def _find_training_call() -> tuple[Any, str | None, Any]:
+    """Return the running trainer, the checkpoint that it resumes from, and its hyperparameter search trial.
+
+    The trainer passes none of these to its callbacks, so they are read from the call stack.
+    """
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        variables = frame.f_locals
+        if isinstance(variables.get("self"), Trainer) and "resume_from_checkpoint" in variables:
+            return variables["self"], variables["resume_from_checkpoint"], variables.get("trial")
+    raise UsageError(
+        "SpreadCallback was not called by transformers.Trainer.train. Use anabranch.spread in other loops."
+    )
+
+
+def _get_state_path(checkpoint: str | Path, rank: int) -> Path:
+    return Path(checkpoint, f"anabranch_state_{rank}.safetensors")
+
+
+@contextmanager
+def _saving_state(attachment: Attachment, trainer: Any, trial: Any) -> Iterator[None]:
+    """Write every rank's state into the next checkpoint, before the trainer completes it and deletes older ones."""
+    replica = attachment.replica
+    with replica.synchronized():
+        if not trainer.args.save_only_model:
+            folder = Path(trainer._get_output_dir(trial), f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}")
+            try:
+                make_folder(folder)
+                write_bytes(_get_state_path(folder, replica.rank), attachment.serialize())
+                replica.comm.barrier()
+            except Exception as error:
+                attachment.abort(error)
+                raise
+        yield
+
+
+@contextmanager
+def _finishing_first(attachment: Attachment) -> Iterator[None]:
+    attachment.finish()
+    yield
+
+
+def _clip_average(
+    replica: Spread, scaler: Any, parameters: Iterable[Tensor], max_norm: float, norm_type: float = 2
+) -> Tensor:
+    """Unscale and average the gradients, and then clip them, in the order that DDP has."""
+    replica.average_gradients(scaler=scaler)
+    return torch.nn.utils.clip_grad_norm_(parameters, max_norm, norm_type)
