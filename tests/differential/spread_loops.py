@@ -361,3 +361,31 @@ def train_compiled(wrapped):
         with spread(module, optimizer := sgd(module), "diloco"):
             train(called, optimizer)
     return weights(module)
+
+
+def evaluate_synchronized(strategy, stop_at, dtype, evaluates):
+    """Return the final weights, and the weights and the saved state inside `synchronized` after each step."""
+    module, seen = network().to(dtype), []
+    with spread(module, optimizer := sgd(module), strategy) as replica:
+        for x, y in batches()[:stop_at]:
+            step(module, optimizer, x.to(dtype), y)
+            if evaluates:
+                state = replica.state_dict()
+                with replica.synchronized():
+                    torch.testing.assert_close(replica.state_dict(), state, rtol=0, atol=0)
+                    seen.append(weights(module))
+    return weights(module), seen
+
+
+def clip_gradients(strategy):
+    module = network()
+    called = DistributedDataParallel(module) if strategy == "DDP" else module
+    with spread(module, optimizer := sgd(module), strategy) as replica:
+        for x, y in batches():
+            optimizer.zero_grad()
+            F.cross_entropy(called(x), y).backward()
+            if replica:
+                replica.average_gradients()
+            nn.utils.clip_grad_norm_(module.parameters(), 0.1)
+            optimizer.step()
+    return weights(module)
