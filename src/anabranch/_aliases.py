@@ -1,4 +1,4 @@
-"""Import paths of earlier releases, which programs and pickles still use."""
+"""Import paths of earlier releases, which programs and pickles still use, and the short paths of the integrations."""
 
 import importlib
 import sys
@@ -31,6 +31,9 @@ ALIASES = {
     "fitting": "anabranch",
     "fitting.result": "anabranch.api.result",
     "fitting.spreading": "anabranch.api.spread.interface",
+    "integrations": "anabranch.api.integrations",
+    "integrations.lightning": "anabranch.api.integrations.lightning",
+    "integrations.transformers": "anabranch.api.integrations.transformers",
     "kernels.products.trial": "anabranch.kernels.products.backends",
     "models.convolutional.layers": "anabranch.models.convolutional.description",
     "models.potts": "anabranch.models.rbm",
@@ -50,7 +53,7 @@ ALIASES = {
     "strategies.own_pace.replica": "anabranch.strategies.parameter_server.replica",
     "testing.checks": "anabranch.testing.tasks",
 }
-"""Each former module, relative to `anabranch`, and the module that now has its names."""
+"""Each former or short module path, relative to `anabranch`, and the module that now has its names."""
 
 
 class _AliasImporter:  # not derived from `importlib.abc`, whose import would slow down every command

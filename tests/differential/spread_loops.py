@@ -363,17 +363,17 @@ def train_compiled(wrapped):
     return weights(module)
 
 
-def evaluate_synchronized(strategy, stop_at, dtype, evaluates):
-    """Return the final weights, and the weights and the saved state inside `synchronized` after each step."""
+def evaluate_synchronized(strategy, options, dtype, evaluates):
+    """Return the final weights, and the weights inside `synchronized` after each step."""
     module, seen = network().to(dtype), []
-    with spread(module, optimizer := sgd(module), strategy) as replica:
-        for x, y in batches()[:stop_at]:
+    with spread(module, optimizer := sgd(module), strategy, **options) as replica:
+        for x, y in batches()[:17]:
             step(module, optimizer, x.to(dtype), y)
             if evaluates:
-                state = replica.state_dict()
                 with replica.synchronized():
-                    torch.testing.assert_close(replica.state_dict(), state, rtol=0, atol=0)
+                    state = replica.state_dict()
                     seen.append(weights(module))
+                torch.testing.assert_close(replica.state_dict(), state, rtol=0, atol=0)
     return weights(module), seen
 
 

@@ -8,11 +8,16 @@ from anabranch.errors import UsageError
 
 
 @pytest.mark.parametrize(
-    ("strategy", "dtype"), [*((name, torch.float32) for name in loops.OPTIONS), ("diloco", torch.bfloat16)]
+    ("strategy", "options", "dtype"),
+    [
+        *((name, {}, torch.float32) for name in loops.OPTIONS),
+        ("diloco", {}, torch.bfloat16),
+        ("bmuf", {"every": None}, torch.float32),
+    ],
 )
-def test_synchronized_shows_the_final_weights_and_does_not_affect_training(ranks, strategy, dtype):
-    (final, first), (_, second) = ranks.run(loops.evaluate_synchronized, strategy, 17, dtype, True)
-    (unobserved, _), _ = ranks.run(loops.evaluate_synchronized, strategy, 17, dtype, False)
+def test_synchronized_shows_the_final_weights_and_does_not_affect_training(ranks, strategy, options, dtype):
+    (final, first), (_, second) = ranks.run(loops.evaluate_synchronized, strategy, options, dtype, True)
+    (unobserved, _), _ = ranks.run(loops.evaluate_synchronized, strategy, options, dtype, False)
     torch.testing.assert_close([final, first], [unobserved, second], rtol=0, atol=0)
     torch.testing.assert_close(first[-1], final)
 

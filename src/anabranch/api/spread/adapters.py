@@ -142,30 +142,42 @@ def find_sparse_parameters(module: nn.Module, parameters: Sequence[nn.Parameter]
     return {index for index, parameter in enumerate(parameters) if id(parameter) in sparse}
 
 
+@dataclass(frozen=True)
+class _SizedShard:
+    examples: int
+    seed: int = 0
+
+    def __len__(self) -> int:
+        return self.examples
+
+
 class UserLoopTask(Task):
     """An adapter that makes the user's training loop look like the `Task` (model and data) that a strategy expects.
 
     It yields one dummy batch per step.
     """
 
-    def __init__(self, loop: UserLoop, steps_per_epoch: int | None, restored: TaskState) -> None:
-        super().__init__(loop, cast(Shard, SimpleNamespace(seed=0)), FixedEpochs(sys.maxsize), restored=restored)
+    def __init__(self, loop: UserLoop, steps_per_epoch: int | None, examples: int | None, restored: TaskState) -> None:
+        shard = SimpleNamespace(seed=0) if examples is None else _SizedShard(examples)
+        super().__init__(loop, cast(Shard, shard), FixedEpochs(sys.maxsize), restored=restored)
+        self.eval_every = 1  # the loop may evaluate after any step
         self._loop, self._length = loop, steps_per_epoch or sys.maxsize
 
     @property
     def epoch(self) -> int:
-        """The number of finished epochs."""
-        return self.steps // self._length
+        """The number of finished epochs. The end of the user's loop finishes a partial epoch."""
+        return -(-self.steps // self._length) if self._loop.finishing else self.steps // self._length
 
     @property
     def outer_optimizers(self) -> int:
         """The number of extra optimizers that the strategy created, such as DiLoCo's outer optimizer."""
         return len(self._state.optimizers)
 
-    def final_weights(self, comm: Communicator) -> Tensor:
-        """Return the weights [P] that all ranks would have if training stopped now. Collective."""
+    def final_weights(self, comm: Communicator) -> Tensor | None:
+        """Return the weights [P] that all ranks would have if training stopped now, or None if unknown. Collective."""
         self.settle()
-        return self._get_evaluation_weights(comm) if self._get_evaluation_weights else self._loop.weights
+        self.is_mid_epoch = self.steps % self._length != 0
+        return self._get_evaluation_weights(comm) if self._get_evaluation_weights else None
 
     def optimizer(self, rule: Rule, weights: Tensor) -> FlatOptimizer:
         """Return the user's optimizer if `weights` are the model's weights, and otherwise create an optimizer.

@@ -1,6 +1,7 @@
 """`anabranch.spread`, which adds a distributed training strategy to a training loop that the user writes."""
 
 import copy
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple, Self
@@ -10,6 +11,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from anabranch.api.module import broadcast_module
+from anabranch.api.spread.arguments import check_examples, group_parameters, resolve_strategy
 from anabranch.api.spread.runner import Runner, Setup
 from anabranch.api.spread.wrappers import (
     BufferBroadcast,
@@ -24,17 +26,13 @@ from anabranch.comm.processes import open_session
 from anabranch.comm.tensors import broadcast_text
 from anabranch.errors import UsageError, using_python_option_names
 from anabranch.models import extra_state
-from anabranch.models.flat import trained_parameters
 from anabranch.models.state import ModuleState
 from anabranch.objectives.sharing import share_state
-from anabranch.optim import DEFAULT_RULE
-from anabranch.strategies import Allreduce, PostLocal, Strategy, catalogue
-from anabranch.strategies.declaration import SIGNED_RULE, capabilities_of, rule_of
+from anabranch.strategies import Allreduce, Strategy, catalogue
 from anabranch.training.config.schema import World
 from anabranch.training.world import check_ranks_launched, detect_launched_ranks, is_standalone
 from anabranch.utils.fields import to_stored_options
 from anabranch.utils.launch_info import ignoring_launcher
-from anabranch.utils.option_names import to_standard_name
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
 STATE_FORMAT = 2
@@ -51,6 +49,7 @@ def spread(
     strategy: str | Strategy = "allreduce",
     *,
     steps_per_epoch: int | None = None,
+    examples: int | None = None,
     backend: World | None = None,
     broadcast_buffers: bool = True,
     world: World = "auto",
@@ -75,6 +74,7 @@ def spread(
             (local SGD), "diloco" or "gossip". Or a strategy object without a `rule`, such as `DiLoCo(every=100)`.
         steps_per_epoch: Number of optimizer steps in an epoch. Required for "post-local", and for strategies that
             average once per epoch because `every` is not set.
+        examples: Number of training examples of this rank. Only the option `weight_by_examples` needs it.
         backend: Communication backend: "mpi" or "torch" (torch.distributed). The default, "auto", joins an existing
             process group or the ranks of the launcher. Without either, the loop runs as a single worker.
         broadcast_buffers: Whether "allreduce" broadcasts rank 0's buffers after each step, as DDP does.
@@ -106,17 +106,19 @@ def spread(
         options = to_stored_options({"backend": backend, "world": world, **options}, {"world": "auto"})
         world = options.pop("world")
         resolved_strategy, optimizers = (
-            _resolve_strategy(strategy, options, steps_per_epoch),
+            resolve_strategy(strategy, options, steps_per_epoch),
             unwrap_optimizers(optimizer),
         )
+        check_examples(examples, resolved_strategy)
         check_module(module)
-        sizes = [len(group) for group in _group_parameters(module, optimizers)]
+        sizes = [len(group) for group in group_parameters(module, optimizers)]
         check_ranks_launched(world, 1)
         with ignoring_launcher(is_standalone(world)), ExitStack() as undo:
             detected_backend, ranks = detect_launched_ranks(world)
             comm = undo.enter_context(open_session(detected_backend if ranks else "torch"))
             name = resolved_strategy if catalogue.name_of(resolved_strategy) else type(resolved_strategy).__name__
             settings = f"{name}, {steps_per_epoch=}, {sizes} trained parameters"
+            settings = re.sub(r" at 0x\w+", "", settings)  # the address of a function, such as `outer_optimizer`
             if (leader_settings := broadcast_text(comm, settings)) != settings:
                 raise UsageError(
                     f"The arguments of spread differ between ranks: this rank has {settings}, but rank 0 has "
@@ -124,82 +126,15 @@ def spread(
                 )
             broadcast_module(comm, module)
             return Spread(
-                module, optimizers, resolved_strategy, comm, steps_per_epoch, undo, broadcast_buffers=broadcast_buffers
+                module,
+                optimizers,
+                resolved_strategy,
+                comm,
+                steps_per_epoch,
+                undo,
+                broadcast_buffers=broadcast_buffers,
+                examples=examples,
             )
-
-
-def _group_parameters(module: nn.Module, optimizers: Sequence[Optimizer]) -> list[dict[str, nn.Parameter]]:
-    """Return each optimizer's trainable parameters by name.
-
-    Parameters that belong to no optimizer are listed under the first optimizer.
-    """
-    names = {id(p): name for name, p in module.named_parameters()}
-    owners: dict[int, int] = {}
-    for number, optimizer in enumerate(optimizers):
-        for parameter in (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad):
-            if id(parameter) not in names:
-                raise UsageError(
-                    "The optimizer has parameters that are not in the module. Pass a module that contains all of them, "
-                    "such as a torch.nn.ModuleList."
-                )
-            if owners.setdefault(id(parameter), number) != number:
-                raise UsageError(
-                    f"Parameter {names[id(parameter)]} belongs to two optimizers. Assign each parameter to only one."
-                )
-    groups: list[dict[str, nn.Parameter]] = [{} for _ in optimizers]
-    for parameter in trained_parameters(module):
-        groups[owners.get(id(parameter), 0)][names[id(parameter)]] = parameter
-    if not all(groups):
-        raise UsageError(
-            f"The optimizer at index {groups.index({})} has no parameter that requires a gradient. Remove it."
-        )
-    return groups
-
-
-def _resolve_strategy(strategy: str | Strategy, options: Mapping[str, Any], steps_per_epoch: int | None) -> Strategy:
-    if isinstance(strategy, str):
-        accepted = catalogue.find(strategy).takes
-        if unknown := sorted(options.keys() - accepted.keys()):
-            raise UsageError(
-                f"Strategy {strategy} has no option {unknown[0]}. Its options are: "
-                f"{', '.join(map(to_standard_name, accepted))}."
-            )
-        strategy = catalogue.strategy(strategy, DEFAULT_RULE, options)
-    elif isinstance(strategy, type):
-        raise UsageError(
-            f"spread() does not accept the strategy class {strategy.__name__}. Pass a strategy name, or an object such "
-            "as DiLoCo(every=100)."
-        )
-    elif options:
-        raise UsageError(
-            f"spread() does not accept strategy options ({', '.join(map(to_standard_name, options))}) together with a "
-            "strategy object. Pass them to the object's constructor, as in DiLoCo(every=100)."
-        )
-    elif rule_of(strategy) not in (None, DEFAULT_RULE, SIGNED_RULE):
-        raise UsageError(
-            "spread() does not accept a strategy object with its own optimizer settings, because it uses your "
-            "optimizer. Create the strategy without a Rule, as in DiLoCo(every=100)."
-        )
-    capabilities = capabilities_of(strategy)
-    if capabilities.controls_steps or not capabilities.self_contained:
-        raise UsageError(
-            "spread() does not support this strategy as configured. It supports "
-            f"{', '.join(catalogue.SELF_CONTAINED)}, but not their options 'balance', 'overlap', 'push' and "
-            "'client_fraction'. Use anabranch.fit for anything else."
-        )
-    if steps_per_epoch is not None and steps_per_epoch < 1:
-        raise UsageError(f"steps_per_epoch must be at least 1, got {steps_per_epoch}.")
-    if isinstance(strategy, PostLocal) and None in (steps_per_epoch, strategy.local_after):
-        raise UsageError(
-            "The post-local strategy needs to know when to switch to local steps. Pass both local_after (in epochs) "
-            "and steps_per_epoch."
-        )
-    if steps_per_epoch is None and getattr(strategy, "every", 1) is None:
-        raise UsageError(
-            "This strategy averages once per epoch, but spread() does not know the length of an epoch. Pass "
-            "steps_per_epoch, or pass every=N to average every N steps."
-        )
-    return strategy
 
 
 class _Replica(NamedTuple):
@@ -233,6 +168,7 @@ class Spread:
         undo: ExitStack,
         *,
         broadcast_buffers: bool = True,
+        examples: int | None = None,
     ) -> None:
         self.rank, self.size, self.comm, self.strategy = comm.rank, comm.size, comm, strategy
         self._local: _Replica | None = None  # this rank's model, while the module holds the synchronized one
@@ -240,11 +176,13 @@ class Spread:
         buffers = BufferBroadcast(
             module, enabled=broadcast_buffers and isinstance(strategy, Allreduce) and comm.size > 1
         )
-        self._setup = setup = Setup(module, unwrap_optimizers(optimizer), comm, steps_per_epoch, buffers, self._guard)
+        self._setup = setup = Setup(
+            module, unwrap_optimizers(optimizer), comm, steps_per_epoch, buffers, self._guard, examples
+        )
         with torch.no_grad():
             self._runners = [
                 Runner(setup, number, parameters, copy.deepcopy(strategy) if number else strategy)
-                for number, parameters in enumerate(_group_parameters(module, setup.optimizers))
+                for number, parameters in enumerate(group_parameters(module, setup.optimizers))
             ]
         self._state = ModuleState(module, [runner.flat for runner in self._runners])
         self._undo = undo.pop_all()

@@ -57,6 +57,7 @@ class Setup:
     steps_per_epoch: int | None
     buffers: BufferBroadcast
     guard: Callable[[], AbstractContextManager[None]]
+    examples: int | None = None
 
 
 @dataclass(frozen=True)
@@ -139,8 +140,9 @@ class Runner:
         edits, self.edits, self._agreement = self.edits, copy.copy(self.edits), None  # the loop may still undo edits
         self._inspect(self.edits)
         status, self.edits = self._sync_status(), edits
-        if not (status.any_loaded and status.all_loaded):
-            return self._task.final_weights(self._comm).clone()
+        is_loaded = status.any_loaded and status.all_loaded
+        if not is_loaded and (weights := self._task.final_weights(self._comm)) is not None:
+            return weights.clone()
         self._average(weights := self.flat.weights.clone())
         return weights
 
@@ -199,7 +201,7 @@ class Runner:
         self._shared_frozen.clear()
 
     def _start(self, state: TaskState) -> None:
-        self._task = task = UserLoopTask(self._loop, self._setup.steps_per_epoch, state)
+        self._task = task = UserLoopTask(self._loop, self._setup.steps_per_epoch, self._setup.examples, state)
         # The built-in strategies send messages on all ranks in the same step. Others need not.
         exchanges = ("allreduce", "allgather", *(("isend", "irecv") if self._built_in else ()))
         comm = cast(Communicator, CheckedCommunicator(self._comm, exchanges, self._sync_status))

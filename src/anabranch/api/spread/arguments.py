@@ -1,0 +1,97 @@
+"""Validation of the arguments of `spread`."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from torch import nn
+from torch.optim import Optimizer
+
+from anabranch.errors import UsageError
+from anabranch.models.flat import trained_parameters
+from anabranch.optim import DEFAULT_RULE
+from anabranch.strategies import PostLocal, Strategy, catalogue
+from anabranch.strategies.declaration import SIGNED_RULE, capabilities_of, rule_of
+from anabranch.utils.option_names import to_standard_name
+
+
+def check_examples(examples: int | None, strategy: Strategy) -> None:
+    if examples is None:
+        return
+    if examples < 1:
+        raise UsageError(f"examples must be at least 1, got {examples}.")
+    if catalogue.name_of(strategy) and not getattr(strategy, "weight_by_examples", False):
+        raise UsageError(f"examples={examples} has no effect without weight_by_examples=True. Pass both or neither.")
+
+
+def group_parameters(module: nn.Module, optimizers: Sequence[Optimizer]) -> list[dict[str, nn.Parameter]]:
+    """Return each optimizer's trainable parameters by name.
+
+    Parameters that belong to no optimizer are listed under the first optimizer.
+    """
+    names = {id(p): name for name, p in module.named_parameters()}
+    owners: dict[int, int] = {}
+    for number, optimizer in enumerate(optimizers):
+        for parameter in (p for group in optimizer.param_groups for p in group["params"] if p.requires_grad):
+            if id(parameter) not in names:
+                raise UsageError(
+                    "The optimizer has parameters that are not in the module. Pass a module that contains all of them, "
+                    "such as a torch.nn.ModuleList."
+                )
+            if owners.setdefault(id(parameter), number) != number:
+                raise UsageError(
+                    f"Parameter {names[id(parameter)]} belongs to two optimizers. Assign each parameter to only one."
+                )
+    groups: list[dict[str, nn.Parameter]] = [{} for _ in optimizers]
+    for parameter in trained_parameters(module):
+        groups[owners.get(id(parameter), 0)][names[id(parameter)]] = parameter
+    if not all(groups):
+        raise UsageError(
+            f"The optimizer at index {groups.index({})} has no parameter that requires a gradient. Remove it."
+        )
+    return groups
+
+
+def resolve_strategy(strategy: str | Strategy, options: Mapping[str, Any], steps_per_epoch: int | None) -> Strategy:
+    if isinstance(strategy, str):
+        accepted = catalogue.find(strategy).takes
+        if unknown := sorted(options.keys() - accepted.keys()):
+            raise UsageError(
+                f"Strategy {strategy} has no option {unknown[0]}. Its options are: "
+                f"{', '.join(map(to_standard_name, accepted))}."
+            )
+        strategy = catalogue.strategy(strategy, DEFAULT_RULE, options)
+    elif isinstance(strategy, type):
+        raise UsageError(
+            f"spread() does not accept the strategy class {strategy.__name__}. Pass a strategy name, or an object such "
+            "as DiLoCo(every=100)."
+        )
+    elif options:
+        raise UsageError(
+            f"spread() does not accept strategy options ({', '.join(map(to_standard_name, options))}) together with a "
+            "strategy object. Pass them to the object's constructor, as in DiLoCo(every=100)."
+        )
+    elif rule_of(strategy) not in (None, DEFAULT_RULE, SIGNED_RULE):
+        raise UsageError(
+            "spread() does not accept a strategy object with its own optimizer settings, because it uses your "
+            "optimizer. Create the strategy without a Rule, as in DiLoCo(every=100)."
+        )
+    capabilities = capabilities_of(strategy)
+    if capabilities.controls_steps or not capabilities.self_contained:
+        raise UsageError(
+            "spread() does not support this strategy as configured. It supports "
+            f"{', '.join(catalogue.SELF_CONTAINED)}, but not their options 'balance', 'overlap', 'push' and "
+            "'client_fraction'. Use anabranch.fit for anything else."
+        )
+    if steps_per_epoch is not None and steps_per_epoch < 1:
+        raise UsageError(f"steps_per_epoch must be at least 1, got {steps_per_epoch}.")
+    if isinstance(strategy, PostLocal) and None in (steps_per_epoch, strategy.local_after):
+        raise UsageError(
+            "The post-local strategy needs to know when to switch to local steps. Pass both local_after (in epochs) "
+            "and steps_per_epoch."
+        )
+    if steps_per_epoch is None and getattr(strategy, "every", 1) is None:
+        raise UsageError(
+            "This strategy averages once per epoch, but spread() does not know the length of an epoch. Pass "
+            "steps_per_epoch, or pass every=N to average every N steps."
+        )
+    return strategy
