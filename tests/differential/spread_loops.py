@@ -389,3 +389,18 @@ def clip_gradients(strategy):
             nn.utils.clip_grad_norm_(module.parameters(), 0.1)
             optimizer.step()
     return weights(module)
+
+
+def train_weighted_fedadam(resume_at):
+    def run(steps, state=None):
+        module, adam = network(), lambda parameters: torch.optim.Adam(parameters, 0.01)
+        strategy = anabranch.Averaging(every=5, weight_by_examples=True, outer_optimizer=adam)
+        optimizer, examples = sgd(module), [10, 30][dist.get_rank()]
+        with anabranch.spread(module, optimizer, strategy, examples=examples) as replica:
+            if state:
+                replica.load_state_dict(state)
+            train(module, optimizer, steps)
+            state = replica.state_dict()
+        return weights(module), state
+
+    return run(slice(resume_at, None), run(slice(resume_at))[1] if resume_at else None)[0]

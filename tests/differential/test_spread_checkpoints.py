@@ -10,7 +10,8 @@ from anabranch.errors import UsageError
 @pytest.mark.parametrize(
     ("strategy", "options", "dtype"),
     [
-        *((name, {}, torch.float32) for name in loops.OPTIONS),
+        *((name, {}, torch.float32) for name in loops.OPTIONS if name != "streaming-diloco"),
+        ("streaming-diloco", {"compress": "none"}, torch.float32),  # `synchronized` does not compress
         ("diloco", {}, torch.bfloat16),
         ("bmuf", {"every": None}, torch.float32),
     ],
@@ -25,6 +26,30 @@ def test_synchronized_shows_the_final_weights_and_does_not_affect_training(ranks
 def test_clipping_after_average_gradients_equals_ddp(ranks):
     expected = ranks.run(loops.clip_gradients, "DDP")
     torch.testing.assert_close(ranks.run(loops.clip_gradients, "allreduce"), expected, rtol=0, atol=0)
+
+
+def test_outer_optimizer_and_example_weights_equal_a_plain_loop_and_resume(ranks):
+    modules, common = [loops.network(), loops.network()], loops.weights(loops.network())
+    outer = torch.optim.Adam([common], 0.01)
+    for start in range(0, loops.STEPS, 5):
+        for rank, module in enumerate(modules):
+            torch.nn.utils.vector_to_parameters(common.clone(), module.parameters())
+            loops.train(module, loops.sgd(module), slice(start, start + 5), rank)
+        common.grad = common - 0.25 * loops.weights(modules[0]) - 0.75 * loops.weights(modules[1])
+        outer.step()
+    whole, resumed = (ranks.run(loops.train_weighted_fedadam, step) for step in (None, 7))
+    torch.testing.assert_close(whole, [common, common])
+    torch.testing.assert_close(resumed, whole, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [({"examples": 5}, "no effect"), ({"examples": 0}, "at least 1"), ({"weight_by_examples": True}, "examples=")],
+)
+def test_examples_and_weight_by_examples_need_each_other(options, text):
+    module = loops.network()
+    with pytest.raises(UsageError, match=text):
+        loops.spread(module, loops.sgd(module), "averaging", **options)
 
 
 def test_synchronized_keeps_loaded_weights_and_rejects_steps():

@@ -15,11 +15,14 @@ from anabranch.utils.option_names import to_standard_name
 
 
 def check_examples(examples: int | None, strategy: Strategy) -> None:
+    is_weighted = getattr(strategy, "weight_by_examples", False)
+    if examples is None and is_weighted:
+        raise UsageError("weight_by_examples needs the size of this rank's data. Pass examples=len(data) as well.")
     if examples is None:
         return
     if examples < 1:
         raise UsageError(f"examples must be at least 1, got {examples}.")
-    if catalogue.name_of(strategy) and not getattr(strategy, "weight_by_examples", False):
+    if catalogue.name_of(strategy) and not is_weighted:
         raise UsageError(f"examples={examples} has no effect without weight_by_examples=True. Pass both or neither.")
 
 
