@@ -177,7 +177,9 @@ class UserLoopTask(Task):
         """Return the weights [P] that all ranks would have if training stopped now, or None if unknown. Collective."""
         self.settle()
         self.is_mid_epoch = self.steps % self._length != 0
-        return self._get_evaluation_weights(comm) if self._get_evaluation_weights else None
+        weights = self._get_evaluation_weights(comm) if self._get_evaluation_weights else None
+        self.is_mid_epoch = False
+        return weights
 
     def optimizer(self, rule: Rule, weights: Tensor) -> FlatOptimizer:
         """Return the user's optimizer if `weights` are the model's weights, and otherwise create an optimizer.
