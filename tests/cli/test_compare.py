@@ -25,7 +25,8 @@ def test_compare_writes_ranking_and_reuses_finished_runs_on_rerun(
     assert "All 2 workers fit on one node of ethernet-25g" in output
     assert "Significance cannot be tested with a single seed" in output
     content = json.loads((tmp_path / "out/comparison.json").read_text())
-    assert [row["place"] for row in content["ranking"]] == [1, 1]
+    assert min(content["results"]["averaging --every 4"]["runs"][0]["errors"]) > content["target_error"]
+    assert [row["place"] for row in content["ranking"]] == [1, 2]
     assert content["terms"]["options"] == ["--model", "mlp:64-10", "--threads", "1"]
     tuned = json.loads((tmp_path / "out/cells/one-process-rate-0.1/run/workers-1/summary.json").read_text())
     assert tuned["measured_on"] == "validation"
@@ -54,7 +55,7 @@ def test_rerun_with_different_cluster_or_dtype_is_rejected(tmp_path: Path, capsy
     cluster.write_text('based_on = "ethernet-1g"\nname = "mine"\n')
     terms = tmp_path / "out/terms.json"
     earlier = json.loads(terms.read_text())
-    del earlier["cluster"]["detection"]  # Mimic a file from a version that did not have this key.
+    del earlier["cluster"]["detection"], earlier["format"]  # Mimic a file from a version without these keys.
     terms.write_text(json.dumps(earlier))
     assert main([*command, "--dtype", "float64"]) == 2
     assert "different settings (options)" in capsys.readouterr().err

@@ -94,7 +94,7 @@ def test_fit_arguments_repeat_the_run_of_every_kind_of_strategy(length: dict, op
     )
     assert {path.name for path in Path("out/cells").glob("*/*")} == {"result.json"}
     if options:
-        assert [trial["learning_rate"] for trial in read_results()["trials"]["Pulled"]] == [0.000632, 0.002]
+        assert [trial["learning_rate"] for trial in read_results()["trials"]["Pulled"]] == [0.002, 0.000632]
 
 
 def test_baseline_sees_as_many_examples_in_as_many_steps_as_all_workers() -> None:

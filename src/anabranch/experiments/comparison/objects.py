@@ -205,10 +205,10 @@ def _with_strategy(
 
 def _choose_rule(candidate: Candidate, resolved: Config, *, has_function: bool) -> Rule:
     """Return the optimizer settings of a strategy object: those that its class would get, unless it has its own."""
-    shared, own = PhaseOptions.of(resolved.training).rule, candidate.own_rule
+    shared, own_rule = PhaseOptions.of(resolved.training).rule, candidate.own_rule
     if has_function:
-        return own or without_optimizer(shared, type(candidate.user_strategy))
-    return shared if own is None else dataclasses.replace(own, learning_rate=shared.learning_rate)
+        return own_rule or without_optimizer(shared, type(candidate.user_strategy))
+    return shared if own_rule is None else dataclasses.replace(own_rule, learning_rate=shared.learning_rate)
 
 
 def without_optimizer(rule: Rule, kind: type) -> Rule:

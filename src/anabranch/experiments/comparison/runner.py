@@ -101,7 +101,9 @@ def run_comparison(setup: Setup, folder: Path, console: Console) -> Study:
 def time_comparison(setup: Setup) -> Comparison:
     """Rank the strategies by the simulated duration of a full run, without training them."""
     options, terms, cluster = setup.options, setup.terms, load_cluster(setup.options.cluster)
-    cells = [make_final_run(terms, one, get_first_rate(terms, one), 0, 1.0) for one in terms.candidates]
+    cells = [
+        make_final_run(terms, candidate, get_first_rate(terms, candidate), 0, 1.0) for candidate in terms.candidates
+    ]
     logger.info(f"Timing {terms.length} on {options.parallel.workers} workers of {cluster.name}")
     _warn_of_unused_network(options)
     rows: dict[str, Row] = {}

@@ -119,6 +119,8 @@ def make_setup(
     if config.model.description.kind == "dbn" and not (terms.finetuning and _has_labels(Setup(options, terms, source))):
         options = with_likelihood_ranking(options) if folder else options
         terms, _ = _make_terms(options, folder, strategies, inputs)
+    elif folder and isinstance(source, Dataset) and config.model.description.is_built_in and not source.outputs:
+        raise _unlabeled_error(source)
     setup, first_rates = Setup(options, terms, source), {}
     for candidate in terms.candidates:
         cell = (
@@ -136,6 +138,13 @@ def make_setup(
     return dataclasses.replace(setup, terms=dataclasses.replace(setup.terms, first_rates=first_rates))
 
 
+def _unlabeled_error(dataset: Dataset) -> UsageError:
+    return UsageError(
+        f"Cannot compare test errors, because {dataset.name} has no class labels. Use a labeled dataset, "
+        "or compare log-likelihoods with --model dbn --finetune-epochs 0."
+    )
+
+
 def _has_labels(setup: Setup) -> bool:
     if isinstance(setup.source, Dataset):
         return bool(setup.source.outputs)
@@ -149,10 +158,7 @@ def _with_subject(setup: Setup, run: ResolvedRun) -> Setup:
     options, terms, dataset = setup.options, setup.terms, run.dataset
     has_error = Evaluator(run).classifies
     if terms.measure.raced and not (has_error or dataset.targets or run.user_objects.loss):
-        raise UsageError(
-            f"Cannot compare test errors, because {dataset.name} has no class labels. Use a labeled dataset, "
-            "or compare log-likelihoods with --model dbn --finetune-epochs 0."
-        )
+        raise _unlabeled_error(dataset)
     if options.target_error is not None and not has_error:
         raise UsageError("--target-error needs a classifier, but this model has only a loss. Use --target-loss.")
     checksums = setup.objects.compute_checksums(terms.candidates, dataset) if setup.objects else {}

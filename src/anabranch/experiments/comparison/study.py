@@ -151,8 +151,8 @@ def _propose_rates(
 
 def get_first_rate(terms: ComparisonSettings, candidate: Candidate) -> float:
     """Return the learning rate at which the search for `candidate` starts."""
-    usual = min(terms.rate, _SIGNED_RATE) if candidate.capabilities.signed else terms.rate
-    return terms.first_rates.get(candidate.name, usual)
+    shared_rate = min(terms.rate, _SIGNED_RATE) if candidate.capabilities.signed else terms.rate
+    return terms.first_rates.get(candidate.name, shared_rate)
 
 
 def _get_errors(tried: Mapping[float, LearningCurve]) -> dict[float, float]:

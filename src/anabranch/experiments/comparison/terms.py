@@ -66,14 +66,14 @@ class Candidate:
         """The properties of the strategy. An object gets those of its class that select default hyperparameters."""
         if (strategy := self.user_strategy) is None:
             return find(self.strategy)
-        own = inspect_strategy(strategy)
+        inspected = inspect_strategy(strategy)
         if isinstance(strategy, type):
-            return own
-        kind = next(filter(None, map(declaration_of, type(strategy).__mro__)), own)
+            return inspected
+        kind = next(filter(None, map(declaration_of, type(strategy).__mro__)), inspected)
         # The learning rate of an object is tuned in copies, which needs a dataclass field.
         ruled = rule_of(strategy) is not None and "rule" in getattr(strategy, "__dataclass_fields__", ())
         inherited = {name: getattr(kind, name) for name in ("plain", "signed", "steps", "gain", "minimises")}
-        return dataclasses.replace(own, ruled=ruled, **inherited)
+        return dataclasses.replace(inspected, ruled=ruled, **inherited)
 
     @property
     def own_rule(self) -> Rule | None:
@@ -166,11 +166,11 @@ class ComparisonSettings:
         The keys are those stored in `terms.json` and `comparison.json`.
         """
         stored = ("name", "strategy", "workers", "options")
-        contenders = tuple({name: getattr(candidate, name) for name in stored} for candidate in self.candidates)
+        candidates = tuple({name: getattr(candidate, name) for name in stored} for candidate in self.candidates)
         others = dataclasses.asdict(dataclasses.replace(self, candidates=()))
         del others["candidates"]
         used = {name: value for name, value in others.items() if value or name not in ADDED_TERMS}
-        return {"contenders": contenders, **used, "format": FORMAT}
+        return {"contenders": candidates, **used, "format": FORMAT}
 
 
 @dataclass(frozen=True)
