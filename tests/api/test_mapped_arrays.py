@@ -11,7 +11,7 @@ from torch import nn
 
 import anabranch
 from anabranch.data import as_dataset
-from anabranch.data.program import in_memory
+from anabranch.data.program import conversion
 
 RNG = np.random.default_rng(0)
 OPTIONS: dict[str, Any] = {"epochs": 2, "batch_size": 8, "threads": 1, "progress": False}
@@ -49,7 +49,7 @@ def test_large_arrays_stay_memory_mapped_for_built_in_models(tmp_path: Path) -> 
     x = np.load(tmp_path / "x.npy", mmap_mode="r")
     y = (x[:, 0] > 0.5).astype(int)
     assert not as_dataset((x, y))[0].train.mapped
-    with patch.object(in_memory, "MAP_ABOVE_BYTES", 100):
+    with patch.object(conversion, "MAP_ABOVE_BYTES", 100):
         assert as_dataset((x, y))[0].train.mapped
         assert anabranch.fit("mlp:4-3-2", (x, y), **OPTIONS).test_error is not None
     assert not as_dataset((x * 2, y), own_module=True)[0].train.mapped  # in memory, though its type may be memmap

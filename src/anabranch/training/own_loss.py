@@ -65,9 +65,9 @@ def choose_loss(
     if loss is not None and plain is not _FAILED and try_loss(loss, plain) is not None:
         return loss
     labeled = try_forward(ModelLoss()) if columns.takes_labels else _FAILED
-    if (own := loss_of(labeled)) is not None:
+    if (own_loss := loss_of(labeled)) is not None:
         built_in = try_loss(logits_cross_entropy, plain) if loss is None and isinstance(plain, Tensor) else None
-        return None if built_in is not None and torch.allclose(own.to(built_in), built_in) else ModelLoss(loss)
+        return None if built_in is not None and torch.allclose(own_loss.to(built_in), built_in) else ModelLoss(loss)
     if "labels" in columns.names and not isinstance(plain, Tensor) and (labeled is _FAILED or plain is _FAILED):
         return ModelLoss(loss)  # The checks then report what is wrong with the call that includes the labels.
     return logits_cross_entropy if loss is None and logits_of(plain) is not plain else loss

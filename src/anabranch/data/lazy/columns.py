@@ -36,13 +36,13 @@ class Columns:
             return self.select(item[0]), item[1]
         if not isinstance(item, Mapping):
             return item
-        kept = {name: value for name, value in item.items() if self._takes(name, value)}
-        if all(name in TARGETS for name in kept) or self.required.difference(kept, TARGETS):
+        taken = {name: value for name, value in item.items() if self._takes(name, value)}
+        if all(name in TARGETS for name in taken) or self.required.difference(taken, TARGETS):
             return item  # A column is probably misnamed, and the error should show it.
-        if dropped := [str(name) for name in item if name not in kept and str(name) not in self._reported]:
+        if dropped := [str(name) for name in item if name not in taken and str(name) not in self._reported]:
             self._reported.update(dropped)
             notice(f"Ignoring columns that the model does not take: {', '.join(dropped)}.")
-        return kept
+        return taken
 
     def collate(self, collate: Collate, items: list[Any]) -> Any:
         """Merge `items` into a batch with `collate`, and return the columns that the module takes.
