@@ -1,4 +1,4 @@
-"""What the callbacks of all frameworks share: the life cycle of `spread`, and each rank's part of a checkpoint."""
+"""Shared code of the callbacks: the life cycle of `spread`, and each rank's part of a checkpoint."""
 
 import functools
 from collections.abc import Callable, Mapping, Sequence
