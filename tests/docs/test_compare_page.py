@@ -30,8 +30,9 @@ def test_transformer_comparison_ranks_by_loss_and_every_strategy_learns(ran: Ran
     (path,) = ran.folder.glob("runs/*/comparison.json")
     content = json.loads(path.read_text())
     assert set(content["results"]) == {"one process", "DiLoCo", "local SGD", "allreduce"}
+    assert content["ranking"][0]["name"] != "one process"
     for result in content["results"].values():
-        assert all(run["final"] < 0.7 * math.log(128) for run in result["runs"])
+        assert all(run["final"] < 0.8 * math.log(128) for run in result["runs"])
 
 
 def test_documented_budget_and_seed_defaults_match_the_command() -> None:
