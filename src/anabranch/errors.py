@@ -2,6 +2,7 @@
 
 import difflib
 import re
+import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -59,6 +60,18 @@ def _as_flag(match: re.Match[str]) -> str:
 
 def _as_argument(match: re.Match[str]) -> str:
     return match[1] + ("" if not match[2] else "=True" if match[1] == _RESUME else f"={match[2]!r}")
+
+
+class _Caller(threading.local):  # not a ContextVar, which the greenlets of simulated ranks would not inherit
+    is_python = False
+
+
+_CALLER = _Caller()
+
+
+def spell_options(message: str) -> str:
+    """Spell the `flag` markers in `message` as flags, or as arguments inside `using_python_option_names`."""
+    return escape_unprintable(_OPTION.sub(_as_argument if _CALLER.is_python else _as_flag, message))
 
 
 class UsageError(AnabranchError):
@@ -170,7 +183,8 @@ def unknown_name(kind: str, name: str, known: Iterable[str]) -> UsageError:
 
 @contextmanager
 def using_python_option_names() -> Iterator[None]:
-    """Re-raise errors from the block with options spelled as in Python: `batch_size` instead of `--batch-size`."""
+    """Spell the options in the block's errors and notices as in Python: `batch_size` instead of `--batch-size`."""
+    was_python, _CALLER.is_python = _CALLER.is_python, True
     try:
         yield
     except Interrupted as error:
@@ -178,6 +192,8 @@ def using_python_option_names() -> Iterator[None]:
         raise Interrupted(error.exit_code - 128, message) from error
     except (UsageError, DataError) as error:
         raise type(error)(error.in_python()) from error
+    finally:
+        _CALLER.is_python = was_python
 
 
 speaking_python = using_python_option_names  # deprecated

@@ -5,7 +5,7 @@ import sys
 import warnings
 from pathlib import Path
 
-from anabranch.errors import AnabranchError
+from anabranch.errors import spell_options
 from anabranch.utils.global_state import exclusive
 
 _PACKAGE_DIR = str(Path(__file__).parents[1])
@@ -20,9 +20,8 @@ class Notice(UserWarning):
 
 def notice(message: str) -> None:
     """Issue a `Notice` warning, attributed to the line of user code that called Anabranch."""
-    text = str(AnabranchError(message))  # spells out `flag` markers and escapes control characters
     level, frame = 2, sys._getframe(1)
     while frame.f_back is not None and frame.f_code.co_filename.startswith((_PACKAGE_DIR, contextlib.__file__)):
         level, frame = level + 1, frame.f_back
     with exclusive(contextlib.nullcontext()):  # another thread may be ignoring or recording warnings
-        warnings.warn(text, Notice, stacklevel=level)
+        warnings.warn(spell_options(message), Notice, stacklevel=level)

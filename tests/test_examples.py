@@ -1,0 +1,55 @@
+"""The scripts in `examples/`."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.processes
+SCRIPT = Path(__file__).parents[1] / "examples" / "finetune_distilgpt2.py"
+
+
+def finetune(folder, *arguments):
+    """Run the script on two processes, and return the validation loss before and after, and the MB sent."""
+    (folder / "text.txt").write_text("one two three four " * 200)
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    options = ["--text", "text.txt", "--length", "8", "--validation", "2", *arguments]
+    done = subprocess.run([*torchrun, SCRIPT, *options], cwd=folder, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    figures = re.search(r"loss: (\S+) before, (\S+) after\n.*\nMB sent per process: (\S+)", done.stdout)
+    return tuple(map(float, figures.groups()))
+
+
+@pytest.mark.parametrize(("strategy", "exchanges"), [("torch-ddp", 20), ("diloco", 2)])
+def test_finetuning_lowers_the_loss_and_sends_the_weights_once_per_exchange(tmp_path, strategy, exchanges):
+    import tokenizers
+    import transformers
+
+    vocabulary = {word: number for number, word in enumerate(["?", "one", "two", "three", "four"])}
+    words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, "?"))
+    words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    transformers.PreTrainedTokenizerFast(tokenizer_object=words, unk_token="?").save_pretrained(tmp_path / "tiny")
+    sizes = {"vocab_size": 5, "n_positions": 8, "n_embd": 128, "n_layer": 1, "n_head": 2}
+    model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes, bos_token_id=0, eos_token_id=0))
+    model.save_pretrained(tmp_path / "tiny")
+
+    before, after, sent = finetune(tmp_path, "--model", "tiny", "--strategy", strategy, "--steps", "20", "--out", "new")
+
+    assert after < before / 2
+    assert sent == pytest.approx(exchanges * 4 * model.num_parameters() / 1e6, abs=0.1)
+    assert (tmp_path / "new" / "model.safetensors").is_file()
+
+
+def test_distilgpt2_is_loaded_by_name_and_finetuned_with_allreduce(tmp_path):
+    from huggingface_hub import snapshot_download
+
+    try:
+        snapshot_download("distilbert/distilgpt2", allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    except Exception as error:  # each HTTP client has its own classes
+        pytest.skip(f"distilgpt2 cannot be downloaded: {error}")
+
+    before, after, _ = finetune(tmp_path, "--strategy", "allreduce", "--steps", "2", "--every", "1")
+
+    assert after < before
