@@ -13,9 +13,9 @@ import time
 from pathlib import Path
 from pydoc_data.topics import topics
 
+import numpy as np
 import torch
 import torch.distributed as dist
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 from transformers import AutoModelForCausalLM, AutoTokenizer
@@ -42,18 +42,23 @@ tokens = torch.tensor(tokenizer(text, verbose=False)["input_ids"])
 items = [{"input_ids": ids, "labels": ids} for ids in tokens.unfold(0, args.length, args.length)]
 train, validation = items[: -args.validation], items[-args.validation :]
 model = AutoModelForCausalLM.from_pretrained(args.model)
-step_times = []
+after_steps = []
+
+
+def count_bytes_sent():
+    """Return the bytes that this Linux host has sent to other hosts."""
+    rows = [line.replace(":", " ").split() for line in Path("/proc/net/dev").read_text().splitlines()[2:]]
+    return sum(int(row[9]) for row in rows if row[0] != "lo")
 
 
 def make_optimizer(module):
     optimizer = torch.optim.AdamW(module.parameters(), lr=1e-4, fused=True)
-    optimizer.register_step_post_hook(lambda *_: step_times.append(time.perf_counter()))
+    optimizer.register_step_post_hook(lambda *_: after_steps.append((time.perf_counter(), count_bytes_sent())))
     return optimizer
 
 
 def train_with_anabranch():
-    """Train the model in place, and return the bytes that rank 0 sent."""
-    result = anabranch.fit(
+    anabranch.fit(
         model,
         train,
         test=validation,
@@ -63,19 +68,10 @@ def train_with_anabranch():
         batch_size=args.batch_size,
         max_steps=args.steps,
     )
-    return result.workers[0].bytes_sent
 
 
 def train_with_ddp():
-    """Train the model in place, and return the bytes that this rank passed to allreduce."""
-    sizes = []
-
-    def count_and_average(group, bucket):
-        sizes.append(bucket.buffer().nbytes)
-        return allreduce_hook(group, bucket)
-
     ddp = DistributedDataParallel(model.train(), gradient_as_bucket_view=True)
-    ddp.register_comm_hook(None, count_and_average)
     optimizer, sampler = make_optimizer(ddp), DistributedSampler(train)
     for epoch in itertools.count():
         sampler.set_epoch(epoch)
@@ -83,9 +79,8 @@ def train_with_ddp():
             optimizer.zero_grad()
             ddp(**batch).loss.backward()
             optimizer.step()
-            if len(step_times) == args.steps:
-                return sum(sizes)
-    return None
+            if len(after_steps) == args.steps:
+                return
 
 
 @torch.no_grad()
@@ -97,12 +92,14 @@ def compute_validation_loss():
 dist.init_process_group("gloo")
 torch.manual_seed(dist.get_rank())
 loss_before = compute_validation_loss() if dist.get_rank() == 0 else None
-bytes_sent = train_with_ddp() if args.strategy == "torch-ddp" else train_with_anabranch()
+if args.strategy == "torch-ddp":
+    train_with_ddp()
+else:
+    train_with_anabranch()
 if dist.get_rank() == 0:
-    rounds = [end - start for start, end in itertools.pairwise(step_times[:: args.every])]
+    seconds, sent = np.median(np.diff(after_steps[:: args.every], axis=0), axis=0) / args.every
     print(f"validation loss: {loss_before:.3f} before, {compute_validation_loss():.3f} after")
-    print(f"seconds per step: {statistics.median(rounds) / args.every:.3f}")
-    print(f"MB sent per process: {bytes_sent / 1e6:.1f}")
+    print(f"per step: {seconds:.2f} s, {sent / 1e6:.1f} MB sent to other hosts")
     if args.out:
         model.save_pretrained(args.out)
         tokenizer.save_pretrained(args.out)

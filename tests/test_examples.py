@@ -12,18 +12,18 @@ SCRIPT = Path(__file__).parents[1] / "examples" / "finetune_distilgpt2.py"
 
 
 def finetune(folder, *arguments):
-    """Run the script on two processes, and return the validation loss before and after, and the MB sent."""
+    """Run the script on two processes, and return the validation loss before and after."""
     (folder / "text.txt").write_text("one two three four " * 200)
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
     options = ["--text", "text.txt", "--length", "8", "--validation", "2", *arguments]
     done = subprocess.run([*torchrun, SCRIPT, *options], cwd=folder, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    figures = re.search(r"loss: (\S+) before, (\S+) after\n.*\nMB sent per process: (\S+)", done.stdout)
+    figures = re.search(r"loss: (\S+) before, (\S+) after\nper step: [\d.]+ s", done.stdout)
     return tuple(map(float, figures.groups()))
 
 
-@pytest.mark.parametrize(("strategy", "exchanges"), [("torch-ddp", 20), ("diloco", 2)])
-def test_finetuning_lowers_the_loss_and_sends_the_weights_once_per_exchange(tmp_path, strategy, exchanges):
+@pytest.mark.parametrize("strategy", ["torch-ddp", "diloco"])
+def test_finetuning_lowers_the_loss_and_saves_the_model(tmp_path, strategy):
     import tokenizers
     import transformers
 
@@ -35,10 +35,9 @@ def test_finetuning_lowers_the_loss_and_sends_the_weights_once_per_exchange(tmp_
     model = transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes, bos_token_id=0, eos_token_id=0))
     model.save_pretrained(tmp_path / "tiny")
 
-    before, after, sent = finetune(tmp_path, "--model", "tiny", "--strategy", strategy, "--steps", "20", "--out", "new")
+    before, after = finetune(tmp_path, "--model", "tiny", "--strategy", strategy, "--steps", "20", "--out", "new")
 
     assert after < before / 2
-    assert sent == pytest.approx(exchanges * 4 * model.num_parameters() / 1e6, abs=0.1)
     assert (tmp_path / "new" / "model.safetensors").is_file()
 
 
@@ -50,6 +49,6 @@ def test_distilgpt2_is_loaded_by_name_and_finetuned_with_allreduce(tmp_path):
     except Exception as error:  # each HTTP client has its own classes
         pytest.skip(f"distilgpt2 cannot be downloaded: {error}")
 
-    before, after, _ = finetune(tmp_path, "--strategy", "allreduce", "--steps", "2", "--every", "1")
+    before, after = finetune(tmp_path, "--strategy", "allreduce", "--steps", "2", "--every", "1")
 
     assert after < before

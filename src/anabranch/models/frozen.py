@@ -20,7 +20,7 @@ def find_frozen(module: nn.Module) -> dict[str, nn.Parameter]:
     named = dict(module.named_parameters(remove_duplicate=False))
     if not any(p.requires_grad for p in named.values()):
         return {}
-    frozen = {name: p for name, p in named.items() if not (p.requires_grad or is_lazy(p) or p.is_meta)}
+    frozen = {name: p for name, p in named.items() if not any((p.requires_grad, is_lazy(p), p.is_meta))}
     return {name: p for name, p in frozen.items() if p.layout is torch.strided}
 
 

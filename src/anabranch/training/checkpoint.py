@@ -26,6 +26,7 @@ from anabranch.strategies import TaskState
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
 from anabranch.utils.files import make_folder, storage_error, sync_folder, write_json
 from anabranch.utils.notices import notice
+from anabranch.utils.status import logger
 from anabranch.utils.tensorfile import read_tensor_file, write_tensors
 
 CHECKPOINTS_KEPT = 2  # Keep the newest checkpoint, and the previous one in case the newest is damaged.
@@ -123,7 +124,7 @@ class CheckpointManager:
         if self.folder:
             self._number = get_newest_number(self.folder.checkpoints)
 
-    def save(self, progress: Progress, state: TaskState, comm: Communicator, *, warn_if_slow: bool = False) -> None:
+    def save(self, progress: Progress, state: TaskState, comm: Communicator) -> None:
         """Write a checkpoint and delete outdated ones. All ranks must call this method.
 
         A failed write leaves earlier checkpoints intact.
@@ -157,8 +158,11 @@ class CheckpointManager:
             _publish(partial, final)
         comm.barrier()
         self._saved_at = time.monotonic()
-        if warn_if_slow and state.position and self._saved_at - start > max(1.0, self._interval / 4):
-            notice("Checkpoints take more than 20% of the training time. Increase the option checkpoint-seconds.")
+        duration = self._saved_at - start
+        if state.position and self._interval and duration > max(1.0, self._interval / 4):
+            self._interval = 10 * duration
+            if comm.rank == 0:
+                logger.info(f"A checkpoint takes {duration:.0f} s, so one is now written every {self._interval:.0f} s.")
 
 
 @dataclass(frozen=True)

@@ -315,7 +315,7 @@ class RunJournal(NullJournal):
         progress = Progress(
             running, list(state.errors), state.steps, self.finished, recorded.length, recorded.sha256, world
         )
-        self._checkpoints.save(progress, state, get_untimed(comm), warn_if_slow=self._is_leader)
+        self._checkpoints.save(progress, state, get_untimed(comm))
 
     def failover_state(self) -> dict[str, Any]:
         return {"running": self._running, "recorded": self._recorder.state() if self._recorder else None}
