@@ -59,7 +59,11 @@ def _as_flag(match: re.Match[str]) -> str:
 
 
 def _as_argument(match: re.Match[str]) -> str:
-    return match[1] + ("" if not match[2] else "=True" if match[1] == _RESUME else f"={match[2]!r}")
+    return match[1] + ("" if not match[2] else "=True" if match[1] == _RESUME else f"={_as_literal(match[2])}")
+
+
+def _as_literal(value: str) -> str:
+    return value if re.fullmatch(r"\d+(\.\d+)?", value) else repr(value)
 
 
 class _Caller(threading.local):  # not a ContextVar, which the greenlets of simulated ranks would not inherit

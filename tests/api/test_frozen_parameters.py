@@ -152,13 +152,24 @@ def test_checkpoint_stores_only_what_changes_and_resumes_exactly(update, interru
 
 
 @pytest.mark.parametrize("change", [lambda w: w[0, 0].add_(1e-6), lambda w: w.copy_(w.flip(0))])
-def test_resuming_with_another_base_model_is_an_error(change, interrupt, tmp_path):
+def test_resuming_with_another_base_model_is_an_error_if_the_stored_one_is_lost(change, interrupt, tmp_path):
     interrupt(Adapted(), tmp_path)
+    (tmp_path / "frozen.safetensors").unlink()
     module = Adapted()
     change(module.teacher.weight)
     with pytest.raises(CheckpointError, match=r"different frozen parameters \(teacher.weight differs\)"):
         fit(module, out=tmp_path, resume=True)
     assert_same(fit(Adapted(), out=tmp_path, resume=True).model, fit(Adapted()).model)
+
+
+def test_resuming_restores_frozen_layers_that_were_initialized_differently(interrupt, tmp_path, caplog):
+    interrupt(Adapted(), tmp_path)
+    expected = fit(Adapted()).model
+    with caplog.at_level("INFO", "anabranch"):
+        assert_same(fit(Adapted(seed=1), out=tmp_path, resume=True).model, expected)
+    assert caplog.text.count("Restoring the run's frozen parameters") == 1
+    assert not (tmp_path / "frozen.safetensors").exists()
+    assert_same(fit(Adapted(seed=2), out=tmp_path, resume=True).model, expected)
 
 
 @pytest.mark.parametrize("number", [1, 2])

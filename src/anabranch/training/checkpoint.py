@@ -83,7 +83,7 @@ class CheckpointManager:
         folder: Run directory. If None, nothing is loaded and no checkpoint is ever due.
         rank: Rank whose task state is loaded.
         get_model: Function that returns the tensors of the full model, as `state_tensors` does. Frozen parameters are
-            not stored as long as they keep their initial values.
+            stored once for all checkpoints, as long as they keep their initial values.
         interval: Minimum number of seconds between two checkpoints.
         may_change: Function that returns whether training may create or resize the model tensor with a given name.
 
@@ -106,7 +106,9 @@ class CheckpointManager:
             model, self._omitted = get_model(), self.restored.omitted
             self.restored.model.update({name: model[name] for name in self._omitted if name in model})
             _check_same_model(self.restored.model, model, folder.path, may_change)
-            _check_same_frozen(self._omitted, model, folder.path)
+            self.restored.model.update(recovered := _recover_frozen(self._omitted, model, folder))
+            if recovered and rank == 0:
+                logger.info(f"Restoring the run's frozen parameters, because the model's differ ({min(recovered)}).")
         elif folder and rank == 0:
             self._omitted = {name: compute_digest(x) for name, x in get_model().items() if isinstance(x, nn.Parameter)}
         self._number = self.restored.number if self.restored else 0
@@ -140,6 +142,8 @@ class CheckpointManager:
         checksums[name] = _write_with_checksum(partial / name, state.tensors)
         if comm.rank == 0:
             self._omitted = _select_unchanged(self._omitted, model)
+            if self._omitted and not self.folder.frozen.exists():
+                write_tensors(self.folder.frozen, {name: model[name] for name in self._omitted})
             stored = {name: tensor for name, tensor in model.items() if name not in self._omitted}
             checksums[MODEL_FILE] = _write_with_checksum(partial / MODEL_FILE, stored)
         gathered = comm.gather(checksums)
@@ -222,13 +226,21 @@ def _select_unchanged(digests: dict[str, str], model: dict[str, Tensor]) -> dict
     return {name: digest for name, digest in digests.items() if name in model and compute_digest(model[name]) == digest}
 
 
-def _check_same_frozen(digests: dict[str, str], model: dict[str, Tensor], folder: Path) -> None:
-    if changed := sorted(digests.keys() - _select_unchanged(digests, model).keys()):
+def _recover_frozen(digests: dict[str, str], model: dict[str, Tensor], folder: RunDirectory) -> dict[str, Tensor]:
+    """Return the run's values of the frozen parameters that differ in `model`, as unseeded random layers do."""
+    changed = {name: digests[name] for name in sorted(digests.keys() - _select_unchanged(digests, model).keys())}
+    if not changed:
+        return {}
+    source = next((path for path in (folder.frozen, folder.model) if path.is_file()), None)
+    stored = read_tensor_file(source) if source else {}
+    if source == folder.model:
+        stored = {name.partition(".")[2]: tensor for name, tensor in stored.items()}
+    if lost := sorted(changed.keys() - _select_unchanged(changed, stored).keys()):
         raise CheckpointError(
-            f"The run in {folder} was started with different frozen parameters ({changed[0]} differs), and its "
-            "checkpoints do not store them. Load the same base model, with the same seed if it has random weights, "
-            "or start a new run."
+            f"The run in {folder.path} was started with different frozen parameters ({lost[0]} differs), and "
+            f"{folder.frozen.name} is missing or damaged. Load the same base model, or start a new run."
         )
+    return {name: stored[name] for name in changed}
 
 
 def load_newest(folder: Path, rank: int) -> Checkpoint | None:

@@ -91,7 +91,7 @@ def _is_pretrained(module: nn.Module) -> bool:
 
 
 def _unwrap(module: nn.Module) -> nn.Module:
-    inner = module._modules.get("_orig_mod")
+    inner = dict(module.named_children()).get("_orig_mod")
     if inner is None and (get_base := getattr(type(module), "get_base_model", None)):
         inner = get_base(module)
     return inner if isinstance(inner, nn.Module) else module

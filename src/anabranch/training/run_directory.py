@@ -5,6 +5,7 @@
     data.json            fingerprint and preprocessing of the data
     steps.jsonl          one line per step and per epoch (see `callbacks/recorder.py`)
     checkpoints/000007/  the newest checkpoints (see `checkpoint.py`)
+    frozen.safetensors   the frozen parameters, which checkpoints leave out; removed when the run finishes
     summary.json         the results; present once the run has finished
     model.safetensors    the trained model
 
@@ -43,7 +44,7 @@ _CHECKPOINT_FILE = (
     rf"checkpoints/(\d{{6,}}(\.damaged)?|\.\d{{6,}}\.partial)/({_CHECKPOINT_PART}|\.{_CHECKPOINT_PART}\.partial)"
 )
 _STARTUP_FILE = (
-    r"config\.toml|environment\.json|data\.json|steps\.jsonl|report\.html"
+    r"config\.toml|environment\.json|data\.json|steps\.jsonl|report\.html|frozen\.safetensors"
     r"|tensorboard/(.+/)?events\.out\.tfevents\.[^/]+"
 )
 
@@ -90,6 +91,11 @@ class RunDirectory:
         return self.path / "checkpoints"
 
     @property
+    def frozen(self) -> Path:
+        """Path of `frozen.safetensors`, which holds the frozen parameters until the trained model is written."""
+        return self.path / "frozen.safetensors"
+
+    @property
     def summary(self) -> Path:
         """Path of the run's results, which exist once it has finished."""
         return self.path / "summary.json"
@@ -125,8 +131,9 @@ class RunDirectory:
 
         Commands that work on a finished run must not overwrite them.
         """
-        files = (self.config, self.steps, self.summary, self.model, self.environment, self.data, self.cluster)
-        return (*files, self.events, self.checkpoints, self.evaluation, self.images, self.report, self.simulation)
+        files = (self.config, self.steps, self.summary, self.model, self.frozen, self.environment, self.data)
+        others = (self.cluster, self.events, self.checkpoints, self.evaluation, self.images, self.report)
+        return (*files, *others, self.simulation)
 
     def is_run(self) -> bool:
         """Return whether the directory holds a run. A `config.toml` alone could belong to any program."""

@@ -69,6 +69,7 @@ def write_results(
     metadata = {"model": config.model.model, "units": config.model.units, "anabranch": __version__}
     if folder:
         write_tensors(folder.model, tensors, {"anabranch": json.dumps(metadata)})
+        folder.frozen.unlink(missing_ok=True)
     seconds = sum(task["seconds"] for task in tasks)
     examples = sum(task["examples"] for task in tasks)
     summary = {
