@@ -29,10 +29,12 @@ from anabranch.simulation.cluster import Cluster
 from anabranch.training.callbacks.base import Callback, Epoch, collect_callbacks
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.schema import GROUP_OF, BiasStart, DefaultsMode, Device, DtypeOption, KeepPolicy, World
-from anabranch.utils.fields import to_stored_options
+from anabranch.utils.fields import DefaultInt, to_stored_options
 from anabranch.utils.formatting import quote_csv_field
 from anabranch.utils.option_names import to_stored_name
 from anabranch.utils.torch_modes import default_modes
+
+_DEFAULT_EPOCHS = DefaultInt(20)  # Unlike an explicit 20, this yields to `max_steps` and to a model's own default.
 
 
 def fit(
@@ -49,7 +51,7 @@ def fit(
     partitioned: bool = False,
     partition: str | None = None,
     cluster: Cluster | str | Path | None = None,
-    epochs: int | None = None,
+    epochs: int | None = _DEFAULT_EPOCHS,
     max_steps: int | None = None,
     eval_every: int | None = None,
     batch_size: int | None = None,
@@ -361,6 +363,8 @@ def _count_stream_batches(max_steps: object, accumulate: object) -> int | None:
 def _storable_options(arguments: dict[str, Any], inputs: FitInputs) -> dict[str, Any]:
     """Convert the arguments of `fit` to the values that `config.toml` stores. None leaves an option at its default."""
     options = dict(arguments)
+    if options["epochs"] is _DEFAULT_EPOCHS:
+        options["epochs"] = None
     if inputs.optimizer is not None:
         options["optimizer"] = None
     if options["batch_size"] is None:

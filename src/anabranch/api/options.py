@@ -21,11 +21,11 @@ from anabranch.training.config.tables import apply_tables, with_model_defaults
 
 def build_fit_config(inputs: FitInputs, options: dict[str, Any]) -> Config:
     """Build and validate the `Config` for the arguments of `fit`. Options that are None keep their defaults."""
-    given = {name: value for name, value in (options | inputs.to_options()).items() if value is not None}
-    tables = group_options(_apply_functions(inputs, given))
+    explicit = {name: value for name, value in (options | inputs.to_options()).items() if value is not None}
+    tables = group_options(_apply_functions(inputs, explicit))
     config = apply_tables(with_model_defaults(Config(), inputs.name, options["target"]), tables, "fit")
     if inputs.optimizer is not None:
-        config = config.with_options(clip_norm=given.get("clip_norm"))  # not a named model's default
+        config = config.with_options(clip_norm=explicit.get("clip_norm"))  # not a named model's default
     if inputs.strategy is not None:
         config = dataclasses.replace(config, user_strategy=inspect_strategy(inputs.strategy))
     config = with_default_scale(config) if inputs.name else config
@@ -45,9 +45,9 @@ _OPTIMIZER_OPTIONS = ("learning_rate", "momentum", "decay", "weight_decay")
 _APPLIED_TO_FUNCTIONS = ("clip_norm", "epochs", "steps", *_SCHEDULE_OFF)  # fields of `Rule`
 
 
-def _apply_functions(inputs: FitInputs, given: dict[str, Any]) -> dict[str, Any]:
+def _apply_functions(inputs: FitInputs, explicit: dict[str, Any]) -> dict[str, Any]:
     """Reject the options that an optimizer or scheduler function replaces, and turn off a model's default schedule."""
-    if not isinstance(name := given.get("optimizer", ""), str):
+    if not isinstance(name := explicit.get("optimizer", ""), str):
         raise UsageError(
             f"optimizer must be a name or a function, but got an object of type {type(name).__name__}. Each worker "
             "needs its own optimizer, so pass a function such as lambda module: torch.optim.AdamW(module.parameters())."
@@ -58,23 +58,25 @@ def _apply_functions(inputs: FitInputs, given: dict[str, Any]) -> dict[str, Any]
             f"scheduler must be a function, but got an object of type {type(scheduler).__name__}. Pass a function "
             f"from an optimizer to a torch scheduler, or name a built-in schedule with {flag('schedule')}."
         )
-    if inputs.optimizer is not None and (ignored := _find_optimizer_settings(inputs.strategy, given)):
+    if inputs.optimizer is not None and (ignored := _find_optimizer_settings(inputs.strategy, explicit)):
         raise UsageError(
             f"{' and '.join(ignored)} cannot be combined with an optimizer function, which would ignore the setting. "
             "Set the hyperparameters in that function."
         )
-    if scheduler is not None and (ignored := [key for key, off in _SCHEDULE_OFF.items() if given.get(key, off) != off]):
+    if scheduler is not None and (
+        ignored := [key for key, off in _SCHEDULE_OFF.items() if explicit.get(key, off) != off]
+    ):
         raise UsageError(
             f"{' and '.join(ignored)} cannot be combined with a scheduler function, because both set the learning "
             "rate. Remove one of them."
         )
-    return given if inputs.optimizer is None and scheduler is None else _SCHEDULE_OFF | given
+    return explicit if inputs.optimizer is None and scheduler is None else _SCHEDULE_OFF | explicit
 
 
-def _find_optimizer_settings(strategy: UserStrategy | None, given: Mapping[str, Any]) -> list[str]:
+def _find_optimizer_settings(strategy: UserStrategy | None, explicit: Mapping[str, Any]) -> list[str]:
     """Return the settings of a named optimizer that the user passed, to `fit` or in the rule of a strategy object."""
     if strategy is None or isinstance(strategy, type):
-        return [name for name in _OPTIMIZER_OPTIONS if name in given]
+        return [name for name in _OPTIMIZER_OPTIONS if name in explicit]
     if (rule := rule_of(strategy)) is None:
         return []
     defaults = DEFAULT_RULE, rule_of(type(strategy)) or DEFAULT_RULE  # a field's default is a class attribute
