@@ -10,6 +10,9 @@ from anabranch.data.formats.content import Header, Schema
 from anabranch.data.labels import Problem
 from anabranch.data.scaling import Binary, Scale
 
+LogTarget = Literal["auto", "yes", "no"]
+"""Whether a regression is trained on the logarithm of its target."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Behavior:
@@ -36,6 +39,7 @@ class Behavior:
         minimum_batch: Give the default batch size a lower bound on small datasets.
         table_layers: Give a DBN smaller default layers if its inputs are not images.
         suited_steps: Allow a default learning rate, momentum and clipping that depend on the model and strategy.
+        typed_columns: Infer a type for each column of a table, and preprocess the column according to its type.
     """
 
     line_by_line_tables: bool = False
@@ -52,6 +56,7 @@ class Behavior:
     minimum_batch: bool = True
     table_layers: bool = True
     suited_steps: bool = True
+    typed_columns: bool = True
 
 
 CURRENT = Behavior()
@@ -67,7 +72,7 @@ class DataConfig:
     Attributes:
         labels: Column or array that holds the labels, if the names in the file do not identify it.
         header: Whether a text table has a header row. Default: detected.
-        schema: Known and ignored columns of a table.
+        schema: Known and ignored columns of a table, and those whose type the user has set.
         behavior: Settings of the release under which the run started.
         classes: Number of classes. Default: inferred from the labels.
         class_names: Classes of a trained model, by which the labels are numbered.
@@ -81,6 +86,7 @@ class DataConfig:
         categorical: Whether integer features are one-hot encoded.
         scale: Scaling of the features; see `scaling.fit`.
         binarise: How scaled features are made binary; see `scaling.Binary`.
+        log_target: Whether a regression on a table is trained on the logarithm of the target.
         dtype: Type in which scaled features are kept. Bytes stay bytes.
     """
 
@@ -103,4 +109,5 @@ class DataConfig:
     categorical: bool = False
     scale: Scale = "auto"
     binarise: Binary | None = None
+    log_target: LogTarget = "auto"
     dtype: torch.dtype = torch.float32

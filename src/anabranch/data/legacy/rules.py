@@ -5,15 +5,20 @@ from typing import Literal
 
 from anabranch.data.config import CURRENT, Behavior
 
-Rules = Literal[1, 2, 3]
+Rules = Literal[1, 2, 3, 4]
 """Version of the rules that read files, number classes, scale features and choose defaults.
 
-The numbers are not in chronological order: 1 is release 0.1.0, 2 is this release, and 3 lies between them.
+In chronological order, the versions are 1 (release 0.1.0), 3, 2 and 4 (this release).
 """
-CURRENT_RULES: Rules = 2
+CURRENT_RULES: Rules = 4
 TODAY = CURRENT_RULES  # deprecated
 
-_INTERMEDIATE = Behavior(
+UNTYPED_RULES: Rules = 2
+"""The last version before table columns had types."""
+
+_UNTYPED = Behavior(typed_columns=False)
+_INTERMEDIATE = replace(
+    _UNTYPED,
     line_by_line_tables=True,
     find_sidecars=False,
     reject_unclear_layout=False,
@@ -40,6 +45,4 @@ def translate_rules(rules: Rules) -> Behavior:
 
     `rules` is the version number.
     """
-    if rules == CURRENT_RULES:
-        return CURRENT
-    return _FIRST_RELEASE if rules == 1 else _INTERMEDIATE
+    return {1: _FIRST_RELEASE, 2: _UNTYPED, 3: _INTERMEDIATE, 4: CURRENT}[rules]

@@ -10,7 +10,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 from torch.utils.data import Dataset as TorchDataset
 
-from anabranch.data.config import CURRENT, DataConfig
+from anabranch.data.config import DataConfig
 from anabranch.data.dataset import Dataset
 from anabranch.data.division import FindIds, Pool, RawSplits, assemble
 from anabranch.data.examples import Examples
@@ -19,7 +19,7 @@ from anabranch.data.labels import Problem, is_regression, weight_tensor
 from anabranch.data.lazy.columns import Collate, Columns
 from anabranch.data.lazy.lazy_dataset import LazyArray
 from anabranch.data.lazy.torch_datasets import ItemSource, StreamSource
-from anabranch.data.legacy.rules import CURRENT_RULES, Rules
+from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES, Rules, translate_rules
 from anabranch.data.parts import from_arrays, from_content
 from anabranch.data.preparation import Preparation
 from anabranch.data.program.conversion import arrays_from_pair, arrays_from_torch, match_input_form
@@ -201,7 +201,8 @@ def _build_dataset(
 
 def _convert_table(data: Source, test: Source | None, config: DataConfig) -> RawSplits:
     content = table_content(data, test, config.labels, config.schema)
-    config = replace(config, behavior=CURRENT)  # the settings of earlier releases do not apply to data frames
+    if not config.behavior.typed_columns:  # All earlier versions read data frames alike.
+        config = replace(config, behavior=translate_rules(UNTYPED_RULES))
     return from_content(content, "the table", config, keep_features=False, own_numbers=config.own_module)
 
 

@@ -10,7 +10,7 @@ import tyro
 
 from anabranch.data import CURRENT_RULES, Rules, Scale
 from anabranch.data.augmentation.description import Augmentation
-from anabranch.data.config import Behavior
+from anabranch.data.config import Behavior, LogTarget
 from anabranch.data.formats.content import Header
 from anabranch.data.labels import Problem
 from anabranch.data.legacy.rules import translate_rules
@@ -67,6 +67,13 @@ class DataOptions:
     With auto, more than 20 distinct integer labels also mean regression."""
     ignore: Annotated[str | None, tyro.conf.arg(metavar="COLUMNS")] = None
     """Comma-separated table columns to exclude from the features."""
+    categorical: Annotated[str | None, tyro.conf.arg(metavar="COLUMNS")] = None
+    """Comma-separated table columns to read as categories, such as postal codes. Default: detected."""
+    numeric: Annotated[str | None, tyro.conf.arg(metavar="COLUMNS")] = None
+    """Comma-separated table columns to read as numbers. Default: detected."""
+    log_target: LogTarget = "auto"
+    """Whether a regression on a table is trained on the logarithm of the target.
+    auto: if the target is positive and skewed. Predictions and errors are always in the target's own units."""
     class_weight: Annotated[str | None, tyro.conf.arg(metavar="WEIGHTS")] = None
     """Weight of each class in the loss.
     Pass balanced (all classes count equally, however rare), or weights by class name, as in yes=5,no=1."""
@@ -83,6 +90,8 @@ class DataOptions:
     Alias: --deal."""
     header: Annotated[Header | None, tyro.conf.arg(metavar="{yes,no}")] = None
     """Whether a text table starts with a row of column names. Default: detected."""
+    test_data: Annotated[str | None, tyro.conf.arg(metavar="PATH")] = option(None, local=True)
+    """File or directory with the test set. A table is read with the column types of the training data."""
     test_fraction: float = 0.2
     """Fraction of the examples to hold out as the test set, if the dataset does not have one."""
     validation_fraction: float = 0.0
@@ -361,7 +370,7 @@ class RunOptions:
     """After every epoch, print each rank's samples per second and the fraction of time that it spent waiting."""
     rules: Rules = CURRENT_RULES
     """Version of the rules for reading and scaling data and for choosing defaults.
-    2 is current. Older runs use 1 or 3, and keep that version when resumed (see docs/data.md)."""
+    4 is current. Older runs use 1, 2 or 3, and keep that version when resumed (see docs/data.md)."""
 
     @property
     def behavior(self) -> Behavior:
