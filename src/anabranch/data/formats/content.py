@@ -1,10 +1,12 @@
 """The interface of file readers: `Content`, which holds the raw arrays of a dataset, and the reader protocols."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, Protocol
 
 from anabranch.data.encoding import CategoryNames, Encoding
+from anabranch.data.formats.table_schema import TableSchema
 from anabranch.data.tensors import Array, Origin
 
 Header = Literal["yes", "no"]
@@ -30,6 +32,10 @@ class Content:
         words: Category names for each column of `x` that holds category codes. None if `x` has neither categorical
             columns nor missing values (NaN).
         weights: Sample weights of shape [n] for the examples in `x`.
+        table: Types of the columns, if the data are a table that was read with `Behavior.typed_columns`. Dates are
+            in `x` as seconds since 1970.
+        rows: Index in the source table of each row of `x`, or None if no row was dropped.
+        kept: Cells of the columns in `Schema.keep`, by name: text as written in a file, or the values of a DataFrame.
     """
 
     x: Array
@@ -45,6 +51,9 @@ class Content:
     notes: tuple[str, ...] = ()
     words: CategoryNames | None = None
     weights: Array | None = None
+    table: TableSchema | None = None
+    rows: Array | None = None
+    kept: Mapping[str, Array] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -59,6 +68,12 @@ class Schema:
         ignored: Columns to exclude from the features, each given by name, by number, or as "first" or "last".
         weights: Column that contains the sample weights.
         width: Number of features, set only for prediction, where labels are passed through as text for display.
+        table: Column types of the training table. If given, nothing is inferred, and `encoding` is not needed.
+        categorical: Columns that are categorical whatever their values, given like `ignored`.
+        numeric: Columns that are numeric whatever their values, given like `ignored`.
+        keep: Columns whose cells are returned unparsed in `Content.kept`, given like `ignored`.
+        keep_constant: Whether text columns with a single value are features, as a model of the data needs. They always
+            are in a table without labels.
     """
 
     columns: tuple[str, ...] = ()
@@ -67,6 +82,11 @@ class Schema:
     ignored: tuple[str, ...] = ()
     weights: str | None = None
     width: int | None = None
+    table: TableSchema | None = None
+    categorical: tuple[str, ...] = ()
+    numeric: tuple[str, ...] = ()
+    keep: tuple[str, ...] = ()
+    keep_constant: bool = False
 
 
 class Reader(Protocol):
