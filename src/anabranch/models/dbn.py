@@ -20,7 +20,7 @@ class DBN(nn.Module):
     Args:
         sizes: Number of units in each layer, starting with the input.
         units: Type of the lowest RBM's visible units. All other RBMs have Bernoulli units.
-        groups: Size of each group of visible units, if `units` is "potts".
+        groups: Size of each group of visible units, if `units` is "potts" or "mixed". See `RBM`.
         std: Standard deviation of the initial weights. Biases start at zero.
         generator: RNG for the initial weights. Default: torch's global RNG.
         dtype: Data type of the parameters.
@@ -161,7 +161,7 @@ def iter_rbms(
             visible,
             hidden,
             units=kind,
-            groups=groups if kind == "potts" else (),
+            groups=groups if kind in ("potts", "mixed") else (),
             std=std,
             generator=generator,
             dtype=dtype,

@@ -7,6 +7,7 @@ training restricted Boltzmann machines", 2010. With W [hidden, visible], visible
     Gaussian visible units:   E(v, h) = |v - a|²/2 - b·h - h·Wv        unit variance, so standardize the data
     with learned variance:    E(v, h) = Σ (v - a)²/2σ² - b·h - h·Wv    the W of Cho, Ilin & Raiko 2011 is σ² times this
     Potts visible units:      the Bernoulli energy, with one-hot groups of units; a group of one unit is Bernoulli
+    Mixed visible units:      some units are Gaussian with learned variance, and the others are Potts units
 
 In each case p(v | h) is proportional to exp(field · v), times exp(-v²/2σ²) for Gaussian units. The field is the total
 input to the visible units, a/σ² + Wᵀh.
@@ -26,18 +27,27 @@ from anabranch.errors import UsageError
 from anabranch.models.flat import flat_parameters
 from anabranch.utils.deprecation import with_deprecated_names
 
+GAUSSIAN = 0
+"""The group size that stands for one Gaussian unit in a layer of mixed units."""
+
 
 class PottsGroups:
     """Layout of Potts (one-hot categorical) units in consecutive groups of the given `sizes`.
 
     It converts between a flat row of all units and a padded table with one row per group. A group of a single unit is
-    a Bernoulli unit: it has a second state in which the unit is off.
+    a Bernoulli unit: it has a second state in which the unit is off. A `GAUSSIAN` group gets the same row, whose
+    results the RBM discards.
 
     Attributes:
+        continuous: Boolean mask [units] of the Gaussian units.
+        discrete_groups: Boolean mask [groups] of the groups that are not Gaussian.
         alone: Boolean mask [units] of the units that form a group by themselves.
     """
 
     def __init__(self, sizes: tuple[int, ...], device: torch.device) -> None:
+        self.continuous = torch.tensor([n == GAUSSIAN for n in sizes for _ in range(max(1, n))]).to(device)
+        self.discrete_groups = torch.tensor([n != GAUSSIAN for n in sizes]).to(device)
+        sizes = group_widths(sizes)
         off, padding, width = sum(sizes), sum(sizes) + 1, max(2, *sizes)
         rows = [[*range(end - n, end), *[off] * (n == 1)] for n, end in zip(sizes, accumulate(sizes), strict=True)]
         table = torch.tensor([row + [padding] * (width - len(row)) for row in rows])
@@ -63,20 +73,27 @@ class PottsGroups:
 potts_groups = lru_cache(8)(PottsGroups)
 
 
-VisibleUnits = Literal["bernoulli", "gaussian", "learnt-gaussian", "potts"]
+def group_widths(groups: Sequence[int]) -> tuple[int, ...]:
+    """Return the number of units in each of the `groups`, which is 1 for a `GAUSSIAN` group."""
+    return tuple(1 if size == GAUSSIAN else size for size in groups)
+
+
+VisibleUnits = Literal["bernoulli", "gaussian", "learnt-gaussian", "potts", "mixed"]
 MIN_VARIANCE = 0.01  # Without a lower bound on the learned variance, a constant column has infinite likelihood.
 
 
 @with_deprecated_names(complete="reduce_visible_input", field_for="field_from_mean")
 class RBM(nn.Module):
-    """Restricted Boltzmann machine with binary hidden units and Bernoulli, Gaussian or Potts visible units.
+    """Restricted Boltzmann machine with binary hidden units and Bernoulli, Gaussian, Potts or mixed visible units.
 
     Args:
         visible: Number of visible units.
         hidden: Number of hidden units.
         units: Type of the visible units: "bernoulli", "gaussian" (unit variance), "learnt-gaussian" (learned
-            variance) or "potts" (one-hot groups, for categorical data).
-        groups: Size of each group of Potts units. The sizes must add up to `visible`.
+            variance), "potts" (one-hot groups, for categorical data) or "mixed" (for a table with columns of several
+            types).
+        groups: Size of each group of Potts or mixed units. The groups must cover all `visible` units. A group of size
+            1 is a Bernoulli unit. Among mixed units, size 0 stands for one Gaussian unit with learned variance.
         std: Standard deviation of the initial weights. Biases start at zero.
         generator: RNG for the initial weights. Default: torch's global RNG.
         dtype: Data type of the parameters.
@@ -93,6 +110,8 @@ class RBM(nn.Module):
         torch.Size([4, 3])
         >>> rbm.free_energy(v).shape
         torch.Size([4])
+        >>> RBM(6, 3, units="mixed", groups=[0, 0, 3, 1]).continuous  # two numbers, three categories, one indicator
+        tensor([ True,  True, False, False, False, False])
     """
 
     def __init__(
@@ -110,10 +129,12 @@ class RBM(nn.Module):
             raise UsageError(
                 f"An RBM needs at least one unit in each layer, but got {visible} visible and {hidden} hidden units."
             )
-        if (units == "potts" or groups) and (units != "potts" or sum(groups) != visible or min(groups) < 1):
+        smallest = {"potts": 1, "mixed": GAUSSIAN}.get(units)
+        if groups if smallest is None else sum(group_widths(groups)) != visible or min(groups) < smallest:
             raise UsageError(
-                f"Invalid groups {list(groups)} for units={units!r}. Only Potts (categorical) units take groups. "
-                f"The group sizes must be positive and add up to the {visible} visible units."
+                f"Invalid groups {list(groups)} for units={units!r}. Only Potts (categorical) and mixed units take "
+                f"groups. The group sizes must be positive and add up to the {visible} visible units. Among mixed "
+                "units, 0 stands for one Gaussian unit."
             )
         super().__init__()
         self.groups = tuple(groups)
@@ -139,7 +160,7 @@ class RBM(nn.Module):
         self.weight = nn.Parameter(weight)
         self.visible_bias = nn.Parameter(visible_bias)
         self.hidden_bias = nn.Parameter(hidden_bias)
-        if units == "learnt-gaussian":
+        if self.learns_variance:
             self.log_variance = nn.Parameter(torch.full_like(visible_bias, math.log(1 - MIN_VARIANCE)))
         self.requires_grad_(False)
         flat_parameters(self)
@@ -171,22 +192,33 @@ class RBM(nn.Module):
 
     @property
     def gaussian(self) -> bool:
-        """Whether the visible units are Gaussian, with fixed or learned variance."""
+        """Whether all visible units are Gaussian, with fixed or learned variance. False for mixed units."""
         return self.units.endswith("gaussian")
 
     @property
-    def variance(self) -> Tensor:
-        """Variance σ² of each visible unit, of shape [visible]. It is 1 unless the RBM learns its variances.
+    def continuous(self) -> Tensor:
+        """Boolean mask of the visible units that are Gaussian, of shape [visible]."""
+        if self.groups:
+            return self._potts.continuous
+        return torch.full_like(self.visible_bias, self.gaussian, dtype=torch.bool)
 
-        Variances are learned if `units` is "learnt-gaussian".
-        """
-        learned = self.units == "learnt-gaussian"
-        return MIN_VARIANCE + self.log_variance.exp() if learned else torch.ones_like(self.visible_bias)
+    @property
+    def learns_variance(self) -> bool:
+        """Whether the Gaussian visible units learn their variances, as "learnt-gaussian" and "mixed" units do."""
+        return self.units in ("learnt-gaussian", "mixed")
+
+    @property
+    def variance(self) -> Tensor:
+        """Variance σ² of each visible unit, of shape [visible]. It is 1 unless the unit learns its variance."""
+        if not self.learns_variance:
+            return torch.ones_like(self.visible_bias)
+        learned = MIN_VARIANCE + self.log_variance.exp()
+        return learned.where(self.continuous, 1) if self.groups else learned
 
     @property
     def bias_field(self) -> Tensor:
         """The bias term of the visible units' pre-activations, equal to `visible_bias / variance`."""
-        return self.visible_bias / self.variance if self.units == "learnt-gaussian" else self.visible_bias
+        return self.visible_bias / self.variance if self.learns_variance else self.visible_bias
 
     def field(self, h: Tensor) -> Tensor:
         """Return the pre-activations ("field") of the visible units given `h`, with shape [batch, visible]."""
@@ -202,7 +234,10 @@ class RBM(nn.Module):
         if self.gaussian:
             return mean / self.variance
         odds = mean.logit(min_probability)
-        return torch.where(self._potts.alone, odds, mean.clamp(min=min_probability).log()) if self.groups else odds
+        if not self.groups:
+            return odds
+        field = torch.where(self._potts.alone, odds, mean.clamp(min=min_probability).log())
+        return torch.where(self.continuous, mean / self.variance, field) if self.units == "mixed" else field
 
     def field_for(self, mean: Tensor, least: float = 0.001) -> Tensor:  # deprecated
         """Return the visible pre-activations that produce `mean`. Deprecated alias of `field_from_mean`."""
@@ -211,17 +246,23 @@ class RBM(nn.Module):
     def mean_from_field(self, field: Tensor) -> Tensor:
         """Return the visible units' expected values from their pre-activations `field` of shape [batch, visible]."""
         if self.groups:
-            return self._potts.from_padded(self._potts.to_padded(field).softmax(2))
+            mean = self._potts.from_padded(self._potts.to_padded(field).softmax(2))
+            return torch.where(self.continuous, field * self.variance, mean) if self.units == "mixed" else mean
         return field * self.variance if self.gaussian else torch.sigmoid(field)
 
     def sample_from_field(self, field: Tensor, generator: torch.Generator) -> Tensor:
         """Sample the visible units from their pre-activations `field` of shape [batch, visible]."""
         if self.groups:
-            return self._potts.sample(field, generator)
-        mean = self.mean_from_field(field)
-        if self.gaussian:
-            return mean + torch.empty_like(mean).normal_(generator=generator) * self.variance.sqrt()
-        return bernoulli(mean, generator)
+            v = self._potts.sample(field, generator)
+            if self.units == "mixed":
+                return torch.where(self.continuous, self._sample_gaussian(field, generator), v)
+            return v
+        return self._sample_gaussian(field, generator) if self.gaussian else bernoulli(field.sigmoid(), generator)
+
+    def _sample_gaussian(self, field: Tensor, generator: torch.Generator) -> Tensor:
+        variance = self.variance
+        mean = field * variance
+        return mean + torch.empty_like(mean).normal_(generator=generator) * variance.sqrt()
 
     mean_in = mean_from_field  # deprecated
     drawn_in = sample_from_field  # deprecated
@@ -233,18 +274,20 @@ class RBM(nn.Module):
 
         This is log Σ_v exp(-`visible_energy`(v) + (field - `bias_field`) · v), with an integral for Gaussian units.
         """
+        if self.units == "bernoulli":
+            return F.softplus(field).sum(1)
+        squares = (field.square() - self.bias_field.square()) * self.variance
+        total = (squares + torch.log(2 * math.pi * self.variance)).where(self.continuous, 0).sum(1) / 2
         if self.groups:
-            return self._potts.to_padded(field).logsumexp(2).sum(1)
-        if self.gaussian:
-            squares = (field.square() - self.bias_field.square()) * self.variance
-            return (squares + torch.log(2 * math.pi * self.variance)).sum(1) / 2
-        return F.softplus(field).sum(1)
+            return total + self._potts.to_padded(field).logsumexp(2).where(self._potts.discrete_groups, 0).sum(1)
+        return total
 
     def visible_energy(self, v: Tensor) -> Tensor:
         """Return the energy E(v, h = 0) of each row of the visible states `v`, which have shape [batch, visible]."""
-        if self.gaussian:
-            return 0.5 * ((v - self.visible_bias).square() / self.variance).sum(dim=1)
-        return -F.linear(v, self.visible_bias)
+        if self.units in ("bernoulli", "potts"):
+            return -F.linear(v, self.visible_bias)
+        quadratic = 0.5 * (v - self.visible_bias).square() / self.variance
+        return quadratic.where(self.continuous, -v * self.visible_bias).sum(dim=1)
 
     @property
     def _potts(self) -> PottsGroups:

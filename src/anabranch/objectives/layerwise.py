@@ -25,7 +25,7 @@ def build_contrastive_divergence(
 
     `ContrastiveDivergence` and `MaximumLikelihood` document the arguments.
     """
-    if centred or temperatures > 1 or rbm.units in ("potts", "learnt-gaussian"):
+    if centred or temperatures > 1 or rbm.groups or rbm.learns_variance:
         return MaximumLikelihood(
             rbm, k=k, chains=chains, temperatures=temperatures, centred=centred, weight_cost=weight_cost
         )

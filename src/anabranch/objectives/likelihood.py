@@ -104,6 +104,7 @@ class MaximumLikelihood(FlatObjective[Gibbs]):
         g_hidden.copy_(signs @ h)
         for g in g_variance:
             g.copy_(signs @ (v - rbm.visible_bias).square_() * rbm.log_variance.exp() / (2 * rbm.variance.square()))
+            g.mul_(rbm.continuous)
         if self._centred:
             v -= self._mu
             h -= self._lambda

@@ -25,6 +25,12 @@ class DefaultInt(int):
     """An int subclass for default values, which distinguishes them from values that the user set."""
 
 
+class DefaultStr(str):
+    """A str subclass for default values, which distinguishes them from values that the user set."""
+
+    __slots__ = ()
+
+
 Usual = DefaultFloat  # deprecated
 
 

@@ -29,7 +29,7 @@ from anabranch.errors import UsageError
 from anabranch.kernels.units import sum_softplus
 from anabranch.models import DBN
 from anabranch.models.gibbs import Gibbs
-from anabranch.models.rbm import RBM, bernoulli
+from anabranch.models.rbm import GAUSSIAN, RBM, bernoulli, group_widths
 from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE
 from anabranch.seeding import generator
 from anabranch.utils.notices import notice
@@ -224,7 +224,8 @@ def _compute_exact_log_z(rbm: RBM, max_units: int) -> float | None:
     if rbm.units == "bernoulli" and rbm.visible < rbm.hidden:
         rbm = RBM.from_parameters(rbm.weight.t(), rbm.hidden_bias, rbm.visible_bias)
     patterns = math.prod(max(2, size) for size in rbm.groups)
-    if rbm.groups and patterns <= min(2**max_units, 2**rbm.hidden, _MAX_TERMS // rbm.hidden):
+    is_discrete = rbm.groups and GAUSSIAN not in rbm.groups
+    if is_discrete and patterns <= min(2**max_units, 2**rbm.hidden, _MAX_TERMS // rbm.hidden):
         return _logsumexp_over_states(lambda v: -rbm.free_energy(v), rbm.groups, 2**_BLOCK_UNITS)
     largest = float((rbm.visible_bias.abs() + rbm.weight.abs().sum(0)).max()) + 1
     fused = rbm.units == "bernoulli" and rbm.hidden > _BLOCK_UNITS and largest < _MAX_EXPONENT
@@ -311,7 +312,7 @@ def log_likelihoods(dbn: DBN, examples: Rows, log_z: float) -> tuple[Tensor, boo
     *lower, top = layers = copy.deepcopy(dbn).double().layers
     visible_rng, hidden_rng, chunks, binarized = generator(_STREAM), generator(_STREAM, 1), [], False
     for batch in examples.chunks(EVAL_BATCH_SIZE, torch.float64):
-        v = batch.x if layers[0].gaussian else bernoulli(batch.x, visible_rng)
+        v = batch.x.where(layers[0].continuous, bernoulli(batch.x, visible_rng))
         binarized = binarized or bool(((v - batch.x).abs() > _TOLERANCE).any())
         total = is_valid_one_hot(layers[0].groups, v).double().log()
         for rbm in lower:
@@ -336,7 +337,7 @@ def score_examples(dbn: DBN, examples: Rows, log_z: LogPartition | None = None) 
 def is_valid_one_hot(groups: Sequence[int], v: Tensor) -> Tensor:
     """Return a boolean for each row of `v`: whether all of its categorical (Potts) groups are valid one-hot codes."""
     valid = torch.ones(len(v), dtype=torch.bool)
-    for group in torch.split(v, list(groups), 1) if groups else ():
+    for group in torch.split(v, list(group_widths(groups)), 1) if groups else ():
         if group.shape[1] > 1:
             valid &= ((group.sum(1) - 1).abs() < _TOLERANCE) & ((group.amax(1) - 1).abs() < _TOLERANCE)
     return valid
@@ -367,7 +368,7 @@ def summarize_likelihood(dbn: DBN, parts: Mapping[str, Rows], **annealing: Any) 
             if len(values) > 1
             else None,
         }
-    if dbn.layers[0].gaussian:
+    if dbn.layers[0].continuous.any():
         notes.append("The likelihood is a probability density of the scaled inputs.")
     return {
         "log_likelihood": _finite_or_none(mean),
