@@ -105,7 +105,7 @@ def load_trained_run(path: Path) -> TrainedRun:
             f"Cannot import 'hf' for {flag('model')} {description}. Run this command in the directory of your hf.py."
         )
     tensors = deserialize_tensors(folder.read_model(), folder.model)
-    data_note = folder.read_data_record() if config.model.units == "potts" else None
+    data_note = folder.read_data_record() if config.model.units in ("potts", "mixed") else None
     encoding = data_note.preparation.encoding if data_note and data_note.preparation else ()
     model = build_unchecked_model(config.model, config.training.seed, config.training.numerics, encoding)
     if not isinstance(model, DBN):

@@ -14,6 +14,7 @@ from anabranch.training.resume import is_data_path
 from anabranch.utils.cores import count_usable_cores
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.launch_info import count_mpi_ranks
+from anabranch.utils.table_writer import check_table_path, is_parquet
 
 _NON_DATASET_SUFFIXES = {".csv", ".json", ".safetensors", ".onnx"}  # Never read from a dataset directory.
 
@@ -51,13 +52,15 @@ def resolve_output_path(
     Args:
         out: Value of --out, or None.
         trained: Loaded run.
-        default: Default file name. The output path must have the same suffix.
+        default: Default file name. The output path must have the same suffix, or .parquet in place of .csv.
         extra_suffixes: Suffixes of other files that are written next to the output file.
         data: Value of --data, if set. The output must not overwrite that dataset.
     """
     path, suffix = Path(out) if out is not None else trained.folder.path / default, Path(default).suffix
     check_file_name("--out", path)
-    if path.suffix != suffix:
+    if suffix == ".csv" and is_parquet(path):
+        check_table_path(path)
+    elif path.suffix != suffix:
         raise UsageError(
             f"The output file {path} must end in {suffix}. Use --out {shell_quote(path.with_suffix(suffix))}."
         )

@@ -1,14 +1,19 @@
 """Warnings about problems that do not stop a run, such as unused data or uninformative features."""
 
 import contextlib
+import re
 import sys
 import warnings
+from collections.abc import Iterator
+from contextvars import ContextVar
 from pathlib import Path
 
 from anabranch.errors import spell_options
 from anabranch.utils.global_state import exclusive
 
 _PACKAGE_DIR = str(Path(__file__).parents[1])
+_reported: ContextVar[set[str] | None] = ContextVar("reported", default=None)
+_NAME_OR_DETAIL = re.compile(r"((?<!\w)'[^']*'|(?:[Cc]olumn|feature) \d+)|such as.*|-?\d[\d,.e+-]*|s\b")
 
 
 class Notice(UserWarning):
@@ -18,8 +23,25 @@ class Notice(UserWarning):
     """
 
 
+@contextlib.contextmanager
+def skip_repeated_notices(reported: set[str]) -> Iterator[None]:
+    """Issue each notice once across all blocks that share the set `reported`, such as the chunks of one file.
+
+    Notices count as the same if they differ only in numbers, plurals and the examples after "such as".
+    """
+    token = _reported.set(reported)
+    try:
+        yield
+    finally:
+        _reported.reset(token)
+
+
 def notice(message: str) -> None:
     """Issue a `Notice` warning, attributed to the line of user code that called Anabranch."""
+    if (reported := _reported.get()) is not None:
+        if (topic := _NAME_OR_DETAIL.sub(r"\1", message)) in reported:
+            return
+        reported.add(topic)
     level, frame = 2, sys._getframe(1)
     while frame.f_back is not None and frame.f_code.co_filename.startswith((_PACKAGE_DIR, contextlib.__file__)):
         level, frame = level + 1, frame.f_back
