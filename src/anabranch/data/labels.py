@@ -4,9 +4,11 @@ If integer labels start at 0 or 1, every integer up to the largest label is a cl
 the classes are the labels that occur, in ascending order. Text labels are sorted alphabetically.
 """
 
+import re
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from typing import Literal
 from unicodedata import normalize
 
@@ -14,6 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from anabranch.data.formats.table_schema import ColumnSchema
 from anabranch.data.lazy.samples import array_of
 from anabranch.data.tensors import Array, label_tensor
 from anabranch.errors import DataError, UsageError, flag
@@ -64,6 +67,7 @@ def _make_unique(names: Sequence[str]) -> list[str]:
 
 PLAUSIBLE_CLASSES = 1000  # Up to ImageNet's number of classes is accepted, however few examples there are.
 _NO_LABEL = ("", "nan", "<NA>", "NaT")  # Missing values as NumPy and pandas convert them to strings.
+_INDEX = re.compile(r"0|[1-9]\d*")
 _MAX_LISTED_CLASSES = 12
 _MAX_CLASS_NAMES = 100_000
 
@@ -83,6 +87,7 @@ def encode_labels(
     classes: int | None = None,
     *,
     own_numbers: bool = False,
+    column: ColumnSchema | None = None,
 ) -> EncodedLabels:
     """Convert the training and test labels to class indices, using the same numbering in every split.
 
@@ -92,12 +97,30 @@ def encode_labels(
         name: Name of the dataset in messages.
         classes: Number of classes, if the user gave it. Labels that all lie in [0, classes) are then used unchanged.
         own_numbers: Whether non-negative integer labels are used unchanged, even if they do not start at 0.
+        column: Table column that holds the labels. The classes are then named as the labels are written in it.
     """
-    parsed = [parse_labels(part, part_name) for part, part_name in zip(parts, part_names, strict=True)]
+    if own_numbers and column and all(_INDEX.fullmatch(str(label)) for part in parts for label in np.unique(part)):
+        column = replace(column, type="numeric")  # They are the output indices of a module, whatever their dtype.
+    parsed = [parse_labels(part, part_name, column) for part, part_name in zip(parts, part_names, strict=True)]
     if any(values.dtype.kind == "U" for values in parsed):
         names = tuple(sorted({str(text) for values in parsed for text in np.unique(values).tolist()}))
-        _warn_similar_classes(names, name)
+        if column and None not in map(_to_number, names):
+            names = tuple(sorted(names, key=float))
+        else:
+            _warn_similar_classes(names, name)
         return EncodedLabels(tuple(to_class_indices(values, names, name) for values in parsed), names)
+    encoded = _encode_integers(parsed, name, classes, own_numbers=own_numbers)
+    written = {_to_number(text.replace(",", ".")): text for text in column.spellings} if column else {}
+    return replace(encoded, names=tuple(written.get(int(text), text) for text in encoded.names))
+
+
+def _to_number(text: str) -> float | None:
+    with suppress(ValueError):
+        return float(text)
+    return None
+
+
+def _encode_integers(parsed: Sequence[Array], name: str, classes: int | None, *, own_numbers: bool) -> EncodedLabels:
     all_labels = np.concatenate(parsed) if parsed else np.zeros(0, np.int64)
     if not len(all_labels):
         return EncodedLabels(tuple(map(torch.from_numpy, parsed)), ())
@@ -150,12 +173,20 @@ def to_class_indices(values: Array, names: Sequence[str], data_name: str) -> Ten
             f"Label {shifted[0]} is treated as {names[0]}, and so on."
         )
         known = {text: number for number, text in enumerate(shifted)}
+    known |= _match_equal_numbers([text for text in texts if text not in known], names)
     known |= _match_misspelled_labels([text for text in texts if text not in known], names, data_name)
     unknown = next((text for text in texts if text not in known), None)
     if unknown is not None:
         class_list = ", ".join(names) if len(names) <= _MAX_LISTED_CLASSES else f"{names[0]} to {names[-1]}"
         raise DataError(f"Unknown label '{unknown}' in {data_name}. The model was trained on the classes {class_list}.")
     return torch.from_numpy(np.array([known[text] for text in texts], np.int64)[inverse])
+
+
+def _match_equal_numbers(unknown: Sequence[str], names: Sequence[str]) -> dict[str, int]:
+    """Return the class index of each label that is another spelling of one class's number, such as 501 for "00501"."""
+    numbers = [_to_number(name.replace(",", ".")) for name in names] if unknown else []
+    values = {text: _to_number(text) for text in unknown}
+    return {text: numbers.index(n) for text, n in values.items() if n is not None and numbers.count(n) == 1}
 
 
 def _warn_similar_classes(names: Sequence[str], data_name: str) -> None:
@@ -201,8 +232,13 @@ def integer_class_names(first: int, count: int) -> tuple[str, ...]:
     return tuple(map(str, range(first, first + count))) if count <= _MAX_CLASS_NAMES else ()
 
 
-def parse_labels(array: Array, data_name: str) -> Array:
-    """Convert raw labels to a one-dimensional int64 array, or to a string array if they are not all integers."""
+def parse_labels(array: Array, data_name: str, column: ColumnSchema | None = None) -> Array:
+    """Convert raw labels to a one-dimensional int64 array, or to a string array if they are not all integers.
+
+    The labels of a categorical table `column` stay as they are written.
+    """
+    if column and column.type == "categorical":
+        return array
     if array.dtype.kind in "OSU":
         return _parse_text_labels(array, data_name)
     if array.ndim == 2 and 1 not in array.shape and array.dtype.kind in "biuf":
@@ -274,6 +310,11 @@ def is_regression(y: Array | None, problem: Problem | None, data_name: str) -> b
     """
     if y is None or y.dtype.kind not in "biuf" or not y.size:
         if problem == "regression":
+            if y is not None and y.size and all(_to_number(str(text)) is not None for text in y.flat):
+                raise DataError(
+                    f"Regression requires numeric targets, but those of {data_name}, such as '{y.flat[0]}', are text "
+                    f"or categories. If they are amounts, name their column in {flag('numeric')}."
+                )
             non_numeric = [] if y is None else [text for text in map(str, y.flat) if text.strip("+-.,0123456789")]
             has_text_or_no_targets = f"has the target '{non_numeric[0]}'" if non_numeric else "has no targets"
             raise DataError(

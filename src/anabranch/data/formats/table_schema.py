@@ -18,17 +18,21 @@ class ColumnSchema:
 
     Attributes:
         name: Name in the header, or "" if the column has none.
-        position: Index of the column in the training table, counted from 0.
+        position: Index of the column in the training table, counted from 0. It is -1 for labels that were given
+            separately.
         type: How the column is used.
         reason: Why the column has this type, such as "row numbers". Empty if that is obvious.
         dtype: pandas dtype of the column if the table declared one, as DataFrames and Parquet files do, such as
             "int64", "bool" or "str". For a `category` column, this is the dtype of its categories. "" for text files.
         decimal: Decimal mark of a numeric column. The other mark separates thousands.
-        unit: Percent or currency sign that is removed from the numbers. "12%" is read as 12.
+        grouped: Whether the numbers have thousands separators.
+        unit: Percent sign, currency or unit that is removed from the numbers, so that "12%" is read as 12. It is
+            "duration" for time spans and times of day, which are read as seconds.
         day_first: Whether the date 01/02/2020 is in February.
         zone: Time zone of the dates, whose local time is used. Empty if the dates are taken as written.
         missing_words: Words that stand for a missing number or date, besides the usual ones such as "NA".
         fragile_share: Share of the rows whose category, such as "None", `pandas.read_csv` would read as missing.
+        spellings: Numeric labels as they are written, such as "1.0", if that is not as plain integers.
     """
 
     name: str
@@ -37,11 +41,13 @@ class ColumnSchema:
     reason: str = ""
     dtype: str = ""
     decimal: str = "."
+    grouped: bool = False
     unit: str = ""
     day_first: bool = False
     zone: str = ""
     missing_words: tuple[str, ...] = ()
     fragile_share: float = 0.0
+    spellings: tuple[str, ...] = ()
 
     @property
     def title(self) -> str:
@@ -83,4 +89,4 @@ def _as_json(column: ColumnSchema) -> dict[str, Any]:
 
 
 def _from_json(content: dict[str, Any]) -> ColumnSchema:
-    return ColumnSchema(**content | {"missing_words": tuple(content.get("missing_words", ()))})
+    return ColumnSchema(**content | {name: tuple(content.get(name, ())) for name in ("missing_words", "spellings")})
