@@ -14,6 +14,7 @@ from anabranch.api.options import StrategyLike, as_cluster, build_fit_config, de
 from anabranch.api.result import Fit
 from anabranch.api.session import execute_fit
 from anabranch.data import Scale, Source
+from anabranch.data.config import LogTarget
 from anabranch.data.formats.content import Header
 from anabranch.data.labels import Problem
 from anabranch.data.program.loader import batch_size_of
@@ -96,6 +97,9 @@ def fit(
     target: str | None = None,
     problem: Problem | None = None,
     ignore: str | Sequence[str] | None = None,
+    categorical: str | Sequence[str] | None = None,
+    numeric: str | Sequence[str] | None = None,
+    log_target: LogTarget = "auto",
     class_weight: str | Mapping[Any, float] | None = None,
     sample_weight: ArrayLike | None = None,
     subsample: float | None = None,
@@ -159,7 +163,7 @@ def fit(
             `data` may also be a list of items, a `datasets.Dataset`, or a mapping of columns such as a tokenizer's
             output. Columns that `forward` does not take are dropped, with a notice.
         test: Test data of the same kind as `data`. Default: the test set that comes with `data`, if there is one, or
-            else a held-out `test_fraction` of `data`.
+            else a held-out `test_fraction` of `data`. A table is read with the column types of `data`.
         loss: Function or module that maps (outputs, targets) to the mean loss of the batch, a scalar tensor. Targets
             may then be any numbers [n, ...]. Integers stay integers unless the loss needs floats. The parameters of a
             loss module are trained too. Requires `model` to be a module other than a DBN. Default: the loss that the
@@ -217,8 +221,9 @@ def fit(
         decay: Parameters to which "adamw" applies weight decay: "all" (the default), or "weights" for only those with
             at least two dimensions.
         weight_decay: Weight decay of "adamw". Default: 0.01.
-        units: Visible units of the first RBM: "bernoulli" (the default), "gaussian", "learnt-gaussian" (Gaussian with a
-            learned variance) or "potts" (one softmax per categorical column).
+        units: Visible units of the first RBM: "bernoulli", "gaussian", "learnt-gaussian" (Gaussian with a learned
+            variance), "potts" (one softmax per categorical column) or "mixed" (units that suit each column). Default:
+            "mixed" for a table, and otherwise "bernoulli".
         groups: Sizes of the softmax groups of "potts" units, for data that is already one-hot: one size for all groups
             ("21") or one per group ("3,2,5").
         persistent: Whether to use persistent contrastive divergence (PCD), which keeps its Gibbs chains between steps.
@@ -259,7 +264,8 @@ def fit(
         validation_fraction: Fraction of the training set that is held out for `patience` and `keep="best"`.
             Default: 0.1.
         test_fraction: Fraction of `data` that is held out for testing, if there is no separate test set.
-        scale: Feature scaling: "none", "minmax" (to [0, 1]), "standard" (zero mean, unit variance) or "auto". For a
+        scale: Feature scaling: "none", "minmax" (to [0, 1]), "standard" (zero mean, unit variance), "robust" (like
+            "standard", but corrects the columns of a table for skew and outliers) or "auto". For a
             module that you pass, "auto" leaves the features unchanged, except that pixel values and other large
             integers are scaled to [0, 1]. For a named model it chooses a scaling that suits the model.
         labels: Location of the labels in a data file: a column name, "first", "last" or the name of an array. Pass
@@ -269,6 +275,11 @@ def fit(
         problem: "classification" or "regression". Default: inferred from the labels. A regression model outputs
             standardized targets, which `Fit.predict` converts back to the original units.
         ignore: Columns of a table that are not used as features, as a sequence or a comma-separated string.
+        categorical: Columns of a table to read as categories, such as postal codes, given like `ignore`. By default
+            the type of a column follows from its values, or from its dtype in a data frame.
+        numeric: Columns of a table to read as numbers, given like `ignore`.
+        log_target: Whether a regression on a table is trained on the logarithm of the target: "yes", "no", or "auto"
+            if the target is positive and skewed. Predictions and errors are always in the target's own units.
         class_weight: Weights of the classes in the loss: a mapping from class to weight, or "balanced" to give all
             classes the same total weight.
         sample_weight: Weight of each example of `data` in the loss, or the name of the column with these weights.
@@ -373,8 +384,9 @@ def _storable_options(arguments: dict[str, Any], inputs: FitInputs) -> dict[str,
         options["out"] = str(options["out"])
     if options["scale"] == "auto":
         options["scale"] = None
-    if not isinstance(options["ignore"], str | None):
-        options["ignore"] = ",".join(quote_csv_field(str(name)) for name in options["ignore"])
+    for option in ("ignore", "categorical", "numeric"):
+        if not isinstance(options[option], str | None):
+            options[option] = ",".join(quote_csv_field(str(name)) for name in options[option])
     # These two options are only recorded. Training reads the weights from `inputs`.
     if inputs.class_weight is not None:
         options["class_weight"] = ",".join(

@@ -1,6 +1,7 @@
 """Validation of the objects passed to `fit`, and their conversion to a run's dataset and model."""
 
 import dataclasses
+import os
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -24,6 +25,7 @@ from anabranch.data.lazy.columns import Columns
 from anabranch.data.lazy.lazy_dataset import ArraySource, LazyArray
 from anabranch.data.magnitude import MAX_INPUT_RMS
 from anabranch.data.program.loader import batch_size_of
+from anabranch.data.sources import UNTYPED_LOADERS
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN
@@ -42,6 +44,7 @@ from anabranch.training.data import log_dataset, make_config_id_finder, with_val
 from anabranch.training.input_types import InputTrace, make_id_finder
 from anabranch.training.language import check_text_inputs, load_text_data
 from anabranch.training.model_checks import check_user_module, limit_trial_batch, reshape_for_module
+from anabranch.training.old_widths import match_model_width
 from anabranch.training.own_loss import choose_loss, find_columns, warn_if_partly_evaluating
 from anabranch.training.partitions import (
     check_one_worker_per_process,
@@ -162,7 +165,8 @@ class FitInputs:
             model["groups"] = ",".join(map(str, self.model.layers[0].groups)) or None
         elif isinstance(self.model, nn.Module):
             model = {"model": str(ModelDescription("object", name=type(self.model).__name__))}
-        return {"data": data, **model}
+        has_test_file = isinstance(self.data, str) and isinstance(self.test, str | os.PathLike)
+        return {"data": data, **model} | ({"test_data": str(self.test)} if has_test_file else {})
 
     def load(self, config: Config, comm: Communicator | None = None) -> tuple[Dataset, UserObjects]:
         """Load the dataset and check that the module can train on it.
@@ -213,12 +217,23 @@ class FitInputs:
     def _load_dataset(
         self, config: Config, comm: Communicator | None, columns: Columns | None, *, any_targets: bool = False
     ) -> tuple[Dataset, tuple[int, ...] | None]:
+        dataset, shape = self._convert_data(config, comm, columns, any_targets=any_targets)
+        load_untyped = UNTYPED_LOADERS.get(self.data) if isinstance(self.data, Dataset) else None
+
+        def reload(other: Config) -> Dataset:
+            source = dataclasses.replace(self, data=load_untyped()) if load_untyped else self
+            return source._convert_data(other, comm, columns, any_targets=any_targets)[0]
+
+        return match_model_width(dataset, config, reload, None if isinstance(self.model, DBN) else self.module), shape
+
+    def _convert_data(
+        self, config: Config, comm: Communicator | None, columns: Columns | None, *, any_targets: bool
+    ) -> tuple[Dataset, tuple[int, ...] | None]:
         batch_size = config.training.batch_size
         dataset, shape = as_dataset(
             self.data,
-            self.test,
             regression=self.loss is not None,
-            **config.load_arguments,
+            **config.load_arguments | {"test": self.test},
             binarise=config.data.binarise,
             weights=self.weights,
             scale=config.data.scale,

@@ -43,6 +43,8 @@ Train a model and evaluate it. The most common options:
   --data NAME|PATH      digits, mnist, a table (.csv) or a directory of images
   --target COLUMN       column to predict (classification or regression)
   --ignore COLUMNS      comma-separated columns to exclude from the features
+  --categorical COLUMNS columns to read as categories; see also --numeric
+  --test-data PATH      test set. Default: 20% of the data.
   --model NAME          dbn, mlp, cnn, gpt, hf:NAME or module:function.
                         Default: dbn, or mlp with --target.
   --epochs N            passes over the data. Default: 20.

@@ -87,6 +87,8 @@ class DataConfig:
         scale: Scaling of the features; see `scaling.fit`.
         binarise: How scaled features are made binary; see `scaling.Binary`.
         log_target: Whether a regression on a table is trained on the logarithm of the target.
+        generative: Whether the data are for a model of the features themselves, such as a DBN.
+        mixed_units: Whether a table is encoded for an RBM whose visible units suit each column.
         dtype: Type in which scaled features are kept. Bytes stay bytes.
     """
 
@@ -110,4 +112,6 @@ class DataConfig:
     scale: Scale = "auto"
     binarise: Binary | None = None
     log_target: LogTarget = "auto"
+    generative: bool = False
+    mixed_units: bool = False
     dtype: torch.dtype = torch.float32

@@ -5,13 +5,15 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import fields, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
 
-from anabranch.data.config import DataConfig
+from anabranch.data.config import DataConfig, LogTarget
 from anabranch.data.dataset import Dataset
 from anabranch.data.division import DataSplits, FindIds, RawSplits, assemble, split_and_encode
 from anabranch.data.downloads import load_coursera_digits, mnist_folder
@@ -20,13 +22,13 @@ from anabranch.data.formats.catalogue import FORMATS, TABLE_SUFFIXES, TEXT_SUFFI
 from anabranch.data.formats.content import Content, Header, Schema
 from anabranch.data.formats.images.files import is_image_file
 from anabranch.data.formats.images.idx import read_idx_folder
-from anabranch.data.labels import Problem
+from anabranch.data.labels import Problem, weight_tensor
 from anabranch.data.lazy.samples import array_of
 from anabranch.data.legacy.arrays import SUFFIXES, read_legacy_arrays
-from anabranch.data.legacy.rules import CURRENT_RULES, Rules, translate_rules
+from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES, Rules, translate_rules
 from anabranch.data.parts import from_arrays, from_content, widen_integers
 from anabranch.data.preparation import Preparation
-from anabranch.data.program.frames import frame_content, is_frame
+from anabranch.data.program.frames import features_of, frame_content, is_frame, table_content
 from anabranch.data.scaling import Binary, Scale
 from anabranch.data.tensors import Array, Origin
 from anabranch.errors import DataError, UsageError, flag, unknown_name
@@ -35,6 +37,12 @@ from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import with_default_modes
 
 _RUN_FILES = "config.toml", "steps.jsonl"  # Every run directory contains these files.
+
+UNTYPED_LOADERS: WeakKeyDictionary[Dataset, Callable[[], Dataset]] = WeakKeyDictionary()
+"""For each table that `load` has returned, a function that loads it again with the encoding of earlier releases.
+
+A modified copy of the dataset has no entry, because loading it again would lose the modification.
+"""
 
 
 @with_default_modes
@@ -59,6 +67,12 @@ def load(
     categorical: bool = False,
     binarise: Binary | None = None,
     find_ids: FindIds | None = None,
+    test: str | None = None,
+    categorical_columns: Sequence[str] = (),
+    numeric_columns: Sequence[str] = (),
+    log_target: LogTarget = "auto",
+    generative: bool = False,
+    mixed_units: bool = False,
 ) -> Dataset:
     """Load a named dataset, a data file or a directory of images, and split and scale it for training.
 
@@ -67,7 +81,7 @@ def load(
             `FORMATS` or of a directory of images.
         seed: Seed of the random splits.
         test_fraction: Fraction of the examples held out for testing if the source has no test set.
-        scale: Feature scaling: "auto", "none", "minmax" or "standard". See `anabranch.data.fit`.
+        scale: Feature scaling: "auto", "none", "minmax", "standard" or "robust". See `anabranch.data.fit`.
         classes: Number of classes. Default: inferred from the labels.
         validation_fraction: Fraction of the training examples to hold out for tuning hyperparameters. They are
             returned as `test`, and the real test set is not used.
@@ -86,6 +100,13 @@ def load(
         categorical: Whether integer columns are one-hot encoded like text columns.
         binarise: Method that binarizes the scaled features: "threshold", "inverted" or "sampled".
         find_ids: Callback that decides whether the features are ids, such as tokens, which are not scaled.
+        test: Path of a file or directory with the test set. A table is read with the column types of the training set.
+        categorical_columns: Names of table columns to read as categories, whatever their values.
+        numeric_columns: Names of table columns to read as numbers, whatever their values.
+        log_target: Whether a regression on a table uses the logarithm of the target. "auto": if it is positive and
+            skewed.
+        generative: Whether the data are for a model of the features, such as a DBN, which keeps constant columns.
+        mixed_units: Whether a table is encoded for an RBM whose visible units suit each column.
 
     Raises:
         UsageError: The name is unknown, the path does not exist, or an option is invalid.
@@ -98,9 +119,22 @@ def load(
         (1438, 359, 10, (8, 8))
     """
     config = build_config(locals())
-    with report_out_of_memory(name_or_path):
-        parts = read(name_or_path, config)
-        return assemble(name_or_path, parts if narrow else widen_integers(parts), config, find_ids=find_ids)
+    load_with = partial(_load, name_or_path, test, narrow=narrow, find_ids=find_ids)
+    dataset = load_with(config)
+    if has_column_types(dataset) and test is None and not _name_typed_options(config):
+        UNTYPED_LOADERS[dataset] = partial(load_with, replace(config, behavior=translate_rules(UNTYPED_RULES)))
+    return dataset
+
+
+def _load(name: str, test: str | None, config: DataConfig, *, narrow: bool, find_ids: FindIds | None) -> Dataset:
+    with report_out_of_memory(name):
+        parts = read(name, config, test)
+        return assemble(name, parts if narrow else widen_integers(parts), config, find_ids=find_ids)
+
+
+def has_column_types(dataset: Dataset) -> bool:
+    """Return whether `dataset` is a table that was preprocessed according to the types of its columns."""
+    return getattr(dataset.preparation, "table", None) is not None
 
 
 def load_unscaled(
@@ -122,6 +156,13 @@ def load_unscaled(
     sample_weight: str | None = None,
     subsample: float = 1.0,
     categorical: bool = False,
+    test: str | None = None,
+    categorical_columns: Sequence[str] = (),
+    numeric_columns: Sequence[str] = (),
+    log_target: LogTarget = "auto",
+    generative: bool = False,
+    mixed_units: bool = False,
+    dtype: torch.dtype = torch.float32,
 ) -> DataSplits:
     """Load and split data like `load`, but leave the features unscaled.
 
@@ -136,20 +177,46 @@ def load_unscaled(
     config = build_config(locals())
     encoding = known.encoding if known else () if columns else None
     schema = replace(config.schema, columns=tuple(columns), label_column=label_column, encoding=encoding)
-    config = replace(config, schema=schema, class_names=names)
+    config = replace(config, schema=replace(schema, table=getattr(known, "table", None)), class_names=names)
     with report_out_of_memory(name_or_path):
-        return split_and_encode(name_or_path, read(name_or_path, config), config, known)
+        return split_and_encode(name_or_path, read(name_or_path, config, test), config, known)
 
 
 def build_config(arguments: Mapping[str, Any]) -> DataConfig:
     """Build a `DataConfig` from the arguments of `load`, `load_unscaled` or `as_dataset`.
 
-    An argument sets the field of the same name. `ignore` and `sample_weight` become the schema, and `rules` becomes the
+    An argument sets the field of the same name. Those that name columns become the schema, and `rules` becomes the
     behavior. All other arguments are left to the caller.
     """
     options = {field.name: arguments[field.name] for field in fields(DataConfig) if field.name in arguments}
-    schema = Schema(encoding=None, ignored=tuple(arguments["ignore"]), weights=arguments["sample_weight"])
-    return DataConfig(**options, schema=schema, behavior=translate_rules(arguments["rules"]))
+    schema = Schema(
+        encoding=None,
+        ignored=tuple(arguments["ignore"]),
+        weights=arguments["sample_weight"],
+        categorical=tuple(arguments["categorical_columns"]),
+        numeric=tuple(arguments["numeric_columns"]),
+        keep_constant=arguments["generative"],
+    )
+    config = DataConfig(**options, schema=schema, behavior=translate_rules(arguments["rules"]))
+    if not config.behavior.typed_columns and (names := _name_typed_options(config)):
+        raise UsageError(
+            f"{flag(names[0])} needs column types, which {flag('rules', arguments['rules'])} does not have. Remove one "
+            "of the two options, or start a new run."
+        )
+    return config
+
+
+def _name_typed_options(config: DataConfig) -> list[str]:
+    """Return the names of the options in use that exist only for tables with column types."""
+    schema = config.schema
+    used = {"categorical": schema.categorical, "numeric": schema.numeric, "log_target": config.log_target == "yes"}
+    return [name for name, value in used.items() if value]
+
+
+def find_table_option(config: DataConfig) -> str | None:
+    """Return the name of an option in use that applies only to tables, or None."""
+    names = ["ignore"] * bool(config.schema.ignored) + ["sample_weight"] * bool(config.schema.weights)
+    return next(iter(names + _name_typed_options(config)), None)
 
 
 @contextmanager
@@ -168,14 +235,26 @@ def report_out_of_memory(name: str) -> Iterator[None]:
         ) from error
 
 
-def read(name_or_path: str, config: DataConfig) -> RawSplits:
-    """Read all examples of a named dataset, a file or a directory."""
-    if (config.schema.ignored or config.schema.weights) and format_suffix(Path(name_or_path)) not in TABLE_SUFFIXES:
-        option = flag("ignore" if config.schema.ignored else "sample_weight")
-        raise UsageError(f"{option} selects table columns, but {name_or_path} is not a table. Remove the option.")
+def read(name_or_path: str, config: DataConfig, test: str | None = None, weights: object = None) -> RawSplits:
+    """Read all examples of a named dataset, a file or a directory, and the test set at the path `test`, if any.
+
+    `weights` are the sample weights of the training examples. Only a table with column types takes them here.
+    """
+    if (option := find_table_option(config)) and format_suffix(Path(name_or_path)) not in TABLE_SUFFIXES:
+        action = "applies to tables" if option == "log_target" else "selects table columns"
+        raise UsageError(f"{flag(option)} {action}, but {name_or_path} is not a table. Remove the option.")
+    if test is not None and (name := next((name for name in (name_or_path, test) if name in SOURCES), None)):
+        raise UsageError(
+            f"A separate test set cannot be combined with the built-in dataset {name}, which provides its own. Pass "
+            "two paths, or remove the test set."
+        )
+    if test is not None and not config.behavior.typed_columns:
+        raise UsageError(f"A separate test file needs {flag('rules', CURRENT_RULES)}. Remove it, or start a new run.")
     if name_or_path in SOURCES:
         return _read_named(name_or_path, config)
-    return _read_path(resolve_data_path(name_or_path), config)
+    return _read_path(
+        resolve_data_path(name_or_path), config, None if test is None else resolve_data_path(test), weights
+    )
 
 
 def _read_named(name: str, config: DataConfig) -> RawSplits:
@@ -190,11 +269,15 @@ def _read_named(name: str, config: DataConfig) -> RawSplits:
     return SOURCES[name]()
 
 
-def _read_path(path: Path, config: DataConfig) -> RawSplits:
+def _read_path(path: Path, config: DataConfig, test: Path | None, weights: object) -> RawSplits:
     behavior, suffix = config.behavior, path.suffix.lower()
     if behavior.fixed_array_names and suffix in SUFFIXES:
         return read_legacy_arrays(path, regression=config.regression)
     content = read_content(path, config.labels, config.schema, header=config.header, behavior=behavior)
+    if content.table is not None:
+        content = with_weights(content, weights)
+    if test is not None:
+        content = _add_test_file(content, path, test, config)
     for message in content.notes:
         notice(message)
     if behavior.raw_labels:
@@ -207,6 +290,117 @@ def _read_path(path: Path, config: DataConfig) -> RawSplits:
     # Only MATLAB counts from 1. In all other files the labels are the output indices of a user's module.
     own_numbers = config.own_module and suffix != ".mat"
     return from_content(content, str(path), config, keep_features=config.own_module, own_numbers=own_numbers)
+
+
+def _add_test_file(train: Content, train_path: Path, path: Path, config: DataConfig) -> Content:
+    """Return `train`, which was read from `train_path`, with the file or directory `path` as its test set."""
+    suffix, notes = format_suffix(path), []
+    is_text = path.is_file() and (suffix in TEXT_SUFFIXES or suffix not in FORMATS)
+    schema, labels = _like_training(train, config)
+    test = read_content(path, labels, schema, header=config.header if is_text else None, behavior=config.behavior)
+    if test.x_test is not None:
+        notes.append(f"{path} has a training and a test set. Only its test set is used.")
+        test = replace(test, x=test.x_test, y=test.y_test, origin=test.origin_test)
+    if train.x_test is not None:
+        notes.append(f"The test set that comes with {train_path} is replaced by {path}.")
+    if config.test_fraction not in (None, DataConfig.test_fraction):
+        notes.append(f"Ignoring {flag('test_fraction', config.test_fraction)}, because {path} is the test set.")
+    if path.samefile(train_path) and train.x_test is None:
+        notes.append(f"{path} is both the training and the test set, so the test error will be too optimistic.")
+    if train.first_index is not None and test.first_index is not None:
+        test, remarks = _align_sparse(train, test, path)
+        notes += remarks
+    return _join(train, replace(test, notes=(*test.notes, *notes)), str(path))
+
+
+def add_test_frame(train: Content, data: Any, test: Any, config: DataConfig) -> Content:
+    """Return `train`, which was read from `data`, with `test` as its test set.
+
+    Both are DataFrames, or pairs (DataFrame, targets).
+    """
+    if is_frame(test) != is_frame(data) or not is_frame(features_of(test)):
+        raise UsageError(
+            "The test data do not match the training data in type or columns. Pass both as DataFrames or both as "
+            "pairs (DataFrame, targets), with the same columns."
+        )
+    if train.table is None:
+        return table_content(data, test, config.labels, config.schema)
+    schema, labels = _like_training(train, config)
+    return _join(train, table_content(test, None, labels if is_frame(test) else None, schema), "the test data")
+
+
+def _like_training(train: Content, config: DataConfig) -> tuple[Schema, str | None]:
+    """Return the schema and the label column with which to read more data like `train`."""
+    schema = Schema(
+        columns=train.columns,
+        label_column=train.label_column,
+        encoding=None,
+        ignored=() if train.columns else config.schema.ignored,
+        weights=None if train.columns else config.schema.weights,
+        table=train.table,
+    )
+    # The label column may have another position in the test set.
+    return schema, train.label_column if train.label_column and config.labels else config.labels
+
+
+def _align_sparse(train: Content, test: Content, path: Path) -> tuple[Content, list[str]]:
+    """Give a sparse test set the columns of the training set, and return it with notes on any dropped values.
+
+    The width of a sparse file, and whether it counts from 0 or 1, follow only from the indices that occur in it.
+    """
+    columns = np.arange(test.x.shape[1]) + (test.first_index or 0) - (train.first_index or 0)
+    known = (columns >= 0) & (columns < train.x.shape[1])
+    x = np.zeros((len(test.x), train.x.shape[1]), np.result_type(train.x, test.x))
+    x[:, columns[known]] = test.x[:, known]
+    unseen = int(test.x[:, ~known].any(axis=0).sum())
+    note = f"Ignoring {unseen:,} of the features of {path}, because the training set does not have them."
+    return replace(test, x=x), [note] if unseen else []
+
+
+def _join(train: Content, test: Content, name: str) -> Content:
+    """Return `train` with the rows of `test` as its test set, and with one numbering of the categories of both."""
+    if train.x.shape[1:] != test.x.shape[1:] and (
+        train.x[0].size != test.x[0].size or min(train.x.ndim, test.x.ndim) > 2
+    ):
+        raise DataError(
+            f"The training examples have the shape {list(train.x.shape[1:])}, but those in {name} have "
+            f"{list(test.x.shape[1:])}. Provide the same features in both."
+        )
+    if set(train.words or ()) != set(test.words or ()):
+        raise DataError(
+            f"The training set and {name} do not have the same categorical columns. Save both as tables with the same "
+            "columns."
+        )
+    x, x_test, words = train.x, test.x.reshape(len(test.x), *train.x.shape[1:]), train.words
+    if train.words is not None or test.words is not None:
+        x, x_test, words = x.astype(np.float64, copy=False), x_test.astype(np.float64), dict(train.words or {})
+        for position, names in (test.words or {}).items():
+            words[position], x_test[:, position] = _merge_categories([*words[position]], [*names], x_test[:, position])
+    notes = tuple(dict.fromkeys((*train.notes, *test.notes)))
+    return replace(train, x=x, x_test=x_test, y_test=test.y, origin_test=test.origin, words=words, notes=notes)
+
+
+def _merge_categories(known: list[str], names: list[str], codes: Array) -> tuple[list[str], Array]:
+    """Append the new `names` to the `known` ones. Return all of them, and `codes` as indices into that list."""
+    numbers = {name: number for number, name in enumerate(dict.fromkeys(known + names))}
+    return list(numbers), np.array([numbers[name] for name in names])[codes.astype(np.int64)]
+
+
+def with_weights(content: Content, weights: object, count: int | None = None) -> Content:
+    """Return `content` with the user's sample `weights`, which may include those of rows that the reader dropped.
+
+    `count` is the number of rows in the source, if it is known.
+    """
+    if weights is None:
+        return content
+    if content.rows is None:
+        return replace(content, weights=weight_tensor(weights, len(content.x)).numpy())
+    if count is None:
+        raise UsageError(
+            f"An array as {flag('sample_weight')} cannot be matched to a file from which rows were dropped. Put the "
+            "weights in a column of the file, or pass a DataFrame."
+        )
+    return replace(content, weights=weight_tensor(weights, count).numpy()[content.rows])
 
 
 def resolve_data_path(name: str) -> Path:

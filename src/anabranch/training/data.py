@@ -22,6 +22,7 @@ from anabranch.training.build import build_unchecked_model
 from anabranch.training.config.schema import Config
 from anabranch.training.input_types import make_id_finder
 from anabranch.training.language import load_text_data
+from anabranch.training.old_widths import match_model_width
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.formatting import COLUMNS, split_names, wrap_lines
 from anabranch.utils.status import logger
@@ -35,8 +36,15 @@ def load_data(config: Config, data_note: DataRecord | None = None) -> Dataset:
     if config.model.description.is_language_model:
         log_dataset(dataset := load_text_data(config, config.data.data))
         return dataset
+    load_with = partial(_load, data_note=data_note)
+    dataset = match_model_width(load_with(config), config, load_with)
+    log_dataset(dataset)
+    return with_validation(dataset, config)
+
+
+def _load(config: Config, data_note: DataRecord | None) -> Dataset:
     options, held_out_fraction = config.data, config.monitored_fraction
-    dataset = load(
+    return load(
         options.data,
         **config.load_arguments,
         scale=options.scale,
@@ -47,8 +55,6 @@ def load_data(config: Config, data_note: DataRecord | None = None) -> Dataset:
         narrow=True,
         find_ids=make_config_id_finder(config, data_note),
     )
-    log_dataset(dataset)
-    return with_validation(dataset, config)
 
 
 def make_config_id_finder(config: Config, data_note: DataRecord | None) -> FindIds | None:

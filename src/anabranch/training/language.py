@@ -22,7 +22,7 @@ _CONTEXT = 128
 _GPT_SIZES = TransformerSizes(layers=4, width=128, heads=4, context=_CONTEXT)
 _TABLE_OPTIONS = (
     *("labels", "target", "problem", "ignore", "class_weight", "sample_weight", "deal", "header", "scale"),
-    *("binarise", "classes", "augment", "outputs"),
+    *("binarise", "classes", "augment", "outputs", "categorical", "numeric", "log_target"),
 )
 
 
@@ -83,6 +83,7 @@ def load_text_data(config: Config, data: object, test: object = None) -> Dataset
     another file, and those before them are the validation set.
     """
     _check_options(config)
+    test = config.data.test_data if test is None else test
     model, options, name = config.model.description, config.data, str(data)
     tokenizer, context = load_tokenizer(model), get_context(model)
     validation_fraction = config.monitored_fraction or options.validation_fraction

@@ -4,9 +4,8 @@ from anabranch.errors import flag
 from anabranch.strategies import PostLocal, Stopping, Strategy
 from anabranch.strategies.declaration import declaration_of, rule_of
 from anabranch.strategies.stopping import BySteps
-from anabranch.training.config.checks import trains_by_steps
+from anabranch.training.config.checks import get_model_defaults, trains_by_steps
 from anabranch.training.config.schema import Config
-from anabranch.training.config.tables import with_model_defaults
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 
@@ -17,7 +16,7 @@ def warn_about_length(config: Config, strategy: Strategy, stopping: Stopping, st
         stopping = stopping.with_epoch_length(steps_per_epoch)
         _warn_about_steps(config, strategy, stopping)
     rule = rule_of(strategy)
-    default = with_model_defaults(Config(), config.model.model, config.data.target).training.schedule
+    default = get_model_defaults(config).training.schedule
     if stopping.limit == 1 and rule and not rule.is_per_update and rule.schedule not in ("constant", default):
         remedy = "Train for more epochs."
         if config.model.description.kind != "dbn" and trains_by_steps(config.capabilities()):

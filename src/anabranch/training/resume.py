@@ -11,20 +11,22 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-from anabranch.data import SOURCES
+from anabranch.data import SOURCES, Rules
 from anabranch.errors import UsageError, flag
 from anabranch.training.checkpoint import TIME_LIMIT, find_time_limited_checkpoint, reopen_checkpoint, set_aside_damaged
+from anabranch.training.config.checks import get_model_defaults
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.config.parallel import expand_custom_options
 from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
 from anabranch.training.run_directory import RunDirectory
-from anabranch.utils.fields import DefaultFloat
+from anabranch.utils.fields import DefaultFloat, DefaultStr
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 
 C = TypeVar("C", bound=Config)
 
 _RESOLVED_AT_START = ("dtype", "products", "server")  # a run stores the value that "auto" was resolved to
+_DATA_PATHS = ("data", "test_data")
 _SEARCHED_PARENTS = 4  # number of parent directories of a run against which a relative data path is tried
 
 
@@ -34,7 +36,10 @@ def load_run_config(directory: RunDirectory) -> Config:
         raise UsageError(
             f"No run found in {directory.path}: config.toml is missing. Pass a run directory to {flag('resume')}."
         )
-    return _relocate_data(directory.read_config(), directory.path)
+    config = directory.read_config()
+    for name in _DATA_PATHS:
+        config = _relocate_data(config, name, directory.path)
+    return config
 
 
 def inherit_settings(config: C, stored: Config | Mapping[str, Any], names: Iterable[str]) -> C:
@@ -43,14 +48,30 @@ def inherit_settings(config: C, stored: Config | Mapping[str, Any], names: Itera
     Only the options in `names` are copied. Choosing again could give a different value, because timings vary and
     defaults change between releases.
     """
-    return config.with_options(**{name: stored[name] for name in names if _should_inherit(name, config[name])})
+    inherited = {name: stored[name] for name in names if _should_inherit(name, config[name])}
+    if "rules" in inherited:
+        inherited |= {name: stored[name] for name in find_newer_defaults(config, inherited["rules"])}
+    return config.with_options(**inherited)
+
+
+def find_newer_defaults(config: Config, rules: Rules) -> dict[str, Any]:
+    """Find the options of `config` that are at a default which was different under the version `rules`.
+
+    Return the names of these options with their earlier defaults.
+    """
+    new, old = get_model_defaults(config), get_model_defaults(config.with_options(rules=rules))
+    return {
+        name: old[name] for name in OPTION_DECLARATIONS if name != "rules" and old[name] != new[name] == config[name]
+    }
 
 
 def _should_inherit(name: str, value: Any) -> bool:
     if name == "rules":  # a resumed run always keeps the version of the defaults that it started with
         return True
     return (
-        value is None or isinstance(value, DefaultFloat) or (name in (*_RESOLVED_AT_START, "steps") and value == "auto")
+        value is None
+        or isinstance(value, DefaultFloat | DefaultStr)
+        or (name in (*_RESOLVED_AT_START, "steps") and value == "auto")
     )
 
 
@@ -93,7 +114,9 @@ def resume_config(directory: RunDirectory, stored: Config, requested: Config) ->
     config = stored.with_options(
         **{name: requested[name] for name, terms in OPTION_DECLARATIONS.items() if terms.resumable}
     )
-    return config.with_options(data=requested.data.data, steps=stored.training.steps, out=str(directory.path))
+    return config.with_options(
+        **{name: requested[name] for name in _DATA_PATHS}, steps=stored.training.steps, out=str(directory.path)
+    )
 
 
 def check_same_settings(directory: RunDirectory, requested: Config, stored: Config | None = None) -> None:
@@ -105,6 +128,8 @@ def check_same_settings(directory: RunDirectory, requested: Config, stored: Conf
     fixed = [name for name, terms in OPTION_DECLARATIONS.items() if not terms.resumable]
     equivalences = {
         "data": _is_same_data,
+        # Earlier releases did not store the path of a language model's test file.
+        "test_data": lambda old, new: (old is None) == (new is None) or stored.model.description.is_language_model,
         "model": _is_same_model,
         **dict.fromkeys(_RESOLVED_AT_START, _is_same_or_auto),
     }
@@ -192,25 +217,30 @@ def is_data_path(data: str) -> bool:
 
 def is_data_missing(config: Config) -> bool:
     """Return whether the settings name a data path that does not exist."""
-    return is_data_path(config.data.data) and not _exists(Path(config.data.data))
+    return _is_missing(config.data.data)
+
+
+def _is_missing(data: str | None) -> bool:
+    return data is not None and is_data_path(data) and not _exists(Path(data))
 
 
 def check_data_exists(config: Config) -> None:
     """Raise if the data of a stored run are no longer at the stored path."""
-    if is_data_missing(config):
-        raise UsageError(
-            f"The run's data are no longer at {config.data.data}. Pass their new location with {flag('data')} PATH."
-        )
+    for name in _DATA_PATHS:
+        if _is_missing(config[name]):
+            raise UsageError(
+                f"The run's {name.replace('_', ' ')} are no longer at {config[name]}. Pass their new location with "
+                f"{flag(name)} PATH."
+            )
 
 
-def _relocate_data(config: Config, run_path: Path) -> Config:
-    """Search near the run directory for a dataset that has moved, and return `config` with the path found.
+def _relocate_data(config: Config, name: str, run_path: Path) -> Config:
+    """Search near the run directory if the path in option `name` is gone, and return `config` with the path found.
 
     The stored path is tried relative to the run and its parents, and then the file name alone in and beside the run.
     """
-    if not is_data_missing(config):
+    if not _is_missing(data := config[name]):
         return config
-    data = config.data.data
     bases = [run_path, *run_path.absolute().parents[:_SEARCHED_PARENTS]]
     candidates = [base / data for base in bases if not Path(data).is_absolute()]
     candidates += [base / Path(data).name for base in bases[:2]]
@@ -218,7 +248,7 @@ def _relocate_data(config: Config, run_path: Path) -> Config:
     if location is None:
         return config
     notice(f"{data} does not exist. Reading the data for {run_path} from {location} instead.")
-    return config.with_options(data=str(location))
+    return config.with_options(**{name: str(location)})
 
 
 def _exists(path: Path) -> bool:

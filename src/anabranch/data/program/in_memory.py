@@ -1,5 +1,6 @@
 """Conversion of data passed from Python to a `Dataset`: arrays, tensors, DataFrames, PyTorch datasets or paths."""
 
+import os
 from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import replace
 from functools import partial
@@ -10,7 +11,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 from torch.utils.data import Dataset as TorchDataset
 
-from anabranch.data.config import DataConfig
+from anabranch.data.config import DataConfig, LogTarget
 from anabranch.data.dataset import Dataset
 from anabranch.data.division import FindIds, Pool, RawSplits, assemble
 from anabranch.data.examples import Examples
@@ -27,7 +28,7 @@ from anabranch.data.program.frames import align_test_columns, features_of, is_fr
 from anabranch.data.program.items import as_torch_dataset
 from anabranch.data.program.loader import unwrap_loader
 from anabranch.data.scaling import Binary, Scale, Scaling, keep_ids
-from anabranch.data.sources import build_config, read
+from anabranch.data.sources import add_test_frame, build_config, find_table_option, read, with_weights
 from anabranch.data.tensors import Array, looks_like_classes
 from anabranch.errors import UsageError, flag
 
@@ -113,6 +114,11 @@ def as_dataset(
     collate_fn: Collate | None = None,
     columns: Columns | None = None,
     any_targets: bool = False,
+    categorical_columns: Sequence[str] = (),
+    numeric_columns: Sequence[str] = (),
+    log_target: LogTarget = "auto",
+    generative: bool = False,
+    mixed_units: bool = False,
 ) -> tuple[Dataset, Shape | None]:
     """Convert arrays, tensors, a DataFrame, a PyTorch dataset or loader, or a name or path to a `Dataset`.
 
@@ -123,7 +129,7 @@ def as_dataset(
             non-negative integer per example is still treated as a class index.
         seed: Seed of the random splits and of the random transforms of a PyTorch dataset.
         test_fraction: Fraction of the examples held out for testing if there is no test set.
-        scale: Feature scaling: "auto", "none", "minmax" or "standard". It does not apply to targets.
+        scale: Feature scaling: "auto", "none", "minmax", "standard" or "robust". It does not apply to targets.
         own_module: Whether the data are for a user's module. Labels are then used as class indices unchanged, and
             `scale="auto"` scales only 8-bit integers and the arrays that `as_pictures` accepts.
         labels: Name of the column or array that holds the labels. Default: detected.
@@ -147,6 +153,12 @@ def as_dataset(
         collate_fn: Function that merges a list of items into a batch.
         columns: Keyword arguments that the module takes. Other columns of the items are dropped.
         any_targets: Whether numeric labels that are not class indices are kept as they are, as with `regression`.
+        categorical_columns: Names of table columns to read as categories, whatever their values.
+        numeric_columns: Names of table columns to read as numbers, whatever their values.
+        log_target: Whether a regression on a table uses the logarithm of the target. "auto": if it is positive and
+            skewed.
+        generative: Whether the data are for a model of the features, such as a DBN, which keeps constant columns.
+        mixed_units: Whether a table is encoded for an RBM whose visible units suit each column.
 
     Returns:
         The dataset, which stores examples as flat rows, and the original shape of one example. The shape is None if the
@@ -171,14 +183,14 @@ def as_dataset(
             f"collate_fn merges items into batches, but the data are a {type(data).__name__}. Pass a list of items or "
             "a torch Dataset, or remove collate_fn."
         )
-    if is_table(data, config.schema):
-        return build("the table", _convert_table(data, test, config), config), None
+    if is_table(data, config.schema) or (is_frame(features_of(data)) and find_table_option(config)):
+        return build("the table", _convert_table(data, test, config, weights), config), None
     _check_applicable(data, test, config)
     if isinstance(data, Dataset):
         _check_loaded(data, config, weighted=weights is not None, pooled=pool is not None)
         return _with_ids(data, find_ids) if find_ids else data, None
     if isinstance(data, str):
-        return build(data, read(data, config), config), None
+        return build(data, read(data, config, None if test is None else str(test), weights), config), None
     lazy = reload_each_epoch or anew  # deprecated alias
     content, scalars = _collect_arrays(data, test, config, collate_fn, columns, lazy=lazy, length=length)
     if any_targets and config.problem != "regression":
@@ -194,15 +206,18 @@ def as_dataset(
 def _build_dataset(
     name: str, parts: RawSplits, config: DataConfig, *, weights: object, pool: Pool | None, find_ids: FindIds | None
 ) -> Dataset:
-    if weights is not None:
+    if weights is not None and parts.train.weights is None:  # A table has them already.
         parts = replace(parts, train=replace(parts.train, weights=weight_tensor(weights, len(parts.train))))
     return assemble(name, parts, config, pool=pool, find_ids=find_ids)
 
 
-def _convert_table(data: Source, test: Source | None, config: DataConfig) -> RawSplits:
-    content = table_content(data, test, config.labels, config.schema)
-    if not config.behavior.typed_columns:  # All earlier versions read data frames alike.
+def _convert_table(data: Source, test: Source | None, config: DataConfig, weights: object) -> RawSplits:
+    if config.behavior.typed_columns:
+        content = with_weights(table_content(data, None, config.labels, config.schema), weights, len(features_of(data)))
+        content = content if test is None else add_test_frame(content, data, test, config)
+    else:  # All earlier versions read DataFrames alike.
         config = replace(config, behavior=translate_rules(UNTYPED_RULES))
+        content = table_content(data, test, config.labels, config.schema)
     return from_content(content, "the table", config, keep_features=False, own_numbers=config.own_module)
 
 
@@ -216,11 +231,13 @@ def _check_applicable(data: Source, test: Source | None, config: DataConfig) -> 
             "The options ignore= and sample_weight= select columns by name, but the data have no column names. Pass a "
             "DataFrame or a table file."
         )
+    if (option := find_table_option(config)) and not isinstance(data, str):
+        raise UsageError(f"{flag(option)} applies only to tables. Pass a DataFrame or a table file, or remove it.")
     if isinstance(data, str | Dataset):
-        if test is not None:
+        if test is not None and not (isinstance(data, str) and isinstance(test, str | os.PathLike)):
             raise UsageError(
-                "The test= argument cannot be combined with a dataset name, a path or an anabranch.Dataset, because "
-                "these provide their own test set. Remove the argument."
+                "The test= argument cannot be combined with a dataset name, a path or an anabranch.Dataset, unless "
+                "both data and test are paths. Pass two paths, or remove the argument."
             )
         return
     for name, value in (("labels", config.labels), ("header", config.header)):

@@ -42,7 +42,7 @@ from anabranch.training.data import load_data
 from anabranch.training.device import resolve_cpu_precision
 from anabranch.training.evaluator import Evaluator
 from anabranch.training.resolve import resolve
-from anabranch.training.resume import inherit_settings
+from anabranch.training.resume import find_newer_defaults, inherit_settings
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory, read_json, unreadable_error
 from anabranch.utils.fields import DefaultFloat
@@ -217,16 +217,20 @@ def _make_terms(
 ) -> tuple[ComparisonSettings, Config]:
     """Build a comparison's `ComparisonSettings` and shared training `Config` from the user's options."""
     world, stored = options.parallel.world, read_terms(folder) if folder else None
-    inherited = {"rules": CURRENT_RULES, "steps": "suited", "dtype": "auto"}
+    inherited: dict[str, Any] = {"rules": CURRENT_RULES, "steps": "suited", "dtype": "auto"}
     if stored:
         arguments = stored["options"]
         inherited = stored | {
             "dtype": arguments[arguments.index("--dtype") + 1] if "--dtype" in arguments else Config().training.dtype
         }
     config = as_config(inherit_settings(options, inherited, ["steps", "dtype"]))
-    config = apply_tables(
-        config, {"run": {"rules": inherited["rules"]}}, str((folder or Path()) / TERMS)
-    )  # Validates it.
+    rules = apply_tables(config, {"run": {"rules": inherited["rules"]}}, str((folder or Path()) / TERMS)).run.rules
+    earlier_defaults = {
+        name: value
+        for name, value in find_newer_defaults(config, rules).items()
+        if f"--{name.replace('_', '-')}" not in inherited.get("options", ())  # The user chose these at the start.
+    }
+    config = config.with_options(rules=rules, **earlier_defaults)
     precision = resolve_cpu_precision(config.training.dtype)
     terms = ComparisonSettings(
         candidates=_make_candidates(config, strategies, inputs),

@@ -17,11 +17,12 @@ from anabranch.experiments.cell import Cell
 from anabranch.optim import Rule
 from anabranch.strategies.catalogue import UserStrategy, find, inspect_strategy
 from anabranch.strategies.declaration import Capabilities, declaration_of, rule_of
+from anabranch.training.config.checks import get_model_defaults
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.parallel import expand_custom_options
 from anabranch.training.config.schema import GROUP_OF, Config, DefaultsMode
-from anabranch.training.config.tables import with_model_defaults
 from anabranch.training.measure import Measure, select_measure
+from anabranch.utils.fields import DefaultStr
 from anabranch.utils.formatting import format_count
 from anabranch.utils.option_names import to_stored_name, to_stored_value
 
@@ -330,10 +331,14 @@ def to_shared_arguments(config: Config) -> tuple[str, ...]:
 
     They cover only the options in which `config` differs from the defaults of `anabranch train`.
     """
-    defaults = with_model_defaults(Config(), config.model.model, config.data.target)
+    defaults = get_model_defaults(config)
     defaults = defaults.with_options(model="mlp") if config.data.target else defaults
+    # Bernoulli units are the default only if the data are not a table.
+    chosen = ("units",) if config.run.behavior.typed_columns and not isinstance(config.model.units, DefaultStr) else ()
     changed = {
-        name: config[name] for name in GROUP_OF if name not in PER_RUN_OPTIONS and config[name] != defaults[name]
+        name: config[name]
+        for name in GROUP_OF
+        if name not in PER_RUN_OPTIONS and (name in chosen or config[name] != defaults[name])
     }
     return tuple(word for item in expand_custom_options(changed).items() for word in _option_arguments(*item))
 

@@ -12,6 +12,7 @@ from typing import Annotated, Any, Literal, TypeVar, get_args, get_type_hints
 
 import tyro
 
+from anabranch.data import Rules
 from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.models.parallel.plan import Cut
 from anabranch.strategies.catalogue import find
@@ -91,6 +92,7 @@ class SimulateArguments(Arguments):
 
 A = TypeVar("A", bound=Arguments)
 
+_COLUMN_OPTIONS = ("--ignore", "--categorical", "--numeric")
 _RESERVED_FLAGS = frozenset(
     {*GROUP_OF, *map(to_standard_name, GROUP_OF), "help", "lr", "nodes"}
     | {f.name for kind in (TrainArguments, SimulateArguments) for f in dataclasses.fields(kind)}
@@ -104,7 +106,7 @@ def parse(arguments: Sequence[str], command: str, description: str, kind: type[A
     `base` replaces the standard defaults. The fields of a strategy `module:Class` are options too. For an unknown
     option or a value of the wrong type, tyro prints a message and exits with code 2.
     """
-    arguments = _merge_repeated_option(standardize_arguments(arguments), "--ignore")
+    arguments = reduce(_merge_repeated_option, _COLUMN_OPTIONS, list(standardize_arguments(arguments)))
     _check_common_mistakes(arguments, kind)
     defaults = _load_defaults(arguments, base or Config())
     strategies = _find_custom_strategies(arguments, defaults)
@@ -260,7 +262,7 @@ def _check_common_mistakes(arguments: Sequence[str], kind: type[Arguments]) -> N
             value = inline_value if equals else None
         elif option and value is None:
             value = word
-        elif option == "--ignore" or (option == "--strategies" and hasattr(kind, "strategies")):
+        elif option in _COLUMN_OPTIONS or (option == "--strategies" and hasattr(kind, "strategies")):
             example = shlex.quote(f"{value},{word}")
             raise UsageError(f"Unexpected argument '{word}'. Separate the values with commas: {option} {example}.")
         elif not option or (option != "--data" and Path(word).suffix[1:].isalpha()):  # first, or a file name
@@ -288,15 +290,17 @@ def _load_defaults(arguments: Sequence[str], base: Config) -> Config:
     It is `base`, updated with the model's defaults and then with --resume, --preset and --config.
     """
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
-    for name in ("--resume", "--preset", "--config", "--model", "--target"):
+    for name in ("--resume", "--preset", "--config", "--model", "--target", "--rules"):
         parser.add_argument(name)
     try:
         known, _ = parser.parse_known_args(list(arguments))
     except argparse.ArgumentError:
         return base  # An option lacks its value, which the full parser reports.
     base = base.with_options(model="mlp") if known.target else base
-    model = known.model or _apply_config_sources(known, base).model.model
-    return _apply_config_sources(known, with_model_defaults(base, model, known.target))
+    sources = _apply_config_sources(known, base)
+    rules = next((number for number in get_args(Rules) if str(number) == known.rules), sources.run.rules)
+    defaults = with_model_defaults(base.with_options(rules=rules), known.model or sources.model.model, known.target)
+    return _apply_config_sources(known, defaults)
 
 
 def _apply_config_sources(known: argparse.Namespace, config: Config) -> Config:

@@ -115,13 +115,18 @@ def check_minimums(config: Config) -> None:
         )
 
 
+def get_model_defaults(config: Config) -> Config:
+    """Return the default options for the model, the target and the version of the rules of `config`."""
+    return with_model_defaults(Config().with_options(rules=config.run.rules), config.model.model, config.data.target)
+
+
 def _check_needs(config: Config, *needs: Need, asynchronous: bool = False) -> None:
     """Reject options that the user set but that do not apply to this run, such as DBN options for an MLP.
 
     Only the requirements listed in `needs` are checked. An option counts as set if it differs from its default.
     """
     finetuning = config.capabilities(config.finetuning_strategy)
-    defaults = with_model_defaults(Config(), config.model.model, config.data.target).with_options(
+    defaults = get_model_defaults(config).with_options(
         momentum=fixed_default_momentum(config.training.optimizer, config.capabilities()),
         finetune_momentum=fixed_default_momentum(config.finetuning.finetune_optimizer, finetuning),
     )
@@ -209,7 +214,7 @@ def _check_likelihood(config: Config) -> None:
     estimates.
     """
     units, options = config.model.units, config.training
-    has_special_units = units in ("potts", "learnt-gaussian")
+    has_special_units = units in ("potts", "learnt-gaussian", "mixed")
     if has_special_units and (options.pretraining != "contrastive" or config.layout.span > 1):
         raise UsageError(
             f"{flag('units', units)} cannot be combined with denoising pretraining or model parallelism. Use "
@@ -219,8 +224,8 @@ def _check_likelihood(config: Config) -> None:
         raise UsageError(f"{flag('temperatures')} requires persistent chains. Add {flag('persistent')}.")
     if (has_special_units or options.centred or options.temperatures > 1) and options.dtype == "bf16-mixed":
         raise UsageError(
-            f"{flag('dtype', 'bf16-mixed')} cannot train an RBM that uses centering, parallel tempering, Potts units "
-            f"or learned variances. Use {flag('dtype', 'float32')}."
+            f"{flag('dtype', 'bf16-mixed')} cannot train an RBM that uses centering, parallel tempering, Potts or "
+            f"mixed units, or learned variances. Use {flag('dtype', 'float32')}."
         )
     if options.patience is not None and options.patience < (interval := options.likelihood_each or 1):
         raise UsageError(

@@ -15,6 +15,7 @@ from anabranch.data.formats.content import Header
 from anabranch.data.labels import Problem
 from anabranch.data.legacy.rules import translate_rules
 from anabranch.data.scaling import Binary
+from anabranch.errors import flag
 from anabranch.models import Activation, Start, VisibleUnits
 from anabranch.objectives import Outputs, Precision
 from anabranch.objectives.numerics import Numerics
@@ -25,7 +26,7 @@ from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescripti
 from anabranch.training.config.parallel import ParallelOptions as ParallelOptions
 from anabranch.training.config.parallel import RankLayout, format_momentum_free_strategies
 from anabranch.training.config.parallel import World as World
-from anabranch.utils.fields import DefaultFloat, DefaultInt, option, options_of
+from anabranch.utils.fields import DefaultFloat, DefaultInt, DefaultStr, option, options_of
 from anabranch.utils.formatting import split_names
 
 StopRule = Literal["epochs", "convergence"]
@@ -61,7 +62,7 @@ class DataOptions:
     target: Annotated[str | None, tyro.conf.arg(metavar="COLUMN")] = None
     """Column to predict, for classification or regression.
     It acts like --labels with --problem auto.
-    The default model is then mlp, with --scale standard and --schedule cosine."""
+    The default model is then mlp, with --scale robust and training defaults that suit tables."""
     problem: Annotated[Problem | None, tyro.conf.arg(metavar="{auto,classification,regression}")] = None
     """Type of problem. By default, labels with decimals mean regression.
     With auto, more than 20 distinct integer labels also mean regression."""
@@ -102,7 +103,8 @@ class DataOptions:
     """How to scale the features.
     auto: to [0, 1], unless they are already in that range; images with one common range, tables column by column.
     minmax: always to [0, 1].
-    standard: to mean 0 and variance 1."""
+    standard: to mean 0 and variance 1.
+    robust: like standard, but the columns of a table are also corrected for skew and outliers."""
     binarise: Annotated[Binary | None, tyro.conf.arg(metavar="{threshold,inverted,sampled}")] = None
     """Convert the scaled features to 0 or 1, as likelihood benchmarks do.
     threshold: round at 0.5. inverted: round at 0.5, then swap 0 and 1. sampled: draw each value once."""
@@ -133,13 +135,17 @@ class ModelOptions:
     Without sizes, dbn, mlp and cnn are sized to fit the data.
     A DBN then gets three layers for images and one layer of 100 units for tables.
     See docs/convolutional.md for the layers of a CNN."""
-    units: VisibleUnits = option("bernoulli", needs=["dbn"])
+    units: Annotated[VisibleUnits, tyro.conf.arg(help_behavior_hint="(default: mixed for a table, else bernoulli)")] = (
+        option(DefaultStr("bernoulli"), needs=["dbn"])
+    )
     """Type of the visible units in the lowest RBM. Gaussian units change the default --scale to standard.
+    mixed: Gaussian for continuous columns, a softmax for categorical ones, and binary for 0/1 columns.
     learnt-gaussian: Gaussian units that each learn their variance.
     potts: one softmax for each categorical or integer column."""
     groups: Annotated[str | None, tyro.conf.arg(metavar="SIZES")] = option(None, needs=["dbn"])
     """Group sizes of Potts units, for data that is already one-hot encoded.
-    Pass one size for all groups (21), or one size per group (3,2,5)."""
+    Pass one size for all groups (21), or one size per group (3,2,5).
+    With --units mixed, 0 stands for a Gaussian unit (0,0,3)."""
     initial_std: float = option(DefaultFloat(0.01), needs=["dbn"])
     """Standard deviation of the initial RBM weights.
     For a DBN that trains for few steps, the default is raised to 0.1 or 0.3."""
@@ -450,6 +456,29 @@ class Config:
         return Options(**values, hosting=self.layout.hosting if capabilities.hosted else None)
 
     @property
+    def mixed_units_conflict(self) -> str | None:
+        """The option that keeps an RBM from using mixed visible units, or None."""
+        training = self.training
+        conflicts = {
+            flag("pretraining", "denoising"): training.pretraining != "contrastive",
+            "model parallelism": self.parallel.split != 1 or self.layout.span > 1,
+            flag("dtype", training.dtype): training.dtype in ("bf16-mixed", "auto"),
+            flag("draw", "reconstruction"): "reconstruction" in (training.draw or ""),
+            flag("binarise"): self.data.binarise is not None,
+            flag("scale", self.data.scale): self.data.scale in ("none", "minmax"),
+        }
+        return next((name for name, applies in conflicts.items() if applies), None)
+
+    @property
+    def wants_mixed_units(self) -> bool:
+        """Whether the lowest RBM gets mixed visible units if the data turn out to be a table."""
+        model = self.model
+        if not isinstance(model.units, DefaultStr):
+            return model.units == "mixed"
+        may_choose = model.description.kind == "dbn" and model.groups is None and self.run.behavior.typed_columns
+        return may_choose and not self.mixed_units_conflict
+
+    @property
     def load_arguments(self) -> dict[str, Any]:
         """The keyword arguments for `anabranch.data.load` that control how the data is read and split."""
         data = self.data
@@ -469,6 +498,12 @@ class Config:
             "sample_weight": None
             if (data.sample_weight or "").startswith(PYTHON_OBJECT_PREFIX)
             else data.sample_weight,
+            "test": data.test_data,
+            "categorical_columns": split_names(data.categorical or ""),
+            "numeric_columns": split_names(data.numeric or ""),
+            "log_target": data.log_target,
+            "generative": self.model.description.kind == "dbn",
+            "mixed_units": self.wants_mixed_units,
             "categorical": self.model.units == "potts" and self.model.groups is None,
             "subsample": 1.0 if data.subsample is None else data.subsample,
         }
