@@ -2,25 +2,29 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
+from typing import get_args
 
 import torch
 from torch import Tensor
 
+from anabranch.data.column_fitting import FitOptions, fit_encoding, fit_typed_encoding
+from anabranch.data.column_summary import describe_encoding, describe_scaling
 from anabranch.data.config import DataConfig
 from anabranch.data.dataset import Dataset, check_split
-from anabranch.data.encoding import CategoryNames, Encoding, describe_encoding, encode_examples, fit_encoding
+from anabranch.data.encoding import CategoryNames, Encoding, encode_examples
 from anabranch.data.examples import Examples, IdType
+from anabranch.data.formats.table_schema import TableSchema
 from anabranch.data.labels import check_classes, check_plausible_classes, describe_classes, integer_class_names
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.preparation import Preparation
 from anabranch.data.ranges import Kind
-from anabranch.data.scaling import Scale, Scaling, check_unscaled, fit, keep_ids
+from anabranch.data.scaling import Scale, Scaling, affine, check_unscaled, fit, keep_ids
+from anabranch.data.targets import LogScaling, fit_target_scaling
 from anabranch.data.tensors import ImageShape, index_origin
-from anabranch.errors import DataError, UsageError, flag
+from anabranch.errors import DataError, UsageError, flag, unknown_name
 from anabranch.seeding import generator
 from anabranch.utils.formatting import format_count
-from anabranch.utils.notices import notice
+from anabranch.utils.notices import notice, skip_repeated_notices
 
 _SPLIT_STREAM = int.from_bytes(b"split")
 _VALIDATION_STREAM = int.from_bytes(b"valid")
@@ -31,6 +35,8 @@ _MAX_COPY_BYTES = 64 << 20  # Splits of larger data share the feature tensor ins
 @dataclass(frozen=True, eq=False)
 class DataSplits:
     """The training, test and validation sets of a dataset, with encoded but still unscaled features.
+
+    Only the encoding of a table with column types, as a trained model stores it, also scales the features.
 
     Attributes:
         name: Name of the dataset.
@@ -47,6 +53,8 @@ class DataSplits:
         label_column: Name of the label column, if it has one.
         encoding: Encoding that was applied to categorical and missing values.
         targets: Scaling that was applied to the regression targets.
+        table: Column types, if the data are a table that has them.
+        pooled: Unencoded training examples from the partitions of all ranks, to which a typed encoding is fitted.
     """
 
     name: str
@@ -63,6 +71,8 @@ class DataSplits:
     label_column: str = ""
     encoding: Encoding = ()
     targets: Scaling | None = None
+    table: TableSchema | None = None
+    pooled: Examples | None = None
 
     def map_splits(self, change: Callable[[Examples], Examples]) -> "DataSplits":
         """Return a copy with `change` applied to the training, test and validation examples."""
@@ -110,7 +120,10 @@ class RawSplits(DataSplits):
 
 
 Pool = Callable[[DataSplits, Scale], tuple[DataSplits, Scaling]]
-"""Callback that makes one rank's partition consistent with the other ranks and fits one scaling to all partitions."""
+"""Callback that makes one rank's partition consistent with the other ranks and fits one scaling to all partitions.
+
+It receives a table with column types before the encoding, and sets `DataSplits.pooled` instead of fitting a scaling.
+"""
 
 FindIds = Callable[[Examples, tuple[int, ...] | None, torch.dtype], IdType | None]
 """Callback that detects whether a module takes its inputs as ids, such as the indices of an embedding.
@@ -127,13 +140,25 @@ def assemble(
 
     `parts` holds the raw training and test examples.
     """
-    division = split_and_encode(name, parts, config)
+    division = _split_parts(name, parts, config)
     if config.classes is None and not config.regression:
         check_plausible_classes(division.classes, len(parts.train) + len(parts.test or ()), division.classes - 1, name)
-    dtype = division.train.features.dtype
-    stored = dtype if division.encoding else parts.stored_dtype or dtype
-    ids = find_ids(division.train, division.shape, stored) if find_ids else None
-    division, scaling = _fit_scaling(division, config, ids, pool)
+    typed = _is_typed_table(parts)
+    if not typed:
+        division = _encode_untyped(division, parts, config)
+    ids = _detect_ids(division, parts, config, find_ids) if find_ids else None
+    if typed and ids:
+        typed, division = False, _encode_untyped(division, parts, config)
+    scale = _choose_scale(config, ids)
+    if typed:
+        division = _encode_typed(_pool_table(division, parts, config, pool), parts, config, scale)
+        scaling = affine(1.0, description=describe_scaling(division.encoding, _get_table_scale(scale, config)))
+    else:
+        division, scaling = pool(division, scale) if pool else (division, fit(scale, division.train, division.kind))
+    if ids:
+        scaling, division = keep_ids(ids), replace(division, image_shape=None)
+    if config.binarise:
+        scaling = replace(scaling, binary=config.binarise, says=f"{scaling.says}, then binarized ({config.binarise})")
     held_out = division.test if division.validation is None else division.validation
     assert held_out is not None  # for the type checker: a test fraction was given
     train, test = scaling.apply(division.train, config.dtype), scaling.apply(held_out, config.dtype)
@@ -148,30 +173,52 @@ def assemble(
         encoding=division.encoding,
         targets=division.targets,
         shape=division.shape if ids else None,
+        table=division.table,
     )
     return Dataset(name, train, test, division.classes, division.image_shape, preparation, division.shape)
 
 
-def _fit_scaling(
-    division: DataSplits, config: DataConfig, ids: IdType | None, pool: Pool | None
-) -> tuple[DataSplits, Scaling]:
-    """Fit the feature scaling to the training set, and return the data splits and the scaling.
+def _is_typed_table(parts: RawSplits) -> bool:
+    """Return whether the columns are encoded by their types. Bytes are left only in a table too large for floats."""
+    return parts.table is not None and parts.kind == "table" and parts.train.features.dtype != torch.uint8
 
-    The splits are returned because `pool` and `ids` can modify them.
-    """
+
+def _detect_ids(division: DataSplits, parts: RawSplits, config: DataConfig, find_ids: FindIds) -> IdType | None:
+    train, encoding = division.train, division.encoding
+    if not encoding and (config.categorical or parts.categories is not None):
+        words = parts.categories or {}
+        encoding = fit_encoding(train, words, division.columns, categorical=config.categorical)
+        train = encode_examples(train, words, encoding, quiet=True)
+    dtype = train.features.dtype
+    return find_ids(train, division.shape, dtype if encoding else parts.stored_dtype or dtype)
+
+
+def _choose_scale(config: DataConfig, ids: IdType | None) -> Scale:
     scale, binarise = config.scale, config.binarise
+    if scale not in get_args(Scale):
+        raise unknown_name("scale", scale, get_args(Scale))
     if scale not in ("auto", "none") or binarise:
         check_unscaled(ids, flag("binarise", binarise) if binarise else flag("scale", scale))
-    scale = "none" if ids else scale
-    if binarise and scale == "standard":
-        notice("Binarization requires values in [0, 1]. Using minmax scaling instead of standard.")
-        scale = "minmax"
-    division, scaling = pool(division, scale) if pool else (division, fit(scale, division.train, division.kind))
-    if ids:
-        scaling, division = keep_ids(ids), replace(division, image_shape=None)
-    if binarise:
-        scaling = replace(scaling, binary=binarise, says=f"{scaling.says}, then binarized ({binarise})")
-    return division, scaling
+    if binarise and scale in ("standard", "robust"):
+        notice(f"Binarization requires values in [0, 1]. Using minmax scaling instead of {scale}.")
+        return "minmax"
+    return "none" if ids else scale
+
+
+def _get_table_scale(scale: Scale, config: DataConfig) -> Scale:
+    """Return the scaling of a table's numeric columns. Gaussian units need a variance of 1."""
+    return "robust" if scale == "auto" and config.mixed_units and not config.binarise else scale
+
+
+def _pool_table(division: DataSplits, parts: RawSplits, config: DataConfig, pool: Pool | None) -> DataSplits:
+    if pool is None:
+        return division
+    if parts.categories or config.categorical:
+        raise DataError(
+            "partitioned=True does not support categorical columns, because each rank would encode them differently. "
+            "Convert them to numbers first."
+        )
+    return pool(division, "none")[0]
 
 
 def _summarize(division: DataSplits, held_out: Examples, scaling: Scaling) -> str:
@@ -181,7 +228,13 @@ def _summarize(division: DataSplits, held_out: Examples, scaling: Scaling) -> st
     targets = "no labels" if division.train.labels is None else "numeric targets"
     if division.targets and division.targets.span:
         name = f"'{division.label_column}'" if division.label_column else "targets"
+        name = f"the logarithm of {name}, which ranges" if isinstance(division.targets, LogScaling) else name
         targets = f"regression on {name} from {division.targets.span[0]:.6g} to {division.targets.span[1]:.6g}"
+    labels = division.train.labels
+    if labels is not None and not labels.is_floating_point() and labels.shape[1:] == (division.train.width,):
+        targets = "one label per position"
+        if not division.train.features.is_floating_point() and not pixels:
+            size = f"sequences of {format_count(division.train.width, 'token')}"
     held_out_name = "test" if division.validation is None else "validation"
     return (
         f"{len(division.train):,} training and {len(held_out):,} {held_out_name} examples, {size}; {scaling.says}; "
@@ -195,6 +248,25 @@ def split_and_encode(name: str, parts: RawSplits, config: DataConfig, known: Pre
     The encoding and the scaling of regression targets come from `known`, the preprocessing of a trained model, if it is
     given. Otherwise they are fitted to the training examples.
     """
+    division = _split_parts(name, parts, config)
+    if known is None:
+        if _is_typed_table(parts) and (config.categorical or parts.categories is not None):
+            return _encode_typed(division, parts, replace(config, dtype=torch.float64), "none")
+        return _encode_untyped(division, parts, config)
+    if len(known.encoding) == division.train.width:
+        division = _apply_encoding(division, parts, known.encoding, config.dtype)
+    if parts.is_regression and division.train.labels is not None:
+        division = division.with_targets(known.targets or fit_target_scaling(division.train, "no"))
+    return division
+
+
+def _split_parts(name: str, parts: RawSplits, config: DataConfig) -> DataSplits:
+    """Check the raw examples, and split them into training, test and validation sets."""
+    if config.log_target == "yes" and not parts.is_regression:
+        raise UsageError(
+            f"{flag('log_target', 'yes')} needs regression targets, but {name} is not loaded for a regression. Remove "
+            f"the option, or use {flag('problem', 'regression')}."
+        )
     classes = _count_classes(parts, config.classes, name)
     _check_parts(parts, classes, name)
     train, test, validation = parts.train, parts.test, None
@@ -204,20 +276,15 @@ def split_and_encode(name: str, parts: RawSplits, config: DataConfig, known: Pre
     if config.validation_fraction:
         train, validation = split(train, config.seed, config.validation_fraction, _VALIDATION_STREAM)
     class_names = parts.class_names or integer_class_names(0, classes)
-    division: DataSplits = replace(
+    return replace(
         parts, name=name, train=train, test=test, validation=validation, classes=classes, class_names=class_names
     )
-    if len(known.encoding) == train.width if known else config.categorical or parts.categories is not None:
-        division = _encode(division, parts.categories or {}, known, categorical=config.categorical)
-    if parts.is_regression and train.labels is not None:
-        division = division.with_targets((known and known.targets) or fit("standard", Examples(train.labels)))
-    return division
 
 
 def _check_parts(parts: RawSplits, classes: int, name: str) -> None:
     def check(examples: Examples, data_name: str) -> None:
         if parts.categories is not None:  # missing values are allowed, because the encoding fills them in
-            examples = replace(examples, features=examples.features.nan_to_num())
+            examples = replace(examples, features=examples.features.nan_to_num(0.0, torch.inf, -torch.inf))
         check_split(examples, classes, data_name)
 
     check(parts.train, name if parts.test is None else f"the training set of {name}")
@@ -226,18 +293,48 @@ def _check_parts(parts: RawSplits, classes: int, name: str) -> None:
         _check_splits_match(parts.train, parts.test, name)
 
 
-def _encode(division: DataSplits, words: CategoryNames, known: Preparation | None, *, categorical: bool) -> DataSplits:
-    """Return the data splits with categorical columns one-hot encoded and missing values imputed."""
-    encoding = (
-        known.encoding if known else fit_encoding(division.train, words, division.columns, categorical=categorical)
+def _encode_untyped(division: DataSplits, parts: RawSplits, config: DataConfig) -> DataSplits:
+    """Return the splits with categories one-hot encoded, missing values imputed and regression targets scaled."""
+    if config.categorical or parts.categories is not None:
+        words = parts.categories or {}
+        encoding = fit_encoding(division.train, words, division.columns, categorical=config.categorical)
+        division = _apply_encoding(_report_encoding(division, encoding), parts, encoding, torch.float64)
+    if parts.is_regression and division.train.labels is not None:
+        division = division.with_targets(
+            fit_target_scaling(division.train, "yes" if config.log_target == "yes" else "no")
+        )
+    return division
+
+
+def _encode_typed(division: DataSplits, parts: RawSplits, config: DataConfig, scale: Scale) -> DataSplits:
+    """Return the splits of a table with each column encoded and scaled by its type, and with scaled targets."""
+    assert parts.table is not None
+    features, words, pooled = parts.table.features, parts.categories or {}, division.pooled
+    options = FitOptions(
+        scale=_get_table_scale(scale, config),
+        dates={index for index, column in enumerate(features) if column.type == "date"},
+        integers_as_categories=config.categorical,
+        generative=config.generative,
     )
-    notes = [] if known else describe_encoding(encoding)
+    encoding = fit_typed_encoding(pooled or division.train, words, division.columns, options)
+    division = _apply_encoding(_report_encoding(division, encoding), parts, encoding, config.dtype)
+    if parts.is_regression and division.train.labels is not None:
+        train = encode_examples(pooled, words, encoding, config.dtype, quiet=True) if pooled else division.train
+        division = division.with_targets(fit_target_scaling(train, config.log_target))
+    return division
+
+
+def _report_encoding(division: DataSplits, encoding: Encoding) -> DataSplits:
+    notes = describe_encoding(encoding)
     for message in notes:
         notice(message)
-    division = division.map_splits(partial(encode_examples, category_names=words, encoding=encoding))
-    return replace(
-        division, encoding=encoding, kind="table", image_shape=None, shape=None, notes=(*division.notes, *notes)
-    )
+    return replace(division, notes=(*division.notes, *notes))
+
+
+def _apply_encoding(division: DataSplits, parts: RawSplits, encoding: Encoding, dtype: torch.dtype) -> DataSplits:
+    with skip_repeated_notices(set()):
+        division = division.map_splits(lambda part: encode_examples(part, parts.categories or {}, encoding, dtype))
+    return replace(division, encoding=encoding, kind="table", image_shape=None, shape=None)
 
 
 def _subsample(train: Examples, fraction: float, seed: int) -> Examples:

@@ -19,11 +19,14 @@ from anabranch.data.tensors import (
     ImageShape,
     example_shape_of,
     feature_tensor,
+    index_origin,
     label_tensor,
     looks_like_classes,
     target_tensor,
 )
 from anabranch.errors import DataError
+from anabranch.utils.formatting import format_count
+from anabranch.utils.notices import notice
 
 
 def from_arrays(
@@ -88,6 +91,8 @@ def from_content(
         keep_features: Whether features keep their dtype and are scaled like arrays passed from Python.
         own_numbers: Whether integer labels are used as class indices; see `labels.encode_labels`.
     """
+    if content.table and content.weights is not None:
+        content = _drop_weightless_rows(content)
     regressed = not config.regression and is_regression(content.y, config.problem, data_name)
     if config.regression or regressed:
         parts = _with_targets(content, data_name, as_matrix=regressed)
@@ -115,6 +120,25 @@ def from_content(
         categories=content.words,
         is_regression=regressed,
         stored_dtype=stored,
+        table=content.table,
+    )
+
+
+def _drop_weightless_rows(content: Content) -> Content:
+    """Return a table without its rows of weight 0, so that they affect no statistic, class, split or score."""
+    assert content.weights is not None
+    rows = weight_tensor(content.weights, len(content.x)).nonzero().view(-1)
+    if len(rows) == len(content.x):
+        return content
+    notice(message := f"Ignoring {format_count(len(content.x) - len(rows), 'row')} with a sample weight of 0.")
+    kept = rows.numpy()
+    return replace(
+        content,
+        x=content.x[kept],
+        y=None if content.y is None else content.y[kept],
+        weights=np.asarray(content.weights)[kept],
+        origin=(content.origin or index_origin(len(content.x))).select(rows),
+        notes=(*content.notes, message),
     )
 
 
@@ -137,11 +161,14 @@ def _with_classes(content: Content, data_name: str, config: DataConfig, *, own_n
     unlabeled = from_arrays(content.x, None, content.x_test, None, data_name, mapped=content.mapped)
     labels = {part: y for part, y in (("", content.y), ("test ", content.y_test)) if y is not None}
     array_names = [f"the {part}label array of {data_name}" for part in labels]
+    column = content.table.target if content.table else None
     if config.class_names is None:
-        numbered = encode_labels(list(labels.values()), array_names, data_name, config.classes, own_numbers=own_numbers)
+        numbered = encode_labels(
+            list(labels.values()), array_names, data_name, config.classes, own_numbers=own_numbers, column=column
+        )
     else:
         numbered = encode_known_labels(
-            [parse_labels(y, array_name) for y, array_name in zip(labels.values(), array_names, strict=True)],
+            [parse_labels(y, array_name, column) for y, array_name in zip(labels.values(), array_names, strict=True)],
             config.class_names,
             data_name,
         )

@@ -3,22 +3,28 @@
 Format 1 (release 0.1.0) holds only the dataset fingerprint. Format 2 adds the preprocessing, so that new data can be
 scaled and their labels numbered without the training data. Format 3 adds the encoding of categorical and missing
 values, binarization and target scaling. A run that uses none of these writes format 2, which older releases can read.
-Format 4 adds the dtype and shape of ids, and only runs on ids write it.
+Format 4 adds the dtype and shape of ids, and only runs on ids write it. Format 5 adds the column types of
+a table, an encoding that includes the scaling, and the logarithm of targets. Only runs that use one of these write it.
 """
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
+import numpy as np
 from torch import Tensor
 
-from anabranch.data.encoding import Column, Encoding
+from anabranch.data.column_summary import tabulate_columns
+from anabranch.data.columns import Column, Encoding, is_typed, without_clipping
+from anabranch.data.decoding import decode_inputs
+from anabranch.data.formats.table_schema import TableSchema
 from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Scaling
 from anabranch.data.sketch import Fingerprint
+from anabranch.data.targets import LogScaling, read_target_scaling
 from anabranch.utils.formatting import format_amount
 
-FORMAT, _ENCODED_FORMAT, _PLAIN_FORMAT = 4, 3, 2
+FORMAT, _IDS_FORMAT, _ENCODED_FORMAT, _PLAIN_FORMAT = 5, 4, 3, 2
 
 
 @dataclass(frozen=True, eq=False)
@@ -33,9 +39,11 @@ class Preparation:
         kind: Whether the data were treated as images, as a table or as arrays passed from Python.
         notes: Messages about unused content and about decisions made for the user.
         label_column: Name of the label column. Empty if there is no named one, and None if it was not recorded.
-        encoding: Encoding of the columns, applied before scaling. Empty if the columns are used directly.
+        encoding: Encoding of the columns, applied before scaling. Empty if the columns are used directly. The
+            encoding of a table with column types also scales the numbers, and `scaling` then leaves them unchanged.
         targets: Scaling of the regression targets.
         shape: Shape of one example of ids, if it is not a flat row. See `Dataset.shape`.
+        table: Types and writing conventions of the columns, if the data are a table with column types.
     """
 
     scaling: Scaling
@@ -48,32 +56,37 @@ class Preparation:
     encoding: Encoding = ()
     targets: Scaling | None = None
     shape: tuple[int, ...] | None = None
+    table: TableSchema | None = None
 
     @property
     def description(self) -> str:
         """One-line summary of the data and their preprocessing."""
         return self.says
 
+    def describe_columns(self) -> list[str]:
+        """Return the lines of a short table of the columns by type, or no lines if the columns have no types."""
+        return tabulate_columns(self.table, self.encoding) if self.table and is_typed(self.encoding) else []
+
+    def without_clipping(self) -> "Preparation":
+        """Return a copy that neither clips far values nor averages unknown categories, so that outliers stand out."""
+        return replace(self, encoding=without_clipping(self.encoding))
+
     def decode_row(self, inputs: Tensor) -> dict[str, str]:
         """Convert one example's model `inputs` back to its original table row, as a map from column name to text."""
         values = self.scaling.inverse_transform(inputs)
         values[(values * self.scaling.scale).abs() < 1e-6] = 0  # Remove the rounding error around zero.
-        remaining, row = iter(values.tolist()), dict[str, str]()
-        for column in self.encoding or map(Column, self.columns):
-            if column.categories:
-                text = ([category for category in column.categories if next(remaining) > 0.5] or ["(other)"])[0]
-            else:
-                text = format_amount(next(remaining))
-            row[column.name] = "(missing)" if not text or (column.indicator and next(remaining) > 0.5) else text
-        return row
+        encoding = self.encoding or tuple(map(Column, self.columns))
+        blocks = values.split([column.width for column in encoding])
+        return {column.name: _format_cell(block, column) for column, block in zip(encoding, blocks, strict=True)}
 
     cells = decode_row  # deprecated
 
     def as_json(self) -> dict[str, Any]:
         """Return a JSON-serializable dict from which `from_json` restores the preprocessing exactly."""
-        optional: dict[str, Any] = {"encoding": list(map(asdict, self.encoding))} if self.encoding else {}
+        optional: dict[str, Any] = {"encoding": [column.as_json() for column in self.encoding]} if self.encoding else {}
         optional |= {"targets": self.targets.as_json()} if self.targets else {}
         optional |= {"shape": list(self.shape)} if self.shape else {}
+        optional |= {"table": self.table.as_json()} if self.table else {}
         return {
             "says": self.says,
             "notes": list(self.notes),
@@ -91,12 +104,28 @@ class Preparation:
         Raises:
             KeyError, TypeError, ValueError: `content` is malformed.
         """
-        encoding = tuple(Column(**column) for column in content.get("encoding", ()))
-        targets = Scaling.from_json(content["targets"]) if "targets" in content else None
+        encoding = tuple(Column.from_json(column) for column in content.get("encoding", ()))
+        targets = read_target_scaling(content["targets"]) if "targets" in content else None
         names = tuple(map(str, content["class_names"]))
         metadata = content["says"], tuple(content["notes"]), tuple(content["columns"]), content["kind"]
         scaling, shape = Scaling.from_json(content["scaling"]), tuple(content.get("shape", ())) or None
-        return cls(scaling, names, *metadata, content.get("label_column"), encoding, targets, shape)
+        table = TableSchema.from_json(content["table"]) if "table" in content else None
+        return cls(scaling, names, *metadata, content.get("label_column"), encoding, targets, shape, table)
+
+
+def _format_cell(inputs: Tensor, column: Column) -> str:
+    """Return the text of the table cell that `column` has encoded as `inputs`."""
+    value = decode_inputs(inputs[None], (column,))[0][0]
+    if column.categories and (inputs.max() < 1 - 1e-6 or column.slots.count(int(inputs.argmax())) > 1):
+        return "(other)"
+    if value != value:
+        return "(missing)"
+    if column.date:
+        return str(np.datetime_as_string(value, "s")).replace("T", " ").removesuffix(" 00:00:00")
+    if column.categories:
+        return str(value)
+    rounding = 1e-6 * column.number.spread if column.number else 0.0
+    return format_amount(0.0 if abs(value) < rounding else float(value))
 
 
 @dataclass(frozen=True, eq=False)
@@ -129,8 +158,10 @@ class DataRecord:
         """The oldest `data.json` format version that can represent this dataset's preprocessing."""
         if (preparation := self.preparation) is None:
             return _PLAIN_FORMAT
-        if preparation.scaling.ids:
+        if preparation.table or isinstance(preparation.targets, LogScaling):
             return FORMAT
+        if preparation.scaling.ids:
+            return _IDS_FORMAT
         return (
             _ENCODED_FORMAT
             if preparation.encoding or preparation.targets or preparation.scaling.binary
@@ -147,7 +178,7 @@ class DataRecord:
         content = json.loads(text)
         if not isinstance(content, dict) or "format" not in content:
             return cls(Fingerprint.from_json(text))
-        if content["format"] not in (_PLAIN_FORMAT, _ENCODED_FORMAT, FORMAT):
+        if content["format"] not in (_PLAIN_FORMAT, _ENCODED_FORMAT, _IDS_FORMAT, FORMAT):
             raise ValueError(f"The run's data.json has format {content['format']}, which requires a newer release")
         try:
             sketch = Fingerprint.from_json(json.dumps(content["sketch"]))

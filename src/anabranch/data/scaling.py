@@ -7,6 +7,8 @@ training. For files, `--scale auto` depends on the values, not on their stored d
 - Images use one range for all pixels: 0 to 255 is mapped to [0, 1], or 0 to the maximum if no pixel reaches 64.
 - Other tables are min-max scaled per column.
 
+A table whose columns have types is scaled by its encoding instead. See `column_fitting`.
+
 Arrays passed from Python are scaled by their dtype, as all data were in release 0.1.0. See `_fit_by_dtype`.
 """
 
@@ -23,7 +25,7 @@ from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.seeding import generator
 from anabranch.utils.deprecation import with_deprecated_names
 
-Scale = Literal["auto", "none", "minmax", "standard"]
+Scale = Literal["auto", "none", "minmax", "standard", "robust"]
 Binary = Literal["threshold", "inverted", "sampled"]
 """Binarization method: a scaled value x becomes 1 if x > 0.5, if x <= 0.5, or with probability x (sampled once)."""
 _BINARY_STREAM = int.from_bytes(b"binary")
@@ -134,7 +136,8 @@ def fit(rule: Scale, train: Examples, kind: Kind = "given") -> Scaling:
         rule: Scaling method. "none" leaves the values unchanged. "minmax" maps the minimum to 0 and the maximum to 1,
             per column for a table and over all features otherwise. "standard" gives each feature mean 0 and variance 1,
             and shifts a constant feature to 0. "auto" maps images and table columns to [0, 1]; for arrays passed from
-            Python, it maps integers to [0, 1] and leaves floats unchanged.
+            Python, it maps integers to [0, 1] and leaves floats unchanged. "robust" differs from "standard" only
+            for tables with column types, which this function does not handle.
         train: Unscaled training examples.
         kind: Kind of data: "pictures", "table", or "given" for arrays passed from Python.
 
@@ -286,4 +289,5 @@ _RULES: dict[str, Callable[[Examples, Kind], Scaling]] = {
     "none": _fit_identity,
     "minmax": _fit_minmax,
     "standard": _fit_standard,
+    "robust": _fit_standard,
 }

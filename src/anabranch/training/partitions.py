@@ -4,6 +4,7 @@ The ranks agree on one class numbering, one feature scaling and one test set. Tr
 Validation and test examples are copied to every rank.
 """
 
+import math
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -20,12 +21,14 @@ from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.magnitude import mean_feature_variance, squared_mean_norm
 from anabranch.data.ranges import compute_ranges, iter_feature_chunks
 from anabranch.data.scaling import Scaling, fit
-from anabranch.errors import DataError, UsageError
+from anabranch.data.targets import LogScaling
+from anabranch.errors import DataError, UsageError, flag
 from anabranch.strategies import Strategy
 from anabranch.strategies.catalogue import SELF_CONTAINED, is_self_contained
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
 
+_MAX_SAMPLE_VALUES = 1 << 23  # size of the sample to which the encoding of a table is fitted
 _MAX_SIZE_RATIO = 1.25  # warn if the largest partition exceeds the smallest by more than this factor
 
 
@@ -69,6 +72,7 @@ def pool_partitions(comm: Communicator, splits: DataSplits, scale: Scale) -> tup
     traits = {
         "features": train.width,
         "columns": splits.columns,
+        "column types": splits.table and [column.type for column in splits.table.features],
         "kind": "a PyTorch Dataset" if isinstance(train, LazyExamples) else splits.kind,
         "targets": "classes" if splits.classes else None if train.labels is None else list(train.labels.shape[1:]),
     }
@@ -84,17 +88,44 @@ def pool_partitions(comm: Communicator, splits: DataSplits, scale: Scale) -> tup
         encoded = encode_labels(names, ["the labels"] * comm.size, splits.name)
         train, test = (replace(split, labels=encoded.parts[comm.rank][split.labels]) for split in (train, test))
         splits = replace(splits, classes=len(encoded.names), class_names=encoded.names)
+    if isinstance(splits.targets, LogScaling):
+        raise UsageError(
+            f"partitioned=True supports {flag('log_target', 'yes')} only for tables. Take the logarithm of the targets "
+            "yourself."
+        )
     if splits.targets and train.labels is not None:
         raw_targets = replace(splits, train=Examples(splits.targets.inverse_transform(train.labels)))
         splits = splits.with_targets(_fit_global_scaling(comm, raw_targets, "standard"))
         train, test = splits.train, splits.test or test
+    if splits.table and len(set(all_gather_object(comm, str(test.features.dtype)))) > 1:
+        test = replace(test, features=test.features.double())  # The reader's dtype depends on the values.
     splits = replace(splits, train=train, test=_gather_held_out(comm, test))
+    if splits.table and splits.kind == "table" and scale == "none":
+        return replace(splits, pooled=_gather_sample(comm, train)), fit(scale, train)
     local_scaling = (
         fit(scale, train, splits.kind) if scale == "none" or (scale, splits.kind) == ("auto", "given") else None
     )
     if all(all_gather_object(comm, bool(local_scaling and local_scaling.changes_nothing))) and local_scaling:
         return splits, local_scaling
     return splits, _fit_global_scaling(comm, splits, scale)
+
+
+def _gather_sample(comm: Communicator, train: Examples) -> Examples:
+    """Gather the unencoded training rows of all ranks, or evenly spaced ones if they are many. Collective.
+
+    The sample includes each rank's extremes and a missing value of each column, so that it has the full range.
+    """
+    step = math.ceil(sum(all_gather_object(comm, len(train))) * train.width / _MAX_SAMPLE_VALUES)
+    rows = [torch.arange(0, len(train), step)]
+    for stored in train.features.T if step > 1 else ():
+        values = (stored if train.rows is None else stored[train.rows]).double()
+        extremes = values.nan_to_num(torch.inf).argmin(), values.nan_to_num(-torch.inf).argmax()
+        rows.append(torch.stack([*extremes, values.isnan().byte().argmax()]))
+    if train.has_targets and train.labels is not None:
+        rows += [train.labels.argmin(0).view(-1), train.labels.argmax(0).view(-1)]
+    sample = train.subset(torch.cat(rows).unique())
+    labels = None if sample.labels is None else all_gather_rows(comm, sample.labels)
+    return Examples(all_gather_rows(comm, sample.features.double()), labels)
 
 
 def _fit_global_scaling(comm: Communicator, splits: DataSplits, scale: Scale) -> Scaling:
@@ -104,7 +135,7 @@ def _fit_global_scaling(comm: Communicator, splits: DataSplits, scale: Scale) ->
     """
     train, local_ranges = splits.train, compute_ranges(splits.train)
     extremes = all_gather_rows(comm, torch.stack([local_ranges.low, local_ranges.high]).to(train.features.dtype))
-    if scale != "standard":
+    if scale not in ("standard", "robust"):
         return fit(scale, Examples(extremes), splits.kind)
     # Measuring from an actual data value keeps the mean of a constant column exact.
     count, origin = sum(all_gather_object(comm, len(train))), extremes[0].double()
