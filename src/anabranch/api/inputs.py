@@ -25,7 +25,7 @@ from anabranch.data.lazy.columns import Columns
 from anabranch.data.lazy.lazy_dataset import ArraySource, LazyArray
 from anabranch.data.magnitude import MAX_INPUT_RMS
 from anabranch.data.program.loader import batch_size_of
-from anabranch.data.sources import UNTYPED_LOADERS
+from anabranch.data.sources import reload_untyped
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN
@@ -218,10 +218,9 @@ class FitInputs:
         self, config: Config, comm: Communicator | None, columns: Columns | None, *, any_targets: bool = False
     ) -> tuple[Dataset, tuple[int, ...] | None]:
         dataset, shape = self._convert_data(config, comm, columns, any_targets=any_targets)
-        load_untyped = UNTYPED_LOADERS.get(self.data) if isinstance(self.data, Dataset) else None
 
         def reload(other: Config) -> Dataset:
-            source = dataclasses.replace(self, data=load_untyped()) if load_untyped else self
+            source = dataclasses.replace(self, data=reload_untyped(self.data))
             return source._convert_data(other, comm, columns, any_targets=any_targets)[0]
 
         return match_model_width(dataset, config, reload, None if isinstance(self.model, DBN) else self.module), shape
@@ -233,7 +232,7 @@ class FitInputs:
         dataset, shape = as_dataset(
             self.data,
             regression=self.loss is not None,
-            **config.load_arguments | {"test": self.test},
+            **config.load_arguments | ({} if self.test is None else {"test": self.test}),
             binarise=config.data.binarise,
             weights=self.weights,
             scale=config.data.scale,

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 import numpy as np
@@ -36,9 +36,11 @@ from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice
 from anabranch.utils.torch_modes import with_default_modes
 
+T = TypeVar("T")
+
 _RUN_FILES = "config.toml", "steps.jsonl"  # Every run directory contains these files.
 
-UNTYPED_LOADERS: WeakKeyDictionary[Dataset, Callable[[], Dataset]] = WeakKeyDictionary()
+_UNTYPED_LOADERS: WeakKeyDictionary[Dataset, Callable[[], Dataset]] = WeakKeyDictionary()
 """For each table that `load` has returned, a function that loads it again with the encoding of earlier releases.
 
 A modified copy of the dataset has no entry, because loading it again would lose the modification.
@@ -122,7 +124,7 @@ def load(
     load_with = partial(_load, name_or_path, test, narrow=narrow, find_ids=find_ids)
     dataset = load_with(config)
     if has_column_types(dataset) and test is None and not _name_typed_options(config):
-        UNTYPED_LOADERS[dataset] = partial(load_with, replace(config, behavior=translate_rules(UNTYPED_RULES)))
+        _UNTYPED_LOADERS[dataset] = partial(load_with, replace(config, behavior=translate_rules(UNTYPED_RULES)))
     return dataset
 
 
@@ -130,6 +132,11 @@ def _load(name: str, test: str | None, config: DataConfig, *, narrow: bool, find
     with report_out_of_memory(name):
         parts = read(name, config, test)
         return assemble(name, parts if narrow else widen_integers(parts), config, find_ids=find_ids)
+
+
+def reload_untyped(data: T) -> T | Dataset:
+    """Load a table that `load` returned again, with the encoding of earlier releases. Return other data unchanged."""
+    return _UNTYPED_LOADERS[data]() if isinstance(data, Dataset) and data in _UNTYPED_LOADERS else data
 
 
 def has_column_types(dataset: Dataset) -> bool:

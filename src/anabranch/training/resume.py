@@ -60,6 +60,8 @@ def find_newer_defaults(config: Config, rules: Rules) -> dict[str, Any]:
     Return the names of these options with their earlier defaults.
     """
     new, old = get_model_defaults(config), get_model_defaults(config.with_options(rules=rules))
+    if config.data.scale == "robust" and not old.run.behavior.typed_columns:  # It has replaced "standard" as a default.
+        new, old = new.with_options(scale="robust"), old.with_options(scale="standard")
     return {
         name: old[name] for name in OPTION_DECLARATIONS if name != "rules" and old[name] != new[name] == config[name]
     }

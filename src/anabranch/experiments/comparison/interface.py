@@ -27,14 +27,15 @@ from typeguard import TypeCheckError, check_type
 
 from anabranch.api.inputs import FitInputs
 from anabranch.api.options import build_fit_config
-from anabranch.data import Source
+from anabranch.data import CURRENT_RULES, Source
+from anabranch.data.program.frames import features_of, is_frame
 from anabranch.data.program.loader import batch_size_of
 from anabranch.errors import AnabranchError, DataError, Interrupted, UsageError, unknown_name, using_python_option_names
 from anabranch.experiments.comparison.objects import ModelSource, RunObjects
 from anabranch.experiments.comparison.options import STRATEGIES, WORKERS, CompareArguments, default_config
 from anabranch.experiments.comparison.result import Comparison, make_comparison
 from anabranch.experiments.comparison.runner import run_comparison, time_comparison
-from anabranch.experiments.comparison.setup import TERMS, Setup, make_setup
+from anabranch.experiments.comparison.setup import TERMS, Setup, make_setup, read_terms
 from anabranch.experiments.comparison.terms import PER_RUN_OPTIONS, Strategies
 from anabranch.experiments.comparison.winner import find_fit_arguments
 from anabranch.experiments.output import write_html_report
@@ -44,6 +45,7 @@ from anabranch.training.config.arguments import parse
 from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.fields import to_stored_options
 from anabranch.utils.files import make_folder, replacing
+from anabranch.utils.formatting import quote_csv_field, split_names
 from anabranch.utils.notices import Notice
 from anabranch.utils.option_names import to_standard_name, to_stored_name
 from anabranch.utils.output import print_plain
@@ -78,6 +80,23 @@ def staged_data_options(data: Any, folder: Path, marker: Path) -> Iterator[dict[
                 path.unlink(missing_ok=True)
                 if created:
                     folder.rmdir()
+
+
+def _with_declared_categories(settings: dict[str, Any], data: Any, folder: Path) -> dict[str, Any]:
+    """Add a DataFrame's `category` columns of numbers to the option `categorical`, because a CSV file has no dtypes."""
+    frame, stored = features_of(data), read_terms(folder)
+    if not is_frame(frame) or (stored or settings).get("rules", CURRENT_RULES) != CURRENT_RULES:
+        return settings
+    given = {option: split_names(settings.get(option, "")) for option in ("numeric", "ignore", "target", "labels")}
+    names = [
+        str(name)
+        for name, dtype in frame.dtypes.items()
+        if isinstance(dtype, pd.CategoricalDtype)
+        and dtype.categories.dtype.kind in "iuf"
+        and not any(str(name) in columns for columns in given.values())
+    ]
+    listed = dict.fromkeys([*split_names(settings.get("categorical", "")), *names])
+    return settings | {"categorical": ",".join(map(quote_csv_field, listed))} if names else settings
 
 
 def _to_storable(data: Any) -> tuple[pd.DataFrame | dict[str, Any], dict[str, str]]:
@@ -241,6 +260,7 @@ def compare(
                 command = _make_object_arguments(objects.inputs, entries, settings)
             else:
                 store = folder or Path(stack.enter_context(tempfile.TemporaryDirectory()))
+                settings = _with_declared_categories(settings, data, store)
                 command = _make_arguments(
                     stack.enter_context(staged_data_options(data, store, store / TERMS)) | settings
                 )
@@ -306,6 +326,7 @@ def _make_object_arguments(
 ) -> CompareArguments:
     """Return the options of a comparison whose runs use the Python objects `inputs`."""
     described = {name: value for name, value in inputs.to_options().items() if value is not None}
+    described.pop("test_data", None)  # The comparison identifies `test` by a checksum, like the other objects.
     # The runs take turns, so each may use all cores, as in `fit`.
     defaults: dict[str, Any] = {"threads": None, "batch_size": batch_size_of(inputs.data)}
     if inputs.scheduler is not None:
@@ -357,7 +378,8 @@ def _describe_type(hint: Any) -> str:
 
 def _make_arguments(settings: Mapping[str, Any]) -> CompareArguments:
     # These options determine the defaults of the others, so they are parsed first.
-    sources = [f"--{name}={settings[name]}" for name in ("preset", "config", "model", "target") if name in settings]
+    first = ("preset", "config", "model", "target", "rules")
+    sources = [f"--{name}={settings[name]}" for name in first if name in settings]
     start = parse(sources, "anabranch compare", "", CompareArguments, default_config())
     changed = start.with_options(**{name: value for name, value in settings.items() if name not in _COMPARE_OPTIONS})
     return replace(changed, **{name: value for name, value in settings.items() if name in _COMPARE_OPTIONS})

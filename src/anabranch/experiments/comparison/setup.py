@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from anabranch.api.inputs import FitInputs
-from anabranch.data import CURRENT_RULES, Dataset
+from anabranch.data import Dataset
 from anabranch.errors import UsageError
 from anabranch.experiments.comparison.objects import RunObjects
 from anabranch.experiments.comparison.options import (
@@ -217,7 +217,7 @@ def _make_terms(
 ) -> tuple[ComparisonSettings, Config]:
     """Build a comparison's `ComparisonSettings` and shared training `Config` from the user's options."""
     world, stored = options.parallel.world, read_terms(folder) if folder else None
-    inherited: dict[str, Any] = {"rules": CURRENT_RULES, "steps": "suited", "dtype": "auto"}
+    inherited: dict[str, Any] = {"rules": options.run.rules, "steps": "suited", "dtype": "auto"}
     if stored:
         arguments = stored["options"]
         inherited = stored | {
