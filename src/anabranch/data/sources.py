@@ -141,7 +141,7 @@ def reload_untyped(data: T) -> T | Dataset:
 
 def has_column_types(dataset: Dataset) -> bool:
     """Return whether `dataset` is a table that was preprocessed according to the types of its columns."""
-    return getattr(dataset.preparation, "table", None) is not None
+    return dataset.preparation is not None and dataset.preparation.table is not None
 
 
 def load_unscaled(
@@ -184,7 +184,7 @@ def load_unscaled(
     config = build_config(locals())
     encoding = known.encoding if known else () if columns else None
     schema = replace(config.schema, columns=tuple(columns), label_column=label_column, encoding=encoding)
-    config = replace(config, schema=replace(schema, table=getattr(known, "table", None)), class_names=names)
+    config = replace(config, schema=replace(schema, table=known.table if known else None), class_names=names)
     with report_out_of_memory(name_or_path):
         return split_and_encode(name_or_path, read(name_or_path, config, test), config, known)
 

@@ -82,9 +82,9 @@ def with_validation(dataset: Dataset, config: Config) -> Dataset:
 
 
 def log_dataset(dataset: Dataset) -> None:
-    """Log the description of the loaded dataset, wrapped to the width of a terminal."""
+    """Log the description of the loaded dataset and the types of a table's columns, wrapped for a terminal."""
     if dataset.preparation:
-        for line in wrap_lines(dataset.preparation.says, COLUMNS):
+        for line in (*wrap_lines(dataset.preparation.says, COLUMNS), *dataset.preparation.describe_columns()):
             logger.info(line)
 
 

@@ -118,6 +118,8 @@ def dump_dataclass(instance: Any) -> dict[str, Any]:
 def _dump_value(value: Any) -> Any:
     if dataclasses.is_dataclass(value):
         return dump_dataclass(value)
+    if isinstance(value, str):
+        return str(value)  # A subclass that marks a default would not match a Literal type when it is loaded.
     return [_dump_value(item) for item in value] if isinstance(value, tuple) else value
 
 
