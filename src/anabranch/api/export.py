@@ -13,9 +13,9 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from anabranch.api.loading import TrainedRun
+from anabranch.api.loading import TrainedRun, get_raw_input_dtype
 from anabranch.data import DataRecord, Examples, Preparation
-from anabranch.data.encoding import Encoder
+from anabranch.data.encoding import Encoder, is_typed
 from anabranch.errors import AnabranchError, UsageError, flag
 from anabranch.models.convolutional import modules
 from anabranch.models.convolutional.modules import Codes, LocallyConnected, PartialConvolution, Subsampling
@@ -23,11 +23,14 @@ from anabranch.models.flat import build_uninitialized
 from anabranch.models.state import state_tensors
 from anabranch.training.build import build_unchecked_model
 from anabranch.training.model_checks import find_input_shape
+from anabranch.utils.formatting import format_name_list
 from anabranch.utils.global_state import exclusive
+from anabranch.utils.notices import notice
 
 ONNX_INSTALL_COMMAND = "pip install 'anabranch[onnx]'"
 METADATA_KEY = "data.json"  # the metadata key under which an exported file describes the preprocessing
 INPUT, BATCH = "x", "batch"  # names in the ONNX graph
+_MAX_ROUNDING_ERROR = 1e-4  # in scaled inputs, whose spread is about 1
 
 
 def get_exportable_network(trained: TrainedRun) -> nn.Module:
@@ -47,24 +50,45 @@ class WithPreprocessing(nn.Module):
     """A wrapper that adds the fitted preprocessing to `network`, so that it takes unscaled inputs.
 
     The inputs are in the format that `Encoder` takes. Regression outputs are converted back to the targets' units.
+    Tables are preprocessed in float64, as in `Predictor`, and then cast to `dtype`, that of the network's weights.
     """
 
-    def __init__(self, network: nn.Module, preparation: Preparation) -> None:
+    def __init__(self, network: nn.Module, preparation: Preparation, dtype: torch.dtype) -> None:
         super().__init__()
-        self.network, self._preparation = network, preparation
+        self.network, self._preparation, self._dtype = network, preparation, dtype
         self.encoder = Encoder(preparation.encoding) if preparation.encoding else nn.Identity()
 
     def forward(self, x: Tensor) -> Tensor:
         """Map unscaled inputs of shape [batch, columns] to outputs of shape [batch, outputs]."""
         scaling, targets = self._preparation.scaling, self._preparation.targets
+        output_dtype = x.dtype if x.is_floating_point() else self._dtype
+        if self._preparation.encoding or (self._preparation.kind == "table" and not scaling.ids):
+            x = self.encoder(x.double())
         if scaling.ids is None:
-            x = self.encoder(x) * scaling.scale.to(x.dtype) + scaling.shift.to(x.dtype)
+            x = x * scaling.scale.to(x.dtype) + scaling.shift.to(x.dtype)
+            if scaling.binary in ("threshold", "inverted"):  # "sampled" inputs are left as probabilities
+                x = x > 0.5 if scaling.binary == "threshold" else x <= 0.5
+            x = x.to(self._dtype)
         elif self._preparation.encoding:
-            x = self.encoder(x).to(x.dtype if scaling.ids == "float" else getattr(torch, scaling.ids))
-        if scaling.binary in ("threshold", "inverted"):  # "sampled" inputs are left as probabilities
-            x = (x > 0.5 if scaling.binary == "threshold" else x <= 0.5).to(x.dtype)
+            x = x.to(self._dtype if scaling.ids == "float" else getattr(torch, scaling.ids))
         outputs: Tensor = self.network(x)
-        return (outputs - targets.shift.to(outputs.dtype)) / targets.scale.to(outputs.dtype) if targets else outputs
+        return targets.inverse_transform(outputs).to(output_dtype) if targets else outputs
+
+
+def _warn_if_rounded(preparation: Preparation, dtype: torch.dtype) -> None:
+    """Warn about columns whose values are so large, relative to their spread, that `dtype` cannot tell them apart."""
+    scaling, encoding = preparation.scaling, preparation.encoding
+    if is_typed(encoding) or not scaling.shift.ndim:
+        return
+    names = [column.name for column in encoding for _ in range(column.width)] or preparation.columns
+    rounded = scaling.shift.abs() * torch.finfo(dtype).eps > _MAX_ROUNDING_ERROR
+    if indices := rounded.nonzero().flatten().tolist():
+        listed = dict.fromkeys(f"'{names[index]}'" if names else f"feature {index + 1}" for index in indices)
+        notice(
+            f"The ONNX model takes {str(dtype).removeprefix('torch.')}, whose precision is too low for the large "
+            f"values of {format_name_list(list(listed))}, so its results can differ from those of predict. Export "
+            f"with {flag('inputs')} scaled and scale the values in float64, or train a new run on a table."
+        )
 
 
 def export_onnx(trained: TrainedRun, network: nn.Module, preparation: Preparation | None = None) -> bytes:
@@ -83,10 +107,12 @@ def export_onnx(trained: TrainedRun, network: nn.Module, preparation: Preparatio
     _check_packages()
     # The trial batch has two examples, because the exporter treats a batch size of 1 as a constant.
     if preparation and preparation.encoding:
-        example = torch.zeros(2, len(preparation.encoding), dtype=dtype)
+        example = torch.zeros(2, len(preparation.encoding), dtype=get_raw_input_dtype(preparation, trained.config))
     elif example is None:
         example = torch.zeros(2, trained.inputs or 0, dtype=dtype)
-    network = WithPreprocessing(network, preparation).to(dtype).eval() if preparation else network
+    if preparation:
+        _warn_if_rounded(preparation, dtype)
+        network = WithPreprocessing(network.to(dtype), preparation, dtype).eval()
     try:
         with _suppress_exporter_warnings():
             program = torch.onnx.export(

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.data import DataRecord, DataSplits, Preparation, Scale, Scaling, compute_fingerprint, fit, load_unscaled
+from anabranch.data.encoding import is_typed
 from anabranch.data.legacy.arrays import fit_legacy_scaling
 from anabranch.data.ranges import compute_ranges
 from anabranch.data.scaling import affine
@@ -158,6 +159,7 @@ def load_run_data(config: Config, data_note: DataRecord | None = None) -> DataSp
         classes=options.classes,
         validation_fraction=options.validation_fraction,
         known=data_note.preparation if data_note else None,
+        dtype=config.training.feature_dtype,
     )
 
 
@@ -190,6 +192,14 @@ def load_preprocessing(config: Config, data_note: DataRecord | None, run_data: D
     if scaling.span is None:
         scaling = Scaling(scaling.scale, scaling.shift, compute_ranges(run_data.train).span, scaling.says)
     return Preparation(scaling, run_data.class_names, columns=run_data.columns, label_column=run_data.label_column)
+
+
+def get_raw_input_dtype(preparation: Preparation, config: Config) -> torch.dtype:
+    """Return the dtype in which an exported model takes unscaled values.
+
+    Tables with column types need float64, because float32 rounds a timestamp to two minutes.
+    """
+    return torch.float64 if is_typed(preparation.encoding) else config.training.numerics.weight_dtype
 
 
 def get_output_class_names(data_note: DataRecord | None, fallback_names: Sequence[str], outputs: int) -> Sequence[str]:

@@ -1,39 +1,42 @@
 """Prediction on new, unscaled data with a trained model and its fitted preprocessing."""
 
-import csv
-import io
 import os
-from collections.abc import Iterable, Iterator, Sequence
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import cache
 from pathlib import Path
-from typing import Any, Self, TextIO
+from typing import Any, Literal, Self
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
-from anabranch.api.loading import TrainedRun, get_input_image_shape, load_preprocessing, load_trained_run
+from anabranch.api.loading import (
+    TrainedRun,
+    get_input_image_shape,
+    get_raw_input_dtype,
+    load_preprocessing,
+    load_trained_run,
+)
+from anabranch.api.rows import iter_prediction_chunks
 from anabranch.data import Examples, Preparation
 from anabranch.data.dataset import warn_if_reshaped
-from anabranch.data.encoding import Column, encode_examples
+from anabranch.data.encoding import Column, encode_examples, index_categories
 from anabranch.data.examples import check_finite
 from anabranch.data.formats.content import Content, Schema
-from anabranch.data.sources import iter_prediction_chunks
-from anabranch.data.tensors import Array, Origin, example_shape_of, feature_tensor
-from anabranch.errors import UsageError, using_python_option_names
+from anabranch.data.tensors import Array, example_shape_of, feature_tensor
+from anabranch.errors import UsageError, unknown_name, using_python_option_names
 from anabranch.models import DBN
-from anabranch.models.modes import eval_mode, evaluating
+from anabranch.models.modes import eval_mode
 from anabranch.objectives import Outputs
 from anabranch.objectives.evaluation.measures import evaluation_batches
 from anabranch.objectives.model_loss import logits_of
 from anabranch.training.config.schema import Config
 from anabranch.training.model_checks import find_input_shape
 from anabranch.training.plans import evaluation_batch_size
-from anabranch.types import Batch
 from anabranch.utils.deprecation import with_deprecated_names
-from anabranch.utils.formatting import quote_csv_field
-from anabranch.utils.notices import notice
+from anabranch.utils.notices import notice, skip_repeated_notices
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
 _SCALE_MISMATCH_FACTOR = (
@@ -125,9 +128,16 @@ class Predictor:
     @property
     def classes(self) -> Array:
         """The class labels of the training data, in the order of the columns of `predict_proba`."""
-        return _parse_class_names(
-            self.class_names(self.config.model.description.outputs or len(self.preparation.class_names))
-        )
+        return self.class_labels(self.config.model.description.outputs or len(self.preparation.class_names))
+
+    def class_labels(self, outputs: int) -> Array:
+        """Return the label of each of the model's `outputs`, as it was written in the training data.
+
+        Plain integers and booleans are returned as such, and the labels of a data frame in their dtype.
+        """
+        target = self.preparation.table and self.preparation.table.target
+        exact = self.config.run.behavior.typed_columns
+        return _restore_labels(self.class_names(outputs), target.dtype if target else "", exact=exact)
 
     def class_names(self, outputs: int) -> list[str]:
         """Return a class name for each of the model's `outputs`. An output without a class is named by its index."""
@@ -150,10 +160,12 @@ class Predictor:
             # The argmax is taken per batch, because the probabilities of all rows may not fit in memory.
             with using_python_option_names(), default_modes(self._weight.device.type):
                 best = [
-                    (out.argmax(1), out.shape[1]) for part in self.read_chunks(rows) for out in self._iter_outputs(part)
+                    (out.argmax(1), out.shape[1])
+                    for _, part in self._iter_examples(rows)
+                    for out in self._iter_outputs(part)
                 ]
             indices = torch.cat([index for index, _ in best]).numpy()
-            return np.asarray(_parse_class_names(self.class_names(best[0][1]))[indices])
+            return np.asarray(self.class_labels(best[0][1])[indices])
         outputs = self._compute_outputs(rows)
         return outputs[:, 0] if outputs.shape[1:] == (1,) else outputs
 
@@ -177,34 +189,75 @@ class Predictor:
         encoder = replace(self, model=hidden, classifies=False, preparation=replace(self.preparation, targets=None))
         return encoder._compute_outputs(rows)
 
-    def predict_chunks(self, rows: Any) -> Iterator[tuple[Content, Array]]:
+    def export_inputs(self, rows: Any, inputs: Literal["raw", "scaled"] = "raw") -> Array:
+        """Convert `rows` to the input array of a model that `anabranch export` wrote.
+
+        Args:
+            rows: Data in any format that `predict` accepts.
+            inputs: Inputs that the exported model takes. "raw" is for an ONNX model that includes the preprocessing.
+                It has one value per column: a number, the index of a category (-1 if it is unknown), or a date in
+                seconds since 1970, and NaN if the value is missing. "scaled" is for a state dict, and for an ONNX
+                model without preprocessing.
+
+        Example:
+            >>> import anabranch
+            >>> import pandas as pd
+            >>> table = pd.DataFrame({"size": [1.5, 4.0, 2.5] * 20, "color": ["red", "blue"] * 30})
+            >>> trained = anabranch.fit("mlp", (table, table["size"] > 2), epochs=1, progress=False)
+            >>> trained.predictor.export_inputs({"color": "red", "size": 2.0}).tolist()
+            [[2.0, 1.0]]
+        """
+        if inputs not in ("raw", "scaled"):
+            raise unknown_name("kind of inputs", inputs, ("raw", "scaled"))
+        encoding, dtype = self.preparation.encoding, get_raw_input_dtype(self.preparation, self.config)
+        with using_python_option_names(), default_modes(self._weight.device.type), skip_repeated_notices(set()):
+            if inputs == "scaled" or (self.preparation.scaling.ids and not encoding):
+                scaled = (examples for _, examples in self._iter_examples(rows))
+                parts = [batch.x for examples in scaled for batch in evaluation_batches(examples, self._weight.dtype)]
+            else:
+                parts = []
+                for content in self.read_chunks(rows):
+                    x = self._to_examples(content).features
+                    parts.append((index_categories(x, content.words or {}, encoding) if encoding else x).to(dtype))
+            return np.asarray(torch.cat(parts).numpy())
+
+    def predict_chunks(self, rows: Any, *, keep: Sequence[str] = ()) -> Iterator[tuple[Content, Array]]:
         """Yield each chunk of `rows` with the model's outputs for it, for data that is too large to process at once.
 
-        The outputs are class probabilities, regression values, or the top layer's activations of a DBN.
+        The outputs are class probabilities, regression values, or the top layer's activations of a DBN. The cells of
+        the table columns that `keep` names are in each chunk's `kept`.
         """
-        for content in self.read_chunks(rows):
-            yield content, torch.cat(list(self._iter_outputs(content))).numpy()
+        for content, examples in self._iter_examples(rows, keep):
+            yield content, torch.cat(list(self._iter_outputs(examples))).numpy()
 
     parts = predict_chunks  # deprecated
 
-    def read_chunks(self, rows: Any, *, allow_missing: bool = False) -> Iterator[Content]:
+    def read_chunks(self, rows: Any, *, allow_missing: bool = False, keep: Sequence[str] = ()) -> Iterator[Content]:
         """Read `rows` and yield them in chunks, without preprocessing.
 
         Args:
             rows: Data in any format that `predict` accepts.
             allow_missing: Whether any column may have missing values, even if it had none in training.
+            keep: Table columns whose cells are also returned unparsed, in each chunk's `kept`.
         """
         _check_takes_rows(self.config)
         preparation, reading = self.preparation, self.config.load_arguments
         encoding = preparation.encoding or ((Column(""),) if allow_missing else ())
         schema = Schema(
-            preparation.columns, preparation.label_column, encoding, tuple(reading["ignore"]), width=self._width
+            preparation.columns,
+            preparation.label_column,
+            encoding,
+            tuple(reading["ignore"]),
+            width=self._width,
+            table=preparation.table,
+            keep=tuple(keep),
         )
-        reported = set[str]()
-        for content in iter_prediction_chunks(rows, reading["labels"], schema, reading["header"]):
-            for message in (note for note in content.notes if note not in reported):
-                reported.add(message)
-                notice(message)
+        outputs = self.model.sizes[-1] if isinstance(self.model, DBN) else len(preparation.class_names)
+        values_per_row, reported = max(self.inputs or 1, outputs), set[str]()
+        for content in iter_prediction_chunks(rows, reading["labels"], schema, reading["header"], values_per_row):
+            with skip_repeated_notices(reported):
+                for message in content.notes:
+                    notice(message)
             yield content
 
     def contents(self, rows: Any, *, gaps: bool = False) -> Iterator[Content]:  # deprecated
@@ -223,27 +276,12 @@ class Predictor:
             sample_binary: Whether to sample binary inputs for a model that was trained with `binarise="sampled"`.
                 Otherwise their probabilities are used.
         """
-        x = content.x[:, None] if self.shape == () and content.x.ndim == 1 else content.x
-        preparation, width, examples = self.preparation, self._width, Examples(feature_tensor(x, "the rows")[0])
-        if pictures := get_input_image_shape(self.model):
-            warn_if_reshaped(example_shape_of(content.x), pictures, "the new data")
-        if width not in (None, examples.width):
-            raise UsageError(
-                f"The data has {examples.width} features, but the model was trained on {width}. Pass the same features "
-                "as in training."
-            )
+        preparation, examples = self.preparation, self._to_examples(content)
         if preparation.encoding:
-            examples = encode_examples(examples, content.words or {}, preparation.encoding)
+            dtype = self.config.training.feature_dtype
+            examples = encode_examples(examples, content.words or {}, preparation.encoding, dtype)
         check_finite(examples.features, None, "the new data")
-        if span := preparation.scaling.span:
-            largest, training_max = float(examples.features.float().abs().max()), max(map(abs, span))
-            if largest > _SCALE_MISMATCH_FACTOR * training_max or (
-                preparation.kind != "table" and 0 < largest < training_max / _SCALE_MISMATCH_FACTOR
-            ):
-                notice(
-                    f"The new data has values up to {largest:.1g}, but the training data had values up to "
-                    f"{training_max:g}. Pass it in the same units as the training data."
-                )
+        _warn_if_other_units(examples, preparation)
         keep_binary = sample_binary or preparation.scaling.binary != "sampled"
         scaling = preparation.scaling if keep_binary else replace(preparation.scaling, binary=None)
         examples = scaling.apply(examples, self.config.training.feature_dtype)
@@ -258,8 +296,27 @@ class Predictor:
         """Encode and scale a chunk of rows. This is the deprecated name of `preprocess`."""
         return self.preprocess(content, sample_binary=drawn)
 
-    def _iter_outputs(self, content: Content) -> Iterator[Tensor]:
-        for batch in evaluation_batches(self.preprocess(content), self._weight.dtype):
+    def _to_examples(self, content: Content) -> Examples:
+        x = content.x[:, None] if self.shape == () and content.x.ndim == 1 else content.x
+        examples = Examples(feature_tensor(x, "the rows")[0])
+        if pictures := get_input_image_shape(self.model):
+            warn_if_reshaped(example_shape_of(content.x), pictures, "the new data")
+        if self._width not in (None, examples.width):
+            raise UsageError(
+                f"The data has {examples.width} features, but the model was trained on {self._width}. Pass the same "
+                "features as in training."
+            )
+        return examples
+
+    def _iter_examples(self, rows: Any, keep: Sequence[str] = ()) -> Iterator[tuple[Content, Examples]]:
+        reported = set[str]()
+        for content in self.read_chunks(rows, keep=keep):
+            with skip_repeated_notices(reported):
+                examples = self.preprocess(content)
+            yield content, examples
+
+    def _iter_outputs(self, examples: Examples) -> Iterator[Tensor]:
+        for batch in evaluation_batches(examples, self._weight.dtype):
             yield self._forward(batch.x)
 
     @torch.no_grad()
@@ -267,7 +324,7 @@ class Predictor:
         with eval_mode(self.model):
             outputs: Tensor = logits_of(self.model(x.to(self._weight.device))).cpu()
         if self.classifies:
-            return outputs.double().softmax(1) if self.config.model.outputs == "softmax" else outputs.double().sigmoid()
+            return compute_probabilities(outputs, self.config.model.outputs)
         return (
             self.preparation.targets.inverse_transform(outputs)
             if self.preparation.targets and not isinstance(self.model, DBN)
@@ -291,90 +348,44 @@ def _check_takes_rows(config: Config) -> None:
         )
 
 
-def _parse_class_names(names: list[str]) -> Array:
-    """Convert class names to an array of booleans or integers if possible, and otherwise to an array of strings."""
-    if set(names) <= {"False", "True"}:
-        return np.array([name == "True" for name in names])
-    return np.array(names).astype(np.int64 if all(name.removeprefix("-").isdecimal() for name in names) else np.str_)
+def _warn_if_other_units(examples: Examples, preparation: Preparation) -> None:
+    """Warn if the magnitude of unscaled `examples` is far from that of the training data.
+
+    A table with column types has no overall range, because its encoding checks each column.
+    """
+    if span := preparation.scaling.span:
+        largest, training_max = float(examples.features.float().abs().max()), max(map(abs, span))
+        if largest > _SCALE_MISMATCH_FACTOR * training_max or (
+            preparation.kind != "table" and 0 < largest < training_max / _SCALE_MISMATCH_FACTOR
+        ):
+            notice(
+                f"The new data has values up to {largest:.1g}, but the training data had values up to "
+                f"{training_max:g}. Pass it in the same units as the training data."
+            )
 
 
-BASE_COLUMNS = ("row", "class", "probability")
-MAX_PROBABILITY_COLUMNS = 1000  # with more classes, the per-class probability columns are omitted
+def compute_probabilities(logits: Tensor, outputs: Outputs) -> Tensor:
+    """Convert `logits` of shape [n, classes] to float64 probabilities, as the output layer `outputs` requires."""
+    return logits.double().softmax(1) if outputs == "softmax" else logits.double().sigmoid()
 
 
-def write_predictions(predictor: Predictor, data: str, file: TextIO) -> int:
-    """Write the predictions for the file or folder `data` to `file` as CSV, and return the number of rows."""
-    count, has_labels = 0, False
-    for content, outputs in predictor.predict_chunks(data):
-        assert content.origin is not None
-        has_labels = has_labels if count else content.y is not None
-        columns = {str(content.origin.kind): _make_text_column(content.origin.places)}
-        if has_labels:
-            columns["label"] = _make_text_column(np.full(len(outputs), "") if content.y is None else content.y)
-        if predictor.classifies:
-            names = predictor.class_names(outputs.shape[1])
-            columns["class"] = "%s", np.array(list(map(quote_csv_field, names)), object)[outputs.argmax(1)].tolist()
-            columns["probability"] = "%.6f", outputs.max(1).tolist()
-            for name, probs in zip(names, outputs.T, strict=True) if len(names) <= MAX_PROBABILITY_COLUMNS else ():
-                columns[f"probability of {name}" if name in columns else name] = "%.6f", probs.tolist()
-        else:
-            kind, field_format = ("unit", "%.9g") if isinstance(predictor.model, DBN) else ("prediction", "%.15g")
-            for number, values in enumerate(outputs.T, 1):
-                columns[f"{kind} {number}" if outputs.shape[1] > 1 else kind] = field_format, values.tolist()
-        if not count:
-            file.write(",".join(map(quote_csv_field, columns)) + "\n")
-        formats, fields = zip(*columns.values(), strict=True)
-        line = ",".join(formats) + "\n"  # several times faster than csv.writer, which inspects every field
-        file.write("".join([line % row for row in zip(*fields, strict=True)]))
-        count += len(outputs)
-    return count
-
-
-def _make_text_column(values: Array) -> tuple[str, list[Any]]:
-    return "%s", values.tolist() if values.dtype.kind in "biuf" else list(
-        map(cache(quote_csv_field), map(str, values.tolist()))
-    )
-
-
-@torch.no_grad()
-def format_predictions_csv(
-    network: nn.Module,
-    batches: Iterable[Batch],
-    names: Sequence[str],
-    outputs: Outputs,
-    origin: Origin | None = None,
-) -> str:
-    """Return a classifier's predictions as CSV text, with one line per example.
-
-    The first columns are the row index (from 0), the most likely class and its probability. The example's location and
-    true label follow if they are known. The last columns are the probabilities of all classes, unless there are more
-    than `MAX_PROBABILITY_COLUMNS`.
+def _restore_labels(names: list[str], declared: str, *, exact: bool) -> Array:
+    """Convert class names back to the labels of the training data: booleans, numbers or strings.
 
     Args:
-        network: Module that maps [batch, features] to logits [batch, classes].
-        batches: Examples, with or without labels.
         names: Class names.
-        outputs: Kind of output layer, which determines whether softmax or sigmoid converts the logits.
-        origin: Location of each example in its source file or folder.
+        declared: pandas dtype of the labels, or "" if their source had none, as in a text file.
+        exact: Whether names such as "007", which are not written like a plain integer, stay strings.
     """
-    text, row = io.StringIO(), 0
-    table = csv.writer(text, lineterminator="\n")
-    probability_names = names if len(names) <= MAX_PROBABILITY_COLUMNS else ()
-    locations = [] if origin is None else origin.places.tolist()
-    with evaluating(network):
-        for batch in batches:
-            if not row:
-                extra = [*([origin.kind] if origin else []), *(["label"] if batch.y is not None else [])]
-                header = [*BASE_COLUMNS, *extra]
-                table.writerow(
-                    [*header, *(f"probability of {name}" if name in header else name for name in probability_names)]
-                )
-            logits = network(batch.x).double()
-            probs = logits.softmax(1) if outputs == "softmax" else logits.sigmoid()
-            labels = [] if batch.y is None else batch.y.tolist()
-            for index, (best, row_probs) in enumerate(zip(probs.argmax(1).tolist(), probs.tolist(), strict=True)):
-                extra = [*locations[row : row + 1], *(names[label] for label in labels[index : index + 1])]
-                formatted = (f"{prob:.6f}" for prob in row_probs[: len(probability_names)])
-                table.writerow((row, names[best], f"{row_probs[best]:.6f}", *extra, *formatted))
-                row += 1
-    return text.getvalue()
+    texts, declared = np.array(names, np.str_), declared.lower()
+    if number := re.match(r"(u?int|float)\d+|double", declared):  # also nullable and pyarrow dtypes
+        with suppress(ValueError, OverflowError):
+            return texts.astype(number[0])
+    if declared and not declared.startswith("bool"):
+        return texts
+    if set(names) <= {"False", "True"}:
+        return np.asarray(texts == "True")
+    if all(name.removeprefix("-").isdecimal() and (not exact or str(int(name)) == name) for name in names):
+        with suppress(OverflowError):
+            return texts.astype(np.int64)
+    return texts

@@ -12,9 +12,11 @@ from torch import nn
 
 from anabranch.api.density import require_generative_model
 from anabranch.api.loading import TrainedRun, choose_scaling, get_output_class_names, load_preprocessing, load_run_data
-from anabranch.api.predictor import format_predictions_csv
+from anabranch.api.predictions import PROBABILITY_FORMAT, tabulate_batches
 from anabranch.data import DataRecord, DataSplits, Examples, Preparation, Scale, Scaling, fit, load_unscaled
+from anabranch.data.encoding import Encoding, is_typed, keep_indicators, without_scaling
 from anabranch.data.formats.catalogue import format_suffix
+from anabranch.data.legacy.rules import UNTYPED_RULES
 from anabranch.data.scaling import check_unscaled
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.objectives.base import weight_dtype
@@ -27,8 +29,8 @@ from anabranch.training.plans import evaluation_batch_size
 from anabranch.training.resume import is_data_missing
 from anabranch.types import Batch
 from anabranch.utils.cores import choose_thread_count, count_usable_cores
-from anabranch.utils.files import make_folder, write_text
 from anabranch.utils.status import logger
+from anabranch.utils.table_writer import write_table
 
 SplitName = Literal["train", "validation", "test"]
 
@@ -45,6 +47,7 @@ class Selection:
         class_names: Name of each class in the data.
         shape: (channels, height, width) of an image.
         scaling: Scaling that was applied to the examples.
+        encoding: Encoding of the table columns that was applied before the scaling.
     """
 
     name: str
@@ -54,6 +57,7 @@ class Selection:
     class_names: tuple[str, ...] = ()
     shape: tuple[int, ...] | None = None
     scaling: Scaling | None = None
+    encoding: Encoding = ()
 
 
 def load_run_split(
@@ -111,16 +115,20 @@ def load_other_split(
         preparation = load_preprocessing(config, data_note)
     except (UsageError, DataError) as error:
         reason = error.marked.rstrip(".")
+    if preparation and scale is not None:
+        preparation = replace(preparation, encoding=without_scaling(preparation.encoding))
     read = partial(
         load_unscaled,
         data,
         seed=config.training.seed,
+        rules=config.run.rules if preparation and preparation.table else UNTYPED_RULES,
         test_fraction=test_fraction,
         header=config.data.header if format_suffix(Path(data)) == format_suffix(Path(config.data.data)) else None,
         names=preparation.class_names if preparation and preparation.class_names else None,
         columns=preparation.columns if preparation else (),
         label_column=preparation.label_column if preparation else None,
         known=preparation,
+        dtype=config.training.feature_dtype if scale is None else torch.float64,
         problem="regression" if preparation and preparation.targets else "classification",
         ignore=() if preparation and preparation.columns else config.load_arguments["ignore"],
     )
@@ -136,7 +144,9 @@ def load_other_split(
             check_unscaled(preparation.scaling.ids, flag("scale", scale))
         scaling = preparation.scaling
     elif scale is not None:
-        scaling = fit(scale, division.train, division.kind)
+        scaling = keep_indicators(fit(scale, division.train, division.kind), division.encoding)
+    elif preparation is not None and is_typed(preparation.encoding):
+        scaling = preparation.scaling  # the encoding has scaled each column, and reported values out of range
     elif preparation is not None:
         _check_width(division, preparation.scaling, config)
         scaling = choose_scaling(division, preparation.scaling, config.data.scale)
@@ -214,6 +224,7 @@ def _select_and_scale(
         division.class_names,
         division.shape,
         scaling,
+        division.encoding,
     )
 
 
@@ -258,7 +269,7 @@ def estimate_likelihood(
 
 
 def write_predictions(trained: TrainedRun, selection: Selection, path: Path) -> None:
-    """Write the predicted class of each example to a CSV file."""
+    """Write the predicted class of each example to a CSV or Parquet file."""
     if trained.network is None:
         raise UsageError(
             f"--predictions requires a classifier, but the run in {trained.folder.path} has only RBMs. Remove "
@@ -272,11 +283,8 @@ def write_predictions(trained: TrainedRun, selection: Selection, path: Path) -> 
     outputs = count_outputs(trained.network, selection, trained.config)
     names = get_output_class_names(trained.folder.read_data_record(), selection.class_names, outputs)
     batches = iterate_batches(trained, selection)
-    text = format_predictions_csv(
-        trained.network, batches, names, trained.config.model.outputs, selection.examples.origin
-    )
-    make_folder(path.parent)
-    write_text(path, text)
+    chunks = tabulate_batches(trained.network, batches, names, trained.config.model.outputs, selection.examples.origin)
+    write_table(chunks, path, PROBABILITY_FORMAT)
     logger.info(f"Predictions written to {path}")
 
 

@@ -200,10 +200,10 @@ class Arguments:
     For --data, its test set, or all examples if it has none."""
     test_fraction: Annotated[float | None, tyro.conf.arg(metavar="FLOAT")] = None
     """Hold out this fraction of --data as training would, and evaluate only on that fraction."""
-    scale: Annotated[Scale | None, tyro.conf.arg(metavar="auto|none|minmax|standard")] = None
+    scale: Annotated[Scale | None, tyro.conf.arg(metavar="auto|none|minmax|standard|robust")] = None
     """Scale --data by its own statistics. Default: apply the scaling of the training data."""
-    predictions: Annotated[str | None, tyro.conf.arg(metavar="FILE.csv")] = None
-    """Write the predicted class of each example to this file. The data then needs no labels."""
+    predictions: Annotated[str | None, tyro.conf.arg(metavar="FILE")] = None
+    """Write the predicted class of each example to this CSV or Parquet file. The data then needs no labels."""
     mistakes: Annotated[int, tyro.conf.arg(metavar="N")] = 3
     """Number of worst predictions to show, up to 20, each with its file or its line and features."""
     likelihood: Annotated[Literal["auto", "yes", "no"], tyro.conf.arg(metavar="auto|yes|no")] = "auto"
@@ -304,7 +304,8 @@ def _evaluate(trained: TrainedRun, selection: Selection, options: Arguments) -> 
         annotate_mistakes(
             mistakes,
             selection.examples,
-            preparation and replace(preparation, scaling=selection.scaling or preparation.scaling),
+            preparation
+            and replace(preparation, scaling=selection.scaling or preparation.scaling, encoding=selection.encoding),
         )
         return format_mistakes(mistakes[: max(0, options.mistakes)], names)
 

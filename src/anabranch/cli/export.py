@@ -4,6 +4,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from textwrap import wrap
 from typing import Annotated, Literal
 
 import tyro
@@ -16,13 +17,14 @@ from anabranch.api.export import (
     get_exportable_network,
 )
 from anabranch.api.language import export_pretrained, generate_language_loading_code
-from anabranch.api.loading import TrainedRun, load_preprocessing, load_trained_run
+from anabranch.api.loading import TrainedRun, get_raw_input_dtype, load_preprocessing, load_trained_run
 from anabranch.cli.finished import check_single_process, reject_options, resolve_output_path
 from anabranch.data import Preparation, Scale
+from anabranch.data.encoding import is_typed
 from anabranch.errors import UsageError
 from anabranch.models.state import state_tensors
 from anabranch.utils.files import make_folder, write_bytes
-from anabranch.utils.formatting import format_name_list
+from anabranch.utils.formatting import COLUMNS, format_name_list
 from anabranch.utils.output import print_line
 from anabranch.utils.tensorfile import serialize_tensors
 
@@ -61,7 +63,7 @@ class Arguments:
     inputs: Annotated[Literal["raw", "scaled"] | None, tyro.conf.arg(metavar="raw|scaled")] = None
     """Inputs that an ONNX model takes. raw: original values, which the model encodes and scales itself.
     scaled: preprocessed values, as for a state dict.
-    Default: raw for runs with --target, categorical columns, missing values or regression, otherwise scaled."""
+    Default: raw for tables and regression, otherwise scaled."""
     out: Annotated[str | None, tyro.conf.arg(metavar="FILE")] = None
     """Output file, replaced if it exists. Default: exported.safetensors or exported.onnx in the run directory.
     For hf:NAME, a new directory. Default: RUN/exported."""
@@ -128,24 +130,43 @@ def _export_language_model(options: Arguments, trained: TrainedRun) -> None:
 def _describe_export(trained: TrainedRun, path: Path, file_format: Format, raw: Preparation | None) -> list[str]:
     inputs = f"x [batch, {(raw and len(raw.encoding)) or trained.inputs or 'inputs'}]"
     outputs = "logits [batch, classes]" if trained.network is not None else "top-layer activations [batch, units]"
-    data_note = trained.folder.read_data_record()
-    preparation = data_note.preparation if data_note else None
-    values = (
-        f"{preparation.scaling.says}; see scale and shift in data.json"
-        if preparation
-        else SCALES[trained.config.data.scale]
-    )
     if trained.output_name == "predictions":
-        outputs = "predictions [batch, outputs]" + ("" if raw else ", scaled like the targets in data.json")
-    if raw:
-        values = f"raw values{': ' if raw.columns else ''}{format_name_list(raw.columns)}"
-        values += "; NaN for missing values; categories as 0-based indices (see data.json)" if raw.encoding else ""
-    elif file_format == "onnx":
-        values += "; --inputs raw builds the scaling into the model"
-    elif preparation and preparation.encoding:
-        values += "; encode categorical and missing values first, as listed there"
+        outputs = "predictions [batch, outputs]"
+    details = _describe_raw_inputs(trained, raw) if raw else _describe_scaled_inputs(trained, file_format)
     return [
         f"{trained.config.model.model} as {file_format} in {path}",
         f"  from {inputs} to {outputs}",
-        f"  x: {values}",
+        *(line for text in details for line in wrap(text, COLUMNS, initial_indent="  ", subsequent_indent="    ")),
     ]
+
+
+def _describe_raw_inputs(trained: TrainedRun, raw: Preparation) -> list[str]:
+    values = f"x: raw values{': ' if raw.columns else ''}{format_name_list(raw.columns)}"
+    if not raw.encoding:
+        return [values]
+    parts = [values, str(get_raw_input_dtype(raw, trained.config)).removeprefix("torch."), "NaN for missing values"]
+    if any(column.categories for column in raw.encoding):
+        parts.append("categories as 0-based indices (see data.json), or -1 if unknown")
+    if any(column.is_date for column in raw.encoding):
+        parts.append("dates as seconds since 1970")
+    return ["; ".join(parts), "x from a table: anabranch.Predictor.load(RUN).export_inputs(rows)"]
+
+
+def _describe_scaled_inputs(trained: TrainedRun, file_format: Format) -> list[str]:
+    data_note = trained.folder.read_data_record()
+    if not (preparation := data_note and data_note.preparation):
+        values = SCALES[trained.config.data.scale]
+    elif is_typed(preparation.encoding):
+        values = "the table's columns, encoded and scaled as listed in data.json"
+    else:
+        values = f"{preparation.scaling.says}; see scale and shift in data.json"
+        values += "; encode categorical and missing values first, as listed there" * bool(preparation.encoding)
+    lines = [f"x: {values}" + "; --inputs raw builds the scaling into the model" * (file_format == "onnx")]
+    if preparation and preparation.encoding:
+        lines.append('x from a table: anabranch.Predictor.load(RUN).export_inputs(rows, "scaled")')
+    if preparation and preparation.targets and trained.output_name == "predictions":
+        lines.append(
+            "predictions: scaled like the targets in data.json; "
+            "anabranch.Predictor.load(RUN).preparation.targets.inverse_transform restores their units"
+        )
+    return lines

@@ -1,8 +1,6 @@
-"""`anabranch predict`: write the predictions of a trained model for new data as CSV."""
+"""`anabranch predict`: write the predictions of a trained model for new data as CSV or Parquet."""
 
-import sys
 from collections.abc import Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -11,14 +9,15 @@ from typing import Annotated
 import tyro
 
 from anabranch.api.loading import load_trained_run
-from anabranch.api.predictor import Predictor, write_predictions
+from anabranch.api.predictions import write_predictions
+from anabranch.api.predictor import Predictor
 from anabranch.cli.finished import check_not_overwriting, check_single_process, use_threads
-from anabranch.utils.files import make_folder, replacing
-from anabranch.utils.formatting import COLUMNS
+from anabranch.utils.formatting import COLUMNS, format_count, split_names
 from anabranch.utils.output import print_line
+from anabranch.utils.table_writer import check_table_path, is_parquet, is_stream
 
 DESCRIPTION = """\
-Predict classes or values for new data, and write them as CSV.
+Predict classes or values for new data, and write them as CSV or Parquet.
 
   Columns are matched by name and preprocessed as in training; other columns
   are ignored. Each output row has the input's line number (the header is line
@@ -28,6 +27,7 @@ Predict classes or values for new data, and write them as CSV.
 
 Examples:
   anabranch predict runs/houses new.csv --out prices.csv
+  anabranch predict runs/houses new.csv --keep id --out prices.parquet
   anabranch predict runs/pets images/
 """
 
@@ -42,8 +42,10 @@ class Arguments:
     """Run directory."""
     data: tyro.conf.Positional[Annotated[str, tyro.conf.arg(metavar="DATA")]]
     """Input data: a table, an array file, an image or a directory of images."""
-    out: Annotated[str | None, tyro.conf.arg(metavar="FILE.csv")] = None
-    """Output file, replaced if it exists, or - for standard output. Default: RUN/predictions.csv."""
+    out: Annotated[str | None, tyro.conf.arg(metavar="FILE")] = None
+    """Output file (.csv or .parquet), replaced if it exists, or - for standard output. Default: RUN/predictions.csv."""
+    keep: Annotated[str | None, tyro.conf.arg(metavar="COLUMNS")] = None
+    """Comma-separated columns of DATA, such as identifiers, to copy to the output unchanged."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -53,18 +55,14 @@ def main(arguments: Sequence[str]) -> int:
     trained = load_trained_run(Path(options.run))
     path = trained.folder.path / "predictions.csv" if options.out is None else Path(options.out)
     check_not_overwriting(trained, "--out", path, data=options.data)
+    check_table_path(path)
     use_threads(trained.config)
-    predictor = Predictor.from_trained(trained)
-    if options.out == "-" or (path.exists() and not path.is_file()):  # A pipe cannot be replaced or read back.
-        with nullcontext(sys.stdout) if options.out == "-" else path.open("w", encoding="utf-8") as stream:
-            write_predictions(predictor, options.data, stream)
+    count = write_predictions(Predictor.from_trained(trained), options.data, path, split_names(options.keep or ""))
+    if is_stream(path):
         return 0
-    make_folder(path.parent)
-    with replacing(path) as partial, partial.open("w", encoding="utf-8", errors="backslashreplace") as file:
-        count = write_predictions(predictor, options.data, file)
-    say = print_line
-    with path.open(encoding="utf-8") as file:
-        for line in islice(file, _PREVIEW_LINES):
-            say(f"  {line.rstrip()}" if len(line) < COLUMNS else f"  {line[: COLUMNS - 3]}…")
-    say(f"{count:,} prediction{'s' * (count > 1)} in {path}")
+    if not is_parquet(path):
+        with path.open(encoding="utf-8") as file:
+            for line in islice(file, _PREVIEW_LINES):
+                print_line(f"  {line.rstrip()}" if len(line) < COLUMNS else f"  {line[: COLUMNS - 3]}…")
+    print_line(f"{format_count(count, 'prediction')} in {path}")
     return 0

@@ -1,0 +1,123 @@
+"""The tables of predictions that `anabranch predict` and `anabranch evaluate --predictions` write."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+
+from anabranch.api.predictor import Predictor, compute_probabilities
+from anabranch.data.tensors import Array, Origin
+from anabranch.models import DBN
+from anabranch.models.modes import evaluating
+from anabranch.objectives import Outputs
+from anabranch.types import Batch
+from anabranch.utils.notices import notice, skip_repeated_notices
+from anabranch.utils.table_writer import Chunk, is_parquet, write_table
+
+MAX_PROBABILITY_COLUMNS = 1000  # with more classes, the per-class probability columns are omitted
+PROBABILITY_FORMAT = "%.6f"
+_OWN_COLUMNS = ("line", "file", "index", "label", "class", "probability", "prediction")
+
+
+def write_predictions(predictor: Predictor, data: str, path: Path, keep: Sequence[str] = ()) -> int:
+    """Write the predictions for the file or folder `data` to `path` as CSV or Parquet, and return the number of rows.
+
+    The columns of `data` that `keep` names are copied to the result as text.
+    """
+    float_format = "%.9g" if isinstance(predictor.model, DBN) else "%.15g"
+    chunks = _tabulate_predictions(predictor, data, keep, typed=is_parquet(path))
+    return write_table(chunks, path, PROBABILITY_FORMAT if predictor.classifies else float_format)
+
+
+def _tabulate_predictions(predictor: Predictor, data: str, keep: Sequence[str], *, typed: bool) -> Iterator[Chunk]:
+    """Yield the table of predictions in chunks. If `typed` is set, labels are numbers or booleans where they can be."""
+    has_labels, reported = None, set[str]()
+    for content, outputs in predictor.predict_chunks(data, keep=keep):
+        assert content.origin is not None
+        has_labels = content.y is not None if has_labels is None else has_labels
+        columns: dict[str, Any] = {content.origin.kind: content.origin.places}
+        for name, cells in content.kept.items():
+            columns[f"input {name}" if name in _OWN_COLUMNS else name] = cells
+        classes = predictor.class_labels(outputs.shape[1]) if predictor.classifies else None
+        if has_labels:
+            columns["label"] = (np.full(len(outputs), "") if content.y is None else content.y).astype(str)
+            if typed and not isinstance(predictor.model, DBN):
+                with skip_repeated_notices(reported):
+                    dtype = outputs.dtype if classes is None else classes.dtype
+                    columns["label"] = _convert_labels(columns["label"], dtype, predictor)
+        if classes is None:
+            kind = "unit" if isinstance(predictor.model, DBN) else "prediction"
+            for number, values in enumerate(outputs.T, 1):
+                name = f"{kind} {number}" if outputs.shape[1] > 1 else kind
+                if name in columns:
+                    columns[f"input {name}"] = columns.pop(name)
+                columns[name] = values
+        else:
+            names = predictor.class_names(outputs.shape[1])
+            columns["class"] = (classes if typed else np.array(names, object))[outputs.argmax(1)]
+            columns["probability"] = outputs.max(1)
+            _add_probabilities(columns, names, outputs)
+        yield columns
+
+
+def _convert_labels(texts: Array, dtype: np.dtype[Any], predictor: Predictor) -> Any:
+    """Convert the true labels to the kind of `dtype`, so that they can be compared with the predictions."""
+    import pandas as pd
+
+    from anabranch.data.formats.tables.numerals import is_missing, parse_number
+
+    if dtype.kind not in "biuf":
+        return np.where(texts == "", np.array(None), texts)
+    target = predictor.preparation.table and predictor.preparation.table.target
+    decimal, unit = (target.decimal, target.unit) if target else (".", "")
+
+    def convert(text: str) -> object:
+        if dtype.kind == "b":
+            return {"false": False, "true": True}.get(text.lower())
+        number = parse_number(text.replace(unit, "").strip(), decimal)
+        return number if dtype.kind == "f" or (number is not None and number % 1 == 0 and abs(number) < 2**63) else None
+
+    codes, distinct = pd.factorize(texts)
+    values = [convert(str(text)) for text in distinct]
+    if lost := [text for text, value in zip(distinct, values, strict=True) if value is None and not is_missing(text)]:
+        notice(f"Labels of another type than in training are written as missing values, such as '{lost[0]}'.")
+    return pd.Series(pd.array(values, {"b": "boolean", "f": "Float64"}.get(dtype.kind, "Int64"))[codes])
+
+
+def _add_probabilities(columns: dict[str, Any], names: Sequence[str], probs: Array) -> None:
+    if len(names) <= MAX_PROBABILITY_COLUMNS:
+        for name, values in zip(names, probs.T, strict=True):
+            columns[f"probability of {name}" if name in columns else name] = values
+
+
+def tabulate_batches(
+    network: nn.Module, batches: Iterable[Batch], names: Sequence[str], outputs: Outputs, origin: Origin | None = None
+) -> Iterator[Chunk]:
+    """Yield a classifier's predictions for preprocessed examples, as one chunk of a table per batch.
+
+    The first columns are the row index (from 0), the most likely class and its probability. The example's location and
+    true label follow if they are known. The last columns are the probabilities of all classes, unless there are more
+    than `MAX_PROBABILITY_COLUMNS`.
+
+    Args:
+        network: Module that maps [batch, features] to logits [batch, classes].
+        batches: Examples, with or without labels.
+        names: Class names.
+        outputs: Kind of output layer, which determines whether softmax or sigmoid converts the logits.
+        origin: Location of each example in its source file or folder.
+    """
+    classes, start = np.array(names, object), 0
+    for batch in batches:
+        with torch.no_grad(), evaluating(network):
+            probs = compute_probabilities(network(batch.x), outputs).numpy()
+        rows = np.arange(start, start := start + len(probs))
+        columns: dict[str, Any] = {"row": rows, "class": classes[probs.argmax(1)], "probability": probs.max(1)}
+        if origin:
+            columns[origin.kind] = origin.places[rows]
+        if batch.y is not None:
+            columns["label"] = classes[batch.y.numpy()]
+        _add_probabilities(columns, names, probs)
+        yield columns
