@@ -168,6 +168,7 @@ def test_export_of_untyped_run_keeps_float32_handles_missing_categories_and_warn
     [
         (["00501", "10001"], ["00501", "10001"]),
         (["-3", "12"], [-3, 12]),
+        (["0.0", "1.0"], [0, 1]),
         (["False", "True"], [False, True]),
         (["12345678901234567890123", "12345678901234567890124"], None),
     ],

@@ -5,6 +5,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from decimal import Decimal
 from pathlib import Path
 from typing import Any, Literal, Self
 
@@ -133,11 +134,13 @@ class Predictor:
     def class_labels(self, outputs: int) -> Array:
         """Return the label of each of the model's `outputs`, as it was written in the training data.
 
-        Plain integers and booleans are returned as such, and the labels of a data frame in their dtype.
+        Numbers and booleans are returned as such, and the labels of a data frame in their dtype.
         """
         target = self.preparation.table and self.preparation.table.target
-        exact = self.config.run.behavior.typed_columns
-        return _restore_labels(self.class_names(outputs), target.dtype if target else "", exact=exact)
+        names, exact = self.class_names(outputs), self.config.run.behavior.typed_columns
+        if target and target.spellings:  # "1.0" and "+1" must still compare equal to the numbers that pandas reads
+            names = [str(int(Decimal(name.replace(",", ".")))) for name in names]
+        return _restore_labels(names, target.dtype if target else "", exact=exact)
 
     def class_names(self, outputs: int) -> list[str]:
         """Return a class name for each of the model's `outputs`. An output without a class is named by its index."""
