@@ -103,3 +103,11 @@ def test_dbn_pretraining_benchmark_reports_each_layer_and_the_total(tmp_path: Pa
         assert row["speed_up"] > 0
     assert all(row["speed_up"] == 1 for row in rows[: len(tasks)])
     check_speeds(content["finetuning"], rounds=5)
+
+
+def test_public_tables_benchmark_scores_all_candidates_and_reuses_saved_results(tmp_path: Path) -> None:
+    diabetes, wine = run("public_tables", tmp_path)["tables"]
+    for candidate in ("anabranch", "mlp", "boosting"):
+        assert 0.1 < diabetes[candidate] < 0.7
+        assert wine[candidate] > 0.85
+    assert run("public_tables", tmp_path)["tables"] == [diabetes, wine]  # A new run would take a different time.
