@@ -2,7 +2,7 @@
 
 import os
 import warnings
-from contextlib import suppress
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
@@ -13,8 +13,9 @@ from torch import Tensor
 
 from anabranch.api.loading import load_trained_run
 from anabranch.api.predictor import Predictor
+from anabranch.api.table_rows import build_frame, decode_visible, fill_missing, get_columns
 from anabranch.data import Examples
-from anabranch.data.encoding import Column, Encoder
+from anabranch.data.encoding import Encoder
 from anabranch.data.formats.content import Content
 from anabranch.data.program.frames import is_frame
 from anabranch.data.tensors import Array
@@ -30,10 +31,13 @@ from anabranch.objectives.evaluation.partition import (
     score_examples,
 )
 from anabranch.training.config.schema import Config
+from anabranch.utils.formatting import format_count
 from anabranch.utils.global_state import exclusive
-from anabranch.utils.notices import Notice
+from anabranch.utils.notices import Notice, notice
 from anabranch.utils.status import with_progress
 from anabranch.utils.torch_modes import with_default_modes
+
+_BINARY_REACH = 0.75  # Distance from 0.5 beyond which an input is clearly outside the range of a binary unit.
 
 
 def require_generative_model(model: object, config: Config) -> DBN:
@@ -62,10 +66,14 @@ class Density:
 
     @with_default_modes
     def __init__(self, predictor: Predictor) -> None:
-        self._predictor, self._dbn = predictor, require_generative_model(predictor.model, predictor.config)
-        self._rbm, self._known = self._dbn.layers[0], predictor.preparation
-        self._columns = self._known.encoding or tuple(map(Column, self._known.columns or [""] * self._rbm.visible))
+        self._dbn = require_generative_model(predictor.model, predictor.config)
+        self._rbm, self._known = self._dbn.layers[0], predictor.preparation.without_clipping()
+        self._predictor = replace(predictor, preparation=self._known)
+        self._columns = get_columns(self._known, self._rbm.visible)
         self._source = Encoder(self._columns).source  # the column index of each visible unit
+        self._indicators = torch.tensor(  # the units that mark a missing value in a table with column types
+            [c.is_typed and c.indicator and unit + 1 == c.width for c in self._columns for unit in range(c.width)]
+        )
 
     @classmethod
     @with_default_modes
@@ -108,9 +116,20 @@ class Density:
         """Return the free energy of each row under the first RBM, as one value per row.
 
         Less likely rows have a higher free energy, so it serves as an outlier score that needs no partition function.
+        Extreme values are not clipped. A new category for softmax units, or a change in a column that was constant
+        in training, gives infinity.
         """
         v = self._read_inputs(rows)
-        return self._rbm.free_energy(v).where(is_valid_one_hot(self._rbm.groups, v), torch.inf).numpy()
+        possible = is_valid_one_hot(self._rbm.groups, v) & self._keeps_constants(v)
+        beyond = ((v - 0.5).abs() > _BINARY_REACH)[:, ~self._rbm.continuous].any(1)
+        if self._rbm.units == "mixed":  # Its binary units stand for columns that hold only 0 and 1.
+            possible &= ~beyond
+        elif count := int(beyond.sum()):
+            notice(
+                f"Values are far outside the training range in {format_count(count, 'row')}. The free energy of "
+                "binary units does not rank such rows as outliers. Train with mixed or Gaussian units."
+            )
+        return self._rbm.free_energy(v).where(possible, torch.inf).numpy()
 
     @with_default_modes
     def impute(self, rows: Any, *, steps: int = 500, seed: int = 0) -> Any:
@@ -126,16 +145,16 @@ class Density:
         gibbs, chunks = Gibbs(self._rbm, seed), []
         with using_python_option_names():
             for content in self._predictor.read_chunks(rows, allow_missing=True):
-                values = content.x.astype(object)
+                missing = np.isnan(content.x.reshape(len(content.x), -1))
                 for index, categories in (content.words or {}).items():
-                    values[:, index] = np.array([category or np.nan for category in categories], object)[
-                        content.x[:, index].astype(int)
-                    ]
-                missing = values != values
+                    missing[:, index] = (np.array(categories) == "")[content.x[:, index].astype(int)]
                 v = self._preprocess(replace(content, x=np.nan_to_num(content.x)), quiet=True)
-                v[torch.from_numpy(missing)[:, self._source]] = torch.nan
-                chunks.append(np.where(missing, self._decode(impute_by_gibbs_sampling(gibbs, v, steps)), values))
-        return self._to_table(np.concatenate(chunks), rows.index if is_frame(rows) else None)
+                # The indicators stay off. Otherwise the estimates would lean toward the median that they stand for.
+                v[torch.from_numpy(missing)[:, self._source] & ~self._indicators] = torch.nan
+                estimates = decode_visible(impute_by_gibbs_sampling(gibbs, v, steps), self._known)
+                chunks.append(fill_missing(content, missing, estimates))
+        columns = [np.concatenate(parts) for parts in zip(*chunks, strict=True)]
+        return self._to_table(columns, rows.index if is_frame(rows) else None)
 
     @with_default_modes
     def probabilities(self, rows: Any, column: str) -> Any:
@@ -143,7 +162,7 @@ class Density:
 
         Args:
             rows: Examples. Their values in `column` are ignored.
-            column: Name of a categorical column, such as the label. The model must have `units="potts"`.
+            column: Name of a categorical column, such as the label. The model must have mixed or Potts units.
 
         Returns:
             A data frame with one row per example and one column per category.
@@ -159,10 +178,12 @@ class Density:
             raise unknown_name("categorical column with Potts units", column, indices or ["(there is none)"])
         categories, units = self._columns[indices[column]].categories, self._source == indices[column]
         v, energies = self._read_inputs(rows.assign(**{column: categories[0]}) if is_frame(rows) else rows), []
-        for state in torch.eye(len(categories), dtype=v.dtype):
+        for state in torch.eye(int(units.sum()), dtype=v.dtype):
             v[:, units] = state
             energies.append(self._rbm.free_energy(v))
         probs = torch.stack(energies, 1).double().neg().softmax(1).numpy()
+        if slots := list(self._columns[indices[column]].slots):  # Pooled categories share their unit equally.
+            probs = (probs / np.bincount(slots))[:, slots]
         return pd.DataFrame(probs, rows.index if is_frame(rows) else None, categories)
 
     @with_default_modes
@@ -179,9 +200,8 @@ class Density:
         """
         gibbs = Gibbs(self._dbn.layers[-1], seed)
         states = sample_tempered_states(gibbs, count, temperatures, with_progress(range(steps), steps, "sampling"))
-        for rbm in reversed(self._dbn.layers):
-            states = rbm.sample_visible(states, gibbs.generator)
-        return self._to_table(self._decode(states, allow_missing=True), None)
+        v = self._dbn.sample_down(states, len(self._dbn.layers), gibbs.generator)
+        return self._to_table(decode_visible(v, self._known, seed), None)
 
     def _read_inputs(self, rows: Any) -> Tensor:
         with using_python_option_names():
@@ -189,41 +209,21 @@ class Density:
 
     def _preprocess(self, content: Content, *, quiet: bool = False) -> Tensor:
         with exclusive(warnings.catch_warnings()):
-            if quiet:  # missing values are expected, so the notice about them is suppressed
-                warnings.filterwarnings("ignore", ".*such as ''", Notice)
+            if quiet:  # missing values are expected, so the notices about them are suppressed
+                warnings.filterwarnings("ignore", ".*(such as ''|missing values)", Notice)
             examples = self._predictor.preprocess(content, sample_binary=True)
         return examples.take(torch.arange(len(examples)), self._rbm.weight.dtype).x
 
-    def _decode(self, v: Tensor, *, allow_missing: bool = False) -> Array:
-        """Convert the RBM's visible values `v` back to the data's original column values.
+    def _keeps_constants(self, v: Tensor) -> Tensor:
+        """Return whether each row of `v` has the training value in all constant columns of a table."""
+        constants = tuple(column for column in self._columns if column.is_typed and column.is_constant)
+        if not constants or self._known.scaling.binary:
+            return torch.ones(len(v), dtype=torch.bool)
+        # The `fill` of a categorical column is 0, the index of its only category.
+        expected = Encoder(constants)(torch.tensor([[column.fill for column in constants]], dtype=torch.float64))
+        inputs = torch.tensor([column.is_constant for column in self._columns])[self._source]
+        return (v[:, inputs].isclose(expected.to(v.dtype)) | self._indicators[inputs]).all(1)
 
-        `v` has shape [n, visible]. The result is an object array of shape [n, columns].
-
-        With `allow_missing`, a value is NaN where the units encode a missing value.
-        """
-        values = self._known.scaling.inverse_transform(1 - v if self._known.scaling.binary == "inverted" else v)
-        decoded = np.empty((len(v), len(self._columns)), object)
-        for index, column in enumerate(self._columns):
-            column_values = values[:, self._source == index].numpy()
-            if column.categories:
-                allowed = np.where(
-                    [allow_missing or bool(category) for category in column.categories], column_values, -np.inf
-                )
-                decoded[:, index] = np.array([category or np.nan for category in column.categories], object)[
-                    allowed.argmax(1)
-                ]
-            else:
-                decoded[:, index] = np.where(
-                    allow_missing and column.indicator and column_values[:, -1] > 0.5, np.nan, column_values[:, 0]
-                )
-        return decoded
-
-    def _to_table(self, values: Array, index: Any) -> Any:
-        import pandas as pd
-
-        frame = pd.DataFrame(values, index)
-        for position, column in enumerate(self._columns):
-            with suppress(ValueError):  # a text column stays text, even if all values here look like numbers
-                pd.to_numeric(list(column.categories))
-                frame[position] = pd.to_numeric(frame[position])
-        return frame.set_axis(self._known.columns, axis=1) if self._known.columns else frame.to_numpy()
+    def _to_table(self, columns: Sequence[Array], index: Any) -> Any:
+        frame = build_frame(columns, self._known, index)
+        return frame if self._known.columns else frame.to_numpy()

@@ -1,4 +1,4 @@
-"""Sampling of images from a deep belief network: Gibbs sampling in one RBM, then one pass down to the input layer.
+"""Sampling from a deep belief network: Gibbs sampling in one RBM, then one pass down to the input layer.
 
 Hinton, Osindero & Teh 2006 give the top RBM one label unit per class, train it with the labels, and sample a class by
 clamping its unit while the chain runs. Here the RBMs were trained without labels, as in De Filippo De Grazia et al.
@@ -104,6 +104,7 @@ def sample(
     shift: Tensor | None = None,
     progress: ProgressWrapper = iter,
     temperatures: int = 1,
+    draw: bool = False,
 ) -> Tensor:
     """Generate `count` samples from `dbn` with independent Gibbs chains.
 
@@ -118,16 +119,20 @@ def sample(
         shift: Offsets [count, hidden] that clamped label units add to the hidden biases of each chain.
         progress: Wrapper around the range of steps that reports progress.
         temperatures: Number of temperatures for parallel tempering. With more than 1, `shift` is ignored.
+        draw: Whether to sample each layer on the way down, including the input layer, instead of using means.
     """
     rbm = dbn.layers[layer - 1]
     if temperatures > 1:
         gibbs = Gibbs(rbm, generator.initial_seed())
-        return dbn.propagate_down(sample_tempered_states(gibbs, count, temperatures, progress(range(steps))), layer)
-    v = rbm.random_visible(count, generator)
-    for step in progress(range(steps)):
-        h = rbm.sample_hidden(v, generator, shift)
-        v = rbm.sample_visible(h, generator) if step + 1 < steps else rbm.visible_mean(h)
-    return dbn.propagate_down(v, layer - 1)
+        h = sample_tempered_states(gibbs, count, temperatures, progress(range(steps)))
+        generator = gibbs.generator  # It has the same seed, and its numbers must not be used twice.
+    else:
+        v = rbm.random_visible(count, generator)
+        for step in progress(range(steps)):
+            h = rbm.sample_hidden(v, generator, shift)
+            if step + 1 < steps:
+                v = rbm.sample_visible(h, generator)
+    return dbn.sample_down(h, layer, generator) if draw else dbn.propagate_down(h, layer)
 
 
 def make_mosaic(tiles: Tensor, columns: int) -> Tensor:

@@ -1,4 +1,4 @@
-"""`anabranch sample`: generate images from a trained deep belief network, or text from a language model."""
+"""`anabranch sample`: generate images or table rows from a deep belief network, or text from a language model."""
 
 import math
 from collections.abc import Sequence
@@ -23,7 +23,10 @@ from anabranch.api.sampling import (
     write_samples,
 )
 from anabranch.api.selection import Selection, load_run_split
+from anabranch.api.table_rows import write_sampled_rows
 from anabranch.cli.finished import check_single_process, reject_options, resolve_output_path, use_threads
+from anabranch.data import Preparation
+from anabranch.data.encoding import is_typed
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.models import DBN
 from anabranch.seeding import generator
@@ -33,10 +36,11 @@ from anabranch.utils.formatting import format_count
 from anabranch.utils.output import print_line
 
 DESCRIPTION = """\
-Generate images from a deep belief network, or text from a language model.
+Generate images or table rows from a DBN, or text from a language model.
 
   A language model continues --prompt. A DBN runs block Gibbs sampling in the
-  top RBM from random states, then one pass down to the pixels.
+  top RBM from random states, then one pass down to the inputs. If it was
+  trained on a table, it writes a table with the same feature columns.
 
   Sampling uses the RBMs from before fine-tuning, because backpropagation does
   not preserve the generative model. These RBMs have seen no labels. --class
@@ -50,6 +54,7 @@ Examples:
   anabranch sample RUN --class 3     64 images of class 3
   anabranch sample RUN --class all   8 images per class, one row each
   anabranch sample RUN --layer 1     sample from the lowest RBM only
+  anabranch sample RUN --out a.csv   64 rows like those of the training table
   anabranch sample RUN --prompt It   text that begins with "It"
 """
 
@@ -66,14 +71,14 @@ class Arguments:
     layer: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
     """RBM layer to run the Gibbs chains in, where 1 is the lowest. Default: the top layer."""
     label: Annotated[str | None, tyro.conf.arg(name="class", metavar="NAME|all")] = None
-    """Generate images of the class with this name, or of every class (all)."""
+    """Generate samples of the class with this name, or of every class (all)."""
     data: Annotated[str | None, tyro.conf.arg(metavar="PATH")] = None
     """New path of the run's dataset, if it has moved."""
     count: Annotated[int | None, tyro.conf.arg(metavar="INT")] = None
-    """Number of images, per class with --class all. Default: 64, or 8 with --class all.
+    """Number of images or rows, per class with --class all. Default: 64, or 8 with --class all.
     For a language model, the number of texts. Default: 1."""
     steps: int = 1000
-    """Number of Gibbs steps per chain. With few steps, the images still show the random initial state."""
+    """Number of Gibbs steps per chain. With few steps, the samples still show the random initial state."""
     temperatures: int = 1
     """Number of temperatures for parallel tempering. Swaps with hotter chains help a chain move between modes."""
     prompt: Annotated[str | None, tyro.conf.arg(metavar="TEXT")] = None
@@ -85,8 +90,10 @@ class Arguments:
     seed: int = 0
     """Random seed. The same seed gives the same samples."""
     out: Annotated[str | None, tyro.conf.arg(metavar="FILE")] = None
-    """Image file to write. The pixel values are saved next to it as .safetensors. Existing files are replaced.
-    Default: samples.png in the run directory. Text is printed, and also written if you pass a .txt file."""
+    """File to write: .png for images, whose pixel values are saved next to it as .safetensors, or .csv or .parquet
+    for a table. Existing files are replaced.
+    Default: samples.png or samples.csv in the run directory.
+    Text is printed, and also written if you pass a .txt file."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -98,9 +105,11 @@ def main(arguments: Sequence[str]) -> int:
         _sample_text(options, trained)
         return 0
     dbn, layer = _check_options(options, trained)
-    out = resolve_output_path(options.out, trained, "samples.png", ".safetensors", data=options.data)
+    table = _find_table(options, trained)
+    files = ["samples.csv"] if table else ["samples.png", ".safetensors"]
+    out = resolve_output_path(options.out, trained, *files, data=options.data)
     use_threads(trained.config)
-    data = _load_training_set(options, trained)
+    data = None if table and options.label is None and options.data is None else _load_training_set(options, trained)
     clamping = None
     if options.label is not None and data is not None:
         classes = find_classes(data, options.label)
@@ -109,7 +118,7 @@ def main(arguments: Sequence[str]) -> int:
     count = len(clamping.labels) if clamping else options.count or COUNT
     name = layer_name(layer - 1, dbn.layers[layer - 1])
     print_line(f"{format_count(count, 'chain')} of {format_count(options.steps, 'Gibbs step')} in {name}")
-    images = sample(
+    samples = sample(
         dbn,
         layer,
         count,
@@ -118,12 +127,33 @@ def main(arguments: Sequence[str]) -> int:
         shift=clamping.shift if clamping else None,
         progress=make_progress_wrapper("Gibbs steps"),
         temperatures=options.temperatures,
+        draw=table is not None,
     )
-    shape = choose_image_shape(images.shape[1], (data.image_shape or data.shape) if data else None)
+    if table:
+        labels = [data.class_names[label] for label in clamping.labels.tolist()] if clamping and data else None
+        write_sampled_rows(out, samples, table, labels, options.seed)
+        _print_agreement(trained, samples, clamping, "rows")
+        print_line(f"{format_count(count, 'row')} in {out}")
+        return 0
+    shape = choose_image_shape(samples.shape[1], (data.image_shape or data.shape) if data else None)
     metadata = {"run": options.run, "steps": options.steps, "seed": options.seed, "layer": options.layer}
-    write_samples(out, trained, images, clamping, shape=shape, row_per_class=options.label == "all", metadata=metadata)
-    _print_summary(out, trained, images, clamping)
+    write_samples(out, trained, samples, clamping, shape=shape, row_per_class=options.label == "all", metadata=metadata)
+    _print_agreement(trained, samples, clamping, "images")
+    print_line(f"{format_count(count, 'image')} in {out}, pixel values in {out.with_suffix('.safetensors').name}")
     return 0
+
+
+def _find_table(options: Arguments, trained: TrainedRun) -> Preparation | None:
+    """Return the run's preprocessing if the samples are to be written as a table, and None for images.
+
+    A table without stored column types gives images, as in earlier releases, unless --out names another kind of file.
+    """
+    record = trained.folder.read_data_record()
+    preparation = record.preparation if record else None
+    if preparation is None or not (preparation.encoding or preparation.kind == "table"):
+        return None
+    is_table = is_typed(preparation.encoding) if options.out is None else Path(options.out).suffix != ".png"
+    return preparation if is_table else None
 
 
 def _sample_text(options: Arguments, trained: TrainedRun) -> None:
@@ -195,9 +225,8 @@ def _load_training_set(options: Arguments, trained: TrainedRun) -> Selection | N
         return None
 
 
-def _print_summary(out: Path, trained: TrainedRun, images: Tensor, clamping: Clamping | None) -> None:
+def _print_agreement(trained: TrainedRun, samples: Tensor, clamping: Clamping | None, noun: str) -> None:
     if clamping is not None and trained.network is not None:
         with torch.no_grad():
-            correct = int((trained.network(images).argmax(dim=1) == clamping.labels).sum())
-        print_line(f"the run's classifier assigns {correct} of {len(images)} images to the requested class")
-    print_line(f"{format_count(len(images), 'image')} in {out}, pixel values in {out.with_suffix('.safetensors').name}")
+            correct = int((trained.network(samples).argmax(dim=1) == clamping.labels).sum())
+        print_line(f"the run's classifier assigns {correct} of {len(samples)} {noun} to the requested class")

@@ -97,6 +97,12 @@ class DBN(nn.Module):
             h = rbm.visible_mean(h)
         return h
 
+    def sample_down(self, h: Tensor, layer: int, generator: torch.Generator) -> Tensor:
+        """Sample inputs of shape [batch, input] from the states `h` of hidden layer `layer`, one layer at a time."""
+        for rbm in reversed(self.layers[:layer]):
+            h = rbm.sample_visible(h, generator)
+        return h
+
     up_to = propagate_up  # deprecated
     down_from = propagate_down  # deprecated
 

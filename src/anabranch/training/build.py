@@ -28,6 +28,7 @@ from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import ModelOptions
 from anabranch.training.language import build_language_model, resolve_language_model
 from anabranch.training.model_checks import check_user_module, reshape_for_module
+from anabranch.training.units import get_unit_groups
 from anabranch.utils.imports import ImportOption, import_callable, wrap_user_exception
 from anabranch.utils.torch_modes import default_modes
 
@@ -200,28 +201,12 @@ def build_network(options: ModelOptions, seed: int, numerics: Numerics, encoding
         return DBN(
             sizes,
             units=options.units,
-            groups=_get_potts_groups(options, encoding),
+            groups=get_unit_groups(options, encoding),
             std=options.initial_std,
             generator=rng,
             dtype=dtype,
         )
     return mlp(sizes, activation=options.activation, init=options.mlp_start, generator=rng, dtype=dtype)
-
-
-def _get_potts_groups(options: ModelOptions, encoding: Encoding) -> list[int]:
-    """Return the number of categories of each categorical (Potts) input variable of an RBM.
-
-    The numbers come from `options.groups`, or else from the column encoding.
-    """
-    if options.groups is None:
-        return [size for column in encoding for size in column.groups] if options.units == "potts" else []
-    sizes = [int(text) if text.isdecimal() else 0 for text in options.groups.split(",")]
-    if options.units != "potts" or not all(sizes):
-        raise UsageError(
-            f"Cannot use {flag('groups', options.groups)} with {flag('units', options.units)}. The option requires "
-            f"{flag('units', 'potts')} and positive group sizes, as in {flag('groups', '3,2,5')}."
-        )
-    return sizes if sizes[1:] else sizes * (options.description.sizes[0] // sizes[0])
 
 
 def iter_model_layers(options: ModelOptions, seed: int, numerics: Numerics) -> Iterator[nn.Module]:

@@ -47,6 +47,7 @@ from anabranch.training.model_checks import check_single_example, limit_trial_ba
 from anabranch.training.plans import Phase
 from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
 from anabranch.training.supervise import Supervision
+from anabranch.training.units import resolve_units
 from anabranch.training.user_optimizer import prepare_user_optimizer, with_user_optimizer
 from anabranch.utils.cores import choose_thread_count, set_threads
 from anabranch.utils.formatting import COLUMNS, wrap_lines
@@ -89,8 +90,8 @@ def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObje
         run = replace(run, training=with_user_optimizer(run.training, meta_model, user_objects))
     if size := plans.evaluation_batch_size(config, dataset.examples):
         run = replace(run, dataset=dataset.with_max_batch(size))
-    if isinstance(meta_model, DBN) and (groups := meta_model.layers[0].groups):
-        _check_one_hot(groups, run.dataset)
+    if isinstance(meta_model, DBN) and (config.model.units == "potts" or config.model.groups):
+        _check_one_hot(meta_model.layers[0].groups, run.dataset)
     _warn_about_data(run, meta_model)
     if isinstance(run.training.plan, Supervision) and not run.model.is_built_in:
         _check_smallest_batch(run, meta_model)
@@ -111,7 +112,7 @@ def _fit_model_to_data(
     """
     description = config.model.description
     dataset = dataset.align_labels(description.outputs)
-    config = _choose_outputs(config, dataset)
+    config = resolve_units(_choose_outputs(config, dataset), dataset)
     config = config.with_options(model=str(resolve_model(description, dataset, config.run.behavior)))
     if not description.is_built_in:
         dataset = limit_trial_batch(dataset, config.training.batch_size)
@@ -129,9 +130,9 @@ def _apply_weights(config: Config, dataset: Dataset, meta_model: nn.Module, user
 
 def _choose_hyperparameters(config: Config, dataset: Dataset, meta_model: nn.Module) -> Config:
     """Choose the learning rates, momenta and batch sizes that the user did not set, and log the choice."""
-    gaussian = isinstance(meta_model, DBN) and meta_model.layers[0].gaussian
-    partitions = dataset.partitions
-    variance = (partitions.variance if partitions else mean_feature_variance(dataset.train)) if gaussian else None
+    partitions, variance = dataset.partitions, None
+    if isinstance(meta_model, DBN) and (meta_model.layers[0].gaussian or config.model.units == "mixed"):
+        variance = partitions.variance if partitions else mean_feature_variance(dataset.train)
     resolved = resolve_defaults(
         config,
         dataset.examples,

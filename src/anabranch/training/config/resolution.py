@@ -53,7 +53,7 @@ def resolve_defaults(
             persistent=config.training.persistent,
             variance=variance,
             served=config.layout.servers > 0,
-            learns_variance=config.model.units == "learnt-gaussian",
+            learns_variance=config.model.units in ("learnt-gaussian", "mixed"),
         )
     else:
         model = config.model.description
