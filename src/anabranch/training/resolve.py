@@ -27,6 +27,7 @@ from anabranch.data.sharding import SHUFFLED, order_for_partition
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN, mlp
 from anabranch.models.mlp import ACTIVATION_MODULES
+from anabranch.models.rbm import GAUSSIAN
 from anabranch.objectives import Precision, warm_up
 from anabranch.objectives.evaluation.partition import is_valid_one_hot
 from anabranch.objectives.feedforward import find_fused_activation
@@ -131,8 +132,10 @@ def _apply_weights(config: Config, dataset: Dataset, meta_model: nn.Module, user
 def _choose_hyperparameters(config: Config, dataset: Dataset, meta_model: nn.Module) -> Config:
     """Choose the learning rates, momenta and batch sizes that the user did not set, and log the choice."""
     partitions, variance = dataset.partitions, None
-    if isinstance(meta_model, DBN) and (meta_model.layers[0].gaussian or config.model.units == "mixed"):
+    if isinstance(meta_model, DBN) and ((rbm := meta_model.layers[0]).gaussian or GAUSSIAN in rbm.groups):
         variance = partitions.variance if partitions else mean_feature_variance(dataset.train)
+        if rbm.groups:  # One-hot inputs lower the mean variance, but the Gaussian units still limit the rate.
+            variance = max(variance, 1.0)
     resolved = resolve_defaults(
         config,
         dataset.examples,

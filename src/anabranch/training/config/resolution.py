@@ -48,12 +48,13 @@ def resolve_defaults(
         config = config.with_options(batch_size=min(limit, default_batch_size(examples, config.parallel.workers)))
     common_arguments = config.capabilities(), config.parallel.workers, examples
     if layerwise:
+        units = config.model.units
         heuristics: Heuristics = RBMHeuristics(
             *common_arguments,
             persistent=config.training.persistent,
             variance=variance,
             served=config.layout.servers > 0,
-            learns_variance=config.model.units in ("learnt-gaussian", "mixed"),
+            learns_variance=units == "learnt-gaussian" or (units == "mixed" and variance is not None),
         )
     else:
         model = config.model.description
