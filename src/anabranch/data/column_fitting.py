@@ -152,7 +152,7 @@ def _fit_number(name: str, stored: Array, options: FitOptions, steps: Sequence[f
     step = next((step for step in steps if not (present % step).any()), 0.0)
     number, fill = NumberScale(float(present.min()), float(present.max()), step=step), float(np.median(present))
     scale = options.scale
-    if number.is_binary and (scale in ("auto", "robust") or options.generative):
+    if number.is_binary and (scale not in ("minmax", "standard") or options.generative):
         scale, fill = "none", float(round(fill))
     if scale in ("auto", "robust"):
         number = _fit_tails(number, present)
@@ -188,8 +188,11 @@ def _fit_center_and_spread(number: NumberScale, values: Array, scale: Scale) -> 
     low, high = float(values.min()), float(values.max())
     if low == high or scale in ("auto", "minmax"):
         return replace(number, center=low, spread=(high - low) or 1.0)
-    unit = (values - low) / (high - low)  # Squares of the values themselves may overflow.
-    center, spread = low + float(unit.mean()) * (high - low), float(unit.std()) * (high - low)
+    from sklearn.preprocessing import StandardScaler  # The import takes a second.
+
+    # It gets values from 0 to 1, because it takes large timestamps for a constant, and squares may overflow.
+    scaler = StandardScaler().fit(((values - low) / (high - low))[:, None])
+    center, spread = low + float(scaler.mean_[0]) * (high - low), float(scaler.scale_[0]) * (high - low)
     if scale == "robust":  # Standardizing a column that is nearly always the same would make its other values huge.
         spread = max(spread, (high - center) / _MAX_INPUT, (center - low) / _MAX_INPUT)
     return replace(number, center=center, spread=spread)
