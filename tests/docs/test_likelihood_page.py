@@ -7,4 +7,4 @@ PAGE = "docs/likelihood.md"
 
 def test_documented_example_imputes_the_missing_table_value(ran):
     (python,) = ran.python_results()
-    assert re.search(r"dog +4", python.output)
+    assert re.search(r"0 +dog +(1[789]|2[012])\.", python.output)

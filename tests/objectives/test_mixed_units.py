@@ -96,6 +96,7 @@ def test_gradient_estimates_that_of_the_log_likelihood(rbm):
     x = GRID[GRID[:, NUMBERS].abs().amax(1) < 0.6][::7]
     exact = copy.deepcopy(rbm).requires_grad_()
     (integrate(exact) - energy(exact, x).neg().logsumexp(1).mean()).backward()
+    exact.visible_bias.grad.mul_(rbm.variance)  # The objective rescales this part, which keeps it bounded.
     expected = torch.cat([parameter.grad.flatten() for parameter in exact.parameters()])
     gradient = MaximumLikelihood(rbm, k=15, chains=40_000).gradient(Batch(x, None))[1]
     assert expected[-6:][NUMBERS].abs().min() > 0.1

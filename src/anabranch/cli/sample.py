@@ -146,13 +146,14 @@ def main(arguments: Sequence[str]) -> int:
 def _find_table(options: Arguments, trained: TrainedRun) -> Preparation | None:
     """Return the run's preprocessing if the samples are to be written as a table, and None for images.
 
-    A table without stored column types gives images, as in earlier releases, unless --out names another kind of file.
+    A table without stored column types gives images, as in earlier releases, unless --out names a table file.
     """
     record = trained.folder.read_data_record()
     preparation = record.preparation if record else None
     if preparation is None or not (preparation.encoding or preparation.kind == "table"):
         return None
-    is_table = is_typed(preparation.encoding) if options.out is None else Path(options.out).suffix != ".png"
+    suffix = Path(options.out or "").suffix
+    is_table = suffix != ".png" if is_typed(preparation.encoding) else suffix in (".csv", ".parquet")
     return preparation if is_table else None
 
 
