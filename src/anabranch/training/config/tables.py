@@ -134,5 +134,6 @@ def with_model_defaults(config: Config, model: str, target: str | None = None) -
     except UsageError:
         return config  # The error is reported when the model is built.
     if target and description.kind == "mlp":
-        return config.with_options(scale="standard", schedule="cosine")
+        scale = "robust" if config.run.behavior.typed_columns else "standard"
+        return config.with_options(scale=scale, schedule="cosine")
     return config.with_options(**description.training_defaults)
