@@ -91,8 +91,9 @@ def from_content(
         keep_features: Whether features keep their dtype and are scaled like arrays passed from Python.
         own_numbers: Whether integer labels are used as class indices; see `labels.encode_labels`.
     """
-    if content.table and content.weights is not None:
-        content = _drop_weightless_rows(content)
+    notes, content = content.notes, drop_weightless_rows(content)
+    for message in content.notes[len(notes) :]:
+        notice(message)
     regressed = not config.regression and is_regression(content.y, config.problem, data_name)
     if config.regression or regressed:
         parts = _with_targets(content, data_name, as_matrix=regressed)
@@ -124,13 +125,17 @@ def from_content(
     )
 
 
-def _drop_weightless_rows(content: Content) -> Content:
-    """Return a table without its rows of weight 0, so that they affect no statistic, class, split or score."""
-    assert content.weights is not None
+def drop_weightless_rows(content: Content) -> Content:
+    """Return a table without its rows of weight 0, so that they affect no statistic, class, split or score.
+
+    A note that says so is appended to its notes. Data without column types are returned unchanged.
+    """
+    if content.table is None or content.weights is None:
+        return content
     rows = weight_tensor(content.weights, len(content.x)).nonzero().view(-1)
     if len(rows) == len(content.x):
         return content
-    notice(message := f"Ignoring {format_count(len(content.x) - len(rows), 'row')} with a sample weight of 0.")
+    message = f"Ignoring {format_count(len(content.x) - len(rows), 'row')} with a sample weight of 0."
     kept = rows.numpy()
     return replace(
         content,
