@@ -68,11 +68,15 @@ def _table_readers(behavior: Behavior) -> dict[str, TableReader]:
     }
 
 
+def _svmlight_reader(behavior: Behavior) -> TableReader:
+    return _lazy_reader("formats.tables.svmlight", "read_svmlight", behavior=behavior)
+
+
 def _readers(behavior: Behavior) -> dict[str, Reader]:
     """Return all built-in readers, by file extension."""
     return {
         **_table_readers(behavior),
-        **dict.fromkeys((".svmlight", ".libsvm", ".svm"), _lazy_reader("formats.tables.svmlight", "read_svmlight")),
+        **dict.fromkeys(_SVMLIGHT_SUFFIXES, _svmlight_reader(behavior)),
         ".npz": partial(read_npz, behavior=behavior),
         ".npy": partial(read_npy, behavior=behavior),
         ".mat": partial(read_mat, behavior=behavior),
@@ -82,6 +86,7 @@ def _readers(behavior: Behavior) -> dict[str, Reader]:
     }
 
 
+_SVMLIGHT_SUFFIXES = (".svmlight", ".libsvm", ".svm")
 TEXT_SUFFIXES = (".csv", ".tsv", ".tab", ".txt", ".dat", ".data")
 TABLE_SUFFIXES = tuple(_table_readers(CURRENT))  # Extensions of the table formats that can have column names.
 FORMATS: dict[str, Reader] = _readers(CURRENT)
@@ -120,6 +125,8 @@ def read_content(
         raise UsageError(f"Cannot read {path}. Check its permissions.")
     if schema is not None and format_suffix(path) in TABLE_SUFFIXES:
         return _table_readers(behavior)[format_suffix(path)](path, labels, schema)
+    if schema is not None and format_suffix(path) in _SVMLIGHT_SUFFIXES:
+        return _svmlight_reader(behavior)(path, labels, schema)
     readers = FORMATS if behavior == CURRENT else FORMATS | _readers(behavior)  # Users may have added to FORMATS.
     reader = readers.get(format_suffix(path)) or _sniff_binary_reader(path)
     if reader is not None:
@@ -128,7 +135,9 @@ def read_content(
         raise UsageError(UNSUPPORTED_FORMATS[format_suffix(path)].format(path=path, name=str(path)))
     from anabranch.data.formats.tables.delimited import read_unknown_text  # imports pandas
 
-    if (content := read_unknown_text(path, labels, behavior=behavior)) is not None:
+    if schema is not None and not schema.is_typed(typed_columns=behavior.typed_columns):
+        schema = Schema()  # Such files had to be numeric before columns had types.
+    if (content := read_unknown_text(path, labels, schema, behavior=behavior)) is not None:
         return content
     raise UsageError(
         f"Cannot determine the file type of {path}. Use one of {', '.join(FORMATS)}, or a folder of images. "

@@ -35,7 +35,7 @@ class Content:
         table: Types of the columns, if the data are a table that was read with `Behavior.typed_columns`. Dates are
             in `x` as seconds since 1970.
         rows: Index in the source table of each row of `x`, or None if no row was dropped.
-        kept: Cells of the columns in `Schema.keep`, by name: text as written in a file, or the values of a DataFrame.
+        kept: Cells of the columns in `Schema.keep`, by name, as strings that are exactly as written.
     """
 
     x: Array
@@ -87,6 +87,15 @@ class Schema:
     numeric: tuple[str, ...] = ()
     keep: tuple[str, ...] = ()
     keep_constant: bool = False
+
+    def is_typed(self, *, typed_columns: bool) -> bool:
+        """Return whether the table's columns have types: stored ones, or new ones if `typed_columns` is set."""
+        return self.table is not None or (typed_columns and self.encoding is None)
+
+
+def default_schema(*, typed_columns: bool) -> Schema:
+    """Return the schema for a reader that is given none. Without `typed_columns`, it accepts only numeric features."""
+    return Schema(encoding=None if typed_columns else ())
 
 
 class Reader(Protocol):

@@ -6,8 +6,11 @@ from typing import Any
 
 import numpy as np
 
+from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Schema
+from anabranch.data.labels import weight_tensor
 from anabranch.data.lazy.samples import array_of
+from anabranch.data.tensors import Array, Origin
 from anabranch.errors import UsageError
 from anabranch.utils.notices import notice
 
@@ -25,15 +28,21 @@ def features_of(data: object) -> Any:
 def is_table(data: object, schema: Schema) -> bool:
     """Return whether `data` holds a DataFrame that must be parsed like a CSV file instead of used as an array.
 
-    This holds for a single DataFrame, and for a pair whose features are a DataFrame with non-numeric, missing, ignored
-    or weight columns.
+    This holds for a single DataFrame, and for a pair whose features are a DataFrame with non-numeric or missing values,
+    with columns that `schema` names, or with missing targets.
     """
     x = features_of(data)
     if x is data or not is_frame(x):
         return is_frame(data)
     kinds = {kind.kind if isinstance(kind, np.dtype) else "O" for kind in x.dtypes}
     plain = kinds <= set("iuf") or kinds == {"b"}
-    return bool(schema.ignored or schema.weights or not plain or x.isna().any(axis=None))
+    named = schema.ignored or schema.weights or schema.categorical or schema.numeric
+    return bool(named or not plain or x.isna().any(axis=None) or _has_missing_targets(data))
+
+
+def _has_missing_targets(pair: Any) -> bool:
+    pd, y = sys.modules["pandas"], pair[1]
+    return isinstance(y, pd.Series | np.ndarray | list) and np.ndim(y) == 1 and bool(pd.isna(y).any())
 
 
 def align_test_columns(test: Any, data: object) -> Any:
@@ -48,20 +57,25 @@ def align_test_columns(test: Any, data: object) -> Any:
     return (x[train_x.columns], test[1]) if same_columns else test
 
 
-def frame_content(frame: Any, labels: str | None, schema: Schema) -> Content:
+def frame_content(frame: Any, labels: str | None, schema: Schema, behavior: Behavior = CURRENT) -> Content:
     """Split the columns of a DataFrame into features, labels and sample weights.
 
-    See `roles.extract_content`.
+    See `extraction.extract_content`.
     """
-    from anabranch.data.formats.tables import roles, table
+    from anabranch.data.formats.tables import extraction, table
 
-    return roles.extract_content(table.table_from_frame(frame), labels, schema)
+    typed = schema.is_typed(typed_columns=behavior.typed_columns)
+    return extraction.extract_content(table.table_from_frame(frame, typed=typed), labels, schema, behavior)
 
 
-def table_content(data: Any, test: Any, labels: str | None, schema: Schema) -> Content:
+def table_content(
+    data: Any, test: Any, labels: str | None, schema: Schema, behavior: Behavior = CURRENT, weights: object = None
+) -> Content:
     """Convert the training DataFrame and the optional test DataFrame to feature and label arrays.
 
-    Each may also be a pair (DataFrame, targets). Any notices for the user are emitted.
+    Each may also be a pair (DataFrame, targets). `weights` are sample weights for the training rows, which are
+    returned in `Content.weights` if the columns have types. They have none if `test` is given, because both frames
+    are then read as one; see `sources.add_test_frame`. Any notices for the user are emitted.
     """
     paired, frames = not is_frame(data), [features_of(part) for part in (data, test) if part is not None]
     if test is not None and (is_frame(test) == paired or not is_frame(frames[1]) or set(frames[0]) != set(frames[1])):
@@ -71,9 +85,43 @@ def table_content(data: Any, test: Any, labels: str | None, schema: Schema) -> C
         )
     if paired and labels is not None:
         raise UsageError(f"labels='{labels}' cannot be combined with a pair (features, targets). Remove one of them.")
-    content = frame_content(sys.modules["pandas"].concat(frames), "none" if paired else labels, schema)
+    if test is None and schema.is_typed(typed_columns=behavior.typed_columns):
+        given = None if weights is None else weight_tensor(weights, len(frames[0])).numpy()
+        content = _typed_content(data, labels, schema, given)
+    else:
+        content = _untyped_content(data, test, "none" if paired else labels, schema, behavior)
     for message in content.notes:
         notice(message)
+    return content
+
+
+def _typed_content(data: Any, labels: str | None, schema: Schema, weights: Array | None) -> Content:
+    """Read a DataFrame or a pair (DataFrame, targets), without the rows whose target is missing."""
+    from anabranch.data.formats.tables import table, typed
+
+    pd, frame = sys.modules["pandas"], features_of(data)
+    y = None if frame is data else data[1]
+    if y is not None and not isinstance(y, pd.Series):
+        y = array_of(y)
+        y = pd.Series(y) if y.ndim == 1 else y
+    target = None
+    if isinstance(y, pd.Series):
+        target = typed.Target(table.table_from_frame(y.to_frame(), typed=True), 0)
+    elif y is not None:  # One-hot labels or several targets for each row.
+        target = y
+    rows = table.table_from_frame(frame, typed=True)
+    content = typed.extract_typed(rows, labels if frame is data else "none", schema, target, weights)
+    if frame is not data:
+        content = replace(content, label_column=str(getattr(data[1], "name", None) or ""))
+    return replace(content, origin=None if content.rows is None else Origin("index", content.rows))
+
+
+def _untyped_content(data: Any, test: Any, labels: str | None, schema: Schema, behavior: Behavior) -> Content:
+    """Read the training and test rows as one table, as `rules` versions 1 to 3 do."""
+    paired, frames = not is_frame(data), [features_of(part) for part in (data, test) if part is not None]
+    content = frame_content(
+        sys.modules["pandas"].concat(frames), labels, schema, replace(behavior, typed_columns=False)
+    )
     n = len(frames[0])
     if paired:
         y, y_test = (None if part is None or part[1] is None else array_of(part[1]) for part in (data, test))

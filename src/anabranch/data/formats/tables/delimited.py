@@ -6,7 +6,7 @@
 
 import re
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
@@ -19,16 +19,17 @@ import pandas as pd
 
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.encoding import CategoryNames
-from anabranch.data.formats.content import Content, Header, Reader, Schema, TableReader
-from anabranch.data.formats.tables import roles
-from anabranch.data.formats.tables.detection import detect
+from anabranch.data.formats.content import Content, Header, Schema, TableReader, default_schema
+from anabranch.data.formats.tables.detection import detect as detect_layout
+from anabranch.data.formats.tables.extraction import extract_content, extract_with_sidecar
+from anabranch.data.formats.tables.matching import find_text_columns
 from anabranch.data.formats.tables.numerals import is_number
-from anabranch.data.formats.tables.roles import extract_with_sidecar
 from anabranch.data.formats.tables.svmlight import read_svmlight
 from anabranch.data.formats.tables.table import Table, downcast_frame
 from anabranch.data.formats.tables.text import (
     BLOCK,
     FALLBACK_ENCODINGS,
+    WHITESPACE,
     TableLayout,
     detect_encoding,
     iter_records,
@@ -59,25 +60,31 @@ def read_table(
     labels: str | None = None,
     schema: Schema | None = None,
     /,
-    detect: Callable[[str], TableLayout] = detect,
+    detect: Callable[[str], TableLayout] = detect_layout,
     *,
     behavior: Behavior = CURRENT,
 ) -> Content:
     """Read features and labels from a text table, which may be compressed with gzip, bzip2, xz or zip.
 
     The separator, decimal mark, header and encoding are detected. Empty rows, titles, comments and footers are skipped.
-    See `roles.extract_content` for how the label and feature columns are selected.
+    See `extraction.extract_content` for how the label and feature columns are selected.
     """
+    schema = schema or default_schema(typed_columns=behavior.typed_columns)
+    if schema.table and detect is detect_layout:
+        detect = partial(_detect_with_schema, schema, None)
     with translate_read_errors(path):
         with open_decompressed(path) as file:
             declared = detect_encoding(file, path)
         for encoding in _candidate_encodings(declared):
             try:
                 parser = _TableParser(path, encoding, detect)
-                content = extract_with_sidecar(parser.parse_table(), labels, schema, _open_table, behavior)
+                table = parser.parse_table(schema)
+                rows = len(table)
+                content = extract_with_sidecar(table, labels, schema, _open_table, behavior)
             except UnicodeDecodeError:
                 continue
-            origin = Origin("line", parser.line_numbers(len(content.x)))
+            lines = parser.line_numbers(rows)
+            origin = Origin("line", lines if content.rows is None else lines[content.rows])
             content = replace(content, notes=(*parser.notes, *content.notes), origin=origin)
             return _check_label_encoding(content, path, encoding) if encoding in FALLBACK_ENCODINGS else content
     encoding_name = declared.removesuffix("-sig").upper()
@@ -96,7 +103,9 @@ def read_table_chunks(
     with translate_read_errors(path):
         parser = _TableParser(path, _encoding(path), partial(_detect_with_schema, schema, header))
         for table, lines in parser.iter_chunks(schema):
-            content = roles.extract_content(table, labels, schema)
+            content = extract_content(table, labels, schema, CURRENT)
+            schema = replace(schema, table=content.table)  # A decimal mark that one chunk proves holds for the rest.
+            lines = lines if content.rows is None else lines[content.rows]
             yield replace(content, notes=(*parser.notes, *content.notes), origin=Origin("line", lines))
 
 
@@ -105,9 +114,9 @@ def _detect_with_schema(schema: Schema, header: Header | None, text: str) -> Tab
 
     With only a few rows, `schema` is needed to recognize a header and to tell a row of missing values from a footer.
     """
-    with_names = detect(text, header or "yes")
+    with_names = detect_layout(text, header or "yes")
     names_match = schema.columns and None not in find_name_indices(schema.columns, with_names.names or ())
-    layout = with_names if names_match or header else detect(text)
+    layout = with_names if names_match or header else detect_layout(text)
     return replace(layout, first_column_categories=tuple(_categories(schema, layout).get(0, ())))
 
 
@@ -135,7 +144,7 @@ def _encoding(path: Path) -> str:
 
 def make_reader_with_header(header: Header, behavior: Behavior = CURRENT) -> TableReader:
     """Return a text table reader for which `header` specifies whether the table has a header row."""
-    return partial(read_table, detect=partial(detect, header=header), behavior=behavior)
+    return partial(read_table, detect=partial(detect_layout, header=header), behavior=behavior)
 
 
 def _candidate_encodings(declared: str) -> tuple[str, ...]:
@@ -145,7 +154,7 @@ def _candidate_encodings(declared: str) -> tuple[str, ...]:
 def _open_table(path: Path) -> Table:
     """Parse a text table, such as a separate label file, without selecting features or labels."""
     with translate_read_errors(path):
-        return _TableParser(path, _encoding(path), detect).parse_table()
+        return _TableParser(path, _encoding(path), detect_layout).parse_table()
 
 
 def _check_label_encoding(content: Content, path: Path, encoding: str) -> Content:
@@ -217,6 +226,7 @@ class _TableParser:
             raise DataError(f"{path} is a single line of {len(rows[0]):,} characters. Put each row on its own line.")
         self._layout = detect("".join(lines))
         self._skipped: list[str] = []
+        self._line_count, self._padded = 0, False
         self._mean_line_length = max(1, sum(map(len, rows)) // max(len(rows), 1))
 
     @property
@@ -256,45 +266,67 @@ class _TableParser:
             above -= lines
         yield from text
 
-    def parse_table(self) -> Table:
-        """Parse all rows of the file into a `Table`."""
+    def parse_table(self, schema: Schema | None = None) -> Table:
+        """Parse all rows of the file into a `Table`. `schema` tells which columns must not be parsed as numbers."""
         layout = self._layout
         self.locate_row(0)  # This raises if the rows are shorter than the header.
-        frames = list(self._parse_chunks({}))
+        texts = find_text_columns(layout, schema.table) if schema and schema.table else []
+        frames = list(self._parse_chunks(texts))
         kinds = [[_dtype_category(dtype) for dtype in frame.dtypes.sort_index()] for frame in frames]
         mixed = [index for index, column_kinds in enumerate(zip(*kinds, strict=True)) if len(set(column_kinds)) > 1]
         if mixed:  # A column has numbers in one chunk and text in another. Parse it as text to keep the spelling.
-            frames = list(self._parse_chunks({"dtype": dict.fromkeys(mixed, str)}))
-        return Table(self._path, frames, layout.names, self.locate_row, self._decimal, partial(self.locate_row, None))
+            frames = list(self._parse_chunks([*texts, *mixed]))
+        return Table(
+            self._path,
+            frames,
+            layout.names,
+            self.locate_row,
+            self._decimal,
+            partial(self.locate_row, None),
+            read_text=self._read_text,
+            padded=self._padded,
+        )
+
+    def _read_text(self, columns: Sequence[int]) -> Iterator[pd.DataFrame]:
+        return (frame[list(columns)] for frame in self._parse_chunks(columns))
 
     def iter_chunks(self, schema: Schema) -> Iterator[tuple[Table, Array]]:
         """Yield the file as one `Table` per chunk, each with the line numbers of its rows."""
         self.locate_row(0)
         starts, check_rows = list[int](), cache(partial(self.locate_row, None))
-        text_columns = [
-            index
-            for index, categories in _categories(schema, self._layout).items()
-            if not all(map(is_number, filter(None, categories)))
-        ]
         # Parse categorical columns as text, because the category "1.10" differs from "1.1".
-        for frame in self._parse_chunks({"dtype": dict.fromkeys(text_columns, str)} if text_columns else {}, starts):
+        if schema.table:
+            texts = find_text_columns(self._layout, schema.table)
+        else:
+            categories = _categories(schema, self._layout).items()
+            texts = [index for index, names in categories if not all(map(is_number, filter(None, names)))]
+        again: dict[tuple[int, ...], Iterator[pd.DataFrame]] = {}
+
+        def read_text(columns: Sequence[int], frame: pd.DataFrame) -> Iterator[pd.DataFrame]:
+            """Return the rows of `frame` from a second parser, which follows the first through the file."""
+            chunks = again.setdefault(tuple(columns), self._read_text(columns))
+            return islice((chunk for chunk in chunks if chunk.index.equals(frame.index)), 1)
+
+        for frame in self._parse_chunks(texts, starts):
             first, lines = int(frame.index[0]) if len(frame) else 0, np.array(starts[: len(frame)])
             del starts[: len(frame)]
 
             def locate(row: int, first: int = first) -> str:
                 return self.locate_row(first + row)
 
-            yield Table(self._path, [frame], self._layout.names, locate, self._decimal, check_rows), lines
+            table = Table(self._path, [frame], self._layout.names, locate, self._decimal, check_rows)
+            table.read_text = partial(read_text, frame=frame)
+            yield table, lines
 
     @property
     def _decimal(self) -> str | None:
         return "," if self._layout.decimal == "," else None
 
-    def _parse_chunks(self, options: dict[str, Any], starts: list[int] | None = None) -> Iterator[pd.DataFrame]:
+    def _parse_chunks(self, texts: Sequence[int], starts: list[int] | None = None) -> Iterator[pd.DataFrame]:
         layout = self._layout
         size = self._path.stat().st_size
         with open_decompressed(self._path) as file:
-            feed = _TextFeed(self._count_lines(self._data_blocks(file, starts)))
+            feed = _TextFeed(self._scan(self._data_blocks(file, starts)))
             try:
                 chunks = pd.read_csv(
                     feed,
@@ -308,7 +340,8 @@ class _TableParser:
                     na_filter=False,
                     low_memory=False,
                     chunksize=max(_MIN_CHUNK_ROWS, _PIECE // self._mean_line_length),
-                    **{**_EXACT_FLOAT_OPTIONS, **options},
+                    dtype=dict.fromkeys(texts, str) or None,
+                    **_EXACT_FLOAT_OPTIONS,
                 )
                 for chunk in with_progress(chunks, -(-size // _PIECE), f"reading {self._path.name}"):
                     chunk = chunk.copy()  # Copying consolidates the columns of each dtype, which speeds up access.
@@ -327,11 +360,14 @@ class _TableParser:
                 reason = str(error).strip().rstrip(".")
                 raise DataError(f"Cannot parse {self._path} as a table ({reason}). Save it again as CSV.") from error
 
-    def _count_lines(self, text: Iterator[str]) -> Iterator[str]:
-        self._line_count = 0
+    def _scan(self, text: Iterator[str]) -> Iterator[str]:
+        """Pass on the blocks of `text`, counting their lines and looking for padded integers."""
+        lines = 0
         for block in text:
-            self._line_count += block.count("\n") + (not block.endswith("\n"))
+            lines += block.count("\n") + (not block.endswith("\n"))
+            self._padded = self._padded or _has_padded_integer(block, self._layout)
             yield block
+        self._line_count = lines
 
     def line_numbers(self, rows: int) -> Array:
         """Return the 1-based line number in the file at which each data row starts.
@@ -374,6 +410,20 @@ class _TableParser:
         return "the last line"
 
 
+def _has_padded_integer(text: str, layout: TableLayout) -> bool:
+    """Return whether a cell of `text` is an integer with a leading zero or plus sign, such as 00501 or +1."""
+    codes = np.frombuffer(f"\n{text}".encode(), np.uint8)
+    is_digit = codes - np.uint8(ord("0")) < 10
+    in_number = (
+        is_digit | (codes == ord(layout.decimal)) | (codes == ord("-")) | (codes == ord("+")) | (codes == ord("e"))
+    )
+    # This test is many times faster than the regular expression, and rules out most numeric tables.
+    if not (((codes[1:-1] == ord("0")) | (codes[1:-1] == ord("+"))) & is_digit[2:] & ~in_number[:-2]).any():
+        return False
+    edge = r"\s" if layout.separator == WHITESPACE else rf"\n{re.escape(layout.separator)}"
+    return bool(re.search(rf"[{edge}] *{layout.quote}?[0+]\d+{layout.quote}? *[{edge}]", f"\n{text}\n"))
+
+
 def _dtype_category(dtype: Any) -> str:
     """Return "number" for an integer or float dtype, and the NumPy kind code for any other dtype.
 
@@ -409,15 +459,17 @@ _SVMLIGHT_LINE = re.compile(r"\s*[-+\d.,eE]+(?:\s+\d+:[-+\d.eE]+)+\s*(?:#.*)?")
 _SNIFFED_LINES = 20
 
 
-def read_unknown_text(path: Path, labels: str | None = None, /, *, behavior: Behavior = CURRENT) -> Content | None:
+def read_unknown_text(
+    path: Path, labels: str | None = None, schema: Schema | None = None, /, *, behavior: Behavior = CURRENT
+) -> Content | None:
     """Read a file with an unknown extension as an SVMlight or delimited text table. Return None if it is neither."""
     if (reader := _sniff_reader(path, behavior)) is None:
         return None
     is_ucr = labels is None and path.name.upper().endswith(("_TRAIN", "_TEST"))  # UCR rows start with the class.
-    return reader(path, "first" if is_ucr else labels)
+    return reader(path, "first" if is_ucr else labels, schema)
 
 
-def _sniff_reader(path: Path, behavior: Behavior) -> Reader | None:
+def _sniff_reader(path: Path, behavior: Behavior) -> TableReader | None:
     try:
         with open_decompressed(path) as file:
             first = next(iter_text_blocks(file, detect_encoding(file, path), path), "")
@@ -425,8 +477,8 @@ def _sniff_reader(path: Path, behavior: Behavior) -> Reader | None:
         return None
     lines = list(islice((line for line in split_lines(first) if line.strip()), _SNIFFED_LINES))
     if lines and all(map(_SVMLIGHT_LINE.fullmatch, map(str.rstrip, lines))):
-        return read_svmlight
-    layout = detect("".join(lines))
+        return partial(read_svmlight, behavior=behavior)
+    layout = detect_layout("".join(lines))
     return (
         partial(read_table, behavior=behavior)
         if len(lines) > 2 and layout.width > 1 and layout.numeric_first_column

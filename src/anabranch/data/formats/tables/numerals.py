@@ -91,3 +91,22 @@ def infer_decimal_marks(texts: Iterable[str]) -> set[str]:
         if point != comma:
             marks.add("." if point else ",")
     return marks
+
+
+_CURRENCY = r"[A-Z]{0,2}\$|[€£¥₹₩₽₺₪₫฿₦₱¢]|USD|EUR|GBP|JPY|CHF|CNY|INR|CAD|AUD|Rs\.?|kr\.?|zł"
+_AMOUNT = re.compile(
+    rf"(\()?([-+\u2212]?)(?:({_CURRENCY})\s?)?([-+\u2212]?[\d.,](?:[\d.,{_SPACES}]*\d)?)"
+    rf"(?:\s?({_CURRENCY}|{_UNIT}))?(?(1)\))"
+)
+
+
+def split_unit(text: str) -> tuple[str, str]:
+    """Split an amount such as "12%", "-$5" or "($1,200)" into its number and unit. Other text has the unit ""."""
+    if not (match := _AMOUNT.fullmatch(text)) or bool(match[3]) == bool(match[5]):
+        return text, ""
+    return ("-" if match[1] else "") + match[2] + match[4], match[3] or match[5]  # Accountants write -5 as (5).
+
+
+def is_currency(unit: str) -> bool:
+    """Return whether `unit` is the sign or code of a currency."""
+    return bool(re.fullmatch(_CURRENCY, unit))

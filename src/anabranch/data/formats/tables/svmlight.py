@@ -7,7 +7,9 @@ from typing import Any
 
 import numpy as np
 
-from anabranch.data.formats.content import Content
+from anabranch.data.config import CURRENT, Behavior
+from anabranch.data.formats.content import Content, Schema, default_schema
+from anabranch.data.formats.table_schema import ColumnSchema, TableSchema
 from anabranch.data.formats.tables.text import open_decompressed, translate_read_errors
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
@@ -16,8 +18,14 @@ _NUMBER = rb"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?"
 _LINE = re.compile(rb"\s*(?:" + _NUMBER + rb"(?:\s+(?:qid:\d+|\d+:" + _NUMBER + rb"))*\s*)?(?:#.*)?", re.DOTALL)
 
 
-def read_svmlight(path: Path, labels: str | None = None, /) -> Content:
-    """Read an SVMlight file as dense features, with zeros for omitted entries, and one label per line."""
+def read_svmlight(
+    path: Path, labels: str | None = None, schema: Schema | None = None, /, *, behavior: Behavior = CURRENT
+) -> Content:
+    """Read an SVMlight file as dense features, with zeros for omitted entries, and one label per line.
+
+    The file does not state its width or its first index, so both are those of the training file if `schema` has them.
+    """
+    schema = schema or default_schema(typed_columns=behavior.typed_columns)
     if labels not in (None, "first", "none"):
         raise UsageError(
             f"Cannot select a label column in the SVMlight file {path}, because the label is always first in each "
@@ -28,15 +36,36 @@ def read_svmlight(path: Path, labels: str | None = None, /) -> Content:
     with translate_read_errors(path):
         try:
             with open_decompressed(path) as file:
-                sparse, y = load_svmlight_file(file)
+                sparse, y = load_svmlight_file(file, zero_based=True)
         except ValueError as error:
             raise DataError(_describe_parse_error(path, str(error))) from error
         if not sparse.shape[0]:
             raise DataError(f"Found no data rows in {path}. Provide a file with at least one row.")
+        first = 1 if sparse.nnz and sparse.indices.min() > 0 else 0
+        known = schema.table.features if schema.table else ()
+        if known and known[0].name in (_name(0), _name(1)):
+            first = int(known[0].name == _name(1))
+        stored, sparse = sparse.count_nonzero(), sparse[:, first:]
+        width = len(known) or max(schema.width or len(schema.encoding or ()), sparse.shape[1])
+        sparse.resize(sparse.shape[0], width)
+        notes = []
+        if sparse.count_nonzero() < stored:
+            notes.append(
+                f"Ignoring the features of {path} outside {first} to {first + width - 1}: not used in training."
+            )
+        table = schema.table
+        if table is None and schema.is_typed(typed_columns=behavior.typed_columns):
+            table = TableSchema(tuple(ColumnSchema(_name(first + index), index, "numeric") for index in range(width)))
         sparse.data = _downcast(sparse.data)
         rows, columns = sparse.shape
         _check_memory(path, rows, columns, sparse.dtype.itemsize)
-        return Content(sparse.toarray(), None if labels == "none" else _downcast(y, np.int64))
+        return Content(
+            sparse.toarray(), None if labels == "none" else _downcast(y, np.int64), notes=tuple(notes), table=table
+        )
+
+
+def _name(index: int) -> str:
+    return f"feature {index}"
 
 
 def _downcast(values: Array, *dtypes: Any) -> Array:
