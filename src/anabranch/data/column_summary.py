@@ -45,7 +45,7 @@ def describe_scaling(encoding: Encoding, scale: Scale) -> str:
 def tabulate_columns(table: TableSchema, encoding: Encoding) -> list[str]:
     """Return the lines of a short table that lists the columns of each type, with what is special about them."""
     encoded = {schema.position: column for schema, column in zip(table.features, encoding, strict=True)}
-    entries: dict[str, list[str]] = {kind: [] for kind in get_args(ColumnType)}
+    entries: dict[ColumnType, list[str]] = {kind: [] for kind in get_args(ColumnType)}
     for schema in table.columns:
         column = encoded.get(schema.position)
         details = ", ".join(filter(None, [schema.reason, *(_list_details(column) if column else ())]))

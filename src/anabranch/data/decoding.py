@@ -55,13 +55,13 @@ def _decode_categories(block: Array, column: Column, allow_missing: bool, rng: n
     chosen, sizes = block.argmax(1), np.bincount(slots)
     member = 0 if rng is None else rng.integers(sizes[chosen])
     indices = np.argsort(slots, kind="stable")[(sizes.cumsum() - sizes)[chosen] + member]
-    return np.array([name or np.nan for name in column.categories], object)[indices]
+    return np.take(np.array([name or np.nan for name in column.categories], object), indices)
 
 
 def _unscale(scaled: Array, number: NumberScale) -> Array:
     values = scaled * number.spread + number.center
     if number.knots:
-        inner = values.clip(*number.knots)
+        inner = values.clip(number.knots[0], number.knots[1])
         excess = (values - inner) / number.softness
         values = inner + np.sign(excess) * number.softness * np.expm1(np.abs(excess).clip(max=_MAX_EXPONENT))
     return np.asarray(values.clip(*number.limits))

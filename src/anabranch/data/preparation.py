@@ -76,7 +76,7 @@ class Preparation:
         values = self.scaling.inverse_transform(inputs)
         values[(values * self.scaling.scale).abs() < 1e-6] = 0  # Remove the rounding error around zero.
         encoding = self.encoding or tuple(map(Column, self.columns))
-        blocks = values.split([column.width for column in encoding])
+        blocks = values.split_with_sizes([column.width for column in encoding])
         return {column.name: _format_cell(block, column) for column, block in zip(encoding, blocks, strict=True)}
 
     cells = decode_row  # deprecated

@@ -60,8 +60,8 @@ def read_target_scaling(content: dict[str, Any]) -> Scaling:
     plain = Scaling.from_json(content)
     if "log" not in content:
         return plain
-    log = {name: torch.tensor(values, dtype=torch.float64) for name, values in content["log"].items()}
-    return LogScaling(plain.scale, plain.shift, plain.span, plain.says, **log)
+    offset, low, high = (torch.tensor(content["log"][name], dtype=torch.float64) for name in ("offset", "low", "high"))
+    return LogScaling(plain.scale, plain.shift, plain.span, plain.says, offset=offset, low=low, high=high)
 
 
 def fit_target_scaling(train: Examples, log_target: LogTarget) -> Scaling:

@@ -123,7 +123,7 @@ def _gather_sample(comm: Communicator, train: Examples) -> Examples:
         rows.append(torch.stack([*extremes, values.isnan().byte().argmax()]))
     if train.has_targets and train.labels is not None:
         rows += [train.labels.argmin(0).view(-1), train.labels.argmax(0).view(-1)]
-    sample = train.subset(torch.cat(rows).unique())
+    sample = train.subset(torch.unique(torch.cat(rows)))
     labels = None if sample.labels is None else all_gather_rows(comm, sample.labels)
     return Examples(all_gather_rows(comm, sample.features.double()), labels)
 
