@@ -18,6 +18,7 @@ from anabranch.data.tensors import Origin
 from anabranch.errors import DataError, UsageError, flag
 
 _CHUNK_VALUES = 1 << 22
+_ARROW_SUFFIXES = (".parquet", ".feather", ".arrow")
 
 
 def iter_prediction_chunks(
@@ -80,6 +81,10 @@ def _read_rows(name: str, labels: str | None, schema: Schema, header: Header | N
         from anabranch.data.formats.tables.delimited import read_table_chunks  # imports pandas
 
         yield from read_table_chunks(path, labels, schema, header)
+    elif format_suffix(path) in _ARROW_SUFFIXES and path.is_file():
+        from anabranch.data.formats.tables.parquet import read_parquet_chunks  # imports pandas
+
+        yield from read_parquet_chunks(path, labels, schema)
     elif is_image_file(path):
         from anabranch.data.formats.images.decode import read_images
 
