@@ -15,7 +15,7 @@ from anabranch.data.formats.tables.exclusion import find_identifiers, find_label
 from anabranch.data.formats.tables.inference import MAX_PADDED_COLUMNS, PADDED, Override, TypeInference
 from anabranch.data.formats.tables.numerals import is_missing
 from anabranch.data.formats.tables.table import Table
-from anabranch.data.labels import PLAUSIBLE_CLASSES, weight_tensor
+from anabranch.data.labels import PLAUSIBLE_CLASSES, find_name_indices, weight_tensor
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.utils.formatting import format_count
@@ -298,8 +298,11 @@ def _infer_columns(
 def _read_new_table(
     table: Table, labels: str | None, schema: Schema, known: TableSchema, target: Target | Array | None
 ) -> Content:
-    indices, label_index, notes = _match_columns(table, labels, schema, known)
     predicting = schema.width is not None
+    weights_index = None if predicting or not schema.weights else _find_weights_column(table, known)
+    if weights_index is not None:
+        schema = replace(schema, keep=(*schema.keep, str(schema.weights)))  # It is not reported as unused.
+    indices, label_index, notes = _match_columns(table, labels, schema, known)
     columns = dict(zip(indices, known.features, strict=True))
     if label_index is not None and known.target and not predicting:
         columns[label_index] = known.target
@@ -323,7 +326,19 @@ def _read_new_table(
             )
             column = column if column and column.type == "categorical" else inferred
         y, rows = _read_labeled_rows(table, target, column, notes)
-    return replace(_build_content(_take(table, rows), features, known, label_index, notes), y=y, rows=rows)
+    table = _take(table, rows)
+    weights = None if weights_index is None else _read_weights(table, weights_index)
+    return replace(_build_content(table, features, known, label_index, notes), y=y, rows=rows, weights=weights)
+
+
+def _find_weights_column(table: Table, known: TableSchema) -> int | None:
+    """Return the index of the training table's weight column in a new table, which need not have it."""
+    for column in (column for column in known.columns if column.reason == _WEIGHTS):
+        if column.name and table.names:
+            return find_name_indices([column.name], table.names)[0]
+        if table.width == len(known.columns) + bool(known.target and known.target.position >= 0):
+            return column.position
+    return None
 
 
 def _match_columns(
