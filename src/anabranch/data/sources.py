@@ -1,4 +1,4 @@
-"""Reading of named datasets, files and directories: all at once for training, and in chunks for prediction."""
+"""Reading of named datasets, files and directories, and of test sets that come separately."""
 
 import importlib.util
 import os
@@ -20,17 +20,15 @@ from anabranch.data.downloads import load_coursera_digits, mnist_folder
 from anabranch.data.formats.arrays.stored import NO_MEMORY
 from anabranch.data.formats.catalogue import FORMATS, TABLE_SUFFIXES, TEXT_SUFFIXES, format_suffix, read_content
 from anabranch.data.formats.content import Content, Header, Schema
-from anabranch.data.formats.images.files import is_image_file
 from anabranch.data.formats.images.idx import read_idx_folder
 from anabranch.data.labels import Problem, weight_tensor
-from anabranch.data.lazy.samples import array_of
 from anabranch.data.legacy.arrays import SUFFIXES, read_legacy_arrays
 from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES, Rules, translate_rules
-from anabranch.data.parts import from_arrays, from_content, widen_integers
+from anabranch.data.parts import drop_weightless_rows, from_arrays, from_content, widen_integers
 from anabranch.data.preparation import Preparation
-from anabranch.data.program.frames import features_of, frame_content, is_frame, table_content
+from anabranch.data.program.frames import features_of, is_frame, table_content
 from anabranch.data.scaling import Binary, Scale
-from anabranch.data.tensors import Array, Origin
+from anabranch.data.tensors import Array
 from anabranch.errors import DataError, UsageError, flag, unknown_name
 from anabranch.utils.formatting import shell_quote
 from anabranch.utils.notices import notice
@@ -281,8 +279,8 @@ def _read_path(path: Path, config: DataConfig, test: Path | None, weights: objec
     if behavior.fixed_array_names and suffix in SUFFIXES:
         return read_legacy_arrays(path, regression=config.regression)
     content = read_content(path, config.labels, config.schema, header=config.header, behavior=behavior)
-    if content.table is not None:
-        content = with_weights(content, weights)
+    if weights is not None and content.table is not None:
+        content = _with_weights(content, weights)
     if test is not None:
         content = _add_test_file(content, path, test, config)
     for message in content.notes:
@@ -314,10 +312,7 @@ def _add_test_file(train: Content, train_path: Path, path: Path, config: DataCon
         notes.append(f"Ignoring {flag('test_fraction', config.test_fraction)}, because {path} is the test set.")
     if path.samefile(train_path) and train.x_test is None:
         notes.append(f"{path} is both the training and the test set, so the test error will be too optimistic.")
-    if train.first_index is not None and test.first_index is not None:
-        test, remarks = _align_sparse(train, test, path)
-        notes += remarks
-    return _join(train, replace(test, notes=(*test.notes, *notes)), str(path))
+    return _join(train, drop_weightless_rows(replace(test, notes=(*test.notes, *notes))), str(path))
 
 
 def add_test_frame(train: Content, data: Any, test: Any, config: DataConfig) -> Content:
@@ -330,10 +325,13 @@ def add_test_frame(train: Content, data: Any, test: Any, config: DataConfig) -> 
             "The test data do not match the training data in type or columns. Pass both as DataFrames or both as "
             "pairs (DataFrame, targets), with the same columns."
         )
-    if train.table is None:
-        return table_content(data, test, config.labels, config.schema)
     schema, labels = _like_training(train, config)
-    return _join(train, table_content(test, None, labels if is_frame(test) else None, schema), "the test data")
+    content = drop_weightless_rows(
+        replace(table_content(test, None, labels if is_frame(test) else None, schema), notes=())
+    )
+    for message in content.notes:  # `table_content` has issued the others.
+        notice(message)
+    return _join(train, content, "the test data")
 
 
 def _like_training(train: Content, config: DataConfig) -> tuple[Schema, str | None]:
@@ -343,25 +341,11 @@ def _like_training(train: Content, config: DataConfig) -> tuple[Schema, str | No
         label_column=train.label_column,
         encoding=None,
         ignored=() if train.columns else config.schema.ignored,
-        weights=None if train.columns else config.schema.weights,
+        weights=config.schema.weights,
         table=train.table,
     )
     # The label column may have another position in the test set.
     return schema, train.label_column if train.label_column and config.labels else config.labels
-
-
-def _align_sparse(train: Content, test: Content, path: Path) -> tuple[Content, list[str]]:
-    """Give a sparse test set the columns of the training set, and return it with notes on any dropped values.
-
-    The width of a sparse file, and whether it counts from 0 or 1, follow only from the indices that occur in it.
-    """
-    columns = np.arange(test.x.shape[1]) + (test.first_index or 0) - (train.first_index or 0)
-    known = (columns >= 0) & (columns < train.x.shape[1])
-    x = np.zeros((len(test.x), train.x.shape[1]), np.result_type(train.x, test.x))
-    x[:, columns[known]] = test.x[:, known]
-    unseen = int(test.x[:, ~known].any(axis=0).sum())
-    note = f"Ignoring {unseen:,} of the features of {path}, because the training set does not have them."
-    return replace(test, x=x), [note] if unseen else []
 
 
 def _join(train: Content, test: Content, name: str) -> Content:
@@ -393,21 +377,13 @@ def _merge_categories(known: list[str], names: list[str], codes: Array) -> tuple
     return list(numbers), np.array([numbers[name] for name in names])[codes.astype(np.int64)]
 
 
-def with_weights(content: Content, weights: object, count: int | None = None) -> Content:
-    """Return `content` with the user's sample `weights`, which may include those of rows that the reader dropped.
-
-    `count` is the number of rows in the source, if it is known.
-    """
-    if weights is None:
-        return content
-    if content.rows is None:
-        return replace(content, weights=weight_tensor(weights, len(content.x)).numpy())
-    if count is None:
+def _with_weights(content: Content, weights: object) -> Content:
+    if content.rows is not None:
         raise UsageError(
             f"An array as {flag('sample_weight')} cannot be matched to a file from which rows were dropped. Put the "
             "weights in a column of the file, or pass a DataFrame."
         )
-    return replace(content, weights=weight_tensor(weights, count).numpy()[content.rows])
+    return replace(content, weights=weight_tensor(weights, len(content.x)).numpy())
 
 
 def resolve_data_path(name: str) -> Path:
@@ -470,72 +446,3 @@ SOURCES: dict[str, Callable[[], RawSplits]] = {
     "mnist": lambda: _convert_named(read_idx_folder(mnist_folder()), "mnist"),
     "coursera-digits": lambda: _convert_named(load_coursera_digits(), "coursera-digits"),
 }
-
-
-_CHUNK_VALUES = 1 << 22
-
-
-def iter_prediction_chunks(rows: Any, labels: str | None, schema: Schema, header: Header | None) -> Iterator[Content]:
-    """Yield the rows to predict in chunks, with each row's line number, file name or index.
-
-    If the source has a test set, its rows come last.
-
-    `rows` is a path, a dataset name or in-memory data. Text tables and memory-mapped arrays need not fit in memory.
-    """
-    contents = (
-        _read_rows(os.fspath(rows), labels, schema, header)
-        if isinstance(rows, str | os.PathLike)
-        else [_convert_rows(rows, schema)]
-    )
-    count = 0
-    for content in contents:
-        for x, y, origin in (
-            (content.x, content.y, content.origin),
-            (content.x_test, content.y_test, content.origin_test),
-        ):
-            if x is None or not x.size:
-                continue
-            origin, step = origin or Origin("index", count + np.arange(len(x))), max(1, _CHUNK_VALUES // x[0].size)
-            y = None if y is None or y.size != len(x) else y.reshape(-1)
-            for part in (slice(start, start + step) for start in range(0, len(x), step)):
-                chunk_origin = replace(origin, places=origin.places[part])
-                yield replace(content, x=x[part], y=None if y is None else y[part], origin=chunk_origin)
-            count += len(x)
-    if not count:
-        raise DataError("The input has no rows to predict. Pass at least one row.")
-
-
-def _read_rows(name: str, labels: str | None, schema: Schema, header: Header | None) -> Iterator[Content]:
-    if name in SOURCES:
-        parts = SOURCES[name]()
-        for part in filter(None, (parts.train, parts.test)):
-            yield Content(part.features.numpy(), None if part.labels is None else part.labels.numpy())
-    elif format_suffix(path := resolve_data_path(name)) in TEXT_SUFFIXES and path.is_file():
-        from anabranch.data.formats.tables.delimited import read_table_chunks  # imports pandas
-
-        yield from read_table_chunks(path, labels, schema, header)
-    elif is_image_file(path):
-        from anabranch.data.formats.images.decode import read_images
-
-        x, notes = read_images([path], path.parent)
-        yield Content(x, origin=Origin("file", np.array([name])), notes=tuple(notes))
-    else:
-        yield read_content(path, labels if format_suffix(path) in TABLE_SUFFIXES else None, schema)
-
-
-def _convert_rows(rows: Any, schema: Schema) -> Content:
-    records = isinstance(rows, list) and any(isinstance(row, Mapping) for row in rows[:1])
-    try:
-        if not is_frame(rows) and (schema.encoding or records or isinstance(rows, Mapping)):
-            import pandas as pd
-
-            single = isinstance(rows, Mapping) and not any(map(np.ndim, rows.values()))
-            rows = pd.DataFrame([rows] if single else rows)
-        elif not is_frame(rows) and (rows := array_of(rows)).ndim < 2 and schema.width != 1:
-            raise ValueError(f"Expected at least 2 dimensions, got shape {list(rows.shape)}")
-    except (TypeError, ValueError) as error:
-        raise UsageError(
-            f"Cannot convert the data for prediction to rows of features ({error}). Pass an array with one row per "
-            "example, a DataFrame or a path."
-        ) from error
-    return frame_content(rows, None, schema) if is_frame(rows) else Content(rows)

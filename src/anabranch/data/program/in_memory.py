@@ -28,7 +28,7 @@ from anabranch.data.program.frames import align_test_columns, features_of, is_fr
 from anabranch.data.program.items import as_torch_dataset
 from anabranch.data.program.loader import unwrap_loader
 from anabranch.data.scaling import Binary, Scale, Scaling, keep_ids
-from anabranch.data.sources import add_test_frame, build_config, find_table_option, read, with_weights
+from anabranch.data.sources import add_test_frame, build_config, find_table_option, read
 from anabranch.data.tensors import Array, looks_like_classes
 from anabranch.errors import UsageError, flag
 
@@ -213,11 +213,11 @@ def _build_dataset(
 
 def _convert_table(data: Source, test: Source | None, config: DataConfig, weights: object) -> RawSplits:
     if config.behavior.typed_columns:
-        content = with_weights(table_content(data, None, config.labels, config.schema), weights, len(features_of(data)))
+        content = table_content(data, None, config.labels, config.schema, weights=weights)
         content = content if test is None else add_test_frame(content, data, test, config)
     else:  # All earlier versions read DataFrames alike.
         config = replace(config, behavior=translate_rules(UNTYPED_RULES))
-        content = table_content(data, test, config.labels, config.schema)
+        content = table_content(data, test, config.labels, config.schema, config.behavior)
     return from_content(content, "the table", config, keep_features=False, own_numbers=config.own_module)
 
 
