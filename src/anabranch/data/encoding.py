@@ -179,10 +179,10 @@ class _Dates(nn.Module):
         for position, (index, date) in enumerate(zip(columns, dates, strict=True)):
             amplitude = 0.5 if date.unit_interval else 1.0
             # A cosine is a shifted sine here, because ONNX Runtime has long lacked a float64 cosine.
-            own = [(math.tau / period, phase) for period in date.periods for phase in (0, math.pi / 2)]
-            waves += [(*wave, amplitude, 1 - amplitude) for wave in own]
-            wave_column += [position] * len(own)
-            self.outputs += [(index, f"wave {k}") for k in range(len(own))]
+            harmonics = [(math.tau / period, phase) for period in date.periods for phase in (0, math.pi / 2)]
+            waves += [(*wave, amplitude, 1 - amplitude) for wave in harmonics]
+            wave_column += [position] * len(harmonics)
+            self.outputs += [(index, f"wave {k}") for k in range(len(harmonics))]
         slots = [date.weekdays.index(day) if day in date.weekdays else -1 for date in dates for day in range(7)]
         _register(self, torch.int64, index=list(columns), wave_column=wave_column, first=range(0, len(slots), 7))
         _register(self, torch.float64, fill=[column.fill for column in columns.values()], slots=slots, waves=waves)
@@ -351,13 +351,13 @@ def _describe_missing(column: Column, share: float, rows: int) -> str:
     if not (column.categories or column.indicator):
         median = _format_value(column, column.fill) if column.is_typed else f"{column.fill:.4g}"
         return f"missing values, but had none in training. They are replaced by the training median, {median}"
-    usual = column.missing
+    training_share = column.missing
     # By Hoeffding's inequality, chance exceeds the second term less than once in 3,000 times.
-    if usual is None or share - usual <= max(_MISSING_EXCESS, 2 / math.sqrt(rows)):
+    if training_share is None or share - training_share <= max(_MISSING_EXCESS, 2 / math.sqrt(rows)):
         return ""
     return (
-        f"far more missing values than in training: {share:.0%} of the rows instead of {usual:.0%}. Check that it "
-        "was read and written in the same way"
+        f"far more missing values than in training: {share:.0%} of the rows instead of {column.missing:.0%}. Check "
+        "that it was read and written in the same way"
     )
 
 

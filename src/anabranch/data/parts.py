@@ -136,12 +136,12 @@ def drop_weightless_rows(content: Content) -> Content:
     if len(rows) == len(content.x):
         return content
     message = f"Ignoring {format_count(len(content.x) - len(rows), 'row')} with a sample weight of 0."
-    kept = rows.numpy()
+    indices = rows.numpy()
     return replace(
         content,
-        x=content.x[kept],
-        y=None if content.y is None else content.y[kept],
-        weights=np.asarray(content.weights)[kept],
+        x=content.x[indices],
+        y=None if content.y is None else content.y[indices],
+        weights=np.asarray(content.weights)[indices],
         origin=(content.origin or index_origin(len(content.x))).select(rows),
         notes=(*content.notes, message),
     )
