@@ -326,12 +326,11 @@ def add_test_frame(train: Content, data: Any, test: Any, config: DataConfig) -> 
             "pairs (DataFrame, targets), with the same columns."
         )
     schema, labels = _like_training(train, config)
-    content = drop_weightless_rows(
-        replace(table_content(test, None, labels if is_frame(test) else None, schema), notes=())
-    )
-    for message in content.notes:  # `table_content` has issued the others.
+    content = table_content(test, None, labels if is_frame(test) else None, schema)
+    weighted = drop_weightless_rows(content)
+    for message in weighted.notes[len(content.notes) :]:  # `table_content` has issued the others.
         notice(message)
-    return _join(train, content, "the test data")
+    return _join(train, weighted, "the test data")
 
 
 def _like_training(train: Content, config: DataConfig) -> tuple[Schema, str | None]:
