@@ -82,11 +82,11 @@ def test_log_target_changes_the_training_targets():
         assert np.corrcoef(targets, expected)[0, 1] > 0.9999
 
 
-@pytest.mark.parametrize("suffix", ["csv", "parquet"])
+@pytest.mark.parametrize("suffix", ["csv", "parquet", "test"])
 def test_a_test_file_is_encoded_like_the_same_rows_of_the_training_file(files, suffix):
     frame = make_table()
     rows = np.flatnonzero(frame["color"] != "blue")[::-1][:20].copy()
-    getattr(frame.iloc[rows, ::-1], f"to_{suffix}")(f"part.{suffix}", index=False)
+    getattr(frame.iloc[rows, ::-1], "to_parquet" if suffix == "parquet" else "to_csv")(f"part.{suffix}", index=False)
     dataset = load("fit.csv", test=f"part.{suffix}")
     assert len(dataset.train) == len(frame)
     assert torch.equal(dataset.test.features, dataset.train.features[rows])

@@ -18,7 +18,14 @@ from anabranch.data.dataset import Dataset
 from anabranch.data.division import DataSplits, FindIds, RawSplits, assemble, split_and_encode
 from anabranch.data.downloads import load_coursera_digits, mnist_folder
 from anabranch.data.formats.arrays.stored import NO_MEMORY
-from anabranch.data.formats.catalogue import FORMATS, TABLE_SUFFIXES, TEXT_SUFFIXES, format_suffix, read_content
+from anabranch.data.formats.catalogue import (
+    FORMATS,
+    TABLE_SUFFIXES,
+    TEXT_SUFFIXES,
+    UNSUPPORTED_FORMATS,
+    format_suffix,
+    read_content,
+)
 from anabranch.data.formats.content import Content, Header, Schema
 from anabranch.data.formats.images.idx import read_idx_folder
 from anabranch.data.labels import Problem, weight_tensor
@@ -302,7 +309,14 @@ def _add_test_file(train: Content, train_path: Path, path: Path, config: DataCon
     suffix, notes = format_suffix(path), []
     is_text = path.is_file() and (suffix in TEXT_SUFFIXES or suffix not in FORMATS)
     schema, labels = _like_training(train, config)
-    test = read_content(path, labels, schema, header=config.header if is_text else None, behavior=config.behavior)
+    header = config.header if is_text else None
+    is_unknown = is_text and suffix not in (*FORMATS, *UNSUPPORTED_FORMATS)
+    if is_unknown and header is None and format_suffix(train_path) in TEXT_SUFFIXES:  # As in adult.data and adult.test.
+        from anabranch.data.formats.tables.delimited import read_table  # imports pandas
+
+        test = read_table(path, labels, schema)
+    else:
+        test = read_content(path, labels, schema, header=header, behavior=config.behavior)
     if test.x_test is not None:
         notes.append(f"{path} has a training and a test set. Only its test set is used.")
         test = replace(test, x=test.x_test, y=test.y_test, origin=test.origin_test)
