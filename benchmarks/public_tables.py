@@ -94,7 +94,7 @@ def predict_anabranch(table: Table, seed: int) -> tuple[np.ndarray, float]:
     """Return the test predictions of a default run, and the seconds that `anabranch train` took."""
     test = table.split_rows(seed)[1]
     with warnings.catch_warnings(action="ignore"):
-        held_out = anabranch.load(table.path, labels=table.target, problem="auto", seed=seed).test
+        held_out = anabranch.load(str(table.path), labels=table.target, problem="auto", seed=seed).test
     if held_out.origin.places.tolist() != (test + 2).tolist():  # Line 1 is the header.
         raise SystemExit(f"Anabranch holds out other rows of {table.path} than the other candidates.")
     with tempfile.TemporaryDirectory() as folder:

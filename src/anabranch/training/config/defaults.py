@@ -57,6 +57,9 @@ SHORT_RUN_STD, SHORT_RUN_FINETUNE_RATE = (
 )  # Initial weight scale and fine-tuning learning rate of a short DBN run.
 SHORT_RUN_LARGE_STD = 0.3  # For short runs with persistent chains, which then mix better, or without a learning rate.
 
+TABLE_MLP_SIZES = (128, 128)
+"""Default hidden sizes of an MLP on a table with column types. One layer learns interactions of columns too slowly."""
+
 DEFAULT_BATCH_SIZE = 100  # Hinton's guide, section 6
 TARGET_EPOCH_STEPS = 64  # Steps per epoch that the default batch size aims for on small datasets.
 MIN_LOCAL_BATCH = 5  # For a worker that takes local steps.
