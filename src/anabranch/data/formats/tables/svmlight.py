@@ -48,6 +48,8 @@ def read_svmlight(
         stored, sparse = sparse.count_nonzero(), sparse[:, first:]
         width = len(known) or max(schema.width or len(schema.encoding or ()), sparse.shape[1])
         sparse.resize(sparse.shape[0], width)
+        sparse.data = _downcast(sparse.data)
+        _check_memory(path, sparse.shape[0], width, sparse.dtype.itemsize)
         notes = []
         if sparse.count_nonzero() < stored:
             notes.append(
@@ -56,9 +58,6 @@ def read_svmlight(
         table = schema.table
         if table is None and schema.is_typed(typed_columns=behavior.typed_columns):
             table = TableSchema(tuple(ColumnSchema(_name(first + index), index, "numeric") for index in range(width)))
-        sparse.data = _downcast(sparse.data)
-        rows, columns = sparse.shape
-        _check_memory(path, rows, columns, sparse.dtype.itemsize)
         return Content(
             sparse.toarray(), None if labels == "none" else _downcast(y, np.int64), notes=tuple(notes), table=table
         )
