@@ -1,6 +1,7 @@
 """Encoding and scaling of table columns by their types, compared with scikit-learn and pandas."""
 
 import json
+from dataclasses import replace
 
 import numpy as np
 import pandas as pd
@@ -9,7 +10,7 @@ import torch
 from sklearn.impute import SimpleImputer
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import FunctionTransformer, MinMaxScaler, OneHotEncoder, StandardScaler
-from torch.profiler import ProfilerActivity, profile
+from torch.overrides import TorchFunctionMode
 
 from anabranch.data import Examples, column_fitting
 from anabranch.data.column_fitting import FitOptions, fit_typed_encoding
@@ -143,6 +144,13 @@ def test_unseen_category_is_the_average_of_the_known_ones():
         assert encode(["z"], without_clipping(encoding)).tolist() == [[0, 0]]
 
 
+def test_many_columns_with_new_categories_share_one_note():
+    encoding = tuple(replace(fit_column(["a", "b"])[0], name=name) for name in "pqrs")
+    with pytest.warns(Notice, match="'p', 'q', 'r', 's' have new categories") as notes:
+        encode_examples(Examples(torch.zeros(1, 4)), {index: ["z"] for index in range(4)}, encoding)
+    assert len(notes) == 1
+
+
 def test_other_spellings_of_a_category_are_recognized():
     encoding = fit_column(["00501", "1.10", "TRUE"])
     np.testing.assert_array_equal(encode(["501", "1.1", "True"], encoding), np.eye(3))
@@ -227,8 +235,16 @@ def test_json_restores_the_encoding_exactly(rng):
 def test_encoding_allocates_nothing_large_besides_its_output(rng):
     examples, words = as_examples(rng.integers(0, 400, 20_000).astype(str))
     encoding = fit_typed_encoding(examples, words, ["c"], FitOptions(scale="robust"))
-    with profile(activities=[ProfilerActivity.CPU], profile_memory=True) as profiler:
+    sizes = {}
+
+    class RecordSizes(TorchFunctionMode):
+        def __torch_function__(self, function, types, args=(), kwargs=None):
+            if isinstance(result := function(*args, **kwargs or {}), torch.Tensor):
+                sizes[result.untyped_storage().data_ptr()] = result.untyped_storage().nbytes()
+            return result
+
+    with RecordSizes():
         inputs = encode_examples(examples, words, encoding, torch.float32).features
-    largest, second = sorted((event.self_cpu_memory_usage for event in profiler.events()), reverse=True)[:2]
+    second, largest = sorted(sizes.values())[-2:]
     assert largest == inputs.nbytes == 20_000 * 400 * 4
     assert second < largest / 10

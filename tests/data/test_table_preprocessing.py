@@ -189,7 +189,7 @@ def test_irrelevant_categories_do_not_drown_the_numbers():
     table["total"] = table.fare + table.tip
     for column in ("from", "to"):
         table[column] = rng.choice([f"zone {i}" for i in range(100)], rows, p=shares / shares.sum())
-    trained = anabranch.fit("mlp", table[:3000], target="tip", progress=False)
+    trained = anabranch.fit("mlp", table[:3000], target="tip", epochs=20, progress=False)
     assert r2_score(table.tip[3000:], trained.predict(table[3000:])) > 0.95
 
 

@@ -7,8 +7,9 @@ import numpy as np
 import torch
 
 from anabranch.data.columns import DAY, EPOCH_WEEKDAY, YEAR, Calendar, CategoryNames, Column, Encoding, NumberScale
-from anabranch.data.encoding import MAX_CATEGORIES, compress_tails, factorize
+from anabranch.data.encoding import MAX_CATEGORIES, Encoder, compress_tails, factorize
 from anabranch.data.examples import Examples
+from anabranch.data.ranges import iter_feature_chunks
 from anabranch.data.scaling import Scale
 from anabranch.data.tensors import Array
 
@@ -22,6 +23,8 @@ _TARGET_POOLS = 16
 _OUTLIER, _KNOT = 10.0, 8.0
 _HEAVY_TAILS = 4.0  # Ratio of that deviation to the one of the bulk. It is 1 for a normal distribution.
 _MAX_INPUT = 12.0
+_MAX_TAIL_SAMPLE = 100_000
+_BLOCK_VALUES = 1 << 21
 
 _DAILY_HARMONICS, _YEARLY_HARMONICS = 3, 2
 
@@ -61,6 +64,8 @@ def fit_typed_encoding(train: Examples, words: CategoryNames, names: Sequence[st
             columns.append(_fit_categories(name, values, words.get(index), train, generative=options.generative))
         else:
             columns.append(_fit_number(name, values, options))
+    if options.scale in ("standard", "robust"):
+        columns = _standardize(columns, train, options)
     return tuple(columns)
 
 
@@ -146,19 +151,25 @@ def _group_by_target(indices: Array, train: Examples, chosen: Array) -> Array:
 
 
 def _fit_number(name: str, stored: Array, options: FitOptions, steps: Sequence[float] = (1.0,)) -> Column:
+    """Fit the imputation of a column, and a scaling to [0, 1] that `_standardize` can refine."""
     values = stored.astype(np.float64)
     missing = np.isnan(values)
     present = np.zeros(1) if missing.all() else values[~missing]
-    step = next((step for step in steps if not (present % step).any()), 0.0)
+    step = next((step for step in steps if (np.round(present / step) * step == present).all()), 0.0)
     number, fill = NumberScale(float(present.min()), float(present.max()), step=step), float(np.median(present))
-    scale = options.scale
-    if number.is_binary and (scale not in ("minmax", "standard") or options.generative):
-        scale, fill = "none", float(round(fill))
-    if scale in ("auto", "robust"):
-        number = _fit_tails(number, present)
-    if scale != "none":
-        number = _fit_center_and_spread(number, np.where(missing, fill, values), scale)
+    if _stays_binary(number, options):
+        fill = float(round(fill))
+    elif options.scale != "none":
+        if options.scale in ("auto", "robust"):
+            number = _fit_tails(number, present[:: 1 + len(present) // _MAX_TAIL_SAMPLE])
+        low, high = _compress_range(number)
+        number = replace(number, center=low, spread=(high - low) or 1.0)
     return Column(name, fill=fill, indicator=bool(missing.any()), number=number, missing=float(missing.mean()))
+
+
+def _stays_binary(number: NumberScale, options: FitOptions) -> bool:
+    """Return whether a column of zeros and ones is an indicator, which only an explicit option scales."""
+    return number.is_binary and (options.scale not in ("minmax", "standard") or options.generative)
 
 
 def _fit_tails(number: NumberScale, values: Array) -> NumberScale:
@@ -181,29 +192,45 @@ def _fit_tails(number: NumberScale, values: Array) -> NumberScale:
     return number
 
 
-def _fit_center_and_spread(number: NumberScale, values: Array, scale: Scale) -> NumberScale:
-    if number.knots:
-        parameters = torch.tensor([*number.knots, number.softness], dtype=torch.float64)
-        values = compress_tails(torch.from_numpy(values), *parameters).numpy()
-    low, high = float(values.min()), float(values.max())
-    if low == high or scale in ("auto", "minmax"):
-        return replace(number, center=low, spread=(high - low) or 1.0)
+def _compress_range(number: NumberScale) -> list[float]:
+    """Return the smallest and the largest training value after the compression of the tails."""
+    if not number.knots:
+        return [number.low, number.high]
+    parameters = torch.tensor([*number.knots, number.softness], dtype=torch.float64)
+    return compress_tails(torch.tensor([number.low, number.high], dtype=torch.float64), *parameters).tolist()
+
+
+def _standardize(columns: list[Column], train: Examples, options: FitOptions) -> list[Column]:
+    """Return `columns` with their numbers and trends scaled to mean 0 and variance 1 instead of to [0, 1]."""
+    numbers = {
+        index: column.number
+        for index, column in enumerate(columns)
+        if column.number and not column.is_constant and not _stays_binary(column.number, options)
+    }
+    if not numbers:
+        return columns
     from sklearn.preprocessing import StandardScaler  # The import takes a second.
 
-    # It gets values from 0 to 1, because it takes large timestamps for a constant, and squares may overflow.
-    scaler = StandardScaler().fit(((values - low) / (high - low))[:, None])
-    center, spread = low + float(scaler.mean_[0]) * (high - low), float(scaler.scale_[0]) * (high - low)
-    if scale == "robust":  # Standardizing a column that is nearly always the same would make its other values huge.
-        spread = max(spread, (high - center) / _MAX_INPUT, (center - low) / _MAX_INPUT)
-    return replace(number, center=center, spread=spread)
+    # The scaler gets the values from 0 to 1, because it would take large timestamps for a constant.
+    encoder = Encoder(tuple(Column("", fill=columns[index].fill, number=number) for index, number in numbers.items()))
+    scaler, chosen = StandardScaler(), torch.tensor(list(numbers))
+    for chunk in iter_feature_chunks(train):
+        for block in chunk.tensor_split(1 + chunk.numel() // _BLOCK_VALUES):
+            scaler.partial_fit(encoder(block[:, chosen].double()).numpy())
+    columns = list(columns)
+    for (index, number), mean, deviation in zip(numbers.items(), scaler.mean_, scaler.scale_, strict=True):
+        # In a column that is nearly always the same, standardization would make the other values huge.
+        least = max(mean, 1 - mean) / _MAX_INPUT if options.scale == "robust" else 0.0
+        center, spread = float(number.center + mean * number.spread), float(max(deviation, least) * number.spread)
+        columns[index] = replace(columns[index], number=replace(number, center=center, spread=spread))
+    return columns
 
 
 def _fit_date(name: str, seconds: Array, options: FitOptions) -> Column:
     """Fit a trend, and the cycles that the dates both cover and resolve."""
     unit_interval = options.scale not in ("standard", "robust")
     # Seconds since 1970 are no usable input, so the trend is scaled under every option.
-    trend = replace(options, scale="auto" if unit_interval else "robust")
-    column = _fit_number(name, seconds, trend, steps=(DAY, 3600.0, 60.0, 1.0))
+    column = _fit_number(name, seconds, replace(options, scale="auto"), steps=(DAY, 3600.0, 60.0, 1.0))
     times = np.unique(seconds[~np.isnan(seconds)])
     if len(times) < 2:
         return replace(column, date=Calendar())

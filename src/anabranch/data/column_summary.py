@@ -55,7 +55,9 @@ def tabulate_columns(table: TableSchema, encoding: Encoding) -> list[str]:
     for kind, names in entries.items():
         more = f" and {len(names) - _MAX_LISTED:,} more" if len(names) > _MAX_LISTED else ""
         text, label = ", ".join(names[:_MAX_LISTED]) + more, f"  {kind:<13}"
-        lines += textwrap.wrap(text, _LINE_WIDTH, initial_indent=label, subsequent_indent=" " * len(label))
+        lines += textwrap.wrap(
+            text, _LINE_WIDTH, initial_indent=label, subsequent_indent=" " * len(label), break_on_hyphens=False
+        )
     return lines
 
 

@@ -48,6 +48,7 @@ MAX_CATEGORIES = 100
 
 _BLOCK_VALUES = 1 << 18  # The encoder's float64 temporaries stay at 2 MB each.
 _MISSING_EXCESS = 0.25  # Missing values get a note if their share is this far above training's, beyond chance.
+_MAX_SEPARATE_NOTES = 3  # More columns with new categories share one note.
 _NUMBER = re.compile(r"[+-]?(\d+\.?\d*|\.\d+)")
 _UNSCALED = NumberScale(0.0, 0.0, clip=False)
 
@@ -311,9 +312,13 @@ class _Indexer:
         return x
 
     def report(self) -> None:
+        unknown = self._unknown
+        if is_typed(self._encoding) and len(unknown) > _MAX_SEPARATE_NOTES:
+            names, unknown = ", ".join(f"'{self._encoding[index].name}'" for index in sorted(unknown)), {}
+            notice(f"The columns {names} have new categories, whose effects the model has not learned.")
         for index, (column, missing) in enumerate(zip(self._encoding, self._missing.tolist(), strict=True)):
             problems = (
-                index in self._unknown and _describe_unknown(column, self._unknown[index]),
+                index in unknown and _describe_unknown(column, unknown[index]),
                 index in self._far and _describe_far(column, self._far[index]),
                 missing and _describe_missing(column, missing / self._rows, self._rows),
             )
