@@ -68,7 +68,7 @@ def test_units_follow_the_column_types(capsys):
 def test_binary_tables_and_arrays_keep_bernoulli_units():
     bits = np.random.default_rng(0).integers(0, 2, (60, 3))
     assert fit(pd.DataFrame(bits, columns=["a", "b", "c"]), epochs=1).model.layers[0].units == "bernoulli"
-    assert anabranch.fit("dbn", bits / 3, epochs=1, progress=False).model.layers[0].units == "bernoulli"
+    assert fit((bits / 3, None), labels=None, epochs=1).model.layers[0].units == "bernoulli"
 
 
 @pytest.mark.parametrize(
@@ -77,7 +77,7 @@ def test_binary_tables_and_arrays_keep_bernoulli_units():
         ({"units": "bernoulli"}, "bernoulli", "'length'.* binary instead of Gaussian"),
         ({"units": "potts", "ignore": "mass"}, "potts", "'length' get binary instead of Gaussian"),
         ({"units": "gaussian"}, "gaussian", "categories of 'kind'.* as continuous"),
-        ({"pretraining": "denoising"}, "bernoulli", "not available with .*denoising"),
+        ({"dtype": "bf16-mixed"}, "bernoulli", "not available with .*bf16-mixed"),
         ({"scale": "minmax"}, "bernoulli", "not available with .*minmax"),
         ({"model_parallel": 2}, "bernoulli", "not available with model parallelism"),
     ],
@@ -94,14 +94,14 @@ def test_dataset_that_was_scaled_for_binary_units_keeps_them():
     assert result.model.layers[0].units == "bernoulli"
 
 
-@pytest.mark.parametrize("options", [{"pretraining": "denoising"}, {"model_parallel": 2}, {"dtype": "bf16-mixed"}])
+@pytest.mark.parametrize("options", [{"model_parallel": 2}, {"dtype": "bf16-mixed"}])
 def test_explicit_mixed_units_reject_unsupported_options(options):
     with pytest.raises(UsageError, match="mixed"):
         fit(units="mixed", **options)
 
 
 def test_mixed_units_on_arrays_need_groups():
-    x = np.random.default_rng(0).normal(size=(60, 2))
+    x = np.random.default_rng(0).normal(size=(60, 2)), None
     with pytest.raises(UsageError, match="needs the column types"):
         anabranch.fit("dbn", x, units="mixed", progress=False)
     assert anabranch.fit("dbn", x, units="mixed", groups="0", epochs=1, progress=False).model.layers[0].continuous.all()

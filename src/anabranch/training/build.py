@@ -13,6 +13,7 @@ from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.dataset import check_channels_first, infer_image_shape, warn_if_reshaped
 from anabranch.data.encoding import Encoding
 from anabranch.data.ranges import is_square
+from anabranch.data.sources import has_column_types
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN, Activation, mlp
 from anabranch.models.convolutional import Convolutional, FullyConnected, Shape, build_cnn
@@ -24,6 +25,7 @@ from anabranch.models.mlp import iter_mlp_layers as mlp_layers
 from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.numerics import FLOAT32, Numerics
 from anabranch.seeding import derive_seed, generator, private_generators
+from anabranch.training.config.defaults import TABLE_MLP_SIZES
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import ModelOptions
 from anabranch.training.language import build_language_model, resolve_language_model
@@ -245,6 +247,8 @@ def build_dbn_classifier(dbn: DBN, classes: int, dropout: float, seed: int) -> n
 def _default_sizes(model: ModelDescription, dataset: Dataset, behavior: Behavior) -> tuple[int, ...]:
     width = dataset.train.width
     small = width < 256
+    if model.kind == "mlp" and has_column_types(dataset):
+        return width, *TABLE_MLP_SIZES, max(dataset.outputs, 1)
     if model.kind == "mlp":
         return width, 200 if small else 500, max(dataset.outputs, 1)
     if behavior.table_layers and not _has_images(dataset):
