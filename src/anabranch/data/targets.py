@@ -15,7 +15,8 @@ from anabranch.errors import DataError, flag
 _LOWER_MARGIN = 1000.0  # The logarithm applies down to the smallest training target divided by this.
 _MIN_SKEWNESS = 1.0
 _MIN_ROWS, _MAX_ROWS, _FOLDS = 50, 5000, 5
-_MAX_ERROR_RATIO = 0.9
+# The logarithm must clearly lower the absolute error. The squared error depends on a few rows, so it is only a veto.
+_MAX_ERROR_RATIOS = (0.9, 1.25)
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -90,7 +91,7 @@ def fit_target_scaling(train: Examples, log_target: LogTarget) -> Scaling:
     sample = train.take(torch.arange(0, len(train), math.ceil(len(train) / _MAX_ROWS)), torch.float64)
     assert sample.y is not None
     log_error, plain_error = (_cross_validate(sample.x, sample.y, scaling) for scaling in (logarithm, plain))
-    return logarithm if bool((log_error < _MAX_ERROR_RATIO * plain_error).all()) else plain
+    return logarithm if bool((log_error < torch.tensor(_MAX_ERROR_RATIOS)[:, None] * plain_error).all()) else plain
 
 
 def _fit_logarithm(targets: Tensor, plain: Scaling) -> LogScaling:
@@ -105,7 +106,7 @@ def _fit_logarithm(targets: Tensor, plain: Scaling) -> LogScaling:
 
 
 def _cross_validate(x: Tensor, targets: Tensor, scaling: Scaling) -> Tensor:
-    """Return the squared error of a ridge regression on the scaled targets, in original units, for each output.
+    """Return the absolute and squared error of a ridge regression, in original units, [2, outputs].
 
     A linear model is a cheap stand-in for the network. It gains from the logarithm if the effects multiply.
     """
@@ -114,4 +115,6 @@ def _cross_validate(x: Tensor, targets: Tensor, scaling: Scaling) -> Tensor:
 
     folds = PredefinedSplit(torch.arange(len(x)).numpy() % _FOLDS)
     predicted = cross_val_predict(Ridge(), x.numpy(), scaling.transform(targets).numpy(), cv=folds)
-    return (scaling.inverse_transform(torch.from_numpy(predicted).view_as(targets)) - targets).square().mean(0)
+    # Otherwise one row with extreme features would decide against the logarithm.
+    bounded = scaling.inverse_transform(torch.from_numpy(predicted).view_as(targets)).clamp(*targets.aminmax(dim=0))
+    return torch.stack([(bounded - targets).abs().mean(0), (bounded - targets).square().mean(0)])
