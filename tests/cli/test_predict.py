@@ -62,7 +62,9 @@ def test_categorical_and_missing_value_encoding_is_fitted_on_training_set_only()
     test_frame = pd.DataFrame({"label": [0, 1], "b": ["new", "X"], "a": [100, None]})
     data, _ = anabranch.data.as_dataset(train_frame, test_frame, scale="none")
     assert data.train.features.tolist() == [[1, 0, 0, 0, 1], [3, 1, 0, 1, 0], [3, 0, 1, 0, 0], [8, 0, 0, 0, 1]]
-    assert data.test.features.tolist() == [[100, 0, 0, 0, 0], [3, 1, 0, 1, 0]]
+    assert data.test.features.tolist() == [[15, 0, 0.25, 0.25, 0.5], [3, 1, 0, 1, 0]]
+    untyped, _ = anabranch.data.as_dataset(train_frame, test_frame, scale="none", rules=2)
+    assert untyped.test.features.tolist() == [[100, 0, 0, 0, 0], [3, 1, 0, 1, 0]]
 
 
 def test_csv_row_with_too_few_cells_raises_data_error():
@@ -76,7 +78,7 @@ def test_regression_results_are_consistent_across_cli_python_api_and_onnx_export
     summary = train("price")
     assert capsys.readouterr().out.splitlines()[-1].startswith("test R² 0.9")
     assert run_evaluate()["regression"] == pytest.approx(summary["regression"])
-    assert json.loads(Path("run/data.json").read_text())["format"] == 3
+    assert json.loads(Path("run/data.json").read_text())["format"] == 5
     predictions, scores = run_predict("t.csv").prediction.to_numpy(), run_evaluate("--data", "t.csv")["regression"]
     assert scores["r2"] == pytest.approx(metrics.r2_score(table.price, predictions))
     assert scores["mean_absolute_error"] == pytest.approx(
@@ -88,7 +90,7 @@ def test_regression_results_are_consistent_across_cli_python_api_and_onnx_export
     assert "Predictions vs. targets" in Path("run/report.html").read_text()
     reference = pytest.importorskip("onnx.reference")
     assert main(["export", "run", "--format", "onnx"]) == 0
-    x = np.float32([table["size"], table.place.map({"a, b": 0, "coast": 1, "town": 2}), table.age]).T
+    x = np.float64([table["size"], table.place.map({"a, b": 0, "coast": 1, "town": 2}), table.age]).T
     assert reference.ReferenceEvaluator("run/exported.onnx").run(None, {"x": x})[0][:, 0] == pytest.approx(
         predictions, rel=1e-4
     )
@@ -177,10 +179,11 @@ def test_predict_classifies_image_folder_and_single_image_file():
 
 def test_class_weights_and_equivalent_sample_weights_train_identical_models(table):
     data = table.drop(columns="price")
-    by_class = fit("mlp", data, target="kind", class_weight={"dear": 0}, workers=3)
-    by_row = fit("mlp", data, target="kind", sample_weight=table.kind != "dear", workers=3)
+    by_class = fit("mlp", data, target="kind", class_weight={"dear": 0.25}, workers=3)
+    by_row = fit("mlp", data, target="kind", sample_weight=np.where(table.kind == "dear", 0.25, 1), workers=3)
     assert by_class.summary["weights_sha256"] == by_row.summary["weights_sha256"]
-    assert "dear" not in by_row.predict(data)
+    for weights in ({"class_weight": {"dear": 0}}, {"sample_weight": table.kind != "dear"}):
+        assert "dear" not in fit("mlp", data, target="kind", workers=3, **weights).predict(data)
     with pytest.raises(UsageError, match="Did you mean 'dear'"):
         fit("mlp", data, target="kind", class_weight="daer=2")
 
@@ -210,8 +213,8 @@ def test_predicting_on_a_short_csv_reuses_the_training_column_types(table):
         rows[:count].to_csv("few.csv", index=False)
         assert trained.predict("few.csv") == pytest.approx(trained.predict(rows[:count]))
     assert trained.predict(rows.assign(place="C#")) == pytest.approx(trained.predict(rows.assign(place="Go")))
-    with pytest.raises(DataError, match="5 columns"):
-        trained.predict([[50, "rc", None, 1, 1e5]])
+    with pytest.raises(DataError, match="8 columns"):
+        trained.predict([[50, "rc", None, 1, 1e5, 2, 3, 4]])
 
 
 def test_held_out_dataframe_columns_are_matched_by_name(table):

@@ -79,11 +79,11 @@ def draw_table(seed, n=320):
 @pytest.mark.parametrize("seed", range(4))
 def test_random_mixed_tables_give_equal_predictions_from_files_frames_and_onnx(seed):
     train, new = draw_table(seed)
-    style = {"sep": ";", "decimal": ","} if seed % 3 == 1 else {}
+    style = {"sep": ";", "decimal": ","} if seed % 4 in (1, 2) else {}
     train.to_csv("train.csv", index=False, **style)
     new.iloc[:, ::-1].to_csv("new.csv", index=False, **style)
     new.to_parquet("new.parquet")
-    trained = fit(train if seed % 3 == 2 else "train.csv", log_target="yes" if seed % 4 == 0 else None)
+    trained = fit(train if seed % 5 == 3 else "train.csv", log_target="yes" if seed % 4 == 0 else None)
     predictor = anabranch.Predictor.load("run")
     assert predictor.classifies == bool(seed % 2)
     assert set(predictor.preparation.columns) == set(train) - {"target"}
@@ -93,6 +93,9 @@ def test_random_mixed_tables_give_equal_predictions_from_files_frames_and_onnx(s
     assert len(np.unique(expected)) > len(new) / 2
     for rows in (new, "new.csv", "new.parquet"):
         np.testing.assert_array_equal(predict(rows), expected)
+    for source in ("new.csv", "new.parquet"):
+        assert main(["predict", "run", source, "--out", "p.parquet"]) == 0
+        assert pd.read_parquet("p.parquet").label.tolist() == new.target.tolist()
     new[:1].to_csv("one.csv", index=False, **style)
     np.testing.assert_allclose(predict("one.csv"), expected[:1], rtol=1e-5, atol=1e-5)
 
@@ -170,12 +173,12 @@ def test_export_of_untyped_run_keeps_float32_handles_missing_categories_and_warn
         (["-3", "12"], [-3, 12]),
         (["0.0", "1.0"], [0, 1]),
         (["False", "True"], [False, True]),
-        (["12345678901234567890123", "12345678901234567890124"], None),
+        (["1.1", "1.10"], None),
     ],
 )
 def test_labels_of_a_file_come_back_as_written(written, expected):
     Path("t.csv").write_text("x,target\n" + "".join(f"{n % 2 + n / 1e3},{written[n % 2]}\n" for n in range(60)))
-    trained, expected = fit("t.csv", epochs=20), expected or written
+    trained, expected = fit("t.csv", epochs=20, categorical=None if expected else "target"), expected or written
     assert list(map(repr, trained.predict("t.csv").tolist())) == list(map(repr, expected * 30))
     for out in ("p.csv", "p.parquet"):
         assert main(["predict", "run", "t.csv", "--out", out]) == 0
@@ -240,8 +243,7 @@ def test_memory_of_predict_does_not_grow_with_the_encoded_width():
     rng = np.random.default_rng(0)
     codes = np.array([first + second for first in "ABCDEFGHJK" for second in "BCDFGHJKLM"])
     table = pd.DataFrame(codes[rng.integers(0, 100, (24_000, 8))]).add_prefix("code ")
-    predictor = fit(table[:4000].assign(target=["no", "yes"] * 2000), "mlp", epochs=1).predictor
-    assert predictor.inputs >= 800
+    predictor = fit(table[:4000].assign(target=["no", "yes"] * 2000), "mlp:800-2", epochs=1).predictor
     table.to_csv("new.csv", index=False)
     table.to_parquet("new.parquet")
     for rows in (table, "new.csv", "new.parquet"):

@@ -1,6 +1,7 @@
 """The tables of predictions that `anabranch predict` and `anabranch evaluate --predictions` write."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +10,8 @@ import torch
 from torch import nn
 
 from anabranch.api.predictor import Predictor, compute_probabilities
+from anabranch.data.formats.content import Content
+from anabranch.data.formats.table_schema import ColumnSchema
 from anabranch.data.tensors import Array, Origin
 from anabranch.models import DBN
 from anabranch.models.modes import evaluating
@@ -47,7 +50,7 @@ def _tabulate_predictions(predictor: Predictor, data: str, keep: Sequence[str], 
             if typed and not isinstance(predictor.model, DBN):
                 with skip_repeated_notices(reported):
                     dtype = outputs.dtype if classes is None else classes.dtype
-                    columns["label"] = _convert_labels(columns["label"], dtype, predictor)
+                    columns["label"] = _convert_labels(columns["label"], dtype, _get_label_conventions(content))
         if classes is None:
             kind = "unit" if isinstance(predictor.model, DBN) else "prediction"
             for number, values in enumerate(outputs.T, 1):
@@ -63,28 +66,40 @@ def _tabulate_predictions(predictor: Predictor, data: str, keep: Sequence[str], 
         yield columns
 
 
-def _convert_labels(texts: Array, dtype: np.dtype[Any], predictor: Predictor) -> Any:
-    """Convert the true labels to the kind of `dtype`, so that they can be compared with the predictions."""
+def _convert_labels(texts: Array, dtype: np.dtype[Any], column: ColumnSchema) -> Any:
+    """Convert the true labels to the kind of `dtype`, so that they can be compared with the predictions.
+
+    They are read with the conventions of `column`, unless they prove the other decimal mark.
+    """
     import pandas as pd
 
-    from anabranch.data.formats.tables.numerals import is_missing, parse_number
+    from anabranch.data.formats.tables.cells import parse_cell
+    from anabranch.data.formats.tables.numerals import infer_decimal_marks, is_missing, split_unit
 
     if dtype.kind not in "biuf":
         return np.where(texts == "", np.array(None), texts)
-    target = predictor.preparation.table and predictor.preparation.table.target
-    decimal, unit = (target.decimal, target.unit) if target else (".", "")
+    codes, distinct = pd.factorize(texts)
+    if len(marks := infer_decimal_marks(split_unit(text)[0] for text in distinct)) == 1:
+        column = replace(column, decimal=marks.pop())
 
     def convert(text: str) -> object:
+        number = parse_cell(text, column)
+        if number is None or dtype.kind == "f":
+            return number
         if dtype.kind == "b":
-            return {"false": False, "true": True}.get(text.lower())
-        number = parse_number(text.replace(unit, "").strip(), decimal)
-        return number if dtype.kind == "f" or (number is not None and number % 1 == 0 and abs(number) < 2**63) else None
+            return bool(number) if number in (0, 1) else None
+        return int(number) if number % 1 == 0 and abs(number) < 2**63 else None
 
-    codes, distinct = pd.factorize(texts)
     values = [convert(str(text)) for text in distinct]
     if lost := [text for text, value in zip(distinct, values, strict=True) if value is None and not is_missing(text)]:
         notice(f"Labels of another type than in training are written as missing values, such as '{lost[0]}'.")
     return pd.Series(pd.array(values, {"b": "boolean", "f": "Float64"}.get(dtype.kind, "Int64"))[codes])
+
+
+def _get_label_conventions(content: Content) -> ColumnSchema:
+    """Return how the labels of `content` are written. Only text files can have the training file's decimal comma."""
+    column = (content.table and content.table.target) or ColumnSchema("label", -1, "numeric")
+    return column if content.origin and content.origin.kind == "line" else replace(column, decimal=".")
 
 
 def _add_probabilities(columns: dict[str, Any], names: Sequence[str], probs: Array) -> None:

@@ -250,7 +250,7 @@ class Predictor:
             preparation.columns,
             preparation.label_column,
             encoding,
-            tuple(reading["ignore"]),
+            () if preparation.table else tuple(reading["ignore"]),  # the table's schema lists the ignored columns
             width=self._width,
             table=preparation.table,
             keep=tuple(keep),

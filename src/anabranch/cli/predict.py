@@ -12,7 +12,7 @@ from anabranch.api.loading import load_trained_run
 from anabranch.api.predictions import write_predictions
 from anabranch.api.predictor import Predictor
 from anabranch.cli.finished import check_not_overwriting, check_single_process, use_threads
-from anabranch.utils.formatting import COLUMNS, format_count, split_names
+from anabranch.utils.formatting import COLUMNS, split_names
 from anabranch.utils.output import print_line
 from anabranch.utils.table_writer import check_table_path, is_parquet, is_stream
 
@@ -64,5 +64,5 @@ def main(arguments: Sequence[str]) -> int:
         with path.open(encoding="utf-8") as file:
             for line in islice(file, _PREVIEW_LINES):
                 print_line(f"  {line.rstrip()}" if len(line) < COLUMNS else f"  {line[: COLUMNS - 3]}…")
-    print_line(f"{format_count(count, 'prediction')} in {path}")
+    print_line(f"{count:,} prediction{'s' * (count > 1)} in {path}")
     return 0
