@@ -65,6 +65,11 @@ def test_units_follow_the_column_types(capsys):
     assert fit(epochs=1).model.layers[0].groups == (2, 0, 0, 1, 1, 0)
 
 
+def test_only_a_model_of_the_table_defaults_to_more_gibbs_steps():
+    choices = {}, {"gibbs_steps": 1}, {"labels": "kind", "finetune_epochs": 1}
+    assert [fit(epochs=1, **options).predictor.config.training.gibbs_steps for options in choices] == [10, 1, 1]
+
+
 def test_binary_tables_and_arrays_keep_bernoulli_units():
     bits = np.random.default_rng(0).integers(0, 2, (60, 3))
     assert fit(pd.DataFrame(bits, columns=["a", "b", "c"]), epochs=1).model.layers[0].units == "bernoulli"

@@ -31,8 +31,10 @@ from anabranch.errors import AnabranchError, UsageError
 from anabranch.models import DBN
 from anabranch.seeding import generator
 from anabranch.training.pretrain import layer_name
+from anabranch.training.units import MIXED_GIBBS_STEPS
 from anabranch.utils.files import make_folder, write_text
 from anabranch.utils.formatting import format_count
+from anabranch.utils.notices import notice
 from anabranch.utils.output import print_line
 
 DESCRIPTION = """\
@@ -132,6 +134,12 @@ def main(arguments: Sequence[str]) -> int:
     if table:
         labels = [data.class_names[label] for label in clamping.labels.tolist()] if clamping and data else None
         write_sampled_rows(out, samples, table, labels, options.seed)
+        training = trained.config.training
+        if trained.config.model.units == "mixed" and training.gibbs_steps == 1 and not training.persistent:
+            notice(
+                "The RBM was trained with one Gibbs step, so some kinds of rows may be too frequent. For more "
+                f"faithful samples, train with --gibbs-steps {MIXED_GIBBS_STEPS}."
+            )
         _print_agreement(trained, samples, clamping, "rows")
         print_line(f"{format_count(count, 'row')} in {out}")
         return 0

@@ -8,10 +8,16 @@ from anabranch.errors import UsageError, flag
 from anabranch.models.rbm import GAUSSIAN, group_widths
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.schema import Config, ModelOptions
-from anabranch.utils.fields import DefaultStr
+from anabranch.utils.fields import DefaultInt, DefaultStr
 from anabranch.utils.formatting import COLUMNS, format_count, format_name_list, wrap_lines
 from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
+
+MIXED_GIBBS_STEPS = 10
+"""Default k of CD-k for a model of a table. CD-1 finds the clusters of rows but not their sizes, which skews samples.
+
+A DBN that is fine-tuned needs only the features, and keeps the faster CD-1.
+"""
 
 
 def resolve_units(config: Config, dataset: Dataset) -> Config:
@@ -42,6 +48,9 @@ def resolve_units(config: Config, dataset: Dataset) -> Config:
             logger.info(line)
     elif problem := _describe_mismatch(units, encoding):
         notice(f"{problem} {remedy or 'Use ' + flag('units', 'mixed') + ' to give each column suitable units.'}")
+    is_finetuned = config.finetuning.finetune_epochs and dataset.outputs
+    if units == "mixed" and not is_finetuned and isinstance(config.training.gibbs_steps, DefaultInt):
+        config = config.with_options(gibbs_steps=MIXED_GIBBS_STEPS)
     return config.with_options(units=units)
 
 
