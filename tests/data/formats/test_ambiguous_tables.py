@@ -6,7 +6,7 @@ import pytest
 
 from anabranch.cli.main import main
 from anabranch.data.formats.catalogue import read_content
-from anabranch.errors import DataError, UsageError
+from anabranch.errors import UsageError
 
 ROWS = "".join(f"{i % 7},{i % 5},{i % 3},{'ab'[i % 2]}\n" for i in range(40))
 COUNTS = "".join(f"{1000 + i % 7 * 300},{1000 + i % 5 * 400},{1000 + i % 3 * 900},{'ab'[i % 2]}\n" for i in range(40))
@@ -29,8 +29,9 @@ def test_outlier_in_first_row_is_kept_as_data(read, names, first):
 
 
 def test_text_in_numeric_columns_is_not_mistaken_for_a_row_of_units(read):
-    with pytest.raises(DataError, match=r"number in line 2, .* found 'low'"):
-        read(f"u,v,w,label\nlow,low,low,a\n{ROWS}")
+    table = read(f"u,v,w,label\nlow,low,low,a\n{ROWS}")
+    assert len(table.x) == 41
+    assert [note.startswith("Treating 'low' in line 2") for note in table.notes] == [True] * 3
 
 
 def test_title_and_unit_lines_are_skipped_and_reported(read):

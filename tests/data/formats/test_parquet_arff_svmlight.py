@@ -86,14 +86,11 @@ def test_parquet_reads_valid_columns_and_rejects_invalid_ones(tmp_path: Path) ->
     assert loaded.notes == ()
 
     table.assign(a=[1.0, None, 3.0]).to_parquet(path)
-    with pytest.raises(DataError, match="missing value in row 2, column 'a'"):
-        read_parquet(path)
+    np.testing.assert_array_equal(read_parquet(path).x[:, 0], [1, np.nan, 3])
     table.assign(species=["u", None, "u"]).to_parquet(path)
-    with pytest.raises(DataError, match="missing value in row 2, column 'species'"):
-        read_parquet(path)
+    assert read_parquet(path).rows.tolist() == [0, 2]
     table.assign(day=pd.to_datetime(["2024-01-02"] * 3)).to_parquet(path)
-    with pytest.raises(DataError, match="text in column 'day'"):
-        read_parquet(path)
+    assert read_parquet(path).x[0, 2] == pd.Timestamp("2024-01-02").timestamp()
     table.assign(image=[[1, 2], [3, 4], [5, 6]]).to_parquet(path)
     with pytest.raises(DataError, match=r"Column 'image' .* unsupported type list"):
         read_parquet(path)
@@ -125,14 +122,13 @@ def test_missing_pyarrow_raises_with_install_command(tmp_path: Path, monkeypatch
         read_parquet(tmp_path / "table.parquet")
 
 
-def test_arff_reads_dense_data_and_rejects_missing_values_and_sparse_data(tmp_path: Path) -> None:
+def test_arff_reads_dense_data_with_missing_values_and_rejects_sparse_data(tmp_path: Path) -> None:
     path = write_file(tmp_path / "table.arff", ARFF)
     loaded = read_arff(path)
     assert loaded.x.tolist() == [[5.1, 3.5], [4.9, 3.0]]
     assert loaded.y is not None
     assert loaded.y.tolist() == ["Iris-setosa", "two words, and more"]
-    with pytest.raises(DataError, match=r"missing value .* in line 11, column 'width'"):
-        read_arff(write_file(path, ARFF.replace("4.9,3,", "4.9,?,")))
+    assert np.isnan(read_arff(write_file(path, ARFF.replace("4.9,3,", "4.9,?,"))).x[1, 1])
     with pytest.raises(DataError, match="sparse ARFF file"):
         read_arff(write_file(path, ARFF.replace("5.1,3.5,Iris-setosa", "{0 5.1,1 3.5}")))
     with pytest.raises(DataError, match="no @data line"):

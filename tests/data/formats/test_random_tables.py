@@ -8,6 +8,7 @@ import os
 import random
 from pathlib import Path
 
+import numpy as np
 import pandas as pd
 
 from anabranch.data.formats.tables.delimited import read_table
@@ -73,7 +74,9 @@ def describe_mismatch(path: Path, seed: int) -> str:
         result = read_table(path, "last")
     except AnabranchError:
         return ""
-    if result.x.tolist() != x and not any("row numbers or IDs" in note for note in result.notes):
+    if not np.array_equal(result.x, x, equal_nan=True) and not any(
+        "row numbers or IDs" in note for note in result.notes
+    ):
         return f"seed {seed}: {len(x)} rows of {len(x[0])} features were read as {list(result.x.shape)}: {result.notes}"
     read = [] if result.y is None else [str(label).replace("\r", "") for label in result.y.tolist()]
     return "" if read == y else f"seed {seed}: labels {sorted(set(y))} were read as {sorted(set(read))}"

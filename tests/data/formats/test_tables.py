@@ -14,10 +14,12 @@ from sklearn.datasets import load_breast_cancer, load_digits, load_iris, load_wi
 from anabranch.data.formats.content import Content
 from anabranch.data.formats.tables import delimited
 from anabranch.data.formats.tables.delimited import read_table
+from anabranch.data.legacy.rules import UNTYPED_RULES, translate_rules
 from anabranch.errors import DataError, UsageError
 
 X = [[1.5, 2.0], [0.25, 1000.0], [-3.0, 4.5]]
 Y = ["a", "b", "a"]
+UNTYPED = translate_rules(UNTYPED_RULES)
 
 
 def write_table(folder: Path, text: str | bytes, name: str = "table.csv") -> Path:
@@ -105,43 +107,20 @@ def test_zip_archive_must_contain_exactly_one_table(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("a,b,label\n1,2,x\n1,,y\n", "missing value in line 3, column 'b' of .* Fill in"),
-        (
-            "a,b,label\n1,?,x\n?,2,y\n",
-            r"missing value \('\?'\) in line 3, column 'a' .*, and 1 more elsewhere\. Fill in",
-        ),
-        ("a,b,label\n\n1,NaN,x\n1,2,y\n", r"missing value \('NaN'\) in line 3, column 'b'"),
-        ("a,b,label\n1,2,x\n1,2,\n", "missing value in line 3, column 'label'"),
-        ("a,b,label\n1,2,x\n1,2,NA\n", r"missing value \('NA'\) in line 3, column 'label'"),
         ("a,b,label\n1,2,x\n1,2\n", "Line 3 of .* has 2 cells, but other rows have 3"),
         ("a,b,label\n1,2,x\n1,2,x\n1,2,3,x\n", "Line 4 of .* has 4 cells, but other rows have 3"),
         ("1,2,3\n1,2,3\n1,2,3,4,5\n", "Line 3 of .* has 5 cells, but other rows have 3"),
         ("1,2,3,4\n1,2,3\n1,2,3\n", "Line 1 of .* has 4 cells, but other rows have 3"),
         ('a,b,label\n1,2,x\n1,"2,y\n1,2,y\n', "has an unmatched quote in line 3. Add the closing quote"),
-        ("a,b,label\n1,2,x\n1,l2,y\n3,4,x\n", "Expected a number in line 3, column 'b' .* found 'l2'. Correct it"),
-        ("a,b,label\n1,2%,x\n1,3%,y\n", "Expected a number in line 2, column 'b' .* found '2%'. Remove the unit"),
-        ("a,b,label\n1,$5,x\n1,$6,y\n", "Remove the unit"),
-        ("a,b,label\n#DIV/0!,2,x\n1,2,y\n2,2,y\n", "Expected a number in line 2, column 'a' .* found '#DIV/0!'"),
-        ("a,b,label\n1,1st,x\n1,2nd,y\n", r"text in column 'b' .* \('1st' in line 2\).*get_dummies"),
-        ("a,b,label\n1,2005 Jan,x\n1,2005 Jan,y\n", r"text in column 'b' .* such as the month or the days"),
         ("a,b,label\n1,inf,x\n1,3,y\n", "infinite value in line 2, column 'b'"),
         ("a;b;label\n1,5;2.5;x\n1,5;3.5;y\n", "line 2, column 'a' .* found '1,5'. Use the same decimal mark"),
         ('a,b,label\n1,"1,234",x\n1,5,y\n', "'1,234' in line 2, column 'b' .* ambiguous.* either 1234 or 1.234"),
-        (
-            "a,colour,label\n1,red,x\n1,blue,y\n",
-            r"text in column 'colour' .* \('red' in line 2\).*get_dummies.*--labels",
-        ),
-        ("u,w,1\nv,w,2\nu,x,3\n", r"text in column 1 .* \('u' in line 1\)"),
         ("a,b,label\n", "no data rows"),
         ("", "no data rows"),
         ("label\n1\n2\n", "Found only column 'label' in .*, but a table needs features and labels"),
         ("id,label\n1,5\n2,6\n", "no usable features in .*, which has only column 'id' and column 'label'"),
         ("a,b,c,label\n1,2,x\n3,4,y\n", "Line 2 of .* has 3 cells, but the header has 4"),
         ("a,b,label\n1,200,5,x\n1,300,6,y\n", "Line 2 of .* has 4 cells, but the header has 3"),
-        (
-            "a,b,label\n01.02.2024,1,x\n01.02.2024,2,y\n",
-            r"text in column 'a' .* \('01.02.2024' in line 2\).* days since",
-        ),
         (PLAIN.encode("utf-16")[:-1], "appears to be UTF-16, but contains bytes that are invalid.* Save it as UTF-8"),
         (PLAIN.encode("utf-8-sig") + b"1,2,M\xfcller", "appears to be UTF-8, but contains bytes that are invalid"),
         (b"\0\1\2\3" * 9, "not a text table"),
@@ -157,6 +136,44 @@ def test_malformed_table_error_names_the_file_and_location(tmp_path: Path, text:
     path = write_table(tmp_path, text)
     with pytest.raises(DataError, match=message) as caught:
         read_table(path)
+    assert str(path) in str(caught.value)
+    assert "\n" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("a,b,label\n1,2,x\n1,,y\n", "missing value in line 3, column 'b' of .* Fill in"),
+        (
+            "a,b,label\n1,?,x\n?,2,y\n",
+            r"missing value \('\?'\) in line 3, column 'a' .*, and 1 more elsewhere\. Fill in",
+        ),
+        ("a,b,label\n\n1,NaN,x\n1,2,y\n", r"missing value \('NaN'\) in line 3, column 'b'"),
+        ("a,b,label\n1,2,x\n1,2,\n", "missing value in line 3, column 'label'"),
+        ("a,b,label\n1,2,x\n1,2,NA\n", r"missing value \('NA'\) in line 3, column 'label'"),
+        ("a,b,label\n1,2,x\n1,l2,y\n3,4,x\n", "Expected a number in line 3, column 'b' .* found 'l2'. Correct it"),
+        ("a,b,label\n1,2%,x\n1,3%,y\n", "Expected a number in line 2, column 'b' .* found '2%'. Remove the unit"),
+        ("a,b,label\n1,$5,x\n1,$6,y\n", "Remove the unit"),
+        ("a,b,label\n#DIV/0!,2,x\n1,2,y\n2,2,y\n", "Expected a number in line 2, column 'a' .* found '#DIV/0!'"),
+        ("a,b,label\n1,1st,x\n1,2nd,y\n", r"text in column 'b' .* \('1st' in line 2\).*get_dummies"),
+        ("a,b,label\n1,2005 Jan,x\n1,2005 Jan,y\n", r"text in column 'b' .* such as the month or the days"),
+        (
+            "a,colour,label\n1,red,x\n1,blue,y\n",
+            r"text in column 'colour' .* \('red' in line 2\).*get_dummies.*--labels",
+        ),
+        ("u,w,1\nv,w,2\nu,x,3\n", r"text in column 1 .* \('u' in line 1\)"),
+        (
+            "a,b,label\n01.02.2024,1,x\n01.02.2024,2,y\n",
+            r"text in column 'a' .* \('01.02.2024' in line 2\).* days since",
+        ),
+    ],
+)
+def test_numeric_table_without_column_types_rejects_text_and_missing_values(
+    tmp_path: Path, text: str, message: str
+) -> None:
+    path = write_table(tmp_path, text)
+    with pytest.raises(DataError, match=message) as caught:
+        read_table(path, behavior=UNTYPED)
     assert str(path) in str(caught.value)
     assert "\n" not in str(caught.value)
 
@@ -197,7 +214,7 @@ def test_missing_unreadable_or_too_large_file_raises_usage_error(
         ("t.csv", "Class,b\n3,1\n4,2\n", None, [3, 4], 1),
         ("t.csv", "b,target\n1,0.5\n1,2\n", None, [0.5, 2.0], 1),
         ("t.csv", "a,b,kind\n1,2,u\n3,4,v\n", None, ["u", "v"], 2),
-        ("t.csv", "a,b,kind\n1,2,u\n3,4,v\n", "B", None, 0),
+        ("t.csv", "a,b,kind\n1,2,u\n3,4,v\n", "B", [2, 4], 2),
         ("t.csv", "a,b,c\n1,2,9\n3,4,8\n", "a", [1, 3], 2),
         ("t.csv", "a,b,c\n1,2,9\n3,4,8\n", "B", [2, 4], 2),
         ("t.csv", "a,b,c\n1,2,9\n3,4,8\n", "first", [1, 3], 2),
@@ -223,10 +240,6 @@ def test_label_column_is_detected_or_selected_by_option(
     tmp_path: Path, name: str, text: str, labels: str | None, y: list[object] | None, width: int
 ) -> None:
     path = write_table(tmp_path, text, name)
-    if not width:
-        with pytest.raises(DataError, match="text in column 'kind'"):
-            read_table(path, labels)
-        return
     content = read_table(path, labels)
     assert as_lists(content)[1] == y
     assert content.x.shape[1] == width
@@ -287,10 +300,10 @@ def test_table_reader_reports_what_it_ignored_or_guessed(tmp_path: Path) -> None
         ("31-Jan-24", "1 February 2024", "Feb 2, 2024"),
     ],
 )
-def test_date_column_is_ignored_with_a_note(tmp_path: Path, dates: tuple[str, ...]) -> None:
+def test_date_column_is_ignored_with_a_note_without_column_types(tmp_path: Path, dates: tuple[str, ...]) -> None:
     rows = "".join(f'"{date}",{i + 0.5},{i % 2}\n' for i, date in enumerate(dates))
     path = write_table(tmp_path, f"when,load,label\n{rows}")
-    content = read_table(path)
+    content = read_table(path, behavior=UNTYPED)
     assert as_lists(content) == ([[0.5], [1.5], [2.5]], [0, 1, 0])
     assert content.notes == (
         f"Ignoring column 'when' of {path}: dates. If they matter, add a numeric column, such as the month.",
@@ -373,7 +386,7 @@ def test_multiline_cells_are_read_and_counted_in_line_numbers(tmp_path: Path) ->
     text = 'a,b,label\n1,2,"two\nlines"\n3,4,"a, b"\n'
     assert as_lists(read_table(write_table(tmp_path, text))) == ([[1, 2], [3, 4]], ["two\nlines", "a, b"])
     with pytest.raises(DataError, match="in line 5, column 'b'"):
-        read_table(write_table(tmp_path, text + "5,,x\n"))
+        read_table(write_table(tmp_path, text + "5,inf,x\n"))
 
 
 def test_table_written_by_r_with_row_names_is_read(tmp_path: Path) -> None:

@@ -98,7 +98,7 @@ class UntypedTable(Table):
 
     def _infer_decimal_mark(self, raw: dict[int, Factors]) -> str:
         """Infer the decimal mark of the table, raising `DataError` if a value such as "1,234" remains ambiguous."""
-        if any(kind.kind == "f" for kinds in self._dtypes for kind in kinds.values()):
+        if any(self.kind(index) == "f" for index in range(self.width)):
             return "."
         marks = infer_decimal_marks(value for values, _ in raw.values() for value in values)
         for index, (values, codes) in raw.items():

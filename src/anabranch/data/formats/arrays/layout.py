@@ -128,7 +128,7 @@ def content_from_arrays(
     If the file contains only features, the labels and test set are looked up in neighboring files, which are opened
     with `open_arrays`.
     """
-    if open_arrays is not None and _has_only_features(arrays) and behavior.find_sidecars:
+    if open_arrays is not None and _has_only_features(arrays, behavior) and behavior.find_sidecars:
         ((name, x),) = arrays.items()
         return read_with_sidecars(
             x,
@@ -172,7 +172,7 @@ def read_with_sidecars(
     )
 
 
-def _has_only_features(arrays: Arrays) -> bool:
+def _has_only_features(arrays: Arrays, behavior: Behavior) -> bool:
     """Return whether a file contains a single array that could hold features.
 
     Labels and model weights do not count.
@@ -181,11 +181,9 @@ def _has_only_features(arrays: Arrays) -> bool:
         return False
     ((name, array),) = arrays.items()
     info = parse_array_name(name)
-    return (
-        array.could_be_features
-        and not is_non_data_name(name)
-        and (info is None or info.role == "x" != info.keyword[:5] == "batch")
-    )
+    # Batches are joined by `_read`. Earlier rules had this test inverted, and their runs must resume on the same data.
+    fits = info is None or (info.role == "x" and info.keyword.startswith("batch") != behavior.typed_columns)
+    return array.could_be_features and not is_non_data_name(name) and fits
 
 
 def _single_array_opener(opened: Callable[[Path], Arrays]) -> HeaderReader:

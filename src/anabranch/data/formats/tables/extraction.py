@@ -62,12 +62,10 @@ def _read_cells(table: Table, name: str) -> Array:
     """Return the cells of the column `name` as strings, exactly as they are written, with "" for nulls."""
     if (index := resolve_column(table, name, "keep")) is None:
         raise UsageError(f"Found no column '{name}' in {table.path} for {flag('keep')}. Pass the name of a column.")
-    if table.source is not None:
-        column = table.source.iloc[:, index].astype(object)
+    if table.read_text:
+        column = pd.concat([text[index] for text in table.read_text([index])])
     else:
-        column = (
-            pd.concat([text[index] for text in table.read_text([index])]) if table.read_text else table.column(index)
-        )
+        column = (table.originals[index] if index in table.originals else table.column(index)).astype(object)
     return np.array(list(map(str, column.where(column.notna(), ""))), object)
 
 

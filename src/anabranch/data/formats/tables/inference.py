@@ -22,7 +22,7 @@ from anabranch.data.formats.tables.numerals import (
     parse_number,
     split_unit,
 )
-from anabranch.data.formats.tables.table import Table, dtype_name, shorten_cell
+from anabranch.data.formats.tables.table import Table, shorten_cell
 from anabranch.errors import DataError, flag
 
 Override = Literal["numeric", "categorical"] | None
@@ -47,13 +47,12 @@ class TypeInference:
     def infer(self, index: int, override: Override = None, *, is_target: bool = False) -> ColumnSchema:
         """Return the schema of a column, judging by its own values only. A target is numeric or categorical."""
         table, kind = self.table, self.table.kind(index)
-        source = None if table.source is None else table.source.iloc[:, index]
-        dtype = "bool" if kind == "b" and not is_target else "" if source is None else dtype_name(source)
+        dtype = "bool" if kind == "b" and not is_target else table.dtypes[index] if table.dtypes else ""
         column = ColumnSchema(table.names[index] if table.names else "", index, "numeric", dtype=dtype)
-        declared = source is not None and isinstance(source.dtype, pd.CategoricalDtype)
+        declared = index in table.originals and isinstance(table.originals[index].dtype, pd.CategoricalDtype)
         if override == "categorical" or (declared and not override):
             return self._categorical(replace(column, reason="as requested" if override else ""))
-        if index not in table.columns or (source is not None and kind == "f" and not source.notna().any()):
+        if index not in table.columns or (table.dtypes and kind == "f" and np.isnan(table.numbers(index)).all()):
             return replace(column, type="ignored", reason="no values")
         if is_target and not override and (kind in "bM" or dtype == "bool"):
             return self._categorical(column)
@@ -105,9 +104,11 @@ class TypeInference:
         if any(map(PADDED.fullmatch, cells)) and (is_target or self._padded_columns <= MAX_PADDED_COLUMNS):
             return "codes with leading zeros"
         # A placeholder such as "?" explains why pandas left the numbers as text. Otherwise the user chose that dtype.
-        chosen = self.table.source is not None and set(self.table.strings(column.position)[0]) <= {"", *cells}
-        mixed = chosen and pd.api.types.infer_dtype(self.table.column(column.position).dropna()) != "string"
-        return "stored as text" if chosen and not mixed else ""
+        original = self.table.originals.get(column.position)
+        texts = [None] if original is None else original.dropna().unique()
+        return (
+            "stored as text" if all(isinstance(text, str) and (text.isdecimal() or not text) for text in texts) else ""
+        )
 
     @cached_property
     def _padded_columns(self) -> int:
@@ -143,6 +144,8 @@ class TypeInference:
 
     def _infer_decimal_mark(self, index: int, digits: dict[str, str], unit: str) -> str:
         """Return the decimal mark of a column, or of the table if the column's `digits` (by cell) allow both."""
+        if self.table.dtypes is None and self._has_floats and not (self.table.decimal or unit):
+            return "."  # A file has one decimal mark, so a cell with the other one is reported.
         if marks := infer_decimal_marks(digits.values()):
             return max(
                 sorted(marks), key=lambda mark: sum(parse_number(text, mark) is not None for text in digits.values())
@@ -159,14 +162,18 @@ class TypeInference:
         )
 
     @cached_property
+    def _has_floats(self) -> bool:
+        return any(self.table.kind(index) == "f" for index in self.table.columns)
+
+    @cached_property
     def _table_mark(self) -> str:
         """The decimal mark that the numbers of the whole table prove, or "" if they prove none."""
         table = self.table
-        if table.source is None and (table.decimal or any(table.kind(index) == "f" for index in table.columns)):
+        if table.dtypes is None and (table.decimal or self._has_floats):
             return table.decimal or "."
         texts = (table.strings(index)[0] for index in table.columns if table.kind(index) == "O")
         marks = infer_decimal_marks(split_unit(text)[0] for values in texts for text in values[:_SAMPLED_VALUES])
-        return "," if marks == {","} else "." if marks or table.source is not None else ""
+        return "," if marks == {","} else "." if marks or table.dtypes is not None else ""
 
     def _as_dates(self, column: ColumnSchema, cells: dict[str, int]) -> ColumnSchema | None:
         """Return the column as dates, or None if too many of its cells are not dates."""

@@ -72,7 +72,7 @@ def adopt_decimal_mark(table: Table, columns: dict[int, ColumnSchema]) -> dict[i
         group = [index for index, column in columns.items() if column.type == "numeric" and column.decimal == mark]
         texts = [index for index in group if table.kind(index) == "O"]
         if infer_decimal_marks(split_unit(text)[0] for index in texts for text in table.strings(index)[0]) == {other}:
-            if table.source is None and any(table.kind(index) == "f" for index in group):
+            if table.dtypes is None and any(table.kind(index) == "f" for index in group):
                 continue  # The file mixes both marks, which is reported with the location of a cell.
             adopted |= {index: replace(columns[index], decimal=other, grouped=False) for index in group}
     return adopted
@@ -85,7 +85,7 @@ def describe_differences(table: Table, index: int, column: ColumnSchema) -> list
     subject = f"{table.describe_column(index)} of {table.path}"
     if column.fragile_share:
         values = table.strings(index)[0]
-        if table.source is None or "" not in values or "None" in values:
+        if table.dtypes is None or "" not in values or "None" in values:
             return []
         return [
             f"Found missing values in {subject}, but not the category 'None', which {column.fragile_share:.0%} of the "

@@ -12,7 +12,7 @@ import pandas as pd
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Schema, default_schema
 from anabranch.data.formats.tables.extraction import extract_content, extract_with_sidecar
-from anabranch.data.formats.tables.table import Table, downcast_frame, to_plain_dtype
+from anabranch.data.formats.tables.table import Table, downcast_frame, table_from_frame
 from anabranch.data.formats.tables.text import translate_read_errors
 from anabranch.data.tensors import Origin
 from anabranch.errors import DataError, UsageError
@@ -108,15 +108,14 @@ def _from_arrow(path: Path, arrow_table: Any, first: int, *, typed: bool) -> Tab
             )
     names = tuple(arrow_table.column_names)
     numbered = arrow_table.rename_columns([str(index) for index in range(len(names))])
-    source: pd.DataFrame = numbered.to_pandas(ignore_metadata=True, integer_object_nulls=True)
-    source.columns = range(len(names))
-    if typed:
-        # Parquet itself keeps only the categories of text columns.
-        described = (arrow_table.schema.pandas_metadata or {}).get("columns", [])
-        categorical = {column["field_name"] for column in described if column["pandas_type"] == "categorical"}
-        source = source.astype({index: "category" for index, name in enumerate(names) if name in categorical})
-        frame = pd.DataFrame({index: to_plain_dtype(column) for index, column in source.items()})
-    else:
-        frame = numbered.to_pandas(ignore_metadata=True).set_axis(source.columns, axis=1)
+    frame: pd.DataFrame = numbered.to_pandas(ignore_metadata=True, integer_object_nulls=True)
+    frame.columns = range(len(names))
+    # Parquet itself keeps only the categories of text columns.
+    described = (arrow_table.schema.pandas_metadata or {}).get("columns", [])
+    categorical = {column["field_name"] for column in described if column["pandas_type"] == "categorical"}
+    for index in (index for index, name in enumerate(names) if name in categorical):
+        frame[index] = frame[index].astype("category")
+    table = table_from_frame(frame, typed=True)
+    frame = table.frames[0] if typed else numbered.to_pandas(ignore_metadata=True).set_axis(frame.columns, axis=1)
     frames = [downcast_frame(frame, len(names))]
-    return Table(path, frames, names, lambda row: f"row {first + row + 1}", ".", source=source)
+    return replace(table, path=path, frames=frames, names=names, locate_row=lambda row: f"row {first + row + 1}")

@@ -57,7 +57,8 @@ class Table:
         locate_row: Function that describes the location of a row for messages, such as "line 7".
         decimal: Decimal mark, if known.
         check_rows: Function that raises if a row is too short, which would otherwise look like missing values.
-        source: DataFrame from which the table was made, with its dtypes. None for a text file.
+        dtypes: Name of each column's dtype in a DataFrame or a Parquet file. None for a text file.
+        originals: Columns of such a source whose dtype `frames` does not keep, by index.
         read_text: Function that reads the given columns of a text file again as strings, in the chunks of `frames`.
         padded: Whether a text file may have integers with leading zeros or a plus sign, which `frames` has lost.
         columns: Indices of the columns that are not entirely empty.
@@ -69,15 +70,16 @@ class Table:
     locate_row: Callable[[int], str]
     decimal: str | None = None
     check_rows: Callable[[], object] = tuple
-    source: pd.DataFrame | None = None
+    dtypes: Sequence[str] | None = None
+    originals: Mapping[int, pd.Series] = field(default_factory=dict)
     read_text: Callable[[Sequence[int]], Iterator[pd.DataFrame]] | None = None
     padded: bool = False
     columns: list[int] = field(init=False)
 
     def __post_init__(self) -> None:
-        self._dtypes = list(map(column_dtypes, self.frames))
+        self._chunk_dtypes = list(map(column_dtypes, self.frames))
         self._factors = dict[int, Factors]()
-        self.width = len(self._dtypes[0]) if self._dtypes else 0
+        self.width = len(self._chunk_dtypes[0]) if self._chunk_dtypes else 0
         # A trailing separator on each line produces an empty column.
         self.columns = [index for index in range(self.width) if not self._is_empty(index)]
 
@@ -91,12 +93,12 @@ class Table:
 
     def kind(self, index: int) -> str:
         """Return the NumPy kind code of a column, which is "f" if any of its chunks has floats."""
-        kinds = {dtypes[index].kind for dtypes in self._dtypes}
+        kinds = {dtypes[index].kind for dtypes in self._chunk_dtypes}
         return "f" if "f" in kinds else min(kinds)
 
     def is_parsed(self, index: int) -> bool:
         """Return whether a column already holds numbers or booleans, as opposed to text or dates."""
-        return self._dtypes[0][index].kind in "biuf"
+        return self._chunk_dtypes[0][index].kind in "biuf"
 
     def column(self, index: int) -> pd.Series:
         """Return all rows of a column."""
@@ -123,7 +125,7 @@ class Table:
 
     def with_text(self, columns: Sequence[int]) -> "Table":
         """Return the table with these columns of a text file as they are written, instead of as numbers."""
-        columns = [index for index in columns if self.is_parsed(index)]
+        columns = [index for index in dict.fromkeys(columns) if self.is_parsed(index)]
         if not columns or self.read_text is None:
             return self
         pairs = zip(self.frames, self.read_text(columns), strict=True)
@@ -158,7 +160,7 @@ class Table:
         """
         native = {index: position for position, index in enumerate(columns) if index not in converted}
         kinds = {array.dtype for array in converted.values()}
-        kinds |= {kind for kinds in self._dtypes for index, kind in kinds.items() if index in native}
+        kinds |= {kind for kinds in self._chunk_dtypes for index, kind in kinds.items() if index in native}
         dtype = np.result_type(*(np.uint8 if kind.kind == "b" else kind for kind in kinds))
         result = np.empty((len(self), len(columns)), np.float64 if allow_missing else dtype)
         for position, index in enumerate(columns):
@@ -166,7 +168,7 @@ class Table:
                 result[:, position] = converted[index]
         begin = 0
         while self.frames:  # Release each chunk after copying it, so that the data is never in memory twice.
-            frame, frame_dtypes = self.frames.pop(0), self._dtypes.pop(0)
+            frame, frame_dtypes = self.frames.pop(0), self._chunk_dtypes.pop(0)
             part = result[begin : begin + len(frame)]
             for kind in {frame_dtypes[index] for index in native}:  # pandas would convert mixed dtypes to objects.
                 same = [index for index in native if frame_dtypes[index] == kind]
@@ -213,16 +215,24 @@ def table_from_frame(frame: pd.DataFrame, *, typed: bool) -> Table:
     Unless `typed` is set, every column without a plain numeric dtype is treated as text.
     """
     names = None if isinstance(frame.columns, pd.RangeIndex) else tuple(map(str, frame.columns))
-    convert = to_plain_dtype if typed else lambda column: column.to_numpy(None if _is_plain(column) else object)
-    columns = {index: convert(column) for index, (_, column) in enumerate(frame.items())}
-    return Table(Path("the table"), [pd.DataFrame(columns)], names, "row {}".format, ".", source=frame)
+    convert = _to_plain_dtype if typed else lambda column: column.to_numpy(None if _is_plain(column) else object)
+    source = [column for _, column in frame.items()]
+    return Table(
+        Path("the table"),
+        [pd.DataFrame({index: convert(column) for index, column in enumerate(source)})],
+        names,
+        "row {}".format,
+        ".",
+        dtypes=list(map(_dtype_name, source)),
+        originals={index: column for index, column in enumerate(source) if not _is_plain(column)},
+    )
 
 
 def _is_plain(column: pd.Series) -> bool:
     return isinstance(column.dtype, np.dtype) and column.dtype.kind in "biuf"
 
 
-def to_plain_dtype(column: pd.Series) -> Any:
+def _to_plain_dtype(column: pd.Series) -> Any:
     """Return the values of a column as NumPy numbers with NaN for nulls, as dates or time spans, or as objects."""
     if _is_plain(column):
         return column.to_numpy()
@@ -239,7 +249,7 @@ def to_plain_dtype(column: pd.Series) -> Any:
     return pd.to_timedelta(objects).array if kind == "timedelta" else objects.to_numpy()
 
 
-def dtype_name(column: pd.Series) -> str:
+def _dtype_name(column: pd.Series) -> str:
     """Return the name of the NumPy dtype that holds the non-null values of a column, or else of its own dtype."""
     if isinstance(column.dtype, pd.CategoricalDtype):
         column = pd.Series(column.dtype.categories)

@@ -178,7 +178,7 @@ def _infer_target(
         raise DataError(f"Found no labels in {table.describe_column(index)} of {table.path}. Select another column.")
     if counted is not None:
         column = _with_all_strays(table, column)
-    if column.type == "numeric" and table.source is None:
+    if column.type == "numeric" and table.dtypes is None:
         column = replace(column, spellings=_find_spellings(table, column))
     return Target(table, index), column
 
@@ -354,11 +354,13 @@ def _match_columns(
             label_index = None if matched[1] is None else table.columns[matched[1]]
         else:
             indices, label_index = _match_unknown_columns(table, labels, schema, known)
-        return (
-            indices,
-            label_index if label_index in table.columns else None,
-            roles.describe_positional_match(table, indices, schema),
-        )
+        notes = roles.describe_positional_match(table, indices, schema)
+        if known.target and known.target.position >= 0 and table.width == len(known.columns) == len(indices) + 1:
+            notes.append(
+                f"Reading {table.path} as the training table without its labels. If it lacks the unused column "
+                "instead, add a header with the training column names"
+            )
+        return indices, label_index if label_index in table.columns else None, notes
     if None in named:
         name = known.features[named.index(None)].name
         raise DataError(f"The model was trained on column '{name}', which is missing from {table.path}. Add it.")
