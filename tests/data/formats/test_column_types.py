@@ -100,7 +100,7 @@ def test_type_follows_from_the_cells_and_holds_for_later_files_and_frames(read, 
 def test_declared_dtypes_are_respected(tmp_path, suffix):
     times = pd.Series(pd.to_datetime(cycle("2020-01-01 10:00", "2020-07-01 10:00", None)))
     frame = BASE.assign(
-        category=pd.Categorical(cycle(501, 7, 9)),
+        postcode=pd.Categorical(cycle(501, 7, 9)),
         string=pd.array(cycle("1", "2", None), "string"),
         boolean=pd.array(cycle(True, False, None), "boolean"),
         integer=pd.array(cycle(1, 5, None), "Int64"),
