@@ -201,3 +201,20 @@ def test_scores_of_a_log_target_are_in_the_original_units(tmp_path):
     score = r2_score(test.price, anabranch.Predictor.load(tmp_path).predict(test))
     assert score > 0.8
     assert json.loads((tmp_path / "evaluation.json").read_text())["regression"]["r2"] == pytest.approx(score, abs=1e-4)
+
+
+@pytest.mark.slow
+def test_resumed_run_fits_the_same_encoding_and_detects_changed_data(tmp_path, monkeypatch):
+    monkeypatch.setattr("anabranch.training.journal.RunJournal.checkpoint_due", lambda _: True)
+    table = houses(100)
+    train = partial(anabranch.fit, "mlp", target="price", log_target="yes", epochs=3, progress=False)
+
+    def stop(epoch):
+        if epoch.number == 2:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        train(table, out=tmp_path, on_epoch=stop)
+    with pytest.raises(DataError, match="has changed"):
+        train(table.assign(area=table.area.to_numpy()[::-1]), out=tmp_path, resume=True)
+    np.testing.assert_array_equal(train(table, out=tmp_path, resume=True).predict(table), train(table).predict(table))

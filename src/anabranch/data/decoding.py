@@ -55,7 +55,7 @@ def _decode_categories(block: Array, column: Column, allow_missing: bool, rng: n
     chosen, sizes = block.argmax(1), np.bincount(slots)
     member = 0 if rng is None else rng.integers(sizes[chosen])
     indices = np.argsort(slots, kind="stable")[(sizes.cumsum() - sizes)[chosen] + member]
-    return np.take(np.array([name or np.nan for name in column.categories], object), indices)
+    return np.asarray(np.array([name or np.nan for name in column.categories], object)[indices])
 
 
 def _unscale(scaled: Array, number: NumberScale) -> Array:
