@@ -13,8 +13,8 @@ from anabranch.data.config import DataConfig
 @pytest.mark.parametrize(
     ("function", "used_directly"),
     [
-        (load, {"name_or_path", "narrow", "find_ids"}),
-        (load_unscaled, {"name_or_path", "names", "columns", "label_column", "known"}),
+        (load, {"name_or_path", "narrow", "find_ids", "test"}),
+        (load_unscaled, {"name_or_path", "names", "columns", "label_column", "known", "test"}),
         (
             as_dataset,
             {
@@ -39,4 +39,4 @@ def test_every_loader_argument_has_a_data_config_field_of_the_same_name(
 ) -> None:
     """`build_config` matches by name, so renaming a field would silently drop its option."""
     unmatched = set(inspect.signature(function).parameters) - {field.name for field in fields(DataConfig)}
-    assert unmatched == used_directly | {"ignore", "sample_weight", "rules"}
+    assert unmatched == used_directly | {"ignore", "sample_weight", "categorical_columns", "numeric_columns", "rules"}

@@ -159,7 +159,7 @@ def test_a_model_sized_for_the_earlier_encoding_still_trains(files, kind):
         assert main(["evaluate", "run"]) == 0
 
 
-def test_a_model_that_fits_neither_encoding_is_told_the_current_width(files):
+def test_a_model_that_fits_neither_encoding_is_rejected_with_the_current_width(files):
     with pytest.raises(UsageError, match=f"has {load('fit.csv').train.width} features"):
         anabranch.fit("mlp:99-2", "fit.csv", **QUICK)
 

@@ -36,6 +36,7 @@ from anabranch.utils.option_names import to_stored_name
 from anabranch.utils.torch_modes import default_modes
 
 _DEFAULT_EPOCHS = DefaultInt(20)  # Unlike an explicit 20, this yields to `max_steps` and to a model's own default.
+_DEFAULT_GIBBS_STEPS = DefaultInt(1)
 
 
 def fit(
@@ -71,7 +72,7 @@ def fit(
     units: VisibleUnits | None = None,
     groups: str | None = None,
     persistent: bool = False,
-    gibbs_steps: int = 1,
+    gibbs_steps: int = _DEFAULT_GIBBS_STEPS,
     temperatures: int = 1,
     centred: bool = False,
     bias_start: BiasStart = "zero",
@@ -227,7 +228,8 @@ def fit(
         groups: Sizes of the softmax groups of "potts" units, for data that is already one-hot: one size for all groups
             ("21") or one per group ("3,2,5").
         persistent: Whether to use persistent contrastive divergence (PCD), which keeps its Gibbs chains between steps.
-        gibbs_steps: Number of Gibbs steps per update, the k of CD-k and PCD-k.
+        gibbs_steps: Number of Gibbs steps per update, the k of CD-k and PCD-k. Default: 1, or 10 for "mixed"
+            units without fine-tuning.
         temperatures: Number of temperatures of each `persistent` chain. More than 1 enables parallel tempering.
         centred: Whether to center the RBM units at their means (Melchior et al. 2016).
         bias_start: Initial visible biases: "zero", or "data" for the log-odds of the feature means (for Gaussian units,
@@ -374,8 +376,9 @@ def _count_stream_batches(max_steps: object, accumulate: object) -> int | None:
 def _storable_options(arguments: dict[str, Any], inputs: FitInputs) -> dict[str, Any]:
     """Convert the arguments of `fit` to the values that `config.toml` stores. None leaves an option at its default."""
     options = dict(arguments)
-    if options["epochs"] is _DEFAULT_EPOCHS:
-        options["epochs"] = None
+    for option, default in (("epochs", _DEFAULT_EPOCHS), ("gibbs_steps", _DEFAULT_GIBBS_STEPS)):
+        if options[option] is default:
+            options[option] = None
     if inputs.optimizer is not None:
         options["optimizer"] = None
     if options["batch_size"] is None:

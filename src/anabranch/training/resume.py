@@ -19,7 +19,7 @@ from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescripti
 from anabranch.training.config.parallel import expand_custom_options
 from anabranch.training.config.schema import OPTION_DECLARATIONS, Config
 from anabranch.training.run_directory import RunDirectory
-from anabranch.utils.fields import DefaultFloat, DefaultStr
+from anabranch.utils.fields import DefaultFloat, DefaultInt, DefaultStr
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 
@@ -70,6 +70,8 @@ def find_newer_defaults(config: Config, rules: Rules) -> dict[str, Any]:
 def _should_inherit(name: str, value: Any) -> bool:
     if name == "rules":  # a resumed run always keeps the version of the defaults that it started with
         return True
+    if name == "gibbs_steps":
+        return isinstance(value, DefaultInt)
     return (
         value is None
         or isinstance(value, DefaultFloat | DefaultStr)

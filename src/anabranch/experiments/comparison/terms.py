@@ -22,7 +22,7 @@ from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.parallel import expand_custom_options
 from anabranch.training.config.schema import GROUP_OF, Config, DefaultsMode
 from anabranch.training.measure import Measure, select_measure
-from anabranch.utils.fields import DefaultStr
+from anabranch.utils.fields import DefaultInt, DefaultStr
 from anabranch.utils.formatting import format_count
 from anabranch.utils.option_names import to_stored_name, to_stored_value
 
@@ -333,8 +333,9 @@ def to_shared_arguments(config: Config) -> tuple[str, ...]:
     """
     defaults = get_model_defaults(config)
     defaults = defaults.with_options(model="mlp") if config.data.target else defaults
-    # Bernoulli units are the default only if the data are not a table.
-    chosen = ("units",) if config.run.behavior.typed_columns and not isinstance(config.model.units, DefaultStr) else ()
+    # These have other defaults for a table, so a value that the user chose must be passed on even if it equals ours.
+    by_data = ("units", "gibbs_steps") if config.run.behavior.typed_columns else ()
+    chosen = [name for name in by_data if not isinstance(config[name], DefaultStr | DefaultInt)]
     changed = {
         name: config[name]
         for name in GROUP_OF

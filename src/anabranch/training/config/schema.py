@@ -228,8 +228,9 @@ class TrainingOptions:
     denoising: as denoising autoencoders, which reconstruct corrupted examples."""
     corruption: float = option(0.3, needs=["dbn", "denoising"])
     """Probability that --pretraining denoising sets an input to 0."""
-    gibbs_steps: int = option(1, needs=["dbn", "contrastive"])
-    """Number of Gibbs steps per update: the k of CD-k and PCD-k."""
+    gibbs_steps: int = option(DefaultInt(1), needs=["dbn", "contrastive"])
+    """Number of Gibbs steps per update: the k of CD-k and PCD-k.
+    For mixed units without fine-tuning, the default is raised to 10."""
     persistent: bool = option(False, needs=["dbn", "contrastive"])
     """Use persistent contrastive divergence, with one chain per example of a minibatch."""
     temperatures: int = option(1, needs=["dbn", "contrastive", "unsharded layers"], least=1)
