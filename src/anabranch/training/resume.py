@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from anabranch.data import SOURCES, Rules
+from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES
 from anabranch.errors import UsageError, flag
 from anabranch.training.checkpoint import TIME_LIMIT, find_time_limited_checkpoint, reopen_checkpoint, set_aside_damaged
 from anabranch.training.config.checks import get_model_defaults
@@ -135,6 +136,8 @@ def check_same_settings(directory: RunDirectory, requested: Config, stored: Conf
         # Earlier releases did not store the path of a language model's test file.
         "test_data": lambda old, new: (old is None) == (new is None) or stored.model.description.is_language_model,
         "model": _is_same_model,
+        # The run was started with version 2, whose meaning in that release now has another number.
+        "rules": lambda old, new: old == new or (old in (3, UNTYPED_RULES) and new in (CURRENT_RULES, UNTYPED_RULES)),
         **dict.fromkeys(_RESOLVED_AT_START, _is_same_or_auto),
     }
     old, new = (

@@ -8,12 +8,13 @@ from anabranch.data.config import CURRENT, Behavior
 Rules = Literal[1, 2, 3, 4]
 """Version of the rules that read files, number classes, scale features and choose defaults.
 
-In chronological order, the versions are 1 (release 0.1.0), 3, 2 and 4 (this release).
+In chronological order, the versions are 1 (release 0.1.0), 3, 4 and 2 (this release). The current version is always
+2, so a 2 that an earlier release has stored is translated when it is read.
 """
-CURRENT_RULES: Rules = 4
+CURRENT_RULES: Rules = 2
 TODAY = CURRENT_RULES  # deprecated
 
-UNTYPED_RULES: Rules = 2
+UNTYPED_RULES: Rules = 4
 """The last version before table columns had types."""
 
 _UNTYPED = Behavior(typed_columns=False)
@@ -45,4 +46,4 @@ def translate_rules(rules: Rules) -> Behavior:
 
     `rules` is the version number.
     """
-    return {1: _FIRST_RELEASE, 2: _UNTYPED, 3: _INTERMEDIATE, 4: CURRENT}[rules]
+    return {1: _FIRST_RELEASE, 2: CURRENT, 3: _INTERMEDIATE, 4: _UNTYPED}[rules]

@@ -30,8 +30,11 @@ Equal = Literal["examples", "time"]
 ComparisonBackend = Literal["simulated", "mpi"]
 
 BASELINE_NAME = "one process"
-FORMAT = 2
-"""Version of `terms.json`. Version 1 has no number, and none of the keys in `ADDED_TERMS`."""
+FORMAT = 3
+"""Version of `terms.json`. Version 1 has no number, and none of the keys in `ADDED_TERMS`.
+
+Before version 3, `rules` 2 meant tables without column types.
+"""
 ADDED_TERMS = ("max_steps", "by_loss", "first_rates", "objects")
 _MAX_SLUG = 100
 

@@ -377,7 +377,7 @@ class RunOptions:
     """After every epoch, print each rank's samples per second and the fraction of time that it spent waiting."""
     rules: Rules = CURRENT_RULES
     """Version of the rules for reading and scaling data and for choosing defaults.
-    4 is current. Older runs use 1, 2 or 3, and keep that version when resumed (see docs/data.md)."""
+    2 is current. Older runs use 1, 3 or 4, and keep that version when resumed (see docs/data.md)."""
 
     @property
     def behavior(self) -> Behavior:

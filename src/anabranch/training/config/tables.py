@@ -4,6 +4,7 @@ import dataclasses
 from pathlib import Path
 from typing import Any
 
+from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES
 from anabranch.errors import UsageError, unknown_name
 from anabranch.training.config.model import ModelDescription
 from anabranch.training.config.schema import GROUPS, Config, RunOptions, TrainingOptions
@@ -71,10 +72,12 @@ def read_toml(path: Path, base: Config, *, with_out: bool = True) -> Config:
     is_stored_run = tables.keys() >= set(GROUPS)
     if is_stored_run and isinstance(run_table := tables["run"], dict) and "rules" not in run_table:
         base = apply_tables(base, {"run": {"rules": RELEASE_0_1_DEFAULTS.run.rules}}, str(path))
-    elif (
-        is_stored_run and isinstance(run_table, dict) and run_table["rules"] == 2 and "steps" not in tables["training"]
-    ):
-        run_table["rules"] = 3  # Version 3 is what version 2 meant before the `steps` option existed.
+    elif is_stored_run and isinstance(run_table, dict) and run_table["rules"] == CURRENT_RULES:
+        # Every release stores its own rules as version 2. The options that it lacks show which release it was.
+        if "steps" not in tables["training"]:
+            run_table["rules"] = 3
+        elif isinstance(tables["data"], dict) and "log_target" not in tables["data"]:
+            run_table["rules"] = UNTYPED_RULES
     if is_stored_run:  # Runs that do not store `products` predate that option.
         base = base.with_options(products=RELEASE_0_1_DEFAULTS.training.products)
     if is_stored_run and isinstance(data := tables["data"], dict) and str(data.get("deal")).startswith("dirichlet"):
