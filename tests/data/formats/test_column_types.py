@@ -141,6 +141,13 @@ def test_stray_word_is_missing_in_training_and_an_unknown_one_is_an_error_later(
         read("area,price\n1,3\n2,cheap\n", None, stored(feature))
 
 
+def test_target_with_many_numbers_and_many_words_is_rejected(read):
+    table = BASE.assign(price=[*PRICES[20:], *(f"ask {row} x" for row in range(20))])
+    with pytest.raises(DataError, match="'ask 0 x' and other text among the numeric targets, in line 102"):
+        read(table, "price")
+    assert len(read(table, "price", numeric=("price",)).y) == N - 20
+
+
 def test_mixed_currencies_are_rejected(read):
     with pytest.raises(DataError, match=r"line 2, column 'price' .* '€5'\. Use the same unit"):
         read(BASE.assign(price=["€5", *(f"${price}" for price in PRICES[1:])]))

@@ -86,8 +86,8 @@ def table_content(
     if paired and labels is not None:
         raise UsageError(f"labels='{labels}' cannot be combined with a pair (features, targets). Remove one of them.")
     if test is None and schema.is_typed(typed_columns=behavior.typed_columns):
-        given = None if weights is None else weight_tensor(weights, len(frames[0])).numpy()
-        content = _typed_content(data, labels, schema, given)
+        row_weights = None if weights is None else weight_tensor(weights, len(frames[0])).numpy()
+        content = _typed_content(data, labels, schema, row_weights)
     else:
         content = _untyped_content(data, test, "none" if paired else labels, schema, behavior)
     for message in content.notes:
@@ -104,11 +104,8 @@ def _typed_content(data: Any, labels: str | None, schema: Schema, weights: Array
     if y is not None and not isinstance(y, pd.Series):
         y = array_of(y)
         y = pd.Series(y) if y.ndim == 1 else y
-    target = None
-    if isinstance(y, pd.Series):
-        target = typed.Target(table.table_from_frame(y.to_frame(), typed=True), 0)
-    elif y is not None:  # One-hot labels or several targets for each row.
-        target = y
+    # An array remains for one-hot labels, and for several targets in each row.
+    target = typed.Target(table.table_from_frame(y.to_frame(), typed=True), 0) if isinstance(y, pd.Series) else y
     rows = table.table_from_frame(frame, typed=True)
     content = typed.extract_typed(rows, labels if frame is data else "none", schema, target, weights)
     if frame is not data:

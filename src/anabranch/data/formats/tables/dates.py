@@ -6,6 +6,7 @@ from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
 from functools import cache
 
+import numpy as np
 import pandas as pd
 
 from anabranch.data.tensors import Array
@@ -99,7 +100,7 @@ def series_to_seconds(column: pd.Series, zone: str) -> Array:
     if column.dtype.kind == "M" and column.dt.tz is not None:
         column = (column.dt.tz_convert(zone) if zone else column).dt.tz_localize(None)
     microseconds = column.dt.as_unit("us").to_numpy().view("int64")
-    return pd.Series(microseconds / 1e6).mask(column.isna().to_numpy()).to_numpy()
+    return np.where(column.isna(), np.nan, microseconds / 1e6)
 
 
 def parse_duration(text: str) -> float | None:

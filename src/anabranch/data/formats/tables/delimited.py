@@ -29,9 +29,9 @@ from anabranch.data.formats.tables.table import Table, downcast_frame
 from anabranch.data.formats.tables.text import (
     BLOCK,
     FALLBACK_ENCODINGS,
-    WHITESPACE,
     TableLayout,
     detect_encoding,
+    has_padded_integer,
     iter_records,
     iter_text_blocks,
     open_decompressed,
@@ -365,7 +365,7 @@ class _TableParser:
         lines = 0
         for block in text:
             lines += block.count("\n") + (not block.endswith("\n"))
-            self._padded = self._padded or _has_padded_integer(block, self._layout)
+            self._padded = self._padded or has_padded_integer(block, self._layout)
             yield block
         self._line_count = lines
 
@@ -408,20 +408,6 @@ class _TableParser:
                 if row is not None:
                     return f"line {line}"
         return "the last line"
-
-
-def _has_padded_integer(text: str, layout: TableLayout) -> bool:
-    """Return whether a cell of `text` is an integer with a leading zero or plus sign, such as 00501 or +1."""
-    codes = np.frombuffer(f"\n{text}".encode(), np.uint8)
-    is_digit = codes - np.uint8(ord("0")) < 10
-    in_number = (
-        is_digit | (codes == ord(layout.decimal)) | (codes == ord("-")) | (codes == ord("+")) | (codes == ord("e"))
-    )
-    # This test is many times faster than the regular expression, and rules out most numeric tables.
-    if not (((codes[1:-1] == ord("0")) | (codes[1:-1] == ord("+"))) & is_digit[2:] & ~in_number[:-2]).any():
-        return False
-    edge = r"\s" if layout.separator == WHITESPACE else rf"\n{re.escape(layout.separator)}"
-    return bool(re.search(rf"[{edge}] *{layout.quote}?[0+]\d+{layout.quote}? *[{edge}]", f"\n{text}\n"))
 
 
 def _dtype_category(dtype: Any) -> str:

@@ -47,7 +47,7 @@ def extract_content(
     `target` is a label column outside the table.
     """
     check_has_rows(table, schema)
-    kept = {name: _read_cells(table, name) for name in schema.keep}
+    cells_by_name = {name: _read_cells(table, name) for name in schema.keep}
     if schema.is_typed(typed_columns=behavior.typed_columns):
         content = extract_typed(table, labels, schema, target)
     else:
@@ -55,7 +55,7 @@ def extract_content(
         content = extract_untyped(UntypedTable(table), labels, schema)
         content = content if y is None else replace(content, y=y)
     rows = slice(None) if content.rows is None else content.rows
-    return replace(content, kept={name: cells[rows] for name, cells in kept.items()})
+    return replace(content, kept={name: cells[rows] for name, cells in cells_by_name.items()})
 
 
 def _read_cells(table: Table, name: str) -> Array:

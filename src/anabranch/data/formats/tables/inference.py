@@ -35,6 +35,7 @@ _STRAY_SHARE, _RARE_SHARE = 0.05, 0.01  # Share of other words allowed among man
 _ALWAYS_CATEGORIES = 12  # A column with at most this many distinct texts is never an identifier.
 _SAMPLED_VALUES = 200  # Number of distinct cells that decide whether it is worth parsing all of them.
 _BRACKET = re.compile(r"[<>≤≥]=? ?\d+|\d+ ?(?:\+|plus|(?:or |and )?(?:more|less|over))|\d+ ?[-–] ?\d+", re.IGNORECASE)
+_PLAIN = re.compile(r"-?\d+(?:\.\d+)?(?:e[-+]?\d+)?", re.ASCII)
 _GROUPED = re.compile(r"\d\.\d{3}(?!\d)")
 
 
@@ -86,6 +87,8 @@ class TypeInference:
                 )
             if not is_target and (typed := self._as_dates(column, cells)):
                 return typed
+        if is_target and not codes:
+            self._reject_mixed_target(column, cells)
         if not is_target and len(cells) > max(_ALWAYS_CATEGORIES, sum(cells.values()) // 2):
             self._reject_lists(column.position, cells)
             hint = f". If they are amounts, use {flag('numeric')}" if codes else ""
@@ -103,6 +106,8 @@ class TypeInference:
             return ""
         if any(map(PADDED.fullmatch, cells)) and (is_target or self._padded_columns <= MAX_PADDED_COLUMNS):
             return "codes with leading zeros"
+        if is_target and len(cells) > max(_FEW_VALUES, sum(cells.values()) // 2):
+            return ""  # These cannot be classes.
         # A placeholder such as "?" explains why pandas left the numbers as text. Otherwise the user chose that dtype.
         original = self.table.originals.get(column.position)
         texts = [None] if original is None else original.dropna().unique()
@@ -117,6 +122,8 @@ class TypeInference:
 
     def _as_numbers(self, column: ColumnSchema, cells: dict[str, int], *, forced: bool) -> ColumnSchema | None:
         """Return the column as numeric, or None if too many of its cells are not numbers."""
+        if cells and self._table_mark != "," and all(map(_PLAIN.fullmatch, cells)):
+            return column  # This shortcut serves the common case of a numeric column with missing values.
         sample = list(islice(cells, _SAMPLED_VALUES))
         if 2 * sum(parse_duration(text) is not None for text in sample) > len(sample):
             column = replace(column, unit=DURATION)
@@ -153,8 +160,7 @@ class TypeInference:
         ambiguous = next((text for text, number in digits.items() if "," in number), None)
         if self._table_mark or ambiguous is None or is_currency(unit):  # Prices do not have three decimals.
             return self._table_mark or "."
-        values, codes = self.table.strings(index)
-        location = self.table.describe_cell(index, int(np.argmax(codes == values.index(ambiguous))))
+        location = self._locate(index, ambiguous)
         raise DataError(
             f"The value '{ambiguous}' in {location} is ambiguous, because the comma could be a thousands separator or "
             f"a decimal mark. Write it as either {parse_number(digits[ambiguous], '.')} or "
@@ -203,8 +209,7 @@ class TypeInference:
 
     def _with_missing_words(self, column: ColumnSchema, cells: dict[str, int], strays: list[str]) -> ColumnSchema:
         if strays:
-            table, (values, codes) = self.table, self.table.strings(column.position)
-            location = table.describe_cell(column.position, int(np.argmax(codes == values.index(strays[0]))))
+            location = self._locate(column.position, strays[0])
             others = sum(cells[text] for text in strays) - 1
             more = (
                 f", like {others:,} more {'cells that are' if others > 1 else 'cell that is'} not"
@@ -217,6 +222,21 @@ class TypeInference:
                 f"{flag('categorical')}"
             )
         return replace(column, missing_words=tuple(strays))
+
+    def _reject_mixed_target(self, column: ColumnSchema, cells: dict[str, int]) -> None:
+        """Raise `DataError` if a target has too many words for a regression, and too many numbers to be classes."""
+        words = [text for text in cells if parse_any_number(split_unit(text)[0]) is None]
+        if words and len(cells) - len(words) > max(_FEW_VALUES, sum(cells.values()) // 4):
+            raise DataError(
+                f"Found '{shorten_cell(words[0])}' and other text among the numeric targets, in "
+                f"{self._locate(column.position, words[0])}. Use {flag('numeric')} to drop those rows, or "
+                f"{flag('categorical')} if the values are classes."
+            )
+
+    def _locate(self, index: int, text: str) -> str:
+        """Describe the first cell of a column that contains `text`."""
+        values, codes = self.table.strings(index)
+        return self.table.describe_cell(index, int(np.argmax(codes == values.index(text))))
 
     def _reject_lists(self, index: int, cells: dict[str, int]) -> None:
         """Raise `DataError` if each cell has several numbers, which are features and not an identifier."""

@@ -20,8 +20,8 @@ def match_by_name(names: Sequence[str] | None, known: TableSchema) -> list[int |
     if not names or not any(wanted):
         return None
     # All columns are matched, so that repeated names are counted as in training.
-    found = dict(zip(known.columns, find_name_indices(wanted, names), strict=True))
-    indices = [found[column] for column in known.features]
+    index_of = dict(zip(known.columns, find_name_indices(wanted, names), strict=True))
+    indices = [index_of[column] for column in known.features]
     return indices if any(index is not None for index in indices) else None
 
 
@@ -51,6 +51,8 @@ def find_text_columns(layout: TableLayout, known: TableSchema) -> list[int]:
         for index, column in zip(indices, known.features, strict=False)
         if column.type == "numeric" and column.decimal == layout.decimal == "." and not column.unit
     }
+    unused = {column.name for column in known.columns} - {column.name for column in known.features}
+    plain |= {index for index, name in enumerate(layout.names or ()) if name in unused and index not in indices}
     return [index for index in range(layout.width) if index not in plain]
 
 

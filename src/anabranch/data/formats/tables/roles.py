@@ -127,8 +127,8 @@ def check_has_features(table: Table, columns: list[int]) -> None:
 
 def describe_unused(table: Table, columns: list[int], schema: Schema) -> list[str]:
     """Return a note about the `columns` of new data that the model does not use, except those that the user keeps."""
-    kept = {resolve_column(table, name, "keep") for name in schema.keep}
-    if not (unused := [index for index in columns if index not in kept]):
+    copied = {resolve_column(table, name, "keep") for name in schema.keep}
+    if not (unused := [index for index in columns if index not in copied]):
         return []
     more = f" and {len(unused) - _MAX_LISTED} more" if len(unused) > _MAX_LISTED else ""
     return [f"Ignoring {describe_columns(table, unused[:_MAX_LISTED])}{more} of {table.path}: not used in training"]

@@ -120,7 +120,10 @@ class Table:
     def factorize(self, index: int) -> Factors:
         """Return the categories of a column, with "" for missing values, and the code of each row."""
         values, codes = self.strings(index)
-        values = [value.removesuffix(".0") for value in values] if self.is_parsed(index) else values
+        if self.dtypes and self.dtypes[index] == "bool" and self.kind(index) == "f":  # Nulls have made them floats.
+            values = [value and str(value == "1.0") for value in values]
+        elif self.is_parsed(index):
+            values = [value.removesuffix(".0") for value in values]
         return merge_equal(["" if value.lower() in MISSING_LABELS else value for value in values], codes)
 
     def with_text(self, columns: Sequence[int]) -> "Table":

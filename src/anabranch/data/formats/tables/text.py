@@ -15,6 +15,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, cast
 
+import numpy as np
+
 from anabranch.data.formats.tables.numerals import is_number, parse_any_number
 from anabranch.errors import DataError, UsageError
 
@@ -234,6 +236,20 @@ class TableLayout:
             footer += [lines[index].strip()] if cells else []
             lines[index] = ""
         return "\n".join(lines), footer[::-1]
+
+
+def has_padded_integer(text: str, layout: TableLayout) -> bool:
+    """Return whether a cell of `text` is an integer with a leading zero or plus sign, such as 00501 or +1."""
+    codes = np.frombuffer(f"\n{text}".encode(), np.uint8)
+    is_digit = codes - np.uint8(ord("0")) < 10
+    in_number = (
+        is_digit | (codes == ord(layout.decimal)) | (codes == ord("-")) | (codes == ord("+")) | (codes == ord("e"))
+    )
+    # This test is many times faster than the regular expression, and rules out most numeric tables.
+    if not (((codes[1:-1] == ord("0")) | (codes[1:-1] == ord("+"))) & is_digit[2:] & ~in_number[:-2]).any():
+        return False
+    edge = r"\s" if layout.separator == WHITESPACE else rf"\n{re.escape(layout.separator)}"
+    return bool(re.search(rf"[{edge}] *{layout.quote}?[0+]\d+{layout.quote}? *[{edge}]", f"\n{text}\n"))
 
 
 def split_lines(text: str) -> list[str]:

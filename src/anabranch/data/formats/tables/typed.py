@@ -244,8 +244,6 @@ def _read_labels(target: Target, column: ColumnSchema) -> Array:
     table, index = target
     if column.type == "categorical":
         values, codes = table.factorize(index)
-        if column.dtype == "bool" and table.kind(index) == "f":  # Nulls have made floats of the booleans.
-            values = [value and str(value == "1") for value in values]
         return np.array(values, np.str_)[codes]
     y = read_numbers(table, index, column)
     table.check_finite(y[:, None], [index], allow_missing=True)
@@ -315,15 +313,15 @@ def _read_new_table(
     ]
     if target is None and label_index is not None:
         target = Target(table, label_index)
+    y: Array | None
     if predicting and isinstance(target, Target):
         texts, codes = target.table.factorize(target.position)
         y, rows = np.array(texts, object)[codes], None
     else:
         column = known.target if label_index is None else columns.get(label_index)
         if isinstance(target, Target) and (column is None or target.table is not table):
-            target, inferred = _infer_target(
-                target, column and ("numeric" if column.type == "numeric" else "categorical"), None, notes
-            )
+            override: Override = None if column is None else "numeric" if column.type == "numeric" else "categorical"
+            target, inferred = _infer_target(target, override, None, notes)
             column = column if column and column.type == "categorical" else inferred
         y, rows = _read_labeled_rows(table, target, column, notes)
     table = _take(table, rows)
@@ -362,8 +360,8 @@ def _match_columns(
             )
         return indices, label_index if label_index in table.columns else None, notes
     if None in named:
-        name = known.features[named.index(None)].name
-        raise DataError(f"The model was trained on column '{name}', which is missing from {table.path}. Add it.")
+        absent = known.features[named.index(None)].name
+        raise DataError(f"The model was trained on column '{absent}', which is missing from {table.path}. Add it.")
     indices = [index for index in named if index is not None]
     others = sorted(set(table.columns) - set(indices))
     if (
