@@ -1,0 +1,40 @@
+"""The default model and options of a run with a target column."""
+
+import numpy as np
+import pandas as pd
+import pytest
+from sklearn.metrics import r2_score
+
+import anabranch
+from anabranch.cli.main import main
+from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES
+from anabranch.training.config.tables import stored_config
+
+
+def make_table(rows, seed):
+    """Return a table whose target is a pure interaction, of which a linear model explains nothing."""
+    rng = np.random.default_rng(seed)
+    hour, day = rng.uniform(-1, 1, rows), rng.choice(["work", "rest"], rows)
+    return pd.DataFrame({"hour": hour, "day": day, "demand": np.sin(5 * hour) * np.where(day == "work", 1, -1)})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("rules", "model", "scale"),
+    [(CURRENT_RULES, "mlp:3-128-128-1", "robust"), (UNTYPED_RULES, "mlp:3-200-1", "standard")],
+)
+def test_target_defaults_follow_the_rules_version(tmp_path, rules, model, scale):
+    make_table(100, 0).to_csv(table := tmp_path / "table.csv", index=False)
+    options = ["--target", "demand", "--rules", str(rules), "--epochs", "1", "--out", str(tmp_path / "run")]
+    assert main(["train", "--data", str(table), *options]) == 0
+    config = stored_config(tmp_path / "run" / "config.toml")
+    assert (config.model.model, config.data.scale, config.training.schedule) == (model, scale, "cosine")
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Each of the", "ignore:Categorical columns")
+@pytest.mark.parametrize("workers", [1, 3])
+def test_target_defaults_learn_an_interaction(workers):
+    fit = anabranch.fit("mlp", make_table(800, 0), target="demand", workers=workers, progress=False)
+    new = make_table(200, 1)
+    assert r2_score(new["demand"], fit.predict(new)) > 0.9
