@@ -15,6 +15,7 @@ from torch import nn
 
 import anabranch
 from anabranch.cli.main import main
+from anabranch.data.legacy.rules import UNTYPED_RULES
 from anabranch.errors import DataError, UsageError
 
 pytestmark = pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
@@ -63,7 +64,7 @@ def test_categorical_and_missing_value_encoding_is_fitted_on_training_set_only()
     data, _ = anabranch.data.as_dataset(train_frame, test_frame, scale="none")
     assert data.train.features.tolist() == [[1, 0, 0, 0, 1], [3, 1, 0, 1, 0], [3, 0, 1, 0, 0], [8, 0, 0, 0, 1]]
     assert data.test.features.tolist() == [[15, 0, 0.25, 0.25, 0.5], [3, 1, 0, 1, 0]]
-    untyped, _ = anabranch.data.as_dataset(train_frame, test_frame, scale="none", rules=2)
+    untyped, _ = anabranch.data.as_dataset(train_frame, test_frame, scale="none", rules=UNTYPED_RULES)
     assert untyped.test.features.tolist() == [[100, 0, 0, 0, 0], [3, 1, 0, 1, 0]]
 
 
@@ -116,7 +117,7 @@ def test_evaluate_reproduces_regression_metrics_of_training_run(options):
 
 
 def test_classification_metrics_match_scikit_learn(table):
-    train("kind", "--lr", "0.003")
+    train("kind", "--lr", "0.01")
     predictions, scores = run_predict("t.csv"), run_evaluate("--data", "t.csv")
     assert predictions.label.tolist() == table.kind.tolist()
     expected = metrics.precision_recall_fscore_support(predictions.label, predictions["class"])[:3]

@@ -14,6 +14,7 @@ from scipy.special import softmax
 
 import anabranch
 from anabranch.cli.main import main
+from anabranch.data.legacy.rules import UNTYPED_RULES
 
 pytestmark = pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")
 
@@ -155,7 +156,22 @@ def test_export_of_untyped_run_keeps_float32_handles_missing_categories_and_warn
     table = pd.DataFrame({"garage": garage, "stamp": 1.7e9 + 128 * rng.integers(0, 9, 200)})  # exact in float32
     table.assign(target=rng.normal(size=200) - 80 * garage.isna()).to_csv("t.csv", index=False)
     assert (
-        main(["train", "--data", "t.csv", "--target", "target", "--rules", "2", "--epochs", "2", "--out", "run"]) == 0
+        main(
+            [
+                "train",
+                "--data",
+                "t.csv",
+                "--target",
+                "target",
+                "--rules",
+                str(UNTYPED_RULES),
+                "--epochs",
+                "2",
+                "--out",
+                "run",
+            ]
+        )
+        == 0
     )
     capsys.readouterr()
     assert main(["export", "run", "--format", "onnx"]) == 0
