@@ -1,4 +1,4 @@
-"""Selection of a table's features under `rules` versions 1 to 3, and for any model that has no `TableSchema`."""
+"""Selection of a table's features under `rules` versions 1, 3 and 4, and for any model without a `TableSchema`."""
 
 from dataclasses import replace
 from functools import partial

@@ -1,4 +1,4 @@
-"""The cells of a table as `rules` versions 1 to 3 read them, before columns had types."""
+"""The cells of a table as `rules` versions 1, 3 and 4 read them, before columns had types."""
 
 from collections.abc import Container, Iterable
 from dataclasses import dataclass

@@ -114,7 +114,7 @@ def _typed_content(data: Any, labels: str | None, schema: Schema, weights: Array
 
 
 def _untyped_content(data: Any, test: Any, labels: str | None, schema: Schema, behavior: Behavior) -> Content:
-    """Read the training and test rows as one table, as `rules` versions 1 to 3 do."""
+    """Read the training and test rows as one table, as `rules` versions 1, 3 and 4 do."""
     paired, frames = not is_frame(data), [features_of(part) for part in (data, test) if part is not None]
     content = frame_content(
         sys.modules["pandas"].concat(frames), labels, schema, replace(behavior, typed_columns=False)
