@@ -91,7 +91,7 @@ def test_regression_results_are_consistent_across_cli_python_api_and_onnx_export
     assert "Predictions vs. targets" in Path("run/report.html").read_text()
     reference = pytest.importorskip("onnx.reference")
     assert main(["export", "run", "--format", "onnx"]) == 0
-    x = np.float64([table["size"], table.place.map({"a, b": 0, "coast": 1, "town": 2}), table.age]).T
+    x = np.float32([table["size"], table.place.map({"a, b": 0, "coast": 1, "town": 2}), table.age]).T
     assert reference.ReferenceEvaluator("run/exported.onnx").run(None, {"x": x})[0][:, 0] == pytest.approx(
         predictions, rel=1e-4
     )

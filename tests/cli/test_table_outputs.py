@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 import pytest
 import torch
-from onnx import TensorProto, checker, load
+from onnx import TensorProto, checker, helper, load
 from onnx.reference import ReferenceEvaluator
 from scipy.special import softmax
 
@@ -111,10 +111,25 @@ def test_random_mixed_tables_give_equal_predictions_from_files_frames_and_onnx(s
         elif values.dtype.kind == "M":
             values = (values - pd.Timestamp(0)).dt.total_seconds()
         columns.append(values.astype(float))
-    for x in (np.column_stack(columns), predictor.export_inputs("new.csv")):
+    dtype = helper.tensor_dtype_to_np_dtype(load("run/exported.onnx").graph.input[0].type.tensor_type.elem_type)
+    for x in (np.column_stack(columns).astype(dtype), predictor.export_inputs("new.csv")):
         outputs = run_onnx(x)
         actual = softmax(outputs, 1) if predictor.classifies else outputs[:, 0]
         np.testing.assert_allclose(actual, expected, rtol=2e-5, atol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("values", "dtype"),
+    [
+        (np.linspace(0, 1, 60), np.float32),
+        (np.arange(60) % 2 + 100_000, np.float32),
+        (np.linspace(0, 600, 60) + 1.7e9, np.float64),
+        (pd.date_range("2020-01-01", periods=60, freq="7h"), np.float64),
+    ],
+)
+def test_exported_inputs_are_float64_only_if_a_column_needs_it(values, dtype):
+    table = pd.DataFrame({"value": values, "target": ["low"] * 30 + ["high"] * 30, "other": np.sin(np.arange(60))})
+    assert fit(table).predictor.export_inputs(table).dtype == dtype
 
 
 def test_evaluate_and_printed_pytorch_code_agree_with_predict(capsys):

@@ -10,7 +10,6 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.data import DataRecord, DataSplits, Preparation, Scale, Scaling, compute_fingerprint, fit, load_unscaled
-from anabranch.data.encoding import is_typed
 from anabranch.data.legacy.arrays import fit_legacy_scaling
 from anabranch.data.ranges import compute_ranges
 from anabranch.data.scaling import affine
@@ -197,9 +196,10 @@ def load_preprocessing(config: Config, data_note: DataRecord | None, run_data: D
 def get_raw_input_dtype(preparation: Preparation, config: Config) -> torch.dtype:
     """Return the dtype in which an exported model takes unscaled values.
 
-    Tables with column types need float64, because float32 rounds a timestamp to two minutes.
+    It is that of the weights, unless a column needs float64: float32 rounds a timestamp to two minutes.
     """
-    return torch.float64 if is_typed(preparation.encoding) else config.training.numerics.weight_dtype
+    needs_double = any(column.needs_float64 for column in preparation.encoding)
+    return torch.float64 if needs_double else config.training.numerics.weight_dtype
 
 
 def get_output_class_names(data_note: DataRecord | None, fallback_names: Sequence[str], outputs: int) -> Sequence[str]:

@@ -7,6 +7,8 @@ from typing import Any, Literal
 DAY = 86_400.0
 YEAR = 365.2425 * DAY
 EPOCH_WEEKDAY = 3  # 1 January 1970 was a Thursday, and Monday is 0.
+_FLOAT32_INTEGERS = 2**24  # Smaller integers are exact in float32.
+_MAX_ROUNDING_ERROR = 1e-4  # in units of a column's spread
 
 CategoryNames = Mapping[int, Sequence[str]]
 """Category names by column index. A column's values 0, 1, 2, … index its names, and "" marks a missing value."""
@@ -139,6 +141,16 @@ class Column:
     def is_date(self) -> bool:
         """Whether the column holds dates."""
         return self.date is not None
+
+    @property
+    def needs_float64(self) -> bool:
+        """Whether float32 is too coarse for the column's values, which are large relative to their spread."""
+        if self.is_date or (number := self.number) is None:
+            return self.is_date
+        largest = max(abs(number.low), abs(number.high))
+        if largest < _FLOAT32_INTEGERS and number.step and number.step % 1 == 0:
+            return False
+        return largest / _FLOAT32_INTEGERS > _MAX_ROUNDING_ERROR * min(number.spread, number.high - number.low) > 0
 
     @property
     def is_constant(self) -> bool:
