@@ -38,3 +38,14 @@ def test_target_defaults_learn_an_interaction(workers):
     fit = anabranch.fit("mlp", make_table(800, 0), target="demand", workers=workers, progress=False)
     new = make_table(200, 1)
     assert r2_score(new["demand"], fit.predict(new)) > 0.9
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Each of the", "ignore:Categorical columns")
+def test_target_defaults_use_a_fifth_of_the_learning_rate_on_a_small_table(tmp_path):
+    def find_rate(rows):
+        options = {"target": "demand", "epochs": 1, "batch_size": 50, "progress": False}
+        anabranch.fit("mlp", make_table(rows, 0), out=tmp_path / str(rows), **options)
+        return stored_config(tmp_path / str(rows) / "config.toml").training.learning_rate
+
+    assert find_rate(1200) == pytest.approx(find_rate(1300) / 5)

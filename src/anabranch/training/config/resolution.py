@@ -10,6 +10,7 @@ from anabranch.training.config.defaults import (
     SHORT_RUN_LARGE_STD,
     SHORT_RUN_STD,
     SMALL_MODULE,
+    TABLE_MLP_SIZES,
     TARGET_EPOCH_STEPS,
     Heuristics,
     RBMHeuristics,
@@ -60,6 +61,7 @@ def resolve_defaults(
         model = config.model.description
         sigmoid = model.has_activation_option and config.model.activation == "sigmoid"
         small = not model.is_built_in and parameters is not None and parameters < SMALL_MODULE
+        has_target = bool(config.data.target) and config.run.behavior.typed_columns
         # Filters see small patches of an image, so the offset of the full input does not matter to them.
         heuristics = Heuristics(
             *common_arguments,
@@ -67,6 +69,7 @@ def resolve_defaults(
             model.is_convolutional,
             sigmoid=sigmoid,
             small_module=small,
+            table_mlp=has_target and not sigmoid and model.sizes[1:-1] == TABLE_MLP_SIZES,
         )
     is_short_run = (
         layerwise and config.training.epochs * max(TARGET_EPOCH_STEPS, examples // DEFAULT_BATCH_SIZE) < FEW_STEPS
