@@ -42,7 +42,7 @@ def _tabulate_predictions(predictor: Predictor, data: str, keep: Sequence[str], 
         assert content.origin is not None
         has_labels = content.y is not None if has_labels is None else has_labels
         columns: dict[str, Any] = {content.origin.kind: content.origin.places}
-        for name, cells in content.kept.items():
+        for name, cells in content.raw_cells.items():
             columns[f"input {name}" if name in _OWN_COLUMNS else name] = cells
         classes = predictor.class_labels(outputs.shape[1]) if predictor.classifies else None
         if has_labels:

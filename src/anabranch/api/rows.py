@@ -43,7 +43,7 @@ def iter_prediction_chunks(
     )
     count = 0
     for content in contents:
-        if schema.keep and not content.kept:
+        if schema.keep and not content.raw_cells:
             raise UsageError(f"{flag('keep')} selects table columns, but the data is not a table. Remove the option.")
         for x, y, origin in (
             (content.x, content.y, content.origin),
@@ -59,7 +59,7 @@ def iter_prediction_chunks(
                     x=x[part],
                     y=None if y is None else y[part],
                     origin=replace(origin, places=origin.places[part]),
-                    kept={name: cells[part] for name, cells in content.kept.items()},
+                    raw_cells={name: cells[part] for name, cells in content.raw_cells.items()},
                 )
             count += len(x)
     if not count:

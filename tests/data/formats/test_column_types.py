@@ -276,8 +276,8 @@ def test_kept_cells_stay_as_written_in_every_chunk(read, path, monkeypatch, type
     monkeypatch.setattr(delimited, "_PIECE", 1)
     chunks = list(delimited.read_table_chunks(path, None, schema))
     assert [chunk.notes for chunk in chunks] == [(), ()]
-    assert [cell for chunk in chunks for cell in chunk.kept["key"]] == keys
-    assert [cell for chunk in chunks for cell in chunk.kept["area"]] == [f"{area:.3f}" for area in BASE.area]
+    assert [cell for chunk in chunks for cell in chunk.raw_cells["key"]] == keys
+    assert [cell for chunk in chunks for cell in chunk.raw_cells["area"]] == [f"{area:.3f}" for area in BASE.area]
 
 
 def test_parquet_is_read_in_chunks_with_exact_kept_integers(read, tmp_path, monkeypatch):
@@ -286,7 +286,7 @@ def test_parquet_is_read_in_chunks_with_exact_kept_integers(read, tmp_path, monk
     monkeypatch.setattr(parquet, "_CHUNK_CELLS", 150)
     chunks = list(parquet.read_parquet_chunks(tmp_path / "t.parquet", None, schema))
     assert [len(chunk.x) for chunk in chunks] == [50, 50, 20]
-    assert [cell for chunk in chunks for cell in chunk.kept["key"]] == cycle(str(2**60 + 1), "")
+    assert [cell for chunk in chunks for cell in chunk.raw_cells["key"]] == cycle(str(2**60 + 1), "")
 
 
 @pytest.mark.parametrize("text", ["2.5,7\n", "9,2.5,7\n", "9,2.5,u,7\n"])

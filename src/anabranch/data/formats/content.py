@@ -35,7 +35,7 @@ class Content:
         table: Types of the columns, if the data are a table that was read with `Behavior.typed_columns`. Dates are
             in `x` as seconds since 1970.
         rows: Index in the source table of each row of `x`, or None if no row was dropped.
-        kept: Cells of the columns in `Schema.keep`, by name, as strings that are exactly as written.
+        raw_cells: Cells of the columns in `Schema.keep`, by name, as strings that are exactly as written.
     """
 
     x: Array
@@ -53,7 +53,7 @@ class Content:
     weights: Array | None = None
     table: TableSchema | None = None
     rows: Array | None = None
-    kept: Mapping[str, Array] = field(default_factory=dict)
+    raw_cells: Mapping[str, Array] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -71,7 +71,7 @@ class Schema:
         table: Column types of the training table. If given, nothing is inferred, and `encoding` is not needed.
         categorical: Columns that are categorical whatever their values, given like `ignored`.
         numeric: Columns that are numeric whatever their values, given like `ignored`.
-        keep: Columns whose cells are returned unparsed in `Content.kept`, given like `ignored`.
+        keep: Columns whose cells are returned unparsed in `Content.raw_cells`, given like `ignored`.
         keep_constant: Whether text columns with a single value are features, as a model of the data needs. They always
             are in a table without labels.
     """

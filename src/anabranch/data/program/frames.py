@@ -75,7 +75,7 @@ def table_content(
 
     Each may also be a pair (DataFrame, targets). `weights` are sample weights for the training rows, which are
     returned in `Content.weights` if the columns have types. They have none if `test` is given, because both frames
-    are then read as one; see `sources.add_test_frame`. Any notices for the user are emitted.
+    are then read as one; see `separate_test.add_test_frame`. Any notices for the user are emitted.
     """
     paired, frames = not is_frame(data), [features_of(part) for part in (data, test) if part is not None]
     if test is not None and (is_frame(test) == paired or not is_frame(frames[1]) or set(frames[0]) != set(frames[1])):

@@ -28,7 +28,8 @@ from anabranch.data.program.frames import align_test_columns, features_of, is_fr
 from anabranch.data.program.items import as_torch_dataset
 from anabranch.data.program.loader import unwrap_loader
 from anabranch.data.scaling import Binary, Scale, Scaling, keep_ids
-from anabranch.data.sources import add_test_frame, build_config, find_table_option, read
+from anabranch.data.separate_test import add_test_frame
+from anabranch.data.sources import build_config, find_table_option, read
 from anabranch.data.tensors import Array, looks_like_classes
 from anabranch.errors import UsageError, flag
 

@@ -87,13 +87,13 @@ def _with_declared_categories(settings: dict[str, Any], data: Any, folder: Path)
     frame, stored = features_of(data), read_terms(folder)
     if not is_frame(frame) or (stored or settings).get("rules", CURRENT_RULES) != CURRENT_RULES:
         return settings
-    given = {option: split_names(settings.get(option, "")) for option in ("numeric", "ignore", "target", "labels")}
+    assigned = {option: split_names(settings.get(option, "")) for option in ("numeric", "ignore", "target", "labels")}
     names = [
         str(name)
         for name, dtype in frame.dtypes.items()
         if isinstance(dtype, pd.CategoricalDtype)
         and dtype.categories.dtype.kind in "iuf"
-        and not any(str(name) in columns for columns in given.values())
+        and not any(str(name) in columns for columns in assigned.values())
     ]
     listed = dict.fromkeys([*split_names(settings.get("categorical", "")), *names])
     return settings | {"categorical": ",".join(map(quote_csv_field, listed))} if names else settings

@@ -55,7 +55,7 @@ def extract_content(
         content = extract_untyped(UntypedTable(table), labels, schema)
         content = content if y is None else replace(content, y=y)
     rows = slice(None) if content.rows is None else content.rows
-    return replace(content, kept={name: cells[rows] for name, cells in cells_by_name.items()})
+    return replace(content, raw_cells={name: cells[rows] for name, cells in cells_by_name.items()})
 
 
 def _read_cells(table: Table, name: str) -> Array:
