@@ -23,6 +23,7 @@ from anabranch.data import (
     with_validation_split,
 )
 from anabranch.data.legacy.arrays import fit_legacy_scaling
+from anabranch.data.legacy.rules import UNTYPED_RULES
 from anabranch.errors import DataError, UsageError
 from anabranch.training.config.schema import Config
 from anabranch.training.config.tables import apply_tables
@@ -256,10 +257,10 @@ def test_label_column_is_identified_by_its_name(
 
 
 def test_label_column_is_guessed_with_a_warning_if_its_name_is_unknown(tmp_path: Path) -> None:
-    """The run's saved metadata lacks the name of the label column."""
+    """The metadata that an earlier release saved lacks the name of the label column."""
     (tmp_path / "a.csv").write_text("a,b,class\n1,10,x\n2,30,y\n3,20,x\n4,10,y\n")
     run = config(str(tmp_path / "a.csv"), "none")
-    dataset = load(run.data.data, seed=3, scale="none")
+    dataset = load(run.data.data, seed=3, scale="none", rules=UNTYPED_RULES)
     content = json.loads(DataRecord(compute_fingerprint(dataset.train, dataset.test, 2), dataset.preparation).as_json())
     assert content.pop("label_column") == "class"
     data_record = DataRecord.from_json(json.dumps(content))

@@ -17,7 +17,7 @@ import math
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import accumulate
-from typing import Literal
+from typing import Literal, cast
 
 import torch
 from torch import Tensor, nn
@@ -156,7 +156,7 @@ class RBM(nn.Module):
     of = from_parameters  # deprecated
 
     def _set_parameters(self, weight: Tensor, visible_bias: Tensor, hidden_bias: Tensor, units: VisibleUnits) -> None:
-        self.units = units
+        self.units = cast(VisibleUnits, str(units))  # not a subclass that marks a default option
         self.weight = nn.Parameter(weight)
         self.visible_bias = nn.Parameter(visible_bias)
         self.hidden_bias = nn.Parameter(hidden_bias)
