@@ -42,10 +42,11 @@ def test_target_defaults_learn_an_interaction(workers):
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Each of the", "ignore:Categorical columns")
-def test_target_defaults_use_a_fifth_of_the_learning_rate_on_a_small_table(tmp_path):
+@pytest.mark.parametrize(("epochs", "factor"), [(20, 0.2), (5, 0.8), (2, 1)])
+def test_target_defaults_lower_the_learning_rate_of_a_long_run_on_a_small_table(tmp_path, epochs, factor):
     def find_rate(rows):
-        options = {"target": "demand", "epochs": 1, "batch_size": 50, "progress": False}
+        options = {"target": "demand", "epochs": epochs, "batch_size": 50, "progress": False}
         anabranch.fit("mlp", make_table(rows, 0), out=tmp_path / str(rows), **options)
         return stored_config(tmp_path / str(rows) / "config.toml").training.learning_rate
 
-    assert find_rate(1200) == pytest.approx(find_rate(1300) / 5)
+    assert find_rate(1200) == pytest.approx(find_rate(1300) * factor)

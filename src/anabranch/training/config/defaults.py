@@ -75,6 +75,7 @@ _ASYNC_WORKERS = 10  # Number of asynchronous workers that the base learning rat
 _MAX_ASYNC_FACTOR = 3.0  # With fewer asynchronous workers, the rate is raised by at most this factor.
 _RBM_SERVER_WORKERS = 4  # Number of RBM workers that the base rate suits with a dedicated parameter server.
 _SMALL_TABLE, _SMALL_TABLE_FACTOR = 1000, 0.2  # Below this many training rows, the SGD rate is lowered.
+_SMALL_TABLE_EPOCHS = 20  # A shorter run has less time to memorize, so its rate is lowered proportionally less.
 _OFFSET = 400.0  # Largest squared norm of the mean input that the base rate suits.
 _MAX_ELASTIC_STEPS = 80  # Upper bound on the number of workers times the synchronization interval.
 _SAMPLE, _SAMPLERS = 0.9, 4  # Line searches: each of up to 4 workers samples this fraction of the data per batch.
@@ -97,7 +98,7 @@ class Heuristics:
         sigmoid: Whether the network is an MLP or a CNN with sigmoid units.
         pretrained: Whether the network is a DBN that is being fine-tuned. Its units are sigmoid too.
         small_module: Whether the network is a custom module with fewer than `SMALL_MODULE` parameters.
-        table_mlp: Whether the network is the default MLP for the target column of a table.
+        table_epochs: Number of epochs if the network is the default MLP for the target column of a table.
     """
 
     entry: Capabilities
@@ -108,7 +109,7 @@ class Heuristics:
     sigmoid: bool = field(default=False, kw_only=True)
     pretrained: bool = field(default=False, kw_only=True)
     small_module: bool = field(default=False, kw_only=True)
-    table_mlp: bool = field(default=False, kw_only=True)
+    table_epochs: int | None = field(default=None, kw_only=True)
 
     @property
     def learns_slowly(self) -> bool:
@@ -128,8 +129,8 @@ class Heuristics:
             rate = min(rate, SIGNED_RULE.learning_rate * self._short_epoch_factor())
         if self.entry.steps == "late":
             rate *= min(_MAX_ASYNC_FACTOR, _ASYNC_WORKERS / self.workers)
-        if rule == "sgd" and self.table_mlp and self.examples < _SMALL_TABLE and not self.entry.signed:
-            rate *= min(1, _SMALL_TABLE_FACTOR * self.workers)
+        if rule == "sgd" and self.table_epochs and self.examples < _SMALL_TABLE and not self.entry.signed:
+            rate *= min(1, _SMALL_TABLE_FACTOR * self.workers * max(1, _SMALL_TABLE_EPOCHS / self.table_epochs))
         if rule == "sgd" and self.offset > _OFFSET:
             rate *= _OFFSET / self.offset
         return float(f"{rate:.3g}")
