@@ -50,3 +50,13 @@ def test_target_defaults_lower_the_learning_rate_of_a_long_run_on_a_small_table(
         return stored_config(tmp_path / str(rows) / "config.toml").training.learning_rate
 
     assert find_rate(1200) == pytest.approx(find_rate(1300) * factor)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Each of the", "ignore:Categorical columns")
+def test_target_defaults_keep_the_learning_rate_of_a_classifier_on_a_small_table(tmp_path):
+    def find_rate(rows):
+        anabranch.fit("mlp", make_table(rows, 0), target="day", batch_size=50, out=tmp_path / str(rows), progress=False)
+        return stored_config(tmp_path / str(rows) / "config.toml").training.learning_rate
+
+    assert find_rate(1200) == find_rate(1300)

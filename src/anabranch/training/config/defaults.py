@@ -20,8 +20,9 @@ starts. `benchmarks/README.md` reports the errors that they reach.
 - Thousands of positive inputs push every unit in the same direction, and at the standard learning rate the units die.
   The rate is therefore divided by the squared norm of the mean input once that exceeds 400 (28 x 28 digits have about
   40).
-- At the standard SGD rate, the default MLP for tables memorizes the noise in a few hundred rows, so it gets a fifth of
-  that rate. Several workers average out noise and take fewer steps, so the rate returns to the standard by five.
+- At the standard SGD rate, the default MLP for tables memorizes the noise in a few hundred regression targets, so it
+  gets a fifth of that rate. Several workers average out noise and take fewer steps, so the rate returns to the standard
+  by five. Classifiers keep the standard rate, because they underfit at the lower one.
 - Adam, AdamW, Adagrad and sign-based strategies normalize the step of each parameter, and get lower learning rates.
 - The learning rate of Gaussian units falls with the variance of their inputs. Persistent chains get half the rate and
   no momentum, because the chains must keep up with the weights (Tieleman 2008).
@@ -98,7 +99,7 @@ class Heuristics:
         sigmoid: Whether the network is an MLP or a CNN with sigmoid units.
         pretrained: Whether the network is a DBN that is being fine-tuned. Its units are sigmoid too.
         small_module: Whether the network is a custom module with fewer than `SMALL_MODULE` parameters.
-        table_epochs: Number of epochs if the network is the default MLP for the target column of a table.
+        table_epochs: Number of epochs if the network is the default MLP for a regression on a table.
     """
 
     entry: Capabilities

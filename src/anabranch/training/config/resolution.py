@@ -63,6 +63,7 @@ def resolve_defaults(
         small = not model.is_built_in and parameters is not None and parameters < SMALL_MODULE
         has_target = bool(config.data.target) and config.run.behavior.typed_columns
         is_table_mlp = has_target and not sigmoid and model.sizes[1:-1] == TABLE_MLP_SIZES
+        is_regression = config.model.outputs == "linear"
         # Filters see small patches of an image, so the offset of the full input does not matter to them.
         heuristics = Heuristics(
             *common_arguments,
@@ -70,7 +71,7 @@ def resolve_defaults(
             model.is_convolutional,
             sigmoid=sigmoid,
             small_module=small,
-            table_epochs=config.training.epoch_limit if is_table_mlp else None,
+            table_epochs=config.training.epoch_limit if is_table_mlp and is_regression else None,
         )
     is_short_run = (
         layerwise and config.training.epochs * max(TARGET_EPOCH_STEPS, examples // DEFAULT_BATCH_SIZE) < FEW_STEPS
