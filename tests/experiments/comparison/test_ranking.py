@@ -17,6 +17,7 @@ from anabranch.experiments.comparison.ranking import (
     rank_candidates,
     speed_up,
 )
+from anabranch.experiments.comparison.tables import _format_values
 from anabranch.experiments.comparison.terms import BASELINE_NAME, Candidate
 from anabranch.experiments.comparison.verdict import describe_best_within_time, format_recommendation, format_verdict
 from anabranch.training.measure import LOSS
@@ -59,6 +60,20 @@ def test_strategies_that_miss_target_error_are_ranked_by_final_error() -> None:
     (*_, last) = rank_candidates([worse, late, SLOW], 0.06)
     assert last.seconds is None
     assert last.error.mean == pytest.approx(0.21)
+
+
+def test_cheap_strategy_that_missed_the_target_once_is_listed_after_those_that_it_ties_with() -> None:
+    ranking = rank_candidates([result("late", [1, 1, 1], [0.05, 0.05, 0.09]), SLOW], 0.06)
+    assert [(place.name, place.number) for place in ranking] == [(BASELINE_NAME, 1), ("late", 1)]
+    assert format_verdict(ranking, 0.06).endswith("But late did not reach the target with every seed.")
+
+
+@pytest.mark.parametrize(
+    ("values", "text"),
+    [([1.0, 2.0], "1.5 (1 to 2)"), ([1.0, 1.1], "1.05 ± 0.635"), ([-1.0, -2.0], "-1.5 ± 6.35"), ([2.0], "2")],
+)
+def test_table_gives_the_range_if_the_interval_of_positive_values_would_include_negative_ones(values, text) -> None:
+    assert _format_values(values, "{:.3g}") == text
 
 
 def test_comparison_with_one_seed_reports_a_tie_and_mentions_the_single_seed() -> None:

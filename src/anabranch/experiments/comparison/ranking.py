@@ -211,10 +211,10 @@ def default_target(baseline: Result, *, legacy: bool = False) -> float:
 def rank_candidates(results: Sequence[Result], target: float) -> list[Place]:
     """Rank the compared strategies by their time to reach the `target` error.
 
-    Candidates that miss the target with any seed come last, ordered by final error. Log-likelihoods are ranked by their
-    final value only. Candidates that do not differ significantly share a place and are ordered by cost, unless
-    `is_far_ahead` separates them. The probability that the tests give equally good candidates different places is 5%,
-    regardless of their number.
+    Candidates that miss the target with any seed are compared by final error. Log-likelihoods are ranked by their final
+    value only. Candidates that do not differ significantly share a place, unless `is_far_ahead` separates them. Within
+    a place they are ordered by cost, and those that missed the target come last. The probability that the tests give
+    equally good candidates different places is 5%, regardless of their number.
     """
     ordered = {
         candidate.candidate.name: candidate
@@ -234,7 +234,11 @@ def rank_candidates(results: Sequence[Result], target: float) -> list[Place]:
         seconds = None if times is None else confidence_interval(times)
         beats = frozenset(worse for better, worse in beaten if better == name)
         places.append(Place(number, result, seconds, confidence_interval(result.errors), beats))
-    return sorted(places, key=lambda place: (place.number, place.result.cost))
+
+    def order(place: Place) -> tuple[int, bool, float]:
+        return place.number, place.result.measure.raced and place.seconds is None, place.result.cost
+
+    return sorted(places, key=order)
 
 
 def get_decisive_factor(seeds: int) -> float:

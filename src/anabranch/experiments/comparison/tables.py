@@ -97,7 +97,7 @@ def _make_ranking_table(study: Study) -> ResultTable:
                 f"{place.number}{shared}",
                 _format_time_to_target(place, study.target),
                 "" if gain is None else f"{gain:.2f}",
-                _format_error(place.error, place.result),
+                _format_errors(place.result.errors, place.result),
                 _format_error_at(place, study.equal_seconds),
             )
         )
@@ -105,20 +105,26 @@ def _make_ranking_table(study: Study) -> ResultTable:
 
 
 def _format_time_to_target(place: Place, target: float) -> str:
-    if place.seconds is not None:
-        return _format_interval(place.seconds, "{:.3g}")
+    if (times := place.result.times_to(target)) is not None:
+        return _format_values(times, "{:.3g}")
     runs = place.result.runs
-    reached = sum(run.seconds_to(target) is not None for run in runs)
-    return f"{reached} of {len(runs)} runs"
+    missed = sum(run.seconds_to(target) is None for run in runs)
+    return f"missed in {missed} of {len(runs)}" if missed < len(runs) else "not reached"
 
 
-def _format_error(error: Interval, result: Result) -> str:
-    if math.isinf(error.mean):
+def _format_errors(errors: Sequence[float], result: Result) -> str:
+    if math.inf in errors:
         return "diverged"
-    return (
-        _format_interval(error.scale(result.measure.to_display_value(1)), result.measure.template)
-        + UNRELIABLE_MARK * result.is_unreliable
-    )
+    values = [result.measure.to_display_value(error) for error in errors]
+    return _format_values(values, result.measure.template) + UNRELIABLE_MARK * result.is_unreliable
+
+
+def _format_values(values: Sequence[float], template: str) -> str:
+    """Format the mean with its confidence interval, or with the range if only the interval reaches below zero."""
+    interval = confidence_interval(values)
+    if interval.low is not None and interval.low < 0 <= min(values):
+        return f"{template} ({template} to {template})".format(interval.mean, min(values), max(values))
+    return _format_interval(interval, template)
 
 
 def _format_interval(value: Interval, template: str) -> str:
@@ -132,7 +138,7 @@ def _format_interval(value: Interval, template: str) -> str:
 
 def _format_error_at(place: Place, seconds: float) -> str:
     errors = place.result.errors_at(seconds)
-    return "no epoch yet" if errors is None else _format_error(confidence_interval(errors), place.result)
+    return "not yet tested" if errors is None else _format_errors(errors, place.result)
 
 
 def _make_cost_table(study: Study) -> ResultTable:

@@ -43,7 +43,7 @@ def format_verdict(places: Sequence[Place], target: float) -> str:
         return _describe_noisy_leaders(first, faster, baseline, target)
     names, gain = [place.name for place in reached], speed_up(reached[0].result, baseline.result, target)
     speed = f"with a {gain:.2g}x speed-up over one process" if gain else "while one process did not always reach it"
-    ties = _describe_ties([place.name for place in first if place not in reached], names[0])
+    ties = _describe_ties([place.name for place in first if place not in reached], names[0]) + _describe_misses(first)
     if len(names) == 1:
         return f"{names[0]} reached {goal} first, {speed}.{ties}"
     return (
@@ -90,7 +90,7 @@ def _describe_no_winner(first: Sequence[Place], baseline: Place, goal: str) -> s
     """Return the summary text for a comparison in which no strategy significantly beat single-process training."""
     ties = _describe_ties([place.name for place in first if place is not baseline], BASELINE_NAME)
     if baseline.seconds is not None:
-        return f"No strategy reached {goal} significantly faster than one process.{ties}"
+        return f"No strategy reached {goal} significantly faster than one process.{ties}{_describe_misses(first)}"
     measure = baseline.result.measure
     return (
         f"Inconclusive: one process did not reach {goal} with every seed, and no strategy had a significantly lower "
@@ -104,6 +104,12 @@ def _describe_ties(names: Sequence[str], reference: str) -> str:
     The sentence has a leading space. Return an empty string if `names` is empty.
     """
     return f" {_as_subject(_join_names(names))} did not differ significantly from {reference}." if names else ""
+
+
+def _describe_misses(first: Sequence[Place]) -> str:
+    """Return a sentence, with a leading space, that names those in first place that missed the target with a seed."""
+    names = [place.name for place in first if place.seconds is None]
+    return f" But {_join_names(names)} did not reach the target with every seed." if names else ""
 
 
 def _describe_noisy_leaders(first: Sequence[Place], faster: Sequence[Place], baseline: Place, target: float) -> str:
