@@ -1,4 +1,4 @@
-"""The interval between checkpoints that are slow to write."""
+"""Checkpoints that are large or slow to write."""
 
 import logging
 from dataclasses import fields
@@ -30,3 +30,18 @@ def test_slow_checkpoint_lengthens_the_interval_and_says_so(tmp_path, monkeypatc
     assert not manager.is_due()
     clock.now += 1
     assert manager.is_due()
+
+
+def test_size_of_large_checkpoints_is_reported_once(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(checkpoint, "LARGE_CHECKPOINT_BYTES", 10**6)
+    manager = checkpoint.CheckpointManager(RunDirectory(tmp_path), 0, lambda: {"weight": torch.zeros(125_000)}, 10.0)
+    progress = checkpoint.Progress({}, *[None] * (len(fields(checkpoint.Progress)) - 1))
+    large = TaskState(tensors={"momentum": torch.zeros(375_000)})
+    with caplog.at_level(logging.INFO, "anabranch"):
+        manager.save(progress, TaskState(), TorchCommunicator.single())
+        assert not caplog.messages
+        for _ in range(2):
+            manager.save(progress, large, TorchCommunicator.single())
+
+    (message,) = caplog.messages
+    assert message.startswith("A checkpoint takes 2 MB, and the last 2 are kept")

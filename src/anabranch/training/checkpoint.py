@@ -24,7 +24,8 @@ from anabranch.models.frozen import compute_digest
 from anabranch.models.state import ENCODED
 from anabranch.strategies import TaskState
 from anabranch.training.run_directory import RunDirectory, list_checkpoints
-from anabranch.utils.files import make_folder, storage_error, write_json
+from anabranch.utils.files import get_free_bytes, make_folder, storage_error, write_json
+from anabranch.utils.formatting import format_memory_size
 from anabranch.utils.notices import notice
 from anabranch.utils.platforms import rename, sync_folder
 from anabranch.utils.status import logger
@@ -34,6 +35,7 @@ CHECKPOINTS_KEPT = 2  # Keep the newest checkpoint, and the previous one in case
 FORMAT = 1
 MID_EPOCH_FORMAT = 2  # A separate format, so that older releases do not mistake it for the start of an epoch.
 PARTIAL_MODEL_FORMAT = 3  # Frozen parameters are left out, and `state.json` has their hashes. May be mid-epoch.
+LARGE_CHECKPOINT_BYTES = 10**9  # From this size on, a run says how much disk space it takes.
 MODEL_FILE = "model.safetensors"
 TIME_LIMIT = "ended_by_time_limit"
 """Key in the summary of a task that ended early. Its value is whether the time limit was the only cause."""
@@ -113,7 +115,7 @@ class CheckpointManager:
         elif folder and rank == 0:
             self._omitted = {name: compute_digest(x) for name, x in get_model().items() if isinstance(x, nn.Parameter)}
         self._number = self.restored.number if self.restored else 0
-        self._saved_at = time.monotonic()
+        self._saved_at, self._has_reported_size = time.monotonic(), False
 
     def is_due(self) -> bool:
         """Return whether the checkpoint interval has passed since the last checkpoint."""
@@ -161,6 +163,7 @@ class CheckpointManager:
                 content |= {"format": PARTIAL_MODEL_FORMAT, "omitted": self._omitted}
             write_json(partial / "state.json", content)
             _publish(partial, final)
+            self._has_reported_size = self._has_reported_size or _report_large_size(final)
         comm.barrier()
         self._saved_at = time.monotonic()
         duration = self._saved_at - start
@@ -204,6 +207,18 @@ def _publish(partial: Path, final: Path) -> None:
                 shutil.rmtree(old, ignore_errors=True)  # NFS keeps open files; the next save tries again.
     except OSError as error:
         raise storage_error(final, error) from error
+
+
+def _report_large_size(checkpoint: Path) -> bool:
+    """Log how much disk space the run's checkpoints take if `checkpoint` is large, and return whether it is."""
+    size = sum(file.stat().st_size for file in checkpoint.iterdir())
+    if size >= LARGE_CHECKPOINT_BYTES:
+        free = format_memory_size(get_free_bytes(checkpoint))
+        logger.info(
+            f"A checkpoint takes {format_memory_size(size)}, and the last {CHECKPOINTS_KEPT} are kept ({free} free). "
+            "After the run, `anabranch runs --clean` frees the space."
+        )
+    return size >= LARGE_CHECKPOINT_BYTES
 
 
 def _check_same_model(
