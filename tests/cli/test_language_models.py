@@ -251,6 +251,7 @@ def test_fine_tuned_model_opens_with_from_pretrained(book, tiny, tmp_path, monke
     monkeypatch.chdir(tmp_path)  # The run must find its relative folder from elsewhere.
     assert "already exists" in error_message_of(capsys, 2, "export", str(run), "--out", str(tiny))
     assert main(["export", str(run)]) == 0
+    assert len({file.stat().st_mode for file in run.rglob("*") if file.suffix in (".json", ".safetensors")}) == 1
     loaded = run_printed_code(capsys.readouterr().out)
     loss = mean_test_loss(loaded["model"], loaded["tokenizer"](TEXT)["input_ids"], 8)
     assert loss == pytest.approx(summary(run)["test_loss"], rel=1e-5)

@@ -118,6 +118,8 @@ def save_pretrained(model: Any, tokenizer: PretrainedTokenizer, folder: Path) ->
     with _quiet_transformers():
         model.save_pretrained(folder)
         tokenizer.inner.save_pretrained(folder)
+    for weights in folder.glob("*.safetensors"):  # Follow the user's umask: safetensors makes its files private.
+        weights.chmod((folder / "config.json").stat().st_mode)
 
 
 def _check_safetensors(name: str, config: Any, transformers: Any) -> None:
