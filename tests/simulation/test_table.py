@@ -16,7 +16,7 @@ from anabranch.simulation.sweep import (
     summarize_sweep,
 )
 from anabranch.simulation.sweep_tables import format_sweep_tables
-from anabranch.utils.formatting import format_duration, format_three_digits
+from anabranch.utils.formatting import format_duration, format_three_digits, format_throughput
 
 TRAINED = {"weights_sha256": "", "layer_errors": [], "epochs": [3], "seconds": 1.0}
 
@@ -181,3 +181,8 @@ def test_fitting_the_scaling_exponent_needs_at_least_three_epoch_times() -> None
     assert math.isclose(exponent, -0.86)
     assert fit_scaling_exponent(rows[:2]) is None
     assert fit_scaling_exponent([*rows[:2], rows[2] | {"seconds_per_epoch": None}]) is None
+
+
+@pytest.mark.parametrize(("rate", "text"), [(0.372, "0.37"), (1.44, "1.4"), (9.96, "10"), (12345.6, "12,346")])
+def test_low_throughput_is_not_rounded_to_zero(rate: float, text: str) -> None:
+    assert format_throughput(rate) == text

@@ -14,13 +14,15 @@ _LINE_WIDTH = 79
 def describe_encoding(encoding: Encoding) -> list[str]:
     """Return messages that list the one-hot encoded columns and the imputed columns."""
     one_hot = format_name_list([f"'{column.name}' ({_count(column)})" for column in encoding if column.categories])
-    imputed = format_name_list(
-        [f"'{column.name}'" + f" ({column.fill:.4g})" * (not column.date) for column in encoding if column.indicator]
-    )
+    imputed = format_name_list([_describe_imputed(column) for column in encoding if column.indicator])
     messages = [f"Categorical columns are one-hot encoded: {one_hot}."] if one_hot else []
     if imputed:
         messages.append(f"Missing values are replaced by the median and marked by an indicator input: {imputed}.")
     return messages
+
+
+def _describe_imputed(column: Column) -> str:
+    return f"'{column.name}'" if column.date else f"'{column.name}' (median {column.fill:.4g})"
 
 
 def _count(column: Column) -> str:

@@ -130,7 +130,10 @@ def plan(
         model, example, sequence_length=sequence_length, step_seconds=step_seconds, step_batch_size=measured_batch
     )
     if (tokens is None) == (steps is None):
-        raise UsageError(f"A plan needs one budget. Pass either {flag('tokens')} or {flag('steps', verbatim=True)}.")
+        raise UsageError(
+            f"A plan needs one budget. Pass either {flag('tokens')} or {flag('steps', verbatim=True)}. Language models "
+            f"often train on 20 tokens per parameter, which is {flag('tokens', '20B')} for a 1B model."
+        )
     budget = _parse_budget("steps" if tokens is None else "tokens", steps if tokens is None else tokens)
     name = str(dtype).removeprefix("torch.")
     layout = {"tensor": tensor_parallel, "pipeline": pipeline_parallel, "zero": zero, "microbatch": microbatch}

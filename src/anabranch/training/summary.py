@@ -25,6 +25,7 @@ from anabranch.utils.formatting import (
     format_count,
     format_likelihood_lines,
     format_regression_metrics,
+    format_throughput,
     shell_quote,
     wrap_lines,
 )
@@ -167,7 +168,7 @@ def format_summary_lines(summary: dict[str, Any], folder: RunDirectory, *, verbo
         lines.append(f"  {task['task']:<22} {task_text}")
     lines += [f"  {task['task']:<22} {task['remark']}" for task in summary["tasks"] if task.get("remark")]
     rate = summary["samples_per_second"] or 0.0
-    lines.append(f"{summary['seconds']:.1f} s of training, {rate:,.0f} samples/s")
+    lines.append(f"{summary['seconds']:.1f} s of training, {format_throughput(rate)} samples/s")
     if is_detailed:
         lines += [f"  {task['task']:<22} {line}" for task in summary["tasks"] for line in _format_speed(task)]
     lines += [line for task in summary["tasks"] for line in _format_strategy_metrics(task)]
@@ -297,7 +298,7 @@ def _format_failures(traffic: dict[str, Any]) -> str:
 
 def _format_speed(task: dict[str, Any]) -> list[str]:
     """Format a task's throughput. If its peak was measured, add the rates of operations on a second line."""
-    rate = f"{task['samples_per_second'] or 0.0:,.0f} samples/s"
+    rate = f"{format_throughput(task['samples_per_second'] or 0.0)} samples/s"
     if task.get("peak_gflop_per_second") is None or task["fraction_of_limit"] is None:
         return [rate]
     executed, peak, dense = (_format_rate(task[f"{kind}gflop_per_second"]) for kind in ("executed_", "peak_", ""))

@@ -79,6 +79,11 @@ def format_amount(value: float | None) -> str:
     return "unknown" if value is None else f"{value:,.0f}" if 1e3 <= abs(value) < 1e12 else f"{value:.4g}"
 
 
+def format_throughput(rate: float) -> str:
+    """Format a rate per second as a whole number (1,234), or with two significant digits if it is below 10 (0.37)."""
+    return f"{rate:,.0f}" if rate >= 9.95 else f"{rate:.2g}"
+
+
 def format_regression_metrics(scores: Mapping[str, float | None]) -> str:
     """Format regression metrics, for example as 'R² 0.812, mean absolute error 31,200'."""
     r2 = "unknown" if scores["r2"] is None else f"{scores['r2']:.3f}"

@@ -14,7 +14,7 @@ from rich.text import Text
 from anabranch.strategies import Throughput
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo
 from anabranch.types import Step
-from anabranch.utils.formatting import COLUMNS, format_count
+from anabranch.utils.formatting import COLUMNS, format_count, format_throughput
 from anabranch.utils.launch import TERMINAL
 from anabranch.utils.launch_info import count_mpi_ranks, is_user_terminal
 from anabranch.utils.output import print_plain, safe_stdout
@@ -183,7 +183,8 @@ class PlainDisplay(Display):
             f"{epoch.task}: {_format_position(task, epoch.number, epoch.steps)}, {epoch.quantity} {epoch.error:.4g}"
         )
         # Shorten or omit the throughput if the line would wrap.
-        lines = [f"{status}{speed}, {ending}" for speed in (f", {rate:,.0f} samples/s", f", {rate:,.0f}/s", "")]
+        speed = format_throughput(rate)
+        lines = [f"{status}{text}, {ending}" for text in (f", {speed} samples/s", f", {speed}/s", "")]
         self._print_progress(next((line for line in lines if len(line) <= COLUMNS), lines[-1]))
         for line in format_rank_lines(epoch.workers if self.verbose else ()):
             self.print_status(line)
