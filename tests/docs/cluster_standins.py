@@ -53,14 +53,23 @@ def srun(argv: list[str]) -> None:
         print("MPI plugin types are...\n\tnone\n\tpmix")
         return
     index = find_command_index(argv)
+    if argv[index : index + 1] == ["torchrun"]:  # one task per node, and there is one node
+        torchrun(argv[index + 1 :])
     _start(argv[:index], argv[index:], [])
+
+
+def scontrol(argv: list[str]) -> None:
+    """List the nodes of the job."""
+    assert argv[:2] == ["show", "hostnames"], argv
+    print("node1\nnode2")
 
 
 def torchrun(argv: list[str]) -> None:
     """Run the real torchrun on this machine. The launcher and its ranks use the sandbox's warm Python."""
     index = find_command_index(argv)
     options, program = argv[:index], argv[index:]
-    if "--no-python" not in options:  # torchrun itself would add -u, which starts a cold Python
+    # torchrun itself would add -u, which starts a cold Python. The sandbox's `anabranch` also shortens the run.
+    if "--no-python" not in options and program[0] != "anabranch":
         program = ["python", *["-m"] * ("-m" in options), *program]
     program[0] = shutil.which(program[0]) or program[0]
     local = ["--standalone", "--nproc-per-node", str(RANKS), "--no-python"]
@@ -82,7 +91,7 @@ def module(_argv: list[str]) -> None:
 
 
 NAMES = {"mpirun": mpirun, "mpiexec": mpirun, "srun": srun, "sbatch": sbatch, "ssh": ssh, "module": module}
-NAMES |= {"torchrun": torchrun}
+NAMES |= {"torchrun": torchrun, "scontrol": scontrol}
 
 
 def _start(options: list[str], program: list[str], extra: list[str]) -> None:

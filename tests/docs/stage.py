@@ -20,7 +20,7 @@ from sklearn.datasets import load_digits
 from warm_python import python
 
 FILE_TOOLS = ("cat", "chmod", "cp", "ls", "mkdir", "mv", "rm")
-TOOLS = (*FILE_TOOLS, "basename", "dirname", "env", "grep", "hostname", "sed", "sh", "sleep")
+TOOLS = (*FILE_TOOLS, "basename", "dirname", "env", "grep", "head", "hostname", "sed", "sh", "sleep")
 """Standard programs that scripts may call. Calling any other program fails the test."""
 
 MAPPED_PATHS = ("/scratch", "/shared", "/path/to")

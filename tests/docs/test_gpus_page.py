@@ -1,4 +1,4 @@
-"""docs/gpus.md: the Slurm script runs, with the CPU in place of a GPU."""
+"""docs/gpus.md: the Slurm scripts run, with the CPU in place of a GPU."""
 
 import json
 
@@ -10,6 +10,7 @@ PAGE = "docs/gpus.md"
 
 
 @pytest.mark.skipif(has_no_mpi(), reason="no mpirun beside this Python or on the path")
-def test_slurm_script_trains_on_two_mpi_workers(ran: Ran) -> None:
-    summary = json.loads((ran.folder.parent / "scratch/you/cnn/summary.json").read_text())
-    assert (summary["world"], summary["workers"]) == ("mpi", 2)
+@pytest.mark.parametrize(("run", "backend"), [("cnn", "mpi"), ("cnn-nccl", "torch")])
+def test_slurm_script_trains_on_two_workers(ran: Ran, run: str, backend: str) -> None:
+    summary = json.loads((ran.folder.parent / "scratch/you" / run / "summary.json").read_text())
+    assert (summary["world"], summary["workers"]) == (backend, 2)
