@@ -240,6 +240,17 @@ def test_stored_config_says_that_the_optimizer_is_a_function(tmp_path, capsys):
     assert "python:function" in capsys.readouterr().err
 
 
+def test_run_that_stored_a_name_for_its_optimizer_function_resumes(tmp_path):
+    options = {"optimizer": plain_sgd, "epochs": 4}
+    crash(tmp_path, **options)
+    config = tmp_path / "config.toml"
+    config.write_text(config.read_text().replace('"python:function"', '"sgd"'))
+    epochs = []
+    resumed = fit(make_model(), out=tmp_path, resume=True, on_epoch=epochs.append, **options)
+    assert len(epochs) == 2
+    assert torch.equal(weights(resumed.model), weights(fit(make_model(), **options).model))
+
+
 @pytest.mark.parametrize(
     ("first", "second", "message"),
     [
