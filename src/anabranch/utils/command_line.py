@@ -6,13 +6,12 @@ once, under its stored name, and with None as a default.
 
 import ast
 import dataclasses
-import gc
 import inspect
 import re
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import cache, lru_cache
+from functools import cache, lru_cache, reduce
 from itertools import pairwise
 from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
 
@@ -130,16 +129,41 @@ def parse_options(
             raise words[len(positionals)].make_error(command)
         if missing := [x.settings.metavar for x in positionals[len(words) :] if x.default is dataclasses.MISSING]:
             raise ArgumentError(f"`{command}` needs {' and '.join(missing)}. Run `{command} -h` for examples.")
-    keywords: dict[str, Any] = {} if defaults is None else {"default": defaults}
-    was_collecting = gc.isenabled()
-    gc.disable()  # With torch imported, garbage collection takes a fifth of the time to build the parser.
-    try:
-        # Under mpirun every rank parses the same options, so only rank 0 prints errors.
-        parsed: T = tyro.cli(kind, args=arguments, prog=command, console_outputs=get_launcher_rank() == 0, **keywords)
-    finally:
-        if was_collecting:
-            gc.enable()
+    passed = _list_flags(arguments)
+    used = [x for x in options if x.is_positional or passed & {f"--{x.name}", f"--no-{x.name}"}]
+    build = kind if defaults is None else _make_builder(defaults, used)
+    # Under mpirun every rank parses the same options, so only rank 0 prints errors.
+    parsed: T = tyro.cli(build, args=arguments, prog=command, console_outputs=get_launcher_rank() == 0)
     return parsed
+
+
+def _list_flags(arguments: Sequence[str]) -> set[str]:
+    return {text.partition("=")[0].replace("_", "-") for text in arguments}
+
+
+def _make_builder(defaults: Any, options: Sequence[CommandOption]) -> Any:
+    """Return a function that has `options` as its parameters, and sets them in a copy of the dataclass `defaults`.
+
+    tyro takes a millisecond per option to build a parser, so it gets only those that were passed.
+    """
+    by_name = {option.path[-1]: option for option in options}
+
+    def build(**values: Any) -> Any:
+        return reduce(lambda done, name: _replace_nested(done, by_name[name].path, values[name]), values, defaults)
+
+    build.__annotations__ = {name: _resolve_hints(option.owner)[name] for name, option in by_name.items()}
+    parameters = [
+        inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=reduce(getattr, option.path, defaults))
+        for name, option in by_name.items()
+    ]
+    build.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    return build
+
+
+def _replace_nested(instance: Any, path: Sequence[str], value: Any) -> Any:
+    name, *rest = path
+    new = _replace_nested(getattr(instance, name), rest, value) if rest else value
+    return dataclasses.replace(instance, **{name: new})
 
 
 def check_arguments(
@@ -179,7 +203,7 @@ def check_arguments(
                 x for name, bad, x in _VALUE_HINTS if name == known[flag].path[-1] and re.fullmatch(bad, value)
             )
             raise ArgumentError(f"Invalid value '{value}' for {flag}. {_describe_values(known[flag])}{hint}")
-    passed = {text.partition("=")[0].replace("_", "-") for text in arguments}
+    passed = _list_flags(arguments)
     if required := [x for x, option in known.items() if option.default is dataclasses.MISSING and x not in passed]:
         raise ArgumentError(f"`{command}` needs {' and '.join(required)}. Run `{command} -h` for examples.")
     return words
