@@ -2,6 +2,7 @@
 
 import random
 from contextlib import AbstractContextManager
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -21,7 +22,11 @@ def derive_seed(*parts: int) -> int:
     2^64, so they may be negative.
     """
     # SeedSequence ignores trailing zeros and needs nonnegative words, hence the count and the modulus.
-    entropy = [len(parts), *(int(part) % _UINT64 for part in parts)]
+    return _mix(len(parts), *(int(part) % _UINT64 for part in parts))
+
+
+@lru_cache(maxsize=4096)  # Simulated ranks, and the runs of a comparison, derive the same seeds.
+def _mix(*entropy: int) -> int:
     words = [word for value in entropy for word in (value & 0xFFFFFFFF, value >> 32)]
     state = np.random.SeedSequence(words).generate_state(1, np.uint64)
     return int(state[0]) >> 1

@@ -71,6 +71,7 @@ def save_figure(figure: Figure, path: Path) -> list[Path]:
     for file_format, metadata in metadata_by_format.items():
         buffer = io.BytesIO()
         figure.savefig(buffer, format=file_format, dpi=DPI, metadata=metadata)
+        figure.set_layout_engine(None)  # Computing the layout again would take longer than drawing.
         paths.append(path.with_name(f"{path.name}.{file_format}"))
         write_bytes(paths[-1], buffer.getvalue())
     return paths
