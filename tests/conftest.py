@@ -32,7 +32,6 @@ os.environ["ANABRANCH_PAGES"] = "none"
 sys.dont_write_bytecode = False  # cache bytecode in this process too
 shortcuts.collect_garbage_rarely()
 shortcuts.skip_fsync()
-shortcuts.cache_parsers()
 torch.set_num_threads(1)
 # A shell makes background jobs ignore Ctrl-C, and the tests' subprocesses would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -77,6 +76,14 @@ def warm_python() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys, "executable", python())
         yield
+
+
+@pytest.fixture(scope="module")
+def warm_transformers() -> None:
+    """Make the warm Python import transformers."""
+    from warm_python import preload_transformers
+
+    preload_transformers()
 
 
 @pytest.fixture(scope="session")

@@ -18,6 +18,12 @@ def run_python(folder, *arguments):
     return done.stdout
 
 
+def run_on_two_processes(folder, *arguments):
+    torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
+    # Without --no-python, torchrun adds -u, which starts a cold Python.
+    return run_python(folder, *torchrun, "--no-python", sys.executable, *arguments)
+
+
 def test_every_script_is_listed_in_the_readme_and_named_here():
     for script in EXAMPLES.glob("*.py"):
         assert f"examples/{script.name}" in (EXAMPLES / "README.md").read_text()
@@ -43,9 +49,7 @@ def test_custom_strategy_is_ranked_with_both_values_of_its_hyperparameter(tmp_pa
 
 @pytest.mark.usefixtures("warm_python")
 def test_own_loop_ends_with_the_same_low_error_on_both_ranks(tmp_path):
-    torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    # Without --no-python, torchrun adds -u, which starts a cold Python.
-    output = run_python(tmp_path, *torchrun, "--no-python", sys.executable, EXAMPLES / "own_loop.py")
+    output = run_on_two_processes(tmp_path, EXAMPLES / "own_loop.py")
     first, second = re.findall(r"rank \d of 2: test error ([\d.]+)%", output)
     assert first == second
     assert float(first) < 15
@@ -54,14 +58,13 @@ def test_own_loop_ends_with_the_same_low_error_on_both_ranks(tmp_path):
 def finetune(folder, *arguments):
     """Run the script on two processes, and return the validation loss before and after."""
     (folder / "text.txt").write_text("one two three four " * 200)
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
     options = ["--text", "text.txt", "--length", "8", "--validation", "2", *arguments]
-    done = subprocess.run([*torchrun, SCRIPT, *options], cwd=folder, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    figures = re.search(r"loss: (\S+) before, (\S+) after\nper step: [\d.]+ s", done.stdout)
+    output = run_on_two_processes(folder, SCRIPT, *options)
+    figures = re.search(r"loss: (\S+) before, (\S+) after\nper step: [\d.]+ s", output)
     return tuple(map(float, figures.groups()))
 
 
+@pytest.mark.usefixtures("warm_python", "warm_transformers")
 @pytest.mark.parametrize("strategy", ["torch-ddp", "diloco"])
 def test_finetuning_lowers_the_loss_and_saves_the_model(tmp_path, strategy):
     import tokenizers
@@ -81,6 +84,7 @@ def test_finetuning_lowers_the_loss_and_saves_the_model(tmp_path, strategy):
     assert (tmp_path / "new" / "model.safetensors").is_file()
 
 
+@pytest.mark.usefixtures("warm_python", "warm_transformers")
 def test_distilgpt2_is_loaded_by_name_and_finetuned_with_allreduce(tmp_path):
     from huggingface_hub import snapshot_download
 

@@ -16,7 +16,7 @@ TIMEOUT = 300  # includes importing a framework on a busy machine
 
 
 @pytest.fixture(scope="module")
-def hf(ranks):
+def hf(ranks, warm_transformers):
     return lambda *arguments: ranks.run(run_transformers, *arguments, timeout=TIMEOUT)
 
 

@@ -18,7 +18,7 @@ for name in {PROGRAMS}:
 """
 
 
-@pytest.mark.usefixtures("warm_python")
+@pytest.mark.usefixtures("warm_python", "warm_transformers")
 def test_framework_examples_end_with_equal_weights_on_both_ranks(tmp_path):
     for name, code in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", TEXT, re.DOTALL):
         (tmp_path / name).write_text(code)

@@ -8,6 +8,7 @@ from running import Ran
 from stage import HUB_MODEL
 
 PAGE = "docs/transformer.md"
+pytestmark = pytest.mark.usefixtures("warm_transformers")
 
 
 @pytest.mark.parametrize("folder", ["tuned", "my-model"])

@@ -89,18 +89,18 @@ def test_one_data_server_is_the_bottleneck_for_two_workers(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    ("run", "cluster", "warning"),
+    ("options", "cluster", "warning"),
     [
-        (make_run(), CLUSTER, None),
-        (make_run(None), FREE, None),
-        (make_run(), FREE, "free has no [augmentation] table, so augmentation takes no time."),
+        ({}, CLUSTER, None),
+        ({"augment": None}, FREE, None),
+        ({}, FREE, "free has no [augmentation] table, so augmentation takes no time."),
         (
-            make_run(data_servers=2),
+            {"data_servers": 2},
             FREE,
             "free has no [augmentation] table, so augmentation takes no time, and data servers bring no speed-up.",
         ),
         (
-            make_run(None, data_servers=1),
+            {"augment": None, "data_servers": 1},
             CLUSTER,
             "Data servers bring no speed-up: without augmentation, loading takes no time.",
         ),
@@ -108,6 +108,6 @@ def test_one_data_server_is_the_bottleneck_for_two_workers(tmp_path: Path) -> No
     ids=["modeled", "no augmentation", "unmodeled", "unmodeled with servers", "servers without augmentation"],
 )
 def test_warning_names_augmentation_and_reading_costs_that_are_not_simulated(
-    run: ResolvedRun, cluster: Cluster, warning: str | None
+    options: dict, cluster: Cluster, warning: str | None
 ) -> None:
-    assert describe_unmodeled_costs(run, replace(cluster, name="free")) == warning
+    assert describe_unmodeled_costs(make_run(**options), replace(cluster, name="free")) == warning

@@ -4,16 +4,12 @@ They apply to pytest's process and to the warm Python. Tests that start a plain 
 """
 
 import ctypes
-import functools
 import gc
 import importlib
 import inspect
 import os
 import sys
-from typing import Any
-
-from tyro import _docstrings
-from tyro._parsers import ParserSpecification
+from collections.abc import Iterable
 
 # Anabranch imports most of these on first use, in up to two seconds each, for which the other ranks wait busily.
 PRELOADED_MODULES = (
@@ -26,7 +22,9 @@ PRELOADED_MODULES = (
     "scipy.optimize",
     "torch._dynamo",
 )
-LARGE_LIBRARIES = frozenset({"llvmlite", "matplotlib", "numba", "pandas", "scipy", "sklearn", "sympy", "torch"})
+LARGE_LIBRARIES = frozenset(
+    {"llvmlite", "matplotlib", "numba", "pandas", "scipy", "sklearn", "sympy", "torch", "transformers"}
+)
 
 
 def collect_garbage_rarely() -> None:
@@ -66,47 +64,24 @@ def skip_static_destructors() -> None:
         libc.on_exit(libc._exit, None)
 
 
-def cache_parsers() -> None:
-    """Make tyro reuse the parser of an option group with the same defaults. It still parses every command line.
+def preload(modules: Iterable[str]) -> None:
+    """Import `modules` for the processes that will be forked from this one."""
+    import torch
 
-    Building the parser of `train` takes several times as long as a tiny run.
-    """
-    build = ParserSpecification.from_callable_or_type
-    signature = inspect.signature(build)
-    parsers: dict[tuple[Any, ...], ParserSpecification] = {}
-
-    def build_once(*args: Any, **kwargs: Any) -> ParserSpecification:
-        arguments = signature.bind(*args, **kwargs).arguments
-        key = tuple(_cache_key(name, value) for name, value in arguments.items())
-        if key not in parsers:
-            parsers[key] = build(*args, **kwargs)
-        return parsers[key]
-
-    ParserSpecification.from_callable_or_type = staticmethod(build_once)
-    _docstrings.get_field_docstring = functools.cache(_docstrings.get_field_docstring)
-
-
-def _cache_key(name: str, value: Any) -> Any:
-    if name == "default_instance":
-        return repr(value)  # not the value: 1, 1.0 and True are equal, but are different defaults
-    if name == "description" and callable(value):
-        return value()
-    return frozenset(value) if isinstance(value, set) else value
+    with torch.random.fork_rng():
+        for name in modules:
+            importlib.import_module(name)
+    inspect.stack()  # as torchrun does; the first call resolves the path of every module
+    gc.freeze()  # a child that looked at all objects at its end would copy their memory
 
 
 def prepare_for_forking() -> None:
     """Do once what each process that is forked from this one would repeat: imports, and the parser of `train`."""
-    import torch
-
     collect_garbage_rarely()
     skip_fsync()
-    cache_parsers()
-    rng_state = torch.get_rng_state()
-    for name in PRELOADED_MODULES:
-        importlib.import_module(name)
-    torch.set_rng_state(rng_state)
+    preload(PRELOADED_MODULES)
 
     from anabranch.training.config.arguments import TrainArguments, parse
 
-    parse([], "anabranch train", "", TrainArguments)
-    gc.freeze()  # a child that looked at all objects at its end would copy their memory
+    parse(["--epochs", "1"], "anabranch train", "", TrainArguments)
+    gc.freeze()

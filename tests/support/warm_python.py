@@ -35,9 +35,21 @@ esac
 """
 
 
-@cache
 def python() -> str:
-    """Start the fork server and return the path of the warm Python."""
+    """Start the fork server if necessary, and return the path of the warm Python."""
+    return _start_server()[0]
+
+
+def preload_transformers() -> None:
+    """Make the fork server import transformers, which would take each process five seconds. Few tests need it."""
+    server = _start_server()[1]
+    server.stdin.write(b"transformers.models.gpt2.modeling_gpt2 transformers.models.auto.tokenization_auto\n")
+    server.stdin.flush()
+    assert server.stdout.readline() == b"ready\n"
+
+
+@cache
+def _start_server() -> tuple[str, Any]:
     import anabranch.experiments.process
 
     folder = Path(tempfile.mkdtemp(prefix="warm-python-"))
@@ -59,7 +71,7 @@ def python() -> str:
     # This has no effect if an experiment has already started its fork server.
     anabranch.experiments.process.PRELOADED = "warm_cells"
     os.environ["PYTHONPATH"] = os.pathsep.join([str(Path(__file__).parent), *os.environ.get("PYTHONPATH", "").split()])
-    return os.environ[PYTHON_ENV_VAR]
+    return os.environ[PYTHON_ENV_VAR], process
 
 
 def _write(program: Path, text: str) -> None:
@@ -68,7 +80,10 @@ def _write(program: Path, text: str) -> None:
 
 
 def serve(socket_path: str) -> dict[str, Any] | None:
-    """Serve requests until standard input is closed. In a forked child, return the request to run."""
+    """Serve requests until standard input, which names further modules to import, is closed.
+
+    In a forked child, return the request to run.
+    """
     import shortcuts
 
     shortcuts.schedule_as_batch()
@@ -83,7 +98,13 @@ def serve(socket_path: str) -> dict[str, Any] | None:
     with selectors.DefaultSelector() as selector:
         selector.register(server, selectors.EVENT_READ)
         selector.register(0, selectors.EVENT_READ)
-        while all(key.fileobj != 0 for key, _ in selector.select()):
+        while True:
+            if any(key.fileobj == 0 for key, _ in selector.select()):
+                if not (modules := os.read(0, 4096).decode().split()):
+                    break
+                shortcuts.preload(modules)
+                print("ready", flush=True)
+                continue
             connection, _ = server.accept()
             if os.fork() == 0:
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)
