@@ -3,10 +3,13 @@
 import threading
 import warnings
 
+import pytest
+
 from anabranch.utils.global_state import exclusive
 from anabranch.utils.notices import notice
 
 
+@pytest.mark.slow
 def test_warning_is_not_lost_while_another_thread_ignores_warnings() -> None:
     thread = threading.Thread(target=notice, args=("Something is odd.",))
     with warnings.catch_warnings(record=True) as caught:

@@ -101,6 +101,7 @@ def test_metrics_added_by_a_callback_are_saved_in_the_step_log(tmp_path):
     assert recorded[-1]["norm"] == pytest.approx(float(model.weight.detach().norm()), rel=1e-6)
 
 
+@pytest.mark.slow
 def test_callbacks_do_not_change_the_result():
     plain, observed = (anabranch.fit("mlp:6-4-2", DATA, workers=3, callbacks=x, **OPTIONS) for x in (None, [Log()]))
     assert all(map(torch.equal, plain.model.parameters(), observed.model.parameters()))
@@ -144,6 +145,7 @@ def test_status_line_is_never_both_printed_and_logged(progress, level, printed, 
     assert caplog.text.count("3 workers, simulated backend") == logged
 
 
+@pytest.mark.slow
 def test_nested_fit_call_does_not_inherit_the_progress_option(capsys):
     def inner(epoch):
         anabranch.fit("mlp:6-4-2", DATA, workers=3, **OPTIONS)

@@ -57,6 +57,7 @@ def test_plain_dataloader_is_equivalent_to_its_dataset_and_batch_size() -> None:
     assert {len(batch) for batch in module.batches} == {40}
 
 
+@pytest.mark.slow
 def test_dataloader_over_a_list_of_dicts_trains() -> None:
     items: Any = [{"input": x, "labels": int(y)} for x, y in zip(X, Y, strict=True)]
     result = anabranch.fit(nn.Linear(4, 2), DataLoader(items, 8, shuffle=True), **OPTIONS | {"epochs": 20})
@@ -79,6 +80,7 @@ def test_subset_sampler_yields_each_of_its_indices_once_per_epoch() -> None:
     assert seen == dict.fromkeys(map(tuple, X[10:30].tolist()), 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("generator", [None, torch.Generator()])
 def test_weighted_sampler_is_redrawn_every_epoch_and_divided_among_workers(generator: Any) -> None:
     weights = torch.where(Y == 1, 1.0, 0.0).tolist()
@@ -131,6 +133,7 @@ def pad_batch(items: list[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor]:
     return pad_sequence(words, True), joined
 
 
+@pytest.mark.slow
 def test_collate_fn_can_pad_variable_length_sequences() -> None:
     loader = DataLoader(Sentences(), 10, shuffle=True, collate_fn=pad_batch)
     options = OPTIONS | {"epochs": 20, "learning_rate": 0.1, "workers": 2}
@@ -172,6 +175,7 @@ def test_caching_fetches_each_item_once_even_with_a_collate_fn_or_sampler() -> N
     assert seen[1] <= seen[0]
 
 
+@pytest.mark.slow
 def test_collate_fn_with_mixup_changes_training_batches_but_not_test_batches() -> None:
     shapes = set()
 
@@ -195,6 +199,7 @@ def test_collate_fn_with_mixup_changes_training_batches_but_not_test_batches() -
         assert fitted.test_loss == pytest.approx(float(F.cross_entropy(module.linear(X), Y)), rel=1e-5)
 
 
+@pytest.mark.slow
 def test_uint8_inputs_are_not_rescaled_with_a_custom_collate_fn() -> None:
     seen = set()
 

@@ -258,6 +258,7 @@ def test_hogwild_strategy_object_reduces_the_loss_with_two_workers(data: str) ->
     assert trained.losses[-1] < trained.losses[0]
 
 
+@pytest.mark.slow
 def test_regression_trains_on_multidimensional_inputs() -> None:
     x = torch.randn(120, 1, 4, 4, generator=torch.Generator().manual_seed(0))
     y = x.sum((1, 2, 3), keepdim=True).reshape(-1, 1).double()
@@ -332,6 +333,7 @@ def test_fit_does_not_rely_on_the_truth_value_of_a_module(data: str) -> None:
 # --- results and run directories
 
 
+@pytest.mark.slow
 def test_reported_test_loss_does_not_depend_on_example_order() -> None:
     """Covers class weights, ignored labels, and a test set of several evaluation batches."""
     rng = np.random.default_rng(0)
@@ -423,6 +425,7 @@ def test_augmentation_adds_virtual_time_on_a_simulated_cluster(data: str) -> Non
     assert slow.virtual_seconds > fast.virtual_seconds + OPTIONS["epochs"] * 24 * 16 / 1e3  # 24+ images per worker
 
 
+@pytest.mark.slow
 def test_simulated_time_is_the_same_whether_cluster_is_given_as_name_path_or_object(data: str, tmp_path: Path) -> None:
     cluster, path = load_cluster("ethernet-1g"), tmp_path / "ours.toml"
     path.write_text('based_on = "ethernet-1g"\n')
@@ -437,6 +440,7 @@ def test_simulated_time_is_the_same_whether_cluster_is_given_as_name_path_or_obj
     assert slowed > max(filter(None, times)) + 3  # three epochs, each with at least one step of 1 s
 
 
+@pytest.mark.slow
 def test_interrupted_fit_resumes_to_bitwise_identical_weights(
     data: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -505,6 +509,7 @@ def test_run_started_without_a_simulated_cluster_cannot_be_resumed_with_one(data
         anabranch.fit(MLP, data, resume=True, cluster="laptop", **options)
 
 
+@pytest.mark.slow
 def test_resumed_run_reuses_the_automatically_chosen_thread_count_and_dtype(
     data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -534,6 +539,7 @@ def test_resumed_run_reuses_the_automatically_chosen_thread_count_and_dtype(
     assert resumed.summary["earlier_seconds"] > 0
 
 
+@pytest.mark.slow
 def test_strategy_instance_settings_are_saved_and_must_match_on_resume(data: str, tmp_path: Path) -> None:
     averaging = Averaging(Rule("adam", 0.01), every=4)
     options = OPTIONS | {"workers": 2, "out": tmp_path / "run"}

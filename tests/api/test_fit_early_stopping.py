@@ -55,6 +55,7 @@ def validation_loss(module: nn.Module, weights: dict[str, Tensor], data: str) ->
 # --- patience
 
 
+@pytest.mark.slow
 def test_early_stopping_ends_training_when_validation_loss_stops_improving(data: str) -> None:
     errors = anabranch.fit(network(), data, patience=1, **VALIDATED | {"epochs": 60}).errors
     assert 2 < len(errors) < 60
@@ -86,6 +87,7 @@ def test_early_stopping_monitors_the_validation_loss_of_the_current_weights(
     assert fitted.errors == pytest.approx(expected, rel=1e-5)
 
 
+@pytest.mark.slow
 def test_early_stopped_run_reports_error_on_the_test_set(data: str, tmp_path: Path) -> None:
     assert train(data, tmp_path / "run", *ARGUMENTS, "--patience", "3") == 0
     fitted = anabranch.fit("mlp:16-8-3", data, patience=3, **VALIDATED)
@@ -101,6 +103,7 @@ def test_early_stopped_run_reports_error_on_the_test_set(data: str, tmp_path: Pa
 # --- keep="best"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 3])
 def test_keep_best_option_restores_and_saves_the_weights_of_the_best_epoch(
     data: str, tmp_path: Path, workers: int

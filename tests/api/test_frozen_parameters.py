@@ -86,6 +86,7 @@ def test_workers_use_one_copy_from_the_first_trial_to_the_end(strategy, dtype, t
     assert torch.equal(module.base.weight, before)
 
 
+@pytest.mark.slow
 def test_resumed_workers_use_one_copy(interrupt, tmp_path):
     interrupt(Adapted(), tmp_path)
     module, addresses = Adapted(), set()
@@ -154,6 +155,7 @@ def test_checkpoint_stores_only_what_changes_and_resumes_exactly(update, interru
     torch.testing.assert_close(final, dict(resumed.state_dict()), rtol=0, atol=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", [lambda w: w[0, 0].add_(1e-6), lambda w: w.copy_(w.flip(0))])
 def test_resuming_with_another_base_model_is_an_error_if_the_stored_one_is_lost(change, interrupt, tmp_path):
     interrupt(Adapted(), tmp_path)
@@ -165,6 +167,7 @@ def test_resuming_with_another_base_model_is_an_error_if_the_stored_one_is_lost(
     assert_same(fit(Adapted(), out=tmp_path, resume=True).model, fit(Adapted()).model)
 
 
+@pytest.mark.slow
 def test_resuming_restores_frozen_layers_that_were_initialized_differently(interrupt, tmp_path, caplog):
     interrupt(Adapted(), tmp_path)
     expected = fit(Adapted()).model
@@ -175,6 +178,7 @@ def test_resuming_restores_frozen_layers_that_were_initialized_differently(inter
     assert_same(fit(Adapted(seed=2), out=tmp_path, resume=True).model, expected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [1, 2])
 def test_older_formats_restore_the_frozen_parameters_that_they_store(number, interrupt, tmp_path, monkeypatch):
     with monkeypatch.context() as patch:

@@ -176,6 +176,7 @@ def generator_states() -> tuple[object, ...]:
     return torch.get_rng_state().tolist(), numpy_state[1].tolist(), numpy_state[2:], random.getstate()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("model", "options"), [("cnn", {}), ("dbn:64-4", {"finetune_epochs": 1})])
 def test_built_in_models_leave_global_rng_state_unchanged(model: str, options: dict[str, Any], tmp_path: Path) -> None:
     before = generator_states()
@@ -207,6 +208,7 @@ def test_activation_recomputation_draws_the_same_numpy_and_python_random_numbers
         assert torch.equal(first, second)
 
 
+@pytest.mark.slow
 def test_convolutional_network_is_built_on_the_cpu_despite_another_default_device() -> None:
     with default_device("meta:0"):
         result = anabranch.fit("cnn", "digits", epochs=1, progress=False)

@@ -227,6 +227,7 @@ class CenterLoss(nn.Module):
         return F.cross_entropy(self.top(output), targets) + (output - self.centers[targets]).square().mean()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2])
 def test_loss_parameters_are_trained_and_resumed_with_the_module(
     workers: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -70,6 +70,7 @@ def train(data: Any, **options: Any) -> tuple[RecordingClassifier, anabranch.Fit
     return module, anabranch.fit(module, data, **OPTIONS | options)
 
 
+@pytest.mark.slow
 def test_random_dataset_items_depend_on_epoch_and_seed_but_not_on_worker_count() -> None:
     alone, _ = train(Noisy())
     shared, _ = train(Noisy(), workers=3)
@@ -94,6 +95,7 @@ def test_fetching_items_leaves_global_numpy_and_python_rngs_unchanged() -> None:
     assert (random.random(), np.random.random()) == expected
 
 
+@pytest.mark.slow
 def test_run_on_a_random_dataset_resumes_to_bitwise_identical_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -113,12 +115,14 @@ def test_run_on_a_random_dataset_resumes_to_bitwise_identical_weights(
     assert train(Noisy(), resume=True, **options)[1].summary["weights_sha256"] == uninterrupted
 
 
+@pytest.mark.slow
 def test_resume_with_different_dataset_values_raises_data_error(tmp_path: Path) -> None:
     train(Noisy(), out=tmp_path / "run")
     with pytest.raises(DataError, match=r"has changed since the run in .* started \(different values\)"):
         train(Noisy(0.5), out=tmp_path / "run", resume=True)
 
 
+@pytest.mark.slow
 def test_deterministic_dataset_trains_identically_to_tensors() -> None:
     """Covers floats, and bytes, which are scaled."""
     images = (X.abs() * 60).byte()
@@ -147,6 +151,7 @@ def test_cached_dataset_items_are_fetched_only_once() -> None:
     assert (data.fetches, len(module.seen), len(set(module.seen))) == (60, 144, 48)
 
 
+@pytest.mark.slow
 def test_subset_of_a_dataset_trains_only_on_its_indices() -> None:
     """`random_split` returns such subsets."""
     module, _ = train(Subset(Noisy(), range(10, 40)), test=Subset(Noisy(0), range(10)))

@@ -134,6 +134,7 @@ def test_gradient_accumulation_averages_the_gradients_of_several_minibatches(dat
     assert fitted.epochs[0].examples == 48
 
 
+@pytest.mark.slow
 def test_weight_decay_can_exclude_biases_and_normalization_parameters(data: str) -> None:
     def adamw(module: nn.Module) -> torch.optim.Optimizer:
         parameters = list(module.parameters())

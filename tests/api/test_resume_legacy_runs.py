@@ -43,6 +43,7 @@ def interrupt_options(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     return {"on_epoch": stop}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [1, 2])
 def test_resumed_legacy_run_does_not_train_loss_parameters(
     workers: int, tmp_path: Path, interrupt_options: dict[str, Any]

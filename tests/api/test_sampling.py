@@ -61,6 +61,7 @@ def test_samples_are_determined_by_the_seed() -> None:
     assert not torch.equal(one, other)
 
 
+@pytest.mark.slow
 def test_label_conditioned_rbm_matches_mean_hidden_activations_of_each_class() -> None:
     """At a stationary point of log p(v | y), the mean of E[h | v, y] over the examples equals the model's E[h | y]."""
     rbm = dbn(0.5).layers[0]

@@ -96,6 +96,7 @@ def test_multi_input_module_supports_gradient_accumulation_validation_and_metric
     assert actual["metrics"] == expected["metrics"] == {"accuracy": pytest.approx(1 - actual["test_error"])}
 
 
+@pytest.mark.slow
 def test_integer_and_bool_inputs_keep_their_dtype_and_floats_are_cast() -> None:
     dtypes = set()
 
@@ -118,6 +119,7 @@ def test_integer_and_bool_inputs_keep_their_dtype_and_floats_are_cast() -> None:
     assert summary["test_error"] < 0.2
 
 
+@pytest.mark.slow
 def test_multi_input_module_trains_with_a_custom_loss_and_in_a_custom_loop(tmp_path: Path) -> None:
     targets = torch.stack([A[:, 0], A[:, 1]], 1)
     fitted = anabranch.fit(

@@ -36,6 +36,7 @@ def test_default_options_reach_low_test_error_on_small_tables(model: str, load: 
     assert np.mean(errors) < 0.1
 
 
+@pytest.mark.slow
 def test_dbn_classifier_shrinks_its_default_layer_sizes_for_small_tabular_datasets() -> None:
     x, y = load_wine(return_X_y=True)
     x = MinMaxScaler().fit_transform(x)

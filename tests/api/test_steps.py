@@ -71,6 +71,7 @@ def test_cosine_schedule_with_warm_up_equals_a_plain_loop(options, steps):
     torch.testing.assert_close(module.state_dict(), expected.state_dict(), rtol=1e-9, atol=1e-9)
 
 
+@pytest.mark.slow
 def test_max_steps_of_whole_epochs_equals_those_epochs():
     assert_same_state(train(workers=3, max_steps=16).model, train(workers=3, epochs=2).model)
 
@@ -170,6 +171,7 @@ def test_resumed_run_equals_an_uninterrupted_one(tmp_path, monkeypatch, options,
     assert_same_state(resumed.model, expected.model)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:The time limit")
 def test_run_that_ended_in_mid_epoch_resumes_to_the_same_model_or_continues(tmp_path):
     options = {"workers": 3, "max_steps": 20, "eval_every": 3, "out": tmp_path}
@@ -244,6 +246,7 @@ def test_schedule_in_steps_does_not_warn():
         train(max_steps=24, schedule="cosine")
 
 
+@pytest.mark.slow
 def test_compress_argument_equals_the_strategy_option():
     options = {"workers": 3, "max_steps": 4, "defaults": "plain"}
     by_name = train(strategy="allreduce", compress="int8", momentum=0.0, **options).model

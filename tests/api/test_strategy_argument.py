@@ -65,6 +65,7 @@ def test_range_does_not_apply_to_the_default_or_to_text() -> None:
     assert weights(strategy=Local(limit="auto")) == weights(strategy=Local())
 
 
+@pytest.mark.slow
 def test_options_after_a_name_equal_those_of_an_object() -> None:
     settings = {"optimizer": "adamw", "learning_rate": 0.01, "defaults": "plain"}
     expected = weights(strategy=DiLoCo(Rule("adamw", 0.01), every=2, outer_learning_rate=0.5))

@@ -56,6 +56,7 @@ def density():
     return fit().density
 
 
+@pytest.mark.slow
 def test_units_follow_the_column_types(capsys):
     TABLE.to_csv("table.csv", index=False)
     run("train --data table.csv --labels none --epochs 1 --out run")
@@ -65,6 +66,7 @@ def test_units_follow_the_column_types(capsys):
     assert fit(epochs=1).model.layers[0].groups == (2, 0, 0, 1, 1, 0)
 
 
+@pytest.mark.slow
 def test_only_a_model_of_the_table_defaults_to_more_gibbs_steps():
     choices = {}, {"gibbs_steps": 1}, {"labels": "kind", "finetune_epochs": 1}
     assert [fit(epochs=1, **options).predictor.config.training.gibbs_steps for options in choices] == [10, 1, 1]
@@ -210,6 +212,7 @@ def test_run_with_mixed_units_resumes_and_evaluates(options, capsys):
     assert "log-likelihood" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_fit_resumes_with_the_units_that_it_chose():
     first = fit(epochs=2, out="run").model.layers[0]
     Path("run/summary.json").unlink()

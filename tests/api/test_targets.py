@@ -97,6 +97,7 @@ def test_nan_among_integer_labels_raises_an_error_that_names_its_row() -> None:
         as_dataset((X[:4], [0, np.nan, 1, 1.5]), own_module=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("targets", [AGES, AGES[:, None]])
 def test_regression_learns_integer_targets(targets: Any) -> None:
     torch.manual_seed(0)

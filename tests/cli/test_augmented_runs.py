@@ -53,6 +53,7 @@ def test_resumed_augmented_run_matches_uninterrupted_run(
     assert_same_result(tmp_path / "whole", tmp_path / "broken")
 
 
+@pytest.mark.slow
 def test_augmentation_changes_loss_of_every_dbn_layer_and_fine_tuning(data: str, tmp_path: Path) -> None:
     assert train(data, tmp_path / "plain") == 0
     assert train(data, tmp_path / "augmented", *AUGMENT) == 0

@@ -32,12 +32,14 @@ def run(data: str, out: Path, *options: str) -> str:
     return str(tomllib.loads((out / "config.toml").read_text())["model"]["model"])
 
 
+@pytest.mark.slow
 def test_unspecified_cnn_sizes_are_inferred_from_data(data: str, tmp_path: Path) -> None:
     assert run(data, tmp_path / "cnn", "--model", "cnn") == "cnn:1x4x4-conv32@3-512-dropout0.5-3"
     assert run(data, tmp_path / "own", "--model", "cnn:conv4@3-max2-3") == "cnn:1x4x4-conv4@3-max2-3"
     assert resume(tmp_path / "own", "--model", "cnn:conv4@3-max2-3") == 0
 
 
+@pytest.mark.slow
 def test_lenet5_and_cifar_quick_train_with_expected_shapes(tmp_path: Path) -> None:
     rng, labels = np.random.default_rng(0), np.arange(40) % 10
     gray = write_data(tmp_path, "grey.npz", x=rng.integers(0, 256, (40, 28, 28), np.uint8), y=labels)

@@ -73,6 +73,7 @@ def test_incompatible_rbm_options_are_usage_errors(options):
     assert main(f"{RBM} {options}".split()) == 2
 
 
+@pytest.mark.slow
 def test_potts_rbm_can_score_impute_and_sample_categorical_data():
     kind = np.random.default_rng(0).integers(0, 3, 300)
     table = pd.DataFrame({"kind": np.array(["fish", "bird", "dog"])[kind], "legs": 2 * kind, "wet": (kind == 0) * 1})

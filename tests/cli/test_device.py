@@ -45,6 +45,7 @@ def test_cuda_without_gpu_is_rejected_before_loading_data(tmp_path: Path, capsys
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_gpu")
 def test_device_auto_selects_cpu_without_gpu(tmp_path: Path, data: str, capsys: Captured) -> None:
     assert train(data, tmp_path / "auto", "--device", "auto") == 0
@@ -54,6 +55,7 @@ def test_device_auto_selects_cpu_without_gpu(tmp_path: Path, data: str, capsys: 
     assert summary(tmp_path / "auto")["weights_sha256"] == summary(tmp_path / "cpu")["weights_sha256"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_gpu")
 def test_run_started_on_cuda_resumes_on_cpu_with_notice(
     tmp_path: Path, data: str, monkeypatch: pytest.MonkeyPatch, capsys: Captured
@@ -70,6 +72,7 @@ def test_run_started_on_cuda_resumes_on_cpu_with_notice(
     assert "started on cuda and resumes on cpu" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_gpu")
 def test_tf32_on_cpu_falls_back_to_float32_with_notice(tmp_path: Path, data: str, capsys: Captured) -> None:
     assert train(data, tmp_path / "tf32", "--dtype", "tf32") == 0

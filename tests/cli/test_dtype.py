@@ -51,6 +51,7 @@ def test_automatic_dtype_selection_picks_bfloat16_or_float32_and_logs_its_choice
     assert f"1 worker, single backend, 1 thread, {stored_dtype(tmp_path / 'run')}\n" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("matmul_rates", "name"), [(FAST, "bf16-mixed"), (SLOW, "float32")])
 def test_dtype_auto_is_bitwise_identical_to_the_dtype_it_selects(
     matmul_rates: MatmulRates, name: str, tmp_path: Path, data: str, monkeypatch: pytest.MonkeyPatch

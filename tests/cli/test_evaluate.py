@@ -38,6 +38,7 @@ def run_evaluate(run: Path, out: Path, *options: str) -> dict[str, Any]:
     return content
 
 
+@pytest.mark.slow
 def test_evaluate_reports_same_test_error_as_training_summary(folder: Path, tmp_path: Path, capsys: Captured) -> None:
     result = run_evaluate(folder / "dbn", tmp_path)
     assert result["error"] == summary(folder / "dbn")["test_error"]
@@ -225,6 +226,7 @@ def test_control_characters_in_class_names_are_escaped_in_table() -> None:
     assert len({len(line) for line in lines[2:]}) == 1
 
 
+@pytest.mark.slow
 def test_predictions_file_contains_class_names(folder: Path, tmp_path: Path, capsys: Captured) -> None:
     table = np.load(write_data(tmp_path))
     names = np.array(["ash", "beech, copper", "cedar"])

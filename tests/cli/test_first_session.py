@@ -45,6 +45,7 @@ def test_names_are_matched_in_any_case() -> None:
     assert Augmentation.parse("Digits") == Augmentation.parse("digits")
 
 
+@pytest.mark.slow
 def test_plain_training_prints_no_details_of_parallelism(capsys: Captured, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("anabranch.training.roofline.MIN_TASK_SECONDS", 0.0)
     monkeypatch.setattr("anabranch.training.resolve.SMOKE_TEST_EXAMPLES", 0)
@@ -59,6 +60,7 @@ def test_plain_training_prints_no_details_of_parallelism(capsys: Captured, monke
     assert "of peak matmul speed" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_resuming_without_a_checkpoint_says_that_training_starts_again(capsys: Captured) -> None:
     assert main(TRAIN) == resume(Path("run")) == 0
     assert "no checkpoint" not in capsys.readouterr().err
@@ -78,6 +80,7 @@ def test_fit_warns_when_it_resumes_without_a_checkpoint() -> None:
         anabranch.fit(torch.nn.Linear(1, 2), data, epochs=1, out="run", resume=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("offset", "digits"), [(0.0, 7), (2e6, 11)])
 def test_predictions_have_the_digits_that_the_model_determines(offset: float, digits: int) -> None:
     write_table(offset)
@@ -87,6 +90,7 @@ def test_predictions_have_the_digits_that_the_model_determines(offset: float, di
     assert texts.astype(float).tolist() == pytest.approx(anabranch.Predictor.load("run").predict("table.csv"), abs=1e-4)
 
 
+@pytest.mark.slow
 def test_commands_say_that_they_replaced_a_file(capsys: Captured) -> None:
     assert main(TRAIN) == 0
     for command in (

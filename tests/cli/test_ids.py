@@ -55,6 +55,7 @@ def test_train_evaluate_and_predict_pass_large_integer_ids_unchanged(options: li
     assert pd.read_csv("classes.csv")["class"].tolist() == Y.tolist()
 
 
+@pytest.mark.slow
 def test_resumed_run_scales_integer_inputs_as_the_original_run_did(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

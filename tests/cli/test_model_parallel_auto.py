@@ -30,6 +30,7 @@ def get_plan(config: Config) -> tuple[Any, ...]:
     return p.workers, p.split, p.cut, p.microbatches, config.training.batch_size
 
 
+@pytest.mark.slow
 def test_automatic_parallel_plan_is_saved_and_reused_on_resume(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

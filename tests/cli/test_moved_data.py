@@ -25,6 +25,7 @@ def workspace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 def test_resume_accepts_moved_dataset_and_rejects_different_one(workspace: Path, capsys: Captured) -> None:
     Path("data").rename("elsewhere")
     expected = "The run's data are no longer at data/mine.npz. Pass their new location with --data PATH."

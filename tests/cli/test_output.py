@@ -214,6 +214,7 @@ def test_keyboard_interrupt_exits_130_with_command_specific_hint(
     assert capsys.readouterr().err == f"anabranch: {message}\n"
 
 
+@pytest.mark.slow
 def test_resumed_run_prints_the_epoch_it_continues_from(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:

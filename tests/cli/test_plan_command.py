@@ -83,6 +83,7 @@ def test_gpus_are_at_one_site_unless_sites_are_given(
     assert anabranch.Plan.load("plan").sites == 1 + bool(sites)
 
 
+@pytest.mark.slow
 def test_gpu_replaces_that_of_the_cluster_and_keeps_its_links() -> None:
     Path("own.toml").write_text('based_on = "h100"\n[nodes]\naccelerator = "rtx4090"\n')
     options: dict[str, Any] = {"steps": 100, "gpus": 16, "strategies": ["allreduce"], "curves": False}

@@ -116,6 +116,7 @@ def test_evaluate_reproduces_regression_metrics_of_training_run(options):
     assert main(["train", "--resume", "run"]) == 0
 
 
+@pytest.mark.slow
 def test_classification_metrics_match_scikit_learn(table):
     train("kind", "--lr", "0.01")
     predictions, scores = run_predict("t.csv"), run_evaluate("--data", "t.csv")
@@ -130,6 +131,7 @@ def test_classification_metrics_match_scikit_learn(table):
     assert (float(worst["cells"]["size"]), worst["cells"]["place"]) == (row["size"], row.place)
 
 
+@pytest.mark.slow
 def test_predicting_a_csv_in_chunks_gives_the_same_probabilities_as_in_one_pass(table, monkeypatch):
     train("kind")
     unchunked, before = run_predict("t.csv"), Path("p.csv").read_bytes()
@@ -168,6 +170,7 @@ def test_predict_scales_uint8_inputs_of_custom_module():
         trained.predict(x[0])
 
 
+@pytest.mark.slow
 def test_predict_classifies_image_folder_and_single_image_file():
     for number in range(20):
         (folder := Path("pictures", ("day", "night")[number % 2])).mkdir(parents=True, exist_ok=True)
@@ -190,6 +193,7 @@ def test_class_weights_and_equivalent_sample_weights_train_identical_models(tabl
         fit("mlp", data, target="kind", class_weight="daer=2")
 
 
+@pytest.mark.slow
 def test_training_can_be_rerun_from_its_saved_config_file():
     """The original run uses --sample and --max-seconds."""
     assert train("kind", "--max-seconds", "0", "--sample", "0.25")["examples"] == 40

@@ -43,6 +43,7 @@ def test_sampling_and_pseudo_likelihood_are_unavailable_for_denoising_autoencode
     assert [layer["pseudo_log_likelihood"] for layer in layers] == [None, None]
 
 
+@pytest.mark.slow
 def test_denoising_autoencoder_report_shows_reconstructions_but_no_generated_images(tmp_path: Path) -> None:
     pictures = torch.rand(60, 4, 4, generator=torch.Generator().manual_seed(0)).numpy()
     assert train(write_data(tmp_path, x=pictures), tmp_path / "run", *DENOISING) == 0

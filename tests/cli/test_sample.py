@@ -36,6 +36,7 @@ def run_sample(run: Path, out: Path, *options: str, steps: Sequence[str] = SHORT
     return load_file(out / "pictures.safetensors")
 
 
+@pytest.mark.slow
 def test_sample_writes_image_grid_and_tensor_file(folder: Path, tmp_path: Path, capsys: Captured) -> None:
     tensors = run_sample(folder / "dbn", tmp_path)
     assert set(tensors) == {"samples"}
@@ -82,6 +83,7 @@ def test_class_option_labels_all_samples_with_that_class(folder: Path, tmp_path:
     assert tensors["labels"].tolist() == [2] * 5
 
 
+@pytest.mark.slow
 def test_sampling_from_first_layer_supports_binary_and_gaussian_units(folder: Path, tmp_path: Path) -> None:
     assert run_sample(folder / "dbn", tmp_path, "--layer", "1", "--count", "2")["samples"].shape == (2, 16)
     free = run_sample(folder / "gaussian", tmp_path, "--layer", "1", "--class", "1", "--count", "2")["samples"]
@@ -96,6 +98,7 @@ def test_samples_are_written_to_run_directory_by_default(folder: Path) -> None:
     assert (folder / "stack" / "samples.safetensors").exists()
 
 
+@pytest.mark.slow
 def test_sample_command_needs_the_training_data_only_for_class_conditional_samples(
     folder: Path, tmp_path: Path, capsys: Captured
 ) -> None:
@@ -128,6 +131,7 @@ def test_generated_images_of_unknown_shape_are_drawn_as_square_or_row(
     assert choose_image_shape(inputs, known) == shape
 
 
+@pytest.mark.slow
 def test_samples_of_rgb_data_are_drawn_in_color(tmp_path: Path) -> None:
     x = np.zeros((40, 3, 4, 5), np.uint8)
     x[:, 1] = 255  # green

@@ -16,6 +16,7 @@ def simulate(data: str, out: Path, *options: str) -> int:
     return main(["simulate", "--data", data, *TINY, *options, "--out", str(out)])
 
 
+@pytest.mark.slow
 def test_simulate_prints_and_saves_one_row_per_worker_count(tmp_path: Path, capsys: Captured) -> None:
     data, out = write_data(tmp_path), tmp_path / "sweep"
     assert simulate(data, out, "--workers", "1,2,3") == 0
@@ -52,6 +53,7 @@ def test_simulate_and_split_commands_refuse_to_overwrite_the_config_files_they_r
     assert {path: path.read_text() for path in tmp_path.iterdir()} == before
 
 
+@pytest.mark.slow
 def test_simulate_and_train_commands_give_identical_weights(tmp_path: Path) -> None:
     data = write_data(tmp_path)
     assert simulate(data, tmp_path / "sweep", "--workers", "3") == 0

@@ -119,6 +119,7 @@ def test_simulate_command_warns_when_all_workers_fit_on_one_node(tmp_path: Path,
     assert "network" not in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_rerunning_a_sweep_with_tracing_disabled_removes_the_old_timeline_files(
     tmp_path: Path, capsys: Captured
 ) -> None:
@@ -132,6 +133,7 @@ def test_rerunning_a_sweep_with_tracing_disabled_removes_the_old_timeline_files(
     assert "timeline.png" not in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_sweep_plot_is_not_written_when_reports_are_disabled(tmp_path: Path, capsys: Captured) -> None:
     data, out = write_data(tmp_path), tmp_path / "sweep"
     assert simulate(data, out, "--cluster", cluster_file(tmp_path), "--workers", "2", "--timing-only") == 0
@@ -210,6 +212,7 @@ def test_resumed_and_uninterrupted_simulations_report_the_same_simulated_time(
     assert [task["epochs"] for task in whole[1]["tasks"]] == [task["epochs"] for task in broken[1]["tasks"]]
 
 
+@pytest.mark.slow
 def test_resuming_sweep_with_different_cluster_or_settings_is_rejected(tmp_path: Path, capsys: Captured) -> None:
     data, out = write_data(tmp_path), tmp_path / "sweep"
     assert simulate(data, out, "--workers", "1", "--cluster", cluster_file(tmp_path)) == 0

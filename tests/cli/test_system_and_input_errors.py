@@ -168,6 +168,7 @@ def test_calibrate_command_rejects_findings_option_outside_mpirun_or_srun(
     assert Path("cluster.toml").read_text() == "precious = 1"
 
 
+@pytest.mark.slow
 def test_resume_ignores_backup_copies_of_checkpoints(
     data: str, run: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -215,6 +216,7 @@ def test_sys_exit_in_user_model_code_gives_usage_error(
     assert not Path("out").exists()
 
 
+@pytest.mark.slow
 def test_non_array_members_of_npz_archive_are_ignored(data: str, run: Path, tmp_path: Path, capsys: Captured) -> None:
     with zipfile.ZipFile(data, "a") as archive:
         archive.writestr("readme.txt", b"hello")

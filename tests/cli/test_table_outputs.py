@@ -132,6 +132,7 @@ def test_exported_inputs_are_float64_only_if_a_column_needs_it(values, dtype):
     assert fit(table).predictor.export_inputs(table).dtype == dtype
 
 
+@pytest.mark.slow
 def test_evaluate_and_printed_pytorch_code_agree_with_predict(capsys):
     train, new = draw_table(0)
     predictor = fit(train, log_target="yes").predictor
@@ -148,6 +149,7 @@ def test_evaluate_and_printed_pytorch_code_agree_with_predict(capsys):
     assert predictor.preparation.targets.inverse_transform(outputs)[:, 0].numpy() == pytest.approx(expected, rel=1e-5)
 
 
+@pytest.mark.slow
 def test_evaluate_can_scale_a_table_by_its_own_statistics():
     x = np.random.default_rng(0).normal(size=200)
     table = pd.DataFrame({"x": x, "color": ["red", "blue"] * 100, "target": np.where(x > 0, "high", "low")})

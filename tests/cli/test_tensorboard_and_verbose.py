@@ -105,6 +105,7 @@ def test_missing_tensorboard_package_gives_install_hint(
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.slow
 def test_verbose_option_prints_throughput_of_every_rank(data: str, tmp_path: Path, capsys: Captured) -> None:
     assert train(data, tmp_path / "run", "--workers", "3", "--verbose") == 0
     lines = capsys.readouterr().out.splitlines()

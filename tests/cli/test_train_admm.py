@@ -49,6 +49,7 @@ def test_invalid_admm_options_are_rejected_with_usage_error(name: str, tmp_path,
     assert message in error_message_of(capsys, 2, *arguments)
 
 
+@pytest.mark.slow
 def test_admm_training_reports_its_residual_in_log_summary_and_report(tmp_path, capsys: Captured) -> None:
     assert train(write_data(tmp_path), tmp_path / "run", *ADMM, "--epochs", "3") == 0
     captured = capsys.readouterr()
@@ -62,6 +63,7 @@ def test_admm_training_reports_its_residual_in_log_summary_and_report(tmp_path, 
     assert "Relative ADMM residual" in (tmp_path / "run" / "report.html").read_text()
 
 
+@pytest.mark.slow
 def test_admm_fine_tuning_starts_from_pretrained_weights(tmp_path) -> None:
     frozen = ["--finetune-learning-rate", "1e-12", "--finetune-epochs", "1"]
     assert train(write_data(tmp_path), tmp_path / "run", *ADMM_FINETUNING, *frozen, "--parts", "3") == 0

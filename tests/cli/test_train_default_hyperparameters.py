@@ -86,6 +86,7 @@ def test_training_no_better_than_chance_is_flagged_in_console_output_and_reports
     assert "2 workers: no better than always predicting the most frequent class" in capsys.readouterr().out
 
 
+@pytest.mark.slow
 def test_fit_and_estimator_warn_when_training_is_no_better_than_guessing(unlearnable_data: Path) -> None:
     with pytest.warns(Notice, match="training is no better than guessing after epoch"):
         anabranch.fit("mlp", str(unlearnable_data), learning_rate=1e-7, progress=False)
@@ -94,6 +95,7 @@ def test_fit_and_estimator_warn_when_training_is_no_better_than_guessing(unlearn
         anabranch.MLPClassifier((20,), learning_rate_init=1e-7, random_state=0).fit(arrays["x"], arrays["y"])
 
 
+@pytest.mark.slow
 def test_fit_warns_when_one_worker_would_train_as_well_as_several(unlearnable_data: Path) -> None:
     with pytest.warns(Notice, match="4 workers has only 80 examples. 1 worker would train equally well"):
         anabranch.fit("mlp", str(unlearnable_data), workers=4, epochs=1, progress=False)

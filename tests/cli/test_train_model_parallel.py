@@ -107,6 +107,7 @@ def test_model_parallelism_rejects_a_loss_that_reads_parameters_directly(options
         anabranch.fit(module, data, loss=partial(penalized_loss, module), epochs=1, **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("served", [False, True])
 def test_pipeline_batch_norm_statistics_match_unsharded_training(served: bool) -> None:
     """Both pipeline stages have running statistics, and a parameter server sees no examples."""

@@ -1,5 +1,6 @@
 """Asynchronous programs are bitwise reproducible in the simulator."""
 
+import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -43,6 +44,7 @@ def run_and_trace(seconds: list[list[float]]) -> Trace:
     return trace
 
 
+@pytest.mark.slow
 @given(SECONDS)
 @settings(max_examples=40, deadline=None)
 def test_asynchronous_simulation_produces_the_same_trace_twice(seconds: list[list[float]]) -> None:

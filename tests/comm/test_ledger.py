@@ -234,6 +234,7 @@ def test_resumed_simulation_has_the_same_time_totals_as_an_uninterrupted_one() -
     assert second.ledger.accounts() == uninterrupted.ledger.accounts()
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 2), st.sampled_from(["elapse", "allreduce", "send"])), max_size=30), st.data())
 def test_compute_wait_and_communication_times_add_up_to_total_simulated_time(
     plan: list[tuple[int, str]], data: st.DataObject

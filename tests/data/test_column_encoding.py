@@ -232,6 +232,7 @@ def test_json_restores_the_encoding_exactly(rng):
         np.testing.assert_array_equal(encode(values, (restored,)), encode(values, encoding))
 
 
+@pytest.mark.slow
 def test_encoding_allocates_nothing_large_besides_its_output(rng):
     examples, words = as_examples(rng.integers(0, 400, 20_000).astype(str))
     encoding = fit_typed_encoding(examples, words, ["c"], FitOptions(scale="robust"))

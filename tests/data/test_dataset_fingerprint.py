@@ -37,6 +37,7 @@ def test_dataset_fingerprint_records_sizes_and_weighted_row_sums() -> None:
     assert list(result.values) == [features, labels, features, labels]
 
 
+@pytest.mark.slow
 @given(st.integers(0, 5), st.integers(1, 200), st.integers(1, 9), st.booleans())
 def test_identical_datasets_have_equal_fingerprints(seed: int, n: int, width: int, labeled: bool) -> None:
     first, again = (fingerprint(dataset(seed, n, width, labeled)) for _ in range(2))

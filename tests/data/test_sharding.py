@@ -13,6 +13,7 @@ from anabranch.seeding import derive_seed, generator
 SEEDS = st.integers(-(2**40), 2**63)
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None)
 @given(n=st.integers(1, 500), size=st.integers(1, 500), seed=SEEDS)
 def test_shards_are_disjoint_complete_and_balanced(n: int, size: int, seed: int) -> None:
@@ -25,6 +26,7 @@ def test_shards_are_disjoint_complete_and_balanced(n: int, size: int, seed: int)
     assert torch.equal(shards[-1], shard(n, size - 1, size, seed))
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(
     n=st.integers(1, 500), size=st.integers(1, 40), batch_size=st.integers(1, 80), epoch=st.integers(0, 50), seed=SEEDS
@@ -56,6 +58,7 @@ def test_sharding_validation_rejects_sizes_that_would_give_an_empty_batch(n: int
         assert steps_per_epoch(n, size, batch_size) <= n // size
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(n=st.integers(1, 200), size=st.integers(1, 20), batch_size=st.integers(1, 40))
 def test_predicted_smallest_batch_size_equals_the_smallest_actual_batch(n: int, size: int, batch_size: int) -> None:

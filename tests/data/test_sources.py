@@ -315,6 +315,7 @@ def test_builtin_datasets_are_digits_mnist_and_coursera_digits() -> None:
     assert sorted(SOURCES) == ["coursera-digits", "digits", "mnist"]
 
 
+@pytest.mark.slow
 @needs_real_data
 def test_real_mnist_has_the_published_example_counts_and_pixel_mean() -> None:
     dataset = load("mnist")

@@ -57,6 +57,7 @@ def test_fit_does_not_update_running_statistics_of_a_batch_norm_layer_in_eval_mo
     assert all(map(torch.equal, before, (norm.running_mean, norm.running_var)))
 
 
+@pytest.mark.slow
 def test_buffers_come_from_a_participating_worker_when_client_fraction_is_small():
     for seed in range(4):
         module = ZOO["reassigned_buffer"].build()
@@ -145,6 +146,7 @@ def test_asynchronous_strategies_return_trained_parameters_and_buffers(name, str
     assert str(snapshot(ZOO[name], again)) == str(trained)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["reassigned_buffer", "growing_buffer", "tensor_extra_state", "frozen_midway"])
 def test_keep_best_option_restores_buffers_and_extra_state_of_best_epoch(name):
     x, y = DATA
@@ -212,6 +214,7 @@ def test_code_printed_by_export_loads_the_exported_module(name, tmp_path, monkey
     torch.testing.assert_close(state_tensors(scope["model"]), stored, rtol=0, atol=0)
 
 
+@pytest.mark.slow
 def test_buffers_of_loss_module_are_restored_on_resume(tmp_path):
     class Centered(nn.Module):
         def __init__(self):
@@ -246,6 +249,7 @@ def test_test_data_does_not_leak_into_buffers_updated_during_evaluation():
     assert module.largest == x.max()
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_scripted_module_trains_on_several_workers():
     module, scripted = ZOO["batch_norm"].build(), torch.jit.script(ZOO["batch_norm"].build())

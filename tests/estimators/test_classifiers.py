@@ -138,6 +138,7 @@ def test_repeated_partial_fit_is_bitwise_identical_to_fit(classifier: Classifier
     assert incremental.n_iter_ == 4
 
 
+@pytest.mark.slow
 @both
 def test_partial_fit_continues_after_fit_on_different_data(classifier: Classifier) -> None:
     fitted = clone(classifier).set_params(max_iter=40).fit(CLOUDS, NAMES)

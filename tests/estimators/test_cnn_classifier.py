@@ -50,6 +50,7 @@ def test_cnn_learns_to_classify_images_with_various_layers(options: dict[str, An
     np.testing.assert_allclose(fitted.predict_proba(IMAGES).sum(1), 1, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_fitted_weights_do_not_depend_on_the_format_of_the_input_images() -> None:
     fitted = clone(CNN).fit(ROWS, NAMES)
     assert (fitted.image_shape_, fitted.n_features_in_) == ((1, 8, 8), 64)
@@ -60,6 +61,7 @@ def test_fitted_weights_do_not_depend_on_the_format_of_the_input_images() -> Non
         np.testing.assert_allclose(fitted.predict_proba(x), fitted.predict_proba(ROWS), atol=1e-6)
 
 
+@pytest.mark.slow
 def test_passing_image_shape_is_equivalent_to_reshaping_the_input() -> None:
     wide = clone(CNN).set_params(image_shape=(4, 16)).fit(ROWS, NAMES)
     assert wide.image_shape_ == (1, 4, 16)
@@ -111,6 +113,7 @@ def test_repeated_partial_fit_is_bitwise_identical_to_fit() -> None:
     assert_bitwise_equal(full_fit, incremental)
 
 
+@pytest.mark.slow
 def test_sparse_and_dense_images_are_augmented_identically() -> None:
     augmented = clone(CNN).set_params(augment="digits,shift=1")
     assert_bitwise_equal(clone(augmented).fit(ROWS, NAMES), clone(augmented).fit(csr_matrix(ROWS), NAMES))
@@ -134,6 +137,7 @@ def test_warm_start_continues_training_and_raises_if_the_layers_changed() -> Non
         fitted.set_params(layers="4").fit(IMAGES, NAMES)
 
 
+@pytest.mark.slow
 def test_cnn_supports_multilabel_targets_and_cross_validation() -> None:
     multilabel = np.stack([NUMBERS == 0, NUMBERS > 0], axis=1).astype(int)
     assert clone(CNN).set_params(max_iter=15).fit(IMAGES, multilabel).score(IMAGES, multilabel) > 0.9

@@ -47,6 +47,7 @@ def test_weights_of_the_best_validation_epoch_are_restored(options: dict[str, An
     assert fitted.best_loss_ is None
 
 
+@pytest.mark.slow
 def test_training_stops_after_patience_epochs_without_a_better_score() -> None:
     for patience, n_iter_no_change in ((10, None), (4, 4)):
         fitted = clone(MLP).set_params(n_iter_no_change=n_iter_no_change).fit(CLOUDS, NOISE)

@@ -42,6 +42,7 @@ def test_inference_mode_autocast_and_default_device_do_not_change_predictions(
         assert [fit_and_predict(make) for make in ESTIMATORS] == expected
 
 
+@pytest.mark.slow
 def test_fits_in_threads_equal_sequential_fits(expected: list[Any]) -> None:
     with ThreadPoolExecutor(4) as pool:
         assert list(pool.map(fit_and_predict, ESTIMATORS * 2)) == expected * 2

@@ -44,6 +44,7 @@ def test_multilabel_partial_fit_is_bitwise_identical_to_fit() -> None:
     np.testing.assert_array_equal(incremental.coefs_[0], full_fit.coefs_[0])
 
 
+@pytest.mark.slow
 def test_inconsistent_or_multioutput_targets_raise_value_error() -> None:
     with pytest.raises(ValueError, match=r"y has 4 label columns, but classes has 3 entries\. Omit classes"):
         clone(MLP).partial_fit(CLOUDS, LABELS, classes=range(3))
@@ -57,6 +58,7 @@ def test_inconsistent_or_multioutput_targets_raise_value_error() -> None:
         clone(MLP).fit(CLOUDS, np.stack([NUMBERS, NUMBERS], 1))
 
 
+@pytest.mark.slow
 def test_column_vector_target_is_treated_as_single_label_with_a_warning() -> None:
     with pytest.warns(DataConversionWarning):
         fitted = clone(MLP).fit(CLOUDS, NAMES[:, None])

@@ -29,6 +29,7 @@ def test_rbm_features_feed_a_classifier_in_a_pipeline() -> None:
     assert pipeline[:-1].get_feature_names_out().tolist() == [f"bernoullirbm{n}" for n in range(16)]
 
 
+@pytest.mark.slow
 def test_grid_search_tunes_rbm_parameters_in_a_pipeline() -> None:
     grid = {"bernoullirbm__n_components": np.array([4, 16])}
     search = GridSearchCV(make_rbm_pipeline(), grid, cv=2).fit(CLOUDS, NAMES)

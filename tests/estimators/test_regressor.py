@@ -9,6 +9,7 @@ X = np.random.default_rng(0).random((90, 3))
 Y = X @ [3e5, -2e5, 0] + 1e6
 
 
+@pytest.mark.slow
 def test_regressor_learns_with_fit_partial_fit_and_early_stopping(tmp_path):
     full_fit = MLPRegressor(8, max_iter=10, random_state=0).fit(X, Y)
     assert full_fit.score(X, Y) > 0.95

@@ -24,6 +24,7 @@ def by_torch(w: Tensor, first: int, gradients: list[Tensor], rate: float, moment
     return torch.cat(parts)
 
 
+@pytest.mark.slow
 @given(
     first=st.integers(0, 40),
     rest=st.integers(0, 9),

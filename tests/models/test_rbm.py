@@ -57,6 +57,7 @@ def test_gibbs_sample_frequencies_match_the_exact_rbm_distribution() -> None:
     assert bool(((frequencies - expected).abs() < bound).all()), (frequencies, expected)
 
 
+@pytest.mark.slow
 def test_sample_mean_of_a_gaussian_rbm_matches_the_analytic_mean() -> None:
     rbm = tiny_rbm(2, 2, "gaussian")
     # p(h) ∝ exp(b·h + a·Wᵀh + |Wᵀh|²/2): integrate v out of exp(-E).

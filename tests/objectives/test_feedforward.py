@@ -127,6 +127,7 @@ def test_low_precision_gradient_with_dropout_is_close_to_the_float64_gradient(pr
     assert_near(g.double(), expected, TOLERANCE[precision])
 
 
+@pytest.mark.slow
 def test_dropout_leaves_the_expected_value_of_a_logit_unchanged() -> None:
     """All hidden units feed one logit, whose mean over many masks must equal its value without dropout."""
     hidden, n, keep = 40, 20_000, 0.6

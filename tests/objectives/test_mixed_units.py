@@ -61,6 +61,7 @@ def test_free_energy_sums_over_the_hidden_states(rbm):
     torch.testing.assert_close(rbm.free_energy(GRID), -energy(rbm, GRID).neg().logsumexp(1))
 
 
+@pytest.mark.slow
 def test_partition_function_equals_the_integral(rbm):
     assert log_partition(rbm).value == pytest.approx(float(integrate(rbm)), abs=1e-8)
     estimate = log_partition(rbm, steps=300, max_exact_units=0)
@@ -79,6 +80,7 @@ def test_conditionals_follow_from_the_energy(rbm):
     torch.testing.assert_close(v.T @ v / len(v), GRID.T * given_hidden[5] @ GRID, atol=0.04, rtol=0.02)
 
 
+@pytest.mark.slow
 def test_tempered_chains_sample_the_model(rbm):
     gibbs = Gibbs(rbm)
     v = gibbs.sample_visible(sample_tempered_states(gibbs, 10_000, 3, range(15)))
@@ -92,6 +94,7 @@ def test_imputation_gives_the_conditional_mean(rbm):
     torch.testing.assert_close(impute_by_gibbs_sampling(Gibbs(rbm), x, 50).mean(0), expected, atol=0.02, rtol=0)
 
 
+@pytest.mark.slow
 def test_gradient_estimates_that_of_the_log_likelihood(rbm):
     x = GRID[GRID[:, NUMBERS].abs().amax(1) < 0.6][::7]
     exact = copy.deepcopy(rbm).requires_grad_()

@@ -135,6 +135,7 @@ def test_lost_message_delays_the_run_by_its_retransmission_time() -> None:
     assert outcome.clock - baseline.clock == pytest.approx(0.06)
 
 
+@pytest.mark.slow
 def test_same_failure_schedule_gives_the_same_outcome() -> None:
     for seed in range(20):
         workers, failures = schedule(seed)

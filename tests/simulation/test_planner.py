@@ -52,6 +52,7 @@ def test_plan_cost_is_at_least_its_lower_bound() -> None:
         assert estimate_plan_cost(problem, candidate).seconds >= candidate.min_seconds * (1 - 1e-9), candidate.plan
 
 
+@pytest.mark.slow
 def test_planner_chooses_model_parallelism_only_for_the_large_model_on_the_slow_network() -> None:
     assert choose_plan(make_problem("mlp:64-2000-2000-10", "ethernet-1g")).best.plan.layout.ranks > 1
     assert choose_plan(make_problem("cnn:1x28x28-conv16@5-max2-10", "infiniband-hdr")).best.plan.layout.ranks == 1
@@ -151,6 +152,7 @@ def test_non_sequential_module_stays_unsharded_and_the_reason_is_reported() -> N
         choose_plan(replace(problem, batch=1))
 
 
+@pytest.mark.slow
 def test_planner_report_compares_the_best_plan_with_data_parallelism() -> None:
     choice = choose_plan(make_problem("mlp:64-2000-2000-10", "ethernet-1g"))
     unsharded = next(cost for cost in choice.costs if cost.plan.layout.ranks == 1)

@@ -135,6 +135,7 @@ def test_adjacent_timeline_bars_of_the_same_rank_and_activity_are_merged() -> No
     assert [(s.rank, s.begin, s.end) for s in merge_spans(spans)] == [(0, 0.0, 2.0), (1, 2.0, 3.0), (0, 2.5, 3.0)]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 3), st.sampled_from(KINDS), st.integers(1, 5)), max_size=30))
 def test_merging_timeline_bars_preserves_the_total_time_of_each_activity(steps: list[tuple[int, Any, int]]) -> None:
     spans, clocks = [], [0.0] * 4

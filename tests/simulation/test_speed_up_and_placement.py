@@ -26,6 +26,7 @@ def simulate(out: Path, *options: str) -> list[dict[str, Any]]:
     return rows
 
 
+@pytest.mark.slow
 def test_simulate_and_compare_report_the_same_speed_up(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     one, four = simulate(tmp_path / "both", "--epochs", "2", "--strategy", "allreduce", "--workers", "1,4")
     simulated = capsys.readouterr().out.splitlines()[-1]

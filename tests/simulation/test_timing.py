@@ -198,6 +198,7 @@ def test_skipping_computation_does_not_change_simulated_time_with_batch_norm(
     assert [{key: other[key] for key in task} for task, other in zip(tasks, full_tasks, strict=True)] == tasks
 
 
+@pytest.mark.slow
 def test_compression_and_overlap_save_time_on_a_slow_network() -> None:
     slow = dataclasses.replace(CLUSTER, network=Network(Link(1e-6, 1e9), Link(1e-5, 1e6)), stragglers=())
 
@@ -210,6 +211,7 @@ def test_compression_and_overlap_save_time_on_a_slow_network() -> None:
     assert seconds(compress="int8") < half < plain
 
 
+@pytest.mark.slow
 def test_post_local_sgd_takes_as_long_as_allreduce_before_it_switches_to_local_steps() -> None:
     """A layer's 15 steps are not a multiple of `every`, but no local round has started, so none is completed."""
     assert (
@@ -218,6 +220,7 @@ def test_post_local_sgd_takes_as_long_as_allreduce_before_it_switches_to_local_s
     )
 
 
+@pytest.mark.slow
 def test_skipping_computation_keeps_simulated_times_when_one_worker_fine_tunes(
     tmp_path: Path,
 ) -> None:
@@ -250,6 +253,7 @@ def test_worker_failure_raises_peer_lost_error_in_timing_only_and_full_simulatio
         run_training(run, tmp_path / "run", cluster)
 
 
+@pytest.mark.slow
 def test_timing_is_deterministic_and_depends_on_the_cluster_seed() -> None:
     run = make_run(5, strategy="allreduce")
     assert run_timing_only(run) == run_timing_only(run)

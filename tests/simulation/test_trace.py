@@ -111,6 +111,7 @@ def test_event_durations_are_summed_per_rank_and_activity() -> None:
 durations = st.lists(st.tuples(st.sampled_from(KINDS), st.floats(1e-9, 10.0)), min_size=1, max_size=30)
 
 
+@pytest.mark.slow
 @given(durations)
 def test_trace_durations_sum_to_the_times_recorded_by_the_simulator(row: list[tuple[Any, float]]) -> None:
     ledger, now = Ledger(1, spans=1000), 0.0

@@ -53,6 +53,7 @@ def test_load_balancing_changes_weights_only_by_rounding_error() -> None:
     assert balanced.errors == pytest.approx(plain.errors, rel=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Allreduce, Averaging])
 def test_balancing_gives_near_optimal_epoch_time_with_slow_worker(kind: type) -> None:
     """The slow worker gets 1/13 of 480 examples and the others 4/13 each, so an epoch takes 148 s instead of 480."""

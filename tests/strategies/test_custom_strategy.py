@@ -112,5 +112,6 @@ class Undeclared:
         return Allreduce(self.rule).run(task, comm)
 
 
+@pytest.mark.slow
 def test_strategy_checker_accepts_a_class_that_is_not_a_dataclass() -> None:
     check_strategy(Undeclared(Rule("sgd", 0.1)))

@@ -116,6 +116,7 @@ def fit_digits(strategy, cluster):
     return anabranch.fit("mlp:64-30-10", "digits", strategy=strategy, cluster=cluster, **options)
 
 
+@pytest.mark.slow
 def test_decoupled_diloco_converges_when_latency_exceeds_the_sync_interval():
     assert fit_digits(DecoupledDiLoCo(RULE, 8, 1), "distant-1g").test_error < 0.2
 
@@ -211,6 +212,7 @@ def test_sandblaster_resamples_dropout_masks_and_augmentation_during_training(ra
     assert torch.equal(run_sandblaster(3, servers=2, **randomness)[0], weights)
 
 
+@pytest.mark.slow
 def test_sandblaster_does_not_reseed_an_objective_that_has_no_randomness():
     assert run_sandblaster(2)[1] == 1
 

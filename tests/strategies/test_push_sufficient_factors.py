@@ -39,6 +39,7 @@ def test_downpour_with_sufficient_factors_matches_dense_gradients(objective, opt
         torch.testing.assert_close(factored, gradients, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.slow
 def test_gradient_is_clipped_before_push():
     """One worker then matches serial training, and sufficient factors are scaled like the gradient."""
     rule = replace(asynchronous.RULE, clip_norm=0.05)

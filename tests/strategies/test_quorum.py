@@ -201,6 +201,7 @@ def test_epoch_ends_when_six_of_eight_workers_finish(hosting: Hosting) -> None:
     assert all(torch.equal(result[2], run.results[0][2]) for result in run.results)
 
 
+@pytest.mark.slow
 def test_slow_worker_skips_different_examples_each_epoch() -> None:
     """Each epoch has its own order, so a slow worker sees its whole shard, a quarter of it per epoch."""
     run = Run(Downpour(RULE, hosting=RANKS, quorum=0.75), TWO_SLOW, epochs=24)

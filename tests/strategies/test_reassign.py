@@ -43,6 +43,7 @@ def failure_scenarios(draw: st.DrawFn) -> tuple[int, int, frozenset[int]]:
     return draw(st.integers(size, 80)), size, dead
 
 
+@pytest.mark.slow
 @given(failure_scenarios())
 def test_surviving_workers_hold_every_example_exactly_once(scenario: tuple[int, int, frozenset[int]]) -> None:
     n, size, dead = scenario
@@ -57,6 +58,7 @@ def test_surviving_workers_hold_every_example_exactly_once(scenario: tuple[int, 
     assert max(adopted) - min(adopted) <= len(dead)  # each failed worker's shard is divided evenly
 
 
+@pytest.mark.slow
 @given(failure_scenarios(), st.integers(1, 10), st.integers(0, 5))
 def test_epoch_over_redistributed_shard_yields_each_example_once(
     scenario: tuple[int, int, frozenset[int]], batch_size: int, epoch: int

@@ -102,6 +102,7 @@ def run_timed(
     return common_weights(actual), max(account.clock for account in world.ledger.accounts()), journal
 
 
+@pytest.mark.slow
 def test_backup_tasks_speed_up_a_run_with_a_slow_worker(expected: torch.Tensor) -> None:
     """The last worker is ten times slower. Its portions are duplicated once they are overdue."""
     actual, seconds, journal = run_timed({3: 10.0})
@@ -137,6 +138,7 @@ def test_sandblaster_is_reproducible_and_resumes_from_a_checkpoint(check: str) -
         asynchronous.CHECKS[check](Sandblaster(RULE, Hosting("ranks", servers), backups=0))
 
 
+@pytest.mark.slow
 def test_weight_penalty_does_not_depend_on_the_size_of_data_chunks() -> None:
     def penalized() -> Objective:
         return back_propagation(mlp([FEATURES, 5, CLASSES], generator=generator(1)), penalty=0.1)
@@ -157,6 +159,7 @@ def test_error_decreases_with_subsampling_conjugate_gradient_or_backtracking(opt
     assert results[0].errors[-1] < results[0].errors[0] - 0.02
 
 
+@pytest.mark.slow
 def test_conjugate_gradient_reaches_low_loss_with_strict_line_search() -> None:
     """With the curvature condition of L-BFGS (0.9 of the initial slope), the loss would still be 0.09."""
     x, y = load_digits(return_X_y=True)

@@ -39,6 +39,7 @@ def test_checkpoint_of_a_sharded_update_resumes_with_a_whole_one_and_the_reverse
     assert resumed == train(name, sharded=not sharded)
 
 
+@pytest.mark.slow
 def test_user_code_between_steps_sees_whole_updates():
     class Watcher(anabranch.Callback):
         def on_step(self, task, step):

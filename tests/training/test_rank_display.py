@@ -43,6 +43,7 @@ NUMBERS = st.integers(0, 10**7)
 SECONDS = st.floats(0, 1e5)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(NUMBERS, SECONDS, st.none() | SECONDS), max_size=200))
 def test_rank_display_stays_within_width_and_line_limits(rows: list[tuple[int, float, float | None]]) -> None:
     lines = format_rank_lines([Throughput(rank, n, max(work, 0.1), wait) for rank, (n, work, wait) in enumerate(rows)])

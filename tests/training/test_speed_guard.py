@@ -6,6 +6,7 @@ slowdown fails all three.
 
 from collections.abc import Callable
 
+import pytest
 import torch
 
 from anabranch.comm.simulated import SimulatedCommunicator, SimulatedWorld
@@ -53,12 +54,14 @@ def assert_at_least(minimum: float, measure: Callable[[], float]) -> None:
     assert max(fractions) >= minimum, f"fractions of the matmul-only speed: {fractions}"
 
 
+@pytest.mark.slow
 def test_contrastive_divergence_runs_at_least_65_percent_as_fast_as_its_bare_matmuls() -> None:
     objective = ContrastiveDivergence(RBM(784, 500, generator=generator(1)), weight_cost=0.0002)
     matmuls = contrastive_divergence_matmuls(784, 500, k=1)
     assert_at_least(0.65, lambda: fraction_of_limit(objective, matmuls, 784))
 
 
+@pytest.mark.slow
 def test_fine_tuning_runs_at_least_half_as_fast_as_its_bare_matmuls() -> None:
     sizes = [784, 500, 500, 2000]
     network = DBN(sizes, generator=generator(1)).classifier(CLASSES, dropout=0.2, generator=generator(2))

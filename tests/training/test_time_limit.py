@@ -57,11 +57,13 @@ def test_run_resumed_after_its_time_limit_matches_an_uninterrupted_run(options, 
     assert len(list_checkpoints(Path("run/checkpoints"))) <= 2
 
 
+@pytest.mark.slow
 def test_asynchronous_run_resumes_with_a_larger_time_limit():
     assert epochs(train(*MLP, "--workers", "2", "--strategy", "downpour", "--max-seconds", "0")) == [1]
     assert epochs(resume("--max-seconds", "1e6")) == [3]
 
 
+@pytest.mark.slow
 def test_resume_continues_only_if_the_time_limit_is_raised():
     train(*MLP, "--max-seconds", "1e-9")
     assert epochs(resume("--max-seconds", "0")) == epochs(resume("--max-seconds", "1e-9")) == [1]

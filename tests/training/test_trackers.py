@@ -60,6 +60,7 @@ def fit(track, epochs=1, **options):
     anabranch.fit(nn.Linear(64, 10), "digits", epochs=epochs, progress=False, track=track, **options)
 
 
+@pytest.mark.slow
 def test_existing_mlflow_parameters_are_kept(mlflow):
     mlflow.start_run()
     mlflow.log_params({"epochs": 7})

@@ -104,6 +104,7 @@ def test_restarted_job_resumes_from_the_last_intact_checkpoint(restart, monkeypa
     assert weights() == expected
 
 
+@pytest.mark.slow
 def test_overwrite_option_replaces_the_run_but_keeps_unrelated_files():
     assert main(TRAIN) == 0
     first = weights()

@@ -31,6 +31,7 @@ def test_headers_wrap_first_then_text_and_then_the_table_is_split() -> None:
     assert second.splitlines()[-1].split() == ["allreduce", "4.0", "±", "0.2%"]
 
 
+@pytest.mark.slow
 def test_random_tables_fit_and_keep_every_word() -> None:
     rng = random.Random(0)
 

@@ -312,6 +312,7 @@ def test_diagnostic_result_validates_its_remedy_against_its_status() -> None:
 WORDS = st.text("abc —", max_size=200).filter(lambda text: bool(text.strip()))
 
 
+@pytest.mark.slow
 @given(WORDS, WORDS)
 def test_diagnostic_message_wraps_to_80_columns_without_losing_words(text: str, remedy: str) -> None:
     shown = format_finding(note("name", text, remedy))

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pandas as pd
+import pytest
 
 from anabranch.data.formats.tables.delimited import read_table
 from anabranch.errors import AnabranchError
@@ -82,12 +83,14 @@ def describe_mismatch(path: Path, seed: int) -> str:
     return "" if read == y else f"seed {seed}: labels {sorted(set(y))} were read as {sorted(set(read))}"
 
 
+@pytest.mark.slow
 def test_randomly_generated_csv_files_are_either_read_correctly_or_rejected(tmp_path: Path) -> None:
     count = int(os.environ.get("TABLES", "60"))
     result = [each for seed in range(count) if (each := describe_mismatch(tmp_path / "t.csv", seed))]
     assert not result, "\n".join(result)
 
 
+@pytest.mark.slow
 def test_table_reader_accepts_most_randomly_generated_csv_files(tmp_path: Path) -> None:
     """The round-trip test would pass vacuously if all tables were rejected."""
     rejected = 0

@@ -460,6 +460,7 @@ def test_column_types_are_merged_across_read_chunks(tmp_path: Path, monkeypatch:
         read_table(write_table(tmp_path, f"a,b,label\n{text}1,2,3,4\n"))
 
 
+@pytest.mark.slow
 def test_iris_wine_cancer_and_digits_files_load_without_options(tmp_path: Path) -> None:
     iris, wine, cancer, digits = load_iris(), load_wine(), load_breast_cancer(), load_digits()
     path = tmp_path / "table.data"

@@ -101,6 +101,7 @@ def test_centered_gradient_matches_the_centering_formula():
     torch.testing.assert_close(MaximumLikelihood(rbm, centred=True).gradient(x)[1], expected)
 
 
+@pytest.mark.slow
 def test_parallel_tempering_mixes_between_modes_that_trap_a_single_chain():
     rbm = RBM.from_parameters(torch.full((4, 4), 5.0), torch.full([4], -9.5), torch.full([4], -10.0))
     on = [float(sample_tempered_states(Gibbs(rbm), 1000, levels, range(100)).mean()) for levels in (1, 8)]

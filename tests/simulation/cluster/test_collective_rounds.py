@@ -58,6 +58,7 @@ def test_number_of_communication_rounds_is_log2_of_the_rank_count_rounded_up(ran
     assert floor_power_of_two(ranks) == 2 ** math.floor(math.log2(ranks))
 
 
+@pytest.mark.slow
 @given(BLOCKS, st.data())
 def test_inter_node_messages_of_a_cyclic_shift_match_brute_force_count(shape: Shape, data: st.DataObject) -> None:
     by = data.draw(st.integers(1, shape.ranks - 1))
@@ -71,6 +72,7 @@ def test_pairwise_exchange_sends_one_inter_node_message_per_pair_of_remote_ranks
     assert leaving == shape.max_per_node * (shape.ranks - shape.max_per_node)
 
 
+@pytest.mark.slow
 @given(BLOCKS, st.data())
 def test_inter_node_messages_of_a_binomial_tree_round_match_brute_force_count(
     shape: Shape, data: st.DataObject

@@ -86,6 +86,7 @@ def test_misspelled_operation_raises_with_a_suggestion() -> None:
         get_collective_cost(cluster(network()), "barier", 0, flat(2))
 
 
+@pytest.mark.slow
 @given(NAMES.filter(lambda name: name != "allreduce"), SHAPES, st.integers(0, 10**9), st.integers(0, 10**9))
 def test_collective_time_and_traffic_never_decrease_with_size(
     operation: str, shape: Shape, size: int, more: int

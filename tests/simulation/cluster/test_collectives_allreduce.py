@@ -84,6 +84,7 @@ def test_allreduce_time_matches_hand_calculation_for_eight_ranks_on_four_nodes()
     assert chunked(net, shape, 64).seconds == (2 * 5 + 5 * 6) + 7 * (5 + 0.125)
 
 
+@pytest.mark.slow
 @given(SHAPES, SIZES, st.sampled_from([*NATIVE, cheapest, chunked, master]), st.integers(0, 10**9))
 def test_allreduce_time_never_decreases_with_size(shape: Shape, size: int, algorithm: Algorithm, more: int) -> None:
     less, greater = algorithm(network(), shape, size), algorithm(network(), shape, size + more)
@@ -91,6 +92,7 @@ def test_allreduce_time_never_decreases_with_size(shape: Shape, size: int, algor
     assert less.sent >= 0
 
 
+@pytest.mark.slow
 @given(SHAPES, SIZES, st.sampled_from([*NATIVE, ordered, master]))
 def test_dedicated_nic_is_never_slower_than_a_shared_one(shape: Shape, size: int, algorithm: Algorithm) -> None:
     assert algorithm(network(shared_card=False), shape, size).seconds <= algorithm(network(), shape, size).seconds

@@ -101,6 +101,7 @@ def test_only_simulated_threads_speed_up_a_worker() -> None:
     assert one / 4 < time_fit("ethernet-1g", threads_per_worker=4) < 0.8 * one
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [3, 16])
 def test_fit_on_gpus_is_slowed_by_the_link_between_sites(workers: int) -> None:
     near, far = (time_fit("h100-sites", workers=workers, nodes=3, latency=each) for each in ("1ms", 0.1))

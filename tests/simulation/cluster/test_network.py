@@ -138,6 +138,7 @@ CALLS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(CALLS, st.integers(1, 16))
 def test_transfer_on_a_busy_network_is_never_faster_than_on_an_idle_one(
     calls: list[tuple[str, int, int, int, float]], per_node: int

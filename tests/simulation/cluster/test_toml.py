@@ -71,6 +71,7 @@ clusters = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(clusters)
 def test_cluster_round_trips_through_toml(cluster: Cluster) -> None:
     assert cluster_from_tables(tomllib.loads(to_toml(cluster)), "the text") == cluster

@@ -28,6 +28,7 @@ DTYPES = [torch.float32, torch.float64, torch.int64, torch.uint8, torch.bool, to
 DIGITS: dict[str, Any] = {"batch_size": 20, "epochs": 2, "threads": 1, "progress": False}
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(DTYPES), st.lists(st.integers(0, 4), max_size=2)), min_size=1, max_size=6))
 def test_pack_and_unpack_buffers_round_trip(kinds: list[tuple[torch.dtype, list[int]]]) -> None:
     """Buffers have any dtype and shape, and start at any byte offset."""

@@ -3,6 +3,7 @@
 from collections import Counter
 from dataclasses import fields
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -38,6 +39,7 @@ def test_worker_traffic_counters_round_trip_through_a_list_of_floats(totals: Wor
     assert [type(getattr(decoded, f.name)) for f in fields(WorkerTotals)] == [int] * 6 + [float] * 2
 
 
+@pytest.mark.slow
 @given(st.lists(SMALL, max_size=5))
 def test_traffic_counters_of_any_number_of_workers_are_summed_field_by_field(all_totals: list[WorkerTotals]) -> None:
     total = sum_worker_totals(all_totals)
