@@ -265,7 +265,7 @@ def _format_traffic(task: dict[str, Any]) -> list[str]:
     )
     lines = [f"{traffic['pushes']:,} pushes, mean staleness {mean or 0:.2f}, maximum {maximum}"]
     if traffic["pushes_per_second"]:
-        rates = f"{traffic['fetches_per_second']:,.0f} fetches/s, {traffic['pushes_per_second']:,.0f} pushes/s"
+        rates = ", ".join(f"{format_throughput(traffic[f'{x}_per_second'])} {x}/s" for x in ("fetches", "pushes"))
         lines.append(f"{rates}, {traffic['bytes_per_second'] / 1e6:,.0f} MB/s")
         lines.append(f"workers waited {traffic['waiting']:.1%} of the time")
     lines.append(

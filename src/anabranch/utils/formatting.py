@@ -80,7 +80,7 @@ def format_amount(value: float | None) -> str:
 
 
 def format_throughput(rate: float) -> str:
-    """Format a rate per second as a whole number (1,234), or with two significant digits if it is below 10 (0.37)."""
+    """Format a rate per second as an integer (1,234), or with two significant digits if it is below 10 (0.37)."""
     return f"{rate:,.0f}" if rate >= 9.95 else f"{rate:.2g}"
 
 

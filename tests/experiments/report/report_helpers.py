@@ -147,7 +147,7 @@ def write_comparison(folder: Path) -> Path:
     trials = [{"learning_rate": 0.3, "error": 0.25}, {"learning_rate": 0.1, "error": 0.5}]
     content = {
         "heading": "1 strategy on 4 workers, and one process",
-        "verdict": "allreduce is 2 times as fast",
+        "verdict": "allreduce is 2 times as fast. Run 2 more seeds.",
         "target_error": 0.15,
         "terms": {
             "world": "simulated",

@@ -252,6 +252,7 @@ def test_unlabeled_table_rows_inherit_label_of_previous_row(tmp_path: Path) -> N
 def test_comparison_report_shows_ranking_speed_ups_and_learning_curves(tmp_path: Path) -> None:
     page = build_page(write_comparison(tmp_path / "comparison"))
     assert page.verdict == "allreduce is 2 times as fast"
+    assert page.lede.startswith("Run 2 more seeds. ")
     assert (page.tiles[0].value, page.tiles[0].note) == ("allreduce, one process", "tied")
     assert part(page, "Ranking").rows == (("allreduce", "1=", "2.00"), ("one process", "–", "–"))  # type: ignore[union-attr]
     (bar,) = chart(page, "Speed-up over one process").figure["data"]

@@ -84,7 +84,7 @@ def make_comparison_notes(study: Study) -> list[str]:
         f"Each learning rate is the best of {terms.budget}, tuned with one seed on a validation set{held_out}. "
         f"The ranking uses the test {terms.measure.name}.",
         f"Times are {clock}. Values are means over {format_count(terms.seeds, 'seed')}, and ± gives the 95% confidence "
-        "interval (Student's t).",
+        "interval (Student's t). Where that is wider than the mean, parentheses give the range of the runs instead.",
     ]
     if disturbed := format_load_warning(max(run.others for result in study.results.values() for run in result.runs)):
         lines.append(f"The machine was busy: {disturbed}.")

@@ -63,10 +63,11 @@ def build_comparison_page(folder: Path) -> Page:
         Section("notes", "Notes", tuple(comparison["notes"])),
         build_settings_section(comparison["terms"], read_json(environment) if environment.is_file() else None),
     ]
-    headline = comparison["verdict"].rstrip(".")
+    headline, _, details = comparison["verdict"].partition(". ")
+    headline = headline.rstrip(".")
     non_empty = tuple(section for section in sections if section.text or section.parts)
     title = f"{headline} · {folder.resolve().name}"
-    subtitle = f"{comparison['heading']}. {comparison.get('setup', '')}".rstrip()
+    subtitle = f"{details} {comparison['heading']}. {comparison.get('setup', '')}".strip()
     return Page("Comparison", title, headline, subtitle, build_tiles(comparison, measure), non_empty)
 
 

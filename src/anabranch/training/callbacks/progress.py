@@ -41,8 +41,8 @@ def format_rank_lines(throughputs: Sequence[Throughput]) -> list[str]:
     fastest, slowest = ordered[0], ordered[-1]
     median_rate = median(entry.rate for entry in ordered)
     lines = [
-        f"  {len(ordered)} rank{'s' * (len(ordered) > 1)}: fastest {fastest.rank} ({fastest.rate:,.0f}/s), "
-        f"median {median_rate:,.0f}/s, slowest {slowest.rank} ({slowest.rate:,.0f}/s)"
+        f"  {format_count(len(ordered), 'rank')}: fastest {fastest.rank} ({format_throughput(fastest.rate)}/s), "
+        f"median {format_throughput(median_rate)}/s, slowest {slowest.rank} ({format_throughput(slowest.rate)}/s)"
     ]
     shown = ordered if len(ordered) <= MAX_LISTED_RANKS else ordered[-MAX_LISTED_RANKS:]
     return lines + [_format_rank_line(entry, fastest.rate) for entry in sorted(shown, key=lambda entry: entry.rank)]
@@ -271,7 +271,7 @@ class BarDisplay(Display):
             self._bar,
             epoch=_format_position(self._task, epoch.number, epoch.steps),
             error=f"{epoch.quantity.split()[-1]} {epoch.error:.4g}",  # Only one word fits in 80 columns.
-            rate=f"{self._rate.update(epoch.examples, whole=bool(epoch.evaluation)):,.0f}/s",
+            rate=f"{format_throughput(self._rate.update(epoch.examples, whole=bool(epoch.evaluation)))}/s",
         )
         if epoch.last:  # The task may converge before its maximum number of epochs.
             self._progress.update(self._bar, total=epoch.steps, completed=epoch.steps)
