@@ -60,8 +60,7 @@ def use_commands(x):
     run("simulate", *small, "--workers", "1,2", "--out", "sweep")
     strategies = ("--strategies", "allreduce --compress topk:0.5", "--workers", "2")
     run("compare", *small, *strategies, "--budget", "1", "--seeds", "1", "--jobs", "2", "--out", "comparison")
-    cluster = ("--cluster", "h100", "--gpus", "16")
-    run("plan", "--model", "1B", "--tokens", "1B", *cluster, "--strategies", "allreduce,diloco", "--out", "plan")
+    run("plan", "--model", "1B", "--tokens", "1B", "--cluster", "h100", "--gpus", "16", "--out", "plan")
     return {
         "train": read_weights("single") + read_weights("asynchronous"),
         "predict": Path("predicted.csv").read_bytes().decode(),
