@@ -73,7 +73,7 @@ class BackendModule(Protocol):
         """
         ...
 
-    def session(self, user_group: "ProcessGroup | None" = None) -> Session:
+    def session(self, user_group: "ProcessGroup | None" = None, timeout: float | None = None) -> Session:
         """Open a session of all ranks for one library call, or raise UsageError if they cannot connect. Collective."""
         ...
 
@@ -99,15 +99,17 @@ def load_backend(backend: str) -> BackendModule:
 
 
 @contextmanager
-def open_session(backend: str, user_group: "ProcessGroup | None" = None) -> Iterator[Communicator]:
+def open_session(
+    backend: str, user_group: "ProcessGroup | None" = None, timeout: float | None = None
+) -> Iterator[Communicator]:
     """Yield the communicator of all ranks, and propagate an exception on any rank to all of them. Collective.
 
     The other ranks raise the same error class if it is in `_SHARED_ERRORS`, and RankFailed otherwise. `user_group`
-    limits a "torch" session to the ranks of that process group.
+    limits a "torch" session to the ranks of that process group, and `timeout` limits each of its waits, in seconds.
     """
     check_process_backends()
     implementation = load_backend(backend)
-    session = implementation.session(user_group)
+    session = implementation.session(user_group, timeout)
     try:
         yield session.comm
         session.close()
@@ -132,13 +134,14 @@ def _serialize_error(error: BaseException, rank: int) -> str:
     return json.dumps([kind, f"{message} (rank {rank})" if getattr(error, "of_rank", None) is None else message])
 
 
-def await_ranks(absent: Callable[[], str]) -> None:
+def await_ranks(absent: Callable[[], str], timeout: float | None = None) -> None:
     """Poll until all ranks have joined, and print a notice if that takes minutes.
 
-    `absent` returns a description of the missing ranks, or an empty string once all have joined.
+    `absent` returns a description of the missing ranks, or an empty string once all have joined. `timeout` replaces the
+    default of `JOIN_SECONDS`.
     """
     try:
-        limit = float(os.environ.get(JOIN_SECONDS, _DEFAULT_JOIN_SECONDS))
+        limit = float(os.environ.get(JOIN_SECONDS, timeout or _DEFAULT_JOIN_SECONDS))
     except ValueError:
         raise UsageError(
             f"The environment variable {JOIN_SECONDS} must be a number of seconds, but is {os.environ[JOIN_SECONDS]!r}."

@@ -78,9 +78,9 @@ class MpiSession:
         return None
 
 
-def session(user_group: object = None) -> MpiSession:
+def session(user_group: object = None, timeout: float | None = None) -> MpiSession:
     """Open a session of all MPI ranks. Collective."""
-    assert user_group is None, "A torch process group needs the torch backend."
+    assert user_group is timeout is None, "A torch process group or a timeout needs the torch backend."
     return MpiSession()
 
 

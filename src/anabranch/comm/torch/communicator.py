@@ -4,7 +4,7 @@ import hashlib
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import wraps
 from typing import Concatenate, ParamSpec, TypeVar
 from weakref import WeakSet
@@ -170,23 +170,25 @@ class TorchCommunicator:
             self._nodes = NodeReducers(self, GlooChannel(self._group), slow_messages=True)
 
     @classmethod
-    def world(cls, user_group: dist.ProcessGroup | None = None) -> "TorchCommunicator":
+    def world(cls, user_group: dist.ProcessGroup | None = None, timeout: float | None = None) -> "TorchCommunicator":
         """Return a communicator of all ranks. Collective.
 
         The ranks come from `user_group`, or from torch's default process group if it is initialized, or else from the
-        launcher (torchrun or `--backend torch`).
+        launcher (torchrun or `--backend torch`). An operation that waits for more than `timeout` seconds raises a
+        `CommunicationError`.
 
         Raises:
             UsageError: The ranks cannot connect to each other.
         """
-        rendezvous, name = run_rendezvous(user_group), "world"
+        rendezvous, name = run_rendezvous(user_group, timeout), "world"
         rank, size = rendezvous.rank, rendezvous.size
         if size == 1:
             return cls(_ProcessState(rendezvous, None), name, (0,), 0)
-        group = make_group(rendezvous, f"{name} messages", rank, size)
+        # The router always has a receive pending, which must not time out while no messages are sent.
+        group = make_group(replace(rendezvous, timeout=None), f"{name} messages", rank, size)
         machines = torch.empty(size, dtype=torch.int64)
         group._allgather_base(machines, torch.tensor([_hash_name(get_machine_id())])).wait()
-        process = _ProcessState(rendezvous, MessageRouter(group), tuple(machines.tolist()))
+        process = _ProcessState(rendezvous, MessageRouter(group, timeout), tuple(machines.tolist()))
         world = cls(process, name, tuple(range(size)), rank)
         world.user_group = user_group
         return world
@@ -364,6 +366,9 @@ class TorchCommunicator:
     @_translate_errors
     def send(self, x: Tensor, to: int, tag: int = 0) -> None:
         """Send `x` to rank `to` and block until it has been received."""
+        if self._process.router and self._process.router.timeout:
+            self.isend(x, to, tag).wait()  # Gloo's own timeout would close the connection that reports the failure.
+            return
         for work in self._send(x, to, tag):
             work.wait()
 

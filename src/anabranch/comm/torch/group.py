@@ -43,15 +43,17 @@ class Rendezvous:
         rank: Global rank of this process.
         size: Number of ranks.
         address: IP address at which other ranks reach this one. Empty if only the host name is known.
+        timeout: Seconds that a rank waits for another in a collective or a message, or None for no limit.
     """
 
     store: Store
     rank: int
     size: int
     address: str
+    timeout: float | None = None
 
 
-def run_rendezvous(user_group: dist.ProcessGroup | None = None) -> Rendezvous:
+def run_rendezvous(user_group: dist.ProcessGroup | None = None, timeout: float | None = None) -> Rendezvous:
     """Wait until all ranks have registered in the shared store, and return the connection details. Collective.
 
     The store may outlive the processes, as torchrun's does across restarts. Each rank therefore writes a fresh random
@@ -80,7 +82,7 @@ def run_rendezvous(user_group: dist.ProcessGroup | None = None) -> Rendezvous:
         )
 
     try:
-        await_ranks(describe_missing)
+        await_ranks(describe_missing, timeout)
     except RuntimeError as error:  # The process that hosts the store has exited.
         raise _make_rendezvous_error(error) from error
     _, hosts, addresses = zip(*map(json.loads, entries), strict=True)
@@ -90,7 +92,14 @@ def run_rendezvous(user_group: dist.ProcessGroup | None = None) -> Rendezvous:
         rank,
         size,
         LOOPBACK if on_same_host else address or _find_route_address(addresses),
+        timeout,
     )
+
+
+def get_timeout(user_group: dist.ProcessGroup) -> timedelta | None:
+    """Return the timeout of the user's process group, or None if its backend has none, as MPI's."""
+    backends: list[Any] = [user_group._get_backend(device) for device in user_group._device_types]
+    return max((backend.options._timeout for backend in backends if hasattr(backend, "options")), default=None)
 
 
 def find_store(user_group: dist.ProcessGroup | None = None) -> tuple[Store, int, int]:
@@ -151,7 +160,7 @@ def _find_route_address(hosts: Sequence[str]) -> str:
 
 INTERFACES = "GLOO_SOCKET_IFNAME"
 _UNUSED_TAG = 2**31 - 1
-# Effectively no timeout: a rank may compute for a long time, and a failed rank is detected by its closed connections.
+# Effectively no timeout, for ranks that may be idle for a whole phase. A crash still closes a rank's connections.
 GLOO_TIMEOUT = timedelta(days=365)
 
 
@@ -193,7 +202,7 @@ def make_group(connection: Rendezvous, name: str, rank: int, size: int) -> Proce
     """Create the Gloo process group `name`, with this process as `rank` of `size`. Collective among its members."""
     gloo: Any = ProcessGroupGloo
     options, interfaces = gloo._Options(), os.environ.get(INTERFACES, "")
-    options._timeout = GLOO_TIMEOUT
+    options._timeout = GLOO_TIMEOUT if connection.timeout is None else timedelta(seconds=connection.timeout)
     try:
         options._devices = [
             gloo.create_device(interface=interface) for interface in interfaces.split(",") if interface

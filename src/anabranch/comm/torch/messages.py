@@ -14,6 +14,7 @@ import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from itertools import count
 
 import torch
@@ -34,6 +35,7 @@ SHUTDOWN = -1  # Special header tag: the sender is shutting down normally.
 FAILED = -2  # Special header tag: the sender raised an exception, and the content is its message.
 ENDING_SECONDS = 10.0  # Time to wait for the other ranks to announce their shutdown.
 NOTICE_SECONDS = 5.0  # Time allowed for a broken connection to be detected.
+SILENT_SECONDS = 2.0  # Replaces ENDING_SECONDS after a timeout, when some rank is known not to answer.
 
 
 @dataclass(frozen=True)
@@ -99,7 +101,7 @@ class GlooReceiveRequest:
             return False
         if self._content is not None:
             try:
-                self._content.wait()
+                self._content.wait(timedelta(seconds=self._router.timeout or 0))  # 0 selects the group's timeout
             except RuntimeError as error:  # the sender failed after it had sent the header
                 raise self._router.translate(error, self.group) from None
             self._content = None
@@ -132,7 +134,8 @@ class GlooSendRequest:
 
     def wait(self) -> None:
         """Block until the sent tensor can be reused. Raise PeerLost if the receiver has failed or exited."""
-        self._finished.wait()
+        if not self._finished.wait(self._router.timeout):
+            raise self._router.make_silence_error()
         self.done()
 
     def _wait_for_works(self) -> None:
@@ -145,10 +148,15 @@ class GlooSendRequest:
 
 
 class MessageRouter:
-    """Router for the point-to-point messages of all communicators in this process."""
+    """Router for the point-to-point messages of all communicators in this process.
 
-    def __init__(self, group: ProcessGroup) -> None:
-        self._group = group
+    Attributes:
+        timeout: Seconds after which a blocking wait raises a `CommunicationError`, or None for no limit.
+    """
+
+    def __init__(self, group: ProcessGroup, timeout: float | None = None) -> None:
+        self._group, self.timeout = group, timeout
+        self._ending_seconds = ENDING_SECONDS
         self._numbers = count()
         self._changed = threading.Condition()
         self._arrived: list[Header] = []
@@ -193,14 +201,26 @@ class MessageRouter:
         with self._changed:
             if (
                 self._changed.wait_for(
-                    lambda: receipt.header or self._failure or self._find_lost_sources(receipt), timeout
+                    lambda: receipt.header or self._failure or self._find_lost_sources(receipt),
+                    self.timeout if timeout is None else timeout,
                 )
                 is None
             ):
                 self._expected.remove(receipt)
+                if timeout is None:
+                    raise self.make_silence_error()
                 raise ReceiveTimeout(f"recv() timed out: no message arrived from another rank within {timeout} s.")
         if receipt.header is None:
             self.check_sources(receipt)
+
+    def make_silence_error(self) -> CommunicationError:
+        """Return the error for a wait that has exceeded the timeout."""
+        self._ending_seconds = SILENT_SECONDS
+        return CommunicationError(
+            f"Another rank has not responded for {self.timeout:g} s, the timeout of the process group. It may be "
+            "stuck, or its link may be down. If it is only slow, pass a longer timeout to init_process_group or "
+            "new_group."
+        )
 
     def check_sources(self, receipt: GlooReceiveRequest) -> None:
         """Raise an error if the receive request `receipt` cannot complete because a rank has failed.
@@ -218,7 +238,9 @@ class MessageRouter:
             return self._dead[:1]
 
     def translate(self, error: RuntimeError, group: Group) -> Exception:
-        """Convert a Gloo error to RankFailed or PeerLost if a rank failed or exited. Otherwise return it unchanged."""
+        """Convert a Gloo error to one of Anabranch's if a rank failed, exited or timed out. Otherwise return it."""
+        if self.timeout and "Timed out" in str(error):  # Gloo has no exception class for timeouts.
+            return self.make_silence_error()
         with self._changed:
             self._changed.wait_for(lambda: self._dead or self._ended, NOTICE_SECONDS)
             lost = self._dead[:1] or sorted(self._ended)
@@ -303,6 +325,6 @@ class MessageRouter:
                 )
 
     def _await_readers(self) -> None:
-        deadline = time.monotonic() + ENDING_SECONDS
+        deadline = time.monotonic() + self._ending_seconds
         for reader in self._readers:
             reader.join(max(0.0, deadline - time.monotonic()))

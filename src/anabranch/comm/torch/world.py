@@ -27,9 +27,9 @@ def join(expected: int) -> TorchCommunicator:
 class TorchSession:
     """Gloo implementation of `anabranch.comm.processes.Session`. Only native sums use the user's process group."""
 
-    def __init__(self, user_group: ProcessGroup | None = None) -> None:
+    def __init__(self, user_group: ProcessGroup | None = None, timeout: float | None = None) -> None:
         self.comm = (
-            TorchCommunicator.world(user_group)
+            TorchCommunicator.world(user_group, timeout)
             if count_process_group_ranks() or count_torchrun_ranks()
             else TorchCommunicator.single()
         )
