@@ -76,12 +76,17 @@ def make_optimizers(factory: OptimizerFactory, argument: object, name: str) -> l
                 f"{kind} needs a closure that recomputes the loss, but a strategy provides one gradient per step. Use "
                 "another optimizer. For L-BFGS, use the strategy 'sandblaster'."
             )
-        if all(callable(getattr(optimizer, mode, None)) for mode in ("train", "eval")):
+        if switches_weights(optimizer):
             raise UsageError(
                 f"{kind} switches the weights between training and evaluation, which is not supported. Use another "
                 "optimizer."
             )
     return optimizers
+
+
+def switches_weights(optimizer: Optimizer) -> bool:
+    """Return whether `optimizer` evaluates other weights than it trains, as schedule-free optimizers do."""
+    return all(callable(getattr(optimizer, mode, None)) for mode in ("train", "eval"))
 
 
 def make_scheduler(factory: SchedulerFactory, optimizer: Optimizer) -> LRScheduler:

@@ -1,7 +1,7 @@
 """`FlatOptimizer`, which applies a torch.optim optimizer and its schedule to one flat tensor."""
 
 from collections.abc import Container, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -98,6 +98,16 @@ class FlatOptimizer:
     def learning_rate(self) -> float:
         """The learning rate of the next update."""
         return float(self._optimizer.param_groups[0]["lr"])
+
+    @property
+    def exposed(self) -> Sequence[torch.optim.Optimizer]:
+        """The torch optimizers that the user's code has created or been given, and so may change."""
+        return self._optimizers if self._settings != UserSettings() else ()
+
+    @property
+    def is_scheduled(self) -> bool:
+        """Whether a schedule or a scheduler sets the learning rate."""
+        return not self._schedules.is_constant
 
     @property
     def step_scale(self) -> float:
@@ -319,6 +329,19 @@ class FlatOptimizer:
         They may be absent before the first step. After `shard`, this call is collective and gathers the whole state.
         """
         return self._get_state() | self._schedules.state() | self._settings.to_state()
+
+    def preallocated_state(self) -> dict[str, Tensor]:
+        """Return an equivalent of `state` whose names and shapes are the same before and after the first step.
+
+        `torch.distributed.checkpoint` loads only the tensors that a new object already has.
+        """
+        trial = FlatOptimizer(replace(self._rule, decay="all"), weights := self._weights.new_zeros(2))
+        trial.step(torch.zeros_like(weights))
+        zeros = {
+            name: x.new_zeros(()).expand(self._weights.shape if _is_per_weight(name, x) else x.shape)
+            for name, x in trial._get_state().items()
+        }
+        return zeros | self.state()
 
     def _get_state(self) -> dict[str, Tensor]:
         state = dict(self._optimizer.state.get(self._weights, {}))

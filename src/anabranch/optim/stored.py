@@ -18,6 +18,7 @@ from anabranch.utils.notices import notice
 SETTINGS_KEY = "settings"
 _STRUCTURE_KEY = "structure"
 _FORMAT = 1
+_MIN_PADDED_LENGTH = 4096
 
 
 @dataclass(frozen=True)
@@ -102,6 +103,23 @@ def encode_state(state: object) -> dict[str, Tensor]:
 
     structure = _to_tensor(encode(state))
     return tensors | {_STRUCTURE_KEY: structure}
+
+
+def pad_state(state: Mapping[str, Tensor], *, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the encoded `state` with the names and shapes of the larger state `like`, but its own values."""
+    unused = {name: torch.zeros_like(x) for name, x in like.items() if name not in state}
+    structure = pad_json(state[_STRUCTURE_KEY], round_up_length(len(like[_STRUCTURE_KEY])))
+    return {**state, **unused, _STRUCTURE_KEY: structure}
+
+
+def round_up_length(length: int) -> int:
+    """Return a padded length for a JSON text, which rarely changes when the text grows a little."""
+    return max(_MIN_PADDED_LENGTH, 1 << length.bit_length())
+
+
+def pad_json(text: Tensor, length: int) -> Tensor:
+    """Append spaces to the bytes `text` [n] of a JSON value until there are at least `length`."""
+    return torch.cat([text, text.new_full((max(0, length - len(text)),), ord(" "))])
 
 
 def decode_state(tensors: Mapping[str, Tensor]) -> Any:

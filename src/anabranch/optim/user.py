@@ -6,6 +6,7 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from typing import Any
 
+import torch
 from torch import Tensor, nn, optim
 from torch.optim import SGD, Optimizer, SparseAdam
 
@@ -23,7 +24,7 @@ from anabranch.optim.factories import (
 from anabranch.optim.flat import FlatOptimizer, Shapes
 from anabranch.optim.partition import divide_weights
 from anabranch.optim.rule import DEFAULT_RULE, Rule
-from anabranch.optim.stored import UserSettings, decode_state, encode_state, is_plain_value, join_class_names
+from anabranch.optim.stored import UserSettings, decode_state, encode_state, is_plain_value, join_class_names, pad_state
 
 OptimizerBuilder = Callable[[Rule, Tensor, Shapes | None, NormFunction | None], FlatOptimizer]
 """A function with the arguments of `Rule.build`, including the rule, that creates the optimizer of a model."""
@@ -175,14 +176,27 @@ class TorchOptimizers(FlatOptimizer):
 
     def preview_step(self, gradient: Tensor) -> Tensor:
         """Return the flat weights that a step with `gradient` would produce, without changing the optimizers."""
+        with self._trial_step(gradient.clone()):
+            return self._weights.clone()
+
+    def preallocated_state(self) -> dict[str, Tensor]:
+        """Return an equivalent of `state` whose names and shapes are the same before and after the first step."""
+        state = self.state()
+        if any(each.state for each in self._optimizers):
+            return pad_state(state, like=state)
+        with self._trial_step(torch.zeros_like(self._weights)):
+            return pad_state(state, like=self.state())
+
+    @contextmanager
+    def _trial_step(self, gradient: Tensor) -> Iterator[None]:
+        """Take a step with `gradient`, and undo it when the context ends."""
         before, states = self._weights.clone(), deepcopy([each.state_dict() for each in self._optimizers])
         if not self._weights.is_meta:
-            self._update(gradient.clone(), ())
-        after = self._weights.clone()
+            self._update(gradient, ())
+        yield
         self._weights.copy_(before)
         for optimizer, state in zip(self._optimizers, states, strict=True):
             _load_state_dict(optimizer, state)
-        return after
 
     def _get_state(self) -> dict[str, Tensor]:
         gathered = self._gather_state() if self._partition else {}

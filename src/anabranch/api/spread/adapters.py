@@ -2,9 +2,10 @@
 
 import math
 import sys
+import traceback
 from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate, chain
 from types import SimpleNamespace
 from typing import Any, cast
@@ -177,6 +178,16 @@ class UserLoopTask(Task):
         """The number of extra optimizers that the strategy created, such as DiLoCo's outer optimizer."""
         return len(self._state.optimizers)
 
+    def state(self, *, settle: bool = True) -> TaskState:
+        """Return the strategy's state, with the same names and shapes at every step."""
+        state = super().state(settle=settle)
+        tensors = {
+            f"optimizer.{number}.{name}": x
+            for number, optimizer in enumerate(self._state.optimizers)
+            for name, x in optimizer.preallocated_state().items()
+        }
+        return replace(state, tensors=state.tensors | tensors)
+
     def final_weights(self, comm: Communicator) -> Tensor | None:
         """Return the weights [P] that all ranks would have if training stopped now, or None if unknown. Collective."""
         self.settle()
@@ -255,6 +266,16 @@ class ScalerStep:
     def _state(self) -> dict[str, Any]:
         state: dict[str, Any] = self.scaler._per_optimizer_states[id(self.optimizer)]
         return state
+
+
+def is_creating_state(optimizer: Optimizer) -> bool:
+    """Return whether `torch.distributed.checkpoint` is calling `optimizer.step()`, only to create the state.
+
+    A warm-up also starts at a learning rate of 0, so only the call stack tells the two apart.
+    """
+    if optimizer.state or optimizer.param_groups[0].get("lr"):
+        return False
+    return any(frame.f_code.co_name == "_init_optim_state" for frame, _ in traceback.walk_stack(None))
 
 
 def is_fused(optimizer: Optimizer) -> bool:

@@ -9,7 +9,8 @@ from torch.optim import Optimizer
 from anabranch.errors import UsageError
 from anabranch.models.flat import trained_parameters
 from anabranch.optim import DEFAULT_RULE
-from anabranch.strategies import PostLocal, Strategy, catalogue
+from anabranch.optim.factories import switches_weights
+from anabranch.strategies import Allreduce, DeMo, PostLocal, SignSGD, Strategy, catalogue
 from anabranch.strategies.declaration import SIGNED_RULE, capabilities_of, check_declared_ranges, rule_of
 from anabranch.utils.option_names import to_standard_name
 
@@ -24,6 +25,21 @@ def check_examples(examples: int | None, strategy: Strategy) -> None:
         raise UsageError(f"examples must be at least 1, got {examples}.")
     if catalogue.name_of(strategy) and not is_weighted:
         raise UsageError(f"examples={examples} has no effect without weight_by_examples=True. Pass both or neither.")
+
+
+def shares_gradients(strategy: Strategy) -> bool:
+    """Return whether all ranks apply the same update in every step, so that their optimizers stay identical."""
+    return isinstance(strategy, Allreduce | DeMo | SignSGD)
+
+
+def check_optimizers(optimizers: Sequence[Optimizer], strategy: Strategy) -> None:
+    name = catalogue.name_of(strategy)
+    for optimizer in optimizers:
+        if name and switches_weights(optimizer) and not shares_gradients(strategy):
+            raise UsageError(
+                f"{type(optimizer).__name__} keeps a second set of weights in its state, which {name} would not "
+                "synchronize. Use another optimizer, or the strategy 'allreduce'."
+            )
 
 
 def group_parameters(module: nn.Module, optimizers: Sequence[Optimizer]) -> list[dict[str, nn.Parameter]]:

@@ -1,10 +1,11 @@
 """`anabranch.spread`, which adds a distributed training strategy to a training loop that the user writes."""
 
 import copy
+import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from typing import Any, NamedTuple, Self
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
@@ -12,8 +13,8 @@ from torch.distributed import ProcessGroup
 from torch.optim import Optimizer
 
 from anabranch.api.module import broadcast_module
-from anabranch.api.spread.arguments import check_examples, group_parameters, resolve_strategy
-from anabranch.api.spread.connection import open_spread_allreduce, open_spread_session
+from anabranch.api.spread.arguments import check_examples, check_optimizers, group_parameters, resolve_strategy
+from anabranch.api.spread.connection import get_torch_ranks, open_spread_allreduce, open_spread_session
 from anabranch.api.spread.runner import Runner, Setup
 from anabranch.api.spread.wrappers import (
     BufferBroadcast,
@@ -25,20 +26,25 @@ from anabranch.api.spread.wrappers import (
 )
 from anabranch.comm.base import Communicator
 from anabranch.comm.native import AllreduceMode
-from anabranch.comm.tensors import broadcast_text
+from anabranch.comm.tensors import all_gather_object, broadcast_text
 from anabranch.errors import UsageError, using_python_option_names
 from anabranch.models import extra_state
-from anabranch.models.state import ModuleState
+from anabranch.models.state import ENCODED, ModuleState
 from anabranch.objectives.sharing import share_state
+from anabranch.optim.stored import pad_json, round_up_length
 from anabranch.strategies import Allreduce, Strategy, catalogue
 from anabranch.training.config.schema import World
 from anabranch.training.world import check_ranks_launched, is_standalone
+from anabranch.utils.copy_on_write import is_identical
 from anabranch.utils.fields import to_stored_options
 from anabranch.utils.launch_info import ignoring_launcher
 from anabranch.utils.torch_modes import default_modes, with_default_modes
 
-STATE_FORMAT = 2
-"""The format version of `Spread.state_dict`. Format 1 had no header, no module state and only one optimizer."""
+STATE_FORMAT = 3
+"""The format version of `Spread.state_dict`.
+
+Format 1 had no header, no module state and only one optimizer. Format 2 did not record the rank.
+"""
 
 _HEADER, _MODULE = "header", "module."
 _Unsynchronised = NoSyncHook  # deprecated: the name in modules that were pickled inside `spread`
@@ -67,7 +73,10 @@ def spread(
 
     Use the result as a context manager, or call its `finish` method after the loop. All ranks then have identical
     weights and buffers, or all raise an error that names the cause. A `DistributedDataParallel` wrapper around the
-    module is not needed. If there is one, its gradient averaging is disabled until then.
+    module is not needed. If there is one for the same ranks, its gradient averaging is disabled until then. One that
+    shares only this rank with `process_group` keeps averaging, so DDP can run inside each site.
+
+    A rank that waits for another longer than the timeout of the process group raises a `CommunicationError`.
 
     Args:
         module: The module to train, on a single device. It may mix dtypes: sums and the strategy's state are kept in
@@ -119,6 +128,7 @@ def spread(
             unwrap_optimizers(optimizer),
         )
         check_examples(examples, resolved_strategy)
+        check_optimizers(optimizers, resolved_strategy)
         check_module(module)
         sizes = [len(group) for group in group_parameters(module, optimizers)]
         check_ranks_launched(world, 1)
@@ -145,14 +155,8 @@ def spread(
                 undo,
                 broadcast_buffers=broadcast_buffers,
                 examples=examples,
+                torch_ranks=get_torch_ranks(comm, process_group),
             )
-
-
-class _Replica(NamedTuple):
-    """A copy of a model: the flat weights of each optimizer, and the buffers and other state of the module."""
-
-    weights: list[Tensor]
-    tensors: dict[str, Tensor]
 
 
 class Spread:
@@ -180,9 +184,11 @@ class Spread:
         *,
         broadcast_buffers: bool = True,
         examples: int | None = None,
+        torch_ranks: Collection[int] | None = None,
     ) -> None:
         self.rank, self.size, self.comm, self.strategy = comm.rank, comm.size, comm, strategy
-        self._local: _Replica | None = None  # this rank's model, while the module holds the synchronized one
+        # Inside `synchronized`: this rank's buffers and other module state, and those that it was given instead.
+        self._swapped: tuple[dict[str, Tensor], dict[str, Tensor]] | None = None
         self._name, self._finished = catalogue.name_of(strategy) or type(strategy).__name__, False
         buffers = BufferBroadcast(
             module, enabled=broadcast_buffers and isinstance(strategy, Allreduce) and comm.size > 1
@@ -201,7 +207,10 @@ class Spread:
         for runner in self._runners:
             self._undo.callback(runner.flat.release)
             self._undo.enter_context(runner.hooked())
-        self._undo.enter_context(module.register_forward_pre_hook(NoSyncHook(module, self._undo, buffers)))
+        with self._guard():
+            torch_ranks = get_torch_ranks(comm, None) if torch_ranks is None else torch_ranks
+            no_sync = NoSyncHook(module, self._undo, buffers, torch_ranks)
+        self._undo.enter_context(module.register_forward_pre_hook(no_sync))
         hook = LoadHook(self._announce_load)
         for submodule in module.modules():
             if not isinstance(submodule, torch.jit.ScriptModule):
@@ -246,6 +255,9 @@ class Spread:
         `finish` would produce now (without compression), and rank 0's buffers. Afterwards each rank gets its own model
         back, so training is not affected. Do not step an optimizer inside it.
 
+        Changes that you make to the weights or buffers inside it are kept. Make them on all ranks: changed weights
+        count as loaded ones.
+
         Example:
             >>> import anabranch
             >>> import torch
@@ -254,16 +266,15 @@ class Spread:
             ...     with group.synchronized(), torch.no_grad():
             ...         validation_loss = model(torch.ones(16, 4)).square().mean()
         """
-        if self._finished or self._local:
+        if self._finished or self._swapped:
             yield
             return
         with self._guard():
-            weights = [runner.final_weights() for runner in self._runners]
-            self._local = self._swap(_Replica(weights, {}))
+            for runner in self._runners:
+                runner.use_synchronized_weights()
+            local = _clone(self._state.tensors())
             share_state(self.comm, self._state)
-        del weights
-        for runner in self._runners:
-            runner.suspended = True
+            self._swapped = local, _clone(self._state.tensors())
         try:
             yield
         finally:
@@ -289,34 +300,42 @@ class Spread:
         """Return a copy of this rank's weights, buffers and strategy state. This method does not communicate.
 
         The state can differ between ranks and does not include the optimizers. To resume exactly, every rank must save
-        its own state and its optimizers' state dicts after the same step.
+        its own state and its optimizers' state dicts after the same step. With `torch.distributed.checkpoint`, give
+        each rank its own key.
         """
-        header = {"format": STATE_FORMAT, "strategy": self._name, "optimizers": len(self._runners)}
-        state = {_HEADER: extra_state.encode(_HEADER, header)}
-        with torch.no_grad(), ExitStack() as stack:
-            if self._local:
-                stack.callback(self._swap, self._swap(self._local))
+        state = {_HEADER: self._make_header()}
+        with torch.no_grad():
             for number, runner in enumerate(self._runners):
                 state |= {_get_key_prefix(number) + name: tensor for name, tensor in runner.state().items()}
-            return state | {_MODULE + name: tensor.clone() for name, tensor in self._state.tensors().items()}
+            for name, x in self._get_local_tensors().items():
+                state[_MODULE + name] = pad_json(x, round_up_length(len(x))) if name.endswith(ENCODED) else x.clone()
+        return state
 
     @with_default_modes
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """Restore the weights, buffers and strategy state. Every rank must call this method.
 
         Args:
-            state: The result of `state_dict` on the same rank.
+            state: The result of `state_dict` on the same rank. That of another rank is accepted if all ranks had the
+                same weights and strategy state, as they do under "allreduce" without compression.
 
         Raises:
-            UsageError: The state was saved with a different strategy, module or number of optimizers.
+            UsageError: Only some ranks call this method, or a state was saved by another rank, or with a different
+                strategy, module or number of optimizers.
         """
-        self._check_header(state)
         prefixes = [_get_key_prefix(number) for number in range(1, len(self._runners))]
         first = {name: x for name, x in state.items() if not name.startswith((_HEADER, _MODULE, *prefixes))}
         runner_states = [first, *(_select_entries(state, prefix) for prefix in prefixes)]
-        with torch.no_grad():
-            for runner, runner_state in zip(self._runners, runner_states, strict=True):
-                runner.check_state(runner_state)
+        problem = ""
+        try:
+            self._check_state(state.get(_HEADER), runner_states)
+        except UsageError as error:
+            problem = error.marked
+        with self._guard():
+            self._runners[0].check_all_loading()
+            problems = all_gather_object(self.comm, problem)
+        if problem := problem or next(filter(None, problems), ""):
+            raise UsageError(problem)  # on all ranks, before anything has changed, so that the loop can continue
         with self._guard():
             self._restore_local()
             if _HEADER in state:
@@ -324,37 +343,55 @@ class Spread:
             for runner, runner_state in zip(self._runners, runner_states, strict=True):
                 runner.load(runner_state)
 
-    def _check_header(self, state: Mapping[str, Tensor]) -> None:
-        if _HEADER not in state:
-            return
-        header = extra_state.decode(state[_HEADER], torch.device("cpu"))
-        if header["format"] > STATE_FORMAT:
+    def _make_header(self) -> Tensor:
+        """Return a header of the length that format 2 had, since `torch.distributed.checkpoint` needs equal shapes."""
+        fields = {"format": STATE_FORMAT, "strategy": self._name, "optimizers": len(self._runners)}
+        text = json.dumps(fields | {"rank": [self.rank, self.size]}, separators=(",", ":"))
+        header = torch.tensor(list(text.encode()), dtype=torch.uint8, device="cpu")
+        return pad_json(header, len(extra_state.encode(_HEADER, fields)))
+
+    @torch.no_grad()
+    def _check_state(self, encoded_header: Tensor | None, runner_states: Sequence[Mapping[str, Tensor]]) -> None:
+        header = {} if encoded_header is None else extra_state.decode(encoded_header, torch.device("cpu"))
+        if header.get("format", 1) > STATE_FORMAT:
             raise UsageError(
                 f"The state dict has format {header['format']}, which this version of Anabranch cannot read. Upgrade "
                 "Anabranch."
             )
-        if (header["strategy"], header["optimizers"]) != (self._name, len(self._runners)):
+        if header and (header["strategy"], header["optimizers"]) != (self._name, len(self._runners)):
             raise UsageError(
                 f"The state dict was saved with strategy {header['strategy']} and {header['optimizers']} optimizer(s), "
                 f"but this loop uses {self._name} and {len(self._runners)}. Resume with the same strategy and "
                 "optimizers, or load only the module's weights."
             )
+        rank, size = header.get("rank", (self.rank, self.size))
+        for runner, runner_state in zip(self._runners, runner_states, strict=True):
+            runner.check_state(runner_state)
+            if (rank, size) != (self.rank, self.size) and not runner.is_replicated(runner_state):
+                raise UsageError(
+                    f"Rank {self.rank} of {self.size} got the state dict of rank {rank} of {size}, but under "
+                    f"{self._name} each rank has its own state. Give every rank its own file, or its own key in "
+                    "torch.distributed.checkpoint. To change the number of ranks, load only the module's weights."
+                )
 
-    def _swap(self, replica: _Replica) -> _Replica:
-        """Put `replica` into the module, and return the model that it had."""
-        tensors = {name: tensor.clone() for name, tensor in self._state.tensors().items()}
-        weights = [runner.swap_weights(x) for runner, x in zip(self._runners, replica.weights, strict=True)]
-        if replica.tensors:
-            self._state.load(replica.tensors)
-        return _Replica(weights, tensors)
+    def _get_local_tensors(self) -> dict[str, Tensor]:
+        """Return this rank's buffers and other module state, with the changes made inside `synchronized`."""
+        current = self._state.tensors()
+        if not self._swapped:
+            return current
+        local, synchronized = self._swapped
+        changed = {name: x for name, x in current.items() if not is_identical(synchronized.get(name), x)}
+        return {name: x for name, x in local.items() if name in current or name not in synchronized} | changed
 
     def _restore_local(self) -> None:
-        local, self._local = self._local, None
-        if local and not self._finished:
+        if self._swapped and not self._finished:
             with default_modes(), torch.no_grad():
-                self._swap(local)
-        for runner in self._runners:
-            runner.suspended = False
+                tensors = self._get_local_tensors()
+                for runner in self._runners:
+                    runner.use_local_weights()
+                if tensors:
+                    self._state.load(tensors)
+        self._swapped = None
 
     def _announce_load(self) -> None:
         for runner in self._runners:
@@ -368,6 +405,10 @@ class Spread:
             except BaseException:
                 with self._undo:  # reports the error to the other ranks, or raises an error that they have reported
                     raise
+
+
+def _clone(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    return {name: tensor.clone() for name, tensor in tensors.items()}
 
 
 def _get_key_prefix(number: int) -> str:

@@ -8,7 +8,7 @@ import copy
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 from greenlet import greenlet
@@ -22,6 +22,7 @@ from anabranch.api.spread.adapters import (
     UserLoopTask,
     WeightEditDetector,
     find_sparse_parameters,
+    is_creating_state,
     is_fused,
     watching_scaler,
 )
@@ -31,7 +32,7 @@ from anabranch.comm.compression import NONE
 from anabranch.comm.staging import wrap_for_device
 from anabranch.comm.tensors import find_differences
 from anabranch.errors import UsageError
-from anabranch.models.flat import FlatParameters
+from anabranch.models.flat import FlatParameters, split_into_views
 from anabranch.strategies import Allreduce, Averaging, Strategy, TaskState, catalogue
 from anabranch.strategies.task_state import CORRECTION
 from anabranch.utils.notices import notice
@@ -41,6 +42,8 @@ _UNEQUAL_LOADS = (
     "Only some ranks have loaded weights into the module, or they have loaded different weights. Load the same weights "
     "on every rank, or load them before calling spread, which broadcasts rank 0's weights."
 )
+_LOADING = -1  # in place of the position of a rank that loads a checkpoint
+_ROUNDING = 1e-6  # a relative change that is not an edit, such as that from merging and unmerging an adapter
 _CHECK_EVERY = 1024  # steps between two comparisons of the ranks' weights; they are also compared at powers of two
 
 
@@ -82,6 +85,13 @@ class _GroupStatus:
     frozen: set[int]
 
 
+class _SwappedWeights(NamedTuple):
+    """A rank's own weights [P], and the synchronized weights [P] that the module was given in their place."""
+
+    local: Tensor
+    synchronized: Tensor
+
+
 class Runner:
     """Driver that runs one step of `strategy` on `parameters` each time the user's optimizer takes a step.
 
@@ -104,7 +114,8 @@ class Runner:
         self._agreement: _GroupStatus | None = None
         self._shared_frozen: set[int] = set()
         self._lockstep = self._prepared = self._scaler_prepared = False
-        self.suspended = False  # whether the module holds other weights than this rank's
+        self._is_synchronized = False
+        self._swapped: _SwappedWeights | None = None
         self._start(TaskState())
 
     @property
@@ -136,7 +147,30 @@ class Runner:
         has_newly_loaded_state(self._optimizer)  # a later `spread` that continues with this state resumes nothing
         return announced
 
-    def final_weights(self) -> Tensor:
+    def use_synchronized_weights(self) -> None:
+        """Give the module the weights that `finish` would leave, until `use_local_weights` is called. Collective."""
+        weights, self._is_synchronized = self._compute_final_weights(), True
+        if not torch.equal(weights, self.flat.weights):
+            self._swapped = _SwappedWeights(self._swap_weights(weights), weights)
+
+    def use_local_weights(self) -> None:
+        """Give the module this rank's weights back, unless the user has changed the synchronized ones."""
+        swapped, self._swapped, self._is_synchronized = self._swapped, None, False
+        if swapped and self._is_edited(swapped.synchronized):
+            self.edits.announced = True
+        elif swapped:
+            self._swap_weights(swapped.local)
+
+    def _is_edited(self, weights: Tensor) -> bool:
+        """Return whether any parameter differs from its part of `weights` [P] by more than rounding errors."""
+        self.flat.pull(freeze=False)
+        parameters = self.flat.parameters
+        return any(
+            (new - old).norm() > max(_ROUNDING, torch.finfo(p.dtype).eps) * old.norm()
+            for p, new, old in zip(parameters, self.flat.parts, split_into_views(weights, parameters), strict=True)
+        )
+
+    def _compute_final_weights(self) -> Tensor:
         """Return a copy of the weights [P] that `finish` would leave, without affecting training. Collective."""
         self.flat.pull(freeze=False)
         edits, self.edits, self._agreement = self.edits, copy.copy(self.edits), None  # the loop may still undo edits
@@ -148,7 +182,7 @@ class Runner:
         self._average(weights := self.flat.weights.clone())
         return weights
 
-    def swap_weights(self, weights: Tensor) -> Tensor:
+    def _swap_weights(self, weights: Tensor) -> Tensor:
         """Put `weights` [P] into the module, and return the weights that it had."""
         self.flat.pull(freeze=False)
         previous = self.flat.weights.clone()
@@ -171,10 +205,29 @@ class Runner:
     def state(self) -> dict[str, Tensor]:
         """Return a copy of the weights and of the strategy's state, without communicating."""
         self.flat.pull(freeze=False)
-        self._inspect(edits := copy.copy(self.edits))  # the loop may still undo its edits
-        # A built-in strategy's state is enough to resend a message that is in flight, so there is no need to wait.
-        tensors = self._task.state(settle=not self._built_in).tensors | {_EDITS: edits.state()}
-        return {"steps": torch.tensor(self.steps, device="cpu")} | {name: x.clone() for name, x in tensors.items()}
+        edits = copy.copy(self.edits)  # the loop may still undo its edits
+        with ExitStack() as stack:
+            if self._swapped and self._is_edited(self._swapped.synchronized):
+                edits.announced = True
+            elif self._swapped:
+                stack.callback(self._swap_weights, self._swap_weights(self._swapped.local))
+            self._inspect(edits)
+            # A built-in strategy's state is enough to resend a message that is in flight, so there is no need to wait.
+            tensors = self._task.state(settle=not self._built_in).tensors | {_EDITS: edits.state()}
+            return {"steps": torch.tensor(self.steps, device="cpu")} | {name: x.clone() for name, x in tensors.items()}
+
+    def is_replicated(self, state: Mapping[str, Tensor]) -> bool:
+        """Return whether all ranks had the checkpoint `state`, as under `allreduce` or at the end of a plain round."""
+        names = {name for name in state if not name.startswith(("steps", _EDITS, CORRECTION, "optimizer."))}
+        if names == {"weights"}:
+            return type(self._strategy) is Allreduce
+        return self._built_in and names == {"weights", "common"} and torch.equal(state["weights"], state["common"])
+
+    def check_all_loading(self) -> None:
+        """Raise an error on all ranks unless all of them are about to load a checkpoint. Collective."""
+        self._agreement = None
+        self._sync_status(loading=True)
+        self._agreement = None
 
     def check_state(self, state: Mapping[str, Tensor]) -> None:
         """Raise a `UsageError` unless the checkpoint `state` matches the current strategy and parameters."""
@@ -232,6 +285,8 @@ class Runner:
         prepared, self._prepared = self._prepared, False
         if prepared or self._loop.updating:  # a subclass's step may call super().step(), which runs the hooks again
             return None
+        if is_creating_state(self._optimizer):
+            return None
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if closure is None:
             with self._setup.guard():
@@ -260,7 +315,7 @@ class Runner:
 
     def _begin_step(self, *, overflow: bool = False) -> None:
         """Before the user's optimizer step, run the strategy until it is about to update the weights."""
-        if self.suspended:
+        if self._is_synchronized:
             raise UsageError("The optimizer took a step inside `with synchronized()`. End that block first.")
         self._check_parameters()
         self.flat.pull()
@@ -367,7 +422,7 @@ class Runner:
             self._setup.buffers.broadcast(self._comm)
         self._lockstep = self._built_in
 
-    def _sync_status(self) -> _GroupStatus:
+    def _sync_status(self, *, loading: bool = False) -> _GroupStatus:
         """Tell all ranks about user changes to the model, and check that they are at the same step. Collective.
 
         The flags tell, for example, whether the user has loaded weights or frozen parameters.
@@ -376,7 +431,7 @@ class Runner:
         if self._agreement:
             return self._agreement
         loop, edits, count = self._loop, self.edits, len(self.flat.parameters)
-        position = 2 * self.steps + loop.finishing
+        position = _LOADING if loading else 2 * self.steps + loop.finishing
         flags = [loop.overflow, edits.loaded, not (edits.loaded or edits.announced), edits.loaded and edits.announced]
         flags.append(self._setup.buffers.has_changes())
         padding = [False] * (self._mask_length - count)
@@ -384,6 +439,11 @@ class Runner:
         message = torch.tensor([position, -position, self._number, -self._number, *flags, *masks], device="cpu")
         self._comm.allreduce(message, "max")
         last, first, highest, lowest, overflow, any_loaded, any_unloaded, announced, buffers, *maxima = message.tolist()
+        if -first == _LOADING != last:
+            raise UsageError(
+                "Only some ranks have called load_state_dict on the result of spread. Every rank must load its own "
+                "state, so check that all of them can read their checkpoint."
+            )
         if last + first or highest + lowest:
             raise UsageError(
                 f"The ranks are out of sync: one rank is at step {-first // 2:,}, while another is further ahead or "

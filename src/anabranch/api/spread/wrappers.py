@@ -2,12 +2,13 @@
 
 import gc
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
@@ -131,18 +132,27 @@ def _class_names(value: object) -> set[str]:
 
 
 class NoSyncHook:
-    """A forward pre-hook that turns off the gradient averaging of `DistributedDataParallel`.
+    """A forward pre-hook that turns off the gradient averaging of `DistributedDataParallel` between spread's ranks.
 
-    Closing `undo` turns the averaging back on.
+    Closing `undo` turns the averaging back on. A wrapper that averages inside a site, with ranks that the strategy
+    does not connect to this one, is left alone.
 
-    If the DDP wrapper has `broadcast_buffers=False`, the hook also disables the broadcast `buffers`.
+    Args:
+        module: The module that is trained.
+        undo: Receives the callbacks that restore the wrappers.
+        buffers: The buffer broadcast, which is disabled if the wrapper has `broadcast_buffers=False`.
+        ranks: The ranks of the strategy, numbered as in torch's default process group.
     """
 
-    def __init__(self, module: nn.Module, undo: ExitStack, buffers: BufferBroadcast | None = None) -> None:
-        self._undo, self._buffers = undo, buffers
+    def __init__(
+        self, module: nn.Module, undo: ExitStack, buffers: BufferBroadcast | None = None, ranks: Collection[int] = ()
+    ) -> None:
+        self._undo, self._buffers, self._ranks = undo, buffers, set(ranks)
         self._disabled: WeakSet[nn.Module] = WeakSet()
+        self._inside_site: WeakSet[nn.Module] = WeakSet()
         for part in module.modules():
             self._disable_sync(part)
+            self._disable_replicate(part)
         if "torch._dynamo" in sys.modules and next(module.parameters(), None) is not None:
             # Code that was compiled earlier does not call new hooks, so look for a wrapper now.
             for wrapper in [x for x in gc.get_objects() if issubclass(type(x), DistributedDataParallel)]:
@@ -163,20 +173,53 @@ class NoSyncHook:
         """
         return type(self), (nn.Module(), ExitStack())
 
+    def _disable_replicate(self, module: nn.Module) -> None:
+        """Handle torch's `replicate`, which creates a hidden wrapper and enables it in every forward pass."""
+        composable = sys.modules.get("torch.distributed._composable.replicate")
+        if composable is None or not isinstance(module, composable.DDP):
+            return
+        state = composable.replicate.state(module)
+        if not state.has_initialized:  # in the first forward pass, it would overwrite weights that a rank has restored
+            state.lazy_init()
+        if self._should_disable(state._ddp):
+            self._undo.callback(setattr, state, "_no_sync", state._no_sync)
+            state._no_sync = True
+            self._undo.enter_context(module.register_forward_pre_hook(self))  # a loop may turn it back on
+
+    def _should_disable(self, wrapper: DistributedDataParallel) -> bool:
+        if wrapper in self._disabled:
+            return True
+        if wrapper in self._inside_site or not self._ranks:
+            return False
+        averaged = set(dist.get_process_group_ranks(wrapper.process_group))
+        if averaged == self._ranks:
+            return True
+        if len(averaged & self._ranks) > 1:
+            raise UsageError(
+                f"DistributedDataParallel averages over the ranks {sorted(averaged)}, which overlap with those of "
+                f"spread, {sorted(self._ranks)}. To use DDP inside each site, give it the process group of its site, "
+                "and give spread a process_group with one rank of each site. Otherwise remove the DDP wrapper."
+            )
+        self._inside_site.add(wrapper)
+        return False
+
     def _disable_sync(self, wrapper: nn.Module | None) -> None:
-        if isinstance(wrapper, DistributedDataParallel) and wrapper.require_backward_grad_sync:
-            if self._buffers and not wrapper.broadcast_buffers:
-                self._buffers.enabled = False
-            if wrapper.static_graph and not wrapper._static_graph_delay_allreduce_enqueued:
-                raise UsageError(
-                    "spread cannot disable the gradient averaging of DistributedDataParallel(static_graph=True). "
-                    "Remove that wrapper. spread does not need it, even with activation checkpointing."
-                )
-            if wrapper not in self._disabled:  # Lightning's manual optimization turns it back on after every step
-                self._disabled.add(wrapper)
-                self._undo.enter_context(wrapper.no_sync())
-            # The next forward pass would otherwise overwrite the buffers that each rank has restored.
-            wrapper.require_backward_grad_sync = wrapper.require_forward_param_sync = False
+        if not (isinstance(wrapper, DistributedDataParallel) and wrapper.require_backward_grad_sync):
+            return
+        if not self._should_disable(wrapper):
+            return
+        if self._buffers and not wrapper.broadcast_buffers:
+            self._buffers.enabled = False
+        if wrapper.static_graph and not wrapper._static_graph_delay_allreduce_enqueued:
+            raise UsageError(
+                "spread cannot disable the gradient averaging of DistributedDataParallel(static_graph=True). "
+                "Remove that wrapper. spread does not need it, even with activation checkpointing."
+            )
+        if wrapper not in self._disabled:  # Lightning's manual optimization turns it back on after every step
+            self._disabled.add(wrapper)
+            self._undo.enter_context(wrapper.no_sync())
+        # The next forward pass would otherwise overwrite the buffers that each rank has restored.
+        wrapper.require_backward_grad_sync = wrapper.require_forward_param_sync = False
 
 
 class LoadHook:
