@@ -58,7 +58,7 @@ def language_model(lora):
     return get_peft_model(model, LoraConfig(r=2, task_type="CAUSAL_LM", fan_in_fan_out=True))
 
 
-def run_transformers(folder, spread, resume=None, arguments=None, lora=False):
+def run_transformers(folder, spread, resume=None, arguments=None, lora=False, masked=False):
     """Train for two epochs of 6 steps. `spread` holds the arguments of the callback, or is None for DDP."""
     with launched() as result:
         from anabranch.integrations.transformers import SpreadCallback
@@ -72,11 +72,13 @@ def run_transformers(folder, spread, resume=None, arguments=None, lora=False):
         defaults |= {"learning_rate": 0.02, "lr_scheduler_type": "constant", "max_grad_norm": 0.3, "save_steps": 2}
         defaults |= {"use_cpu": True, "disable_tqdm": True, "ddp_find_unused_parameters": False}
         items = [{"input_ids": tokens, "labels": tokens} for tokens in TOKENS]
+        if masked:  # the evaluation batches of the two ranks get different numbers of labels
+            items[:8] = [item | {"labels": item["labels"].where(torch.arange(6) < 2, -100)} for item in items[:8]]
         trainer = Trainer(
             language_model(lora),
             TrainingArguments(str(folder), **defaults | (arguments or {})),
             train_dataset=items,
-            eval_dataset=items[:8],
+            eval_dataset=items[: 16 if masked else 8],
             callbacks=[Observer(), *([SpreadCallback(**spread)] if spread else [])],
         )
         trainer.train(resume and str(resume))

@@ -7,6 +7,7 @@ import torch
 from framework_runs import run_lightning_with, run_transformers
 from safetensors.torch import load_file, save_file
 
+from anabranch.api.integrations.attachment import FORMAT
 from anabranch.models import extra_state
 
 DILOCO = {"strategy": "diloco", "every": 4}
@@ -105,8 +106,36 @@ def test_transformers_reports_a_state_that_only_one_rank_cannot_use(hf, hf_diloc
     elif fault == "other weights":
         shutil.copy(hf_diloco[0] / "checkpoint-2" / path.name, path)
     else:
-        save_file({"header": extra_state.encode("header", {"format": 2})}, path)
+        save_file({"header": extra_state.encode("header", {"format": FORMAT + 1})}, path)
     assert_errors(hf(tmp_path, DILOCO, checkpoint), fault)
+
+
+@pytest.mark.parametrize(
+    ("changes", "text"),
+    [
+        ({"every": 3}, "saved with every=4, but this run has every=3"),
+        ({"outer_momentum": 0.5, "compress": "int8"}, "outer_momentum=0.9, compress='none', but"),
+        ({"strategy": "bmuf"}, "saved with strategy='diloco', but this run has strategy='bmuf'."),
+    ],
+)
+def test_trainers_reject_a_resume_with_other_strategy_options(hf, hf_diloco, lit, lit_diloco, tmp_path, changes, text):
+    assert_errors(hf(tmp_path, DILOCO | changes, hf_diloco[0] / "checkpoint-6"), text)
+    assert_errors(lit(tmp_path, DILOCO | changes, lit_diloco[0] / "epoch=1.ckpt"), text)
+
+
+def test_transformers_resumes_from_a_state_of_format_1(hf, hf_diloco, tmp_path):
+    checkpoint = shutil.copytree(hf_diloco[0] / "checkpoint-6", tmp_path / "old/checkpoint-6")
+    for path in checkpoint.glob("anabranch_state_*"):
+        tensors = {name: tensor.clone() for name, tensor in load_file(path).items()}
+        header = extra_state.decode(tensors["header"], torch.device("cpu")) | {"format": 1}
+        del header["options"]
+        save_file(tensors | {"header": extra_state.encode("header", header)}, path)
+    assert_same_models(*hf_diloco[1], *hf(tmp_path, DILOCO, checkpoint, EVALUATING))
+
+
+def test_transformers_evaluation_loss_is_the_same_during_and_after_training(hf, tmp_path):
+    for result in hf(tmp_path, DILOCO, None, EVALUATING | {"max_steps": 4, "save_strategy": "no"}, False, True):
+        assert result["losses"][4] == result["final loss"]
 
 
 @pytest.mark.parametrize("epoch", [0, 1])

@@ -1,15 +1,18 @@
 """A callback that runs a distributed strategy in Lightning's `Trainer`."""
 
 import math
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.callbacks import StochasticWeightAveraging
 from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, SingleDeviceStrategy
 from lightning.pytorch.trainer.states import TrainerFn
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from anabranch.api.integrations.attachment import Attachment, Settings
@@ -49,12 +52,11 @@ class SpreadCallback(Callback):
         self._settings = Settings(strategy, strict, options)
         self._attachment: Attachment | None = None
         self._loaded: list[Tensor] | None = None  # None unless the trainer resumes
-        self._validation = ExitStack()
         self.replica: Spread | None = None
 
     def __getstate__(self) -> dict[str, Any]:
         """Leave out the communicator and the hooks when the trainer is pickled or copied."""
-        return vars(self) | {"_attachment": None, "_validation": ExitStack(), "replica": None}
+        return vars(self) | {"_attachment": None, "replica": None}
 
     def setup(self, trainer: Trainer, *_: Any, **__: Any) -> None:
         """Reject Lightning strategies that do not keep the full model on every rank."""
@@ -87,21 +89,22 @@ class SpreadCallback(Callback):
             content = states[replica.rank].cpu().numpy().tobytes() if replica.rank < len(states) else None
             attachment.resume(content, trainer.ckpt_path)
         # Callbacks are not called for checkpoints that hold only weights.
-        attachment.wrap(trainer, "save_checkpoint", replica.synchronized)
+        attachment.wrap(trainer, "save_checkpoint", partial(_saving, attachment, trainer))
+        attachment.before_finishing = partial(_share_averages, attachment, trainer)
+        # Lightning calls the hooks that begin and end a phase in the same order, so a hook of this callback could not
+        # enclose those of a callback that swaps the weights.
+        validation = trainer.fit_loop.epoch_loop.val_loop
+        attachment.wrap(validation, "run", replica.synchronized)
+        attachment.wrap(validation, "on_run_start", partial(_averaging_afterwards, attachment, module))
+        attachment.finish_in(trainer.fit_loop, "on_run_end", keep_state=True)  # for a checkpoint saved after `fit`
+        for callback in trainer.callbacks:
+            if isinstance(callback, StochasticWeightAveraging):
+                attachment.wrap(callback, "transfer_weights", partial(_loading_average, attachment, module))
 
     def on_before_optimizer_step(self, trainer: Trainer, module: LightningModule, optimizer: Optimizer) -> None:
         """Average the gradients before Lightning clips them, if the strategy is "allreduce"."""
         if self.replica and module.automatic_optimization:
             self.replica.average_gradients(optimizer, scaler=_get_scaler(trainer))
-
-    def on_validation_start(self, *_: Any) -> None:
-        """Give the module the synchronized weights."""
-        if self.replica:
-            self._validation.enter_context(self.replica.synchronized())
-
-    def on_validation_end(self, *_: Any) -> None:
-        """Give the module this rank's weights back."""
-        self._validation.close()
 
     def on_save_checkpoint(self, trainer: Trainer, _module: LightningModule, checkpoint: dict[str, Any]) -> None:
         """Add the state of every rank to the checkpoint."""
@@ -113,16 +116,38 @@ class SpreadCallback(Callback):
                 "exactly, use an earlier checkpoint."
             )
 
-    def on_train_end(self, *_: Any) -> None:
-        """Synchronize the ranks a last time, and detach the strategy."""
-        if self._attachment:
-            self._attachment.finish(keep_state=True)  # for a checkpoint that is saved after `fit`
-
     def on_exception(self, _trainer: Trainer, _module: LightningModule, exception: BaseException) -> None:
         """Detach the strategy, and report the exception to the other ranks."""
-        self._validation.close()
         if self._attachment:
             self._attachment.abort(exception)
+
+
+@contextmanager
+def _saving(attachment: Attachment, trainer: Trainer) -> Iterator[None]:
+    _share_averages(attachment, trainer)
+    with attachment.replica.synchronized():
+        yield
+
+
+def _share_averages(attachment: Attachment, trainer: Trainer) -> None:
+    """Give all ranks the mean of the averaged models that Lightning's own callbacks add to a checkpoint."""
+    for callback in trainer.callbacks:
+        if isinstance(average := getattr(callback, "_average_model", None), nn.Module):
+            attachment.average_parameters(average)
+
+
+@contextmanager
+def _averaging_afterwards(attachment: Attachment, module: nn.Module) -> Iterator[None]:
+    """Let hooks put each rank's moving average into `module`, and then give all ranks the mean of these."""
+    yield
+    attachment.average_parameters(module)
+
+
+@contextmanager
+def _loading_average(attachment: Attachment, module: nn.Module) -> Iterator[None]:
+    with _averaging_afterwards(attachment, module):
+        yield
+    module.load_state_dict(module.state_dict())  # so that the strategy does not take the change for an update
 
 
 def _get_scaler(trainer: Trainer) -> Any:

@@ -3,7 +3,7 @@
 import inspect
 import math
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,9 +14,10 @@ from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, has_length
 
 from anabranch.api.integrations.attachment import Attachment, Settings
+from anabranch.api.spread.arguments import shares_gradients
 from anabranch.api.spread.interface import Spread
 from anabranch.errors import UsageError
-from anabranch.strategies import Allreduce, DeMo, SignSGD, Strategy
+from anabranch.strategies import Allreduce, Strategy
 from anabranch.utils.files import make_folder, write_bytes
 from anabranch.utils.status import logger
 
@@ -76,20 +77,18 @@ class SpreadCallback(TrainerCallback):
         attachment.wrap(trainer, "evaluate", replica.synchronized)
         attachment.wrap(trainer, "predict", replica.synchronized)
         attachment.wrap(trainer, "save_model", replica.synchronized)
-        attachment.wrap(trainer, "_save_checkpoint", partial(_saving_state, attachment, trainer, trial))
+        saving = _Saving(attachment, trainer, trial)
+        attachment.wrap(trainer, "_maybe_log_save_evaluate", saving.calling_hooks)
+        attachment.wrap(trainer, "_save_checkpoint", saving.writing)
         attachment.wrap(trainer, "_load_best_model", partial(_finishing_first, attachment))
+        attachment.finish_in(trainer.callback_handler, "on_train_end")
         if isinstance(replica.strategy, Allreduce):
             attachment.replace(trainer.accelerator, "clip_grad_norm_", partial(_clip_average, replica, scaler))
-        shares_gradients = isinstance(replica.strategy, Allreduce | DeMo | SignSGD)
-        if args.average_tokens_across_devices and replica.size > 1 and not shares_gradients:
-            attachment.replace(args, "average_tokens_across_devices", value=False)
+        if args.average_tokens_across_devices and replica.size > 1 and not shares_gradients(replica.strategy):
+            for name in ("get_batch_samples", "training_step"):  # evaluation and the saved arguments keep the option
+                attachment.wrap(trainer, name, partial(_counting_local_tokens, args))
             if replica.rank == 0:
-                logger.info("Turned off average_tokens_across_devices, which would communicate in every local step.")
-
-    def on_train_end(self, *_: Any, **__: Any) -> None:
-        """Synchronize the ranks a last time, and detach the strategy."""
-        if self._attachment:
-            self._attachment.finish()
+                logger.info("Training ignores average_tokens_across_devices, which would communicate in every step.")
 
 
 def _find_training_call() -> tuple[Any, str | None, Any]:
@@ -111,21 +110,50 @@ def _get_state_path(checkpoint: str | Path, rank: int) -> Path:
     return Path(checkpoint, f"anabranch_state_{rank}.safetensors")
 
 
+class _Saving:
+    """The contexts in which the trainer writes a checkpoint, and calls the `on_save` hooks afterwards."""
+
+    def __init__(self, attachment: Attachment, trainer: Any, trial: Any) -> None:
+        self._attachment, self._trainer, self._trial = attachment, trainer, trial
+        self._until_hooks_end: ExitStack | None = None
+
+    @contextmanager
+    def calling_hooks(self) -> Iterator[None]:
+        """Keep the weights of a checkpoint that is written in this context until its end, for `on_save`."""
+        try:
+            with ExitStack() as self._until_hooks_end:
+                yield
+        finally:
+            self._until_hooks_end = None
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Write every rank's state into the next checkpoint, before the trainer completes it and deletes older ones."""
+        with ExitStack() as stack:
+            (self._until_hooks_end or stack).enter_context(self._attachment.replica.synchronized())
+            if not self._trainer.args.save_only_model:
+                self._write_state()
+            yield
+
+    def _write_state(self) -> None:
+        attachment, trainer = self._attachment, self._trainer
+        folder = Path(trainer._get_output_dir(self._trial), f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}")
+        try:
+            make_folder(folder)
+            write_bytes(_get_state_path(folder, attachment.replica.rank), attachment.serialize())
+            attachment.replica.comm.barrier()
+        except Exception as error:
+            attachment.abort(error)
+            raise
+
+
 @contextmanager
-def _saving_state(attachment: Attachment, trainer: Any, trial: Any) -> Iterator[None]:
-    """Write every rank's state into the next checkpoint, before the trainer completes it and deletes older ones."""
-    replica = attachment.replica
-    with replica.synchronized():
-        if not trainer.args.save_only_model:
-            folder = Path(trainer._get_output_dir(trial), f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}")
-            try:
-                make_folder(folder)
-                write_bytes(_get_state_path(folder, replica.rank), attachment.serialize())
-                replica.comm.barrier()
-            except Exception as error:
-                attachment.abort(error)
-                raise
+def _counting_local_tokens(args: Any) -> Iterator[None]:
+    previous, args.average_tokens_across_devices = args.average_tokens_across_devices, False
+    try:
         yield
+    finally:
+        args.average_tokens_across_devices = previous
 
 
 @contextmanager
