@@ -24,6 +24,7 @@ from anabranch.utils.type_hints import split_type
 
 T = TypeVar("T")
 
+_SWITCH_VALUES = ("True", "False", "None")
 _NO_SETTINGS: Any = tyro.conf.arg()
 # The field, a pattern for an invalid value, and advice.
 _VALUE_HINTS = (
@@ -61,6 +62,11 @@ class CommandOption:
     def is_switch(self) -> bool:
         """Whether it takes no value."""
         return self.members == (bool,)
+
+    @property
+    def is_optional_switch(self) -> bool:
+        """Whether it is a switch that may also be unset. It takes the forms --NAME, --no-NAME and --NAME True|False."""
+        return self.members == (bool, None)
 
     @property
     def choices(self) -> list[str]:
@@ -122,6 +128,7 @@ def parse_options(
     options = list_options(kind)
     if "--help" in arguments:
         raise HelpRequest(options, description, defaults)
+    arguments = _expand_optional_switches(arguments, options)
     words = check_arguments(arguments, options, command)
     positionals = [option for option in options if option.is_positional]
     if not any(get_origin(option.members[0]) is tuple for option in positionals):  # a tuple takes any number of words
@@ -135,6 +142,21 @@ def parse_options(
     # Under mpirun every rank parses the same options, so only rank 0 prints errors.
     parsed: T = tyro.cli(build, args=arguments, prog=command, console_outputs=get_launcher_rank() == 0)
     return parsed
+
+
+def _expand_optional_switches(arguments: Sequence[str], options: Sequence[CommandOption]) -> list[str]:
+    """Write out the value of each optional switch in `arguments`: --NAME True for --NAME, and False for --no-NAME."""
+    names = {option.name for option in options if option.is_optional_switch}
+    expanded = []
+    for text, following in pairwise([*arguments, ""]):
+        name = text[2:].replace("_", "-") if text.startswith("--") else ""
+        if name in names and following not in _SWITCH_VALUES:
+            expanded += [text, "True"]
+        elif name.startswith("no-") and name[3:] in names and all(option.name != name for option in options):
+            expanded += [f"--{name[3:]}", "False"]
+        else:
+            expanded.append(text)
+    return expanded
 
 
 def _list_flags(arguments: Sequence[str]) -> set[str]:
@@ -174,6 +196,7 @@ def check_arguments(
     `hints` holds advice for flags that users may try although `command` does not have them.
     """
     known = {f"--{option.name}": option for option in options if not option.is_positional}
+    known = {f"--no-{x.name}": x for x in options if x.is_optional_switch} | known
     known |= {f"--no-{option.name}": option for option in options if option.is_negatable}
     words, flag = list[Word](), ""
     value: str | None = None
@@ -189,7 +212,9 @@ def check_arguments(
             closest = find_closest_name(flag, known, cutoff=0.7)
             advice = f"Did you mean {closest}?" if closest else f"Run `{command} --help` to see the options."
             raise ArgumentError(f"Unknown option {typed}. {(hints or {}).get(flag, advice)}")
-        if known[flag].is_switch:
+        has_value = equals or (index + 1 < len(arguments) and arguments[index + 1] in _SWITCH_VALUES)
+        is_bare = known[flag].is_optional_switch and not (has_value and flag == f"--{known[flag].name}")
+        if known[flag].is_switch or is_bare:
             if equals:
                 raise ArgumentError(f"{flag} takes no value. Remove '={value}'.")
             value = None

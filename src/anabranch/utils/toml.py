@@ -12,6 +12,7 @@ from typing import Any, Literal, TypeVar, get_args, get_origin, get_type_hints
 
 from anabranch.errors import UsageError, unknown_name
 from anabranch.utils.formatting import capitalize_first
+from anabranch.utils.type_hints import split_type
 
 T = TypeVar("T")
 
@@ -190,7 +191,7 @@ def _check_type(value: Any, hint: Any, where: _Location, name: str) -> None:
     except TypeCheckError as error:
         reason = " ".join(str(error).split())  # the message has a line for each member of a union
         raise _type_error(value, where, name, reason) from error
-    if isinstance(value, bool) and hint is not bool:  # typeguard accepts a bool as an int
+    if isinstance(value, bool) and bool not in split_type(hint):  # typeguard accepts a bool as an int
         raise _type_error(value, where, name, "this option does not take a boolean")
 
 

@@ -78,8 +78,8 @@ def _format_section(section: Section, defaults: Any) -> Iterator[str]:
 
 
 def _format_name(option: CommandOption) -> str:
-    if option.is_switch:
-        return f"--{'[no-]' * option.is_negatable}{option.name}"
+    if option.is_switch or option.is_optional_switch:
+        return f"--{'[no-]' * (option.is_negatable or option.is_optional_switch)}{option.name}"
     types = [member.__name__.upper() for member in option.members if member in (int, float, str)]
     metavar = option.settings.metavar or "|".join([*types, *option.choices])
     metavar = metavar.strip("{}").replace(",", "|")
