@@ -14,9 +14,10 @@ from anabranch.comm.compression.chunks import BLOCK
 from anabranch.comm.costs import Account
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.errors import UsageError
-from anabranch.simulation.cluster import NetworkCosts, Placement, customize_cluster, load_cluster
+from anabranch.simulation.cluster import NetworkCosts, Placement, Straggling, customize_cluster, load_cluster
 from anabranch.simulation.parallelism.worker import ModeledWorker
 from anabranch.simulation.planning.rounds import RoundSimulator
+from anabranch.simulation.planning.topology import Topology
 from anabranch.simulation.planning.workers import divide_cluster
 from anabranch.simulation.profiles import profile_model
 
@@ -171,3 +172,37 @@ def test_default_worker_grows_until_the_model_fits() -> None:
 def test_invalid_arguments_are_rejected(options: dict[str, Any], message: str) -> None:
     with pytest.raises(UsageError, match=message):
         make_plan(**{"strategies": "diloco"} | options)
+
+
+def plan_with_stragglers(laws: list[Straggling]) -> Plan:
+    """Plan for two workers of four nodes each, with so fast a link between them that only computing takes time."""
+    cluster = replace(load_cluster("h100"), stragglers=tuple(laws))
+    options = {"nodes": 8, "workers": 2, "steps": 100, "global_batch": 4096, "curves": False}
+    return anabranch.plan(MODEL, cluster, strategies=["diloco --every 4"], **options)
+
+
+@pytest.mark.parametrize(
+    ("factors", "slowdown"),
+    [({1: 2.0}, 2), ({7: 2.0}, 2), ({4: 2.0, 5: 3.0}, 3), ({0: 2.0, 7: 3.0}, 3), ({2: 0.5, 6: 0.5}, 1)],
+)
+def test_a_worker_is_as_slow_as_its_slowest_node(factors: dict[int, float], slowdown: float) -> None:
+    laws = [Straggling("slow-node", factor, nodes=(node,)) for node, factor in factors.items()]
+    slow, plain = (plan_with_stragglers(each).rows[0].step_seconds for each in (laws, []))
+    assert slow / plain == pytest.approx(slowdown, rel=0.02)
+
+
+@pytest.mark.parametrize("servers", [0, 1])
+def test_straggler_nodes_become_the_ranks_of_their_workers(servers: int) -> None:
+    laws = Straggling("log-normal", sigma=0.1, nodes=(4, 5)), Straggling("slow-node", 2.0, nodes=(3,))
+    merged = Topology(replace(load_cluster("h100"), stragglers=laws), 2, 32).merge_workers(servers=servers)
+    assert merged.stragglers == (
+        Straggling("log-normal", sigma=0.1, ranks=(servers + 1,)),
+        Straggling("constant", 2.0, ranks=(servers,)),
+    )
+
+
+def test_plan_reports_a_straggler_on_a_node_that_no_worker_uses() -> None:
+    cluster = replace(load_cluster("ethernet-10g"), stragglers=(Straggling("slow-node", 2.0, nodes=(40,)),))
+    plan = anabranch.plan(MODEL, cluster, strategies=["allreduce"], workers=3, steps=10, curves=False)
+    assert plan.rows[0].reason is None
+    assert "'slow-node' affects none of the workers" in " ".join(str(plan).split())

@@ -280,6 +280,14 @@ def _describe_assumptions(topology: Topology) -> Iterator[str]:
         yield "Other bandwidths apply only between workers. The nodes inside a worker keep the cluster's bandwidth."
     if topology.workers == 1:
         yield "There is one worker, so the strategies have nothing to send."
+    for law in topology.cluster.stragglers:
+        if not (ranks := topology.find_slowed_ranks(law)):
+            yield f"The straggler law '{law.law}' affects none of the workers."
+        else:
+            yield (
+                f"The straggler law '{law.law}' affects {len(ranks):,} of {topology.workers:,} workers, with all their "
+                "nodes. Utilization is relative to a worker without it, so the delay counts as computation."
+            )
     if topology.cluster.failures:
         yield f"The failures of {topology.cluster.name} are ignored. Use `simulate` to study them."
 

@@ -1,12 +1,13 @@
 """The division of a cluster into workers, and the network as the workers see it."""
 
-from collections.abc import Sequence
+import math
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 from anabranch.comm.costs import CollectiveCost, Transfer
 from anabranch.errors import UsageError, flag
-from anabranch.simulation.cluster import Cluster, Link, NetworkCosts, customize_cluster, load_cluster
+from anabranch.simulation.cluster import Cluster, Link, NetworkCosts, Straggling, customize_cluster, load_cluster
 from anabranch.simulation.cluster.accelerators import get_accelerator
 from anabranch.simulation.cluster.network import NetworkLinks
 from anabranch.simulation.cluster.rounds import get_internode_link
@@ -127,7 +128,36 @@ class Topology:
 
     def get_site(self, worker: int) -> int:
         """Return the site of the first node of `worker`."""
-        return self.cluster.nodes.site(worker // self.per_node * self.span)
+        return self.cluster.nodes.site(self._get_nodes(worker)[0])
+
+    def _get_nodes(self, worker: int) -> range:
+        first = worker // self.per_node * self.span
+        return range(first, first + self.span)
+
+    def find_slowed_ranks(self, law: Straggling, servers: int = 0) -> tuple[int, ...]:
+        """Return the ranks of the workers that `law` affects on any of their nodes. `servers` ranks precede them."""
+        return tuple(
+            servers + worker
+            for worker in range(self.workers)
+            if any(law.concerns(servers + worker, node) for node in self._get_nodes(worker))
+        )
+
+    def _merge_stragglers(self, servers: int) -> Iterator[Straggling]:
+        """Yield the cluster's straggler laws, with the ranks of the affected workers in place of their nodes."""
+        constant = []
+        for law in self.cluster.stragglers:
+            if not law.nodes:
+                yield law
+            elif law.law in ("constant", "slow-node"):
+                constant.append(law)
+            elif ranks := self.find_slowed_ranks(law, servers):
+                yield replace(law, ranks=ranks, nodes=())
+        for worker in range(self.workers if constant else 0):
+            rank = servers + worker
+            # The nodes of a worker wait for each other in every step, so the slowest one sets its speed.
+            factors = (math.prod(x.factor for x in constant if x.concerns(rank, n)) for n in self._get_nodes(worker))
+            if (factor := max(factors)) != 1:
+                yield Straggling("constant", factor, ranks=(rank,))
 
     def merge_workers(self, scale: float = 1.0, servers: int = 0) -> Cluster:
         """Return the cluster on which each worker is one rank, with the links of all its GPUs and NICs.
@@ -146,7 +176,8 @@ class Topology:
             nodes = replace(nodes, accelerators=self.per_node, cores=self.per_node, processes=(), slowdown=())
         if nodes.per_site:
             nodes = replace(nodes, per_site=nodes.per_site // self.span)
-        return replace(self.cluster, nodes=nodes, network=network, failures=())
+        stragglers = tuple(self._merge_stragglers(servers))
+        return replace(self.cluster, nodes=nodes, network=network, stragglers=stragglers, failures=())
 
 
 def _widen(link: Link, factor: float) -> Link:
