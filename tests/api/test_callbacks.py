@@ -14,6 +14,7 @@ from anabranch import Callback
 from anabranch.errors import UsageError
 from anabranch.simulation.cluster import Failure, load_cluster
 from anabranch.strategies import Hosting
+from anabranch.utils.notices import Notice
 
 OPTIONS = {"epochs": 2, "batch_size": 4, "threads": 1, "progress": False}
 X = np.random.default_rng(0).random((160, 6), dtype=np.float32)
@@ -187,3 +188,24 @@ def test_on_train_end_is_called_once_after_leader_failover():
     anabranch.fit("mlp:6-4-2", DATA, cluster=failing, callbacks=[log], **options)
     assert log.events.count("begin") == 2
     assert log.events.index("close") == len(log.events) - 1
+
+
+@pytest.mark.parametrize(
+    ("name", "closest"),
+    [("on_epoch_end", "on_epoch"), ("on_stpe", "on_step"), ("on_train_begin", "on_task_begin")],
+)
+def test_method_with_an_unknown_hook_name_gets_a_notice(name, closest):
+    inherited = type("Mine", (type("Base", (Log,), {name: lambda *_: None}),), {})
+    with pytest.warns(Notice, match=rf"Mine\.{name} is not a hook .* Did you mean {closest}\?") as caught:
+        anabranch.fit("mlp:6-4-2", DATA, workers=3, callbacks=inherited(), **OPTIONS)
+    assert sum("not a hook" in str(warning.message) for warning in caught) == 1
+
+
+@pytest.mark.filterwarnings("error")
+def test_hooks_and_attributes_that_start_with_on_get_no_notice():
+    class Mine(Log):
+        on_gpu = False
+        on_time = property(lambda _: 1 / 0)
+
+    anabranch.fit("mlp:6-4-2", DATA, callbacks=(callback := Mine()), **OPTIONS)
+    assert len(callback.epochs) == 2

@@ -1,13 +1,15 @@
 """The `Callback` base class, and the `TaskInfo` and `Epoch` objects that are passed to its hooks."""
 
+import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from typing import Any
 
-from anabranch.errors import UsageError
+from anabranch.errors import UsageError, find_closest_name
 from anabranch.strategies import EpochReport, Throughput
 from anabranch.types import Step
+from anabranch.utils.notices import notice
 
 
 @dataclass(frozen=True)
@@ -117,6 +119,7 @@ class Callback:
 
     Callbacks run only on rank 0, in the order in which they were given, so they must not call collectives. If rank 0
     fails and the run survives, they continue on the rank that takes over. Their attributes are not checkpointed.
+    A method with any other name that starts with `on_` gets a notice, because it would never be called.
 
     Example:
         Record the epoch numbers, and stop training after the second epoch:
@@ -191,6 +194,32 @@ class _EpochFunction(Callback):
         return self._function(epoch)
 
 
+_HOOKS = tuple(name for name in vars(Callback) if name.startswith("on_"))
+_FOREIGN_HOOKS = {
+    **dict.fromkeys(("on_train_begin", "on_train_start", "on_fit_start"), "on_task_begin"),
+    **dict.fromkeys(("on_batch_end", "on_train_batch_end", "on_optimizer_step"), "on_step"),
+    **dict.fromkeys(("on_train_epoch_end", "on_validation_end", "on_validation_epoch_end", "on_evaluate"), "on_epoch"),
+    "on_fit_end": "on_train_end",
+}
+"""Hooks of Keras, Lightning and transformers whose counterpart is not the one with the most similar name."""
+
+
+def _warn_of_unknown_hooks(callback: Callback) -> None:
+    """Issue a notice for each method of `callback` that is named like a hook, but is none."""
+    for name in dir(callback):
+        # A static lookup does not run the user's properties.
+        if name.startswith("on_") and name not in _HOOKS and _is_method(inspect.getattr_static(callback, name, None)):
+            closest = _FOREIGN_HOOKS.get(name) or find_closest_name(name, _HOOKS, cutoff=0)
+            notice(
+                f"{type(callback).__name__}.{name} is not a hook of anabranch.Callback, so fit does not call it. Did "
+                f"you mean {closest}? If it is a helper, give it a name that does not start with on_."
+            )
+
+
+def _is_method(member: object) -> bool:
+    return callable(member) or isinstance(member, classmethod)
+
+
 def collect_callbacks(
     callbacks: Callback | Iterable[Callback] | None, on_epoch: Callable[[Epoch], object] | None
 ) -> list[Callback]:
@@ -204,4 +233,5 @@ def collect_callbacks(
                 f"callbacks contains {callback!r}, which is not an instance of anabranch.Callback. Subclass Callback "
                 "and pass an instance, or pass a function as on_epoch."
             )
+        _warn_of_unknown_hooks(callback)
     return collected if on_epoch is None else [_EpochFunction(on_epoch), *collected]
