@@ -3,7 +3,7 @@
 import os
 import sys
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from statistics import median
 from typing import TypeVar
 
@@ -57,22 +57,26 @@ def _format_rank_line(throughput: Throughput, max_rate: float) -> str:
 PLAIN_SECONDS = 5.0  # minimum time between two plain progress lines
 NOTEBOOK_SECONDS = 0.5  # minimum time between two updates of the progress line in a notebook
 FIRST_SECONDS = 2.0  # delay before the first line, so that short jobs print nothing
+_SHORT_SPLITS = {"test": "test", "validation": "val"}
 
 T = TypeVar("T")
 
 
-def log_progress(items: Iterable[T], total: int, description: str) -> Iterator[T]:
+def log_progress(
+    items: Iterable[T], total: int, description: str, size: Callable[[T], int] = lambda _: 1
+) -> Iterator[T]:
     """Yield `items`, and periodically log how many of `total` are done and the estimated time remaining.
 
-    Nothing is logged during the first two seconds.
+    Each item counts as `size(item)`. Nothing is logged during the first two seconds.
     """
-    began = time.monotonic()
+    began, done = time.monotonic(), 0
     due = began + FIRST_SECONDS
-    for number, item in enumerate(items):
-        if number and (now := time.monotonic()) >= due:
-            left = (now - began) / number * (total - number)
-            logger.info(f"{description}: {number:,} of {total:,}, {left:.0f} s left")
+    for item in items:
+        if 0 < done < total and (now := time.monotonic()) >= due:
+            left = (now - began) / done * (total - done)
+            logger.info(f"{description}: {done:,} of {total:,}, {left:.0f} s left")
             due = now + PLAIN_SECONDS
+        done += size(item)
         yield item
 
 
@@ -81,9 +85,11 @@ class Display(Callback):
 
     Attributes:
         verbose: Whether to show each rank's throughput after an epoch.
+        split: Name of the data split on which an epoch's test scores are measured.
     """
 
     verbose = False
+    split = "test"
 
     def print_status(self, text: str) -> None:
         """Print a status line."""
@@ -144,6 +150,16 @@ def _format_position(task: TaskInfo, epochs: int, steps: int) -> str:
     return f"step {steps:,}/{task.max_steps:,}" if task.max_steps else f"epoch {epochs}/{task.max_epochs}"
 
 
+def _format_scores(epoch: Epoch) -> list[tuple[str, str]]:
+    """Return the name and formatted value of each test score that `epoch` has: the main one, and then the metrics."""
+    if epoch.test_error is not None:
+        scores = [("error", f"{epoch.test_error:.2%}")]
+    else:
+        measured = {"loss": epoch.test_loss, "log-likelihood": epoch.log_likelihood}
+        scores = [(name, f"{value:.4g}") for name, value in measured.items() if value is not None]
+    return scores + [(name, f"{value:.4g}") for name, value in epoch.metrics.items() if value is not None]
+
+
 class PlainDisplay(Display):
     """A plain-text progress display that prints one line per epoch.
 
@@ -182,9 +198,16 @@ class PlainDisplay(Display):
         status = (
             f"{epoch.task}: {_format_position(task, epoch.number, epoch.steps)}, {epoch.quantity} {epoch.error:.4g}"
         )
-        # Shorten or omit the throughput if the line would wrap.
+        scores = [f"{name} {value}" for name, value in _format_scores(epoch)]
+        if scores:
+            status += f", {self.split} {scores.pop(0)}"
+        # If the line would wrap, shorten or omit the throughput, then omit metrics, and then the time left.
         speed = format_throughput(rate)
-        lines = [f"{status}{text}, {ending}" for text in (f", {speed} samples/s", f", {speed}/s", "")]
+        lines = [
+            ", ".join([status, *scores[:count], *throughput, ending])
+            for count in range(len(scores), -1, -1)
+            for throughput in ([f"{speed} samples/s"], [f"{speed}/s"], [])
+        ] + [status]
         self._print_progress(next((line for line in lines if len(line) <= COLUMNS), lines[-1]))
         for line in format_rank_lines(epoch.workers if self.verbose else ()):
             self.print_status(line)
@@ -236,7 +259,7 @@ class _ProgressWithRanks(Progress):
 
 
 class BarDisplay(Display):
-    """A terminal display with one progress bar per task, showing the epoch, error, throughput and time remaining."""
+    """A terminal display with one progress bar per task, showing the epoch, scores, throughput and time left."""
 
     def __init__(self, console: Console) -> None:
         columns = (
@@ -267,10 +290,12 @@ class BarDisplay(Display):
 
     def on_epoch(self, epoch: Epoch) -> None:
         self._progress.ranks = format_rank_lines(epoch.workers if self.verbose else ())
+        # In 80 columns, each value has room for only one short word.
+        score = "".join(f" {_SHORT_SPLITS[self.split]} {value}" for _, value in _format_scores(epoch)[:1])
         self._progress.update(
             self._bar,
             epoch=_format_position(self._task, epoch.number, epoch.steps),
-            error=f"{epoch.quantity.split()[-1]} {epoch.error:.4g}",  # Only one word fits in 80 columns.
+            error=f"{epoch.quantity.split()[-1]} {epoch.error:.4g}{score}",
             rate=f"{format_throughput(self._rate.update(epoch.examples, whole=bool(epoch.evaluation)))}/s",
         )
         if epoch.last:  # The task may converge before its maximum number of epochs.
