@@ -100,6 +100,15 @@ def links(page: str) -> Iterator[Link]:
                 yield Link(_line(token), str(target))
 
 
+def inline_texts(page: str) -> Iterator[tuple[int, str, bool]]:
+    """Yield the line, the text and whether it is code, for each piece of a page's paragraphs, headings and tables."""
+    line = 0
+    for token in _tokens(page):
+        line = _line(token) or line
+        for child in token.children or ():
+            yield line, child.content, child.type == "code_inline"
+
+
 def anchors(page: str) -> set[str]:
     """Return the heading anchors of a page and of the pages that it includes.
 

@@ -35,13 +35,13 @@ def commands(text: str) -> list[Command]:
     """
     return [
         _command(number, argv)
-        for number, line in _join_continued_lines(text)
+        for number, line in join_continued_lines(text)
         for argv in _split(_tokenize(line))
         if argv
     ]
 
 
-def _join_continued_lines(text: str) -> list[tuple[int, str]]:
+def join_continued_lines(text: str) -> list[tuple[int, str]]:
     """Return numbered lines, with backslash continuations joined."""
     lines: list[tuple[int, str]] = []
     is_continuation = False
