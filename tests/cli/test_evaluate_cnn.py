@@ -9,10 +9,10 @@ import pytest
 from cli_helpers import EXAMPLES, error_message_of, summary, train, write_data
 from PIL import Image
 
+from anabranch.api.report.page import Gallery
+from anabranch.api.report.records import read_run
+from anabranch.api.report.run import build_evaluation_section
 from anabranch.cli.main import main
-from anabranch.experiments.report.page import Gallery
-from anabranch.experiments.report.records import read_run
-from anabranch.experiments.report.run import build_evaluation_section
 
 Captured = pytest.CaptureFixture[str]
 

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 from cli_helpers import write_slow_cluster
 
+from anabranch.api.report.output import REPORTS_ENV_VAR
 from anabranch.cli.main import main
-from anabranch.experiments.report.enabled import REPORTS_ENV_VAR
 
 MODEL = "mlp:16-1500-3"
 SLOW = ["--cluster", "slow.toml"]

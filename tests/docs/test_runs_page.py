@@ -3,9 +3,9 @@
 from markdown_pages import read
 from running import Ran
 
-from anabranch.experiments.report.enabled import REPORTS_ENV_VAR
-from anabranch.experiments.report.layers import MAX_FIELDS
-from anabranch.experiments.report.render import compress_plotly_js
+from anabranch.api.report.html import compress_plotly_js
+from anabranch.api.report.layers import MAX_FIELDS
+from anabranch.api.report.output import REPORTS_ENV_VAR
 from anabranch.objectives.evaluation.classification import MAX_CLASSES, MAX_MISTAKES
 from anabranch.training.report_assets import GIBBS_STEPS, MAX_LAYERS, MAX_MAPS, MAX_PIXELS, SHOWN_EXAMPLES
 

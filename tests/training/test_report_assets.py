@@ -10,9 +10,9 @@ import torch
 from safetensors.torch import load_file, save
 from torch import nn
 
+from anabranch.api.report.layers import read_layer_weights
+from anabranch.api.report.records import Run
 from anabranch.data import Dataset, load
-from anabranch.experiments.report.layers import read_layer_weights
-from anabranch.experiments.report.records import Run
 from anabranch.models import DBN
 from anabranch.objectives.evaluation.classification import evaluate_classifier
 from anabranch.training.report_assets import (

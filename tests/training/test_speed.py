@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
+from anabranch.api.report.sections import build_task_table
 from anabranch.data import Dataset, Examples
-from anabranch.experiments.report.sections import build_task_table
 from anabranch.kernels.products.counter import record_multiply_adds
 from anabranch.models import DBN, mlp
 from anabranch.objectives import Precision

@@ -326,7 +326,8 @@ def fit(
             the module computes its own loss per token, each is called per batch and averaged over tokens. An object
             with `reset`, `update` and `compute` is updated batch by batch.
         test_each_epoch: Whether to compute the test error and `metrics` after every epoch, not only at the end.
-        out: Run directory for the configuration, logs, checkpoints and final model. Default: nothing is written.
+        out: Run directory for the configuration, logs, checkpoints, final model and `report.html`. Default: nothing is
+            written.
         resume: Whether to resume the run in `out`, if there is one. On a simulated cluster the clock resumes too.
         progress: Whether to display progress.
         on_epoch: Function that is called on rank 0 with an `Epoch` after every epoch, while the module holds that

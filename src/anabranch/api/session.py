@@ -16,13 +16,14 @@ from anabranch.api.inputs import FitInputs, load_fit_data, resolve_fit_run
 from anabranch.api.interruption import catching_ctrl_c, make_interruptible
 from anabranch.api.module import broadcast_module, select_result_model
 from anabranch.api.predictor import Predictor
+from anabranch.api.report.output import write_run_report
 from anabranch.api.result import Fit, History, build_fit
 from anabranch.api.run_directory import inherit_stored_settings, open_fit_directory
 from anabranch.comm.base import Communicator
 from anabranch.comm.multiplexed import get_process_ranks
 from anabranch.comm.processes import PROCESS_BACKENDS, open_session
 from anabranch.comm.tensors import all_gather_object, broadcast_text
-from anabranch.data import Preparation, Scaling
+from anabranch.data import Dataset, Preparation, Scaling
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.errors import UsageError
 from anabranch.models import DBN
@@ -41,6 +42,7 @@ from anabranch.training.callbacks.base import Callback
 from anabranch.training.callbacks.progress import Display, make_display
 from anabranch.training.checkpoint import load_virtual_times
 from anabranch.training.config.schema import Config
+from anabranch.training.data import check_table_encoding
 from anabranch.training.device import resolve_device, using_device
 from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
@@ -177,9 +179,10 @@ def _set_up_and_train(
             partitioned_data = load_fit_data(config, inputs, comm)
 
         def resolve(final_config: Config) -> ResolvedRun:
-            return resolve_fit_run(
-                final_config, inputs, *(partitioned_data or load_fit_data(final_config, inputs)), cores
-            )
+            dataset, user_objects = partitioned_data or load_fit_data(final_config, inputs)
+            if resume and config.run.out is not None and isinstance(inputs.data, Dataset):
+                check_table_encoding(dataset, RunDirectory(Path(config.run.out)))
+            return resolve_fit_run(final_config, inputs, dataset, user_objects, cores)
 
         run, folder = set_up(config, comm, resolve, open_folder)
         return _train(run, folder, display, comm, get_stage(run), inputs, callbacks)
@@ -207,8 +210,10 @@ def _train(
     first_local_rank = get_process_ranks(comm.rank, comm.size, run.ranks).start if comm else 0
 
     def finished(survivors: Communicator, model: nn.Module, network: nn.Module | None, summary: object) -> None:
-        if folder and summary is not None and not history.epochs:
-            history.read_log(folder)
+        if folder and summary is not None:  # Only the leader has a summary.
+            write_run_report(folder.path)  # before the broadcast, so that the file exists when any rank returns
+            if not history.epochs:
+                history.read_log(folder)
         epochs = history.as_json()
         if comm:
             for unique_module in {id(module): module for module in (model, network) if module is not None}.values():

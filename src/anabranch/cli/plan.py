@@ -10,10 +10,10 @@ from typing import Annotated, Any, Literal
 import tyro
 
 import anabranch
+from anabranch.api.report.output import REPORT_FILE
 from anabranch.errors import UsageError
 from anabranch.experiments.output import write_html_report
 from anabranch.experiments.report.planning import is_plan_report
-from anabranch.experiments.report.render import REPORT_FILE
 from anabranch.simulation.planning.result import PLAN_FILE, Plan, check_plan_replaceable
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.command_line import parse_options

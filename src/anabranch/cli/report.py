@@ -7,8 +7,9 @@ from typing import Annotated
 
 import tyro
 
+from anabranch.api.report.output import REPORT_FILE
 from anabranch.errors import UsageError
-from anabranch.experiments.report.render import REPORT_FILE, render_report, write_multi_run_report
+from anabranch.experiments.report.render import render_report, write_multi_run_report
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import escape_unprintable
 from anabranch.utils.notices import reporting_replaced

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
+from anabranch.api.report.output import are_reports_enabled
 from anabranch.errors import Interrupted, UsageError
 from anabranch.experiments.output import write_html_report
-from anabranch.experiments.report.enabled import are_reports_enabled
 from anabranch.experiments.runner import DurationEstimator
 from anabranch.simulation.auto_split import is_auto_parallel, resolve_auto_for_simulation
 from anabranch.simulation.cluster import Cluster, customize_cluster

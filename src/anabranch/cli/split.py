@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from pathlib import Path
 
+from anabranch.api.report.output import are_reports_enabled
 from anabranch.experiments.output import write_html_report
-from anabranch.experiments.report.enabled import are_reports_enabled
 from anabranch.experiments.report.model_parallel import PLANS_FILE
 from anabranch.experiments.split_study import (
     SplitArguments,

@@ -7,10 +7,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from anabranch.api.report.output import are_reports_enabled
 from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.errors import UsageError
 from anabranch.experiments.output import write_html_report
-from anabranch.experiments.report.enabled import are_reports_enabled
 from anabranch.simulation.auto_split import is_auto_parallel, make_planned_arguments, resolve_auto_for_training
 from anabranch.simulation.planner import broadcast_plan, get_plan_options
 from anabranch.strategies.catalogue import find

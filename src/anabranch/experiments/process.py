@@ -18,8 +18,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from types import ModuleType
 
+from anabranch.api.report.output import REPORTS_ENV_VAR
 from anabranch.experiments.failure import FAILURE_FILE
-from anabranch.experiments.report.enabled import REPORTS_ENV_VAR
 from anabranch.utils.platforms import detach_from_terminal, get_process_context, signal_self
 
 SINGLE_THREAD_ENV = dict.fromkeys(("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS"), "1")

@@ -8,9 +8,9 @@ from typing import Annotated, Any
 
 import tyro
 
+from anabranch.api.report.output import are_reports_enabled
 from anabranch.comm.costs import KINDS
 from anabranch.errors import UsageError, flag
-from anabranch.experiments.report.enabled import are_reports_enabled
 from anabranch.experiments.report.model_parallel import PLANS_FILE
 from anabranch.models.parallel.plan import build_split_plan
 from anabranch.objectives import Precision

@@ -15,10 +15,13 @@ from anabranch.data import DataRecord, Dataset, Examples, Fingerprint, compute_f
 from anabranch.data.division import FindIds
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.legacy.arrays import apply_legacy_scaling
+from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES, Rules
+from anabranch.data.sources import has_column_types
 from anabranch.errors import DataError, UsageError, flag, unknown_name
 from anabranch.objectives.numerics import Numerics
 from anabranch.objectives.outputs import append_sample_weights
 from anabranch.training.build import build_unchecked_model
+from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.config.schema import Config
 from anabranch.training.input_types import make_id_finder
 from anabranch.training.language import load_text_data
@@ -114,11 +117,43 @@ def _describe(dataset: Dataset) -> str:
 def check_data_unchanged(dataset: Dataset, folder: RunDirectory) -> None:
     """Raise `DataError` if the run in `folder` was started with a different dataset."""
     data_note = folder.read_data_record()
-    if data_note is not None and (difference := _match_fingerprint(data_note.sketch, dataset)[1]):
+    if data_note is None or not (difference := _match_fingerprint(data_note.sketch, dataset)[1]):
+        return
+    if rules := _find_older_rules(dataset, data_note, folder):
         raise DataError(
-            f"{_describe(dataset)} has changed since the run in {folder.path} started ({difference}). "
-            f"Restore the original data, pass its new location with {flag('data')}, or start a new run."
+            f"{_describe(dataset)} does not match the run in {folder.path} ({difference}). That run read its data as "
+            f"an earlier release did. To resume it, pass rules={rules} to anabranch.load. If you already do, or do not "
+            "call load, restore the original data or start a new run."
         )
+    raise DataError(
+        f"{_describe(dataset)} has changed since the run in {folder.path} started ({difference}). "
+        f"Restore the original data, pass its new location with {flag('data')}, or start a new run."
+    )
+
+
+def _find_older_rules(dataset: Dataset, data_note: DataRecord, folder: RunDirectory) -> Rules | None:
+    """Return the earlier `rules` of the run in `folder`, if the user's program may have loaded `dataset` without them.
+
+    Data that Anabranch loads from a path always get the run's rules.
+    """
+    if not folder.config.is_file() or not (config := folder.read_config()).data.data.startswith(PYTHON_OBJECT_PREFIX):
+        return None
+    if config.run.rules != CURRENT_RULES:
+        return config.run.rules
+    # The run does not store the argument `rules` of `anabranch.load`, but its encoding of a table shows it.
+    stored = data_note.preparation
+    was_untyped = stored is not None and stored.kind == "table" and stored.table is None
+    return UNTYPED_RULES if was_untyped and has_column_types(dataset) else None
+
+
+def check_table_encoding(dataset: Dataset, folder: RunDirectory) -> None:
+    """Raise `DataError` if the column types of `dataset` make it differ from the data of the run in `folder`.
+
+    Call this before the run is resolved, or else the mismatch is blamed on the size of a model that fits the data.
+    """
+    data_note = folder.read_data_record()
+    if data_note and has_column_types(dataset) and not (data_note.preparation and data_note.preparation.table):
+        check_data_unchanged(dataset, folder)
 
 
 def _load_or_store_fingerprint(dataset: Dataset, folder: RunDirectory) -> Fingerprint:

@@ -1,6 +1,6 @@
 """Descriptions of line and bar charts, independent of any plotting library.
 
-`utils/plotting.py` draws a `ChartSpec` with matplotlib. `experiments/report/charts.py` turns it into a plotly figure.
+`utils/plotting.py` draws a `ChartSpec` with matplotlib. `api/report/charts.py` turns it into a plotly figure.
 """
 
 import math

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from plotly import graph_objects
 
-from anabranch.experiments.report.charts import (
+from anabranch.api.report.charts import (
     DASHES,
     MARKERS,
     PATTERNS,
@@ -17,8 +17,8 @@ from anabranch.experiments.report.charts import (
     render_chart,
     to_json_values,
 )
-from anabranch.experiments.report.page import DARK, LIGHT, Chart
-from anabranch.experiments.report.run import build_confusion_chart
+from anabranch.api.report.page import DARK, LIGHT, Chart
+from anabranch.api.report.run import build_confusion_chart
 from anabranch.utils.charts import Axis, ChartKind, ChartSpec, Series, format_value, thin_log_ticks
 
 X, Y = Axis("epoch", ticks=(1, 2)), Axis("error (%)", from_zero=True)

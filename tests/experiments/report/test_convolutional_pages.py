@@ -15,9 +15,10 @@ from safetensors.numpy import load_file, save_file
 from torch import nn
 
 import anabranch
-from anabranch.experiments.report.layers import NEGATIVE_COLOR, POSITIVE_COLOR, ZERO_COLOR
-from anabranch.experiments.report.page import Picture, Section
-from anabranch.experiments.report.render import build_page, render_html
+from anabranch.api.report.html import render_html
+from anabranch.api.report.layers import NEGATIVE_COLOR, POSITIVE_COLOR, ZERO_COLOR
+from anabranch.api.report.page import Picture, Section
+from anabranch.experiments.report.render import build_page
 
 GRAY_FILTERS = [[[[1.0, 0.0], [0.0, -1.0]]], [[[-4.0, 0.0], [0.0, 4.0]]]]  # [2, 1, 2, 2]
 

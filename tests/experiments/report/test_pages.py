@@ -21,13 +21,13 @@ from report_helpers import (
     write_sweep,
 )
 
+from anabranch.api.report.layers import colorize_by_sign, encode_png, tile_images
+from anabranch.api.report.page import Chart, Page, Part, Section, Table
+from anabranch.api.report.records import bin_losses, read_run
+from anabranch.api.report.sections import build_staleness_charts, build_task_time_chart
 from anabranch.errors import CheckpointError, UsageError
-from anabranch.experiments.report.layers import colorize_by_sign, encode_png, tile_images
 from anabranch.experiments.report.multi_run import build_multi_run_page, make_unique_names, read_runs
-from anabranch.experiments.report.page import Chart, Page, Part, Section, Table
-from anabranch.experiments.report.records import bin_losses, read_run
 from anabranch.experiments.report.render import build_page
-from anabranch.experiments.report.sections import build_staleness_charts, build_task_time_chart
 from anabranch.simulation.charts import staleness_bins
 
 

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 from report_helpers import make_plan
 
+from anabranch.api.report.html import render_html
 from anabranch.errors import CheckpointError
-from anabranch.experiments.report.render import build_page, render_html
+from anabranch.experiments.report.render import build_page
 from anabranch.simulation.planning.result import Plan, PlanRow
 
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from anabranch.experiments.report.charts import build_bar_chart, build_line_chart
-from anabranch.experiments.report.page import BLUE, YELLOW, Page, Picture, Section, assign_colors, get_color
+from anabranch.api.report.charts import build_bar_chart, build_line_chart
+from anabranch.api.report.page import BLUE, YELLOW, Page, Picture, Section, assign_colors, get_color
 from anabranch.utils.charts import Axis, Series
 
 

@@ -87,6 +87,6 @@ def test_error_while_rendering_report_does_not_fail_training(
     tmp_path: Path, capsys: Captured, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("ANABRANCH_PAGES")
-    monkeypatch.setattr("anabranch.experiments.report.render.render_html", lambda page: 1 / 0)
+    monkeypatch.setattr("anabranch.api.report.html.render_html", lambda page: 1 / 0)
     assert main(["train", *TINY, "--model", "mlp", "--out", str(tmp_path / "run")]) == 0
     assert "Could not write report.html: unexpected ZeroDivisionError" in capsys.readouterr().out

@@ -15,8 +15,9 @@ import pytest
 from plotly.offline import get_plotlyjs
 from report_helpers import EVIL, write_comparison, write_reproduction, write_run, write_sweep
 
-from anabranch.experiments.report.page import Page, Section, Table, Tile
-from anabranch.experiments.report.render import build_page, compress_plotly_js, render_html, to_script_json
+from anabranch.api.report.html import compress_plotly_js, render_html, to_script_json
+from anabranch.api.report.page import Page, Section, Table, Tile
+from anabranch.experiments.report.render import build_page
 
 VOID = {"meta", "link", "img", "br", "wbr"}
 KINDS: dict[str, Callable[[Path], Path]] = {

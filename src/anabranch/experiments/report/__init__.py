@@ -1,1 +1,1 @@
-"""HTML reports, built from the files of a run directory alone, without a network, torch or the dataset."""
+"""HTML reports of sweeps, comparisons, plans and reproductions, built from the parts in `api/report/`."""

@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from anabranch.experiments.report.charts import build_bar_chart, build_line_chart
-from anabranch.experiments.report.page import GREEN, VIOLET, Chart, Page, Picture, Section, Table, Tile
-from anabranch.experiments.report.records import Json
+from anabranch.api.report.charts import build_bar_chart, build_line_chart
+from anabranch.api.report.page import GREEN, VIOLET, Chart, Page, Picture, Section, Table, Tile
+from anabranch.api.report.records import Json
 from anabranch.experiments.report.simulation import build_cluster_section, load_picture, load_timeline
 from anabranch.training.run_directory import read_json, read_toml, unreadable_error
 from anabranch.utils.charts import Axis, Series, format_value

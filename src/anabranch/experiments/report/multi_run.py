@@ -4,17 +4,17 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from anabranch.errors import UsageError
-from anabranch.experiments.report.charts import build_bar_chart
-from anabranch.experiments.report.learning import (
+from anabranch.api.report.charts import build_bar_chart
+from anabranch.api.report.learning import (
     build_error_axis,
     build_learning_section,
     build_time_charts,
     strip_layer_sizes,
 )
-from anabranch.experiments.report.page import Chart, Page, Section, Table, Tile
-from anabranch.experiments.report.records import Run, get_common_split, read_run
-from anabranch.experiments.report.sections import build_staleness_charts, format_flag, format_option_value
+from anabranch.api.report.page import Chart, Page, Section, Table, Tile
+from anabranch.api.report.records import Run, get_common_split, read_run
+from anabranch.api.report.sections import build_staleness_charts, format_flag, format_option_value
+from anabranch.errors import UsageError
 from anabranch.experiments.report.simulation import is_simulation
 from anabranch.training.run_directory import RunDirectory, SweepDirectory
 from anabranch.utils.charts import Axis, Series, format_value

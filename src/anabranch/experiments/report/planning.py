@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from anabranch.experiments.report.charts import build_bar_chart, build_line_chart
-from anabranch.experiments.report.page import Page, Section, Table, Tile
+from anabranch.api.report.charts import build_bar_chart, build_line_chart
+from anabranch.api.report.page import Page, Section, Table, Tile
 from anabranch.simulation.planning import table
 from anabranch.simulation.planning.result import PLAN_FILE, Plan
 from anabranch.training.run_directory import unreadable_error

@@ -10,11 +10,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+from anabranch.api.report.charts import render_chart
+from anabranch.api.report.page import Chart, Finding, Page, Section, Table, Tile
+from anabranch.api.report.records import Json
+from anabranch.api.report.sections import build_environment_table
 from anabranch.experiments.findings import chart_from_json
-from anabranch.experiments.report.charts import render_chart
-from anabranch.experiments.report.page import Chart, Finding, Page, Section, Table, Tile
-from anabranch.experiments.report.records import Json
-from anabranch.experiments.report.sections import build_environment_table
 from anabranch.training.run_directory import read_json
 from anabranch.utils.charts import data_ticks, format_value
 from anabranch.utils.formatting import format_count, format_duration, wrap_lines

@@ -6,11 +6,11 @@ from pathlib import Path
 
 from PIL import Image
 
-from anabranch.experiments.report.charts import render_chart
-from anabranch.experiments.report.learning import build_epoch_charts, build_test_error_charts, build_time_charts
-from anabranch.experiments.report.page import BLUE, VERMILLION, YELLOW, Chart, Page, Picture, Section, Table, Tile
-from anabranch.experiments.report.records import Json, Run, get_common_split, read_run
-from anabranch.experiments.report.sections import build_config_section, build_key_value_table, build_staleness_charts
+from anabranch.api.report.charts import render_chart
+from anabranch.api.report.learning import build_epoch_charts, build_test_error_charts, build_time_charts
+from anabranch.api.report.page import BLUE, VERMILLION, YELLOW, Chart, Page, Picture, Section, Table, Tile
+from anabranch.api.report.records import Json, Run, get_common_split, read_run
+from anabranch.api.report.sections import build_config_section, build_key_value_table, build_staleness_charts
 from anabranch.simulation import charts
 from anabranch.simulation.sweep import (
     FINISHED,

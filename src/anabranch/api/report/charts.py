@@ -11,7 +11,7 @@ import textwrap
 from collections.abc import Sequence
 from typing import Any
 
-from anabranch.experiments.report.page import DARK, GRAY, LIGHT, Chart, Figure, Table
+from anabranch.api.report.page import DARK, GRAY, LIGHT, Chart, Figure, Table
 from anabranch.utils.charts import Axis, ChartSpec, Series, format_value
 from anabranch.utils.formatting import escape_unprintable
 

@@ -3,12 +3,12 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from anabranch.experiments.report.charts import build_layout, build_line_chart, escape_markup
-from anabranch.experiments.report.layers import build_layers_section, encode_png
-from anabranch.experiments.report.learning import build_learning_section, get_unit
-from anabranch.experiments.report.page import Chart, Figure, Gallery, Page, Section, Table, Thumbnail, Tile
-from anabranch.experiments.report.records import Json, Run, read_tensors
-from anabranch.experiments.report.sections import (
+from anabranch.api.report.charts import build_layout, build_line_chart, escape_markup
+from anabranch.api.report.layers import build_layers_section, encode_png
+from anabranch.api.report.learning import build_learning_section, get_unit
+from anabranch.api.report.page import Chart, Figure, Gallery, Page, Section, Table, Thumbnail, Tile
+from anabranch.api.report.records import Json, Run, read_tensors
+from anabranch.api.report.sections import (
     build_asynchrony_section,
     build_config_section,
     build_time_section,

@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator, Sequence
 
-from anabranch.experiments.report.charts import build_line_chart
-from anabranch.experiments.report.page import Chart, Section
-from anabranch.experiments.report.records import Json, Run, get_common_split
+from anabranch.api.report.charts import build_line_chart
+from anabranch.api.report.page import Chart, Section
+from anabranch.api.report.records import Json, Run, get_common_split
 from anabranch.utils.charts import Axis, Series
 from anabranch.utils.formatting import METRIC_LABELS, format_likelihood_lines
 

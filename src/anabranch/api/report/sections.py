@@ -3,10 +3,10 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from anabranch.experiments.report.charts import build_bar_chart, render_chart
-from anabranch.experiments.report.learning import build_time_charts
-from anabranch.experiments.report.page import Chart, Section, Table
-from anabranch.experiments.report.records import Json, Run
+from anabranch.api.report.charts import build_bar_chart, render_chart
+from anabranch.api.report.learning import build_time_charts
+from anabranch.api.report.page import Chart, Section, Table
+from anabranch.api.report.records import Json, Run
 from anabranch.simulation.charts import staleness_chart, time_shares_chart
 from anabranch.utils.charts import Axis, Series, format_value
 from anabranch.utils.formatting import format_duration, format_three_digits

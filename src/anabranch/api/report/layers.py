@@ -9,8 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 from PIL import Image
 
-from anabranch.experiments.report.page import SIGN_COLORS, Picture, Section, Table
-from anabranch.experiments.report.records import Json, Run, read_tensors
+from anabranch.api.report.page import SIGN_COLORS, Picture, Section, Table
+from anabranch.api.report.records import Json, Run, read_tensors
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.charts import format_value
 from anabranch.utils.formatting import format_count
