@@ -6,6 +6,7 @@ import sys
 import threading
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -149,15 +150,23 @@ def test_weight_penalty_in_the_loss_function_shrinks_the_weights(workers: int) -
     assert l1_norm(module) < 0.5 < l1_norm(plain)
 
 
-def test_loss_that_captures_the_module_is_rejected_with_two_workers() -> None:
+def test_loss_that_captures_the_module_trains_like_one_that_is_bound_to_it() -> None:
     module = nn.Linear(6, 2)
-    options: dict[str, Any] = {"loss": lambda output, y: l1_penalized_loss(module, output, y), "learning_rate": 0.01}
-    anabranch.fit(module, examples(), **options, **OPTIONS)
+    bound = copy.deepcopy(module)
+    options: dict[str, Any] = {"workers": 2, "learning_rate": 0.01, **OPTIONS}
+    anabranch.fit(module, examples(), loss=lambda output, y: l1_penalized_loss(module, output, y), **options)
+    anabranch.fit(bound, examples(), loss=partial(l1_penalized_loss, bound), **options)
     assert l1_norm(module) < 0.5
+    assert torch.equal(module.weight, bound.weight)
+
+
+def test_loss_that_reaches_the_module_through_another_object_is_rejected_with_two_workers() -> None:
+    holder = SimpleNamespace(module=nn.Linear(6, 2))
+    options: dict[str, Any] = {"loss": lambda output, y: l1_penalized_loss(holder.module, output, y), **OPTIONS}
     with pytest.raises(
         UsageError, match=r"refers to Linear directly.* Pass the loss as functools\.partial\(loss, module\)"
     ):
-        anabranch.fit(module, examples(), workers=2, **options, **OPTIONS)
+        anabranch.fit(holder.module, examples(), workers=2, **options)
 
 
 def test_loss_function_can_call_the_module_to_compute_a_gradient_penalty() -> None:

@@ -9,12 +9,16 @@ from collections import UserDict, namedtuple
 
 import pytest
 import torch
+from sklearn.metrics import f1_score
 from torch import nn
 from torch.nn import functional as F
 from torch.utils.data import DataLoader, default_collate
 
 import anabranch
 from anabranch.errors import DataError, Interrupted, UsageError
+from anabranch.objectives.evaluation import measures
+from anabranch.objectives.model_loss import ModelLoss
+from anabranch.objectives.outputs import LOSSES
 from anabranch.utils.notices import Notice
 
 OPTIONS = {"epochs": 2, "batch_size": 4, "learning_rate": 0.1, "progress": False}
@@ -144,7 +148,8 @@ class CountTokens:
         return self.count
 
 
-def test_evaluation_holds_the_logits_of_one_batch_at_a_time():
+def test_evaluation_holds_large_logits_one_batch_at_a_time_and_says_so(monkeypatch):
+    monkeypatch.setattr(measures, "MAX_OUTPUT_BYTES", 1000)
     model, alive, peaks = LanguageModel(), weakref.WeakSet(), []
 
     def track(module, _, logits):
@@ -156,7 +161,8 @@ def test_evaluation_holds_the_logits_of_one_batch_at_a_time():
         return (out["logits"][:, :-1].argmax(2) == y[:, 1:])[y[:, 1:] >= 0].double().mean()
 
     model.head.register_forward_hook(track)
-    result = train(model, TEXTS, test=TEXTS * 4, metrics={"accuracy": accuracy, "tokens": CountTokens()})
+    with pytest.warns(Notice, match="metric accuracy is computed per batch and averaged over tokens"):
+        result = train(model, TEXTS, test=TEXTS * 4, metrics={"accuracy": accuracy, "tokens": CountTokens()})
     batch_bytes = 4 * 6 * 20 * 4
     assert batch_bytes <= max(peaks) < 2 * batch_bytes
     assert result.metrics["accuracy"] == pytest.approx(accuracy(model(IDS), TOKEN_LABELS).item())
@@ -310,3 +316,131 @@ def test_pretrained_model_trains_in_training_mode_or_with_a_warning():
     with pytest.warns(Notice, match="GPT2LMHeadModel is trained in evaluation mode"):
         train(adapted, items)
     assert train(adapted.train(), items).test_perplexity is not None
+
+
+FEATURES = torch.randn(48, 4, generator=torch.Generator().manual_seed(0))
+RARE = (FEATURES[:, 0] > 0.8).long().index_fill(0, torch.arange(2), 0)  # Class weights cancel in the first two.
+FULL_BATCH = {"test": (FEATURES, RARE), "epochs": 5, "momentum": 0.0, "batch_size": 48, "learning_rate": 0.5}
+
+
+def weighted(_, logits, labels):
+    return F.cross_entropy(logits, labels, torch.tensor([1.0, 10.0]))
+
+
+def penalized(module, logits, labels):
+    return F.cross_entropy(logits, labels) + module.bias.square().sum()  # The penalty starts at 0.
+
+
+class LossOrLogits(nn.Linear):
+    def __init__(self, compute):
+        torch.manual_seed(0)
+        super().__init__(4, 2)
+        nn.init.zeros_(self.bias)
+        self.compute = compute
+
+    def forward(self, x, labels=None):
+        logits = super().forward(x)
+        return logits if labels is None else self.compute(self, logits, labels)
+
+
+def train_plainly(compute):
+    model = LossOrLogits(compute)
+    optimizer = torch.optim.SGD(model.parameters(), 0.5)
+    for _ in range(5):
+        optimizer.zero_grad()
+        model(FEATURES, RARE).backward()
+        optimizer.step()
+    return model
+
+
+@pytest.mark.parametrize(
+    ("compute", "pack"),
+    [
+        (weighted, lambda loss, _: loss),
+        (weighted, lambda loss, logits: (loss, logits)),
+        (penalized, lambda loss, _: {"loss": loss}),
+        (lambda m, logits, y: F.cross_entropy(logits, y, label_smoothing=0.3 * m.training), lambda loss, _: loss),
+    ],
+)
+def test_own_loss_that_looks_like_cross_entropy_is_trained_on_and_the_module_still_classifies(compute, pack):
+    plain, model = train_plainly(compute).eval(), LossOrLogits(lambda m, z, y: pack(compute(m, z, y), z)).eval()
+    metrics = {"error": lambda logits, y: (logits.argmax(1) != y).double().mean()}
+    result = train(model, (FEATURES, RARE), metrics=metrics, **FULL_BATCH)
+    torch.testing.assert_close(model.weight, plain.weight)
+    predicted = plain(FEATURES).argmax(1)
+    assert result.test_error == result.metrics["error"] == (predicted != RARE).double().mean()
+    assert result.test_loss == pytest.approx(plain(FEATURES, RARE).item(), rel=1e-5)
+    assert result.predict(FEATURES).tolist() == predicted.tolist()
+
+
+def test_loss_that_exists_only_in_training_mode_is_trained_on():
+    model = LossOrLogits(lambda m, logits, y: weighted(m, logits, y) if m.training else logits).eval()
+    with pytest.warns(Notice, match="only in training mode"):
+        result = train(model, (FEATURES, RARE), **FULL_BATCH)
+    torch.testing.assert_close(model.weight, train_plainly(weighted).weight)
+    assert result.test_loss == pytest.approx(F.cross_entropy(model(FEATURES), RARE).item(), rel=1e-5)
+    assert result.test_error == (model(FEATURES).argmax(1) != RARE).double().mean()
+
+
+def test_class_weights_replace_the_own_loss_with_a_notice():
+    options = {"class_weight": "balanced", **FULL_BATCH}
+    with pytest.warns(Notice, match="not on its own loss"):
+        result = train(LossOrLogits(penalized), (FEATURES, RARE), **options)
+    assert_same_weights(result, train(LossOrLogits(lambda _, logits, __: logits), (FEATURES, RARE), **options))
+
+
+def test_regression_is_trained_on_the_own_loss():
+    data, options = (FEATURES, FEATURES[:, :2] * 3), {"problem": "regression"}
+    own = train(LossOrLogits(lambda _, output, y: 2 * LOSSES["linear"](output, y)), data, learning_rate=0.05, **options)
+    passed = train(LossOrLogits(lambda _, output, __: output), data, learning_rate=0.1, **options)
+    assert_same_weights(own, passed)
+    assert own.predict(FEATURES).tolist() == passed.predict(FEATURES).tolist()
+
+
+@pytest.mark.parametrize(
+    ("build", "expected"),
+    [
+        (lambda: LossOrLogits(lambda _, z, y: F.cross_entropy(z, y, reduction="none")), "returns no scalar loss"),
+        (lambda: LossOrLogits(lambda _, z, y: F.cross_entropy(z, y, torch.ones(3))), "fails when it is called with"),
+        (lambda: nn.Sequential(nn.Linear(4, 2), WithPenalty()), "returns a scalar beside its logits"),
+    ],
+)
+def test_possible_loss_that_is_not_trained_on_gets_a_notice(build, expected):
+    with pytest.warns(Notice, match=expected):
+        train(build(), (FEATURES, RARE))
+
+
+class WithPenalty(nn.Module):
+    def forward(self, logits):
+        return logits, logits.square().mean()
+
+
+class Tagger(Classifier):
+    def forward(self, input_ids, labels=None):
+        logits = self.head(self.words(input_ids))
+        return {"logits": logits, "loss": None if labels is None else F.cross_entropy(logits.mT, labels)}
+
+
+def macro_f1(output, labels):
+    known = labels != -100
+    return f1_score(labels[known], output["logits"].argmax(-1)[known], average="macro")
+
+
+@pytest.mark.parametrize("batch_size", [2, 7])
+@pytest.mark.parametrize("tags", [5, 20])  # With 20, the tagger looks like a language model.
+def test_metrics_of_a_tagger_cover_the_whole_test_set(batch_size, tags):
+    labels = (IDS % tags).where(TOKEN_LABELS >= 0, -100)
+    items = [{"input_ids": x, "labels": y} for x, y in zip(IDS, labels, strict=True)]
+    metrics = {"f1": macro_f1, "loss": lambda output, _: output["loss"]}
+    result = train(Tagger(outputs=tags), items, test=items, batch_size=batch_size, metrics=metrics)
+    output = result.model(IDS, labels)
+    assert result.metrics == pytest.approx({"f1": macro_f1(output, labels), "loss": output["loss"].item()}, rel=1e-5)
+
+
+def test_batches_of_different_lengths_are_padded_for_a_metric():
+    model, remarks = Tagger(outputs=5), []
+    batches = [anabranch.Batch(x, x % 5) for x in (IDS[:9, :3], IDS[9:])]
+    tokens = torch.cat([batch.x.flatten() for batch in batches])
+    value = measures.compute_metric(model, macro_f1, batches, ModelLoss(), remarks.append)
+    assert value == pytest.approx(macro_f1(model(tokens[None]), tokens[None] % 5))
+    assert "must skip the label -100" in remarks[0]

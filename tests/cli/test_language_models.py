@@ -93,7 +93,7 @@ def test_splits_are_consecutive_parts_of_the_text(book, options):
     [
         (b"", "a.txt", [], "a.txt is empty"),
         (b"x" * 21, "a.txt", [], "has 21 bytes, too few for 2 windows"),
-        (b"x" * 99, "a.txt.gz", [], "Decompress it"),
+        (b"x" * 99, "a.jsonl.zst", [], "Decompress it"),
         (None, "a.txt", [], "is not an existing file"),
         (b"x" * 99, "a.txt", ["--scale", "standard"], "--scale cannot be used"),
         (b"x" * 99, "a.txt", ["--test-fraction", "1"], "--test-fraction must be above 0"),

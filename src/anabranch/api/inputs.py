@@ -109,6 +109,7 @@ class FitInputs:
         collate_fn: Function that merges a list of items into a batch.
         optimizer: Function that creates the optimizers of a module, or None if the optimizer was passed by name.
         scheduler: Function that creates the learning rate scheduler of an optimizer.
+        original: The user's module, if `model` is a copy of it.
     """
 
     model: nn.Module | str
@@ -127,6 +128,7 @@ class FitInputs:
     collate_fn: Callable[[list[Any]], Any] | None = None
     optimizer: OptimizerFactory | None = None
     scheduler: SchedulerFactory | None = None
+    original: nn.Module | None = None
 
     def __post_init__(self) -> None:
         if self.loss is not None and isinstance(self.model, str | DBN):
@@ -182,7 +184,8 @@ class FitInputs:
                 "sample_weight": self.weights,
             }
             check_text_inputs(self.data, self.test, partitioned=self.partitioned, others=others)
-            return load_text_data(config, self.data, self.test), UserObjects(loss=ModelLoss(), classifies=False)
+            dataset = load_text_data(config, self.data, self.test, self.data_note)
+            return dataset, UserObjects(loss=ModelLoss(), classifies=False)
         if isinstance(self.model, str | DBN):
             dataset, model = self._load_dataset(config, comm, None)[0], self.model
             return dataset, UserObjects() if isinstance(model, str) else UserObjects(lambda *_: model)
@@ -195,7 +198,8 @@ class FitInputs:
             dataset = (
                 reshape_for_module(trial_module, dataset, numerics) if shape is None else dataset.with_shape(shape)
             )
-            loss = choose_loss(trial_module, user_loss, dataset, numerics, columns)
+            weighted = (self.class_weight or config.data.class_weight) is not None or dataset.train.weights is not None
+            loss = choose_loss(trial_module, user_loss, dataset, numerics, columns, weighted=weighted)
             # If the module has no loss of its own after all, the targets are read again, as class labels.
             if not (any_targets and loss is None and dataset.train.has_targets and not dataset.targets):
                 break
@@ -206,12 +210,13 @@ class FitInputs:
             else:
                 dataset = aligned_dataset
         sharing = None if config.layout.span == 1 else "split" if config.layout.parts is None else "parts"
-        classifies = check_user_module(
-            name, trial_module, dataset, numerics, loss, module if has_copies else None, sharing
-        )
+        originals = [each for each in (self.original, module if has_copies else None) if each is not None]
+        original = None if not originals else originals[0] if len(originals) == 1 else nn.ModuleList(originals)
+        classifies = check_user_module(name, trial_module, dataset, numerics, loss, original, sharing)
         warn_if_partly_evaluating(module)
         # `user_loss` may be a copy that belongs to the trial module.
-        loss = ModelLoss(self.loss) if isinstance(loss, ModelLoss) else self.loss if loss is user_loss else loss
+        if self.loss is not None:
+            loss = dataclasses.replace(loss, function=self.loss) if isinstance(loss, ModelLoss) else self.loss
         return dataset, UserObjects(lambda *_: module, loss, classifies)
 
     def _load_dataset(

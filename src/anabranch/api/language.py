@@ -13,6 +13,8 @@ from torch import Tensor, nn
 from anabranch.api.loading import TrainedRun
 from anabranch.api.selection import SplitName
 from anabranch.data import Examples
+from anabranch.data.formats.catalogue import format_suffix
+from anabranch.data.formats.json_text import JSON_SUFFIXES
 from anabranch.errors import UsageError, flag
 from anabranch.models.pretrained import PretrainedTokenizer, save_pretrained
 from anabranch.objectives.evaluation.losses import MeanLoss, measure_loss
@@ -20,10 +22,12 @@ from anabranch.objectives.evaluation.measures import evaluation_batches
 from anabranch.objectives.model_loss import ModelLoss
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
 from anabranch.training.data import check_data_unchanged
-from anabranch.training.language import get_context, load_text_data, load_tokenizer, read_windows
+from anabranch.training.language import get_context, get_text_reading, load_text_data, load_tokenizer, read_windows
 from anabranch.training.plans import evaluation_batch_size
 from anabranch.training.resume import check_data_exists
 from anabranch.utils.files import make_folder, storage_error
+from anabranch.utils.notices import notice
+from anabranch.utils.status import logger
 
 
 def generate_texts(
@@ -36,15 +40,19 @@ def generate_texts(
     assert trained.network is not None
     model = trained.config.model.description
     tokenizer, context = load_tokenizer(model), get_context(model)
-    start = tokenizer.encode(os.fsencode(prompt), "The prompt")
-    if not len(start):
+    start = torch.tensor(get_text_reading(trained.folder.read_data_record(), tokenizer).start_tokens, dtype=torch.int64)
+    given = tokenizer.encode(os.fsencode(prompt), "The prompt")
+    if torch.equal(given[: len(start)], start):  # The user has typed the start token.
+        given = given[len(start) :]
+    if not len(start) + len(given):
         raise UsageError(f"The prompt {prompt!r} has no tokens. Pass some text as --prompt.")
     texts = []
     for _ in range(count):
-        tokens = start
+        tokens = given
         for _ in range(length or context):
             # The last position of a window has no next token, so training never scores it.
-            tokens = torch.cat([tokens, _draw_next(trained.network, tokens[1 - context :], temperature, rng)])
+            window = torch.cat([start, tokens[max(0, len(tokens) + len(start) + 1 - context) :]])
+            tokens = torch.cat([tokens, _draw_next(trained.network, window, temperature, rng)])
         texts.append(tokenizer.decode(tokens.tolist()))
     return texts
 
@@ -63,20 +71,30 @@ def select_text(trained: TrainedRun, data: str | None, part: SplitName | None) -
     This is all of the file `data`, or else the split `part` of the run's own text. With both, `data` is the new path of
     the run's text. By default it is the split that the run reported its result on.
     """
-    config = trained.config
+    config, record = trained.config, trained.folder.read_data_record()
     if data is not None and part is None:
-        model = config.model.description
-        return data, read_windows(data, load_tokenizer(model), get_context(model))[0]
+        tokenizer, own = load_tokenizer(config.model.description), Path(config.data.data)
+        reading = get_text_reading(record, tokenizer)
+        if not reading.converted and format_suffix(own) in JSON_SUFFIXES:
+            notice(f"The run was trained on the braces and keys of {own.name}, so {data} is also read as it is.")
+        elif Path(data).absolute() != own.absolute():
+            reading = replace(reading, converted=True)
+        windows = read_windows(data, config, tokenizer, reading)
+        if windows.source:
+            logger.info(f"Reading {windows.name}.")
+        return data, windows.examples
     config = config if data is None else config.with_options(data=data)
     if config.data.data.startswith(PYTHON_OBJECT_PREFIX):
         raise UsageError(f"The run did not store the path of its text. Pass a text file as {flag('data')}.")
     check_data_exists(config)
-    dataset = load_text_data(config, config.data.data)
+    dataset = load_text_data(config, config.data.data, record=record)
     check_data_unchanged(dataset, trained.folder)
     part = part or config.evaluation_split
     splits = {"train": dataset.train, "validation": dataset.validation, config.evaluation_split: dataset.test}
     if part not in splits:  # A run that is measured on its validation set does not load its test set.
-        splits[part] = load_text_data(config.with_options(validation_fraction=0.0), config.data.data).test
+        splits[part] = load_text_data(
+            config.with_options(validation_fraction=0.0), config.data.data, record=record
+        ).test
     if (examples := splits[part]) is None:
         raise UsageError(f"The run in {trained.folder.path} has no validation set. Use --part train or --part test.")
     return f"{'training' if part == 'train' else part} set of {dataset.name}", examples

@@ -1,6 +1,5 @@
 """Handling of the user's module during `fit`: dtype and device conversion, copies for workers, and broadcasting."""
 
-import copy
 import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -18,13 +17,14 @@ from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import broadcast_text
 from anabranch.errors import DivergedError, UsageError
 from anabranch.models import DBN
+from anabranch.models.copying import copy_module
 from anabranch.models.flat import find_aliases, restore_aliases
 from anabranch.models.frozen import copy_values
 from anabranch.models.state import StructureSnapshot, is_dense
 from anabranch.objectives import Loss
 from anabranch.objectives.numerics import Numerics
 from anabranch.objectives.sharing import share_module_tensors
-from anabranch.utils.copy_on_write import can_share, is_identical, lazy_clone
+from anabranch.utils.copy_on_write import can_share, get_address, is_copy_on_write, is_identical, lazy_clone
 
 _HALF = {torch.float16, torch.bfloat16}
 
@@ -272,16 +272,25 @@ def make_replicas(module: nn.Module, loss: Loss | None, count: int) -> list[tupl
     workers, aliases = [(module, loss)], find_aliases(list(module.parameters()))
     for _ in range(count - 1):
         copied, copied_loss = _copy_with_loss(module, loss)
+        _separate_values(module, copied)
         restore_aliases(list(copied.parameters()), aliases)
-        for parameter, parameter_copy in zip(module.parameters(), copied.parameters(), strict=True):
-            if not parameter_copy.is_leaf:  # TorchScript copies parameters with a graph
-                parameter_copy.detach_().requires_grad_(parameter.requires_grad)
-            for hook in (parameter._backward_hooks or {}).values():  # deepcopy does not copy tensor hooks
-                parameter_copy.register_hook(hook)  # type: ignore[no-untyped-call]
-            for hook in (getattr(parameter, "_post_accumulate_grad_hooks", None) or {}).values():
-                parameter_copy.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
         workers.append((copied, copied_loss))
     return workers
+
+
+def _separate_values(module: nn.Module, copied: nn.Module) -> None:
+    """Give `copied` the values of `module` in memory of its own, which a custom `__deepcopy__` may not have done."""
+    for old, new in zip(*((*each.parameters(), *each.buffers()) for each in (module, copied)), strict=True):
+        if (
+            old is new
+            or type(old) not in (Tensor, nn.Parameter)
+            or old.is_meta
+            or old.is_quantized
+            or not is_dense(old)
+        ):
+            continue
+        if (get_address(old) == get_address(new) and not is_copy_on_write(new)) or not is_identical(old, new):
+            new.data = copy_values(old)
 
 
 def _copy_with_loss(module: nn.Module, loss: Loss | None) -> tuple[nn.Module, Loss | None]:
@@ -301,9 +310,9 @@ def _copy_with_loss(module: nn.Module, loss: Loss | None) -> tuple[nn.Module, Lo
     try:
         try:
             # Both are copied in one call, so that a loss that refers to the module then refers to the copy.
-            return copy.deepcopy((module, loss), memo())
+            return copy_module(module, loss, memo())
         except Exception:  # a loss that cannot be copied, such as one with an open file, is shared by all workers
-            return copy.deepcopy(module, memo()), loss
+            return copy_module(module, loss, memo() | {id(loss): loss})
     except Exception as error:  # a user's code may raise anything
         raise UsageError(
             f"Cannot copy {get_module_name(module)} for the other workers in this process ({error}). Make it support "

@@ -5,6 +5,7 @@ scaled and their labels numbered without the training data. Format 3 adds the en
 values, binarization and target scaling. A run that uses none of these writes format 2, which older releases can read.
 Format 4 adds the dtype and shape of ids, and only runs on ids write it. Format 5 adds the column types of
 a table, an encoding that includes the scaling, and the logarithm of targets. Only runs that use one of these write it.
+Format 6 adds how a language model's text was read. Only runs that convert their file or add start tokens write it.
 """
 
 import json
@@ -24,7 +25,20 @@ from anabranch.data.sketch import Fingerprint
 from anabranch.data.targets import LogScaling, read_target_scaling
 from anabranch.utils.formatting import format_amount
 
-FORMAT, _IDS_FORMAT, _ENCODED_FORMAT, _PLAIN_FORMAT = 5, 4, 3, 2
+FORMAT, _TYPED_FORMAT, _IDS_FORMAT, _ENCODED_FORMAT, _PLAIN_FORMAT = 6, 5, 4, 3, 2
+
+
+@dataclass(frozen=True)
+class TextReading:
+    """The way in which a language model's files become windows. The defaults are those of release 0.2.
+
+    Attributes:
+        converted: Whether JSON and UTF-16 files are converted to their text, instead of being taken as they are.
+        start_tokens: Tokens at the start of each window.
+    """
+
+    converted: bool = False
+    start_tokens: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, eq=False)
@@ -44,6 +58,7 @@ class Preparation:
         targets: Scaling of the regression targets.
         shape: Shape of one example of ids, if it is not a flat row. See `Dataset.shape`.
         table: Types and writing conventions of the columns, if the data are a table with column types.
+        text: Reading of a language model's text. None for other data, and for a file that is used as it is.
     """
 
     scaling: Scaling
@@ -57,6 +72,7 @@ class Preparation:
     targets: Scaling | None = None
     shape: tuple[int, ...] | None = None
     table: TableSchema | None = None
+    text: TextReading | None = None
 
     @property
     def description(self) -> str:
@@ -87,6 +103,7 @@ class Preparation:
         optional |= {"targets": self.targets.as_json()} if self.targets else {}
         optional |= {"shape": list(self.shape)} if self.shape else {}
         optional |= {"table": self.table.as_json()} if self.table else {}
+        optional |= {"text": asdict(self.text)} if self.text else {}
         return {
             "says": self.says,
             "notes": list(self.notes),
@@ -110,7 +127,9 @@ class Preparation:
         metadata = content["says"], tuple(content["notes"]), tuple(content["columns"]), content["kind"]
         scaling, shape = Scaling.from_json(content["scaling"]), tuple(content.get("shape", ())) or None
         table = TableSchema.from_json(content["table"]) if "table" in content else None
-        return cls(scaling, names, *metadata, content.get("label_column"), encoding, targets, shape, table)
+        stored = content.get("text")
+        text = TextReading(stored["converted"], tuple(map(int, stored["start_tokens"]))) if stored else None
+        return cls(scaling, names, *metadata, content.get("label_column"), encoding, targets, shape, table, text)
 
 
 def _format_cell(inputs: Tensor, column: Column) -> str:
@@ -158,8 +177,10 @@ class DataRecord:
         """The oldest `data.json` format version that can represent this dataset's preprocessing."""
         if (preparation := self.preparation) is None:
             return _PLAIN_FORMAT
-        if preparation.table or isinstance(preparation.targets, LogScaling):
+        if preparation.text:
             return FORMAT
+        if preparation.table or isinstance(preparation.targets, LogScaling):
+            return _TYPED_FORMAT
         if preparation.scaling.ids:
             return _IDS_FORMAT
         return (
@@ -178,7 +199,7 @@ class DataRecord:
         content = json.loads(text)
         if not isinstance(content, dict) or "format" not in content:
             return cls(Fingerprint.from_json(text))
-        if content["format"] not in (_PLAIN_FORMAT, _ENCODED_FORMAT, _IDS_FORMAT, FORMAT):
+        if content["format"] not in (_PLAIN_FORMAT, _ENCODED_FORMAT, _IDS_FORMAT, _TYPED_FORMAT, FORMAT):
             raise ValueError(f"The run's data.json has format {content['format']}, which requires a newer release")
         try:
             sketch = Fingerprint.from_json(json.dumps(content["sketch"]))

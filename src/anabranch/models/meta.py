@@ -1,6 +1,5 @@
 """Running a user's module on the meta device, where tensors have shapes but no values and take no memory."""
 
-import copy
 from typing import Any, TypeVar
 
 import torch
@@ -8,6 +7,7 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from anabranch.models.copying import copy_module
 from anabranch.types import Batch
 
 T = TypeVar("T")
@@ -52,7 +52,7 @@ def copy_to_meta(module: nn.Module, companion: T) -> tuple[nn.Module, T]:
         memo |= {id(x): _drop_floats(x) for x in vars(part).values() if isinstance(x, Tensor) and not x.is_leaf}
     for parameter in module.parameters():
         memo[id(parameter)] = nn.Parameter(torch.empty_like(parameter, device="meta"), parameter.requires_grad)
-    return copy.deepcopy((module, companion), memo)
+    return copy_module(module, companion, memo)
 
 
 def batch_for_meta(batch: Batch) -> Batch:

@@ -4,7 +4,7 @@ A model's files are treated as data: none of its code is run, and its weights ar
 """
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -12,13 +12,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from anabranch.data.formats.plain_text import iter_text_chunks
+from anabranch.data.formats.plain_text import DOCUMENT_SEPARATOR, iter_text_chunks
 from anabranch.errors import AnabranchError, UsageError, flag
 from anabranch.utils.formatting import format_name_list
 from anabranch.utils.notices import notice
 
 HF_INSTALL_COMMAND = "pip install 'anabranch[hf]'"
 _WEIGHTS, _INDEX = "model.safetensors", "model.safetensors.index.json"
+_BATCH_DOCUMENTS = 256
 _MAX_REASON = 300  # Some errors of transformers list every architecture.
 
 
@@ -41,12 +42,26 @@ class PretrainedTokenizer:
             raise UsageError(f"hf:{name} has no tokenizer. Add one with tokenizer.save_pretrained(folder).")
 
     def encode(self, content: bytes, name: str) -> Tensor:
-        chunks = [
-            torch.tensor(self.inner(chunk, add_special_tokens=False, verbose=False)["input_ids"], dtype=torch.int64)
-            for chunk in iter_text_chunks(content, name)
-        ]
+        return self._join([self._tokenize([chunk]) for chunk in iter_text_chunks(content, name)], name)
+
+    def encode_documents(self, documents: Sequence[str], name: str) -> Tensor:
+        end = [token for token in (self.inner.eos_token_id, *self.find_start_tokens()) if token is not None][:1]
+        texts = list(documents) if end else [document + DOCUMENT_SEPARATOR for document in documents]
+        starts = range(0, len(texts), _BATCH_DOCUMENTS)
+        return self._join([self._tokenize(texts[i : i + _BATCH_DOCUMENTS], end) for i in starts], name)
+
+    def find_start_tokens(self) -> tuple[int, ...]:
+        # `bos_token` does not tell: GPT-2 has one, but its tokenizer does not add it.
+        plain, full = (self.inner("a", add_special_tokens=special)["input_ids"] for special in (False, True))
+        return tuple(full[: next((i for i in range(len(full)) if full[i : i + len(plain)] == plain), 0)])
+
+    def _tokenize(self, texts: list[str], end: Sequence[int] = ()) -> Tensor:
+        rows = self.inner(texts, add_special_tokens=False, verbose=False)["input_ids"]
+        return torch.tensor([token for row in rows for token in (*row, *end)], dtype=torch.int64)
+
+    def _join(self, chunks: list[Tensor], name: str) -> Tensor:
         tokens = torch.cat([torch.empty(0, dtype=torch.int64), *chunks])
-        if len(tokens) and (largest := int(tokens.max())) >= self._vocabulary:
+        if len(tokens) and (largest := max([int(tokens.max()), *self.find_start_tokens()])) >= self._vocabulary:
             raise UsageError(
                 f"The tokenizer of hf:{self._name} produces the token {largest:,}, but the model has only "
                 f"{self._vocabulary:,} tokens. Save the model with its own tokenizer."

@@ -2,8 +2,10 @@
 
 import math
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -13,20 +15,22 @@ from anabranch.data import Examples
 from anabranch.data.tensors import batch_to_device
 from anabranch.errors import DivergedError
 from anabranch.models import DBN
+from anabranch.models.modes import evaluating
 from anabranch.models.state import ModuleState
 from anabranch.objectives import Loss
 from anabranch.objectives.evaluation.classification import ClassificationResult, evaluate_classifier
 from anabranch.objectives.evaluation.losses import measure_loss
 from anabranch.objectives.evaluation.measures import (
     EVAL_BATCH_SIZE,
+    Metric,
     compute_metric,
     evaluation_batches,
-    is_stateful_metric,
+    is_only_loss,
     mean_loss,
 )
 from anabranch.objectives.evaluation.partition import summarize_likelihood
 from anabranch.objectives.evaluation.regression import RegressionResult, evaluate_regressor
-from anabranch.objectives.model_loss import ModelLoss
+from anabranch.objectives.model_loss import ModelLoss, call_module
 from anabranch.objectives.outputs import LOSSES
 from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES
@@ -37,6 +41,7 @@ from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.summary import restore_finished, write_results
 from anabranch.types import Batch
+from anabranch.utils.notices import notice
 from anabranch.utils.status import logger
 
 
@@ -54,7 +59,7 @@ class Evaluator:
     def evaluate_classifier(self, network: nn.Module) -> ClassificationResult:
         """Evaluate the classifier `network` on the test set: its error, loss, per-class counts and worst mistakes."""
         return evaluate_classifier(
-            network, self._batches(network), self.run.config.model.outputs, self.run.user_objects.loss
+            network, self._batches(network), self.run.config.model.outputs, self._get_predicting_loss(network)
         )
 
     def evaluate_regression(self, network: nn.Module) -> RegressionResult | None:
@@ -100,16 +105,45 @@ class Evaluator:
         perplexity = {} if result.perplexity is None else {f"{split}_perplexity": result.perplexity}
         return {f"{split}_loss": result.value, **perplexity}
 
-    def compute_metrics(self, network: nn.Module) -> dict[str, float | None]:
-        """Return the user's metrics on the test set, by name. A metric that raises is logged and reported as None."""
+    def compute_metrics(self, network: nn.Module, *, final: bool = False) -> dict[str, float | None]:
+        """Return the user's metrics on the test set, by name. A metric that raises is logged and reported as None.
+
+        The `final` evaluation gives a notice for a metric that did not get the outputs as they are.
+        """
         values: dict[str, float | None] = {}
+        remarks: list[str] = []
+
+        def remark(name: str, text: str) -> None:
+            remarks.append(f"The metric {name} {text}")
+
         for name, metric in self.run.user_objects.metrics.items():
             try:
-                values[name] = compute_metric(network, metric, self._batches(network), self.run.user_objects.loss)
+                values[name] = self._compute_metric(network, metric, partial(remark, name))
             except Exception as error:  # User code may raise anything.
                 logger.info(f"Skipping the metric {name}: it raised {type(error).__name__} on the test set ({error}).")
                 values[name] = None
+        for text in remarks if final else ():
+            notice(text)
         return values
+
+    def _compute_metric(self, network: nn.Module, metric: Metric, report: Callable[[str], None]) -> float | None:
+        loss = self._get_predicting_loss(network)
+        try:
+            return compute_metric(network, metric, self._batches(network), loss, report)
+        except Exception:  # The metric may be written for the logits that the module returns without labels.
+            if isinstance(loss, ModelLoss) and self.classifies:
+                with suppress(Exception):
+                    return compute_metric(network, metric, self._batches(network), None, report)
+            raise
+
+    def _get_predicting_loss(self, network: nn.Module) -> Loss | None:
+        """Return the run's loss, or None if `network` returns its predictions only when it gets no labels."""
+        if isinstance(loss := self.run.user_objects.loss, ModelLoss):
+            with suppress(Exception), evaluating(network), torch.no_grad():  # The module may require its labels.
+                batch = next(self._batches(network))
+                if is_only_loss(call_module(network, batch, loss)) and not is_only_loss(batch.through(network)):
+                    return None
+        return loss
 
     def check_finite(self, network: nn.Module, loss: float | None) -> None:
         """Raise an error or log a hint if the test `loss` is NaN or infinite.
@@ -187,10 +221,8 @@ def conclude_run(
         test_loss |= evaluator.compute_loss(network, parts.loss, "validation")
     if regression and network is not None and not test_loss:
         test_loss = {"test_loss": evaluator.measure_error(network)[1]}
-    if isinstance(parts.loss, ModelLoss) and "test_perplexity" in test_loss:
-        for name in (name for name, metric in parts.metrics.items() if not is_stateful_metric(metric)):
-            logger.info(f"The metric {name} is computed per batch and averaged over tokens.")
-    metrics = None if network is None else evaluator.compute_metrics(network)  # Metrics run on the training device.
+    # Metrics run on the training device.
+    metrics = None if network is None else evaluator.compute_metrics(network, final=True)
     move_to_cpu(run, model, network)
     if folder:
         sampled = run.config.training.pretraining == "contrastive"

@@ -3,13 +3,14 @@
 import os
 from collections.abc import Mapping
 from contextlib import nullcontext
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import torch
 from torch import nn
 
-from anabranch.data import Dataset, Examples, Preparation
-from anabranch.data.formats.plain_text import ByteTokenizer, Tokenizer, make_windows, read_tokens
+from anabranch.data import DataRecord, Dataset, Examples, Preparation
+from anabranch.data.formats.plain_text import ByteTokenizer, Tokenizer, make_windows, read_text
+from anabranch.data.preparation import TextReading
 from anabranch.data.scaling import affine
 from anabranch.data.sources import report_out_of_memory
 from anabranch.errors import DataError, UsageError, flag
@@ -22,7 +23,7 @@ from anabranch.utils.formatting import format_count
 _CONTEXT = 128
 _GPT_SIZES = TransformerSizes(layers=4, width=128, heads=4, context=_CONTEXT)
 _TABLE_OPTIONS = (
-    *("labels", "target", "problem", "ignore", "class_weight", "sample_weight", "deal", "header", "scale"),
+    *("labels", "problem", "ignore", "class_weight", "sample_weight", "deal", "header", "scale"),
     *("binarise", "classes", "augment", "outputs", "categorical", "numeric", "log_target"),
 )
 
@@ -78,24 +79,35 @@ def check_text_inputs(data: object, test: object, *, partitioned: bool, others: 
         raise UsageError(f"{unused[0]} does not apply to a named language model, which reads one text file. Remove it.")
 
 
-def load_text_data(config: Config, data: object, test: object = None) -> Dataset:
+def get_text_reading(record: DataRecord | None, tokenizer: Tokenizer) -> TextReading:
+    """Return how the run whose data `record` describes reads its text, or how a new run does if `record` is None."""
+    if record is None:
+        return TextReading(converted=True, start_tokens=tokenizer.find_start_tokens())
+    return (record.preparation and record.preparation.text) or TextReading()
+
+
+def load_text_data(config: Config, data: object, test: object = None, record: DataRecord | None = None) -> Dataset:
     """Read the text file at the path `data` for the language model of `config`, and split it.
 
     The file is cut into windows that share no token. The last ones are the test set, unless `test` is the path of
-    another file, and those before them are the validation set.
+    another file, and those before them are the validation set. A stored run passes the `record` of its data.
     """
     _check_options(config)
     test = config.data.test_data if test is None else test
     model, options, name = config.model.description, config.data, str(data)
     tokenizer, context = load_tokenizer(model), get_context(model)
+    reading = get_text_reading(record, tokenizer)
     validation_fraction = config.monitored_fraction or options.validation_fraction
     parts = 1 + (test is None) + bool(validation_fraction)
-    train, left_out = read_windows(name, tokenizer, context, parts)
+    files = [read_windows(name, config, tokenizer, reading, parts)]
+    train = files[0].examples
+    if options.target and "JSON" not in files[0].source:
+        raise UsageError(f"{flag('target')} names the text field of a JSON file, but {name} is plain text. Remove it.")
     if test is None:
         train, held_out = _split_off_end(train, options.test_fraction, "test_fraction", parts - 1)
     else:
-        held_out, remainder = read_windows(str(test), tokenizer, context)
-        left_out += remainder
+        files.append(read_windows(str(test), config, tokenizer, reading))
+        held_out = files[1].examples
     validation = None
     if validation_fraction:
         train, validation = _split_off_end(train, validation_fraction, "validation_fraction", 1)
@@ -105,27 +117,57 @@ def load_text_data(config: Config, data: object, test: object = None) -> Dataset
     if validation is not None and not config.monitored_fraction:  # The run is tuned, and must not see the test set.
         held_out, validation = validation, None
     counts = f"{len(train):,} training{f', {len(validation):,} validation' if validation else ''}"
+    left_out, start = sum(file.left_out for file in files), reading.start_tokens
     says = (
-        f"{name}: {counts} and {len(held_out):,} {config.evaluation_split} windows of {context:,} {tokenizer.unit}s"
+        f"{files[0].name}: {counts} and {len(held_out):,} {config.evaluation_split} windows of {context:,} "
+        f"{tokenizer.unit}s"
+        + (f" that start with {tokenizer.decode(list(start))}" if start else "")
+        + "".join(f"; test text from {file.name}" for file in files[1:] if file.source)
         + (f"; the last {format_count(left_out, tokenizer.unit)} left out" if left_out else "")
     )
     scaling = replace(affine(1.0), says=f"{tokenizer.unit}s, not scaled", ids="int64")
-    return Dataset(name, train, held_out, preparation=Preparation(scaling, says=says), validation=validation)
+    text = reading if start or any(file.source for file in files) else None
+    return Dataset(name, train, held_out, preparation=Preparation(scaling, says=says, text=text), validation=validation)
 
 
-def read_windows(name: str, tokenizer: Tokenizer, context: int, least: int = 1) -> tuple[Examples, int]:
-    """Return the text file `name` as at `least` that many windows of tokens, and the number of tokens left over."""
+@dataclass(frozen=True)
+class Windows:
+    """The windows of tokens from one file.
+
+    Attributes:
+        examples: The windows.
+        left_out: Number of tokens at the end of the text that fill no window.
+        path: Path of the file.
+        source: How the text was obtained from the file. Empty if it is the file's bytes.
+    """
+
+    examples: Examples
+    left_out: int
+    path: str
+    source: str
+
+    @property
+    def name(self) -> str:
+        """The path and the source, for messages."""
+        return f"{self.path} ({self.source})" if self.source else self.path
+
+
+def read_windows(name: str, config: Config, tokenizer: Tokenizer, reading: TextReading, least: int = 1) -> Windows:
+    """Read the text file `name` as `least` or more windows for the language model of `config`."""
+    context, start = get_context(config.model.description), reading.start_tokens
+    if (length := context - len(start)) < 1:
+        raise UsageError(f"The tokenizer's {len(start)} start tokens fill the context of {context}. Use a longer one.")
     with report_out_of_memory(name):
-        tokens = read_tokens(name, tokenizer)
-    if len(tokens) < least * context:
-        shorter = len(tokens) // least
-        alternative = f", or a model with context={shorter} or less" if shorter > 1 and least > 1 else ""
+        text = read_text(name, tokenizer, config.data.target, raw=not reading.converted)
+    if (count := len(text.tokens)) < least * length:
+        shorter = count // least + len(start)
+        alternative = f", or a model with context={shorter} or less" if shorter > 1 and count >= least > 1 else ""
         purpose = "one window" if least == 1 else f"{least} windows (for training and held-out text)"
         raise DataError(
-            f"{name} has {format_count(len(tokens), tokenizer.unit)}, too few for {purpose} of {context:,}. Use a "
+            f"{name} has {format_count(count, tokenizer.unit)}, too few for {purpose} of {context:,}. Use a "
             f"longer text{alternative}."
         )
-    return make_windows(tokens, context), len(tokens) % context
+    return Windows(make_windows(text.tokens, context, start), count % length, name, text.source)
 
 
 def _split_off_end(windows: Examples, fraction: float, option: str, keep: int) -> tuple[Examples, Examples]:

@@ -1,6 +1,7 @@
 """Checks that a user-defined module can be trained on a dataset, using trial passes that leave the module unchanged."""
 
-from collections.abc import Callable, Iterator
+import sys
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
@@ -10,7 +11,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.nn.parameter import is_lazy
-from torch.utils._pytree import tree_map, tree_map_only
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from anabranch.data import Dataset, Examples
 from anabranch.data.tensors import batch_to_device
@@ -18,11 +20,13 @@ from anabranch.errors import UsageError, flag
 from anabranch.models.flat import flat_parameters
 from anabranch.models.meta import MetaWeights, batch_for_meta
 from anabranch.models.modes import fixed_noise
-from anabranch.models.state import preserving, state_tensors
+from anabranch.models.state import is_dense, preserving, state_tensors
 from anabranch.objectives import Loss
+from anabranch.objectives.evaluation.measures import is_only_loss
 from anabranch.objectives.model_loss import ModelLoss, call_module, logits_cross_entropy, logits_of
 from anabranch.objectives.numerics import Numerics
 from anabranch.types import Batch
+from anabranch.utils.copy_on_write import is_identical, lazy_clone
 from anabranch.utils.imports import wrap_user_exception
 from anabranch.utils.notices import notice
 
@@ -66,12 +70,17 @@ def check_user_module(
         raise UsageError(f"{name} needs labels, but {dataset.name} has none. {remedy}")
     rows = trial_rows(dataset.train) if labels is None else _pick_trial_indices(labels)
     batch = _place_batch(dataset.train.take(rows, numerics.weight_dtype), numerics.device)
+    if original is not None:
+        _check_independent(name, module, original, batch, dataset.train.max_batch, loss)
     try:
         output = run_trial_forward(module, batch, dataset.train.max_batch, partial(call_module, module, loss=loss))
     except Exception as error:  # User code may raise anything.
         raise wrap_user_exception(f"{name}, called on {batch} from {dataset.name},", error) from error
     shape = list(output.shape) if isinstance(output, Tensor) else type(output).__name__
     logits = output if loss is None else logits_of(output)
+    if isinstance(loss, ModelLoss) and batch.y is not None and is_only_loss(output):
+        with suppress(Exception):  # The module may require its labels.
+            logits = logits_of(run_trial_forward(module, batch, dataset.train.max_batch))
     outputs = logits.shape[1] if isinstance(logits, Tensor) and logits.ndim == 2 else 0
     has_extra_logits = outputs > dataset.classes and (loss is None or _is_classification_loss(loss))
     classifies = dataset.classes > 0 and (outputs == dataset.classes or has_extra_logits)
@@ -193,6 +202,56 @@ def preserving_module_and_rng(module: nn.Module) -> Iterator[None]:
     """Restore the tensors and train/eval modes of `module`, and the RNG state, when the block exits."""
     with preserving(module), fixed_noise(module):
         yield
+
+
+class _TensorWatch(TorchDispatchMode):  # type: ignore[no-untyped-call]
+    """A mode that records which of the named `tensors` take part in a computation."""
+
+    supports_higher_order_operators = True
+
+    def __init__(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._names = {id(tensor): name for name, tensor in tensors}
+        self.used: list[str] = []
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # Otherwise torch imports its compiler, which takes seconds.
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if not func.__name__.startswith("new_") and "_like" not in func.__name__:  # These read no values.
+            self.used += [self._names[id(x)] for x in tree_leaves((args, kwargs)) if id(x) in self._names]
+        return func(*args, **kwargs or {})
+
+
+def _check_independent(
+    name: str, module: nn.Module, original: nn.Module, batch: Batch, max_batch: int | None, loss: Loss | None
+) -> None:
+    """Raise if the copy `module` computes with a trained parameter of `original`, or writes to one of its buffers."""
+    watch = _TensorWatch((key, p) for key, p in original.named_parameters() if p.requires_grad)
+    buffers = {key: lazy_clone(x) for key, x in original.named_buffers() if is_dense(x)}
+
+    def forward(part: Batch) -> None:
+        with watch:
+            call_module(module, part, loss)
+        # The trial pass restores a buffer that the two modules share.
+        watch.used += [
+            key for key, x in original.named_buffers() if key in buffers and not is_identical(buffers[key], x)
+        ]
+
+    eager = torch.compiler.set_stance("force_eager") if "torch._dynamo" in sys.modules else nullcontext()
+    with eager, preserving(original):
+        for training in (True, False):
+            with suppress(Exception), preserving_module_and_rng(module):  # The caller reports errors.
+                run_trial_forward(
+                    module if module.training == training else module.train(training), batch, max_batch, forward
+                )
+    if watch.used:
+        raise UsageError(
+            f"Cannot copy {name} for another worker or run in this process: the copy still uses {watch.used[0]} of the "
+            "original. Let forward and the hooks reach the module only through self or their arguments, or train "
+            "with one process per worker."
+        )
 
 
 def _check_state(name: str, module: nn.Module) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
 
 from anabranch.data import Dataset
 from anabranch.data.lazy.columns import Columns
@@ -14,6 +15,7 @@ from anabranch.data.tensors import batch_to_device
 from anabranch.objectives import Loss
 from anabranch.objectives.model_loss import ModelLoss, call_module, logits_cross_entropy, logits_of, loss_of
 from anabranch.objectives.numerics import Numerics
+from anabranch.objectives.outputs import LOSSES
 from anabranch.training.model_checks import preserving_module_and_rng, run_trial_forward, trial_rows
 from anabranch.utils.notices import notice
 
@@ -36,21 +38,30 @@ def find_columns(module: nn.Module) -> Columns:
 
 
 def choose_loss(
-    module: nn.Module, loss: Loss | None, dataset: Dataset, numerics: Numerics, columns: Columns
+    module: nn.Module,
+    loss: Loss | None,
+    dataset: Dataset,
+    numerics: Numerics,
+    columns: Columns,
+    *,
+    weighted: bool = False,
 ) -> Loss | None:
     """Return the loss with which to train `module`: a `ModelLoss` if it needs the labels, or None for the built-in one.
 
-    The labels are withheld if the user's `loss` works without them, and if the module's own loss is the built-in one.
+    A module that computes a loss is trained on it, unless the user asks for another: by passing a `loss` that works
+    without the labels, or class or sample weights (`weighted`), which belong to the built-in loss.
     """
-    train = dataset.train
-    if dataset.targets:
+    train, name = dataset.train, type(module).__name__
+    if dataset.targets and (loss is not None or not columns.takes_labels):
         return loss
     batch = batch_to_device(train.take(trial_rows(train), numerics.weight_dtype), numerics.device)
     if loss is not None and batch.y is not None and not columns.takes_labels:
         return loss
 
-    def try_forward(candidate: ModelLoss | None) -> Any:
+    def try_forward(candidate: ModelLoss | None, *, training: bool = True) -> Any:
         with suppress(Exception), preserving_module_and_rng(module):  # `check_user_module` reports errors.
+            if module.training != training:
+                module.train(training)
             return run_trial_forward(module, batch, train.max_batch, partial(call_module, module, loss=candidate))
         return _FAILED
 
@@ -65,12 +76,44 @@ def choose_loss(
     if loss is not None and plain is not _FAILED and try_loss(loss, plain) is not None:
         return loss
     labeled = try_forward(ModelLoss()) if columns.takes_labels else _FAILED
-    if (own_loss := loss_of(labeled)) is not None:
-        built_in = try_loss(logits_cross_entropy, plain) if loss is None and isinstance(plain, Tensor) else None
-        return None if built_in is not None and torch.allclose(own_loss.to(built_in), built_in) else ModelLoss(loss)
+    if loss_of(labeled) is not None:
+        if loss is None and weighted and isinstance(plain, Tensor):
+            notice(f"{name} is trained on the built-in loss with your class or sample weights, not on its own loss.")
+            return None
+        evaluated = try_forward(ModelLoss(), training=False) if loss is None else labeled
+        built_in = LOSSES["linear"] if dataset.targets else logits_cross_entropy
+        if loss_of(evaluated) is None and try_loss(built_in, evaluated) is not None:
+            kind = "squared error" if dataset.targets else "cross-entropy"
+            notice(f"{name} computes its loss only in training mode. The test and validation loss are the {kind}.")
+            return ModelLoss(partial(_own_loss_or, built_in))
+        return ModelLoss(loss)
     if "labels" in columns.names and not isinstance(plain, Tensor) and (labeled is _FAILED or plain is _FAILED):
         return ModelLoss(loss)  # The checks then report what is wrong with the call that includes the labels.
-    return logits_cross_entropy if loss is None and logits_of(plain) is not plain else loss
+    if loss is None and plain is not _FAILED and (dataset.targets or not train.has_targets):
+        _warn_of_unused_loss(name, plain, labeled if "labels" in columns.names else plain)
+    return logits_cross_entropy if loss is None and not dataset.targets and logits_of(plain) is not plain else loss
+
+
+def _own_loss_or(fallback: Loss, output: Any, targets: Tensor) -> Tensor:
+    own_loss = loss_of(output)
+    return fallback(output, targets) if own_loss is None else own_loss
+
+
+def _warn_of_unused_loss(name: str, plain: Any, labeled: Any) -> None:
+    """Warn if the outputs without and with labels suggest a loss, although the built-in one will be used."""
+    if loss_of(plain) is not None and logits_of(plain) is not plain:
+        problem, remedy = "returns a scalar beside its logits", "If that is an auxiliary loss, pass a loss that adds it"
+    elif labeled is _FAILED:
+        problem, remedy = "fails when it is called with labels", "To train on its own loss, fix that call"
+    elif _get_shapes(labeled) != _get_shapes(plain):
+        problem, remedy = "returns no scalar loss when it gets labels", "To train on its own loss, return the mean"
+    else:
+        return
+    notice(f"{name} {problem}, and is trained on the built-in loss alone. {remedy}.")
+
+
+def _get_shapes(output: Any) -> list[torch.Size]:
+    return [x.shape for x in tree_leaves(output) if isinstance(x, Tensor)]
 
 
 def warn_if_partly_evaluating(module: nn.Module) -> None:

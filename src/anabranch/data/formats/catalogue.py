@@ -30,7 +30,7 @@ UNSUPPORTED_FORMATS: dict[str, str] = {
     **dict.fromkeys((".pkl", ".pickle", ".joblib"), _PICKLE),
     **dict.fromkeys((".rds", ".rdata", ".rda"), _R),
     ".json": _JSON,
-    ".jsonl": _JSON.replace("{name!r}", "{name!r}, lines=True"),
+    **dict.fromkeys((".jsonl", ".ndjson"), _JSON.replace("{name!r}", "{name!r}, lines=True")),
     ".xpt": "Cannot read the SAS file {path}. Convert it with: " + _PANDAS.format(reader="read_sas"),
     ".sas7bdat": "Cannot read the SAS file {path}. Convert it with: " + _PANDAS.format(reader="read_sas"),
     ".dta": "Cannot read the Stata file {path}. Convert it with: " + _PANDAS.format(reader="read_stata"),

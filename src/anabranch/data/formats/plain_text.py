@@ -1,6 +1,7 @@
 """Reading of text files for language models, as consecutive windows of tokens."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
@@ -9,10 +10,16 @@ import torch
 from torch import Tensor
 
 from anabranch.data.examples import Examples
-from anabranch.data.formats.catalogue import COMPRESSION_SUFFIXES, FORMATS, TEXT_SUFFIXES
+from anabranch.data.formats.catalogue import FORMATS, TEXT_SUFFIXES, format_suffix
+from anabranch.data.formats.encodings import advise_conversion, detect_wide_encoding
+from anabranch.data.formats.json_text import JSON_SUFFIXES, extract_documents, starts_like_json
+from anabranch.data.formats.tables.text import open_decompressed, translate_read_errors
 from anabranch.errors import DataError, UsageError, flag
+from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice
 
+DOCUMENT_SEPARATOR = "\n\n"  # For a tokenizer that has no token to end a text.
+_ARCHIVE_SUFFIXES = (".zst", ".zstd", ".lz4", ".7z", ".tar", ".tgz")
 _CHUNK_CHARACTERS = 1 << 20  # Tokenizers need about a hundred times the memory of their input.
 
 
@@ -26,6 +33,14 @@ class Tokenizer(Protocol):
 
     def encode(self, content: bytes, name: str) -> Tensor:
         """Return the int64 tokens [n] of `content`, which messages call `name`."""
+        ...
+
+    def encode_documents(self, documents: Sequence[str], name: str) -> Tensor:
+        """Return the int64 tokens [n] of `documents`, with a separator after each."""
+        ...
+
+    def find_start_tokens(self) -> tuple[int, ...]:
+        """Return the tokens that the model expects before every text. `encode` does not add them."""
         ...
 
     def decode(self, tokens: list[int]) -> str:
@@ -45,19 +60,28 @@ class ByteTokenizer:
             notice(f"{name} is not UTF-8 (at byte {error.start:,}). The model gets its bytes as they are.")
         return torch.from_numpy(np.frombuffer(content, np.uint8).astype(np.int64))
 
+    def encode_documents(self, documents: Sequence[str], name: str) -> Tensor:
+        return self.encode(DOCUMENT_SEPARATOR.join([*documents, ""]).encode(), name)
+
+    def find_start_tokens(self) -> tuple[int, ...]:
+        return ()
+
     def decode(self, tokens: list[int]) -> str:
         return bytes(tokens).decode(errors="replace")
 
 
-def iter_text_chunks(content: bytes, name: str) -> Iterator[str]:
-    """Decode the UTF-8 `content` of the file `name`, and yield it in chunks that end with a line."""
+def _decode(content: bytes, name: str, reader: str) -> str:
     try:
-        text = content.decode().removeprefix("\N{BYTE ORDER MARK}")
+        return content.decode().removeprefix("\N{BYTE ORDER MARK}")
     except UnicodeDecodeError as error:
         raise DataError(
-            f"{name} is not UTF-8 (at byte {error.start:,}), which the model's tokenizer requires. Convert it, for "
-            "example with: iconv -f latin1 -t utf-8"
+            f"{name} is not UTF-8 (at byte {error.start:,}), which {reader} requires. {advise_conversion(content)}"
         ) from error
+
+
+def iter_text_chunks(content: bytes, name: str) -> Iterator[str]:
+    """Decode the UTF-8 `content` of the file `name`, and yield it in chunks that end with a line."""
+    text = _decode(content, name, "the model's tokenizer")
     start = 0
     while start < len(text):
         stop = text.find("\n", start + _CHUNK_CHARACTERS) + 1 or len(text)
@@ -65,29 +89,80 @@ def iter_text_chunks(content: bytes, name: str) -> Iterator[str]:
         start = stop
 
 
-def read_tokens(name: str, tokenizer: Tokenizer) -> Tensor:
-    """Read the text file at the path `name`, and return its int64 tokens [n]."""
+@dataclass(frozen=True)
+class Text:
+    """The tokens of a text file.
+
+    Attributes:
+        tokens: The int64 tokens [n].
+        source: How the text was obtained, such as "200 records, field 'text'". Empty if it is the file's bytes.
+    """
+
+    tokens: Tensor
+    source: str = ""
+
+
+def read_text(name: str, tokenizer: Tokenizer, field: str | None = None, *, raw: bool = False) -> Text:
+    """Read the file at the path `name`, which holds plain text or JSON records, and may be compressed.
+
+    Args:
+        name: Path of the file.
+        tokenizer: The model's tokenizer.
+        field: Field of the JSON records that holds the text. Default: detected.
+        raw: Whether to take JSON and UTF-16 as they are, as release 0.2 did.
+    """
+    content, suffix = _read_file(name)
+    if raw:
+        return Text(tokenizer.encode(content, name))
+    sources = []
+    if codec := detect_wide_encoding(content):
+        sources.append(codec[:6].upper())
+        try:
+            content = content.decode(codec).encode()
+        except UnicodeDecodeError as error:
+            raise DataError(
+                f"{name} begins as {sources[0]}, but is invalid at byte {error.start:,}. Save it again as UTF-8."
+            ) from error
+    if suffix in JSON_SUFFIXES or starts_like_json(content):
+        try:
+            documents, field = extract_documents(_decode(content, name, "JSON"), name, field)
+        except DataError as error:
+            if suffix in JSON_SUFFIXES or field is not None:
+                raise
+            notice(f"{name} looks like JSON, but is read as plain text, with its braces and keys. {error}")
+        else:
+            sources.append(format_count(len(documents), "JSON record") + (f", field '{field}'" if field else ""))
+            return Text(tokenizer.encode_documents(documents, name), ", ".join(sources))
+    return Text(tokenizer.encode(content, name), ", ".join(sources))
+
+
+def _read_file(name: str) -> tuple[bytes, str]:
+    """Return the decompressed content of the file `name`, and the suffix of its format."""
     try:
         path = Path(name).expanduser()
         if not path.is_file():
             problem = "is not a file" if path.exists() else "is not an existing file"
             raise UsageError(f"A language model needs text, but {name} {problem}. Pass a text file as {flag('data')}.")
-        suffix = path.suffix.lower()
-        if suffix in (*COMPRESSION_SUFFIXES, *FORMATS) and suffix not in TEXT_SUFFIXES:
-            remedy = "Decompress it first" if suffix in COMPRESSION_SUFFIXES else "Save its text as a .txt file"
-            raise UsageError(f"A language model needs plain text, but {name} is a {suffix} file. {remedy}.")
-        content = path.read_bytes()
     except (OSError, RuntimeError) as error:  # `expanduser` raises RuntimeError for an unknown user.
         raise UsageError(f"Cannot read {name} ({error}). Pass a readable text file.") from error
+    if (suffix := format_suffix(path)) in (*_ARCHIVE_SUFFIXES, *FORMATS) and suffix not in TEXT_SUFFIXES:
+        remedy = "Decompress it first" if suffix in _ARCHIVE_SUFFIXES else "Save its text as a .txt or .jsonl file"
+        raise UsageError(f"A language model needs plain text, but {name} is a {suffix} file. {remedy}.")
+    with translate_read_errors(path), open_decompressed(path) as file:
+        content = file.read()
     if not content:
         raise DataError(f"{name} is empty. Pass a file that contains text.")
-    return tokenizer.encode(content, name)
+    return content, suffix
 
 
-def make_windows(tokens: Tensor, context: int) -> Examples:
-    """Cut `tokens` [n] into windows of `context` tokens that do not overlap. A shorter remainder is left out.
+def make_windows(tokens: Tensor, context: int, start: Sequence[int] = ()) -> Examples:
+    """Cut `tokens` [n] into windows of `context` tokens, each of which begins with the tokens `start`.
 
-    The labels are the windows themselves, because a causal language model shifts them.
+    The windows do not overlap, and a shorter remainder is left out. The labels are the windows themselves, because a
+    causal language model shifts them.
     """
-    windows = tokens[: len(tokens) // context * context].view(-1, context)
+    length = context - len(start)
+    windows = tokens[: len(tokens) // length * length].view(-1, length)
+    if start:
+        windows = torch.cat([torch.tensor(start).expand(len(windows), -1), windows], 1)
     return Examples(windows, windows, uncounted=True, ids="int64")

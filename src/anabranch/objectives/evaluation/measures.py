@@ -2,13 +2,13 @@
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
-from torch.utils._pytree import tree_map, tree_map_only
+from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from anabranch.data import Examples
 from anabranch.data.lazy.lazy_dataset import LazyExamples
@@ -18,7 +18,7 @@ from anabranch.models.rbm import bernoulli
 from anabranch.objectives import Loss, Outputs
 from anabranch.objectives.evaluation.losses import ScoredBatch, WeightedMean, iter_scored_batches, measure_loss
 from anabranch.objectives.evaluation.running_loss import MAX_OUTPUT_BYTES, join_outputs
-from anabranch.objectives.model_loss import ModelLoss, logits_of
+from anabranch.objectives.model_loss import IGNORED_LABEL, ModelLoss, logits_of, loss_of
 from anabranch.types import Batch
 
 EVAL_BATCH_SIZE = 2000  # examples in one forward pass of a built-in model
@@ -88,15 +88,27 @@ def mean_loss(network: nn.Module, loss: Loss, batches: Iterable[Batch], max_byte
 
 
 def compute_metric(
-    network: nn.Module, metric: Metric, batches: Iterable[Batch], loss: Loss | None = None
+    network: nn.Module,
+    metric: Metric,
+    batches: Iterable[Batch],
+    loss: Loss | None = None,
+    report: Callable[[str], None] = lambda _: None,
 ) -> float | None:
     """Compute `metric(outputs, targets)` over all batches together, on the CPU. Return None if it is not finite.
 
-    The outputs are not kept in two cases. A metric with `reset`, `update` and `compute` is updated batch by batch. If
-    `loss` is a `ModelLoss` per token, the metric is computed for each batch and averaged over the tokens.
+    A metric with `reset`, `update` and `compute` is updated batch by batch instead. Sequences of different lengths are
+    padded. If the outputs of a `ModelLoss` per token exceed `MAX_OUTPUT_BYTES` or cannot be joined, the metric is
+    averaged over the batches. `report` receives the end of a sentence about the metric in the last two cases.
     """
-    outputs, targets, mean = list[Any](), list[Tensor](), WeightedMean()
+    kept, mean, reason = list[ScoredBatch](), WeightedMean(), ""
+    rows, row_bytes = 0, 0.0
     stateful: Any = metric if is_stateful_metric(metric) else None
+
+    def average_kept() -> None:
+        while kept:
+            if (part := kept.pop(0)).count and part.targets is not None:
+                mean.add(float(metric(part.output, part.targets)), part.count)
+
     with evaluating(network), torch.no_grad():
         if stateful is not None:
             stateful.reset()
@@ -110,19 +122,73 @@ def compute_metric(
             output, y = tree_map_only(Tensor, Tensor.cpu, (scored.output, scored.targets))
             if stateful is not None:
                 stateful.update(logits_of(output), y)
-            elif scored.shift is None:
-                outputs.append(_without_batch_summaries(output))
-                targets.append(y)
-            elif scored.count:
-                mean.add(float(metric(output, y)), scored.count)
+            else:
+                kept.append(replace(scored, output=_without_caches(output), targets=y))
+                size = sum(x.nbytes for x in tree_leaves(output) if isinstance(x, Tensor))
+                rows, row_bytes = rows + len(y), max(row_bytes, size / len(y))
+                if scored.shift is not None and rows * row_bytes > MAX_OUTPUT_BYTES:
+                    reason = f"exceed {MAX_OUTPUT_BYTES >> 20} MiB"
+                    average_kept()
             del scored, output
         if stateful is not None:
             value = float(stateful.compute())
-        elif outputs:
-            value = float(metric(join_outputs(outputs, [len(y) for y in targets]), torch.cat(targets)))
+        elif kept and (joined := _join_batches(kept, report)):
+            kept.clear()
+            value = float(metric(*joined))
         else:
+            reason = reason or ("cannot be concatenated" if kept else "")
+            average_kept()
             value = mean.value
+    if reason:
+        report(
+            f"is computed per batch and averaged over tokens, because the outputs of the test set {reason}. That is "
+            "wrong for a metric such as F1. For an exact value, pass an object with reset, update and compute."
+        )
     return value if math.isfinite(value) else None
+
+
+def _join_batches(batches: list[ScoredBatch], report: Callable[[str], None]) -> tuple[Any, Tensor] | None:
+    """Return the outputs and the targets of all `batches`, or None if outputs per token cannot be joined."""
+    outputs, targets = [batch.output for batch in batches], [cast(Tensor, batch.targets) for batch in batches]
+    sizes = [len(y) for y in targets]
+    is_ragged = len({y.shape[1:] for y in targets}) > 1 and all(y.ndim == 2 and y.dtype == torch.int64 for y in targets)
+
+    def join(*parts: Any) -> Any:
+        if all(isinstance(x, Tensor) and not x.ndim for x in parts):  # A loss becomes the mean over all batches.
+            mean = WeightedMean()
+            for x, batch in zip(parts, batches, strict=True):
+                mean.add(float(x), batch.count)
+            return parts[0].new_tensor(mean.value) if parts[0].is_floating_point() else None
+        return join_outputs(_pad_alike(parts, sizes, 0) if is_ragged and parts[0] is not None else parts, sizes)
+
+    try:
+        joined = (
+            tree_map(join, *outputs),
+            torch.cat(_pad_alike(targets, sizes, IGNORED_LABEL) if is_ragged else targets),
+        )
+    except (RuntimeError, TypeError, ValueError):
+        if batches[-1].shift is None:
+            raise
+        return None
+    if is_ragged and not any((y == IGNORED_LABEL).any() for y in targets):
+        report(f"gets sequences that were padded to one length. It must skip the label {IGNORED_LABEL}.")
+    return joined
+
+
+def _pad_alike(parts: Sequence[Tensor], sizes: Sequence[int], value: int) -> list[Tensor]:
+    """Pad the end of all axes but the first with `value`, so that batches of `sizes` examples can be concatenated."""
+    if [len(x) for x in parts] != list(sizes):
+        raise ValueError("Cannot pad model outputs whose first axis is not the batch.")
+    shape = [max(lengths) for lengths in zip(*(x.shape for x in parts), strict=True)]
+    return [
+        F.pad(x, [n for i in range(x.ndim - 1, 0, -1) for n in (0, shape[i] - x.shape[i])], value=value) for x in parts
+    ]
+
+
+def is_only_loss(output: Any) -> bool:
+    """Return whether a module's `output` holds a loss and no predictions."""
+    parts = (logits_of(output), *tree_leaves(output))
+    return loss_of(output) is not None and not any(isinstance(x, Tensor) and x.ndim for x in parts)
 
 
 def is_stateful_metric(metric: object) -> bool:
@@ -130,11 +196,9 @@ def is_stateful_metric(metric: object) -> bool:
     return all(callable(getattr(metric, name, None)) for name in ("reset", "update", "compute"))
 
 
-def _without_batch_summaries(output: Any) -> Any:
-    """Replace the fields of an output object that cannot be concatenated, such as its loss and cache, with None."""
-    if logits_of(output) is output:
-        return output
-    return tree_map(lambda x: x if isinstance(x, Tensor) and x.ndim else None, output)
+def _without_caches(output: Any) -> Any:
+    """Replace the fields of an output object that are not tensors, such as a transformer's cache, with None."""
+    return output if logits_of(output) is output else tree_map(lambda x: x if isinstance(x, Tensor) else None, output)
 
 
 @torch.no_grad()

@@ -1,6 +1,5 @@
 """Tracing of a module's training step, on the meta device if possible."""
 
-import copy
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
@@ -13,6 +12,7 @@ from torch.utils._pytree import tree_leaves
 
 from anabranch.data.tensors import batch_to_device
 from anabranch.errors import UsageError
+from anabranch.models.copying import copy_module
 from anabranch.models.meta import MetaWeights, batch_for_meta, copy_to_meta, has_meta_weights
 from anabranch.objectives import Loss
 from anabranch.objectives.factors import linear_layers
@@ -93,7 +93,7 @@ class StepTracer:
     def detach(self) -> bool:
         """Stop using the original module, which is about to be trained. Return False if it cannot be copied."""
         try:
-            self._real = copy.deepcopy(self._real)
+            self._real = copy_module(*self._real, {})
         except Exception:
             return False
         return True

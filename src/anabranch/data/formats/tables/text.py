@@ -17,6 +17,7 @@ from typing import IO, cast
 
 import numpy as np
 
+from anabranch.data.formats.encodings import detect_wide_encoding
 from anabranch.data.formats.tables.numerals import is_number, parse_any_number
 from anabranch.errors import DataError, UsageError
 
@@ -24,13 +25,6 @@ BLOCK = 1 << 20
 MAX_LINE_LENGTH = 32 * BLOCK  # Maximum number of characters per line, enough for several million cells.
 FALLBACK_ENCODINGS = ("cp1252", "latin-1")  # Tried in order if a file is not UTF-8. Latin-1 can decode any byte.
 
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF8, "utf-8-sig"),
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
 _CORRUPTION_ERRORS = (EOFError, zlib.error, lzma.LZMAError, zipfile.BadZipFile, gzip.BadGzipFile, NotImplementedError)
 
 
@@ -95,15 +89,12 @@ def detect_encoding(file: IO[bytes], path: Path) -> str:
     """Detect the text encoding from the first bytes of `file`, defaulting to UTF-8, and rewind the file."""
     start = file.read(4096)
     file.seek(0)
-    for mark, encoding in _BYTE_ORDER_MARKS:
-        if start.startswith(mark):
-            return encoding
+    if start.startswith(codecs.BOM_UTF8):
+        return "utf-8-sig"
+    if wide := detect_wide_encoding(start):
+        return wide
     if b"\0" not in start:
         return "utf-8"
-    # In UTF-16, each Latin character has a zero byte, which is the second byte in little-endian order.
-    even, odd = start[::2].count(0), start[1::2].count(0)
-    if max(even, odd) > 0.7 * len(start) / 2 and min(even, odd) == 0:
-        return "utf-16-le" if odd else "utf-16-be"
     raise DataError(f"{path} is not a text table: it contains null bytes. Save it as CSV.")
 
 
