@@ -164,3 +164,24 @@ def test_copy_that_writes_to_a_buffer_of_the_original_is_rejected():
     holder.model.register_forward_pre_hook(lambda *_: holder.model.calls.add_(1) is None or None)
     with pytest.raises(UsageError, match="still uses calls of the original"):
         train(holder.model)
+
+
+def double_output(layer):
+    inner = layer.forward
+    layer.forward = lambda x: 2 * inner(x)
+
+
+@pytest.mark.slow
+def test_partitioned_network_calls_a_replaced_forward_or_is_rejected():
+    model, whole = build(), build()
+    for each in (model, whole):
+        double_output(each[0])
+    with pytest.raises(UsageError, match="a replaced forward"):
+        train(model, 1, split=2)
+    torch.testing.assert_close(train(model, 1, split=2, cut="layers"), train(whole, 1))
+
+
+@pytest.mark.slow
+def test_compiled_forward_can_be_partitioned():
+    compile_forward(model := build())
+    torch.testing.assert_close(train(model, 1, split=2), train(build(), 1, split=2))

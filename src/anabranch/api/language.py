@@ -41,14 +41,14 @@ def generate_texts(
     model = trained.config.model.description
     tokenizer, context = load_tokenizer(model), get_context(model)
     start = torch.tensor(get_text_reading(trained.folder.read_data_record(), tokenizer).start_tokens, dtype=torch.int64)
-    given = tokenizer.encode(os.fsencode(prompt), "The prompt")
-    if torch.equal(given[: len(start)], start):  # The user has typed the start token.
-        given = given[len(start) :]
-    if not len(start) + len(given):
+    prompt_tokens = tokenizer.encode(os.fsencode(prompt), "The prompt")
+    if torch.equal(prompt_tokens[: len(start)], start):  # The user has typed the start token.
+        prompt_tokens = prompt_tokens[len(start) :]
+    if not len(start) + len(prompt_tokens):
         raise UsageError(f"The prompt {prompt!r} has no tokens. Pass some text as --prompt.")
     texts = []
     for _ in range(count):
-        tokens = given
+        tokens = prompt_tokens
         for _ in range(length or context):
             # The last position of a window has no next token, so training never scores it.
             window = torch.cat([start, tokens[max(0, len(tokens) + len(start) + 1 - context) :]])
@@ -73,11 +73,13 @@ def select_text(trained: TrainedRun, data: str | None, part: SplitName | None) -
     """
     config, record = trained.config, trained.folder.read_data_record()
     if data is not None and part is None:
-        tokenizer, own = load_tokenizer(config.model.description), Path(config.data.data)
+        tokenizer, training_file = load_tokenizer(config.model.description), Path(config.data.data)
         reading = get_text_reading(record, tokenizer)
-        if not reading.converted and format_suffix(own) in JSON_SUFFIXES:
-            notice(f"The run was trained on the braces and keys of {own.name}, so {data} is also read as it is.")
-        elif Path(data).absolute() != own.absolute():
+        if not reading.converted and format_suffix(training_file) in JSON_SUFFIXES:
+            notice(
+                f"The run was trained on the braces and keys of {training_file.name}, so {data} is also read as it is."
+            )
+        elif Path(data).absolute() != training_file.absolute():
             reading = replace(reading, converted=True)
         windows = read_windows(data, config, tokenizer, reading)
         if windows.source:

@@ -66,6 +66,8 @@ def original_dtype_fallback(module: nn.Module) -> AbstractContextManager[None]:
 class _Forward:
     """A wrapper for `module.forward` that handles a dtype error by retrying in the module's original dtypes."""
 
+    keeps_function = True  # for `has_hooks`
+
     def __init__(self, module: nn.Module) -> None:
         self.__wrapped__: Callable[..., Any] = module.forward
         self._module, self._choice = module, _Choice()

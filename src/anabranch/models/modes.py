@@ -1,5 +1,6 @@
 """Helpers that switch a module to evaluation mode and detect hooks on it."""
 
+import inspect
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 
@@ -36,9 +37,22 @@ def eval_mode(network: nn.Module) -> Iterator[None]:
 
 
 def has_hooks(module: nn.Module) -> bool:
-    """Return whether `module` itself has forward, backward or parameter gradient hooks. Submodules are not checked."""
+    """Return whether `module` itself has hooks or a replaced `forward`. Submodules are not checked."""
     hooks = (module._forward_hooks, module._forward_pre_hooks, module._backward_hooks, module._backward_pre_hooks)
-    return any(hooks) or has_gradient_hooks(module)
+    return any(hooks) or has_gradient_hooks(module) or _has_replaced_forward(module)
+
+
+def _has_replaced_forward(module: nn.Module) -> bool:
+    if (forward := vars(module).get("forward")) is None:
+        return False
+    # `torch.compile` and the wrapper that converts half precision compute the same function.
+    forward = inspect.unwrap(forward, stop=lambda wrapper: not _keeps_function(wrapper))
+    return getattr(forward, "__func__", None) is not type(module).forward or forward.__self__ is not module
+
+
+def _keeps_function(wrapper: object) -> bool:
+    home = getattr(wrapper, "__globals__", {}).get("__name__", "")
+    return home.startswith("torch._dynamo.") or hasattr(type(wrapper), "keeps_function")
 
 
 def has_gradient_hooks(module: nn.Module) -> bool:

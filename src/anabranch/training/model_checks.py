@@ -249,8 +249,7 @@ def _check_independent(
     if watch.used:
         raise UsageError(
             f"Cannot copy {name} for another worker or run in this process: the copy still uses {watch.used[0]} of the "
-            "original. Let forward and the hooks reach the module only through self or their arguments, or train "
-            "with one process per worker."
+            "original. Let forward and the hooks reach the module only through self or their arguments."
         )
 
 

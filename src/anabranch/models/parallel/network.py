@@ -4,7 +4,6 @@ Ranks communicate between stages and never inside autograd, because simulated ra
 which is impossible inside the autograd engine.
 """
 
-import copy
 import random
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -18,6 +17,7 @@ from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError, flag
+from anabranch.models.copying import copy_module
 from anabranch.models.flat import trained_parameters
 from anabranch.models.parallel.layers import build_layer_shard
 from anabranch.models.parallel.layout import (
@@ -333,7 +333,7 @@ def _build_layer_shards(plan: SplitPlan, rank: int, layers: Iterable[nn.Module])
         if planned.intervals and planned.is_on_rank(rank):
             sharding = planned.sharding
             shards[planned.name] = (
-                copy.deepcopy(layer)
+                copy_module(layer, None, {})[0]
                 if sharding is None
                 else build_layer_shard(layer, sharding, planned.intervals[rank])
             )

@@ -278,8 +278,8 @@ def _build_stage(
         return _build_single_rank_stage([layer], input_shape, ranks, owners[layer.number])
     if any(map(has_hooks, layer.module.modules())):
         raise UsageError(
-            f"Layer {layer.name} ({type(layer.module).__name__}) has hooks, which would see only one shard. Use "
-            f"{flag('cut', 'layers')}, which does not shard layers."
+            f"Layer {layer.name} ({type(layer.module).__name__}) has hooks or a replaced forward, which would see "
+            f"only one shard. Use {flag('cut', 'layers')}, which does not shard layers."
         )
     if cut == "examples" and is_image_shape(input_shape) and is_image_shape(layer.output_shape):
         _reject_batch_norm(layer)

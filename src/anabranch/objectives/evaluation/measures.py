@@ -100,13 +100,13 @@ def compute_metric(
     padded. If the outputs of a `ModelLoss` per token exceed `MAX_OUTPUT_BYTES` or cannot be joined, the metric is
     averaged over the batches. `report` receives the end of a sentence about the metric in the last two cases.
     """
-    kept, mean, reason = list[ScoredBatch](), WeightedMean(), ""
+    pending, mean, reason = list[ScoredBatch](), WeightedMean(), ""
     rows, row_bytes = 0, 0.0
     stateful: Any = metric if is_stateful_metric(metric) else None
 
-    def average_kept() -> None:
-        while kept:
-            if (part := kept.pop(0)).count and part.targets is not None:
+    def average_pending() -> None:
+        while pending:
+            if (part := pending.pop(0)).count and part.targets is not None:
                 mean.add(float(metric(part.output, part.targets)), part.count)
 
     with evaluating(network), torch.no_grad():
@@ -123,21 +123,21 @@ def compute_metric(
             if stateful is not None:
                 stateful.update(logits_of(output), y)
             else:
-                kept.append(replace(scored, output=_without_caches(output), targets=y))
+                pending.append(replace(scored, output=_without_caches(output), targets=y))
                 size = sum(x.nbytes for x in tree_leaves(output) if isinstance(x, Tensor))
                 rows, row_bytes = rows + len(y), max(row_bytes, size / len(y))
                 if scored.shift is not None and rows * row_bytes > MAX_OUTPUT_BYTES:
                     reason = f"exceed {MAX_OUTPUT_BYTES >> 20} MiB"
-                    average_kept()
+                    average_pending()
             del scored, output
         if stateful is not None:
             value = float(stateful.compute())
-        elif kept and (joined := _join_batches(kept, report)):
-            kept.clear()
+        elif pending and (joined := _join_batches(pending, report)):
+            pending.clear()
             value = float(metric(*joined))
         else:
-            reason = reason or ("cannot be concatenated" if kept else "")
-            average_kept()
+            reason = reason or ("cannot be concatenated" if pending else "")
+            average_pending()
             value = mean.value
     if reason:
         report(
