@@ -37,7 +37,7 @@ def load_data(config: Config, data_note: DataRecord | None = None) -> Dataset:
     When a run is resumed, `data_note` is the record of the data that it started with.
     """
     if config.model.description.is_language_model:
-        log_dataset(dataset := load_text_data(config, config.data.data))
+        log_dataset(dataset := load_text_data(config, config.data.data, record=data_note))
         return dataset
     load_with = partial(_load, data_note=data_note)
     dataset = match_model_width(load_with(config), config, load_with)

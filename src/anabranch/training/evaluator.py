@@ -33,6 +33,7 @@ from anabranch.objectives.evaluation.regression import RegressionResult, evaluat
 from anabranch.objectives.model_loss import ModelLoss, call_module
 from anabranch.objectives.outputs import LOSSES
 from anabranch.training.callbacks.base import Callback, Epoch
+from anabranch.training.callbacks.progress import log_progress
 from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES
 from anabranch.training.journal import RunJournal
 from anabranch.training.report_assets import write_report_assets
@@ -50,6 +51,7 @@ class Evaluator:
     """An evaluator that measures the error, loss and metrics of a network on the test set of `run`."""
 
     run: ResolvedRun
+    logs_progress: bool = False
 
     @property
     def classifies(self) -> bool:
@@ -166,9 +168,9 @@ class Evaluator:
         logger.info(f"The test loss is {loss}. Check the test set for extreme values or missing targets.")
 
     def _batches(self, network: nn.Module, examples: Examples | None = None) -> Iterator[Batch]:
-        return _move_to_network_device(
-            network, evaluation_batches(examples or self.run.dataset.test, self.run.numerics.weight_dtype)
-        )
+        examples = examples or self.run.dataset.test
+        batches = _move_to_network_device(network, evaluation_batches(examples, self.run.numerics.weight_dtype))
+        return log_progress(batches, len(examples), "examples evaluated", len) if self.logs_progress else batches
 
 
 class EpochEvaluation(Callback):
@@ -206,7 +208,7 @@ def conclude_run(
         journal: Journal that holds the task summaries.
         began: Value of `time.monotonic()` at the start of training.
     """
-    parts, evaluator = run.user_objects, Evaluator(run)
+    parts, evaluator = run.user_objects, Evaluator(run, logs_progress=True)
     if folder and journal.model:
         restore_finished(folder, model, network, journal.finished)
     # Some modules, such as quantization observers, update buffers in evaluation mode. Test data must not leak in.

@@ -4,11 +4,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import mean, stdev
 
-from anabranch.experiments.report.charts import build_bar_chart, build_line_chart, render_chart
-from anabranch.experiments.report.learning import build_epoch_axis
-from anabranch.experiments.report.page import Chart, Page, Section, Table, Tile
-from anabranch.experiments.report.records import Json
-from anabranch.experiments.report.sections import build_environment_table, build_key_value_table
+from anabranch.api.report.charts import build_bar_chart, build_line_chart, render_chart
+from anabranch.api.report.learning import build_epoch_axis
+from anabranch.api.report.page import Chart, Page, Section, Table, Tile
+from anabranch.api.report.records import Json
+from anabranch.api.report.sections import build_environment_table, build_key_value_table
 from anabranch.training.measure import Measure, select_measure
 from anabranch.training.run_directory import read_json
 from anabranch.utils.charts import Axis, ChartSpec, Series, thin_log_ticks
