@@ -16,16 +16,22 @@ class Batch:
     Attributes:
         x: Inputs [batch, features], as floating-point values or integer ids.
         y: Class labels [batch] as int64, floating-point regression targets [batch, …], or None for unlabeled data.
-        inputs: Positional and keyword arguments, each [batch, …], for a module that takes several inputs. `x` is then
-            the first of these tensors.
+        inputs: Positional and keyword arguments for a module that takes several inputs. `x` is then the first of these
+            tensors.
+        size: Number of examples in a batch from a collate function, whose tensors may have any layout. With None, the
+            first axis of every tensor is the batch.
+        microbatches: The parts of the batch, if each was collated on its own for gradient accumulation. The tensors
+            above are then those of the first part.
     """
 
     x: Tensor
     y: Tensor | None = None
     inputs: Inputs | None = None
+    size: int | None = None
+    microbatches: tuple["Batch", ...] = ()
 
     def __len__(self) -> int:
-        return self.x.shape[0]
+        return self.x.shape[0] if self.size is None else self.size
 
     def __str__(self) -> str:
         if self.inputs is None:
@@ -39,8 +45,22 @@ class Batch:
         """All input tensors of the batch, with the positional inputs first."""
         return (self.x,) if self.inputs is None else (*self.inputs[0], *self.inputs[1].values())
 
+    @property
+    def can_split(self) -> bool:
+        """Whether every tensor has one row per example."""
+        tensors = self.tensors if self.y is None else (*self.tensors, self.y)
+        return self.size is None or all(x.shape[:1] == (self.size,) for x in tensors)
+
     def split(self, parts: int) -> list["Batch"]:
-        """Split the batch into `parts` batches whose sizes differ by at most one example."""
+        """Split the batch into `parts` batches whose sizes differ by at most one example.
+
+        Raises:
+            ValueError: The batch was collated, and the examples are not on the first axis of all its tensors.
+        """
+        if len(self.microbatches) == parts:
+            return list(self.microbatches)
+        if not self.can_split:
+            raise ValueError(f"Cannot split {self}, whose first axis is not the batch. Collate each part on its own.")
         xs, args, kwargs = self.x.tensor_split(parts), *(self.inputs or ((), {}))
         ys = [None] * parts if self.y is None else self.y.tensor_split(parts)
         batches = []

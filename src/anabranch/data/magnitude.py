@@ -67,7 +67,9 @@ def _sample_features(rows: Rows) -> Tensor | None:
     if getattr(rows, "ids", None):
         return None
     x = rows.take(sample_rows(rows), torch.float32).x
-    return x if x.is_floating_point() else None
+    if not (x.is_floating_point() and x.numel()):
+        return None
+    return x if x.ndim > 1 else x.reshape(-1, 1)  # A collate function may return any shape.
 
 
 def sample_rows(rows: Rows) -> Tensor:

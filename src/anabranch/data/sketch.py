@@ -104,7 +104,7 @@ def _read(examples: Examples) -> list[tuple[float, ...]]:
 
 def _weighted_row_sums(x: Tensor) -> tuple[float, ...]:
     """Return a checksum for each row of `x`: a weighted sum that depends on the order of the values."""
-    flat = x.double().reshape(len(x), -1)
+    flat = x.double().flatten(1) if x.ndim > 1 else x.double().reshape(-1, 1)
     weights = 1 + torch.arange(flat.shape[1], dtype=torch.float64) % 7 / 7
     return tuple((flat @ weights).tolist())
 

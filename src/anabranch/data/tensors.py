@@ -126,7 +126,7 @@ def batch_to_device(batch: Batch, device: torch.device) -> Batch:
             {name: tensor_to_device(x, device) for name, x in kwargs.items()},
         )
     first = tensor_to_device(batch.x, device) if inputs is None else next(iter((*inputs[0], *inputs[1].values())))
-    return Batch(first, None if batch.y is None else tensor_to_device(batch.y, device), inputs)
+    return Batch(first, None if batch.y is None else tensor_to_device(batch.y, device), inputs, batch.size)
 
 
 @dataclass(frozen=True, eq=False)

@@ -58,7 +58,7 @@ def copy_to_meta(module: nn.Module, companion: T) -> tuple[nn.Module, T]:
 def batch_for_meta(batch: Batch) -> Batch:
     """Return a copy of `batch` for `MetaWeights`: only its integers and booleans keep their values."""
     x, y, inputs = tree_map_only(Tensor, _drop_floats, (batch.x, batch.y, batch.inputs))
-    return Batch(x if inputs is None else next(iter((*inputs[0], *inputs[1].values()))), y, inputs)
+    return Batch(x if inputs is None else next(iter((*inputs[0], *inputs[1].values()))), y, inputs, batch.size)
 
 
 def _drop_floats(tensor: Tensor) -> Tensor:

@@ -290,7 +290,8 @@ class BackPropagation(Objective):
                 "Backpropagation needs labels, but the data has none. Provide labeled data. Unlabeled data can only "
                 "be used to pretrain a DBN."
             )
-        return self._loss(output, y)
+        value = self._loss(output, y)
+        return value if self._loss is F.cross_entropy else zero_if_unlabeled(value, y)
 
     def _backward(self, outputs: Callable[[], Tensor], cost: OutputLoss) -> float:
         """Compute the loss `cost(outputs())`, backpropagate it into the parameters' `.grad`, and return it."""

@@ -1,5 +1,6 @@
 """Support for modules that return output objects and compute their own loss, as the models of transformers do."""
 
+import inspect
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -8,6 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from anabranch.data.lazy.samples import TARGETS
 from anabranch.types import Batch
 
 IGNORED_LABEL = -100
@@ -16,7 +18,7 @@ IGNORED_LABEL = -100
 
 @dataclass(frozen=True)
 class ModelLoss:
-    """Loss of a module that receives the targets as its argument `labels` and returns its own loss.
+    """Loss of a module that receives the targets as an argument such as `labels`, and returns its own loss.
 
     Attributes:
         function: Function of the output and the targets to use instead of the loss in the output.
@@ -29,12 +31,30 @@ class ModelLoss:
 
 
 def call_module(module: nn.Module, batch: Batch, loss: object = None) -> Any:
-    """Call `module` on `batch`, and pass it the targets as `labels` if `loss` is a `ModelLoss`."""
+    """Call `module` on `batch`, and pass it the targets if `loss` is a `ModelLoss`."""
     if not isinstance(loss, ModelLoss) or batch.y is None:
         return batch.through(module)
     args, kwargs = batch.inputs or ((batch.x,), {})
     keeps_dtype = batch.y.is_floating_point() or batch.y.dtype == torch.bool
-    return module(*args, **kwargs, labels=batch.y if keeps_dtype else batch.y.long())
+    free = [name for name in _list_parameters(module)[len(args) :] if name not in kwargs]
+    name = next((name for name in TARGETS if name in free), "labels")
+    return module(*args, **kwargs, **{name: batch.y if keeps_dtype else batch.y.long()})
+
+
+def _list_parameters(module: nn.Module) -> list[str]:
+    """Return the names of the parameters of `forward`, looking through wrappers that pass on all their arguments."""
+    try:
+        parameters = list(inspect.signature(module.forward).parameters.values())
+    except (TypeError, ValueError):  # TorchScript
+        return []
+    names = [p.name for p in parameters if p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL)]
+    if set(names).isdisjoint(TARGETS) and any(p.kind is p.VAR_KEYWORD for p in parameters):
+        inner = module._modules.get("_orig_mod", module._modules.get("module"))
+        if inner is None and (get_base := getattr(type(module), "get_base_model", None)):  # PEFT
+            inner = get_base(module)
+        if isinstance(inner, nn.Module) and inner is not module:
+            return _list_parameters(inner)
+    return names
 
 
 def loss_of(output: Any) -> Tensor | None:

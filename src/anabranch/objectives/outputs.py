@@ -20,6 +20,7 @@ from anabranch.objectives.feedforward import (
     is_on_cpu,
     is_sigmoid_mlp,
 )
+from anabranch.objectives.label_counts import LabelCounter
 from anabranch.objectives.split import SplitBackPropagation
 from anabranch.objectives.wrapped import Penalised, Wrapped
 from anabranch.optim import FlatOptimizer
@@ -129,6 +130,7 @@ def back_propagation(
     seed: int = 0,
     loss: Loss | None = None,
     freezable: bool = False,
+    counter: LabelCounter | None = None,
 ) -> Objective:
     """Return the fastest backpropagation objective for `network`: fused CPU kernels if possible, otherwise autograd.
 
@@ -140,10 +142,13 @@ def back_propagation(
         seed: Seed of the network's random numbers until the first `start_epoch`.
         loss: Loss function to use instead of the default for `outputs`.
         freezable: Whether a callback may freeze some of the network's parameters.
+        counter: Rule that weights the microbatches of a pipeline by their labels.
     """
     loss_fn = LOSSES[outputs] if loss is None else loss  # A loss module that defines `__len__` may be falsy.
     if isinstance(network, SplitNetwork):
-        objective: Objective = SplitBackPropagation(network, loss=loss_fn, precision=precision, seed=seed)
+        objective: Objective = SplitBackPropagation(
+            network, loss=loss_fn, precision=precision, seed=seed, counter=counter
+        )
         return Penalised(objective, network, penalty, network.compute_squared_norm) if penalty else objective
     if loss is None and outputs == "softmax" and is_sigmoid_mlp(network):
         objective = SigmoidBackPropagation(network, precision=precision, seed=seed)

@@ -10,6 +10,7 @@ microbatches contribute to one update.
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import compress
 
 import torch
 from torch import Tensor
@@ -20,6 +21,7 @@ from anabranch.models.parallel.network import SplitNetwork
 from anabranch.objectives.backprop import BackPropagation, LocalNetworkPart, Loss
 from anabranch.objectives.base import GradientReadyCallback, NetworkPart, Objective, Precision, loss_to_scalar
 from anabranch.objectives.factors import SufficientFactors
+from anabranch.objectives.label_counts import LabelCounter
 from anabranch.seeding import derive_seed
 from anabranch.types import Batch
 
@@ -28,7 +30,8 @@ class SplitBackPropagation(BackPropagation):
     """Backpropagation objective for one rank's shard of a model-parallel network.
 
     `weights` holds only this rank's parameters. All ranks of a replica must compute gradients together. Each rank draws
-    its own dropout masks. `BackPropagation` documents the other arguments.
+    its own dropout masks. `BackPropagation` documents the arguments other than `counter`, the rule that weights
+    the microbatches by their labels instead of their examples.
 
     Attributes:
         network: This rank's shard of the network.
@@ -41,9 +44,10 @@ class SplitBackPropagation(BackPropagation):
         loss: Loss = F.cross_entropy,
         precision: Precision = "float32",
         seed: int = 0,
+        counter: LabelCounter | None = None,
     ) -> None:
         super().__init__(network, loss=loss, precision=precision, seed=derive_seed(seed, network.comm.rank))
-        self.network = network
+        self.network, self._counter = network, counter
         self._shared = network.replicated_parameters()
         sees_outputs = network.plan.computes_loss
         self._loss_root = None if all(sees_outputs) else sees_outputs.index(True)
@@ -107,7 +111,7 @@ class SplitBackPropagation(BackPropagation):
         network.train()
         for parameter in self._parameters:
             parameter.grad = None
-        microbatches = batch.split(min(network.microbatches, len(batch)))
+        microbatches, fractions = self._split(batch)
         loss = self._weights.new_zeros(())
         with torch.enable_grad():
             # The last microbatch runs backward first, so recomputing its activations would save no memory.
@@ -118,11 +122,11 @@ class SplitBackPropagation(BackPropagation):
                 for microbatch in microbatches
             ]
             while passages:
-                passage, microbatch = passages.pop(), microbatches.pop()
+                passage, microbatch, fraction = passages.pop(), microbatches.pop(), fractions.pop()
                 if passage.outputs is not None:
                     assert microbatch.y is not None
                     with self._noise.activate():
-                        microbatch_loss = self._loss(passage.outputs, microbatch.y) * (len(microbatch) / len(batch))
+                        microbatch_loss = self._loss(passage.outputs, microbatch.y) * fraction
                         torch.autograd.backward(microbatch_loss)
                     loss += microbatch_loss.detach()
                 network.run_backward(passage, self._noise.activate)
@@ -130,6 +134,14 @@ class SplitBackPropagation(BackPropagation):
         self._flat.pull()
         self._sync_gradients_and_loss(loss)
         return loss_to_scalar(loss)
+
+    def _split(self, batch: Batch) -> tuple[list[Batch], list[float]]:
+        """Return the microbatches of `batch` that have labels, and the share of each in the loss."""
+        # The stages treat each row on its own, however many examples a collate function has put into the rows.
+        rows = Batch(batch.x, batch.y, size=len(batch.x))
+        parts = rows.split(min(self.network.microbatches, len(rows))) if rows.can_split else [rows]
+        counts = [self._counter.count(part.y) if self._counter else len(part) for part in parts]
+        return list(compress(parts, counts)), [count / sum(counts) for count in counts if count]
 
     @contextmanager
     def _forward_context(self) -> Iterator[None]:

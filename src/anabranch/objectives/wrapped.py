@@ -12,7 +12,8 @@ from anabranch.errors import UsageError, flag
 from anabranch.models import trained_parameters
 from anabranch.objectives.base import GradientReadyCallback, NetworkPart, Objective, RandomStream, loss_to_scalar
 from anabranch.objectives.factors import SufficientFactors
-from anabranch.optim import Shapes
+from anabranch.objectives.label_counts import LabelCounter
+from anabranch.optim import FlatOptimizer, Shapes
 from anabranch.types import Batch
 
 
@@ -100,11 +101,12 @@ class Accumulated(Wrapped):
     Args:
         objective: Objective that computes the gradient of one minibatch.
         parts: Number of minibatches, of nearly equal size. A batch with fewer examples is split into single examples.
+        counter: Rule that weights the minibatches by their labels. Without it, they count equally.
     """
 
-    def __init__(self, objective: Objective, parts: int) -> None:
+    def __init__(self, objective: Objective, parts: int, counter: LabelCounter | None = None) -> None:
         super().__init__(objective)
-        self._parts = parts
+        self._parts, self._counter = parts, counter
         self._sum = torch.zeros_like(objective.weights)
         self._unused: list[int] | None = None
 
@@ -121,29 +123,106 @@ class Accumulated(Wrapped):
         return self._accumulate(batch, ready)
 
     def _accumulate(self, batch: Batch, ready: GradientReadyCallback | None) -> tuple[float, Tensor]:
-        parts = min(self._parts, len(batch))
+        parts = batch.split(min(self._parts, len(batch)))
+        sizes: Sequence[float] = [len(part) for part in parts]
+        weights = None
+        if self._counter:
+            weights = self._counter.compute_weights([self._counter.count(part.y) for part in parts], sizes)
+        # A minibatch without labels is left out, because its gradient may be NaN.
+        terms = [term for term in zip(parts, weights or [1.0] * len(parts), weights or sizes, strict=True) if term[1]]
         total = 0.0
         self._sum.zero_()
         self._unused = None
 
         def finish(gradient: Tensor, start: int, stop: int) -> None:
-            self._sum[start:stop].add_(gradient[start:stop]).div_(parts)
+            self._sum[start:stop].add_(gradient[start:stop], alpha=terms[-1][1]).div_(len(parts))
             if ready:
                 ready(self._sum, start, stop)
 
-        for number, part in enumerate(batch.split(parts), 1):
-            if number == parts and ready:
+        for number, (part, weight, size) in enumerate(terms, 1):
+            if number == len(terms) and ready:
                 loss, _ = self._objective.gradient_in_parts(part, finish)
             else:
                 loss, gradient = self._objective.gradient(part)
-                if number == parts:
+                if number == len(terms):
                     finish(gradient, 0, len(gradient))
                 else:
-                    self._sum.add_(gradient)
-            total += loss * len(part)
+                    self._sum.add_(gradient, alpha=weight)
+            total += loss * size
             if (unused := self._objective.unused()) is not None:
                 self._unused = [index for index in unused if self._unused is None or index in self._unused]
-        return total / len(batch), self._sum
+        return total / sum(weights or sizes), self._sum
+
+
+class Counted(Wrapped):
+    """Objective that counts the labels of each batch, and skips a batch that has none.
+
+    Such a batch has no gradient. It reports the previous loss, so that it does not pull a curve or a mean towards 0.
+
+    Args:
+        objective: Objective whose loss is a mean over labels.
+        counter: Rule that gives the divisor of that loss.
+    """
+
+    def __init__(self, objective: Objective, counter: LabelCounter) -> None:
+        super().__init__(objective)
+        self.counter, self._loss = counter, counter.initial_loss
+        self._counted: tuple[Batch, float] | None = None  # On a GPU, counting waits for the device.
+        self._is_skipped = False
+
+    def count(self, batch: Batch) -> float:
+        """Return the divisor of the loss of `batch`."""
+        if self._counted is None or self._counted[0] is not batch:
+            self._counted = batch, sum(self.counter.count(part.y) for part in batch.microbatches or (batch,))
+        return self._counted[1]
+
+    def unused(self) -> Sequence[int]:
+        """Return the indices of the parameters that received no gradient: all, if the last batch had no label."""
+        return range(len(self.shapes() or ())) if self._is_skipped else self._objective.unused() or ()
+
+    def gradient(self, batch: Batch) -> tuple[float, Tensor]:
+        """Return the mean loss over the labels of the batch, and its flat gradient."""
+        if self._skips(batch):
+            return self._loss, torch.zeros_like(self.weights)
+        self._loss, gradient = self._objective.gradient(batch)
+        return self._loss, gradient
+
+    def gradient_in_parts(self, batch: Batch, ready: GradientReadyCallback) -> tuple[float, Tensor]:
+        """Return the loss and gradient, passing each finished slice to `ready`."""
+        if self._skips(batch):
+            return Objective.gradient_in_parts(self, batch, ready)
+        self._loss, gradient = self._objective.gradient_in_parts(batch, ready)
+        return self._loss, gradient
+
+    def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
+        """Return the loss, the gradient and its factors. A batch without labels is run too, for their shapes."""
+        if self._skips(batch) and isinstance(self._objective, Accumulated):
+            return Objective.gradient_and_factors(self, batch)
+        loss, gradient, factors = self._objective.gradient_and_factors(batch)
+        if self._is_skipped:
+            zeros = [replace(pair, above=torch.zeros_like(pair.above), cost=0.0) for pair in factors]
+            return self._loss, gradient.zero_(), zeros
+        self._loss = loss
+        return loss, gradient, factors
+
+    def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:
+        """Take one optimizer step and return the loss. Without labels, only the learning rate schedule advances."""
+        if self._skips(batch):
+            optimizer.advance_step()
+        else:
+            self._loss = self._objective.descend(batch, optimizer, again=again)
+        return self._loss
+
+    def _skips(self, batch: Batch) -> bool:
+        self._is_skipped = not self.count(batch)
+        return self._is_skipped
+
+
+def find_counted(objective: Objective) -> Counted | None:
+    """Return the layer of `objective` that counts labels, or None if all its batches count equally."""
+    while isinstance(objective, Wrapped) and not isinstance(objective, Counted):
+        objective = objective.inner
+    return objective if isinstance(objective, Counted) else None
 
 
 class Penalised(Wrapped):

@@ -137,7 +137,12 @@ class ChargedObjective(Wrapped):
         """Return the virtual seconds of a step that starts now, including this worker's slowdowns."""
         key = len(batch), fused
         if self._by_batch:
-            seconds = self._by_batch(batch)(*key)
+            # Each accumulated minibatch has its own padding, and so its own time per example.
+            parts = batch.microbatches or (batch,)
+            times = [self._by_batch(part)(*key) for part in parts]
+            seconds = times[0] + sum((t - times[0]) * len(part) for t, part in zip(times, parts, strict=True)) / len(
+                batch
+            )
         elif (cached := self._nominal_seconds.get(key)) is not None:
             seconds = cached
         else:
@@ -207,7 +212,8 @@ class TimingOnlyObjective(Objective):
     def gradient_and_factors(self, batch: Batch) -> tuple[float, Tensor, Sequence[SufficientFactors]]:
         """Return a loss of zero, and meta tensors for the gradient and sufficient factors (activations and errors)."""
         factors = []
-        for start, rows, columns, per_example in self._for_batch(batch).matrices if self._for_batch else self._matrices:
+        first = batch.microbatches[0] if batch.microbatches else batch
+        for start, rows, columns, per_example in self._for_batch(first).matrices if self._for_batch else self._matrices:
             above, below = (
                 torch.empty(per_example * len(batch), units, dtype=self._vectors, device="meta")
                 for units in (rows, columns)

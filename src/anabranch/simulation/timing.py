@@ -27,7 +27,7 @@ from anabranch.training.build import build_for_shapes
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo
 from anabranch.training.callbacks.progress import Display
 from anabranch.training.data_servers import Prefetcher, run_with_data_servers, with_prefetching
-from anabranch.training.model_phases import ResolvedPhases
+from anabranch.training.model_phases import ResolvedPhases, collate_separately
 from anabranch.training.plans import FINE_TUNING, Phase
 from anabranch.training.pretrain import CHUNK, Pretraining, layer_name, layer_seed
 from anabranch.training.replica import split_into_replicas
@@ -278,6 +278,7 @@ class TimingPhases(ResolvedPhases):
         run, plan = self._run, phase.plan
         rows = with_prefetching(self._make_rows(comm), self._prefetcher)
         shard = Shard.with_servers(rows, comm, phase.servers, phase.batch, run.seed, run.numerics.weight_dtype)
+        shard = collate_separately(shard, run, phase)
         task_names = [task for task in self._backend.context.loads if (task == FINE_TUNING) == (name == FINE_TUNING)]
         for number, task_name in enumerate(task_names):
             pretrains = isinstance(plan, Pretraining)

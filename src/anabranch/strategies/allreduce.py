@@ -5,7 +5,8 @@ times as large (Goyal et al. 2017, equation 4).
 
 Deviation: the mean is over workers, not over examples. The batches of one step differ in size by at most one example,
 so example weights differ by at most one part in the batch size. A regularization penalty is divided by each worker's
-own minibatch size, so it weighs n times as much as it would on the combined batch.
+own minibatch size, so it weighs n times as much as it would on the combined batch. With padded or masked labels,
+the mean is over the labels of all workers, and a step without any label is skipped.
 
 With `push="sufficient-factors"`, fully connected layers send their activations and output gradients, and every rank
 multiplies them (Xie et al. 2014).
@@ -102,5 +103,8 @@ def train_synchronous_epoch(
     for batch in batches:
         averager.set_step_size(optimizer.step_scale)
         loss, g = averager.gradient(batch)
-        optimizer.step(g, task.unused(averager.comm))
+        if averager.has_labels:
+            optimizer.step(g, task.unused(averager.comm))
+        else:
+            optimizer.advance_step()
         yield task.step(loss, batch)

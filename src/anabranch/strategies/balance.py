@@ -17,7 +17,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.data import sharding
 from anabranch.errors import UsageError, flag
-from anabranch.strategies.shard import get_epoch_rows, iter_row_batches
+from anabranch.strategies.shard import get_epoch_rows
 from anabranch.strategies.task import Task
 from anabranch.types import Batch
 
@@ -56,7 +56,7 @@ class LoadBalancer:
                 self._rebalance()
                 compared = number
             self._step_examples = len(step)
-            yield next(iter(iter_row_batches(source, [self._select_local(step)], shard.dtype)))
+            yield next(shard.read_batches(source, [self._select_local(step)]))
         if len(rows) > compared:
             self._rebalance()
 

@@ -23,7 +23,7 @@ from torch.nn import functional as F
 from anabranch.comm.base import Communicator
 from anabranch.optim import Rule
 from anabranch.strategies.declaration import SIGNED_RULE, declared
-from anabranch.strategies.sending import check_not_model_parallel
+from anabranch.strategies.sending import check_not_model_parallel, compute_label_weight
 from anabranch.strategies.signs import sign_update, weight_decay_option
 from anabranch.strategies.task import Task
 from anabranch.types import Step
@@ -69,9 +69,16 @@ class DeMo:
         local_message, all_messages = (w.new_empty(n, sum(sizes), dtype=torch.uint8) for n in (1, comm.size))
         for batches in task.epochs(comm, stepwise=True):
             for batch in batches:
+                weight, has_labels = compute_label_weight(task.objective, comm, batch)
                 loss, g = task.objective.gradient(batch)
+                if not has_labels:
+                    optimizer.advance_step()
+                    yield task.step(loss, batch)
+                    continue
                 if not w.is_meta:
-                    m.mul_(self.local_momentum).add_(g, alpha=optimizer.learning_rate)
+                    m.mul_(self.local_momentum).add_(
+                        g, alpha=optimizer.learning_rate * (1 if weight is None else weight)
+                    )
                     torch.cat([codec.extract_message() for codec in spectra], out=local_message[0])
                 comm.allgather(local_message, all_messages)
                 if not w.is_meta:

@@ -16,6 +16,7 @@ from anabranch.comm.compression.pair_mean import PairMean, can_average_in_pair
 from anabranch.errors import UsageError, flag
 from anabranch.objectives import Objective
 from anabranch.objectives.factors import SufficientFactors
+from anabranch.objectives.wrapped import find_counted
 from anabranch.strategies.balance import LoadBalancer
 from anabranch.strategies.parameter_server.vectors import (
     GRADIENTS,
@@ -185,6 +186,22 @@ def compute_example_weight(task: Task, comm: Communicator) -> float:
     return sizes[comm.rank] * comm.size / sum(sizes)
 
 
+def compute_label_weight(objective: Objective, comm: Communicator, batch: Batch) -> tuple[float | None, bool]:
+    """Return this rank's weight in the mean gradient of a step, and whether any rank has a label. Collective.
+
+    The weights are proportional to the labels of each rank's `batch`, and have a mean of 1. The weight is None if no
+    labels are padded or masked.
+    """
+    if (counted := find_counted(objective)) is None:
+        return None, True
+    table = torch.zeros(2, comm.size, dtype=torch.float64, device="cpu")
+    table[0, comm.rank], table[1, comm.rank] = counted.count(batch), len(batch)
+    get_untimed(comm).allreduce(table, "sum")
+    counts, sizes = table.tolist()
+    weights = counted.counter.compute_weights(counts, sizes)
+    return None if weights is None else weights[comm.rank], any(counts)
+
+
 def check_not_model_parallel(comm: Communicator, feature: str) -> None:
     """Raise `UsageError` if the model is split across ranks, because the named `feature` needs the full model."""
     if getattr(comm, "over_parts", None):
@@ -213,6 +230,7 @@ class Averager:
         weight: Function that returns this rank's weight in the next average, or None for equal weights. The weights
             of all ranks must have a mean of 1.
         size: Number of ranks. With one rank, nothing is sent.
+        has_labels: Whether any rank had a label in the last call of `gradient`. If not, the gradient is 0.
     """
 
     def __init__(
@@ -231,7 +249,7 @@ class Averager:
         if weight_by_examples:
             weight = compute_example_weight(task, comm)
             self.weight = lambda: weight
-        self._balancer = balancer
+        self._balancer, self.has_labels = balancer, True
         self.size, self.comm, self._task, self._overlap = comm.size, comm, task, overlap
         self._gradual: BucketedMean | LowRankMean | None = None
         self._step_size = torch.zeros(1, dtype=torch.float64)  # step size per unit of gradient; 0 until it is set
@@ -266,6 +284,9 @@ class Averager:
         """
         if self._balancer:
             x.mul_(self._balancer.weight())
+        self._average(x)
+
+    def _average(self, x: Tensor) -> None:
         if self.weight:
             x.mul_(self.weight())
         if self._gradual:
@@ -292,19 +313,35 @@ class Averager:
     def gradient(self, batch: Batch) -> tuple[float, Tensor]:
         """Return the loss of this rank's minibatch, and the flat gradient averaged over all ranks.
 
-        This is a collective call.
+        With padded or masked labels, each rank is weighted by its number of labels. This is a collective call.
         """
+        objective = self._task.objective
+        weight, self.has_labels = compute_label_weight(objective, self.comm, batch)
+        if not self.has_labels:  # Sending would apply the compression residual.
+            return objective.gradient(batch)
+
+        def scale(x: Tensor) -> Tensor:
+            return x if weight is None or weight == 1 else x.mul_(weight)
+
         if self._balancer:
             with self._balancer.measure_compute(batch):
-                loss, g = self._task.objective.gradient(batch)
-            self(g)
+                loss, g = objective.gradient(batch)
+            by_examples = self._balancer.weight()
+            self._average(g.mul_(by_examples if weight is None else weight))
         elif self._factors:
-            loss, g, factors = self._task.objective.gradient_and_factors(batch)
-            self._factors(g, factors)
-        elif isinstance(self._gradual, BucketedMean) and self._overlap:
-            loss, g = self._task.objective.gradient_in_parts(batch, self._gradual.mark_ready)
-            self._gradual.finish()
+            loss, g, factors = objective.gradient_and_factors(batch)
+            if weight is not None:
+                factors = [replace(pair, scale=pair.scale * weight, cost=pair.cost * weight) for pair in factors]
+            self._factors(scale(g), factors)
+        elif isinstance(buckets := self._gradual, BucketedMean) and self._overlap:
+
+            def send(g: Tensor, start: int, stop: int) -> None:
+                scale(g[start:stop])
+                buckets.mark_ready(g, start, stop)
+
+            loss, g = objective.gradient_in_parts(batch, buckets.mark_ready if weight is None else send)
+            buckets.finish()
         else:
-            loss, g = self._task.objective.gradient(batch)
-            self(g)
+            loss, g = objective.gradient(batch)
+            self(scale(g))
         return loss, g

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import islice
 from typing import Literal, Protocol, runtime_checkable
 
 import torch
@@ -84,6 +85,8 @@ class Shard:
         adopted: Number of `members` that were taken over from failed ranks.
         ordered: Whether every epoch follows the order of `members`, without shuffling.
         largest: Size of the largest shard if each rank supplied its own data, or 0 if one dataset was partitioned.
+        microbatches: Number of parts of a training batch that are read separately, because a collate function builds
+            them.
     """
 
     source: Rows
@@ -98,6 +101,7 @@ class Shard:
     adopted: int = 0
     ordered: bool = False
     largest: int = 0
+    microbatches: int = 1
 
     @classmethod
     def with_servers(
@@ -197,7 +201,22 @@ class Shard:
             positions = sharding.epoch_batches(self.total, epoch, self.rank, self.size, self.seed, self.batch_size)
         positions = positions[start:]
         rows, source = self.members[torch.cat(positions)], get_epoch_rows(epoch, self.source)
-        yield from iter_row_batches(source, torch.split(rows, [len(batch) for batch in positions]), self.dtype)
+        yield from self.read_batches(source, torch.split(rows, [len(batch) for batch in positions]))
+
+    def read_batches(self, source: Rows, indices: Sequence[Tensor]) -> Iterator[Batch]:
+        """Yield the training batch of `source` for each tensor of example indices."""
+        if self.microbatches == 1:
+            yield from iter_row_batches(source, indices, self.dtype)
+            return
+        groups = [index.tensor_split(min(self.microbatches, len(index))) for index in indices]
+        batches = iter_row_batches(source, [part for group in groups for part in group], self.dtype)
+        for index, group in zip(indices, groups, strict=True):
+            parts = tuple(islice(batches, len(group)))
+            yield replace(parts[0], size=len(index), microbatches=parts)
+
+    def read_batch(self, source: Rows, index: Tensor) -> Batch:
+        """Return the training batch of `source` with the examples `index`, without prefetching."""
+        return source.take(index, self.dtype) if self.microbatches == 1 else next(self.read_batches(source, [index]))
 
     def group(self, epoch: int, number: int, groups: int) -> list[Tensor]:
         """Return the example indices of each batch in `epoch`, for one of the shard's `groups` fixed subsets.
@@ -229,10 +248,10 @@ class Shard:
             )
         if draws == "shard":
             rows = self.members[sharding.sample_indices(len(self), fraction, number, self.rank, self.seed)]
-            return get_epoch_rows(number, self.source).take(rows, self.dtype)
+            return self.read_batch(get_epoch_rows(number, self.source), rows)
         stream = self.rank if draws == "own" else 0
         everything = get_epoch_rows(number, self.whole or self.source)
-        return everything.take(sharding.sample_indices(self.total, fraction, number, stream, self.seed), self.dtype)
+        return self.read_batch(everything, sharding.sample_indices(self.total, fraction, number, stream, self.seed))
 
     def in_order(self, size: int, dtype: torch.dtype | None = None) -> Iterator[Batch]:
         """Yield all examples of the shard unshuffled, in batches of at most `size`, optionally in another `dtype`."""

@@ -30,6 +30,7 @@ from anabranch.optim.partition import Partition
 from anabranch.strategies.balance import LoadBalancer
 from anabranch.strategies.base import Strategy
 from anabranch.strategies.monitor import is_user_code
+from anabranch.strategies.sending import compute_label_weight
 from anabranch.strategies.task import Task
 from anabranch.types import Batch, Step
 
@@ -116,10 +117,15 @@ class ShardedUpdate:
 
     def _step(self, batch: Batch) -> float:
         objective, comm, balancer = self._task.objective, self._comm, self._balancer
+        weight, has_labels = compute_label_weight(objective, comm, batch)
+        if not has_labels:
+            self._optimizer.advance_step()
+            return objective.gradient(batch)[0]
         with balancer.measure_compute(batch) if balancer else nullcontext():
             loss, g = objective.gradient(batch)
-        if balancer:
-            g.mul_(balancer.weight())
+        by_examples = balancer.weight() if balancer else None
+        if (weight := by_examples if weight is None else weight) is not None:
+            g.mul_(weight)
         skip = self._task.unused(comm)
         if self._gradient is None or (skip and not self._has_skipped):
             self._has_skipped |= bool(skip)

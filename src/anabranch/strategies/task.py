@@ -21,6 +21,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator, get_untimed
 from anabranch.errors import DivergedError, Interrupted, UsageError
 from anabranch.objectives.base import Objective
+from anabranch.objectives.wrapped import find_counted
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.optim.user import OptimizerBuilder
 from anabranch.seeding import derive_seed, generator
@@ -47,7 +48,7 @@ _NOT_BY_STEPS = (
     "each, but this one does not. Train by epochs, or choose a strategy such as averaging."
 )
 
-Measure = Callable[[], tuple[float, int]]
+Measure = Callable[[], tuple[float, float]]
 """A function that returns this rank's share of the monitored error, as (sum over examples, number of examples)."""
 
 
@@ -120,6 +121,9 @@ class Task:
         self._intervals = Intervals() if self.eval_every else None
         if self._intervals:
             self.keep("evaluation intervals", self._intervals.tensor)
+        self._counted, self._step_labels = find_counted(objective), 0.0
+        if self._counted:
+            self.keep("loss by labels", self._tally.by_labels)
         self._position = self._restored.position
         self._evaluated_at: int | None = None
         self._has_drawn = self._is_final_saved = False
@@ -234,6 +238,7 @@ class Task:
         Raises:
             DivergedError: The loss is not finite.
         """
+        self._step_labels = self._counted.count(batch) if self._counted else 0.0
         return self.record_step(loss, len(batch))
 
     def record_step(self, loss: float, examples: int) -> Step:
@@ -249,7 +254,8 @@ class Task:
         epoch = min(self.epoch, self.stopping.limit - 1)  # steps in flight at the end belong to the last epoch
         step = Step(self._log.steps, epoch, loss, examples)
         self._log.steps += 1
-        self._tally.add(step, self._diverged)
+        labels, self._step_labels = self._step_labels, 0.0
+        self._tally.add(step, self._diverged, labels)
         return step
 
     @property
@@ -474,6 +480,9 @@ class Task:
             losses = self._intervals.take(self._tally) if self._intervals else (self._tally.loss, self._tally.examples)
             sums = torch.tensor([*(self._measure() if self._measure else losses), *losses], dtype=torch.float64)
             comm.allreduce(sums, op="sum")
+            if (loss := self._take_loss_by_labels(comm)) is not None:
+                sums[2] = loss * sums[3]
+                sums[0] = sums[0] if self._measure else sums[2]
             requests = self._monitor.stop_signal(), self._monitor.checkpoint_due()
             get_hook(self._monitor, "on_epoch_sync")(comm)
             error = self._finish(float(sums[0] / sums[1]))
@@ -490,6 +499,15 @@ class Task:
                 self._state.best.update()
         self._evaluated_at = self.steps
         return requests, has_frozen
+
+    def _take_loss_by_labels(self, comm: Communicator) -> float | None:
+        """Return the mean loss over all ranks' labels since the previous call, or None if none were counted."""
+        if not self._counted:
+            return None
+        sums = self._tally.by_labels.flatten().clone()
+        self._tally.by_labels.zero_()
+        get_untimed(comm).allreduce(sums, "sum")
+        return float(sums[0] / sums[1]) if sums[1] else None
 
     def _combine_requests(self, comm: Communicator, signal_number: int, checkpoint_due: bool) -> tuple[int, bool]:
         """Agree with all ranks on whether to stop, and return their (signal number or 0, checkpoint due)."""

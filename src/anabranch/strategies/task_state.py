@@ -36,27 +36,31 @@ class Tally:
     Attributes:
         loss: Sum of the per-example losses that have been read since the epoch began.
         examples: Number of examples in that sum.
+        by_labels: Sum of the losses times their label counts, and sum of the counts, until the task resets them. It
+            has three axes, since model-parallel checkpoints would mistake a 1-D tensor for weights.
     """
 
     def __init__(self, on_step: Callable[[Step], None]) -> None:
         self._on_step = on_step
-        self._unread: list[Step] = []
+        self._unread: list[tuple[Step, float]] = []
+        self.by_labels = torch.zeros(1, 1, 2, dtype=torch.float64, device="cpu")
         self.start()
 
     def start(self) -> None:
         """Reset the loss sum and example count for a new epoch."""
         self.loss, self.examples = 0.0, 0
 
-    def add(self, step: Step, diverged: Diverged) -> None:
-        """Add the loss of a training step to the running sum.
+    def add(self, step: Step, diverged: Diverged, labels: float = 0.0) -> None:
+        """Add the loss of a training step, which is the mean over `labels` if those are counted, to the running sum.
 
         The loss may still be a tensor on a device (see `objectives.base.number`).
         """
         loss: object = step.loss
         if isinstance(loss, Tensor):
-            self._unread.append(step)
+            self._unread.append((step, labels))
         else:
-            self._accumulate(step, diverged)
+            self.read(diverged)  # keeps the order
+            self._accumulate(step, diverged, labels)
         if len(self._unread) >= _READ_INTERVAL:
             self.read(diverged)
 
@@ -67,15 +71,17 @@ class Tally:
         """
         steps, self._unread = self._unread, []
         if steps:
-            losses = torch.stack([torch.as_tensor(step.loss) for step in steps]).tolist()
-            for step, loss in zip(steps, losses, strict=True):
-                self._accumulate(replace(step, loss=loss), diverged)
+            losses = torch.stack([torch.as_tensor(step.loss) for step, _ in steps]).tolist()
+            for (step, labels), loss in zip(steps, losses, strict=True):
+                self._accumulate(replace(step, loss=loss), diverged, labels)
 
-    def _accumulate(self, step: Step, diverged: Diverged) -> None:
+    def _accumulate(self, step: Step, diverged: Diverged, labels: float) -> None:
         if not math.isfinite(step.loss):
             raise diverged(f"The loss became {step.loss}")
         self.loss += step.loss * step.examples
         self.examples += step.examples
+        if labels:
+            self.by_labels += self.by_labels.new_tensor([step.loss * labels, labels])
         self._on_step(step)
 
 

@@ -13,6 +13,7 @@ from anabranch.comm.base import Communicator, get_untimed, get_virtual_time
 from anabranch.comm.staging import wrap_for_device
 from anabranch.comm.tensors import broadcast_tensors, find_differences
 from anabranch.data.examples import Rows
+from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.errors import AnabranchError, PeerLost, flag
 from anabranch.models import DBN
 from anabranch.models.parallel.network import SplitNetwork
@@ -36,6 +37,7 @@ from anabranch.training.data import check_same_data, pack_sample_weights
 from anabranch.training.data_servers import Prefetcher, make_training_rows, run_with_data_servers, with_prefetching
 from anabranch.training.evaluator import EpochEvaluation, Evaluator, conclude_run, move_to_cpu
 from anabranch.training.journal import RunJournal
+from anabranch.training.label_counting import share_label_counter
 from anabranch.training.length import warn_about_length
 from anabranch.training.placed import place_on_device
 from anabranch.training.plans import FINE_TUNING, TRAINING, Phase
@@ -164,10 +166,20 @@ class ModelWorkload:
         run = self.run
         rows = place_on_device(with_prefetching(self._make_rows(comm), prefetcher), run.numerics.device)
         if run.dataset.partitions:
-            return Shard.from_local_data(
+            shard = Shard.from_local_data(
                 rows, comm, run.dataset.partitions.sizes, phase.batch, run.seed, run.numerics.weight_dtype
             )
-        return Shard.with_servers(rows, comm, phase.servers, phase.batch, run.seed, run.numerics.weight_dtype)
+        else:
+            shard = Shard.with_servers(rows, comm, phase.servers, phase.batch, run.seed, run.numerics.weight_dtype)
+        return collate_separately(shard, run, phase)
+
+
+def collate_separately(shard: Shard, run: ResolvedRun, phase: Phase[Any]) -> Shard:
+    """Return `shard`, set to call the user's collate function, if any, once for each accumulated minibatch."""
+    train = run.dataset.train
+    is_collated = isinstance(train, LazyExamples) and train.is_collated
+    is_supervised = isinstance(phase.plan, Supervision)
+    return replace(shard, microbatches=phase.plan.accumulate) if is_collated and is_supervised else shard
 
 
 class ResolvedPhases(RankPhases):
@@ -270,6 +282,8 @@ class ModelPhases(ResolvedPhases):
         )
         if name == TRAINING:
             plan = replace(plan, validation=dataset.validation and pack_sample_weights(dataset.validation))
+        if dataset.partitions and not run.model.is_built_in:
+            plan = replace(plan, counter=share_label_counter(comm, plan.counter))
         if dataset.train.weights is not None:
             plan = plan.with_weighted_loss()
         if restored := journal.restored(name):

@@ -44,6 +44,7 @@ from anabranch.training.config.resolution import describe_hyperparameters, resol
 from anabranch.training.config.schema import Config
 from anabranch.training.data import apply_class_weights
 from anabranch.training.device import resolve_cpu_precision, resolve_device, resolve_gpu_precision, resolve_matmul
+from anabranch.training.label_counting import find_label_counter
 from anabranch.training.model_checks import check_single_example, limit_trial_batch, reshape_for_module
 from anabranch.training.plans import Phase
 from anabranch.training.run import NO_OBJECTS, ResolvedRun, UserObjects
@@ -96,6 +97,9 @@ def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObje
     _warn_about_data(run, meta_model)
     if isinstance(run.training.plan, Supervision) and not run.model.is_built_in:
         _check_smallest_batch(run, meta_model)
+        _check_data_servers(run)
+        counter = find_label_counter(meta_model, user_objects.loss, run.dataset)
+        run = replace(run, training=replace(run.training, plan=replace(run.training.plan, counter=counter)))
     run = _prepare_kernels(run, meta_model)
     return replace(
         run,
@@ -319,6 +323,15 @@ def _plan_finetuning(config: Config, examples: int, user_objects: UserObjects) -
     # Reject an invalid dropout probability now, and not after hours of pretraining.
     mlp([1, 1], dropout=config.finetuning.finetune_dropout, generator=torch.Generator())
     return phase
+
+
+def _check_data_servers(run: ResolvedRun) -> None:
+    """Raise if data servers would have to send batches that are not one tensor with a row per example."""
+    if run.data_servers and run.dataset.train.take(torch.arange(1)).inputs is not None:
+        raise UsageError(
+            f"{flag('data_servers')} supports only one input tensor of a fixed shape, but the batches have named or "
+            f"several inputs, or come from a collate_fn. Remove {flag('data_servers')}."
+        )
 
 
 def _check_smallest_batch(run: ResolvedRun, network: nn.Module) -> None:

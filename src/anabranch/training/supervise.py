@@ -11,7 +11,7 @@ from functools import partial
 import torch
 from torch import nn
 
-from anabranch.comm.base import Communicator
+from anabranch.comm.base import Communicator, get_untimed
 from anabranch.data import Examples
 from anabranch.data.tensors import batch_to_device
 from anabranch.models.parallel.network import SplitNetwork
@@ -22,16 +22,21 @@ from anabranch.objectives.evaluation.measures import (
     evaluation_batches,
     squared_output_error,
 )
+from anabranch.objectives.label_counts import LabelCounter
 from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.outputs import LOSSES, weighted_loss
+from anabranch.objectives.wrapped import Counted
 from anabranch.optim.user import UserOptimizer
 from anabranch.seeding import derive_seed
 from anabranch.strategies import Journal, ObjectiveWrapper, Shard, Stopping, Strategy, Task, identity_wrapper, run_task
-from anabranch.strategies.monitor import ProgressCheck
+from anabranch.strategies.monitor import ProgressCheck, TaskState
 from anabranch.strategies.task import Measure
+from anabranch.strategies.task_state import CORRECTION
+from anabranch.utils.status import logger
 
 _SUPERVISED_SEED_TAG = int.from_bytes(b"superv")
 RMS_ERROR = "RMS error"
+_LABEL_COUNTS = "label counts"  # name of the correction in checkpoints
 
 
 @dataclass(frozen=True)
@@ -55,6 +60,7 @@ class Supervision:
         uneven_shards: Whether the workers' examples may come from different distributions.
         max_batch: Maximum batch size for computing the RMS error (see `Examples.max_batch`).
         optimizer: The user's functions that create the optimizers and schedulers.
+        counter: Rule that weights minibatches and workers by their labels, if those may be padded or masked.
     """
 
     strategy: Strategy
@@ -73,6 +79,7 @@ class Supervision:
     uneven_shards: bool = False
     max_batch: int | None = None
     optimizer: UserOptimizer | None = None
+    counter: LabelCounter | None = None
 
     def with_weighted_loss(self) -> "Supervision":
         """Return a copy of these settings that uses the sample-weighted loss for both training and monitoring."""
@@ -98,6 +105,9 @@ def supervise(
     Returns:
         The index (from 0) of the epoch whose weights were restored, or None if the final weights were kept.
     """
+    restored = journal.restored(name)
+    if plan.counter and restored and not _began_with_label_counts(restored, comm):
+        plan = replace(plan, counter=None)
     objective = back_propagation(
         network,
         outputs=plan.outputs,
@@ -105,9 +115,12 @@ def supervise(
         precision=plan.precision,
         loss=plan.loss,
         freezable=plan.freezable,
+        counter=plan.counter,
     )
     if plan.accumulate > 1:
-        objective = Accumulated(objective, plan.accumulate)
+        objective = Accumulated(objective, plan.accumulate, plan.counter)
+    if plan.counter:
+        objective = Counted(objective, plan.counter)
     measure, quantity = (held_out, "validation error") if held_out else _choose_monitored_metric(network, plan, shard)
     task = Task(
         wrap_objective(objective, name, comm),
@@ -115,7 +128,7 @@ def supervise(
         plan.stopping,
         seed=supervised_seed(plan.seed, shard.rank),
         name=name,
-        restored=journal.restored(name),
+        restored=restored,
         monitor=journal,
         measure=measure,
         finish=math.sqrt if quantity == RMS_ERROR else float,
@@ -124,6 +137,8 @@ def supervise(
         watch=plan.progress_check,
         make_optimizer=plan.optimizer.bind(network) if plan.optimizer else None,
     )
+    if plan.counter:
+        task.uses_correction(_LABEL_COUNTS)
     if plan.uneven_shards:
         task.pool_statistics()
     run_task(plan.strategy, task, comm, journal)
@@ -131,6 +146,15 @@ def supervise(
         return None
     task.restore_best(comm)
     return task.best_epoch
+
+
+def _began_with_label_counts(restored: TaskState, comm: Communicator) -> bool:
+    """Return whether a resumed run has weighted by labels so far. Collective, because not every rank saves state."""
+    marked = torch.tensor([int(CORRECTION + _LABEL_COUNTS in restored.tensors)], device="cpu")
+    get_untimed(comm).allreduce(marked, "max")
+    if not marked and comm.rank == 0:
+        logger.info("This run began with equal weights for minibatches, whatever their labels, and keeps them.")
+    return bool(marked)
 
 
 def _choose_monitored_metric(network: nn.Module, plan: Supervision, shard: Shard) -> tuple[Measure | None, str]:
@@ -142,7 +166,7 @@ def _choose_monitored_metric(network: nn.Module, plan: Supervision, shard: Shard
     return None, "loss"
 
 
-def _validation_loss(network: nn.Module, plan: Supervision, examples: Examples, shard: Shard) -> tuple[float, int]:
+def _validation_loss(network: nn.Module, plan: Supervision, examples: Examples, shard: Shard) -> tuple[float, float]:
     """Return the summed loss and the number of examples or tokens in this rank's share of the validation set.
 
     If the network has buffers, the first worker evaluates all examples. Buffers differ between workers, and the final
@@ -156,7 +180,7 @@ def _validation_loss(network: nn.Module, plan: Supervision, examples: Examples, 
     loss_fn = LOSSES[plan.outputs] if plan.loss is None else plan.loss  # not `or`: a module with `__len__` can be falsy
     device = next(network.parameters()).device
     batches = (batch_to_device(batch, device) for batch in evaluation_batches(examples, shard.dtype, rows))
-    result = measure_loss(network, loss_fn, batches)
+    result = measure_loss(network, loss_fn, batches, counter=plan.counter)
     return (result.value * result.count if result.count else 0.0), result.count
 
 

@@ -27,8 +27,13 @@ class Columns:
 
     @property
     def takes_labels(self) -> bool:
-        """Whether the module can be called with `labels`."""
-        return self.takes_any or "labels" in self.names
+        """Whether the module can be called with the targets, as `labels`, `targets` or a similar name."""
+        return self.takes_any or self.names_labels
+
+    @property
+    def names_labels(self) -> bool:
+        """Whether `forward` has a parameter for the targets."""
+        return not self.names.isdisjoint(TARGETS)
 
     def select(self, item: Any) -> Any:
         """Return an item or batch without the columns that the module does not take, and report them once."""

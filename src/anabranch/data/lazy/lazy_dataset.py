@@ -11,6 +11,7 @@ from anabranch.data.examples import Examples, cast_ids, check_finite, in_memory
 from anabranch.data.lazy.samples import Sample
 from anabranch.data.lazy.torch_datasets import STREAM_SCAN_LENGTH, ItemSource, StreamSource
 from anabranch.data.tensors import Array, feature_tensor, tensor_of
+from anabranch.errors import DataError
 from anabranch.types import Batch
 from anabranch.utils.formatting import format_count
 
@@ -89,6 +90,11 @@ class LazyExamples(Examples):
         return isinstance(self.source, StreamSource)
 
     @property
+    def is_collated(self) -> bool:
+        """Whether the user's collate function builds the batches."""
+        return isinstance(self.source, ItemSource) and self.source.collate is not None
+
+    @property
     def can_split(self) -> bool:
         """Whether a test or validation set can be split off from these examples.
 
@@ -106,7 +112,7 @@ class LazyExamples(Examples):
         sample = self.source.read(rows.numpy(), self.epoch)
         y = self._read_targets(sample, index, dtype)
         if sample.multi_input:
-            return _multi_input_batch(sample, y, rows, dtype, widen=self.ids == "int64")
+            return _multi_input_batch(sample, y, rows, dtype, widen=self.ids == "int64", collated=self.is_collated)
         stored, _ = feature_tensor(sample.args[0].reshape(len(rows), -1), "the data")
         stored = stored.to(torch.promote_types(stored.dtype, self.features.dtype))
         check_finite(stored, rows, "the data")
@@ -129,11 +135,15 @@ class LazyExamples(Examples):
         read = tensor_of(sample.target, "the label data")
         if self.variable_targets:
             return self._targets(read, dtype)
+        if read.numel() != len(index) * self.labels.shape[1:].numel():  # as if each item has several views
+            return self._targets(read.to(self.labels.dtype), dtype)
         read = read.to(self.labels.dtype)
         return self._targets(read.reshape(len(index), *self.labels.shape[1:]), dtype)
 
 
-def _multi_input_batch(sample: Sample, y: Tensor | None, rows: Tensor, dtype: torch.dtype, *, widen: bool) -> Batch:
+def _multi_input_batch(
+    sample: Sample, y: Tensor | None, rows: Tensor, dtype: torch.dtype, *, widen: bool, collated: bool
+) -> Batch:
     """Build a batch for a model with several inputs, keeping the shape of each input.
 
     Floats are converted to `dtype`. Integers are unchanged, or widened to int64 if `widen` is set.
@@ -141,14 +151,26 @@ def _multi_input_batch(sample: Sample, y: Tensor | None, rows: Tensor, dtype: to
     tensors = []
     for array in sample.inputs:
         tensor = tensor_of(array, "the data")
-        check_finite(tensor.reshape(len(rows), -1), rows, "the data")
+        _check_input(tensor, rows, collated=collated)
         if tensor.is_floating_point():
             tensor = tensor.to(dtype)
         elif widen and tensor.dtype != torch.bool:
             tensor = tensor.long()
         tensors.append(tensor)
     count = len(sample.args)
-    return Batch(tensors[0], y, (tuple(tensors[:count]), dict(zip(sample.kwargs, tensors[count:], strict=True))))
+    inputs = tuple(tensors[:count]), dict(zip(sample.kwargs, tensors[count:], strict=True))
+    return Batch(tensors[0], y, inputs, len(rows) if collated else None)
+
+
+def _check_input(tensor: Tensor, rows: Tensor, *, collated: bool) -> None:
+    """Raise `DataError` if one input of the examples `rows` has a NaN or an infinite value."""
+    if not collated or len(rows) == 1:
+        check_finite(tensor.reshape(len(rows), tensor.numel() // len(rows)), rows, "the data")
+    elif tensor.is_floating_point() and not bool((finite := tensor.isfinite()).all()):
+        raise DataError(
+            f"The collated batch of the rows {', '.join(map(str, rows.tolist()))} contains "
+            f"{float(tensor[~finite][0])}, but all values must be finite. Fix these rows or the collate_fn."
+        )
 
 
 def scan_items(items: ItemSource) -> tuple[LazyArray, Array | None]:
@@ -160,21 +182,22 @@ def scan_items(items: ItemSource) -> tuple[LazyArray, Array | None]:
     for rows, sample in items.blocks():
         first_batch = first_batch or sample
         for array in sample.inputs:
-            check_finite(tensor_of(array, "the data").reshape(len(rows), -1), torch.from_numpy(rows), "the data")
+            _check_input(tensor_of(array, "the data"), torch.from_numpy(rows), collated=items.collate is not None)
         dtypes.add(sample.inputs[0].dtype)
         if sample.target is not None:
             targets.append(sample.target)
-            collated_sequences = items.collate is not None and sample.target.ndim > 1
+            collated_sequences = items.collate is not None and sample.target.shape != (1,)
             if collated_sequences and items.cache is None and rows[-1] >= STREAM_SCAN_LENGTH:
                 break  # These targets are not kept, so the rest of a large corpus need not be read.
     assert first_batch is not None  # for the type checker: there is an item
-    features = make_placeholder(items, first_batch, np.result_type(*dtypes))
-    if items.collate is not None:  # A single item does not determine the shapes of a collated batch.
+    if items.collate is None:
+        features = make_placeholder(items, first_batch, np.result_type(*dtypes))
+    else:  # A single item does not determine the shapes of a collated batch.
         features = LazyArray.of(items, (len(first_batch.inputs),), np.float32, multi_input=True)
         features.description = (
             _describe_inputs(first_batch) or f"collated into {format_count(features.shape[1], 'input')}"
         )
-        features.variable_targets = any(array.ndim > 1 for array in targets)
+        features.variable_targets = any(array.shape != (1,) for array in targets)
         targets = [np.zeros(len(items), np.float32)] if features.variable_targets else targets
     if not targets:
         return features, None

@@ -67,17 +67,7 @@ class ItemSource:
         """Collate `items` into one batch. `rows` holds their indices, for error messages."""
         if self.collate is not None:
             collated = self.columns.collate(self.collate, items)
-            batch = sample_of(collated, f"a batch of {self.data_name}")
-            if (
-                len(items) > 1
-                and batch.target is not None
-                and batch.target.shape[:1] == batch.inputs[0].shape[:1] == (1,)
-            ):
-                raise DataError(
-                    f"The collate_fn packed {len(items)} items of {self.data_name} into one row. Return one row per "
-                    "item, or pack the sequences beforehand."
-                )
-            return replace(batch, multi_input=True)
+            return replace(sample_of(collated, f"a batch of {self.data_name}"), multi_input=True)
         items = [self.columns.select(item) for item in items]
         samples = [sample_of(item, f"item {row} of {self.data_name}") for row, item in zip(rows, items, strict=True)]
         for row, sample in zip(rows, samples, strict=True):
@@ -102,8 +92,9 @@ class ItemSource:
         for start in with_progress(range(0, count, size), -(-count // size), f"reading {self.data_name}"):
             rows = np.arange(start, min(start + size, count))
             sample = self.read(rows, 0)
-            first = first or sample.row(0)
-            check_same_structure(sample.row(0), first, start, 0, self.data_name, shapes=self.collate is None)
+            item = sample.row(0) if self.collate is None else sample
+            first = first or item
+            check_same_structure(item, first, start, 0, self.data_name, shapes=self.collate is None)
             yield rows, sample
 
     def _item(self, row: int, seed: int) -> Any:

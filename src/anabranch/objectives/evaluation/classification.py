@@ -163,7 +163,7 @@ def evaluate_classifier(
             misclassified.update(zip(labels[missed].tolist(), predicted[missed].tolist(), strict=True))
             batch_counts = labels.bincount(minlength=logits.shape[1])
             counts = batch_counts if len(counts) == 0 else counts + batch_counts
-            loss += float(LOSSES[outputs](logits, labels)) * len(batch)
+            loss += float(LOSSES[outputs](logits, labels)) * len(labels)
             if logits.shape[1] <= MAX_CLASSES:
                 scored_batches.append((logits.double().log_softmax(1) if outputs == "softmax" else logits, labels))
     auc = _compute_auc(*map(torch.cat, zip(*scored_batches, strict=True))) if scored_batches else None

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from anabranch.models.modes import evaluating
 from anabranch.objectives import Loss
 from anabranch.objectives.evaluation.running_loss import MAX_OUTPUT_BYTES, RunningLoss
+from anabranch.objectives.label_counts import LabelCounter, is_labeled
 from anabranch.objectives.model_loss import IGNORED_LABEL, ModelLoss, call_module, logits_of
 from anabranch.types import Batch
 
@@ -28,7 +29,7 @@ class MeanLoss:
     """
 
     value: float
-    count: int
+    count: float
     perplexity: float | None = None
 
 
@@ -36,9 +37,10 @@ class WeightedMean:
     """A running mean of values with weights."""
 
     def __init__(self) -> None:
-        self._total, self.count = 0.0, 0
+        self._total = 0.0
+        self.count: float = 0
 
-    def add(self, value: float, count: int) -> None:
+    def add(self, value: float, count: float) -> None:
         """Add `value`, which is the mean of `count` terms. The NaN mean of no terms is skipped."""
         if count:
             self._total, self.count = self._total + value * count, self.count + count
@@ -50,16 +52,22 @@ class WeightedMean:
 
 
 def measure_loss(
-    network: nn.Module, loss: Loss, batches: Iterable[Batch], max_bytes: int = MAX_OUTPUT_BYTES
+    network: nn.Module,
+    loss: Loss,
+    batches: Iterable[Batch],
+    max_bytes: int = MAX_OUTPUT_BYTES,
+    *,
+    counter: LabelCounter | None = None,
 ) -> MeanLoss:
     """Return the mean `loss` of `network` over `batches`, and its perplexity if it is a language model.
 
     A `ModelLoss` needs the outputs of only one batch at a time. Other losses buffer at most about `max_bytes`.
+    `counter` gives the divisor of the loss, if training has determined it.
     """
     with evaluating(network):
         if isinstance(loss, ModelLoss):
-            return _measure_model_loss(network, loss, batches)
-        running, examples = RunningLoss(loss, max_bytes), 0
+            return _measure_model_loss(network, loss, batches, counter)
+        running, examples = RunningLoss(loss, max_bytes, counter.count if counter else None), 0.0
         entropies = {0: WeightedMean(), 1: WeightedMean()}  # by shift, since only the loss knows which one applies
         for batch in batches:
             if batch.y is not None:
@@ -69,7 +77,7 @@ def measure_loss(
                     for shift, entropy in entropies.items():
                         entropy.add(*_compute_cross_entropy(logits_of(output), batch.y, shift))
                 running.add(output, batch.y)
-                examples += len(batch)
+                examples += counter.count(batch.y) if counter else len(batch)
                 del output
         value = running.value()
     closest = min(entropies.values(), key=lambda entropy: abs(entropy.value - value))
@@ -111,14 +119,22 @@ def iter_scored_batches(network: nn.Module, loss: ModelLoss, batches: Iterable[B
         del output
 
 
-def _measure_model_loss(network: nn.Module, loss: ModelLoss, batches: Iterable[Batch]) -> MeanLoss:
+def _measure_model_loss(
+    network: nn.Module, loss: ModelLoss, batches: Iterable[Batch], counter: LabelCounter | None
+) -> MeanLoss:
     mean, entropy = WeightedMean(), WeightedMean()
     for scored in iter_scored_batches(network, loss, batches):
         value = float(loss(scored.output, scored.targets).detach())
-        mean.add(value, scored.count)
+        mean.add(value, counter.count(scored.targets) if counter else scored.count)
         if scored.shift is not None and scored.targets is not None and _is_language_model(network, scored.output):
-            if _has_token_logits(scored.output, scored.targets):
-                entropy.add(*_compute_cross_entropy(logits_of(scored.output), scored.targets, scored.shift))
+            if _has_token_logits(scored.output, targets := scored.targets):
+                logits, shift = logits_of(scored.output), scored.shift
+                if counter:
+                    targets = targets.long().where(is_labeled(targets, counter.ignored), IGNORED_LABEL)
+                    shift = int(counter.shifted_axis is not None)
+                    if counter.shifted_axis == 0:  # [time, batch]
+                        logits, targets = logits.transpose(0, 1), targets.T
+                entropy.add(*_compute_cross_entropy(logits, targets, shift))
             else:  # The logits include a learned prompt, or the model returns only the loss.
                 entropy.add(value, scored.count)
         del scored  # Free the logits before the next batch is computed.
@@ -128,14 +144,14 @@ def _measure_model_loss(network: nn.Module, loss: ModelLoss, batches: Iterable[B
 @torch.no_grad()
 def _find_shift(network: nn.Module, loss: ModelLoss, batch: Batch, output: Any) -> int:
     """Return 1 if the loss does not depend on the first label, as in a causal language model, and otherwise 0."""
-    example = batch.split(len(batch))[0]
+    example = batch.split(len(batch))[0] if batch.size is None else batch  # A collated batch cannot be cut.
     assert example.y is not None
     values, logits, candidates = [], logits_of(output), (0, 1)
     if isinstance(logits, Tensor) and logits.ndim == 3:  # These two labels change the loss the most.
         candidates = int(logits[0, 0].argmax()), int(logits[0, 0].argmin())
     for first in candidates:
         labels = example.y.long().clamp(min=0)
-        labels[:, 0] = first
+        labels[0, 0] = first
         values.append(loss(call_module(network, replace(example, y=labels), loss), labels))
     return int(torch.allclose(values[0], values[1], rtol=1e-6, atol=0, equal_nan=True))
 
@@ -158,7 +174,7 @@ def _is_language_model(network: nn.Module, output: Any) -> bool:
     return isinstance(logits, Tensor) and logits.ndim == 3 and logits.shape[-1] in sizes
 
 
-def _compute_cross_entropy(logits: Tensor, targets: Tensor, shift: int) -> tuple[float, int]:
+def _compute_cross_entropy(logits: Tensor, targets: Tensor, shift: int) -> tuple[float, float]:
     """Return the mean cross-entropy of `logits` [batch, time, vocabulary] and the number of tokens that it covers."""
     mean = WeightedMean()
     for row, labels in zip(logits[:, : logits.shape[1] - shift], targets[:, shift:].long(), strict=True):

@@ -25,11 +25,11 @@ class RunningLoss:
     Averaging over batches is wrong for a loss that ignores labels or weights classes. So the loss is evaluated on
     groups of many batches, and each group is weighted by the loss's divisor. The divisor is identified by comparing the
     loss of a group with the losses of its halves. If no common divisor matches, groups grow to `max_bytes` bytes of
-    outputs and are weighted by their number of examples.
+    outputs and are weighted by their number of examples. A known `divisor` is tried first.
     """
 
-    def __init__(self, loss: Loss, max_bytes: int = MAX_OUTPUT_BYTES) -> None:
-        self._loss, self._max_bytes = loss, max_bytes
+    def __init__(self, loss: Loss, max_bytes: int = MAX_OUTPUT_BYTES, divisor: Divisor | None = None) -> None:
+        self._loss, self._max_bytes, self._known = loss, max_bytes, [divisor] if divisor else []
         self._outputs: list[Any] = []
         self._targets: list[Tensor] = []
         self._bytes = 0
@@ -39,7 +39,7 @@ class RunningLoss:
     def add(self, output: Any, targets: Tensor) -> None:
         """Add the output and the targets of one batch."""
         if self._divisors is None:
-            self._divisors = list(_iter_candidate_divisors(self._loss, targets))
+            self._divisors = [*self._known, *_iter_candidate_divisors(self._loss, targets)]
         self._outputs.append(output)
         self._targets.append(targets)
         leaves = [leaf for leaf in tree_leaves(output) if leaf is not None]

@@ -5,6 +5,7 @@ from functools import cached_property
 import torch
 
 from anabranch.comm.base import Communicator, Request, RequestGroup
+from anabranch.objectives.wrapped import find_counted
 from anabranch.seeding import derive_seed
 from anabranch.strategies.batch.protocol import BatchPlan, BatchTag, OrderKind, ReportKind, WorkOrder, WorkReport
 from anabranch.strategies.parameter_server.messages import FinalHeader
@@ -104,10 +105,13 @@ class _Worker:
         rows, source = self._batch[1][order.portion], get_epoch_rows(order.batch, shard.whole or shard.source)
         total_loss, rng_state = 0.0, self._get_rng_state() if order.portion == 0 else None
         self._result.zero_()
+        counted = find_counted(task.objective)
         for index in torch.split(rows, shard.batch_size):
-            loss, gradient = task.objective.gradient(source.take(index, shard.dtype))
-            self._result.add_(gradient, alpha=len(index))
-            total_loss += loss * len(index)
+            loss, gradient = task.objective.gradient(batch := shard.read_batch(source, index))
+            # The coordinator divides by the number of examples, so labels are counted in units of a mean example.
+            weight = counted.count(batch) / counted.counter.per_example if counted else len(index)
+            self._result.add_(gradient, alpha=weight)
+            total_loss += loss * weight
         # Only the first portion is tested, so the answer does not depend on which worker computes what.
         is_random = rng_state is not None and (rng_state != self._get_rng_state() or self._is_augmented)
         return total_loss, len(rows), is_random
@@ -145,7 +149,7 @@ class _Worker:
             order = torch.randperm(shard.total, generator=torch.Generator().manual_seed(seed))[:remaining]
             source = get_epoch_rows(epoch, shard.whole or shard.source)
             for index in torch.split(order, shard.batch_size):
-                total_loss += task.objective.descend(source.take(index, shard.dtype), optimizer) * len(index)
+                total_loss += task.objective.descend(shard.read_batch(source, index), optimizer) * len(index)
             remaining, epoch = remaining - len(order), epoch + 1
         self._result.copy_(self._weights)
         return total_loss, examples
