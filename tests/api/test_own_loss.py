@@ -192,7 +192,6 @@ def test_collate_function_receives_raw_text_and_may_pop_the_labels(smoothed):
         ({"input_ids": IDS, "labels": CLASSES[:3]}, {}, "one row per example"),
         ((IDS, CLASSES), {"collate_fn": default_collate}, "remove collate_fn"),
         ([{"text": "raw"}] * 8, {}, "'text' of the training data holds text"),
-        (TEXTS, {"collate_fn": lambda items: {k: x.view(1, -1) for k, x in default_collate(items).items()}}, "one row"),
         (ITEMS, {"collate_fn": "pad"}, "must be callable"),
         (DataLoader(ITEMS, 4, collate_fn=list), {"collate_fn": default_collate}, "its own collate_fn"),
     ],

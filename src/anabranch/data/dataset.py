@@ -57,9 +57,10 @@ def check_labels(labels: Tensor, classes: int, data_name: str) -> None:
     bad = ((labels < 0) | (labels >= classes)).nonzero()
     if len(bad):
         row = int(bad[0, 0])
+        hint = " To skip this label, train your own module with loss=torch.nn.CrossEntropyLoss()."
         raise DataError(
             f"Row {row} of {data_name} has the label {int(labels[row])}. With {classes} classes, labels must be "
-            f"integers from 0 to {classes - 1}."
+            f"integers from 0 to {classes - 1}.{hint if labels[row] == -100 else ''}"
         )
 
 

@@ -80,10 +80,14 @@ def logits_cross_entropy(output: Any, targets: Tensor) -> Tensor:
 
 
 def zero_if_unlabeled(loss: Tensor, targets: Tensor | None) -> Tensor:
-    """Return 0 instead of the NaN `loss` of a batch whose labels are all ignored, as random masking can produce."""
+    """Return 0 instead of the NaN `loss` of a batch whose labels are all ignored, as random masking can produce.
+
+    The first label of a sequence may remain, because a causal language model does not predict it.
+    """
     if targets is None or targets.dtype != torch.int64:
         return loss
-    return loss.masked_fill(loss.isnan() & (targets == IGNORED_LABEL).all(), 0)
+    predicted = targets[:, 1:] if targets.ndim == 2 and targets.shape[1] > 1 else targets
+    return loss.masked_fill(loss.isnan() & (predicted == IGNORED_LABEL).all(), 0)
 
 
 def _get_field(output: Any, name: str) -> Tensor | None:

@@ -480,7 +480,8 @@ class Task:
             losses = self._intervals.take(self._tally) if self._intervals else (self._tally.loss, self._tally.examples)
             sums = torch.tensor([*(self._measure() if self._measure else losses), *losses], dtype=torch.float64)
             comm.allreduce(sums, op="sum")
-            if (loss := self._take_loss_by_labels(comm)) is not None:
+            loss = self._take_loss_by_labels(comm)
+            if loss is not None and not math.isclose(loss * float(sums[3]), sums[2], rel_tol=1e-12):  # not rounding
                 sums[2] = loss * sums[3]
                 sums[0] = sums[0] if self._measure else sums[2]
             requests = self._monitor.stop_signal(), self._monitor.checkpoint_due()

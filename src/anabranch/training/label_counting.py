@@ -50,9 +50,9 @@ def find_label_counter(module: nn.Module, loss: Loss | None, dataset: Dataset) -
     if loss is None or train.labels is None or any(p.is_meta for p in module.parameters()):
         return None
     probe = _Probe(module, loss, train)
-    if (found := probe.find_ignored_label()) is None:
+    if (ignoring := probe.find_ignored_label()) is None:
         return None
-    counter, is_guess = found
+    counter, is_guess = ignoring
     sample = probe.sample(counter)
     if sample:
         counter = replace(counter, shifted_axis=probe.find_shifted_axis(counter, sample[-1]))
@@ -69,6 +69,11 @@ def share_label_counter(comm: Communicator, counter: LabelCounter | None) -> Lab
     records = all_gather_object(get_untimed(comm), counter and asdict(counter))
     counters = [LabelCounter(**record) for record in records if record]
     return max(counters, key=lambda each: each.is_masked, default=None)
+
+
+def _report_equal_weights(counter: LabelCounter, is_guess: bool) -> None:
+    if counter.is_masked and not is_guess:
+        logger.info(f"The loss is not a mean over the labels other than {counter.ignored}: minibatches count equally.")
 
 
 def _report_no_labels(dataset: Dataset, counter: LabelCounter, scanned: int) -> None:
@@ -132,14 +137,14 @@ class _Probe:
             chunks = [self._labels(row) for row in rows]
             with suppress(Exception):  # A collate function pads the shorter of two examples, if it takes two.
                 chunks.append(_labels_of(self._take(rows[0], rows[-1])))
-            padded = torch.atleast_2d(chunks[-1])
+            padded = chunks[-1] if chunks[-1].ndim > 1 else chunks[-1].reshape(1, -1)
             guesses = [padded[at].flatten()[0].item() for at in ((0, -1), (0, 0), (-1, 0)) if padded.numel()]
 
         def occurs(label: int) -> bool:
             return not all(bool(is_labeled(chunk, label).all()) for chunk in chunks)
 
-        declared = [self._options.get("ignore_index"), *(getattr(each, "ignore_index", None) for each in self._owners)]
-        declared = [label for label in declared if isinstance(label, int)]
+        settings = [self._options.get("ignore_index"), *(getattr(each, "ignore_index", None) for each in self._owners)]
+        declared = [label for label in settings if isinstance(label, int)]
         is_integer = not (chunks[0].is_floating_point() or chunks[0].dtype == torch.bool)
         if occurs(IGNORED_LABEL) and is_integer:
             return LabelCounter(), False
@@ -189,7 +194,8 @@ class _Probe:
         measured = (self._measure_pair(counter, first, both) for first, both in candidates)
         pairs = list(islice(filter(None, measured), 2))
         if not pairs or not all(math.isfinite(value) for pair in pairs for value in (pair.joint, *pair.alone)):
-            return self._decline(counter, exactly)
+            _report_equal_weights(counter, exactly)
+            return None
 
         def error(candidate: LabelCounter) -> float:
             try:
@@ -209,7 +215,8 @@ class _Probe:
                 for slack in [_CLOSE * abs(pair.joint)]
             )
             if exactly or is_per_example or is_sum or not is_between:
-                return self._decline(counter, exactly)
+                _report_equal_weights(counter, exactly)
+                return None
             logger.info("Minibatches are weighted by their number of labels, which only approximates this loss.")
         return replace(counter, initial_loss=pairs[0].joint)
 
@@ -219,12 +226,6 @@ class _Probe:
             return sum(map(counter.count, self._iter_stored())) / len(self._stored)
         return sum(map(counter.count, self._read_labels.values())) / len(self._read_labels)
 
-    def _decline(self, counter: LabelCounter, is_guess: bool) -> None:
-        if counter.is_masked and not is_guess:
-            logger.info(
-                f"The loss is not a mean over the labels other than {counter.ignored}: minibatches count equally."
-            )
-
     def _measure_pair(self, counter: LabelCounter, first: int, rows: tuple[int, ...]) -> _Pair | None:
         """Return the losses of the two examples `rows`, or of two halves of one. None if they cannot be computed."""
         try:
@@ -233,7 +234,7 @@ class _Probe:
             return None
         labels, single = _labels_of(batch), self._labels(first)
         sizes = list(enumerate(zip(single.shape, labels.shape, strict=False)))
-        axes = [axis for axis, size in sizes if size == (1, 2)] or [axis for axis, (one, two) in sizes if one != two]
+        axes = [axis for axis, size in sizes if size == (1, 2)] or [axis for axis, size in sizes if size[0] != size[1]]
         is_first = torch.zeros_like(labels, dtype=torch.bool)
         if axes:
             is_first.narrow(axes[0], 0, min(single.shape[axes[0]], labels.shape[axes[0]])).fill_(True)
@@ -243,11 +244,13 @@ class _Probe:
         halves = labels.masked_fill(~is_first, counter.ignored), labels.masked_fill(is_first, counter.ignored)
         if not all(map(counter.count, halves)):
             return None
-        joint, one, other = (self._compute_loss(batch, y) for y in (labels, *halves))
-        if joint is None or one is None or other is None:
+        joint, left, right = (self._compute_loss(batch, y) for y in (labels, *halves))
+        if joint is None or left is None or right is None:
             return None
         unlabeled = self._compute_loss(batch, torch.full_like(labels, counter.ignored))
-        return _Pair(halves, joint, (one, other), math.nan if unlabeled is None else unlabeled)
+        if joint == left == right == unlabeled and "shift_labels" not in (batch.inputs or ((), {}))[1]:
+            return None  # The loss does not read the labels, nor the shifted copy that transformers prefers.
+        return _Pair(halves, joint, (left, right), math.nan if unlabeled is None else unlabeled)
 
     def _iter_class_weights(self) -> Iterator[list[float]]:
         """Yield the vectors that the loss or the module holds besides parameters, which may be class weights."""
@@ -283,7 +286,7 @@ class _Probe:
 
     def _iter_stored(self) -> Iterator[Tensor]:
         assert self._stored is not None
-        yield from self._stored.split(max(1, _CHUNK_LABELS // max(1, self._stored[0].numel())))
+        yield from torch.split(self._stored, max(1, _CHUNK_LABELS // max(1, self._stored[0].numel())))
 
 
 def _labels_of(batch: Batch) -> Tensor:

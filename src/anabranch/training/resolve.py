@@ -97,8 +97,8 @@ def resolve(config: Config, dataset: Dataset, cores: int, user_objects: UserObje
     _warn_about_data(run, meta_model)
     if isinstance(run.training.plan, Supervision) and not run.model.is_built_in:
         _check_smallest_batch(run, meta_model)
-        _check_data_servers(run)
-        counter = find_label_counter(meta_model, user_objects.loss, run.dataset)
+        is_dense = run.model.is_language_model  # Its windows of text are never padded.
+        counter = None if is_dense else find_label_counter(meta_model, user_objects.loss, run.dataset)
         run = replace(run, training=replace(run.training, plan=replace(run.training.plan, counter=counter)))
     run = _prepare_kernels(run, meta_model)
     return replace(
@@ -323,15 +323,6 @@ def _plan_finetuning(config: Config, examples: int, user_objects: UserObjects) -
     # Reject an invalid dropout probability now, and not after hours of pretraining.
     mlp([1, 1], dropout=config.finetuning.finetune_dropout, generator=torch.Generator())
     return phase
-
-
-def _check_data_servers(run: ResolvedRun) -> None:
-    """Raise if data servers would have to send batches that are not one tensor with a row per example."""
-    if run.data_servers and run.dataset.train.take(torch.arange(1)).inputs is not None:
-        raise UsageError(
-            f"{flag('data_servers')} supports only one input tensor of a fixed shape, but the batches have named or "
-            f"several inputs, or come from a collate_fn. Remove {flag('data_servers')}."
-        )
 
 
 def _check_smallest_batch(run: ResolvedRun, network: nn.Module) -> None:

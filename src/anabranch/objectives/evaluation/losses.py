@@ -127,18 +127,24 @@ def _measure_model_loss(
         value = float(loss(scored.output, scored.targets).detach())
         mean.add(value, counter.count(scored.targets) if counter else scored.count)
         if scored.shift is not None and scored.targets is not None and _is_language_model(network, scored.output):
-            if _has_token_logits(scored.output, targets := scored.targets):
-                logits, shift = logits_of(scored.output), scored.shift
-                if counter:
-                    targets = targets.long().where(is_labeled(targets, counter.ignored), IGNORED_LABEL)
-                    shift = int(counter.shifted_axis is not None)
-                    if counter.shifted_axis == 0:  # [time, batch]
-                        logits, targets = logits.transpose(0, 1), targets.T
-                entropy.add(*_compute_cross_entropy(logits, targets, shift))
+            if _has_token_logits(scored.output, scored.targets):
+                entropy.add(*_compute_token_entropy(logits_of(scored.output), scored.targets, scored.shift, counter))
             else:  # The logits include a learned prompt, or the model returns only the loss.
                 entropy.add(value, scored.count)
         del scored  # Free the logits before the next batch is computed.
     return MeanLoss(mean.value, mean.count, _to_perplexity(entropy.value))
+
+
+def _compute_token_entropy(
+    logits: Tensor, targets: Tensor, shift: int, counter: LabelCounter | None
+) -> tuple[float, float]:
+    """Return the mean cross-entropy and the number of the tokens that `counter` counts, or else that `shift` leaves."""
+    if counter:
+        targets = targets.long().where(is_labeled(targets, counter.ignored), IGNORED_LABEL)
+        shift = int(counter.shifted_axis is not None)
+        if counter.shifted_axis == 0:  # [time, batch]
+            logits, targets = logits.transpose(0, 1), targets.T
+    return _compute_cross_entropy(logits, targets, shift)
 
 
 @torch.no_grad()
