@@ -146,18 +146,18 @@ def sgd(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
 
 
 def run_plain_loop(module: nn.Module, loss: Any, x: Tensor, y: Tensor, make_optimizer: Any = sgd) -> list[float]:
-    """Train with a plain PyTorch loop, and return the mean loss of each epoch."""
+    """Train with a plain PyTorch loop, and return the mean loss of each epoch over the examples with a label."""
     loss_tensors = list(loss.parameters()) if isinstance(loss, nn.Module) else []
     optimizer, losses, indices = make_optimizer([*module.parameters(), *loss_tensors]), list[float](), shard(N, 0, 1, 0)
     for epoch in range(EPOCHS):
-        total = 0.0
+        total, is_labeled = 0.0, (y != -100).reshape(N, -1).any(1)
         for batch in epoch_batches(N, epoch, 0, 1, 0, BATCH):
             optimizer.zero_grad()
             value = loss(module(x[indices[batch]]), y[indices[batch]])
             value.backward()
             optimizer.step()
-            total += value.item() * len(batch)
-        losses.append(total / N)
+            total += value.item() * int(is_labeled[indices[batch]].sum())
+        losses.append(total / int(is_labeled.sum()))
     return losses
 
 
