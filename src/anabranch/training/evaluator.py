@@ -100,7 +100,8 @@ class Evaluator:
         If the loss raises, the value is None and the exception is logged, so that the trained network is not lost.
         """
         try:
-            result = measure_loss(network, loss, self._batches(network, getattr(self.run.dataset, split)))
+            batches = self._batches(network, getattr(self.run.dataset, split))
+            result = measure_loss(network, loss, batches, counter=getattr(self.run.training.plan, "counter", None))
         except Exception as error:  # User code may raise anything.
             logger.info(f"Skipping the {split} loss: it raised {type(error).__name__} on the {split} set ({error}).")
             return {f"{split}_loss": None}

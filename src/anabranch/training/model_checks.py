@@ -152,12 +152,14 @@ def trial_rows(examples: Examples) -> Tensor:
     return torch.arange(min(2, len(examples)))
 
 
-def check_single_example(name: str, module: nn.Module, dataset: Dataset, remedy: str) -> None:
+def check_single_example(name: str, module: nn.Module, dataset: Dataset, remedy: str, loss: Loss | None = None) -> None:
     """Raise `UsageError` if `module` cannot train on a batch of one example, as with batch normalization."""
     batch = dataset.train.take(torch.arange(1), next(module.parameters()).dtype)
     try:
         with preserving_module_and_rng(module):
-            run_trial_forward(module if module.training else module.train(), batch)
+            run_trial_forward(
+                module if module.training else module.train(), batch, forward=partial(call_module, module, loss=loss)
+            )
     except Exception as error:  # User code may raise anything.
         reason = (str(error).strip().splitlines() or [type(error).__name__])[0]
         raise UsageError(

@@ -155,7 +155,7 @@ class ModelWorkload:
             tasks = len(run.model.sizes) - 1 + bool(run.finetuning) if run.model.kind == "dbn" else 1
             callbacks.append(TimeLimit(options.max_seconds / tasks))
         display = self.display.activate()
-        display.verbose = options.verbose
+        display.verbose, display.split = options.verbose, run.config.evaluation_split
         return [*callbacks, display]  # the display is last, so that it sees whether another callback ends the task
 
     def _make_rows(self, comm: Communicator) -> Rows:

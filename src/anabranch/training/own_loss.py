@@ -87,6 +87,8 @@ def choose_loss(
             notice(f"{name} computes its loss only in training mode. The test and validation loss are the {kind}.")
             return ModelLoss(partial(_own_loss_or, built_in))
         return ModelLoss(loss)
+    if plain is _FAILED and labeled is not _FAILED and columns.names_labels:  # as for teacher forcing
+        return ModelLoss(loss)
     if "labels" in columns.names and not isinstance(plain, Tensor) and (labeled is _FAILED or plain is _FAILED):
         return ModelLoss(loss)  # The checks then report what is wrong with the call that includes the labels.
     if loss is None and plain is not _FAILED and (dataset.targets or not train.has_targets):

@@ -339,7 +339,7 @@ def _check_smallest_batch(run: ResolvedRun, network: nn.Module) -> None:
         (size for size in range(batch + 1, n // workers // accumulate + 1) if avoids_single_examples(size)), None
     )
     remedy = f"use {flag('batch_size')} {larger}" if larger else "use fewer workers or more data"
-    check_single_example(run.model.name, network, run.dataset, remedy)
+    check_single_example(run.model.name, network, run.dataset, remedy, run.user_objects.loss)
 
 
 def compile_all_kernels(precision: Precision, *, augmented: bool = False) -> None:

@@ -268,11 +268,17 @@ def _iter_jointly_collated(examples: Examples, dtype: torch.dtype, rows: Tensor,
     nbytes = sum(x.nbytes for x in _get_batch_tensors(first))
     chunk_size = max(size, min(EVAL_BATCH_SIZE, _COLLATED_BYTES // max(nbytes, 1) * size))
     for chunk in _split_evenly(rows, chunk_size):
-        batch = examples.take(chunk, dtype)
-        if all(x.shape[:1] == chunk.shape for x in _get_batch_tensors(batch)):
+        if first.can_split and _has_independent_rows(batch := examples.take(chunk, dtype), first):
             yield from batch.split(-(-len(chunk) // size))
-        else:  # the examples are not on the first axis
+        else:
             yield from (examples.take(index, dtype) for index in _split_evenly(chunk, size))
+
+
+def _has_independent_rows(batch: Batch, smaller: Batch) -> bool:
+    """Return whether the examples are on the first axis and on no other, judging by two batches of different sizes."""
+    pairs = zip(_get_batch_tensors(batch), _get_batch_tensors(smaller), strict=False)
+    axes = (axis for x, other in pairs for axis in zip(x.shape[1:], other.shape[1:], strict=False))
+    return batch.can_split and (len(batch), len(smaller)) not in axes
 
 
 def _get_batch_tensors(batch: Batch) -> tuple[Tensor, ...]:
