@@ -10,7 +10,7 @@ from anabranch.comm.base import Communicator
 from anabranch.errors import UsageError
 from anabranch.objectives import Objective
 from anabranch.strategies.monitor import Journal, NullJournal
-from anabranch.strategies.task import Task
+from anabranch.strategies.task import Task, keep_last_edits
 from anabranch.types import Step
 
 
@@ -76,6 +76,7 @@ def run_task(strategy: Strategy, task: Task, comm: Communicator, journal: Journa
         task.sole_driver = strategy
     for _ in iter_steps(strategy, task, comm):
         pass
+    keep_last_edits(task)
     journal.end()
 
 

@@ -230,6 +230,13 @@ class NullJournal:
         """Return whether a user's code runs after each step, where it could look at the model or change it."""
         return is_user_code(self.on_step)
 
+    def list_leader_hooks(self) -> set[str] | None:
+        """Return the hooks, such as "on_epoch", in which a user's code runs on rank 0 only and may change the model.
+
+        None, on all ranks, means that no such changes need to be looked for.
+        """
+        return None
+
     def needs_state(self) -> bool:
         """Return whether `save` should be called. Collecting the state for it may take time and memory."""
         return True

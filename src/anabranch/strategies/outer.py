@@ -117,7 +117,7 @@ def train_in_rounds(
     comm.broadcast(w, root=0)
     common = w.clone()  # W
     task.keep("weights", w)
-    task.keep("common", common)
+    task.keep("common", common, copy_of=w)
     optimizer = task.optimizer(inner, w)
     averager = Averager(task, comm, compress, weight_by_examples=weight_by_examples)
     if isinstance(outer, Rule) and outer.learning_rate == 1 and outer.momentum == 0:

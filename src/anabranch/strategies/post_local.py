@@ -57,7 +57,7 @@ class PostLocal:
         comm.broadcast(w, root=0)
         common = w.clone()
         task.keep("weights", w)
-        task.keep("common", common)
+        task.keep("common", common, copy_of=w)
         task.evaluate_with(mean_of(w))
         optimizer = task.optimizer(self.rule, w)
         switch = (task.stopping.limit + 1) // 2 if self.local_after is None else self.local_after

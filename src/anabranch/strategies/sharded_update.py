@@ -9,8 +9,8 @@
 
 Each rank keeps the optimizer state of its slice only. Both ways assume that all ranks have the same weights, and the
 second also that nothing else writes to them. So the model returns to its own memory whenever it is evaluated or saved,
-and the next step compares the ranks' weights. While they differ, as after a callback has changed those of rank 0, every
-rank updates all of its own.
+and the next step compares the ranks' weights. While they differ, as after a module has written to its own, every rank
+updates all of its own.
 """
 
 import zlib

@@ -59,8 +59,9 @@ class SlowMo:
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
         x, u = w.clone(), torch.zeros_like(w)
-        for name, tensor in {"weights": w, "common": x, "slow": u}.items():
-            task.keep(name, tensor)
+        task.keep("weights", w)
+        task.keep("common", x, copy_of=w)
+        task.keep("slow", u)
         optimizer = task.optimizer(self.rule, w)
         averager = Averager(task, comm, self.compress, weight_by_examples=self.weight_by_examples)
 

@@ -179,8 +179,9 @@ class _Fragment:
             self._file.offload(self._state)  # before an optimizer creates views
         self._outer = make_outer_optimizer(task, comm, self._rule, self._common, shapes)
         self._is_in_flight, owed = False, torch.zeros(1, dtype=torch.uint8)
-        for name, tensor in {"common": self._common, "unsent": self._mean.error, "owed": owed}.items():
-            task.keep(f"{name}.{p}", tensor)
+        task.keep(f"common.{p}", self._common, copy_of=w)
+        task.keep(f"unsent.{p}", self._mean.error)
+        task.keep(f"owed.{p}", owed)
         self.is_pending = bool(owed)  # whether an update has been sent, but not applied yet
         if self.is_pending:
             task.keep(f"delta.{p}", self._delta)

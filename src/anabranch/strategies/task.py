@@ -25,6 +25,7 @@ from anabranch.objectives.wrapped import find_counted
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.optim.user import OptimizerBuilder
 from anabranch.seeding import derive_seed, generator
+from anabranch.strategies.edits import IN_ASYNCHRONOUS_RUN, CallbackEdits
 from anabranch.strategies.evaluation_weights import EvaluationWeights, swap_weights
 from anabranch.strategies.monitor import (
     EpochReport,
@@ -116,8 +117,13 @@ class Task:
         self._settle: Callable[[], None] = lambda: None
         self._pools = False
         self._figures: dict[str, float] = {}
-        self._tally = Tally(self._monitor.on_step)
         self._state = CheckpointState(objective, self._restored.tensors, keep_best=keep_best)
+        self._edits, on_step = CallbackEdits(objective, self._state.optimizers), self._monitor.on_step
+        self._hooks = self._journal.list_leader_hooks()
+        self._shares_edits: bool | None = False if self._hooks is None else None  # None until the ranks have voted
+        if "on_step" in (self._hooks or ()):
+            on_step = self._edits.watch_steps(on_step, self._log, shard.size)
+        self._tally = Tally(on_step)
         self._intervals = Intervals() if self.eval_every else None
         if self._intervals:
             self.keep("evaluation intervals", self._intervals.tensor)
@@ -139,9 +145,15 @@ class Task:
         """Number of updates so far, including those before a resume. Synchronous ranks have the same count."""
         return self._log.steps
 
-    def keep(self, name: str, tensor: Tensor) -> None:
-        """Save `tensor` in every checkpoint. In a resumed run, fill it with the saved value immediately."""
+    def keep(self, name: str, tensor: Tensor, *, copy_of: Tensor | None = None) -> None:
+        """Save `tensor` in every checkpoint. In a resumed run, fill it with the saved value immediately.
+
+        If `tensor` holds the global version of the objective's weights, or of a slice of them, pass those as `copy_of`.
+        It then follows the changes that a callback makes to the weights.
+        """
         self._state.register(name, tensor)
+        if copy_of is not None:
+            self._edits.register_copy(tensor, copy_of)
 
     def restored_tensors(self, prefix: str) -> dict[str, Tensor]:
         """Return the tensors from the loaded checkpoint whose names start with `prefix`, with the prefix removed."""
@@ -211,6 +223,7 @@ class Task:
     def skip(self) -> None:
         """Advance the step count without an update, for a step in which this rank does not train."""
         self._log.steps += 1
+        self._edits.forget()
 
     def epochs(self, comm: Communicator, *, stepwise: bool = False) -> Iterator[Iterator[Batch]]:
         """Yield an iterator over this rank's batches for each epoch, until all ranks agree to stop.
@@ -254,6 +267,7 @@ class Task:
         epoch = min(self.epoch, self.stopping.limit - 1)  # steps in flight at the end belong to the last epoch
         step = Step(self._log.steps, epoch, loss, examples)
         self._log.steps += 1
+        self._edits.forget()
         labels, self._step_labels = self._step_labels, 0.0
         self._tally.add(step, self._diverged, labels)
         return step
@@ -324,8 +338,9 @@ class Task:
             DivergedError: The weights are not finite.
         """
         self.check_finite()
-        last = self._record_epoch(self.epoch, loss, loss, examples, "loss" if self._measure else self._quantity)
-        if self.objective.adopt_changes():
+        with self._edits.forbidding(IN_ASYNCHRONOUS_RUN) if "on_epoch" in (self._hooks or ()) else nullcontext():
+            last = self._record_epoch(self.epoch, loss, loss, examples, "loss" if self._measure else self._quantity)
+        if self._edits.take_frozen():
             raise UsageError(
                 "A callback froze or unfroze parameters, which asynchronous strategies do not support. Use a "
                 "synchronous strategy, or train in stages with one call for each stage."
@@ -476,6 +491,9 @@ class Task:
         Returns:
             This rank's (signal number or 0, checkpoint due), and whether a callback froze or unfroze parameters.
         """
+        if self._shares_edits is None:  # the ranks may have different callbacks
+            get_untimed(comm).allreduce(vote := torch.tensor([int("on_epoch" in (self._hooks or ()))]), "max")
+            self._shares_edits = bool(vote)
         with self._use_evaluation_weights(comm):
             losses = self._intervals.take(self._tally) if self._intervals else (self._tally.loss, self._tally.examples)
             sums = torch.tensor([*(self._measure() if self._measure else losses), *losses], dtype=torch.float64)
@@ -494,10 +512,12 @@ class Task:
                         "method with `yield task.step(loss, batch)`."
                     )
                 raise self._diverged(f"The {self._quantity} became {error}")
-            self._record_epoch(epoch, error, float(sums[2] / sums[3]), int(sums[3]), self._quantity)
-            has_frozen = self.objective.adopt_changes()
+            with self._edits.sharing(comm) if self._shares_edits else nullcontext():
+                self._record_epoch(epoch, error, float(sums[2] / sums[3]), int(sums[3]), self._quantity)
+            has_frozen = self._edits.take_frozen()
             if self._state.best and self.best_epoch == len(self.errors) - 1:
                 self._state.best.update()
+        self._edits.apply()
         self._evaluated_at = self.steps
         return requests, has_frozen
 
@@ -532,7 +552,8 @@ class Task:
 
         They come from `evaluate_with`. If nothing evaluates them, the context does nothing.
         """
-        if self._get_evaluation_weights is None or not (self._measure or get_hook(self._monitor, "is_evaluating")()):
+        is_needed = self._measure or self._shares_edits or get_hook(self._monitor, "is_evaluating")()
+        if self._get_evaluation_weights is None or not is_needed:
             return nullcontext()
         return swap_weights(self.objective.weights, self._get_evaluation_weights(get_untimed(comm)))
 
@@ -601,3 +622,8 @@ class Task:
     shuffled = random_permutation  # deprecated
     signal = stop_signal  # deprecated
     tally = record_step  # deprecated
+
+
+def keep_last_edits(task: Task) -> None:
+    """Restore the weights that a callback set after the last step, which a strategy's final round may have moved."""
+    task._edits.apply()

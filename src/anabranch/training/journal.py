@@ -14,8 +14,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator, Json, TimeSpent, get_time_spent_fn, get_untimed, get_virtual_time
 from anabranch.errors import UsageError
 from anabranch.strategies import EpochReport, NullJournal, TaskState, Throughput
-from anabranch.strategies.monitor import is_user_code
-from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo, end_callbacks
+from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo, end_callbacks, list_user_hooks
 from anabranch.training.callbacks.recorder import LogPrefix, Recorder
 from anabranch.training.callbacks.trackers import TimeLimit
 from anabranch.training.checkpoint import TIME_LIMIT, CheckpointManager, MemoryCheckpoints, Progress
@@ -105,6 +104,7 @@ class RunJournal(NullJournal):
         self._memory = memory
         self._is_leader, self._checkpoints, self._stop = comm.rank == 0, checkpoints, stop
         self._shared_callbacks, self._make_leader_callbacks = callbacks, make_leader_callbacks
+        self._user_hooks = list_user_hooks(callbacks)
         self._clock = comm.clock if virtual else None
         self._time_spent = get_time_spent_fn(comm) if collect_throughput else None
         progress, folder = checkpoints.restored and checkpoints.restored.progress, checkpoints.folder
@@ -159,7 +159,10 @@ class RunJournal(NullJournal):
         return bool(self._evaluators)
 
     def has_step_hooks(self) -> bool:
-        return any(is_user_code(callback.on_step) for callback in self._shared_callbacks)
+        return "on_step" in self._user_hooks
+
+    def list_leader_hooks(self) -> set[str] | None:
+        return self._user_hooks if self._is_leader else self._user_hooks - {"on_step"}
 
     def needs_state(self) -> bool:
         return self._memory is not None or self._checkpoints.folder is not None

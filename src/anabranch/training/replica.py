@@ -8,7 +8,8 @@ replica. The strategy therefore does not need to know how the model is sharded.
         ranks with shard 1                1           3           5        another data-parallel group
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -29,11 +30,13 @@ from anabranch.models.parallel.rbm import SplitRBM
 from anabranch.models.parallel.team_sync import LockstepCommunicator
 from anabranch.models.state import is_not_a_parameter, load_state_tensors, state_tensors
 from anabranch.strategies import EpochReport, TaskState
+from anabranch.strategies.edits import sum_bits
 from anabranch.training.build import build_for_shapes, iter_classifier_layers, iter_model_layers
 from anabranch.training.journal import RunJournal
 from anabranch.training.plans import FINE_TUNING, TRAINING
 from anabranch.training.pretrain import layer_name
 from anabranch.training.run import NO_OBJECTS, ResolvedRun
+from anabranch.types import Step
 from anabranch.utils.tensorfile import allocate_file_backed
 
 _RANK_PREFIX = "part-{}."
@@ -80,15 +83,28 @@ class ReplicaJournal(RunJournal):
         """Report a finished epoch, with the full model gathered for evaluation. Return whether to stop training."""
         if self.is_evaluating():
             self.gather_full_model(report.task)
-        network = self.parts[report.task][1]
-        trainable = [p.requires_grad for p in network.parameters()]
-        should_stop = super().on_epoch(report)
-        if trainable != [p.requires_grad for p in network.parameters()]:
-            raise UsageError(
-                "A callback froze or unfroze parameters, which is not supported with model parallelism. Train in "
-                "stages instead, with one call for each set of trainable parameters."
-            )
+        with self._forbidding_edits("on_epoch"):
+            should_stop = super().on_epoch(report)
         return bool(self._max_over_replica(should_stop))
+
+    def on_step(self, step: Step) -> None:
+        with self._forbidding_edits("on_step"):
+            super().on_step(step)
+
+    def list_leader_hooks(self) -> None:
+        """Return None, because callbacks see the full model, whose changes never reach the shards."""
+
+    @contextmanager
+    def _forbidding_edits(self, hook: str) -> Iterator[None]:
+        is_watched = self._is_leader and hook in self._user_hooks
+        parameters = list(self.parts[str(self._running["task"])][1].parameters()) if is_watched else []
+        before = [(p.requires_grad, sum_bits(p)) for p in parameters]
+        yield
+        if before != [(p.requires_grad, sum_bits(p)) for p in parameters]:
+            raise UsageError(
+                "A callback froze or unfroze parameters or changed the weights, which is not supported with model "
+                "parallelism. Train in stages instead, with one call for each stage."
+            )
 
     def checkpoint_due(self) -> bool:
         """Return whether a checkpoint is due on any rank of the replica."""
@@ -124,7 +140,8 @@ class ReplicaJournal(RunJournal):
         Gathering first ensures that later checkpoints include the weights.
         """
         self.gather_full_model(str(self._running["task"]))
-        super().end()
+        with self._forbidding_edits("on_task_end"):
+            super().end()
 
     def gather_full_model(self, task: str) -> None:
         """Gather the sharded weights of the model being trained into the full model on rank 0.

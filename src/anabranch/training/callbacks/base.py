@@ -8,6 +8,7 @@ from typing import Any
 
 from anabranch.errors import UsageError, find_closest_name
 from anabranch.strategies import EpochReport, Throughput
+from anabranch.strategies.monitor import is_user_code
 from anabranch.types import Step
 from anabranch.utils.notices import notice
 
@@ -119,6 +120,8 @@ class Callback:
 
     Callbacks run only on rank 0, in the order in which they were given, so they must not call collectives. If rank 0
     fails and the run survives, they continue on the rank that takes over. Their attributes are not checkpointed.
+    Changes that `evaluate` and `on_epoch` make to the weights or to a torch optimizer's settings reach all workers. In
+    `on_step` with several workers, and with asynchronous strategies or model parallelism, such changes are an error.
     A method with any other name that starts with `on_` gets a notice, because it would never be called.
 
     Example:
@@ -192,6 +195,16 @@ class _EpochFunction(Callback):
 
     def on_epoch(self, epoch: Epoch) -> Any:
         return self._function(epoch)
+
+
+def list_user_hooks(callbacks: Iterable[Callback]) -> set[str]:
+    """Return the names of the hooks in which `callbacks` run a user's code. `evaluate` counts as "on_epoch"."""
+    names = set[str]()
+    for callback in callbacks:
+        if isinstance(callback, _EpochFunction) or is_user_code(callback.evaluate):
+            names.add("on_epoch")
+        names |= {name for name in _HOOKS if is_user_code(getattr(callback, name))}
+    return names
 
 
 _HOOKS = tuple(name for name in vars(Callback) if name.startswith("on_"))

@@ -1,0 +1,173 @@
+"""Changes that the callbacks of `fit` make to the weights or the optimizer, and their way to the other workers.
+
+Callbacks run on rank 0 only. At an evaluation all ranks wait for them, so their changes can be sent:
+
+    1. The callbacks see the weights that stopping now would give.
+    2. Every worker takes the elements that they have changed, and keeps its own values of the others.
+    3. So do the strategy's global weights. Otherwise the next round would take the change for an update.
+
+Between two steps the other ranks do not wait, so a change there is an error.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from anabranch.comm.base import Communicator, get_untimed
+from anabranch.comm.tensors import all_gather_object, broadcast_tensors
+from anabranch.errors import UsageError
+from anabranch.objectives.base import Objective
+from anabranch.optim import FlatOptimizer
+from anabranch.optim.stored import is_plain_value
+from anabranch.strategies.stopping import EpochLog
+from anabranch.types import Step
+from anabranch.utils.notices import notice
+
+_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+_IN_STEP_HOOK = (
+    "A callback has changed the weights or the optimizer in on_step, which runs on the first worker only. Make the "
+    "change in on_epoch, from where it reaches all workers. To make it after every step, call register_step_post_hook "
+    "on the optimizer in your optimizer function."
+)
+IN_ASYNCHRONOUS_RUN = (
+    "A callback has changed the weights or the optimizer, which asynchronous strategies do not support. Use a "
+    "synchronous strategy, or train in stages with one call for each stage."
+)
+
+
+class _Edit(NamedTuple):
+    """The elements of the flat weights that have changed: a `mask` [P], and their `values` [number changed]."""
+
+    mask: Tensor
+    values: Tensor
+
+
+class CallbackEdits:
+    """A watcher of what callbacks do to the weights of `objective` and to `optimizers`, a list that may still grow."""
+
+    def __init__(self, objective: Objective, optimizers: Sequence[FlatOptimizer]) -> None:
+        self._objective, self._optimizers = objective, optimizers
+        self._copies: list[tuple[int, Tensor]] = []
+        self._edit: _Edit | None = None
+        self._has_warned = self._has_frozen = False
+
+    def register_copy(self, tensor: Tensor, original: Tensor) -> None:
+        """Apply future changes also to `tensor`, the strategy's global version of the weights or of a view of them."""
+        self._copies.append((int(original.storage_offset() - self._objective.weights.storage_offset()), tensor))
+
+    def take_frozen(self) -> bool:
+        """Return whether parameters have been frozen or unfrozen since the last call."""
+        has_frozen, self._has_frozen = self._objective.adopt_changes() or self._has_frozen, False
+        return has_frozen
+
+    def watch_steps(self, on_step: Callable[[Step], None], log: EpochLog, workers: int) -> Callable[[Step], None]:
+        """Return a version of `on_step` that rejects changes, unless there is only one synchronous worker."""
+
+        def watched(step: Step) -> None:
+            message = IN_ASYNCHRONOUS_RUN if log.asynchronous else _IN_STEP_HOOK
+            with self.forbidding(message) if log.asynchronous or workers > 1 else nullcontext():
+                on_step(step)
+
+        return watched
+
+    @contextmanager
+    def forbidding(self, message: str) -> Iterator[None]:
+        """Raise a `UsageError` with `message` if the weights or the optimizers' settings change in this context."""
+        before = sum_bits(self._objective.weights), self._list_settings()
+        yield
+        self._has_frozen |= self._objective.adopt_changes()
+        if (sum_bits(self._objective.weights), self._list_settings()) != before:
+            raise UsageError(message)
+
+    @contextmanager
+    def sharing(self, comm: Communicator) -> Iterator[None]:
+        """Give all ranks the changes that callbacks make in this context. Collective.
+
+        Call `apply` afterwards, once the model holds this rank's own weights again.
+        """
+        comm, self._edit = get_untimed(comm), None
+        before = None if comm.rank else self._objective.weights.clone()
+        settings, state = self._list_settings(), self._sum_state()
+        comm.barrier()  # In a simulation, a callback can reach the optimizers of all workers.
+        yield
+        self._has_frozen |= self._objective.adopt_changes()
+        weights = self._objective.weights
+        mask = None if before is None else weights != before
+        del before
+        comm.barrier()
+        changes = [[*key, value] for key, value in self._list_settings().items() if settings.get(key) != value]
+        local = [
+            0 if mask is None else int(mask.count_nonzero()),
+            changes,
+            state != self._sum_state() if state else None,
+        ]
+        counts, all_changes, state_changes = zip(*all_gather_object(comm, local), strict=True)
+        if {True, False} <= set(state_changes):
+            raise UsageError(
+                "A callback has changed the optimizer's state, such as its momentum, on only some workers. Make the "
+                "change in a hook that your optimizer function adds with register_step_post_hook."
+            )
+        self._change_settings(changes or next(filter(None, all_changes), []))
+        if counts[0]:
+            if mask is None:
+                self._edit = _Edit(torch.empty_like(weights, dtype=torch.bool), weights.new_empty(counts[0]))
+            else:
+                self._edit = _Edit(mask, weights[mask])
+            broadcast_tensors(comm, self._edit)
+
+    def apply(self) -> None:
+        """Write the last changes to the weights and to the strategy's copies of them."""
+        if self._edit is None:
+            return
+        mask, weights = self._edit.mask, self._objective.weights
+        weights.masked_scatter_(mask, self._edit.values)
+        for start, copy in self._copies:
+            part = slice(start, start + len(copy))
+            torch.where(mask[part], weights[part], copy, out=copy)
+
+    def forget(self) -> None:
+        """Drop the last changes, because training has moved on."""
+        self._edit = None
+
+    def _list_groups(self) -> list[dict[str, Any]]:
+        return [group for flat in self._optimizers for each in flat.exposed for group in each.param_groups]
+
+    def _list_settings(self) -> dict[tuple[int, str], object]:
+        """Return the hyperparameters, such as learning rates, by the index of their parameter group and their name."""
+        return {
+            (index, name): value.tolist() if isinstance(value, Tensor) else value
+            for index, group in enumerate(self._list_groups())
+            for name, value in group.items()
+            if name != "params" and (is_plain_value(value) or (isinstance(value, Tensor) and not value.dim()))
+        }
+
+    def _change_settings(self, changes: Sequence[Sequence[Any]]) -> None:
+        groups = self._list_groups()
+        for index, name, value in changes:
+            if isinstance(old := groups[index].get(name), Tensor):
+                old.fill_(value)
+            else:
+                groups[index][name] = tuple(value) if isinstance(old, tuple) else value
+        is_scheduled = any(flat.exposed and flat.is_scheduled for flat in self._optimizers)
+        if is_scheduled and not self._has_warned and any(name == "lr" for _, name, _ in changes):
+            self._has_warned = True
+            notice(
+                "A callback has set the learning rate, which the schedule may overwrite at its next step. Use only "
+                "one of them."
+            )
+
+    def _sum_state(self) -> list[int]:
+        states = (state for flat in self._optimizers for each in flat.exposed for state in each.state.values())
+        values = [x for state in states if isinstance(state, dict) for x in state.values()]
+        return [sum_bits(x) for x in values if isinstance(x, Tensor) and x.layout is torch.strided]
+
+
+def sum_bits(tensor: Tensor) -> int:
+    """Return a checksum of `tensor` that takes one pass over it on its device, and so is cheap enough for each step."""
+    if tensor.is_meta:
+        return 0
+    dtype = _INTEGERS.get(tensor.element_size(), torch.uint8)
+    return int(tensor.detach().reshape(-1).view(dtype).sum(dtype=dtype))
