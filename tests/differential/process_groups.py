@@ -98,7 +98,7 @@ def wait_for_message(direction):
 
 
 class Counting(nn.Linear):
-    """A layer whose extra state gets longer during training."""
+    """A layer with extra state."""
 
     calls = 0
 
@@ -107,10 +107,10 @@ class Counting(nn.Linear):
         return super().forward(x) * (1 + 1e-5 * self.calls)
 
     def get_extra_state(self):
-        return {"calls": self.calls}
+        return torch.tensor(self.calls)
 
     def set_extra_state(self, state):
-        self.calls = state["calls"]
+        self.calls = int(state)
 
 
 def train_with_checkpoint(strategy, options, folder, saved_at, resumes):

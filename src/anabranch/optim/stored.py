@@ -108,13 +108,8 @@ def encode_state(state: object) -> dict[str, Tensor]:
 def pad_state(state: Mapping[str, Tensor], *, like: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the encoded `state` with the names and shapes of the larger state `like`, but its own values."""
     unused = {name: torch.zeros_like(x) for name, x in like.items() if name not in state}
-    structure = pad_json(state[_STRUCTURE_KEY], round_up_length(len(like[_STRUCTURE_KEY])))
-    return {**state, **unused, _STRUCTURE_KEY: structure}
-
-
-def round_up_length(length: int) -> int:
-    """Return a padded length for a JSON text, which rarely changes when the text grows a little."""
-    return max(_MIN_PADDED_LENGTH, 1 << length.bit_length())
+    length = max(_MIN_PADDED_LENGTH, 1 << len(like[_STRUCTURE_KEY]).bit_length())  # leaves room for growing counters
+    return {**state, **unused, _STRUCTURE_KEY: pad_json(state[_STRUCTURE_KEY], length)}
 
 
 def pad_json(text: Tensor, length: int) -> Tensor:

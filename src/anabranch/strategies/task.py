@@ -118,7 +118,8 @@ class Task:
         self._pools = False
         self._figures: dict[str, float] = {}
         self._state = CheckpointState(objective, self._restored.tensors, keep_best=keep_best)
-        self._edits, on_step = CallbackEdits(objective, self._state.optimizers), self._monitor.on_step
+        self._edits = CallbackEdits(objective, self._state.optimizers)
+        on_step: Callable[[Step], None] = self._monitor.on_step
         self._hooks = self._journal.list_leader_hooks()
         self._shares_edits: bool | None = False if self._hooks is None else None  # None until the ranks have voted
         if "on_step" in (self._hooks or ()):

@@ -298,7 +298,7 @@ def _average_parameters(comm: Communicator, module: nn.Module) -> None:
         parameter.copy_(mean.view(parameter.shape))
 
 
-def _list_options(strategy: Strategy) -> dict[str, object]:
+def _list_options(strategy: Any) -> dict[str, object]:
     """Return the name of `strategy` and its options that affect the result, as plain values."""
     options: dict[str, object] = {"strategy": catalogue.name_of(strategy) or type(strategy).__name__}
     for field in fields(strategy) if is_dataclass(strategy) else ():

@@ -29,9 +29,9 @@ from anabranch.comm.native import AllreduceMode
 from anabranch.comm.tensors import all_gather_object, broadcast_text
 from anabranch.errors import UsageError, using_python_option_names
 from anabranch.models import extra_state
-from anabranch.models.state import ENCODED, ModuleState
+from anabranch.models.state import ModuleState
 from anabranch.objectives.sharing import share_state
-from anabranch.optim.stored import pad_json, round_up_length
+from anabranch.optim.stored import pad_json
 from anabranch.strategies import Allreduce, Strategy, catalogue
 from anabranch.training.config.schema import World
 from anabranch.training.world import check_ranks_launched, is_standalone
@@ -307,9 +307,7 @@ class Spread:
         with torch.no_grad():
             for number, runner in enumerate(self._runners):
                 state |= {_get_key_prefix(number) + name: tensor for name, tensor in runner.state().items()}
-            for name, x in self._get_local_tensors().items():
-                state[_MODULE + name] = pad_json(x, round_up_length(len(x))) if name.endswith(ENCODED) else x.clone()
-        return state
+            return state | {_MODULE + name: tensor.clone() for name, tensor in self._get_local_tensors().items()}
 
     @with_default_modes
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:

@@ -62,7 +62,8 @@ class DataOptions:
     target: Annotated[str | None, tyro.conf.arg(metavar="COLUMN")] = None
     """Column to predict, for classification or regression.
     It acts like --labels with --problem auto.
-    The default model is then mlp, with --scale robust and training defaults that suit tables."""
+    The default model is then mlp, with --scale robust and training defaults that suit tables.
+    For a language model, it is the field of a JSON file that holds the text."""
     problem: Annotated[Problem | None, tyro.conf.arg(metavar="{auto,classification,regression}")] = None
     """Type of problem. By default, labels with decimals mean regression.
     With auto, more than 20 distinct integer labels also mean regression."""
