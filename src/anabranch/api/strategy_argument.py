@@ -1,19 +1,22 @@
 """The `strategy` argument of `fit`: options after its name, and optimizer arguments beside an object."""
 
+import inspect
 import re
 from collections.abc import Mapping
-from dataclasses import fields, replace
+from dataclasses import dataclass, fields, replace
+from functools import cache
+from pkgutil import resolve_name
 from typing import Any
 
 from anabranch.api.inputs import FitInputs
 from anabranch.api.options import StrategyLike, build_fit_config, describe_strategy
 from anabranch.errors import UsageError, flag
 from anabranch.optim import Rule
-from anabranch.strategies.catalogue import CATALOGUE, check_is_strategy
+from anabranch.strategies.catalogue import CATALOGUE, UserStrategy, check_is_strategy
 from anabranch.strategies.declaration import has_default_rule, rule_of
 from anabranch.training.config.arguments import Arguments, find_custom_flags, parse
 from anabranch.training.config.phase import PhaseOptions
-from anabranch.training.config.schema import Config
+from anabranch.training.config.schema import GROUP_OF, Config
 from anabranch.utils.command_line import ArgumentError
 from anabranch.utils.option_names import standardize_arguments, to_standard_name, to_stored_name
 from anabranch.utils.platforms import split_arguments
@@ -31,8 +34,36 @@ _STRATEGY_FLAGS = {name for entry in CATALOGUE.values() for name in entry.takes}
 _STRATEGY_FLAGS |= {"server", "placing", "reassign", "copies"}
 
 
-def configure_fit(inputs: FitInputs, strategy: StrategyLike, options: Mapping[str, Any]) -> tuple[Config, FitInputs]:
+@dataclass(frozen=True)
+class StrategyWithOptions:
+    """A strategy class or object with options of `anabranch train` for which `fit` has no parameter.
+
+    It is the counterpart of "allreduce --penalty 2" for a strategy that has no name. `Comparison.fit_arguments`
+    returns one if it has to.
+
+    Attributes:
+        strategy: The strategy class or object.
+        options: The options, by their stored names.
+    """
+
+    strategy: UserStrategy
+    options: Mapping[str, Any]
+
+
+@cache
+def get_fit_options() -> frozenset[str]:
+    """Return the stored names of the options for which `fit` has a parameter."""
+    parameters = inspect.signature(resolve_name("anabranch.api.fit:fit")).parameters  # That module imports this one.
+    return frozenset(map(to_stored_name, parameters)).intersection(GROUP_OF)
+
+
+def configure_fit(
+    inputs: FitInputs, strategy: StrategyLike | StrategyWithOptions, options: Mapping[str, Any]
+) -> tuple[Config, FitInputs]:
     """Return the `Config` for `strategy` and the other `options` of `fit`, and `inputs` with the strategy to train."""
+    if isinstance(strategy, StrategyWithOptions):
+        unwrapped = replace(inputs, strategy=strategy.strategy)
+        return configure_fit(unwrapped, strategy.strategy, {**options, **strategy.options})
     if isinstance(strategy, str) and re.search(r"\s-", strategy):
         return _configure_from_text(inputs, strategy, options), inputs
     if not isinstance(strategy, str | type):
@@ -62,7 +93,10 @@ def advise_on_keyword(name: str, arguments: Mapping[str, Any]) -> str | None:
 
 
 def _configure_from_text(inputs: FitInputs, text: str, options: Mapping[str, Any]) -> Config:
-    """Return the `Config` for a strategy name that is followed by options, such as "diloco --every 4"."""
+    """Return the `Config` for a strategy name that is followed by options, such as "diloco --every 4".
+
+    They may be the strategy's own, or any other for which `fit` has no parameter, such as --penalty.
+    """
     try:
         name, *words = split_arguments(text)
         parsed = parse(["--strategy", name, *words], "anabranch train", "", Arguments, takes_data=False)
@@ -75,7 +109,9 @@ def _configure_from_text(inputs: FitInputs, text: str, options: Mapping[str, Any
         spelled = word[2:].replace("-", "_")
         if (option := to_stored_name(spelled.removeprefix("no_"))) in custom or spelled in custom:
             continue
-        if option not in _STRATEGY_FLAGS:
+        if option not in GROUP_OF or option in ("strategy", "data", "test_data", "model"):
+            raise UsageError(f"The strategy '{text}' has {word}, which is not an option of a strategy. Remove it.")
+        if option not in _STRATEGY_FLAGS and option in get_fit_options():
             raise UsageError(
                 f"The strategy '{text}' has {word}, which is not an option of a strategy. Remove it, or pass "
                 f"{to_standard_name(option)} as an argument of fit."
@@ -96,7 +132,9 @@ def _with_optimizer_arguments(inputs: FitInputs, strategy: Any, options: Mapping
     refusal = f"{' and '.join(passed)} cannot be combined with a strategy object"
     if rule is None:
         raise UsageError(f"{refusal} that has no field rule. Remove the setting, or give {name} that field.")
-    if not (has_default_rule(strategy) and _can_replace_rule(strategy)):
+    # A rule that has no schedule of its own can take one, which then spans the run.
+    adds_schedule = passed.keys() <= set(_SCHEDULE) and all(getattr(rule, x) == getattr(Rule(), x) for x in _SCHEDULE)
+    if not ((has_default_rule(strategy) or adds_schedule) and _can_replace_rule(strategy)):
         raise UsageError(
             f"{refusal} that has its own optimizer settings. Put all settings in its rule, as in "
             f"{name}(rule={_format_rule(rule, passed)}), or create it without a rule."

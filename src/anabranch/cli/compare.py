@@ -10,7 +10,7 @@ from anabranch.experiments.comparison.runner import run_comparison, time_compari
 from anabranch.experiments.comparison.setup import make_setup
 from anabranch.experiments.comparison.study import Study
 from anabranch.experiments.comparison.tables import format_for_terminal, make_result_tables
-from anabranch.experiments.comparison.verdict import format_recommendation
+from anabranch.experiments.comparison.verdict import format_conclusion
 from anabranch.experiments.comparison.writing import describe_setup, make_comparison_notes
 from anabranch.experiments.output import write_html_report
 from anabranch.training.build import call_without_weights
@@ -50,4 +50,4 @@ def _print_results(study: Study, folder: Path) -> None:
     print_line(f"results in {folder}:")
     print_line("  comparison.md, comparison.json, curves.png, cells/")
     write_html_report(folder)
-    print_wrapped(format_recommendation(study.places, study.target, study.equal_seconds))
+    print_wrapped(format_conclusion(study))

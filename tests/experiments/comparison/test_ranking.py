@@ -12,6 +12,7 @@ from anabranch.experiments.comparison.curves import LearningCurve
 from anabranch.experiments.comparison.ranking import (
     Place,
     Result,
+    choose_target,
     default_target,
     differ_significantly,
     rank_candidates,
@@ -20,7 +21,7 @@ from anabranch.experiments.comparison.ranking import (
 from anabranch.experiments.comparison.tables import _format_values
 from anabranch.experiments.comparison.terms import BASELINE_NAME, Candidate
 from anabranch.experiments.comparison.verdict import describe_best_within_time, format_recommendation, format_verdict
-from anabranch.training.measure import LOSS
+from anabranch.training.measure import ERROR, LOSS, Measure
 
 
 def result(name: str, seconds: Sequence[float], finals: Sequence[float] | None = None, epochs: int = 20) -> Result:
@@ -280,3 +281,73 @@ def test_recommended_number_of_seeds_is_the_smallest_at_which_a_t_test_succeeds(
 def test_default_target_loss_is_close_to_the_final_loss_on_any_scale(first: float, final: float, target: float) -> None:
     baseline = dataclasses.replace(two_point_result(BASELINE_NAME, [first], [final]), measure=LOSS)
     assert default_target(baseline) == pytest.approx(target)
+
+
+UNTRAINED = 0.9
+
+
+def draw_result(
+    rng: np.random.Generator, name: str, measure: Measure, seeds: int, points: int, flaw: str = ""
+) -> Result:
+    """Return noisy curves that fall from `UNTRAINED` to about 0.1 in 10 s, unless the candidate has a `flaw`."""
+    runs = []
+    for _ in range(seeds):
+        progress = np.arange(1, points + 1) / points
+        errors = (0.1 + 0.8 * np.exp(-5 * progress)) * np.exp(rng.normal(0, 0.08) + rng.normal(0, 0.04, points))
+        if flaw == "plateau":
+            errors += 0.3
+        if flaw == "unstable":  # It sometimes touches the target first, and then ends anywhere above the start.
+            errors[-1] = UNTRAINED * rng.uniform(1, 1.1 if measure is ERROR else 20)
+            errors[:-1] = errors[-1] if not runs or rng.random() < 0.5 else errors[:-1] / 3
+        seconds = progress * {"": 10, "slow": 60}.get(flaw, 2)
+        runs.append(LearningCurve(tuple(seconds), tuple(errors), points, seconds[-1], errors[-1], examples=2000))
+    return Result(Candidate(name, "averaging", 4), 0.1, tuple(runs), measure)
+
+
+def draw_ranking(rng: np.random.Generator, measure: Measure, seeds: int, flaws: Sequence[str]) -> list[Place]:
+    points = int(rng.choice([1, 5, 20, 100]))
+    results = [draw_result(rng, BASELINE_NAME, measure, seeds, points)]
+    results += [draw_result(rng, flaw or f"copy {n}", measure, seeds, points, flaw) for n, flaw in enumerate(flaws)]
+    return rank_candidates(results, choose_target(results, [UNTRAINED] * seeds))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("measure", [ERROR, LOSS], ids=["error", "loss"])
+@pytest.mark.parametrize(("seeds", "copies"), [(3, 1), (5, 1), (5, 3)])
+def test_identical_candidates_tie_in_about_95_percent_of_draws(measure: Measure, seeds: int, copies: int) -> None:
+    rng = np.random.default_rng(seeds + copies)
+    splits = sum(draw_ranking(rng, measure, seeds, [""] * copies)[-1].number > 1 for _ in range(400))
+    assert splits <= 28  # 95th percentile of Binomial(400, 0.05)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("measure", [ERROR, LOSS], ids=["error", "loss"])
+@pytest.mark.parametrize("seeds", [2, 3, 5])
+def test_clearly_worse_candidate_never_wins_and_a_miss_never_ranks_above_a_hit(measure: Measure, seeds: int) -> None:
+    rng, flaws = np.random.default_rng(seeds), ["slow", "plateau", "unstable"]
+    for _ in range(150):
+        ranking = draw_ranking(rng, measure, seeds, ["", *flaws])
+        assert ranking[0].name not in flaws
+        assert all(place.number > 1 for place in ranking if place.name in ("plateau", "unstable"))
+        has_missed = [place.seconds is None for place in ranking]
+        assert has_missed == sorted(has_missed)
+
+
+@pytest.mark.parametrize(
+    ("measure", "untrained", "curve", "target"),
+    [
+        (LOSS, 3.0, [2.0], 2.1),  # A single evaluation still gives a margin.
+        (LOSS, 1.2, [1.0, 1.5], 1.02),  # The baseline overfits.
+        (ERROR, 0.9, [0.88], 0.89),  # 1.1 times the error would be worse than the untrained model.
+        (ERROR, 0.5, [0.0], 0.01),  # one of 100 test examples
+    ],
+)
+def test_default_target_lies_between_the_baseline_and_the_untrained_model(measure, untrained, curve, target) -> None:
+    run = LearningCurve(tuple(range(1, len(curve) + 1)), tuple(curve), 1, len(curve), curve[-1], examples=100)
+    baseline = Result(Candidate(BASELINE_NAME, "averaging", 1), 0.1, (run,), measure)
+    assert choose_target([baseline], [untrained]) == pytest.approx(target, abs=1e-4)
+
+
+def test_default_target_comes_from_another_candidate_if_the_baseline_learns_nothing() -> None:
+    results = [result(BASELINE_NAME, [1], [0.95]), result("learns", [1], [0.2])]
+    assert choose_target(results, [0.9]) == pytest.approx(0.22)

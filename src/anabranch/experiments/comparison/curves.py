@@ -48,6 +48,8 @@ class LearningCurve:
         estimate: Metadata about the log-likelihood estimates, or None if error rates are compared.
         steps: Number of updates before each evaluation, if the run was evaluated by steps instead of epochs.
         metrics: Final values of the user's test metrics, by name.
+        updates: Number of steps that a worker has taken in the evaluated phase before each evaluation, if known.
+        trained_examples: Number of examples that all workers together have trained on, or 0 if unknown.
     """
 
     seconds: tuple[float, ...]
@@ -65,6 +67,8 @@ class LearningCurve:
     estimate: Estimate | None = None
     steps: tuple[int, ...] = ()
     metrics: Mapping[str, float | None] = field(default_factory=dict, hash=False)
+    updates: tuple[int, ...] = ()
+    trained_examples: int = 0
 
     @property
     def is_unreliable(self) -> bool:
@@ -74,6 +78,11 @@ class LearningCurve:
     def seconds_to(self, target: float) -> float | None:
         """Return the time in seconds at which the error first fell to `target` or below, or None if it never did."""
         return next((seconds for seconds, error in self._points if error <= target), None)
+
+    def steps_to(self, target: float) -> int | None:
+        """Return the steps per worker after which the error first fell to `target` or below, or None if unknown."""
+        points = zip(self.updates, self._points, strict=False)
+        return next((steps for steps, (_, error) in points if error <= target), None)
 
     def time_resolution_at(self, target: float) -> float:
         """Return the length in seconds of the evaluation interval in which the error first reached `target`.
@@ -102,8 +111,11 @@ class LearningCurve:
         return [*zip(self.seconds[:-1], self.errors[:-1], strict=True), (self.total_seconds, self.final)]
 
 
-def extract_learning_curve(outcome: Outcome, measure: Measure = ERROR) -> LearningCurve:
-    """Extract the learning curve from a run's `outcome`. A missing log-likelihood or loss counts as divergence."""
+def extract_learning_curve(outcome: Outcome, measure: Measure = ERROR, epoch_steps: int | None = None) -> LearningCurve:
+    """Extract the learning curve from a run's `outcome`. A missing log-likelihood or loss counts as divergence.
+
+    `epoch_steps` is the number of steps per worker and epoch, if the log does not count the steps of a worker.
+    """
     end, estimate = outcome.rows[0] if outcome.rows else outcome.summary, None
     if measure is LOSS and LOSS.recorded not in end and not outcome.diverged:
         (lines,) = outcome.epochs.values()
@@ -135,6 +147,10 @@ def extract_learning_curve(outcome: Outcome, measure: Measure = ERROR) -> Learni
         estimate=estimate,
         steps=steps,
         metrics=metrics,
+        updates=tuple(
+            (line["epoch"] + 1) * epoch_steps if epoch_steps else line["steps"] for line in measured if "steps" in line
+        ),
+        trained_examples=sum(line.get("examples", 0) for line in lines),
     )
     return (
         _add_simulated_times(untimed, outcome.rows[0], measured)

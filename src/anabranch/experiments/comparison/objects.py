@@ -134,9 +134,14 @@ class RunObjects:
         return {name: compute_checksum(value) for name, value in objects.items() if value is not None}
 
     @contextmanager
-    def open_run(self, candidate: Candidate, config: Config, *, trains: bool) -> Iterator[ResolvedRun]:
-        """Resolve `config` with a new copy of the module. The other workers get copies only if the run `trains`."""
+    def open_run(self, candidate: Candidate, config: Config, *, trains: bool, shards: int = 1) -> Iterator[ResolvedRun]:
+        """Resolve `config` with a new copy of the module. The other workers get copies only if the run `trains`.
+
+        `shards` is the number of workers whose part of a stream each worker of this run reads in an epoch.
+        """
         inputs = self._make_inputs(config)
+        if inputs.steps_per_epoch is not None:
+            inputs = dataclasses.replace(inputs, steps_per_epoch=inputs.steps_per_epoch * shards)
         if (strategy := candidate.user_strategy) is not None:
             config = _with_strategy(config, strategy, candidate.capabilities, only=_PLACEMENT)
         if inputs.optimizer is not None:  # The rate of the run has become the scale of the function.

@@ -123,6 +123,11 @@ class Result:
         times = [run.seconds_to(target) for run in self.runs]
         return None if None in times else tuple(value for value in times if value is not None)
 
+    def mean_steps_to(self, target: float) -> float | None:
+        """Return the mean number of steps per worker to reach the `target` error, or None if any run did not."""
+        steps = [count for run in self.runs if (count := run.steps_to(target)) is not None]
+        return sum(steps) / len(steps) if len(steps) == len(self.runs) else None
+
     def time_resolution_std(self, target: float) -> float:
         """Return the relative standard deviation of the time to reach the `target` error due to coarse evaluation.
 
@@ -192,13 +197,42 @@ class Place:
         return self.result.candidate.name
 
 
+def choose_target(results: Sequence[Result], untrained: Sequence[float]) -> float:
+    """Choose the test error or loss that all strategies must reach, if the user did not set one.
+
+    The target lies a margin above the level that one process, the first of `results`, reaches with every seed, and
+    below the `untrained` error of every seed. If one process learns too little for that, the best other candidate
+    takes its place, and failing that, the target need only be below the mean untrained error. If no candidate improves
+    even on that with every seed, none reaches the target.
+    """
+    baseline, measure = results[0], results[0].measure
+    lowest, mean = min(untrained, default=math.inf), confidence_interval(untrained or [math.inf]).mean
+    for start in (lowest, mean):
+        levels = [_find_reached_level(result, start) for result in results]
+        if (level := levels[0] if levels[0] < start else min(levels)) >= start:
+            continue
+        fall, examples = start - level, baseline.runs[0].examples
+        if measure is LOSS:  # Fine-tuning may lower a loss by only a few percent.
+            return level + measure.slack * min(abs(level), fall)
+        one_example = 1.001 / examples if examples else 0.0  # An error rate has no finer steps.
+        return level + min(max(measure.slack * level, one_example), fall / 2)
+    return min(lowest - measure.slack * abs(lowest) / 10, math.nextafter(lowest, -math.inf))
+
+
+def _find_reached_level(result: Result, start: float) -> float:
+    """Return the worst final error of `result`, or the worst of its lowest errors if it overfits.
+
+    It overfits if it ends with less than half of its largest gain over the untrained error `start`.
+    """
+    final, best = max(result.errors), max(min((*run.errors[:-1], run.final)) for run in result.runs)
+    return best if start - final < (start - best) / 2 else final
+
+
 def default_target(baseline: Result, *, legacy: bool = False) -> float:
-    """Choose the test error that all strategies must reach, if the user did not set one.
+    """Choose a target from the baseline alone, for log-likelihoods and for comparisons that earlier releases began.
 
-    It is slightly above the worst final error of the single-process baseline.
-
-    The baseline therefore reaches the target with every seed. With `legacy`, the mean final error is used instead of
-    the worst, which preserves the target of comparisons that were started with `--defaults plain` or by old releases.
+    It is slightly above the worst final error of the single-process baseline. With `legacy`, the mean final error is
+    used instead, as it was with `--defaults plain` and in the oldest releases.
     """
     error = confidence_interval(baseline.errors).mean if legacy else max(baseline.errors)
     if baseline.measure is LOSS:
@@ -213,8 +247,9 @@ def rank_candidates(results: Sequence[Result], target: float) -> list[Place]:
 
     Candidates that miss the target with any seed are compared by final error. Log-likelihoods are ranked by their final
     value only. Candidates that do not differ significantly share a place, unless `is_far_ahead` separates them. Within
-    a place they are ordered by cost, and those that missed the target come last. The probability that the tests give
-    equally good candidates different places is 5%, regardless of their number.
+    a place they are ordered by cost, and those that missed the target come last. A candidate that misses the target
+    never has a better place than one that always reaches it. The probability that the tests give equally good
+    candidates different places is 5%, regardless of their number.
     """
     ordered = {
         candidate.candidate.name: candidate
@@ -226,8 +261,13 @@ def rank_candidates(results: Sequence[Result], target: float) -> list[Place]:
     }
     beaten, places, levels = find_significant_wins(leads), list[Place](), dict[str, int]()
     beaten |= {(first, second) for first, second in leads if is_far_ahead(ordered[first], ordered[second], target)}
-    for name in ordered:
+    last_reaching = 0  # `ordered` begins with the candidates that always reach the target.
+    for name, result in ordered.items():
         levels[name] = 1 + max((levels[better] for better, worse in beaten if worse == name), default=-1)
+        if result.measure.raced and result.times_to(target) is not None:
+            last_reaching = max(last_reaching, levels[name])
+        else:
+            levels[name] = max(levels[name], last_reaching)
     for name, result in ordered.items():
         number = 1 + sum(level < levels[name] for level in levels.values())
         times = result.times_to(target)
@@ -249,11 +289,15 @@ def get_decisive_factor(seeds: int) -> float:
 def is_far_ahead(first: Result, second: Result, target: float) -> bool:
     """Return whether, with every seed, `first` reached the `target` and `second` did so far later or never.
 
-    A t-test on one or two seeds can hardly find any difference, however large.
+    It is also far ahead if `second` missed the target with some seed, and ended far worse with all. A t-test can hardly
+    find a difference, however large, with one or two seeds or between widely scattered losses.
     """
     if not first.measure.raced or (times := first.times_to(target)) is None:
         return False
     factor, others = get_decisive_factor(len(times)), [run.seconds_to(target) for run in second.runs]
+    worst = max(*first.errors, target)
+    if None in others and min(second.errors) > worst + factor * (worst - min(first.errors)):
+        return True
     return all(other is None or other >= factor * seconds for seconds, other in zip(times, others, strict=True))
 
 

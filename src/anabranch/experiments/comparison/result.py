@@ -11,7 +11,8 @@ from anabranch.experiments.comparison.ranking import Place, speed_up
 from anabranch.experiments.comparison.study import Study
 from anabranch.experiments.comparison.tables import ResultTable, format_plain_text, make_result_tables
 from anabranch.experiments.comparison.terms import BASELINE_NAME
-from anabranch.experiments.comparison.verdict import format_recommendation
+from anabranch.experiments.comparison.verdict import format_conclusion
+from anabranch.experiments.comparison.writing import describe_caveats
 from anabranch.simulation.sweep import FINISHED, Row, compute_speed_up, describe_speed_up
 from anabranch.training.measure import ERROR, LIKELIHOOD, LOSS
 from anabranch.utils.formatting import format_duration, format_three_digits
@@ -34,6 +35,8 @@ class Standing:
         quotable: Stored name of `reliable`.
         test_loss: Final test loss, if losses are compared.
         metrics: Final values of the `metrics` that were passed to `compare`.
+        steps_to_target: Steps per worker to reach the target error, or None unless every seed reached it.
+        period: Steps of a worker between two synchronizations, as the runs resolved it and at most their length.
     """
 
     strategy: str
@@ -47,6 +50,8 @@ class Standing:
     quotable: bool | None = None
     test_loss: float | None = None
     metrics: Mapping[str, float] = field(default_factory=dict, hash=False)
+    steps_to_target: float | None = None
+    period: int | None = None
 
     @property
     def reliable(self) -> bool | None:
@@ -68,6 +73,7 @@ class Comparison:
         table: Ranking as a text table, with confidence intervals.
         arguments: The result of `fit_arguments` for each strategy.
         optimizers: Description of the optimizer settings with which the strategies trained. Empty with `timing_only`.
+        notes: Sentences on the network that the workers used, and on candidates whose budget or period differs.
     """
 
     ranking: list[Standing]
@@ -76,12 +82,15 @@ class Comparison:
     table: str
     arguments: Mapping[str, Mapping[str, Any]] = field(default_factory=dict, compare=False)
     optimizers: str = ""
+    notes: tuple[str, ...] = ()
 
     def fit_arguments(self, strategy: str | None = None) -> dict[str, Any]:
         """Return the keyword arguments with which `fit` trains as `strategy` did, which defaults to the first ranked.
 
-        They are the strategy, the number of workers, the batch size and the optimizer settings with the tuned learning
-        rate. Add the model, the data and the length: `fit(model, data, epochs=10, **result.fit_arguments())`.
+        They hold every training setting of the compared run, including the tuned learning rate, and a schedule spans
+        the new run. Add the model, the data with the options that say how to read it, the loss, the length, and what
+        to measure and write: `fit(model, data, epochs=10, **result.fit_arguments())`. The cluster, the backend and the
+        device are left out too.
         """
         name = self.ranking[0].strategy if strategy is None else strategy
         if name not in self.arguments:
@@ -90,18 +99,18 @@ class Comparison:
 
     def __repr__(self) -> str:
         location = [f"Results are in {self.folder}"] if self.folder else []
-        return "\n".join([self.table, *filter(None, [self.optimizers]), *location, self.answer])
+        return "\n".join([self.table, *self.notes, *filter(None, [self.optimizers]), *location, self.answer])
 
 
 def make_comparison(study: Study, folder: Path) -> Comparison:
     """Build the `Comparison` for a finished `study` whose files are in `folder`."""
-    recommendation = format_recommendation(study.places, study.target, study.equal_seconds)
     return Comparison(
         [_make_standing(place, study) for place in study.places],
-        recommendation,
+        format_conclusion(study),
         folder,
         format_plain_text(make_result_tables(study)[0]),
         optimizers=study.optimizers,
+        notes=tuple(describe_caveats(study)),
     )
 
 
@@ -114,6 +123,8 @@ def _make_standing(place: Place, study: Study) -> Standing:
         seconds=fmean(durations) if durations else None,
         speed_up=speed_up(result, study.results[BASELINE_NAME], study.target),
         seconds_to_target=None if place.seconds is None else place.seconds.mean,
+        steps_to_target=result.mean_steps_to(study.target),
+        period=study.get_period(place.name),
         test_error=place.error.mean if measure is ERROR else None,
         test_loss=place.error.mean if measure is LOSS else None,
         metrics={name: value.mean for name, value in result.metrics.items()},

@@ -10,10 +10,9 @@ from rich.console import Console
 
 from anabranch.errors import Interrupted, UsageError
 from anabranch.experiments.cell import Cell, Outcome, load_outcome
+from anabranch.experiments.comparison.conditions import find_cadences, measure_untrained
+from anabranch.experiments.comparison.network import describe_network
 from anabranch.experiments.comparison.objects import run_in_process, train_in_process
-from anabranch.experiments.comparison.options import (
-    CompareArguments,
-)
 from anabranch.experiments.comparison.result import Comparison, rank_by_predicted_time
 from anabranch.experiments.comparison.setup import TERMS, Setup, read_terms
 from anabranch.experiments.comparison.study import Study, get_first_rate, run_study
@@ -29,7 +28,7 @@ from anabranch.experiments.comparison.winner import describe_optimizers
 from anabranch.experiments.comparison.writing import write_comparison
 from anabranch.experiments.runner import DurationEstimator, ExperimentProgress, Runner
 from anabranch.simulation.cluster import Placement
-from anabranch.simulation.cluster.toml import cluster_from_tables, matches_saved_tables
+from anabranch.simulation.cluster.toml import cluster_from_tables, matches_saved_tables, to_toml
 from anabranch.simulation.runner import run_timing_only
 from anabranch.simulation.stage import describe_unmodeled_costs, make_simulation_context
 from anabranch.simulation.sweep import Row, describe_unused_network
@@ -39,7 +38,7 @@ from anabranch.training.data import check_data_unchanged, load_data
 from anabranch.training.resume import find_changed_settings
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.cores import count_usable_cores
-from anabranch.utils.files import make_folder, write_json
+from anabranch.utils.files import make_folder, write_json, write_text
 from anabranch.utils.formatting import format_count, shell_quote
 from anabranch.utils.output import print_plain
 from anabranch.utils.signals import StopFlag
@@ -56,6 +55,7 @@ _SETTING_LABELS = {
     "max_steps": "steps",
     "by_loss": "ranking by loss or error",
     "first_rates": "learning rate",
+    "lengths": "client fraction",
 }
 """Names that error messages use for the keys of `terms.json`."""
 
@@ -65,14 +65,18 @@ def run_comparison(setup: Setup, folder: Path, console: Console) -> Study:
     options = setup.options
     terms, extra_arguments = _reconcile_terms(setup.terms, folder)
     _log_plan(terms)
-    _warn_of_unused_network(options)
+    network = _log_network(setup)
+    if terms.world == "simulated" and not setup.objects and setup.cluster != options.make_cluster():
+        write_text(folder / "cluster.toml", to_toml(setup.cluster))  # No option of a run can shrink the sites.
+        extra_arguments += ["--cluster", str((folder / "cluster.toml").resolve())]
     jobs, planned, flag = options.jobs or count_usable_cores(), _estimate_costs(terms), StopFlag()
     course = ExperimentProgress(console, sample=len(terms.candidates))
     submitted: list[Cell] = []
+    cadences, untrained = find_cadences(setup), measure_untrained(setup)
 
     def train(cell: ComparisonRun) -> Outcome:
         with setup.open_run(cell, trains=True) as resolved:
-            stage = make_simulation_context(resolved, options.make_cluster(), options.tasks_per_node)
+            stage = make_simulation_context(resolved, setup.cluster, options.tasks_per_node)
             return train_in_process(resolved, stage, flag)
 
     def run(cells: Sequence[ComparisonRun]) -> Mapping[str, Outcome]:
@@ -86,7 +90,7 @@ def run_comparison(setup: Setup, folder: Path, console: Console) -> Study:
     try:
         with flag.listening(announce=False):
             target = options.target_loss if terms.by_loss else options.target_error
-            study = dataclasses.replace(run_study(terms, target, run), subject=setup.subject)
+            study = run_study(terms, target, run, untrained, cadences)
     except Interrupted as error:
         if outcomes := {cell.name: done for cell in submitted if (done := load_outcome(cell, folder / "cells"))}:
             for line in format_for_terminal(make_progress_table(terms.candidates, outcomes, terms.measure)):
@@ -94,19 +98,19 @@ def run_comparison(setup: Setup, folder: Path, console: Console) -> Study:
         logger.info(f"{len(outcomes)} of {len(planned)} runs finished")
         message = f"Stopped. Finished runs are kept. To resume, repeat the command with --out {shell_quote(folder)}"
         raise Interrupted(error.exit_code - 128, message) from error
-    study = dataclasses.replace(study, optimizers=describe_optimizers(setup))
+    study = dataclasses.replace(study, subject=setup.subject, optimizers=describe_optimizers(setup), network=network)
     write_comparison(study, folder)
     return study
 
 
 def time_comparison(setup: Setup) -> Comparison:
     """Rank the strategies by the simulated duration of a full run, without training them."""
-    options, terms, cluster = setup.options, setup.terms, setup.options.make_cluster()
+    options, terms, cluster = setup.options, setup.terms, setup.cluster
     cells = [
         make_final_run(terms, candidate, get_first_rate(terms, candidate), 0, 1.0) for candidate in terms.candidates
     ]
     logger.info(f"Timing {terms.length} on {options.parallel.workers} workers of {cluster.name}")
-    _warn_of_unused_network(options)
+    network = _log_network(setup)
     rows: dict[str, Row] = {}
     pace = DurationEstimator(len(cells), logger.info)
     try:
@@ -126,7 +130,7 @@ def time_comparison(setup: Setup) -> Comparison:
         for line in rank_by_predicted_time(rows).table.splitlines() if rows else ():
             logger.info(line)
         raise
-    return rank_by_predicted_time(rows)
+    return dataclasses.replace(rank_by_predicted_time(rows), notes=(network,) if network else ())
 
 
 def _reconcile_terms(terms: ComparisonSettings, folder: Path) -> tuple[ComparisonSettings, list[str]]:
@@ -193,13 +197,16 @@ def _log_plan(terms: ComparisonSettings) -> None:
     logger.info(f"Comparing {names}: up to {budget} each, at most {len(_estimate_costs(terms))} runs")
 
 
-def _warn_of_unused_network(options: CompareArguments) -> None:
-    if options.parallel.world == "simulated":
-        cluster = options.make_cluster()
-        together = cluster.nodes.count > 1 and Placement(cluster.nodes, options.parallel.workers).nodes_used == 1
-        if options.tasks_per_node is None and together:
-            for line in describe_unused_network(options.parallel.workers, cluster.name):
-                logger.info(line)
+def _log_network(setup: Setup) -> str:
+    """Log how to use the network if the default placement does not, and return a description of its use."""
+    if setup.terms.world != "simulated":
+        return ""
+    options, cluster = setup.options, setup.cluster
+    together = cluster.nodes.count > 1 and Placement(cluster.nodes, options.parallel.workers).nodes_used == 1
+    if options.tasks_per_node is None and together:
+        for line in describe_unused_network(options.parallel.workers, cluster.name):
+            logger.info(line)
+    return describe_network(cluster, options)
 
 
 def _estimate_costs(terms: ComparisonSettings) -> list[float]:

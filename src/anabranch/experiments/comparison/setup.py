@@ -9,6 +9,7 @@ from anabranch.api.inputs import FitInputs
 from anabranch.data import Dataset
 from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES
 from anabranch.errors import UsageError
+from anabranch.experiments.comparison.network import spread_over_link
 from anabranch.experiments.comparison.objects import RunObjects
 from anabranch.experiments.comparison.options import (
     STRATEGIES,
@@ -22,6 +23,7 @@ from anabranch.experiments.comparison.options import (
 )
 from anabranch.experiments.comparison.terms import (
     FORMAT,
+    VALIDATION_SEED,
     Candidate,
     ComparisonRun,
     ComparisonSettings,
@@ -31,6 +33,9 @@ from anabranch.experiments.comparison.terms import (
     parse_candidates,
     to_shared_arguments,
 )
+from anabranch.simulation.cluster import Cluster
+from anabranch.strategies import Averaging
+from anabranch.strategies.one_process import OneProcess
 from anabranch.training.build import build_for_shapes
 from anabranch.training.config.arguments import as_config
 from anabranch.training.config.checks import check_before_launch
@@ -41,6 +46,7 @@ from anabranch.training.config.tables import apply_tables
 from anabranch.training.data import load_data
 from anabranch.training.device import resolve_cpu_precision
 from anabranch.training.evaluator import Evaluator
+from anabranch.training.plans import Phase
 from anabranch.training.resolve import resolve
 from anabranch.training.resume import find_newer_defaults, inherit_settings
 from anabranch.training.run import ResolvedRun
@@ -61,9 +67,10 @@ class Setup:
     Attributes:
         options: The user's options.
         terms: The settings that all runs share.
-        source: The Python objects that the runs use, or else the data that each run loads.
+        source: The Python objects that the runs use, or else the data of the first run.
         subject: Sentences that name the model and the data.
         parsed: Cache of each candidate's options, because parsing takes longer than a small run.
+        loaded: Cache of the data of the latest final run, by seed.
     """
 
     options: CompareArguments
@@ -71,24 +78,48 @@ class Setup:
     source: RunObjects | Dataset
     subject: str = ""
     parsed: dict[tuple[str, ...], Config] = dataclasses.field(default_factory=dict)
+    loaded: dict[int, Dataset] = dataclasses.field(default_factory=dict)
 
     @property
     def objects(self) -> RunObjects | None:
         """The Python objects that the runs use. Without any, each run is a process of its own."""
         return self.source if isinstance(self.source, RunObjects) else None
 
-    def open_run(self, cell: ComparisonRun, *, trains: bool = False) -> AbstractContextManager[ResolvedRun]:
-        """Return a context that yields the resolved run `cell`. Only a run that `trains` needs all model replicas."""
+    @property
+    def cluster(self) -> Cluster:
+        """The simulated cluster of the runs."""
+        return _make_cluster(self.options, self.terms.format)
+
+    def make_config(self, cell: ComparisonRun) -> Config:
+        """Return the options of the run `cell`, before any defaults are resolved."""
         if cell.common not in self.parsed:
             command_line = (*cell.common, "--rules", str(self.terms.rules), "--steps", self.terms.steps)
             self.parsed[cell.common] = parse_run_config(cell.candidate, command_line)
         config = self.parsed[cell.common].with_options(**cell.settings, test_each_epoch=True)
-        if self.terms.world == "simulated":
-            config = config.with_options(world="simulated")
-        if isinstance(self.source, RunObjects):
-            return self.source.open_run(cell.candidate, config, trains=trains)
-        check_before_launch(config)
-        return nullcontext(resolve(config, self.source, 1))
+        return config.with_options(world="simulated") if self.terms.world == "simulated" else config
+
+    def open_run(self, cell: ComparisonRun, *, trains: bool = False) -> AbstractContextManager[ResolvedRun]:
+        """Return a context that yields the resolved run `cell`. Only a run that `trains` needs all model replicas."""
+        config, candidate, terms = self.make_config(cell), cell.candidate, self.terms
+        if isinstance(self.source, Dataset):
+            check_before_launch(config)
+            return nullcontext(resolve(config, self._load(config, self.source), 1))
+        if terms.is_legacy:
+            return self.source.open_run(candidate, config, trains=trains)
+        if name := terms.find_spanning_field(candidate):  # The schedule must follow if the run is made longer.
+            candidate = candidate.with_rule(**{name: config["max_steps" if name == "steps" else name]})
+        shards = self.options.parallel.workers // candidate.workers
+        return self.source.open_run(candidate, config, trains=trains, shards=shards)
+
+    def _load(self, config: Config, first: Dataset) -> Dataset:
+        """Return the data of a run. A final run has more than a tuning run, and its seed may select the test set."""
+        seed = config.training.seed
+        if config.data.validation_fraction or (self.options.timing_only and seed == VALIDATION_SEED):
+            return first
+        if seed not in self.loaded:
+            self.loaded.clear()
+            self.loaded[seed] = load_data(config)
+        return self.loaded[seed]
 
 
 def make_setup(
@@ -121,7 +152,7 @@ def make_setup(
         terms, _ = _make_terms(options, folder, strategies, inputs)
     elif folder and isinstance(source, Dataset) and config.model.description.is_built_in and not source.outputs:
         raise _unlabeled_error(source)
-    setup, first_rates = Setup(options, terms, source), {}
+    setup, first_rates, lengths = Setup(options, terms, source), {}, {}
     for candidate in terms.candidates:
         cell = (
             make_tuning_run(terms, candidate, terms.rate)
@@ -131,11 +162,26 @@ def make_setup(
         with hiding_status(), setup.open_run(cell) as run:
             if (rate := _choose_first_rate(setup, candidate, run)) is not None:
                 first_rates[candidate.name] = rate
+            factors = _compute_length_factor(run.training), _compute_length_factor(run.finetuning)
+            # The length of a scheduler is fixed, so the notes report the unequal numbers of examples instead.
+            if max(factors) > 1 and not (terms.is_legacy or run.user_objects.scheduler):
+                lengths[candidate.name] = factors
             if folder and candidate is terms.candidates[0]:
                 setup = _with_subject(setup, run)
     if folder and (stored := read_terms(folder)) and "format" not in stored:
         first_rates = {}  # Earlier releases always started at --learning-rate.
-    return dataclasses.replace(setup, terms=dataclasses.replace(setup.terms, first_rates=first_rates))
+    return dataclasses.replace(setup, terms=dataclasses.replace(setup.terms, first_rates=first_rates, lengths=lengths))
+
+
+def _compute_length_factor(phase: Phase[Any] | None) -> float:
+    """Return how many times as long `phase` must be to make up for the workers that skip each round."""
+    if phase is None or not isinstance(strategy := phase.plan.strategy, Averaging):
+        return 1.0
+    return float(phase.workers / max(1, round(strategy.take_part * phase.workers)))
+
+
+def _make_cluster(options: CompareArguments, version: int) -> Cluster:
+    return options.make_cluster() if version < 4 else spread_over_link(options)
 
 
 def _unlabeled_error(dataset: Dataset) -> UsageError:
@@ -191,7 +237,9 @@ def _choose_first_rate(setup: Setup, candidate: Candidate, run: ResolvedRun) -> 
     return _ADAM_RATE if run.model.is_built_in or _count_parameters(run) < SMALL_MODULE else _FINETUNING_RATE
 
 
-def _make_candidates(config: Config, strategies: Strategies, inputs: FitInputs | None) -> tuple[Candidate, ...]:
+def _make_candidates(
+    config: Config, strategies: Strategies, inputs: FitInputs | None, version: int
+) -> tuple[Candidate, ...]:
     training = config.training
     counts_steps = training.max_steps is not None or bool(inputs and inputs.scheduler)
     synchronous = counts_steps or training.eval_every or training.warm_up_steps or (inputs and inputs.optimizer)
@@ -207,9 +255,13 @@ def _make_candidates(config: Config, strategies: Strategies, inputs: FitInputs |
                 f"{changed[0]} must be the same for all strategies when steps are counted. Remove it from "
                 f"'{candidate.name}'."
             )
-    # One process then sees as many examples as all workers together, in as many steps and on the same schedule.
-    accumulate = training.accumulate * config.parallel.workers
-    return dataclasses.replace(baseline, options=("--accumulate", str(accumulate))), *others
+    # One process then sees the examples of all workers together, in as many steps and on the same schedule.
+    workers = config.parallel.workers
+    options: tuple[str, ...] = ("--accumulate", str(training.accumulate * workers))
+    if version >= 4:
+        options = ("--as-workers", str(workers), *options)
+        baseline = dataclasses.replace(baseline, strategy=f"{OneProcess.__module__}:{OneProcess.__name__}")
+    return dataclasses.replace(baseline, options=options), *others
 
 
 def _make_terms(
@@ -232,8 +284,9 @@ def _make_terms(
     }
     config = config.with_options(rules=rules, **earlier_defaults)
     precision = resolve_cpu_precision(config.training.dtype)
+    version = max(3, stored.get("format", 1)) if stored else FORMAT  # `read_terms` converts older ones to 3.
     terms = ComparisonSettings(
-        candidates=_make_candidates(config, strategies, inputs),
+        candidates=_make_candidates(config, strategies, inputs, version),
         world="mpi" if world == "mpi" else "simulated",
         place=() if world == "mpi" else _get_placement_arguments(options),
         options=to_shared_arguments(config.with_options(dtype=precision)),
@@ -245,9 +298,10 @@ def _make_terms(
         seeds=options.seeds,
         equal=options.equal,
         finetuning=config.finetuning.finetune_epochs if config.model.description.kind == "dbn" else None,
-        cluster={} if world == "mpi" else dump_dataclass(options.make_cluster()),
+        cluster={} if world == "mpi" else dump_dataclass(_make_cluster(options, version)),
         rules=config.run.rules,
         steps=config.training.steps,
+        format=version,
     )
     return terms, config
 

@@ -2,12 +2,12 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from anabranch.errors import AnabranchError
 from anabranch.experiments.cell import Outcome
 from anabranch.experiments.comparison.curves import LearningCurve, extract_learning_curve
-from anabranch.experiments.comparison.ranking import Place, Result, default_target, rank_candidates
+from anabranch.experiments.comparison.ranking import Place, Result, choose_target, default_target, rank_candidates
 from anabranch.experiments.comparison.terms import (
     Candidate,
     ComparisonRun,
@@ -46,10 +46,24 @@ class Trials:
 
 
 @dataclass(frozen=True)
+class Cadence:
+    """How often the workers of one compared strategy step and synchronize.
+
+    Attributes:
+        period: Steps of a worker between two synchronizations, or None if that is unknown or there is one worker.
+        epoch_steps: Steps of a worker in an epoch, if the workers are asynchronous.
+    """
+
+    period: int | None = None
+    epoch_steps: int | None = None
+
+
+@dataclass(frozen=True)
 class Study:
     """The results of a finished comparison of strategies. `trials` and `results` are keyed by strategy name.
 
-    `subject` describes the model and the data, and `optimizers` the optimizer settings of the candidates.
+    `subject` describes the model and the data, `optimizers` the optimizer settings of the candidates, and `network`
+    the link between the workers. `untrained` holds the test error or loss of each seed's initial model.
     """
 
     terms: ComparisonSettings
@@ -59,6 +73,15 @@ class Study:
     places: list[Place]
     subject: str = ""
     optimizers: str = ""
+    network: str = ""
+    untrained: tuple[float, ...] = ()
+    cadences: Mapping[str, Cadence] = field(default_factory=dict)
+
+    def get_period(self, name: str) -> int | None:
+        """Return the steps between two synchronizations of the candidate `name`, which are at most those of a run."""
+        period = self.cadences.get(name, Cadence()).period
+        lengths = [run.updates[-1] for run in self.results[name].runs if run.updates]
+        return period and min([period, *lengths])
 
     @property
     def equal_seconds(self) -> float:
@@ -75,12 +98,20 @@ class Study:
         return min(max(seconds) for seconds in converged or durations.values() if seconds)
 
 
-def run_study(terms: ComparisonSettings, target: float | None, run: Runs) -> Study:
+def run_study(
+    terms: ComparisonSettings,
+    target: float | None,
+    run: Runs,
+    untrained: tuple[float, ...] = (),
+    cadences: Mapping[str, Cadence] | None = None,
+) -> Study:
     """Tune the learning rate of every strategy, train it with all seeds, and rank the results.
 
-    `target` is the error (as a fraction) or loss to reach. None derives it from the single-process baseline.
+    `target` is the error (as a fraction) or loss to reach. None derives it from the single-process baseline and the
+    `untrained` error of each seed.
     """
     trials = _tune(terms, run)
+    cadences = cadences or dict.fromkeys(trials, Cadence())
     cells = {
         candidate.name: [
             make_final_run(
@@ -96,15 +127,22 @@ def run_study(terms: ComparisonSettings, target: float | None, run: Runs) -> Stu
         candidate.name: Result(
             candidate,
             trials[candidate.name].rate,
-            tuple(extract_learning_curve(outcomes[cell.name], terms.measure) for cell in cells[candidate.name]),
+            tuple(
+                extract_learning_curve(outcomes[cell.name], terms.measure, cadences[candidate.name].epoch_steps)
+                for cell in cells[candidate.name]
+            ),
             terms.measure,
         )
         for candidate in terms.candidates
     }
     baseline = results[terms.candidates[0].name]
     _check_divergence(baseline, list(results.values()), target)
-    goal = default_target(baseline, legacy=terms.steps == "plain" and terms.measure.raced) if target is None else target
-    return Study(terms, trials, results, goal, rank_candidates(list(results.values()), goal))
+    if target is None and terms.measure.raced and not terms.is_legacy:
+        target = choose_target(list(results.values()), untrained)
+    elif target is None:
+        target = default_target(baseline, legacy=terms.steps == "plain" and terms.measure.raced)
+    places = rank_candidates(list(results.values()), target)
+    return Study(terms, trials, results, target, places, untrained=untrained, cadences=cadences)
 
 
 def _check_divergence(baseline: Result, results: Sequence[Result], target: float | None) -> None:

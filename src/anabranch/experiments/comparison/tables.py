@@ -83,25 +83,30 @@ def make_progress_table(
 
 def _make_ranking_table(study: Study) -> ResultTable:
     measure = study.terms.measure
-    goal, time_limit = measure.format_error(study.target), f"{study.equal_seconds:.3g} s"
-    metric = f"test {measure.label}" if measure.raced else f"value ({measure.unit})"  # The title names it.
-    heads = ("", "place", f"seconds to {goal}", "speed-up", f"final {metric}", f"{metric} after {time_limit}")
+    goal = measure.format_error(study.target)
+    final = f"final {_name_metric(measure)}"
+    heads = ("", "place", f"seconds to {goal}", f"steps to {goal}", "speed-up", final, "period")
     baseline = study.results[BASELINE_NAME]
     rows = []
     for place in study.places:
         shared = "=" if sum(other.number == place.number for other in study.places) > 1 else ""
-        gain = speed_up(place.result, baseline, study.target)
+        gain, steps = speed_up(place.result, baseline, study.target), place.result.mean_steps_to(study.target)
         rows.append(
             (
                 place.result.candidate.name,
                 f"{place.number}{shared}",
                 _format_time_to_target(place, study.target),
+                "" if steps is None else f"{steps:,.0f}",
                 "" if gain is None else f"{gain:.2f}",
                 _format_errors(place.result.errors, place.result),
-                _format_error_at(place, study.equal_seconds),
+                _format_mean([study.get_period(place.name)], "{:,.0f}"),
             )
         )
     return ResultTable("Ranking" if measure.raced else f"Ranking by test {measure.name}", heads, tuple(rows))
+
+
+def _name_metric(measure: Measure) -> str:
+    return f"test {measure.label}" if measure.raced else f"value ({measure.unit})"  # The ranking's title names it.
 
 
 def _format_time_to_target(place: Place, target: float) -> str:
@@ -142,7 +147,8 @@ def _format_error_at(place: Place, seconds: float) -> str:
 
 
 def _make_cost_table(study: Study) -> ResultTable:
-    heads = ("", "learning rate", "epochs", "seconds", "MB sent per worker", "waiting", "staleness")
+    within_limit = f"{_name_metric(study.terms.measure)} after {study.equal_seconds:.3g} s"
+    heads = ("", "learning rate", "epochs", "seconds", "MB sent per worker", "waiting", "staleness", within_limit)
     rows = []
     for place in study.places:
         result = place.result
@@ -156,6 +162,7 @@ def _make_cost_table(study: Study) -> ResultTable:
                 _format_mean([run.bytes_per_worker and run.bytes_per_worker / 1e6 for run in runs], "{:,.1f}"),
                 _format_mean([run.waiting and 100 * run.waiting for run in runs], "{:.1f}%"),
                 _format_mean([run.staleness for run in runs], "{:.2f}"),
+                _format_error_at(place, study.equal_seconds),
             )
         )
     return ResultTable("Cost per run", heads, tuple(rows))

@@ -29,12 +29,13 @@ Equal = Literal["examples", "time"]
 ComparisonBackend = Literal["simulated", "mpi"]
 
 BASELINE_NAME = "one process"
-FORMAT = 3
+FORMAT = 4
 """Version of `terms.json`. Version 1 has no number, and none of the keys in `ADDED_TERMS`.
 
-Before version 3, `rules` 2 meant tables without column types.
+Before version 3, `rules` 2 meant tables without column types. A comparison that began before version 4 stays at version
+3, and keeps its default target, the baseline's data order, the length of each run and the placement of the workers.
 """
-ADDED_TERMS = ("max_steps", "by_loss", "first_rates", "objects")
+ADDED_TERMS = ("max_steps", "by_loss", "first_rates", "objects", "lengths")
 _MAX_SLUG = 100
 
 
@@ -84,6 +85,12 @@ class Candidate:
         strategy = self.user_strategy
         return None if isinstance(strategy, type) or has_default_rule(strategy) else rule_of(strategy)
 
+    def with_rule(self, **changes: Any) -> "Candidate":
+        """Return a copy whose strategy object has these `changes` to its rule."""
+        strategy: Any = self.user_strategy
+        changed = dataclasses.replace(strategy, rule=dataclasses.replace(strategy.rule, **changes))
+        return dataclasses.replace(self, user_strategy=changed)
+
     @property
     def tuned(self) -> bool:
         """Whether the strategy has a learning rate to tune. Line-search strategies have none."""
@@ -114,6 +121,9 @@ class ComparisonSettings:
         by_loss: Whether runs are ranked by their loss instead of their error rate.
         first_rates: Learning rate that is tried first instead of `rate`, by the name of the candidate.
         objects: Checksums of the Python objects that the runs use, by argument name.
+        lengths: Factors by which a candidate's training and fine-tuning are longer, because only some of its workers
+            train in each round, by the name of the candidate.
+        format: Version of `terms.json`.
     """
 
     candidates: tuple[Candidate, ...]
@@ -134,6 +144,8 @@ class ComparisonSettings:
     by_loss: bool = False
     first_rates: Mapping[str, float] = field(default_factory=dict)
     objects: Mapping[str, str] = field(default_factory=dict)
+    lengths: Mapping[str, tuple[float, float]] = field(default_factory=dict)
+    format: int = FORMAT
 
     def __post_init__(self) -> None:
         counts = {
@@ -152,6 +164,11 @@ class ComparisonSettings:
             )
 
     @property
+    def is_legacy(self) -> bool:
+        """Whether the comparison began before version 4 of `terms.json`, and keeps the methods of that time."""
+        return self.format < 4
+
+    @property
     def measure(self) -> Measure:
         """The metric by which the runs are ranked."""
         return select_measure(self.finetuning, by_loss=self.by_loss)
@@ -161,6 +178,14 @@ class ComparisonSettings:
         """The length of a run, such as "10 epochs" or "200 steps"."""
         limits = {"epoch": self.epochs, "step": self.max_steps}
         return ", at most ".join(format_count(count, unit) for unit, count in limits.items() if count)
+
+    def find_spanning_field(self, candidate: Candidate) -> str | None:
+        """Return "epochs" or "steps" if that field of the candidate's own rule holds the length of the comparison."""
+        if not (candidate.tuned and (rule := candidate.own_rule)):
+            return None
+        if rule.steps is not None:
+            return "steps" if rule.steps == self.max_steps else None
+        return "epochs" if self.max_steps is None and rule.epochs == self.epochs and not rule.warm_up_steps else None
 
     def as_data(self) -> dict[str, object]:
         """Convert the comparison's settings to a JSON-serializable dict.
@@ -172,7 +197,7 @@ class ComparisonSettings:
         others = dataclasses.asdict(dataclasses.replace(self, candidates=()))
         del others["candidates"]
         used = {name: value for name, value in others.items() if value or name not in ADDED_TERMS}
-        return {"contenders": candidates, **used, "format": FORMAT}
+        return {"contenders": candidates, **used}
 
 
 @dataclass(frozen=True)
@@ -276,8 +301,13 @@ def make_final_run(
 def _make_run(
     terms: ComparisonSettings, candidate: Candidate, suffix: str, length: float, rate: float, extra: Mapping[str, float]
 ) -> ComparisonRun:
-    limits = {"epochs": terms.epochs, "max_steps": terms.max_steps, "finetune_epochs": length != 1 and terms.finetuning}
-    scaled = {name: max(1, round(limit * length)) for name, limit in limits.items() if limit}
+    training, finetuning = (length * factor for factor in terms.lengths.get(candidate.name, (1, 1)))
+    limits = {
+        "epochs": (terms.epochs, training),
+        "max_steps": (terms.max_steps, training),
+        "finetune_epochs": (finetuning != 1 and terms.finetuning, finetuning),
+    }
+    scaled = {name: max(1, round(limit * factor)) for name, (limit, factor) in limits.items() if limit}
     settings: dict[str, float] = {
         **scaled,
         **({"learning_rate": float(f"{rate:g}")} if candidate.tuned else {}),
@@ -289,7 +319,7 @@ def _make_run(
     texts = {name: value if isinstance(value, int) else f"{value:g}" for name, value in settings.items()}
     return ComparisonRun(
         f"{candidate.slug}-{suffix}",
-        (*common, *(word for item in texts.items() for word in _option_arguments(*item)), "--test-each-epoch"),
+        (*common, *(word for item in texts.items() for word in to_option_arguments(*item)), "--test-each-epoch"),
         next(iter(scaled.values())) * (1 if terms.world == "simulated" else 1 / candidate.workers),
         exclusive=terms.world == "mpi",
         may_diverge=True,
@@ -342,7 +372,7 @@ def to_shared_arguments(config: Config) -> tuple[str, ...]:
         for name in GROUP_OF
         if name not in PER_RUN_OPTIONS and (name in chosen or config[name] != defaults[name])
     }
-    return tuple(word for item in expand_custom_options(changed).items() for word in _option_arguments(*item))
+    return tuple(word for item in expand_custom_options(changed).items() for word in to_option_arguments(*item))
 
 
 def check_candidate_options(options: Sequence[str], name: str) -> None:
@@ -359,7 +389,8 @@ def check_candidate_options(options: Sequence[str], name: str) -> None:
             )
 
 
-def _option_arguments(name: str, value: Any) -> list[str]:
+def to_option_arguments(name: str, value: Any) -> list[str]:
+    """Return the command-line arguments that set the option `name` to `value`."""
     flag = name.replace("_", "-")
     if isinstance(value, bool):
         return [f"--{flag}" if value else f"--no-{flag}"]

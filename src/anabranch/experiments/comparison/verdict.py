@@ -15,12 +15,35 @@ from anabranch.experiments.comparison.ranking import (
     make_sort_key,
     speed_up,
 )
+from anabranch.experiments.comparison.study import Study
 from anabranch.experiments.comparison.terms import BASELINE_NAME
 from anabranch.training.measure import Measure
 from anabranch.utils.formatting import format_count
 
 _SINGLE_SEED = "Significance cannot be tested with a single seed."
 _ENOUGH_SEEDS = 5  # Suggested after a single seed, which gives no estimate of the noise.
+
+
+def format_conclusion(study: Study) -> str:
+    """Return the recommendation of `study`, with a warning if the target or the final models make it misleading."""
+    recommendation = format_recommendation(study.places, study.target, study.equal_seconds)
+    if not study.untrained:
+        return recommendation
+    measure, leader, start = study.terms.measure, study.places[0], confidence_interval(study.untrained).mean
+    untrained = f"the untrained model, which has {_format_goal(measure, start)}"
+    if all(result.times_to(math.nextafter(start, -math.inf)) is None for result in study.results.values()):
+        return f"No candidate improved on {untrained}, with every seed. Try another --learning-rate, or train longer."
+    if met := sum(error <= study.target for error in study.untrained):
+        return (
+            f"{recommendation} But the untrained model already meets the target with {met} of "
+            f"{format_count(len(study.untrained), 'seed')}. Set a lower --target-{measure.key}."
+        )
+    if leader.seconds is not None and leader.error.mean > (study.target + start) / 2:
+        return (
+            f"{recommendation} But {leader.name} then overfits or becomes unstable: it ends with "
+            f"{_format_goal(measure, leader.error.mean)}, against {measure.format_error(start)} before training."
+        )
+    return recommendation
 
 
 def format_verdict(places: Sequence[Place], target: float) -> str:

@@ -1,23 +1,38 @@
 """The settings with which the compared strategies trained, as arguments of `fit` and in words."""
 
 import dataclasses
-import inspect
 from collections.abc import Mapping
 from typing import Any
 
-from anabranch.api.fit import fit
+from anabranch.api.strategy_argument import StrategyWithOptions, get_fit_options
 from anabranch.experiments.comparison.objects import without_optimizer
 from anabranch.experiments.comparison.setup import Setup
 from anabranch.experiments.comparison.study import get_first_rate
-from anabranch.experiments.comparison.terms import Candidate, make_final_run
+from anabranch.experiments.comparison.terms import Candidate, make_final_run, to_option_arguments
+from anabranch.optim import DEFAULT_RULE
 from anabranch.strategies.declaration import rule_of
-from anabranch.training.config.schema import Config
+from anabranch.training.config.checks import get_model_defaults
+from anabranch.training.config.parallel import expand_custom_options
+from anabranch.training.config.phase import PhaseOptions
+from anabranch.training.config.schema import GROUP_OF, OPTION_DECLARATIONS, Config
 from anabranch.training.run import ResolvedRun
-from anabranch.utils.option_names import to_standard_name
+from anabranch.utils.fields import DefaultFalse, DefaultFloat, DefaultInt, DefaultStr
+from anabranch.utils.notices import notice
+from anabranch.utils.option_names import to_standard_name, to_standard_value
+from anabranch.utils.platforms import quote_argument
 from anabranch.utils.status import hiding_status
 
-_OPTIMIZER = ("optimizer", "momentum", "schedule", "warm_up", "warm_up_steps", "decay", "weight_decay")
-_FIT_PARAMETERS = frozenset(inspect.signature(fit).parameters)
+_DATA = ("data", "test_data", "labels", "target", "problem", "header", "ignore", "categorical", "numeric", "log_target")
+_EXAMPLES = ("sample_weight", "subsample", "validation_fraction")
+_LENGTH = ("epochs", "max_steps", "finetune_epochs")
+_OUTPUT = ("eval_every", "likelihood_each", *(name for name, group in GROUP_OF.items() if group == "run"))
+_MACHINE = ("world", "processes", "survive", "threads", "device")
+_LEFT_OUT = frozenset(("model", "strategy", *_DATA, *_EXAMPLES, *_LENGTH, *_OUTPUT, *_MACHINE)) - {"rules"}
+"""The options that the caller of `fit` chooses. Every other option, including any future one, is passed on."""
+
+_SCHEDULE = ("schedule", "warm_up", "warm_up_steps")
+_RULE = frozenset(field.name for field in dataclasses.fields(DEFAULT_RULE)) - {"steps"} | {"optimizer"}
+_UNSET = (DefaultFalse, DefaultFloat, DefaultInt, DefaultStr)
 
 
 def find_fit_arguments(setup: Setup, rates: Mapping[str, float] | None) -> dict[str, dict[str, Any]]:
@@ -25,8 +40,11 @@ def find_fit_arguments(setup: Setup, rates: Mapping[str, float] | None) -> dict[
     arguments = {}
     for candidate in setup.terms.candidates:
         rate = get_first_rate(setup.terms, candidate) if rates is None else rates[candidate.name]
-        with hiding_status(), setup.open_run(make_final_run(setup.terms, candidate, rate, 0, 1.0)) as run:
-            arguments[candidate.name] = _describe_run(candidate, run)
+        cell = make_final_run(setup.terms, candidate, rate, 0, 1.0)
+        is_spanning = setup.terms.find_spanning_field(candidate) is not None
+        with hiding_status(), setup.open_run(cell) as run:
+            options = _collect_options(candidate, setup.make_config(cell), run)
+            arguments[candidate.name] = _to_fit_arguments(candidate, options, run, is_spanning=is_spanning)
     return arguments
 
 
@@ -62,30 +80,71 @@ def _describe_optimizer(run: ResolvedRun) -> str:
     return ", ".join(parts)
 
 
-def _describe_run(candidate: Candidate, run: ResolvedRun) -> dict[str, Any]:
-    config, objects = run.config, run.user_objects
-    options = {to_standard_name(name): value for name, value in config.parallel.explicit_strategy_options().items()}
-    arguments: dict[str, Any] = {"workers": run.workers, "batch_size": config.training.batch_size}
-    arguments |= _get_changed(config, "accumulate")
-    if objects.scheduler is not None:
-        arguments["scheduler"] = objects.scheduler
-    if objects.optimizer is not None:
-        arguments["optimizer"] = objects.optimizer
-    strategy = candidate.strategy if candidate.user_strategy is None else candidate.user_strategy
-    if not (isinstance(strategy, str | type) and options.keys() <= _FIT_PARAMETERS):
-        built: Any = run.training.plan.strategy  # An object holds its options and its optimizer settings.
-        if objects.optimizer is not None and candidate.tuned and dataclasses.is_dataclass(type(built)):
-            built = dataclasses.replace(built, rule=without_optimizer(built.rule, type(built)))
-        return {"strategy": built, **arguments}
-    arguments = {"strategy": strategy, **options, **arguments, **_get_changed(config, "clip_norm")}
-    if objects.optimizer is not None or not candidate.tuned:
-        return arguments
-    arguments |= _get_changed(config, *_OPTIMIZER) | {"learning_rate": float(config.training.learning_rate)}
-    if config.training.optimizer == "sgd":
-        return arguments | {"momentum": config.training.momentum}
-    return {name: value for name, value in arguments.items() if name != "momentum"}
+def _collect_options(candidate: Candidate, requested: Config, run: ResolvedRun) -> dict[str, Any]:
+    """Return the options of `run` that `fit` would not choose by itself, by their stored names.
+
+    The hyperparameters have their resolved values. Options that follow from them, from the data or from the length of
+    the run keep the `requested` ones, so that `fit` derives them again.
+    """
+    strategy_options = run.config.parallel.explicit_strategy_options().keys() - {"warm_start"}
+    hyperparameters = {field.name for field in dataclasses.fields(PhaseOptions)} & get_fit_options()
+    general, of_model = Config(), get_model_defaults(requested)
+    options = {}
+    for name in (name for name in GROUP_OF if name not in _LEFT_OUT):
+        value = (run.config if name in strategy_options | hyperparameters else requested)[name]
+        is_set = isinstance(general[name], _UNSET) and not isinstance(value, _UNSET)
+        if value is not None and (is_set or value != general[name] or value != of_model[name]):
+            options[name] = value
+    unused = set[str]()
+    if not candidate.tuned:
+        unused = {name for name, option in OPTION_DECLARATIONS.items() if "optimizer" in option.needs} - {"accumulate"}
+    elif run.user_objects.optimizer is not None:
+        unused = set(_RULE) - {*_SCHEDULE, "clip_norm"}
+    elif run.config.training.optimizer != "sgd":
+        unused = {"momentum"}
+    used = {name: value for name, value in expand_custom_options(options).items() if name not in unused}
+    return {"workers": run.workers} | used
 
 
-def _get_changed(config: Config, *names: str) -> dict[str, Any]:
-    defaults = Config()
-    return {name: config[name] for name in names if config[name] != defaults[name]}
+def _to_fit_arguments(
+    candidate: Candidate, options: dict[str, Any], run: ResolvedRun, *, is_spanning: bool
+) -> dict[str, Any]:
+    """Return the keyword arguments for `options`. The strategy carries those for which `fit` has no parameter."""
+    objects, strategy = run.user_objects, candidate.user_strategy or candidate.strategy
+    if not isinstance(strategy, str | type):
+        options = {name: value for name, value in options.items() if name not in _RULE}
+        strategy, schedule = _detach_schedule(candidate, run, is_spanning=is_spanning)
+        options |= schedule
+    own = {name: value for name, value in options.items() if name not in get_fit_options()}
+    if own and isinstance(strategy, str):
+        words = (word for name, value in own.items() for word in to_option_arguments(to_standard_name(name), value))
+        strategy = " ".join([strategy, *map(quote_argument, words)])
+    elif own:
+        strategy = StrategyWithOptions(strategy, own)
+    passed = {
+        to_standard_name(name): to_standard_value(name, value) for name, value in options.items() if name not in own
+    }
+    functions = {"optimizer": objects.optimizer, "scheduler": objects.scheduler, "class_weight": objects.class_weight}
+    return {"strategy": strategy, **passed, **{name: value for name, value in functions.items() if value is not None}}
+
+
+def _detach_schedule(candidate: Candidate, run: ResolvedRun, *, is_spanning: bool) -> tuple[Any, dict[str, Any]]:
+    """Return the strategy object of `run` without its schedule, which holds the run's length, and its options.
+
+    `is_spanning` says whether the object's own rule has the length of the comparison.
+    """
+    strategy: Any = run.training.plan.strategy
+    rule = rule_of(strategy)
+    if rule is None or not candidate.tuned or (candidate.own_rule and not is_spanning):
+        if rule is not None and rule.schedule != "constant":
+            length = f"{rule.steps} steps" if rule.steps else f"{rule.epochs} epochs"
+            notice(
+                f"The {rule.schedule} schedule in the rule of {candidate.name} lasts {length}, also in fit_arguments. "
+                "For a schedule that spans the run, create the strategy without one, and pass schedule instead."
+            )
+        return strategy, {}
+    if run.user_objects.optimizer is not None:
+        rule = without_optimizer(rule, type(strategy))
+    off: dict[str, Any] = {name: getattr(DEFAULT_RULE, name) for name in (*_SCHEDULE, "epochs", "steps")}
+    schedule = {name: getattr(rule, name) for name in _SCHEDULE if getattr(rule, name) != off[name]}
+    return dataclasses.replace(strategy, rule=dataclasses.replace(rule, **off)), schedule

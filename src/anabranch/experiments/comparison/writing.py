@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from anabranch.experiments.comparison.curves import LearningCurve
@@ -10,7 +11,7 @@ from anabranch.experiments.comparison.ranking import get_decisive_factor
 from anabranch.experiments.comparison.study import Study, Trials
 from anabranch.experiments.comparison.tables import format_markdown, make_result_tables
 from anabranch.experiments.comparison.terms import BASELINE_NAME
-from anabranch.experiments.comparison.verdict import format_recommendation
+from anabranch.experiments.comparison.verdict import format_conclusion
 from anabranch.experiments.report.comparison import build_curve_specs
 from anabranch.training.measure import UNRELIABLE_MARK, Measure
 from anabranch.utils.cores import format_load_warning
@@ -18,6 +19,8 @@ from anabranch.utils.environment import collect_environment
 from anabranch.utils.files import write_json, write_text
 from anabranch.utils.formatting import format_count
 from anabranch.utils.plotting import save_charts
+
+_EQUAL_WITHIN = 0.02  # Asynchronous workers end an epoch a few batches early or late.
 
 
 def write_comparison(study: Study, folder: Path) -> None:
@@ -29,7 +32,7 @@ def write_comparison(study: Study, folder: Path) -> None:
     lines = [
         f"# {format_heading(study)}\n",
         f"{describe_setup(study)}\n",
-        f"{format_recommendation(study.places, study.target, study.equal_seconds)}\n",
+        f"{format_conclusion(study)}\n",
         *map(format_markdown, make_result_tables(study)),
     ]
     lines += [f"![{title}](curves.svg)\n", *(f"- {note}" for note in make_comparison_notes(study))]
@@ -52,6 +55,38 @@ def describe_setup(study: Study) -> str:
     return f"{study.subject} {where}. Length: {terms.length}.".lstrip()
 
 
+def describe_caveats(study: Study) -> list[str]:
+    """Return the notes that a reader of the ranking needs: on the network, and on budgets and periods that differ."""
+    lines = [study.network] if study.network else []
+    for name, factors in study.terms.lengths.items():
+        lines.append(
+            f"{name} runs {max(factors):.3g} times as many {'steps' if study.terms.max_steps else 'epochs'}, because "
+            "only some of its workers train in each round."
+        )
+    if unequal := _find_unequal_examples(study):
+        ratios = ", ".join(f"{name} {ratio:.0%}" for name, ratio in unequal.items())
+        lines.append(f"Examples trained on, relative to one process: {ratios}.")
+    for name, cadence in study.cadences.items():
+        if cadence.period and cadence.period > (steps := study.get_period(name) or 0):
+            lines.append(
+                f"{name} does not complete a round: its period is {cadence.period:,} steps, but a run has {steps:,}."
+            )
+    return lines
+
+
+def _find_unequal_examples(study: Study) -> dict[str, float]:
+    """Return each candidate's examples as a fraction of those of one process, if they should be equal but are not."""
+    counts = {
+        name: fmean(known)
+        for name, result in study.results.items()
+        if (known := [run.trained_examples for run in result.runs if run.trained_examples])
+    }
+    if study.terms.equal != "examples" or BASELINE_NAME not in counts:
+        return {}
+    ratios = {name: count / counts[BASELINE_NAME] for name, count in counts.items()}
+    return {name: ratio for name, ratio in ratios.items() if abs(ratio - 1) > _EQUAL_WITHIN}
+
+
 def _describe_conditions(study: Study) -> list[str]:
     """Return notes on the candidates that were treated differently, or whose tuning may have missed the best rate."""
     baseline, *candidates = study.terms.candidates
@@ -59,7 +94,7 @@ def _describe_conditions(study: Study) -> list[str]:
     if baseline.options:
         lines.append(
             f"One process accumulates {baseline.options[-1]} minibatches per update, so that it takes as many steps as "
-            "each worker."
+            f"each worker. They are {'not ' * study.terms.is_legacy}the minibatches that the workers draw."
         )
     if "optimizer" in study.terms.objects:
         lines.append("Learning rates are those of the first parameter group. All groups are scaled by the same factor.")
@@ -78,14 +113,22 @@ def make_comparison_notes(study: Study) -> list[str]:
     terms = study.terms
     clock = "virtual, on the simulated cluster" if terms.world == "simulated" else "wall-clock, measured with MPI"
     budget = "on the same number of examples" if terms.equal == "examples" else "for as long as one process does"
+    if _find_unequal_examples(study):
+        budget = f"for {terms.length}{', or longer with client sampling' * bool(terms.lengths)}"
     held_out = "" if "validation" in terms.objects else f" of {100 * terms.validation:g}% of the training examples"
     lines = [
-        f"Every candidate trains {budget}. Runs with the same seed have the same initial weights and data order.",
+        f"Every candidate trains {budget}. Runs with the same seed have the same initial weights and shards.",
+        *describe_caveats(study),
         f"Each learning rate is the best of {terms.budget}, tuned with one seed on a validation set{held_out}. "
         f"The ranking uses the test {terms.measure.name}.",
         f"Times are {clock}. Values are means over {format_count(terms.seeds, 'seed')}, and ± gives the 95% confidence "
         "interval (Student's t). Where that is wider than the mean, parentheses give the range of the runs instead.",
     ]
+    lines.append("Steps are counted per worker. The period is the number of steps between two synchronizations.")
+    if study.untrained:
+        lines.append(
+            f"Before training, the test {terms.measure.name} is {terms.measure.format_error(fmean(study.untrained))}."
+        )
     if disturbed := format_load_warning(max(run.others for result in study.results.values() for run in result.runs)):
         lines.append(f"The machine was busy: {disturbed}.")
     for name, result in study.results.items():
@@ -100,7 +143,8 @@ def make_comparison_notes(study: Study) -> list[str]:
     if terms.measure.raced:
         lines.append(
             "Without a test, a candidate ranks below another if, with every seed, it misses a target that the other "
-            f"reaches, or needs at least {get_decisive_factor(terms.seeds):.2g} times as long."
+            f"reaches, or needs at least {get_decisive_factor(terms.seeds):.2g} times as long. One that misses the "
+            "target never ranks above one that always reaches it, and ranks below if it always ends far worse."
         )
     return lines + _describe_conditions(study) + _describe_estimates(study)
 
@@ -139,14 +183,19 @@ def study_to_json(study: Study) -> dict[str, Any]:
     return {
         "heading": format_heading(study),
         "setup": describe_setup(study),
-        "verdict": format_recommendation(study.places, study.target, study.equal_seconds),
+        "verdict": format_conclusion(study),
         f"target_{measure.key}": measure.to_recorded_value(study.target),
+        "untrained": [measure.to_recorded_value(error) for error in study.untrained],
         "equal_seconds": study.equal_seconds,
         "terms": study.terms.as_data(),
         "ranking": [_place_to_json(place.number, place.result.candidate.name) for place in study.places],
         "trials": {name: _trials_to_json(trials, measure) for name, trials in study.trials.items()},
         "results": {
-            name: {"learning_rate": result.rate, "runs": [_run_to_json(run, measure) for run in result.runs]}
+            name: {
+                "learning_rate": result.rate,
+                "period": study.get_period(name),
+                "runs": [_run_to_json(run, measure) for run in result.runs],
+            }
             for name, result in study.results.items()
         },
         "tables": [asdict(sheet) for sheet in make_result_tables(study)],

@@ -35,6 +35,7 @@ SETTING_LABELS = {
     "max_steps": "steps",
     "by_loss": "ranked by loss",
     "first_rates": "first learning rates",
+    "lengths": "length factors",
     "objects": "checksums of objects",
 }
 """Display labels for the keys under "terms" in `comparison.json`."""

@@ -1,0 +1,58 @@
+"""The placement of a comparison's workers on both sides of the link that the user described."""
+
+from dataclasses import replace
+
+from anabranch.experiments.comparison.options import CompareArguments
+from anabranch.simulation.cluster import Cluster, Placement
+from anabranch.simulation.cluster.customize import get_outermost_link
+from anabranch.simulation.cluster.units import format_bandwidth
+from anabranch.utils.formatting import format_count
+
+
+def spread_over_link(options: CompareArguments) -> Cluster:
+    """Return the cluster of `options`, rearranged if its workers would not use the link that the user described.
+
+    Workers fill one node and one site before the next, so a few of them never cross that link. They then get a node
+    each, and the sites shrink. An explicit `--nodes` or `--tasks-per-node` is kept.
+    """
+    cluster = options.make_cluster()
+    if not _has_own_link(options) or _crosses_link(cluster, options):
+        return cluster
+    nodes = cluster.nodes
+    if options.nodes is None:
+        nodes = replace(nodes, count=nodes.count if nodes.count > 1 else _count_ranks(options), spread=True)
+    used = Placement(nodes, _count_ranks(options), options.tasks_per_node).nodes_used
+    if nodes.per_site and used <= nodes.per_site:
+        nodes = replace(nodes, per_site=-(-used // max(2, nodes.sites)))
+    return replace(cluster, nodes=nodes)
+
+
+def describe_network(cluster: Cluster, options: CompareArguments) -> str:
+    """Return a sentence that says where the workers are, and whether they use the outermost link of `cluster`."""
+    used, workers = _count_nodes(cluster, options), options.parallel.workers
+    if (link := get_outermost_link(cluster)) is None:
+        return ""
+    speed = f"{format_bandwidth(link.bandwidth)}, {1000 * link.latency:g} ms"
+    if _crosses_link(cluster, options):
+        sites = cluster.nodes.site(used - 1) + 1
+        where = format_count(sites, "site") if cluster.nodes.per_site else format_count(used, "node")
+        return f"The {workers} workers are on {where}, linked at {speed}."
+    if used == 1:
+        return f"All {workers} workers are on one node, so the network ({speed}) is not used."
+    return f"All {workers} workers are at one site, so the link between sites ({speed}) is not used."
+
+
+def _has_own_link(options: CompareArguments) -> bool:
+    return options.bandwidth is not None or options.latency is not None
+
+
+def _count_ranks(options: CompareArguments) -> int:
+    return options.parallel.workers * options.parallel.model_parallel_size
+
+
+def _count_nodes(cluster: Cluster, options: CompareArguments) -> int:
+    return Placement(cluster.nodes, _count_ranks(options), options.tasks_per_node).nodes_used
+
+
+def _crosses_link(cluster: Cluster, options: CompareArguments) -> bool:
+    return _count_nodes(cluster, options) > (cluster.nodes.per_site or 1)
