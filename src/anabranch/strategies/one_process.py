@@ -34,6 +34,11 @@ class OneProcess(Averaging):
                 f"OneProcess trains in a single process, but there are {comm.size} workers. Use {flag('workers', 1)}, "
                 "or the strategy allreduce."
             )
+        if task.shard.batch_size % self.as_workers:
+            raise UsageError(
+                f"A batch of {task.shard.batch_size} examples cannot be divided among {self.as_workers} workers. "
+                f"Use {flag('accumulate', self.as_workers)}."
+            )
         if not task.shard.ordered:  # Workers take turns at a stream, so together they already read it in order.
             settings = {field.name: getattr(task.shard, field.name) for field in fields(Shard)}
             task.shard = _MergedShards(**settings, workers=self.as_workers)
@@ -47,7 +52,7 @@ class _MergedShards(Shard):
     workers: int = 1
 
     def batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:
-        total, size, batch_size = self.total, self.workers, -(-self.batch_size // self.workers)
+        total, size, batch_size = self.total, self.workers, self.batch_size // self.workers
         by_worker = []
         for rank in range(size):
             members = sharding.shard(total, rank, size, self.seed)

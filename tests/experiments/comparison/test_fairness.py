@@ -91,7 +91,7 @@ def test_every_step_of_allreduce_pays_the_given_latency(cluster: Any, workers: i
         (X, VALUES), "allreduce", timing_only=True, **link, **length, **REGRESSION | {"out": None}
     )
     assert next(row.seconds for row in result.ranking if row.strategy == "allreduce") > 4 * 0.5
-    assert "linked at 1 Gbit/s, 500 ms" in str(result)
+    assert "linked at 1 Gbit/s, latency 500 ms" in str(result)
 
 
 def test_results_say_that_an_explicit_placement_leaves_the_link_unused() -> None:

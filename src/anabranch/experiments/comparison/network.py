@@ -5,8 +5,8 @@ from dataclasses import replace
 from anabranch.experiments.comparison.options import CompareArguments
 from anabranch.simulation.cluster import Cluster, Placement
 from anabranch.simulation.cluster.customize import get_outermost_link
-from anabranch.simulation.cluster.units import format_bandwidth
-from anabranch.utils.formatting import format_count
+from anabranch.simulation.planning.table import format_bit_rate
+from anabranch.utils.formatting import format_count, format_duration
 
 
 def spread_over_link(options: CompareArguments) -> Cluster:
@@ -32,7 +32,7 @@ def describe_network(cluster: Cluster, options: CompareArguments) -> str:
     used, workers = _count_nodes(cluster, options), options.parallel.workers
     if (link := get_outermost_link(cluster)) is None:
         return ""
-    speed = f"{format_bandwidth(link.bandwidth)}, {1000 * link.latency:g} ms"
+    speed = f"{format_bit_rate(link.bandwidth)}, latency {format_duration(link.latency)}"
     if _crosses_link(cluster, options):
         sites = cluster.nodes.site(used - 1) + 1
         where = format_count(sites, "site") if cluster.nodes.per_site else format_count(used, "node")

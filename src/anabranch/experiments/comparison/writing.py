@@ -51,7 +51,8 @@ def describe_setup(study: Study) -> str:
     terms = study.terms
     where = f"Simulated cluster: {terms.cluster.get('name')}" if terms.world == "simulated" else "Backend: MPI"
     if "--tasks-per-node" in terms.place:
-        where += f", {format_count(int(terms.place[-1]), 'worker')} per node"
+        per_node = int(terms.place[terms.place.index("--tasks-per-node") + 1])
+        where += f", {format_count(per_node, 'worker')} per node"
     return f"{study.subject} {where}. Length: {terms.length}.".lstrip()
 
 
