@@ -44,7 +44,8 @@ SYNCHRONOUS = [
     DiLoCo(every=2, outer_momentum=0.5),
     Averaging(every=2, client_fraction=0.5),
 ]
-BY_EPOCHS = ["downpour", "downpour --push-every 2 --server ranks:1", "easgd --every 2", Downpour(n_fetch=2)]
+BY_EPOCHS = ["downpour --push-every 2 --server ranks:1", "easgd --every 2"]
+IN_WINDOWS = ["downpour", Downpour(n_fetch=2)]
 OPTIONS: dict[str, list[Any]] = {
     "dtype": ["float64", "bf16-mixed"],
     "accumulate": [2],
@@ -93,7 +94,9 @@ def draw_comparison(rng: random.Random) -> tuple[Any, Any, dict[str, Any], dict[
     else:
         length = {"steps": beside["max_steps"]} if by_steps else {"epochs": beside["epochs"]}
         pool += [Allreduce(Rule("adam", 0.01, beta_1=0.5)), DiLoCo(Rule(schedule="linear", **length), every=2)]
-        pool += [] if by_steps or "decay" in options else BY_EPOCHS  # A server cannot tell weights from biases.
+        if not by_steps and "decay" not in options:  # A server cannot tell weights from biases.
+            fits_window = options.get("optimizer") != "adam" and not options.get("momentum")
+            pool += BY_EPOCHS + IN_WINDOWS * fits_window
     if kind == "regressor":
         beside["loss"] = mse_loss
     else:
@@ -157,6 +160,13 @@ def test_schedule_of_every_kind_of_strategy_spans_the_long_run(short: dict, fiel
         arguments = result.fit_arguments(row.strategy)
         fitted = anabranch.fit(build_module(2)(), (X, CLASSES), epochs=5, progress=False, **arguments)
         assert [epoch.learning_rate for epoch in fitted.epochs] == pytest.approx([0.1, 0.08, 0.06, 0.04, 0.02])
+
+
+def test_object_with_its_own_adam_rule_ignores_the_momentum_of_the_others(tmp_path: Path) -> None:
+    strategies = {"own": Allreduce(Rule("adam", 0.01)), "shared": "allreduce"}
+    result = anabranch.compare((X, CLASSES), strategies, momentum=0.7, epochs=1, out=tmp_path, **QUICK)
+    assert result.fit_arguments("own")["strategy"] == strategies["own"]
+    assert result.fit_arguments("shared")["momentum"] == 0.7
 
 
 def test_schedule_with_a_length_of_its_own_is_kept_with_a_notice(tmp_path: Path) -> None:

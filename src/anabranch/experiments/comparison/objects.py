@@ -204,6 +204,8 @@ def _with_strategy(
     """Return `config` with the options that describe a strategy class or object, or `only` some of them."""
     described = describe_strategy(strategy)
     options = {name: value for name, value in described.items() if value is not None and (not only or name in only)}
+    if options.get("optimizer", "sgd") != "sgd":  # The momentum of the comparison is for other candidates.
+        options |= {"momentum": 0.0, "early_momentum": 0.0}
     return dataclasses.replace(apply_tables(config, group_options(options), "compare"), user_strategy=capabilities)
 
 
