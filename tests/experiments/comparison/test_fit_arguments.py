@@ -17,7 +17,7 @@ from torch.nn.functional import mse_loss
 
 import anabranch
 from anabranch import Allreduce, Averaging, DiLoCo, Rule
-from anabranch.strategies import Downpour
+from anabranch.strategies import ADMM, Downpour
 from anabranch.utils.notices import Notice
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::anabranch.utils.notices.Notice")]
@@ -167,6 +167,15 @@ def test_object_with_its_own_adam_rule_ignores_the_momentum_of_the_others(tmp_pa
     result = anabranch.compare((X, CLASSES), strategies, momentum=0.7, epochs=1, out=tmp_path, **QUICK)
     assert result.fit_arguments("own")["strategy"] == strategies["own"]
     assert result.fit_arguments("shared")["momentum"] == 0.7
+
+
+def test_object_that_rejects_clipping_is_compared_and_repeated(tmp_path: Path) -> None:
+    beside = {"epochs": 1, "threads": 1}
+    result = anabranch.compare(
+        "digits", {"admm": ADMM()}, model="mlp:64-8-10", workers=2, out=tmp_path, **beside, **QUICK
+    )
+    fitted = anabranch.fit("mlp:64-8-10", "digits", progress=False, **beside, **result.fit_arguments("admm"))
+    assert fitted.summary["weights_sha256"] == read_final_run(tmp_path, "admm")[1]
 
 
 def test_schedule_with_a_length_of_its_own_is_kept_with_a_notice(tmp_path: Path) -> None:

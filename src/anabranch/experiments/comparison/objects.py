@@ -155,6 +155,8 @@ class RunObjects:
                 rule = _choose_rule(candidate, resolved, has_function=inputs.optimizer is not None)
                 strategy = dataclasses.replace(strategy, rule=rule) if candidate.tuned else strategy  # type: ignore[type-var]
                 config = config.with_options(batch_size=resolved.training.batch_size)
+                if candidate.capabilities.parts is not None:  # The heuristics would add clipping, which it rejects.
+                    config = config.with_options(steps="plain")
                 only = None if inputs.optimizer is None else _PLACEMENT
                 config = _with_strategy(config, strategy, inspect_strategy(strategy), only=only)
             yield _resolve(config, inputs, strategy, dataset, parts, trains=trains)

@@ -130,7 +130,9 @@ def time_comparison(setup: Setup) -> Comparison:
         for line in rank_by_predicted_time(rows).table.splitlines() if rows else ():
             logger.info(line)
         raise
-    return dataclasses.replace(rank_by_predicted_time(rows), notes=(network,) if network else ())
+    return dataclasses.replace(
+        rank_by_predicted_time(rows), notes=(*filter(None, [network]), *terms.describe_lengths())
+    )
 
 
 def _reconcile_terms(terms: ComparisonSettings, folder: Path) -> tuple[ComparisonSettings, list[str]]:

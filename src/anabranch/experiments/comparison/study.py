@@ -47,7 +47,7 @@ class Trials:
 
 @dataclass(frozen=True)
 class Cadence:
-    """How often the workers of one compared strategy step and synchronize.
+    """The synchronization period and the epoch length of one compared strategy.
 
     Attributes:
         period: Steps of a worker between two synchronizations, or None if that is unknown or there is one worker.

@@ -179,6 +179,14 @@ class ComparisonSettings:
         limits = {"epoch": self.epochs, "step": self.max_steps}
         return ", at most ".join(format_count(count, unit) for unit, count in limits.items() if count)
 
+    def describe_lengths(self) -> list[str]:
+        """Return a sentence for each candidate that runs longer than the others."""
+        return [
+            f"{name} runs {max(factors):.3g} times as many {'steps' if self.max_steps else 'epochs'}, because only "
+            "some of its workers train in each round."
+            for name, factors in self.lengths.items()
+        ]
+
     def find_spanning_field(self, candidate: Candidate) -> str | None:
         """Return "epochs" or "steps" if that field of the candidate's own rule holds the length of the comparison."""
         if not (candidate.tuned and (rule := candidate.own_rule)):

@@ -87,7 +87,7 @@ def _collect_options(candidate: Candidate, requested: Config, run: ResolvedRun) 
     the run keep the `requested` ones, so that `fit` derives them again.
     """
     strategy_options = run.config.parallel.explicit_strategy_options().keys() - {"warm_start"}
-    hyperparameters = {field.name for field in dataclasses.fields(PhaseOptions)} & get_fit_options()
+    hyperparameters = {field.name for field in dataclasses.fields(PhaseOptions)} & get_fit_options() | {"steps"}
     general, of_model = Config(), get_model_defaults(requested)
     options = {}
     for name in (name for name in GROUP_OF if name not in _LEFT_OUT):
@@ -110,19 +110,20 @@ def _to_fit_arguments(
     candidate: Candidate, options: dict[str, Any], run: ResolvedRun, *, is_spanning: bool
 ) -> dict[str, Any]:
     """Return the keyword arguments for `options`. The strategy carries those for which `fit` has no parameter."""
-    objects, strategy = run.user_objects, candidate.user_strategy or candidate.strategy
+    objects = run.user_objects
+    strategy: Any = candidate.strategy if candidate.user_strategy is None else candidate.user_strategy
     if not isinstance(strategy, str | type):
         options = {name: value for name, value in options.items() if name not in _RULE}
         strategy, schedule = _detach_schedule(candidate, run, is_spanning=is_spanning)
         options |= schedule
-    own = {name: value for name, value in options.items() if name not in get_fit_options()}
-    if own and isinstance(strategy, str):
-        words = (word for name, value in own.items() for word in to_option_arguments(to_standard_name(name), value))
+    carried = {name: value for name, value in options.items() if name not in get_fit_options()}
+    if carried and isinstance(strategy, str):
+        words = (word for name, value in carried.items() for word in to_option_arguments(to_standard_name(name), value))
         strategy = " ".join([strategy, *map(quote_argument, words)])
-    elif own:
-        strategy = StrategyWithOptions(strategy, own)
+    elif carried:
+        strategy = StrategyWithOptions(strategy, carried)
     passed = {
-        to_standard_name(name): to_standard_value(name, value) for name, value in options.items() if name not in own
+        to_standard_name(name): to_standard_value(name, value) for name, value in options.items() if name not in carried
     }
     functions = {"optimizer": objects.optimizer, "scheduler": objects.scheduler, "class_weight": objects.class_weight}
     return {"strategy": strategy, **passed, **{name: value for name, value in functions.items() if value is not None}}

@@ -58,12 +58,7 @@ def describe_setup(study: Study) -> str:
 
 def describe_caveats(study: Study) -> list[str]:
     """Return the notes that a reader of the ranking needs: on the network, and on budgets and periods that differ."""
-    lines = [study.network] if study.network else []
-    for name, factors in study.terms.lengths.items():
-        lines.append(
-            f"{name} runs {max(factors):.3g} times as many {'steps' if study.terms.max_steps else 'epochs'}, because "
-            "only some of its workers train in each round."
-        )
+    lines = [*filter(None, [study.network]), *study.terms.describe_lengths()]
     if unequal := _find_unequal_examples(study):
         ratios = ", ".join(f"{name} {ratio:.0%}" for name, ratio in unequal.items())
         lines.append(f"Examples trained on, relative to one process: {ratios}.")
