@@ -134,9 +134,14 @@ class RunObjects:
         return {name: compute_checksum(value) for name, value in objects.items() if value is not None}
 
     @contextmanager
-    def open_run(self, candidate: Candidate, config: Config, *, trains: bool) -> Iterator[ResolvedRun]:
-        """Resolve `config` with a new copy of the module. The other workers get copies only if the run `trains`."""
+    def open_run(self, candidate: Candidate, config: Config, *, trains: bool, shards: int = 1) -> Iterator[ResolvedRun]:
+        """Resolve `config` with a new copy of the module. The other workers get copies only if the run `trains`.
+
+        `shards` is the number of workers whose part of a stream each worker of this run reads in an epoch.
+        """
         inputs = self._make_inputs(config)
+        if inputs.steps_per_epoch is not None:
+            inputs = dataclasses.replace(inputs, steps_per_epoch=inputs.steps_per_epoch * shards)
         if (strategy := candidate.user_strategy) is not None:
             config = _with_strategy(config, strategy, candidate.capabilities, only=_PLACEMENT)
         if inputs.optimizer is not None:  # The rate of the run has become the scale of the function.
@@ -150,6 +155,8 @@ class RunObjects:
                 rule = _choose_rule(candidate, resolved, has_function=inputs.optimizer is not None)
                 strategy = dataclasses.replace(strategy, rule=rule) if candidate.tuned else strategy  # type: ignore[type-var]
                 config = config.with_options(batch_size=resolved.training.batch_size)
+                if candidate.capabilities.parts is not None:  # The heuristics would add clipping, which it rejects.
+                    config = config.with_options(steps="plain")
                 only = None if inputs.optimizer is None else _PLACEMENT
                 config = _with_strategy(config, strategy, inspect_strategy(strategy), only=only)
             yield _resolve(config, inputs, strategy, dataset, parts, trains=trains)
@@ -199,6 +206,8 @@ def _with_strategy(
     """Return `config` with the options that describe a strategy class or object, or `only` some of them."""
     described = describe_strategy(strategy)
     options = {name: value for name, value in described.items() if value is not None and (not only or name in only)}
+    if options.get("optimizer", "sgd") != "sgd":  # The momentum of the comparison is for other candidates.
+        options |= {"momentum": 0.0, "early_momentum": 0.0}
     return dataclasses.replace(apply_tables(config, group_options(options), "compare"), user_strategy=capabilities)
 
 
