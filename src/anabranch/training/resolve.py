@@ -34,6 +34,7 @@ from anabranch.objectives.feedforward import find_fused_activation
 from anabranch.objectives.model_loss import ModelLoss
 from anabranch.objectives.numerics import FLOAT32
 from anabranch.strategies.declaration import rule_of
+from anabranch.strategies.one_process import OneProcess
 from anabranch.training import plans
 from anabranch.training.build import build_for_shapes, is_building_on_meta, resolve_model
 from anabranch.training.callbacks.trackers import check_tensorboard, check_tracker
@@ -215,7 +216,9 @@ def _partition_by_class(run: ResolvedRun) -> Dataset | None:
             f"strategy or {flag('balance')} assigns examples to workers itself. Remove {flag('deal')}."
         )
     uniform = run.config.parallel.dirichlet_prior == "uniform"
-    order = order_for_partition(train.labels, partition, run.workers, run.seed, uniform_prior=uniform)
+    strategy = run.training.plan.strategy
+    workers = strategy.as_workers if isinstance(strategy, OneProcess) else run.workers
+    order = order_for_partition(train.labels, partition, workers, run.seed, uniform_prior=uniform)
     return replace(dataset, train=train.subset(order))
 
 

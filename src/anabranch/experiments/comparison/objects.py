@@ -163,9 +163,10 @@ class RunObjects:
 
     def _make_inputs(self, config: Config) -> FitInputs:
         model, loss = self._build(config.training.seed), self._arguments.get("loss")
+        original = model if isinstance(model, nn.Module) else None
         if isinstance(model, nn.Module):  # A function may return the same module, or parts of it, every time.
             model, loss = make_replicas(model, loss, 2)[1]
-        changes: dict[str, Any] = {"loss": loss}
+        changes: dict[str, Any] = {"loss": loss, "original": original}
         if self.function_rate is not None:
             scale = config.training.learning_rate / self.function_rate
             changes["optimizer"] = ScaledOptimizer(self._arguments["optimizer"], scale)
