@@ -3,6 +3,7 @@
 import pytest
 import torch
 from torch import nn
+from torch.nn.utils import prune
 
 import anabranch
 from anabranch.errors import UsageError
@@ -115,6 +116,38 @@ def test_changes_that_cannot_reach_the_other_workers_are_an_error(hook, options,
     train(lambda weight: None)
     with pytest.raises(UsageError, match=text):
         train(lambda weight: weight[1, 1].zero_().item())
+
+
+@pytest.mark.parametrize("before", [False, True])
+def test_pruning_with_torch_within_an_epoch_equals_one_worker(before):
+    """The callback either changes the mask of a module that was pruned before, or makes its pruning permanent."""
+
+    def train(workers):
+        module = network()
+        if before:
+            prune.identity(module[0], "weight")
+
+        def prune_more(_):
+            prune.l1_unstructured(module[0], "weight", 0.2)
+            if not before:
+                prune.remove(module[0], "weight")
+
+        options = {"epochs": None, "max_steps": 6, "eval_every": 1, "batch_size": 8, "on_epoch": prune_more}
+        same_rows = (X[:1].expand(96, 6), Y[:1].expand(96))  # so that the number of workers does not matter
+        options |= {"dtype": "float64", "learning_rate": 0.1, "loss": nn.CrossEntropyLoss(), "progress": False}
+        anabranch.fit(module, same_rows, test=(X, Y), strategy="allreduce", workers=workers, **options)
+        return dict(module.state_dict())
+
+    torch.testing.assert_close(train(3), train(1))
+
+
+@pytest.mark.parametrize("strategy", ["allreduce", "downpour"])
+@pytest.mark.parametrize("hook", ["on_task_begin", "on_epoch"])
+def test_reparametrizing_one_worker_is_an_error(hook, strategy):
+    module, callback = network(), anabranch.Callback()
+    setattr(callback, hook, lambda _: prune.l1_unstructured(module[0], "weight", 0.5))
+    with pytest.raises(UsageError, match=r"added the parameter 0\.weight_orig to the first worker"):
+        fit(module, 3, strategy=strategy, callbacks=[callback])
 
 
 def test_one_worker_may_change_the_weights_after_each_step():

@@ -12,6 +12,7 @@ from framework_runs import launched
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import prune as torch_prune
 from torch.utils.data import DataLoader, TensorDataset
 
 import anabranch
@@ -28,8 +29,13 @@ def network(seed=0):
     return nn.Sequential(nn.Linear(5, 6), nn.Tanh(), nn.Linear(6, 2)).double()
 
 
+def list_parameters(module):
+    """Return the parameters, beginning with the first layer's weight, in an order that pruning does not change."""
+    return [p for _, p in sorted(module.named_parameters(), key=lambda item: (item[0][0], "bias" in item[0]))]
+
+
 def weights(module):
-    return nn.utils.parameters_to_vector(module.parameters()).detach().clone()
+    return nn.utils.parameters_to_vector(list_parameters(module)).detach().clone()
 
 
 def sgd(module):
@@ -37,7 +43,8 @@ def sgd(module):
 
 
 def prune(module, optimizer):
-    module[0].weight.data[:, :2] = 0
+    mask = torch.ones_like(module[0].weight).index_fill_(1, torch.arange(2), 0)
+    torch_prune.remove(torch_prune.custom_from_mask(module[0], "weight", mask), "weight")
 
 
 def shrink(module, optimizer):

@@ -147,6 +147,10 @@ class BackPropagation(Objective):
         if self._loss_state:
             share_state(comm, self._loss_state, examples, pool=pool)
 
+    def parameter_names(self) -> frozenset[str]:
+        """Return the names that the module's parameters have now."""
+        return frozenset(name for name, _ in self._module.named_parameters())
+
     def adopt_changes(self) -> bool:
         """Copy parameter changes made by user code into the flat weight tensor.
 

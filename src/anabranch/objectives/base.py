@@ -287,6 +287,10 @@ class Objective(Protocol):
         """
         return
 
+    def parameter_names(self) -> frozenset[str]:
+        """Return the names that the model's parameters have now. It is empty if user code cannot change them."""
+        return frozenset()
+
     def adopt_changes(self) -> bool:
         """Update the flat weights after an evaluation or a callback has modified the model's parameters.
 

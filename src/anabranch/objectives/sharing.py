@@ -19,7 +19,7 @@ def share_module_tensors(comm: Communicator, module: nn.Module) -> None:
     """Give all ranks the parameters, buffers and extra state of rank 0's `module`. Collective."""
     share_state(comm, ModuleState(module))
     identical = _find_identical(comm, find_frozen(module))
-    for name, parameter in module.named_parameters():
+    for name, parameter in sorted(module.named_parameters()):  # `prune.remove` on one rank changes their order there
         if name not in identical:
             broadcast_tensors(wrap_for_device(comm, parameter.device), [parameter])
 

@@ -83,6 +83,10 @@ class Wrapped(Objective):
         """Synchronize the wrapped objective's state across ranks. Collective."""
         self._objective.share_state(comm, examples, pool=pool)
 
+    def parameter_names(self) -> frozenset[str]:
+        """Return the names that the wrapped objective's parameters have now."""
+        return self._objective.parameter_names()
+
     def adopt_changes(self) -> bool:
         """Copy parameter changes made by user code into the wrapped objective's flat weight tensor.
 

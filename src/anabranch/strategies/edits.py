@@ -24,6 +24,7 @@ from anabranch.optim import FlatOptimizer
 from anabranch.optim.stored import is_plain_value
 from anabranch.strategies.stopping import EpochLog
 from anabranch.types import Step
+from anabranch.utils.copy_on_write import as_bytes
 from anabranch.utils.notices import notice
 
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -52,16 +53,26 @@ class CallbackEdits:
         self._objective, self._optimizers = objective, optimizers
         self._copies: list[tuple[int, Tensor]] = []
         self._edit: _Edit | None = None
-        self._has_warned = self._has_frozen = False
+        self._names = objective.parameter_names()
+        self._has_warned = self._has_changed_state = False
 
     def register_copy(self, tensor: Tensor, original: Tensor) -> None:
         """Apply future changes also to `tensor`, the strategy's global version of the weights or of a view of them."""
         self._copies.append((int(original.storage_offset() - self._objective.weights.storage_offset()), tensor))
 
-    def take_frozen(self) -> bool:
-        """Return whether parameters have been frozen or unfrozen since the last call."""
-        has_frozen, self._has_frozen = self._objective.adopt_changes() or self._has_frozen, False
-        return has_frozen
+    def take_state_changes(self) -> bool:
+        """Return whether parameters have been frozen or unfrozen, or buffers changed, since the last call."""
+        has_changed, self._has_changed_state = self._objective.adopt_changes() or self._has_changed_state, False
+        return has_changed
+
+    def check_structure(self) -> None:
+        """Raise a `UsageError` if the module has been reparametrized, which cannot be sent to the other workers."""
+        if added := sorted(self._objective.parameter_names() - self._names):
+            raise UsageError(
+                f"A callback has added the parameter {added[0]} to the first worker's module only, as pruning and "
+                "parametrizations do. Apply them before training, and then let the callback change their masks. Or "
+                "call prune.remove in the same callback, which only sets the weights to 0."
+            )
 
     def watch_steps(self, on_step: Callable[[Step], None], log: EpochLog, workers: int) -> Callable[[Step], None]:
         """Return a version of `on_step` that rejects changes, unless there is only one synchronous worker."""
@@ -78,7 +89,7 @@ class CallbackEdits:
         """Raise a `UsageError` with `message` if the weights or the optimizers' settings change in this context."""
         before = sum_bits(self._objective.weights), self._list_settings()
         yield
-        self._has_frozen |= self._objective.adopt_changes()
+        self._has_changed_state |= self._objective.adopt_changes()
         if (sum_bits(self._objective.weights), self._list_settings()) != before:
             raise UsageError(message)
 
@@ -90,10 +101,11 @@ class CallbackEdits:
         """
         comm, self._edit = get_untimed(comm), None
         before = None if comm.rank else self._objective.weights.clone()
-        settings, state = self._list_settings(), self._sum_state()
+        settings, state, buffers = self._list_settings(), self._sum_state(), self._sum_buffers()
         comm.barrier()  # In a simulation, a callback can reach the optimizers of all workers.
         yield
-        self._has_frozen |= self._objective.adopt_changes()
+        self._has_changed_state |= self._objective.adopt_changes()
+        self._has_changed_state |= buffers != self._sum_buffers()
         weights = self._objective.weights
         mask = None if before is None else weights != before
         del before
@@ -159,6 +171,9 @@ class CallbackEdits:
                 "one of them."
             )
 
+    def _sum_buffers(self) -> dict[str, int]:
+        return {name: sum_bits(x) for name, x in self._objective.state().items()}
+
     def _sum_state(self) -> list[int]:
         states = (state for flat in self._optimizers for each in flat.exposed for state in each.state.values())
         values = [x for state in states if isinstance(state, dict) for x in state.values()]
@@ -167,7 +182,7 @@ class CallbackEdits:
 
 def sum_bits(tensor: Tensor) -> int:
     """Return a checksum of `tensor` that takes one pass over it on its device, and so is cheap enough for each step."""
-    if tensor.is_meta:
+    if tensor.is_meta or not tensor.numel():
         return 0
     dtype = _INTEGERS.get(tensor.element_size(), torch.uint8)
-    return int(tensor.detach().reshape(-1).view(dtype).sum(dtype=dtype))
+    return int(as_bytes(tensor).view(dtype).sum(dtype=dtype))

@@ -341,7 +341,9 @@ class Task:
         self.check_finite()
         with self._edits.forbidding(IN_ASYNCHRONOUS_RUN) if "on_epoch" in (self._hooks or ()) else nullcontext():
             last = self._record_epoch(self.epoch, loss, loss, examples, "loss" if self._measure else self._quantity)
-        if self._edits.take_frozen():
+        if self._hooks and self.shard.size > 1 and not last:
+            self._edits.check_structure()
+        if self._edits.take_state_changes():
             raise UsageError(
                 "A callback froze or unfroze parameters, which asynchronous strategies do not support. Use a "
                 "synchronous strategy, or train in stages with one call for each stage."
@@ -457,9 +459,9 @@ class Task:
         if own_state:
             self.objective.share_state(get_untimed(comm), self._tally.examples, pool=True)
         self.is_mid_epoch = True
-        requests, has_frozen = self._evaluate(comm, self.epoch)
+        requests, has_changed_state = self._evaluate(comm, self.epoch)
         self.is_mid_epoch = False
-        get_untimed(comm).allreduce(changed := torch.tensor([int(has_frozen)]), op="max")
+        get_untimed(comm).allreduce(changed := torch.tensor([int(has_changed_state)]), op="max")
         if changed:  # callbacks run on rank 0 only
             self.objective.share_state(get_untimed(comm))
         elif own_state:
@@ -490,7 +492,8 @@ class Task:
         """Measure the error and report it to the monitor.
 
         Returns:
-            This rank's (signal number or 0, checkpoint due), and whether a callback froze or unfroze parameters.
+            This rank's (signal number or 0, checkpoint due), and whether a callback changed the buffers or froze
+            or unfroze parameters.
         """
         if self._shares_edits is None:  # the ranks may have different callbacks
             get_untimed(comm).allreduce(vote := torch.tensor([int("on_epoch" in (self._hooks or ()))]), "max")
@@ -515,12 +518,14 @@ class Task:
                 raise self._diverged(f"The {self._quantity} became {error}")
             with self._edits.sharing(comm) if self._shares_edits else nullcontext():
                 self._record_epoch(epoch, error, float(sums[2] / sums[3]), int(sums[3]), self._quantity)
-            has_frozen = self._edits.take_frozen()
+            has_changed_state = self._edits.take_state_changes()
+            if self._hooks and comm.size > 1 and not self.is_done:
+                self._edits.check_structure()
             if self._state.best and self.best_epoch == len(self.errors) - 1:
                 self._state.best.update()
         self._edits.apply()
         self._evaluated_at = self.steps
-        return requests, has_frozen
+        return requests, has_changed_state
 
     def _take_loss_by_labels(self, comm: Communicator) -> float | None:
         """Return the mean loss over all ranks' labels since the previous call, or None if none were counted."""
