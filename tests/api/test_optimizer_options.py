@@ -238,7 +238,7 @@ def test_resumed_run_with_warm_up_and_schedule_is_bitwise_identical(
         ({"decay": "weights"}, "decay.*weights.* requires the adamw optimizer, not sgd.* Remove decay"),
         ({"strategy": "sampled-averaging", "clip_norm": 1.0}, r"clip_norm 1\.0 only applies to .* an optimizer"),
         (
-            {"strategy": anabranch.Allreduce(anabranch.Rule()), "momentum": None, "warm_up": 2},
+            {"strategy": anabranch.Allreduce(anabranch.Rule(warm_up=1, epochs=EPOCHS)), "momentum": None, "warm_up": 2},
             "warm_up cannot be combined with a strategy object",
         ),
     ],

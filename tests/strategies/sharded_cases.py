@@ -96,7 +96,7 @@ CASES = {
     "skipped by function": (Gated, {"optimizer": make_groups}, "messages"),
     "written": (partial(Decaying, False), ADAM, "messages"),
     "written by data": (partial(Decaying, True), ADAM, "whole"),
-    "written by callback": (make_mlp, ADAM | {"on_epoch": halve}, "whole"),
+    "written by callback": (make_mlp, ADAM | {"on_epoch": halve}, "shared"),
     "unknown optimizer": (make_deep, {"optimizer": lambda module: torch.optim.Adafactor(module.parameters())}, "whole"),
 }
 
