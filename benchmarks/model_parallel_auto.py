@@ -3,7 +3,7 @@
     python benchmarks/model_parallel_auto.py --out results       # five networks on three clusters
     python benchmarks/model_parallel_auto.py --processes 4 --clusters laptop
 
-The planner (`anabranch/simulation/planner.py`) uses fast cost estimates, most of them lower bounds. This script instead
+`simulation/split_search.py` uses fast cost estimates, most of them lower bounds. This script instead
 simulates a full run of every plan with all replicas, like `anabranch simulate --timing-only --model-parallel N
 --workers W --strategy allreduce`. Times are per update in the second epoch.
 """
@@ -19,8 +19,8 @@ import torch
 from anabranch import Epoch
 from anabranch.data import Dataset, Examples
 from anabranch.simulation.cluster import load_cluster
-from anabranch.simulation.planner import ParallelPlan, PlanningProblem, choose_plan, generate_plan_candidates
 from anabranch.simulation.replica import build_meta_network
+from anabranch.simulation.split_search import ParallelPlan, PlanningProblem, choose_plan, generate_plan_candidates
 from anabranch.simulation.stage import ClusterBackend, make_simulation_context
 from anabranch.simulation.timing import TimingTrainer
 from anabranch.training.callbacks.progress import Display

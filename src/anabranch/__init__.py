@@ -3,10 +3,10 @@
 The public names are imported lazily, on first access, so that `import anabranch` is fast.
 """
 
-import importlib
 from typing import TYPE_CHECKING, Any
 
-from anabranch._aliases import import_alias, install_aliases
+from anabranch._aliases import install_aliases
+from anabranch._exports import export_lazily
 
 if TYPE_CHECKING:
     from anabranch.api.density import Density as Density
@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     from anabranch.api.loop import task as task
     from anabranch.api.predictor import Predictor as Predictor
     from anabranch.api.result import Fit as Fit
-    from anabranch.api.spread.interface import Spread as Spread
-    from anabranch.api.spread.interface import spread as spread
     from anabranch.comm import Communicator as Communicator
     from anabranch.data import Dataset as Dataset
     from anabranch.data import load as load
@@ -28,11 +26,13 @@ if TYPE_CHECKING:
     from anabranch.estimators import MLPRegressor as MLPRegressor
     from anabranch.experiments.comparison.interface import compare as compare
     from anabranch.experiments.comparison.result import Comparison as Comparison
-    from anabranch.experiments.planning import plan as plan
+    from anabranch.integrations.spread.interface import Spread as Spread
+    from anabranch.integrations.spread.interface import spread as spread
     from anabranch.objectives.evaluation.partition import LogPartition as LogPartition
     from anabranch.objectives.evaluation.partition import log_partition as log_partition
     from anabranch.optim import Rule as Rule
-    from anabranch.simulation.planning.result import Plan as Plan
+    from anabranch.planning.interface import plan as plan
+    from anabranch.planning.result import Plan as Plan
     from anabranch.strategies import ADMM as ADMM
     from anabranch.strategies import BMUF as BMUF
     from anabranch.strategies import Allreduce as Allreduce
@@ -65,36 +65,32 @@ if TYPE_CHECKING:
 
 __version__ = "0.2.0"
 
-_STRATEGIES = (
-    *("ADMM", "Allreduce", "Averaging", "BMUF", "DiLoCo", "Downpour", "Elastic", "ElasticSync", "FetchAdd", "FetchPut"),
-    *("AsyncLocal", "DeMo", "DecoupledDiLoCo", "Gossip", "SignSGD", "SlowMo", "StreamingDiLoCo"),
-    *("Hogwild", "PostLocal", "ProjectAdam", "SampledAveraging", "Sandblaster", "Strategy", "Task"),
-)
-_PUBLIC = {
-    "fit": "anabranch.api.fit",
-    "Fit": "anabranch.api.result",
-    **dict.fromkeys(("Callback", "Epoch", "TaskInfo"), "anabranch.training.callbacks.base"),
-    **dict.fromkeys(("Spread", "spread"), "anabranch.api.spread.interface"),
-    **dict.fromkeys(("mpi", "simulated", "task"), "anabranch.api.loop"),
-    **dict.fromkeys(
-        ("BernoulliRBM", "CNNClassifier", "DBNClassifier", "MLPClassifier", "MLPRegressor"), "anabranch.estimators"
-    ),
-    **dict.fromkeys(_STRATEGIES, "anabranch.strategies"),
-    **dict.fromkeys(("Dataset", "load"), "anabranch.data"),
-    **dict.fromkeys(("Batch", "Step"), "anabranch.types"),
-    "Communicator": "anabranch.comm",
-    "Predictor": "anabranch.api.predictor",
-    "compare": "anabranch.experiments.comparison.interface",
-    "Comparison": "anabranch.experiments.comparison.result",
-    "plan": "anabranch.experiments.planning",
-    "Plan": "anabranch.simulation.planning.result",
-    "Density": "anabranch.api.density",
-    **dict.fromkeys(("LogPartition", "log_partition"), "anabranch.objectives.evaluation.partition"),
-    "Rule": "anabranch.optim",
-}
-"""The module that provides each public name."""
-
 install_aliases()
+export_lazily(
+    __name__,
+    {
+        "api.density": "Density",
+        "api.fit": "fit",
+        "api.loop": "mpi simulated task",
+        "api.predictor": "Predictor",
+        "api.result": "Fit",
+        "integrations.spread.interface": "Spread spread",
+        "comm": "Communicator",
+        "data": "Dataset load",
+        "estimators": "BernoulliRBM CNNClassifier DBNClassifier MLPClassifier MLPRegressor",
+        "experiments.comparison.interface": "compare",
+        "experiments.comparison.result": "Comparison",
+        "planning.interface": "plan",
+        "objectives.evaluation.partition": "LogPartition log_partition",
+        "optim": "Rule",
+        "planning.result": "Plan",
+        "strategies": "ADMM BMUF Allreduce AsyncLocal Averaging DecoupledDiLoCo DeMo DiLoCo Downpour Elastic "
+        "ElasticSync FetchAdd FetchPut Gossip Hogwild PostLocal ProjectAdam SampledAveraging "
+        "Sandblaster SignSGD SlowMo Strategy StreamingDiLoCo Task",
+        "training.callbacks.base": "Callback Epoch TaskInfo",
+        "types": "Batch Step",
+    },
+)
 
 
 def __getattr__(name: str) -> Any:
@@ -104,10 +100,4 @@ def __getattr__(name: str) -> Any:
             "workers=8, cluster='ethernet-1g'). To predict times without training, call anabranch.plan. For several "
             "worker counts, run the command `anabranch simulate`."
         )
-    if name not in _PUBLIC:
-        return import_alias(__name__, name)
-    return getattr(importlib.import_module(_PUBLIC[name]), name)
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *_PUBLIC})
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

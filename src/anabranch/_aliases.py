@@ -1,12 +1,15 @@
-"""Import paths of earlier releases, which programs and pickles still use, and the short paths of the integrations."""
+"""Import paths of earlier releases, which programs and pickles still use."""
 
 import importlib
+import importlib.util
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 ALIASES = {
+    "api.integrations": "anabranch.integrations",
+    "api.spread": "anabranch.integrations.spread",
     "cluster": "anabranch.simulation.cluster",
     "cluster.compute": "anabranch.simulation.cluster.workers",
     "cluster.description": "anabranch.simulation.cluster.description",
@@ -20,20 +23,28 @@ ALIASES = {
     "comparison": "anabranch.experiments.comparison",
     "comparison.result": "anabranch.experiments.comparison.result",
     "data.checks": "anabranch.data.dataset",
+    "data.column_fitting": "anabranch.data.tables.column_fitting",
+    "data.column_summary": "anabranch.data.tables.column_summary",
+    "data.columns": "anabranch.data.tables.columns",
     "data.dealing": "anabranch.data.sharding",
+    "data.decoding": "anabranch.data.tables.decoding",
+    "data.encoding": "anabranch.data.tables.encoding",
+    "data.formats.table_schema": "anabranch.data.tables.schema",
+    "data.formats.tables": "anabranch.data.tables",
     "data.origin": "anabranch.data.tensors",
+    "data.program.frames": "anabranch.data.tables.frames",
+    "data.separate_test": "anabranch.data.tables.separate_test",
     "evaluation": "anabranch.objectives.evaluation",
     "evaluation.partition": "anabranch.objectives.evaluation.partition",
+    "experiments.planning": "anabranch.planning.interface",
+    "experiments.report.planning": "anabranch.planning.report",
     "fields": "anabranch.utils.fields",
     "finished": "anabranch.api",
     "finished.density": "anabranch.api.density",
     "finished.predictor": "anabranch.api.predictor",
     "fitting": "anabranch",
     "fitting.result": "anabranch.api.result",
-    "fitting.spreading": "anabranch.api.spread.interface",
-    "integrations": "anabranch.api.integrations",
-    "integrations.lightning": "anabranch.api.integrations.lightning",
-    "integrations.transformers": "anabranch.api.integrations.transformers",
+    "fitting.spreading": "anabranch.integrations.spread.interface",
     "kernels.products.trial": "anabranch.kernels.products.backends",
     "models.convolutional.layers": "anabranch.models.convolutional.description",
     "models.potts": "anabranch.models.rbm",
@@ -44,6 +55,12 @@ ALIASES = {
     "options.parallel": "anabranch.training.config.parallel",
     "server": "anabranch.strategies.parameter_server",
     "server.update": "anabranch.strategies.parameter_server.update",
+    "simulation.parallelism.search": "anabranch.planning.layout_search",
+    "simulation.planner": "anabranch.simulation.split_search",
+    "simulation.planning": "anabranch.planning",
+    "simulation.profiles.modules": "anabranch.planning.module_profile",
+    "simulation.profiles.sources": "anabranch.planning.model_sources",
+    "simulation.profiles.transformer": "anabranch.planning.transformer_profile",
     "split": "anabranch.models.parallel",
     "split.layers": "anabranch.models.parallel.layers",
     "strategies.judged": "anabranch.strategies.evaluation_weights",
@@ -53,7 +70,17 @@ ALIASES = {
     "strategies.own_pace.replica": "anabranch.strategies.parameter_server.replica",
     "testing.checks": "anabranch.testing.tasks",
 }
-"""Each former or short module path, relative to `anabranch`, and the module that now has its names."""
+"""Each former module path, relative to `anabranch`, and the module that now has its names."""
+
+_MOVED_PACKAGES = ("api.integrations", "api.spread", "data.formats.tables", "simulation.planning")
+"""The packages in `ALIASES` whose modules have kept their names."""
+
+
+def _find_successor(name: str) -> str | None:
+    parent, _, module = name.rpartition(".")
+    if parent in _MOVED_PACKAGES and importlib.util.find_spec(successor := f"{ALIASES[parent]}.{module}"):
+        return successor
+    return ALIASES.get(name)
 
 
 class _AliasImporter:  # not derived from `importlib.abc`, whose import would slow down every command
@@ -63,9 +90,10 @@ class _AliasImporter:  # not derived from `importlib.abc`, whose import would sl
         self, fullname: str, _path: Sequence[str] | None, _target: ModuleType | None = None
     ) -> ModuleSpec | None:
         package, _, name = fullname.partition(".")
-        if package != "anabranch" or name not in ALIASES:
+        successor = _find_successor(name) if package == "anabranch" else None
+        if successor is None:
             return None
-        return ModuleSpec(fullname, self, loader_state=ALIASES[name], is_package=True)  # type: ignore[arg-type]
+        return ModuleSpec(fullname, self, loader_state=successor, is_package=True)  # type: ignore[arg-type]
 
     def create_module(self, _spec: ModuleSpec) -> None:
         """Return None, so that Python creates the module object in the default way."""
@@ -81,13 +109,6 @@ class _AliasImporter:  # not derived from `importlib.abc`, whose import would sl
             __getattr__=lambda name: getattr(successor, name),
             __dir__=lambda: dir(successor),
         )
-
-
-def import_alias(package: str, name: str) -> ModuleType:
-    """Import the submodule `name` of `package` by its old name, or raise `AttributeError` if no such alias exists."""
-    if f"{package}.{name}".removeprefix("anabranch.") not in ALIASES:
-        raise AttributeError(f"module {package!r} has no attribute {name!r}")
-    return importlib.import_module(f"{package}.{name}")
 
 
 def install_aliases() -> None:

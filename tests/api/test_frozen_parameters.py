@@ -10,11 +10,12 @@ from safetensors.torch import load_file
 from torch import nn
 
 import anabranch
-from anabranch.api.module import broadcast_module, make_replicas
+from anabranch.api.module import make_replicas
 from anabranch.cli.main import main
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.errors import CheckpointError, DivergedError
 from anabranch.models.flat import find_aliases
+from anabranch.objectives.sharing import broadcast_module
 from anabranch.utils.copy_on_write import get_address, is_copy_on_write, lazy_clone
 
 X = torch.randn(96, 6, generator=torch.Generator().manual_seed(0))

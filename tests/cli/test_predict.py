@@ -136,7 +136,7 @@ def test_predicting_a_csv_in_chunks_gives_the_same_probabilities_as_in_one_pass(
     train("kind")
     unchunked, before = run_predict("t.csv"), Path("p.csv").read_bytes()
     table.assign(size=[*table["size"][:-1], "big"]).to_csv("bad.csv", index=False)
-    monkeypatch.setattr("anabranch.data.formats.tables.delimited._PIECE", 1)
+    monkeypatch.setattr("anabranch.data.tables.delimited._PIECE", 1)
     assert main(["predict", "run", "bad.csv", "--out", "p.csv"]) == 1
     assert Path("p.csv").read_bytes() == before
     new = table.assign(note=["two\nlines", *["ä"] * 199], kind=[None, *table.kind[1:]]).iloc[:, ::-1]

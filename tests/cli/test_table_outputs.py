@@ -240,7 +240,7 @@ def test_kept_columns_are_copied_unchanged(source, out, monkeypatch):
     new = pd.DataFrame({"id": ids, "x": [f"{value:.3f}" for value in x], "prediction": "old"})
     new.to_csv("new.csv", index=False)
     new.to_parquet("new.parquet")
-    monkeypatch.setattr("anabranch.data.formats.tables.delimited._PIECE", 1)
+    monkeypatch.setattr("anabranch.data.tables.delimited._PIECE", 1)
     monkeypatch.setattr("anabranch.api.rows._CHUNK_VALUES", 64)
     assert main(["predict", "run", source, "--keep", "1,x,prediction", "--out", out]) == 0
     result = pd.read_csv(out, dtype=str, na_filter=False) if out == "p.csv" else pd.read_parquet(out)

@@ -1,1 +1,1 @@
-"""The Python API for training (`fit`, `spread`, `task`) and for using trained models (prediction, sampling, export)."""
+"""The Python API for training (`fit`, `task`) and for using trained models (prediction, sampling, export)."""

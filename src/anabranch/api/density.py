@@ -15,9 +15,9 @@ from anabranch.api.loading import load_trained_run
 from anabranch.api.predictor import Predictor
 from anabranch.api.table_rows import build_frame, decode_visible, fill_missing, get_columns
 from anabranch.data import Examples
-from anabranch.data.encoding import Encoder
 from anabranch.data.formats.content import Content
-from anabranch.data.program.frames import is_frame
+from anabranch.data.tables.encoding import Encoder
+from anabranch.data.tables.frames import is_frame
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, unknown_name, using_python_option_names
 from anabranch.models import DBN

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from anabranch.api.loading import TrainedRun, get_raw_input_dtype
 from anabranch.data import DataRecord, Examples, Preparation
-from anabranch.data.encoding import Encoder, is_typed
+from anabranch.data.tables.encoding import Encoder, is_typed
 from anabranch.errors import AnabranchError, UsageError, flag
 from anabranch.models.convolutional import modules
 from anabranch.models.convolutional.modules import Codes, LocallyConnected, PartialConvolution, Subsampling

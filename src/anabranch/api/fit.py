@@ -15,6 +15,7 @@ from anabranch.api.options import StrategyLike, as_cluster
 from anabranch.api.result import Fit
 from anabranch.api.session import execute_fit
 from anabranch.api.strategy_argument import advise_on_keyword, configure_fit
+from anabranch.comm.launchers import World
 from anabranch.comm.native import AllreduceMode
 from anabranch.data import Scale, Source
 from anabranch.data.config import LogTarget
@@ -32,7 +33,7 @@ from anabranch.optim.factories import OptimizerFactory, SchedulerFactory
 from anabranch.simulation.cluster import Cluster
 from anabranch.training.callbacks.base import Callback, Epoch, collect_callbacks
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX
-from anabranch.training.config.schema import GROUP_OF, BiasStart, DefaultsMode, Device, DtypeOption, KeepPolicy, World
+from anabranch.training.config.schema import GROUP_OF, BiasStart, DefaultsMode, Device, DtypeOption, KeepPolicy
 from anabranch.utils.fields import DefaultInt, to_stored_options
 from anabranch.utils.formatting import quote_csv_field
 from anabranch.utils.keywords import suggesting_keywords

@@ -1,6 +1,5 @@
 """Handling of the user's module during `fit`: dtype and device conversion, copies for workers, and broadcasting."""
 
-import json
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from enum import Enum
@@ -13,8 +12,6 @@ from torch.nn.parameter import is_lazy
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from anabranch.api.spill import spilled
-from anabranch.comm.base import Communicator
-from anabranch.comm.tensors import broadcast_text
 from anabranch.errors import DivergedError, UsageError
 from anabranch.models import DBN
 from anabranch.models.copying import copy_module
@@ -23,7 +20,7 @@ from anabranch.models.frozen import copy_values
 from anabranch.models.state import StructureSnapshot, is_dense
 from anabranch.objectives import Loss
 from anabranch.objectives.numerics import Numerics
-from anabranch.objectives.sharing import share_module_tensors
+from anabranch.objectives.sharing import WithLoss, get_module_name
 from anabranch.utils.copy_on_write import can_share, get_address, is_copy_on_write, is_identical, lazy_clone
 
 _HALF = {torch.float16, torch.bfloat16}
@@ -151,25 +148,6 @@ def _cast(values: Any, dtype: torch.dtype) -> Any:
     return tree_map_only(Tensor, lambda x: x.to(dtype) if x.is_floating_point() else x, values)
 
 
-class WithLoss(nn.Module):
-    """A wrapper that holds `module` and `loss`, so that the loss's parameters are trained too.
-
-    Its `forward` calls only `module`.
-    """
-
-    def __init__(self, module: nn.Module, loss: nn.Module) -> None:
-        super().__init__()
-        self.module, self.loss, self.training = module, loss, module.training
-
-    def forward(self, *args: Tensor, **kwargs: Tensor) -> Any:
-        return self.module(*args, **kwargs)
-
-
-def get_module_name(module: nn.Module) -> str:
-    """Return the class name of the user's `module` for use in messages."""
-    return f"{get_module_name(module.module)} with its loss" if isinstance(module, WithLoss) else type(module).__name__
-
-
 def bundle_with_loss(module: nn.Module, loss: Loss | None) -> nn.Module:
     """Return `module`, wrapped together with `loss` if the loss has trainable parameters of its own."""
     if not isinstance(loss, nn.Module):
@@ -246,24 +224,6 @@ def _get_named_tensors(module: nn.Module, device: torch.device) -> list[tuple[st
     tensors = [*module.named_parameters(), *module.named_buffers()]
     device_types = ("cpu", device.type)
     return [(name, tensor) for name, tensor in tensors if not is_lazy(tensor) and tensor.device.type in device_types]
-
-
-def broadcast_module(comm: Communicator, module: nn.Module) -> None:
-    """Broadcast the parameters, buffers and extra state of `module` from rank 0. Collective."""
-    if any(map(is_lazy, module.parameters())):
-        raise UsageError(
-            f"{get_module_name(module)} has uninitialized lazy layers. Run one forward pass before training to "
-            "initialize them."
-        )
-    entries = [[name, str(x.dtype), list(x.shape)] for name, x in module.named_parameters()]
-    layout = json.dumps([entries, list(module.state_dict())])
-    if broadcast_text(comm, layout) != layout:
-        raise UsageError(
-            f"The tensors of {get_module_name(module)} differ from those on rank 0 in name, shape or dtype. Create the "
-            "same model on all ranks."
-        )
-    comm.barrier()  # no tensor is sent until every rank has passed the check
-    share_module_tensors(comm, module)
 
 
 def make_replicas(module: nn.Module, loss: Loss | None, count: int) -> list[tuple[nn.Module, Loss | None]]:

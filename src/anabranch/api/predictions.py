@@ -12,7 +12,7 @@ from torch import nn
 
 from anabranch.api.predictor import Predictor, compute_probabilities
 from anabranch.data.formats.content import Content
-from anabranch.data.formats.table_schema import ColumnSchema
+from anabranch.data.tables.schema import ColumnSchema
 from anabranch.data.tensors import Array, Origin
 from anabranch.models import DBN
 from anabranch.models.modes import evaluating
@@ -89,8 +89,8 @@ def _convert_labels(texts: Array, dtype: np.dtype[Any], column: ColumnSchema) ->
     """
     import pandas as pd
 
-    from anabranch.data.formats.tables.cells import parse_cell
-    from anabranch.data.formats.tables.numerals import infer_decimal_marks, is_missing, split_unit
+    from anabranch.data.tables.cells import parse_cell
+    from anabranch.data.tables.numerals import infer_decimal_marks, is_missing, split_unit
 
     if dtype.kind not in "biuf":
         return np.where(texts == "", np.array(None), texts)

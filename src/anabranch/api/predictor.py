@@ -23,9 +23,9 @@ from anabranch.api.loading import (
 from anabranch.api.rows import iter_prediction_chunks
 from anabranch.data import Examples, Preparation
 from anabranch.data.dataset import warn_if_reshaped
-from anabranch.data.encoding import Column, encode_examples, index_categories
 from anabranch.data.examples import check_finite
 from anabranch.data.formats.content import Content, Schema
+from anabranch.data.tables.encoding import Column, encode_examples, index_categories
 from anabranch.data.tensors import Array, example_shape_of, feature_tensor
 from anabranch.errors import UsageError, unknown_name, using_python_option_names
 from anabranch.models import DBN

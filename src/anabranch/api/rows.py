@@ -12,8 +12,8 @@ from anabranch.data.formats.catalogue import TABLE_SUFFIXES, TEXT_SUFFIXES, form
 from anabranch.data.formats.content import Content, Header, Schema
 from anabranch.data.formats.images.files import is_image_file
 from anabranch.data.lazy.samples import array_of
-from anabranch.data.program.frames import frame_content, is_frame
 from anabranch.data.sources import SOURCES, resolve_data_path
+from anabranch.data.tables.frames import frame_content, is_frame
 from anabranch.data.tensors import Origin
 from anabranch.errors import DataError, UsageError, flag
 
@@ -78,11 +78,11 @@ def _read_rows(name: str, labels: str | None, schema: Schema, header: Header | N
         for part in filter(None, (parts.train, parts.test)):
             yield Content(part.features.numpy(), None if part.labels is None else part.labels.numpy())
     elif format_suffix(path := resolve_data_path(name)) in TEXT_SUFFIXES and path.is_file():
-        from anabranch.data.formats.tables.delimited import read_table_chunks  # imports pandas
+        from anabranch.data.tables.delimited import read_table_chunks  # imports pandas
 
         yield from read_table_chunks(path, labels, schema, header)
     elif format_suffix(path) in _ARROW_SUFFIXES and path.is_file():
-        from anabranch.data.formats.tables.parquet import read_parquet_chunks  # imports pandas
+        from anabranch.data.tables.parquet import read_parquet_chunks  # imports pandas
 
         yield from read_parquet_chunks(path, labels, schema)
     elif is_image_file(path):

@@ -14,10 +14,10 @@ from anabranch.api.density import require_generative_model
 from anabranch.api.loading import TrainedRun, choose_scaling, get_output_class_names, load_preprocessing, load_run_data
 from anabranch.api.predictions import PROBABILITY_FORMAT, tabulate_batches
 from anabranch.data import DataRecord, DataSplits, Examples, Preparation, Scale, Scaling, fit, load_unscaled
-from anabranch.data.encoding import Encoding, is_typed, keep_indicators, without_scaling
 from anabranch.data.formats.catalogue import format_suffix
 from anabranch.data.legacy.rules import UNTYPED_RULES
 from anabranch.data.scaling import check_unscaled
+from anabranch.data.tables.encoding import Encoding, is_typed, keep_indicators, without_scaling
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.objectives.base import weight_dtype
 from anabranch.objectives.evaluation.measures import EVAL_BATCH_SIZE, count_batches, evaluation_batches

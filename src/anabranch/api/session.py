@@ -14,12 +14,13 @@ from torch import nn
 
 from anabranch.api.inputs import FitInputs, load_fit_data, resolve_fit_run
 from anabranch.api.interruption import catching_ctrl_c, make_interruptible
-from anabranch.api.module import broadcast_module, select_result_model
+from anabranch.api.module import select_result_model
 from anabranch.api.predictor import Predictor
 from anabranch.api.report.output import write_run_report
 from anabranch.api.result import Fit, History, build_fit
 from anabranch.api.run_directory import inherit_stored_settings, open_fit_directory
 from anabranch.comm.base import Communicator
+from anabranch.comm.launchers import check_ranks_launched, is_standalone
 from anabranch.comm.multiplexed import get_process_ranks
 from anabranch.comm.processes import PROCESS_BACKENDS, open_session
 from anabranch.comm.tensors import all_gather_object, broadcast_text
@@ -27,7 +28,7 @@ from anabranch.data import Dataset, Preparation, Scaling
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.errors import UsageError
 from anabranch.models import DBN
-from anabranch.objectives.sharing import share_module_tensors
+from anabranch.objectives.sharing import broadcast_module, share_module_tensors
 from anabranch.simulation.cluster import Cluster
 from anabranch.simulation.stage import (
     ClusterBackend,
@@ -48,13 +49,7 @@ from anabranch.training.run import ResolvedRun
 from anabranch.training.run_directory import RunDirectory
 from anabranch.training.setup import set_up
 from anabranch.training.trainer import Trainer
-from anabranch.training.world import (
-    check_ranks_launched,
-    check_same_options,
-    count_process_cores,
-    is_standalone,
-    resolve_backend,
-)
+from anabranch.training.world import check_same_options, count_process_cores, resolve_backend
 from anabranch.utils import gpus
 from anabranch.utils.cores import using_threads
 from anabranch.utils.formatting import format_count

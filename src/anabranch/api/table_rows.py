@@ -9,10 +9,10 @@ import numpy as np
 from torch import Tensor
 
 from anabranch.data import Preparation
-from anabranch.data.decoding import decode_inputs
-from anabranch.data.encoding import Column, Encoding
 from anabranch.data.formats.content import Content
-from anabranch.data.formats.table_schema import ColumnSchema
+from anabranch.data.tables.decoding import decode_inputs
+from anabranch.data.tables.encoding import Column, Encoding
+from anabranch.data.tables.schema import ColumnSchema
 from anabranch.data.tensors import Array
 from anabranch.utils.formatting import format_name_list
 from anabranch.utils.notices import notice

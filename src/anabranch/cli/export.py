@@ -19,7 +19,7 @@ from anabranch.api.language import export_pretrained, generate_language_loading_
 from anabranch.api.loading import TrainedRun, get_raw_input_dtype, load_preprocessing, load_trained_run
 from anabranch.cli.finished import check_single_process, reject_options, resolve_output_path
 from anabranch.data import Preparation, Scale
-from anabranch.data.encoding import is_typed
+from anabranch.data.tables.encoding import is_typed
 from anabranch.errors import UsageError
 from anabranch.models.state import state_tensors
 from anabranch.utils.command_line import parse_options

@@ -13,8 +13,8 @@ import anabranch
 from anabranch.api.report.output import REPORT_FILE
 from anabranch.errors import UsageError
 from anabranch.experiments.output import write_html_report
-from anabranch.experiments.report.planning import is_plan_report
-from anabranch.simulation.planning.result import PLAN_FILE, Plan, check_plan_replaceable
+from anabranch.planning.report import is_plan_report
+from anabranch.planning.result import PLAN_FILE, Plan, check_plan_replaceable
 from anabranch.training.run_directory import RunDirectory
 from anabranch.utils.command_line import parse_options
 from anabranch.utils.formatting import COLUMNS, wrap_lines

@@ -26,7 +26,7 @@ from anabranch.api.selection import Selection, load_run_split
 from anabranch.api.table_rows import write_sampled_rows
 from anabranch.cli.finished import check_single_process, reject_options, resolve_output_path, use_threads
 from anabranch.data import Preparation
-from anabranch.data.encoding import is_typed
+from anabranch.data.tables.encoding import is_typed
 from anabranch.errors import AnabranchError, UsageError
 from anabranch.models import DBN
 from anabranch.seeding import generator

@@ -15,7 +15,7 @@ from anabranch.experiments.split_study import (
     time_step,
     write_results,
 )
-from anabranch.simulation.planner import choose_plan, describe_choice
+from anabranch.simulation.split_search import choose_plan, describe_choice
 from anabranch.simulation.sweep import parse_counts
 from anabranch.training.config.arguments import check_inputs_not_overwritten
 from anabranch.training.run_directory import RunDirectory

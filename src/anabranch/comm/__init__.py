@@ -1,30 +1,31 @@
 """Communicators (simulated, MPI, torch.distributed) and compression.
 
-`MpiCommunicator` is imported lazily, because importing it loads mpi4py and initializes MPI.
+The names are imported on first use. Importing `MpiCommunicator` loads mpi4py and initializes MPI.
 """
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from anabranch.comm.base import Communicator, Feature, Json, Op, Window
-from anabranch.comm.costs import (
-    Account,
-    CollectiveCost,
-    Costs,
-    Fate,  # deprecated
-    Ledger,
-    Links,
-    Price,  # deprecated
-    RankDied,
-    ScheduledFailure,
-    Span,
-    Transfer,
-    ZeroCosts,
-)
-from anabranch.comm.simulated import SimulatedCommunicator, SimulatedWorld
-from anabranch.comm.wrappers import Counting
+from anabranch._exports import export_lazily
 
 if TYPE_CHECKING:
+    from anabranch.comm.base import Communicator, Feature, Json, Op, Window
+    from anabranch.comm.costs import (
+        Account,
+        CollectiveCost,
+        Costs,
+        Fate,  # deprecated
+        Ledger,
+        Links,
+        Price,  # deprecated
+        RankDied,
+        ScheduledFailure,
+        Span,
+        Transfer,
+        ZeroCosts,
+    )
     from anabranch.comm.mpi import MpiCommunicator
+    from anabranch.comm.simulated import SimulatedCommunicator, SimulatedWorld
+    from anabranch.comm.wrappers import Counting
 
 __all__ = [
     "Account",
@@ -50,10 +51,14 @@ __all__ = [
     "ZeroCosts",
 ]
 
-
-def __getattr__(name: str) -> Any:
-    if name == "MpiCommunicator":
-        from anabranch.comm.mpi import MpiCommunicator
-
-        return MpiCommunicator
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+export_lazily(
+    __name__,
+    {
+        "comm.base": "Communicator Feature Json Op Window",
+        "comm.costs": "Account CollectiveCost Costs Fate Ledger Links Price RankDied ScheduledFailure Span Transfer "
+        "ZeroCosts",
+        "comm.mpi": "MpiCommunicator",
+        "comm.simulated": "SimulatedCommunicator SimulatedWorld",
+        "comm.wrappers": "Counting",
+    },
+)

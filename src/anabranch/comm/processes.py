@@ -23,7 +23,7 @@ from anabranch.errors import (
     UsageError,
     flag,
 )
-from anabranch.utils.platforms import check_process_backends
+from anabranch.utils.launch_info import check_process_backends
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup

@@ -7,18 +7,18 @@ from typing import get_args
 import torch
 from torch import Tensor
 
-from anabranch.data.column_fitting import FitOptions, fit_encoding, fit_typed_encoding
-from anabranch.data.column_summary import describe_encoding, describe_scaling
 from anabranch.data.config import DataConfig
 from anabranch.data.dataset import Dataset, check_split
-from anabranch.data.encoding import CategoryNames, Encoding, encode_examples
 from anabranch.data.examples import Examples, IdType
-from anabranch.data.formats.table_schema import TableSchema
 from anabranch.data.labels import check_classes, check_plausible_classes, describe_classes, integer_class_names
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.preparation import Preparation
 from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Scale, Scaling, affine, check_unscaled, fit, keep_ids
+from anabranch.data.tables.column_fitting import FitOptions, fit_encoding, fit_typed_encoding
+from anabranch.data.tables.column_summary import describe_encoding, describe_scaling
+from anabranch.data.tables.encoding import CategoryNames, Encoding, encode_examples
+from anabranch.data.tables.schema import TableSchema
 from anabranch.data.targets import LogScaling, fit_target_scaling
 from anabranch.data.tensors import ImageShape, index_origin
 from anabranch.errors import DataError, UsageError, flag, unknown_name

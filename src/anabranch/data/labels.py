@@ -16,8 +16,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from anabranch.data.formats.table_schema import ColumnSchema
 from anabranch.data.lazy.samples import array_of
+from anabranch.data.tables.schema import ColumnSchema
 from anabranch.data.tensors import Array, label_tensor
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.utils.notices import notice

@@ -15,13 +15,13 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-from anabranch.data.column_summary import tabulate_columns
-from anabranch.data.columns import Column, Encoding, is_typed, without_clipping
-from anabranch.data.decoding import decode_inputs
-from anabranch.data.formats.table_schema import TableSchema
 from anabranch.data.ranges import Kind
 from anabranch.data.scaling import Scaling
 from anabranch.data.sketch import Fingerprint
+from anabranch.data.tables.column_summary import tabulate_columns
+from anabranch.data.tables.columns import Column, Encoding, is_typed, without_clipping
+from anabranch.data.tables.decoding import decode_inputs
+from anabranch.data.tables.schema import TableSchema
 from anabranch.data.targets import LogScaling, read_target_scaling
 from anabranch.utils.formatting import format_amount
 

@@ -32,7 +32,7 @@ from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES, Rules, tra
 from anabranch.data.parts import from_arrays, from_content, widen_integers
 from anabranch.data.preparation import Preparation
 from anabranch.data.scaling import Binary, Scale
-from anabranch.data.separate_test import add_test_file
+from anabranch.data.tables.separate_test import add_test_file
 from anabranch.data.tensors import Array
 from anabranch.errors import UsageError, flag, unknown_name
 from anabranch.utils.formatting import shell_quote

@@ -6,6 +6,7 @@ import torch
 from sklearn.utils.validation import check_is_fitted
 from torch import Tensor, nn
 
+from anabranch.comm.launchers import World
 from anabranch.data import Examples
 from anabranch.data.augmentation.rows import AugmentedExamples, check_translation_range
 from anabranch.data.examples import Rows
@@ -37,7 +38,7 @@ from anabranch.optim import RuleName, Schedule
 from anabranch.strategies import Strategy
 from anabranch.training.build import build_cnn_model
 from anabranch.training.config.model import ModelDescription
-from anabranch.training.config.schema import Config, DataOptions, DefaultsMode, Device, ModelOptions, World
+from anabranch.training.config.schema import Config, DataOptions, DefaultsMode, Device, ModelOptions
 from anabranch.training.plans import TRAINING, plan_training
 from anabranch.utils.notices import notice
 

@@ -8,6 +8,7 @@ from typing import Any, Literal
 import numpy as np
 from torch import nn
 
+from anabranch.comm.launchers import World
 from anabranch.data.ranges import is_square
 from anabranch.errors import UsageError
 from anabranch.estimators.inputs import warn_if_unscaled
@@ -45,7 +46,6 @@ from anabranch.training.config.schema import (
     LayerObjective,
     ModelOptions,
     TrainingOptions,
-    World,
 )
 from anabranch.training.plans import FINE_TUNING, Phase, plan_finetuning, plan_pretraining
 from anabranch.training.supervise import Supervision

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from anabranch.comm.launchers import World
 from anabranch.data.examples import Rows
 from anabranch.errors import UsageError
 from anabranch.estimators.classifier import NetworkClassifier
@@ -27,7 +28,7 @@ from anabranch.models import Activation, mlp
 from anabranch.optim import Rule, RuleName, Schedule
 from anabranch.strategies import Strategy
 from anabranch.training.config.model import ModelDescription
-from anabranch.training.config.schema import Config, DefaultsMode, Device, ModelOptions, World
+from anabranch.training.config.schema import Config, DefaultsMode, Device, ModelOptions
 from anabranch.training.plans import TRAINING, plan_training
 
 _ACTIVATIONS: dict[Activation, Callable[[Tensor], Tensor]] = {

@@ -14,6 +14,7 @@ from sklearn.base import BaseEstimator
 from sklearn.utils.validation import check_is_fitted, validate_data
 from torch import Tensor, nn
 
+from anabranch.comm.launchers import World
 from anabranch.data.examples import Rows
 from anabranch.data.labels import weight_tensor
 from anabranch.errors import UsageError
@@ -68,7 +69,7 @@ from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.checkpoint import MemoryCheckpoints
 from anabranch.training.config.defaults import SMOKE_TEST_EXAMPLES, warn_of_excess_workers
 from anabranch.training.config.resolution import resolve_defaults
-from anabranch.training.config.schema import Config, Device, ParallelOptions, World
+from anabranch.training.config.schema import Config, Device, ParallelOptions
 from anabranch.training.device import resolve_device
 from anabranch.training.plans import Phase
 from anabranch.training.supervise import Supervision

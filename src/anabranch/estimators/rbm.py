@@ -13,6 +13,7 @@ from sklearn.utils import check_random_state
 from sklearn.utils.validation import check_is_fitted, validate_data
 from torch import Tensor
 
+from anabranch.comm.launchers import World
 from anabranch.errors import UsageError
 from anabranch.estimators.boltzmann import RBMLearner
 from anabranch.estimators.inputs import CHUNK, Matrix, as_tensor, warn_if_unscaled, wrap_rows
@@ -49,7 +50,7 @@ from anabranch.optim import Rule
 from anabranch.strategies import SampledAveraging, Strategy, strategy
 from anabranch.strategies.catalogue import Options
 from anabranch.training.callbacks.base import Epoch
-from anabranch.training.config.schema import BiasStart, Config, Device, TrainingOptions, World
+from anabranch.training.config.schema import BiasStart, Config, Device, TrainingOptions
 from anabranch.training.device import resolve_device, using_device
 from anabranch.utils.cores import using_threads
 from anabranch.utils.launch_info import SINGLE_PROCESS_BACKENDS

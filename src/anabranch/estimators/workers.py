@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from anabranch.comm.base import Communicator, Feature
+from anabranch.comm.launchers import World, check_ranks_launched, is_standalone
 from anabranch.comm.multiplexed import get_process_ranks
 from anabranch.comm.processes import PROCESS_BACKENDS, open_session
 from anabranch.comm.tensors import all_gather_object, broadcast_tensors
@@ -21,10 +22,10 @@ from anabranch.estimators.inputs import wrap_rows
 from anabranch.estimators.parameters import RandomState, get_int_parameter, get_parameter, random_state_to_seed
 from anabranch.strategies import Shard, Strategy
 from anabranch.strategies.declaration import capabilities_of
-from anabranch.training.config.schema import Config, ParallelOptions, World
+from anabranch.training.config.schema import Config, ParallelOptions
 from anabranch.training.device import using_device
 from anabranch.training.partitions import check_one_worker_per_process, check_partitioned, gather_partition_sizes
-from anabranch.training.world import check_ranks_launched, count_process_cores, is_standalone, resolve_backend
+from anabranch.training.world import count_process_cores, resolve_backend
 from anabranch.utils.cores import choose_thread_count
 from anabranch.utils.launch_info import (
     count_mpi_ranks,

@@ -15,9 +15,9 @@ from anabranch.experiments.report.model_parallel import PLANS_FILE
 from anabranch.models.parallel.plan import build_split_plan
 from anabranch.objectives import Precision
 from anabranch.simulation.cluster import Placement, load_cluster, to_toml
-from anabranch.simulation.planner import ParallelPlan, PlanChoice, PlanCost, PlanningProblem, describe_choice
 from anabranch.simulation.plots import draw_partition, draw_timeline
 from anabranch.simulation.replica import ReplicaLayout, StepTime, build_meta_network, parse_memory, simulate_step_time
+from anabranch.simulation.split_search import ParallelPlan, PlanChoice, PlanCost, PlanningProblem, describe_choice
 from anabranch.simulation.trace import write_trace
 from anabranch.training.config.checks import check_recomputing
 from anabranch.training.config.parallel import CutArgument

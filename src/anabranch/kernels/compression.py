@@ -6,7 +6,8 @@ They encode v = x + error, and overwrite `error` with the new residual.
 
 import numpy as np
 
-from anabranch.kernels.kernel import Array, compiled, kernel_helper, load, store
+from anabranch.kernels.kernel import Array, compiled, kernel_helper
+from anabranch.kernels.scalars import load, store
 
 BLOCK = 1024  # number of int8 values that share a scale
 REGION = 2**16  # top-k selects within regions of this size, so that an index fits in two bytes

@@ -8,8 +8,9 @@ import math
 
 import numpy as np
 
-from anabranch.kernels.kernel import Array, compiled, load, sigmoid, store, tanh
+from anabranch.kernels.kernel import Array, compiled
 from anabranch.kernels.noise import count_words64, sfc64
+from anabranch.kernels.scalars import load, sigmoid, store, tanh
 
 _ZERO, _MIDDLE, _ONE = np.float32(0), np.float32(0.5), np.float32(1)  # a Python number would turn float32 into float64
 

@@ -2,7 +2,8 @@
 
 import numpy as np
 
-from anabranch.kernels.kernel import Array, compiled, store
+from anabranch.kernels.kernel import Array, compiled
+from anabranch.kernels.scalars import store
 
 
 @compiled

@@ -5,7 +5,8 @@ Images between layers are channels-last, [n, height, width, channels], so that t
 
 import numpy as np
 
-from anabranch.kernels.kernel import Array, compiled, kernel_helper, load, store
+from anabranch.kernels.kernel import Array, compiled, kernel_helper
+from anabranch.kernels.scalars import load, store
 
 _ZERO = np.float32(0)
 INACTIVE = 255  # stored instead of the argmax pixel if the ReLU is inactive; every window has fewer pixels than this

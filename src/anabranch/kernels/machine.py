@@ -1,4 +1,4 @@
-"""Compilation of kernels with Numba, and the Numba implementations of the scalar functions in `kernel.py`."""
+"""Compilation of kernels with Numba, and the Numba implementations of the scalar functions in `scalars.py`."""
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -13,7 +13,7 @@ from numba.core.sigutils import normalize_signature
 from numba.extending import intrinsic, overload, register_jitable
 
 from anabranch.kernels.cache import CheckedCache
-from anabranch.kernels.kernel import load, sigmoid, store, tanh
+from anabranch.kernels.scalars import load, sigmoid, store, tanh
 
 # Sums may be reordered and multiply-adds fused, as in any BLAS. NaN and infinity must propagate, because that is how
 # divergence is detected.

@@ -9,8 +9,9 @@ from typing import Any
 
 import numpy as np
 
-from anabranch.kernels.kernel import Array, compiled, kernel_helper, load, sigmoid, store
+from anabranch.kernels.kernel import Array, compiled, kernel_helper
 from anabranch.kernels.noise import count_words64, draw_shard_words, sfc64
+from anabranch.kernels.scalars import load, sigmoid, store
 
 _WORDS = np.float32(65536)
 _MIDDLE = np.float32(0.5)

@@ -5,7 +5,8 @@ and `v` are [P]. The gradient comes in two pieces: `first` [S] for the penalized
 bfloat16, and `rest` [P - S] for the others.
 """
 
-from anabranch.kernels.kernel import Array, compiled, kernel_helper, load, store
+from anabranch.kernels.kernel import Array, compiled, kernel_helper
+from anabranch.kernels.scalars import load, store
 
 
 @compiled

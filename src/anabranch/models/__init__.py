@@ -1,12 +1,17 @@
 """RBM, DBN, MLP and CNN models, with tensor and pipeline parallelism."""
 
-from anabranch.models.dbn import DBN
-from anabranch.models.flat import flat_parameters, trained_parameters
-from anabranch.models.mlp import Activation, WeightInit, mlp
-from anabranch.models.rbm import RBM, VisibleUnits
-from anabranch.models.state import load_state_tensors
+from typing import TYPE_CHECKING
 
-Start = WeightInit  # deprecated
+from anabranch._exports import export_lazily
+
+if TYPE_CHECKING:
+    from anabranch.models.dbn import DBN
+    from anabranch.models.flat import flat_parameters, trained_parameters
+    from anabranch.models.mlp import Activation, WeightInit, mlp
+    from anabranch.models.rbm import RBM, VisibleUnits
+    from anabranch.models.state import load_state_tensors
+
+    Start = WeightInit  # deprecated
 
 __all__ = [
     "DBN",
@@ -20,3 +25,14 @@ __all__ = [
     "mlp",
     "trained_parameters",
 ]
+
+export_lazily(
+    __name__,
+    {
+        "models.dbn": "DBN",
+        "models.flat": "flat_parameters trained_parameters",
+        "models.mlp": "Activation WeightInit mlp Start=WeightInit",
+        "models.rbm": "RBM VisibleUnits",
+        "models.state": "load_state_tensors",
+    },
+)

@@ -2,17 +2,57 @@
 
 import json
 from collections.abc import Mapping
+from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.staging import wrap_for_device
 from anabranch.comm.tensors import broadcast_named_tensors, broadcast_tensors, broadcast_text
+from anabranch.errors import UsageError
 from anabranch.models.frozen import compute_digest, find_frozen
 from anabranch.models.state import FROZEN, UNTRAINED, ModuleState
 
 _STATISTICS = {"running_mean": "running_var", "moving_mean": "moving_var"}
+
+
+class WithLoss(nn.Module):
+    """A wrapper that holds `module` and `loss`, so that the loss's parameters are trained too.
+
+    Its `forward` calls only `module`.
+    """
+
+    def __init__(self, module: nn.Module, loss: nn.Module) -> None:
+        super().__init__()
+        self.module, self.loss, self.training = module, loss, module.training
+
+    def forward(self, *args: Tensor, **kwargs: Tensor) -> Any:
+        return self.module(*args, **kwargs)
+
+
+def get_module_name(module: nn.Module) -> str:
+    """Return the class name of the user's `module` for use in messages."""
+    return f"{get_module_name(module.module)} with its loss" if isinstance(module, WithLoss) else type(module).__name__
+
+
+def broadcast_module(comm: Communicator, module: nn.Module) -> None:
+    """Broadcast the parameters, buffers and extra state of `module` from rank 0. Collective."""
+    if any(map(is_lazy, module.parameters())):
+        raise UsageError(
+            f"{get_module_name(module)} has uninitialized lazy layers. Run one forward pass before training to "
+            "initialize them."
+        )
+    entries = [[name, str(x.dtype), list(x.shape)] for name, x in module.named_parameters()]
+    layout = json.dumps([entries, list(module.state_dict())])
+    if broadcast_text(comm, layout) != layout:
+        raise UsageError(
+            f"The tensors of {get_module_name(module)} differ from those on rank 0 in name, shape or dtype. Create the "
+            "same model on all ranks."
+        )
+    comm.barrier()  # no tensor is sent until every rank has passed the check
+    share_module_tensors(comm, module)
 
 
 def share_module_tensors(comm: Communicator, module: nn.Module) -> None:

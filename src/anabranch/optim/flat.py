@@ -3,7 +3,7 @@
 from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -17,11 +17,9 @@ from anabranch.optim.factories import SchedulerFactory
 from anabranch.optim.named import make_named_optimizer
 from anabranch.optim.partition import Cuts, Partition, divide_weights
 from anabranch.optim.schedules import SCHEDULE_KEYS, Schedules
+from anabranch.optim.settings import RuleSettings
 from anabranch.optim.stored import SETTINGS_KEY, UserSettings
 from anabranch.utils.deprecation import with_deprecated_names
-
-if TYPE_CHECKING:
-    from anabranch.optim.rule import Rule
 
 Shapes = Sequence[torch.Size]
 """The shapes of the parameters in a flat tensor, in order."""
@@ -64,7 +62,7 @@ class FlatOptimizer:
 
     def __init__(
         self,
-        rule: "Rule",
+        rule: RuleSettings,
         weights: Tensor,
         shapes: Shapes | None = None,
         length: NormFunction | None = None,

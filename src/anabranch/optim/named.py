@@ -1,18 +1,17 @@
 """Creation of the torch optimizer that a `Rule` names."""
 
 import inspect
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
 
-if TYPE_CHECKING:
-    from anabranch.optim.rule import Rule
+from anabranch.optim.settings import RuleSettings
 
 OptimizerKind = TypeVar("OptimizerKind", bound=torch.optim.Optimizer)
 
 
-def make_named_optimizer(rule: "Rule", weights: Tensor) -> torch.optim.Optimizer:
+def make_named_optimizer(rule: RuleSettings, weights: Tensor) -> torch.optim.Optimizer:
     """Create the optimizer `rule.name` with the flat tensor `weights` as its only parameter."""
     # A fused optimizer makes one pass over memory instead of one per operation. Fused Adagrad is CPU-only.
     fused = weights.device.type == "cpu" if rule.name == "adagrad" else not weights.is_meta

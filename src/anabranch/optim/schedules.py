@@ -4,7 +4,7 @@ import math
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -12,10 +12,8 @@ from torch.optim import Optimizer, lr_scheduler
 
 from anabranch.errors import CheckpointError, UsageError, flag
 from anabranch.optim.factories import SchedulerFactory, make_scheduler
+from anabranch.optim.settings import RuleSettings
 from anabranch.utils.global_state import exclusive
-
-if TYPE_CHECKING:
-    from anabranch.optim.rule import Rule
 
 _UPDATES, _RATES = "updates", "rates"
 SCHEDULE_KEYS = (_UPDATES, _RATES)
@@ -35,7 +33,9 @@ class Schedules:
         user_schedulers: The schedulers that `factory` created, one per optimizer.
     """
 
-    def __init__(self, rule: "Rule", optimizers: Sequence[Optimizer], factory: SchedulerFactory | None = None) -> None:
+    def __init__(
+        self, rule: RuleSettings, optimizers: Sequence[Optimizer], factory: SchedulerFactory | None = None
+    ) -> None:
         has_schedule = bool(rule.schedule != "constant" or rule.warm_up or rule.warm_up_steps)
         if factory is not None and has_schedule:
             raise UsageError(
@@ -129,7 +129,7 @@ def _ignoring_order_warnings() -> Iterator[None]:
         yield
 
 
-def _compute_factor(rule: "Rule", updates: int) -> float:
+def _compute_factor(rule: RuleSettings, updates: int) -> float:
     """Return the fraction of the base learning rate that a schedule in steps has after `updates` updates."""
     if updates < rule.warm_up_steps:
         return updates / rule.warm_up_steps
@@ -143,7 +143,7 @@ def _compute_factor(rule: "Rule", updates: int) -> float:
     return 0.5 * (1 + math.cos(math.pi * ((updates - rule.warm_up_steps) / length)))
 
 
-def _make_epoch_scheduler(rule: "Rule", optimizer: Optimizer) -> lr_scheduler.LRScheduler:
+def _make_epoch_scheduler(rule: RuleSettings, optimizer: Optimizer) -> lr_scheduler.LRScheduler:
     if not rule.warm_up:
         return _make_decay_schedule(rule, optimizer, rule.length)
     warm_up = lr_scheduler.LinearLR(optimizer, start_factor=1 / (rule.warm_up + 1), total_iters=rule.warm_up)
@@ -151,7 +151,7 @@ def _make_epoch_scheduler(rule: "Rule", optimizer: Optimizer) -> lr_scheduler.LR
     return lr_scheduler.SequentialLR(optimizer, [warm_up, schedule], milestones=[rule.warm_up])
 
 
-def _make_decay_schedule(rule: "Rule", optimizer: Optimizer, epochs: int) -> lr_scheduler.LRScheduler:
+def _make_decay_schedule(rule: RuleSettings, optimizer: Optimizer, epochs: int) -> lr_scheduler.LRScheduler:
     match rule.schedule:
         case "constant":
             return lr_scheduler.LambdaLR(optimizer, lambda _: 1.0)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from anabranch.errors import UsageError, flag
 from anabranch.simulation.cluster import Cluster, load_cluster
-from anabranch.simulation.planner import apply_plan, choose_plan_for_config, describe_choice, format_plan_arguments
+from anabranch.simulation.split_search import apply_plan, choose_plan_for_config, describe_choice, format_plan_arguments
 from anabranch.training.config.schema import Config
 from anabranch.utils.cores import count_usable_cores, read_memory_limit
 from anabranch.utils.formatting import COLUMNS, format_count, wrap_lines

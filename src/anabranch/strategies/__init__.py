@@ -1,8 +1,6 @@
 """Distributed training strategies, one module per algorithm, and the parameter server."""
 
-from types import ModuleType
-
-from anabranch._aliases import import_alias
+from anabranch._exports import export_lazily
 from anabranch.strategies.admm import ADMM
 from anabranch.strategies.allreduce import Allreduce
 from anabranch.strategies.async_local import AsyncLocal
@@ -95,6 +93,4 @@ __all__ = [
     "strategy",
 ]
 
-
-def __getattr__(name: str) -> ModuleType:
-    return import_alias(__name__, name)
+export_lazily(__name__, {})  # the submodules of earlier releases, such as `own_pace`

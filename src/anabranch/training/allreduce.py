@@ -3,17 +3,11 @@
 from contextlib import AbstractContextManager, nullcontext
 
 from anabranch.comm.base import Communicator
-from anabranch.comm.compression import NONE
-from anabranch.comm.compression.codec import parse_powersgd_rank
 from anabranch.comm.native import NativeCommunicator, using_allreduce
 from anabranch.errors import flag
-from anabranch.strategies import Strategy, catalogue
-from anabranch.strategies.declaration import capabilities_of
+from anabranch.strategies.native_allreduce import explain_strategy, report_unused
 from anabranch.training.backend import Backend
 from anabranch.training.run import ResolvedRun
-from anabranch.utils.notices import notice
-
-_WITHOUT_ALLREDUCE = frozenset({"gossip", "signsgd", "demo"})  # the synchronous strategies that exchange no sums
 
 
 def open_allreduce(run: ResolvedRun, backend: Backend, comm: Communicator) -> AbstractContextManager[Communicator]:
@@ -26,22 +20,6 @@ def open_allreduce(run: ResolvedRun, backend: Backend, comm: Communicator) -> Ab
             report_unused(reason)
         return nullcontext(comm)
     return nullcontext(NativeCommunicator(comm)) if backend.virtual_time else using_allreduce(comm, mode, device)
-
-
-def report_unused(reason: str) -> None:
-    """Warn that the native allreduce, which the user has asked for, is not used."""
-    notice(f"{flag('allreduce', 'native')} has no effect, because {reason}.")
-
-
-def explain_strategy(strategy: Strategy) -> str | None:
-    """Return why `strategy` exchanges its updates without an allreduce, or None if it may use one."""
-    name = catalogue.name_of(strategy)
-    if capabilities_of(strategy).asynchronous or name in _WITHOUT_ALLREDUCE:
-        return f"{name or 'an asynchronous strategy'} exchanges its updates without an allreduce"
-    codec = getattr(strategy, "compress", NONE) if name else NONE
-    if codec != NONE and not parse_powersgd_rank(codec):
-        return f"the library cannot add messages that are compressed with {codec}"
-    return None
 
 
 def _explain_strategies(run: ResolvedRun) -> str | None:

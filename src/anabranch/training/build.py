@@ -13,9 +13,9 @@ from torch import nn
 from anabranch.data import Dataset
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.dataset import check_channels_first, infer_image_shape, warn_if_reshaped
-from anabranch.data.encoding import Encoding
 from anabranch.data.ranges import is_square
 from anabranch.data.sources import has_column_types
+from anabranch.data.tables.encoding import Encoding
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN, Activation, mlp
 from anabranch.models.convolutional import Convolutional, FullyConnected, Shape, build_cnn

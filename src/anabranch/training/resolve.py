@@ -13,7 +13,6 @@ from torch.nn.modules.batchnorm import _NormBase
 
 from anabranch.data import Dataset, check_sharding, check_unit_interval, smallest_batch
 from anabranch.data.augmentation.rows import augment_training_set
-from anabranch.data.encoding import MAX_CATEGORIES
 from anabranch.data.lazy.lazy_dataset import LazyExamples
 from anabranch.data.magnitude import (
     mean_feature_variance,
@@ -24,6 +23,7 @@ from anabranch.data.magnitude import (
     warn_unseen_classes,
 )
 from anabranch.data.sharding import SHUFFLED, order_for_partition
+from anabranch.data.tables.encoding import MAX_CATEGORIES
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN, mlp
 from anabranch.models.mlp import ACTIVATION_MODULES

@@ -3,7 +3,7 @@
 from itertools import accumulate
 
 from anabranch.data import Dataset
-from anabranch.data.encoding import Column, Encoding, is_typed
+from anabranch.data.tables.encoding import Column, Encoding, is_typed
 from anabranch.errors import UsageError, flag
 from anabranch.models.rbm import GAUSSIAN, group_widths
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX

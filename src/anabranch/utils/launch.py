@@ -19,16 +19,8 @@ from typing import IO
 from anabranch.errors import Interrupted, RunLost, UsageError
 from anabranch.utils.files import choose_mpi_folder
 from anabranch.utils.formatting import shell_quote
-from anabranch.utils.launch_info import REPORT, is_user_terminal
-from anabranch.utils.platforms import (
-    SIGKILL,
-    SIGUSR1,
-    STOP_SIGNALS,
-    check_process_backends,
-    is_root,
-    list_child_commands,
-    signal_group,
-)
+from anabranch.utils.launch_info import REPORT, check_process_backends, is_user_terminal
+from anabranch.utils.platforms import SIGKILL, SIGUSR1, STOP_SIGNALS, is_root, list_child_commands, signal_group
 
 _RUN_DIRECTORY_SUFFIX = (
     ".folder"  # suffix of the file, next to the exit report, that holds the path of the run directory

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import IO, NamedTuple
 
 from anabranch.errors import UsageError, flag
-from anabranch.utils.platforms import OWN_MAPPINGS, get_process_group
+from anabranch.utils.platforms import IS_WINDOWS, OWN_MAPPINGS, get_process_group
 
 REPORT = "ANABRANCH_REPORT"
 """Environment variable, set by Anabranch's launcher: path of the file in which a rank reports the run's outcome."""
@@ -296,3 +296,12 @@ def is_cuda_aware() -> bool:
     library = mpi_library()
     query = getattr(ctypes.CDLL(library), "MPIX_Query_cuda_support", None) if library else None
     return bool(query and query())
+
+
+def check_process_backends() -> None:
+    """Raise `UsageError` on Windows, because the ranks of MPI and torch.distributed need POSIX signals and files."""
+    if IS_WINDOWS:
+        raise UsageError(
+            f"Training in several processes is not supported on Windows. Use {flag('world', 'simulated')} without "
+            f"{flag('processes')}, or run Anabranch in WSL."
+        )

@@ -204,17 +204,6 @@ STOP_SIGNALS = (*SAVING_SIGNALS, *(() if IS_WINDOWS else (signal.SIGHUP,)))
 """The signals that a launcher forwards to its ranks."""
 
 
-def check_process_backends() -> None:
-    """Raise `UsageError` on Windows, because the ranks of MPI and torch.distributed need POSIX signals and files."""
-    from anabranch.errors import UsageError, flag  # imported lazily, because `errors` needs this module
-
-    if IS_WINDOWS:
-        raise UsageError(
-            f"Training in several processes is not supported on Windows. Use {flag('world', 'simulated')} without "
-            f"{flag('processes')}, or run Anabranch in WSL."
-        )
-
-
 def get_process_context(preloaded: str) -> "ForkServerContext | SpawnContext":
     """Return the multiprocessing context that starts subprocesses soonest.
 

@@ -8,7 +8,8 @@ import numpy as np
 import tomli_w
 from safetensors.numpy import save_file
 
-from anabranch.simulation.planning.result import Plan, PlanRow
+from anabranch.planning.figures import PlanRow
+from anabranch.planning.result import Plan
 
 EVIL = "<script>alert(1)</script>"
 LAYER, TUNING = "layer 1 (16-8)", "fine-tuning"

@@ -10,7 +10,8 @@ from report_helpers import make_plan
 from anabranch.api.report.html import render_html
 from anabranch.errors import CheckpointError
 from anabranch.experiments.report.render import build_page
-from anabranch.simulation.planning.result import Plan, PlanRow
+from anabranch.planning.figures import PlanRow
+from anabranch.planning.result import Plan
 
 
 def test_table_fits_in_80_columns_and_shows_each_figure_with_its_unit() -> None:

@@ -114,7 +114,7 @@ def read_content(
     if header is not None:
         if path.is_dir() or (format_suffix(path) in FORMATS and format_suffix(path) not in TEXT_SUFFIXES):
             raise UsageError(f"{flag('header')} applies only to text tables, but {path} is not one. Remove the option.")
-        from anabranch.data.formats.tables.delimited import make_reader_with_header  # imports pandas
+        from anabranch.data.tables.delimited import make_reader_with_header  # imports pandas
 
         return make_reader_with_header(header, behavior)(path, labels, schema)
     if path.is_dir():
@@ -133,7 +133,7 @@ def read_content(
         return reader(path, labels)
     if format_suffix(path) in UNSUPPORTED_FORMATS:
         raise UsageError(UNSUPPORTED_FORMATS[format_suffix(path)].format(path=path, name=str(path)))
-    from anabranch.data.formats.tables.delimited import read_unknown_text  # imports pandas
+    from anabranch.data.tables.delimited import read_unknown_text  # imports pandas
 
     if schema is not None and not schema.is_typed(typed_columns=behavior.typed_columns):
         schema = Schema()  # Such files had to be numeric before columns had types.

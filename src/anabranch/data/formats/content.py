@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, Protocol
 
-from anabranch.data.encoding import CategoryNames, Encoding
-from anabranch.data.formats.table_schema import TableSchema
+from anabranch.data.tables.encoding import CategoryNames, Encoding
+from anabranch.data.tables.schema import TableSchema
 from anabranch.data.tensors import Array, Origin
 
 Header = Literal["yes", "no"]

@@ -13,7 +13,7 @@ from anabranch.data.examples import Examples
 from anabranch.data.formats.catalogue import FORMATS, TEXT_SUFFIXES, format_suffix
 from anabranch.data.formats.encodings import advise_conversion, detect_wide_encoding
 from anabranch.data.formats.json_text import JSON_SUFFIXES, extract_documents, starts_like_json
-from anabranch.data.formats.tables.text import open_decompressed, translate_read_errors
+from anabranch.data.tables.text import open_decompressed, translate_read_errors
 from anabranch.errors import DataError, UsageError, flag
 from anabranch.utils.formatting import format_count
 from anabranch.utils.notices import notice

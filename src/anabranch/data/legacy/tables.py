@@ -14,10 +14,10 @@ from pathlib import Path
 
 from anabranch.data.config import CURRENT, Behavior
 from anabranch.data.formats.content import Content, Schema
-from anabranch.data.formats.tables import delimited
-from anabranch.data.formats.tables.detection import is_range_header
-from anabranch.data.formats.tables.numerals import infer_decimal_marks, is_missing, is_number
-from anabranch.data.formats.tables.text import WHITESPACE, TableLayout, iter_records, split_lines, trim_empty_cells
+from anabranch.data.tables import delimited
+from anabranch.data.tables.detection import is_range_header
+from anabranch.data.tables.numerals import infer_decimal_marks, is_missing, is_number
+from anabranch.data.tables.text import WHITESPACE, TableLayout, iter_records, split_lines, trim_empty_cells
 
 _SEPARATORS = ("\t", ";", ",", "|", WHITESPACE)
 _EXCEL = re.compile(r'"?sep=(.)"?[;,\t]*\n', re.IGNORECASE)

@@ -7,8 +7,10 @@ import numpy as np
 import pandas as pd
 
 from anabranch.data.formats.content import Content, Schema
-from anabranch.data.formats.tables.numerals import is_date
-from anabranch.data.formats.tables.roles import (
+from anabranch.data.labels import find_name_indices
+from anabranch.data.legacy.untyped_table import UntypedTable
+from anabranch.data.tables.numerals import is_date
+from anabranch.data.tables.roles import (
     check_has_features,
     check_several_columns,
     describe_columns,
@@ -24,9 +26,7 @@ from anabranch.data.formats.tables.roles import (
     is_one_to_one,
     resolve_column,
 )
-from anabranch.data.formats.tables.table import Table
-from anabranch.data.labels import find_name_indices
-from anabranch.data.legacy.untyped_table import UntypedTable
+from anabranch.data.tables.table import Table
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError
 

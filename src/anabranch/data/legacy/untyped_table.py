@@ -7,8 +7,8 @@ from functools import cached_property
 import numpy as np
 import numpy.typing as npt
 
-from anabranch.data.encoding import CategoryNames
-from anabranch.data.formats.tables.numerals import (
+from anabranch.data.tables.encoding import CategoryNames
+from anabranch.data.tables.numerals import (
     MISSING_LABELS,
     has_unit,
     infer_decimal_marks,
@@ -17,7 +17,7 @@ from anabranch.data.formats.tables.numerals import (
     is_number,
     parse_number,
 )
-from anabranch.data.formats.tables.table import Factors, Table, shorten_cell
+from anabranch.data.tables.table import Factors, Table, shorten_cell
 from anabranch.data.tensors import Array
 from anabranch.errors import DataError, flag
 

@@ -24,12 +24,12 @@ from anabranch.data.legacy.rules import CURRENT_RULES, UNTYPED_RULES, Rules, tra
 from anabranch.data.parts import from_arrays, from_content
 from anabranch.data.preparation import Preparation
 from anabranch.data.program.conversion import arrays_from_pair, arrays_from_torch, match_input_form
-from anabranch.data.program.frames import align_test_columns, features_of, is_frame, is_table, table_content
 from anabranch.data.program.items import as_torch_dataset
 from anabranch.data.program.loader import unwrap_loader
 from anabranch.data.scaling import Binary, Scale, Scaling, keep_ids
-from anabranch.data.separate_test import add_test_frame
 from anabranch.data.sources import build_config, find_table_option, read
+from anabranch.data.tables.frames import align_test_columns, features_of, is_frame, is_table, table_content
+from anabranch.data.tables.separate_test import add_test_frame
 from anabranch.data.tensors import Array, looks_like_classes
 from anabranch.errors import UsageError, flag
 

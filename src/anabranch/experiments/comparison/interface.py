@@ -28,8 +28,8 @@ from typeguard import TypeCheckError, check_type
 from anabranch.api.inputs import FitInputs
 from anabranch.api.options import build_fit_config
 from anabranch.data import CURRENT_RULES, Source
-from anabranch.data.program.frames import features_of, is_frame
 from anabranch.data.program.loader import batch_size_of
+from anabranch.data.tables.frames import features_of, is_frame
 from anabranch.errors import AnabranchError, DataError, Interrupted, UsageError, unknown_name, using_python_option_names
 from anabranch.experiments.comparison.objects import ModelSource, RunObjects
 from anabranch.experiments.comparison.options import STRATEGIES, WORKERS, CompareArguments, default_config

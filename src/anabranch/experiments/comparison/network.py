@@ -3,9 +3,9 @@
 from dataclasses import replace
 
 from anabranch.experiments.comparison.options import CompareArguments
+from anabranch.planning.table import format_bit_rate
 from anabranch.simulation.cluster import Cluster, Placement
 from anabranch.simulation.cluster.customize import get_outermost_link
-from anabranch.simulation.planning.table import format_bit_rate
 from anabranch.utils.formatting import format_count, format_duration
 
 

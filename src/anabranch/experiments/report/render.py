@@ -12,9 +12,9 @@ from anabranch.errors import UsageError
 from anabranch.experiments.report.comparison import build_comparison_page, is_comparison
 from anabranch.experiments.report.model_parallel import build_model_parallel_page, is_split_study
 from anabranch.experiments.report.multi_run import build_multi_run_page, read_runs
-from anabranch.experiments.report.planning import build_plan_page, is_plan
 from anabranch.experiments.report.reproduction import build_reproduction_page, is_reproduction, read_results
 from anabranch.experiments.report.simulation import build_simulation_page, is_simulation, read_sweep
+from anabranch.planning.report import build_plan_page, is_plan
 from anabranch.training.run_directory import RunDirectory
 
 

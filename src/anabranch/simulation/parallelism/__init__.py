@@ -1,8 +1,23 @@
 """An analytical model of one worker of many GPUs. Its parallelism is priced, not executed."""
 
-from anabranch.simulation.parallelism.layout import WorkerLayout
-from anabranch.simulation.parallelism.memory import MemoryEstimate
-from anabranch.simulation.parallelism.search import choose_layout
-from anabranch.simulation.parallelism.step import StepEstimate, estimate_step
+from typing import TYPE_CHECKING
 
-__all__ = ["MemoryEstimate", "StepEstimate", "WorkerLayout", "choose_layout", "estimate_step"]
+from anabranch._exports import export_lazily
+
+if TYPE_CHECKING:
+    from anabranch.simulation.parallelism.layout import WorkerLayout
+    from anabranch.simulation.parallelism.memory import MemoryEstimate
+    from anabranch.simulation.parallelism.step import StepEstimate, estimate_step
+
+__all__ = ["MemoryEstimate", "StepEstimate", "WorkerLayout", "estimate_step"]
+__all__ += ["choose_layout"]  # deprecated import path
+
+export_lazily(
+    __name__,
+    {
+        "simulation.parallelism.layout": "WorkerLayout",
+        "simulation.parallelism.memory": "MemoryEstimate",
+        "simulation.parallelism.step": "StepEstimate estimate_step",
+        "planning.layout_search": "choose_layout",
+    },
+)

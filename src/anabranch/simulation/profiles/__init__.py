@@ -1,7 +1,20 @@
-"""Profiles of models: the parameters, FLOPs and memory of each layer, found without weights or data."""
+"""Profiles of models: the parameters, FLOPs and memory of each layer, found by tracing a step."""
 
-from anabranch.simulation.profiles.profile import LayerProfile, MeasuredStep, ModelProfile
-from anabranch.simulation.profiles.sources import profile_model
-from anabranch.simulation.profiles.transformer import TransformerSizes
+from typing import TYPE_CHECKING
 
-__all__ = ["LayerProfile", "MeasuredStep", "ModelProfile", "TransformerSizes", "profile_model"]
+from anabranch._exports import export_lazily
+
+if TYPE_CHECKING:
+    from anabranch.simulation.profiles.profile import LayerProfile, MeasuredStep, ModelProfile
+
+__all__ = ["LayerProfile", "MeasuredStep", "ModelProfile"]
+__all__ += ["TransformerSizes", "profile_model"]  # deprecated import path
+
+export_lazily(
+    __name__,
+    {
+        "simulation.profiles.profile": "LayerProfile MeasuredStep ModelProfile",
+        "planning.model_sources": "profile_model",
+        "planning.transformer_profile": "TransformerSizes",
+    },
+)

@@ -2,12 +2,9 @@
 
 import math
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from anabranch.errors import UsageError
-
-if TYPE_CHECKING:
-    from anabranch.simulation.profiles.transformer import TransformerSizes
+from anabranch.models.transformer_shape import TransformerShape
 
 BYTES_PER_VALUE = 2
 """Size of a floating-point activation in all profiles, as in 16-bit training. Scale the bytes for other dtypes."""
@@ -74,7 +71,7 @@ class ModelProfile:
     name: str
     layers: tuple[LayerProfile, ...] = field(repr=False)
     sequence_length: int | None = None
-    transformer: "TransformerSizes | None" = None
+    transformer: TransformerShape | None = None
     measured_step: MeasuredStep | None = None
     notes: tuple[str, ...] = ()
     bytes_per_value: int = BYTES_PER_VALUE

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args, get_type_hi
 import tyro
 
 from anabranch.comm.compression import NONE
+from anabranch.comm.launchers import World
 from anabranch.comm.native import AllreduceMode
 from anabranch.errors import UsageError, flag
 from anabranch.models.parallel.plan import Cut
@@ -29,7 +30,6 @@ from anabranch.utils.option_names import (
     to_standard_value,
 )
 
-World = Literal["auto", "single", "simulated", "mpi", "torch"]
 CutArgument = Annotated[
     Cut, tyro.conf.arg(name="parallelism", metavar="{tensor,pipeline,hybrid}", help_behavior_hint="(default: tensor)")
 ]

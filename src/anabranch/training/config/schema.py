@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal, Self
 import torch
 import tyro
 
+from anabranch.comm.launchers import World as World
 from anabranch.data import CURRENT_RULES, Rules, Scale
 from anabranch.data.augmentation.description import Augmentation
 from anabranch.data.config import Behavior, LogTarget
@@ -25,7 +26,6 @@ from anabranch.strategies.declaration import Capabilities
 from anabranch.training.config.model import PYTHON_OBJECT_PREFIX, ModelDescription
 from anabranch.training.config.parallel import ParallelOptions as ParallelOptions
 from anabranch.training.config.parallel import RankLayout, format_momentum_free_strategies
-from anabranch.training.config.parallel import World as World
 from anabranch.utils.fields import DefaultFalse, DefaultFloat, DefaultInt, DefaultStr, option, options_of
 from anabranch.utils.formatting import split_names
 

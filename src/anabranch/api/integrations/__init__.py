@@ -1,1 +1,0 @@
-"""Callbacks that run a strategy in other frameworks' trainers. Each module imports only its own framework."""

@@ -1,0 +1,318 @@
+"""Shared code of the callbacks: the life cycle of `spread`, and each rank's part of a checkpoint."""
+
+import functools
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass, fields, is_dataclass
+from typing import Any
+
+import safetensors.torch
+import torch
+from safetensors import SafetensorError
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+from anabranch.comm.base import Communicator
+from anabranch.comm.tensors import all_gather_object, compute_checksum, find_differences
+from anabranch.errors import CheckpointError, UsageError
+from anabranch.integrations.spread.arguments import shares_gradients
+from anabranch.integrations.spread.connection import open_spread_session
+from anabranch.integrations.spread.interface import spread
+from anabranch.integrations.spread.wrappers import has_newly_loaded_state, unwrap_optimizers
+from anabranch.models import extra_state
+from anabranch.optim.stored import is_plain_value
+from anabranch.strategies import Allreduce, Strategy, catalogue
+from anabranch.utils.notices import notice
+from anabranch.utils.option_names import to_standard_name
+
+FORMAT = 2
+"""The format version of a rank's state, which is the content of a safetensors file. Format 1 had no options."""
+
+_HEADER, _STRATEGY, _OPTIMIZER = "header", "strategy/", "optimizer/"
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The arguments of a callback."""
+
+    strategy: str | Strategy
+    strict: bool
+    options: Mapping[str, Any]
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.strategy, str) and not hasattr(self.strategy, "run"):
+            raise UsageError(
+                f"The strategy must be a name or a strategy object, got {type(self.strategy).__name__}. Write, for "
+                "example, SpreadCallback('diloco', every=100)."
+            )
+
+
+class Attachment:
+    """A strategy that is attached to a framework's trainer for one training run. Construction is collective.
+
+    Args:
+        settings: The arguments of the callback.
+        module: The module that is trained.
+        optimizers: The framework's optimizers.
+        wrapper: The module as the framework calls it, usually in a `DistributedDataParallel` wrapper.
+        scaler: The framework's `GradScaler`, or None.
+        size: The number of ranks, according to the framework.
+        steps_per_epoch: The number of optimizer steps in an epoch, if the framework knows it.
+
+    Attributes:
+        replica: The result of `spread`.
+        undo: Callbacks that undo changes to the trainer when training ends.
+        is_active: Whether training has neither finished nor failed.
+        before_finishing: A collective function that `finish` calls while the ranks are still connected.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        module: nn.Module,
+        optimizers: Sequence[Any],
+        *,
+        wrapper: nn.Module,
+        scaler: Any,
+        size: int,
+        steps_per_epoch: int | None,
+    ) -> None:
+        self._strict, self._scaler, self._optimizers = settings.strict, scaler, unwrap_optimizers(optimizers)
+        self._module, self._parameters = module, [p for p in module.parameters() if p.requires_grad]
+        self._process_group = settings.options.get("process_group")
+        self._final_state: dict[str, Tensor] | None = None
+        self._final_checksums: list[int] = []
+        options = {"steps_per_epoch": steps_per_epoch, **settings.options}
+        self.replica = spread(module, optimizers, settings.strategy, **options)
+        self.undo, self.is_active = ExitStack(), True
+        self.before_finishing: Callable[[], None] = lambda: None
+        self._undo_last = ExitStack()  # outlasts `undo`, because a trainer may finish early to load its best model
+        if self.replica.size != size:
+            error = UsageError(
+                f"The job has {self.replica.size} ranks, but the trainer divides the data among {size}. Configure the "
+                "trainer for distributed training, for example with use_cpu=True or devices=N."
+            )
+            self.abort(error)
+            raise error
+        for part in wrapper.modules():
+            if isinstance(part, DistributedDataParallel):
+                part.require_forward_param_sync = False  # keeps the buffers that each rank restores
+
+    def replace(self, owner: object, name: str, value: object, undo: ExitStack | None = None) -> None:
+        """Set an attribute of `owner` until training ends, or until `undo` is closed."""
+        undo = undo or self.undo
+        if name in vars(owner):
+            undo.callback(setattr, owner, name, vars(owner)[name])
+        else:
+            undo.callback(delattr, owner, name)
+        setattr(owner, name, value)
+
+    def wrap(
+        self,
+        owner: object,
+        name: str,
+        context: Callable[[], AbstractContextManager[object]],
+        undo: ExitStack | None = None,
+    ) -> None:
+        """Run each call of a method of `owner` inside `context()`, until training ends or `undo` is closed."""
+        method = getattr(owner, name)
+
+        @functools.wraps(method)
+        def wrapped(*args: Any, **kwargs: Any) -> Any:
+            with context():
+                return method(*args, **kwargs)
+
+        self.replace(owner, name, wrapped, undo)
+
+    def finish(self, *, keep_state: bool = False) -> None:
+        """Synchronize the ranks a last time, and detach from the trainer. Collective.
+
+        With `keep_state`, later calls of `serialize` return the state from before that synchronization, so that more
+        training continues the interrupted round.
+        """
+        if not self.is_active:
+            return
+        self.before_finishing()
+        self.is_active = False
+        with self.undo:
+            state = {name: x.cpu() for name, x in self.replica.state_dict().items()} if keep_state else None
+            self.replica.finish()
+            self._final_state, self._final_checksums = state, self._compute_checksums()
+
+    def finish_in(self, owner: object, name: str, *, keep_state: bool = False) -> None:
+        """Finish training when the framework calls the method of `owner` that runs its last hooks.
+
+        Such a hook may load a moving average, which each rank has taken of its own weights. So the ranks average
+        whatever differs afterwards.
+        """
+
+        @contextmanager
+        def finishing() -> Iterator[None]:
+            self._undo_last.close()
+            self.finish(keep_state=keep_state)
+            checksums = self._compute_checksums() if self._has_local_weights else None
+            yield
+            if checksums is not None:
+                with open_spread_session("auto", "ordered", self._process_group) as comm:
+                    self._share_final_weights(comm, has_changed=checksums != self._compute_checksums())
+
+        self.wrap(owner, name, finishing, self._undo_last)
+
+    def _share_final_weights(self, comm: Communicator, *, has_changed: bool) -> None:
+        if len(set(all_gather_object(comm, has_changed))) > 1:
+            raise UsageError(
+                "A hook has changed the weights on only some ranks when training ended. Make the change on all ranks."
+            )
+        _average_parameters(comm, self._module)
+
+    def average_parameters(self, module: nn.Module) -> None:
+        """Average the parameters of `module` that differ between the ranks. Collective.
+
+        The mean of the ranks' moving averages is the moving average of their mean weights.
+        """
+        if self.is_active and self._has_local_weights:
+            _average_parameters(self.replica.comm, module)
+
+    @property
+    def _has_local_weights(self) -> bool:
+        return self.replica.size > 1 and not shares_gradients(self.replica.strategy)
+
+    def abort(self, error: BaseException) -> None:
+        """Detach from the trainer, and report `error` to the other ranks."""
+        self._undo_last.close()
+        if self.is_active:
+            self.is_active = False
+            with self.undo:
+                self.replica.__exit__(type(error), error, error.__traceback__)
+
+    @property
+    def has_state(self) -> bool:
+        """Whether `serialize` can be called."""
+        return self.is_active or self._final_state is not None
+
+    def serialize(self) -> bytes:
+        """Return all that this rank needs to resume and that frameworks save only for rank 0.
+
+        Call it while the module holds the synchronized weights that the framework saves.
+        """
+        checksums = self._compute_checksums()
+        if self._final_state is None:
+            state = self.replica.state_dict()
+        else:  # If the weights were changed after training, more training starts the strategy from them.
+            state = self._final_state if checksums == self._final_checksums else {}
+        tensors = {_STRATEGY + name: tensor for name, tensor in state.items()}
+        # Under allreduce all ranks have the optimizer state that the framework saves.
+        optimizers = [] if isinstance(self.replica.strategy, Allreduce) else self._optimizers
+        entries: list[dict[int, dict[str, Any]]] = []
+        for number, optimizer in enumerate(optimizers):
+            entries.append({})
+            for index, values in optimizer.state_dict()["state"].items():
+                dense = {key: x for key, x in values.items() if isinstance(x, Tensor) and not x.is_sparse}
+                tensors |= {f"{_OPTIMIZER}{number}/{index}/{key}": x for key, x in dense.items()}
+                entries[-1][index] = {key: x for key, x in values.items() if key not in dense}
+        header = {"format": FORMAT, "ranks": self.replica.size, "checksums": checksums, "optimizers": entries}
+        header |= {
+            "scaler": self._scaler and self._scaler.state_dict(),
+            "options": _list_options(self.replica.strategy),
+        }
+        tensors[_HEADER] = extra_state.encode("optimizer", header)
+        # safetensors rejects tensors that share memory.
+        layout = torch.contiguous_format
+        return safetensors.torch.save({k: x.to("cpu", copy=True, memory_format=layout) for k, x in tensors.items()})
+
+    def resume(self, content: bytes | None, checkpoint: object) -> None:
+        """Restore this rank from the result of `serialize`, after the framework has loaded `checkpoint`. Collective.
+
+        `content` is None if the checkpoint has no state for this rank.
+        """
+        try:
+            tensors, header, problem = self._parse(content)
+            if problem := next(filter(None, all_gather_object(self.replica.comm, problem)), ""):
+                self._restart(f"The checkpoint {checkpoint} {problem}.")
+            else:
+                self._load(tensors, header)
+        except Exception as error:
+            self.abort(error)
+            raise
+
+    def _parse(self, content: bytes | None) -> tuple[dict[str, Tensor], dict[str, Any], str]:
+        """Return the tensors and the header in `content`, and the reason why they cannot be used, if any."""
+        rank, size = self.replica.rank, self.replica.size
+        if content is None:
+            causes = "was saved without SpreadCallback, with only the model, or after an error"
+            return {}, {}, f"has no strategy state for rank {rank}. It {'is incomplete' if rank else causes}"
+        try:
+            tensors = safetensors.torch.load(content)
+            header = extra_state.decode(tensors[_HEADER], self._parameters[0].device)
+        except (SafetensorError, KeyError, ValueError):
+            return {}, {}, f"has a damaged strategy state for rank {rank}"
+        problem = ""
+        if header["format"] > FORMAT:
+            problem = f"has a strategy state of format {header['format']}, which needs a newer Anabranch"
+        elif header["ranks"] != size:
+            problem = f"was saved by {header['ranks']} rank(s), but this run has {size}"
+        elif changes := _describe_changes(header.get("options"), _list_options(self.replica.strategy)):
+            problem = f"was saved with {changes}"
+        elif header["checksums"] != self._compute_checksums():
+            problem = "has a strategy state that belongs to other weights than those that the trainer has loaded"
+        return tensors, header, problem
+
+    def _restart(self, problem: str) -> None:
+        if self._strict:
+            raise CheckpointError(
+                f"{problem} Resume from another checkpoint or with the original setup, or pass strict=False to "
+                "SpreadCallback to restart the strategy from the checkpoint's model."
+            )
+        notice(f"{problem} The strategy restarts from the checkpoint's model.")
+        for optimizer in self._optimizers:
+            has_newly_loaded_state(optimizer)  # `spread` need not report it again
+
+    def _load(self, tensors: Mapping[str, Tensor], header: Mapping[str, Any]) -> None:
+        state = {name.removeprefix(_STRATEGY): x for name, x in tensors.items() if name.startswith(_STRATEGY)}
+        if state:
+            self.replica.load_state_dict(state)
+        entries = header["optimizers"]
+        for name, tensor in tensors.items():
+            if name.startswith(_OPTIMIZER):
+                _, number, index, key = name.split("/", 3)
+                entries[int(number)][int(index)][key] = tensor.clone()
+        for optimizer, values in zip(self._optimizers, entries, strict=False):
+            optimizer.load_state_dict(optimizer.state_dict() | {"state": values})
+        for optimizer in self._optimizers:
+            has_newly_loaded_state(optimizer)  # `spread` need not report a restart
+        if self._scaler and header["scaler"]:
+            self._scaler.load_state_dict(header["scaler"])
+
+    def _compute_checksums(self) -> list[int]:
+        return [compute_checksum(parameter) for parameter in self._parameters]
+
+
+@torch.no_grad()
+def _average_parameters(comm: Communicator, module: nn.Module) -> None:
+    parameters = dict(module.named_parameters())
+    for name in find_differences(comm, parameters):
+        parameter = parameters[name]
+        mean = parameter.detach().to("cpu", torch.promote_types(parameter.dtype, torch.float32)).flatten()
+        comm.allreduce(mean, "mean")
+        parameter.copy_(mean.view(parameter.shape))
+
+
+def _list_options(strategy: Any) -> dict[str, object]:
+    """Return the name of `strategy` and its options that affect the result, as plain values."""
+    options: dict[str, object] = {"strategy": catalogue.name_of(strategy) or type(strategy).__name__}
+    for field in fields(strategy) if is_dataclass(strategy) else ():
+        if field.name not in ("rule", "offload", "overlap"):
+            value = getattr(strategy, field.name)
+            options[to_standard_name(field.name)] = json.loads(json.dumps(value if is_plain_value(value) else "..."))
+    return options
+
+
+def _describe_changes(saved: Mapping[str, object] | None, current: Mapping[str, object]) -> str:
+    """Return a phrase with the `saved` options that differ from the `current` ones, or "" if there are none."""
+    names = [name for name, value in (saved or {}).items() if current.get(name, value) != value]
+    if not (saved and names):
+        return ""
+    names = names[:1] if names[0] == "strategy" else names
+    old, new = (", ".join(f"{name}={options[name]!r}" for name in names) for options in (saved, current))
+    return f"{old}, but this run has {new}"

@@ -1,0 +1,172 @@
+"""A callback that runs a distributed strategy in Lightning's `Trainer`."""
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.callbacks import StochasticWeightAveraging
+from lightning.pytorch.strategies import DDPStrategy, DeepSpeedStrategy, SingleDeviceStrategy
+from lightning.pytorch.trainer.states import TrainerFn
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from anabranch.errors import UsageError
+from anabranch.integrations.attachment import Attachment, Settings
+from anabranch.integrations.spread.interface import Spread
+from anabranch.strategies import Strategy
+from anabranch.utils.notices import notice
+
+__all__ = ["SpreadCallback"]
+
+_KEY = "anabranch"  # the checkpoint's entry: a list with each rank's state, as a uint8 tensor
+
+
+class SpreadCallback(Callback):
+    """A callback that makes Lightning's `Trainer` synchronize its ranks with a strategy instead of DDP.
+
+    Validation and checkpoints use the synchronized model (see `Spread.synchronized`). A checkpoint also holds the state
+    of every rank, from which `fit(ckpt_path=...)` continues.
+
+    Args:
+        strategy: A strategy name or object, as for `anabranch.spread`.
+        strict: Whether to raise a `CheckpointError` if a checkpoint has no usable strategy state, for example because
+            it was saved without this callback or by another number of ranks. If false, the strategy restarts from the
+            checkpoint's model, with a warning.
+        options: Other arguments of `anabranch.spread`, such as `every=100` or `compress="int8"`.
+
+    Attributes:
+        replica: The result of `anabranch.spread`, or None before training begins.
+
+    Example:
+        >>> from anabranch.integrations.lightning import SpreadCallback
+        >>> callbacks = [SpreadCallback("diloco", every=100)]
+        >>> lightning.Trainer(devices=2, callbacks=callbacks).fit(module, loader)  # doctest: +SKIP
+    """
+
+    def __init__(self, strategy: str | Strategy = "allreduce", *, strict: bool = True, **options: Any) -> None:
+        self._settings = Settings(strategy, strict, options)
+        self._attachment: Attachment | None = None
+        self._loaded: list[Tensor] | None = None  # None unless the trainer resumes
+        self.replica: Spread | None = None
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the communicator and the hooks when the trainer is pickled or copied."""
+        return vars(self) | {"_attachment": None, "replica": None}
+
+    def setup(self, trainer: Trainer, *_: Any, **__: Any) -> None:
+        """Reject Lightning strategies that do not keep the full model on every rank."""
+        self._loaded, strategy = None, trainer.strategy
+        if isinstance(strategy, DeepSpeedStrategy) or not isinstance(strategy, DDPStrategy | SingleDeviceStrategy):
+            raise UsageError(
+                f"SpreadCallback does not work with {type(strategy).__name__}. Pass strategy='ddp' to the trainer."
+            )
+
+    def on_load_checkpoint(self, trainer: Trainer, _module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        """Keep the ranks' states until training starts."""
+        if trainer.state.fn == TrainerFn.FITTING and checkpoint.get("global_step"):
+            self._loaded = checkpoint.get(_KEY, [])
+
+    def on_train_start(self, trainer: Trainer, module: LightningModule) -> None:
+        """Attach the strategy, and restore its state if the trainer resumes."""
+        steps = trainer.num_training_batches / trainer.accumulate_grad_batches
+        self._attachment = attachment = Attachment(
+            self._settings,
+            module,
+            trainer.optimizers,
+            wrapper=trainer.strategy.model or module,
+            scaler=_get_scaler(trainer),
+            size=trainer.world_size,
+            steps_per_epoch=math.ceil(steps) if math.isfinite(steps) else None,
+        )
+        self.replica = replica = attachment.replica
+        states, self._loaded = self._loaded, None
+        if states is not None:
+            content = states[replica.rank].cpu().numpy().tobytes() if replica.rank < len(states) else None
+            attachment.resume(content, trainer.ckpt_path)
+        # Callbacks are not called for checkpoints that hold only weights.
+        attachment.wrap(trainer, "save_checkpoint", partial(_saving, attachment, trainer))
+        attachment.before_finishing = partial(_share_averages, attachment, trainer)
+        # Lightning calls the hooks that begin and end a phase in the same order, so a hook of this callback could not
+        # enclose those of a callback that swaps the weights.
+        validation = trainer.fit_loop.epoch_loop.val_loop
+        attachment.wrap(validation, "run", replica.synchronized)
+        attachment.wrap(validation, "on_run_start", partial(_averaging_afterwards, attachment, module))
+        attachment.finish_in(trainer.fit_loop, "on_run_end", keep_state=True)  # for a checkpoint saved after `fit`
+        for callback in trainer.callbacks:
+            if isinstance(callback, StochasticWeightAveraging):
+                attachment.wrap(callback, "transfer_weights", partial(_loading_average, attachment, module))
+
+    def on_before_optimizer_step(self, trainer: Trainer, module: LightningModule, optimizer: Optimizer) -> None:
+        """Average the gradients before Lightning clips them, if the strategy is "allreduce"."""
+        if self.replica and module.automatic_optimization:
+            self.replica.average_gradients(optimizer, scaler=_get_scaler(trainer))
+
+    def on_save_checkpoint(self, trainer: Trainer, _module: LightningModule, checkpoint: dict[str, Any]) -> None:
+        """Add the state of every rank to the checkpoint."""
+        if self._attachment and self._attachment.has_state:
+            checkpoint[_KEY] = _gather(self._attachment.serialize(), trainer)
+        elif self._attachment:
+            notice(
+                "Training has failed, so this checkpoint has only rank 0's model and no strategy state. To resume "
+                "exactly, use an earlier checkpoint."
+            )
+
+    def on_exception(self, _trainer: Trainer, _module: LightningModule, exception: BaseException) -> None:
+        """Detach the strategy, and report the exception to the other ranks."""
+        if self._attachment:
+            self._attachment.abort(exception)
+
+
+@contextmanager
+def _saving(attachment: Attachment, trainer: Trainer) -> Iterator[None]:
+    _share_averages(attachment, trainer)
+    with attachment.replica.synchronized():
+        yield
+
+
+def _share_averages(attachment: Attachment, trainer: Trainer) -> None:
+    """Give all ranks the mean of the averaged models that Lightning's own callbacks add to a checkpoint."""
+    for callback in trainer.callbacks:
+        if isinstance(average := getattr(callback, "_average_model", None), nn.Module):
+            attachment.average_parameters(average)
+
+
+@contextmanager
+def _averaging_afterwards(attachment: Attachment, module: nn.Module) -> Iterator[None]:
+    """Let hooks put each rank's moving average into `module`, and then give all ranks the mean of these."""
+    yield
+    attachment.average_parameters(module)
+
+
+@contextmanager
+def _loading_average(attachment: Attachment, module: nn.Module) -> Iterator[None]:
+    with _averaging_afterwards(attachment, module):
+        yield
+    module.load_state_dict(module.state_dict())  # so that the strategy does not take the change for an update
+
+
+def _get_scaler(trainer: Trainer) -> Any:
+    return getattr(trainer.precision_plugin, "scaler", None)
+
+
+def _gather(content: bytes, trainer: Trainer) -> list[Tensor]:
+    """Return every rank's `content` as a uint8 tensor on rank 0, and an empty list on the other ranks. Collective.
+
+    It uses the trainer's process group, which is still open after training.
+    """
+    device, states = trainer.strategy.root_device, [torch.frombuffer(bytearray(content), dtype=torch.uint8)]
+    length = torch.tensor([len(content)], device=device)
+    if trainer.global_rank:
+        dist.send(length, 0)
+        dist.send(states[0].to(device), 0)
+        return []
+    for rank in range(1, trainer.world_size):
+        dist.recv(length, rank)
+        dist.recv(state := torch.empty(int(length), dtype=torch.uint8, device=device), rank)
+        states.append(state.cpu())
+    return states

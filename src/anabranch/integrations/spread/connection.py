@@ -1,0 +1,79 @@
+"""The communicator of `spread`: which ranks it connects, and which allreduce it uses."""
+
+from contextlib import AbstractContextManager, nullcontext
+from datetime import timedelta
+from typing import get_args
+
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.constants import default_pg_nccl_timeout, default_pg_timeout
+
+from anabranch.comm.base import Communicator
+from anabranch.comm.launchers import World, detect_launched_ranks
+from anabranch.comm.native import AllreduceMode, using_allreduce
+from anabranch.comm.processes import open_session
+from anabranch.comm.torch.group import get_timeout
+from anabranch.errors import UsageError, unknown_name
+from anabranch.models.flat import trained_parameters
+from anabranch.strategies import Strategy
+from anabranch.strategies.native_allreduce import explain_strategy, report_unused
+from anabranch.utils.launch_info import count_process_group_ranks
+
+
+def open_spread_session(
+    backend: World, allreduce: AllreduceMode, process_group: object
+) -> AbstractContextManager[Communicator]:
+    """Return a context that connects the ranks of `process_group`, or else those of the launcher. Collective."""
+    if allreduce not in get_args(AllreduceMode):
+        raise unknown_name("allreduce", allreduce, get_args(AllreduceMode))
+    if process_group is not None:
+        if not isinstance(process_group, dist.ProcessGroup):  # Ranks outside a new group get a number instead.
+            raise UsageError(
+                f"process_group must be a process group that contains this rank, but got {process_group!r}. Call "
+                "spread only on the members of the group."
+            )
+        if backend not in ("auto", "torch"):
+            raise UsageError(f"process_group cannot be combined with backend='{backend}'. Remove one of them.")
+        return open_session("torch", process_group, _find_timeout(process_group).total_seconds())
+    default_group = _get_default_group(backend)
+    detected, ranks = detect_launched_ranks(backend)
+    timeout = _find_timeout(default_group)
+    # Under mpirun, MPI is preferred to the default group, unless the user has asked for that group's allreduce or has
+    # set its timeout. MPI's operations cannot time out.
+    needs_group = allreduce == "native" or timeout not in (default_pg_timeout, default_pg_nccl_timeout)
+    if detected == "mpi" and ranks and not (default_group is not None and needs_group):
+        return open_session("mpi")
+    return open_session("torch", default_group, timeout.total_seconds())
+
+
+def open_spread_allreduce(
+    comm: Communicator,
+    backend: World,
+    allreduce: AllreduceMode,
+    process_group: dist.ProcessGroup | None,
+    strategy: Strategy,
+    module: nn.Module,
+) -> AbstractContextManager[Communicator]:
+    """Return a context that yields `comm`, wrapped if the loop uses the native allreduce. Collective."""
+    reason = "the loop has only one rank" if comm.size == 1 else explain_strategy(strategy)
+    if reason is None:
+        user_group = _get_default_group(backend) if process_group is None else process_group
+        return using_allreduce(comm, allreduce, trained_parameters(module)[0].device, user_group)
+    if allreduce == "native" and comm.rank == 0:
+        report_unused(reason)
+    return nullcontext(comm)
+
+
+def get_torch_ranks(comm: Communicator, process_group: dist.ProcessGroup | None) -> list[int]:
+    """Return the ranks of `comm`, numbered as in torch's default process group."""
+    if process_group is not None:
+        return dist.get_process_group_ranks(process_group)
+    return [dist.get_rank()] if comm.size == 1 and count_process_group_ranks() else list(range(comm.size))
+
+
+def _find_timeout(user_group: dist.ProcessGroup | None) -> timedelta:
+    return (None if user_group is None else get_timeout(user_group)) or default_pg_timeout
+
+
+def _get_default_group(backend: World) -> dist.ProcessGroup | None:
+    return dist.group.WORLD if backend != "mpi" and count_process_group_ranks() else None

@@ -1,0 +1,416 @@
+"""`anabranch.spread`, which adds a distributed training strategy to a training loop that the user writes."""
+
+import copy
+import json
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Any, Self
+
+import torch
+from torch import Tensor, nn
+from torch.distributed import ProcessGroup
+from torch.optim import Optimizer
+
+from anabranch.comm.base import Communicator
+from anabranch.comm.launchers import World, check_ranks_launched, is_standalone
+from anabranch.comm.native import AllreduceMode
+from anabranch.comm.tensors import all_gather_object, broadcast_text
+from anabranch.errors import UsageError, using_python_option_names
+from anabranch.integrations.spread.arguments import check_examples, check_optimizers, group_parameters, resolve_strategy
+from anabranch.integrations.spread.connection import get_torch_ranks, open_spread_allreduce, open_spread_session
+from anabranch.integrations.spread.runner import Runner, Setup
+from anabranch.integrations.spread.wrappers import (
+    BufferBroadcast,
+    LoadHook,
+    NoSyncHook,
+    check_module,
+    check_same_weights,
+    unwrap_optimizers,
+)
+from anabranch.models import extra_state
+from anabranch.models.state import ModuleState
+from anabranch.objectives.sharing import broadcast_module, share_state
+from anabranch.optim.stored import pad_json
+from anabranch.strategies import Allreduce, Strategy, catalogue
+from anabranch.utils.copy_on_write import is_identical
+from anabranch.utils.fields import to_stored_options
+from anabranch.utils.launch_info import ignoring_launcher
+from anabranch.utils.torch_modes import default_modes, with_default_modes
+
+STATE_FORMAT = 3
+"""The format version of `Spread.state_dict`.
+
+Format 1 had no header, no module state and only one optimizer. Format 2 did not record the rank.
+"""
+
+_HEADER, _MODULE = "header", "module."
+_Unsynchronised = NoSyncHook  # deprecated: the name in modules that were pickled inside `spread`
+
+
+@with_default_modes
+def spread(
+    module: nn.Module,
+    optimizer: Optimizer | Sequence[Optimizer],
+    strategy: str | Strategy = "allreduce",
+    *,
+    steps_per_epoch: int | None = None,
+    examples: int | None = None,
+    backend: World | None = None,
+    allreduce: AllreduceMode = "auto",
+    process_group: ProcessGroup | None = None,
+    broadcast_buffers: bool = True,
+    world: World = "auto",
+    **options: Any,
+) -> "Spread":
+    """Distribute your own training loop by making every `optimizer.step()` synchronize the ranks with `strategy`.
+
+    Launch the script with torchrun, mpirun or srun, and call this function on every rank. It broadcasts rank 0's module
+    and hooks into the optimizer. The loop itself is unchanged. Each rank must train on its own shard of the data, for
+    example with a `DistributedSampler`, and all ranks must take the same number of steps.
+
+    Use the result as a context manager, or call its `finish` method after the loop. All ranks then have identical
+    weights and buffers, or all raise an error that names the cause. A `DistributedDataParallel` wrapper around the
+    module is not needed. If there is one for the same ranks, its gradient averaging is disabled until then. One that
+    shares only this rank with `process_group` keeps averaging, so DDP can run inside each site.
+
+    A rank that waits for another longer than the timeout of the process group raises a `CommunicationError`.
+
+    Args:
+        module: The module to train, on a single device. It may mix dtypes: sums and the strategy's state are kept in
+            at least float32.
+        optimizer: A torch optimizer, optionally in a Lightning or Accelerate wrapper. Or a list of optimizers with
+            disjoint parameters, each of which runs the strategy on its own parameters.
+        strategy: The name of a synchronous strategy, such as "allreduce" (gradient averaging, as in DDP), "averaging"
+            (local SGD), "diloco" or "gossip". Or a strategy object without a `rule`, such as `DiLoCo(every=100)`.
+        steps_per_epoch: Number of optimizer steps in an epoch. Required for "post-local", and for strategies that
+            average once per epoch because `every` is not set.
+        examples: Number of training examples of this rank. Only the option `weight_by_examples` needs it.
+        backend: Communication backend: "mpi" or "torch" (torch.distributed). The default, "auto", joins an existing
+            process group or the ranks of the launcher. Without either, the loop runs as a single worker.
+        allreduce: "ordered" adds in rank order, so that the result is bitwise identical on every backend. "native"
+            gives that up, and sums through your process group, or without one through MPI, Gloo or NCCL. The default,
+            "auto", is "native" if each rank has its own GPU, and otherwise "ordered".
+        process_group: The torch.distributed group whose ranks train together. Only they call this function.
+            Default: the default process group, if it is initialized.
+        broadcast_buffers: Whether "allreduce" broadcasts rank 0's buffers after each step, as DDP does.
+        world: Deprecated name of `backend`.
+        options: Options of a strategy that is passed by name, such as `every=100` (steps between two synchronizations)
+            or `compress="int8"` (message compression). The class of each strategy documents its options.
+
+    Returns:
+        A `Spread`, which provides the rank, the number of ranks, and the strategy's state for checkpoints.
+
+    Raises:
+        UsageError: The strategy, the module or an optimizer is not supported, or their settings differ between ranks.
+
+    Example:
+        >>> import anabranch
+        >>> import torch
+        >>> model = torch.nn.Linear(4, 1)
+        >>> optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        >>> batches = torch.ones(8, 16, 4)
+        >>> with anabranch.spread(model, optimizer, "averaging", every=4) as group:
+        ...     for x in batches[group.rank :: group.size]:
+        ...         optimizer.zero_grad()
+        ...         model(x).square().mean().backward()
+        ...         optimizer.step()
+        >>> group.rank, group.size  # without a launcher there is one worker
+        (0, 1)
+    """
+    with using_python_option_names():
+        options = to_stored_options({"backend": backend, "world": world, **options}, {"world": "auto"})
+        world = options.pop("world")
+        resolved_strategy, optimizers = (
+            resolve_strategy(strategy, options, steps_per_epoch),
+            unwrap_optimizers(optimizer),
+        )
+        check_examples(examples, resolved_strategy)
+        check_optimizers(optimizers, resolved_strategy)
+        check_module(module)
+        sizes = [len(group) for group in group_parameters(module, optimizers)]
+        check_ranks_launched(world, 1)
+        with ignoring_launcher(is_standalone(world)), ExitStack() as undo:
+            comm = undo.enter_context(open_spread_session(world, allreduce, process_group))
+            name = resolved_strategy if catalogue.name_of(resolved_strategy) else type(resolved_strategy).__name__
+            settings = f"{name}, {steps_per_epoch=}, {allreduce=}, {sizes} trained parameters"
+            settings = re.sub(r" at 0x\w+", "", settings)  # the address of a function, such as `outer_optimizer`
+            if (leader_settings := broadcast_text(comm, settings)) != settings:
+                raise UsageError(
+                    f"The arguments of spread differ between ranks: this rank has {settings}, but rank 0 has "
+                    f"{leader_settings}. Pass the same arguments on all ranks."
+                )
+            broadcast_module(comm, module)
+            comm = undo.enter_context(
+                open_spread_allreduce(comm, world, allreduce, process_group, resolved_strategy, module)
+            )
+            return Spread(
+                module,
+                optimizers,
+                resolved_strategy,
+                comm,
+                steps_per_epoch,
+                undo,
+                broadcast_buffers=broadcast_buffers,
+                examples=examples,
+                torch_ranks=get_torch_ranks(comm, process_group),
+            )
+
+
+class Spread:
+    """A handle to the strategy that `anabranch.spread` has attached to your optimizers.
+
+    Create it with `anabranch.spread`, not directly. As a context manager, it calls `finish` when the block ends
+    normally. If the block raises an exception, it removes its hooks and reports the failure to the other ranks. Use
+    `state_dict` and `load_state_dict` to save and resume training.
+
+    Attributes:
+        rank: Rank of this process, from 0 to `size` - 1.
+        size: Number of ranks.
+        comm: Communicator of all ranks. It is closed by `finish`.
+        strategy: The strategy object.
+    """
+
+    def __init__(
+        self,
+        module: nn.Module,
+        optimizer: Optimizer | Sequence[Optimizer],
+        strategy: Strategy,
+        comm: Communicator,
+        steps_per_epoch: int | None,
+        undo: ExitStack,
+        *,
+        broadcast_buffers: bool = True,
+        examples: int | None = None,
+        torch_ranks: Collection[int] | None = None,
+    ) -> None:
+        self.rank, self.size, self.comm, self.strategy = comm.rank, comm.size, comm, strategy
+        # Inside `synchronized`: this rank's buffers and other module state, and those that it was given instead.
+        self._swapped: tuple[dict[str, Tensor], dict[str, Tensor]] | None = None
+        self._name, self._finished = catalogue.name_of(strategy) or type(strategy).__name__, False
+        buffers = BufferBroadcast(
+            module, enabled=broadcast_buffers and isinstance(strategy, Allreduce) and comm.size > 1
+        )
+        self._setup = setup = Setup(
+            module, unwrap_optimizers(optimizer), comm, steps_per_epoch, buffers, self._guard, examples
+        )
+        with torch.no_grad():
+            self._runners = [
+                Runner(setup, number, parameters, copy.deepcopy(strategy) if number else strategy)
+                for number, parameters in enumerate(group_parameters(module, setup.optimizers))
+            ]
+        self._state = ModuleState(module, [runner.flat for runner in self._runners])
+        self._undo = undo.pop_all()
+        self._undo.callback(setattr, self, "_finished", True)
+        for runner in self._runners:
+            self._undo.callback(runner.flat.release)
+            self._undo.enter_context(runner.hooked())
+        with self._guard():
+            torch_ranks = get_torch_ranks(comm, None) if torch_ranks is None else torch_ranks
+            no_sync = NoSyncHook(module, self._undo, buffers, torch_ranks)
+        self._undo.enter_context(module.register_forward_pre_hook(no_sync))
+        hook = LoadHook(self._announce_load)
+        for submodule in module.modules():
+            if not isinstance(submodule, torch.jit.ScriptModule):
+                self._undo.enter_context(submodule.register_load_state_dict_post_hook(hook))  # type: ignore[no-untyped-call]
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *failure: Any) -> None:
+        if failure[0] is None:
+            self.finish()
+        else:
+            with default_modes():
+                self._undo.__exit__(*failure)
+
+    def finish(self) -> None:
+        """Synchronize the ranks a last time and remove the hooks. Every rank must call this method.
+
+        It completes the strategy's current round, broadcasts rank 0's buffers and checks that all ranks have the same
+        weights. Further calls do nothing.
+
+        Raises:
+            UsageError: The ranks have taken different numbers of steps, or have different weights.
+            DivergedError: The weights are infinite or NaN.
+        """
+        if self._finished:
+            return
+        setup = self._setup
+        with self._guard(), self._undo:
+            self._restore_local()
+            loaded = [runner.finish() for runner in self._runners]
+            share_state(setup.comm, self._state)
+            steps = min(runner.steps for runner in self._runners)
+            parameters = dict(setup.module.named_parameters())
+            check_same_weights(setup.comm, parameters, setup.optimizers, steps, loaded=any(loaded))
+
+    @contextmanager
+    def synchronized(self) -> Iterator[None]:
+        """Give the module the same weights and buffers on all ranks, to evaluate or save it. Every rank must enter.
+
+        Between two synchronizations, each rank has its own model. Inside this context the module has the weights that
+        `finish` would produce now (without compression), and rank 0's buffers. Afterwards each rank gets its own model
+        back, so training is not affected. Do not step an optimizer inside it.
+
+        Changes that you make to the weights or buffers inside it are kept. Make them on all ranks: changed weights
+        count as loaded ones.
+
+        Example:
+            >>> import anabranch
+            >>> import torch
+            >>> model = torch.nn.Linear(4, 1)
+            >>> with anabranch.spread(model, torch.optim.SGD(model.parameters()), "diloco", every=4) as group:
+            ...     with group.synchronized(), torch.no_grad():
+            ...         validation_loss = model(torch.ones(16, 4)).square().mean()
+        """
+        if self._finished or self._swapped:
+            yield
+            return
+        with self._guard():
+            for runner in self._runners:
+                runner.use_synchronized_weights()
+            local = _clone(self._state.tensors())
+            share_state(self.comm, self._state)
+            self._swapped = local, _clone(self._state.tensors())
+        try:
+            yield
+        finally:
+            self._restore_local()
+
+    def average_gradients(self, optimizer: Optimizer | None = None, *, scaler: Any = None) -> None:
+        """Under "allreduce", average the gradients now instead of in the next step. Every rank must call this method.
+
+        Call it between the last backward pass and gradient clipping, to clip the average as with DDP. The optimizer's
+        step must follow. With other strategies, each rank clips its own gradients and this method does nothing.
+
+        Args:
+            optimizer: The optimizer that steps next. Default: all optimizers.
+            scaler: The loop's `GradScaler`, if it has one. Call its `unscale_` first.
+        """
+        selected = self._setup.optimizers if optimizer is None else unwrap_optimizers(optimizer)
+        for runner, candidate in zip(self._runners, self._setup.optimizers, strict=True):
+            if candidate in selected and not self._finished:
+                runner.average_gradients(scaler)
+
+    @with_default_modes
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return a copy of this rank's weights, buffers and strategy state. This method does not communicate.
+
+        The state can differ between ranks and does not include the optimizers. To resume exactly, every rank must save
+        its own state and its optimizers' state dicts after the same step. With `torch.distributed.checkpoint`, give
+        each rank its own key.
+        """
+        state = {_HEADER: self._make_header()}
+        with torch.no_grad():
+            for number, runner in enumerate(self._runners):
+                state |= {_get_key_prefix(number) + name: tensor for name, tensor in runner.state().items()}
+            return state | {_MODULE + name: tensor.clone() for name, tensor in self._get_local_tensors().items()}
+
+    @with_default_modes
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        """Restore the weights, buffers and strategy state. Every rank must call this method.
+
+        Args:
+            state: The result of `state_dict` on the same rank. That of another rank is accepted if all ranks had the
+                same weights and strategy state, as they do under "allreduce" without compression.
+
+        Raises:
+            UsageError: Only some ranks call this method, or a state was saved by another rank, or with a different
+                strategy, module or number of optimizers.
+        """
+        prefixes = [_get_key_prefix(number) for number in range(1, len(self._runners))]
+        first = {name: x for name, x in state.items() if not name.startswith((_HEADER, _MODULE, *prefixes))}
+        runner_states = [first, *(_select_entries(state, prefix) for prefix in prefixes)]
+        problem = ""
+        try:
+            self._check_state(state.get(_HEADER), runner_states)
+        except UsageError as error:
+            problem = error.marked
+        with self._guard():
+            self._runners[0].check_all_loading()
+            problems = all_gather_object(self.comm, problem)
+        if problem := problem or next(filter(None, problems), ""):
+            raise UsageError(problem)  # on all ranks, before anything has changed, so that the loop can continue
+        with self._guard():
+            self._restore_local()
+            if _HEADER in state:
+                self._state.load(_select_entries(state, _MODULE))
+            for runner, runner_state in zip(self._runners, runner_states, strict=True):
+                runner.load(runner_state)
+
+    def _make_header(self) -> Tensor:
+        """Return a header of the length that format 2 had, since `torch.distributed.checkpoint` needs equal shapes."""
+        fields = {"format": STATE_FORMAT, "strategy": self._name, "optimizers": len(self._runners)}
+        text = json.dumps(fields | {"rank": [self.rank, self.size]}, separators=(",", ":"))
+        header = torch.tensor(list(text.encode()), dtype=torch.uint8, device="cpu")
+        return pad_json(header, len(extra_state.encode(_HEADER, fields)))
+
+    @torch.no_grad()
+    def _check_state(self, encoded_header: Tensor | None, runner_states: Sequence[Mapping[str, Tensor]]) -> None:
+        header = {} if encoded_header is None else extra_state.decode(encoded_header, torch.device("cpu"))
+        if header.get("format", 1) > STATE_FORMAT:
+            raise UsageError(
+                f"The state dict has format {header['format']}, which this version of Anabranch cannot read. Upgrade "
+                "Anabranch."
+            )
+        if header and (header["strategy"], header["optimizers"]) != (self._name, len(self._runners)):
+            raise UsageError(
+                f"The state dict was saved with strategy {header['strategy']} and {header['optimizers']} optimizer(s), "
+                f"but this loop uses {self._name} and {len(self._runners)}. Resume with the same strategy and "
+                "optimizers, or load only the module's weights."
+            )
+        rank, size = header.get("rank", (self.rank, self.size))
+        for runner, runner_state in zip(self._runners, runner_states, strict=True):
+            runner.check_state(runner_state)
+            if (rank, size) != (self.rank, self.size) and not runner.is_replicated(runner_state):
+                raise UsageError(
+                    f"Rank {self.rank} of {self.size} got the state dict of rank {rank} of {size}, but under "
+                    f"{self._name} each rank has its own state. Give every rank its own file, or its own key in "
+                    "torch.distributed.checkpoint. To change the number of ranks, load only the module's weights."
+                )
+
+    def _get_local_tensors(self) -> dict[str, Tensor]:
+        """Return this rank's buffers and other module state, with the changes made inside `synchronized`."""
+        current = self._state.tensors()
+        if not self._swapped:
+            return current
+        local, synchronized = self._swapped
+        changed = {name: x for name, x in current.items() if not is_identical(synchronized.get(name), x)}
+        return {name: x for name, x in local.items() if name in current or name not in synchronized} | changed
+
+    def _restore_local(self) -> None:
+        if self._swapped and not self._finished:
+            with default_modes(), torch.no_grad():
+                tensors = self._get_local_tensors()
+                for runner in self._runners:
+                    runner.use_local_weights()
+                if tensors:
+                    self._state.load(tensors)
+        self._swapped = None
+
+    def _announce_load(self) -> None:
+        for runner in self._runners:
+            runner.edits.announced = True
+
+    @contextmanager
+    def _guard(self) -> Iterator[None]:
+        with default_modes(), torch.no_grad():
+            try:
+                yield
+            except BaseException:
+                with self._undo:  # reports the error to the other ranks, or raises an error that they have reported
+                    raise
+
+
+def _clone(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    return {name: tensor.clone() for name, tensor in tensors.items()}
+
+
+def _get_key_prefix(number: int) -> str:
+    """Return the prefix of the state dict keys that belong to optimizer `number`."""
+    return f"{number}/" if number else ""
+
+
+def _select_entries(state: Mapping[str, Tensor], prefix: str) -> dict[str, Tensor]:
+    return {name.removeprefix(prefix): tensor for name, tensor in state.items() if name.startswith(prefix)}

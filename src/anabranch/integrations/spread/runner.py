@@ -1,0 +1,477 @@
+"""Execution of a distributed strategy from hooks on the user's `optimizer.step()`.
+
+A strategy is itself a training loop, the same code that `fit` runs. Here it runs in a greenlet, which pauses whenever
+the strategy needs a batch or would update the weights. Hooks before and after the optimizer's step resume it.
+"""
+
+import copy
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from dataclasses import dataclass
+from typing import Any, NamedTuple, cast
+
+import torch
+from greenlet import greenlet
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from anabranch.comm.base import Communicator
+from anabranch.comm.compression import NONE
+from anabranch.comm.staging import wrap_for_device
+from anabranch.comm.tensors import find_differences
+from anabranch.errors import UsageError
+from anabranch.integrations.spread.adapters import (
+    CheckedCommunicator,
+    ScalerStep,
+    UserLoop,
+    UserLoopTask,
+    WeightEditDetector,
+    find_sparse_parameters,
+    is_creating_state,
+    is_fused,
+    watching_scaler,
+)
+from anabranch.integrations.spread.wrappers import BufferBroadcast, check_same_weights, has_newly_loaded_state
+from anabranch.models.flat import FlatParameters, split_into_views
+from anabranch.strategies import Allreduce, Averaging, Strategy, TaskState, catalogue
+from anabranch.strategies.task_state import CORRECTION
+from anabranch.utils.notices import notice
+
+_EDITS = "edits"
+_UNEQUAL_LOADS = (
+    "Only some ranks have loaded weights into the module, or they have loaded different weights. Load the same weights "
+    "on every rank, or load them before calling spread, which broadcasts rank 0's weights."
+)
+_LOADING = -1  # in place of the position of a rank that loads a checkpoint
+_ROUNDING = 1e-6  # a relative change that is not an edit, such as that from merging and unmerging an adapter
+_CHECK_EVERY = 1024  # steps between two comparisons of the ranks' weights; they are also compared at powers of two
+
+
+@dataclass(frozen=True)
+class Setup:
+    """The module, communicator and settings that are shared by all optimizers passed to one `spread` call.
+
+    Attributes:
+        guard: Context manager that wraps each hook and reports its errors to the other ranks.
+    """
+
+    module: nn.Module
+    optimizers: Sequence[Optimizer]
+    comm: Communicator
+    steps_per_epoch: int | None
+    buffers: BufferBroadcast
+    guard: Callable[[], AbstractContextManager[None]]
+    examples: int | None = None
+
+
+@dataclass(frozen=True)
+class _GroupStatus:
+    """Flags that tell whether the user's code on any rank has loaded weights, changed buffers or frozen parameters.
+
+    An allreduce combines these flags before the strategy communicates.
+
+    Attributes:
+        any_loaded: Whether any rank has replaced its weights.
+        all_loaded: Whether every rank has replaced its weights or called `load_state_dict`.
+        announced: Whether any rank has replaced its weights with `load_state_dict`.
+        buffers_changed: Whether any rank has changed a buffer that must be broadcast.
+        frozen: Indices of the parameters that are frozen on all ranks.
+    """
+
+    any_loaded: bool
+    all_loaded: bool
+    announced: bool
+    buffers_changed: bool
+    frozen: set[int]
+
+
+class _SwappedWeights(NamedTuple):
+    """A rank's own weights [P], and the synchronized weights [P] that the module was given in their place."""
+
+    local: Tensor
+    synchronized: Tensor
+
+
+class Runner:
+    """Driver that runs one step of `strategy` on `parameters` each time the user's optimizer takes a step.
+
+    `number` is the index of that optimizer in `setup.optimizers`. Construction is collective.
+    """
+
+    def __init__(self, setup: Setup, number: int, parameters: Mapping[str, nn.Parameter], strategy: Strategy) -> None:
+        self._setup, self._number, self._named_parameters, self._strategy = setup, number, parameters, strategy
+        self._optimizer = setup.optimizers[number]
+        self._built_in = bool(catalogue.name_of(strategy))
+        self.flat = FlatParameters(list(parameters.values()), master=True)
+        self._comm = wrap_for_device(setup.comm, self.flat.weights.device)
+        self._ids = {id(p) for p in self.flat.parameters}
+        self._mask_length = len(list(setup.module.parameters()))  # equal for all runners, in case ranks mix them up
+        self.edits = WeightEditDetector(self.flat, {id(p) for p in self._iter_optimized()})
+        # FedProx asks for a gradient only to add its own term, and must not communicate for that.
+        agree = None if isinstance(strategy, Averaging) else self._sync_before_gradient
+        sparse = find_sparse_parameters(setup.module, self.flat.parameters)
+        self._loop = UserLoop(self.flat, self._optimizer, sparse, agree, in_place=type(strategy) is Allreduce)
+        self._agreement: _GroupStatus | None = None
+        self._shared_frozen: set[int] = set()
+        self._lockstep = self._prepared = self._scaler_prepared = False
+        self._is_synchronized = False
+        self._swapped: _SwappedWeights | None = None
+        self._start(TaskState())
+
+    @property
+    def steps(self) -> int:
+        """The number of optimizer steps taken so far."""
+        return self._task.steps
+
+    @contextmanager
+    def hooked(self) -> Iterator[None]:
+        """Install the hooks on the optimizer's steps for the duration of the context."""
+        with ExitStack() as stack:
+            stack.enter_context(self._optimizer.register_step_pre_hook(self._on_step))
+            stack.enter_context(self._optimizer.register_step_post_hook(self._on_step_end))
+            stack.enter_context(watching_scaler(self._optimizer, self._on_scaler_step))
+            if self._loop.in_place:
+                stack.enter_context(self._loop.gradients.capturing())
+            yield
+
+    def finish(self) -> bool:
+        """Run the strategy's final synchronization. Collective.
+
+        Return whether any rank has just loaded weights.
+        """
+        self.flat.pull(freeze=False)  # a GAN may end with one network frozen, whose last round still counts
+        self._inspect(self.edits, any_size=True)
+        self._loop.finishing, self._agreement = True, None
+        announced = self._sync_status().announced
+        self._resume_after_update()
+        has_newly_loaded_state(self._optimizer)  # a later `spread` that continues with this state resumes nothing
+        return announced
+
+    def use_synchronized_weights(self) -> None:
+        """Give the module the weights that `finish` would leave, until `use_local_weights` is called. Collective."""
+        weights, self._is_synchronized = self._compute_final_weights(), True
+        if not torch.equal(weights, self.flat.weights):
+            self._swapped = _SwappedWeights(self._swap_weights(weights), weights)
+
+    def use_local_weights(self) -> None:
+        """Give the module this rank's weights back, unless the user has changed the synchronized ones."""
+        swapped, self._swapped, self._is_synchronized = self._swapped, None, False
+        if swapped and self._is_edited(swapped.synchronized):
+            self.edits.announced = True
+        elif swapped:
+            self._swap_weights(swapped.local)
+
+    def _is_edited(self, weights: Tensor) -> bool:
+        """Return whether any parameter differs from its part of `weights` [P] by more than rounding errors."""
+        self.flat.pull(freeze=False)
+        parameters = self.flat.parameters
+        return any(
+            (new - old).norm() > max(_ROUNDING, torch.finfo(p.dtype).eps) * old.norm()
+            for p, new, old in zip(parameters, self.flat.parts, split_into_views(weights, parameters), strict=True)
+        )
+
+    def _compute_final_weights(self) -> Tensor:
+        """Return a copy of the weights [P] that `finish` would leave, without affecting training. Collective."""
+        self.flat.pull(freeze=False)
+        edits, self.edits, self._agreement = self.edits, copy.copy(self.edits), None  # the loop may still undo edits
+        self._inspect(self.edits)
+        status, self.edits = self._sync_status(), edits
+        is_loaded = status.any_loaded and status.all_loaded
+        if not is_loaded and (weights := self._task.final_weights(self._comm)) is not None:
+            return weights.clone()
+        self._average(weights := self.flat.weights.clone())
+        return weights
+
+    def _swap_weights(self, weights: Tensor) -> Tensor:
+        """Put `weights` [P] into the module, and return the weights that it had."""
+        self.flat.pull(freeze=False)
+        previous = self.flat.weights.clone()
+        self.flat.weights.copy_(weights)
+        self.flat.push()
+        return previous
+
+    def average_gradients(self, scaler: Any) -> None:
+        """Under `allreduce`, exchange the gradients now instead of in the optimizer's next step. Collective."""
+        if not isinstance(self._strategy, Allreduce) or self._loop.updating or self._scaler_prepared:
+            return
+        if scaler is not None and scaler.is_enabled():
+            self._on_scaler_step(ScalerStep(scaler, self._optimizer, fused=is_fused(self._optimizer)))
+            self._scaler_prepared = True
+        else:
+            with self._setup.guard():
+                self._begin_step()
+            self._prepared = True
+
+    def state(self) -> dict[str, Tensor]:
+        """Return a copy of the weights and of the strategy's state, without communicating."""
+        self.flat.pull(freeze=False)
+        edits = copy.copy(self.edits)  # the loop may still undo its edits
+        with ExitStack() as stack:
+            if self._swapped and self._is_edited(self._swapped.synchronized):
+                edits.announced = True
+            elif self._swapped:
+                stack.callback(self._swap_weights, self._swap_weights(self._swapped.local))
+            self._inspect(edits)
+            # A built-in strategy's state is enough to resend a message that is in flight, so there is no need to wait.
+            tensors = self._task.state(settle=not self._built_in).tensors | {_EDITS: edits.state()}
+            return {"steps": torch.tensor(self.steps, device="cpu")} | {name: x.clone() for name, x in tensors.items()}
+
+    def is_replicated(self, state: Mapping[str, Tensor]) -> bool:
+        """Return whether all ranks had the checkpoint `state`, as under `allreduce` or at the end of a plain round."""
+        names = {name for name in state if not name.startswith(("steps", _EDITS, CORRECTION, "optimizer."))}
+        if names == {"weights"}:
+            return type(self._strategy) is Allreduce
+        return self._built_in and names == {"weights", "common"} and torch.equal(state["weights"], state["common"])
+
+    def check_all_loading(self) -> None:
+        """Raise an error on all ranks unless all of them are about to load a checkpoint. Collective."""
+        self._agreement = None
+        self._sync_status(loading=True)
+        self._agreement = None
+
+    def check_state(self, state: Mapping[str, Tensor]) -> None:
+        """Raise a `UsageError` unless the checkpoint `state` matches the current strategy and parameters."""
+        optional: tuple[str, ...] = (_EDITS, CORRECTION)
+        expected = {name: x for name, x in self.state().items() if not name.startswith((*optional, "optimizer."))}
+        mismatched = [name for name, x in expected.items() if name not in state or state[name].shape != x.shape]
+        if self._built_in:  # other strategies may add entries as they run
+            optional += tuple(f"optimizer.{number}." for number in range(self._task.outer_optimizers))
+            mismatched += [name for name in state if name not in expected and not name.startswith(optional)]
+        if mismatched:
+            raise UsageError(
+                f"The state dict entry '{mismatched[0]}' is missing, unexpected or of the wrong shape. Load a state "
+                "dict that was saved with the same strategy, options and module."
+            )
+
+    def load(self, state: Mapping[str, Tensor]) -> None:
+        """Restore the weights and the strategy from a checkpoint that the method `state` returned. Collective."""
+        self.flat.pull()
+        self._task.settle()
+        self._agreement = None
+        # Earlier releases kept the outer optimizer of a half-precision module in that precision.
+        half, dtype = (torch.float16, torch.bfloat16), self.flat.weights.dtype
+        tensors = {name: x.to(dtype) if x.dtype in half else x for name, x in state.items()}
+        self._start(TaskState((), int(state["steps"]), tensors))
+        self.edits.restore(state.get(_EDITS))
+        self._shared_frozen.clear()
+
+    def _start(self, state: TaskState) -> None:
+        self._task = task = UserLoopTask(self._loop, self._setup.steps_per_epoch, self._setup.examples, state)
+        # The built-in strategies send messages on all ranks in the same step. Others need not.
+        exchanges = ("allreduce", "allgather", *(("isend", "irecv") if self._built_in else ()))
+        comm = cast(Communicator, CheckedCommunicator(self._comm, exchanges, self._sync_status))
+
+        def run() -> None:
+            for _ in self._strategy.run(task, comm):
+                pass
+
+        self._greenlet = greenlet(run)
+        self._greenlet.switch()
+        self.flat.push()
+
+    def _on_scaler_step(self, step: ScalerStep) -> None:
+        prepared, self._scaler_prepared = self._scaler_prepared, False
+        if prepared:
+            return
+        with self._setup.guard():
+            self._begin_step(overflow=step.unscale())
+            if self._loop.overflow:
+                step.report_overflow()
+            self._prepared = step.fused or not self._loop.overflow
+            if not self._prepared:  # the scaler will not call the optimizer, but the round must count this step
+                self._end_step()
+
+    def _on_step(self, _: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        prepared, self._prepared = self._prepared, False
+        if prepared or self._loop.updating:  # a subclass's step may call super().step(), which runs the hooks again
+            return None
+        if is_creating_state(self._optimizer):
+            return None
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if closure is None:
+            with self._setup.guard():
+                self._begin_step()
+            return None
+
+        def evaluate() -> Any:  # Lightning computes the gradients in the closure
+            loss = closure()
+            with self._setup.guard():
+                if self._prepared:  # the closure has called `average_gradients`
+                    self._prepared = False
+                elif not self._loop.updating:
+                    self._begin_step()
+                elif self._loop.replaced:
+                    raise UsageError(
+                        "This optimizer evaluates its closure several times per step, which does not work with a "
+                        "strategy that shares gradients. Use a strategy that averages weights, such as 'averaging'."
+                    )
+            return loss
+
+        return args[:1], kwargs | {"closure": evaluate}
+
+    def _on_step_end(self, *_: object) -> None:
+        with self._setup.guard():
+            self._end_step()
+
+    def _begin_step(self, *, overflow: bool = False) -> None:
+        """Before the user's optimizer step, run the strategy until it is about to update the weights."""
+        if self._is_synchronized:
+            raise UsageError("The optimizer took a step inside `with synchronized()`. End that block first.")
+        self._check_parameters()
+        self.flat.pull()
+        self._inspect(self.edits)
+        if not self.steps:
+            self._restart_if_edited()
+            self._report_partial_resume()
+        self._loop.used = [p.grad is not None for p in self.flat.parameters]
+        self._loop.overflow, self._agreement, self._lockstep = overflow, None, False
+        self._greenlet.switch()
+        self.flat.push()
+
+    def _restart_if_edited(self) -> None:
+        """Restart the strategy from the new weights if the user replaced them before the first step. Collective.
+
+        All ranks must have made the same change.
+        """
+        self._agreement = None
+        agreement = self._sync_status()
+        self.edits.clear()
+        if agreement.any_loaded and not find_differences(self._comm, {"": self.flat.weights}):
+            self._start(TaskState())
+        elif agreement.announced:
+            raise UsageError(_UNEQUAL_LOADS)
+
+    def _report_partial_resume(self) -> None:
+        is_stateless = isinstance(self._strategy, Allreduce) and self._strategy.compress == NONE
+        if has_newly_loaded_state(self._optimizer) and not is_stateless:
+            notice(
+                "The optimizer's state was loaded from a checkpoint, but the strategy's state was not. The strategy "
+                "restarts from rank 0's weights, so training differs from an uninterrupted run. To resume exactly, "
+                "save and load the state_dict() of spread's result on every rank, or use a callback from "
+                "anabranch.integrations."
+            )
+
+    def _end_step(self) -> None:
+        """After the user's optimizer step, run the strategy until it requests the next batch."""
+        if not self._loop.updating:
+            return
+        self.flat.pull()
+        self.edits.record_step()
+        if self.edits.loaded and self._comm.size == 1:
+            self._sync_status()  # with a single rank, no communication triggers this call
+        self._resume_after_update()
+        steps = self.steps
+        loaded = self._agreement is not None and self._agreement.announced
+        if self._lockstep and (loaded or steps.bit_count() == 1 or steps % _CHECK_EVERY == 0):
+            # Ranks that apply identical updates never recover from a mismatch, so it is reported early.
+            check_same_weights(self._comm, self._named_parameters, self._setup.optimizers, steps, loaded=loaded)
+            self.flat.pull()
+        self.edits.record_exchange()
+
+    def _resume_after_update(self) -> None:
+        """Resume the paused strategy after the optimizer has updated the weights.
+
+        Weights that the user has loaded are not treated as a training update.
+        """
+        weights, edits = self.flat.weights, self.edits
+        local = weights.clone() if (edits.loaded or edits.announced) and not self._lockstep else None
+        self._greenlet.switch()
+        agreement = self._agreement
+        if agreement is None:
+            if local is not None and edits.loaded and self._built_in:
+                weights.copy_(local)
+        else:
+            edits.clear()
+            if not self._lockstep:
+                self._apply_agreement(agreement, local)
+        self.flat.push()
+
+    def _apply_agreement(self, agreement: _GroupStatus, local: Tensor | None) -> None:
+        """Bring the ranks back in sync after the user has frozen parameters or loaded new weights.
+
+        `agreement` holds the changes that all ranks have reported.
+        Newly frozen parameters are averaged across ranks. If all ranks have loaded weights, the strategy restarts.
+
+        The restart uses the mean over the ranks of `local`, the weights before the strategy's update.
+        """
+        newly_frozen, self._shared_frozen = sorted(agreement.frozen - self._shared_frozen), agreement.frozen
+        for index in newly_frozen:
+            self._average(self.flat.parameters[index])
+        if agreement.announced and not agreement.all_loaded:
+            raise UsageError(_UNEQUAL_LOADS)
+        if not (agreement.any_loaded and agreement.all_loaded):
+            return
+        assert local is not None  # all ranks have loaded weights, including this one
+        self._task.settle()
+        if self.steps:
+            self._average(local)
+        self.flat.weights.copy_(local)
+        if not self._loop.finishing:
+            if not agreement.announced:
+                notice("The weights were replaced between two steps. The strategy restarts from the new weights.")
+            self._start(TaskState((), self.steps))
+
+    def _average(self, tensor: Tensor) -> None:
+        """Replace `tensor` by its mean over the ranks, unless it is already bitwise identical on all. Collective."""
+        if find_differences(self._comm, {"": tensor}):
+            self._comm.allreduce(mean := tensor.detach().to(self.flat.weights.dtype).flatten(), "mean")
+            tensor.copy_(mean.view(tensor.shape))
+
+    def _sync_before_gradient(self) -> None:
+        if self._sync_status().buffers_changed:
+            self._setup.buffers.broadcast(self._comm)
+        self._lockstep = self._built_in
+
+    def _sync_status(self, *, loading: bool = False) -> _GroupStatus:
+        """Tell all ranks about user changes to the model, and check that they are at the same step. Collective.
+
+        The flags tell, for example, whether the user has loaded weights or frozen parameters.
+        The flags are exchanged at most once per step.
+        """
+        if self._agreement:
+            return self._agreement
+        loop, edits, count = self._loop, self.edits, len(self.flat.parameters)
+        position = _LOADING if loading else 2 * self.steps + loop.finishing
+        flags = [loop.overflow, edits.loaded, not (edits.loaded or edits.announced), edits.loaded and edits.announced]
+        flags.append(self._setup.buffers.has_changes())
+        padding = [False] * (self._mask_length - count)
+        masks = [*loop.used, *(index not in self.flat.frozen for index in range(count)), *padding, *padding]
+        message = torch.tensor([position, -position, self._number, -self._number, *flags, *masks], device="cpu")
+        self._comm.allreduce(message, "max")
+        last, first, highest, lowest, overflow, any_loaded, any_unloaded, announced, buffers, *maxima = message.tolist()
+        if -first == _LOADING != last:
+            raise UsageError(
+                "Only some ranks have called load_state_dict on the result of spread. Every rank must load its own "
+                "state, so check that all of them can read their checkpoint."
+            )
+        if last + first or highest + lowest:
+            raise UsageError(
+                f"The ranks are out of sync: one rank is at step {-first // 2:,}, while another is further ahead or "
+                "stepping another optimizer. Give all ranks the same number of batches, as DistributedSampler does, "
+                "and step the same optimizers in the same order."
+            )
+        if not loop.updating:
+            loop.used, loop.overflow = [bool(used) for used in maxima[:count]], bool(overflow)
+        frozen = {index for index in range(count) if not maxima[count + index]}
+        self._agreement = _GroupStatus(bool(any_loaded), not any_unloaded, bool(announced), bool(buffers), frozen)
+        return self._agreement
+
+    def _inspect(self, edits: WeightEditDetector, *, any_size: bool = False) -> None:
+        # Inspection forces a GPU synchronization, and strategies that share gradients are covered by checksums.
+        if edits.announced or not self._lockstep:
+            edits.inspect(any_size=any_size)
+
+    def _check_parameters(self) -> None:
+        if any(p.requires_grad and id(p) not in self._ids for p in self._iter_optimized()):
+            raise UsageError(
+                "A parameter was unfrozen or added after spread was called, so it would not be synchronized. Call "
+                "finish(), and then call spread again."
+            )
+        if self.edits.announced and not self._ids <= {id(p) for p in self._setup.module.parameters()}:
+            raise UsageError(
+                "load_state_dict has replaced parameters that the optimizer holds. Load without assign=True, or before "
+                "creating the optimizer."
+            )
+
+    def _iter_optimized(self) -> Iterator[Tensor]:
+        return (p for group in self._optimizer.param_groups for p in group["params"])

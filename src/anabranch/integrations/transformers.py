@@ -1,0 +1,170 @@
+"""A callback that runs a distributed strategy in the `Trainer` of Hugging Face transformers."""
+
+import inspect
+import math
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+from transformers import Trainer, TrainerCallback
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, has_length
+
+from anabranch.errors import UsageError
+from anabranch.integrations.attachment import Attachment, Settings
+from anabranch.integrations.spread.arguments import shares_gradients
+from anabranch.integrations.spread.interface import Spread
+from anabranch.strategies import Allreduce, Strategy
+from anabranch.utils.files import make_folder, write_bytes
+from anabranch.utils.status import logger
+
+__all__ = ["SpreadCallback"]
+
+
+class SpreadCallback(TrainerCallback):
+    """A callback that makes transformers' `Trainer` synchronize its ranks with a strategy instead of DDP.
+
+    Evaluation, checkpoints and `save_model` use the synchronized model (see `Spread.synchronized`). Each rank adds a
+    file `anabranch_state_RANK.safetensors` to every checkpoint, from which `resume_from_checkpoint` continues exactly.
+
+    Args:
+        strategy: A strategy name or object, as for `anabranch.spread`.
+        strict: Whether to raise a `CheckpointError` if a checkpoint has no usable strategy state, for example because
+            it was saved without this callback or by another number of ranks. If false, the strategy restarts from the
+            checkpoint's model, with a warning.
+        options: Other arguments of `anabranch.spread`, such as `every=100` or `compress="int8"`.
+
+    Attributes:
+        replica: The result of `anabranch.spread`, or None before training begins.
+
+    Example:
+        >>> from anabranch.integrations.transformers import SpreadCallback
+        >>> callbacks = [SpreadCallback("diloco", every=100)]
+        >>> transformers.Trainer(model, args, train_dataset=data, callbacks=callbacks).train()  # doctest: +SKIP
+    """
+
+    def __init__(self, strategy: str | Strategy = "allreduce", *, strict: bool = True, **options: Any) -> None:
+        self._settings = Settings(strategy, strict, options)
+        self._attachment: Attachment | None = None
+        self.replica: Spread | None = None
+
+    def on_train_begin(self, args: Any, state: Any, *_: Any, **objects: Any) -> None:
+        """Attach the strategy, and restore its state if the trainer resumes."""
+        trainer, checkpoint, trial = _find_training_call()
+        if trainer.is_deepspeed_enabled or trainer.is_fsdp_enabled:
+            raise UsageError("SpreadCallback needs the full model on every rank. Remove the deepspeed or fsdp option.")
+        if self._attachment:  # the trainer does not tell callbacks when training fails
+            self._attachment.abort(UsageError("Training was started again before it had ended."))
+        loader, scaler = objects["train_dataloader"], trainer.accelerator.scaler
+        self._attachment = attachment = Attachment(
+            self._settings,
+            objects["model"],
+            [objects["optimizer"]],
+            wrapper=trainer.model_wrapped,
+            scaler=scaler,
+            size=args.world_size,
+            steps_per_epoch=math.ceil(len(loader) / args.gradient_accumulation_steps) if has_length(loader) else None,
+        )
+        self.replica = replica = attachment.replica
+        if checkpoint is not None and state.global_step:
+            path = _get_state_path(checkpoint, replica.rank)
+            attachment.resume(path.read_bytes() if path.is_file() else None, checkpoint)
+
+        # The trainer has no event before it evaluates, saves, loads the best model or clips.
+        attachment.wrap(trainer, "evaluate", replica.synchronized)
+        attachment.wrap(trainer, "predict", replica.synchronized)
+        attachment.wrap(trainer, "save_model", replica.synchronized)
+        saving = _Saving(attachment, trainer, trial)
+        attachment.wrap(trainer, "_maybe_log_save_evaluate", saving.calling_hooks)
+        attachment.wrap(trainer, "_save_checkpoint", saving.writing)
+        attachment.wrap(trainer, "_load_best_model", partial(_finishing_first, attachment))
+        attachment.finish_in(trainer.callback_handler, "on_train_end")
+        if isinstance(replica.strategy, Allreduce):
+            attachment.replace(trainer.accelerator, "clip_grad_norm_", partial(_clip_average, replica, scaler))
+        if args.average_tokens_across_devices and replica.size > 1 and not shares_gradients(replica.strategy):
+            for name in ("get_batch_samples", "training_step"):  # evaluation and the saved arguments keep the option
+                attachment.wrap(trainer, name, partial(_counting_local_tokens, args))
+            if replica.rank == 0:
+                logger.info("Training ignores average_tokens_across_devices, which would communicate in every step.")
+
+
+def _find_training_call() -> tuple[Any, str | None, Any]:
+    """Return the running trainer, the checkpoint that it resumes from, and its hyperparameter search trial.
+
+    The trainer passes none of these to its callbacks, so they are read from the call stack.
+    """
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        variables = frame.f_locals
+        if isinstance(variables.get("self"), Trainer) and "resume_from_checkpoint" in variables:
+            return variables["self"], variables["resume_from_checkpoint"], variables.get("trial")
+    raise UsageError(
+        "SpreadCallback was not called by transformers.Trainer.train. Use anabranch.spread in other loops."
+    )
+
+
+def _get_state_path(checkpoint: str | Path, rank: int) -> Path:
+    return Path(checkpoint, f"anabranch_state_{rank}.safetensors")
+
+
+class _Saving:
+    """The contexts in which the trainer writes a checkpoint, and calls the `on_save` hooks afterwards."""
+
+    def __init__(self, attachment: Attachment, trainer: Any, trial: Any) -> None:
+        self._attachment, self._trainer, self._trial = attachment, trainer, trial
+        self._until_hooks_end: ExitStack | None = None
+
+    @contextmanager
+    def calling_hooks(self) -> Iterator[None]:
+        """Keep the weights of a checkpoint that is written in this context until its end, for `on_save`."""
+        try:
+            with ExitStack() as self._until_hooks_end:
+                yield
+        finally:
+            self._until_hooks_end = None
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Write every rank's state into the next checkpoint, before the trainer completes it and deletes older ones."""
+        with ExitStack() as stack:
+            (self._until_hooks_end or stack).enter_context(self._attachment.replica.synchronized())
+            if not self._trainer.args.save_only_model:
+                self._write_state()
+            yield
+
+    def _write_state(self) -> None:
+        attachment, trainer = self._attachment, self._trainer
+        folder = Path(trainer._get_output_dir(self._trial), f"{PREFIX_CHECKPOINT_DIR}-{trainer.state.global_step}")
+        try:
+            make_folder(folder)
+            write_bytes(_get_state_path(folder, attachment.replica.rank), attachment.serialize())
+            attachment.replica.comm.barrier()
+        except Exception as error:
+            attachment.abort(error)
+            raise
+
+
+@contextmanager
+def _counting_local_tokens(args: Any) -> Iterator[None]:
+    previous, args.average_tokens_across_devices = args.average_tokens_across_devices, False
+    try:
+        yield
+    finally:
+        args.average_tokens_across_devices = previous
+
+
+@contextmanager
+def _finishing_first(attachment: Attachment) -> Iterator[None]:
+    attachment.finish()
+    yield
+
+
+def _clip_average(
+    replica: Spread, scaler: Any, parameters: Iterable[Tensor], max_norm: float, norm_type: float = 2
+) -> Tensor:
+    """Unscale and average the gradients, and then clip them, in the order that DDP has."""
+    replica.average_gradients(scaler=scaler)
+    return torch.nn.utils.clip_grad_norm_(parameters, max_norm, norm_type)

@@ -1,0 +1,92 @@
+"""The sizes of a transformer language model, and the texts that describe them."""
+
+import math
+from dataclasses import dataclass, fields
+from typing import Any, Self
+
+from anabranch.errors import UsageError
+
+_EXAMPLE = "transformer:layers=32,hidden=4096,heads=32,sequence_length=2048"
+_SYNONYMS = {"width": "hidden", "context": "sequence_length", "seq": "sequence_length", "vocab": "vocabulary"}
+_SWITCHES = ("gated", "tied_embeddings", "fused_attention")
+_BOOLEANS = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
+_HIDDEN_PER_LAYER = 128  # The aspect ratio of GPT-3 175B (12,288 / 96) and of Llama 7B (4,096 / 32).
+
+
+@dataclass(frozen=True)
+class TransformerShape:
+    """The sizes of a transformer language model. `anabranch.planning.TransformerSizes` documents and prices them."""
+
+    layers: int
+    hidden: int
+    heads: int = 0
+    kv_heads: int = 0
+    ffn: int = 0
+    vocabulary: int = 51200
+    sequence_length: int = 2048
+    gated: bool = False
+    tied_embeddings: bool = True
+    fused_attention: bool = True
+    head_size: int = 0
+
+    def __post_init__(self) -> None:
+        for size in fields(self):
+            value, least = getattr(self, size.name), int(size.default != 0)
+            if size.name not in _SWITCHES and (not isinstance(value, int) or value < least):
+                raise UsageError(f"The transformer's {size.name} must be a positive integer, got {value!r}.")
+        heads = self.heads or next((self.hidden // size for size in (128, 64) if self.hidden % size == 0), 1)
+        if not self.head_size and self.hidden % heads:
+            raise UsageError(f"heads={heads} does not divide hidden={self.hidden}. Change it, or set head_size.")
+        if self.kv_heads and heads % self.kv_heads:
+            raise UsageError(f"kv_heads={self.kv_heads} does not divide heads={heads}. Change one of them.")
+        defaults = {"heads": heads, "kv_heads": heads, "head_size": self.hidden // heads}
+        defaults["ffn"] = 8 * self.hidden // 3 if self.gated else 4 * self.hidden
+        for name, default in defaults.items():
+            object.__setattr__(self, name, getattr(self, name) or default)
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        """Parse a description such as `transformer:layers=32,hidden=4096,kv_heads=8,ffn=14336,gated=true`."""
+        names, values = [size.name for size in fields(cls)], dict[str, Any]()
+        for item in filter(None, text.partition(":")[2].split(",")):
+            key, equals, value = (part.strip() for part in item.lower().partition("="))
+            name = _SYNONYMS.get(key, key.replace("-", "_"))
+            if name not in names or name in values:
+                problem = "Repeated" if name in values else "Unknown"
+                raise UsageError(f"{problem} size '{key}' in {text}. The sizes are {', '.join(names)}.")
+            if name in _SWITCHES:
+                if equals and value not in _BOOLEANS:
+                    raise UsageError(f"{key} must be true or false, got '{value}'.")
+                values[name] = _BOOLEANS.get(value, True)
+            elif value.isdecimal() and int(value):
+                values[name] = int(value)
+            else:
+                raise UsageError(f"The transformer's {key} must be a positive integer, got '{value}'.")
+        if not {"layers", "hidden"} <= values.keys():
+            raise UsageError(f"{text} needs at least layers and hidden, as in {_EXAMPLE}.")
+        return cls(**values)
+
+    @classmethod
+    def from_parameters(cls, parameters: float) -> Self:
+        """Return the sizes of a GPT of the usual proportions with about this many parameters."""
+        if not (math.isfinite(parameters) and parameters >= 1e6):
+            raise UsageError(f"A parameter count must be at least 1M, got {parameters:g}. Write it as in 125M or 7B.")
+        estimate = (parameters * _HIDDEN_PER_LAYER / 12) ** (1 / 3)
+        # Multiples of 8 heads and 4 layers can be split by tensor and pipeline parallelism.
+        unit, stride = (1024, 4) if estimate > 2000 else (128, 1)
+        hidden = max(1, round(estimate / unit)) * unit
+        vocabulary = min(cls.vocabulary, int(parameters / (3 * hidden)))
+        in_blocks = parameters - vocabulary * hidden
+        layers = max(1, round(in_blocks / (12 * hidden**2 * stride))) * stride
+        ffn = round((in_blocks / layers - 4 * hidden**2) / (2 * hidden * 8)) * 8
+        return cls(layers, hidden, ffn=ffn, vocabulary=vocabulary)
+
+    def __str__(self) -> str:
+        # Only the sizes that differ from their defaults are listed.
+        named_sizes: dict[str, Any] = {"layers": self.layers, "hidden": self.hidden}
+        if self.heads * self.head_size != self.hidden:
+            named_sizes["head_size"] = self.head_size
+        for name in ("heads", "kv_heads", "gated", *(size.name for size in fields(self))):
+            if getattr(type(self)(**named_sizes), name) != getattr(self, name):
+                named_sizes[name] = getattr(self, name)
+        return "transformer:" + ",".join(f"{name}={str(value).lower()}" for name, value in named_sizes.items())

@@ -1,0 +1,74 @@
+"""The figures that a plan predicts, apart from their text and their file."""
+
+from dataclasses import dataclass, field
+
+TARGET_UTILIZATION = 0.9
+
+
+@dataclass(frozen=True)
+class PlanRow:
+    """The predictions for one strategy. If it could not be planned, `reason` says why and the figures are None.
+
+    Attributes:
+        strategy: The strategy with its options, such as `diloco --every 100`.
+        step_seconds: Mean time of a step in steady state, including communication between workers.
+        total_seconds: Time for the whole budget.
+        utilization: Time of a worker's step without a strategy, divided by `step_seconds`. It is 1 if the strategy
+            costs nothing. Communication inside a worker counts as useful here, but not in `mfu`.
+        mfu: Model FLOPs utilization: the model's FLOP/s over the peak FLOP/s of all devices. None if either is unknown.
+        speedup: Time of the fastest way to train on one worker with the same budget, divided by `total_seconds`.
+        bytes_between_workers: Bytes that all workers send to each other over the whole budget.
+        bytes_between_sites: The part of those bytes that leaves a site. 0 on a cluster with one site.
+        memory_bytes: Memory per device, including `strategy_bytes`.
+        strategy_bytes: Memory per device of the buffers that the strategy keeps.
+        fits: Whether `memory_bytes` fits in a device. None if the device's memory is unknown.
+        required_bandwidth: Bytes per second of `Plan.link` that give 90% utilization. None if no bandwidth does.
+        limit: Why no bandwidth gives 90% utilization: "latency", "other links" or the strategy's "computation".
+        curve: Pairs of bandwidth (bytes per second) and utilization, in order of bandwidth.
+        reason: Why the strategy could not be planned.
+        memory_parts: The bytes of `memory_bytes` by part, such as "weights" and "activations".
+    """
+
+    strategy: str
+    step_seconds: float | None = None
+    total_seconds: float | None = None
+    utilization: float | None = None
+    mfu: float | None = None
+    speedup: float | None = None
+    bytes_between_workers: float | None = None
+    bytes_between_sites: float | None = None
+    memory_bytes: float | None = None
+    strategy_bytes: float | None = None
+    fits: bool | None = None
+    required_bandwidth: float | None = None
+    limit: str | None = None
+    curve: tuple[tuple[float, float], ...] = ()
+    reason: str | None = None
+    memory_parts: dict[str, float] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class PlanFigures:
+    """The setting and the rows of a `Plan`, which documents them."""
+
+    model: str
+    parameters: int
+    cluster: str
+    device: str
+    devices: int
+    sites: int
+    workers: int
+    layout: str
+    dtype: str
+    steps: int
+    tokens: int
+    global_batch: int
+    sequence_length: int | None
+    compute_seconds: float
+    link: str
+    bandwidth: float
+    latency: float
+    device_memory: float | None
+    rows: tuple[PlanRow, ...]
+    notes: tuple[str, ...] = ()
+    target_utilization: float = TARGET_UTILIZATION

@@ -1,0 +1,110 @@
+"""The HTML report of `anabranch plan`: the time, traffic and memory of each strategy on a cluster."""
+
+from pathlib import Path
+
+from anabranch.api.report.charts import build_bar_chart, build_line_chart
+from anabranch.api.report.page import Page, Section, Table, Tile
+from anabranch.planning import table
+from anabranch.planning.result import PLAN_FILE, Plan
+from anabranch.training.run_directory import unreadable_error
+from anabranch.utils.charts import Axis, Series
+from anabranch.utils.formatting import format_three_digits
+
+GIGABITS_PER_BYTE = 8e-9
+
+_ASSUMPTIONS = "Assumptions and accuracy"
+
+
+def is_plan(folder: Path) -> bool:
+    """Return whether `folder` contains the output of `anabranch plan`."""
+    return (folder / PLAN_FILE).is_file()
+
+
+def is_plan_report(path: Path) -> bool:
+    """Return whether the file `path` is the HTML report of a plan."""
+    content = path.read_bytes() if path.is_file() else b""
+    return b'name="generator" content="anabranch' in content and f">{_ASSUMPTIONS}</h2>".encode() in content
+
+
+def build_plan_page(folder: Path) -> Page:
+    """Build the report of the plan in `folder`."""
+    plan = Plan.load(folder)
+    try:
+        headline = table.describe_fastest(plan).removesuffix(".")
+        lede = ". ".join(table.describe_setting(plan)) + "."
+        sections = (
+            _build_table_section(plan),
+            _build_bandwidth_section(plan),
+            _build_memory_section(plan),
+            Section("assumptions", _ASSUMPTIONS, tuple(table.list_notes(plan))),
+        )
+        tiles = _build_tiles(plan)
+    except (AttributeError, TypeError, ValueError) as error:
+        raise unreadable_error(folder / PLAN_FILE, "Run `anabranch plan` again.") from error
+    return Page("Plan", f"{headline} · {folder.resolve().name}", headline, lede, tiles, tuple(filter(None, sections)))
+
+
+def _build_tiles(plan: Plan) -> tuple[Tile, ...]:
+    if (fastest := table.find_fastest(plan)) is None:
+        return ()
+    name, step, total, utilization, _, memory, *_ = table.make_cells(plan, fastest)
+    capacity = f"of {table.format_bytes(plan.device_memory)}" if plan.device_memory else ""
+    return (
+        Tile("Total time", total, name),
+        Tile("Step time", step, f"{plan.steps:,} steps"),
+        Tile("Utilization", utilization, f"at {table.format_bit_rate(plan.bandwidth)}"),
+        Tile(f"Memory per {table.get_device_kind(plan)}", memory, capacity),
+    )
+
+
+def _build_table_section(plan: Plan) -> Section:
+    headers = [header.replace("util.", "utilization") for header in table.make_headers(plan)]
+    rows = tuple(
+        (
+            *table.make_cells(plan, row),
+            "-" if row.speedup is None else format_three_digits(row.speedup),
+            "-" if row.mfu is None else table.format_share(row.mfu),
+        )
+        for row in plan.rows
+    )
+    text = (
+        "Every strategy takes the same steps, but equal steps do not mean equal loss. Measure the loss with "
+        "`anabranch compare` on a smaller model. The speed-up is over one worker with the same budget. MFU is the "
+        "model's FLOP/s divided by the peak of all devices."
+    )
+    return Section("strategies", "Strategies", (text,), (Table("Predictions", (*headers, "speed-up", "MFU"), rows),))
+
+
+def _build_bandwidth_section(plan: Plan) -> Section | None:
+    series = [
+        Series(
+            row.strategy,
+            [GIGABITS_PER_BYTE * bandwidth for bandwidth, _ in row.curve],
+            [100 * utilization for _, utilization in row.curve],
+        )
+        for row in plan.rows
+        if row.curve
+    ]
+    if not series:
+        return None
+    positions = sorted({float(x) for curve in series for x in curve.x})
+    target = [100 * plan.target_utilization] * len(positions)
+    series.append(Series(f"{plan.target_utilization:.0%}", positions, target, reference=True, markers=False))
+    note = (
+        f"The cluster has {table.format_bit_rate(plan.bandwidth)} {plan.link}. The latency is the same at all points."
+    )
+    x, y = Axis(f"bandwidth {plan.link} (Gbit/s)", log=True), Axis("utilization (%)", from_zero=True)
+    chart = build_line_chart("utilization", "Utilization against bandwidth", note, series, x, y)
+    return Section("bandwidth", "Bandwidth", (), (chart,))
+
+
+def _build_memory_section(plan: Plan) -> Section | None:
+    rows = [row for row in plan.rows if row.memory_parts]
+    names, kind = [row.strategy for row in rows], table.get_device_kind(plan)
+    parts = dict.fromkeys(part for row in rows for part, size in row.memory_parts.items() if size)
+    if not parts:
+        return None
+    series = [Series(part, names, [row.memory_parts.get(part, 0.0) / 1e9 for row in rows]) for part in parts]
+    note = f"A {kind} has {table.format_capacity(plan.device_memory)}." if plan.device_memory else ""
+    x, y = Axis("strategy"), Axis("memory (GB)", from_zero=True)
+    return Section("memory", "Memory", (), (build_bar_chart("memory-parts", f"Memory per {kind}", note, series, x, y),))

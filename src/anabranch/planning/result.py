@@ -1,0 +1,97 @@
+"""The result of `anabranch.plan`: one row for each strategy, and the assumptions behind the figures."""
+
+import math
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from anabranch.errors import CheckpointError, UsageError
+from anabranch.planning.figures import PlanFigures, PlanRow
+from anabranch.planning.table import format_plan
+from anabranch.training.run_directory import read_json, unreadable_error
+from anabranch.utils.files import make_folder, write_json
+
+PLAN_FILE = "plan.json"
+PLAN_FORMAT = 1
+
+
+@dataclass(frozen=True)
+class Plan(PlanFigures):
+    """The predicted time, traffic and memory of training one model on one cluster with several strategies.
+
+    `plan["diloco"]` is the first row whose strategy has that label or name. `print(plan)` shows the table of
+    `anabranch plan`.
+
+    Attributes:
+        model: Name of the model.
+        parameters: Number of parameters.
+        cluster: Name of the cluster.
+        device: Name of the accelerator, or "CPU".
+        devices: Number of GPUs, or of CPU processes, of all workers together.
+        sites: Number of sites.
+        workers: Number of workers, between which the strategy runs.
+        layout: Description of the parallelism inside a worker.
+        dtype: Name of the dtype of the computation and the gradients.
+        steps: Number of optimizer steps of each worker.
+        tokens: Tokens, or examples if the model has no sequence length, in all steps of all workers.
+        global_batch: Examples per step of all workers together.
+        sequence_length: Tokens per example, if the model reads sequences.
+        compute_seconds: Time of a worker's step without a strategy.
+        link: Name of the link whose bandwidth the curves vary, such as "between sites".
+        bandwidth: Bytes per second of that link.
+        latency: Seconds of latency of that link.
+        device_memory: Bytes of memory of a device, if known.
+        rows: One row for each strategy.
+        notes: The assumptions and limits of the predictions, as sentences.
+        target_utilization: The utilization that each row's `required_bandwidth` gives.
+    """
+
+    def __str__(self) -> str:
+        return format_plan(self)
+
+    def __getitem__(self, strategy: str) -> PlanRow:
+        rows = [row for row in self.rows if row.strategy == strategy]
+        rows += [row for row in self.rows if row.strategy.split()[0] == strategy]
+        if not rows:
+            raise KeyError(f"The plan has no strategy {strategy!r}. It has {[row.strategy for row in self.rows]}.")
+        return rows[0]
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the plan as a dict that can be written as JSON."""
+        return asdict(self) | {"bandwidth": None if self.bandwidth == math.inf else self.bandwidth}
+
+    def save(self, folder: str | Path) -> Path:
+        """Write `plan.json` into `folder` and return its path. `anabranch report FOLDER` turns it into a page.
+
+        An earlier plan is replaced. Any other file of that name raises `UsageError`.
+        """
+        path = Path(folder) / PLAN_FILE
+        check_plan_replaceable(Path(folder))
+        make_folder(path.parent)
+        write_json(path, {"format": PLAN_FORMAT, **self.to_dict()})
+        return path
+
+    @classmethod
+    def load(cls, folder: str | Path) -> "Plan":
+        """Read the plan that `save` or `anabranch plan` wrote into `folder`."""
+        path, remedy = Path(folder) / PLAN_FILE, "Run `anabranch plan` again."
+        content = read_json(path, remedy, keys=("format", "rows"))
+        try:
+            if (number := content.pop("format")) > PLAN_FORMAT:
+                raise CheckpointError(f"{path} has format {number}, which is too new. Upgrade Anabranch.")
+            rows = tuple(PlanRow(**row | {"curve": tuple(map(tuple, row["curve"]))}) for row in content["rows"])
+            bandwidth = math.inf if content["bandwidth"] is None else content["bandwidth"]
+            return cls(**content | {"rows": rows, "notes": tuple(content["notes"]), "bandwidth": bandwidth})
+        except (AttributeError, KeyError, TypeError) as error:
+            raise unreadable_error(path, remedy) from error
+
+
+def check_plan_replaceable(folder: Path) -> None:
+    """Raise if `folder` contains a `plan.json` that is not a plan of Anabranch."""
+    if (path := folder / PLAN_FILE).exists():
+        try:
+            Plan.load(folder)
+        except CheckpointError as error:
+            raise UsageError(
+                f"{path} exists and cannot be read as a plan, so it is kept. Move it, or choose another directory."
+            ) from error

@@ -1,0 +1,204 @@
+"""Timing-only simulations of a few rounds of a strategy, from which the cost of a step in a long run follows.
+
+Two runs that differ by whole rounds have the same start (the broadcast of the weights) and the same end (the last
+synchronization). Their difference is therefore the steady state, whatever the strategy does.
+"""
+
+import math
+from collections.abc import Iterator
+from contextlib import nullcontext
+from dataclasses import dataclass, fields, is_dataclass, replace
+from itertools import repeat
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from anabranch.comm.base import Communicator
+from anabranch.errors import UsageError, flag
+from anabranch.optim import FlatOptimizer, Rule
+from anabranch.planning.memory import MemoryMeter
+from anabranch.planning.topology import SiteTraffic, Topology
+from anabranch.simulation.cluster import Load
+from anabranch.simulation.cost_wrappers import TimingOnlyObjective
+from anabranch.simulation.parallelism import StepEstimate
+from anabranch.simulation.parallelism.worker import ModeledWorker
+from anabranch.simulation.profiles import ModelProfile
+from anabranch.simulation.stage import ClusterBackend, SimulationContext
+from anabranch.simulation.timing import PlaceholderRows, time_task
+from anabranch.strategies import Allreduce, NullJournal, Strategy, Task
+from anabranch.strategies.declaration import Capabilities, capabilities_of, declaration_of
+from anabranch.strategies.shard import Shard
+from anabranch.strategies.stopping import FixedEpochs
+from anabranch.training.plans import TRAINING
+from anabranch.types import Batch
+
+_OUTER_UPDATES = 2  # An outer step also forms the outer gradient and resets the local weights.
+_MIN_STEPS, _MIN_IRREGULAR_STEPS = 2, 12
+_MAX_ROUND = 20_000
+
+
+def get_capabilities(strategy: Strategy) -> Capabilities:
+    """Return what the class of `strategy` declares, with the parameter servers and stages of this object."""
+    capabilities = capabilities_of(strategy)
+    return replace(
+        declaration_of(type(strategy)) or capabilities, hosting=capabilities.hosting, parts=capabilities.parts
+    )
+
+
+class Cost(NamedTuple):
+    """The virtual seconds of a run or a step, the bytes that all ranks send, and those that leave a site."""
+
+    seconds: float
+    sent: float
+    between_sites: float
+
+
+@dataclass(frozen=True)
+class RoundSimulator:
+    """A simulator of `strategy` between the workers of `topology`, which are all like `worker`.
+
+    It runs on the context and backend of a timing-only sweep, with each worker as one rank.
+    """
+
+    strategy: Strategy
+    profile: ModelProfile
+    topology: Topology
+    worker: ModeledWorker
+
+    @property
+    def step(self) -> StepEstimate:
+        """The step of a worker that does not communicate with the others."""
+        return self.worker.estimate(self._load)
+
+    @property
+    def _load(self) -> Load:
+        return Load("autograd", self.profile.trainable_parameters, 0, 0, profile=self.profile)
+
+    def measure_step(self, scale: float = 1.0) -> Cost:
+        """Return the mean cost of a step in steady state, with `scale` times the bandwidth of the outermost link."""
+        steps = self.count_steps()
+        short, long = self.simulate(steps, scale), self.simulate(2 * steps, scale)
+        return Cost(*((more - less) / steps for less, more in zip(short, long, strict=True)))
+
+    def measure_memory(self) -> int:
+        """Return the bytes that the strategy keeps on a worker between steps, beside the model and its optimizer."""
+        self.simulate(self.count_steps() + _MIN_STEPS, meter=(meter := MemoryMeter()))
+        return meter.peak
+
+    def count_steps(self) -> int:
+        """Return the length of a few whole rounds, from the strategy's options whose names end in "every"."""
+        strategy: object = self.strategy
+        names = [field.name for field in fields(strategy)] if is_dataclass(strategy) else ["every"]
+        intervals = [getattr(strategy, name, 1) for name in names if name.endswith("every")]
+        if getattr(strategy, "every", 1) is None:
+            raise UsageError(f"It synchronizes once per epoch, and a plan has no epochs. Add {flag('every')} N.")
+        length = math.lcm(*(interval for interval in intervals if isinstance(interval, int) and interval > 0))
+        if length > _MAX_ROUND:
+            raise UsageError(f"A round of {length:,} steps is too long to simulate. Use at most {_MAX_ROUND:,}.")
+        capabilities = get_capabilities(self.strategy)
+        is_regular = capabilities.steps in ("together", "in rounds") and not capabilities.asynchronous
+        least = _MIN_STEPS if is_regular and not self.topology.cluster.stragglers else _MIN_IRREGULAR_STEPS
+        return length * -(-least // length)
+
+    def simulate(self, steps: int, scale: float = 1.0, meter: MemoryMeter | None = None) -> Cost:
+        """Run the strategy for `steps` steps per worker, and return the cost including the start and the end."""
+        topology, capabilities = self.topology, get_capabilities(self.strategy)
+        servers = capabilities.hosting.servers if capabilities.hosting else 0
+        cluster = topology.merge_workers(scale, servers)
+        loads, precision = {TRAINING: self._load}, self.worker.precision
+        context = SimulationContext(
+            cluster, topology.workers, topology.per_node, loads, precision, servers, worker=self.worker
+        )
+        if capabilities.one_node and (cluster.nodes.accelerator or context.placement.nodes_used > 1):
+            raise UsageError("It needs all workers on the CPU of one node, to share memory.")
+        network = SiteTraffic(context.make_costs(), [topology.get_site(rank) for rank in range(context.ranks)])
+        backend = ClusterBackend(context, costs=network)
+        shapes = [torch.Size(shape) for shape in self.profile.shapes]
+        batches = _Batches(steps * topology.workers, examples=self.worker.batch)
+
+        def run_rank(comm: Communicator) -> None:
+            model = _Model(self.profile.trainable_parameters, shapes, *self._get_dtypes(), meter)
+            objective, journal = backend.wrap_objective(model, TRAINING, comm), NullJournal()
+            shard = _Shard.with_servers(batches, comm, servers, 1, 0)
+            task = _Task(objective, shard, FixedEpochs(1), seed=comm.rank, monitor=journal)
+            task.meter, task.charges_outer_steps = meter, not capabilities.asynchronous
+            time_task(self.strategy, task, comm, journal, "use `anabranch simulate`")
+
+        with meter or nullcontext():
+            backend.run(run_rank, context.ranks, 1)
+        accounts = backend.ledger.accounts()
+        return Cost(max(each.clock for each in accounts), sum(each.sent for each in accounts), network.bytes)
+
+    def _get_dtypes(self) -> tuple[torch.dtype, torch.dtype]:
+        """Return the dtypes of the weights and the gradient. Mixed precision keeps float32 weights."""
+        size = self.worker.layout.gradient_bytes
+        weights = torch.float64 if size == 8 else torch.float32
+        # The other built-in strategies add the gradient to state in the weights' dtype before they send anything.
+        is_sent = get_capabilities(self.strategy).kind in (Allreduce, None)
+        return weights, torch.bfloat16 if size == 2 and is_sent else weights
+
+
+class _Model(TimingOnlyObjective):
+    """A stand-in model with a gradient of its own dtype, which samples the strategy's memory at every step."""
+
+    def __init__(
+        self,
+        parameters: int,
+        shapes: list[torch.Size],
+        dtype: torch.dtype,
+        gradient_dtype: torch.dtype,
+        meter: MemoryMeter | None,
+    ) -> None:
+        super().__init__(parameters, dtype)
+        self._shapes, self._meter = shapes, meter
+        self._gradient = torch.empty(parameters, dtype=gradient_dtype, device="meta")
+        if meter:
+            meter.reset()
+
+    def gradient(self, batch: Batch) -> tuple[float, Tensor]:
+        if self._meter:
+            self._meter.sample()
+        return super().gradient(batch)
+
+    def descend(self, batch: Batch, optimizer: FlatOptimizer, *, again: bool = False) -> float:  # noqa: ARG002
+        return self.gradient(batch)[0]
+
+
+@dataclass(frozen=True)
+class _Batches(PlaceholderRows):
+    """A placeholder dataset in which each row stands for a batch of `examples` examples."""
+
+    examples: int = 1
+
+    def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
+        return self._make_batch(len(index) * self.examples, dtype)
+
+
+class _Shard(Shard):
+    """A shard that repeats its first row, so that long rounds are simulated quickly."""
+
+    def batches(self, epoch: int, start: int = 0) -> Iterator[Batch]:  # noqa: ARG002
+        return repeat(self.source.take(self.members[:1], self.dtype), self.steps - start)
+
+
+class _Task(Task):
+    """A task that counts the time and the state of outer optimizers, which do nothing on meta tensors."""
+
+    meter: MemoryMeter | None = None
+    charges_outer_steps = False
+
+    def optimizer(self, rule: Rule, weights: Tensor) -> FlatOptimizer:
+        optimizer = super().optimizer(rule, weights)
+        if weights is self.objective.weights or not self.charges_outer_steps:
+            return optimizer
+        if self.meter:
+            self.meter.add(weights.nbytes * (2 if rule.name.startswith("adam") else bool(rule.momentum)))
+        step, charge = optimizer.step, self.objective.applied
+
+        def step_and_charge(gradient: Tensor, skip: tuple[int, ...] = ()) -> None:
+            step(gradient, skip)
+            charge(_OUTER_UPDATES * len(weights))
+
+        optimizer.step = step_and_charge  # type: ignore[method-assign,assignment]
+        return optimizer

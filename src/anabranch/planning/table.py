@@ -1,0 +1,176 @@
+"""The text of a plan: its setting, table and notes. `print(plan)`, `anabranch plan` and the HTML report share it."""
+
+import math
+from collections.abc import Sequence
+
+from anabranch.planning.figures import PlanFigures, PlanRow
+from anabranch.utils.formatting import (
+    COLUMNS,
+    format_count,
+    format_duration,
+    format_three_digits,
+    wrap_lines,
+)
+from anabranch.utils.tables import format_table
+
+# Keep these figures equal to those in docs/validation.md.
+EXPECTED_ERROR = (
+    "Expected error: against published runs on GPUs, the median error of a step is 13% from data sheets alone, and 7% "
+    "after calibration on one run. Badly tuned jobs took up to three times as long. Wide-area links and memory have "
+    "not been checked against measurements. See docs/validation.md."
+)
+UNKNOWN_CPU_ERROR = (
+    "Expected error: unknown, because plans on CPUs have not been checked against measurements. For a checked "
+    "prediction, use `anabranch calibrate` and `anabranch simulate`."
+)
+_NEAR_TIE = 0.05
+_UNKNOWN = "-"
+_HOUR, _DAY, _YEAR = 3600, 86400, 365.25 * 86400
+
+
+def format_plan(plan: PlanFigures) -> str:
+    """Return the setting, table, conclusion and notes of `plan` as lines of at most 80 characters."""
+    setting = [line for sentence in describe_setting(plan) for line in wrap_lines(sentence, COLUMNS)]
+    notes = [line for note in list_notes(plan) for line in wrap_lines(note, COLUMNS, "- ")]
+    conclusion = wrap_lines(f"{describe_fastest(plan)} {_describe_near_tie(plan)}", COLUMNS, rest="")
+    table = format_table(make_headers(plan), [make_cells(plan, row) for row in plan.rows], width=COLUMNS)
+    return "\n".join([*setting, "", *table, "", *conclusion, "", *notes])
+
+
+def describe_setting(plan: PlanFigures) -> list[str]:
+    """Return sentences that describe the model, the budget, the cluster and the workers."""
+    unit = "tokens" if plan.sequence_length else "examples"
+    batch = f"sequences of {plan.sequence_length:,} tokens" if plan.sequence_length else "examples"
+    count = format_large_count(plan.parameters)
+    name = "" if plan.model == count else f"{plan.model}, "
+    sites = f" at {plan.sites:,} sites" if plan.sites > 1 else ""
+    return [
+        f"Model: {name}{count} parameters",
+        f"Budget: {format_large_count(plan.tokens)} {unit} in {plan.steps:,} steps of {plan.global_batch:,} {batch}",
+        f"Cluster: {plan.cluster}, {plan.devices:,} x {plan.device}{sites}",
+        f"Link {plan.link}: {format_bit_rate(plan.bandwidth)}, latency {format_duration(plan.latency)}",
+        f"Workers: {plan.workers:,}, each with {plan.layout}",
+    ]
+
+
+def make_headers(plan: PlanFigures) -> list[str]:
+    """Return the header of each column."""
+    traffic = f"between {'sites' if plan.sites > 1 else 'workers'}"
+    memory, bandwidth = f"memory per {get_device_kind(plan)}", f"bandwidth for {plan.target_utilization:.0%}"
+    return ["strategy", "step time", "total time", "util.", traffic, memory, "fits", bandwidth]
+
+
+def make_cells(plan: PlanFigures, row: PlanRow) -> list[str]:
+    """Return the cells of `row`, in the order of `make_headers`."""
+    sent = row.bytes_between_sites if plan.sites > 1 else row.bytes_between_workers
+    return [
+        row.strategy,
+        _UNKNOWN if row.step_seconds is None else format_long_duration(row.step_seconds),
+        _UNKNOWN if row.total_seconds is None else format_long_duration(row.total_seconds),
+        _UNKNOWN if row.utilization is None else format_share(row.utilization),
+        _UNKNOWN if sent is None else format_bytes(sent),
+        _UNKNOWN if row.memory_bytes is None else format_bytes(row.memory_bytes),
+        _UNKNOWN if row.fits is None else "yes" if row.fits else "NO",
+        _format_required_bandwidth(row),
+    ]
+
+
+def find_fastest(plan: PlanFigures) -> PlanRow | None:
+    """Return the row with the least total time among those that may fit in memory, or None if there is none."""
+    rows = [row for row in plan.rows if row.total_seconds is not None and row.fits is not False]
+    return min(rows, key=lambda row: row.total_seconds or 0.0, default=None)
+
+
+def describe_fastest(plan: PlanFigures) -> str:
+    """Return a sentence that names the strategy that finishes the budget first."""
+    row = find_fastest(plan)
+    if row is None or row.total_seconds is None:
+        if any(row.fits is False for row in plan.rows):
+            return f"No strategy fits in the memory of a {get_device_kind(plan)}."
+        return "No strategy could be planned."
+    speedup = ""
+    if row.speedup is not None and plan.workers > 1:
+        speedup = f", a speed-up of {format_three_digits(row.speedup)} on {format_count(plan.workers, 'worker')}"
+    first = " first," if sum(other.total_seconds is not None for other in plan.rows) > 1 else ""
+    return f"{row.strategy} finishes the steps{first} in {format_long_duration(row.total_seconds)}{speedup}."
+
+
+def _describe_near_tie(plan: PlanFigures) -> str:
+    """Return a sentence if ordinary data parallelism is nearly as fast as the fastest strategy, and otherwise ""."""
+    fastest, plain = find_fastest(plan), next((row for row in plan.rows if row.strategy == "allreduce"), None)
+    if not (fastest and fastest.total_seconds and plain and plain.total_seconds) or plain.fits is False:
+        return ""
+    if plain is fastest or plain.total_seconds > (1 + _NEAR_TIE) * fastest.total_seconds:
+        return ""
+    return f"Plain allreduce is within {_NEAR_TIE:.0%} of that, so there is little to gain from another strategy."
+
+
+def list_notes(plan: PlanFigures) -> list[str]:
+    """Return what the table leaves unsaid: the gaps in it, the meaning of utilization, assumptions and accuracy."""
+    notes = [f"{row.strategy} was not planned: {row.reason}" for row in plan.rows if row.reason]
+    causes = {"latency": "the latency", "other links": "another link", "computation": "the strategy's own computation"}
+    for limit, cause in causes.items():
+        if names := [row.strategy for row in plan.rows if row.limit == limit]:
+            notes.append(
+                f"No bandwidth gives {plan.target_utilization:.0%} with {', '.join(names)}: {cause} limits it."
+            )
+    utilization = (
+        f"Utilization (util.) is the step time of a worker alone, {format_duration(plan.compute_seconds)}, divided by "
+        "the step time with the strategy. The speed-up is over one worker with the same budget. Traffic is the total "
+        "of the whole run."
+    )
+    if plan.device_memory:
+        utilization += f" A {get_device_kind(plan)} has {format_capacity(plan.device_memory)}."
+    return [*notes, utilization, *plan.notes, UNKNOWN_CPU_ERROR if plan.device == "CPU" else EXPECTED_ERROR]
+
+
+def get_device_kind(plan: PlanFigures) -> str:
+    """Return "CPU" or "GPU"."""
+    return "CPU" if plan.device == "CPU" else "GPU"
+
+
+def format_long_duration(seconds: float) -> str:
+    """Format a duration of up to years, such as '45.6 ms', '3.20 h' or '12.3 days'."""
+    for least, scale, unit in ((1000 * _DAY, _YEAR, "years"), (2 * _DAY, _DAY, "days"), (_HOUR, _HOUR, "h")):
+        if seconds >= least:
+            return f"{format_three_digits(seconds / scale)} {unit}"
+    return f"{format_three_digits(seconds / 60)} min" if seconds >= 600 else format_duration(seconds)
+
+
+def format_share(fraction: float) -> str:
+    """Format a fraction as a percentage with one decimal."""
+    return "<0.1%" if 0 < fraction < 0.0005 else "100%" if 0.9995 <= fraction < 1.0005 else f"{fraction:.1%}"
+
+
+def format_bytes(size: float) -> str:
+    """Format a number of bytes with a decimal prefix, such as '1.25 PB'."""
+    return _format_scaled(size, (" B", " kB", " MB", " GB", " TB", " PB", " EB"))
+
+
+def format_capacity(size: float) -> str:
+    """Format a device's memory in GB, like the table, and in GiB, which data sheets call GB."""
+    return f"{format_bytes(size)} ({size / 2**30:.3g} GiB)"
+
+
+def format_bit_rate(bytes_per_second: float) -> str:
+    """Format a bandwidth as `--bandwidth` accepts it, such as '10 Gbit/s'."""
+    if bytes_per_second == math.inf:
+        return "unlimited"
+    return _format_scaled(8 * bytes_per_second, (" bit/s", " kbit/s", " Mbit/s", " Gbit/s", " Tbit/s", " Pbit/s"))
+
+
+def format_large_count(count: float) -> str:
+    """Format a number of parameters or tokens, such as '6.74B' or '1T'."""
+    return _format_scaled(count, ("", "K", "M", "B", "T"))
+
+
+def _format_scaled(value: float, units: Sequence[str]) -> str:
+    power = sum(value >= 0.9995 * 1000**exponent for exponent in range(1, len(units)))
+    scaled = value / 1000**power
+    return f"{scaled:.3g}{units[power]}" if scaled < 999.5 else f"{scaled:,.0f}{units[power]}"
+
+
+def _format_required_bandwidth(row: PlanRow) -> str:
+    if row.required_bandwidth is None:
+        return "never" if row.limit else _UNKNOWN
+    return format_bit_rate(row.required_bandwidth) if row.required_bandwidth else "any"

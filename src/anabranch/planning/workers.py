@@ -1,0 +1,114 @@
+"""The defaults of a plan: the global batch, the size of a worker and the layout inside it."""
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from anabranch.errors import UsageError, flag
+from anabranch.planning.layout_search import choose_layout
+from anabranch.planning.topology import Topology
+from anabranch.simulation.cluster import Cluster
+from anabranch.simulation.parallelism import StepEstimate
+from anabranch.simulation.profiles import ModelProfile
+
+MAX_DEFAULT_WORKERS = 8  # The number of replicas in Douillard et al. 2023.
+_EXAMPLES_PER_DEVICE, _SEQUENCES_PER_CORE = 32, 8
+_RESERVED_BYTES = 12  # Per parameter: global weights, outer momentum and a compression residual in float32.
+
+
+def choose_global_batch(profile: ModelProfile, cluster: Cluster, devices: int) -> int:
+    """Return the default number of examples per step, a multiple of `devices`.
+
+    A language model on GPUs gets 0.5M, 1M or 4M tokens, growing with its size.
+    """
+    if not profile.sequence_length:
+        return _EXAMPLES_PER_DEVICE * devices
+    if not cluster.nodes.accelerator:
+        return _SEQUENCES_PER_CORE * devices
+    tokens = 2**22 if profile.parameters > 3e9 else 2**20 if profile.parameters > 5e8 else 2**19
+    return devices * max(1, round(tokens / (profile.sequence_length * devices)))
+
+
+def divide_cluster(
+    profile: ModelProfile, cluster: Cluster, workers: int | None, batch: int | None, fixed: Mapping[str, Any]
+) -> tuple[Topology, int, StepEstimate]:
+    """Divide `cluster` into workers, and return them, the global batch and the fastest step of a worker.
+
+    By default a worker is a site. In one site it is the smallest group of nodes, or of GPUs of the only node, that
+    holds the model and leaves at most `MAX_DEFAULT_WORKERS` workers. On CPUs it is one process per node, or per core of
+    the only node. `fixed` holds the fields of the `WorkerLayout` that the user has set.
+    """
+    topologies = _list_topologies(cluster, workers, fixed.get("tensor", 1) * fixed.get("pipeline", 1))
+    batch = batch or choose_global_batch(profile, cluster, topologies[0].workers * topologies[0].size)
+
+    def estimate(topology: Topology, reserved: float) -> StepEstimate:
+        if batch % topology.workers:
+            raise UsageError(
+                f"{flag('global_batch')} {batch} cannot be divided among {topology.workers} workers. Use a multiple."
+            )
+        share = batch // topology.workers
+        return choose_layout(profile, cluster, topology.size, share, reserved_bytes=reserved, **fixed)
+
+    chosen = topologies[-1]
+    for topology in topologies[:-1]:
+        reserved = _RESERVED_BYTES * profile.trainable_parameters / topology.size
+        with suppress(UsageError):  # A larger worker may divide the batch, or have room for the fixed layout.
+            if estimate(topology, reserved).fits:
+                chosen = topology
+                break
+    step = estimate(chosen, 0)
+    if not step.fits and fixed.keys() <= {"dtype"}:  # The user's own layout gets rows that do not fit.
+        needed, capacity = step.memory.total / 1e9, step.memory.capacity / 1e9
+        raise UsageError(
+            f"{profile.name} does not fit on a worker of {chosen.size} GPUs: each needs {needed:,.0f} GB, and has "
+            f"{capacity:,.0f} GB. Use more GPUs, or fewer workers or sites."
+        )
+    return chosen, batch, step
+
+
+def make_room(
+    profile: ModelProfile,
+    topology: Topology,
+    batch: int,
+    fixed: Mapping[str, Any],
+    step: StepEstimate,
+    buffers: Iterable[float],
+) -> StepEstimate:
+    """Return `step`, or a slower one that leaves room for more of the strategies' `buffers` (bytes per GPU)."""
+    for size in sorted(set(buffers), reverse=True):
+        if _fits(step, size):
+            break
+        share = batch // topology.workers
+        smaller = choose_layout(profile, topology.cluster, topology.size, share, reserved_bytes=size, **fixed)
+        if smaller.fits:
+            return smaller
+    return step
+
+
+def _fits(step: StepEstimate, reserved: float) -> bool:
+    return replace(step.memory, reserved=reserved).fits
+
+
+def _list_topologies(cluster: Cluster, workers: int | None, model_parallel: int) -> list[Topology]:
+    """Return the ways to divide `cluster` into workers, the preferred one first."""
+    nodes = cluster.nodes
+    if not nodes.accelerator:
+        default = nodes.count if nodes.count > 1 else max(1, nodes.cores // model_parallel)
+        return [Topology(cluster, workers or default, model_parallel)]
+    gpus = nodes.count * nodes.accelerators
+    if workers and gpus % workers:
+        raise UsageError(f"{gpus} GPUs cannot be divided equally among {workers} workers. Change {flag('workers')}.")
+    if workers or nodes.sites > 1:
+        counts = [workers or nodes.sites]
+    else:
+        units = nodes.count if nodes.count > 1 else gpus
+        counts = [count for count in range(MAX_DEFAULT_WORKERS, 0, -1) if units % count == 0]
+        if counts == [1] and units > 1:
+            counts.insert(0, units)
+    if gpus // counts[-1] % model_parallel:
+        raise UsageError(
+            f"The {gpus // counts[-1]} GPUs of a worker cannot be divided into replicas of {model_parallel}. Change "
+            f"{flag('tensor_parallel')} or {flag('pipeline_parallel')} so that their product divides that number."
+        )
+    return [Topology(cluster, count, gpus // count) for count in counts]
