@@ -9,6 +9,20 @@ import anabranch
 from anabranch._aliases import ALIASES
 
 LEGACY_NAMES = {
+    "api.module": "WithLoss broadcast_module get_module_name",
+    "api.spread.interface": "Spread spread",
+    "api.spread.wrappers": "NoSyncHook",
+    "data.columns": "Column",
+    "data.formats.table_schema": "TableSchema",
+    "data.formats.tables.table": "Table",
+    "experiments.planning": "plan",
+    "simulation.parallelism": "choose_layout",
+    "simulation.planner": "ParallelPlan",
+    "simulation.planning.result": "Plan PlanRow",
+    "simulation.profiles": "TransformerSizes profile_model",
+    "simulation.profiles.transformer": "TransformerSizes",
+    "training.allreduce": "explain_strategy report_unused",
+    "training.world": "check_ranks_launched detect_launched_ranks is_standalone",
     "cluster": "load_cluster",
     "cluster.compute": "Load",
     "cluster.description": "AugmentationSpeed Cluster Link Measured Network Nodes Speed",

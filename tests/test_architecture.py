@@ -1,7 +1,11 @@
 """Package layering: a package may import only itself and packages of lower levels."""
 
 import ast
+import graphlib
+import json
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -15,7 +19,7 @@ PACKAGE_SUMMARIES = re.findall(
 PACKAGES = [package for package, _ in PACKAGE_SUMMARIES]
 # `errors` formats its messages with `utils`, which raises them.
 LEVELS = [
-    {"_aliases", "types"},
+    {"_aliases", "_exports", "types"},
     {"errors", "utils"},
     {"seeding"},
     *({name} for name in PACKAGES[1:]),
@@ -73,6 +77,60 @@ def test_no_package_imports_a_higher_level_package() -> None:
         if LEVEL[name] > LEVEL[get_package(path)]
     ]
     assert not wrong, wrong
+
+
+CORE = {"utils", "comm", "optim", "strategies", "integrations", "errors", "seeding", "types", "_aliases", "_exports"}
+# All that the core may load from the other packages, besides their lazy `__init__.py`.
+INTERFACES = {
+    "data": "examples lazy lazy.samples sharding tensors wrapped_rows",
+    "kernels": "compression gather kernel products products.backends scalars update",
+    "models": "extra_state flat frozen state",
+    "objectives": "base factors label_counts model_loss sharing wrapped",
+}
+DILOCO_LOOP = """
+import json, sys, torch, anabranch
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.AdamW(model.parameters())
+with anabranch.spread(model, optimizer, "diloco --every 2") as group:
+    for _ in range(5):
+        model(torch.ones(4)).backward()
+        optimizer.step()
+    group.load_state_dict(group.state_dict())
+open(f"{sys.argv[1]}/{group.rank}.json", "w").write(json.dumps(list(sys.modules)))
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_spread_loads_only_the_core_and_its_interfaces(ranks, tmp_path) -> None:
+    (tmp_path / "loop.py").write_text(DILOCO_LOOP)
+    launcher = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", f"--nproc-per-node={ranks}"]
+    subprocess.run([sys.executable, *launcher * (ranks > 1), tmp_path / "loop.py", tmp_path], check=True)
+    allowed = {f"{package}.{name}" for package, names in INTERFACES.items() for name in names.split()} | {*INTERFACES}
+    for rank in range(ranks):
+        loaded = json.loads((tmp_path / f"{rank}.json").read_text())
+        ours = {name.removeprefix("anabranch.") for name in loaded if name.startswith("anabranch.")}
+        assert {name for name in ours if name.partition(".")[0] not in CORE} <= allowed
+        assert "strategies.diloco" in ours
+        assert len(ours) + 1 <= 180
+        assert not {"tyro", "numba", "pandas", "scipy", "sklearn", "mpi4py", "rich"} & {*loaded}
+
+
+@pytest.mark.slow
+def test_no_modules_import_each_other_in_a_cycle() -> None:
+    paths = {".".join(p.relative_to(ROOT.parent).with_suffix("").parts): p for p in ROOT.rglob("*.py")}
+    paths = {name.removesuffix(".__init__"): path for name, path in paths.items()}
+    graph = {
+        name: {
+            submodule if (submodule := f"{node.module}.{alias.name}") in paths else node.module
+            for node in ast.walk(ast.parse(path.read_text()))  # also in functions and under TYPE_CHECKING
+            if isinstance(node, ast.ImportFrom)
+            for alias in node.names
+        }
+        for name, path in paths.items()
+        if name != "anabranch"  # it imports the public API lazily
+    }
+    assert len(list(graphlib.TopologicalSorter(graph).static_order())) >= len(graph)
 
 
 # What the source may use of these modules outside `utils/platforms.py`. Add only what works alike on all three systems.

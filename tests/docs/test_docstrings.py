@@ -11,7 +11,18 @@ import pytest
 import anabranch
 
 SOURCE = Path(anabranch.__file__).parent
-PUBLIC_PACKAGES = ("comm", "data", "errors", "models", "objectives", "optim", "seeding", "strategies", "testing")
+PUBLIC_PACKAGES = (
+    "planning",
+    "comm",
+    "data",
+    "errors",
+    "models",
+    "objectives",
+    "optim",
+    "seeding",
+    "strategies",
+    "testing",
+)
 PUBLIC_SUBPACKAGES = ("simulation.cluster", "simulation.parallelism", "simulation.profiles")
 PUBLIC_MODULES = ("anabranch", *(f"anabranch.{name}" for name in (*PUBLIC_PACKAGES, *PUBLIC_SUBPACKAGES)))
 MODULES_WITH_EXAMPLES = sorted(

@@ -1,8 +1,9 @@
 """The backend that trains on a simulated cluster, where each rank's work advances a simulated clock."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
+from typing import Self
 from zlib import crc32
 
 import torch
@@ -13,6 +14,7 @@ from anabranch.comm.costs import Account, Costs, Ledger
 from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data.augmentation.rows import augmentable_image_shape
 from anabranch.data.examples import Rows
+from anabranch.data.wrapped_rows import WrappedRows
 from anabranch.errors import UsageError, flag
 from anabranch.kernels.products import PLAIN
 from anabranch.models import DBN, RBM
@@ -46,7 +48,6 @@ from anabranch.simulation.cost_wrappers import (
 )
 from anabranch.simulation.loads import add_profile, estimate_task_loads
 from anabranch.simulation.parallelism.worker import ModeledWorker
-from anabranch.strategies.shard import EpochVaryingRows, get_epoch_rows, iter_row_batches
 from anabranch.training.backend import Backend, R
 from anabranch.training.build import build_for_shapes
 from anabranch.training.run import ResolvedRun
@@ -271,44 +272,21 @@ def _require_virtual_time(comm: Communicator) -> VirtualTime:
 
 
 @dataclass(frozen=True, eq=False)
-class ChargedRows:
+class ChargedRows(WrappedRows):
     """A wrapper for training examples that advances the simulated clock by the cost of augmenting them.
 
     Attributes:
-        rows: The wrapped examples.
         charge: Callback that receives the number of augmented examples in each batch.
         is_augmenting: Whether the examples are read for an epoch. Outside an epoch they are not augmented.
     """
 
-    rows: Rows
     charge: Callable[[int], None]
     is_augmenting: bool = False
 
-    def __len__(self) -> int:
-        return len(self.rows)
+    def in_epoch(self, epoch: int) -> Self:
+        return replace(super().in_epoch(epoch), is_augmenting=True)
 
-    @property
-    def is_stream(self) -> bool:
-        """Whether the examples can only be read sequentially, as from a stream."""
-        return isinstance(self.rows, EpochVaryingRows) and self.rows.is_stream
-
-    def in_epoch(self, epoch: int) -> "ChargedRows":
-        """Return these examples as augmented for `epoch`. Reading them advances the simulated clock."""
-        return replace(self, rows=get_epoch_rows(epoch, self.rows), is_augmenting=True)
-
-    def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """Return the examples at the 1-D `index`, and advance the simulated clock by their augmentation time."""
-        return self._charge_batch(self.rows.take(index, dtype))
-
-    def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-        """Yield one batch for each tensor in `indices`, and advance the simulated clock by its augmentation time."""
-        return map(self._charge_batch, iter_row_batches(self.rows, indices, dtype))
-
-    def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
-        """Yield all examples in order, in batches of at most `size`, and simulate the time to augment them."""
-        return map(self._charge_batch, self.rows.chunks(size, dtype))
-
-    def _charge_batch(self, batch: Batch) -> Batch:
+    def process(self, batch: Batch, index: Tensor, dtype: torch.dtype) -> Batch:
         if self.is_augmenting:
             self.charge(len(batch))
         return batch

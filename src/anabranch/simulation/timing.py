@@ -13,6 +13,7 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator, get_untimed
 from anabranch.data.examples import Rows
+from anabranch.data.wrapped_rows import EpochVaryingRows, WrappedRows
 from anabranch.errors import UsageError, flag
 from anabranch.models import DBN
 from anabranch.models.parallel.rbm import SplitRBM
@@ -21,7 +22,7 @@ from anabranch.simulation.cost_wrappers import TimingOnlyObjective, make_timing_
 from anabranch.simulation.loads import VariableLoad
 from anabranch.simulation.stage import ClusterBackend
 from anabranch.strategies import EpochReport, NullJournal, Strategy, Task, TaskState, run_task
-from anabranch.strategies.shard import EpochVaryingRows, Shard, get_epoch_rows, iter_row_batches
+from anabranch.strategies.shard import Shard
 from anabranch.training.allreduce import open_allreduce
 from anabranch.training.build import build_for_shapes
 from anabranch.training.callbacks.base import Callback, Epoch, TaskInfo
@@ -67,36 +68,19 @@ def simulate_layer_outputs(run: ResolvedRun, task: str, comm: Communicator, shar
     return shard
 
 
-@dataclass(frozen=True)
-class GatheredOutputRows:
+@dataclass(frozen=True, eq=False)
+class GatheredOutputRows(WrappedRows):
     """A dataset of the outputs of a sharded RBM, where each read simulates gathering them from the ranks."""
 
-    rows: Rows
     part: SplitRBM
-
-    def __len__(self) -> int:
-        return len(self.rows)
 
     @property
     def is_stream(self) -> bool:
-        """Whether the examples can only be read sequentially. Always False, because pretraining never uses a stream."""
+        """Always False, because pretraining does not support streaming datasets."""
         return False
 
-    def in_epoch(self, epoch: int) -> "GatheredOutputRows":
-        """Return a copy that reads the examples as they are augmented in `epoch`."""
-        return replace(self, rows=get_epoch_rows(epoch, self.rows))
-
-    def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """Return the examples at the 1-D `index`, and simulate gathering the RBM's outputs for them."""
-        return _simulate_gather(self.part, self.rows.take(index, dtype))
-
-    def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-        """Yield one batch for each tensor in `indices`, and simulate gathering the RBM's outputs for it."""
-        return (_simulate_gather(self.part, batch) for batch in iter_row_batches(self.rows, indices, dtype))
-
-    def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
-        """Yield all examples in batches of at most `size`, and simulate gathering the RBM's outputs for each batch."""
-        return (_simulate_gather(self.part, batch) for batch in self.rows.chunks(size, dtype))
+    def process(self, batch: Batch, index: Tensor, dtype: torch.dtype) -> Batch:
+        return _simulate_gather(self.part, batch)
 
 
 def _simulate_gather(layer: SplitRBM, batch: Batch) -> Batch:

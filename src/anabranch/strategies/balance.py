@@ -16,8 +16,8 @@ from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.data import sharding
+from anabranch.data.wrapped_rows import get_epoch_rows
 from anabranch.errors import UsageError, flag
-from anabranch.strategies.shard import get_epoch_rows
 from anabranch.strategies.task import Task
 from anabranch.types import Batch
 

@@ -10,9 +10,10 @@ import torch
 
 from anabranch.comm.base import Communicator
 from anabranch.data import sharding
+from anabranch.data.wrapped_rows import get_epoch_rows, iter_row_batches
 from anabranch.errors import UsageError, flag
 from anabranch.strategies.averaging import Averaging
-from anabranch.strategies.shard import Shard, get_epoch_rows, iter_row_batches
+from anabranch.strategies.shard import Shard
 from anabranch.strategies.task import Task
 from anabranch.types import Batch, Step
 from anabranch.utils.fields import option

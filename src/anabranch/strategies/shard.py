@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Literal, Protocol, runtime_checkable
+from typing import Literal
 
 import torch
 from torch import Tensor
@@ -11,6 +11,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.data import sharding
 from anabranch.data.examples import Rows
+from anabranch.data.wrapped_rows import EpochVaryingRows, get_epoch_rows, iter_row_batches
 from anabranch.errors import UsageError, flag
 from anabranch.types import Batch
 from anabranch.utils.deprecation import with_deprecated_names
@@ -19,41 +20,6 @@ Draws = Literal["same", "own", "shard"]
 """The ways to sample random minibatches: identically on all ranks, independently from all data, or from each shard."""
 
 SERVER_RANK = -1  # the worker rank of a parameter server, which has no examples
-
-
-@runtime_checkable
-class EpochVaryingRows(Protocol):
-    """A data source whose examples change in every epoch, as with random augmentation."""
-
-    @property
-    def is_stream(self) -> bool:
-        """Whether the source is a stream, which must be read sequentially."""
-        ...
-
-    def in_epoch(self, epoch: int) -> Rows:
-        """Return the examples as they appear in `epoch`."""
-        ...
-
-
-@runtime_checkable
-class PrefetchingRows(Protocol):
-    """A slow data source that prefetches the next batches during training."""
-
-    def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-        """Yield one batch for each index tensor in `indices`, in order."""
-        ...
-
-
-def iter_row_batches(rows: Rows, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-    """Return an iterator with one batch of `rows` for each index tensor, prefetching if the source supports it."""
-    if isinstance(rows, PrefetchingRows):
-        return rows.take_each(indices, dtype)
-    return (rows.take(index, dtype) for index in indices)
-
-
-def get_epoch_rows(epoch: int, rows: Rows) -> Rows:
-    """Return the dataset `rows` with the random augmentation of `epoch`, or unchanged if it has no augmentation."""
-    return rows.in_epoch(epoch) if isinstance(rows, EpochVaryingRows) else rows
 
 
 def _is_stream(rows: Rows) -> bool:

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TypeVar
+from typing import Self, TypeVar
 
 import torch
 from torch import Tensor
@@ -24,8 +24,8 @@ from torch import Tensor
 from anabranch.comm.base import Communicator, Request, get_virtual_time
 from anabranch.data.augmentation.rows import augment_training_set
 from anabranch.data.examples import Rows
+from anabranch.data.wrapped_rows import WrappedRows, get_epoch_rows
 from anabranch.errors import Interrupted, PeerLost
-from anabranch.strategies.shard import EpochVaryingRows, get_epoch_rows
 from anabranch.training.data import pack_sample_weights
 from anabranch.training.run import ResolvedRun
 from anabranch.types import Batch
@@ -132,44 +132,24 @@ class Prefetcher:
 
 
 @dataclass(frozen=True, eq=False)
-class PrefetchedRows:
+class PrefetchedRows(WrappedRows):
     """A view of the training examples whose minibatches are prefetched from data servers.
 
     Only `take_each` uses the data servers. The other methods build their batches locally.
 
     Attributes:
-        rows: This worker's local examples.
         prefetcher: This worker's client for the data servers.
         epoch: Epoch whose augmentation is applied.
     """
 
-    rows: Rows
     prefetcher: Prefetcher
     epoch: int = 0
 
-    def __len__(self) -> int:
-        return len(self.rows)
-
-    @property
-    def is_stream(self) -> bool:
-        """Whether the examples can only be read sequentially, as from a stream."""
-        return isinstance(self.rows, EpochVaryingRows) and self.rows.is_stream
-
-    def in_epoch(self, epoch: int) -> "PrefetchedRows":
-        """Return a view of the same examples with the augmentation of `epoch`."""
-        return replace(self, rows=get_epoch_rows(epoch, self.rows), epoch=epoch)
-
-    def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """Build a batch locally from the examples at the 1-D tensor of indices `index`."""
-        return self.rows.take(index, dtype)
+    def in_epoch(self, epoch: int) -> Self:
+        return replace(super().in_epoch(epoch), epoch=epoch)
 
     def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-        """Yield one batch for each index tensor in `indices`, prefetched from the data servers."""
         return self.prefetcher.batches(self.rows, self.epoch, indices, dtype)
-
-    def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
-        """Yield all examples in order, in locally built batches of at most `size`."""
-        return self.rows.chunks(size, dtype)
 
 
 R = TypeVar("R")

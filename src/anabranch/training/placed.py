@@ -1,7 +1,7 @@
 """Placement of training examples for a GPU: stored in GPU memory, or copied from the CPU batch by batch."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from weakref import WeakValueDictionary
 
 import torch
@@ -10,7 +10,7 @@ from torch import Tensor
 from anabranch.data import Examples
 from anabranch.data.examples import Rows, cast_ids
 from anabranch.data.tensors import batch_to_device, tensor_to_device
-from anabranch.strategies.shard import EpochVaryingRows, get_epoch_rows, iter_row_batches
+from anabranch.data.wrapped_rows import WrappedRows
 from anabranch.types import Batch
 
 MAX_MEMORY_FRACTION = 0.5  # examples may use this fraction of a GPU's free memory; the rest is left for the model
@@ -93,38 +93,13 @@ class DeviceExamples:
 
 
 @dataclass(frozen=True, eq=False)
-class TransferredRows:
+class TransferredRows(WrappedRows):
     """A wrapper that builds batches on the CPU from `rows` and copies each one to `device`."""
 
-    rows: Rows
     device: torch.device
 
-    def __len__(self) -> int:
-        return len(self.rows)
-
-    @property
-    def is_stream(self) -> bool:
-        """Whether the wrapped rows are a stream, which can only be read sequentially."""
-        return isinstance(self.rows, EpochVaryingRows) and self.rows.is_stream
-
-    def in_epoch(self, epoch: int) -> "TransferredRows":
-        """Return a view of the examples as augmented for `epoch`, whose batches are copied to the same device."""
-        return replace(self, rows=get_epoch_rows(epoch, self.rows))
-
-    def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """Build a batch from the examples at the 1-D tensor of indices `index`, and copy it to the device."""
-        return batch_to_device(self.rows.take(index, dtype), self.device)
-
-    def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-        """Return one batch per index tensor in `indices`, each copied to the device.
-
-        The wrapped rows may prefetch the batches.
-        """
-        return (batch_to_device(batch, self.device) for batch in iter_row_batches(self.rows, indices, dtype))
-
-    def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
-        """Iterate over all examples in order, in batches of at most `size` that are copied to the device."""
-        return (batch_to_device(batch, self.device) for batch in self.rows.chunks(size, dtype))
+    def process(self, batch: Batch, index: Tensor, dtype: torch.dtype) -> Batch:
+        return batch_to_device(batch, self.device)
 
 
 _DEVICE_COPIES: WeakValueDictionary[tuple[int, torch.device], DeviceExamples] = WeakValueDictionary()

@@ -12,7 +12,6 @@ The outputs are probabilities or binary states (Ma 2014, Algorithm 2). States ar
 """
 
 import math
-from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 import torch
@@ -21,6 +20,7 @@ from torch import Tensor
 from anabranch.comm.base import Communicator
 from anabranch.data import Dataset, Examples
 from anabranch.data.examples import Rows
+from anabranch.data.wrapped_rows import EpochVaryingRows, WrappedRows
 from anabranch.kernels import sample_per_example
 from anabranch.models import DBN, RBM
 from anabranch.objectives import Accumulated, Objective, Precision
@@ -41,7 +41,6 @@ from anabranch.strategies import (
     identity_wrapper,
     run_task,
 )
-from anabranch.strategies.shard import EpochVaryingRows, get_epoch_rows, iter_row_batches
 from anabranch.strategies.task import Measure
 from anabranch.training.callbacks.base import Callback, Epoch
 from anabranch.training.config.phase import Draw
@@ -245,49 +244,28 @@ def propagate(shard: Shard, rbm: RBM, rows: Tensor | None = None, seed: int | No
     return replace(shard, source=source, members=torch.arange(len(shard)), whole=all_activations)
 
 
-@dataclass(frozen=True)
-class HiddenActivations:
-    """A dataset view that computes an RBM's hidden activations for the examples in `source` on demand.
+@dataclass(frozen=True, eq=False)
+class HiddenActivations(WrappedRows):
+    """A dataset view that computes an RBM's hidden activations for the examples in `rows` on demand.
 
     The activations are not stored, so the data can exceed the available memory.
 
     With a `seed`, the activations are sampled binary states, and a row gives the same states every time it is read.
     """
 
-    source: Rows
     rbm: RBM
     seed: int | None = None
-
-    def __len__(self) -> int:
-        return len(self.source)
 
     @property
     def is_stream(self) -> bool:
         """Always False, because pretraining does not support streaming datasets."""
         return False
 
-    def in_epoch(self, epoch: int) -> "HiddenActivations":
-        """Return a view of the hidden activations for the examples as augmented in `epoch`."""
-        return replace(self, source=get_epoch_rows(epoch, self.source))
+    def get_read_dtype(self, dtype: torch.dtype) -> torch.dtype:
+        return self.rbm.weight.dtype
 
-    def take(self, index: Tensor, dtype: torch.dtype) -> Batch:
-        """Return the hidden activations of the examples at the 1-D tensor of indices `index`."""
-        return self._propagate_batch(self.source.take(index, self.rbm.weight.dtype), index, dtype)
-
-    def take_each(self, indices: Sequence[Tensor], dtype: torch.dtype) -> Iterator[Batch]:
-        """Return one batch of hidden activations per index tensor in `indices`.
-
-        The source examples may be prefetched, but the activations are computed on demand.
-        """
-        batches = iter_row_batches(self.source, indices, self.rbm.weight.dtype)
-        return (self._propagate_batch(batch, index, dtype) for index, batch in zip(indices, batches, strict=True))
-
-    def chunks(self, size: int, dtype: torch.dtype) -> Iterator[Batch]:
-        """Iterate over the activations of all examples in order, in batches of at most `size`."""
-        start = 0
-        for batch in self.source.chunks(size, self.rbm.weight.dtype):
-            yield self._propagate_batch(batch, torch.arange(start, start + len(batch)), dtype)
-            start += len(batch)
+    def process(self, batch: Batch, index: Tensor, dtype: torch.dtype) -> Batch:
+        return Batch(self.compute_activations(batch.x, index).to(dtype), batch.y)
 
     def compute_activations(self, inputs: Tensor, index: Tensor) -> Tensor:
         """Compute the RBM's hidden activations for `inputs` of shape [batch, visible].
@@ -296,9 +274,6 @@ class HiddenActivations:
         """
         probability: Tensor = self.rbm(inputs)
         return probability if self.seed is None else sample_per_example(probability, index, self.seed)
-
-    def _propagate_batch(self, batch: Batch, index: Tensor, dtype: torch.dtype) -> Batch:
-        return Batch(self.compute_activations(batch.x, index).to(dtype), batch.y)
 
 
 def _build_objective(rbm: RBM, plan: Pretraining) -> Objective:

@@ -13,7 +13,9 @@ from typing import Any, TypeVar
 import torch
 
 from anabranch.comm.base import Communicator, Feature
+from anabranch.comm.launchers import check_ranks_launched as check_ranks_launched  # deprecated import path
 from anabranch.comm.launchers import detect_launched_ranks
+from anabranch.comm.launchers import is_standalone as is_standalone  # deprecated import path
 from anabranch.comm.processes import PROCESS_BACKENDS
 from anabranch.comm.tensors import all_gather_object, broadcast_text
 from anabranch.errors import AnabranchError, UsageError, flag

@@ -12,9 +12,9 @@ from anabranch.comm.simulated import SimulatedWorld
 from anabranch.data import Dataset, Examples, from_torch
 from anabranch.data.augmentation.description import Augmentation
 from anabranch.data.augmentation.rows import AugmentedExamples, augment_training_set
+from anabranch.data.wrapped_rows import EpochVaryingRows
 from anabranch.errors import UsageError
 from anabranch.strategies import Shard
-from anabranch.strategies.shard import EpochVaryingRows
 
 ALL = Augmentation.parse("digits,elastic=10:2,flip,crop=1")
 N, SIDE = 24, 8

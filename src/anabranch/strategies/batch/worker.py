@@ -5,12 +5,12 @@ from functools import cached_property
 import torch
 
 from anabranch.comm.base import Communicator, Request, RequestGroup
+from anabranch.data.wrapped_rows import EpochVaryingRows, get_epoch_rows
 from anabranch.objectives.wrapped import find_counted
 from anabranch.seeding import derive_seed
 from anabranch.strategies.batch.protocol import BatchPlan, BatchTag, OrderKind, ReportKind, WorkOrder, WorkReport
 from anabranch.strategies.parameter_server.messages import FinalHeader
 from anabranch.strategies.parameter_server.transport import SIGNALLED, WorkerTotals
-from anabranch.strategies.shard import EpochVaryingRows, get_epoch_rows
 from anabranch.strategies.task import Task
 
 _WARM_START_BATCH = -1  # batch index from which the warm start derives its seeds
