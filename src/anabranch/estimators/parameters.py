@@ -17,7 +17,7 @@ from sklearn.utils import check_random_state, check_scalar
 
 from anabranch.errors import AnabranchError, DivergedError, UsageError, unknown_name
 from anabranch.models import Activation
-from anabranch.objectives import Precision
+from anabranch.objectives.base import Precision
 from anabranch.optim import Rule, RuleName, Schedule
 from anabranch.strategies import CATALOGUE, Strategy
 from anabranch.strategies.catalogue import name_of

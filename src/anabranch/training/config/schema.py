@@ -18,7 +18,8 @@ from anabranch.data.legacy.rules import translate_rules
 from anabranch.data.scaling import Binary
 from anabranch.errors import flag
 from anabranch.models import Activation, Start, VisibleUnits
-from anabranch.objectives import Outputs, Precision
+from anabranch.objectives import Outputs
+from anabranch.objectives.base import Precision
 from anabranch.objectives.numerics import Numerics
 from anabranch.optim import WEIGHT_DECAY, Decay, RuleName, Schedule
 from anabranch.strategies.catalogue import Options, find
