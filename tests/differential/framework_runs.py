@@ -61,8 +61,9 @@ def language_model(lora):
 def run_transformers(folder, spread, resume=None, arguments=None, lora=False, masked=False):
     """Train for two epochs of 6 steps. `spread` holds the arguments of the callback, or is None for DDP."""
     with launched() as result:
-        from anabranch.integrations.transformers import SpreadCallback
         from transformers import Trainer, TrainerCallback, TrainingArguments
+
+        from anabranch.integrations.transformers import SpreadCallback
 
         class Observer(TrainerCallback):
             def on_train_begin(self, *_, **__):
@@ -93,9 +94,10 @@ def run_lightning(folder, spread, resume=None, arguments=None, *, manual=False, 
     """Train for four epochs of 3 steps, and save a checkpoint after each."""
     with launched() as result:
         import lightning
-        from anabranch.integrations.lightning import SpreadCallback
         from lightning.pytorch.callbacks import ModelCheckpoint
         from lightning.pytorch.plugins import MixedPrecision
+
+        from anabranch.integrations.lightning import SpreadCallback
 
         class Module(lightning.LightningModule):
             def __init__(self):

@@ -137,8 +137,9 @@ def run_fit(strategy, action, evaluating, folder):
 
 def run_transformers(strategy, action, evaluating, folder):
     with launched() as result:
-        from anabranch.integrations.transformers import SpreadCallback
         from transformers import Trainer, TrainerCallback, TrainingArguments
+
+        from anabranch.integrations.transformers import SpreadCallback
 
         def act(self, args, state, control, **_):
             if state.global_step in ACTIVE_STEPS:
@@ -198,6 +199,7 @@ def fit_lightning(module, callbacks, **options):
 def run_lightning(strategy, action, evaluating, folder):
     with launched() as result:
         import lightning
+
         from anabranch.integrations.lightning import SpreadCallback
 
         def act(self, trainer, *_):
@@ -213,8 +215,9 @@ def average_in_lightning(strategy, kind, spread_first, folder):
     """Train with a callback that averages the weights over time, and save a checkpoint afterwards."""
     with launched() as result:
         import lightning
-        from anabranch.integrations.lightning import SpreadCallback
         from lightning.pytorch.callbacks import StochasticWeightAveraging, WeightAveraging
+
+        from anabranch.integrations.lightning import SpreadCallback
 
         class Swapping(lightning.Callback):
             def on_train_start(self, *_):

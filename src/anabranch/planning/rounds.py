@@ -30,6 +30,7 @@ from anabranch.strategies import Allreduce, NullJournal, Strategy, Task
 from anabranch.strategies.declaration import Capabilities, capabilities_of, declaration_of
 from anabranch.strategies.shard import Shard
 from anabranch.strategies.stopping import FixedEpochs
+from anabranch.strategies.task_state import Scope
 from anabranch.training.plans import TRAINING
 from anabranch.types import Batch
 
@@ -188,8 +189,8 @@ class _Task(Task):
     meter: MemoryMeter | None = None
     charges_outer_steps = False
 
-    def optimizer(self, rule: Rule, weights: Tensor) -> FlatOptimizer:
-        optimizer = super().optimizer(rule, weights)
+    def optimizer(self, rule: Rule, weights: Tensor, *, scope: Scope = "per rank") -> FlatOptimizer:
+        optimizer = super().optimizer(rule, weights, scope=scope)
         if weights is self.objective.weights or not self.charges_outer_steps:
             return optimizer
         if self.meter:

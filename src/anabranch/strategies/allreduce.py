@@ -32,6 +32,7 @@ from anabranch.strategies.parameter_server.vectors import GRADIENTS, Push, check
 from anabranch.strategies.sending import PUSH_HELP, Averager, balance_option, compress_option
 from anabranch.strategies.sharded_update import ShardedUpdate, can_shard
 from anabranch.strategies.task import Task
+from anabranch.strategies.task_state import find_lockstep_scope
 from anabranch.types import Batch, Step
 from anabranch.utils.fields import DefaultFalse, option
 
@@ -82,8 +83,9 @@ class Allreduce:
         """Train synchronously: every rank takes the same step with the mean gradient."""
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
-        task.keep("weights", w)
-        optimizer = task.optimizer(self.rule, w)
+        scope = find_lockstep_scope(task.objective)
+        task.keep("weights", w, scope=scope)
+        optimizer = task.optimizer(self.rule, w, scope=scope)
         balancer = LoadBalancer(task, comm) if self.balance and comm.size > 1 else None
         can_overlap = not self.balance and self.push == GRADIENTS
         overlap = resolve_overlap(self.overlap, task.objective, comm, self.compress, possible=can_overlap)

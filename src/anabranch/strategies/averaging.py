@@ -102,7 +102,7 @@ class Averaging:
         comm.broadcast(w, root=0)  # (2)
         common = w.clone()  # W^i
         task.keep("weights", w)
-        task.keep("common", common, copy_of=w)
+        task.keep("common", common, copy_of=w, scope="replicated")
         n_selected = max(1, round(self.take_part * comm.size))
         gain = comm.size / n_selected  # unselected workers contribute zeros to the mean
 

@@ -40,7 +40,7 @@ class LoadBalancer:
             )
         self._task, self._comm = task, comm
         self._fractions = torch.full((comm.size,), 1 / comm.size, dtype=torch.float64)
-        task.keep("parts", self._fractions)
+        task.keep("parts", self._fractions, scope="replicated")
         self._round = torch.zeros(2, dtype=torch.float64)  # local and global examples since the last `weight` call
         task.keep("round", self._round)
         self._seconds, self._examples = 0.0, 0

@@ -26,6 +26,7 @@ from anabranch.strategies.declaration import SIGNED_RULE, declared
 from anabranch.strategies.sending import check_not_model_parallel, compute_label_weight
 from anabranch.strategies.signs import sign_update, weight_decay_option
 from anabranch.strategies.task import Task
+from anabranch.strategies.task_state import find_lockstep_scope
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 from anabranch.utils.pieces import iter_slices
@@ -59,9 +60,10 @@ class DeMo:
         check_not_model_parallel(comm, "demo")
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
-        task.keep("weights", w)
+        scope = find_lockstep_scope(task.objective)
+        task.keep("weights", w, scope=scope)
         task.keep("momentum", m := torch.zeros_like(w))
-        optimizer, shapes = task.optimizer(self.rule, w), task.objective.shapes() or [w.shape]
+        optimizer, shapes = task.optimizer(self.rule, w, scope=scope), task.objective.shapes() or [w.shape]
         lengths = [shape.numel() for shape in shapes]
         parts = zip(torch.split(m, lengths), shapes, strict=True)
         spectra = [Spectrum(part.view(shape[:1].numel(), -1), self.chunk, self.frequencies) for part, shape in parts]

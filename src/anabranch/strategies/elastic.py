@@ -103,7 +103,7 @@ class ElasticSync:
         comm.broadcast(w, root=0)
         center, e = w.clone(), torch.empty_like(w)
         task.keep("weights", w)
-        task.keep("centre", center, copy_of=w)
+        task.keep("centre", center, copy_of=w, scope="replicated")
         optimizer, alpha = task.optimizer(self.rule, w), self.elasticity / comm.size
         averager = Averager(task, comm, self.compress)
 

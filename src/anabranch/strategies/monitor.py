@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
+from anabranch.strategies.task_state import Scope
 from anabranch.types import Step
 
 _OLD_HOOK_NAMES = {"on_epoch_sync": "meet", "is_evaluating": "judges"}  # deprecated
@@ -101,6 +102,7 @@ class TaskState:
         tensors: State of the strategy, the optimizers and the objective, by name.
         ended: Whether a monitor has ended the task.
         position: Number of minibatches finished in the current epoch.
+        scopes: The scope of each of the `tensors`. Checkpoints do not store it, so it is empty in a loaded state.
     """
 
     errors: tuple[float, ...] = ()
@@ -108,6 +110,7 @@ class TaskState:
     tensors: dict[str, Tensor] = field(default_factory=dict)
     ended: bool = False
     position: int = 0
+    scopes: dict[str, Scope] = field(default_factory=dict)
 
 
 class Monitor(Protocol):

@@ -91,12 +91,14 @@ def make_outer_optimizer(
 ) -> FlatOptimizer:
     """Create the outer optimizer of the global weights `common`, and save its state in the task's checkpoints.
 
-    `shapes` are those of the parameters in `common`, if it is only a part of the model.
+    `shapes` are those of the parameters in `common`, if it is only a part of the model. All ranks must step
+    the optimizer with the same gradients.
     """
     if isinstance(outer, Rule):
-        return task.optimizer(outer, common)
+        return task.optimizer(outer, common, scope="replicated")
     check_not_model_parallel(comm, "outer_optimizer")
-    return task.keep_optimizer(TorchOptimizers.over_views(outer, common, shapes or task.objective.shapes()))
+    optimizer = TorchOptimizers.over_views(outer, common, shapes or task.objective.shapes())
+    return task.keep_optimizer(optimizer, scope="replicated")
 
 
 def train_in_rounds(
@@ -117,7 +119,7 @@ def train_in_rounds(
     comm.broadcast(w, root=0)
     common = w.clone()  # W
     task.keep("weights", w)
-    task.keep("common", common, copy_of=w)
+    task.keep("common", common, copy_of=w, scope="replicated")
     optimizer = task.optimizer(inner, w)
     averager = Averager(task, comm, compress, weight_by_examples=weight_by_examples)
     if isinstance(outer, Rule) and outer.learning_rate == 1 and outer.momentum == 0:

@@ -26,6 +26,7 @@ from anabranch.strategies.outer import average_updates
 from anabranch.strategies.rounds import Rounds
 from anabranch.strategies.sending import Averager, compress_option
 from anabranch.strategies.task import Task
+from anabranch.strategies.task_state import find_lockstep_scope
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 
@@ -57,7 +58,7 @@ class PostLocal:
         comm.broadcast(w, root=0)
         common = w.clone()
         task.keep("weights", w)
-        task.keep("common", common, copy_of=w)
+        task.keep("common", common, copy_of=w, scope=find_lockstep_scope(task.objective))  # a copy of w at first
         task.evaluate_with(mean_of(w))
         optimizer = task.optimizer(self.rule, w)
         switch = (task.stopping.limit + 1) // 2 if self.local_after is None else self.local_after

@@ -87,7 +87,7 @@ class SampledAveraging:
         averager = Averager(task, comm, weight_by_examples=self.weight_by_examples)
         synchronize = partial(averager, w)
         if self.outer_optimizer:
-            task.keep("common", common := w.clone(), copy_of=w)
+            task.keep("common", common := w.clone(), copy_of=w, scope="replicated")
             outer = make_outer_optimizer(task, comm, self.outer_optimizer, common)
             synchronize = partial(outer_step, w, common, outer, averager)
         for _ in task.epochs(comm):

@@ -257,14 +257,14 @@ class Averager:
         if comm.size > 1 and (rank := parse_powersgd_rank(compress)):
             check_not_model_parallel(comm, compress)
             self._gradual = LowRankMean(comm, w, objective.shapes() or [w.shape], rank, objective.applied)
-            task.keep(f"warm start of {name}", self._gradual.warm)
+            task.keep(f"warm start of {name}", self._gradual.warm, scope="replicated")
         elif overlap and compress == NONE and can_average_in_pair(comm, w):
             self._gradual = PairMean(comm, w)
         elif comm.size > 1 and (overlap or compress != NONE):
             self._gradual = BucketedMean(comm, w, make_codec(compress), objective.applied)
         if self._gradual and len(self._gradual.error):
             task.keep(name, self._gradual.error)
-            task.keep(f"worth of {name}", self._step_size)
+            task.keep(f"worth of {name}", self._step_size, scope="replicated")
         self._factors = FactorMean(comm, task.objective, push) if comm.size > 1 and push != GRADIENTS else None
 
     def set_step_size(self, step_size: float) -> None:

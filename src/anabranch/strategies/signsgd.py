@@ -23,6 +23,7 @@ from anabranch.optim import Rule
 from anabranch.strategies.declaration import SIGNED_RULE, declared
 from anabranch.strategies.signs import sign_update, weight_decay_option
 from anabranch.strategies.task import Task
+from anabranch.strategies.task_state import find_lockstep_scope
 from anabranch.types import Step
 from anabranch.utils.fields import check_ranges, option
 from anabranch.utils.pieces import iter_slices
@@ -51,9 +52,10 @@ class SignSGD:
         """Train synchronously, with the majority sign of the workers' momenta as the update."""
         w = task.objective.weights  # [P]
         comm.broadcast(w, root=0)
-        task.keep("weights", w)
+        scope = find_lockstep_scope(task.objective)
+        task.keep("weights", w, scope=scope)
         task.keep("momentum", v := torch.zeros_like(w))
-        optimizer = task.optimizer(self.rule, w)
+        optimizer = task.optimizer(self.rule, w, scope=scope)
         rotates = task.uses_correction("zero votes")
         for batches in task.epochs(comm, stepwise=True):
             for batch in batches:

@@ -60,8 +60,8 @@ class SlowMo:
         comm.broadcast(w, root=0)
         x, u = w.clone(), torch.zeros_like(w)
         task.keep("weights", w)
-        task.keep("common", x, copy_of=w)
-        task.keep("slow", u)
+        task.keep("common", x, copy_of=w, scope="replicated")
+        task.keep("slow", u, scope="replicated")
         optimizer = task.optimizer(self.rule, w)
         averager = Averager(task, comm, self.compress, weight_by_examples=self.weight_by_examples)
 

@@ -179,7 +179,7 @@ class _Fragment:
             self._file.offload(self._state)  # before an optimizer creates views
         self._outer = make_outer_optimizer(task, comm, self._rule, self._common, shapes)
         self._is_in_flight, owed = False, torch.zeros(1, dtype=torch.uint8)
-        task.keep(f"common.{p}", self._common, copy_of=w)
+        task.keep(f"common.{p}", self._common, copy_of=w, scope="replicated")
         task.keep(f"unsent.{p}", self._mean.error)
         task.keep(f"owed.{p}", owed)
         self.is_pending = bool(owed)  # whether an update has been sent, but not applied yet
@@ -226,8 +226,10 @@ class _Fragment:
         error, owed = self._mean.error, _IN_FLIGHT if self._is_in_flight else self.is_pending
         if self._is_in_flight:  # Copy what the transfer changes, so that a resumed run can send the message again.
             delta, error = (delta, error.clone()) if len(error) else (delta.clone(), error)
-        state = {"delta": delta, "unsent": error, "owed": torch.tensor([owed], dtype=torch.uint8)}
-        self._task.keep_all("", {f"{name}.{self._p}": tensor for name, tensor in state.items()})
+        keep, p = self._task.keep_all, self._p
+        keep("", {f"delta.{p}": delta}, scope="per rank" if self._is_in_flight else "replicated")  # then it is the mean
+        keep("", {f"unsent.{p}": error})
+        keep("", {f"owed.{p}": torch.tensor([owed], dtype=torch.uint8)}, scope="replicated")
 
     def relay(self) -> None:
         if self._is_in_flight:

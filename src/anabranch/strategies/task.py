@@ -38,7 +38,7 @@ from anabranch.strategies.monitor import (
 )
 from anabranch.strategies.shard import Shard
 from anabranch.strategies.stopping import UNTIL_END, BySteps, EpochLog, Stopping
-from anabranch.strategies.task_state import CheckpointState, Intervals, Snapshot, Tally
+from anabranch.strategies.task_state import CheckpointState, Intervals, Scope, Snapshot, Tally
 from anabranch.types import Batch, Step
 from anabranch.utils.deprecation import with_deprecated_names
 
@@ -146,13 +146,16 @@ class Task:
         """Number of updates so far, including those before a resume. Synchronous ranks have the same count."""
         return self._log.steps
 
-    def keep(self, name: str, tensor: Tensor, *, copy_of: Tensor | None = None) -> None:
+    def keep(self, name: str, tensor: Tensor, *, copy_of: Tensor | None = None, scope: Scope = "per rank") -> None:
         """Save `tensor` in every checkpoint. In a resumed run, fill it with the saved value immediately.
 
         If `tensor` holds the global version of the objective's weights, or of a slice of them, pass those as `copy_of`.
         It then follows the changes that a callback makes to the weights.
+
+        `scope` is "replicated" if `tensor` is bitwise equal on all ranks in every checkpoint, "sharded" if each rank
+        has another part of one tensor, and otherwise "per rank".
         """
-        self._state.register(name, tensor)
+        self._state.register(name, tensor, scope)
         if copy_of is not None:
             self._edits.register_copy(tensor, copy_of)
 
@@ -174,17 +177,18 @@ class Task:
         """
         self._pools = True
 
-    def keep_all(self, prefix: str, tensors: Mapping[str, Tensor]) -> None:
+    def keep_all(self, prefix: str, tensors: Mapping[str, Tensor], *, scope: Scope = "per rank") -> None:
         """Add `tensors` to all future checkpoints, with their names prefixed by `prefix`.
 
         Unlike `keep`, this does not restore them.
         """
-        self._state.registered |= {prefix + name: tensor for name, tensor in tensors.items()}
+        for name, tensor in tensors.items():
+            self._state.add(prefix + name, tensor, scope)
 
-    def optimizer(self, rule: Rule, weights: Tensor) -> FlatOptimizer:
+    def optimizer(self, rule: Rule, weights: Tensor, *, scope: Scope = "per rank") -> FlatOptimizer:
         """Build an optimizer for `weights` from the settings in `rule`.
 
-        `weights` has shape [P].
+        `weights` has shape [P]. `scope` is that of the optimizer's state, as for `keep`.
 
         The task advances its learning rate schedule every epoch, and saves its state in every checkpoint. If `fit` was
         given an optimizer or scheduler function, the optimizer of the objective's weights uses it.
@@ -195,12 +199,15 @@ class Task:
         layout = (self.objective.shapes(), self.objective.length) if is_full_model else (None, None)
         if self._make_optimizer and is_full_model and weights.data_ptr() == self.objective.weights.data_ptr():
             self._ignores_optimizer = False
-            return self.keep_optimizer(self._make_optimizer(rule, weights, *layout))
-        return self.keep_optimizer(rule.build(weights, *layout))
+            return self.keep_optimizer(self._make_optimizer(rule, weights, *layout), scope=scope)
+        return self.keep_optimizer(rule.build(weights, *layout), scope=scope)
 
-    def keep_optimizer(self, optimizer: FlatOptimizer) -> FlatOptimizer:
-        """Save the state of `optimizer` in every checkpoint, restore it in a resumed run, and return `optimizer`."""
-        self._state.register_optimizer(optimizer)
+    def keep_optimizer(self, optimizer: FlatOptimizer, *, scope: Scope = "per rank") -> FlatOptimizer:
+        """Save the state of `optimizer` in every checkpoint, restore it in a resumed run, and return `optimizer`.
+
+        `scope` is that of its state, as for `keep`.
+        """
+        self._state.register_optimizer(optimizer, scope)
         return optimizer
 
     def evaluate_with(self, weights: EvaluationWeights) -> None:
@@ -443,7 +450,8 @@ class Task:
         if self._journal.needs_state():
             state = self.state()
             tensors = state.tensors | self._state.collect_within_epoch(self._tally)
-            self._monitor.save(replace(state, tensors=tensors, position=done), comm)
+            scopes = self._state.get_scopes(tensors)
+            self._monitor.save(replace(state, tensors=tensors, position=done, scopes=scopes), comm)
         else:
             self._settle()
         if signal_number:
@@ -522,7 +530,7 @@ class Task:
             if self._hooks and comm.size > 1 and not self.is_done:
                 self._edits.check_structure()
             if self._state.best and self.best_epoch == len(self.errors) - 1:
-                self._state.best.update()
+                self._state.update_best()
         self._edits.apply()
         self._evaluated_at = self.steps
         return requests, has_changed_state
@@ -597,7 +605,9 @@ class Task:
         """
         if settle:
             self._settle()
-        return TaskState(tuple(self.errors), self._log.steps, self._state.collect(), self._log.stop_requested)
+        tensors = self._state.collect()
+        scopes = self._state.get_scopes(tensors)
+        return TaskState(tuple(self.errors), self._log.steps, tensors, self._log.stop_requested, scopes=scopes)
 
     def _diverged(self, problem: str) -> DivergedError:
         message = f"{problem} in {self.name}, epoch {self.epoch + 1}"

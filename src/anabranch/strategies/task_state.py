@@ -1,16 +1,18 @@
 """The state of a training phase: its running loss, its checkpointed tensors and its best weights."""
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
+from typing import Literal, get_args
 
 import torch
 from torch import Tensor
 
 from anabranch.comm.base import Communicator
 from anabranch.comm.tensors import broadcast_tensors
-from anabranch.errors import CheckpointError
+from anabranch.errors import CheckpointError, unknown_name
 from anabranch.objectives.base import Objective
+from anabranch.objectives.wrapped import Wrapped
 from anabranch.optim import FlatOptimizer
 from anabranch.types import Step
 
@@ -125,6 +127,27 @@ CORRECTION = "correction."
 _BEST = "best."
 _WITHIN_EPOCH = "within the epoch."
 _STATE = "state."
+_OPTIMIZER = "optimizer."
+
+Scope = Literal["replicated", "per rank", "sharded"]
+"""How a tensor in a checkpoint relates to those of the same name on the other ranks of the strategy's communicator.
+
+- "replicated": It is bitwise equal on all ranks in every checkpoint, also within an epoch or a round.
+- "per rank": Each rank has its own values. This is always safe.
+- "sharded": Each rank has another part of one tensor.
+
+With model parallelism, those ranks hold the same part of the model in different workers.
+"""
+
+
+def find_lockstep_scope(objective: Objective) -> Scope:
+    """Return the scope of the weights and their optimizer state, if all ranks apply the same update in every step.
+
+    They still differ if a layer is known to write to its own weights, as an embedding with `max_norm` does.
+    """
+    if (writes_weights := getattr(objective, "writes_weights", None)) is not None:
+        return "per rank" if writes_weights() else "replicated"
+    return find_lockstep_scope(objective.inner) if isinstance(objective, Wrapped) else "replicated"
 
 
 class CheckpointState:
@@ -145,6 +168,7 @@ class CheckpointState:
         self._objective, self._restored = objective, restored
         self.registered: dict[str, Tensor] = {}
         self.optimizers: list[FlatOptimizer] = []
+        self._scopes: dict[str, Scope] = {}  # by a tensor's name or an optimizer's prefix
         if saved := self.restored(OBJECTIVE):
             objective.load_state(saved)
         self.best = Snapshot(objective, self.restored(_BEST)) if keep_best else None
@@ -153,9 +177,9 @@ class CheckpointState:
         """Return the tensors from the loaded checkpoint whose names start with `prefix`, with the prefix removed."""
         return {name.removeprefix(prefix): x for name, x in self._restored.items() if name.startswith(prefix)}
 
-    def register(self, name: str, tensor: Tensor) -> None:
+    def register(self, name: str, tensor: Tensor, scope: Scope = "per rank") -> None:
         """Save `tensor` in every checkpoint, and fill it with its restored value if there is one."""
-        self.registered[name] = tensor
+        self.add(name, tensor, scope)
         if (saved := self._restored.get(name)) is None:
             return
         if saved.numel() != tensor.numel():
@@ -165,9 +189,16 @@ class CheckpointState:
             )
         tensor.copy_(saved)
 
-    def register_optimizer(self, optimizer: FlatOptimizer) -> None:
+    def add(self, name: str, tensor: Tensor, scope: Scope) -> None:
+        """Save `tensor` in all future checkpoints, without restoring it."""
+        self._set_scope(name, scope)
+        self.registered[name] = tensor
+
+    def register_optimizer(self, optimizer: FlatOptimizer, scope: Scope = "per rank") -> None:
         """Save the state of `optimizer` in every checkpoint, and restore it."""
-        saved = self.restored(f"optimizer.{len(self.optimizers)}.")
+        prefix = f"{_OPTIMIZER}{len(self.optimizers)}."
+        self._set_scope(prefix, scope)
+        saved = self.restored(prefix)
         if self._restored and not self.optimizers:  # plain SGD saves nothing, so `restore` cannot notice a change
             optimizer.check_state(saved)
         optimizer.restore(saved)
@@ -183,8 +214,33 @@ class CheckpointState:
         key = CORRECTION + name
         used = not self._restored or key in self._restored
         if used:
-            self.registered[key] = torch.ones((), device="cpu")
+            self.add(key, torch.ones((), device="cpu"), "replicated")
         return used
+
+    def update_best(self) -> None:
+        """Make the model's current weights, buffers and state the snapshot of the best epoch."""
+        assert self.best
+        self.best.update()
+        # The first snapshot precedes the strategy's broadcast, so only later ones have the scope of the weights.
+        kept = [name for name, tensor in self.registered.items() if tensor is self._objective.weights]
+        self._set_scope(_BEST + "weights", self._get_scope(kept[0]) if kept else "per rank")
+
+    def get_scopes(self, names: Iterable[str]) -> dict[str, Scope]:
+        """Return the scope of each tensor of a checkpoint, by the `names` under which it stores them.
+
+        The objective's buffers, the running loss and the random generators differ within an epoch, so are per rank.
+        """
+        return {name: self._get_scope(name) for name in names}
+
+    def _get_scope(self, name: str) -> Scope:
+        if name.startswith(_OPTIMIZER) and name not in self.registered:
+            name = f"{_OPTIMIZER}{name.split('.')[1]}."
+        return self._scopes.get(name, "per rank")
+
+    def _set_scope(self, key: str, scope: Scope) -> None:
+        if scope not in get_args(Scope):
+            raise unknown_name("scope", scope, get_args(Scope))
+        self._scopes[key] = scope
 
     def collect(self) -> dict[str, Tensor]:
         """Return all tensors of a checkpoint at the end of an epoch."""
@@ -192,7 +248,7 @@ class CheckpointState:
         if self.best:
             tensors |= {_BEST + name: tensor for name, tensor in self.best.tensors.items()}
         for number, optimizer in enumerate(self.optimizers):
-            tensors |= {f"optimizer.{number}.{name}": tensor for name, tensor in optimizer.state().items()}
+            tensors |= {f"{_OPTIMIZER}{number}.{name}": tensor for name, tensor in optimizer.state().items()}
         return tensors
 
     def collect_within_epoch(self, tally: Tally) -> dict[str, Tensor]:

@@ -12,6 +12,8 @@ from anabranch.testing import asynchronous, synchronous
 def check_strategy(strategy: UserStrategy, comm: Communicator | None = None) -> None:
     """Test that `strategy` converges, is reproducible, resumes from checkpoints and detects divergence.
 
+    Tensors that a synchronous strategy keeps as replicated must be equal on all ranks in every checkpoint.
+
     The checks run on simulated workers and take a few seconds. They replace a `rule` field with optimizer settings that
     suit the test tasks. A strategy with a `hosting` attribute of type `Hosting` is tested as asynchronous. If `hosting`
     is a field, each placement of the parameters is tested.

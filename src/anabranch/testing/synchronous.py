@@ -4,23 +4,27 @@
     steps       Ranks with different shard sizes take the same number of steps.
     repeats     Runs with the same seed are bitwise identical.
     resumes     A run that is stopped after an epoch and resumed is bitwise identical to an uninterrupted run.
+    scopes      Tensors that it keeps as replicated are bitwise equal on all ranks in every checkpoint.
     diverges    A non-finite step raises an error.
 
 All ranks must end with the same weights and errors. Each failure message says how to fix the strategy.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+
+import torch
 
 from anabranch.comm.base import Communicator
 from anabranch.errors import Interrupted
 from anabranch.objectives import Objective
 from anabranch.optim import Rule
-from anabranch.strategies import FixedEpochs, Strategy
+from anabranch.strategies import FixedEpochs, Strategy, TaskState
 from anabranch.testing.tasks import (
     EPOCHS,
     OBJECTIVES,
     WORKERS,
     BrokenContract,
+    SavingJournal,
     StoppingJournal,
     check_agree,
     check_diverges,
@@ -32,6 +36,7 @@ from anabranch.testing.tasks import (
     train_on,
     with_rule,
 )
+from anabranch.utils.copy_on_write import as_bytes
 
 TOLERANCE = 0.1  # allowed distance from the minimum after EPOCHS
 STOP_EPOCH = 3  # the epoch, of five, after which a run is stopped
@@ -126,6 +131,36 @@ def check_resumes_on(strategy: Strategy, objective: Callable[[], Objective]) -> 
             )
 
 
+def check_scopes(strategy: Strategy) -> None:
+    """Check that replicated tensors are equal on all ranks, in a checkpoint after every step at which one can be."""
+    for rule in RULES[:2] if has_rule(strategy) else RULES[:1]:
+        journals = [SavingJournal() for _ in range(3)]
+        train(with_rule(strategy, rule), 3, classifier, journals=journals)
+        for states in zip(*(journal.saved for journal in journals), strict=False):
+            check_replicated(states)
+
+
+def check_replicated(states: Sequence[TaskState]) -> None:
+    """Check the `states` of all ranks in one checkpoint: a tensor that is replicated on any must be equal on all."""
+    first = states[0]
+    for name in sorted({name for state in states for name, scope in state.scopes.items() if scope == "replicated"}):
+        for rank, state in enumerate(states):
+            if state.scopes.get(name) != "replicated":
+                problem = f"is replicated on some ranks, but not on rank {rank}"
+            elif not _is_bitwise_equal(state.tensors[name], first.tensors[name]):
+                problem = f"is kept as replicated, but differs between ranks 0 and {rank}"
+            else:
+                continue
+            raise BrokenContract(
+                f"In the checkpoint after step {first.steps}, the tensor '{name}' {problem}. Remove "
+                "scope='replicated' from the call of task.keep or task.optimizer, or keep it equal on all ranks."
+            )
+
+
+def _is_bitwise_equal(x: torch.Tensor, y: torch.Tensor) -> bool:
+    return (x.shape, x.dtype) == (y.shape, y.dtype) and (not x.numel() or torch.equal(as_bytes(x), as_bytes(y)))
+
+
 def check_world(strategy: Strategy, comm: Communicator) -> None:
     """Check that training on the ranks of `comm` is bitwise identical to a simulated run.
 
@@ -147,5 +182,6 @@ CHECKS: dict[str, Callable[[Strategy], None]] = {
     "steps": check_steps,
     "repeats": check_repeats,
     "resumes": check_resumes,
+    "scopes": check_scopes,
     "diverges": check_diverges,
 }

@@ -224,6 +224,27 @@ class StoppingJournal(TrafficJournal):
         self.saved = TaskState(state.errors, state.steps, tensors)
 
 
+class SavingJournal(NullJournal):
+    """A training observer that requests a checkpoint whenever one can be written, and keeps all of them in `saved`."""
+
+    polls = True
+
+    def __init__(self) -> None:
+        self.saved: list[TaskState] = []
+
+    def checkpoint_due(self) -> bool:
+        """Request a checkpoint after every epoch."""
+        return True
+
+    def poll_requests(self, comm: Communicator) -> tuple[int, bool]:  # noqa: ARG002
+        """Request a checkpoint after every step."""
+        return 0, True
+
+    def save(self, state: TaskState, comm: Communicator) -> None:  # noqa: ARG002
+        """Append a copy of `state` to `saved`."""
+        self.saved.append(dataclasses.replace(state, tensors={name: x.clone() for name, x in state.tensors.items()}))
+
+
 def has_rule(strategy: object) -> bool:
     """Return whether `strategy` is a dataclass with a `rule` field, so that tests can replace its optimizer."""
     return dataclasses.is_dataclass(strategy) and any(field.name == "rule" for field in dataclasses.fields(strategy))

@@ -3,7 +3,7 @@
 import math
 import sys
 import traceback
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import accumulate, chain
@@ -22,6 +22,7 @@ from anabranch.models.flat import FlatParameters
 from anabranch.objectives import Objective
 from anabranch.optim import FlatOptimizer, Rule
 from anabranch.strategies import FixedEpochs, Shard, Task, TaskState
+from anabranch.strategies.task_state import Scope
 from anabranch.types import Batch
 
 _PLACEHOLDER = Batch(torch.empty(1, 0, device="cpu"), None)  # the loop draws the real batches
@@ -186,7 +187,11 @@ class UserLoopTask(Task):
             for number, optimizer in enumerate(self._state.optimizers)
             for name, x in optimizer.preallocated_state().items()
         }
-        return replace(state, tensors=state.tensors | tensors)
+        return replace(state, tensors=state.tensors | tensors, scopes=state.scopes | self._state.get_scopes(tensors))
+
+    def find_rank_specific(self, names: Iterable[str]) -> set[str]:
+        """Return those `names` of tensors in a checkpoint that the strategy has not declared as replicated."""
+        return {name for name, scope in self._state.get_scopes(names).items() if scope != "replicated"}
 
     def final_weights(self, comm: Communicator) -> Tensor | None:
         """Return the weights [P] that all ranks would have if training stopped now, or None if unknown. Collective."""
@@ -196,12 +201,14 @@ class UserLoopTask(Task):
         self.is_mid_epoch = False
         return weights
 
-    def optimizer(self, rule: Rule, weights: Tensor) -> FlatOptimizer:
+    def optimizer(self, rule: Rule, weights: Tensor, *, scope: Scope = "per rank") -> FlatOptimizer:
         """Return the user's optimizer if `weights` are the model's weights, and otherwise create an optimizer.
 
         A new optimizer is built from the settings `rule`.
         """
-        return cast(FlatOptimizer, self._loop) if weights is self._loop.weights else super().optimizer(rule, weights)
+        if weights is self._loop.weights:
+            return cast(FlatOptimizer, self._loop)
+        return super().optimizer(rule, weights, scope=scope)
 
     def epochs(self, comm: Communicator, *, stepwise: bool = False) -> Iterator[Iterator[Batch]]:  # noqa: ARG002
         if self.steps % self._length:
